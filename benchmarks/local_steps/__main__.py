@@ -1,13 +1,13 @@
-"""Steps between the rounds of local SGD, in two processes, with and without a delay on their link.
+"""Rounds of local SGD and ADMM in two processes, with and without a delay on their link.
 
     python -m benchmarks.local_steps      # needs root on Linux; with PyTorch if it is installed
 
-Each process has one core. A run is one round; the contenders take turns, with and without delay.
+Each process has one core. The contenders take turns, with and without delay. A run's first round
+is not timed, so every timed round also pays for whatever the round before it has left to do.
 """
 
 import contextlib
 import dataclasses
-import statistics
 import sys
 from collections import defaultdict
 
@@ -25,10 +25,12 @@ from benchmarks.harness.namespaces import linked_workers
 from jdml.recipes.options import Count, Options, Positive, run
 
 CONTENDERS = {
-    "Trainer": ("jdml", {}),
-    "Trainer, local_steps=False": ("jdml", {"local_steps": False}),
-    "PyTorch, no mean of the loss": ("torch", {}),
+    "local-sgd": ("Trainer, local SGD", "jdml", {}),
+    "admm": ("Trainer, ADMM", "jdml", {"method": "admm"}),
+    "waiting": ("Trainer, local SGD, local_steps=False", "jdml", {"local_steps": False}),
+    "torch": ("PyTorch, local SGD, no mean of the loss", "torch", {}),
 }
+"""For each short name: the name in the table, the program and its options."""
 
 
 @dataclasses.dataclass(frozen=True)
@@ -37,57 +39,60 @@ class Config(Options):
 
     delay_ms: Positive = 100.0
     """Delay in each direction."""
-    every: Count = 40
-    """Steps of a round; at least 3."""
-    repeats: Count = 4
+    every: Count = 20
+    """Steps of a round; at least 2."""
+    rounds: Count = 3
+    """Timed rounds of a run."""
+    repeats: Count = 3
     """Runs of each contender, with and without delay."""
+    contenders: tuple[str, ...] = tuple(CONTENDERS)
+    """Some of local-sgd, admm, waiting and torch."""
 
 
 def measure(config: Config) -> dict[str, dict[float, list[np.ndarray]]]:
-    """For each contender, delay and run: the seconds of steps 2 to ``every``, ``[2, steps]``."""
-    programs = ["jdml"] if missing(["torch"]) else ["jdml", "torch"]
+    """For each contender, delay and run: the seconds of the steps, ``[rounds, every]``.
+
+    A step lasts from the request for its batch to the next request, on average over the processes.
+    """
+    chosen = [CONTENDERS[x] for x in config.contenders if x != "torch" or not missing(["torch"])]
     found: dict[str, dict[float, list[np.ndarray]]] = defaultdict(lambda: defaultdict(list))
     with linked_workers(2) as workers, contextlib.ExitStack() as stack:
         set_delay, crews = stack.enter_context(delayed_link(workers)), {}
-        for program in programs:
+        for program in dict.fromkeys(program for _, program, _ in chosen):
             processes = contender(f"local_steps.worker_{program}", workers, {}, pin=True)
             crews[program] = stack.enter_context(processes)
         stack.callback(set_delay, 0.0)
         for repeat in range(config.repeats + 1):  # the first compiles
             print(f"run {repeat} of {config.repeats}", file=sys.stderr)
-            for name, (program, options) in CONTENDERS.items():
-                if program not in crews:
-                    continue
+            rounds = config.rounds if repeat else 0
+            steps = (rounds + 1) * config.every + 1
+            for name, program, options in chosen:
                 for delay in (0.0, config.delay_ms)[:: (-1) ** repeat] if repeat else (0.0,):
                     set_delay(delay / 1000)
-                    times = crews[program].ask(
-                        "train", steps=config.every + 1, every=config.every, **options
-                    )
-                    found[name][delay] += [np.diff(times)[:, 1:]] if repeat else []
+                    times = crews[program].ask("train", steps=steps, every=config.every, **options)
+                    seconds = np.diff(times).mean(axis=0).reshape(-1, config.every)
+                    found[name][delay] += [seconds[1:]] if repeat else []
     return found
 
 
 @skipped_without_links()
 def main(config: Config) -> None:
-    if config.every < 3:
-        raise ValueError(f"--every {config.every} leaves no step between rounds; give 3 or more.")
-    found = measure(config)
+    if config.every < 2:
+        raise ValueError(f"--every {config.every} leaves no step between rounds; give 2 or more.")
+    if unknown := [x for x in config.contenders if x not in CONTENDERS]:
+        raise ValueError(f"--contenders takes some of {', '.join(CONTENDERS)}, got {unknown[0]}.")
     delayed = f"with {config.delay_ms:g} ms"
-    table = Table("", "step, ms", delayed, "ratio (least to most)", "round's step, ms", delayed)
-    for name, runs in found.items():
-        steps = [[x[:, :-1].mean() for x in runs[delay]] for delay in (0.0, config.delay_ms)]
-        rounds = [[x[:, -1].mean() for x in runs[delay]] for delay in (0.0, config.delay_ms)]
-        ratios = np.divide(steps[1], steps[0])
-        table.add_row(
-            name,
-            *(f"{1000 * statistics.median(x):.1f}" for x in steps),
-            f"{np.median(ratios):.2f} ({ratios.min():.2f} to {ratios.max():.2f})",
-            *(f"{1000 * statistics.median(x):.0f}" for x in rounds),
-        )
+    table = Table("ms", "step", delayed, "last step", delayed, "whole round", delayed)
+    for name, runs in measure(config).items():
+        seconds = np.array([runs[0.0], runs[config.delay_ms]])  # [delays, runs, rounds, every]
+        columns = seconds[..., :-1].mean(-1), seconds[..., -1], seconds.sum(-1)
+        medians = np.median(np.mean(columns, axis=-1), axis=-1)
+        table.add_row(name, *(f"{1000 * x:.0f}" for x in medians.flat))
     console = console_of_tables()
     console.print(table)
     console.print(
-        f"Medians over {config.repeats} runs of the mean step between rounds, with logging. "
+        f"A step within a round, the step that ends it, and all {config.every}, with logging; "
+        f"medians over {config.repeats} runs of the mean of {config.rounds} rounds. "
         + machine("jax", "torch")
     )
 

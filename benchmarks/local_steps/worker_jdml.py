@@ -15,11 +15,12 @@ import jdml
 from benchmarks.harness import worker
 from benchmarks.harness.jax_worker import JaxTrainer
 from benchmarks.local_steps.task import RATE, SHAPE, tokens
-from jdml.aggregate import average_params
+from jdml.aggregate import average_params, consensus_admm
 from jdml.models import Transformer, TransformerConfig, next_token_loss
 from jdml.runtime.messages import all_gather
 
 Choice = bool | Literal["auto"]
+Method = Literal["local SGD", "admm"]
 
 
 def create() -> Transformer:
@@ -31,9 +32,12 @@ def loss_fn(model: Transformer, batch: jax.Array) -> jax.Array:
 
 
 @functools.cache
-def built(every: int, local_steps: Choice) -> jdml.Trainer:
+def built(method: Method, every: int, local_steps: Choice) -> jdml.Trainer:
     """A trainer that is kept, so that only its first run compiles."""
-    optimizer = optax.chain(optax.adamw(RATE), average_params("data", every))
+    if method == "admm":
+        optimizer = consensus_admm(optax.adamw(RATE), "data", every=every)
+    else:
+        optimizer = optax.chain(optax.adamw(RATE), average_params("data", every))
     batch, console = tokens(jax.process_index(), 0), Console(quiet=True)
     return jdml.Trainer(create, loss_fn, optimizer, batch, local_steps=local_steps, console=console)
 
@@ -43,7 +47,9 @@ class Worker(worker.Worker):
 
     connected = staticmethod(JaxTrainer.connected)
 
-    def train(self, steps: int, every: int, local_steps: Choice = "auto") -> list[float]:
+    def train(
+        self, steps: int, every: int, method: Method = "local SGD", local_steps: Choice = "auto"
+    ) -> list[float]:
         """The times at which the steps asked for their batches."""
         times: dict[int, float] = {}
 
@@ -53,7 +59,7 @@ class Worker(worker.Worker):
 
         with tempfile.TemporaryDirectory() as own:
             folder = all_gather(own, "the run's folder")[0]
-            built(every, local_steps).fit(batch_of, folder, steps, plot=False)
+            built(method, every, local_steps).fit(batch_of, folder, steps, plot=False)
             all_gather(None, "the end of the run")
         return [times[step] for step in sorted(times)]
 
