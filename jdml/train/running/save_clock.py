@@ -1,7 +1,7 @@
 """Schedules checkpoints by wall-clock time instead of by step count.
 
-All processes must save after the same step, so they follow the clock of process 0. Sharing it costs
-an all-gather, so it is checked only every 10 to 100 steps.
+All processes must save after the same step, so they follow the clock of process 0. Sharing it can
+cost an all-gather, so it is checked only every 10 to 100 steps.
 """
 
 import contextlib

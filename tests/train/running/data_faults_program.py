@@ -79,17 +79,19 @@ def batch_at(step, process=ME, length=None):
 
 
 class Stream:
-    """A loader that has a fault in one process, after ``num_good`` batches."""
+    """A loader that has a fault in one process, after ``num_good`` batches. It reuses buffers."""
 
     def __init__(self, fault=None, process=None, num_good=None, before=lambda: None):
         self.fault, self.before, self.step = fault, before, 0
+        self.buffers = [batch_at(0), batch_at(1)]
         self.faulty_step = num_good if process == ME else None
 
     def __next__(self):
         step, self.step = self.step, self.step + 1
         if self.faulty_step is None or step < self.faulty_step:
             self.before()
-            return batch_at(step)
+            self.buffers[step % 2][:] = batch_at(step)
+            return self.buffers[step % 2]
         if "shape" in self.fault:
             return batch_at(step, length=3 if self.fault == "new shape" else 2 - step % 2)
         raise StopIteration if self.fault == "ends" else OSError("unreadable")

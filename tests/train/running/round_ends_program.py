@@ -73,7 +73,7 @@ def recording(trainer):
     for name in "key_value_set_bytes", "blocking_key_value_get_bytes":
         setattr(client, name, recorded("request", getattr(messages.coordinator(), name)))
     with (
-        mock.patch.object(messages, "coordinator", lambda: client),
+        mock.patch.object(messages, "coordinator", return_value=client),
         mock.patch.object(order, "count_message", recorded("message", order.count_message)),
         mock.patch.object(order, "count_step", recorded("vote", order.count_step)),
         mock.patch.object(
@@ -143,7 +143,7 @@ def check_all_save_a_whole_round_and_its_rows_by_the_first_clock():
             logged[step] = len(train.read_metrics(folder / "metrics.jsonl"))
         return BATCHES[step]
 
-    with mock.patch.object(save_clock, "monotonic", lambda: now[0]):
+    with mock.patch.object(save_clock, "monotonic", side_effect=lambda: now[0]):
         fit(LOCAL, batch_at, folder, keep=9)
     assert train.Checkpointer(folder / "checkpoints", read_only=True).steps() == [48, NUM_STEPS]
     assert ME or [logged[step] for step in (23, 24, 36, 48, 60)] == [11, 23, 35, 48, 59], logged

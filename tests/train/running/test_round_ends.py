@@ -27,4 +27,5 @@ def test_the_messages_at_the_end_of_a_round(tmp_path, num_processes):
     )
     for name in re.findall(r"def (check_\w+)", PROGRAM.read_text()):
         assert done.stdout.count(f"passed {name}") == num_processes, done.stderr[-6000:]
+    assert re.search(r"24/65  loss \S+ \(this process\)  largest \d", done.stdout)
     assert done.returncode == 0
