@@ -25,7 +25,7 @@ from jdml.aggregate.proximal import Proximal
 from jdml.aggregate.sums import sum_over_workers, sum_terms
 from jdml.aggregate.transformation import transformation, updates_to
 from jdml.communicate import Wire, exchange_mean, init_exchange
-from jdml.communicate.branch import choose, choose_update, first_branch
+from jdml.communicate.branch import choose, choose_update, first_branch, needs_two_conditionals
 from jdml.communicate.collectives.all_reduce import Axis, check_exchange
 from jdml.communicate.compression import Compression
 from jdml.communicate.exchange import has_masks
@@ -169,6 +169,8 @@ def consensus_admm(
         updates: PyTree, state: ConsensusADMMState, params: PyTree, wire: Wire, **extra: Any
     ) -> tuple[PyTree, ConsensusADMMState]:
         inner_update = functools.partial(inner.update, wire=wire, **extra)
+        # XLA updates the parameters in place only if the whole backward pass has read them.
+        updates = jax.lax.optimization_barrier(updates)
         frozen = jax.tree.map(lambda _: False, params)
         if has_masks(state.inner):
             frozen = find_frozen(inner_update, updates, state.inner, params)
@@ -311,9 +313,13 @@ def _step(
     if every == 1:
         return end_round(old, take_local_step(state, params)), {}
     cached = jax.jit(take_local_step, inline=True)  # JAX traces it only once for both branches
-    traced = cached.trace(state, params)
-    if not is_memory_bound(traced.jaxpr):
+    # A given rho needs no gradients in the round. As operands, they would only enlarge its memory.
+    suits_branches = state.chosen is not None or needs_two_conditionals()
+    if not suits_branches or not is_memory_bound((traced := cached.trace(state, params)).jaxpr):
         local = take_local_step(state, params)
+        # The barrier makes XLA finish reading z and the dual, which it can then update in place.
+        x, inner_state = jax.lax.optimization_barrier((local.x, local.inner_state))
+        local = local._replace(x=x, inner_state=inner_state)
         branches = lambda: continue_round(old, local), lambda: end_round(old, local)
         return choose("consensus_admm", is_due, branches)
 

@@ -11,6 +11,9 @@ from jdml.communicate.branch import is_one_cpu_device
 from jdml.communicate.transport import Axis, gather_rows
 from jdml.communicate.wire import mark_varying, varying_axes
 
+_MIN_ELEMENTS = 1 << 16
+"""Smaller terms stay in the cache, so they gain nothing from being summed together."""
+
 _ROW_LENGTHS = range(32, 1 << 16)
 """The last dims along which several terms are summed together.
 
@@ -32,7 +35,7 @@ def _sum_each(terms: Sequence[jax.Array]) -> jax.Array:
     terms, shape = [x.astype(jnp.float32) for x in terms], terms[0].shape
     # XLA's CPU backend stores each term in memory before it sums it, unless a single reduction has
     # several operands. Along a sharded dim, that would need a collective for the sums of all rows.
-    if len(shape) > 1 and shape[-1] in _ROW_LENGTHS and is_one_cpu_device():
+    if terms[0].size >= _MIN_ELEMENTS and shape[-1] in _ROW_LENGTHS and is_one_cpu_device():
         axes = tuple(sorted(frozenset[str]().union(*map(varying_axes, terms))))
         terms, zeros = mark_varying((terms, [np.float32(0)] * len(terms)), axes)
         terms = jax.lax.reduce(terms, zeros, _add_pairs, dimensions=(len(shape) - 1,))

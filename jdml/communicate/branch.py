@@ -67,13 +67,21 @@ def choose_update(
       state: Their argument, which has the structure, shapes and dtypes of their results.
     """
     if_false, if_true = updates
-    # On CPUs, the XLA of JAX 0.10 copies each array that one branch overwrites and a later branch
-    # reads. It copies nothing for two conditionals whose first branches are empty. A sharded
-    # worker keeps one conditional, because bytes are only counted in those of `choose`.
-    if jax.__version_info__ >= (0, 11) or not is_one_cpu_device():
+    if not needs_two_conditionals():
         return choose(name, index, (lambda: if_false(state), lambda: if_true(state)))
     updated = branch(~index, lambda: if_false(state), lambda: state)
     return choose(name, index, (lambda: updated, lambda: if_true(updated)))
+
+
+def needs_two_conditionals() -> bool:
+    """Whether :func:`choose_update` gives each function a conditional of its own.
+
+    On CPUs, the XLA of JAX 0.10 copies each array that one branch overwrites and a later branch
+    reads, and also a worker's arrays that are updated outside of a conditional. It copies nothing
+    for two conditionals whose first branches are empty. A sharded worker keeps one conditional,
+    because the bytes of its collectives are only counted in those of :func:`choose`.
+    """
+    return jax.__version_info__ < (0, 11) and is_one_cpu_device()
 
 
 def is_one_cpu_device() -> bool:
