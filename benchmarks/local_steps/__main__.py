@@ -10,6 +10,7 @@ import contextlib
 import dataclasses
 import sys
 from collections import defaultdict
+from typing import Any
 
 import numpy as np
 from rich.table import Table
@@ -24,7 +25,7 @@ from benchmarks.harness.machine import console_of_tables, machine
 from benchmarks.harness.namespaces import linked_workers
 from jdml.recipes.options import Count, Options, Positive, run
 
-CONTENDERS = {
+CONTENDERS: dict[str, tuple[str, str, dict[str, Any]]] = {
     "local-sgd": ("Trainer, local SGD", "jdml", {}),
     "admm": ("Trainer, ADMM", "jdml", {"method": "admm"}),
     "waiting": ("Trainer, local SGD, local_steps=False", "jdml", {"local_steps": False}),

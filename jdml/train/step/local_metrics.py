@@ -135,7 +135,8 @@ class LocalMetrics:
         if self._config.skip_not_finite:  # a step counts as skipped if any worker skipped it
             means["skipped"] = np.ceil(means["skipped"])
         leaves, structure = jax.tree.flatten(means)
-        return [structure.unflatten([x[i] for x in leaves]) for i in range(self._num_steps)]
+        steps = range(self._num_steps)
+        return [jax.tree.unflatten(structure, [x[i] for x in leaves]) for i in steps]
 
 
 def _to_float(x: Array) -> Array:
