@@ -12,8 +12,15 @@ from jdml.communicate import Wire, init_exchange
 from jdml.communicate.collectives.all_reduce import Axis, check_exchange
 from jdml.communicate.compression import Compression
 from jdml.communicate.exchange import exchange_used
+from jdml.communicate.uncompressed import (
+    PathSelector,
+    check_matches,
+    check_uncompressed,
+    is_selected,
+)
 from jdml.communicate.wire import varies
 from jdml.runtime.warn import warn_once_per_job
+from jdml.sharding.paths import leaves_with_paths
 
 
 class MeanGradientsState(NamedTuple):
@@ -27,10 +34,20 @@ class MeanGradientsState(NamedTuple):
     residual: PyTree
 
 
+class MeanGradientsSettings(NamedTuple):
+    """The arguments of :func:`mean_gradients` that say how gradients are sent."""
+
+    codec: Compression
+    topology: str | None
+    uncompressed: PathSelector | None
+
+
 def mean_gradients(
     axis: Axis,
     codec: Compression = None,
     topology: str | None = None,
+    *,
+    uncompressed: PathSelector | None = None,
 ) -> optax.GradientTransformationExtraArgs:
     """Replaces each worker's gradient with the mean over the workers.
 
@@ -58,6 +75,10 @@ def mean_gradients(
       axis: The worker axis. ``update`` runs inside a ``shard_map`` in which it is manual.
       codec: ``None`` for the exact mean; ``int8()``; ``error_feedback(int8())``.
       topology: See :func:`jdml.communicate.all_reduce_mean`, which also gives the bytes sent.
+      uncompressed: The weights that get their exact mean despite the codec: a regular expression
+        that is searched for in each path, such as ``"^layers/0/"``, a list of them, or a function
+        of the path. :meth:`jdml.Trainer.verify` names the weights that need it. A stopped run can
+        resume with it.
 
     Error feedback adds the compression error of one step to the gradient of the next. If the
     learning rate falls in between, part of the error is lost.
@@ -69,11 +90,14 @@ def mean_gradients(
     State kept: with error feedback one f32 residual per worker, of the gradients' size; else none.
 
     Raises:
-      ValueError: ``codec`` or ``topology`` is invalid.
+      ValueError: ``codec`` or ``topology`` is invalid; ``uncompressed`` is given without a codec or
+        with ``power_sgd``, or, when the step is traced, matches no weight.
 
     Reference: Chen et al., "Revisiting Distributed Synchronous SGD", 2016.
     """
     check_exchange("mean_gradients", axis, codec, topology)
+    check_uncompressed("mean_gradients", uncompressed, codec)
+    settings = MeanGradientsSettings(codec, topology, uncompressed)
 
     def init(params: PyTree) -> MeanGradientsState:
         return MeanGradientsState(init_exchange(codec, params))
@@ -84,7 +108,7 @@ def mean_gradients(
         # `wire` is the step's communication context. A single-device reference run sets skip_mean,
         # to observe this call without an exchange.
         if wire.skip_mean is not None:
-            wire.skip_mean(codec, updates)
+            wire.skip_mean(settings, updates)
             return updates, state
         # A private step has already averaged the gradients, but an earlier transformation in the
         # chain may have made them differ between workers again.
@@ -95,9 +119,20 @@ def mean_gradients(
                 "mean_gradients: the codec saves nothing, because a private step has summed the "
                 "gradients exactly. Leave it out, or pass Privacy(..., per_worker=True)."
             )
-        mean, residual = exchange_used(updates, state.residual, axis, codec, topology, wire)
+        exact = _find_uncompressed(uncompressed, updates, wire)
+        mean, residual = exchange_used(updates, state.residual, axis, codec, topology, wire, exact)
         return mean, MeanGradientsState(residual)
 
-    settings = {"codec": codec, "topology": topology}
-    description = MethodDescription("mean_gradients", "gradients", settings=settings)
+    description = MethodDescription("mean_gradients", "gradients", settings=settings._asdict())
     return described(transformation("mean_gradients", axis, init, update), description)
+
+
+def _find_uncompressed(selector: PathSelector | None, tree: PyTree, wire: Wire) -> set[str]:
+    """Returns the paths in ``tree`` of the weights whose paths in the model are selected."""
+    if selector is None:
+        return set()
+    own_paths = [(path, path) for path, _ in leaves_with_paths(tree)]
+    paths = dict(own_paths if wire.model_paths is None else wire.model_paths)
+    if paths:
+        check_matches("mean_gradients", selector, list(paths.values()))
+    return {path for path, in_model in paths.items() if is_selected(selector, in_model)}

@@ -11,7 +11,7 @@ the chain once with a scalar input, a *probe*, added to each mean. If no output 
 its leaf is ignored.
 """
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Set
 from typing import Any
 
 import jax
@@ -23,8 +23,8 @@ from jdml._typing import PyTree
 from jdml.communicate.codecs.base import Reducer
 from jdml.communicate.collectives.all_reduce import Axis, mean_carrying
 from jdml.communicate.compression import Compression, keeps_errors, suits_one_message
-from jdml.communicate.wire import Wire, claim_equal, on_shards
-from jdml.sharding.paths import path_str
+from jdml.communicate.wire import Wire, claim_equal, mark_varying, on_shards
+from jdml.sharding.paths import leaves_with_paths, path_str
 
 ALONE_IN_A_ROUND = 1 << 24
 """Minimum number of elements for a leaf to get a separate all-reduce in an infrequent exchange.
@@ -140,27 +140,59 @@ def find_ignored(
 
 
 def exchange_used(
-    tree: PyTree, state: PyTree, axis: Axis, codec: Compression, topology: str | None, wire: Wire
+    tree: PyTree,
+    state: PyTree,
+    axis: Axis,
+    codec: Compression,
+    topology: str | None,
+    wire: Wire,
+    uncompressed: Set[str] = frozenset(),
 ) -> tuple[PyTree, PyTree]:
     """Runs :func:`exchange_mean` on the leaves that are not in ``wire.ignored``.
 
-    Ignored leaves get a mean of zero and keep their residual. A reducer always gets all leaves.
+    Ignored leaves get a mean of zero and keep their residual. The leaves whose paths are in
+    ``uncompressed`` get their exact mean. A reducer always gets all leaves.
     """
-    if isinstance(codec, Reducer) or not (wire.ignored or wire.probes):
+    if isinstance(codec, Reducer) or not (wire.ignored or wire.probes or uncompressed):
         return exchange_mean(tree, state, axis, codec, topology, wire)
-    ignored, probes = wire.ignored, wire.probes or {}
+    used = {path for path, _ in leaves_with_paths(tree)} - wire.ignored
+    probes = wire.probes or {}
+    means: dict[str, jax.Array] = {}
+    residuals: dict[str, jax.Array] = {}
 
-    def drop_ignored(tree: PyTree) -> PyTree:
-        return jax.tree.map_with_path(lambda p, x: None if path_str(p) in ignored else x, tree)
+    def exchange(paths: Set[str], function: Callable[..., tuple[PyTree, PyTree]]) -> None:
+        if paths:
+            mean, residual = function(*(_keep_leaves(x, paths) for x in (tree, state)))
+            means.update(leaves_with_paths(mean))
+            residuals.update(leaves_with_paths(residual))
 
-    def mean_of(path: Any, x: jax.Array, mean: jax.Array | None) -> jax.Array:
-        if mean is None:
+    exchange(used - uncompressed, lambda x, e: exchange_mean(x, e, axis, codec, topology, wire))
+    exchange(used & uncompressed, lambda x, e: _exchange_exactly(x, e, axis, wire))
+
+    def mean_of(path: Any, x: jax.Array) -> jax.Array:
+        if (mean := means.get(path_str(path))) is None:
             return jnp.zeros(x.shape, x.dtype)
         probe = probes.get(path_str(path))
         return mean if probe is None else mean + probe.astype(mean.dtype)
 
-    means, residuals = drop_ignored(tree), drop_ignored(state)
-    if jax.tree.leaves(means):
-        means, residuals = exchange_mean(means, residuals, axis, codec, topology, wire)
-    state = jax.tree.map(lambda old, new: old if new is None else new, state, residuals)
-    return jax.tree.map_with_path(mean_of, tree, means), state
+    state = jax.tree.map_with_path(lambda path, old: residuals.get(path_str(path), old), state)
+    return jax.tree.map_with_path(mean_of, tree), state
+
+
+def _keep_leaves(tree: PyTree, paths: Set[str]) -> PyTree:
+    return jax.tree.map_with_path(lambda p, x: x if path_str(p) in paths else None, tree)
+
+
+def _exchange_exactly(
+    tree: PyTree, residual: PyTree, axis: Axis, wire: Wire
+) -> tuple[PyTree, PyTree]:
+    """Returns the exact mean, and a residual of zeros if there was one.
+
+    The leaves keep their per-worker residuals, so that the state does not depend on which of them
+    are compressed. A residual from the time before a leaf was exempted is sent with its next mean.
+    """
+    if not jax.tree.leaves(residual):
+        return exchange_mean(tree, (), axis, None, None, wire)
+    mean, _ = exchange_mean(jax.tree.map(jnp.add, tree, residual), (), axis, None, None, wire)
+    zeros = mark_varying(jax.tree.map(jnp.zeros_like, residual), axis)
+    return jax.tree.map(lambda m, x: m.astype(x.dtype), mean, tree), zeros

@@ -92,11 +92,13 @@ class Wire:
         differentially private step does.
       has_workers: False in a step that computes on the global batch, without a manual worker axis.
       skip_mean: A callback for single-device reference runs. If it is set, ``mean_gradients`` calls
-        it with the codec and the gradients, and returns the gradients unchanged.
+        it with its settings and the gradients, and returns the gradients unchanged.
       one_message: Allows two workers to use a single all-gather; ``None`` keeps the codec's default
         topology.
       cargo: The step's metrics, to be averaged in the same message as the first exchange.
       unchecked_axes: The worker axes, if the step runs under ``check_vma=False``.
+      model_paths: ``(path in the exchanged tree, path in the model)`` of every trained weight, if
+        the two differ. It is empty in a trace that only tries out how to call the chain.
     """
 
     key: jax.Array | None
@@ -119,6 +121,9 @@ class Wire:
     one_message: OneMessage | None = dataclasses.field(default=None, metadata={"static": True})
     cargo: PiggybackedMetrics | None = dataclasses.field(default=None, metadata={"static": True})
     unchecked_axes: tuple[str, ...] = dataclasses.field(default=(), metadata={"static": True})
+    model_paths: tuple[tuple[str, str], ...] | None = dataclasses.field(
+        default=None, metadata={"static": True}
+    )
 
 
 def note_new_params(wire: Wire | None, updates: PyTree, params: PyTree) -> None:

@@ -9,6 +9,7 @@ import jax
 from jax.sharding import Mesh
 
 from jdml._checks import abridged
+from jdml.communicate.uncompressed import check_matches
 from jdml.custom_step.analysis import StepAnalysis
 from jdml.custom_step.arguments import FlatStep
 from jdml.custom_step.options import CALLER, JitOptions
@@ -44,6 +45,8 @@ def check_loss_options(analysis: StepAnalysis, is_first: bool) -> None:
             "jdml.grad differentiates, outside of vmap, shard_map and other gradients, but the "
             f"step has none. Use one of these two functions, or leave out {names[0]}=."
         )
+    if analysis.sites and (uncompressed := analysis.step.options.uncompressed) is not None:
+        check_matches(CALLER, uncompressed, [x for site in analysis.sites for x in site.loss.paths])
     if names and (lines := analysis.plain_gradient_lines):
         warn_once_per_job(
             f"{CALLER}: {names[0]}= does not apply to the gradient at {abridged(lines, 2)}, which "

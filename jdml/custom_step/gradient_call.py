@@ -53,10 +53,12 @@ class TracedLoss:
     Attributes:
       jaxpr: Maps ``(*params, *closed_over)`` to ``(loss, *aux)``.
       num_params: The number of leading arguments that are differentiated.
+      paths: The path of each of them within its argument of the user's loss.
     """
 
     jaxpr: ClosedJaxpr
     num_params: int
+    paths: tuple[str, ...] = ()
 
     def __repr__(self) -> str:
         return f"TracedLoss(num_params={self.num_params})"

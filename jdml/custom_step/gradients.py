@@ -23,7 +23,7 @@ from jdml.sharding.jit_leaves import (
     restore_leaves,
     set_attributes,
 )
-from jdml.sharding.paths import holds_modules
+from jdml.sharding.paths import holds_modules, leaves_with_paths
 from jdml.tracing.call import replace_leaves, trace_call
 from jdml.tracing.custom_derivatives import trace_custom_derivative
 from jdml.tracing.trace_cache import has_user_derivative
@@ -223,7 +223,8 @@ def _record_gradient(loss: _PureLoss) -> tuple[Any, PyTree] | None:
         constants = replace_leaves(jaxpr.consts, is_traced, closed_over)
         return jax.core.eval_jaxpr(jaxpr.jaxpr, constants, *params)
 
-    recorded = TracedLoss(jax.make_jaxpr(without_closure)(params, closed_over), len(params))
+    paths = tuple(path for tree in loss.params for path, _ in leaves_with_paths(tree))
+    recorded = TracedLoss(jax.make_jaxpr(without_closure)(params, closed_over), len(params), paths)
     results = gradient_p.bind(*params, *closed_over, loss=recorded)
     grads, outputs = results[: len(params)], results[len(params) :]
     return traced.rebuild(outputs), jax.tree.unflatten(structure, grads)

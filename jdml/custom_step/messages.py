@@ -82,7 +82,9 @@ def describe_program(fitted: FittedProgram) -> list[str]:
         if report and not report.is_exact:
             lines.append(f"{loss} runs on the whole batch, because {report.reason}")
         if gradient.uses_codec:
-            lines.append(f"the all-reduce over {WORKERS!r} uses {without_defaults(codec)}")
+            line = f"the all-reduce over {WORKERS!r} uses {without_defaults(codec)}"
+            exempt = abridged(gradient.uncompressed.values(), 4)
+            lines.append(f"{line}, except for {exempt}" if exempt else line)
         if gradient.exact_share >= 0.01:
             lines.append(
                 f"{gradient.exact_share:.0%} of the gradient of {loss} is also summed without the "

@@ -9,6 +9,7 @@ from jdml.communicate.codecs import Codec
 from jdml.communicate.codecs.base import Reducer
 from jdml.communicate.collectives.all_reduce import check_exchange
 from jdml.communicate.compression import keeps_errors
+from jdml.communicate.uncompressed import PathSelector, check_uncompressed
 from jdml.sharding import Rules
 from jdml.sharding.host_batches import HostBatch
 from jdml.train.step.assembly import WORKERS
@@ -26,6 +27,7 @@ class JitOptions(TrainerOptions):
     """
 
     codec: Codec | None
+    uncompressed: PathSelector | None
     workers: str | None
     argument_dims: Mapping[str, object]
     static: frozenset[int | str]
@@ -56,6 +58,12 @@ class JitOptions(TrainerOptions):
                 f"{CALLER}: this codec keeps state for each worker, which codec= cannot hold. Pass "
                 f"workers={WORKERS!r} instead, and {in_chain}."
             )
+        if self.uncompressed is not None and self.workers:
+            raise ValueError(
+                f"{CALLER}: with workers=, the optimizer does all communication. Pass "
+                "uncompressed= to mean_gradients instead."
+            )
+        check_uncompressed(CALLER, self.uncompressed, self.codec)
 
     @property
     def caller(self) -> str:

@@ -22,7 +22,8 @@ from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
 from jdml.communicate import Wire
-from jdml.communicate.exchange import exchange_mean
+from jdml.communicate.exchange import exchange_used
+from jdml.communicate.uncompressed import is_selected
 from jdml.communicate.wire import OneMessage
 from jdml.custom_step.gradient_call import TracedLoss
 from jdml.custom_step.options import JitOptions
@@ -90,6 +91,12 @@ class ShardedGradient:
         """Whether the gradients are summed through the codec."""
         return self._deferred.are_workers
 
+    @property
+    def uncompressed(self) -> dict[int, str]:
+        """The paths of the weights that the user has exempted from the codec, by position."""
+        paths = enumerate(self.task.site.loss.paths)
+        return {i: path for i, path in paths if is_selected(self._options.uncompressed, path)}
+
     def __call__(self, loss: TracedLoss, *operands: Any) -> Arrays:
         """Returns ``[*grads, loss, *aux]``. ``loss`` is the task's loss, traced on the mesh."""
         task, plan, mesh, axes = self.task, self.plan, self._mesh, self._deferred.axes
@@ -144,11 +151,12 @@ class ShardedGradient:
         specs = [remove_spec_axes(x, frozenset({WORKERS})) for x in self._specs[: len(partials)]]
         other_axes = tuple(axis for axis in mesh.axis_names if axis != WORKERS)
         spec_table = tuple((str(i), spec) for i, spec in enumerate(specs))
+        codec, exact = self._options.codec, set(map(str, self.uncompressed))
 
         def exchange(partials: Arrays, key: jax.Array) -> Arrays:
             wire = Wire(key, other_axes, spec_table, one_message=OneMessage())
             scaled = [x * mesh.shape[WORKERS] for x in partials]  # Their mean is the sum.
-            return exchange_mean(scaled, (), WORKERS, self._options.codec, None, wire)[0]
+            return exchange_used(scaled, (), WORKERS, codec, None, wire, exact)[0]
 
         # A random codec needs a key that all devices share, that changes in each step, and that a
         # resumed run reproduces. The bits of the loss provide one without any state.

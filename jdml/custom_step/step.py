@@ -15,6 +15,7 @@ from jdml._checks import refuse
 from jdml._internals.tracing import is_outside_of_traces
 from jdml._typing import PyTree
 from jdml.communicate.codecs import Codec
+from jdml.communicate.uncompressed import PathSelector
 from jdml.custom_step import checks, messages
 from jdml.custom_step.arguments import flatten_call
 from jdml.custom_step.consensus import WorkerConsensus
@@ -54,6 +55,7 @@ def jit(
     donate_argnames: str | Sequence[str] = (),
     compiler_options: dict[str, Any] | None = None,
     console: Console | None = None,
+    uncompressed: PathSelector | None = None,
     **unknown: Never,
 ) -> Any:
     """Compiles a single-device step for all devices, within their memory and with the same result.
@@ -102,6 +104,9 @@ def jit(
         are in memory together. Arrays that the step does not update stay valid.
       compiler_options: XLA options, which override the Trainer's defaults.
       console: Prints the plan; ``rich.console.Console(quiet=True)`` prints nothing.
+      uncompressed: The weights whose gradients are summed exactly despite ``codec``: a regular
+        expression that is searched for in each path within the differentiated argument, such as
+        ``"^layers/0/"``, a list of them, or a function of the path.
 
     Returns:
       A :class:`CustomStep`, or without ``fun`` a decorator that returns one.
@@ -116,6 +121,7 @@ def jit(
         precision=get_dtype_name(precision),
         fuse_attention=fuse_attention,
         codec=codec,
+        uncompressed=uncompressed,
         workers=workers,
         rules=rules,
         sample_dims=0,

@@ -195,7 +195,7 @@ def _find_varying_leaves(init: MethodInit, region: WorkerRegion) -> list[bool]:
     """Flags the leaves of a method's ``(params, state)`` that it lets differ between workers."""
 
     def update(gradients: PyTree, params: PyTree, state: PyTree) -> tuple[PyTree, PyTree]:
-        extra = {"wire": Wire(jax.random.key(0)), "value": jnp.zeros(())}
+        extra = {"wire": Wire(jax.random.key(0), model_paths=()), "value": jnp.zeros(())}
         updates, state = init.method.update(gradients, state, params, **extra)
         return optax.apply_updates(params, updates), state
 

@@ -19,6 +19,7 @@ from flax import nnx
 
 from jdml._internals.errors import is_of_unbound_axis
 from jdml._typing import PyTree
+from jdml.aggregate.mean_gradients import MeanGradientsSettings
 from jdml.communicate import Wire
 from jdml.communicate.compression import Compression
 from jdml.sharding.counts import split_count
@@ -199,11 +200,11 @@ def find_mean_gradients(
     means: list[MeanGradientsCall] = []
 
     def update(params: PyTree) -> PyTree:
-        def record(codec: Compression, gradients: PyTree) -> None:
+        def record(settings: MeanGradientsSettings, gradients: PyTree) -> None:
             input_ids, received_ids = (
                 set(map(id, jax.tree.leaves(x))) for x in (params, gradients)
             )
-            means.append(MeanGradientsCall(codec, is_first=received_ids <= input_ids))
+            means.append(MeanGradientsCall(settings.codec, is_first=received_ids <= input_ids))
 
         keywords = optimizer.keywords(_single_device_wire(jax.random.key(0), record), jnp.zeros(()))
         return optimizer.tx.update(params, optimizer.tx.init(params), params, **keywords)

@@ -83,7 +83,7 @@ class OptimizerCall:
         Raises:
           UnstableStateError: a chain without workers changes the types of its state.
         """
-        wire = Wire(jax.random.key(0), has_workers=has_workers)
+        wire = _make_trial_wire(has_workers)
         state, keywords = strip_weak_type(self.tx.init(params)), self.keywords(wire, jnp.zeros(()))
         updates, new_state = self.tx.update(gradients, state, params, **keywords)
         if not has_workers:  # the step checks the state of workers
@@ -105,7 +105,7 @@ class OptimizerCall:
 
         def trace(gradients: PyTree, params: PyTree) -> ClosedJaxpr:
             def update(loss: jax.Array) -> PyTree:
-                keywords = self.keywords(Wire(jax.random.key(0), has_workers=True), loss)
+                keywords = self.keywords(_make_trial_wire(has_workers=True), loss)
                 state = strip_weak_type(self.tx.init(params))
                 return self.tx.update(gradients, state, params, **keywords)
 
@@ -155,6 +155,14 @@ class OptimizerCall:
             return jax.tree.map_with_path(get_update, params), _prefix_state(root, view, state)
 
         return optax.GradientTransformationExtraArgs(init, update)
+
+
+def _make_trial_wire(has_workers: bool) -> Wire:
+    """Returns a wire under which ``uncompressed=`` selects nothing.
+
+    That argument always refers to full paths, so it must not influence the choice of a path style.
+    """
+    return Wire(jax.random.key(0), has_workers=has_workers, model_paths=())
 
 
 def _trace_on_worker(
@@ -301,6 +309,7 @@ def _strip_wire_prefix(root: Any, wire: Wire) -> Wire:
     return dataclasses.replace(
         wire,
         specs=tuple((path.removeprefix(prefix), spec) for path, spec in wire.specs),
+        model_paths=tuple((path.removeprefix(prefix), path) for path, _ in wire.specs),
         ignored=frozenset(path.removeprefix(prefix) for path in wire.ignored),
         probes=wire.probes and {path.removeprefix(prefix): x for path, x in wire.probes.items()},
     )

@@ -117,6 +117,21 @@ def test_decoders(changes):
     compare(inside.params, after.params)
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("codec", [int8(), error_feedback(int8())], ids=["int8", "feedback"])
+def test_uncompressed_weights_are_found_by_their_paths_in_the_model(codec):
+    loss_fn, params = problem = own_loss("one stack"), own_params()
+    halves = jax.tree.map(lambda x: x.reshape(2, 4, -1), BATCH)
+    exact = jax.grad(lambda p: jax.vmap(lambda x: loss_fn(p, x, None)[0])(halves).mean())(params)
+    exchange = mean_gradients("data", codec, uncompressed="^(first|shift)$")
+    means = state_after(1, optax.trace(0.0), exchange, True, problem).opt_state[1].trace
+    norm = np.linalg.norm
+    assert [x for x, y in exact.items() if norm(means[x] - y) < 1e-5 * norm(y)] == [
+        "first",
+        "shift",
+    ]
+
+
 def own_params(num_layers=3, width=32):
     shapes = {"table": (32, width), "shift": (width,), "gates": (num_layers, width)}
     shapes |= dict.fromkeys(("first", "second"), (num_layers, width, width))

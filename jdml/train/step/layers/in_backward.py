@@ -18,9 +18,10 @@ Scanned parameters that the loss uses more than once are exchanged after the bac
 warning. A loss that does not call ``scan_layers`` raises ``ValueError``.
 """
 
+import dataclasses
 import functools
 import sys
-from collections import Counter
+from collections import Counter, OrderedDict
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
@@ -37,6 +38,7 @@ from jdml.runtime.warn import warn_once_per_job
 from jdml.sharding.auto.step import UPDATE_SCOPE
 from jdml.sharding.divisibility import entry_to_axes
 from jdml.sharding.layer_scan import LayerFn, override_scan, plain_scan
+from jdml.sharding.paths import leaves_with_paths
 from jdml.sharding.platforms import platform
 from jdml.train.state import TrainState
 from jdml.train.step.config import StepConfig
@@ -388,10 +390,13 @@ class _BackwardPass:
             }
             means = {n: (g + leftover.get(n, 0)).astype(g.dtype) for n, g in gradients.items()}
             return means, {n: jnp.zeros_like(state[n]) for n in positions}
-        before = MeanGradientsState(tuple(state[n] for n in positions))
-        means, after = self._exchange.update(tuple(gradients.values()), before, None, wire=wire)
-        residuals = dict(zip(positions, after.residual, strict=True))
-        return dict(zip(gradients, means, strict=True)), residuals
+        # The leaves are keyed by their positions, which the wire translates to the model's paths.
+        paths = tuple((str(n), path) for path, n in leaves_with_paths(self._gradients))
+        wire = dataclasses.replace(wire, model_paths=paths)
+        residuals = OrderedDict(zip(gradients, (state[n] for n in positions), strict=False))
+        before = MeanGradientsState(residuals or ())
+        means, after = self._exchange.update(OrderedDict(gradients), before, None, wire=wire)
+        return dict(means), dict(zip(positions, jax.tree.leaves(after.residual), strict=True))
 
 
 def _fill_tree(positions: PyTree, leaves: IndexedLeaves) -> PyTree:
