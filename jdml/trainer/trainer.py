@@ -50,6 +50,7 @@ from jdml.trainer.explain import Report, explain, plot_losses
 from jdml.trainer.fit import stopped
 from jdml.trainer.fit.epochs import compute_run_length
 from jdml.trainer.fit.fit_run import FitRun
+from jdml.trainer.fit.input_scales import warn_about_input_scales
 from jdml.trainer.fit.request import FitRequest
 from jdml.trainer.options import MeshSizes, OptimizerPaths, TrainerOptions, get_dtype_name
 from jdml.trainer.plan_messages import describe_layout
@@ -353,12 +354,18 @@ class Trainer:
 
         Returns:
           The run's result: ``rows`` is its log, and ``finished`` is False after a signal.
+
+        Warns:
+          UserWarning: the first batch's columns differ so much in scale that the codec of
+            ``mean_gradients`` loses gradients. :meth:`verify` finds other harm by a codec too.
         """
         self._state.check_not_fitting("fit")
         arguments.check_fit_arguments(options, validation, on_evaluation, patience, island)
         folder = absolute(arguments.as_folder("fit", folder))
         stopped.exit_if_other_run_stopped(folder, self._log)
-        data = self._reader.for_fit(batches)
+        data = self._reader.for_fit(
+            batches, lambda first: warn_about_input_scales(self._state.planner.current, first)
+        )
         length = compute_run_length(batches, num_steps, epochs, steps_per_epoch, self._log)
         options.setdefault("console", self._console)
         # After restore(other, step=N), the new folder inherits the settings of that other run.
@@ -632,8 +639,10 @@ class Trainer:
         ``jax.grad``, with your optimizer. The loss, the metrics, the gradients, the model's new
         state and the updated weights are compared, and the result says what could not be. For a
         model that fits no single device, plain ``jax.jit`` runs the reference on sharded weights.
-        The error of ``fsdp_codec``, ``stage_codec`` or a codec in ``mean_gradients`` is measured
-        separately and does not fail the check. Other distributed methods' updates are not compared.
+        The error of ``fsdp_codec`` or ``stage_codec`` is measured separately and does not fail the
+        check. A codec in ``mean_gradients`` fails it if it changes a gradient far more than it
+        changes random ones, or rounds many of its entries to nothing. The message then shows how to
+        exempt those weights. Other distributed methods' updates are not compared.
 
         Both optimizers get the step's gradients, because Adam turns the rounding of a gradient near
         zero into a whole step. Per-worker losses that draw random numbers are compared with the
@@ -643,14 +652,16 @@ class Trainer:
         Args:
           batch: A batch as for :meth:`step`; it may have fewer examples.
           tolerance: The relative error that counts as rounding. By default it is measured for each
-            array, by running the reference again with weights that differ in their last bits.
+            array, by running the reference again with weights that differ in their last bits. It
+            also raises a codec's limits to at least this value.
 
         Returns:
           A result that is true if the step equals the reference. It is false if something differs,
-          and also if rounding hides the answer; ``undecided`` then names the arrays.
+          if rounding hides the answer (``undecided`` names the arrays), or if the codec harms
+          gradients (``harmed`` names the weights).
 
         Warns:
-          UserWarning: something differs, or rounding hides the answer; the message says which.
+          UserWarning: the result is false; the message says why.
         """
         check_number("verify", "tolerance", tolerance, above=0, optional=True)
         if self._state.task.has_custom_pipeline:

@@ -529,11 +529,13 @@ class _OneTimeChecks:
     has_seen_call: bool = False
 
 
-def make_gradient_reporting_step(step: TrainStep) -> tuple[Init, TrainStep]:
-    """Rebuilds a step so that its metrics include the mean gradients.
+def make_gradient_reporting_step(
+    step: TrainStep, kind: type[GradientReportingProgram] = GradientReportingProgram
+) -> tuple[Init, TrainStep]:
+    """Rebuilds a step with a program of this ``kind``, whose metrics include the mean gradients.
 
     The step must use neither privacy nor ``in_backward``.
     """
-    program = GradientReportingProgram(step._config)
+    program = kind(step._config)
     reporting = TrainStep(program, 1, step.compiler_options.passed)
     return Init(program, reporting), reporting

@@ -8,12 +8,14 @@ is large but the tolerance is even larger.
 import dataclasses
 import math
 import statistics
+from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
 
 from jdml._checks import abridged
+from jdml.communicate.uncompressed import format_argument
 from jdml.runtime.printable import for_print
 from jdml.sharding.host_arrays import is_key
 
@@ -58,11 +60,37 @@ class StepOutcome(NamedTuple):
         return self.gradients | self.non_gradients()
 
 
+class ExchangeError(NamedTuple):
+    """What the codec of ``mean_gradients`` does to the gradient of one weight.
+
+    Attributes:
+      error: The norm of the error over that of the exact mean.
+      lost: The share of the nonzero entries whose error is as large as they are.
+      max_error, max_lost: The largest values of the two that are normal for this codec.
+    """
+
+    error: float
+    lost: float
+    max_error: float
+    max_lost: float
+
+    @property
+    def is_harmful(self) -> bool:
+        """Whether the error or the share of lost entries exceeds its limit."""
+        return self.error > self.max_error or self.lost > self.max_lost
+
+    def __str__(self) -> str:
+        if self.error > self.max_error:
+            return f"is off by {self.error:.0%} (limit {self.max_error:.0%})"
+        return f"loses {self.lost:.0%} of its entries (limit {self.max_lost:.0%})"
+
+
 @dataclasses.dataclass(frozen=True)
 class Verification:
     """The result of :meth:`jdml.Trainer.verify`; it is true if the step is shown to be equal.
 
-    It is false if something differs, and also if rounding hides the answer; see ``undecided``.
+    It is false if something differs, if rounding hides the answer (see ``undecided``), and if the
+    codec of ``mean_gradients`` harms a gradient (see ``harmed``).
 
     Attributes:
       reference: Where the user's program has run.
@@ -82,6 +110,10 @@ class Verification:
       remedy: How to verify with less rounding.
       update_errors: With a codec in ``mean_gradients``, the relative error of each weight's update
         against that of the same optimizer without it. These errors do not fail the check.
+      exchange_errors: For each weight that goes through that codec, the relative ``error`` of its
+        mean gradient and the share of its entries that are ``lost``. A value above its limit,
+        ``max_error`` or ``max_lost``, is set to zero if it proves harmless.
+      uncompressed: The weights that ``uncompressed=`` already exempts from that codec.
     """
 
     reference: str
@@ -98,6 +130,15 @@ class Verification:
     undecided: tuple[str, ...] = ()
     remedy: str = "verify the model with a higher precision"
     update_errors: dict[str, float] = dataclasses.field(default_factory=dict)
+    exchange_errors: dict[str, ExchangeError] = dataclasses.field(default_factory=dict)
+    uncompressed: tuple[str, ...] = ()
+
+    @property
+    def harmed(self) -> list[str]:
+        """The weights whose gradients the codec changes far more than usual, the worst first."""
+        errors = self.exchange_errors
+        harmed = [path for path, x in errors.items() if x.is_harmful]
+        return sorted(harmed, key=lambda path: -max(errors[path].error, errors[path].lost))
 
     @property
     def differing(self) -> list[str]:
@@ -125,14 +166,25 @@ class Verification:
         return not (is_close or is_measured) or bool(self.differing or self.others_differing)
 
     def __bool__(self) -> bool:
-        return not self._differs() and not self.undecided
+        return not self._differs() and not self.undecided and not self.harmed
 
     def __str__(self) -> str:
         if self._differs():
             parts = self._describe_differences()
+        elif self.undecided:
+            parts = self._describe_undecided()
         else:
-            parts = self._describe_undecided() if self.undecided else self._describe_equal()
+            parts = [] if self.harmed else self._describe_equal()
+        parts += self._describe_harm() if self.harmed else []
         return for_print("; ".join([*parts, *(f"not compared: {x}" for x in self.not_compared)]))
+
+    def _describe_harm(self) -> list[str]:
+        errors, harmed = self.exchange_errors, self.harmed
+        named = abridged([f"{path} {errors[path]}" for path in harmed], 8)
+        return [
+            f"the workers' codec harms {len(harmed)} of {len(self.errors)} gradients: {named}",
+            advise_on_harm([*self.uncompressed, *harmed]),
+        ]
 
     def _describe_undecided(self) -> list[str]:
         errors = self.errors | self.other_errors
@@ -183,6 +235,11 @@ class Verification:
             line + abridged(named, 8),
             *([f"different: {abridged(others, 8)}"] if others else []),
         ]
+
+
+def advise_on_harm(paths: Sequence[str]) -> str:
+    """Returns the remedies for a harmful codec; ``paths`` are all the weights to exempt."""
+    return f"standardize the inputs, or pass {format_argument(paths)} to mean_gradients"
 
 
 def find_undecided(errors: dict[str, float], tolerances: dict[str, float]) -> tuple[str, ...]:

@@ -6,13 +6,17 @@
 3. Run the reference (:mod:`.reference`) from the same inputs, and compute relative errors.
 4. If an error is large, *probe* whether rounding explains it, by rerunning the reference with
    slightly perturbed weights (:mod:`.rounding`).
+5. If the workers compress their gradients, check that the codec's error is of its usual size
+   (:mod:`.exchange_errors` and :mod:`.harmful_errors`).
 
 A ``Task`` holds the loss, the optimizer, the batch shapes and the options from which a step is
 built. *Workers* are data-parallel replicas, and a *codec* compresses what devices send.
 """
 
+import contextlib
 import dataclasses
 import functools
+import logging
 import warnings
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
@@ -30,7 +34,7 @@ from jdml.runtime.wording import format_bytes
 from jdml.sharding import describe
 from jdml.sharding.divisibility import count_shards
 from jdml.sharding.explicit import convert_axis_types
-from jdml.sharding.host_arrays import is_key, to_host
+from jdml.sharding.host_arrays import is_key, put_local_shards, to_host
 from jdml.sharding.paths import leaves_with_paths
 from jdml.sharding.platforms import first_device, platform
 from jdml.sharding.samples import resolve_sample_dims
@@ -43,6 +47,8 @@ from jdml.train.step.compiled import make_gradient_reporting_step
 from jdml.train.step.consensus import mean_over_dim_0
 from jdml.train.step.program import GradientReportingProgram, make_step_keys
 from jdml.trainer.compilation.step import BuiltStep, build_step
+from jdml.trainer.debug.exchange_errors import ExchangeCheck, WorkerGradientsProgram
+from jdml.trainer.debug.harmful_errors import HarmFilter
 from jdml.trainer.debug.reference import (
     MeanGradientsCall,
     ReferenceInputs,
@@ -121,13 +127,14 @@ def _compare(
     """Runs one comparison; returns None if the reference needs more than ``free`` bytes."""
     layout, reference, not_compared, batch, has_exact_update = scope
     planned = state.planner.step_for(batch)
+    exchange = ExchangeCheck(planned, tolerance)
     if reference.optimizer is None:
         planned = build_step(_without_update(planned.task), planned.plan)
     # The verdict uses a step without FSDP or pipeline codecs. If the real step has one, it runs
     # too, and its gradient errors are reported separately.
     exact = _without_codecs(planned)
     run = functools.partial(_run_step, state, batch, layout, reference.optimizer is not None)
-    start, actual = run(exact)
+    start, actual = run(exact, exchange)
     compressed = None if exact is planned else run(planned)[1]
     with jax.set_mesh(None):
         compiled, size = layout.compile(reference, start)
@@ -144,6 +151,8 @@ def _compare(
         undecided: tuple[str, ...] = ()
         if tolerance is None and measured.are_exceeded:
             undecided = comparison.widen_tolerances(measured, epsilon, find_angle_weights(task))
+        if exchange.suspects:
+            comparison.drop_harmless_errors(exchange, reference.sample_dims, epsilon, task)
         num_workers = reference.num_workers or 1
         return Verification(
             f"{num_workers} workers of one device each" if num_workers > 1 else layout.name,
@@ -161,6 +170,8 @@ def _compare(
             num_zeros=int(_count_zeros(comparison.expected.gradients)),
             undecided=undecided,
             remedy=suggest_higher_precision(task, backend),
+            exchange_errors=exchange.errors,
+            uncompressed=tuple(path for x in exchange.means for path in x.uncompressed),
         )
 
 
@@ -216,6 +227,20 @@ class _ReferenceComparison:
             if not tolerances.are_exceeded and not undecided:
                 break
         return undecided
+
+    def drop_harmless_errors(
+        self, exchange: ExchangeCheck, sample_dims: PyTree, epsilon: float, task: Task
+    ) -> None:
+        """Sets those of a codec's large errors to zero, in place, that do not harm training."""
+        start, expected = self._start, self.expected
+        probe = functools.partial(
+            perturb, start.params, epsilon, unrounded=find_angle_weights(task)
+        )
+        harm = HarmFilter(self._reference, start, expected, sample_dims, probe, exchange.suspects)
+        for path, entries in exchange.suspects.items():
+            place = functools.partial(put_local_shards, sharding=expected.gradients[path].sharding)
+            placed = jax.tree.map(place, entries)
+            exchange.errors[path] = harm.apply(path, exchange.errors[path], placed)
 
     def _distances(self, actual: StepOutcome) -> dict[str, ArrayDistance]:
         return jax.tree.map(float, to_host(compute_distances(actual, self.expected)))
@@ -377,14 +402,23 @@ def _without_codecs(planned: BuiltStep) -> BuiltStep:
 
 
 def _run_step(
-    state: TrainerState, batch: PyTree, layout: ReferenceLayout, updates: bool, planned: BuiltStep
+    state: TrainerState,
+    batch: PyTree,
+    layout: ReferenceLayout,
+    updates: bool,
+    planned: BuiltStep,
+    exchange: ExchangeCheck | None = None,
 ) -> tuple[ReferenceInputs, StepOutcome]:
     """Runs one step on a copy of the state; ``updates`` selects whether weights are compared.
 
     Returns the inputs for the reference and the step's outcome, both on the reference's devices.
+    ``exchange`` is given the workers' gradients to measure.
     """
     loss, (params, model_state) = state.task.model_loss, state.weights()
-    init_state, step = make_gradient_reporting_step(planned.step)
+    exchange = exchange if exchange is not None and exchange.means else None
+    init_state, step = make_gradient_reporting_step(
+        planned.step, GradientReportingProgram if exchange is None else WorkerGradientsProgram
+    )
     # Reuse the current optimizer state only if there is one and the updates are compared.
     live = state.held.live().read() if isinstance(state.held, HeldTrainState) else None
     opt_state = live.opt_state if live is not None and updates else None
@@ -405,6 +439,8 @@ def _run_step(
     # Recreate the random keys that the step used, so that the reference draws the same numbers.
     keys, update_key = _step_keys(TrainState(new.step - 1, (), (), (), new.key), num_workers)
     new_params, new_state = step.consensus(new)
+    if exchange is not None:
+        exchange.measure(metrics.pop(WorkerGradientsProgram.WORKERS_KEY), update_key)
 
     def place(tree: PyTree) -> PyTree:
         with jax.set_mesh(None):
@@ -453,13 +489,30 @@ def _take_step(
             if reduced_scale is not None:
                 state = state._replace(opt_state=state.opt_state._replace(loss_scale=reduced_scale))
             scale = float(state.opt_state.loss_scale)
-        with warnings.catch_warnings():
-            # The real step gives its own warnings, and here the comparison shows what they mean.
-            warnings.simplefilter("ignore", UserWarning)
+        with _without_warnings():
             state, metrics = jax.block_until_ready(step(step.stacked(state), batch))
         # The step lowers the scale after an overflow. The next attempt starts from that scale.
         if not has_scale or float(reduced_scale := state.opt_state.loss_scale) >= scale:
             return step.unstacked(state), metrics, scale
+
+
+@contextlib.contextmanager
+def _without_warnings() -> Iterator[None]:
+    """Silences the step that ``verify`` runs.
+
+    The real step gives its own warnings. This one would also report the traffic of the gradients
+    that it returns.
+    """
+
+    def drop(_: logging.LogRecord) -> bool:
+        return False
+
+    (log := logging.getLogger("jdml.train")).addFilter(drop)
+    try:
+        with warnings.catch_warnings(action="ignore", category=UserWarning):
+            yield
+    finally:
+        log.removeFilter(drop)
 
 
 _all_finite = jax.jit(all_finite)
