@@ -85,7 +85,8 @@ def spread_term(x: jax.Array, z: jax.Array, z_old: jax.Array) -> jax.Array:
 def choose_penalty(
     state: ChosenPenaltyState,
     rho: jax.Array,
-    measured: jax.Array,
+    rate_sums: jax.Array,
+    spread: jax.Array,
     moved: jax.Array,
     every: int,
     num_workers: int,
@@ -95,17 +96,18 @@ def choose_penalty(
     Args:
       state: The state after the previous round.
       rho: The current penalty; 0 until the inner optimizer has made a nonzero update.
-      measured: f32 ``[4]``, the sums of :func:`rate_terms` and :func:`spread_term` over all
-        parameters and workers.
+      rate_sums: f32 ``[3]``, the sums of :func:`rate_terms` over all parameters and workers.
+      spread: The same sum of :func:`spread_term`.
       moved: ``√K |z - z_old|``.
       every: H, the number of steps per round.
       num_workers: K, the number of workers.
     """
     # A step that the inner optimizer has skipped can have gradients that are not finite.
-    measured = jnp.where(jnp.isfinite(measured).all(), measured, 0)
+    is_finite = jnp.isfinite(rate_sums).all() & jnp.isfinite(spread)
+    rate_sums, spread = jnp.where(is_finite, rate_sums, 0), jnp.where(is_finite, spread, 0)
     # With momentum a single gradient can be near 0 while the update is not. The sums therefore
     # remember about ten steps, and at least two rounds.
-    sizes = max(0.5, 0.9**every) * state.sizes + measured[:3]
+    sizes = max(0.5, 0.9**every) * state.sizes + rate_sums
     updates, gradients, descent = sizes
     cosine = jnp.maximum(descent / gradients, MOST_CORRECTION**-0.5)
     # Solve ρ H η = PULL for ρ, with η = updates / (gradients cosine²).
@@ -118,7 +120,7 @@ def choose_penalty(
 
     # Under independent noise, the distance of the workers from their mean is about √K times the
     # movement of the mean.
-    apart, limit = jnp.sqrt(measured[3]), APART * math.sqrt(num_workers) * moved
+    apart, limit = jnp.sqrt(spread), APART * math.sqrt(num_workers) * moved
     change = jnp.where(apart > limit, 2.0, jnp.where(apart <= limit / 2, 0.5, 1.0))
     # The upper limit is the largest power of 2 that is at most H.
     factor = jnp.clip(state.factor * change, 1, 2 ** (every.bit_length() - 1))

@@ -127,7 +127,7 @@ def consensus_admm(
 
     State kept: the parameters, dual and inner state per worker; z, shared. 2 more copies of the
     parameters than the inner optimizer alone, 3 with error feedback. To choose ``rho``, the
-    last step of a round holds two more temporary copies after its backward pass.
+    last step of a round holds up to two more temporary copies after its backward pass.
 
     Raises:
       ValueError: an argument is out of range, or ``codec`` or ``topology`` is invalid.
@@ -216,7 +216,14 @@ def consensus_admm(
     ) -> ConsensusADMMState:
         """Ends a round: updates z, then the dual, then the residual metrics and rho."""
         num_workers = jax.lax.axis_size(axis)
-        relaxed = x = local.x
+        x = local.x
+        if state.chosen is not None:
+            # On GPUs, a kernel that also computed these sums could not update x in place.
+            local = jax.lax.optimization_barrier(local)
+            rate_sums = sum_terms(rate_terms, 3, local.moves, local.gradients)
+            # This barrier frees the gradients and the updates before the exchange needs memory.
+            x, rate_sums = jax.lax.optimization_barrier((local.x, rate_sums))
+        relaxed = x
         if over_relaxation != 1:
             relaxed = jax.tree.map(functools.partial(_relax, over_relaxation), x, state.z)
         # The distance to z decreases during training, and so does a codec's error on it. The order
@@ -241,7 +248,7 @@ def consensus_admm(
         if state.chosen is None:
             sums = sum_terms(residual_terms, 3, x, z, dual)
         else:
-            sums = sum_terms(_all_terms, 7, x, z, dual, state.z, local.moves, local.gradients)
+            sums = jnp.append(sum_terms(_residual_and_spread, 4, x, z, dual, state.z), rate_sums)
         totals = sum_over_workers(sums, axis)
         metrics, norms = compute_residuals(
             totals[:3], z, state.z, state.rho, axis, absolute_tolerance, relative_tolerance
@@ -260,7 +267,7 @@ def consensus_admm(
         if chosen is not None:
             z_change = norms[1]
             new_rho, chosen = choose_penalty(
-                chosen, state.rho, totals[3:], z_change, int(every), num_workers
+                chosen, state.rho, totals[4:], totals[3], z_change, int(every), num_workers
             )
             # Rescale the old dual to preserve rho * u. This round's increment uses the new rho,
             # because the old rho is far too large if the learning rate has jumped.
@@ -340,13 +347,8 @@ def _relax(factor: float, x: jax.Array, z: jax.Array) -> jax.Array:
     return jnp.where(x == z, x, factor * x + (1 - factor) * z)
 
 
-def _all_terms(
-    x: jax.Array,
-    z: jax.Array,
-    dual: jax.Array,
-    z_old: jax.Array,
-    update: jax.Array,
-    gradient: jax.Array,
+def _residual_and_spread(
+    x: jax.Array, z: jax.Array, dual: jax.Array, z_old: jax.Array
 ) -> tuple[jax.Array, ...]:
-    """The terms of the residuals, followed by those of ``choose_penalty``."""
-    return *residual_terms(x, z, dual), *rate_terms(update, gradient), spread_term(x, z, z_old)
+    """The terms of the residuals and of the workers' spread, which share one pass over a leaf."""
+    return *residual_terms(x, z, dual), spread_term(x, z, z_old)
