@@ -1,10 +1,11 @@
 """The validation loss of ``consensus_admm`` with its defaults, compared with local SGD.
 
-    python -m benchmarks.admm_quality [--models MLP] [--workers 2] [--seeds 0]
+    python -m benchmarks.admm_quality [--models MLP] [--optimizers AdamW] [--workers 2] [--seeds 0]
 
 Both methods get the same first weights, batches, inner optimizer and period. The workers are
 simulated by ``jax.vmap`` on one device. Seed 0 has served to choose the constants of the penalty.
-It needs Debian's package ``dataset-fashion-mnist``.
+The classifiers need Debian's package ``dataset-fashion-mnist``. The model ``noise-free`` learns the
+outputs of a smaller network, so its loss falls towards 0, and any delay shows as a large ratio.
 """
 
 import dataclasses
@@ -21,7 +22,7 @@ import tyro
 from flax import linen as nn
 from rich.table import Table
 
-from benchmarks.admm_quality.models import MODELS
+from benchmarks.admm_quality.models import MODELS, NOISE_FREE, Regressor
 from benchmarks.harness.machine import console_of_tables, machine
 from benchmarks.time_to_loss.images import _read
 from benchmarks.time_to_loss.task import Batch
@@ -31,8 +32,16 @@ OPTIMIZERS = {
     "SGD": (optax.sgd, 0.2),
     "SGD, momentum": (functools.partial(optax.sgd, momentum=0.9), 0.05),
     "AdamW": (optax.adamw, 0.01),
+    "Adafactor": (optax.adafactor, 0.03),
+    "schedule-free": (
+        lambda rate: optax.contrib.schedule_free(optax.adamw(rate, b1=0), rate),
+        0.02,
+    ),
 }
-"""Each with its peak learning rate."""
+"""Each with its peak learning rate.
+
+Schedule-free AdamW is evaluated at the weights that it trains, which a ``Trainer`` returns.
+"""
 
 
 @dataclasses.dataclass(frozen=True)
@@ -41,12 +50,15 @@ class Options:
 
     data: Path = Path("/usr/share/datasets/fashion-mnist")
     models: tuple[str, ...] = tuple(MODELS)
+    optimizers: tuple[str, ...] = tuple(OPTIMIZERS)
     workers: tuple[int, ...] = (2, 8)
     seeds: tuple[int, ...] = (1, 2)
     steps: int = 480
     period: int = 8
     batch: int = 16
-    """Images per worker and step."""
+    """Samples per worker and step."""
+    over_relaxation: float = 1.0
+    """That of ``consensus_admm``."""
 
 
 class Case(NamedTuple):
@@ -70,8 +82,15 @@ def read(folder: Path, part: str, count: int | None = None) -> Batch:
     return (small - 73) / 90, labels.astype(np.int32)
 
 
+def draw_noise_free() -> tuple[Batch, Batch]:
+    """Training and validation data: normal inputs, and the outputs of a fixed random network."""
+    inputs, teacher = np.random.default_rng(0).standard_normal((20480, 8), np.float32), Regressor(4)
+    targets = np.asarray(teacher.apply(teacher.init(jax.random.key(100), inputs[:1]), inputs))
+    return (inputs[4096:], targets[4096:]), (inputs[:4096], targets[:4096])
+
+
 def draw_rows(options: Options, labels: np.ndarray, workers: int, case: Case, seed: int) -> Any:
-    """``[workers, steps, batch]``: each worker draws from its own part of the images."""
+    """``[workers, steps, batch]``: each worker draws from its own part of the samples."""
     random = np.random.default_rng(seed)
     order = np.argsort(labels, kind="stable") if case.by_class else random.permutation(len(labels))
     parts = np.array_split(order, workers)
@@ -79,9 +98,9 @@ def draw_rows(options: Options, labels: np.ndarray, workers: int, case: Case, se
 
 
 @functools.partial(jax.jit, static_argnums=0)
-def first_weights(model: nn.Module, seed: int) -> Any:
+def first_weights(model: nn.Module, seed: int, inputs: jax.Array) -> Any:
     """Flax's initialization."""
-    return model.init(jax.random.key(seed), jnp.zeros((1, 14, 14)))
+    return model.init(jax.random.key(seed), inputs[:1])
 
 
 @functools.partial(jax.jit, static_argnums=(0, 1, 2, 3))
@@ -102,12 +121,16 @@ def final_loss(
         later = jnp.where(decays, (options.steps - step) / (options.steps - warmup), 1 / 4)
         return peak * jnp.minimum(step / warmup, later)
 
-    def loss(params: Any, images: jax.Array, labels: jax.Array) -> jax.Array:
-        logits = model.apply(params, images)
-        return optax.softmax_cross_entropy_with_integer_labels(logits, labels).mean()
+    def loss(params: Any, inputs: jax.Array, labels: jax.Array) -> jax.Array:
+        outputs = model.apply(params, inputs)
+        if isinstance(model, Regressor):
+            return optax.l2_loss(outputs, labels).mean()
+        return optax.softmax_cross_entropy_with_integer_labels(outputs, labels).mean()
 
     if is_admm:
-        tx = consensus_admm(make(rate), "data", every=options.period)
+        tx = consensus_admm(
+            make(rate), "data", every=options.period, over_relaxation=options.over_relaxation
+        )
     else:
         tx = optax.chain(make(rate), average_params("data", every=options.period))
 
@@ -128,22 +151,30 @@ def main(options: Options) -> None:
     """Prints the table."""
     if options.steps % options.period or options.steps < 20:
         raise SystemExit("--steps must be a multiple of --period, and at least 20.")
-    data = read(options.data, "train"), read(options.data, "t10k", 4096)
-    labels, data = data[0][1], jax.device_put(data)
+
+    @functools.cache
+    def get_data(is_noise_free: bool) -> tuple[Batch, Batch]:
+        if is_noise_free:
+            return jax.device_put(draw_noise_free())
+        return jax.device_put((read(options.data, "train"), read(options.data, "t10k", 4096)))
+
     caption = "local SGD's loss, and what ADMM adds to it: the mean of the seeds (the worst seed)"
     table = Table("model", "optimizer", "workers", *CASES, caption=caption)
     console = console_of_tables()
-    for name, optimizer, workers in itertools.product(options.models, OPTIMIZERS, options.workers):
+    runs = itertools.product(options.models, options.optimizers, options.workers)
+    for name, optimizer, workers in runs:
+        data = get_data(name == NOISE_FREE)
+        inputs, labels = data[0][0], np.asarray(data[0][1])
         run, cells = functools.partial(final_loss, options, MODELS[name], optimizer), []
         for case in CASES.values():
             losses = []
             for seed in options.seeds:
                 rows = draw_rows(options, labels, workers, case, seed)
-                first = first_weights(MODELS[name], seed)
+                first = first_weights(MODELS[name], seed, inputs)
                 losses.append([run(x, data, rows, case.decays, first) for x in (False, True)])
             local, admm = np.array(losses).T
             more, worst = admm.mean() / local.mean() - 1, (admm / local).max() - 1
-            cells.append(f"{local.mean():.3f} {more:+.1%} ({worst:+.1%})")
+            cells.append(f"{local.mean():.3g} {more:+.1%} ({worst:+.1%})")
         console.print(name, optimizer, workers, *cells, sep=" | ")
         table.add_row(name, optimizer, str(workers), *cells)
     console.print(table, machine("jax"), sep="\n")

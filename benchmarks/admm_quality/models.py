@@ -1,4 +1,4 @@
-"""Three tiny classifiers of Fashion-MNIST at 14 × 14 pixels."""
+"""Three tiny classifiers of Fashion-MNIST at 14 × 14 pixels, and a network for regression."""
 
 import jax
 from flax import linen as nn
@@ -38,4 +38,15 @@ class Transformer(nn.Module):
         return nn.Dense(10)(nn.LayerNorm()(x).mean(1))
 
 
-MODELS = {"MLP": Mlp(), "CNN": Cnn(), "transformer": Transformer()}
+class Regressor(nn.Module):
+    """One hidden layer and one output."""
+
+    width: int
+
+    @nn.compact
+    def __call__(self, x: jax.Array) -> jax.Array:
+        return nn.Dense(1)(nn.tanh(nn.Dense(self.width)(x)))[:, 0]
+
+
+NOISE_FREE = "noise-free"
+MODELS = {"MLP": Mlp(), "CNN": Cnn(), "transformer": Transformer(), NOISE_FREE: Regressor(32)}

@@ -13,7 +13,8 @@ def test_both_methods_agree_in_the_first_round_which_has_no_penalty():
     images, labels = np.float32(random.normal(size=(40, 14, 14))), np.arange(40) % 10
     rows = draw_rows(options, labels, 2, CASES["unlike data"], 0)
     assert labels[rows[0]].max() < labels[rows[1]].min()
-    arguments = ((images, labels), (images, labels)), rows, True, first_weights(model, 0)
+    first = first_weights(model, 0, images)
+    arguments = ((images, labels), (images, labels)), rows, True, first
     local, admm = (final_loss(options, model, "SGD", x, *arguments) for x in (False, True))
     assert local < np.log(10)
     np.testing.assert_allclose(admm, local, rtol=1e-5)  # the means are rounded differently
