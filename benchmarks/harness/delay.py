@@ -8,6 +8,7 @@ holds for all traffic, also for connections whose ports Gloo chooses itself.
 from __future__ import annotations
 
 import contextlib
+import itertools
 import os
 import queue
 import socket
@@ -46,6 +47,19 @@ def delayed_link(workers: Sequence[LinkedWorker]) -> Iterator[Callable[[float], 
     with crew_of([command], dict(os.environ, PYTHONPATH=str(Path(__file__).parents[2]))) as relay:
         relay.ask("delay", seconds=0.0)
         yield lambda seconds: relay.ask("delay", seconds=seconds)
+
+
+def keep_windows_open(workers: Sequence[LinkedWorker]) -> None:
+    """Makes the TCP window of new connections grow to the size of their messages, and stay there.
+
+    A message then takes one trip. By default the window shrinks while a connection is idle, or with
+    BBR follows an estimate of the bandwidth, which adds several round trips at unpredictable times.
+    The settings apply only in the workers' namespaces.
+    """
+    settings = {"tcp_congestion_control": "reno", "tcp_slow_start_after_idle": "0"}
+    for worker, (name, value) in itertools.product(workers, settings.items()):
+        command = worker.command("sh", "-c", f"echo {value} > /proc/sys/net/ipv4/{name}")
+        subprocess.run(command, check=True)
 
 
 def _packet_socket(port: str) -> socket.socket:

@@ -2,8 +2,8 @@
 
     python -m benchmarks.local_steps      # needs root on Linux; with PyTorch if it is installed
 
-Each process has one core. The contenders take turns, with and without delay. A run's first round
-is not timed, so every timed round also pays for whatever the round before it has left to do.
+Each process has one core. The contenders take turns. A run's first round is not timed, so every
+timed round also pays for whatever the round before it has left to do.
 """
 
 import contextlib
@@ -15,7 +15,7 @@ from typing import Any
 import numpy as np
 from rich.table import Table
 
-from benchmarks.harness.delay import delayed_link
+from benchmarks.harness.delay import delayed_link, keep_windows_open
 from benchmarks.harness.driver import (
     contender,
     missing,
@@ -48,32 +48,35 @@ class Config(Options):
     """Runs of each contender, with and without delay."""
     contenders: tuple[str, ...] = tuple(CONTENDERS)
     """Some of local-sgd, admm, waiting and torch."""
+    open_windows: bool = True
+    """Whether TCP keeps its windows open between rounds; if not, it has this machine's settings."""
 
 
-def measure(config: Config) -> dict[str, dict[float, list[np.ndarray]]]:
-    """For each contender, delay and run: the seconds of the steps, ``[rounds, every]``.
+def measure(config: Config, delay_ms: float) -> dict[str, np.ndarray]:
+    """For each contender, the seconds of its steps, ``[repeats, rounds, every]``.
 
     A step lasts from the request for its batch to the next request, on average over the processes.
+    Each call starts new processes, because TCP adapts slowly to a delay that changes.
     """
     chosen = [CONTENDERS[x] for x in config.contenders if x != "torch" or not missing(["torch"])]
-    found: dict[str, dict[float, list[np.ndarray]]] = defaultdict(lambda: defaultdict(list))
+    found: dict[str, list[np.ndarray]] = defaultdict(list)
     with linked_workers(2) as workers, contextlib.ExitStack() as stack:
+        if config.open_windows:
+            keep_windows_open(workers)
         set_delay, crews = stack.enter_context(delayed_link(workers)), {}
+        set_delay(delay_ms / 1000)
         for program in dict.fromkeys(program for _, program, _ in chosen):
             processes = contender(f"local_steps.worker_{program}", workers, {}, pin=True)
             crews[program] = stack.enter_context(processes)
         stack.callback(set_delay, 0.0)
-        for repeat in range(config.repeats + 1):  # the first compiles
-            print(f"run {repeat} of {config.repeats}", file=sys.stderr)
-            rounds = config.rounds if repeat else 0
-            steps = (rounds + 1) * config.every + 1
+        for repeat in range(config.repeats + 1):  # the first compiles, and opens TCP's windows
+            print(f"{delay_ms:g} ms: run {repeat} of {config.repeats}", file=sys.stderr)
+            steps = (config.rounds + 1 if repeat else 1) * config.every + 1
             for name, program, options in chosen:
-                for delay in (0.0, config.delay_ms)[:: (-1) ** repeat] if repeat else (0.0,):
-                    set_delay(delay / 1000)
-                    times = crews[program].ask("train", steps=steps, every=config.every, **options)
-                    seconds = np.diff(times).mean(axis=0).reshape(-1, config.every)
-                    found[name][delay] += [seconds[1:]] if repeat else []
-    return found
+                times = crews[program].ask("train", steps=steps, every=config.every, **options)
+                seconds = np.diff(times).mean(axis=0).reshape(-1, config.every)
+                found[name] += [seconds[1:]] if repeat else []
+    return {name: np.array(runs) for name, runs in found.items()}
 
 
 @skipped_without_links()
@@ -84,8 +87,9 @@ def main(config: Config) -> None:
         raise ValueError(f"--contenders takes some of {', '.join(CONTENDERS)}, got {unknown[0]}.")
     delayed = f"with {config.delay_ms:g} ms"
     table = Table("ms", "step", delayed, "last step", delayed, "whole round", delayed)
-    for name, runs in measure(config).items():
-        seconds = np.array([runs[0.0], runs[config.delay_ms]])  # [delays, runs, rounds, every]
+    without, with_delay = measure(config, 0.0), measure(config, config.delay_ms)
+    for name in without:
+        seconds = np.array([without[name], with_delay[name]])  # [delays, runs, rounds, every]
         columns = seconds[..., :-1].mean(-1), seconds[..., -1], seconds.sum(-1)
         medians = np.median(np.mean(columns, axis=-1), axis=-1)
         table.add_row(name, *(f"{1000 * x:.0f}" for x in medians.flat))
