@@ -10,6 +10,8 @@ import optax
 from benchmarks.memory.models import Llama, LlamaShape, cross_entropy
 from benchmarks.scaling.experts import Qwen, QwenShape, balanced_cross_entropy
 from benchmarks.scaling.muon import make_muon
+from jdml.aggregate import mean_gradients
+from jdml.communicate.codecs import int8
 
 MODELS: dict[str, tuple[int, LlamaShape | QwenShape]] = {
     "8B": (32, LlamaShape()),
@@ -56,6 +58,8 @@ class Job(NamedTuple):
     @property
     def ways(self) -> tuple[str, ...]:
         """The ways to write the step. The peer of a mixture of experts is jdml's own decoder."""
+        if self.optimizer == "int8":  # This job is compared with ``adamw``.
+            return ("trainer",)
         peer = "decoder" if self.has_experts else "hand"
         return ("trainer", "jit", peer) if self.sizes else ("trainer", "jit")
 
@@ -73,7 +77,8 @@ class Job(NamedTuple):
     ) -> optax.GradientTransformation:
         """Returns the unchanged optimizer, or its hand-distributed version for a mesh."""
         update = make_muon(by_hand_on) if self.optimizer == "muon" else optax.adamw(3e-4)
-        return optax.chain(optax.clip_by_global_norm(1.0), update)
+        exchange = [mean_gradients("data", int8())] if self.optimizer == "int8" else []
+        return optax.chain(*exchange, optax.clip_by_global_norm(1.0), update)
 
 
 JOBS = {
@@ -82,6 +87,7 @@ JOBS = {
     "128k": Job("8B", 2, 2**17, {"fsdp": 2, "seq": 4}, hand_chunks=4),
     "256k": Job("8B", 1, 2**18, {"seq": 8}, hand_chunks=4),
     "adamw": Job("8B", 32, 4096, {"data": 4, "fsdp": 8}, hand_remat="dots"),
+    "int8": Job("8B", 32, 4096, {"data": 4, "fsdp": 8}, "int8"),
     "muon": Job("8B", 32, 4096, {"data": 4, "fsdp": 8}, "muon", hand_remat="dots"),
     "moe-fsdp": Job("30B-A3B", 128, 4096, {"data": 4, "fsdp": 16}),
     "moe-expert": Job("30B-A3B", 128, 4096, {"data": 4, "fsdp": 2, "expert": 8}),
