@@ -121,7 +121,7 @@ def final_loss(
         later = jnp.where(decays, (options.steps - step) / (options.steps - warmup), 1 / 4)
         return peak * jnp.minimum(step / warmup, later)
 
-    def loss(params: Any, inputs: jax.Array, labels: jax.Array) -> jax.Array:
+    def loss(params: Any, inputs: Any, labels: Any) -> jax.Array:
         outputs = model.apply(params, inputs)
         if isinstance(model, Regressor):
             return optax.l2_loss(outputs, labels).mean()

@@ -11,6 +11,7 @@ one process, so that a busy machine affects all.
 import os
 import statistics
 import time
+from typing import Any
 
 import jax
 import numpy as np
@@ -38,7 +39,11 @@ def make_trainers(inner: optax.GradientTransformation, batch: Batch) -> dict[str
         "local SGD": optax.chain(inner, average_params("data", PERIOD)),
         "ADMM": consensus_admm(inner, "data", every=PERIOD),
     }
-    options = {"mesh": {"data": 1}, "devices": jax.devices()[:1], "console": Console(quiet=True)}
+    options: dict[str, Any] = {
+        "mesh": {"data": 1},
+        "devices": jax.devices()[:1],
+        "console": Console(quiet=True),
+    }
     return {
         name: Trainer(lambda: MLP(ImageTask(), nnx.Rngs(0)), image_loss, tx, batch, **options)
         for name, tx in optimizers.items()

@@ -45,14 +45,14 @@ def find_frozen(
     through the optimizer's state, as after ``optax.freeze`` or ``optax.set_to_zero``.
     """
     jaxpr, (updates, _) = jax.make_jaxpr(update, return_shape=True)(gradients, state, params)
-    structure = jax.tree.structure(updates)
+    leaves, structure = jax.tree.flatten(updates)
     on_gradients, on_params = (
         [frozenset({"trained"})] * len(jax.tree.leaves(x)) for x in (gradients, params)
     )
     on_state = [NO_LABELS] * len(jax.tree.leaves(state))
     while True:  # A gradient may take several steps to pass through the state.
         labels = propagate_labels(jaxpr, [*on_gradients, *on_state, *on_params])
-        on_updates, on_new_state = labels[: structure.num_leaves], labels[structure.num_leaves :]
+        on_updates, on_new_state = labels[: len(leaves)], labels[len(leaves) :]
         grown = [old | new for old, new in zip(on_state, on_new_state, strict=True)]
         if grown == on_state:
             return jax.tree.unflatten(structure, [not x for x in on_updates])

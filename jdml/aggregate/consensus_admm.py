@@ -108,7 +108,7 @@ def consensus_admm(
       prox: Proximal operator of g (``prox_l1(...)``, ``prox_l2(...)``, …); ``None``: g = 0. It
         does not change the weights that ``inner`` freezes.
       over_relaxation: a, in (0, 2); 1.5 to 1.8 often saves rounds on convex problems. For
-        networks, 1.3 offsets how the penalty slows training. It does not affect the default of
+        networks, 1.3 helps if the task has no noise. It does not affect the default of
         ``rho``.
       adaptive: Whether to adapt rho. It doubles if the primal residual is over 10 times the dual
         one, and halves in the opposite case, until both are within their tolerances. The residuals

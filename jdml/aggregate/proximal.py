@@ -74,9 +74,7 @@ def prox_non_negative(mask: Mask = None) -> Proximal:
     return prox_box(0.0, math.inf, mask)
 
 
-def _on_leaves(
-    name: str, prox: Callable[[jax.Array, jax.Array], jax.Array], mask: Mask
-) -> Proximal:
+def _on_leaves(name: str, prox: Callable[[jax.Array, jax.Array], jax.Array], mask: Any) -> Proximal:
     is_function = _is_function(mask)
     flags = {} if is_function else _read_flags(True if mask is None else mask)
 
