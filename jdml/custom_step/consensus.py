@@ -9,7 +9,7 @@ from jdml.custom_step.creation import PlannedState, flatten_state
 from jdml.custom_step.options import CALLER
 from jdml.sharding.explicit import convert_axis_types
 from jdml.train.saving.conversion import apply_worker_weights
-from jdml.train.step.consensus import mean_over_dim_0
+from jdml.train.step.consensus import mean_keeping_equal_values, mean_over_dim_0
 
 
 class WorkerConsensus:
@@ -20,6 +20,7 @@ class WorkerConsensus:
         # These map a parameter's index to that of its trained value, and of the workers' weights.
         results: dict[int, int] = {}
         weights: dict[int, int] = {}
+        overridden = {indices[x] for method in state.methods for x in method.find_overridden()}
         for method in state.methods:
             results |= {indices[x]: indices[z] for x, z in method.find_results().items()}
             for weight in method.to_saved().field_paths(method.init.description.model_weight):
@@ -28,7 +29,9 @@ class WorkerConsensus:
         def average(leaves: list[jax.Array], i: int) -> jax.Array:
             x = leaves[results.get(i, i)]
             x = apply_worker_weights(x, leaves[weights[i]]) if i in weights else x
-            mean = mean_over_dim_0(x)
+            # All workers hold the same result, and the same frozen weights.
+            is_exact = i in results or i in overridden
+            mean = mean_keeping_equal_values(x) if is_exact else mean_over_dim_0(x)
             return mean if mean.dtype == leaves[i].dtype else mean.astype(leaves[i].dtype)
 
         self._shapes = [x.shape for x in planned.abstract_leaves]

@@ -14,7 +14,6 @@ from jax.sharding import PartitionSpec as P
 
 from jdml.aggregate.description import MethodInit, locate_methods, recording_inits
 from jdml.custom_step.arguments import to_abstract
-from jdml.custom_step.method_checks import check_methods
 from jdml.custom_step.options import CALLER
 from jdml.custom_step.program import ProgramSignature
 from jdml.runtime.warn import warn_once_per_job
@@ -112,11 +111,15 @@ class TracedState:
 
 
 class PlannedState(NamedTuple):
-    """The traced creation of a state, its plan, and the indices of its arrays among the leaves."""
+    """The traced creation of a state, its plan, and the indices of its arrays among the leaves.
+
+    ``overridden`` has the indices of the leaves for which the step overrides a method's result.
+    """
 
     traced: TracedState
     signature: ProgramSignature
     indices: list[int]
+    overridden: set[int]
 
     @property
     def abstract_leaves(self) -> list[jax.ShapeDtypeStruct]:
@@ -154,11 +157,10 @@ class PlannedState(NamedTuple):
     def assemble(self, leaves: Sequence[Any]) -> Any:
         """Returns what the user's function returns, with these arrays.
 
-        With workers, it also checks the methods, and describes the state for checkpoints.
+        With workers, it also describes the state for checkpoints.
         """
         leaves = restore_axis_types(leaves, self.signature.mesh.value)
         if self.signature.workers:
-            check_methods(self.signature, self.traced.methods)
             description, indices = self.describe_workers()
             named = {path: leaves[i] for path, i in indices.items()}
             register_worker_state(self.signature, description, named)
@@ -180,8 +182,14 @@ class PlannedState(NamedTuple):
             copies = [i for i in copies if self.indices[i] in trained] or copies
             return paths[copies[0]] if copies else None
 
+        def is_overridden(copies: list[int]) -> bool:
+            return any(self.indices[i] in self.overridden for i in copies)
+
         calls = zip(traced.inits, traced.methods, traced.param_indices, strict=True)
-        methods = [WorkerMethod(x, y.path, list(map(find_path, params))) for x, y, params in calls]
+        methods = [
+            WorkerMethod(x, y.path, list(map(find_path, params)), list(map(is_overridden, params)))
+            for x, y, params in calls
+        ]
         names = {str(x.argument): x.path.partition("/")[0] for x in analysis.step.infos}
         state = WorkerState(self.signature.mesh.value, WORKERS, types, methods).move(names)
         return state, {path: index_of[id(x)] for path, x in state.types.items()}

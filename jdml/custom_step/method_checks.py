@@ -1,6 +1,7 @@
 """Warns about distributed training *methods*, such as ADMM, that a custom step uses wrongly."""
 
 import functools
+import itertools
 from collections.abc import Sequence
 from typing import Any
 
@@ -25,10 +26,15 @@ _has_stubs = jax.make_user_context(False)
 """Keeps traces whose methods are stubs apart from the real ones in JAX's caches."""
 
 
-def check_methods(signature: ProgramSignature, initialized: Sequence[PlacedMethod]) -> None:
-    """Checks the methods of a step with workers, given those that ``create`` has initialized."""
+def check_methods(signature: ProgramSignature, initialized: Sequence[PlacedMethod]) -> set[int]:
+    """Checks the methods of a step with workers, given those that ``create`` has initialized.
+
+    Returns:
+      The indices of the parameters for which the step overrides a method's result, for example by a
+      projection; see ``jdml.train.step.result_flow``.
+    """
     with recording_updates() as updated:
-        _check_order(signature)
+        overridden = _check_order(signature)
     located = {x.description.name for x in initialized if x.path}
     for method in updated:
         is_needed = method.result or method.convert or method.sliced or method.model_weight
@@ -39,25 +45,30 @@ def check_methods(signature: ProgramSignature, initialized: Sequence[PlacedMetho
                 "Initialize the optimizer in the function that you pass to init, outside of jit."
             )
         _check_look_ahead(signature.layout.analysis, method)
+    return overridden
 
 
-def _check_order(signature: ProgramSignature) -> None:
+def _check_order(signature: ProgramSignature) -> set[int]:
     """Runs the Trainer's check on the step, as a function from its gradients to its parameters."""
     analysis, num_workers = signature.layout.analysis, signature.mesh.value.shape[WORKERS]
     mesh = signature.layout.mesh.value if signature.sets_mesh else None
     types: Sequence[Any] = analysis.trace.jaxpr.in_avals
+    updated = {i: j for i, j in analysis.successors.items() if i in analysis.params}
+    overridden: set[int] = set()
 
     def chain(gradient: jax.Array, params: dict[int, Any]) -> PyTree:
         leaves = [params.get(i, jnp.zeros(x.shape, x.dtype)) for i, x in enumerate(types)]
         results = _evaluate_with_gradient(analysis.step.trace(types, mesh).jaxpr, gradient, *leaves)
-        return [results[j] for i, j in analysis.successors.items() if i in params]
+        return [results[j] for j in updated.values()]
 
     def check() -> None:
         params = {i: types[i] for i in analysis.params}
-        warn_of_wrong_order(CALLER, chain, jnp.zeros(()), params, num_workers)
+        flags = warn_of_wrong_order(CALLER, chain, jnp.zeros(()), params, num_workers)
+        overridden.update(itertools.compress(updated, flags))
 
     with jax.set_mesh(None), _has_stubs(True):
         jax.make_jaxpr(check, axis_env=[(WORKERS, num_workers)])()
+    return overridden
 
 
 def _evaluate_with_gradient(jaxpr: AnyJaxpr, gradient: jax.Array, *arguments: Any) -> list[Any]:

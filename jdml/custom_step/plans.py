@@ -18,6 +18,7 @@ from jdml.custom_step.arguments import FlatStep, check_arguments, flatten_call
 from jdml.custom_step.creation import PlannedState, TracedState
 from jdml.custom_step.layout import find_given_mesh
 from jdml.custom_step.memory import FittedProgram, fit_in_memory
+from jdml.custom_step.method_checks import check_methods
 from jdml.custom_step.options import CALLER, JitOptions
 from jdml.custom_step.planner import IndivisibleBatchError, plan_step, plan_workers
 from jdml.custom_step.program import ProgramSignature
@@ -144,7 +145,8 @@ class StepPlans:
         self.log(*(line for x in traced.methods for line in x.description.notes))
         self._newest = StepRunner(signature, leaves)
         self._get_runners(call, leaves, structure).insert(0, self._newest)
-        return PlannedState(traced, signature, indices)
+        overridden = check_methods(signature, traced.methods) if signature.workers else set()
+        return PlannedState(traced, signature, indices, overridden)
 
     def _list_worker_counts(self, mesh: Decision[Mesh] | None) -> Sequence[int | None]:
         """Returns the numbers of workers to try, largest first; ``[None]`` without workers."""

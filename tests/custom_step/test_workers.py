@@ -12,6 +12,7 @@ from jdml import aggregate
 from jdml.communicate import error_feedback
 from jdml.communicate.codecs import int8, random_k
 from jdml.sharding import collectives
+from jdml.train import Checkpointer
 from tests.aggregate.methods import METHODS, synchronous
 from tests.custom_step import programs
 from tests.custom_step.worker_programs import (
@@ -203,6 +204,35 @@ def test_the_consensus_of_admm_is_z_and_can_be_evaluated(name):
     x, y = batch = make_batch(9)
     loss = jdml.jit(lambda model, batch: loss_fn(predict(model), batch))(result[0], batch)
     np.testing.assert_allclose(loss, np.mean((np.tanh(x @ z[0]) @ z[1] - y) ** 2), rtol=1e-5)
+
+
+@pytest.mark.parametrize("name", ["pytree", "nnx"])
+def test_the_consensus_obeys_a_projection_and_a_freeze_after_admm(name, tmp_path):
+    def has_rows(count):
+        return lambda tree: jax.tree.map(lambda x: len(x) == count, tree)
+
+    tx = optax.chain(
+        aggregate.consensus_admm(SGD, "data", every=2),
+        optax.masked(optax.set_to_zero(), has_rows(16)),
+        optax.masked(optax.keep_params_nonnegative(), has_rows(32)),
+    )
+    step, state = start(tx, {"data": 6}, FRAMEWORKS[name])  # a mean over six workers is rounded
+    state = train(step, state, range(4))
+    frozen, projected = matrices(step.consensus(state))[:2]
+    np.testing.assert_array_equal(frozen, WEIGHTS[0])
+    assert projected.min() == 0 < projected.max()
+    if name == "nnx":
+        with Checkpointer(tmp_path) as checkpointer:
+            params, opt_state = map(nnx.state, state)
+            checkpointer.save(4, {"step": jnp.int32(4), "params": params, "opt_state": opt_state})
+        assert_weights(jdml.load(NnxModel, tmp_path), [frozen, projected], 0)
+
+
+@pytest.mark.parametrize("wrap", [optax.apply_if_finite, optax.MultiSteps])
+def test_skipping_steps_does_not_override_the_consensus_of_admm(wrap):
+    step, state = start(wrap(METHODS["consensus_admm"].make(SGD), 2), DATA)
+    state = train(step, state, range(7))
+    assert_weights(step.consensus(state), [x[0] for x in matrices(state)[2:4]], 0)
 
 
 def test_the_consensus_of_push_sum_is_the_weighted_mean():

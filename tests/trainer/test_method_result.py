@@ -149,7 +149,7 @@ def test_frozen_weights_keep_their_bits(place, tmp_path):
     batch, first = jax.tree.map(lambda x: x[:56], BATCH), create()
     trainer = jdml.Trainer(create, loss_fn, FREEZING[place](), batch, **options)
     trainer.fit([batch], tmp_path, 4 * PERIOD, plot=False)
-    for model in trainer.model, jdml.load(create, trainer.export(tmp_path / "out")):
+    for model in read_everywhere(trainer, tmp_path):
         np.testing.assert_array_equal(kernel(model), kernel(first))
         assert model.bias[0] != first.bias[0]
 

@@ -7,6 +7,7 @@ other containers, add entries, or leave some out.
 """
 
 import dataclasses
+import itertools
 import weakref
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
@@ -31,11 +32,13 @@ class WorkerMethod(NamedTuple):
       init: The call of its ``init`` on one worker, with types in place of arrays.
       path: The path of its state, or None if the tree lacks it.
       params: The path of each leaf of ``init.params``, or None if the tree lacks it.
+      overridden: For each of these leaves, whether the step overrides the method's result for it.
     """
 
     init: MethodInit
     path: str | None
     params: list[str | None]
+    overridden: list[bool]
 
     @property
     def placed(self) -> PlacedMethod:
@@ -54,9 +57,13 @@ class WorkerMethod(NamedTuple):
         return {
             path: join_paths(tree, name)
             for tree in result_trees([self.placed])
-            for path, name in zip(self.params, names, strict=True)
-            if path
+            for path, name, is_overridden in zip(self.params, names, self.overridden, strict=True)
+            if path and not is_overridden
         }
+
+    def find_overridden(self) -> list[str]:
+        """Returns the paths of the parameters whose trained value is not the method's result."""
+        return [path for path in itertools.compress(self.params, self.overridden) if path]
 
 
 @dataclasses.dataclass(frozen=True)
@@ -102,7 +109,8 @@ class WorkerState:
 
         types = {new: x for path, x in self.types.items() if (new := rename(path))}
         methods = [
-            WorkerMethod(x.init, rename(x.path), list(map(rename, x.params))) for x in self.methods
+            x._replace(path=rename(x.path), params=list(map(rename, x.params)))
+            for x in self.methods
         ]
         return WorkerState(self.mesh, self.axis, types, methods)
 
@@ -111,10 +119,12 @@ class WorkerState:
         params = {path: path for x in self.methods for path in x.params if path}
         for method in self.methods:
             params |= method.find_results()
+        overridden = [path for x in self.methods for path in x.find_overridden()]
         return {
             "inputs": {
                 "per_worker": list(self.types),
                 "results": result_trees(x.placed for x in self.methods),
+                **({"overridden": overridden} if overridden else {}),
             },
             "methods": {
                 "format": method_records.FORMAT,

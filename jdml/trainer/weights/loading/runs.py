@@ -21,7 +21,7 @@ from jdml.train.saving import orbax
 from jdml.train.saving.inputs import get_per_worker_paths
 from jdml.train.saving.reading import agreed_steps, newest_record
 from jdml.train.step.assembly import WORKERS
-from jdml.train.step.consensus import mean_over_dim_0
+from jdml.train.step.consensus import mean_keeping_equal_values, mean_over_dim_0
 from jdml.train.step.frozen import FrozenSplit
 from jdml.train.step.loss.step_number import STEP
 from jdml.train.step.method_results import find_saved_result_paths
@@ -103,6 +103,8 @@ class CheckpointSource(WeightSource):
         # `values` and `averages` map weight names to checkpoint paths. If a distributed method
         # keeps the trained model in its optimizer state, that copy replaces the parameters.
         results = find_saved_result_paths(record)
+        # All workers hold the same result, and the same frozen weights, which must keep their bits.
+        self._exact = {*results.values(), *record.get("inputs", {}).get("overridden", ())}
         values = {
             name: results.get(path, path) for name, path in self._get_paths_under("params").items()
         }
@@ -197,7 +199,8 @@ class CheckpointSource(WeightSource):
 
     def _compute_weight(self, arrays: Mapping[str, jax.Array], name: str) -> jax.Array:
         def get(path: str) -> jax.Array:
-            return mean_over_dim_0(arrays[path]) if path in self._per_worker else arrays[path]
+            mean = mean_keeping_equal_values if path in self._exact else mean_over_dim_0
+            return mean(arrays[path]) if path in self._per_worker else arrays[path]
 
         value, average = self._paths[name]
         if average and self._decay:
