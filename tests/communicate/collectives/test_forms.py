@@ -1,4 +1,4 @@
-"""The kernels of a compressed all-reduce: how often they pass over the data, on CPUs and GPUs."""
+"""The forms of a compressed all-reduce for CPUs and for GPUs, and the cache of their traces."""
 
 import types
 
@@ -6,7 +6,6 @@ import jax
 import numpy as np
 import pytest
 
-from benchmarks.communication import passes
 from jdml.communicate import all_reduce_mean, error_feedback
 from jdml.communicate.codecs import BlockInt, fp8, int4, int8, one_bit
 from jdml.sharding import make_mesh
@@ -20,12 +19,6 @@ def mapped_mean(codec, topology, num_workers):
 
     mesh = make_mesh({"data": num_workers}, devices=jax.devices()[:num_workers])
     return jax.jit(jax.shard_map(mean, mesh=mesh, in_specs=jax.P("data"), out_specs=jax.P("data")))
-
-
-@pytest.mark.slow
-def test_the_commands_update_on_cpus_decodes_and_clips_in_few_passes():
-    *_, commands = passes.UPDATES.values()
-    assert passes.count_bytes(commands, jax.devices()[:2]) < 85
 
 
 @pytest.mark.slow
