@@ -30,7 +30,7 @@ from jdml.communicate.collectives.all_reduce import Axis, check_exchange
 from jdml.communicate.compression import Compression
 from jdml.communicate.exchange import has_masks
 from jdml.communicate.frequency import check_every
-from jdml.communicate.wire import note_new_params
+from jdml.communicate.wire import note_new_params, typed_barrier
 
 NOTE_ON_DEFAULTS = (
     "consensus_admm chooses rho from the optimizer's updates (the metric admm_rho), and starts "
@@ -170,7 +170,7 @@ def consensus_admm(
     ) -> tuple[PyTree, ConsensusADMMState]:
         inner_update = functools.partial(inner.update, wire=wire, **extra)
         # XLA updates the parameters in place only if the whole backward pass has read them.
-        updates = jax.lax.optimization_barrier(updates)
+        updates = typed_barrier(updates)
         frozen = jax.tree.map(lambda _: False, params)
         if has_masks(state.inner):
             frozen = find_frozen(inner_update, updates, state.inner, params)
@@ -219,10 +219,10 @@ def consensus_admm(
         x = local.x
         if state.chosen is not None:
             # On GPUs, a kernel that also computed these sums could not update x in place.
-            local = jax.lax.optimization_barrier(local)
+            local = typed_barrier(local)
             rate_sums = sum_terms(rate_terms, 3, local.moves, local.gradients)
             # This barrier frees the gradients and the updates before the exchange needs memory.
-            x, rate_sums = jax.lax.optimization_barrier((local.x, rate_sums))
+            x, rate_sums = typed_barrier((local.x, rate_sums))
         relaxed = x
         if over_relaxation != 1:
             relaxed = jax.tree.map(functools.partial(_relax, over_relaxation), x, state.z)
@@ -322,10 +322,18 @@ def _step(
     cached = jax.jit(take_local_step, inline=True)  # JAX traces it only once for both branches
     # A given rho needs no gradients in the round. As operands, they would only enlarge its memory.
     suits_branches = state.chosen is not None or needs_two_conditionals()
-    if not suits_branches or not is_memory_bound((traced := cached.trace(state, params)).jaxpr):
+    if suits_branches:
+        traced = cached.trace(state, params)
+        # A branch that is skipped returns the old state, which must then have the same dtypes.
+        old_dtypes, new_dtypes = (
+            [getattr(x, "dtype", None) for x in jax.tree.leaves(tree)]
+            for tree in (state.inner, traced.out_info.inner_state)
+        )
+        suits_branches = is_memory_bound(traced.jaxpr) and old_dtypes == new_dtypes
+    if not suits_branches:
         local = take_local_step(state, params)
         # The barrier makes XLA finish reading z and the dual, which it can then update in place.
-        x, inner_state = jax.lax.optimization_barrier((local.x, local.inner_state))
+        x, inner_state = typed_barrier((local.x, local.inner_state))
         local = local._replace(x=x, inner_state=inner_state)
         branches = lambda: continue_round(old, local), lambda: end_round(old, local)
         return choose("consensus_admm", is_due, branches)

@@ -120,7 +120,7 @@ def _match_flags(flags: dict[str, bool], tree: PyTree) -> PyTree:
         return [_ROOT, *itertools.accumulate(path.split("/"), "{}/{}".format)]
 
     def find_flag(path: str) -> bool | None:
-        return next((flags[x] for x in find_parents(path) if x in flags), None)
+        return next((flags[x] for x in reversed(find_parents(path)) if x in flags), None)
 
     missing = [path for path, _ in leaves_with_paths(tree) if find_flag(path) is None]
     # A frozen or masked parameter is an empty node, which the mask may still name.

@@ -171,3 +171,22 @@ def test_rounds_from_the_consensus_model_end_there_and_reach_the_closed_form(pro
     z, (a, b) = state.opt_state.z["w"], quadratic(problem)
     np.testing.assert_array_equal(state.params["w"], np.tile(z, (K, 1)))
     np.testing.assert_allclose(z, np.linalg.solve(a + 0.4 * np.eye(D), b), atol=2e-5)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("options", [{}, {"every": 4}, {"every": 4, "rho": 1.0}], ids=str)
+def test_the_inner_optimizers_count_is_stored_once(options):
+    tx = consensus_admm(optax.adam(0.1), "data", **options)
+    init, _ = make_step(lambda w, x, key: (jnp.mean(w * x), {}), tx, make_mesh({"data": 8}))
+    assert init.abstract(jnp.ones(3)).opt_state.inner[0].count.shape == ()
+
+
+@pytest.mark.slow
+def test_the_first_step_may_widen_the_inner_state():
+    tx, weights = consensus_admm(optax.adam(0.1), "data", every=2), jnp.ones(3, jnp.bfloat16)
+
+    def first_step(gradient):
+        return tx.update(gradient, tx.init(weights), weights)[1].inner[0].mu
+
+    mu = jax.eval_shape(jax.vmap(first_step, axis_name="data"), jnp.ones((2, 3)))
+    assert mu.dtype == jnp.float32

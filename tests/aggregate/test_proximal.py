@@ -48,6 +48,11 @@ def test_a_mask_may_name_parameters_that_are_frozen(absent):
     assert penalized(mask, TREE | {"body": absent}) == {"body": absent, "head": True}
 
 
+def test_a_key_that_begins_with_another_one_has_its_own_flag():
+    shrunk = prox_l1(1.0, {"a": True, "a/b": False})({"a": jnp.ones(()), "a/b": jnp.ones(())}, 0.5)
+    assert shrunk == {"a": 0.5, "a/b": 1}
+
+
 def test_a_mask_that_does_not_fit_is_refused():
     with pytest.raises(ValueError, match="in the mask: haed; only in the parameters: head"):
         penalized({"body": True, "haed": False})

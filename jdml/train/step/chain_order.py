@@ -28,7 +28,7 @@ from jdml.runtime.warn import warn_once_per_job
 from jdml.tracing.dataflow import NO_LABELS, Labels, propagate_labels
 from jdml.tracing.primitives import CONTROL_FLOW, get_op_kind, get_primitive_name
 from jdml.tracing.walk import Atom
-from jdml.train.step.result_flow import ResultFlow, trace_results
+from jdml.train.step.result_flow import ResultFlow, is_first_power, trace_results
 
 # The labels of jaxpr variables. Each string only documents what its label means.
 _GRADIENT = "computed from the gradients"
@@ -202,7 +202,7 @@ class _GradientFlow:
         if is_negated:
             labels |= {_DESCENDS, *map(_RateAfterMethod, earlier)}
         is_square = name in _PRODUCTS and all(_GRADIENT in x for x in operands)
-        if not is_square and name not in _NOT_LINEAR_NAMES:
+        if is_first_power(equation) or not (is_square or name in _NOT_LINEAR_NAMES):
             return labels
         return labels | {
             _NOT_LINEAR,

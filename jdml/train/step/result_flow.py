@@ -110,11 +110,16 @@ def _label_outputs(equation: JaxprEqn, operands: list[Labels]) -> Labels:
     if _RESULT not in labels:
         keeps_uniform = kind in (OpKind.ELEMENTWISE, OpKind.ANNOTATION) or name in _RESHAPES
         return labels | uniform if keeps_uniform and all(is_uniform) else labels
-    if name in _ADDITIVE or name in _RESHAPES or kind is OpKind.ANNOTATION:
+    if name in (*_ADDITIVE, *_RESHAPES) or kind is OpKind.ANNOTATION or is_first_power(equation):
         return labels
     # The operands of which one must be uniform: a factor, the divisor, or the condition.
     positions = {"mul": (0, 1), "div": (1,), "select_n": (0,)}.get(name, ())
     return labels if any(is_uniform[i] for i in positions) else labels | {_ALTERED}
+
+
+def is_first_power(equation: JaxprEqn) -> bool:
+    """Checks for ``x**1``, which Optax computes for the first moment of a moving average."""
+    return get_primitive_name(equation) == "integer_pow" and equation.params["y"] == 1
 
 
 def _has_dims(x: Atom) -> bool:

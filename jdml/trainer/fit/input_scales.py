@@ -196,8 +196,8 @@ def _predict_harm(codec: Codec, scales: np.ndarray) -> float:
     def round_trip(x: jax.Array) -> jax.Array:
         return codec.decode(codec.encode(x, jax.random.key(0)))
 
-    with jax.set_mesh(None):
-        both = jax.jit(lambda x, y: (jax.vmap(round_trip)(x), round_trip(y)))(gradient, normal)
+    with jax.set_mesh(None):  # A user's codec need not support vmap.
+        both = jax.jit(lambda x, y: (jax.lax.map(round_trip, x), round_trip(y)))(gradient, normal)
     received, rounded = map(np.asarray, both)
     # An all-reduce usually rounds twice.
     usual = np.sqrt(2) * np.linalg.norm(rounded - normal) / np.linalg.norm(normal)

@@ -47,6 +47,7 @@ CHAINS = {
     "a projection after elastic averaging": ((ELASTIC, NON_NEGATIVE), ""),
     "clipping before": ((optax.clip_by_global_norm(1.0), LASSO), "ab"),
     "weight decay": ((LASSO, optax.add_decayed_weights(-1e-3)), "ab"),
+    "a moving average": ((ADMM, optax.ema(0.9)), "ab"),
     "NaNs are dropped": ((LASSO, optax.zero_nans()), "ab"),
     "a loss scale": ((dynamic_loss_scale(LASSO, "data"),), "ab"),
 }
