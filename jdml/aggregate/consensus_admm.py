@@ -14,14 +14,21 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jdml._checks import check_number
+from jdml._checks import check_number, refuse
 from jdml._typing import PyTree
 from jdml.aggregate.admm_inner import find_frozen, is_memory_bound
 from jdml.aggregate.admm_penalty import choose_penalty, init_penalty, rate_terms, spread_term
 from jdml.aggregate.admm_residuals import METRICS, compute_residuals, penalty_factor, residual_terms
 from jdml.aggregate.admm_state import ConsensusADMMState, resume_admm
 from jdml.aggregate.description import MethodDescription, described
-from jdml.aggregate.proximal import Proximal
+from jdml.aggregate.proximal import (
+    Proximal,
+    prox_box,
+    prox_elastic_net,
+    prox_l1,
+    prox_l2,
+    prox_non_negative,
+)
 from jdml.aggregate.sums import sum_over_workers, sum_terms
 from jdml.aggregate.transformation import transformation, updates_to
 from jdml.communicate import Wire, exchange_mean, init_exchange
@@ -146,6 +153,10 @@ def consensus_admm(
     check_number("consensus_admm", "absolute_tolerance", absolute_tolerance, most=math.inf)
     check_number("consensus_admm", "relative_tolerance", relative_tolerance, most=math.inf)
     check_exchange("consensus_admm", axis, codec, topology)
+    if prox in (prox_l1, prox_l2, prox_elastic_net, prox_box, prox_non_negative):
+        refuse(
+            "consensus_admm", "prox", prox, "an operator such as prox_l1(0.1)", "call the factory"
+        )
     inner = optax.with_extra_args_support(inner)
     may_start_from_z = from_consensus or rho is None
 

@@ -17,7 +17,7 @@ def check_uncompressed(caller: str, selector: PathSelector | None, codec: Compre
     """Raises ``ValueError`` unless ``selector`` is None, or can exempt weights from ``codec``."""
     if selector is None:
         return
-    expected = "a regular expression such as 'embed|head', a list of them, or a function of a path"
+    expected = "a pattern string such as 'embed|head', a list of them, or a function of a path"
     is_function = callable(selector) and not isinstance(selector, type)
     if not (is_function or (isinstance(selector, str | list | tuple) and selector)):
         refuse(caller, "uncompressed", selector, expected)

@@ -153,6 +153,7 @@ def test_a_mask_spares_the_intercept():
         ({"every": 0}, "int >= 1"),
         ({"over_relaxation": 2.0}, "> 0 and < 2"),
         ({"relative_tolerance": -1.0}, "tolerance=-1.0"),
+        ({"prox": prox_l1}, "call the factory"),
     ],
 )
 def test_refuses_what_cannot_work(options, message):

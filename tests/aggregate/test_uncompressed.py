@@ -46,8 +46,8 @@ def find_exact(new, old=PARAMS):
         (None, "first", "there is none"),
         (power_sgd(2), "first", "does not work with PowerSgd"),
         (int8(), "(", "'\\(' is invalid"),
-        (int8(), {"first": True}, "expected a regular expression"),
-        (int8(), [], "expected a regular expression"),
+        (int8(), {"first": True}, "expected a pattern string"),
+        (int8(), [], "expected a pattern string"),
     ],
 )
 def test_an_argument_without_effect_is_refused(codec, selector, message):

@@ -207,13 +207,10 @@ class Verification:
             path, error = max(self.codec_errors.items(), key=lambda pair: pair[1])
             parts.append(f"the codec then changes a gradient by up to {error:.2%} ({path})")
         if self.update_errors:
-            path, error = max(self.update_errors.items(), key=lambda pair: pair[1])
-            # The largest error is often that of a gradient near zero, which Adam scales up.
+            # The largest error would mislead: it is often that of a gradient near zero, which Adam
+            # scales up. `harmed` names the weights whose errors matter.
             median = statistics.median(self.update_errors.values())
-            parts.append(
-                f"the workers' codec changes the median update by {median:.2%}, and one by up to "
-                f"{error:.2%} ({path})"
-            )
+            parts.append(f"the workers' codec changes the median update by {median:.2%}")
         if self.num_zeros > len(self.errors) / 4:  # Typical of a zero-initialized head.
             parts.append(f"but {self.num_zeros} gradients are zero, so verify again after a step")
         if self.tolerance > _COARSE_TOLERANCE:
