@@ -1,5 +1,5 @@
 #!/bin/bash
-# Creates Cloud TPUs, and runs your project on all their hosts. docs/clusters.md has the details.
+# Creates Cloud TPUs, and runs your project on all their hosts. docs/clusters/deployment.md has the details.
 #
 #   export NAME=my-run ZONE=us-west4-a TYPE=v5litepod-16
 #   deploy/tpu.sh create [FLAG...]   requests the TPUs; the flags go to gcloud
@@ -164,7 +164,7 @@ create_tpus() {
   v5litepod-*) usual=v2-alpha-tpuv5-lite ;;
   v5p-*) usual=v2-alpha-tpuv5 ;;
   v6e-*) usual=v2-alpha-tpuv6e ;;
-  tpu[7-9]*) refuse "The Cloud TPU API has no $TYPE; use Compute Engine and VMS, or GKE (docs/clusters.md)." ;;
+  tpu[7-9]*) refuse "The Cloud TPU API has no $TYPE; use Compute Engine and VMS, or GKE (docs/clusters/deployment.md)." ;;
   *) [ -n "${VERSION:-}" ] || fail "VERSION is not set, and none is known for TYPE=$TYPE." ;;
   esac
   for flag; do

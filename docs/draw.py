@@ -1,4 +1,4 @@
-"""Draws the pictures in docs/ that need no training run: ``python -m docs.draw``.
+"""Draws the plots in docs/images that need no training run: ``python -m docs.draw``.
 
 train_lm.png is ``runs/train_lm/report/loss.png`` of ``make train``.
 """
@@ -14,23 +14,24 @@ from jdml.communicate import topology
 from jdml.partition.pipeline import draw, gpipe, interleaved, one_f_one_b, simulate, zero_bubble
 
 DOCS = Path(__file__).parent
+IMAGES = DOCS / "images"
 PLAN = "plan --model llama3-8b --topology v5e:16x16 --batch 256 --seq 4096 --compile 0"
 
 
 def main() -> None:
     """Writes each picture with the arguments that its page gives."""
-    jdml(["choose", "--map", str(DOCS / "choose.png")])
-    jdml([*PLAN.split(), "--picture", str(DOCS / "plan.png")])
-    topology.draw(topology.torus(2, 4), DOCS / "graph.png")
-    draw_rounds(4, DOCS / "context.png")
+    jdml(["choose", "--map", str(IMAGES / "choose.png")])
+    jdml([*PLAN.split(), "--picture", str(IMAGES / "plan.png")])
+    topology.draw(topology.torus(2, 4), IMAGES / "graph.png")
+    draw_rounds(4, IMAGES / "context.png")
     schedules = [gpipe(), one_f_one_b(), interleaved(2), zero_bubble()]
-    draw([simulate(s, num_stages=4, micro_batches=8) for s in schedules], DOCS / "pipeline.png")
-    draw_traffic(DOCS / "traffic.png")
+    draw([simulate(s, num_stages=4, micro_batches=8) for s in schedules], IMAGES / "pipeline.png")
+    draw_traffic(IMAGES / "traffic.png")
 
 
 def draw_traffic(file: Path) -> None:
     """Draws the table "Models without annotations" of benchmarks.md."""
-    page = (DOCS / "benchmarks.md").read_text(encoding="utf-8")
+    page = (DOCS / "reference/benchmarks.md").read_text(encoding="utf-8")
     section = page.partition("# Models without annotations")[2]
     first = next(block for block in section.split("\n\n") if block.startswith("|"))
     table = [line.strip("| ").split(" | ") for line in first.splitlines() if line[:2] == "| "]

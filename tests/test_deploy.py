@@ -122,7 +122,7 @@ def test_the_image():
     """It is not built here; its extras exist, and it leaves out what Git does."""
     text = (DEPLOY / "Dockerfile").read_text(encoding="utf-8")
     project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
-    page = (ROOT / "docs/clusters.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs/clusters/deployment.md").read_text(encoding="utf-8")
     accelerators = set(re.findall(r"ACCELERATOR=(\w+)", text + page))
     others = re.search(r"\.\[\$\{ACCELERATOR\},(.*)\]", text)[1].split(",")
     assert accelerators == {"cuda", "tpu"}

@@ -12,7 +12,8 @@ PAGES = {page.stem: page.read_text("utf-8") for page in sorted(DOCS.glob("method
 
 
 def test_pages_are_linked_and_name_functions_that_exist():
-    linked = set(re.findall(r"\(methods/([\w-]+)\.md\)", (DOCS / "methods.md").read_text("utf-8")))
+    index = (DOCS / "communication/choose.md").read_text("utf-8")
+    linked = set(re.findall(r"\(\.\./methods/([\w-]+)\.md\)", index))
     assert set(PAGES) == linked
     for name, text in PAGES.items():
         rows = dict(re.findall(r"^\| ([^|]+) \| ([^|]+)", text, re.MULTILINE))

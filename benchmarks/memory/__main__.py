@@ -2,7 +2,7 @@
 
     make install-gpu
     .venv-3.13-gpu/bin/python -m benchmarks.memory --rows scan-default scan-hand_dots
-    python -m benchmarks.memory --picture docs/memory.png
+    python -m benchmarks.memory --picture docs/images/memory.png
 
 Each row has bfloat16 matmuls, float32 parameters, and AdamW with clipping. A GPU gets 4,096 tokens
 with a padding mask. All rows have the options of XLA that a Trainer sets by default. The bound on

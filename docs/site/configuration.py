@@ -131,7 +131,7 @@ def navigation(pages: list[str], references: list[str]) -> list[dict[str, Any]]:
             references[0],
             {"Packages": references[1:]},
             {"Commands": named(COMMANDS)},
-            {"Methods": ["docs/methods.md", *methods_by_module()]},
+            {"Methods": ["docs/communication/choose.md", *methods_by_module()]},
             *named("benchmarks"),
             *under("benchmarks"),
             *named("glossary"),
@@ -143,7 +143,7 @@ def navigation(pages: list[str], references: list[str]) -> list[dict[str, Any]]:
 
 
 def methods_by_module() -> list[dict[str, list[str]]]:
-    """The pages of single methods, in the sections and the order of ``docs/methods.md``."""
+    """The pages of single methods, in the sections and the order of ``docs/communication/choose.md``."""
     text = (Path(__file__).parents[1] / "methods.md").read_text(encoding="utf-8")
     found = []
     for section in text.split("\n## ")[1:]:

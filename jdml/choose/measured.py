@@ -14,7 +14,7 @@ from jdml.communicate.compression import Compression
 Kind = Literal["synchronous", "backup", "asynchronous"]
 Task = Literal["pre-training", "fine-tuning"]
 
-_BENCHMARKS = "docs/benchmarks.md"
+_BENCHMARKS = "docs/reference/benchmarks.md"
 _LOCAL_SGD = "experiments/local_sgd"
 
 

@@ -6,7 +6,7 @@ compressed difference of its weights (a pseudo-gradient, as in DiLoCo), to the s
 training that the islands do together is a *job*.
 """
 
-# Reading order. Each folder imports only those above it; docs/islands-protocol.md has the ideas.
+# Reading order. Each folder imports only those above it; docs/internals/islands-protocol.md has the ideas.
 #
 #   store/        objects in a folder or a bucket, and their encryption and link; add a kind here
 #   encoding/     the weights as flat vectors, their byte formats, and the outer optimizer's rules

@@ -67,10 +67,10 @@ def test_the_losses_are_those_of_the_experiment():
 
 
 def test_the_losses_are_those_of_the_benchmarks():
-    page = (Path(__file__).parents[2] / "docs/benchmarks.md").read_text("utf-8")
+    page = (Path(__file__).parents[2] / "docs/reference/benchmarks.md").read_text("utf-8")
     for heading, methods in (("with compressed", METHODS), ("of a fine-tuning", FINE_TUNING)):
         section = page.partition(f"# Loss {heading}")[2].partition("\n#")[0]
-        cited = [method for method in methods if method.source == "docs/benchmarks.md"]
+        cited = [method for method in methods if method.source == "docs/reference/benchmarks.md"]
         assert len(cited) >= 3
         for method in cited:
             assert f"| {100 * method.loss_gap:.2f} % |" in section, method.name

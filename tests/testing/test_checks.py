@@ -22,7 +22,7 @@ from jdml.train import make_step
 from tests.support.marks import expects_separate_models
 from tests.train.problems import make_batch, pytree_problem
 
-PAGE = Path(__file__).parents[2] / "docs/own-method.md"
+PAGE = Path(__file__).parents[2] / "docs/communication/custom-methods.md"
 PROGRAMS = re.findall(r"```python\n(.*?)```", PAGE.read_text(encoding="utf-8"), re.DOTALL)
 
 

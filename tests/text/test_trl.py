@@ -1,6 +1,6 @@
 """The same files and models give the same ids, masks, losses and weights as in TRL's SFTTrainer.
 
-docs/text.md has the main intended differences. Unlike TRL, jdml also
+docs/applications/text.md has the main intended differences. Unlike TRL, jdml also
 
 - leaves spaces after an answer's end token out of the loss;
 - gives an earlier answer whose reasoning the template drops a sample with that reasoning;

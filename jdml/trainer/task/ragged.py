@@ -59,5 +59,5 @@ def _describe_global_routing(mixtures: Sequence[GlobalRouting], num_devices: int
     return [
         f"the routing for the ragged_dot at {largest.line} sorts the global batch, because "
         f"{largest.reason}. For that, each device sends at least {format_bytes(sent)} per step; "
-        "docs/experts.md lists the forms that stay on their device"
+        "docs/parallelism/experts.md lists the forms that stay on their device"
     ]
