@@ -142,7 +142,9 @@ def test_an_island_whose_partner_fails_or_never_comes_is_ended(monkeypatch):
 
 def test_the_settings_of_glibc_are_those_of_the_commands():
     """glibc ignores a mistyped one, so running the block shows nothing."""
-    assert f"export GLIBC_TUNABLES={KEEP_MEMORY}\n" in (ROOT / "docs/training/memory.md").read_text("utf-8")
+    assert f"export GLIBC_TUNABLES={KEEP_MEMORY}\n" in (ROOT / "docs/training/memory.md").read_text(
+        "utf-8"
+    )
 
 
 def test_pages_of_methods_have_only_blocks_that_their_test_runs():
@@ -154,7 +156,9 @@ def test_stages_of_a_gradient_are_in_their_files():
     """Each function in the page's table is defined in a file that its row links to."""
     docs = ROOT / "docs/communication"
     rows = re.findall(
-        r"^\|[^|]*\|[^|]*\|([^|]*`)[^|]*\|(.*)\|$", (docs / "custom-methods.md").read_text("utf-8"), re.M
+        r"^\|[^|]*\|[^|]*\|([^|]*`)[^|]*\|(.*)\|$",
+        (docs / "custom-methods.md").read_text("utf-8"),
+        re.M,
     )
     assert len(rows) > 10
     for functions, files in rows:

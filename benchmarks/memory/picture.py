@@ -10,11 +10,11 @@ from jdml.train.monitor.report import write_figure
 OF_AN_H100 = 80 * 2**30 / 1e9
 
 LABELS = {
-    "scan-jit": "unchanged model, jax.jit with sharded weights",
+    "scan-jit": "unmodified model, jax.jit with sharded weights",
     "scan-hand_dots": "edited by hand*, results of matmuls kept",
-    "scan-default": "unchanged model, jdml.Trainer with its defaults",
+    "scan-default": "unmodified model, jdml.Trainer with its defaults",
     "scan-hand_full": "edited by hand*, all layers recomputed",
-    "scan-full": 'unchanged model, jdml.Trainer(remat="full")',
+    "scan-full": 'unmodified model, jdml.Trainer(remat="full")',
 }
 
 
@@ -25,14 +25,14 @@ def draw(gigabytes: Mapping[str, float], path: Path) -> None:
     sizes = [gigabytes[row] for row in LABELS]
     colors = ["C0" if "Trainer" in label else "0.7" for label in LABELS.values()]
     figure = Figure(figsize=(8.5, 3.6), layout="constrained")
-    figure.suptitle("Training Llama 3 8B on eight H100s, 4,096 tokens a GPU, with a padding mask")
+    figure.suptitle("Llama 3 8B with scanned layers on eight H100s, 4,096 tokens per GPU")
     edits = "* jax.jit with jax.checkpoint, cuDNN's attention and sharding constraints"
     figure.supxlabel(edits, x=0.01, ha="left", fontsize="medium", color="0.3")
     axes = figure.subplots()
     axes.bar_label(axes.barh(list(LABELS.values()), sizes, 0.65, color=colors), fmt=" %.1f GB")
     axes.axvline(OF_AN_H100, color="0.3", linestyle="--", linewidth=1)
     axes.text(OF_AN_H100, len(sizes) - 1, "  the memory of an H100", color="0.3", va="center")
-    axes.set(xlabel="GB on each GPU, from the compiled step; nothing ran on a GPU", xmargin=0.2)
+    axes.set(xlabel="GB per GPU, from the compiled step; nothing ran on a GPU", xmargin=0.2)
     axes.invert_yaxis()
     axes.tick_params(left=False)
     axes.spines[["top", "right"]].set_visible(False)

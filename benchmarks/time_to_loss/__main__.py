@@ -4,7 +4,7 @@
     python -m benchmarks.time_to_loss --comparisons images --only "jdml int8" --seeds 1 --rates 1000
 
 Two processes, each with one core and a link of its own, train an MLP on images or a transformer on
-text. All methods of a seed have the same first weights and batches, and take turns. A short run
+text. All methods of a seed have the same initial weights and batches, and take turns. A short run
 compiles each method. Every later run goes over the limited link until it reaches the goal. Its
 clock runs between validations; the steps before the first one count at the later ones' pace.
 """
@@ -112,7 +112,7 @@ def show(options: Options) -> None:
             f"## {results.comparison}",
             f"{results.parameters:,} parameters. {results.machine}.",
             report.times_table(results.runs),
-            "How many times sooner jdml reaches the goal:",
+            "Speedup of jdml over PyTorch:",
             report.ratios_table(results.runs, COMPARISONS[results.comparison].pairs),
             f"A step of `jax.jit` that exchanges nothing: {alone or 'not measured'}.",
             report.paces_table(results.runs + results.short_runs),

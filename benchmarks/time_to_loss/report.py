@@ -33,7 +33,7 @@ def steps(run: Run) -> float:
 def times_table(runs: Sequence[Run]) -> str:
     """A row for each method and library, with medians over the seeds and their ranges."""
     rates = _distinct(run.rate for run in runs)
-    rows = [["method", "library", "steps", "last loss", "MB a step"]]
+    rows = [["method", "library", "steps", "last loss", "MB per step"]]
     rows[0] += [f"s at {_link(rate)}" for rate in rates]
     for setting, library in _distinct((run.setting, run.library) for run in runs):
         own = _select(runs, setting=setting, library=library)
@@ -51,7 +51,7 @@ def times_table(runs: Sequence[Run]) -> str:
 
 
 def ratios_table(runs: Sequence[Run], pairs: Sequence[Pair]) -> str:
-    """PyTorch's median seconds divided by jdml's; without ``pairs``, of the soonest methods."""
+    """PyTorch's median seconds divided by jdml's; without ``pairs``, of the fastest methods."""
     ours = [run for run in runs if run.setting.program == "jdml"]
     theirs = [run for run in runs if run.setting.program == "torch"]
     columns = sorted(_distinct((x.library, x.rate) for x in ours), key=lambda x: x[0], reverse=True)
@@ -59,8 +59,8 @@ def ratios_table(runs: Sequence[Run], pairs: Sequence[Pair]) -> str:
     def row(names: list[str], ours: Sequence[Run], theirs: Sequence[Run]) -> list[str]:
         return names + [
             _ratio(
-                _soonest(_select(theirs, rate=rate)),
-                _soonest(_select(ours, library=library, rate=rate)),
+                _fastest(_select(theirs, rate=rate)),
+                _fastest(_select(ours, library=library, rate=rate)),
             )
             for library, rate in columns
         ]
@@ -70,13 +70,13 @@ def ratios_table(runs: Sequence[Run], pairs: Sequence[Pair]) -> str:
         for a, b in pairs
     ]
     header = ["jdml", "PyTorch", *(f"{library}, {_link(rate)}" for library, rate in columns)]
-    return _markdown([header, *rows, row(["the soonest"] * 2, ours, theirs)], num_texts=2)
+    return _markdown([header, *rows, row(["the fastest"] * 2, ours, theirs)], num_texts=2)
 
 
 def paces_table(runs: Sequence[Run]) -> str:
     """The median milliseconds of a step, for each method, library and link."""
     rates = _distinct(run.rate for run in runs)
-    rows = [["method", "library", *(f"ms a step, {_link(rate)}" for rate in rates)]]
+    rows = [["method", "library", *(f"ms per step, {_link(rate)}" for rate in rates)]]
     for setting, library in _distinct((run.setting, run.library) for run in runs):
         cells = (_select(runs, setting=setting, library=library, rate=rate) for rate in rates)
         paces = (_median(lambda run: 1e3 * run.seconds_per_step, own) for own in cells)
@@ -86,7 +86,7 @@ def paces_table(runs: Sequence[Run]) -> str:
 
 def tuning_table(runs: Sequence[Run]) -> str:
     """A row for each run, with what does not depend on the link or the machine."""
-    header = ["program", "method", "learning rate", "steps", "last loss", "MB a step"]
+    header = ["program", "method", "learning rate", "steps", "last loss", "MB per step"]
     rows = [
         [
             run.setting.program,
@@ -150,7 +150,7 @@ def _median(measure: Callable[[Run], float], runs: Sequence[Run]) -> float:
     return statistics.median(map(measure, runs)) if runs else math.nan
 
 
-def _soonest(runs: Sequence[Run]) -> float:
+def _fastest(runs: Sequence[Run]) -> float:
     """The median seconds of the setting for which they are least."""
     settings: list[Setting] = _distinct(run.setting for run in runs)
     return min((_median(seconds, _select(runs, setting=x)) for x in settings), default=math.nan)

@@ -22,7 +22,7 @@ class Comparison:
     Attributes:
       timed: The settings that run to the goal with each seed and rate.
       tried: The settings among which they were chosen.
-      pairs: Without them, each program's soonest method is compared.
+      pairs: Without them, each program's fastest method is compared.
       exact: Its last loss sets the goal of each seed; without it, the task has a goal.
       paced: Further settings, of which only the time of a step is measured.
     """

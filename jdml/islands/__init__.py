@@ -6,7 +6,8 @@ compressed difference of its weights (a pseudo-gradient, as in DiLoCo), to the s
 training that the islands do together is a *job*.
 """
 
-# Reading order. Each folder imports only those above it; docs/internals/islands-protocol.md has the ideas.
+# docs/internals/islands-protocol.md explains the design.
+# Reading order. Each folder imports only those above it.
 #
 #   store/        objects in a folder or a bucket, and their encryption and link; add a kind here
 #   encoding/     the weights as flat vectors, their byte formats, and the outer optimizer's rules

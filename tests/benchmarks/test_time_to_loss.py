@@ -61,7 +61,7 @@ def test_the_first_steps_count_at_the_pace_of_the_later_ones():
     assert with_first_steps(curve) == [(10, 2, 100, 3.0), (20, 3, 200, 2.0), (30, 6, 300, 1.0)]
 
 
-def test_the_soonest_methods_are_compared_by_their_medians():
+def test_the_fastest_methods_are_compared_by_their_medians():
     times = {
         Setting("jdml", "int8", 1): (1, 2, 9),
         Setting("jdml", "int4", 1): (1, None, None),  # it misses the goal twice
@@ -76,7 +76,7 @@ def test_the_soonest_methods_are_compared_by_their_medians():
     int8, _, fp16, _ = times
     assert report.ratios_table(runs, [Pair(int8, fp16)]).splitlines()[2:] == [
         "| int8 | fp16 | 4.00 |",
-        "| the soonest | the soonest | 1.50 |",
+        "| the fastest | the fastest | 1.50 |",
     ]
 
 

@@ -45,11 +45,11 @@ def load_pretrained(
     """Loads a decoder from a folder in Hugging Face's format, or from a GGUF file.
 
     The folder must have ``config.json`` and ``model.safetensors``, or several such files with an
-    index. ``docs/applications/pretrained.md`` lists the families. Of a multimodal model only the text
-    part is loaded. GGUF files are supported for the Llama family, Qwen2 and Qwen3; their quantized
-    weights are decoded. Each process only reads the slices that its devices hold (from a bucket,
-    the rows that contain them), and needs host memory for one additional parameter. If the files
-    of a tied model hold a head that differs from the embedding, the model is not tied.
+    index. ``docs/applications/pretrained.md`` lists the families. Of a multimodal model only the
+    text part is loaded. GGUF files are supported for the Llama family, Qwen2 and Qwen3; their
+    quantized weights are decoded. Each process only reads the slices that its devices hold (from a
+    bucket, the rows that contain them), and needs host memory for one additional parameter. If the
+    files of a tied model hold a head that differs from the embedding, the model is not tied.
 
     Examples:
       >>> import tempfile
