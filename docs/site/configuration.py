@@ -1,6 +1,7 @@
 """The configuration of the site: its sections, its theme, and its Markdown extensions."""
 
 import json
+import posixpath
 import re
 from pathlib import Path
 from typing import Any
@@ -8,23 +9,7 @@ from typing import Any
 from public import INTERNAL_METHODS
 from search import WORKER_SHIM
 
-# Pages of docs/, in the order of docs/README.md. A page that is not named here ends the guides.
-INSTALL = "install upgrading troubleshooting"
-TUTORIALS = "tutorials/flax tutorials/pretrained tutorials/fine-tune tutorials/two-sites"
-GUIDES = {
-    "First steps": "trainer how-to weights runs checkpoints coming-from",
-    "Your own loop": "jit-step make-step step-features",
-    "Many devices": "same-result auto-sharding sharding plan wrong-layouts",
-    "A model that does not fit": "memory attention precision fsdp pipeline context experts",
-    "Several hosts": "hosts processes clusters gpus",
-    "A slow network": (
-        "choose communication local-steps overlap pace islands stores islands-protocol"
-    ),
-    "Language models": "text batches adapters pretrained export privacy",
-    "Linear models": "linear estimators partition",
-    "Extending jdml": "own-method gradient compiler-passes",
-}
-COMMANDS = "commands mesh-options method-options configuration"
+DOCS = Path(__file__).parents[1]
 
 
 def configuration(pages: list[str], references: list[str]) -> dict[str, Any]:
@@ -107,48 +92,45 @@ DOCSTRINGS = {
 
 
 def navigation(pages: list[str], references: list[str]) -> list[dict[str, Any]]:
-    """The tabs of the site; every page is in one of them."""
-
-    def named(names: str) -> list[str]:
-        return [f"docs/{name}.md" for name in names.split()]
+    """Returns the tabs of the site, which follow the table of contents in ``docs/README.md``."""
 
     def under(folder: str) -> list[str]:
         found = (page for page in pages if page.startswith(f"{folder}/"))
         return sorted(found, key=lambda page: (page.count("/"), page))
 
-    guides = {title: named(names) for title, names in GUIDES.items()}
-    guides["Extending jdml"].append("CONTRIBUTING.md")
-    tabs: dict[str, Any] = {
-        "Home": "index.md",
-        "Install": named(INSTALL),
-        "Tutorials": [
-            *named(TUTORIALS),
-            {"Notebooks": under("notebooks")},
-            {"Experiments": under("experiments")},
-        ],
-        "Guides": ["docs/index.md", *({title: found} for title, found in guides.items())],
-        "Reference": [
-            references[0],
-            {"Packages": references[1:]},
-            {"Commands": named(COMMANDS)},
-            {"Methods": ["docs/communication/choose.md", *methods_by_module()]},
-            *named("benchmarks"),
-            *under("benchmarks"),
-            *named("glossary"),
-        ],
-    }
+    tabs: dict[str, list[Any]] = manual_sections()
+    tabs["Getting started"][:0] = ["index.md", {"Manual": "docs/index.md"}]
+    tabs["Tutorials"] += [{"Notebooks": under("notebooks")}, {"Experiments": under("experiments")}]
+    tabs["Reference"] += [{"API": references}, {"Methods": methods_by_module()}]
+    tabs["Internals"].append({"Benchmark programs": under("benchmarks")})
     placed = json.dumps(tabs)
-    tabs["Guides"] += [page for page in pages if f'"{page}"' not in placed]
+    if missing := [page for page in pages if f'"{page}"' not in placed]:
+        raise SystemExit(f"Add these pages to the contents in docs/README.md: {', '.join(missing)}")
     return [{title: entries} for title, entries in tabs.items()]
 
 
+def manual_sections() -> dict[str, list[str]]:
+    """Returns the pages in each row of the table of contents."""
+    contents = read_section("README.md", "Contents")
+    rows = re.findall(r"^\| ([^|]+) \| (\[.*) \|$", contents, re.MULTILINE)
+    return {
+        title: [posixpath.normpath(f"docs/{link}") for link in re.findall(r"\]\((.+?)\)", links)]
+        for title, links in rows
+    }
+
+
 def methods_by_module() -> list[dict[str, list[str]]]:
-    """The pages of single methods, in the sections and the order of ``docs/communication/choose.md``."""
-    text = (Path(__file__).parents[1] / "methods.md").read_text(encoding="utf-8")
+    """Returns the pages of single methods, grouped and ordered as in their index."""
     found = []
-    for section in text.split("\n## ")[1:]:
+    for section in read_section("communication/choose.md", "All methods").split("\n### ")[1:]:
         title, _, body = section.partition("\n")
-        links = dict.fromkeys(re.findall(r"\((methods/[\w-]+\.md)\)", body))
+        links = dict.fromkeys(re.findall(r"\(\.\./(methods/[\w-]+\.md)\)", body))
         if links:
             found.append({title: [f"docs/{link}" for link in links]})
     return found
+
+
+def read_section(page: str, heading: str) -> str:
+    """Returns the text below a second-level heading of a page in ``docs/``."""
+    text = (DOCS / page).read_text(encoding="utf-8")
+    return text.partition(f"\n## {heading}\n")[2].partition("\n## ")[0]

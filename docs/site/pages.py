@@ -38,14 +38,12 @@ def copy_pages(folder: Path) -> list[str]:
     for page in pages:
         target = folder / place_of(page)
         target.parent.mkdir(parents=True, exist_ok=True)
-        # The README is alone in its tab.
-        front = "---\nhide:\n  - navigation\n---\n" if page == ROOT / "README.md" else ""
         text = (
             show_notebook(page, folder)
             if page.suffix == ".ipynb"
             else translate(page, folder, shown)
         )
-        target.write_text(front + text, encoding="utf-8")
+        target.write_text(text, encoding="utf-8")
     for path in sorted(shown):
         show_source(path, folder)
     return [place_of(page).as_posix() for page in pages]
