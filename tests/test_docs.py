@@ -156,7 +156,7 @@ def test_stages_of_a_gradient_are_in_their_files():
     """Each function in the page's table is defined in a file that its row links to."""
     docs = ROOT / "docs/communication"
     rows = re.findall(
-        r"^\|[^|]*\|[^|]*\|([^|]*`)[^|]*\|(.*)\|$",
+        r"^\|[^|\n]*\|[^|\n]*\|([^|\n]*`)[^|\n]*\|(.*)\|$",
         (docs / "custom-methods.md").read_text("utf-8"),
         re.M,
     )
