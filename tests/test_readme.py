@@ -19,6 +19,11 @@ PROGRAM, CHANGES = re.findall(r"```python\n(.*?)```", README, re.DOTALL)
 IMPORTS, *LINES = re.split(r"(?=^# )", CHANGES, flags=re.MULTILINE)
 (OUTPUT,) = re.findall(r"```text\n(.*?)```", README, re.DOTALL)
 (DIFF,) = re.findall(r"```diff\n(.*?)```", README, re.DOTALL)
+LOOP = """
+model = Model()
+optimizer = nnx.Optimizer(model, optax.adam(3e-3), wrt=nnx.Param)
+losses = [float(train_step(model, optimizer, batch)) for _ in range(8)]
+"""
 COUNTED = "[[2 3 4]]"
 # Times, bytes that the compiler chooses, and the digits of a loss near 0 differ between machines.
 VARYING = re.compile(r"[\d.,]+(?= s | samples/s| MB|e-05)")
@@ -71,18 +76,17 @@ def test_its_program_learns_with_each_changed_line(line, tmp_path, monkeypatch, 
     assert printed.splitlines()[-1] == COUNTED
 
 
-def test_both_sides_of_its_diff_give_the_same_losses(capsys):
+def test_both_sides_of_its_diff_give_the_same_losses():
     definitions = PROGRAM.partition("mesh = ")[0]
     losses = {}
     for side, other in ("-+", "+-"):
         lines = [line[1:] for line in DIFF.splitlines() if not line.startswith(other)]
-        model = run_program("\n".join([definitions, *lines]))["model"]
-        printed = capsys.readouterr().out.splitlines()
-        losses[side] = [float(line) for line in printed if not line.startswith("jdml:")]
+        names = run_program("\n".join([definitions, *lines, LOOP]))
+        losses[side] = names["losses"]
     assert losses["-"][-1] < losses["-"][0] / 2
     # Sums in another order differ by 1e-7, which the steps of Adam magnify.
     np.testing.assert_allclose(losses["+"], losses["-"], rtol=1e-4)
-    assert set(model.layers[0].kernel.get_value().sharding.spec) == {"fsdp", "model"}
+    assert names["model"].layers[0].kernel.get_value().sharding.mesh.shape["data"] == 8
 
 
 def test_its_commands_name_targets_and_files_that_exist():
@@ -92,7 +96,7 @@ def test_its_commands_name_targets_and_files_that_exist():
 
 def test_the_contents_name_every_page():
     contents = (ROOT / "docs/README.md").read_text(encoding="utf-8")
-    pages = {*ROOT.glob("docs/*.md"), *ROOT.glob("docs/tutorials/*.md")} - {ROOT / "docs/README.md"}
+    pages = {*ROOT.glob("docs/**/*.md")} - {*ROOT.glob("docs/methods/*"), ROOT / "docs/README.md"}
     assert [x.name for x in pages if f"({x.relative_to(ROOT / 'docs')})" not in contents] == []
 
 
