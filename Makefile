@@ -34,7 +34,7 @@ SLOW := -m 'slow and $(INSTALLED)' -n 3 $(PARALLEL)
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
 .PHONY: help train finetune islands experiment experiments named test test-slow test-tpu test-gpu test-peers test-install \
-	test-newest pins docs lint bench style bench-peers peers install-peers install-gpu install-tpu run-benchmarks clean
+	test-newest test-search pins docs lint bench style bench-peers peers install-peers install-gpu install-tpu run-benchmarks clean
 
 help:
 	@echo 'make train         train a small transformer on eight simulated devices; run it again to resume'
@@ -52,6 +52,7 @@ help:
 	@echo 'make test-newest   run the quick tests with the newest releases, also beyond the bounds'
 	@echo 'make pins          move the pins in constraints/ and the upper bounds, then run make test'
 	@echo 'make docs          build the documentation site in build/site'
+	@echo 'make test-search   build the site, and check that its search answers common questions; needs Chromium'
 	@echo 'make bench         run all benchmarks, or some: BENCHMARKS="step codecs"'
 	@echo 'make bench-peers   the same, compared with PyTorch; also BENCHMARKS=transformer, gpu (needs'
 	@echo '                   a GPU) and time_to_loss (takes about 15 minutes)'
@@ -106,6 +107,9 @@ install-gpu:
 
 docs: $(VENV)/installed-docs
 	$(BIN)/python docs/site/build.py
+
+test-search: docs $(VENV)/installed-browser
+	$(BIN)/python docs/site/check_search.py
 
 test-install:
 	@$(check_python)

@@ -31,7 +31,7 @@ jobs:
           - { target: test, python: "3.12" }
           - { target: train, python: "3.13" }
           - { target: test-install, python: "3.13" }
-          - { target: docs, python: "3.13" }
+          - { target: test-search, python: "3.13" }
     steps:
       - uses: actions/checkout@v5
       - uses: actions/setup-python@v6

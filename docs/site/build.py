@@ -17,7 +17,7 @@ from configuration import configuration
 from pages import copy_pages
 from public import ROOT
 from reference import method_pages, write_reference
-from search import write_worker_shim
+from search import write_search_worker
 
 WORK = ROOT / ".cache" / "site"
 SITE = ROOT / "build" / "site"
@@ -47,7 +47,7 @@ def main() -> None:
         raise SystemExit("The site was not built without warnings; they stand above.")
     for page in (WORK / "html").rglob("*.html"):
         page.write_text(with_whole_options(page.read_text(encoding="utf-8")), encoding="utf-8")
-    write_worker_shim(WORK / "html")
+    write_search_worker(WORK / "html")
     num_pages = check_site(WORK / "html")
     shutil.rmtree(SITE, ignore_errors=True)
     shutil.copytree(WORK / "html", SITE)

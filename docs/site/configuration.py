@@ -34,7 +34,6 @@ def configuration(pages: list[str], references: list[str]) -> dict[str, Any]:
                 "navigation.prune",
                 "navigation.tabs",
                 "navigation.top",
-                "search.highlight",
                 "toc.follow",
             ],
             "palette": [
