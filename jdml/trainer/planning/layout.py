@@ -15,6 +15,7 @@ from typing import Any
 import jax
 from jax.sharding import Mesh, PartitionSpec
 
+from jdml._checks import quoted
 from jdml._typing import PyTree
 from jdml.plan.step_plan import NO_REMAT, Decision, StepPlan, get_decision_source
 from jdml.plan.traced.analysis import get_loss_analysis
@@ -25,6 +26,7 @@ from jdml.sharding.auto.experts import EXPERT, check_expert_axis
 from jdml.sharding.auto.weight_sharding import has_weight_axis
 from jdml.sharding.paths import broadcast_specs
 from jdml.sharding.platforms import first_device
+from jdml.sharding.specs import named_leaves
 from jdml.train.step.assembly import WORKERS
 from jdml.trainer.compilation.rewrites import apply_attention_fusion
 from jdml.trainer.compilation.step import BuiltStep, build_step
@@ -61,7 +63,7 @@ def choose_layout(
     task, plan, costs, notes = choose_sharding(task, trainer_arrays, mesh)
     num_workers = plan.mesh.value.shape.get(WORKERS, 1)
     task = with_optimizer_paths(task.with_notes(*describe_loss(task)), num_workers)
-    task = task.with_notes(*notes)
+    task = task.with_notes(*notes, *_describe_unused_annotations(task, plan))
 
     # Choose FSDP's collectives and the pipeline stages.
     plan = dataclasses.replace(plan, fsdp_exchange=codec.choose_exchange(task, plan))
@@ -195,6 +197,20 @@ def _choose_specs(task: LossTask, mesh: Mesh) -> Decision[PyTree]:
         get_decision_source(is_given),
         reason,
     )
+
+
+def _describe_unused_annotations(task: Task, plan: StepPlan) -> list[str]:
+    """Returns a message if inferred specs take the place of the weights' Flax annotations."""
+    # Under pure data parallelism, every weight is replicated anyway.
+    if plan.specs.chosen_by == "user" or not has_weight_axis(plan.mesh.value.shape):
+        return []
+    annotated = [leaf.path for leaf in named_leaves(task.params) if leaf.names]
+    if not annotated:
+        return []
+    return [
+        f"the specs are inferred, without the sharding annotations of {quoted(annotated, 2)}; to "
+        "use those, pass rules=jdml.sharding.Rules(), with a rule for each logical axis name"
+    ]
 
 
 def _infer_param_specs(task: LossTask, mesh: Mesh) -> PyTree:
