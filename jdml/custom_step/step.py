@@ -80,8 +80,9 @@ def jit(
     Args:
       fun: A training, evaluation or sampling step. NNX objects among its arguments change in place.
         Leaves that are neither arrays nor numbers, such as strings and functions, are static.
-      mesh: The sizes of the axes ``data``, ``fsdp``, ``model`` and ``seq`` as for the Trainer, or a
-        ``Mesh``. By default it is the mesh of ``jax.set_mesh`` or of the state, or else is planned.
+      mesh: The sizes of the axes ``data``, ``fsdp``, ``model``, ``seq`` and ``expert`` as for the
+        Trainer, or a ``Mesh``. By default it is the mesh of ``jax.set_mesh`` or of the state, or
+        else is planned.
       devices: The devices to use, by default all. For ``lower`` they need not be attached.
       memory: The bytes that a step may use on a device. ``math.inf`` turns planning off, and so
         needs ``mesh`` and excludes rematerialization.

@@ -126,7 +126,7 @@ class MethodOptions(Options):
     """elastic: fraction of the way to the center that a worker moves in a round; by default 0.9
     divided by the number of workers."""
     rho: Positive | None = None
-    """admm: penalty on the distance to the consensus; by default it follows the learning rate."""
+    """admm: penalty on the distance to the consensus; by default chosen from the updates."""
     graph: GraphName | None = None
     """gossip, choco, push-sum: which workers are neighbors; by default ring, and
     one_peer_exponential for push-sum."""
