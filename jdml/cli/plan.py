@@ -2,7 +2,7 @@
 
 import dataclasses
 import json
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -14,14 +14,16 @@ from jdml.models.pretrained.from_hf_config import read_config
 from jdml.models.transformer import presets
 from jdml.models.transformer.config import DIVIDED, Attention, config_of
 from jdml.plan.algorithm import parse_algorithm
+from jdml.plan.chips.device_memory import MARGIN
 from jdml.plan.chips.topology import parse_topology
 from jdml.plan.decoder.case import Case
 from jdml.plan.layout import PipelineCodec, parse_layout
-from jdml.plan.planner import make_plan
+from jdml.plan.planner import Plan, make_plan
 from jdml.plan.report.plot import draw
 from jdml.plan.report.tables import describe_compile_result, show, to_json, wide_console
 from jdml.recipes.options import Count, CountOrNone, NewFile, check, run
 from jdml.runtime.storage import replace_text
+from jdml.runtime.wording import format_bytes
 from jdml.weight_files.folder import CONFIG, read_json
 
 
@@ -93,10 +95,32 @@ def main(options: Options) -> None:
         lambda layout, result: console.print(describe_compile_result(layout, result), markup=False),
     )
     show(plan, console)
+    for caveat in list_caveats(plan):
+        console.print(caveat, markup=False, soft_wrap=True)
     if options.json is not None:
         replace_text(options.json, json.dumps(to_json(plan), indent=1) + "\n")
     if options.picture is not None:
         draw(plan, options.picture)
+
+
+def list_caveats(plan: Plan) -> Iterator[str]:
+    """Yields what a user must know before training on the first mesh of the ranking."""
+    best, algorithm = plan.ranked[0], plan.case.algorithm.name
+    if algorithm != "exact" and best.layout.data == 1:
+        yield (
+            f"--algorithm {algorithm} acts only on the axis data, so it saves nothing on "
+            f"{best.layout.mesh}."
+        )
+    if best.layout.stage > 1:
+        yield (
+            "The ranking omits gradient accumulation, which may be faster than a pipeline. To "
+            "estimate it, pass the size of one micro-batch as --batch."
+        )
+    if best.memory.total > (limit := (1 - MARGIN) * best.capacity):
+        yield (
+            f"{best.layout.mesh} barely fits: training tries to leave {MARGIN:.0%} of the memory "
+            f"free for workspaces, and so aims at {format_bytes(limit)}."
+        )
 
 
 def model_of(options: Options) -> TransformerConfig:

@@ -176,7 +176,7 @@ def parse_layout(text: str, schedule: str = "1f1b") -> Layout:
       ValueError: the text has neither form, or a pipeline lacks its number of micro-batches.
     """
     match = re.fullmatch(r"(\d+)x(\d+)x(\d+)", text)
-    pairs = [re.fullmatch(r"(\w+)=(\d+)", part.strip()) for part in text.split(",")]
+    pairs = [re.fullmatch(r"(\w+)=(-?\d+)", part.strip()) for part in text.split(",")]
     sizes: dict[str, Any]
     if match is not None:
         sizes = dict(zip(_BASIC_AXES, map(int, match.groups()), strict=True))

@@ -142,6 +142,27 @@ def roofline(
     )
 
 
+def get_slow_fraction(transfer: Transfer, topology: Topology, layout: Layout) -> float:
+    """Returns the fraction of a transfer's bytes that leave their TPU slice or GPU node."""
+    chips_per_slice, num_slices = _get_span(transfer, topology, layout)
+    if num_slices == 1:
+        return 0.0
+    num_chips = chips_per_slice * num_slices
+    # The chips of a slice share a ring's traffic to other slices, but not an all-to-all's.
+    return {
+        "neighbour": 1.0,
+        "ring": (num_slices - 1) / (num_chips - 1),
+        "all-to-all": (num_chips - chips_per_slice) / (num_chips - 1),
+    }[transfer.pattern]
+
+
+def _get_span(transfer: Transfer, topology: Topology, layout: Layout) -> tuple[int, int]:
+    """Returns a transfer's ``(chips within a slice, slices)``. A GPU node counts as a slice."""
+    spans = layout.spans(topology)
+    within, across = zip(*(spans[axis] for axis in transfer.axis.split("+")), strict=True)
+    return math.prod(within), math.prod(across)
+
+
 def _estimate_transfer_seconds(
     transfer: Transfer, topology: Topology, layout: Layout
 ) -> tuple[float, float]:
@@ -151,19 +172,10 @@ def _estimate_transfer_seconds(
     links on average along a dim of size n.
     """
     axes, chip = transfer.axis.split("+"), topology.chip
-    # Each axis spans (chips within a slice, slices). A GPU node counts as a slice.
-    spans = [layout.spans(topology)[axis] for axis in axes]
-    chips_per_slice, num_slices = (math.prod(numbers) for numbers in zip(*spans, strict=True))
-    num_chips = chips_per_slice * num_slices
-    # The chips of a slice share a ring's traffic to other slices, but not an all-to-all's.
-    slow_fraction = {
-        "neighbour": 1.0,
-        "ring": (num_slices - 1) / (num_chips - 1),
-        "all-to-all": (num_chips - chips_per_slice) / (num_chips - 1),
-    }[transfer.pattern]
+    chips_per_slice, num_slices = _get_span(transfer, topology, layout)
     # A chip sends only during the fraction ``busy`` of the time. Count the rest as extra bytes.
     sent = transfer.sent_bytes / transfer.busy
-    slow_bytes = sent * slow_fraction if num_slices > 1 else 0.0
+    slow_bytes = sent * get_slow_fraction(transfer, topology, layout)
     fast_bytes = sent if transfer.pattern == "neighbour" else sent - slow_bytes
     links = topology.links(layout.sizes)
     # A sum over several axes uses the links of all.

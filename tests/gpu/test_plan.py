@@ -8,8 +8,15 @@ from benchmarks.planning.plan import GPUS, listed_flops
 from benchmarks.planning.traffic import STEPS, compare_bytes, compile_step
 from benchmarks.planning.trainers import make_trainer
 from benchmarks.scaling.jobs import JOBS
-from jdml.plan import Compiled, DoesNotFit, Layout, make_plan, parse_topology
-from jdml.plan.report.tables import compiled_bytes_by_axis, predicted_bytes_by_axis
+from jdml.models import TransformerConfig
+from jdml.plan import Case, Compiled, DoesNotFit, Layout, make_plan, parse_topology
+from jdml.plan.algorithm import parse_algorithm
+from jdml.plan.report.tables import (
+    compiled_bytes_by_axis,
+    compiled_traffic,
+    predicted_bytes_by_axis,
+)
+from jdml.plan.roofline import get_slow_fraction
 from jdml.sharding import gpu_devices
 from tests.gpu.programs import SMALL
 
@@ -42,6 +49,32 @@ def test_the_experts_of_an_unchanged_qwen_are_sharded_within_a_node(name):
     arguments = job.create_model, job.loss_fn, job.make_optimizer(), job.batch
     trainer = make_trainer(*arguments, devices=gpu_devices("h100", job.num_gpus))
     assert trainer.mesh.shape["expert"] == 8
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("num_gpus", [16, 32])  # with and without overflow blocks
+def test_the_decoders_tokens_between_nodes_are_as_predicted(num_gpus):
+    config = TransformerConfig(
+        num_layers=1,
+        embed_dim=512,
+        mlp_dim=256,
+        num_experts=32,
+        experts_per_token=4,
+        max_seq_len=1024,
+        dtype="bfloat16",
+        remat="full",
+    )
+    topology, layout = parse_topology(f"h100:{num_gpus}"), Layout(expert=num_gpus)
+    case = Case(config, topology, 128, 1024, parse_algorithm("exact"))
+    (tokens,) = (x for x in case.predict(layout).exchanges if x.pattern == "all-to-all")
+    # Between nodes, XLA uses dense collectives. They also gather a few small weights.
+    dense = [
+        row["bytes"]
+        for row in compiled_traffic(case.compile(layout), topology)
+        if row["slow"] and row["kind"] in ("all-gather", "all-to-all")
+    ]
+    predicted = tokens.sent_bytes * get_slow_fraction(tokens, topology, layout)
+    assert predicted == pytest.approx(sum(dense), rel=0.05)
 
 
 @pytest.mark.slow

@@ -124,6 +124,23 @@ def test_the_command_writes_what_was_asked_for(tmp_path, config, capsys):
     }
 
 
+def test_the_command_prints_traffic_between_nodes_and_caveats(case, capsys):
+    case = dataclasses.replace(case, topology=parse_topology("h100:16"), batch=16)
+    plan = make_plan(case, only=[Layout(fsdp=16)])
+    show(plan)
+    (best,) = plan.ranked
+    sent = max(x.sent_bytes for x in best.exchanges) / 1e6
+    # One of a ring's 15 shards comes from the other node.
+    assert f"│{sent:.1f}│{sent / 15:.1f}│" in capsys.readouterr().out.replace(" ", "")
+    assert list(command.list_caveats(plan)) == []
+
+    tight = dataclasses.replace(best, layout=Layout(stage=2, fsdp=8), capacity=best.memory.total)
+    int8 = dataclasses.replace(case, algorithm=parse_algorithm("int8"))
+    caveats = " ".join(command.list_caveats(dataclasses.replace(plan, case=int8, ranked=(tight,))))
+    for words in ("saves nothing", "gradient accumulation", "barely fits"):
+        assert words in caveats
+
+
 @pytest.mark.parametrize("model", ["llama3-mine", "llama3-mine/config.json"])
 def test_the_command_reads_a_configuration_of_hugging_face(model, config, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
@@ -144,6 +161,7 @@ def test_the_command_reads_a_configuration_of_hugging_face(model, config, tmp_pa
         ({"model": "llama9"}, "llama3-8b"),
         ({"model": "llama3-9b"}, "8b, 70b"),
         ({"mesh": ("1x2",)}, "as in 1x64x4"),
+        ({"mesh": ("fsdp=-1",)}, "at least 1"),
         ({"model": "mixtral-9x9b"}, "8x7b, 8x22b"),
         ({"schedule": "2f2b"}, "zero_bubble"),
         ({"topology": "v9:4x4"}, "unknown chip"),

@@ -56,6 +56,14 @@ class BlockSizes(NamedTuple):
         """The number of slots in the first round."""
         return self.num_own * self.first + self.num_early * self.further
 
+    def rows_to_each_node(self, num_rows: int) -> int:
+        """Returns the rows that a GPU with ``num_rows`` rows sends to each node of the axis.
+
+        XLA keeps a ragged all-to-all within a node, and sends whole buffers to each other node:
+        those of all rows, and those of the overflow blocks.
+        """
+        return num_rows + self.num_early * self.further
+
 
 def sizes_of(
     num_tokens: int, num_choices: int, num_experts: int, num_parts: int, slack: float

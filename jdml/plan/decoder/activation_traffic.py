@@ -16,7 +16,8 @@ values are f32 and take G = 4 B / w bytes. The traffic over each mesh axis is:
 - ``expert``, of size n: each token sends one activation vector (a *row*) to each of its experts,
   and (n - 1) / n of the rows leave the chip. Rows are sent there and back in each pass, and once
   more with ``remat="full"``. A program reserves space for twice the balanced load
-  (``jdml.models.experts.dropless``), or for the capacity limit if there is one.
+  (``jdml.models.experts.dropless``), or for the capacity limit if there is one. Without a limit,
+  an axis that spans GPU nodes sends all rows to every node.
 
 Gradients of parameters that are replicated over ``seq`` or ``expert`` are summed over that axis.
 
@@ -145,7 +146,12 @@ def predict_expert_traffic(step: ChipStep) -> list[Transfer]:
             # kind of block. The return takes the padded blocks.
             sizes = sizes_of(*shape, SLACK)
             kinds = 2 if sizes.num_early else 1
-            reserved_rows = (kinds * tokens * config.experts_per_token + sizes.num_places) / 2
+            num_rows = tokens * config.experts_per_token
+            num_nodes = step.layout.spans(step.topology)["expert"][1]
+            reserved_rows = (kinds * num_nodes * num_rows + sizes.num_places) / 2
+            if num_nodes > 1:
+                sent *= num_nodes * sizes.rows_to_each_node(num_rows) / num_rows
+                reserved_rows += (num_nodes - 1) * sizes.rows_to_each_node(num_rows)
         reserved_ratio = reserved_rows * row_bytes / sent
     runs = step.layers * step.layout.micro_batches * 2 * passes
     label = "rows to experts and back"

@@ -9,17 +9,22 @@ from typing import Any
 from rich.console import Console
 from rich.table import Table
 
+from jdml.plan.chips.topology import Topology
 from jdml.plan.compiler.process import CompileResult, CompilerFailed
 from jdml.plan.compiler.program import Compiled, DoesNotFit
 from jdml.plan.layout import Layout
 from jdml.plan.memory import Memory
 from jdml.plan.planner import Plan
-from jdml.plan.roofline import Prediction
+from jdml.plan.roofline import Prediction, get_slow_fraction
 from jdml.runtime.console import PortableConsole
 from jdml.runtime.wording import format_bytes
 
 MEMORY_CATEGORIES = ("parameters", "gradients", "optimiser", "activations", "temporaries")
 _MAX_ROWS = 12
+_LEGEND = (
+    "products: matmuls; memory: memory traffic; hidden: communication that overlaps with them; "
+    "exposed, slow: other communication, within and between nodes or slices."
+)
 
 
 def show(plan: Plan, console: Console | None = None) -> None:
@@ -37,7 +42,10 @@ def show(plan: Plan, console: Console | None = None) -> None:
     console.print(_make_ranking_table(plan))
     num_omitted = len(plan.ranked) - _MAX_ROWS
     if num_omitted > 0:
-        console.print(f"… and {num_omitted} more that fit the mesh sizes.")
+        console.print(f"… and {num_omitted} more meshes.")
+    console.print(_LEGEND, soft_wrap=True)
+    if plan.ranked[0].exchanges:
+        console.print(_make_predicted_traffic_table(plan.ranked[0], case.topology))
     if plan.note:
         console.print(plan.note, markup=False, soft_wrap=True)
     for layout, compiled in plan.compiled.items():
@@ -47,7 +55,7 @@ def show(plan: Plan, console: Console | None = None) -> None:
         if isinstance(compiled, Compiled):
             predicted = plan.case.predict(layout)
             console.print(_make_memory_table(predicted, compiled))
-            console.print(_make_traffic_table(predicted, compiled))
+            console.print(_make_traffic_table(predicted, compiled, case.topology))
 
 
 def describe_compile_result(layout: Layout, result: CompileResult) -> str:
@@ -129,13 +137,25 @@ def _make_memory_table(predicted: Prediction, compiled: Compiled) -> Table:
     return table
 
 
-def _make_traffic_table(predicted: Prediction, compiled: Compiled) -> Table:
+def _make_predicted_traffic_table(predicted: Prediction, topology: Topology) -> Table:
+    title = f"Predicted MB that a chip sends per step, with {predicted.layout.mesh}"
+    table = Table("axes", "content", title=title)
+    for name in ("MB", f"of which between {'nodes' if topology.is_gpu else 'slices'}"):
+        table.add_column(name, justify="right")
+    for transfer in sorted(predicted.exchanges, key=lambda x: -x.sent_bytes):
+        sent = transfer.sent_bytes / 1e6
+        slow = sent * get_slow_fraction(transfer, topology, predicted.layout)
+        table.add_row(transfer.axis, transfer.what, f"{sent:,.1f}", f"{slow:,.1f}")
+    return table
+
+
+def _make_traffic_table(predicted: Prediction, compiled: Compiled, topology: Topology) -> Table:
     title = "MB that a chip sends in a step"
     table = Table("axes", "collective", "on the wire", "network", title=title)
     for name in ("runs", "MB compiled", "MB predicted"):
         table.add_column(name, justify="right")
     expected = predicted_bytes_by_axis(predicted)
-    for row in compiled_traffic(compiled):
+    for row in compiled_traffic(compiled, topology):
         axes = row["axes"]
         table.add_row(
             ", ".join(axes),
@@ -177,8 +197,14 @@ def compiled_bytes_by_axis(compiled: Compiled) -> dict[str, int]:
     return total
 
 
-def compiled_traffic(compiled: Compiled) -> list[dict[str, Any]]:
-    """Sums the collectives by axes, kind, dtype and network, in descending order of bytes."""
+def compiled_traffic(compiled: Compiled, topology: Topology | None = None) -> list[dict[str, Any]]:
+    """Sums the collectives by axes, kind, dtype and network, in descending order of bytes.
+
+    A TPU program marks its collectives between slices. A GPU program does not, so ``topology`` is
+    needed to find those that span nodes.
+    """
+    spans = compiled.layout.spans(topology) if topology and topology.is_gpu else {}
+    across_nodes = {axis for axis, (_, num_nodes) in spans.items() if num_nodes > 1}
     rows: dict[tuple[Any, ...], dict[str, Any]] = {}
     for collective in compiled.listed:
         if not collective.axes:
@@ -187,7 +213,7 @@ def compiled_traffic(compiled: Compiled) -> list[dict[str, Any]]:
             collective.axes,
             collective.kind,
             collective.dtype,
-            collective.between_slices,
+            collective.between_slices or not across_nodes.isdisjoint(collective.axes),
             collective.conditional,
         )
         fields = dict(zip(("axes", "kind", "dtype", "slow", "conditional"), key, strict=True))
@@ -213,7 +239,8 @@ def to_json(plan: Plan) -> dict[str, Any]:
         "note": plan.note,
         "ranked": [_prediction_to_json(x) for x in plan.ranked],
         "compiled": [
-            {"mesh": layout.sizes, **_compiled_to_json(x)} for layout, x in plan.compiled.items()
+            {"mesh": layout.sizes, **_compiled_to_json(x, case.topology)}
+            for layout, x in plan.compiled.items()
         ],
     }
 
@@ -243,7 +270,7 @@ def _prediction_to_json(prediction: Prediction) -> dict[str, Any]:
     }
 
 
-def _compiled_to_json(compiled: CompileResult) -> dict[str, Any]:
+def _compiled_to_json(compiled: CompileResult, topology: Topology) -> dict[str, Any]:
     if isinstance(compiled, CompilerFailed):
         return {"fits": None, "message": str(compiled)}
     if isinstance(compiled, DoesNotFit):
@@ -253,7 +280,7 @@ def _compiled_to_json(compiled: CompileResult) -> dict[str, Any]:
         "compile_seconds": compiled.seconds,
         "flops": compiled.flops,
         "memory_bytes": _get_memory_breakdown(compiled.memory),
-        "collectives": compiled_traffic(compiled),
+        "collectives": compiled_traffic(compiled, topology),
     }
 
 

@@ -67,9 +67,7 @@ def estimate_ragged_overhead(
         sizes = sizes_of(rows, 1, groups, parts, SLACK)
         padded_rows, kernel_copies = sizes.num_places, sizes.num_early / sizes.num_own
         if (num_nodes := layout.spans(topology)["expert"][1]) > 1:
-            # XLA keeps a ragged all-to-all within a node, and sends whole buffers to each other
-            # node: those of all rows, and those of the overflow blocks.
-            sent_slots = num_nodes * (1 + sizes.num_early * sizes.further / rows)
+            sent_slots = num_nodes * sizes.rows_to_each_node(rows) / rows
     elif topology.is_gpu:
         blocks = blocks_of(rows, 1, groups)
         padded_rows, kernel_copies = blocks.num_places, blocks.num_further / groups
