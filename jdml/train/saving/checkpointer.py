@@ -13,6 +13,7 @@ module adds:
 
 import copy
 import errno
+import hashlib
 import json
 import logging
 import os
@@ -158,6 +159,7 @@ class Checkpointer:
         self.restored_record: record.Json = {}
         self.has_failed = False
         self._claimed = False
+        self._has_warned_of_data = False
         # The run's inputs that `track` has recorded.
         self._inputs: ScriptInputs | None = None
         # The state of `jdml.jit(workers=)` in the tree that was last saved or restored.
@@ -195,6 +197,8 @@ class Checkpointer:
         if self._claimed:
             claims.check_still_held(lock, what)
             return
+        # Unlike `run_on_rank0`, an all-gather detects a process that makes another call.
+        all_gather(None, "locking the checkpoint folder")
         run_on_rank0(lambda: claims.acquire(lock, what))
         # Set before the check, so that `close` releases the lock even if the check fails.
         self._claimed = True
@@ -247,6 +251,8 @@ class Checkpointer:
         data: Any = None,
         metrics: Mapping[str, float] | None = None,
         wait: bool = False,
+        *,
+        per_process_data: bool = False,
     ) -> None:
         """Saves in the background; the state may be donated as soon as this returns.
 
@@ -261,8 +267,12 @@ class Checkpointer:
             objects, as ``(model, optimizer)`` does. Functions and the other static leaves of
             Equinox modules are not saved; :meth:`restore` takes them from its argument.
           data: A small value that JSON can represent, such as ``state()`` of the training data.
-          metrics: Numbers to store with the checkpoint. They must include ``best_metric`` if set.
+            If it differs between processes, that of process 0 is saved, with a warning.
+          metrics: Numbers to store with the checkpoint, taken from process 0. They must include
+            ``best_metric`` if set.
           wait: Whether to return only when the checkpoint is on disk.
+          per_process_data: Whether to save every process's ``data``. :meth:`restore` then returns
+            a list in the order of ``jax.process_index()``, even for a single process.
 
         Raises:
           ValueError: the step is not greater than the saved ones, a leaf is not an array, or JSON
@@ -290,6 +300,7 @@ class Checkpointer:
                 f"save() needs metrics with {self._best_metric!r}, which selects the best "
                 f"checkpoints; got {sorted(metric_values)}."
             )
+        data = self._gather_data(step, data, per_process_data)
         # Lock the folder, and clean up after interrupted saves and damaged checkpoints.
         self.claim()
         if self._writer is None:
@@ -537,6 +548,22 @@ class Checkpointer:
           OSError, ValueError: the record cannot be read, or is damaged.
         """
         return reading.read_record(self.folder, step)
+
+    def _gather_data(self, step: int, data: Any, per_process: bool) -> Any:
+        """Returns the data to save. As a save's first message, it also detects a lone caller."""
+        if per_process:
+            return all_gather(data, f"Checkpointer.save({step}, per_process_data=True)")
+        digest = hashlib.sha256(json.dumps(data, sort_keys=True).encode()).hexdigest()
+        digests = all_gather(digest, f"Checkpointer.save({step})")
+        if len(set(digests)) > 1 and not self._has_warned_of_data:
+            self._has_warned_of_data = True
+            warn(
+                "save: the processes pass different `data`, and only that of process 0 is saved. "
+                "To save all, pass per_process_data=True, and use data[jax.process_index()] after "
+                "restoring.",
+                CheckpointWarning,
+            )
+        return data
 
     def _find_worker_state(self, tree: PyTree) -> WorkerState | None:
         found = find_worker_state(tree, self._worker_state)
