@@ -46,6 +46,11 @@ class JitOptions(TrainerOptions):
             refuse(CALLER, "sample_dims", self.argument_dims, expected)
         if not isinstance(self.rules, Rules | None):
             refuse(CALLER, "rules", self.rules, "a jdml.sharding.Rules")
+        is_stateful = isinstance(self.codec, Reducer) or keeps_errors(self.codec)
+        if not (is_stateful or isinstance(self.codec, Codec | None)):
+            expected = "None or a codec such as jdml.communicate.codecs.int8()"
+            hint = "call the factory" if callable(self.codec) else ""
+            refuse(CALLER, "codec", self.codec, expected, hint)
         check_exchange(CALLER, WORKERS, self.codec, None)
         in_chain = f"put mean_gradients({WORKERS!r}, codec) first in the Optax chain"
         if self.codec is not None and self.workers:
@@ -53,7 +58,7 @@ class JitOptions(TrainerOptions):
                 f"{CALLER}: with workers=, the optimizer does all communication. Leave out codec=, "
                 f"and pass the codec to your method, or {in_chain}."
             )
-        if isinstance(self.codec, Reducer) or keeps_errors(self.codec):
+        if is_stateful:
             raise ValueError(
                 f"{CALLER}: this codec keeps state for each worker, which codec= cannot hold. Pass "
                 f"workers={WORKERS!r} instead, and {in_chain}."

@@ -213,6 +213,8 @@ def test_attention_is_fused_in_training_and_evaluation(mesh):
         ({"mesh": {"stage": 2}}, "only jdml.Trainer builds"),
         ({"mesh": {"batch": 8}}, "jdml.jit: the mesh has the axis 'batch'"),
         ({"precision": "float16"}, "needs a loss scale"),
+        ({"codec": "int8"}, r"codec='int8'\): expected None or a codec such as \S+int8\(\)\.$"),
+        ({"codec": int8}, r"int8\(\); call the factory"),
         ({"codec": error_feedback(int8())}, "Pass workers='data' instead"),
         ({"codec": int8(), "workers": "data"}, "Leave out codec="),
         ({"workers": "data"}, r"step\.init\(create, batch\)"),
