@@ -183,7 +183,7 @@ def _with_global_batch(
     """Returns the types of the leaves after the batches of all processes have been joined."""
     paths = {i: step.infos[i].path for i in dims}
     batch, sample_dims = ({paths[i]: x[i] for i in dims} for x in (leaves, dims))
-    shapes = global_shapes(batch, step.options.host_batch, sample_dims)
+    shapes = global_shapes(batch, step.options.host_batch, sample_dims, caller=CALLER)
     if any(shapes[paths[i]].shape != types[i].shape for i in dims):
         _check_unambiguous(step, types, dims, crossed, "that the processes join")
     return [shapes[paths[i]] if i in dims else x for i, x in enumerate(types)]

@@ -196,7 +196,7 @@ class StepPlans:
             raise
 
     def _make_step(self, call: CallArguments) -> FlatStep:
-        """Returns the step for a call. Once batches have been local, they are so for all shapes."""
+        """Returns the step for a call. Once batches have been local, they are so for new shapes."""
         options, runners = self._options, itertools.chain(*self._runners.values())
         if any(x.has_local_batches for x in runners):
             options = dataclasses.replace(options, host_batch="local")

@@ -87,12 +87,13 @@ class StepRunner:
             collections.OrderedDict((infos[i].path, leaves[i]) for i in indices)
             for indices in (self._state, self._data)
         )
+        # The batch comes first, as in a process that has a new shape and is therefore planning.
+        result.update(zip(self._data, self._placer(data).values(), strict=True))
         # Global arrays that a step has returned already agree.
         is_known = (is_global(leaves[i]) or self._was_moved(i, leaves[i]) for i in self._state)
         if not (self._has_run and all(is_known)):
             state = sync_across_hosts(CALLER, state, self.signature.mesh.value)
         result.update(zip(self._state, state.values(), strict=True))
-        result.update(zip(self._data, self._placer(data).values(), strict=True))
         return list(result.values())
 
     def takes_batch(self, leaves: Sequence[Any]) -> bool:

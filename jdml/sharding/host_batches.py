@@ -59,6 +59,9 @@ _log = logging.getLogger("jdml.sharding")
 MAX_UNCHECKED = 10_000
 """A comparison is forced after this many unchecked batches, to bound their summaries' memory."""
 
+_PLANNING = "<planning>"
+"""A key of ``BatchSummary.shared`` that marks a batch for which a step is being planned."""
+
 _BatchOrError = tuple[PyTree, BaseException | None]
 """``(batch, None)``, or ``(None, exception)`` if reading the batch failed."""
 
@@ -82,6 +85,7 @@ class BatchPlacer:
     Attributes:
       is_active: Whether the mesh has devices of other processes.
       is_local: Whether each process passes only its share of the examples.
+      is_planning: Whether the batches are only examples, for which a step is being planned.
       comparison: The comparison state of the current data source.
     """
 
@@ -101,6 +105,7 @@ class BatchPlacer:
         self.host_batch, self.get_sample_dims = host_batch, get_sample_dims
         self.is_active = spans_all_processes(self.mesh)
         self.may_wait = may_wait
+        self.is_planning = False
         # These two are set only inside `reading`.
         self._is_reading = False
         self._groups: ProcessGroups | None = None
@@ -174,7 +179,7 @@ class BatchPlacer:
 
         def finish(batch: PyTree, summaries: ComparisonResult) -> PyTree:
             if (by_process := summaries()) is not None:
-                self.comparison.check_types(by_process)
+                self.check_types(by_process)
                 self.resolve_differences(by_process)
             return self.place(batch, are_copies) if self.is_active else batch
 
@@ -260,6 +265,24 @@ class BatchPlacer:
             self.comparison.check_used()
         finally:
             order.note_shapes(None)
+
+    def check_types(self, summaries: Sequence[BatchSummary]) -> None:
+        """Raises ``ValueError`` if the batches' types differ, or only some processes plan."""
+        is_planning = [_PLANNING in x.shared for x in summaries]
+        if len(set(is_planning)) == 1:
+            self.comparison.check_types(summaries)
+            return
+        # A process that is planning reports only the arrays with a batch dim.
+        paths = [path for path in summaries[0].types if all(path in x.types for x in summaries)]
+        self.comparison.check_types(
+            [x._replace(types={path: x.types[path] for path in paths}) for x in summaries]
+        )
+        raise ValueError(
+            order.out_of_step(
+                (is_planning.index(True), f"planning {self.caller} for new arguments"),
+                (is_planning.index(False), "a call that is already planned"),
+            )
+        )
 
     def resolve_differences(self, summaries: Sequence[BatchSummary]) -> None:
         """Handles batches that differ across processes: switches to local mode, or warns."""
@@ -358,6 +381,8 @@ class BatchPlacer:
         summary = BatchSummary({}, {}, {}, "" if error is None else describe_error(error))
         if batch is None:
             return summary
+        if self.is_planning:
+            summary.shared[_PLANNING] = ""
         # With host_batch="global", only the first batches are compared, to warn if they differ.
         compares_examples = not self.is_local and (
             self.host_batch == "auto" or not self._known_types
@@ -381,21 +406,29 @@ def _raise_if_any(error: BaseException | None) -> None:
         raise error
 
 
-def global_shapes(batch: PyTree, host_batch: HostBatch = "auto", sample_dims: PyTree = 0) -> PyTree:
+def global_shapes(
+    batch: PyTree,
+    host_batch: HostBatch = "auto",
+    sample_dims: PyTree = 0,
+    *,
+    caller: str = "example batch",
+) -> PyTree:
     """Returns the global batch's shapes and dtypes without a mesh; all processes must call it.
+
+    If another process calls a :class:`BatchPlacer` of the same ``caller`` instead, because its
+    shapes are not new, both raise an error that names the differing arrays.
 
     Raises:
       ValueError: the processes' batches differ in their shapes or dtypes.
     """
-    get_sample_dims = functools.partial(
-        resolve_sample_dims, "example batch", sample_dims=sample_dims
-    )
+    get_sample_dims = functools.partial(resolve_sample_dims, caller, sample_dims=sample_dims)
     mesh = Mesh(np.array(jax.devices()), ("devices",))
-    placer = BatchPlacer("example batch", mesh, "devices", host_batch, get_sample_dims)
+    placer = BatchPlacer(caller, mesh, "devices", host_batch, get_sample_dims)
+    placer.is_planning = True
     placer.restart(log=lambda message: None)  # the step logs the same messages later
     if placer.is_active and not any(map(is_abstract, jax.tree.leaves(batch))):
         if (by_process := placer.compare(batch, None, always=True)) is not None:
-            placer.comparison.check_types(by_process)
+            placer.check_types(by_process)
             placer.resolve_differences(by_process)
         batch = placer.to_global_shapes(batch)
     return jax.tree.map(

@@ -15,10 +15,11 @@ PROGRAM = """
 import sys
 import jax
 jax.config.update("jax_num_cpu_devices", 2)
-import jdml, optax
+import jdml, numpy as np, optax, pytest
 me = jdml.initialize().process_id
 from jdml.aggregate import mean_gradients
 from jdml.communicate.codecs import int8
+from jdml.runtime.messages import all_gather
 from jdml.sharding import to_host
 from jdml.train import Checkpointer
 from tests.custom_step.programs import *
@@ -44,6 +45,31 @@ for mesh in ({"data": 2, "fsdp": 2}, None):
     step = jdml.jit(program.step, mesh, workers="data")
     *state, _ = step(*step.init(program.create, *own(program.data)), *own(program.data))
     assert_close(to_host(step.consensus(tuple(state))[0]), run_on_one_device(actor_critic, 1)[0])
+
+# A shape that was global stays so while its batches are equal.
+total = jdml.jit(lambda w, scale, x, name="": scale * (x @ w).sum(), sample_dims={"x": 0})
+w, x = np.ones((3, 3), "f4"), np.arange(24, dtype="f4").reshape(8, 3)
+for batch in (x, x[me::2], x):
+    assert total(w, 1.0, batch) == 3 * x.sum()
+
+# Only one process has to plan.
+for planner in range(2):
+    with pytest.raises(ValueError, match=r"differ in shape or dtype .x: [^|]*$"):
+        total(w, 1.0, x[: 4 + (me == planner)])
+with pytest.raises(ValueError, match="process 1 is at planning jdml.jit for new arguments"):
+    total(w, 1.0, x[me::2], *["new"][:me])
+
+state = {"total": total(w, 1.0, x)}
+with Checkpointer(sys.argv[1] + "-positions") as saver:
+    with pytest.raises(ValueError, match="process 0 is at Checkpointer.save.1."):
+        all_gather(None) if me else saver.save(1, state)
+    with pytest.raises(ValueError, match="process 0 is at locking the checkpoint folder"):
+        all_gather(None) if me else saver.claim()
+    with pytest.warns(UserWarning, match="pass per_process_data=True"):
+        saver.save(1, state, {"rank": me})
+    assert saver.restore(state).data == {"rank": 0}
+    saver.save(2, state, {"rank": me}, per_process_data=True)
+    assert saver.restore(state).data == [{"rank": 0}, {"rank": 1}]
 """
 
 
