@@ -84,7 +84,9 @@ class OptimizerCall:
           UnstableStateError: a chain without workers changes the types of its state.
         """
         wire = _make_trial_wire(has_workers)
-        state, keywords = strip_weak_type(self.tx.init(params)), self.keywords(wire, jnp.zeros(()))
+        state = self.tx.init(params)
+        _check_no_scheduled_masks(state)
+        state, keywords = strip_weak_type(state), self.keywords(wire, jnp.zeros(()))
         updates, new_state = self.tx.update(gradients, state, params, **keywords)
         if not has_workers:  # the step checks the state of workers
             check_stable(
@@ -157,6 +159,25 @@ class OptimizerCall:
         return optax.GradientTransformationExtraArgs(init, update)
 
 
+class ScheduledMaskError(ValueError):
+    """``optax.inject_hyperparams`` has called a mask function with the step count."""
+
+
+def _check_no_scheduled_masks(state: PyTree) -> None:
+    """Rejects an initial optimizer state in which a schedule has returned Python bools."""
+
+    def is_injected(x: Any) -> bool:
+        return type(x) is optax.InjectStatefulHyperparamsState
+
+    for node in filter(is_injected, jax.tree.leaves(state, is_leaf=is_injected)):
+        for name in node.hyperparams_states:
+            if any(isinstance(x, bool) for x in jax.tree.leaves(node.hyperparams[name])):
+                raise ScheduledMaskError(
+                    f"Trainer: Optax treats the function in {name}= as a schedule; use "
+                    f'optax.inject_hyperparams(..., static_args="{name}").'
+                )
+
+
 def _make_trial_wire(has_workers: bool) -> Wire:
     """Returns a wire under which ``uncompressed=`` selects nothing.
 
@@ -212,7 +233,7 @@ def find_optimizer_call(
     for call in candidates:
         try:
             jaxpr = call.trace(call.optimizer_view(trained))
-        except UnstableStateError:
+        except (UnstableStateError, ScheduledMaskError):
             raise
         except Exception as error:  # a mask that gets another tree may fail in any way
             if not is_of_unbound_axis(error):

@@ -52,6 +52,7 @@ def moved(trainer):
     [
         (nnx_model, by_names(lambda path: path[-1] == "kernel"), [0, 1, 0, 1]),
         (nnx_model, by_names(lambda path: path[-2] == "kernel"), [0, 1, 0, 1]),
+        (nnx_model, by_names(lambda path: "head" in path)(nnx.state(nnx_model())), [0, 0, 1, 1]),
         (linen_model, by_names(lambda path: path[0] == "head"), [0, 0, 1, 1]),
         (linen_model, by_names(lambda path: path[1] == "head"), [0, 0, 1, 1]),
         (linen_model, {"body": False, "head": True}, [0, 0, 1, 1]),
@@ -104,6 +105,7 @@ SAM = optax.contrib.sam(SGD, SGD)
         (optax.lookahead(SGD, 2, 0.5), "average_params"),
         (optax.contrib.sam(SGD, SGD, opaque_mode=True), "opaque_mode=False"),
         (optax.chain(mean_gradients("data"), SAM), r"GradientTransformation\(\*"),
+        (optax.inject_hyperparams(optax.adamw)(1.0, mask=jdml.train.decay_mask), 'args="mask"'),
         (needing_more(), "hessian.*jit_step"),
         (training_only({"tail": True}), "Masks must have the parameters' tree"),
     ],
