@@ -135,6 +135,11 @@ class ProgressDisplay:
             line = f"{self._name}  {step}/{self._num_steps}  {text}"
             self._console.print(line, markup=False, soft_wrap=True)
 
+    def exclude_time(self, seconds: float) -> None:
+        """Excludes a pause since the last update, such as a compilation, from the estimates."""
+        self._start_time += seconds
+        self._updated += seconds
+
     def _seconds_left(self, step: int, has_evaluated: bool) -> float:
         """Estimates the time left from the mean time of a step and that of the last evaluation."""
         previous_update, self._updated = self._updated, time.perf_counter()

@@ -228,10 +228,12 @@ class StepLogger:
 
     @contextlib.contextmanager
     def clock_paused(self) -> Iterator[None]:
-        """Excludes the time spent in the block from the logged step times."""
+        """Excludes the time spent in the block from the logged step times and the time left."""
         start = time.perf_counter()
         yield
-        self._clock += time.perf_counter() - start
+        seconds = time.perf_counter() - start
+        self._clock += seconds
+        self._bar.exclude_time(seconds)
 
     def _read_branches(self, call: CallRecord) -> list[dict[str, Any]]:
         """Returns the ``branch.*`` metrics of each step of a call."""

@@ -159,7 +159,7 @@ class BestModelKeeper:
             return model, step
         return self._checkpointer.restore(model, self._best_step).state, self._best_step
 
-    def summary(self, step: int, rows: Sequence[Row]) -> str:
+    def summary(self, step: int, rows: Sequence[Row], is_rewound: bool = False) -> str:
         """Returns a message that explains why the run returns the model of ``step``."""
         outline = summarize(rows).outline
         values = [(row[self._metric], row["step"]) for row in outline if self._metric in row]
@@ -181,10 +181,13 @@ class BestModelKeeper:
                 f"{self._metric} was {extreme} at step {step}: {_format_metric(self._best_value)}"
             )
         value, logged_step = min(better, key=lambda pair: self._sign * pair[0])
+        reason = "its parameters were not kept"
+        if is_rewound:
+            reason = "it is not in this folder: rewinding does not copy the original run's best/"
         return (
             f"the result is that of step {step}, with {self._metric} "
             f"{_format_metric(self._best_value)}; step {logged_step} had {_format_metric(value)}, "
-            "but its parameters were not kept"
+            f"but {reason}"
         )
 
     def _is_better(self, value: float) -> bool:

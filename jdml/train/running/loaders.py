@@ -180,9 +180,12 @@ class ResumableLoader:
             if self.epochs_read is None:  # otherwise the progress shows the epoch
                 self.notes.append("the batches have ended, and start again for each epoch")
         elif self._epoch == 1 and self.kind == "get_state":
+            remedy = "IndexSampler(shuffle=True, num_epochs=None)"
+            if hasattr(self.source, "batch"):  # a dataset, and not a DataLoader
+                remedy = "shuffle().repeat().batch()"
             self.notes.append(
-                f"the {self.name} has the same order in each epoch; for new ones, repeat() it and "
-                "give steps_per_epoch="
+                f"the {self.name} has the same order in each epoch; to reshuffle, use {remedy} "
+                "and pass steps_per_epoch="
             )
         return batch
 

@@ -196,7 +196,10 @@ def _resume_loader(
         )
         return 0
 
-    where = f"after {counted(saved['examples'], 'example')} of epoch {saved['epoch'] + 1}"
+    where = f"after {counted(saved['examples'], 'example')}"
+    # The first pass over a source that repeats its dataset may span several epochs.
+    if saved["epoch"] or not loader.short_batches.may_repeat:
+        where += f" of epoch {saved['epoch'] + 1}"
     if all(x.is_rebatched for x in changes) and saving.restart_data is not False:
         repeated = raising_in_all(lambda: loader.skip_examples(saved), "skipping examples")
         where += f", and repeats {repeated} of them to fill a batch" if repeated else ""

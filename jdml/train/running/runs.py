@@ -199,14 +199,22 @@ def run_with_settings(
         progress, data_messages = resume_data(
             data, live, position, num_steps, saving, monitoring.log
         )
+        is_rewound, needs_more_epochs = progress.origin is not None, False
         if (epochs := saving.epochs) is not None:
             # The offset accounts for epochs that had another length before the run resumed.
             epochs.offset = progress.epoch_offset
+            left = epochs.last_step(num_steps) - first_step
+            needs_more_epochs = epochs.ends_run and (left < 0 or (left == 0 and is_rewound))
             num_steps = max(epochs.last_step(num_steps), first_step if epochs.offset else 0)
             if evaluation.every == epochs.steps_per_epoch:
                 evaluation = dataclasses.replace(evaluation, offset=epochs.offset)
         if is_resumed:
-            if first_step > num_steps:
+            if needs_more_epochs:
+                messages.append(
+                    "nothing is trained: epochs= is the total, including the epochs before this "
+                    "checkpoint; raise it to continue"
+                )
+            elif first_step > num_steps:
                 messages.append(
                     f"the checkpoint overrides num_steps={num_steps}: nothing is trained or "
                     "undone; for a shorter run, give another folder"
@@ -275,7 +283,7 @@ def run_with_settings(
                     f"{evaluation.best}; raise patience= to continue"
                 )
             model, model_step = best.select_model(model_step, model)
-            monitoring.log(best.summary(model_step, metrics_log.lazy_rows))
+            monitoring.log(best.summary(model_step, metrics_log.lazy_rows, is_rewound))
     return make_result(
         step.with_frozen(model["params"]),
         model["model_state"],

@@ -22,6 +22,9 @@ def test_the_time_left_counts_steps_and_evaluations_but_no_compilation(monkeypat
     display = progress.ProgressDisplay(Console(file=output), "run", 0, 12, eval_every=4)
     for step in range(1, 10):
         now += {4: 100, 8: 11}.get(step, 1)
+        if step in (2, 8):  # batches of a new shape
+            now += 50
+            display.exclude_time(50)
         row = {"step": step, "loss": 1.0, "bytes_sent": 0}
         display.update(row, evaluated=None if step % 4 else [])
     left = [x.split()[-2] for x in output.getvalue().splitlines()]

@@ -102,7 +102,16 @@ def test_an_endless_source_continues_after_its_examples(trainer, tmp_path, capsy
         batches = iter(grain.MapDataset.source(DATA).repeat().batch(size))
         result = trainer.fit(batches, tmp_path, num_steps)
     assert examples(result) == [*range(12), *range(8, 18)]
-    assert "after 12 examples of epoch 1, and repeats 4 of them" in capsys.readouterr().out
+    assert "after 12 examples, and repeats 4 of them" in capsys.readouterr().out
+
+
+def test_the_advice_to_reshuffle_fits_the_grain_source(trainer, tmp_path, capsys):
+    sampler = grain.samplers.IndexSampler(8, grain.sharding.NoSharding(), num_epochs=1)
+    operations = [grain.transforms.Batch(8)]
+    loader = grain.DataLoader(data_source=DATA, sampler=sampler, operations=operations)
+    for source, advice in (loader, "IndexSampler"), (of_grain(DATA[:8], 8), "repeat()"):
+        trainer.fit(source, tmp_path / type(source).__name__, epochs=2, steps_per_epoch=1)
+        assert advice in capsys.readouterr().out
 
 
 @pytest.mark.parametrize("source", SOURCES)

@@ -5,6 +5,7 @@ import optax
 import pytest
 from flax import nnx
 
+import jdml
 from jdml.train import Checkpointer
 from tests.trainer.small_models import X, linear, squares, trainer_of
 
@@ -80,3 +81,15 @@ def test_the_original_run_is_never_overwritten(trainer, original):
     for call in lambda: trainer.fit(BATCHES, original, 12), lambda: trainer.save(original):
         with pytest.raises(ValueError, match=r"rewound to step 9 .* Give a new folder"):
             call()
+
+
+def test_a_rewound_run_explains_its_epochs_and_an_earlier_best_model(tmp_path, capsys):
+    trainer = jdml.Trainer(np.float32(0), lambda w, x: (w * x).mean(), ADAM, X, mesh={"data": 1})
+    options = {"validation": -abs(X), "best": "val_loss", "keep_every": 1}
+    trainer.fit([abs(X)], tmp_path / "a", epochs=2, **options)
+    for epochs in 1, 2, 3:
+        trainer.restore(tmp_path / "a", step=2)
+        trainer.fit([abs(X)], tmp_path / "b", epochs=epochs, **options)
+        printed = capsys.readouterr().out
+        assert ("epochs= is the total" in printed) == (epochs < 3)
+        assert "the original run's best/" in printed
