@@ -25,6 +25,7 @@ JAX_MESSAGES = {
     "cannot reshape array of shape",
     "config should be updated before backends are initialized",
     "jax.distributed.initialize() must be called before any JAX calls",
+    "pytree structure error: different pytree metadata",
 }
 
 

@@ -1,5 +1,6 @@
 """Creates the state of a custom step in shards."""
 
+import contextlib
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
@@ -7,6 +8,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 from flax import nnx
+from flax.errors import TraceContextError
 from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
 
@@ -21,7 +23,7 @@ from jdml.sharding.host_arrays import put_local_shards
 from jdml.sharding.host_weights import check_same_types, local_autotuning_options, sync_across_hosts
 from jdml.sharding.jit_arguments import CallArguments, join_arguments
 from jdml.sharding.paths import leaves_with_paths
-from jdml.sharding.place import check_no_tracers, defer_eager_sharding
+from jdml.sharding.place import check_no_tracers
 from jdml.train.saving.worker_states import WorkerMethod, WorkerState, register_worker_state
 from jdml.train.state import strip_weak_type
 from jdml.train.step.assembly import WORKERS
@@ -66,13 +68,13 @@ class TracedState:
 
     def __init__(self, create: Callable[[], Any], num_workers: int | None) -> None:
         self._num_workers = num_workers
-        create = defer_eager_sharding(create)
 
         def create_leaves() -> list[Any]:
             with no_mesh(), recording_inits() as inits:
                 created = create()
             self.is_tuple = type(created) is tuple
             state = created if self.is_tuple else (created,)
+            _restore_eager_sharding(state)
             leaves, self.rebuild = flatten_state(state)
             self.methods = locate_methods(inits, state)
             self.inits = list(map(_without_arrays, inits))
@@ -191,6 +193,19 @@ class PlannedState(NamedTuple):
         names = {str(x.argument): x.path.partition("/")[0] for x in analysis.step.infos}
         state = WorkerState(self.signature.mesh.value, WORKERS, types, methods).move(names)
         return state, {path: index_of[id(x)] for path, x in state.types.items()}
+
+
+def _restore_eager_sharding(state: Sequence[Any]) -> None:
+    """Undoes the effect of ``no_mesh`` on NNX's metadata, which is part of the pytree structure.
+
+    Annotated variables keep it, because with eager sharding their copies would need a mesh.
+    """
+    for x in jax.tree.leaves(state, is_leaf=lambda x: isinstance(x, nnx.Variable)):
+        metadata = x.get_metadata() if isinstance(x, nnx.Variable) else {}
+        if metadata.get("eager_sharding") is False and "out_sharding" not in metadata:
+            # A variable from outside the trace cannot be changed, and keeps its setting.
+            with contextlib.suppress(TraceContextError):
+                x.set_metadata(eager_sharding=nnx.using_eager_sharding())
 
 
 def _without_arrays(init: MethodInit) -> MethodInit:

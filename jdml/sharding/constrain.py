@@ -8,7 +8,7 @@ function is therefore traced again under other rules.
 """
 
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import contextmanager
 from typing import Any, NamedTuple
 
 import jax
@@ -45,40 +45,6 @@ _context = jax.make_user_context(None)
 _NO_MESH = RulesContext(None, Rules(), frozenset(), Rules())
 
 
-class DeferredFlag:
-    """A placeholder for NNX's ``eager_sharding``, which is part of a variable's pytree structure.
-
-    While ``value`` is None, it is false but equals both bools. It is pickled as a plain bool.
-    """
-
-    value: bool | None = None
-
-    def __bool__(self) -> bool:
-        return bool(self.value)
-
-    def __eq__(self, other: object) -> bool:
-        return self.value is None or other == self.value
-
-    def __hash__(self) -> int:
-        return hash(bool(self))
-
-    def __repr__(self) -> str:
-        return repr(bool(self))
-
-    def __deepcopy__(self, memo: dict[int, Any]) -> "DeferredFlag":
-        return self
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        return bool, (bool(self),)
-
-
-def _without_eager_sharding() -> AbstractContextManager[Any]:
-    """Turns off eager sharding, such that a new variable can replace one with either setting."""
-    current = nnx.using_eager_sharding()
-    flag: Any = DeferredFlag() if current else current
-    return nnx.use_eager_sharding(flag)
-
-
 @contextmanager
 def use_rules(mesh: Mesh | Sizes, rules: Rules, hide: Iterable[str] = ()) -> Iterator[None]:
     """Makes ``constrain`` use these rules inside the ``with`` block.
@@ -102,7 +68,7 @@ def use_rules(mesh: Mesh | Sizes, rules: Rules, hide: Iterable[str] = ()) -> Ite
         )
     with (
         _context(context),
-        _without_eager_sharding(),
+        nnx.use_eager_sharding(False),
         logical_axis_rules(_make_linen_rules(context)),
         allow_flattened_kernels(),
     ):
@@ -147,7 +113,7 @@ def call_in_mesh(function: Callable[..., Any], mesh: Mesh, *args: Any) -> Any:
 @contextmanager
 def no_mesh() -> Iterator[None]:
     """Makes ``constrain`` the identity, for a single device or a test of the model alone."""
-    with _context(_NO_MESH), _without_eager_sharding(), allow_flattened_kernels():
+    with _context(_NO_MESH), nnx.use_eager_sharding(False), allow_flattened_kernels():
         yield
 
 

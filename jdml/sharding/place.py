@@ -7,7 +7,6 @@ and not on the device, so a seed gives the same parameters on every mesh. This d
 orthogonal initializer, run on unsharded arrays.
 """
 
-import contextlib
 import functools
 from collections.abc import Callable
 from typing import Any
@@ -16,13 +15,11 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 from flax import nnx
-from flax.errors import TraceContextError
 from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
 from jdml._internals.linen_boxes import allow_flattened_kernels
 from jdml._typing import PyTree
-from jdml.sharding.constrain import DeferredFlag
 from jdml.sharding.divisibility import Note, fit_spec, get_leaf_shape, log_notes, padded_shape
 from jdml.sharding.explicit import (
     call_on_auto_axes,
@@ -132,7 +129,6 @@ def init(
       compiler_options: as for ``jax.jit``.
     """
     mesh = as_mesh("init", mesh)
-    make_model = defer_eager_sharding(make_model)
 
     def create(*args: Any) -> Callable[[], Any]:
         """Creates the arrays; the returned function builds the model under the caller's mesh."""
@@ -162,7 +158,6 @@ def lower_init(
     ``lower_init(...).compile().memory_analysis()`` gives bytes per device.
     """
     mesh = as_mesh("lower_init", mesh)
-    make_model = defer_eager_sharding(make_model)
 
     def lower(*args: Any) -> jax.stages.Lowered:
         return _compile_init(make_model, mesh, rules, args, on_indivisible)[0].lower(*args)
@@ -178,7 +173,6 @@ def init_shapes(
     *args: Any,
 ) -> Any:
     """Returns the result of :func:`init` with shapes and shardings in place of its arrays."""
-    make_model = defer_eager_sharding(make_model)
 
     def trace(*args: Any) -> Callable[[], Any]:
         _, assemble, shapes = _compile_init(make_model, mesh, rules, args, None)
@@ -275,42 +269,6 @@ def _compile_init(
         for x, shape, sharding in zip(leaves, shapes, leaf_shardings, strict=True)
     ]
     return jitted, assemble, jax.tree.unflatten(treedef, abstract_leaves)
-
-
-def defer_eager_sharding(create: Callable[..., Any]) -> Callable[..., Any]:
-    """Wraps ``create`` to run without NNX's eager sharding, but keep its pytree structure.
-
-    NNX stores that setting in each variable's metadata, which is part of the structure. New
-    variables therefore get a placeholder, and afterwards the setting that is active now. Copies
-    outside the result, such as a mask in an optimizer's closure, follow through the placeholder.
-    If one of these variables has a sharding annotation, the setting stays off for all of them,
-    because copying the model would otherwise need a mesh.
-    """
-    setting = nnx.using_eager_sharding()
-
-    def is_variable(x: Any) -> bool:
-        return isinstance(x, nnx.Variable)
-
-    def create_deferred(*args: Any) -> Any:
-        if not setting:  # False, or the placeholder of an enclosing context
-            with nnx.use_eager_sharding(setting):
-                return create(*args)
-        flag: Any = DeferredFlag()
-        try:
-            with nnx.use_eager_sharding(flag):
-                created = create(*args)
-        finally:
-            flag.value = False
-        variables = filter(is_variable, jax.tree.leaves(as_pytree(created), is_leaf=is_variable))
-        new = [x for x in variables if x.eager_sharding is flag]
-        flag.value = not any("out_sharding" in x.get_metadata() for x in new)
-        for x in new:
-            # A variable from another trace cannot be changed, and keeps its placeholder.
-            with contextlib.suppress(TraceContextError):
-                x.set_metadata(eager_sharding=flag.value)
-        return created
-
-    return create_deferred
 
 
 def check_no_tracers(graphdef: Any) -> None:

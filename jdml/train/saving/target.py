@@ -17,7 +17,7 @@ from jax.sharding import PartitionSpec as P
 from jdml._typing import PyTree
 from jdml.sharding.mesh import Sizes, as_mesh
 from jdml.sharding.paths import holds_modules, leaves_with_paths
-from jdml.sharding.place import defer_eager_sharding, init, init_shapes
+from jdml.sharding.place import init, init_shapes
 
 
 @dataclasses.dataclass(frozen=True)
@@ -58,11 +58,8 @@ class RestoreTarget:
         """Returns a tree with the shapes and dtypes of the state; nothing is allocated."""
         if self.mesh is not None:
             return self._on_mesh(init_shapes, self.mesh)
-        if not self.is_function:
-            return self.given
-        create = defer_eager_sharding(self.given)
         with nnx.use_eager_sharding(False):
-            return nnx.eval_shape(create)
+            return nnx.eval_shape(self.given) if self.is_function else self.given
 
     def _on_mesh(self, place: Callable[..., PyTree], mesh: Mesh | Sizes) -> PyTree:
         mesh = as_mesh("restore", mesh)

@@ -284,8 +284,9 @@ def raise_optimizer_error(call: OptimizerCall, error: Exception, trained: PyTree
     raise ValueError(
         f"Trainer: the optimizer fails for the model's parameters ({type(error).__name__}: "
         f"{reason}). Masks must have the parameters' tree, in which those of frozen= are None; "
-        "jax.tree.map skips them. It is called as update(gradients, state, params, value=loss); "
-        "for other arguments, write the step and use jdml.sharding.jit_step."
+        "jax.tree.map skips them. For NNX, build them from nnx.as_pure(params). The optimizer is "
+        "called as update(gradients, state, params, value=loss); for other arguments, write the "
+        "step and use jdml.sharding.jit_step."
     ) from error
 
 

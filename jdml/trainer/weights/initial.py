@@ -25,7 +25,6 @@ from jdml.sharding.explicit import restore_axis_types, with_auto_axes
 from jdml.sharding.host_arrays import put_local_shards
 from jdml.sharding.host_weights import check_same_types, sync_across_hosts
 from jdml.sharding.paths import holds_modules, leaves_with_paths
-from jdml.sharding.place import defer_eager_sharding
 from jdml.tracing.dataflow import find_needed_equations
 from jdml.tracing.interpret import get_constants, read_values, run_equations
 from jdml.tracing.signature import fingerprint
@@ -57,8 +56,8 @@ class InitialWeights:
         # Computes the leaves that are not in `given`, in order; None if nothing was traced.
         self._jaxpr: ClosedJaxpr | None = None
         self._log, self._caller = log, caller
-        self._create = defer_eager_sharding(model) if _is_model_factory(model, caller) else None
-        if (create := self._create) is None:
+        self._create = model if _is_model_factory(model, caller) else None
+        if self._create is None:
             self._record_model(model)
             return
         try:
@@ -68,7 +67,7 @@ class InitialWeights:
                 nnx.use_eager_sharding(False),
                 no_mesh(),
             ):
-                self._jaxpr = jax.make_jaxpr(lambda: self._record_model(create()))()
+                self._jaxpr = jax.make_jaxpr(lambda: self._record_model(model()))()
         except Exception as error:
             # The function may need concrete values, or mutate an outer Rngs. If it has a real bug,
             # the eager call raises the error again.

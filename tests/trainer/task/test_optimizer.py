@@ -52,7 +52,11 @@ def moved(trainer):
     [
         (nnx_model, by_names(lambda path: path[-1] == "kernel"), [0, 1, 0, 1]),
         (nnx_model, by_names(lambda path: path[-2] == "kernel"), [0, 1, 0, 1]),
-        (nnx_model, by_names(lambda path: "head" in path)(nnx.state(nnx_model())), [0, 0, 1, 1]),
+        (
+            nnx_model,
+            by_names(lambda path: "head" in path)(nnx.as_pure(nnx.state(nnx_model()))),
+            [0, 0, 1, 1],
+        ),
         (linen_model, by_names(lambda path: path[0] == "head"), [0, 0, 1, 1]),
         (linen_model, by_names(lambda path: path[1] == "head"), [0, 0, 1, 1]),
         (linen_model, {"body": False, "head": True}, [0, 0, 1, 1]),
