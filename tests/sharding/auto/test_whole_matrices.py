@@ -1,5 +1,7 @@
 """Optimizers that multiply or decompose matrices compute each of them on one device."""
 
+import re
+
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -171,6 +173,20 @@ def test_matrices_stay_on_their_pipeline_stages(loss_fn):
     assert_like_one_device(trainer.model, params, loss_fn, muon())
 
 
+def without_open_constraints(text):
+    """Removes constraints that fix no dim, which jax 0.12 adds to the results of an inlined jit."""
+    lines, names = [], {}
+    for line in text.splitlines():
+        result, rest = re.fullmatch(r" *(%\d+)?(.*)", line).groups()
+        rest = re.sub(r"%\d+", lambda x: names[x[0]], rest)
+        if found := re.match(r" = sdy.sharding_constraint (\S+) <@mesh, \[(\{\?\},? ?)*\]>", rest):
+            names[result] = found[1]
+        else:
+            names[result] = f"%line{len(lines)}"
+            lines.append(rest)
+    return lines
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "tx", [optax.adamw(0.1), optax.chain(mean_gradients("data"), optax.lamb(0.1))]
@@ -178,7 +194,7 @@ def test_matrices_stay_on_their_pipeline_stages(loss_fn):
 def test_other_optimizers_keep_their_program(tx, monkeypatch):
     def lower():
         trainer = jdml.Trainer(draw(8, 16, 16), scan_loss, tx, BATCH, mesh=HSDP, specs=ROWS)
-        return trainer.lower().as_text()
+        return without_open_constraints(trainer.lower().as_text())
 
     with_pass = lower()
     monkeypatch.setattr(optimizer_matrices, "can_distribute_matrices", lambda mesh: False)
