@@ -85,7 +85,8 @@ class MethodOptions(Options):
 
     codec: Literal["auto", CodecName] = "auto"
     """Compression of what the workers exchange; none: exact f32; auto: int8, but none for --method
-    sync within a node or a slice, one_bit for the variants of Adam, and its own for sparse."""
+    sync within a node or a slice or with privacy, one_bit for the variants of Adam, and its own for
+    sparse."""
     block: Count | None = None
     """Elements that share a scale; the default depends on the codec."""
     fraction: Fraction = 0.01
