@@ -69,8 +69,9 @@ MASKS = {
     "local_window_size": (lambda _: {"local_window_size": (99, 5)}, (99, 5)),
     "triangles": (of_ones(lambda x: jnp.triu(jnp.tril(x), -99) == 1), WINDOW),
     "tiled": (of_ones(lambda x: jnp.tile(jnp.tril(x), (2, 4, 1, 1)) > 0), CAUSAL),
+    # It adds a dimension, because JAX skips a broadcast that keeps the shape.
     "transposed": (
-        of_ones(lambda x: lax.broadcast_in_dim(jnp.triu(x), x.shape, (1, 0)) > 0),
+        of_ones(lambda x: lax.broadcast_in_dim(jnp.triu(x), (1, *x.shape), (2, 1)) > 0),
         CAUSAL,
     ),
     "additive": (of_ones(lambda x: jnp.triu(x * -jnp.inf, 1), "bias"), CAUSAL),

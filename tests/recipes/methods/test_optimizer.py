@@ -92,7 +92,7 @@ def test_the_default_has_the_state_that_checkpoints_of_the_plain_chain_hold(kind
     adamw = optax.adamw(rate, b2=0.95, weight_decay=0.1, mask=decay_mask)
     plain = optax.chain(
         mean_gradients("data", error_feedback(int8())),
-        optax.clip_by_global_norm(1.0),
+        clip_by_scaling(1.0),  # Optax's clipping rounds differently, and int8 amplifies that
         optax.adam(rate) if kind is FineTuning else adamw,
     )
     got, expected = (train(tx)[1] for tx in (built(kind=kind), plain))
