@@ -41,7 +41,7 @@ from jdml.runtime.pictures import (
     plain_log_scale,
     write_figure,
 )
-from jdml.sharding import collectives, make_mesh, shard
+from jdml.sharding import bytes_per_axis, collectives, make_mesh, shard
 from jdml.train import make_step
 from jdml.train.monitor.progress import format_bytes
 
@@ -225,7 +225,7 @@ def at_random(config: Config, rate: float, backbone: float) -> Scheme:
 
 def traffic(compiled: Any, mesh: Mesh) -> float:
     """Bytes that a device sends in one call."""
-    return sum(c.sent_bytes * (c.count or 1) for c in collectives(compiled, mesh))
+    return sum(bytes_per_axis(collectives(compiled, mesh)).values())
 
 
 def train(

@@ -19,6 +19,10 @@ def test_a_small_run(tmp_path):
     # Partitioning by tensor and by layer computes the same network as one device.
     for name in ("by tensor", "by layer"):
         assert last[name]["loss"] == pytest.approx(last["one device"]["loss"], rel=1e-5)
+    # In each step, a stage sends two micro-batches of 4 × 8 values and nothing in its other ticks.
+    # The gradients of the first and last layer are all-reduced, with three scalars.
+    ends = (64 * 8 + 8) + (8 * 10 + 10)
+    assert last["by layer"]["bytes_sent"] == 4 * 4 * (2 * 4 * 8 + ends + 3)
     # A subnet has 4 of 8 units. In each of two rounds it is sent to one other worker, with the
     # losses.
     subnet = (64 * 4 + 4) + 2 * (4 * 4 + 4) + (4 * 10 + 10)
