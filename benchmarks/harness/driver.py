@@ -117,7 +117,9 @@ def final_loss(crew: Crew, name: str, steps: int) -> float:
     print(f"{name}: training ...", file=sys.stderr)
     crew.ask("start", name=name)
     train(crew, steps)
-    return crew.ask("validate")[0]
+    loss = crew.ask("validate")[0]
+    print(f"{name}: validation loss {loss:.5f}", file=sys.stderr)
+    return loss
 
 
 def missing(packages: Iterable[str]) -> list[str]:
