@@ -140,5 +140,5 @@ def main(config: Config) -> None:
     show("islands", "status", islands.store, "--picture", config.out / "islands.png")
     show("islands", "verify", islands.store)
     show("islands", "export", islands.store, "--out", folder / "model")
-    show("generate", folder / "model", "def ", "--tokens", 80)
+    show("generate", folder / "model", "def ", "--tokens", 60)
     print(f"Wrote to {config.out}: islands.png, and {folder.name} with the store, logs and model")

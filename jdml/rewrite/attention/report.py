@@ -31,7 +31,7 @@ class FusionObstacle(enum.Enum):
     SOFTMAX_DIM = "its softmax is not over the keys"
     CUSTOM_DERIVATIVE = "its scores pass through a custom derivative"
     OTHER = "it does more to its scores than scale, mask and softmax"
-    SHORT = "its sequences are too short to gain from it on these devices"
+    SHORT = "its sequences are too short to gain from fusion on these devices"
 
 
 class CannotFuseError(Exception):
