@@ -103,12 +103,12 @@ METHODS = (
         exact_share=0.15,
     ),
     MeasuredMethod(
-        "local SGD, H=6", 'chain(opt, average_params("data", 6))', 0.0221, _LOCAL_SGD, every=6
+        "local SGD, H=6", 'chain(opt, average_params("data", 6))', 0.0208, _LOCAL_SGD, every=6
     ),
     MeasuredMethod(
         "local SGD, H=6, int4",
         'chain(opt, average_params("data", 6, codec=error_feedback(int4())))',
-        0.0136,
+        0.0198,
         _LOCAL_SGD,
         error_feedback(codecs.int4()),
         every=6,
@@ -116,7 +116,7 @@ METHODS = (
     MeasuredMethod(
         "DiLoCo, H=6",
         'chain(opt, average_params("data", 6, sgd(0.7, momentum=0.5, nesterov=True)))',
-        0.0266,
+        0.0262,
         _LOCAL_SGD,
         every=6,
         min_rounds=150,
@@ -124,7 +124,7 @@ METHODS = (
     MeasuredMethod(
         "SparseLoCo, H=6",
         'chain(opt, sparse_loco("data", 6, outer=sgd(0.5)))',
-        0.039,
+        0.0423,
         _LOCAL_SGD,
         every=6,
         min_rounds=150,
