@@ -143,14 +143,15 @@ FINE_TUNING = (
         _BENCHMARKS,
         error_feedback(codecs.int8()),
     ),
+    # Its one run ended slightly below exact training, which is no reason to prefer it.
     replace(_INT4, loss_gap=0.0),
-    _local_steps("int4", 0.0004),
-    _local_steps("int2", 0.0008),
+    _local_steps("int4", 0.0018),
+    _local_steps("int2", 0.0014),
     MeasuredMethod(
         "DiLoCo, H=10, int8",
         'chain(opt, average_params("data", 10, sgd(0.7, 0.9, nesterov=True), '
         "error_feedback(int8())))",
-        0.053,
+        0.0377,
         _BENCHMARKS,
         codecs.int8(),
         every=10,
