@@ -1,0 +1,82 @@
+"""The stopped runs of 0.6 and 0.7 resume by the same call, and end as they did without a stop."""
+
+import json
+import shutil
+from pathlib import Path
+
+import jax
+import numpy as np
+import pytest
+from flax import nnx
+from safetensors.numpy import load_file
+
+from jdml.train import read_metrics
+from tests.released import runs_0_7
+from tests.released import trainer_runs_0_6 as runs
+
+pytestmark = [pytest.mark.slow, pytest.mark.never_sampled]
+
+STORED = Path(__file__).with_name("stored")
+
+
+def assert_matches_release(release, name, weights, losses, start=0):
+    """Compares the final weights, and the losses from ``start``, with the uninterrupted run."""
+    expected_losses = json.loads((STORED / release / "expected.json").read_text("utf-8"))[name]
+    expected = load_file(STORED / release / f"{name}.safetensors")
+    # Another processor may round differently; a wrong batch changes a loss by 1e-2 or more.
+    np.testing.assert_allclose(losses, expected_losses[start:], rtol=1e-5)
+    assert weights.keys() == expected.keys()
+    for path in expected:
+        np.testing.assert_allclose(weights[path], expected[path], atol=1e-5, err_msg=path)
+
+
+@pytest.mark.parametrize(("release", "name"), [*(("0.6", x) for x in runs.RUNS), ("0.7", "loader")])
+def test_fit_resumes(release, name, tmp_path):
+    folder = shutil.copytree(STORED / release / name, tmp_path / name)
+    before = read_metrics(folder / "metrics.jsonl")
+    fit = runs.fit if release == "0.6" else runs_0_7.fit
+    trainer, result = fit(name, folder, plot=False)
+    assert result.rows[: runs.STOPPED_AT] == before  # equal times show that no step ran again
+    weights = load_file(trainer.export(tmp_path))
+    assert_matches_release(release, name, weights, [row["loss"] for row in result.rows])
+
+
+@pytest.mark.parametrize("name", runs.LOOPS)
+def test_a_custom_loop_resumes(name, tmp_path):
+    folder = shutil.copytree(STORED / "0.6" / name, tmp_path / name)
+    weights, losses = runs.LOOPS[name](folder, runs.NUM_STEPS)
+    assert_matches_release("0.6", name, weights, losses, start=runs.STOPPED_AT)
+
+
+@pytest.mark.parametrize("name", runs_0_7.LOOPS)
+def test_a_loop_with_jdml_jit_resumes(name, tmp_path):
+    folder = shutil.copytree(STORED / "0.7" / name, tmp_path / name)
+    weights, losses = runs_0_7.run_loop(name, folder, runs.NUM_STEPS)
+    assert_matches_release("0.7", name, weights, losses, start=runs.STOPPED_AT)
+
+
+BATCHES_IN_ORDER = {
+    "seq": runs.SEQUENCES * runs.NUM_EPOCHS,
+    "epochs": runs.BATCHES * runs.NUM_EPOCHS,
+    "loader": [batch for epoch in range(runs.NUM_EPOCHS) for batch in runs.Loader(epoch)],
+    **{name: list(map(runs.get_batch, range(runs.NUM_STEPS))) for name in ("steps", *runs.LOOPS)},
+}
+
+
+@pytest.mark.parametrize("name", BATCHES_IN_ORDER)
+def test_the_stored_results_match_a_plain_loop(name):
+    loss_fn = runs.attention_loss if name == "seq" else runs.mlp_loss
+    step, state, losses = jax.jit(runs.train_step, static_argnums=2), runs.init_state(), []
+    for batch in BATCHES_IN_ORDER[name]:
+        state, loss = step(state, batch, loss_fn)
+        losses.append(loss)
+    assert_matches_release("0.6", name, state[0], losses)
+
+
+def test_the_stored_results_of_jdml_jit_match_a_plain_loop():
+    create, train_step = runs_0_7.nnx_program(runs.ADAMW, nnx.value_and_grad)
+    step = nnx.jit(train_step)
+    with nnx.use_eager_sharding(False):
+        model, optimizer = create()
+        losses = [step(model, optimizer, batch)[1] for batch in BATCHES_IN_ORDER["steps"]]
+    assert_matches_release("0.7", "fsdp", model.params, losses)
