@@ -16,7 +16,10 @@ import tempfile
 import uuid
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
-from typing import IO, Any, Literal
+from typing import IO, TYPE_CHECKING, Any, Literal, TypeVar
+
+if TYPE_CHECKING:
+    from etils import epath
 
 PACKAGES = {"gs": "gcsfs", "s3": "s3fs"}
 """The package that fsspec needs for each scheme."""
@@ -28,6 +31,7 @@ UPLOAD_PART = 64 << 20
 """Number of bytes in each request of an upload. S3 allows 10,000 of them for one object."""
 
 CommitHook = Callable[[], contextlib.AbstractContextManager[object]]
+_AnyPath = TypeVar("_AnyPath", Path, "epath.Path")
 
 _VERSIONS = ("generation", "ETag", "mtime", "created")  # metadata that changes with the content
 # Matches "gs://", and also the "gs:/" that pathlib makes of it, but not a drive such as "C:/".
@@ -122,6 +126,20 @@ def size_of(url: str | os.PathLike[str]) -> int | None:
     return None
 
 
+def list_folder(folder: _AnyPath) -> list[_AnyPath]:
+    """Returns a folder's files and subfolders, sorted. Use it in place of ``iterdir``.
+
+    Web consoles and gcsfuse represent a bucket's folder by an empty object ``NAME/``, which
+    ``iterdir`` reports as an entry of that folder.
+    """
+    if scheme_of(folder) is None:
+        return sorted(folder.iterdir())
+    files, name = file_system(folder)
+    entries = {entry.rstrip("/") for entry in files.ls(name, detail=False)}
+    entries.discard(name)
+    return sorted(folder / entry.rpartition("/")[2] for entry in entries)
+
+
 def list_files(url: str) -> dict[str, tuple[int, str]]:
     """Returns ``{relative path: (size, version)}`` for all files below a URL.
 
@@ -155,7 +173,8 @@ def rename(folder: Path, target: Path) -> None:
         return
     (files, source), (_, destination) = file_system(folder), file_system(target)
     for name in files.find(source):
-        files.cp_file(name, destination + name[len(source) :])
+        if not name.endswith("/"):  # s3fs cannot copy the object that represents a folder
+            files.cp_file(name, destination + name[len(source) :])
     files.rm(source, recursive=True)
 
 

@@ -6,7 +6,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from jdml.runtime.storage import scheme_of
+from jdml.runtime.storage import list_folder, scheme_of
 from jdml.weight_files.safetensors import Entry, fetch_slice, read_slice
 
 CONFIG, ONE_FILE, INDEX = "config.json", "model.safetensors", "model.safetensors.index.json"
@@ -75,7 +75,7 @@ def weight_files(folder: Any) -> list[Any]:
     if not index.exists():
         if (folder / ONE_FILE).exists():
             return [folder / ONE_FILE]
-        others = [f.name for f in folder.iterdir() if f.name.endswith(PYTORCH_SUFFIXES)]
+        others = [f.name for f in list_folder(folder) if f.name.endswith(PYTORCH_SUFFIXES)]
         hint = (
             f"; {others[0]} is in PyTorch's format, which can run code when it is opened: load it "
             "with transformers and save it again as safetensors"

@@ -9,7 +9,7 @@ from jdml.models import check_export
 from jdml.recipes.export.load import ModelChoice, open_trained
 from jdml.recipes.export.save import Record, dtype_to_save, read_record, save_model
 from jdml.recipes.privacy.statement import CARD, loss_of
-from jdml.runtime.storage import as_path
+from jdml.runtime.storage import as_path, list_folder
 from jdml.sharding import make_mesh, presets
 
 ARRAYS = "weights.npz"
@@ -60,7 +60,7 @@ def export(
 def _check_destination(out: Path, allow_other_files: bool) -> None:
     """Raises ``ValueError`` if ``out`` holds conflicting files that no earlier export wrote."""
     for folder in (out, out / "adapters"):
-        names = sorted(x.name for x in folder.iterdir()) if folder.is_dir() else []
+        names = [x.name for x in list_folder(folder)] if folder.is_dir() else []
         names = [x for x in names if x not in ("adapters", ARRAYS, CARD) and not x.startswith(".")]
         if allow_other_files:
             names = [name for name in names if name.endswith(_OF_MODELS)]

@@ -24,7 +24,7 @@ from jdml.recipes.finetune.options import FinetuneOptions
 from jdml.recipes.pretrain.options import PretrainOptions
 from jdml.recipes.privacy.statement import of_island
 from jdml.recipes.resolve.run_metadata import first_method_in, saved_options
-from jdml.runtime.storage import scheme_of
+from jdml.runtime.storage import list_folder, scheme_of
 from jdml.sharding.paths import leaves_with_paths
 from jdml.train import Checkpointer
 from jdml.train.privacy.guarantee import FORMAT, VOID_MESSAGE, is_privacy_void
@@ -185,7 +185,7 @@ def find_run(path: Path) -> Run | None:
     if (path / "checkpoints").is_dir():
         folder, out, others = path, _parent_of(path), []
     else:
-        others = sorted(x for x in path.iterdir() if x.is_dir() and (x / "checkpoints").is_dir())
+        others = [x for x in list_folder(path) if x.is_dir() and (x / "checkpoints").is_dir()]
         if not others:
             return None
         first = others[0].name if len(others) == 1 else first_method_in(path, PretrainOptions)

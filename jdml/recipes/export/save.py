@@ -32,7 +32,7 @@ from jdml.models.pretrained.quantized_shapes import FrozenDtype, frozen_dtype_of
 from jdml.models.pretrained.save import model_contents
 from jdml.recipes.parse import upgrade
 from jdml.recipes.privacy.statement import card, loss_of, remove_card
-from jdml.runtime.storage import as_path, scheme_of
+from jdml.runtime.storage import as_path, list_folder, scheme_of
 from jdml.sharding.paths import leaves_with_paths
 from jdml.train import Checkpointer
 from jdml.train.privacy import guarantee
@@ -195,7 +195,7 @@ def folders_with_weights(inputs: Iterable[Location]) -> list[Path]:
     folders = []
     for folder in (as_path(x) for x in inputs if x):
         if folder.is_dir():
-            files = (x for x in folder.iterdir() if x.name.endswith(".safetensors"))
+            files = (x for x in list_folder(folder) if x.name.endswith(".safetensors"))
             folders += [_resolved(folder), *(_resolved(x).parent for x in files)]
     return list(dict.fromkeys(folders))
 
@@ -209,7 +209,7 @@ def why_needed(folder: Path, inputs: Iterable[Location] = ()) -> str | None:
         return None
     if _resolved(folder) in folders_with_weights(inputs):
         return f"{folder} holds weights that this model is made from"
-    for file in sorted(x for x in folder.iterdir() if x.name.startswith(_MARK)):
+    for file in (x for x in list_folder(folder) if x.name.startswith(_MARK)):
         user = parse_json(file.read_bytes()).get(_BASE_OF)
         # A bucket counts as existing, because this machine may have no access to it.
         if user and (scheme_of(user) or Path(user).exists()):

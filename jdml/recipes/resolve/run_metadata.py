@@ -120,7 +120,7 @@ def check_folder(options: JobOptions, folder: Path, results: Path) -> None:
         _check_privacy(options, folder)
         return
     for name in ("model", "adapters"):
-        if (results / name).is_dir() and any((results / name).iterdir()):
+        if (results / name).is_dir() and storage.list_folder(results / name):
             raise ValueError(
                 f"{results / name} is not the result of this run, and a new run would replace it; "
                 "choose another --out."
@@ -188,13 +188,14 @@ def clean_cache_on_error(out: Path) -> Iterator[None]:
     retains the tokens for the next attempt.
     """
     prepared, has_run = out / "prepared", config_in(out).exists()
-    before = set(prepared.iterdir()) if prepared.exists() else None
+    before = set(storage.list_folder(prepared)) if prepared.exists() else None
     try:
         yield
     except ValueError:
         storage.refresh(out)
         if has_run and prepared.exists():
-            for added in [prepared] if before is None else set(prepared.iterdir()) - before:
+            added = [prepared] if before is None else set(storage.list_folder(prepared)) - before
+            for path in added:
                 with contextlib.suppress(OSError):  # another process does the same
-                    storage.remove(added)
+                    storage.remove(path)
         raise

@@ -20,7 +20,7 @@ from typing import Any, Protocol
 
 import numpy as np
 
-from jdml.runtime.storage import as_path, refresh, remove_file, replace_text, scheme_of
+from jdml.runtime.storage import as_path, list_folder, refresh, remove_file, replace_text, scheme_of
 from jdml.runtime.warn import warn
 from jdml.train.monitor.log_files import LogFile, open_log_file
 from jdml.train.monitor.log_reader import Row as Row
@@ -76,8 +76,8 @@ class TensorBoard:
         self.close()
         refresh(self._folder)
         self._folder.mkdir(parents=True, exist_ok=True)
-        files = self._folder.iterdir() if self._folder.is_dir() else ()
-        names = sorted(file.name for file in files if "tfevents" in file.name)
+        files = list_folder(self._folder) if self._folder.is_dir() else ()
+        names = [file.name for file in files if "tfevents" in file.name]
         own = [match for name in names if (match := _EVENT_FILE.fullmatch(name))]
         self._file_time = int(own[-1][1]) if own else 0
         first_missing = self._truncate([self._folder / match[0] for match in own], rows)

@@ -52,8 +52,8 @@ def read_ledger(run: Path) -> PrivacyLedger:
 
     def read_entries() -> dict[str, Any]:
         storage.refresh(folder := run / "privacy")
-        files = [x for x in folder.iterdir() if x.suffix == ".json"] if folder.is_dir() else []
-        return {file.stem: _read_entry(file) for file in files}
+        files = storage.list_folder(folder) if folder.is_dir() else []
+        return {file.stem: _read_entry(file) for file in files if file.suffix == ".json"}
 
     entries = run_on_rank0(read_entries)
     used = [DPConfig(**config) for steps, config in entries.values() if steps]

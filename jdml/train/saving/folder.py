@@ -71,7 +71,7 @@ def check_only_checkpoints(folder: Path) -> None:
     if not folder.exists() or (folder / _MARKER).is_file():
         return
     ours = {str(step) for step in complete_steps(folder)}  # copied without the marker file
-    names = sorted(e.name for e in folder.iterdir() if not e.name.startswith("."))
+    names = [e.name for e in storage.list_folder(folder) if not e.name.startswith(".")]
     names = [name for name in names if name not in ours]
     if names and not (folder / _MARKER).is_file():  # process 0 may have written it meanwhile
         raise ValueError(
@@ -164,7 +164,7 @@ def foreign_files(folder: Path, step: int) -> list[str]:
     if step_folder.is_file():
         return [step_folder.name]
     try:
-        names = [entry.name for entry in step_folder.iterdir()]
+        names = [entry.name for entry in storage.list_folder(step_folder)]
     except FileNotFoundError:  # its run may remove it at any time
         return []
     visible = [name for name in names if not name.startswith(".")]
@@ -174,7 +174,7 @@ def foreign_files(folder: Path, step: int) -> list[str]:
 def list_step_numbers(folder: Path) -> list[int]:
     """Returns the numbers of all entries that are named like a step, in ascending order."""
     storage.refresh(folder)
-    names = [entry.name for entry in folder.iterdir()] if folder.is_dir() else []
+    names = [entry.name for entry in storage.list_folder(folder)] if folder.is_dir() else []
     return sorted(int(name) for name in names if re.fullmatch("0|[1-9][0-9]*", name))
 
 

@@ -92,6 +92,40 @@ def other_files(root: str) -> None:
         assert files.cat_file(f"{inside}/{name}") == b"precious"
 
 
+def folder_objects(root: str) -> None:
+    """The empty object ``NAME/``, which a web console or gcsfuse makes for a folder, is no file."""
+    import fsspec
+    import jax.numpy as jnp
+
+    import jdml
+    from jdml.recipes.export.exporter import _check_destination
+    from jdml.runtime.storage import as_path
+    from jdml.train import Checkpointer
+    from jdml.train.saving.folder import set_aside
+
+    files, inside = fsspec.core.url_to_fs(root, use_listings_cache=False)
+    files.pipe_file(f"{inside}/", b"")
+    with Checkpointer(root) as checkpointer:
+        checkpointer.save(1, {"x": jnp.ones(9)})
+    for name in ("1", "1/state", "1/record", "9", "export"):
+        files.pipe_file(f"{inside}/{name}/", b"")
+    _check_destination(as_path(f"{root}/export"), allow_other_files=False)
+    assert jdml.load({"x": jnp.zeros(9)}, root)["x"].sum() == 9
+    with Checkpointer(root, keep=1) as checkpointer:
+        checkpointer.save(2, checkpointer.restore(None).state)
+    assert not files.exists(f"{inside}/1")
+    assert not files.exists(f"{inside}/9")
+
+    files.pipe_file(f"{inside}/2/", b"")
+    set_aside(as_path(root), [2])
+    assert not files.exists(f"{inside}/2")
+    assert files.exists(f"{inside}/damaged-2/commit_success.txt")
+
+    files.pipe_file(f"{inside}/export/export", b"named like its folder")
+    with pytest.raises(ValueError, match="contains other files"):
+        Checkpointer(f"{root}/export")
+
+
 def requests(root: str) -> None:
     """Opening, restoring, saving and removing a step make no request for the older kept steps."""
     import re

@@ -33,7 +33,8 @@ def run(*checks: str) -> str:
     [("gs", ["conditions", "requests"]), ("s3", ["data", "region", "plain_orbax"])],
 )
 def test_checkpoints_other_files_and_locks_in_a_bucket(scheme, more):
-    run(*(f"{scheme}:{name}" for name in (*more, "checkpoints", "other_files", "one_run")))
+    names = *more, "checkpoints", "other_files", "folder_objects", "one_run"
+    run(*(f"{scheme}:{name}" for name in names))
 
 
 def test_a_missing_bucket_is_refused_by_the_options():

@@ -130,7 +130,7 @@ def _find_weight_files(caller: str, path: epath.Path) -> list[epath.Path]:
                 f"{single} or {path / INDEX}."
             )
         return files
-    entries = sorted(path.iterdir())
+    entries = storage.list_folder(path)
     if files := [file for file in entries if file.suffix == ".safetensors"]:
         return files
     _reject_other_formats(caller, entries, FileNotFoundError)

@@ -35,7 +35,7 @@ def find_orbax_checkpoint(caller: str, path: Path, step: StepChoice) -> OrbaxChe
       FileNotFoundError: the step does not exist, or its save has not finished.
       ValueError: ``step`` does not identify a checkpoint.
     """
-    entries = {x.name for x in path.iterdir()} if path.is_dir() else set()
+    entries = {x.name for x in storage.list_folder(path)} if path.is_dir() else set()
     # An export takes precedence over the checkpoints beside it.
     if not entries or any(name.endswith(".safetensors") for name in entries):
         return None
@@ -96,8 +96,8 @@ def _find_items(folder: Path) -> list[Path]:
         return []
     if (folder / TREE_METADATA).exists():
         return [folder]
-    finished = (x for x in folder.iterdir() if _UNFINISHED not in x.name)
-    return sorted(x for x in finished if (x / TREE_METADATA).exists())
+    finished = (x for x in storage.list_folder(folder) if _UNFINISHED not in x.name)
+    return [x for x in finished if (x / TREE_METADATA).exists()]
 
 
 def _is_finished(folder: Path) -> bool:
