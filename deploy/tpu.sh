@@ -157,7 +157,7 @@ pack() ( # FOLDER ARCHIVE
 # The commands
 
 create_tpus() {
-  local flag state usual gcloud=(gcloud) nodes=(--node-id="$NAME") accelerator=${TYPE:-}
+  local flag spot state usual gcloud=(gcloud) nodes=(--node-id="$NAME") accelerator=${TYPE:-}
   case $accelerator in
   '') fail "TYPE is not set; export one such as TYPE=v5litepod-16." ;;
   v[234]-*) usual=tpu-ubuntu2204-base ;;
@@ -166,6 +166,11 @@ create_tpus() {
   v6e-*) usual=v2-alpha-tpuv6e ;;
   tpu[7-9]*) refuse "The Cloud TPU API has no $TYPE; use Compute Engine and VMS, or GKE (docs/clusters/deployment.md)." ;;
   *) [ -n "${VERSION:-}" ] || fail "VERSION is not set, and none is known for TYPE=$TYPE." ;;
+  esac
+  case $(tr '[:upper:]' '[:lower:]' <<<"${SPOT:-0}") in
+  1 | true | t | yes | y | on | enable | enabled | spot | --spot | preemptible) spot=1 ;;
+  0 | false | f | no | n | off | disable | disabled) spot= ;;
+  *) refuse "SPOT must be 1 (preemptible TPUs) or 0, got '$SPOT'." ;;
   esac
   for flag; do
     case ${flag%%=*} in
@@ -178,7 +183,7 @@ create_tpus() {
   done
   if [ "${SLICES:-1}" -gt 1 ]; then nodes=(--node-count="$SLICES" --node-prefix="$NAME"); fi
   "${gcloud[@]}" compute tpus queued-resources create "$NAME" ${accelerator:+"--accelerator-type=$accelerator"} \
-    --runtime-version="${VERSION:-$usual}" "${nodes[@]}" ${SPOT:+--spot} --zone="$ZONE" "$@" && return
+    --runtime-version="${VERSION:-$usual}" "${nodes[@]}" ${spot:+--spot} --zone="$ZONE" "$@" && return
   # A preempted or failed request keeps its name until it is deleted.
   state=$(request_state 2>/dev/null) || exit 1
   case $state in

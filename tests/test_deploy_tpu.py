@@ -117,6 +117,14 @@ def test_create(tpus):
     ]
 
 
+@pytest.mark.parametrize(
+    ("value", "is_spot"), [("0", False), ("False", False), ("", False), ("YES", True)]
+)
+def test_spot_is_requested_only_by_a_yes(tpus, value, is_spot):
+    tpus("create", SPOT=value)
+    assert ("--spot" in (tpus.cloud / "calls").read_text()) == is_spot
+
+
 def test_create_after_a_preemption_asks_for_delete(tpus):
     tpus("create")
     assert "tpu.sh delete" not in tpus("create", status=1)
@@ -131,6 +139,7 @@ def test_invalid_input_does_not_reach_gcloud(tpus):
         ("create", {"TYPE": "tpu7x-8"}, 2, "Compute Engine"),
         ("create", {"TYPE": "other-8"}, 1, "VERSION"),
         ("create", {"SLICES": "two"}, 2, "whole number"),
+        ("create", {"SPOT": "maybe"}, 2, "SPOT must be 1"),
         ("create --project=mine", {}, 2, "CLOUDSDK_CORE_PROJECT"),
         ("delete other", {}, 2, "no arguments"),
         ("delete", {"VMS": "a"}, 2, "unset VMS"),
