@@ -1,5 +1,6 @@
 """Checkpoints and trees of programs without jdml are sources of weights."""
 
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -14,6 +15,8 @@ from flax import nnx, serialization
 from flax.training import train_state
 from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
+from orbax.checkpoint import v1
+from orbax.checkpoint._src.serialization import ocdbt_utils
 from safetensors.numpy import load_file
 
 import jdml
@@ -111,6 +114,51 @@ def test_a_manager_gives_its_finished_steps_and_names_its_items(tmp_path):
     ]:
         with pytest.raises((ValueError, FileNotFoundError), match=words):
             jdml.load(model, tmp_path / path, **given)
+
+
+def save_in_place(api, path, tree):
+    """Saves a step in Orbax's commit-file mode, which uses no temporary folder."""
+    in_place = ocp.options.AtomicityOptions(mode=ocp.options.AtomicityMode.COMMIT_FILE)
+    if api == "v1":
+        context = v1.Context()
+        context.atomicity.mode = type(context.atomicity.mode).COMMIT_FILE
+        with context:
+            v1.save(path, tree)
+    elif api == "manager":
+        options = ocp.CheckpointManagerOptions(atomicity_options=in_place)
+        with ocp.CheckpointManager(path.parent, options=options) as manager:
+            manager.save(int(path.name), args=ocp.args.StandardSave(tree))
+    else:
+        with ocp.StandardCheckpointer(atomicity_options=in_place) as writer:
+            writer.save(path, tree)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("api", "item"), [("manager", "default"), ("single", ""), ("v1", "state")])
+def test_a_step_that_is_saved_in_place_counts_once_committed(api, item, tmp_path, monkeypatch):
+    live = tmp_path / "live"
+    killed = tmp_path / "killed"
+    merge = ocdbt_utils.merge_ocdbt_per_process_files
+
+    def copy_and_merge(*args, **kwargs):
+        shutil.copytree(live, killed)  # what a kill at this moment would leave
+        return merge(*args, **kwargs)
+
+    model = {"w": drawn(4)}
+    save_in_place(api, live / "1", {"w": drawn(4) + 1})
+    monkeypatch.setattr(ocdbt_utils, "merge_ocdbt_per_process_files", copy_and_merge)
+    save_in_place(api, live / "2", {"w": drawn(4) + 2})
+    assert_same(jdml.load(model, killed)["w"], drawn(4) + 1)
+    for path in (killed / "2", killed / "2" / item):
+        with pytest.raises(FileNotFoundError, match="has not finished"):
+            jdml.load(model, path)
+
+    (live / "3" / item).mkdir(parents=True)  # a save that has just begun
+    # Older versions of Orbax wrote fewer of these files.
+    for name in ("commit_success.txt", "orbax.checkpoint", "_CHECKPOINT_METADATA"):
+        for file in (live / "2").rglob(name):
+            file.unlink()
+        assert_same(jdml.load(model, live)["w"], drawn(4) + 2)
 
 
 @pytest.mark.slow

@@ -4,6 +4,7 @@ A path may be any of three nested folders. A *manager's* folder has numbered ste
 or ``checkpoint_300``. A *step* has named items, or is itself one. An *item* holds a tree of arrays.
 """
 
+import os
 import re
 from collections.abc import Mapping
 from pathlib import Path
@@ -15,6 +16,7 @@ from jdml.trainer.weights.loading.runs import StepChoice
 
 TREE_METADATA = "_METADATA"
 _STEP_METADATA = "_CHECKPOINT_METADATA"
+_V1_MARKER = "orbax.checkpoint"
 _RUN_MARKER = "jdml-checkpoints.json"
 _STEP_NAME = re.compile(r"(?P<prefix>.*?)(?P<number>\d+(\.\d+)?)")
 _UNFINISHED, _COMMITTED = ".orbax-checkpoint-tmp", "commit_success.txt"
@@ -52,10 +54,7 @@ def find_orbax_checkpoint(caller: str, path: Path, step: StepChoice) -> OrbaxChe
             return OrbaxCheckpoint(path / name, items, name)
     if not (items := _find_items(path)):
         return None
-    # Orbax v1 marks only the step as finished, and not its items.
-    if _UNFINISHED in str(path) or not all(
-        _is_finished(x) or _is_finished(x.parent) for x in items
-    ):
+    if _UNFINISHED in str(path) or not all(map(_is_item_finished, items)):
         raise FileNotFoundError(
             f"{caller}: Orbax has not finished saving {path}; wait for it, or use an earlier step."
         )
@@ -100,8 +99,30 @@ def _find_items(folder: Path) -> list[Path]:
     return [x for x in finished if (x / TREE_METADATA).exists()]
 
 
+def _is_item_finished(item: Path) -> bool:
+    if (item / _COMMITTED).exists():
+        return True
+    # Orbax v1 marks only the step as finished, and not its items.
+    is_step = (item / _STEP_METADATA).exists() and not (item.parent / _STEP_METADATA).exists()
+    return _is_finished(item if is_step else item.parent)
+
+
 def _is_finished(folder: Path) -> bool:
-    """On a disk Orbax renames a finished folder, and in a bucket it adds a file."""
+    """Checks whether the save of a step has ended.
+
+    Orbax adds a commit file last. On a disk its absence proves nothing: older versions only renamed
+    the finished folder, whereas the commit-file mode writes under the final name from the start.
+    """
     if _UNFINISHED in folder.name:
         return False
-    return (folder / _COMMITTED).exists() if storage.scheme_of(folder) else folder.is_dir()
+    if (folder / _COMMITTED).exists():
+        return True
+    if storage.scheme_of(folder):
+        return False
+    if (folder / _STEP_METADATA).exists():
+        metadata = (folder / _STEP_METADATA).read_bytes()  # empty while Orbax rewrites it
+        return bool(metadata) and b'"commit_timestamp_nsecs": null' not in metadata
+    if (folder / _V1_MARKER).exists():  # v1 writes this file first, and the metadata at the end
+        return False
+    # The oldest versions wrote neither file, and a save that has just begun has only folders.
+    return any(files for _, _, files in os.walk(folder, followlinks=True))
