@@ -167,15 +167,19 @@ def refresh(path: Path) -> None:
 
 
 def rename(folder: Path, target: Path) -> None:
-    """Renames a folder; in a bucket it moves the objects one by one."""
+    """Renames a folder; in most buckets it moves the objects one by one."""
     if scheme_of(folder) is None:
         folder.rename(target)
         return
     (files, source), (_, destination) = file_system(folder), file_system(target)
-    for name in files.find(source):
-        if not name.endswith("/"):  # s3fs cannot copy the object that represents a folder
-            files.cp_file(name, destination + name[len(source) :])
-    files.rm(source, recursive=True)
+    try:
+        for name in files.find(source):
+            if not name.endswith("/"):  # s3fs cannot copy the object that represents a folder
+                files.cp_file(name, destination + name[len(source) :])
+    except NotImplementedError:  # Google's zonal buckets cannot copy, but can rename a folder
+        files.mv(source, destination, recursive=True)
+    else:
+        files.rm(source, recursive=True)
 
 
 def remove(folder: Path) -> None:
@@ -200,11 +204,29 @@ def remove_file(path: Path) -> None:
 
 
 def concatenate(parts: Sequence[Path], target: Path) -> None:
-    """Joins objects within a bucket, atomically. On S3, all but the last need 5 MiB to 5 GiB."""
+    """Joins objects within a bucket, atomically. On S3, all but the last need 5 MiB to 5 GiB.
+
+    Google's zonal buckets cannot join objects. There the parts are downloaded and uploaded again,
+    which is not atomic.
+    """
     with explained(target):
         files, name = file_system(target)
-        files.merge(name, [file_system(part)[1] for part in parts])
+        try:
+            files.merge(name, [file_system(part)[1] for part in parts])
+        except NotImplementedError:
+            _concatenate_locally(parts, target)
     refresh(target)
+
+
+def _concatenate_locally(parts: Sequence[Path], target: Path) -> None:
+    # The target may be one of the parts, so all are read before the upload overwrites it.
+    with tempfile.TemporaryFile() as joined:
+        for part in parts:
+            with open_file(part) as file:
+                shutil.copyfileobj(file, joined)
+        joined.seek(0)
+        with replacing(target, "wb") as file:
+            shutil.copyfileobj(joined, file)
 
 
 class _Upload(io.RawIOBase):

@@ -5,10 +5,13 @@ import os
 from pathlib import Path
 
 import pytest
+from fsspec.implementations.local import LocalFileSystem
 
+from jdml.runtime import storage
 from jdml.runtime.storage import (
     as_path,
     check_writable,
+    concatenate,
     fetched,
     remove,
     rename,
@@ -53,6 +56,32 @@ def test_on_a_disk_folders_are_used_where_they_are(tmp_path):
     remove(tmp_path / "b")
     remove(tmp_path / "b")
     assert not list(tmp_path.iterdir())
+
+
+class ZonalBucket(LocalFileSystem):
+    """Refuses what gcsfs refuses in a zonal bucket; there too, an upload overwrites in place."""
+
+    def cp_file(self, *paths):
+        raise NotImplementedError
+
+    merge = cp_file
+
+
+def test_a_zonal_bucket_renames_and_concatenates(tmp_path, monkeypatch):
+    def file_system(path):
+        return ZonalBucket(), str(path).replace("gs://bucket", str(tmp_path))
+
+    monkeypatch.setattr(storage, "file_system", file_system)
+    monkeypatch.setattr(storage, "refresh", lambda path: None)
+    monkeypatch.setattr(storage, "UPLOAD_PART", 2)
+    (tmp_path / "old").mkdir()
+    (tmp_path / "old/a").write_text("first ")
+    (tmp_path / "old/b").write_text("second")
+    new = as_path("gs://bucket/new")
+    rename(as_path("gs://bucket/old"), new)
+    assert os.listdir(tmp_path) == ["new"]
+    concatenate([new / "a", new / "b"], new / "b")
+    assert (tmp_path / "new/b").read_text() == "first second"
 
 
 def test_a_special_character_in_a_bucket_is_refused():
