@@ -9,6 +9,8 @@ ARG ACCELERATOR=cuda
 # Google's Kubernetes Engine mounts the node's driver here, and does not tell the loader.
 ENV LD_LIBRARY_PATH=/usr/local/nvidia/lib64
 ENV PYTHONUNBUFFERED=1
+# Processes that iterate over a set in different orders would trace different programs.
+ENV PYTHONHASHSEED=0
 COPY . /jdml
 WORKDIR /jdml
 RUN pip install --no-cache-dir --constraint constraints/python-3.12.txt \

@@ -39,6 +39,8 @@ spec:
           image: REGISTRY/jdml
           command: [jdml, train, --out, /runs/train]
           env:
+            # Processes that iterate over a set in different orders would trace different programs.
+            - { name: PYTHONHASHSEED, value: "0" }
             - { name: JDML_COORDINATOR, value: "train-0.train:7777" }
             - { name: JDML_NUM_PROCESSES, value: "4" }
             - name: JDML_PROCESS_ID

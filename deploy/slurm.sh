@@ -21,6 +21,8 @@
 # shows this, and the shell then adds no second SIGTERM, which ends many scripts before they have saved.
 # shellcheck disable=SC2016
 task='
+# Processes that iterate over a set in different orders would trace different programs.
+export PYTHONHASHSEED=${PYTHONHASHSEED:-0}
 (trap "" USR1; exec "$@") & run=$!
 (trap "" USR1; exec sleep 1000d >/dev/null 2>&1) & idle=$!
 told=

@@ -153,6 +153,8 @@ start_program() { # ARGUMENT OF PYTHON...
   ( # The user's variables may have the names of this script's.
     export PATH=~/jdml/.venv/bin:$PATH PYTHONUNBUFFERED=1
     export_variables
+    # Processes that iterate over a set in different orders would trace different programs.
+    export PYTHONHASHSEED=${PYTHONHASHSEED:-0}
     # setsid starts a new session, so that the run continues after the connection is closed.
     setsid bash -c "$(declare -f supervise); supervise \"\$@\"" tpu_host.sh "$@" &
     echo $! >~/jdml/run.pid

@@ -118,6 +118,13 @@ def test_slurm_gives_each_process_several_cpus(cluster):
     assert done.stdout == "6\n"
 
 
+@pytest.mark.parametrize(("given", "seed"), [("", "0"), ("7", "7")])
+def test_slurm_gives_all_processes_one_hash_seed(cluster, given, seed):
+    script = DEPLOY / "slurm.sh"
+    done, _ = cluster(script, "PYTHONHASHSEED", PYTHON="printenv", PYTHONHASHSEED=given)
+    assert done.stdout.strip() == seed
+
+
 def test_the_image():
     """It is not built here; its extras exist, and it leaves out what Git does."""
     text = (DEPLOY / "Dockerfile").read_text(encoding="utf-8")
@@ -128,6 +135,7 @@ def test_the_image():
     assert accelerators == {"cuda", "tpu"}
     assert {*accelerators, *others} <= project["optional-dependencies"].keys()
     assert "ENV LD_LIBRARY_PATH=/usr/local/nvidia/lib64" in text
+    assert "ENV PYTHONHASHSEED=0" in text
     left_out = {x.removeprefix("**/") for x in (ROOT / ".dockerignore").read_text().splitlines()}
     assert {".git", *(x.strip("/") for x in (ROOT / ".gitignore").read_text().split())} <= left_out
 
@@ -142,6 +150,7 @@ def test_kubernetes_manifest():
     variables = {one["name"]: one.get("value") for one in pod["containers"][0]["env"]}
     assert variables["JDML_COORDINATOR"].startswith(f"{job['metadata']['name']}-0.{name}:")
     assert int(variables["JDML_NUM_PROCESSES"]) == spec["completions"] == spec["parallelism"]
+    assert variables["PYTHONHASHSEED"] == "0"
     rules = {
         rule["action"]: rule["onExitCodes"]["values"]
         for rule in reversed(spec["podFailurePolicy"]["rules"])

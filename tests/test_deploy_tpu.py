@@ -187,6 +187,16 @@ def test_variables_and_arguments_arrive_and_a_secret_leaves_no_trace(tpus):
 
 
 @pytest.mark.slow
+def test_all_hosts_get_one_hash_seed(tpus):
+    write(tpus.project, {"seed.py": "import os; print(os.getenv('PYTHONHASHSEED'))"})
+    tpus("create")
+    tpus("install", ".")
+    for options, seed in [([], "0"), (["--env=PYTHONHASHSEED=7"], "7")]:
+        tpus("run", *options, "seed.py", PYTHONHASHSEED="", **UNTIL_IT_ENDS)
+        assert [log.split()[-1] for log in tpus.logs()] == [seed, seed]
+
+
+@pytest.mark.slow
 def test_run_fails_if_one_host_cannot_start(tpus):
     tpus("create")
     tpus("install", ".")

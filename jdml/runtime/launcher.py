@@ -160,6 +160,8 @@ def _environment(rank: int, num: int, num_devices: int, gpu: bool, port: int) ->
         "JDML_NUM_PROCESSES": str(num),
         "JDML_PROCESS_ID": str(rank),
         "PYTHONUNBUFFERED": "1",
+        # Processes that iterate over a set in different orders would trace different programs.
+        "PYTHONHASHSEED": os.environ.get("PYTHONHASHSEED") or "0",
     }
     if gpu:
         mine = range(rank * num_devices, (rank + 1) * num_devices)

@@ -202,6 +202,14 @@ def test_what_each_process_is_told(monkeypatch):
     assert gpu["JAX_LOCAL_DEVICE_IDS"] == "2,3"
 
 
+@pytest.mark.parametrize(("given", "seed"), [("", "0"), ("7", "7"), ("random", "random")])
+def test_all_processes_get_one_hash_seed(monkeypatch, given, seed):
+    monkeypatch.setenv("PYTHONHASHSEED", given)
+    for gpu in (False, True):
+        environment = launcher._environment(rank=1, num=2, num_devices=1, gpu=gpu, port=1234)
+        assert environment["PYTHONHASHSEED"] == seed
+
+
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
