@@ -22,10 +22,12 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, NamedTuple, Self, get_args
 
 import jax
+import numpy as np
+from flax import nnx
 from jax.sharding import Mesh
 
 from jdml import __version__
-from jdml._checks import check_choice, check_int, quoted
+from jdml._checks import abridged, check_choice, check_int, quoted
 from jdml._internals.processes import call_before_threads_end
 from jdml._typing import PyTree
 from jdml.runtime.messages import all_gather, run_on_rank0
@@ -34,10 +36,11 @@ from jdml.runtime.warn import warn, warn_once_per_job
 from jdml.runtime.watchdog import set_status
 from jdml.runtime.wording import format_bytes
 from jdml.sharding.mesh import Sizes
+from jdml.train.saving import arguments, leaves, method_records, reading, record, residuals
 from jdml.train.saving import file_lock as claims
 from jdml.train.saving import folder as folders
-from jdml.train.saving import leaves, method_records, reading, record, residuals
 from jdml.train.saving.inputs import PreparedStep, ScriptInputs, get_train_step
+from jdml.train.saving.repeated import find_unsaved_changes
 from jdml.train.saving.residuals import ResidualPolicy as ResidualPolicy
 from jdml.train.saving.retention import RetentionPolicy
 from jdml.train.saving.target import RestoreTarget, with_shardings, with_shared_variables
@@ -48,7 +51,7 @@ _log = logging.getLogger(__name__)
 
 
 class CheckpointWarning(UserWarning):
-    """A checkpoint was skipped as damaged, or saved from copies that differ between processes."""
+    """A checkpoint was skipped as damaged, or lacks some values that were passed to ``save``."""
 
 
 class Restored(NamedTuple):
@@ -149,7 +152,8 @@ class Checkpointer:
         config_defaults = None if isinstance(config, Mapping) else config
         self._defaults_of = config_defaults if defaults_of is None else defaults_of
         self._may_change = may_change
-        self._keep, self._best_metric = keep, best_metric
+        self._keep = arguments.to_json(keep)
+        self._best_metric = best_metric
         self._best = best_metric, best_mode, keep_best
         # `save` opens the writer on demand. `close` and a failed save discard it.
         self._writer: CheckpointWriter | None = None
@@ -246,7 +250,7 @@ class Checkpointer:
 
     def save(
         self,
-        step: int,
+        step: int | np.integer | jax.Array | nnx.Variable,
         state: PyTree,
         data: Any = None,
         metrics: Mapping[str, float] | None = None,
@@ -262,10 +266,13 @@ class Checkpointer:
         ``CheckpointWarning`` follows when the save has ended.
 
         Args:
-          step: Number of the step; greater than that of every saved checkpoint.
-          state: Any pytree of ``jax.Array`` leaves, which may be typed random keys. It may hold NNX
-            objects, as ``(model, optimizer)`` does. Functions and the other static leaves of
-            Equinox modules are not saved; :meth:`restore` takes them from its argument.
+          step: An integer, or a counter such as ``state.step`` or ``optimizer.step``. It must be
+            greater than that of every saved checkpoint. The newest step may be repeated if this
+            object has saved or restored it: nothing is written, and a warning names any new values.
+          state: Any pytree of arrays, random keys and numbers, on devices or on the host. Host
+            values get JAX's dtypes, so 32 bits by default. It may hold NNX objects, as
+            ``(model, optimizer)`` does. Functions and the other static leaves of Equinox modules
+            are not saved; :meth:`restore` takes them from its argument.
           data: A small value that JSON can represent, such as ``state()`` of the training data.
             If it differs between processes, that of process 0 is saved, with a warning.
           metrics: Numbers to store with the checkpoint, taken from process 0. They must include
@@ -275,8 +282,8 @@ class Checkpointer:
             a list in the order of ``jax.process_index()``, even for a single process.
 
         Raises:
-          ValueError: the step is not greater than the saved ones, a leaf is not an array, or JSON
-            cannot represent ``data``.
+          ValueError: the step is not greater than the saved ones, a leaf is not numeric, a metric
+            is not a number, or JSON cannot represent ``data``.
           OSError: this save or the previous one failed. The error has the path and says what to do.
         """
         if self.read_only:
@@ -284,23 +291,25 @@ class Checkpointer:
                 f"{self.folder} was opened with read_only=True; open it without this option to "
                 "save."
             )
-        if not jax.tree_util.all_leaves([step]):
-            raise ValueError(
-                f"save: the step is a {type(step).__name__}; pass its number first, as in "
-                "save(step, state)."
-            )
+        step = arguments.to_step_number("save", step)
         set_status(f"saving step {step}", rare=True)
         self._wait_for_folder()
-        arrays = leaves.by_path(leaves.remove_leaves(state, leaves.find_static_paths(state)))
-        leaves.check_savable(arrays)
-        data = _round_trip_json(data)
-        metric_values = {str(k): float(x) for k, x in (metrics or {}).items()}
+        arrays = arguments.to_arrays(state)
+        metric_values = arguments.to_metrics(metrics)
+        data = self._gather_data(step, arguments.to_json(data), per_process_data)
+        if saved := self._find_own_record(step):
+            if changes := find_unsaved_changes(saved, arrays, data, metric_values):
+                warn_once_per_job(
+                    f"save: step {step} already has a checkpoint, so the new values of "
+                    f"{abridged(changes, 3)} are not saved. Pass a greater step to save them.",
+                    CheckpointWarning,
+                )
+            return
         if self._best_metric is not None and self._best_metric not in metric_values:
             raise ValueError(
                 f"save() needs metrics with {self._best_metric!r}, which selects the best "
                 f"checkpoints; got {sorted(metric_values)}."
             )
-        data = self._gather_data(step, data, per_process_data)
         # Lock the folder, and clean up after interrupted saves and damaged checkpoints.
         self.claim()
         if self._writer is None:
@@ -332,7 +341,7 @@ class Checkpointer:
             "jdml": __version__,
         }
         if self.keep_every:
-            metadata["keep_every"] = self.keep_every
+            metadata["keep_every"] = int(self.keep_every)
         if self._inputs is not None:
             metadata["inputs"] = self._inputs.as_json()
             metadata["methods"] = method_records.as_json(self._inputs)
@@ -485,6 +494,8 @@ class Checkpointer:
             target.check_has_values()
         if step is None:
             self._find_broken()
+        else:
+            step = arguments.to_step_number("restore", step)
         steps = reading.agreed_steps(self.folder, limit=1 if step is None else None)
         inputs: ScriptInputs | WorkerState | None = self._find_worker_state(abstract_state)
         if missing_ok and not steps:
@@ -548,6 +559,14 @@ class Checkpointer:
           OSError, ValueError: the record cannot be read, or is damaged.
         """
         return reading.read_record(self.folder, step)
+
+    def _find_own_record(self, step: int) -> record.Json | None:
+        """Returns the record of ``step`` if it is the newest, and this object saved or read it."""
+        own = self.last_record or self.restored_record
+        if own.get("step") != step or step in self.damaged:
+            return None
+        intact = set(reading.agreed_steps(self.folder)) - self.damaged
+        return own if step == max(intact, default=None) else None
 
     def _gather_data(self, step: int, data: Any, per_process: bool) -> Any:
         """Returns the data to save. As a save's first message, it also detects a lone caller."""
@@ -655,10 +674,3 @@ def _warn(message: str) -> None:
 
 def _warn_of_change(message: str) -> None:
     warn_once_per_job(f"restore: {message}.")
-
-
-def _round_trip_json(data: Any) -> Any:
-    try:
-        return json.loads(json.dumps(data))
-    except (TypeError, ValueError) as error:
-        raise ValueError(f"data must be JSON (numbers, strings, lists, dicts): {error}.") from error

@@ -1,4 +1,4 @@
-"""Flattens a state to ``{path: leaf}``, and validates its leaves before a save or a restore."""
+"""Flattens a state to ``{path: leaf}``, and validates its leaves before a restore."""
 
 import sys
 from collections.abc import Collection, Mapping
@@ -8,7 +8,6 @@ import jax
 import jax.numpy as jnp
 
 from jdml._typing import PyTree
-from jdml.sharding.host_arrays import is_key
 from jdml.sharding.paths import leaves_with_paths, path_str
 
 
@@ -77,31 +76,6 @@ _KEY_IMPLS = {"key<fry>": "threefry2x32", "key<rbg>": "rbg", "key<urbg>": "unsaf
 
 def _parse_dtype(name: str) -> Any:
     return jax.random.key(0, impl=_KEY_IMPLS[name]).dtype if name in _KEY_IMPLS else jnp.dtype(name)
-
-
-def check_savable(named: Mapping[str, Any]) -> None:
-    """Raises ``ValueError`` if a leaf is not an array of all processes, or was donated."""
-    for path, leaf in named.items():
-        if not isinstance(leaf, jax.Array) or isinstance(leaf, jax.core.Tracer):
-            raise ValueError(
-                f"leaf {path!r} of the state is a {type(leaf).__name__}, not a jax.Array; convert "
-                "it (jnp.asarray), or pass it as `data` if it is not part of the training state."
-            )
-        if leaf.is_deleted():
-            raise ValueError(
-                f"leaf {path!r} of the state was donated to a step and no longer exists; save the "
-                "state that the step returned."
-            )
-        if jax.process_count() > 1 and leaf.is_fully_addressable:
-            raise ValueError(
-                f"leaf {path!r} of the state is an array of this process alone; place it on the "
-                "mesh of all processes (jax.device_put with a NamedSharding)."
-            )
-        if not leaf.size and is_key(leaf):
-            raise ValueError(
-                f"leaf {path!r} of the state is an empty array of keys, which cannot be saved; "
-                "leave it out."
-            )
 
 
 def check_shardings(named: Mapping[str, Any]) -> None:

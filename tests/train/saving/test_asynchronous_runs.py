@@ -253,8 +253,6 @@ def test_refused(tmp_path):
     simulate(server, workers, TIMES, num_versions=3)
     with Checkpointer(tmp_path) as checkpointer:
         save_run(checkpointer, server, workers, wait=True)
-        with pytest.raises(ValueError, match="must increase"):
-            save_run(checkpointer, server, workers)
         other = Server(start(7), Rule(synchronous(), average()), K, now=VirtualClock())
         with pytest.raises(ValueError, match=r"leaf 'w' is float64\[8\]"):
             load_run(checkpointer, other, workers)

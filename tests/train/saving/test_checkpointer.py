@@ -15,6 +15,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
+from flax import nnx
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 from orbax.checkpoint._src.metadata.array_metadata_store import Store
 
@@ -567,10 +568,14 @@ def test_what_cannot_be_saved_is_refused(tmp_path, mesh, states):
     donated.delete()
     with Checkpointer(tmp_path, best_metric="loss") as checkpointer:
         save = functools.partial(checkpointer.save, metrics={"loss": 1.0})
-        with pytest.raises(ValueError, match=r"'a/0' of the state is a ndarray, not a jax\.Array"):
-            save(1, {"a": [np.zeros(3)]})
-        with pytest.raises(ValueError, match="'b' of the state is a int"):
-            save(1, {"a": array, "b": 3})
+        for leaf in ("text", np.array(["text"]), 2**40):
+            with pytest.raises(ValueError, match=r"'a/0' of the state .* pass it as `data`"):
+                save(1, {"a": [leaf]})
+        for step in (1.0, "1", True, np.arange(2)):
+            with pytest.raises(ValueError, match="expected one integer"):
+                save(step, {"a": array})
+        with pytest.raises(ValueError, match=r"'loss' is an array of shape \(2,\)"):
+            save(1, {"a": array}, metrics={"loss": np.ones(2)})
         with pytest.raises(ValueError, match="'a' of the state was donated"):
             save(1, {"a": donated})
         with pytest.raises(ValueError, match="'k' of the state is an empty array of keys"):
@@ -584,7 +589,7 @@ def test_what_cannot_be_saved_is_refused(tmp_path, mesh, states):
         with pytest.raises(ValueError, match=r"metrics with 'loss'.*got \['accuracy'\]"):
             checkpointer.save(1, {"a": array}, metrics={"accuracy": 1})
         save(4, {"a": array})
-        for step in (4, 3, -1):
+        for step in (3, -1):
             with pytest.raises(ValueError, match=f"cannot save step {step} .* is step 4"):
                 save(step, {"a": array})
         assert checkpointer.steps() == [4]
@@ -593,6 +598,31 @@ def test_what_cannot_be_saved_is_refused(tmp_path, mesh, states):
         pytest.raises(ValueError, match="opened with read_only"),
     ):
         checkpointer.save(5, {"a": array})
+
+
+@pytest.mark.quick("variable")
+@pytest.mark.parametrize(
+    "to_step",
+    [np.int64, lambda n: jnp.full(2, n), lambda n: nnx.Variable(jnp.uint32(n))],
+    ids=["numpy", "workers", "variable"],
+)
+def test_a_loop_saves_host_values_and_repeats_its_last_step(tmp_path, to_step):
+    state = {"rate": 0.5, "seen": np.arange(2)}
+    with Checkpointer(tmp_path, keep=np.int64(2), keep_every=np.int64(5)) as checkpointer:
+        checkpointer.save(to_step(3), state, {"position": np.int64(2**40)})
+        checkpointer.save(3, state)
+        state["seen"][0] = 7
+        with pytest.warns(
+            CheckpointWarning, match="of the array 'seen', the metric 'loss' are not"
+        ):
+            checkpointer.save(3, state, metrics={"loss": 1.0})
+    with Checkpointer(tmp_path) as checkpointer:
+        with pytest.raises(ValueError, match="cannot save step 3"):  # It may be another run's.
+            checkpointer.save(3, state)
+        restored, data, step = checkpointer.restore(state, to_step(3))
+        checkpointer.save(step, restored, data)  # as when a finished script runs again
+    assert jax.tree.map(lambda x: x.tolist(), restored) == {"rate": 0.5, "seen": [0, 1]}
+    assert data == {"position": 2**40}
 
 
 def test_what_cannot_be_restored_to_is_refused(tmp_path, mesh):
