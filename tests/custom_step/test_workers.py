@@ -242,6 +242,33 @@ def test_the_consensus_of_push_sum_is_the_weighted_mean():
     assert_weights(step.consensus(state), expected, 1e-6)
 
 
+def test_the_consensus_keeps_ratios(tmp_path):
+    def create():
+        metrics = nnx.MultiMetric(masked=nnx.metrics.Average(), spread=nnx.metrics.Welford())
+        return metrics, {"total": 0.0, "count": 0, "steps": 0, "by_class": jnp.zeros(2, int)}
+
+    def function(metrics, sums, x):
+        mask = x > 4
+        metrics.masked.update(values=x, mask=mask)
+        metrics.spread.update(values=x)
+        new = {"total": x.sum(where=mask), "count": mask.sum(), "steps": 1, "by_class": mask.sum()}
+        return metrics, jax.tree.map(jnp.add, sums, new)
+
+    x = np.arange(16, dtype=np.float32)  # The first worker counts no example.
+    step = jit(function, DATA, sample_dims={"x": 0})
+    state = step(*step.init(create, x), x)
+    with pytest.warns(UserWarning, match="integer arrays 'sums/by_class' differ"):
+        metrics, sums = step.consensus(state)
+    programs.assert_close([metrics], function(*create(), x)[:1])
+    assert sums["total"] / sums["count"] == 10
+    assert sums["steps"].dtype == metrics.masked.count.dtype == np.int32
+    with Checkpointer(tmp_path) as saver:
+        saver.save(1, state)
+        step = jit(function, {"data": 2}, sample_dims={"x": 0})
+        _, sums = step.restore(saver, create, x).state
+    np.testing.assert_array_equal(sums["count"], [3, 3])  # 11 / 4, rounded
+
+
 MISTAKES = {
     "clips each worker's own gradient": optax.chain(optax.clip(1.0), MEAN, SGD),
     "comes before the optimizer": optax.chain(aggregate.average_params("data", 2), SGD),
