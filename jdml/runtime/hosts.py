@@ -45,7 +45,8 @@ def initialize(
     ``JAX_LOCAL_DEVICE_IDS``, or from JAX's own detection (TPU VM, SLURM, Open MPI, Kubernetes;
     other MPIs with ``mpi4py``). Call it before any computation; further calls have no effect. On
     CPU, collectives between processes use Gloo unless the configuration names another library,
-    and the process gets a scheduling policy that suits Gloo (:mod:`jdml.runtime.scheduling`).
+    the process gets a scheduling policy that suits Gloo (:mod:`jdml.runtime.scheduling`), and
+    compiled programs omit their source lines, which may differ between the processes.
     After this call, a process that fails exits without waiting for the others. SIGTERM ends a
     process, except in a loop that calls ``multihost_utils.reached_preemption_sync_point``, as
     ``jdml.train.fit`` does.
@@ -85,7 +86,7 @@ def initialize(
                     f"{state.num_processes}, got {name}={value}; initialize once per process"
                 )
         publish_number()  # the script may have connected through JAX
-        _schedule_for_gloo()
+        _configure_cpu_job()
         return this_host()
 
     # Fill in missing arguments from `jdml launch` or the cluster, and validate them.
@@ -144,7 +145,7 @@ def initialize(
         )
     if is_loopback and jax.config.values["jax_cpu_collectives_implementation"] == "gloo":
         use_gloo_on_loopback()
-    _schedule_for_gloo()
+    _configure_cpu_job()
 
     # Assign the GPUs, check the compilation cache, and start the watchdogs.
     host = Host(process_id, num_processes)
@@ -168,11 +169,16 @@ def initialize(
     return host
 
 
-def _schedule_for_gloo() -> None:
+def _configure_cpu_job() -> None:
     settings = jax.config.values
-    uses_gloo = settings["jax_cpu_collectives_implementation"] == "gloo"
-    if uses_gloo and connection().num_processes > 1 and has_cpus_alone(settings["jax_platforms"]):
+    if connection().num_processes == 1 or not has_cpus_alone(settings["jax_platforms"]):
+        return
+    if settings["jax_cpu_collectives_implementation"] == "gloo":
         prefer_batch_scheduling()
+    # JAX 0.12.1 matches CPU collectives by a fingerprint of their program that includes its source
+    # locations. They hang if the processes call a step from different lines or paths.
+    if "JAX_TRACEBACK_IN_LOCATIONS_LIMIT" not in os.environ:
+        jax.config.update("jax_traceback_in_locations_limit", 0)
 
 
 def _from_environment(value: int | None, name: str) -> int | None:
