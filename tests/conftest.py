@@ -254,7 +254,12 @@ def compiling_for_tpu(request, monkeypatch, cache_setting_restored):
 
 @pytest.fixture(autouse=True)
 def like_a_script_of_its_own():
-    """A run that one test has stopped must not end the next test's ``fit``."""
+    """A run that one test has stopped must not end the next test's ``fit``.
+
+    Nor may the next test's checkpoints be described by the workers of an earlier one.
+    """
     yield
     if stopped := sys.modules.get("jdml.trainer.fit.stopped"):
         stopped._unacknowledged.clear()
+    if worker_states := sys.modules.get("jdml.train.saving.worker_states"):
+        worker_states._registry.clear()

@@ -7,6 +7,7 @@
 - ``tracing``: the state of the current trace;
 - ``threefry``: slices of random arrays from JAX's default generator;
 - ``modules``: tracing the creation of NNX modules;
+- ``graphs``: splitting and merging NNX objects with their identities;
 - ``errors``: errors that can only be recognized by their text.
 
 Private names are imported inside functions. A release that renames one then breaks one feature, and

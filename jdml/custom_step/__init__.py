@@ -14,6 +14,7 @@ Reading order:
 6. ``workers`` runs the step once per worker, for methods such as ADMM, which ``method_checks``
    validates. ``consensus`` joins the workers' states.
 7. ``plans`` caches the plans, ``runner`` calls a program, and ``creation`` creates its state.
+   ``processes`` and ``mixed_batches`` add what a job with several processes needs.
 8. ``step`` is the public interface. ``options`` and ``checks`` validate its arguments, and
    ``messages`` describes the plan.
 """

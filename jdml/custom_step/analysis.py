@@ -281,7 +281,11 @@ class StepAnalysis:
             for i in sorted(set(range(count, len(self.leaves))) - successors.keys()):
                 x = self.leaves[i]
                 if matches := unmatched[x.shape, x.dtype, criterion(x, leaf_paths[i])]:
-                    successors[i] = matches.pop(0)
+                    # Bare scalars look alike, but a step returns its state in order, so a loss
+                    # before that state is not the new value of a scalar in it.
+                    later = (j for j in matches if j > successors.get(i - 1, -1))
+                    successors[i] = next(later, matches[0])
+                    matches.remove(successors[i])
         return successors
 
     def _make_site(self, call: JaxprEqn) -> LossSite | None:

@@ -41,6 +41,15 @@ def flatten_call(call: CallArguments) -> tuple[list[Any], Hashable]:
     return leaves, (_Unhashed(call.graphdef), context, *call.modules, call.keywords, structure)
 
 
+LeafTypes = tuple[tuple[tuple[int, ...], Any], ...]
+"""The shape and the dtype of each leaf."""
+
+
+def get_leaf_types(leaves: Sequence[Any]) -> LeafTypes:
+    """Returns the types as JAX sees them, as a cache key; it runs in every call."""
+    return tuple((aval.shape, aval.dtype) for aval in map(jax.typeof, leaves))
+
+
 def to_abstract(x: Any) -> jax.ShapeDtypeStruct:
     """Returns the type of an array or a number, without its sharding."""
     aval = jax.typeof(x)

@@ -18,13 +18,12 @@ from jdml.custom_step.options import CALLER
 from jdml.custom_step.program import ProgramSignature
 from jdml.runtime.warn import warn_once_per_job
 from jdml.sharding.constrain import no_mesh
-from jdml.sharding.explicit import restore_axis_types
 from jdml.sharding.host_arrays import put_local_shards
 from jdml.sharding.host_weights import check_same_types, local_autotuning_options, sync_across_hosts
 from jdml.sharding.jit_arguments import CallArguments, join_arguments
 from jdml.sharding.paths import leaves_with_paths
 from jdml.sharding.place import check_no_tracers
-from jdml.train.saving.worker_states import WorkerMethod, WorkerState, register_worker_state
+from jdml.train.saving.worker_states import WorkerMethod, WorkerState
 from jdml.train.state import strip_weak_type
 from jdml.train.step.assembly import WORKERS
 
@@ -155,15 +154,7 @@ class PlannedState(NamedTuple):
         return [named[path] for path in paths]
 
     def assemble(self, leaves: Sequence[Any]) -> Any:
-        """Returns what the user's function returns, with these arrays.
-
-        With workers, it also describes the state for checkpoints.
-        """
-        leaves = restore_axis_types(leaves, self.signature.mesh.value)
-        if self.signature.workers:
-            description, indices = self.describe_workers()
-            named = {path: leaves[i] for path, i in indices.items()}
-            register_worker_state(self.signature, description, named)
+        """Returns what the user's function returns, with these arrays."""
         state = self.traced.rebuild(leaves)
         return state if self.traced.is_tuple else state[0]
 

@@ -10,18 +10,19 @@ import jax.numpy as jnp
 from flax import nnx
 from jax.extend.core import ClosedJaxpr
 
+from jdml._internals.graphs import apply_structure
 from jdml._internals.tracing import is_only_staged
 from jdml._typing import PyTree
 from jdml.custom_step.gradient_call import TracedLoss, gradient_p, is_recording, recording
 from jdml.rewrite.calls import find_changed_variables
 from jdml.sharding.jit_leaves import (
-    find_changed_attributes,
+    NodeTracker,
+    StaticLeaf,
     hide_nodes,
     is_node,
-    list_attributes,
+    is_static,
     list_nodes,
     restore_leaves,
-    set_attributes,
 )
 from jdml.sharding.paths import holds_modules, leaves_with_paths
 from jdml.tracing.call import replace_leaves, trace_call
@@ -70,10 +71,9 @@ def value_and_grad(
             with recording(False):
                 result = jax.value_and_grad(loss, has_aux=True, allow_int=allow_int)(loss.params)
         (value, (aux, changed)), grads = result
-        nnx.update(loss.nodes, changed)
-        set_attributes(loss.nodes, loss.new_attributes)
+        loss.update_nodes(changed)
         grads = tuple(grads) if isinstance(argnums, Sequence) else grads[0]
-        aux = restore_leaves(aux, list_nodes(loss.nodes))
+        aux = restore_leaves(aux, loss.nodes)
         return ((value, aux) if has_aux else value), grads
 
     return call
@@ -102,7 +102,6 @@ class _PureLoss:
     Attributes:
       params: For each differentiated argument, a pytree with the structure of its gradient.
       nodes: The NNX objects among the arguments.
-      new_attributes: The plain attributes that the last call has set on its copies of them.
     """
 
     def __init__(
@@ -141,7 +140,9 @@ class _PureLoss:
             values[position] = restore_leaves(slots, nodes)
         for position, tree in zip(self._positions, params, strict=True):
             values[position] = _insert_params(values[position], tree, position in copies)
-        before, attributes = jax.tree.map(lambda x: x, nnx.state(copies)), list_attributes(copies)
+        variables = nnx.state(copies)
+        before = jax.tree.map(lambda x: x, variables)
+        tracker = NodeTracker("jdml.value_and_grad", copies)
         num_positional = len(values) - len(self._keywords)
         kwargs = dict(zip(self._keywords, values[num_positional:], strict=True))
         result = self._fun(*values[:num_positional], **kwargs)
@@ -151,12 +152,38 @@ class _PureLoss:
                 f"jdml.value_and_grad: with has_aux={self._has_aux}, the function must return "
                 f"{expected}. Change has_aux, or what it returns."
             )
-        self.new_attributes = find_changed_attributes(attributes, copies)
         value, aux = result if self._has_aux else (result, None)
-        return value, (
-            hide_nodes(aux, list_nodes(copies)),
-            find_changed_variables(before, nnx.state(copies)),
-        )
+        self._new_structure, aux = tracker.finish(aux)
+        after = nnx.state(copies)
+        if self._new_structure is None:
+            return value, (aux, find_changed_variables(before, after))
+        # Unchanged weights must not become results of the loss, so their paths stand for them.
+        paths = _find_unchanged_variables(before, variables)
+        return value, (aux, nnx.map_state(lambda _, x: paths.get(id(x), x), after))
+
+    def update_nodes(self, changed: nnx.State) -> None:
+        """Applies the changes that the last call has made to its copies of the NNX objects."""
+        if self._new_structure is None:
+            nnx.update(self.nodes, changed)
+            return
+        own = dict(nnx.to_flat_state(nnx.state(self.nodes)))
+        state = nnx.map_state(lambda _, x: own[x.value] if is_static(x) else x, changed)
+        apply_structure(self.nodes, self._new_structure, state)
+
+
+def _find_unchanged_variables(before: nnx.State, variables: nnx.State) -> dict[int, StaticLeaf]:
+    """Returns id → path for the variables with the arrays and metadata of their earlier copies."""
+
+    def identify(variable: Any) -> tuple[Any, list[int]]:
+        arrays, structure = jax.tree.flatten(variable)
+        return structure, list(map(id, arrays))
+
+    copies = dict(nnx.to_flat_state(before))
+    return {
+        id(variable): StaticLeaf(path)
+        for path, variable in nnx.to_flat_state(variables)
+        if identify(variable) == identify(copies[path])
+    }
 
 
 def _is_equinox_module(x: Any) -> bool:

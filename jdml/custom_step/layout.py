@@ -15,7 +15,7 @@ from jax.sharding import PartitionSpec as P
 
 from jdml.custom_step.analysis import DimsKey, StepAnalysis
 from jdml.custom_step.options import CALLER, JitOptions
-from jdml.custom_step.specs import choose_specs, get_mesh_sharding
+from jdml.custom_step.specs import choose_result_specs, choose_specs, get_mesh_sharding
 from jdml.custom_step.tasks import (
     SiteTask,
     list_copied_leaves,
@@ -52,6 +52,7 @@ class CustomStepLayout:
       analysis: The roles of the leaves.
       mesh: The mesh.
       specs: The spec of each leaf.
+      result_specs: Result index → spec, for annotated arrays that the step creates.
       losses: The planned losses, in the order of ``analysis.sites``.
       notes: Messages on precision, kernels and annotations.
     """
@@ -59,6 +60,7 @@ class CustomStepLayout:
     analysis: StepAnalysis
     mesh: Decision[Mesh]
     specs: list[P]
+    result_specs: dict[int, P]
     losses: list[PlannedLoss]
     notes: list[str]
 
@@ -139,9 +141,10 @@ def choose_step_layout(
         decision = dataclasses.replace(loss.plan.specs, value=final)
         return loss._replace(plan=dataclasses.replace(loss.plan, specs=decision))
 
-    return CustomStepLayout(
-        analysis, mesh, specs, list(map(with_final_specs, losses)), notes + unused
-    )
+    losses = list(map(with_final_specs, losses))
+    result_specs, unused_by_results = choose_result_specs(analysis, mesh.value)
+    notes += unused or unused_by_results
+    return CustomStepLayout(analysis, mesh, specs, result_specs, losses, notes)
 
 
 def describe_donation(analysis: StepAnalysis) -> str:

@@ -4,6 +4,7 @@ The step is traced more than once if a process passes only its share of the batc
 divide it, because only a trace shows which arguments are the batch.
 """
 
+import contextlib
 import dataclasses
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
@@ -24,11 +25,13 @@ from jdml.custom_step.checks import (
     find_worker_results,
 )
 from jdml.custom_step.layout import choose_step_layout, find_state_mesh
+from jdml.custom_step.mixed_batches import propose_batch_sizes
 from jdml.custom_step.options import CALLER, JitOptions
 from jdml.custom_step.program import ProgramSignature
 from jdml.custom_step.specs import get_mesh_sharding
 from jdml.custom_step.workers import WorkerMapping, get_mesh_of_one_worker
 from jdml.plan.step_plan import Decision
+from jdml.sharding.host_arrays import is_abstract
 from jdml.sharding.host_batches import global_shapes
 from jdml.sharding.jit_arguments import is_unbatched
 from jdml.sharding.samples import split_batch_shapes
@@ -39,6 +42,8 @@ from jdml.train.step.assembly import WORKERS
 from jdml.trainer.planning.mesh import resolve_mesh
 
 Types = list[jax.ShapeDtypeStruct]
+
+_SHAPE_ERRORS = (TypeError, ValueError, AssertionError)
 
 
 def plan_step(
@@ -58,7 +63,7 @@ def plan_step(
     types, options = list(map(to_abstract, leaves)), step.options
     known_dims = step.given_dims
     if _spans_processes(options, given):
-        dims, crossed = _find_batch_dims(step, types, given, {})
+        dims, crossed = _find_batch_dims(step, types, leaves, given, {})
         types = _with_global_batch(step, types, leaves, dims, crossed)
         known_dims = {i: dims.get(i) for i in range(len(leaves))}
     analysis = _analyze(step, types, given, {}, known_dims)
@@ -95,11 +100,11 @@ def plan_workers(
     def unstack(types: Types) -> Types:
         return [x.update(shape=x.shape[1:]) if i in stacked else x for i, x in enumerate(types)]
 
-    dims, crossed = _find_batch_dims(step, unstack(types), given, axes, stacked)
+    dims, crossed = _find_batch_dims(step, unstack(types), leaves, given, axes, stacked)
     check_no_worker_dim(step, find_worker_results(leaves) - {*stacked, *dims, *step.given_dims})
-    _check_unambiguous(step, types, dims, crossed, "that the workers divide")
     if _spans_processes(options, mesh):
         types = _with_global_batch(step, types, leaves, dims, crossed)
+    _check_unambiguous(step, types, dims, crossed, "that the workers divide")
     _check_worker_batch(step, types, dims, stacked, num_workers)
     shards = [
         split_batch_shapes(x, dims[i], num_workers) if i in dims else x
@@ -147,6 +152,7 @@ def _analyze(
 def _find_batch_dims(
     step: FlatStep,
     types: Types,
+    leaves: Sequence[Any],
     mesh: Decision[Mesh] | None,
     axes: Mapping[str, int],
     state: Collection[int] = (),
@@ -158,9 +164,9 @@ def _find_batch_dims(
     """
     dims: Mapping[int, int | None]
     try:
-        analysis = _analyze(step, types, mesh, axes, step.given_dims)
+        analysis = _analyze_as_passed(step, types, leaves, mesh, axes)
         dims, crossed = analysis.batch_dims, analysis.find_crossed_batches()
-    except (TypeError, ValueError, AssertionError) as error:
+    except _SHAPE_ERRORS as error:
         # The step may have its batch size in the code. Any other error recurs in the next trace.
         if not step.given_dims:
             error.add_note(
@@ -172,6 +178,27 @@ def _find_batch_dims(
     return {i: dim for i, dim in dims.items() if dim is not None and i not in state}, crossed
 
 
+def _analyze_as_passed(
+    step: FlatStep,
+    types: Types,
+    leaves: Sequence[Any],
+    mesh: Decision[Mesh] | None,
+    axes: Mapping[str, int],
+) -> StepAnalysis:
+    """Analyzes a step with one process's shapes, also if a part of its batch is global."""
+    try:
+        return _analyze(step, types, mesh, axes, step.given_dims)
+    except _SHAPE_ERRORS:
+        if jax.process_count() == 1 or step.options.host_batch == "global":
+            raise
+        for resized in propose_batch_sizes(step, types, leaves):
+            with contextlib.suppress(*_SHAPE_ERRORS, IndexError):
+                analysis = _analyze(step, resized.types, mesh, axes, step.given_dims)
+                if resized.dims.items() <= analysis.batch_dims.items():
+                    return analysis
+        raise
+
+
 def _spans_processes(options: JitOptions, mesh: Decision[Mesh] | None) -> bool:
     devices = mesh.value.devices.flat if mesh else options.devices or jax.devices()
     return jax.process_count() > 1 and len({x.process_index for x in devices}) > 1
@@ -181,12 +208,17 @@ def _with_global_batch(
     step: FlatStep, types: Types, leaves: Sequence[Any], dims: Mapping[int, int], crossed: list[int]
 ) -> Types:
     """Returns the types of the leaves after the batches of all processes have been joined."""
-    paths = {i: step.infos[i].path for i in dims}
-    batch, sample_dims = ({paths[i]: x[i] for i in dims} for x in (leaves, dims))
+    # A shape is already global, such as that of a carry which `init` is about to create.
+    paths = {i: step.infos[i].path for i in dims if not is_abstract(leaves[i])}
+    if dims and not paths:
+        return types
+    batch = {path: leaves[i] for i, path in paths.items()}
+    sample_dims = {path: dims[i] for i, path in paths.items()}
     shapes = global_shapes(batch, step.options.host_batch, sample_dims, caller=CALLER)
-    if any(shapes[paths[i]].shape != types[i].shape for i in dims):
-        _check_unambiguous(step, types, dims, crossed, "that the processes join")
-    return [shapes[paths[i]] if i in dims else x for i, x in enumerate(types)]
+    joined = [shapes[paths[i]] if i in paths else x for i, x in enumerate(types)]
+    if any(joined[i].shape != types[i].shape for i in dims):
+        _check_unambiguous(step, joined, dims, crossed, "that the processes join")
+    return joined
 
 
 def _check_unambiguous(

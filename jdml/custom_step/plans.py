@@ -5,7 +5,7 @@ import contextlib
 import dataclasses
 import itertools
 import math
-from collections.abc import Callable, Hashable, Sequence
+from collections.abc import Callable, Hashable, Iterable, Sequence
 from typing import Any
 
 import jax
@@ -14,7 +14,13 @@ from jax.sharding import Mesh
 from rich.console import Console
 
 from jdml.custom_step import checks, messages
-from jdml.custom_step.arguments import FlatStep, check_arguments, flatten_call
+from jdml.custom_step.arguments import (
+    FlatStep,
+    LeafTypes,
+    check_arguments,
+    flatten_call,
+    get_leaf_types,
+)
 from jdml.custom_step.creation import PlannedState, TracedState
 from jdml.custom_step.layout import find_given_mesh
 from jdml.custom_step.memory import FittedProgram, fit_in_memory
@@ -29,7 +35,7 @@ from jdml.runtime.hosts import initialize
 from jdml.sharding.jit_arguments import CallArguments, join_arguments, parameter_positions
 from jdml.sharding.paths import leaves_with_paths
 from jdml.train.running.settings import MonitorSettings, default_console
-from jdml.train.saving.worker_states import find_worker_state
+from jdml.train.saving.worker_states import Registration, find_worker_state, register_worker_state
 from jdml.train.step.assembly import WORKERS
 from jdml.trainer.planning.memory_errors import StepTooLargeError
 from jdml.trainer.planning.mesh import get_fixed_sizes
@@ -37,12 +43,16 @@ from jdml.trainer.planning.mesh import get_fixed_sizes
 _MANY_PLANS = 5
 """The number of plans at which a message points out the recompilations."""
 
+_RunnersByTypes = dict[LeafTypes, list[StepRunner]]
+"""The runners for one structure of arguments; several if the state was sharded in several ways."""
+
 
 class StepPlans:
     """The plans of one step. Every process must make the same calls.
 
     Attributes:
       mesh: The mesh of the newest plan.
+      registration: With workers, the entry by which a checkpointer recognizes the newest state.
     """
 
     def __init__(
@@ -51,10 +61,10 @@ class StepPlans:
         self._function, self._options, self._console = function, options, console
         self._parameters = parameter_positions(function)
         self.mesh: Decision[Mesh] | None = None
+        self.registration: Registration | None = None
         # Later plans keep this mesh. That of an evaluation may be too small for training.
         self._training_mesh: Decision[Mesh] | None = None
-        # Arguments of equal types have several runners if their state was sharded in several ways.
-        self._runners: dict[Hashable, list[StepRunner]] = collections.defaultdict(list)
+        self._runners: dict[Hashable, _RunnersByTypes] = collections.defaultdict(dict)
         self._newest: StepRunner | None = None
         # With workers, the shape of each array of the state that `plan_state` has traced, by path.
         self._stacked_shapes: dict[str, tuple[int, ...]] = {}
@@ -71,13 +81,49 @@ class StepPlans:
         self, call: CallArguments, leaves: Sequence[Any], structure: Hashable
     ) -> tuple[StepRunner, list[int]]:
         """Returns the runner for a call, planned if necessary, and the leaves that it must move."""
-        runners = self._get_runners(call, leaves, structure)
-        for runner in runners:
-            if runner.may_move(leaves, misplaced := runner.find_misplaced(leaves)):
-                return runner, misplaced
-        self._newest = runner = StepRunner(self._plan(call, leaves), leaves)
-        runners.insert(0, runner)
-        if len(self._runners) == _MANY_PLANS:
+        by_types, types = self._get_runners(call, leaves, structure)
+        found = _choose_runner(by_types.get(types, ()), leaves)
+        return found or self._add_runner(self._plan(call, leaves), call, leaves, structure)
+
+    def find_batch_joiner(
+        self, call: CallArguments, leaves: Sequence[Any], structure: Hashable
+    ) -> tuple[StepRunner, list[int]]:
+        """Works like :meth:`find_runner`, but may return a runner for another local batch size.
+
+        That runner knows which leaves are the batch. Planning then waits for the global batch,
+        because the processes may have unequal parts of it, or none.
+        """
+        by_types, types = self._get_runners(call, leaves, structure)
+        similar = (
+            runner
+            for runner in itertools.chain(*by_types.values())
+            if runner.processes.has_local_batches
+            and runner.processes.has_host_data(leaves)
+            and runner.has_types_up_to_batch_size(types)
+        )
+        found = _choose_runner(itertools.chain(by_types.get(types, ()), similar), leaves)
+        return found or self._add_runner(self._plan(call, leaves), call, leaves, structure)
+
+    def find_global_runner(
+        self, call: CallArguments, leaves: Sequence[Any], structure: Hashable
+    ) -> tuple[StepRunner, list[int]]:
+        """Works like :meth:`find_runner`, after the processes have joined their batches."""
+        by_types, types = self._get_runners(call, leaves, structure)
+        matching = (x for x in itertools.chain(*by_types.values()) if x.global_types == types)
+        found = _choose_runner(matching, leaves)
+        return found or self._add_runner(self._plan(call, leaves), call, leaves, structure)
+
+    def _add_runner(
+        self,
+        signature: ProgramSignature,
+        call: CallArguments,
+        leaves: Sequence[Any],
+        structure: Hashable,
+    ) -> tuple[StepRunner, list[int]]:
+        self._newest = runner = StepRunner(signature, leaves)
+        by_types, types = self._get_runners(call, leaves, structure)
+        by_types.setdefault(types, []).insert(0, runner)
+        if sum(map(len, self._runners.values())) == _MANY_PLANS:
             self.log(
                 f"the step has been compiled for {_MANY_PLANS} kinds of arguments; each new shape "
                 "and each new static value, such as a string in the batch, compiles it again"
@@ -143,8 +189,7 @@ class StepPlans:
             self._stacked_shapes = {step.infos[i].path: leaves[i].shape for i in indices}
         self._adopt(signature)
         self.log(*(line for x in traced.methods for line in x.description.notes))
-        self._newest = StepRunner(signature, leaves)
-        self._get_runners(call, leaves, structure).insert(0, self._newest)
+        self._add_runner(signature, call, leaves, structure)
         overridden = check_methods(signature, traced.methods) if signature.workers else set()
         return PlannedState(traced, signature, indices, overridden)
 
@@ -174,7 +219,9 @@ class StepPlans:
             if state := find_worker_state(args, None):
                 mesh = find_given_mesh(self._options)
                 mesh = mesh or Decision(state.mesh, "user", "the state is already on it")
-                ids = {id(x) for path, x in leaves_with_paths(args) if path in state.types}
+                named = dict(leaves_with_paths(args))
+                self.registration = register_worker_state(state, named)
+                ids = {id(named[path]) for path in state.types}
                 pairs = zip(step.infos, leaves, strict=True)
                 shapes = {info.path: x.shape for info, x in pairs if id(x) in ids}
         stacked = {i for i, x in enumerate(step.infos) if shapes.get(x.path) == np.shape(leaves[i])}
@@ -188,18 +235,19 @@ class StepPlans:
 
     def _get_runners(
         self, call: CallArguments, leaves: Sequence[Any], structure: Hashable
-    ) -> list[StepRunner]:
+    ) -> tuple[_RunnersByTypes, LeafTypes]:
         try:
-            return self._runners[structure, *map(_get_type, leaves)]
+            return self._runners[structure], get_leaf_types(leaves)
         except TypeError:
             check_arguments(call, self._options)
             raise
 
     def _make_step(self, call: CallArguments) -> FlatStep:
         """Returns the step for a call. Once batches have been local, they are so for new shapes."""
-        options, runners = self._options, itertools.chain(*self._runners.values())
-        if any(x.has_local_batches for x in runners):
-            options = dataclasses.replace(options, host_batch="local")
+        options = self._options
+        for by_types in self._runners.values():
+            if any(x.processes.has_local_batches for x in itertools.chain(*by_types.values())):
+                options = dataclasses.replace(options, host_batch="local")
         return FlatStep(self._function, options, call)
 
     def _adopt(self, signature: ProgramSignature) -> ProgramSignature:
@@ -227,7 +275,12 @@ class StepPlans:
                 monitor.log(line)
 
 
-def _get_type(x: Any) -> Hashable:
-    """Returns the shape and the dtype of a leaf as JAX sees them; it runs in every call."""
-    aval = jax.typeof(x)
-    return aval.shape, aval.dtype
+def _choose_runner(
+    runners: Iterable[StepRunner], leaves: Sequence[Any]
+) -> tuple[StepRunner, list[int]] | None:
+    """Returns the first runner that suits the leaves' layout, and the leaves that it must move."""
+    for runner in runners:
+        misplaced = runner.find_misplaced(leaves)
+        if runner.may_move(leaves, misplaced):
+            return runner, misplaced
+    return None

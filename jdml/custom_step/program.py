@@ -18,6 +18,7 @@ from typing import Any
 import jax
 from jax.extend.core import ClosedJaxpr
 from jax.sharding import Mesh, NamedSharding
+from jax.sharding import PartitionSpec as P
 
 from jdml.custom_step.gradient_call import (
     FlatFunction,
@@ -35,12 +36,12 @@ from jdml.plan.step_plan import Decision, FusedAttention, MemoryPolicy
 from jdml.rewrite.attention.report import AttentionReport
 from jdml.sharding.auto.step import ActivationPass
 from jdml.sharding.host_arrays import spans_all_processes
-from jdml.sharding.host_weights import check_same_program
+from jdml.sharding.host_programs import check_same_program
 from jdml.sharding.mesh import SEQ
 from jdml.tracing.call import trace_call
 from jdml.tracing.interpret import evaluate
 from jdml.tracing.walk import get_shape
-from jdml.train.step.assembly import get_step_axes
+from jdml.train.step.assembly import WORKERS, get_step_axes
 from jdml.train.step.compiler_options import CompilerOptions
 from jdml.trainer.compilation.planned_step import get_compile_context, get_compiler_options
 from jdml.trainer.compilation.rewrites import apply_forward_rewrites
@@ -101,11 +102,16 @@ class ProgramSignature:
     def result_shardings(self) -> dict[int, NamedSharding | None]:
         """Result index → sharding, or None if XLA chooses. Reused leaves are not returned."""
         analysis = self.layout.analysis
-        of_state = {
-            j: self.shardings[i] for i, j in analysis.successors.items() if self._keeps_type(i)
-        }
+        chosen = {}
+        for result, spec in self.layout.result_specs.items():
+            if self.workers:
+                spec = P(WORKERS, *spec)
+            chosen[result] = NamedSharding(self.mesh.value, spec)
+        for leaf, result in analysis.successors.items():
+            if self._keeps_type(leaf):
+                chosen[result] = self.shardings[leaf]
         results = range(len(analysis.graph.results))
-        return {j: of_state.get(j) for j in results if j not in analysis.reused}
+        return {j: chosen.get(j) for j in results if j not in analysis.reused}
 
     def group_leaves(self, leaves: Sequence[Any]) -> tuple[list[Any], list[Any]]:
         """Returns the program's two arguments: the donated leaves, and the others."""

@@ -1,23 +1,21 @@
 """Runs a planned step: places the leaves of each call, and rebuilds the user's results."""
 
-import collections
 import weakref
 from collections.abc import Sequence
 from typing import Any
 
 import jax
 
+from jdml.custom_step.arguments import LeafTypes, get_leaf_types
 from jdml.custom_step.memory import FittedProgram
 from jdml.custom_step.options import CALLER
+from jdml.custom_step.processes import ProcessArguments, WorkerScalars
 from jdml.custom_step.program import ProgramSignature
 from jdml.custom_step.specs import get_mesh_sharding
 from jdml.runtime import order
 from jdml.sharding.host_arrays import is_global, put_local_shards, spans_all_processes
-from jdml.sharding.host_batches import BatchPlacer
-from jdml.sharding.host_weights import sync_across_hosts
 from jdml.sharding.jit_arguments import copy_aliased_arrays
 from jdml.sharding.platforms import platform
-from jdml.train.step.assembly import get_batch_axes
 
 
 class StepRunner:
@@ -29,7 +27,9 @@ class StepRunner:
 
     Attributes:
       fitted: The program, once its memory has been planned.
-      spans_processes: Whether calls need :meth:`make_global`.
+      global_types: The types of the program's leaves.
+      spans_processes: Whether the mesh has devices of other processes.
+      processes, worker_scalars: Its handling of arguments and of results in that case.
     """
 
     def __init__(self, signature: ProgramSignature, leaves: Sequence[Any]) -> None:
@@ -49,22 +49,9 @@ class StepRunner:
         sizes = [analysis.graph.results[j].size for j in signature.result_shardings]
         self._smallest_result = min(range(len(sizes)), key=lambda i: (sizes[i], -i), default=0)
         self._last_result: jax.Array | None = None
-        # Each process may pass its own data, but must have the same state.
-        infos = analysis.step.infos
-        updated = {i for i in analysis.successors if not analysis.is_small(i)}
-        models = {infos[i].argument for i in (analysis.weights | updated) - self._batch_dims.keys()}
-        self._data = [
-            i for i, x in enumerate(infos) if i in self._batch_dims or x.argument not in models
-        ]
-        self._state = sorted(set(range(len(infos))) - set(self._data))
-        dims = list(map(self._batch_dims.get, self._data))
-        host_batch = analysis.step.options.host_batch
-        self._placer = BatchPlacer(CALLER, mesh, get_batch_axes(mesh), host_batch, lambda _: dims)
-
-    @property
-    def has_local_batches(self) -> bool:
-        """Whether the processes have been seen to pass different examples."""
-        return self._placer.is_local
+        self.processes = ProcessArguments(signature)
+        self.worker_scalars = WorkerScalars(signature)
+        self.global_types = get_leaf_types(signature.types)
 
     def find_misplaced(self, leaves: Sequence[Any]) -> list[int]:
         """Returns the indices of the leaves that do not have the program's shardings."""
@@ -80,25 +67,28 @@ class StepRunner:
                 return False
         return True
 
-    def make_global(self, leaves: Sequence[Any]) -> list[Any]:
-        """Joins the batches of the processes, and gives all the state of the first."""
-        infos, result = self._analysis.step.infos, dict(enumerate(leaves))
-        state, data = (
-            collections.OrderedDict((infos[i].path, leaves[i]) for i in indices)
-            for indices in (self._state, self._data)
-        )
-        # The batch comes first, as in a process that has a new shape and is therefore planning.
-        result.update(zip(self._data, self._placer(data).values(), strict=True))
+    def sync_state(self, leaves: list[Any]) -> list[Any]:
+        """Gives all processes the state of the first."""
         # Global arrays that a step has returned already agree.
-        is_known = (is_global(leaves[i]) or self._was_moved(i, leaves[i]) for i in self._state)
-        if not (self._has_run and all(is_known)):
-            state = sync_across_hosts(CALLER, state, self.signature.mesh.value)
-        result.update(zip(self._state, state.values(), strict=True))
-        return list(result.values())
+        state = self.processes.state
+        is_known = (is_global(leaves[i]) or self._was_moved(i, leaves[i]) for i in state)
+        if self._has_run and all(is_known):
+            return leaves
+        return self.processes.sync_state(leaves)
 
     def takes_batch(self, leaves: Sequence[Any]) -> bool:
         """Checks whether the batch among these global leaves has the planned shapes."""
         return all(leaves[i].shape == self.signature.types[i].shape for i in self._batch_dims)
+
+    def has_types_up_to_batch_size(self, types: LeafTypes) -> bool:
+        """Checks whether these are the planned types, with any number of examples."""
+        resized = list(types)
+        for index, dim in self._batch_dims.items():
+            shape, dtype = types[index]
+            planned = self.signature.types[index].shape
+            if len(shape) == len(planned):
+                resized[index] = (*shape[:dim], planned[dim], *shape[dim + 1 :]), dtype
+        return tuple(resized) == self.global_types
 
     def place(self, leaves: Sequence[Any], indices: Sequence[int]) -> list[Any]:
         """Returns the leaves, with those at ``indices`` moved, and no donated array twice."""
@@ -123,7 +113,7 @@ class StepRunner:
     def _was_moved(self, index: int, x: Any) -> bool:
         return index in self._moved and self._moved[index][0]() is x
 
-    def run(self, leaves: Sequence[Any]) -> tuple[Any, Any]:
+    def run(self, leaves: Sequence[Any], replicates_scalars: bool) -> tuple[Any, Any]:
         """Calls the program on placed leaves, and returns ``(NNX variables, outputs)``."""
         assert self.fitted is not None
         program, signature = self.fitted.program, self.signature
@@ -138,5 +128,10 @@ class StepRunner:
         if self._limits_queue and computed:
             self._last_result = computed[self._smallest_result]
         results = dict(zip(signature.result_shardings, computed, strict=True))
+        if replicates_scalars:
+            if self._limits_queue:
+                jax.block_until_ready(computed)
+            scalars = self.worker_scalars.replicate(results)
+            results |= jax.block_until_ready(scalars) if self._limits_queue else scalars
         results.update((j, leaves[i]) for j, i in self._analysis.reused.items())
         return self._result_structure.unflatten([results[j] for j in range(len(results))])

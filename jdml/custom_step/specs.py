@@ -8,25 +8,21 @@
 6. the spec of a weight of the same shape, for a copy that this step does not update.
 """
 
-import collections
 import functools
 from collections.abc import Mapping, Sequence
 from typing import Any
 
 import jax
-from flax.core.spmd import get_logical_axis_rules
-from flax.linen import logical_to_mesh_axes
 from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
 from jdml._checks import quoted
 from jdml.custom_step.analysis import DimsKey, StepAnalysis
+from jdml.sharding.annotations import AnnotationReader
 from jdml.sharding.auto.weight_sharding import choose_weight_sharding, has_weight_axis
-from jdml.sharding.constrain import remove_spec_axes
-from jdml.sharding.divisibility import count_shards, entry_to_axes, fit_spec
+from jdml.sharding.divisibility import count_shards
 from jdml.sharding.explicit import with_auto_axes
 from jdml.sharding.samples import sample_spec
-from jdml.sharding.specs import align_names, named_leaves
 from jdml.sharding.specs import specs as specs_by_rules
 from jdml.train.step.assembly import get_batch_axes
 
@@ -111,39 +107,33 @@ def _read_annotations(analysis: StepAnalysis, mesh: Mesh) -> tuple[dict[int, P],
     shapes = [jax.ShapeDtypeStruct(x.shape, x.dtype) for x in analysis.leaves]
     if step.options.rules is not None:
         return _apply_rules(analysis, shapes, mesh), []
-    annotated = named_leaves(step.structure.unflatten(shapes))
-    shapes_by_module = collections.defaultdict(list)
-    for leaf in annotated:
-        shapes_by_module[leaf.module].append(leaf.value.shape)
-    trivial_axes = frozenset(axis for axis, size in mesh.shape.items() if size == 1)
-    specs, unused = {}, set()
-    for i, leaf in enumerate(annotated):
+    reader = AnnotationReader(step.structure.unflatten(shapes), mesh)
+    specs = {}
+    for i, leaf in enumerate(reader.leaves):
         # An optimizer's factored moment has the names of its parameter, but fewer dims.
-        if not leaf.names or (i not in analysis.weights and len(leaf.names) != leaf.value.ndim):
+        if i not in analysis.weights and len(leaf.names or ()) != leaf.value.ndim:
             continue
-        path, shape = step.infos[i].path, leaf.value.shape
-        names = align_names(path, shape, leaf.names, leaf.origin, shapes_by_module[leaf.module])
-        spec = _resolve_logical_names(names)
-        named = {axis for entry in spec for axis in entry_to_axes(entry)}
-        unknown = named - set(mesh.shape)
-        if named and named <= unknown | trivial_axes:
-            unused |= named
-        else:
-            unused |= unknown
-            specs[i] = fit_spec(path, shape, remove_spec_axes(spec, trivial_axes | unknown), mesh)
+        if (spec := reader.read_spec(leaf, step.infos[i].path)) is not None:
+            specs[i] = spec
+    return specs, _describe_unused_names(reader, mesh)
+
+
+def choose_result_specs(analysis: StepAnalysis, mesh: Mesh) -> tuple[dict[int, P], list[str]]:
+    """Returns result index → spec for new annotated arrays, and messages on unused names."""
+    reader = AnnotationReader(analysis.trace.results, mesh, analysis.step.options.rules)
+    specs = reader.read_result_specs(skip={*analysis.successors.values(), *analysis.forwarded})
+    return specs, _describe_unused_names(reader, mesh)
+
+
+def _describe_unused_names(reader: AnnotationReader, mesh: Mesh) -> list[str]:
+    if not reader.unused_names or mesh.size == 1:
+        return []
     note = (
-        f"the annotations name {quoted(sorted(unused), 6)}, but the mesh has no such axis of "
-        "several devices, so these specs are inferred; to use them, pass mesh=, and rules= for "
-        "logical names"
+        f"the annotations name {quoted(sorted(reader.unused_names), 6)}, but the mesh has no such "
+        "axis of several devices, so these specs are inferred; to use them, pass mesh=, and rules= "
+        "for logical names"
     )
-    return specs, [note] if unused and mesh.size > 1 else []
-
-
-def _resolve_logical_names(names: Sequence[Any]) -> P:
-    """Applies Flax's current ``logical_axis_rules``; other names are taken for mesh axes."""
-    logical = {name for name, _ in get_logical_axis_rules()}
-    mapped: Any = logical_to_mesh_axes([x if x in logical else None for x in names])
-    return P(*(axis if x in logical else x for x, axis in zip(names, mapped, strict=True)))
+    return [note]
 
 
 def _apply_rules(analysis: StepAnalysis, shapes: Sequence[Any], mesh: Mesh) -> dict[int, P]:

@@ -24,12 +24,13 @@ from jdml.custom_step.gradient_call import is_in_step
 from jdml.custom_step.memory import FittedProgram, check_state_fits
 from jdml.custom_step.options import CALLER, JitOptions
 from jdml.custom_step.plans import StepPlans
+from jdml.custom_step.runner import StepRunner
 from jdml.plan.traced.case import Remat
 from jdml.sharding import Rules, explicit
 from jdml.sharding.host_batches import HostBatch
 from jdml.sharding.jit_arguments import check_donated, is_deleted
-from jdml.sharding.jit_leaves import set_attributes
 from jdml.train.saving.checkpointer import Checkpointer, Restored
+from jdml.train.saving.worker_states import register_worker_state
 from jdml.trainer.explain import Report
 from jdml.trainer.options import MeshSizes, get_dtype_name
 
@@ -168,20 +169,23 @@ class CustomStep:
         if any(map(is_deleted, leaves)):  # JAX 0.10 may crash instead of raising an error.
             call.check_not_deleted(CALLER)
         with _on_auto_axes():
-            runner, misplaced = self._plans.find_runner(call, leaves, structure)
+            runner, misplaced = self._plans.find_batch_joiner(call, leaves, structure)
+            replicates_scalars = self._may_replicate_scalars(runner, leaves)
             if runner.spans_processes:
-                leaves = runner.make_global(leaves)
-                misplaced = runner.find_misplaced(leaves)
-                # The processes' batches may begin to differ, which enlarges the global one.
+                # The batch comes first, as in a process that has new arguments and is planning.
+                leaves = runner.processes.join_batches(leaves)
                 if not runner.takes_batch(leaves):
-                    runner, misplaced = self._plans.find_runner(call, leaves, structure)
+                    runner, _ = self._plans.find_global_runner(call, leaves, structure)
+                leaves = runner.sync_state(leaves)
+                misplaced = runner.find_misplaced(leaves)
             self._plans.fit(runner, leaves)
-            results = runner.run(runner.place(leaves, misplaced))
+            results = runner.run(runner.place(leaves, misplaced), replicates_scalars)
         variables, outputs = explicit.restore_axis_types(results, runner.signature.mesh.value)
+        if self._plans.registration:
+            self._plans.registration.note_results(jax.tree.leaves((variables, outputs)))
         pure = runner.signature.layout.analysis.step.pure
         if call.modules:
-            call.update_modules(variables)
-            set_attributes(tuple(call.modules.values()), pure.new_attributes)
+            pure.update_modules(call, variables)
         return pure.assemble_result(call, outputs)
 
     @property
@@ -220,7 +224,7 @@ class CustomStep:
     def abstract_state(self, create: Callable[[], Any], *rest: Any, **kwargs: Any) -> Any:
         """Returns the result of :meth:`init` as shapes with shardings, such as for ``lower``."""
         planned = self._plan_state(create, rest, kwargs)
-        return planned.assemble(planned.abstract_leaves)
+        return self._assemble(planned, planned.abstract_leaves)
 
     def restore(
         self, checkpointer: Checkpointer, create: Callable[[], Any], *rest: Any, **kwargs: Any
@@ -237,13 +241,17 @@ class CustomStep:
         planned = self._plan_state(create, rest, kwargs)
         if checkpointer.latest_step() is None:
             return checkpointer.restore(self._create(planned), missing_ok=True)
-        return checkpointer.restore(planned.assemble(planned.abstract_leaves), say=self._plans.log)
+        target = self._assemble(planned, planned.abstract_leaves)
+        return checkpointer.restore(target, say=self._plans.log)
 
     def consensus(self, state: Any) -> Any:
         """Returns a state from :meth:`init` without its worker dim, for evaluation or export.
 
         The parameters are the method's result, such as ADMM's consensus variable, or else the
-        workers' mean. Other floating-point arrays are averaged, and the rest come from worker 0.
+        workers' mean. The metrics of ``nnx.metrics`` are merged. Other floating-point arrays are
+        averaged, and so is a signed integer scalar that differs between workers, such as a count,
+        which then becomes a float. The rest come from worker 0.
+
         Without ``workers``, the state is returned as it is.
         """
         if not self._options.workers:
@@ -269,7 +277,28 @@ class CustomStep:
 
     def _create(self, planned: PlannedState) -> Any:
         check_state_fits(planned.signature)
-        return planned.assemble(planned.create())
+        return self._assemble(planned, planned.create())
+
+    def _assemble(self, planned: PlannedState, leaves: Sequence[Any]) -> Any:
+        """Returns the state with these arrays. With workers, it describes it for checkpoints."""
+        leaves = explicit.restore_axis_types(leaves, planned.signature.mesh.value)
+        if self._options.workers:
+            description, indices = planned.describe_workers()
+            named = {path: leaves[index] for path, index in indices.items()}
+            self._plans.registration = register_worker_state(description, named)
+        return planned.assemble(leaves)
+
+    def _may_replicate_scalars(self, runner: StepRunner, leaves: Sequence[Any]) -> bool:
+        """Checks for workers in several processes that wait for each other in this call anyway."""
+        if not runner.worker_scalars.indices:
+            return False
+        if runner.worker_scalars.is_step_synchronous or runner.processes.has_host_data(leaves):
+            return True
+        self._plans.log(
+            "the workers do not wait for each other between rounds, so their results stay in their "
+            "own processes; to log a loss, call jdml.sharding.to_host on it in every process"
+        )
+        return False
 
     def _call_in_trace(self, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
         """Inlines the step. Only the plan of an enclosing ``jdml.jit`` then applies."""

@@ -16,7 +16,7 @@ as in local SGD; their batches are compared later.
 import contextlib
 import functools
 import logging
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Hashable, Iterator, Sequence
 from typing import Any, Literal, get_args
 
 import jax
@@ -27,7 +27,7 @@ from jax.sharding import Mesh, NamedSharding
 from jdml._checks import abridged, check_choice
 from jdml._typing import PyTree
 from jdml.runtime import order
-from jdml.runtime.messages import describe_error
+from jdml.runtime.messages import all_gather, describe_error
 from jdml.runtime.vote import ProcessGroups, vote_in_groups
 from jdml.runtime.watchdog import mark_meeting
 from jdml.sharding.batch_comparison import (
@@ -39,7 +39,6 @@ from jdml.sharding.batch_comparison import (
 from jdml.sharding.divisibility import count_shards, entry_to_axes, get_leaf_shape
 from jdml.sharding.explicit import with_auto_axes
 from jdml.sharding.host_arrays import (
-    axes_across_processes,
     compute_checksum,
     format_array_type,
     get_local_indices,
@@ -48,6 +47,7 @@ from jdml.sharding.host_arrays import (
     put_local_shards,
     spans_all_processes,
 )
+from jdml.sharding.host_examples import find_local_sharding, gather_examples
 from jdml.sharding.paths import leaves_with_paths
 from jdml.sharding.rules import Axis, Rules, axes_to_entry
 from jdml.sharding.samples import resolve_sample_dims, sample_spec
@@ -81,6 +81,7 @@ class BatchPlacer:
       may_wait: False if the processes must not wait for each other, as between local steps. They
         then compare only batches with a new shape immediately, and the rest later, in
         :meth:`check_used_batches`. A loop that knows which steps communicate uses :meth:`reading`.
+      joins_unequal_sizes: Whether local batches may have different numbers of examples.
 
     Attributes:
       is_active: Whether the mesh has devices of other processes.
@@ -97,6 +98,7 @@ class BatchPlacer:
         host_batch: HostBatch,
         get_sample_dims: Callable[[PyTree], Sequence[int | None]],
         may_wait: bool = True,
+        joins_unequal_sizes: bool = False,
     ) -> None:
         check_choice(caller, "host_batch", host_batch, get_args(HostBatch))
         self.caller = caller
@@ -105,13 +107,14 @@ class BatchPlacer:
         self.host_batch, self.get_sample_dims = host_batch, get_sample_dims
         self.is_active = spans_all_processes(self.mesh)
         self.may_wait = may_wait
+        self._joins_unequal_sizes = joins_unequal_sizes
         self.is_planning = False
         # These two are set only inside `reading`.
         self._is_reading = False
         self._groups: ProcessGroups | None = None
         self._logged: set[str] = set()
-        # (global shape, batch dim) -> (final sharding, result of `local_sharding`).
-        self._layouts: dict[tuple[tuple[int, ...], int], tuple[NamedSharding, NamedSharding]] = {}
+        # (global shape, batch dim) -> (final sharding, result of `find_local_sharding`).
+        self._layouts: dict[Hashable, tuple[NamedSharding, NamedSharding | None]] = {}
         self.restart()
 
     def restart(self, log: Callable[[str], object] | None = None) -> None:
@@ -179,6 +182,9 @@ class BatchPlacer:
 
         def finish(batch: PyTree, summaries: ComparisonResult) -> PyTree:
             if (by_process := summaries()) is not None:
+                if self._joins_unequal_sizes and self._differ_only_in_size(batch, by_process):
+                    self.comparison.check_shared(by_process)
+                    return self._map_leaves(self._gather_leaf, batch)
                 self.check_types(by_process)
                 self.resolve_differences(by_process)
             return self.place(batch, are_copies) if self.is_active else batch
@@ -284,6 +290,22 @@ class BatchPlacer:
             )
         )
 
+    def _differ_only_in_size(self, batch: PyTree, summaries: Sequence[BatchSummary]) -> bool:
+        """Checks for local batches with unequal numbers of examples; all processes decide alike."""
+        if all(x.types == summaries[0].types for x in summaries):
+            return False
+        if any(_PLANNING in x.shared for x in summaries):
+            return False
+        types = {}
+        for (path, x), dim in zip(
+            leaves_with_paths(batch), self.get_sample_dims(batch), strict=True
+        ):
+            if dim is not None and not is_global(x):
+                x = np.take(np.asarray(x), np.arange(0), dim)  # without its examples
+            types[path] = format_array_type(x)
+        reports = all_gather(types if self.is_local else None, f"unequal batches of {self.caller}")
+        return all(report == types for report in reports)
+
     def resolve_differences(self, summaries: Sequence[BatchSummary]) -> None:
         """Handles batches that differ across processes: switches to local mode, or warns."""
         self.comparison.check_shared(summaries)
@@ -311,10 +333,20 @@ class BatchPlacer:
 
     def place(self, batch: PyTree, is_copy: bool = False) -> PyTree:
         """Converts a compared batch to global arrays, which may alias it if ``is_copy`` is True."""
+        return self._map_leaves(functools.partial(self._place_leaf, is_copy=is_copy), batch)
+
+    def _map_leaves(self, function: Callable[[Any, int | None], Any], batch: PyTree) -> PyTree:
         leaves, structure = jax.tree.flatten(batch)
         pairs = zip(leaves, self.get_sample_dims(batch), strict=True)
-        placed = [self._place_leaf(x, dim, is_copy) for x, dim in pairs]
-        return jax.tree.unflatten(structure, placed)
+        return jax.tree.unflatten(structure, [function(x, dim) for x, dim in pairs])
+
+    def _gather_leaf(self, x: Any, dim: int | None) -> jax.Array:
+        """Places a local leaf by sending its examples to all processes."""
+        if is_global(x):
+            return x
+        if dim is not None:
+            x = gather_examples(x, dim)
+        return put_local_shards(x, self.sharding(get_leaf_shape(x), dim))
 
     def _place_leaf(self, x: Any, dim: int | None, is_copy: bool) -> jax.Array:
         if is_global(x):
@@ -323,8 +355,11 @@ class BatchPlacer:
             return put_local_shards(x, self.sharding(get_leaf_shape(x), dim))
         shape = self._get_global_shape(get_leaf_shape(x), dim)
         if (shape, dim) not in self._layouts:  # cached, since this runs in every step
-            self._layouts[shape, dim] = self.sharding(shape, dim), self.local_sharding(shape, dim)
+            local = find_local_sharding(self.mesh, self.axes, shape[dim], dim)
+            self._layouts[shape, dim] = self.sharding(shape, dim), local
         target, local = self._layouts[shape, dim]
+        if local is None:
+            return self._gather_leaf(x, dim)
         array, indices = np.asarray(x), get_local_indices(local, shape, dim)
 
         def get_shard(index: Any) -> np.ndarray:
@@ -344,21 +379,6 @@ class BatchPlacer:
         is_divisible = dim is not None and shape[dim] % count_shards(self.axes, self.mesh) == 0
         return NamedSharding(self.mesh, sample_spec(dim if is_divisible else None, self.axes))
 
-    def local_sharding(self, shape: tuple[int, ...], dim: int) -> NamedSharding:
-        """Returns a sharding of the global leaf in which each process holds only its examples."""
-        process_axes = axes_across_processes(self.mesh)
-        local_size = shape[dim] // jax.process_count()
-        # An axis such as "model" can span processes without sharding the batch.
-        for axes in (entry_to_axes(self.axes), process_axes):
-            if shape[dim] % count_shards(axes, self.mesh) == 0:
-                sharding = NamedSharding(self.mesh, sample_spec(dim, axes_to_entry(axes)))
-                if len(get_local_indices(sharding, shape, dim)) == local_size:
-                    return sharding
-        raise ValueError(
-            f"{self.caller}: each process passes {local_size} examples, which its "
-            f"{len(self.mesh.local_devices)} devices cannot share; pass a multiple of that."
-        )
-
     def to_global_shapes(self, batch: PyTree) -> PyTree:
         """Replaces local leaves by ``ShapeDtypeStruct`` objects of global shape, for ``lower``."""
 
@@ -369,10 +389,7 @@ class BatchPlacer:
             sharding = self.sharding(shape, dim)
             return jax.ShapeDtypeStruct(shape, jnp.result_type(x), sharding=sharding)
 
-        if not self.is_local:
-            return batch
-        leaves = map(to_global, jax.tree.leaves(batch), self.get_sample_dims(batch))
-        return jax.tree.unflatten(jax.tree.structure(batch), leaves)
+        return self._map_leaves(to_global, batch) if self.is_local else batch
 
     def _get_global_shape(self, shape: tuple[int, ...], dim: int) -> tuple[int, ...]:
         return (*shape[:dim], shape[dim] * jax.process_count(), *shape[dim + 1 :])

@@ -1,4 +1,4 @@
-"""Makes weights equal on all hosts, and checks that the hosts compile the same program.
+"""Makes weights equal on all hosts.
 
 JAX trusts that a replicated array has the same values in every process. If a script seeds each
 process differently, the copies stay different, and no checkpoint of them can be restored.
@@ -7,7 +7,6 @@ process differently, the copies stay different, and no checkpoint of them can be
 import collections
 import functools
 import logging
-import re
 from collections.abc import Callable, Mapping
 from typing import Any
 
@@ -18,10 +17,7 @@ from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
 from jdml._checks import abridged
-from jdml._internals.equations import constant_arguments
 from jdml._typing import PyTree
-from jdml.runtime import fingerprint
-from jdml.runtime.exit_on_failure import DisagreementError
 from jdml.runtime.messages import agree, all_gather, differences
 from jdml.runtime.vote import vote
 from jdml.sharding.divisibility import entry_to_axes
@@ -40,12 +36,6 @@ from jdml.sharding.paths import leaves_with_paths
 from jdml.sharding.platforms import platform
 
 _log = logging.getLogger("jdml.sharding")
-
-# Parts of a line of StableHLO that can differ between equal programs: the numbers of values and of
-# functions, and the payloads of custom calls, which hold addresses and file names.
-_INCIDENTAL = re.compile(r"%[\w#:]+|@\w+|(?<=custom_call).*")
-_CONSTANT = "stablehlo.constant"
-_FUNCTION = re.compile(r"\s*func\.func \w+ (@\w+)")
 
 
 def sync_across_hosts(caller: str, tree: PyTree, mesh: Mesh) -> PyTree:
@@ -122,62 +112,6 @@ def check_same_on_hosts(caller: str, tree: PyTree, mesh: Mesh) -> None:
             "weights, use one seed or broadcast_from_first; to join each process's own examples, "
             "use global_batch."
         )
-
-
-def check_same_program(caller: str, lowered: jax.stages.Lowered) -> None:
-    """Raises ``ValueError`` in every process if they have traced different operations or constants.
-
-    This catches differences that are only visible in the trace, such as a learning rate.
-    """
-    counts = _count_lines(lowered.as_text())
-    # Constants come first, because a user recognizes them.
-    ordered = sorted(counts, key=lambda line: (_CONSTANT not in line, line))
-    table = {line: "once" if counts[line] == 1 else f"{counts[line]} times" for line in ordered}
-    for number, x in enumerate(constant_arguments(lowered)):
-        if not is_global(x):
-            table[f"closed-over array {number}, {format_array_type(x)}"] = (
-                f"checksum {compute_checksum(x)}"
-            )
-    if mismatches := differences(table, "a comparison of programs"):
-        raise DisagreementError(
-            f"{caller}: the processes have traced different programs "
-            f"({abridged(mismatches, 2, ' | ')}). "
-            "Give every process the same options and constants, and pass what differs between "
-            "them in the batch."
-        )
-
-
-def _count_lines(text: str) -> collections.Counter[str]:
-    """Counts the normalized lines of a StableHLO program, with functions and constants inlined.
-
-    JAX's caches decide which functions and constants are shared, and may differ between processes.
-    """
-    bodies: dict[str, list[str]] = {"@main": []}
-    name = "@main"  # it also gets the lines before the first function
-    for line in text.splitlines()[:-1]:  # the last line closes the module, and no function
-        name = match[1] if (match := _FUNCTION.match(line)) else name
-        bodies.setdefault(name, []).append(line)
-
-    @functools.cache
-    def count_function(name: str) -> collections.Counter[str]:
-        counts, constants = collections.Counter[str](), {}
-        for line in bodies[name]:
-            normalized = fingerprint.shortened(
-                " ".join(_INCIDENTAL.sub("", line).split()).strip("= ")
-            )
-            if _CONSTANT in line:
-                constants[line.split()[0]] = normalized
-                continue
-            counts[normalized] += 1
-            # Count a constant (%name) at each use, and a function's (@name) lines at each call.
-            for used in re.findall(r"[%@]\w+", line):
-                if used in constants:
-                    counts[constants[used]] += 1
-                elif used in bodies and used != name:
-                    counts.update(count_function(used))
-        return counts
-
-    return count_function("@main")
 
 
 def _replica_axes(x: jax.Array) -> tuple[str, ...]:

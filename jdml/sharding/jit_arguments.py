@@ -27,7 +27,6 @@ from jdml.sharding.jit_leaves import (
     StaticLeaf,
     hide_nodes,
     is_node,
-    list_nodes,
     restore_leaves,
     wrap_static,
 )
@@ -80,7 +79,7 @@ class CallArguments(NamedTuple):
                 modules[i], x = x, None
             elif by_node and holds_modules(x):
                 modules[i] = jax.tree.map(lambda y: y if is_node(y) else None, x, is_leaf=is_node)
-                x = hide_nodes(x, list_nodes(x))
+                x = hide_nodes(x, x)
             others.append(wrap_static(x))
         graphdef, variables = nnx.split(tuple(modules.values())) if modules else (None, ())
         return cls(modules, graphdef, variables, tuple(others), names, tuple(kwargs))
@@ -157,7 +156,7 @@ class CallArguments(NamedTuple):
 def join_arguments(modules: Mapping[int, Any], args: Sequence[PyTree]) -> list[Any]:
     """Rebuilds the user's arguments from these two fields of :class:`CallArguments`."""
     return [
-        modules.get(i) if x is None else restore_leaves(x, list_nodes(modules.get(i)))
+        modules.get(i) if x is None else restore_leaves(x, modules.get(i))
         for i, x in enumerate(args)
     ]
 

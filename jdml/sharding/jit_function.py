@@ -11,19 +11,11 @@ import jax
 from flax import nnx
 
 from jdml._internals.errors import Failure, unbound_axis
+from jdml._internals.graphs import apply_structure
 from jdml._typing import PyTree
 from jdml.runtime.warn import log_once_per_job
 from jdml.sharding.jit_arguments import CallArguments, join_arguments
-from jdml.sharding.jit_leaves import (
-    Attributes,
-    find_changed_attributes,
-    hide_nodes,
-    list_attributes,
-    list_nodes,
-    restore_leaves,
-    unwrap_static,
-    wrap_static,
-)
+from jdml.sharding.jit_leaves import NodeTracker, restore_leaves, unwrap_static, wrap_static
 from jdml.sharding.paths import leaves_with_paths
 
 _log = logging.getLogger("jdml.sharding")
@@ -36,10 +28,6 @@ class PureStep:
       caller: The name that prefixes messages.
       function: The user's step.
       call: A call with the structure of the arguments. Its arrays are not retained.
-
-    Attributes:
-      new_attributes: The plain attributes that the step sets on its NNX objects, as ``eval()``
-        does.
     """
 
     def __init__(self, caller: str, function: Callable[..., Any], call: CallArguments) -> None:
@@ -47,7 +35,8 @@ class PureStep:
         self._graphdef, self._module_indices = call.graphdef, tuple(call.modules)
         self._names, self._keywords = call.names, call.keywords
         self._was_traced = False
-        self.new_attributes: Attributes = {}
+        # The objects' graph definition, if the step changes more than arrays, as `eval()` does.
+        self._new_structure: Any = None
 
     def __call__(self, *arrays: PyTree) -> tuple[PyTree, Any]:
         # Unwrapping also copies the containers, which a trace that fails may have changed.
@@ -57,7 +46,9 @@ class PureStep:
         args = join_arguments(by_index, arrays[1])
         # These are listed first, because Equinox forbids flattening a `State` that has been used.
         others = {name: args[i] for i, name in enumerate(self._names) if i not in by_index}
-        bare_variables, attributes = _find_variables(others), list_attributes(modules)
+        bare_variables = _find_variables(others)
+        before = {path for path, _ in leaves_with_paths(variables)}
+        tracker = NodeTracker(self._caller, modules)
         outputs = self._call_function(args)
         self._has_single_output = type(outputs) is not tuple
         outputs = (outputs,) if self._has_single_output else outputs
@@ -70,15 +61,14 @@ class PureStep:
             if id(x) in index_by_id
         }
         outputs = tuple(None if id(x) in index_by_id else x for x in outputs)
-        outputs = wrap_static(hide_nodes(outputs, list_nodes(modules)))
+        self._new_structure, outputs = tracker.finish(outputs)
+        outputs = wrap_static(outputs)
         if not self._was_traced:
             self._warn_of_lost_updates(arrays[1], bare_variables, (outputs, modules))
             self._was_traced = True
         if self._graphdef is None:
             return (), outputs
-        self.new_attributes = find_changed_attributes(attributes, modules)
         after = nnx.state(modules)
-        before = {path for path, _ in leaves_with_paths(variables)}
         changed = before ^ {path for path, _ in leaves_with_paths(after)}
         if changed:
             raise ValueError(
@@ -87,9 +77,18 @@ class PureStep:
             )
         return after, outputs
 
+    def update_modules(self, call: CallArguments, variables: PyTree) -> None:
+        """Applies the step's changes to the caller's NNX objects."""
+        if self._new_structure is None:
+            call.update_modules(variables)
+            return
+        modules = tuple(call.modules.values())
+        apply_structure(modules, self._new_structure, variables)
+        nnx.update(modules, variables)  # for arrays in a plain container beside the objects
+
     def assemble_result(self, call: CallArguments, outputs: Sequence[Any]) -> Any:
-        """Converts the tuple of outputs back to what the user's function returned."""
-        results = restore_leaves(list(outputs), list_nodes(call.modules))
+        """Converts the outputs to the function's result, after :meth:`update_modules`."""
+        results = restore_leaves(list(outputs), tuple(call.modules.values()))
         for position, index in self._returned_modules.items():
             results[position] = call.modules[index]
         return results[0] if self._has_single_output else tuple(results)

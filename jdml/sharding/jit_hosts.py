@@ -29,9 +29,16 @@ class MultiHostArguments:
     def __init__(
         self, mesh: Mesh, axes: Axis, host_batch: HostBatch, sample_dims: Mapping[str, PyTree]
     ) -> None:
-        self._placer = BatchPlacer("jit_step", mesh, axes, host_batch, self._get_sample_dims)
+        self._placer = BatchPlacer(
+            "jit_step", mesh, axes, host_batch, self._get_sample_dims, joins_unequal_sizes=True
+        )
         self._sample_dims = sample_dims
         self._has_compared_weights = False
+
+    @property
+    def has_local_batches(self) -> bool:
+        """Whether the processes have been seen to pass different examples."""
+        return self._placer.is_local
 
     def is_needed(self, call: CallArguments) -> bool:
         """Checks whether the mesh spans several processes and all arguments are concrete."""
@@ -60,7 +67,7 @@ class MultiHostArguments:
             both = {"modules": variables, "arguments": state}
             both = sync_across_hosts("jit_step", both, self._placer.mesh)
             variables, state = both["modules"], both["arguments"]
-        placed = self._placer(data) if compare else self._placer.place(data)
+        placed = self._placer(data) if compare else self._placer.to_global_shapes(data)
         if self._placer.is_local:
             self._check_same_batch_size(data)
         args = state | placed

@@ -5,14 +5,15 @@ flattening one as a pytree would copy it and untie its shared variables, so a sl
 """
 
 import dataclasses
+import functools
 import numbers
 import sys
-from collections.abc import Sequence
 from typing import Any
 
 import jax
 from flax import nnx
 
+from jdml._internals.graphs import GraphMerger, GraphSplitter, find_traced_attribute
 from jdml._typing import PyTree
 
 
@@ -68,7 +69,7 @@ class _NodeSlot:
 @jax.tree_util.register_dataclass
 @dataclasses.dataclass(frozen=True)
 class _SplitNode:
-    """An NNX object that is not in that list, as the results of ``nnx.split``."""
+    """A returned NNX object that is not in that list, as a graph definition and new variables."""
 
     graphdef: Any = dataclasses.field(metadata={"static": True})
     value: nnx.State
@@ -84,54 +85,64 @@ def list_nodes(tree: PyTree) -> list[Any]:
     return list(filter(is_node, jax.tree.leaves(tree, is_leaf=is_node)))
 
 
-def hide_nodes(tree: PyTree, nodes: Sequence[Any]) -> PyTree:
-    """Replaces the objects in ``nodes`` with slots, and splits all other NNX objects."""
-    index_by_id = {id(x): i for i, x in enumerate(nodes)}
-
-    def hide(x: Any) -> Any:
-        if id(x) in index_by_id:
-            return _NodeSlot(index_by_id[id(x)])
-        return _SplitNode(*nnx.split(x)) if isinstance(x, nnx.Pytree) else x
-
-    return jax.tree.map(hide, tree, is_leaf=is_node)
+def hide_nodes(tree: PyTree, nodes: PyTree) -> PyTree:
+    """Replaces the outermost NNX objects of ``nodes`` with slots, wherever they are in ``tree``."""
+    slots = {id(node): _NodeSlot(index) for index, node in enumerate(list_nodes(nodes))}
+    return jax.tree.map(lambda x: slots.get(id(x), x), tree, is_leaf=is_node)
 
 
-def restore_leaves(tree: PyTree, nodes: Sequence[Any]) -> PyTree:
-    """Reverses both :func:`hide_nodes` and :func:`wrap_static`, with these objects in the slots."""
+class NodeTracker:
+    """Observes a function's NNX arguments, ``nodes``. Create it before calling the function."""
+
+    def __init__(self, caller: str, nodes: PyTree) -> None:
+        self._caller = caller
+        self._nodes = nodes
+        self._splitter = GraphSplitter(nodes)
+
+    def finish(self, results: PyTree) -> tuple[Any, PyTree]:
+        """Describes the function's effects, for ``apply_structure`` and :func:`restore_leaves`.
+
+        Returns:
+          The arguments' new graph definition, or None if only their arrays have changed. Then the
+          results as a plain pytree, which records what they share with any other NNX object.
+        """
+        structure = self._splitter.find_new_structure()
+        self._check_static_attributes(structure)
+        objects = [node for node in list_nodes(results) if isinstance(node, nnx.Pytree)]
+        owned = {id(x) for _, x in nnx.iter_graph((self._nodes, objects), graph=True) if is_node(x)}
+
+        def split(x: Any) -> Any:
+            # A variable of no object, such as a gradient, stays an ordinary pytree.
+            if id(x) not in owned:
+                return x
+            graphdef, state = self._splitter.split(x)
+            self._check_static_attributes(graphdef)
+            return _SplitNode(graphdef, state)
+
+        return structure, jax.tree.map(split, hide_nodes(results, self._nodes), is_leaf=is_node)
+
+    def _check_static_attributes(self, graphdef: Any) -> None:
+        if name := find_traced_attribute(graphdef):
+            raise ValueError(
+                f"{self._caller}: the function stores an array in the attribute {name!r}, which "
+                "Flax treats as static. Keep it in an nnx.Variable, or return it."
+            )
+
+
+def restore_leaves(tree: PyTree, nodes: PyTree) -> PyTree:
+    """Reverses :func:`wrap_static`, :func:`hide_nodes` and :meth:`NodeTracker.finish`.
+
+    ``nodes`` are the objects for the slots, in the containers in which they were hidden.
+    """
+    outermost = list_nodes(nodes)
+    get_merger = functools.cache(lambda: GraphMerger(nodes))  # It traverses all of their variables.
 
     def restore(x: Any) -> Any:
         if isinstance(x, _SplitNode):
-            return nnx.merge(x.graphdef, unwrap_static(x.value))
+            return get_merger().merge(x.graphdef, unwrap_static(x.value))
         if isinstance(x, _NodeSlot):
-            return nodes[x.index]
+            return outermost[x.index]
         return x.value if is_static(x) else x
 
     hidden = _NodeSlot, _SplitNode, StaticLeaf
     return jax.tree.map(restore, tree, is_leaf=lambda x: isinstance(x, hidden))
-
-
-Attributes = dict[tuple[tuple[Any, ...], str], Any]
-"""``(path of an NNX object, name)`` → a plain value, such as the flags that ``eval()`` sets."""
-
-
-def list_attributes(nodes: PyTree) -> Attributes:
-    """Returns the numbers, strings and None values that are attributes of NNX objects."""
-    return {
-        (path, name): value
-        for path, node in nnx.iter_graph(nodes)
-        if isinstance(node, nnx.Pytree)
-        for name, value in vars(node).items()
-        if isinstance(value, int | float | str | None)
-    }
-
-
-def find_changed_attributes(before: Attributes, nodes: PyTree) -> Attributes:
-    """Returns the attributes that have changed since :func:`list_attributes` gave ``before``."""
-    return {key: x for key, x in list_attributes(nodes).items() if before.get(key, x) is not x}
-
-
-def set_attributes(nodes: PyTree, attributes: Attributes) -> None:
-    """Sets attributes on objects with the structure of those from which they were listed."""
-    by_path = dict(nnx.iter_graph(nodes)) if attributes else {}
-    for (path, name), value in attributes.items():
-        setattr(by_path[path], name, value)

@@ -22,6 +22,7 @@ from jdml._typing import PyTree
 from jdml.runtime import order
 from jdml.runtime.warn import log_once_per_job, warn_once_per_job
 from jdml.sharding import explicit
+from jdml.sharding.annotations import AnnotationReader
 from jdml.sharding.auto.step import ActivationPass
 from jdml.sharding.auto.unused_axes import (
     explain_unused_axis,
@@ -46,7 +47,7 @@ from jdml.sharding.host_arrays import (
     spans_all_processes,
 )
 from jdml.sharding.host_batches import HostBatch
-from jdml.sharding.host_weights import check_same_program
+from jdml.sharding.host_programs import check_same_program
 from jdml.sharding.jit_arguments import (
     CallArguments,
     copy_aliased_arrays,
@@ -112,6 +113,7 @@ class JitProgram:
     Attributes:
       is_explicit: whether the arguments came with Explicit axes, or the function needs them.
       weight_indices: the indices of the arguments that are state or read-only weights.
+      state_specs: the distinct specs of the state, after :meth:`prepare`.
     """
 
     def __init__(self, settings: JitSettings, call: CallArguments, is_explicit: bool) -> None:
@@ -122,7 +124,8 @@ class JitProgram:
         self.jitted: Any = None
         self.is_explicit = is_explicit
         self._specs = jax.tree.map(explicit.get_array_spec, (call.variables, call.args))
-        _, outputs = jax.eval_shape(self._trace, call.variables, call.args)
+        variables, outputs = jax.eval_shape(self._trace, call.variables, call.args)
+        self._new_variables: Any = jax.tree.structure(variables)
         is_first_state = 0 in find_returned_state(call.args, outputs)
         stacked = find_stacked_weights(call, settings.sample_dims, is_first_state)
         # Maps the index of each state argument to the index of the output with its new value.
@@ -144,6 +147,7 @@ class JitProgram:
         self._shardings = self._choose_weight_shardings(
             state, [*call.modules, *self._returned], call, mesh
         )
+        self.state_specs = {sharding.spec for sharding in jax.tree.leaves(self._shardings)}
         self._sample_dims = get_argument_sample_dims(call.names, data, settings.sample_dims)
         self._data_shardings = [
             self._choose_data_shardings(x, i, call, mesh) for i, x in enumerate(data)
@@ -276,7 +280,10 @@ class JitProgram:
 
     def _jit(self) -> Any:
         donated = (0,) if self._donates else ()
-        return jax.jit(self._pure, out_shardings=(self._shardings, None), donate_argnums=donated)
+        shardings = list(self._shardings)
+        if self._graphdef is not None:  # The step may change the type or metadata of a variable.
+            shardings[0] = self._new_variables.unflatten(jax.tree.leaves(shardings[0]))
+        return jax.jit(self._pure, out_shardings=(tuple(shardings), None), donate_argnums=donated)
 
     def place_arguments(self, call: CallArguments) -> tuple[PyTree, PyTree]:
         """Returns ``(state, data)`` placed on the mesh; NNX variables come first in ``state``."""
@@ -304,8 +311,11 @@ class JitProgram:
         state_by_index = dict(zip(self._returned, state_args, strict=True))
         return variables, tuple(state_by_index.get(i, x) for i, x in enumerate(data))
 
-    def assemble_result(self, call: CallArguments, returned: Sequence[Any], others: PyTree) -> Any:
-        """Rebuilds the return value from the new state (``returned``) and the other outputs."""
+    def assemble_result(self, call: CallArguments, state: Sequence[Any], others: PyTree) -> Any:
+        """Updates the NNX objects, and rebuilds the return value from the results of ``run``."""
+        returned = list(state)
+        if call.modules:
+            self._pure_step.update_modules(call, returned.pop(0))
         outputs = list(others)
         for position, value in sorted(zip(self._returned.values(), returned, strict=True)):
             outputs.insert(position, value)
@@ -318,7 +328,20 @@ class JitProgram:
         positions = set(self._returned.values())
         others = tuple(x for position, x in enumerate(outputs) if position not in positions)
         state = returned if self._graphdef is None else (variables, *returned)
-        return state, others
+        return state, self._apply_annotations(others)
+
+    def _apply_annotations(self, outputs: PyTree) -> PyTree:
+        """Shards annotated outputs that are not state, such as a model that the step creates."""
+        mesh = self._settings.mesh
+        leaves, treedef = jax.tree.flatten(outputs)
+        reader = AnnotationReader(outputs, mesh, self._settings.rules)
+        for index, spec in reader.read_result_specs().items():
+            if explicit.is_explicit_mesh_set():
+                leaves[index] = jax.sharding.reshard(leaves[index], spec)
+            else:
+                sharding = NamedSharding(mesh, spec)
+                leaves[index] = jax.lax.with_sharding_constraint(leaves[index], sharding)
+        return jax.tree.unflatten(treedef, leaves)
 
     def _trace(self, *arrays: PyTree) -> tuple[PyTree, Any]:
         """Maps ``(variables, args)`` to ``(new variables, outputs)``, on Auto or Explicit axes."""

@@ -19,7 +19,6 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import jax
-from flax import nnx
 from jax.sharding import Mesh
 
 from jdml._checks import refuse
@@ -28,6 +27,7 @@ from jdml.sharding import explicit
 from jdml.sharding.divisibility import entry_to_axes
 from jdml.sharding.host_arrays import is_on_mesh
 from jdml.sharding.host_batches import HostBatch, default_batch_axes
+from jdml.sharding.host_examples import warn_of_plain_evaluation
 from jdml.sharding.jit_arguments import (
     CallArguments,
     check_donated,
@@ -144,9 +144,8 @@ class JittedStep(JitSettings):
         call = CallArguments.from_call(args, kwargs, self._parameters, self.static)
         program, results = self._apply(call, JitProgram.run)
         state, others = explicit.restore_axis_types(results, self.given_mesh, program.is_explicit)
-        if call.modules:
-            variables, *state = state
-            nnx.update(tuple(call.modules.values()), variables)
+        if self._hosts.has_local_batches:
+            warn_of_plain_evaluation("jit_step", self.mesh, program.state_specs)
         return program.assemble_result(call, state, others)
 
     def __get__(self, instance: Any, owner: type | None = None) -> Any:

@@ -114,12 +114,16 @@ _NO_MATCH = object()
 
 
 class AnnotatedLeaf(NamedTuple):
-    """A leaf, the names of its dims if it has any, and the source of these names."""
+    """A leaf, the names of its dims if it has any, and the source of these names.
+
+    ``axis_rules`` are an NNX variable's own ``sharding_rules``, from logical names to mesh axes.
+    """
 
     path: str
     value: Any
     names: Names | None
     origin: NameOrigin = "path"
+    axis_rules: tuple[Any, ...] = ()
 
     @property
     def module(self) -> str:
@@ -258,9 +262,11 @@ def named_leaves(tree: PyTree) -> list[AnnotatedLeaf]:
             continue
         inside = leaves_with_paths(node)
         names = _get_dim_names(node) if len(inside) == 1 else None
+        metadata = node.get_metadata() if isinstance(node, nnx.Variable) else {}
+        axis_rules = tuple(metadata.get("sharding_rules") or ())
         for sub, value in inside:
             where = path if sub == "<root>" else f"{path}/{sub}"
-            leaves.append(AnnotatedLeaf(where, value, names, _get_name_origin(node)))
+            leaves.append(AnnotatedLeaf(where, value, names, _get_name_origin(node), axis_rules))
     return leaves
 
 
@@ -287,7 +293,7 @@ def _apply_rules(
 def _leaf_spec(
     leaf: AnnotatedLeaf, mesh: AnyMesh, rules: Rules, notes: list[Note], module: list[Shape]
 ) -> P:
-    path, value, names, origin = leaf
+    path, value, names, origin, _ = leaf
     shape = get_leaf_shape(value)
     if origin != "rng" and rules.patterns and math.prod(shape) > 1:
         match = rules.match(path)

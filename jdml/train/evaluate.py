@@ -33,7 +33,7 @@ from jdml.sharding.explicit import (
 )
 from jdml.sharding.host_arrays import is_abstract, is_global, is_on_mesh, put_local_shards, to_host
 from jdml.sharding.host_batches import BatchPlacer, HostBatch, default_batch_axes
-from jdml.sharding.host_weights import check_same_program
+from jdml.sharding.host_programs import check_same_program
 from jdml.sharding.mesh import Sizes, as_mesh
 from jdml.sharding.paths import leaves_with_paths
 from jdml.sharding.programs.byte_counting import call_and_count_bytes

@@ -24,7 +24,6 @@ from jdml.sharding.divisibility import count_shards, get_leaf_shape
 from jdml.sharding.host_arrays import (
     axes_across_processes,
     broadcast_bytes,
-    get_local_indices,
     is_abstract,
     is_global,
     is_key,
@@ -32,6 +31,7 @@ from jdml.sharding.host_arrays import (
     put_local_shards,
 )
 from jdml.sharding.host_batches import BatchPlacer
+from jdml.sharding.host_examples import find_own_examples
 from jdml.train.running.batch_arrays import as_arrays, copy_buffers
 from jdml.train.saving.pack import pack, unpack
 
@@ -178,8 +178,8 @@ def _join_equal_batches(placer: BatchPlacer, batch: PyTree) -> HeldOutBatch:
     placed = place_global_batch(placer, placer.place(batch))
     for x, samples in zip(jax.tree.leaves(placed.batch), placed.samples, strict=True):
         if samples is not None:
-            sharding = placer.local_sharding(x.shape, samples.dim)
-            return placed._replace(local_indices=get_local_indices(sharding, x.shape, samples.dim))
+            own = find_own_examples(placer.mesh, placer.axes, x.shape[samples.dim])
+            return placed._replace(local_indices=own)
     return placed
 
 

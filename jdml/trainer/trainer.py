@@ -27,7 +27,9 @@ from jdml.runtime.hosts import initialize
 from jdml.runtime.messages import run_on_rank0
 from jdml.runtime.warn import warn_once_per_job
 from jdml.sharding import Rules
+from jdml.sharding.explicit import get_array_spec
 from jdml.sharding.host_batches import HostBatch
+from jdml.sharding.host_examples import warn_of_plain_evaluation
 from jdml.train import Privacy, RunResult, TrainState
 from jdml.train.monitor.log_rows import summarize
 from jdml.train.running.batch_arrays import copy_buffers
@@ -501,7 +503,7 @@ class Trainer:
         If the workers' weights differ, this is their mean, unless the method keeps its own result:
         ADMM gives its consensus and elastic averaging its center, as of the last round.
         """
-        return self._state.task.model_loss.model(*self._state.copy_weights())
+        return self._state.task.model_loss.model(*self._copy_weights_for_user())
 
     @property
     def ema_model(self) -> Any:
@@ -509,7 +511,15 @@ class Trainer:
         loss = self._state.task.model_loss
         if loss.average is None:
             raise ValueError("ema_model: there is no moving average; pass Trainer(..., ema=0.999).")
-        return loss.structure.merge(*loss.evaluation_weights(*self._state.copy_weights()))
+        return loss.structure.merge(*loss.evaluation_weights(*self._copy_weights_for_user()))
+
+    def _copy_weights_for_user(self) -> tuple[PyTree, PyTree]:
+        weights = self._state.copy_weights()
+        held = self._state.held
+        if isinstance(held, HeldTrainState) and held.step.placer.is_local:
+            specs = map(get_array_spec, jax.tree.leaves(weights))
+            warn_of_plain_evaluation("the Trainer's evaluate or predict", self.mesh, specs)
+        return weights
 
     def evaluate(self, batches: Any) -> dict[str, float]:
         """Returns the mean loss and metrics in evaluation mode; every example counts once.

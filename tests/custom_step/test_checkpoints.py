@@ -1,5 +1,7 @@
 """The state of ``jdml.jit`` resumes on another mesh, with other workers and with other settings."""
 
+import gc
+
 import jax
 import numpy as np
 import optax
@@ -39,8 +41,7 @@ def make_admm(rho=0.3):
 
 
 def save_after_three_steps(saver, *args, pack=tuple, **options):
-    step, initial = start(*args, **options)  # The state is only recognized while its step exists.
-    state = train(step, initial, range(3))
+    state = train(*start(*args, **options), range(3))
     saver.save(3, pack(state), wait=True)
     return state
 
@@ -97,6 +98,15 @@ def test_a_repacked_state_gets_other_workers_and_another_rho(name, saver):
     step(state["a"], state["more"]["b"], make_batch(3))
 
 
+def test_a_checkpoint_describes_a_state_whose_step_no_longer_exists(saver):
+    state = train(*start(make_admm(0.3), {"data": 2}), [0])
+    start(make_admm(0.6), {"data": 2})  # a newer state of the same types
+    jax.clear_caches()
+    gc.collect()
+    saver.save(1, state, wait=True)
+    assert saver.metadata(1)["methods"]["described"][0]["settings"]["rho"] == 0.3
+
+
 def test_the_settings_are_those_of_the_step_that_made_the_state(saver):
     saved = save_after_three_steps(saver, make_admm(), {"data": 2})
     runs = {rho: start(make_admm(rho), {"data": 2}) for rho in (0.6, 1.2)}
@@ -135,7 +145,7 @@ def test_the_slices_of_a_parameter_server_are_split_again(name, before, after, s
 def test_other_workers_keep_the_mean_of_each_array(name, after, saver):
     tx = METHODS[name].make(SGD)
     saved = dict(jax.tree.leaves_with_path(save_after_three_steps(saver, tx, {"data": 4})))
-    _step, initial = start(tx, {"data": after})
+    _, initial = start(tx, {"data": after})
     state, line = restore(saver, initial)
     assert f"from 4 to {after}" in line
     assert ("residuals" in line) == ("feedback" in name or "PowerSGD" in name)
@@ -149,7 +159,7 @@ def test_a_new_delay_restarts_the_exchange_from_each_workers_model(saver):
         return optax.chain(SGD, aggregate.streaming_diloco("data", 4, 1, SGD, delay=delay))
 
     saved = save_after_three_steps(saver, make(1), {"data": 2}, programs.with_nnx)
-    _step, initial = start(make(2), {"data": 2}, programs.with_nnx)
+    _, initial = start(make(2), {"data": 2}, programs.with_nnx)
     (_, optimizer), line = restore(saver, initial)
     assert "delay from 1 to 2" in line
     expected = [anchor - x for anchor, x in zip(WEIGHTS, matrices(saved[0]), strict=True)]
@@ -160,7 +170,7 @@ def test_push_sum_averages_the_models_by_their_weights(saver):
     tx = METHODS["push_sum, directed"].make(SGD)
     params, opt_state = save_after_three_steps(saver, tx, {"data": 4})
     mean = [np.average(x, 0, np.asarray(opt_state[1].weight)) for x in matrices(params)]
-    _step, initial = start(tx, {"data": 3})
+    _, initial = start(tx, {"data": 3})
     assert_weights(restore(saver, initial)[0], stack([mean] * 3), 1e-6)
     assert_weights(restore(saver, (WEIGHTS,))[0], mean, 1e-6)
 
@@ -209,8 +219,8 @@ def test_tied_weights_and_an_automatic_rho_on_an_explicit_mesh(saver):
 
 
 def test_another_optimizer_is_refused(saver):
-    _first, state = start(make_admm(), {"data": 2})
+    _, state = start(make_admm(), {"data": 2})
     saver.save(0, state)
-    _second, other = start(METHODS["DiLoCo"].make(SGD), {"data": 4})
+    _, other = start(METHODS["DiLoCo"].make(SGD), {"data": 4})
     with pytest.raises(ValueError, match="is not in the checkpoint"):
         saver.restore(other)

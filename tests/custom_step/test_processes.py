@@ -2,6 +2,7 @@
 
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 
@@ -10,6 +11,8 @@ from jdml.train import Checkpointer
 from tests.custom_step.programs import actor_critic, assert_close, run, run_on_one_device
 from tests.support.compiling import child_environment
 from tests.support.renumbered import RENUMBERED
+
+pytestmark = [pytest.mark.slow, pytest.mark.never_sampled]
 
 PROGRAM = """
 import sys
@@ -55,7 +58,7 @@ for batch in (x, x[me::2], x):
 # Only one process has to plan.
 for planner in range(2):
     with pytest.raises(ValueError, match=r"differ in shape or dtype .x: [^|]*$"):
-        total(w, 1.0, x[: 4 + (me == planner)])
+        total(w, 1.0, x[:4].astype("f2" if me == planner else "f4"))
 with pytest.raises(ValueError, match="process 1 is at planning jdml.jit for new arguments"):
     total(w, 1.0, x[me::2], *["new"][:me])
 
@@ -73,17 +76,28 @@ with Checkpointer(sys.argv[1] + "-positions") as saver:
 """
 
 
-@pytest.mark.slow
-def test_two_processes_give_one_devices_result_and_resume_in_one(tmp_path):
-    (script := tmp_path / "program.py").write_text(PROGRAM)
+def launch(script, folder):
+    """Returns the output of both processes."""
     command = [sys.executable, "-m", "jdml", "launch", "-n", "2", "--", *RENUMBERED]
     done = subprocess.run(
-        [*command, script, tmp_path / "run"],
+        [*command, script, folder],
         env=child_environment(),
         capture_output=True,
         text=True,
+        timeout=1200,  # only against a hang
     )
     assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout + done.stderr
+
+
+def test_ordinary_loops_work_in_two_processes(tmp_path):
+    output = launch(Path(__file__).with_name("loops_program.py"), tmp_path)
+    assert "sharded across processes" not in output
+
+
+def test_two_processes_give_one_devices_result_and_resume_in_one(tmp_path):
+    (script := tmp_path / "program.py").write_text(PROGRAM)
+    assert launch(script, tmp_path / "run").count("sharded across processes") == 1
     program = actor_critic(jdml.value_and_grad)
     step = jdml.jit(program.step)
     with Checkpointer(tmp_path / "run") as saver:

@@ -4,12 +4,15 @@ That state consists of the user's own objects, with a leading *worker dim* on ev
 cannot carry a description. The step therefore registers a :class:`WorkerState`, and a
 ``Checkpointer`` looks for its parts by their mesh, paths and types. The user may put the parts into
 other containers, add entries, or leave some out.
+
+Descriptions hold no arrays, and are kept until the process ends, because a state may be saved after
+its step has been garbage-collected.
 """
 
 import dataclasses
 import itertools
 import weakref
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Container, Iterable, Mapping
 from typing import Any, NamedTuple
 
 import jax
@@ -135,23 +138,39 @@ class WorkerState:
         }
 
 
-class _Registration(NamedTuple):
-    """A description, and for each path a reference to the leaf that the user has received."""
+class Registration:
+    """A description, and weak references to the arrays that the user has received for it.
 
-    state: WorkerState
-    leaves: dict[str, Callable[[], Any]]
+    Attributes:
+      state: The description. Its paths start with the names of the state's parts.
+      initial: The first array at each path.
+    """
+
+    def __init__(self, state: WorkerState, leaves: Mapping[str, Any]) -> None:
+        self.state = state
+        self.initial = {path: _refer_to(leaves[path]) for path in state.types}
+        self._newest: list[Callable[[], Any]] = []
+
+    def note_results(self, arrays: Iterable[jax.Array]) -> None:
+        """Remembers the results of a step, which tell its state from another of equal types."""
+        self._newest = list(map(weakref.ref, arrays))
+
+    def has_any_of(self, ids: Container[int]) -> bool:
+        """Checks whether one of the initial or of the newest arrays has one of these ids."""
+        return any(id(get()) in ids for get in (*self.initial.values(), *self._newest))
 
 
-_registry: weakref.WeakKeyDictionary[Any, _Registration] = weakref.WeakKeyDictionary()
+def _refer_to(leaf: Any) -> Callable[[], Any]:
+    return weakref.ref(leaf) if isinstance(leaf, jax.Array) else lambda: leaf
 
 
-def register_worker_state(owner: Any, state: WorkerState, leaves: Mapping[str, Any]) -> None:
-    """Makes a state known while ``owner`` exists. Its paths start with the names of its parts."""
+_registry: list[Registration] = []
 
-    def refer_to(x: Any) -> Callable[[], Any]:
-        return weakref.ref(x) if isinstance(x, jax.Array) else lambda: x
 
-    _registry[owner] = _Registration(state, {path: refer_to(x) for path, x in leaves.items()})
+def register_worker_state(state: WorkerState, leaves: Mapping[str, Any]) -> Registration:
+    """Makes a state known to :func:`find_worker_state`; ``leaves`` has its arrays by path."""
+    _registry.append(Registration(state, leaves))
+    return _registry[-1]
 
 
 def find_worker_state(tree: PyTree, previous: WorkerState | None) -> WorkerState | None:
@@ -163,8 +182,9 @@ def find_worker_state(tree: PyTree, previous: WorkerState | None) -> WorkerState
     if not _registry or isinstance(tree, TrainState):
         return None
     named = dict(leaves_with_paths(tree))
-    ids, known = set(map(id, named.values())), list(_registry.values())[::-1]
-    sources = [x for x in known if any(id(get()) in ids for get in x.leaves.values())]
+    ids = set(map(id, named.values()))
+    known = _registry[::-1]
+    sources = [x for x in known if x.has_any_of(ids)]
     found = [x.state.move(_locate_parts(x, named)) for x in sources or known]
     if previous and not sources and all(previous.accepts(x, named.get(x)) for x in previous.types):
         found.insert(0, previous)
@@ -176,7 +196,7 @@ def join_paths(*paths: str) -> str:
     return "/".join(x for x in paths if x not in ("", "<root>")) or "<root>"
 
 
-def _locate_parts(registration: _Registration, named: Mapping[str, Any]) -> dict[str, str]:
+def _locate_parts(registration: Registration, named: Mapping[str, Any]) -> dict[str, str]:
     """Maps each part of a state, or else each of its fields, to its path among these leaves."""
     state, available = registration.state, dict(named)
     prefixes: dict[str, str] = {}
@@ -195,7 +215,7 @@ def _locate_parts(registration: _Registration, named: Mapping[str, Any]) -> dict
 
         def rank(prefix: str) -> tuple[bool, bool, int]:
             """Tells apart subtrees of equal types, such as a model and its moving average."""
-            is_other = named[join_paths(prefix, first)] is not registration.leaves[paths[0]]()
+            is_other = named[join_paths(prefix, first)] is not registration.initial[paths[0]]()
             return is_other, prefix.split("/")[-1] != part.split("/")[-1], prefix.count("/")
 
         if candidates:

@@ -30,7 +30,8 @@ from jdml.runtime.watchdog import set_status
 from jdml.sharding.explicit import has_explicit_axes, on_auto_axes, restore_axis_types
 from jdml.sharding.host_arrays import put_local_shards, spans_all_processes
 from jdml.sharding.host_batches import BatchPlacer, HostBatch
-from jdml.sharding.host_weights import check_same_on_hosts, check_same_program, sync_across_hosts
+from jdml.sharding.host_programs import check_same_program
+from jdml.sharding.host_weights import check_same_on_hosts, sync_across_hosts
 from jdml.sharding.jit_arguments import is_deleted
 from jdml.sharding.paths import leaves_with_paths
 from jdml.sharding.platforms import platform

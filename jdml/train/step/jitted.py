@@ -17,7 +17,7 @@ from jdml.runtime.garbage import collecting_rarely
 from jdml.sharding.auto.step import UPDATE_SCOPE
 from jdml.sharding.gathered import warn_of_unused_codec
 from jdml.sharding.host_arrays import spans_all_processes
-from jdml.sharding.host_weights import check_same_program
+from jdml.sharding.host_programs import check_same_program
 from jdml.sharding.platforms import platform
 from jdml.train.loss_scale import check_float16
 from jdml.train.state import TrainState

@@ -1,0 +1,84 @@
+"""Splits and merges NNX objects with their identities, as ``nnx.jit`` does.
+
+Flax's public ``update_context`` must enclose both a call and its trace, but jdml traces a step
+apart from its calls. These classes use the functions below that context.
+"""
+
+from typing import Any
+
+import jax
+from flax import nnx
+from flax.nnx import graphlib
+
+
+class GraphSplitter:
+    """Describes what a function does to NNX objects. Create it before calling the function."""
+
+    def __init__(self, nodes: Any) -> None:
+        self._nodes = nodes
+        self._before = graphlib.RefMap()
+        self._after = graphlib.RefMap()
+        self._graphdef = _flatten(nodes, self._before).with_same_outer_index()
+
+    def find_new_structure(self) -> Any:
+        """Returns the objects' graph definition, or None if only their arrays have changed."""
+        graphdef = _flatten(self._nodes, self._after, self._before)
+        return None if graphdef == self._graphdef else graphdef
+
+    def split(self, node: Any) -> tuple[Any, nnx.State]:
+        """Splits a result, after :meth:`find_new_structure`.
+
+        The state omits what the result shares with the objects, or with an earlier result.
+        """
+        graphdef, variables = graphlib.flatten([node], ref_index=self._after, graph=True)
+        return graphdef, nnx.from_flat_state(variables)
+
+
+class GraphMerger:
+    """Reverses :meth:`GraphSplitter.split`, for objects that already have their new structure."""
+
+    def __init__(self, nodes: Any) -> None:
+        self._by_index = _index_objects(nodes)
+
+    def merge(self, graphdef: Any, state: nnx.State) -> Any:
+        """Rebuilds a result. Results must be merged in the order in which they were split."""
+        return graphlib.unflatten(graphdef, state, index_ref=self._by_index)[0]
+
+
+def apply_structure(nodes: Any, graphdef: Any, state: nnx.State) -> None:
+    """Updates objects in place to a :meth:`GraphSplitter.find_new_structure` and its state.
+
+    The state may hold the objects' own variables, which are then not written to.
+    """
+    unchanged = set(map(id, nnx.to_flat_state(state).leaves))
+    by_index = _index_objects(nodes)
+    for index, node in list(by_index.items()):
+        if id(node) in unchanged:
+            del by_index[index]
+    owners = [(x, x._pytree__state) for x in by_index.values() if isinstance(x, nnx.Pytree)]
+    graphlib.unflatten(graphdef, state, outer_index_outer_ref=by_index)
+    # Flax has given all objects to the current trace, also those that a step only closes over.
+    for node, trace_state in owners:
+        vars(node)["_pytree__state"] = trace_state
+
+
+def find_traced_attribute(graphdef: Any) -> str | None:
+    """Returns the name of an attribute that holds a tracer, although Flax takes it for static."""
+    for name, attribute in getattr(graphdef, "attributes", ()):
+        leaves = jax.tree.leaves(getattr(attribute, "value", None))
+        if any(isinstance(leaf, jax.core.Tracer) for leaf in leaves):
+            return str(name)
+    return None
+
+
+def _index_objects(nodes: Any) -> Any:
+    indices = graphlib.RefMap()
+    _flatten(nodes, indices)
+    return graphlib.IndexMap.from_refmap(indices)
+
+
+def _flatten(nodes: Any, indices: Any, earlier_indices: Any = None) -> Any:
+    """Returns the graph definition, and adds each object and variable to ``indices``."""
+    return graphlib.flatten(
+        nodes, with_paths=False, ref_index=indices, ref_outer_index=earlier_indices, graph=True
+    )[0]

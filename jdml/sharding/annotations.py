@@ -1,0 +1,79 @@
+"""Converts Flax's sharding annotations to specs, for a mesh that may lack some of their axes."""
+
+import collections
+import contextlib
+from collections.abc import Container, Sequence
+from typing import Any
+
+from flax.core.spmd import get_logical_axis_rules
+from flax.linen import logical_to_mesh_axes
+from jax.sharding import Mesh
+from jax.sharding import PartitionSpec as P
+
+from jdml._typing import PyTree
+from jdml.sharding.constrain import remove_spec_axes
+from jdml.sharding.divisibility import entry_to_axes, fit_spec, get_leaf_shape
+from jdml.sharding.rules import Rules
+from jdml.sharding.specs import AnnotatedLeaf, align_names, named_leaves
+
+
+class AnnotationReader:
+    """Reads the annotations in a tree. ``rules`` take precedence over Flax's logical axis rules.
+
+    Attributes:
+      leaves: The leaves of the tree.
+      unused_names: The names that have been read, but are no mesh axis of several devices.
+    """
+
+    def __init__(self, tree: PyTree, mesh: Mesh, rules: Rules | None = None) -> None:
+        self.leaves = named_leaves(tree)
+        self.unused_names: set[str] = set()
+        self._mesh = mesh
+        self._rules = rules
+        self._trivial_axes = frozenset(axis for axis, size in mesh.shape.items() if size == 1)
+        self._shapes_by_module = collections.defaultdict(list)
+        for leaf in self.leaves:
+            self._shapes_by_module[leaf.module].append(get_leaf_shape(leaf.value))
+
+    def read_spec(self, leaf: AnnotatedLeaf, path: str) -> P | None:
+        """Returns a leaf's spec, or None if it has no annotation that applies to the mesh.
+
+        Raises:
+          ValueError: the annotation does not fit the array. The message names ``path``.
+        """
+        if not leaf.names:
+            return None
+        shape = get_leaf_shape(leaf.value)
+        siblings = self._shapes_by_module[leaf.module]
+        names = align_names(path, shape, leaf.names, leaf.origin, siblings)
+        if self._rules is not None and self._rules.knows_any(names):
+            spec = self._rules.spec(names, self._mesh.axis_names)
+        else:
+            spec = _resolve_logical_names(names, (*leaf.axis_rules, *get_logical_axis_rules()))
+        named = {axis for entry in spec for axis in entry_to_axes(entry)}
+        unknown = named - set(self._mesh.shape)
+        if named and named <= unknown | self._trivial_axes:
+            self.unused_names |= named
+            return None
+        self.unused_names |= unknown
+        spec = remove_spec_axes(spec, self._trivial_axes | unknown)
+        return fit_spec(path, shape, spec, self._mesh)
+
+    def read_result_specs(self, skip: Container[int] = ()) -> dict[int, P]:
+        """Returns leaf index → spec for the results of a step, such as a model that it creates."""
+        specs = {}
+        for index, leaf in enumerate(self.leaves):
+            if index in skip:
+                continue
+            # A statistic of a weight, such as its norm, has the annotation but not the shape.
+            with contextlib.suppress(ValueError):
+                if (spec := self.read_spec(leaf, leaf.path)) is not None:
+                    specs[index] = spec
+        return specs
+
+
+def _resolve_logical_names(names: Sequence[Any], axis_rules: Sequence[Any]) -> P:
+    """Applies Flax's logical axis rules; other names are taken for mesh axes."""
+    logical = {name for name, _ in axis_rules}
+    mapped: Any = logical_to_mesh_axes([x if x in logical else None for x in names], axis_rules)
+    return P(*(axis if x in logical else x for x, axis in zip(names, mapped, strict=True)))
