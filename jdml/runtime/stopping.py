@@ -1,10 +1,10 @@
 """Stops a run on a signal, after the same step in every process, so that it can be saved.
 
-JAX treats SIGTERM as a notice of preemption. It informs all processes, and determines a step at
-which all of them can save, which a loop finds by calling
-``multihost_utils.reached_preemption_sync_point`` after each step. JAX does so even if no loop makes
-this call, and the process would then neither save nor end. This module keeps the previous effect of
-the signal until a loop makes the first call.
+jdml's loops handle the signals themselves, and find that step with a ``StopAgreement``.
+
+A user's loop may call JAX's ``multihost_utils.reached_preemption_sync_point`` instead. JAX catches
+SIGTERM even if no loop makes this call, and the process would then neither save nor end. This
+module keeps the previous effect of the signal until a loop makes the first call.
 """
 
 import contextlib
@@ -12,14 +12,15 @@ import ctypes
 import itertools
 import signal
 import sys
-from collections.abc import Callable, Iterator
+import threading
+from collections.abc import Callable, Collection, Iterator
 from typing import Any
 
 import jax
-from jax.experimental import multihost_utils
 
 from jdml._internals.processes import connection
 from jdml.runtime.messages import all_gather
+from jdml.runtime.stop_agreement import StopAgreement
 
 STOPPED = 75
 """Exit status of a run that a signal stopped after it was saved; the same command resumes it.
@@ -28,59 +29,80 @@ It differs from 0, which would mean that the run is complete, and from the statu
 C's ``sysexits.h`` this number means a temporary failure.
 """
 
-_check_ids = itertools.count(1)  # numbers the preemption checks, identically in every process
+_check_ids = itertools.count(1)  # JAX's preemption manager expects consecutive numbers
 
 
 @contextlib.contextmanager
-def stop_on_signals() -> Iterator[Callable[[], int]]:
+def stop_on_signals(processes: Collection[int] | None = None) -> Iterator[Callable[[], int]]:
     """Yields a function to call after every step, which returns the received signal, or 0.
 
     The signals are Ctrl-C and SIGTERM. A Ctrl-C after either ends the process immediately; a
     SIGTERM does not, because SLURM sends two when it preempts a job. If one of several processes
-    gets a signal, the function returns SIGTERM in all of them after the same step, within about a
-    second. Later calls return it too.
-    """
-    is_multiprocess = jax.process_count() > 1
-    received: list[int] = []
-    old_handlers: dict[signal.Signals, Any] = {}
-    agreed = False
+    gets a signal, the function returns SIGTERM in all of them after the same step. Later calls
+    return it too. A call after the block also returns a signal that arrived after the last step.
 
-    def handle(number: int, frame: Any) -> None:
-        received.append(number)
-        signal.signal(signal.SIGINT, old_handlers[signal.SIGINT])
-        if is_multiprocess:
-            signal.raise_signal(signal.SIGTERM)  # JAX forwards it to the other processes
+    Args:
+      processes: The ranks of the processes that run the loop; by default, all.
+    """
+    processes = processes or range(jax.process_count())
+    received: list[int] = []
+    agreement = StopAgreement(processes) if len(processes) > 1 else None
+    is_open = True
+    agreed = False
 
     def stop_signal() -> int:
         nonlocal agreed
-        if not is_multiprocess:
+        if is_open and _has_jax_notice():
+            received.append(signal.SIGTERM)
+        if agreement is None:
             return received[0] if received else 0
-        with contextlib.suppress(RuntimeError):  # JAX's preemption service is disabled
-            agreed = agreed or multihost_utils.reached_preemption_sync_point(next(_check_ids))
+        if is_open:
+            agreed = agreement.should_stop(bool(received))
         return signal.SIGTERM if agreed else 0
 
-    with contextlib.suppress(ValueError):  # raised outside the main thread
-        # With several processes, SIGTERM is left to JAX's handler.
-        for number in (signal.SIGINT,) if is_multiprocess else (signal.SIGINT, signal.SIGTERM):
-            old_handlers[number] = signal.signal(number, handle)
-    try:
-        yield stop_signal
-    finally:
-        for number, handler in old_handlers.items():
-            signal.signal(number, handler)
-        if is_multiprocess and isinstance(
-            manager := connection().preemption_sync_manager, _Notices
-        ):
-            manager.stop_listening()
+    with _recording_signals(received):
+        try:
+            yield stop_signal
+            if len(processes) == jax.process_count() > 1:
+                agreed = any(all_gather(bool(received), "the end of a loop"))
+        finally:
+            is_open = False
+            if agreement is not None:
+                agreement.close()
+    # It is too late to tell the other processes, so this counts as a signal after the loop.
+    if received and not stop_signal():
+        signal.raise_signal(received[0])
 
 
-def align_stop_checks() -> None:
-    """Realigns the count of preemption checks after processes left a loop at different steps.
+def _has_jax_notice() -> bool:
+    """Returns True, once, if JAX's handler has caught a SIGTERM, as it may before the loop."""
+    manager = connection().preemption_sync_manager
+    return manager is not None and manager.reached_sync_point(next(_check_ids))
 
-    A later loop can then again stop at the same step in all processes.
-    """
-    global _check_ids
-    _check_ids = itertools.count(max(all_gather(next(_check_ids), "the end of a loop")))
+
+@contextlib.contextmanager
+def _recording_signals(received: list[int]) -> Iterator[None]:
+    """Appends Ctrl-C and SIGTERM to ``received``, instead of calling their handlers."""
+    on_ctrl_c = signal.getsignal(signal.SIGINT)
+
+    def record(number: int, frame: Any) -> None:
+        received.append(number)
+        signal.signal(signal.SIGINT, on_ctrl_c)
+
+    manager = connection().preemption_sync_manager
+    with contextlib.ExitStack() as stack:
+        if isinstance(manager, _Notices):
+            stack.callback(manager.stop_listening)
+        # In other threads, only JAX's handler can be installed.
+        if threading.current_thread() is threading.main_thread():
+            if isinstance(manager, _Notices):
+                stack.enter_context(manager.paused())
+            elif manager is not None and sys.platform != "win32":
+                stack.callback(_set_sigterm, _get_sigterm())  # Python cannot restore JAX's handler
+            for number in (signal.SIGINT, signal.SIGTERM):
+                old_handler = signal.signal(number, record)
+                stack.callback(signal.signal, number, old_handler)
+        yield
 
 
 @contextlib.contextmanager
@@ -92,10 +114,7 @@ def notices_for_those_who_ask() -> Iterator[None]:
     if sys.platform == "win32":
         yield
         return
-    old_handler = _set_sigterm(
-        None
-    )  # C's signal() only returns the old handler when it sets a new one
-    _set_sigterm(old_handler)
+    old_handler = _get_sigterm()
     try:
         yield
     finally:
@@ -125,6 +144,15 @@ class _Notices:
             _set_sigterm(self._noticing)
         return bool(self._manager.reached_sync_point(step))
 
+    @contextlib.contextmanager
+    def paused(self) -> Iterator[None]:
+        """Keeps calls in this block from installing JAX's handler, as the caller sets its own."""
+        self._listening = True
+        try:
+            yield
+        finally:
+            self._listening = False
+
     def stop_listening(self) -> None:
         """Restores the effect that SIGTERM had before the loop began to check for preemption."""
         if self._listening:
@@ -134,6 +162,13 @@ class _Notices:
 
     def shutdown(self) -> None:
         self._manager.shutdown()
+
+
+def _get_sigterm() -> Any:
+    """Returns the SIGTERM handler, which C's ``signal`` only does when it sets a new one."""
+    handler = _set_sigterm(None)
+    _set_sigterm(handler)
+    return handler
 
 
 def _set_sigterm(handler: Any) -> Any:

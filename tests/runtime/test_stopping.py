@@ -11,6 +11,8 @@ import pytest
 from jdml.runtime import launcher
 from jdml.runtime.stopping import stop_on_signals
 from jdml.train import DIVERGED, STOPPED, Checkpointer, read_metrics
+from tests.support.compiling import child_environment
+from tests.support.renumbered import RENUMBERED
 from tests.support.waiting import PATIENCE
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -67,7 +69,6 @@ def pids(launcher):
 
 @pytest.mark.slow
 def test_if_one_process_is_told_all_save_the_same_step(tmp_path):
-    """The process turns Ctrl-C into SIGTERM, so this covers both signals."""
     launcher = started(tmp_path, TRAIN, str(tmp_path / "run"))
     try:
         os.kill(pids(launcher)[0], signal.SIGINT)
@@ -79,6 +80,22 @@ def test_if_one_process_is_told_all_save_the_same_step(tmp_path):
     assert step > 5
     for process in ("0", "1"):
         assert [row["step"] for row in read_metrics(tmp_path / process)] == [*range(1, step + 1)]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("jax_use", ["custom loop", "handler"])
+def test_every_loop_of_a_job_stops(tmp_path, jax_use):
+    program = [*RENUMBERED, Path(__file__).with_name("stops_program.py"), tmp_path, jax_use]
+    done = subprocess.run(
+        [sys.executable, "-m", "jdml.launch", "-n", "2", "--", *program],
+        cwd=ROOT,
+        env=child_environment(),
+        capture_output=True,
+        text=True,
+        timeout=PATIENCE,
+        check=False,
+    )
+    assert done.returncode == 0, done.stderr[-3000:]
 
 
 NO_LOOP = """

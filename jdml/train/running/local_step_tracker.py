@@ -14,7 +14,6 @@ from jax.sharding import Mesh
 
 from jdml._typing import PyTree
 from jdml.runtime.messages import all_gather
-from jdml.runtime.stopping import align_stop_checks
 from jdml.runtime.vote import ProcessGroups, vote_in_groups
 from jdml.runtime.watchdog import mark_meeting, set_status
 from jdml.sharding.divisibility import entry_to_axes
@@ -109,7 +108,6 @@ class LocalStepTracker:
         """
         live, forecast = self._live, self._forecast
         assert forecast is not None
-        align_stop_checks()
         # For each program, the highest call count of any process.
         max_calls = map(max, *all_gather(self._num_calls, "counting its steps"))
         for batch, done, needed in zip(

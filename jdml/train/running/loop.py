@@ -178,7 +178,7 @@ class TrainingLoop:
         with (
             # On accelerators, older garbage may hold memory that an evaluation needs.
             collecting_only_new() if platform(self.mesh) == "cpu" else contextlib.nullcontext(),
-            stop_on_signals() as self._stop_signal,
+            stop_on_signals(self._processes) as self._stop_signal,
             ProgressDisplay(
                 self.monitoring.console, name, first_step, self.num_steps, self.evaluation.every
             ) as bar,
@@ -191,7 +191,7 @@ class TrainingLoop:
             )
             try:
                 with self._attaching_to_comparisons(tuner):
-                    return self._loop(group, tuner)
+                    self._loop(group, tuner)
             except (Exception, SystemExit) as error:
                 # After local steps, another process may have unsaved steps even if this one has
                 # none.
@@ -201,9 +201,10 @@ class TrainingLoop:
                 if has_unsaved and not isinstance(error, NotFiniteError):
                     self._save_after_error(error)
                 raise
+        return self._stop_signal()  # it may also have arrived during the last evaluation or save
 
-    def _loop(self, group: list[PlacedBatch], tuner: GroupSizeTuner) -> int:
-        """Trains on ``group`` and those after it; returns the number of a stop signal, or 0."""
+    def _loop(self, group: list[PlacedBatch], tuner: GroupSizeTuner) -> None:
+        """Trains on ``group`` and those after it, until the run is finished or stopped."""
         live, first_step, name = self.live, self.live.number, self.monitoring.name
         while True:
             group_start, num_steps = live.number, len(group) * self.step.steps_per_call
@@ -219,8 +220,7 @@ class TrainingLoop:
                 due = DueActions()
             self._save_if_due(due)
             if due.end:
-                # A signal may also have arrived during the last evaluation.
-                return stop_signal or self._stop_signal()
+                return
             self._tune_group_size(tuner, group_start)
             group = self._next_group(tuner)
 
@@ -263,6 +263,13 @@ class TrainingLoop:
         }
         if self.step.placer.is_active:
             agree(self.monitoring.name, "options", options)
+
+    @property
+    def _processes(self) -> set[int]:
+        """The processes that must stop together. Saving and evaluating involve the whole job."""
+        if self.checkpointer is not None or self.evaluation.function is not None:
+            return set(range(jax.process_count()))
+        return {device.process_index for device in self.mesh.devices.flat}
 
     @property
     def _can_delay_nan_check(self) -> bool:

@@ -1,0 +1,91 @@
+"""Runs several loops in one job, and signals one process in each; see ``test_stopping.py``."""
+
+import itertools
+import os
+import signal
+import sys
+from pathlib import Path
+
+import jax
+import numpy as np
+import optax
+from jax.experimental.multihost_utils import reached_preemption_sync_point
+
+from jdml._internals.processes import connection
+from jdml.aggregate import mean_gradients
+from jdml.runtime import stopping
+from jdml.runtime.messages import all_gather
+from jdml.sharding import initialize, make_mesh
+from jdml.train import Checkpointer, fit, make_step, run
+
+FOLDER = Path(sys.argv[1])
+delivered = []
+signal.signal(signal.SIGTERM, lambda number, frame: delivered.append(number))
+ME = initialize().process_id
+
+
+def build(mesh):
+    tx = optax.chain(mean_gradients("data"), optax.sgd(0.1))
+    return make_step(lambda w, x, key: ((w * x).mean(), {}), tx, mesh)
+
+
+STEP_FNS = build(make_mesh({"data": -1}))
+
+
+def send(rank, number=signal.SIGTERM):
+    if rank == ME:
+        os.kill(os.getpid(), number)
+
+
+def signaling_batches(rank, number=signal.SIGTERM):
+    for step in itertools.count():
+        if step == 3:
+            send(rank, number)
+        yield np.ones(8, np.float32)
+
+
+def finishes(name, batches, num_steps=10**7, **options):
+    result = run(STEP_FNS, np.float32(0), batches, FOLDER / name, num_steps, **options)
+    saved = Checkpointer(FOLDER / name / "checkpoints", read_only=True).latest_step()
+    assert all_gather(result.step) == [saved, saved]
+    return result.finished
+
+
+def ask_jax(state, step, metrics, stopping):  # as Orbax's CheckpointManager does
+    reached_preemption_sync_point(step)
+
+
+assert finishes("finished", signaling_batches(None), 2)
+assert not finishes("stopped", signaling_batches(1))
+assert not finishes("stopped", signaling_batches(0, signal.SIGINT))
+assert not finishes("asking", signaling_batches(1), between=ask_jax)
+assert finishes("after stops", signaling_batches(None), 5)
+assert not delivered
+
+# A signal at the end of a run reaches every script, and one between runs only its own.
+assert finishes("late", signaling_batches(None), 2, evaluate=lambda _: send(1))
+assert len(delivered) == 1
+send(1)
+assert len(delivered) == 1 + ME
+
+if ME == 1:  # a loop of one process needs no other
+    mesh = jax.sharding.Mesh(jax.local_devices(), ("data",))
+    init, step = build(mesh)
+    batches = signaling_batches(1)
+    assert not fit(step, init(np.float32(0), 0), lambda _: next(batches), 9, mesh=mesh).finished
+
+if sys.argv[2] == "custom loop":
+    for step in itertools.count():
+        if reached_preemption_sync_point(step):
+            break
+        assert all_gather(step, "a step") == [step, step]
+        if step == 3:
+            send(0)
+else:  # jax.distributed.initialize leaves its own handler, whose signal must stop the next run
+    notices = connection().preemption_sync_manager
+    connection().preemption_sync_manager = notices._manager
+    stopping._set_sigterm(notices._noticing)
+    assert not finishes("during", signaling_batches(0))
+    send(1)
+    assert not finishes("before", signaling_batches(None))
+assert not finishes("last", signaling_batches(1))
