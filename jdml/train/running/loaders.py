@@ -27,10 +27,11 @@ from jdml.sharding.host_arrays import compute_checksum, is_global
 from jdml.train.running.batch_arrays import as_arrays, copy_buffers
 from jdml.train.running.numbered_batches import NumberedBatches, check_batch_function
 from jdml.train.running.short_batches import ShortBatchPolicy
+from jdml.train.running.source_epochs import SourceEpochs
 from jdml.train.running.sources import (
     BatchFingerprint,
-    find_set_epoch_targets,
     fingerprint_batch,
+    forget_loaded_state,
     get_epoch_length,
     is_list,
 )
@@ -107,6 +108,7 @@ class ResumableLoader:
 
     def __init__(self, source: Any, read: Callable[[Any], PyTree] = as_arrays) -> None:
         self.source, self.name, self._read = source, type(source).__name__, read
+        self._source_epochs = SourceEpochs(source)
         self.length = get_epoch_length(source)
         self.first: BatchFingerprint | None = None
         self.start, self.is_private = "", False
@@ -167,6 +169,9 @@ class ResumableLoader:
             batch = self._first_of_next_epoch()
         if batch is None:
             raise StopIteration
+        if self._epoch == 0 and self._source_epochs.note:
+            self.notes.append(self._source_epochs.note)
+            self._source_epochs.note = ""
         self._restored_state = None
         self._first_batch = batch if (self._epoch, self._num_in_epoch) == (0, 1) else None
         return batch
@@ -203,8 +208,7 @@ class ResumableLoader:
     def _begin_epoch(self) -> None:
         source = self.source
         if self._epoch:
-            for target in find_set_epoch_targets(source):
-                target.set_epoch(self._epoch)
+            self._source_epochs.set_epoch(self._epoch)
         self._iterator = iter(source) if isinstance(source, Iterable) else source
         # iter() may have rewound a source that is its own iterator, so load its state again.
         if self._iterator is source and self._restored_state is not None:
@@ -242,8 +246,11 @@ class ResumableLoader:
         while self._num_to_skip:
             has_ended = next(self._iterator, None) is None
             self._num_to_skip = 0 if has_ended else self._num_to_skip - 1
-        self._restored_state = None
-        return self._read(next(self._iterator, None))
+        restored_state, self._restored_state = self._restored_state, None
+        batch = next(self._iterator, None)
+        if restored_state is not None:
+            forget_loaded_state(self.source)
+        return self._read(batch)
 
     def peek(self) -> PyTree | None:
         """Returns the next batch without consuming it, or None at the end of the epoch."""

@@ -1,11 +1,11 @@
 """Inspects data sources, such as PyTorch and Grain loaders, without importing their libraries.
 
-``ResumableLoader`` uses these helpers to find a source's length, to reshuffle it for each epoch,
-and to recognize the same dataset after a resume.
+``ResumableLoader`` uses these helpers to find a source's length, and to recognize the same dataset
+after a resume.
 """
 
 import sys
-from collections.abc import Iterable, Sequence, Sized
+from collections.abc import Sequence, Sized
 from typing import Any, NamedTuple
 
 import jax
@@ -41,13 +41,13 @@ def fingerprint_batch(batch: PyTree, dims: Sequence[int | None]) -> BatchFingerp
     return BatchFingerprint(next((x.shape[dim] for x, dim in arrays), 0), str(shapes), digest)
 
 
-def find_set_epoch_targets(source: Any) -> Iterable[Any]:
-    """Returns the distinct objects with ``set_epoch`` among a loader, its samplers and dataset."""
-    candidates = [source]
-    for _ in range(2):  # PyTorch's batch_sampler has a sampler of its own
-        names = ("sampler", "batch_sampler", "dataset")
-        candidates += [getattr(obj, name, None) for obj in candidates for name in names]
-    return {id(obj): obj for obj in candidates if hasattr(obj, "set_epoch")}.values()
+def forget_loaded_state(source: Any) -> None:
+    """Keeps a later run from starting at a state that the source's iterator has already applied.
+
+    Hugging Face's ``IterableDataset`` applies a loaded state whenever it starts that state's epoch.
+    """
+    if type(source).__module__.partition(".")[0] == "datasets":
+        source.load_state_dict({})
 
 
 def is_list(source: Any) -> bool:

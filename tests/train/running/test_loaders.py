@@ -225,7 +225,52 @@ def test_the_sampler_inside_a_batch_sampler_gets_each_epoch():
         loader = make_resumable(source)
         for _ in range(3):
             next(loader)
-    assert epochs == [1, 2, 1, 2]
+    assert epochs == [1, 2, 0, 1, 2]  # the loaders share their sampler
+
+
+def read_means(loader, count):
+    return [next(loader)["x"].mean() for _ in range(count)]
+
+
+def shuffled_datasets():
+    rows = datasets.Dataset.from_dict({"x": np.arange(24.0) ** 2})
+    return rows.to_iterable_dataset(num_shards=3).batch(8).shuffle(seed=0, buffer_size=1)
+
+
+@pytest.mark.parametrize(
+    "make", [Rewinding, RewindingWithState, pytest.param(shuffled_datasets, marks=pytest.mark.slow)]
+)
+def test_a_reused_loader_gives_the_batches_of_a_new_one(make):
+    source = make()
+    first = make_resumable(source)
+    positions = [None]
+    for count in 1, 3, 3:
+        read_means(first, count)
+        positions.append(first.state())
+    for position in *positions, positions[1], None:
+        reused, new = make_resumable(source), make_resumable(make())
+        if position is not None:
+            reused.restore(position)
+            new.restore(position)
+        assert read_means(reused, 7) == read_means(new, 7)
+
+
+def test_an_epoch_that_the_user_has_set_is_kept():
+    source = Rewinding()
+    for epoch in 5, 7:
+        source.set_epoch(epoch)
+        for words in f"keeps its epoch={epoch}", f"set_epoch({epoch}) has reset it":
+            loader = make_resumable(source)
+            assert read_means(loader, 4)[::3] == [10 * epoch, 10]
+            assert words in loader.notes[0]
+
+
+def test_a_state_that_the_user_has_loaded_is_kept():
+    source, other = of_datasets(), of_datasets()
+    read_means(make_resumable(source), 7)
+    next(iter(other))
+    source.load_state_dict(other.state_dict())
+    assert read_means(make_resumable(source), 2) == [1, 2]
 
 
 @pytest.mark.peers
