@@ -95,12 +95,12 @@ def choose_paths(first: OptimizerCall, trained: PyTree, num_workers: int | None)
             errors.append(error)
             return None
 
-    trees = short.optimizer_view(trained), trained
+    trees = short.optimizer_view(trained), full.optimizer_view(trained)
     full_jaxpr = first.full_paths_jaxpr
     full_ids = (
-        trace_updates(trained) if full_jaxpr is None else expressions.number_results(full_jaxpr)
+        trace_updates(trees[1]) if full_jaxpr is None else expressions.number_results(full_jaxpr)
     )
-    short_ids = full_ids if trees[0] is trained else trace_updates(trees[0])
+    short_ids = full_ids if trees[0] is trees[1] else trace_updates(trees[0])
     if short_ids is None and full_ids is None:
         if isinstance(errors[0], ValueError):  # jdml's methods raise clear errors already.
             raise errors[0]

@@ -9,6 +9,7 @@ optimizer, such as ``dense/bias``. :func:`find_optimizer_call` tries the combina
 
 import dataclasses
 import functools
+import itertools
 from collections.abc import Callable, Collection
 from typing import Any, Literal, NoReturn
 
@@ -29,6 +30,7 @@ from jdml.train.loss_scale import dynamic_loss_scale, has_loss_scale
 from jdml.train.state import UnstableStateError, WorkerRegion, check_stable, strip_weak_type
 from jdml.train.step.assembly import WORKERS
 from jdml.trainer.task.model_structure import ModelStructure
+from jdml.trainer.task.variable_view import VariableView, find_distinct_views
 
 PathStyle = Literal["short", "full"]
 
@@ -45,6 +47,7 @@ class OptimizerCall:
       structure: The static part of the model, which defines the short paths.
       paths: The style of the paths that the chain sees.
       extras: The keywords that are passed to ``update``.
+      variables: The variant of an NNX model's tree that the chain's masks match.
       has_workers: Whether the chain communicates between workers.
       ignores_paths: Whether the chain is known to compute the same for both path styles.
       full_paths_jaxpr: The cached result of :meth:`trace` for full paths, if any.
@@ -54,12 +57,14 @@ class OptimizerCall:
     structure: ModelStructure
     paths: PathStyle
     extras: tuple[str, ...]
+    variables: VariableView
     has_workers: bool = False
     ignores_paths: bool = False
     full_paths_jaxpr: ClosedJaxpr | None = dataclasses.field(default=None, compare=False)
 
     def optimizer_view(self, params: PyTree) -> PyTree:
         """Converts parameters or gradients to the tree that the chain sees."""
+        params = self.variables.apply(params)
         return self.structure.with_short_paths(params)[1] if self.paths == "short" else params
 
     def keywords(self, wire: Wire, value: jax.Array) -> dict[str, Any]:
@@ -88,6 +93,9 @@ class OptimizerCall:
         _check_no_scheduled_masks(state)
         state, keywords = strip_weak_type(state), self.keywords(wire, jnp.zeros(()))
         updates, new_state = self.tx.update(gradients, state, params, **keywords)
+        if type(params) is nnx.State:
+            # Multiplying by a mask for short paths strips the variables, which makes this raise.
+            jax.tree.map(lambda param, update: None, params, updates)
         if not has_workers:  # the step checks the state of workers
             check_stable(
                 ((), keyless_trees_to_lists(state)),
@@ -126,12 +134,14 @@ class OptimizerCall:
         optimizer state always has full paths, so checkpoints do not depend on :attr:`paths`.
         """
         tx = self.tx
-        if (self.paths, self.extras) == ("full", _KEYWORD_SETS[0]) and not hidden:
+        sees_same_tree = self.paths == "full" and self.variables == VariableView() and not hidden
+        if sees_same_tree and self.extras == _KEYWORD_SETS[0]:
             return tx
 
         def make_view(tree: PyTree) -> tuple[Any, PyTree]:
             """Returns the stripped root key (or None), and the tree that the chain sees."""
             tree = jax.tree.map_with_path(lambda p, x: None if path_str(p) in hidden else x, tree)
+            tree = self.variables.apply(tree)
             return self.structure.with_short_paths(tree) if self.paths == "short" else (None, tree)
 
         def init(params: PyTree) -> PyTree:
@@ -224,20 +234,24 @@ def find_optimizer_call(
         raise ValueError(f"Trainer: {_UNSUPPORTED_OPTIMIZERS[optax.LookaheadState]}")
     tx = optax.with_extra_args_support(tx)
     errors = []
-    candidates = [
-        OptimizerCall(tx, structure, style, extras) for extras in _KEYWORD_SETS for style in paths
-    ]
+    candidates = (
+        OptimizerCall(tx, structure, style, extras, variables)
+        for variables in find_distinct_views(trained)
+        for extras, style in itertools.product(_KEYWORD_SETS, paths)
+    )
+    first = next(candidates)
     # Most chains only map over the leaves, which can be checked without tracing the whole model.
-    if ignores_pytree_keys(lambda tree: candidates[0].first_updates(tree, tree), trained):
-        return dataclasses.replace(candidates[0], ignores_paths=True)
-    for call in candidates:
+    if ignores_pytree_keys(lambda tree: first.first_updates(tree, tree), trained):
+        return dataclasses.replace(first, ignores_paths=True)
+    for call in itertools.chain([first], candidates):
         try:
             jaxpr = call.trace(call.optimizer_view(trained))
         except (UnstableStateError, ScheduledMaskError):
             raise
         except Exception as error:  # a mask that gets another tree may fail in any way
             if not is_of_unbound_axis(error):
-                errors.append((call, error))
+                if call.variables == first.variables:  # the tree that the message describes
+                    errors.append((call, error))
                 continue
             if (axis := unbound_axis(error)) not in (WORKERS, None):  # the step would fail too
                 raise ValueError(

@@ -1,5 +1,7 @@
 """Masks and labels get the paths for which they were written; other chains run or are refused."""
 
+import operator
+
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -11,6 +13,7 @@ from rich.console import Console
 import jdml
 from jdml.aggregate import average_params, mean_gradients
 from jdml.communicate.codecs import int8
+from jdml.sharding import make_mesh
 from tests.trainer.drawn import by_names
 
 X = np.ones((8, 2), np.float32)
@@ -57,6 +60,11 @@ def moved(trainer):
             by_names(lambda path: "head" in path)(nnx.as_pure(nnx.state(nnx_model()))),
             [0, 0, 1, 1],
         ),
+        (
+            lambda: nnx_model,  # the Trainer creates it, with other metadata than the mask has
+            by_names(lambda path: "head" in path)(nnx.state(nnx_model())),
+            [0, 0, 1, 1],
+        ),
         (linen_model, by_names(lambda path: path[0] == "head"), [0, 0, 1, 1]),
         (linen_model, by_names(lambda path: path[1] == "head"), [0, 0, 1, 1]),
         (linen_model, {"body": False, "head": True}, [0, 0, 1, 1]),
@@ -93,6 +101,60 @@ def test_checkpoints_do_not_depend_on_the_paths(tmp_path):
     short.restore(tmp_path)
     assert moved(short) == [0, 0, 1, 1]
     np.testing.assert_allclose(short.model["params"]["head"]["bias"], 1 - 0.5 - 0.75, atol=0.01)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("annotation", "is_eager", "wrt", "is_pure"),
+    [
+        ({}, True, nnx.Param, False),
+        ({}, False, nnx.Param, False),  # as from trainer.model
+        ({"out_sharding": ("fsdp",)}, True, nnx.Param, False),
+        ({"out_sharding": ("fsdp",), "eager_sharding": False}, True, nnx.Param, False),
+        ({}, True, nnx.PathContains("head"), False),
+        ({}, True, nnx.PathContains("head"), True),
+    ],
+)
+def test_masks_from_nnx_state_act_as_in_a_plain_loop(annotation, is_eager, wrt, is_pure, tmp_path):
+    def create():
+        model = nnx_model()
+        model.head.kernel = nnx.Param(jnp.ones(2), **annotation)
+        return model
+
+    def make_tx(mask):
+        return optax.chain(optax.adamw(0.1, weight_decay=0.5, mask=mask), training_only(mask))
+
+    def make_trainer(mask):
+        tx = optax.chain(mean_gradients("data"), make_tx(mask))
+        return trainer_of(lambda: create, tx, mesh=mesh, frozen="body")
+
+    mesh = make_mesh({"data": 4, "fsdp": 2})
+    with jax.set_mesh(mesh), nnx.use_eager_sharding(is_eager):
+        params = nnx.state(create(), wrt)
+    select_kernels = by_names(lambda path: "kernel" in path)
+    trainer = make_trainer(select_kernels(nnx.as_pure(params) if is_pure else params))
+    # Checkpoints pass between this mask and a function, which sees the Trainer's own tree.
+    other = make_trainer(select_kernels)
+    for number, (source, target) in enumerate([(trainer, other), (other, trainer)]):
+        source.step(X)
+        source.save(tmp_path / str(number))
+        target.restore(tmp_path / str(number))
+    assert trainer.verify(X)
+    trainer.step(X)
+
+    model = nnx_model()
+    optimizer = nnx.Optimizer(model, make_tx(select_kernels), wrt=nnx.PathContains("head"))
+    for _ in range(3):
+        optimizer.update(model, nnx.grad(loss_fn)(model, X))
+    # Adam's bias correction rounds differently when it is compiled.
+    np.testing.assert_allclose(jax.tree.leaves(trainer.model), jax.tree.leaves(model), rtol=1e-4)
+
+
+@pytest.mark.slow
+def test_gradients_may_be_multiplied_by_a_mask():
+    mask = nnx.map_state(lambda path, _: "head" in path, nnx.state(nnx_model()))
+    tx = optax.stateless(lambda gradients, _: jax.tree.map(operator.mul, mask, gradients))
+    assert moved(trainer_of(nnx_model, tx)) == [0, 0, 1, 1]
 
 
 def needing_more():
