@@ -14,6 +14,8 @@ import jdml
 from jdml.communicate.codecs import int8, qsgd
 from jdml.sharding import collectives
 from jdml.sharding.auto.traffic import total_bytes
+from tests.aggregate.methods import METHODS
+from tests.custom_step import worker_programs
 from tests.custom_step.programs import (
     BATCH,
     PROGRAMS,
@@ -71,7 +73,7 @@ def test_a_generator_computes_only_its_share_on_a_planned_mesh():
     assert share.cost_analysis()["flops"] <= 1.1 * whole.cost_analysis()["flops"] / 8
 
 
-@pytest.mark.slow
+@pytest.mark.quick("regression-data")
 @pytest.mark.core
 @pytest.mark.each_value
 @pytest.mark.parametrize(
@@ -93,6 +95,18 @@ def test_int8_sends_a_quarter_of_the_bytes(name, options):
     exact = num_updates * gradient_bytes * 2 * (1 - 1 / step.mesh.shape["data"])
     # Shuffling sends the examples, too.
     assert total_bytes(sent) <= (0.8 if name == "shuffled_epoch" else 0.3) * exact
+
+
+def test_admm_equals_workers_that_take_turns_on_one_device():
+    admm = METHODS["consensus_admm"]
+    tx = admm.make(worker_programs.SGD)
+    step, state = worker_programs.start(tx, {"data": 2}, worker_programs.with_nnx)
+    _, optimizer = state = worker_programs.train(step, state, range(5))
+    gradient = worker_programs.numpy_gradient(2)
+    models = admm.reference(gradient, worker_programs.NUMPY_SGD, worker_programs.WEIGHTS, 2, 5)
+    worker_programs.assert_weights(state, worker_programs.stack(models))
+    z = [x[0] for x in worker_programs.matrices(optimizer.opt_state.z)]
+    worker_programs.assert_weights(step.consensus(state), z, 0)
 
 
 @pytest.mark.slow

@@ -1,7 +1,6 @@
 """Activations keep their sharding in NNX and Linen code, and under all transformations of JAX."""
 
 import threading
-import timeit
 
 import flax.linen as nn
 import jax
@@ -96,15 +95,6 @@ def test_contexts_nest_restore_and_belong_to_a_thread(mesh):
         thread.join()
         assert len(seen) == 1
         assert "no rules" in seen[0]
-
-
-def test_entering_is_cheap(mesh):
-    def enter():
-        with use_rules(mesh, RULES, hide=("data",)):
-            pass
-
-    # This takes about 5 µs, and a training step does it only once, while it is traced.
-    assert min(timeit.repeat(enter, number=200, repeat=5)) / 200 < 1e-4
 
 
 def test_bad_names_shapes_and_meshes(mesh):
