@@ -146,7 +146,7 @@ def check_no_worker_dim(step: FlatStep, suspects: Collection[int]) -> None:
         raise ValueError(
             f"{CALLER}: {step.infos[min(suspects)].path} has a worker dim, but is not part of the "
             "state. Return everything that the workers update from the function that you pass to "
-            "init."
+            "init, with one worker's shape."
         )
 
 
@@ -155,7 +155,9 @@ def warn_of_unused_axes(program: CustomProgram) -> None:
     mesh, signature = program.mesh, program.signature
     if signature.layout.analysis.step.options.mesh is None:
         return
-    if unused := find_non_sharding_axes(mesh, get_batch_axes(mesh), signature.abstract_leaves):
+    of_results = jax.tree.leaves(list(map(tuple, signature.layout.result_specs.values())))
+    used = *get_batch_axes(mesh), *of_results
+    if unused := find_non_sharding_axes(mesh, used, signature.abstract_leaves):
         for axis in find_unreferenced_axes(unused, walk_equations(program.traced.jaxpr)):
             warn_once_per_job(
                 f"{CALLER}: nothing is sharded over the mesh axis {axis!r}, so its "

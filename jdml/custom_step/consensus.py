@@ -50,6 +50,7 @@ class WorkerConsensus:
     def __init__(self, planned: PlannedState) -> None:
         state, indices = planned.describe_workers()
         self._shapes = [x.shape for x in planned.abstract_leaves]
+        self._part_names = list(dict.fromkeys(path.partition("/")[0] for path in indices))
         self._leaves = [_Leaf(index) for index in range(len(self._shapes))]
         for method in state.methods:
             for path, result in method.find_results().items():
@@ -81,7 +82,7 @@ class WorkerConsensus:
             raise ValueError(
                 f"{CALLER}: consensus got {len(arrays)} arrays that are not the "
                 f"{len(self._shapes)} from init. Pass the whole state with its worker dim, as in "
-                "consensus((model, optimizer))."
+                f"consensus(({', '.join(self._part_names)}))."
             )
         combined, differs, mean_counts = self._jitted(convert_axis_types(arrays))
         from_first_worker = []

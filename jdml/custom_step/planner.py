@@ -31,7 +31,7 @@ from jdml.custom_step.program import ProgramSignature
 from jdml.custom_step.specs import get_mesh_sharding
 from jdml.custom_step.workers import WorkerMapping, get_mesh_of_one_worker
 from jdml.plan.step_plan import Decision
-from jdml.sharding.host_arrays import is_abstract
+from jdml.sharding.host_arrays import is_abstract, is_global
 from jdml.sharding.host_batches import global_shapes
 from jdml.sharding.jit_arguments import is_unbatched
 from jdml.sharding.samples import split_batch_shapes
@@ -111,7 +111,14 @@ def plan_workers(
         for i, x in enumerate(unstack(types))
     ]
     known_dims = {i: dims.get(i) for i in range(len(leaves)) if i not in stacked}
-    analysis = _analyze(step, shards, given, axes, known_dims)
+    try:
+        analysis = _analyze(step, shards, given, axes, known_dims)
+    except _SHAPE_ERRORS as error:
+        error.add_note(
+            f"{CALLER}: each worker gets 1/{num_workers} of the batch, so a carry in its state, or "
+            "a batch size in the code, must have that size."
+        )
+        raise
     check_loss_options(analysis, is_first)
     options = check_accumulation(analysis, options, one, is_first)
 
@@ -169,6 +176,8 @@ def _find_batch_dims(
     except _SHAPE_ERRORS as error:
         # The step may have its batch size in the code. Any other error recurs in the next trace.
         if not step.given_dims:
+            for note in _explain_shapes(step, leaves, state):
+                error.add_note(note)
             error.add_note(
                 f"{CALLER} traced the step with the arrays as they were passed, to find the batch. "
                 "If the step needs another batch size, name the batch with sample_dims=."
@@ -176,6 +185,16 @@ def _find_batch_dims(
             raise
         dims, crossed = step.given_dims, []
     return {i: dim for i, dim in dims.items() if dim is not None and i not in state}, crossed
+
+
+def _explain_shapes(step: FlatStep, leaves: Sequence[Any], state: Collection[int]) -> list[str]:
+    """Returns hints for a shape error in a step that may have got another step's results."""
+    if from_workers := find_worker_results(leaves) - set(state):
+        path = step.infos[min(from_workers)].path
+        return [f"{path} may have a worker dim; x.reshape(-1, *x.shape[2:]) turns it into a batch."]
+    if any(map(is_global, leaves)):
+        return ["A step's per-example results have the batch size of all processes together."]
+    return []
 
 
 def _analyze_as_passed(

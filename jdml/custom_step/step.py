@@ -26,6 +26,7 @@ from jdml.custom_step.options import CALLER, JitOptions
 from jdml.custom_step.plans import StepPlans
 from jdml.custom_step.runner import StepRunner
 from jdml.plan.traced.case import Remat
+from jdml.runtime.watchdog import set_status
 from jdml.sharding import Rules, explicit
 from jdml.sharding.host_batches import HostBatch
 from jdml.sharding.jit_arguments import check_donated, is_deleted
@@ -154,6 +155,7 @@ class CustomStep:
         self._function, self._options = fun, options
         self._plans = StepPlans(fun, options, console)
         self._consensus: WorkerConsensus | None = None
+        self._num_calls = 0
 
     def __get__(self, instance: Any, owner: type | None = None) -> Any:
         """Binds the step as a method when it is a class attribute, as ``jax.jit`` does."""
@@ -172,6 +174,7 @@ class CustomStep:
             runner, misplaced = self._plans.find_batch_joiner(call, leaves, structure)
             replicates_scalars = self._may_replicate_scalars(runner, leaves)
             if runner.spans_processes:
+                self._report_progress(runner, leaves)
                 # The batch comes first, as in a process that has new arguments and is planning.
                 leaves = runner.processes.join_batches(leaves)
                 if not runner.takes_batch(leaves):
@@ -239,6 +242,7 @@ class CustomStep:
         if not isinstance(checkpointer, Checkpointer):
             refuse("restore", "checkpointer", checkpointer, "a jdml.train.Checkpointer(folder)")
         planned = self._plan_state(create, rest, kwargs)
+        checkpointer.wait()  # Otherwise only some processes might see a save that is just ending.
         if checkpointer.latest_step() is None:
             return checkpointer.restore(self._create(planned), missing_ok=True)
         target = self._assemble(planned, planned.abstract_leaves)
@@ -287,6 +291,12 @@ class CustomStep:
             named = {path: leaves[index] for path, index in indices.items()}
             self._plans.registration = register_worker_state(description, named)
         return planned.assemble(leaves)
+
+    def _report_progress(self, runner: StepRunner, leaves: Sequence[Any]) -> None:
+        """Names the call for the watchdog's messages, if the processes wait for each other."""
+        self._num_calls += 1
+        if runner.processes.has_host_data(leaves):
+            set_status(f"call {self._num_calls} of {getattr(self, '__name__', CALLER)}")
 
     def _may_replicate_scalars(self, runner: StepRunner, leaves: Sequence[Any]) -> bool:
         """Checks for workers in several processes that wait for each other in this call anyway."""

@@ -48,8 +48,8 @@ def initialize(
     the process gets a scheduling policy that suits Gloo (:mod:`jdml.runtime.scheduling`), and
     compiled programs omit their source lines, which may differ between the processes.
     After this call, a process that fails exits without waiting for the others. SIGTERM ends a
-    process, except in a loop that calls ``multihost_utils.reached_preemption_sync_point``, as
-    ``jdml.train.fit`` does.
+    process, except in ``fit`` and in a loop that calls
+    ``multihost_utils.reached_preemption_sync_point``.
 
     Args:
       coordinator: ``"host:port"`` on which the process with id 0 listens, and the others connect.

@@ -132,9 +132,9 @@ def test_a_change_that_cannot_be_applied_is_refused(change, jit):
 @pytest.mark.parametrize("jit", JITS)
 @pytest.mark.parametrize("way", ["Auto", "Explicit", "rules", "variable's rules"])
 def test_created_weights_follow_their_annotations(way, jit):
-    metadata = {"out_sharding": (None, "mlp" if "rules" in way else "fsdp")}
+    metadata = {"out_sharding": (None, "mlp" if "rules" in way else "model")}
     if way == "variable's rules":
-        metadata["sharding_rules"] = (("mlp", "fsdp"),)
+        metadata["sharding_rules"] = (("mlp", "model"),)
 
     def create():
         model = Layer(0, **metadata)
@@ -142,10 +142,10 @@ def test_created_weights_follow_their_annotations(way, jit):
         return model, nnx.Optimizer(model, SGD, wrt=nnx.Param), norms
 
     axis_type = jax.sharding.AxisType["Explicit" if way == "Explicit" else "Auto"]
-    mesh = jax.make_mesh((2,), ("fsdp",), (axis_type,))
-    rules = Rules(mlp="fsdp") if way == "rules" else None
+    mesh = jax.make_mesh((1, 2), ("data", "model"), (axis_type, axis_type))
+    rules = Rules(mlp="model") if way == "rules" else None
     with jax.set_mesh(mesh):
         model, optimizer, _ = JITS[jit](create, mesh, rules=rules)()
     for x in jax.tree.leaves((model, optimizer.opt_state)):
-        assert x.sharding.spec == P(None, "fsdp")
+        assert x.sharding.spec == P(None, "model")
     np.testing.assert_array_equal(jax.tree.leaves(model)[0], normal(4, 4))

@@ -89,17 +89,21 @@ def _copy_to_device(name: str, values: np.ndarray) -> jax.Array:
 
 
 def to_json(data: Any) -> Any:
-    """Returns ``data`` as a restore will, with numbers and lists in place of arrays."""
+    """Returns ``data`` as a restore will, with Python numbers in place of scalar arrays."""
 
     def convert(value: Any) -> Any:
-        if isinstance(value, np.generic | np.ndarray | jax.Array) and not is_key(value):
-            return value.tolist()
-        raise TypeError(f"it holds a {type(value).__name__}")
+        # Larger arrays are refused, because they are usually an optimizer's misplaced state.
+        if getattr(value, "shape", None) == () and hasattr(value, "item") and not is_key(value):
+            return value.item()
+        raise TypeError(f"it holds a value of type {type(value).__name__}")
 
     try:
         return json.loads(json.dumps(data, default=convert))
     except (TypeError, ValueError) as error:
-        raise ValueError(f"data must be JSON (numbers, strings, lists, dicts): {error}.") from error
+        raise ValueError(
+            f"data must be JSON (numbers, strings, lists, dicts): {error}. Pass all parts of the "
+            "state in one tuple, as in save(step, (model, optimizer))."
+        ) from error
 
 
 def to_metrics(metrics: Any) -> dict[str, float]:

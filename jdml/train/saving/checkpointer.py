@@ -292,6 +292,7 @@ class Checkpointer:
                 "save."
             )
         step = arguments.to_step_number("save", step)
+        check_int("save", "step", step, 0)
         set_status(f"saving step {step}", rare=True)
         self._wait_for_folder()
         arrays = arguments.to_arrays(state)
@@ -320,11 +321,10 @@ class Checkpointer:
             all_gather(None)  # all have listed the folder before a step is renamed
         self._set_damaged_aside()
         newest = self.latest_step()
-        if step < 0 or (newest is not None and step <= newest):
+        if newest is not None and step <= newest:
             raise ValueError(
-                f"cannot save step {step} in {self.folder}: steps start at 0 and must increase, "
-                f"and the newest checkpoint there is step {newest}. Resume from it, or use another "
-                "folder."
+                f"cannot save step {step} in {self.folder}: steps must increase, and the newest "
+                f"checkpoint there is step {newest}. Resume from it, or use another folder."
             )
         metadata = {
             "format": record.FORMAT,

@@ -207,6 +207,10 @@ def _average(x: jax.Array) -> jax.Array:
     """Averages over the workers. A scalar that they share, such as a setting, is not rounded."""
     if x.ndim == 1 and jnp.issubdtype(x.dtype, jnp.floating):
         return jnp.where((x == x[0]).all(), x[0], mean_over_dim_0(x))
+    if x.ndim == 1 and jnp.issubdtype(x.dtype, jnp.signedinteger):
+        # A metric's count must match its averaged total. Averaging the differences keeps a step
+        # counter exact beyond float32's 24 bits.
+        return x[0] + jnp.round(jnp.mean(x - x[0])).astype(x.dtype)
     return mean_over_dim_0(x)
 
 

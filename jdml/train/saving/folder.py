@@ -258,8 +258,8 @@ def check_shared(folder: Path) -> None:
     if failed_ranks := ", ".join(ranks[:8]):
         raise OSError(
             f"process {failed_ranks} of {jax.process_count()} does not see what process 0 writes "
-            f"to {folder}: the machines do not share this folder. Use one on a network file system "
-            "or in a bucket."
+            f"to {folder}: the processes do not share this folder. Give all the same absolute "
+            "path, on a network file system or in a bucket if they run on several machines."
         )
 
 

@@ -52,16 +52,9 @@ def average_workers(
 
 
 def mean_over_dim_0(x: jax.Array) -> jax.Array:
-    """Averages over the worker dim, and keeps the dtype.
-
-    A signed integer scalar, such as a metric's count, gets its rounded mean. Other non-float
-    values, such as keys and indices, come from worker 0.
-    """
+    """Averages over the worker dim. Non-float values, such as counters, come from worker 0."""
     if jnp.issubdtype(x.dtype, jnp.floating):
         return jnp.mean(x, axis=0, dtype=jnp.promote_types(x.dtype, jnp.float32)).astype(x.dtype)
-    if x.ndim == 1 and jnp.issubdtype(x.dtype, jnp.signedinteger):
-        # Averaging the differences keeps a step counter exact beyond float32's 24 bits.
-        return x[0] + jnp.round(jnp.mean(x - x[0])).astype(x.dtype)
     return x[0]
 
 

@@ -589,9 +589,10 @@ def test_what_cannot_be_saved_is_refused(tmp_path, mesh, states):
         with pytest.raises(ValueError, match=r"metrics with 'loss'.*got \['accuracy'\]"):
             checkpointer.save(1, {"a": array}, metrics={"accuracy": 1})
         save(4, {"a": array})
-        for step in (3, -1):
-            with pytest.raises(ValueError, match=f"cannot save step {step} .* is step 4"):
-                save(step, {"a": array})
+        with pytest.raises(ValueError, match=r"cannot save step 3 .* is step 4"):
+            save(3, {"a": array})
+        with pytest.raises(ValueError, match=r"save\(step=-1\): expected an int >= 0"):
+            save(-1, {"a": array})
         assert checkpointer.steps() == [4]
     with (
         Checkpointer(tmp_path, read_only=True) as checkpointer,
@@ -623,6 +624,14 @@ def test_a_loop_saves_host_values_and_repeats_its_last_step(tmp_path, to_step):
         checkpointer.save(step, restored, data)  # as when a finished script runs again
     assert jax.tree.map(lambda x: x.tolist(), restored) == {"rate": 0.5, "seen": [0, 1]}
     assert data == {"position": 2**40}
+
+
+@pytest.mark.slow
+def test_a_list_that_has_grown_is_not_dropped_in_silence(tmp_path):
+    with Checkpointer(tmp_path) as checkpointer:
+        checkpointer.save(1, {"w": 1.0, "losses": [1.0, 2.0]})
+        with pytest.warns(UserWarning, match="'losses' is an empty list"):
+            checkpointer.restore({"w": 0.0, "losses": []})
 
 
 def test_what_cannot_be_restored_to_is_refused(tmp_path, mesh):
