@@ -19,6 +19,22 @@ class GraphSplitter:
         self._before = graphlib.RefMap()
         self._after = graphlib.RefMap()
         self._graphdef = _flatten(nodes, self._before).with_same_outer_index()
+        self._attributes = [(x, dict(vars(x))) for x in self._before if isinstance(x, nnx.Pytree)]
+
+    def undo_traced_attributes(self) -> list[str]:
+        """Resets the static attributes that have been given a tracer, and returns their names."""
+        names = []
+        for node, before in self._attributes:
+            for name, value in list(vars(node).items()):
+                is_static = node._pytree__is_pytree and not node._pytree__nodes.get(name)
+                if not is_static or value is before.get(name) or not _holds_tracer(value):
+                    continue
+                names.append(name)
+                if name in before:
+                    setattr(node, name, before[name])
+                else:
+                    delattr(node, name)
+        return names
 
     def find_new_structure(self) -> Any:
         """Returns the objects' graph definition, or None if only their arrays have changed."""
@@ -62,13 +78,11 @@ def apply_structure(nodes: Any, graphdef: Any, state: nnx.State) -> None:
         vars(node)["_pytree__state"] = trace_state
 
 
-def find_traced_attribute(graphdef: Any) -> str | None:
-    """Returns the name of an attribute that holds a tracer, although Flax takes it for static."""
-    for name, attribute in getattr(graphdef, "attributes", ()):
-        leaves = jax.tree.leaves(getattr(attribute, "value", None))
-        if any(isinstance(leaf, jax.core.Tracer) for leaf in leaves):
-            return str(name)
-    return None
+def _holds_tracer(value: Any) -> bool:
+    try:
+        return any(isinstance(leaf, jax.core.Tracer) for leaf in jax.tree.leaves(value))
+    except ValueError:  # JAX cannot sort the keys of every dict.
+        return False
 
 
 def _index_objects(nodes: Any) -> Any:

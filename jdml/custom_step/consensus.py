@@ -18,7 +18,7 @@ from jdml.sharding.explicit import convert_axis_types
 from jdml.sharding.jit_leaves import list_nodes
 from jdml.train.saving.conversion import apply_worker_weights
 from jdml.train.saving.worker_layouts import is_below
-from jdml.train.step.consensus import mean_keeping_equal_values, mean_over_dim_0
+from jdml.train.step.consensus import mean_keeping_equal_values, mean_over_dim_0, rounded_mean
 
 
 @dataclasses.dataclass
@@ -87,7 +87,7 @@ class WorkerConsensus:
         combined, differs, mean_counts = self._jitted(convert_axis_types(arrays))
         from_first_worker = []
         for index, path in self._integers.items():
-            # Inside a trace the values are unknown, so integers keep their dtype.
+            # Inside a trace the values are unknown, so counts stay rounded.
             if isinstance(differs[index], jax.core.Tracer) or not differs[index]:
                 continue
             if index in mean_counts:
@@ -119,6 +119,7 @@ class WorkerConsensus:
         for index in self._integers:
             differs[index] = (arrays[index] != arrays[index][0]).any()
             if arrays[index].ndim == 1:
+                combined[index] = rounded_mean(arrays[index])
                 mean_counts[index] = arrays[index].mean()
         return combined, differs, mean_counts
 

@@ -35,7 +35,7 @@ from jdml.runtime.hosts import initialize
 from jdml.sharding.jit_arguments import CallArguments, join_arguments, parameter_positions
 from jdml.sharding.paths import leaves_with_paths
 from jdml.train.running.settings import MonitorSettings, default_console
-from jdml.train.saving.worker_states import Registration, find_worker_state, register_worker_state
+from jdml.train.saving.worker_states import find_worker_state
 from jdml.train.step.assembly import WORKERS
 from jdml.trainer.planning.memory_errors import StepTooLargeError
 from jdml.trainer.planning.mesh import get_fixed_sizes
@@ -52,7 +52,6 @@ class StepPlans:
 
     Attributes:
       mesh: The mesh of the newest plan.
-      registration: With workers, the entry by which a checkpointer recognizes the newest state.
     """
 
     def __init__(
@@ -61,7 +60,6 @@ class StepPlans:
         self._function, self._options, self._console = function, options, console
         self._parameters = parameter_positions(function)
         self.mesh: Decision[Mesh] | None = None
-        self.registration: Registration | None = None
         # Later plans keep this mesh. That of an evaluation may be too small for training.
         self._training_mesh: Decision[Mesh] | None = None
         self._runners: dict[Hashable, _RunnersByTypes] = collections.defaultdict(dict)
@@ -126,7 +124,8 @@ class StepPlans:
         if sum(map(len, self._runners.values())) == _MANY_PLANS:
             self.log(
                 f"the step has been compiled for {_MANY_PLANS} kinds of arguments; each new shape "
-                "and each new static value, such as a string in the batch, compiles it again"
+                "and each new static value, such as a string in the batch or a changed attribute "
+                "of a module, compiles it again"
             )
         return runner, runner.find_misplaced(leaves)
 
@@ -219,9 +218,7 @@ class StepPlans:
             if state := find_worker_state(args, None):
                 mesh = find_given_mesh(self._options)
                 mesh = mesh or Decision(state.mesh, "user", "the state is already on it")
-                named = dict(leaves_with_paths(args))
-                self.registration = register_worker_state(state, named)
-                ids = {id(named[path]) for path in state.types}
+                ids = {id(x) for path, x in leaves_with_paths(args) if path in state.types}
                 pairs = zip(step.infos, leaves, strict=True)
                 shapes = {info.path: x.shape for info, x in pairs if id(x) in ids}
         stacked = {i for i, x in enumerate(step.infos) if shapes.get(x.path) == np.shape(leaves[i])}

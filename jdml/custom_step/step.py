@@ -31,7 +31,7 @@ from jdml.sharding import Rules, explicit
 from jdml.sharding.host_batches import HostBatch
 from jdml.sharding.jit_arguments import check_donated, is_deleted
 from jdml.train.saving.checkpointer import Checkpointer, Restored
-from jdml.train.saving.worker_states import register_worker_state
+from jdml.train.saving.worker_states import follow_worker_state, register_worker_state
 from jdml.trainer.explain import Report
 from jdml.trainer.options import MeshSizes, get_dtype_name
 
@@ -184,8 +184,11 @@ class CustomStep:
             self._plans.fit(runner, leaves)
             results = runner.run(runner.place(leaves, misplaced), replicates_scalars)
         variables, outputs = explicit.restore_axis_types(results, runner.signature.mesh.value)
-        if self._plans.registration:
-            self._plans.registration.note_results(jax.tree.leaves((variables, outputs)))
+        if workers := runner.signature.workers:
+            successors = runner.signature.layout.analysis.successors
+            updated = successors.keys() & workers.stacked
+            new = jax.tree.leaves((variables, outputs))
+            follow_worker_state((leaves[i] for i in updated), (new[successors[i]] for i in updated))
         pure = runner.signature.layout.analysis.step.pure
         if call.modules:
             pure.update_modules(call, variables)
@@ -254,7 +257,7 @@ class CustomStep:
         The parameters are the method's result, such as ADMM's consensus variable, or else the
         workers' mean. The metrics of ``nnx.metrics`` are merged. Other floating-point arrays are
         averaged, and so is a signed integer scalar that differs between workers, such as a count,
-        which then becomes a float. The rest come from worker 0.
+        which then becomes a float, or is rounded inside ``jit``. The rest come from worker 0.
 
         Without ``workers``, the state is returned as it is.
         """
@@ -289,7 +292,7 @@ class CustomStep:
         if self._options.workers:
             description, indices = planned.describe_workers()
             named = {path: leaves[index] for path, index in indices.items()}
-            self._plans.registration = register_worker_state(description, named)
+            register_worker_state(description, named)
         return planned.assemble(leaves)
 
     def _report_progress(self, runner: StepRunner, leaves: Sequence[Any]) -> None:

@@ -92,7 +92,8 @@ def summarize_program(text: str) -> ProgramSummary:
             num_operations += 1
             for position, name in enumerate(_DEFINITION.findall(line)):
                 origins[name] = f"{num_operations}.{position}"
-            for name, result_position in _REFERENCE.findall(line):
+            without_payload = line.partition("backend_config")[0]
+            for name, result_position in _REFERENCE.findall(without_payload):
                 if name in constants:
                     origin = constants[name]
                     counts[origin] += 1

@@ -13,8 +13,9 @@ from typing import Any
 import jax
 from flax import nnx
 
-from jdml._internals.graphs import GraphMerger, GraphSplitter, find_traced_attribute
+from jdml._internals.graphs import GraphMerger, GraphSplitter
 from jdml._typing import PyTree
+from jdml.runtime.warn import warn_once_per_job
 
 
 @jax.tree_util.register_static
@@ -106,8 +107,13 @@ class NodeTracker:
           The arguments' new graph definition, or None if only their arrays have changed. Then the
           results as a plain pytree, which records what they share with any other NNX object.
         """
+        if names := self._splitter.undo_traced_attributes():
+            warn_once_per_job(
+                f"{self._caller}: the array in the attribute {names[0]!r} cannot leave the "
+                "function, because Flax treats that attribute as static. To keep it, store it in "
+                "an nnx.Variable, or return it."
+            )
         structure = self._splitter.find_new_structure()
-        self._check_static_attributes(structure)
         objects = [node for node in list_nodes(results) if isinstance(node, nnx.Pytree)]
         owned = {id(x) for _, x in nnx.iter_graph((self._nodes, objects), graph=True) if is_node(x)}
 
@@ -115,18 +121,9 @@ class NodeTracker:
             # A variable of no object, such as a gradient, stays an ordinary pytree.
             if id(x) not in owned:
                 return x
-            graphdef, state = self._splitter.split(x)
-            self._check_static_attributes(graphdef)
-            return _SplitNode(graphdef, state)
+            return _SplitNode(*self._splitter.split(x))
 
         return structure, jax.tree.map(split, hide_nodes(results, self._nodes), is_leaf=is_node)
-
-    def _check_static_attributes(self, graphdef: Any) -> None:
-        if name := find_traced_attribute(graphdef):
-            raise ValueError(
-                f"{self._caller}: the function stores an array in the attribute {name!r}, which "
-                "Flax treats as static. Keep it in an nnx.Variable, or return it."
-            )
 
 
 def restore_leaves(tree: PyTree, nodes: PyTree) -> PyTree:

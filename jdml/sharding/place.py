@@ -18,7 +18,6 @@ from flax import nnx
 from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
-from jdml._internals.graphs import find_traced_attribute
 from jdml._internals.linen_boxes import allow_flattened_kernels
 from jdml._typing import PyTree
 from jdml.sharding.divisibility import Note, fit_spec, get_leaf_shape, log_notes, padded_shape
@@ -274,12 +273,14 @@ def _compile_init(
 
 def check_no_tracers(graphdef: Any) -> None:
     """Rejects arrays in plain module attributes, which Flax treats as static while tracing."""
-    if name := find_traced_attribute(graphdef):
-        raise ValueError(
-            f"init: the module's attribute {name!r} is a plain array, which Flax takes for a "
-            "constant while a function is traced. Keep it as nnx.Param(...) or nnx.data(...); "
-            "or make the module first and place it: shard(model, mesh, specs(model, mesh, rules))"
-        )
+    for name, attribute in getattr(graphdef, "attributes", ()):
+        if isinstance(getattr(attribute, "value", None), jax.core.Tracer):
+            raise ValueError(
+                f"init: the module's attribute {name!r} is a plain array, which Flax takes for a "
+                "constant while a function is traced. Keep it as nnx.Param(...) or nnx.data(...); "
+                "or make the module first and place it: shard(model, mesh, specs(model, mesh, "
+                "rules))"
+            )
 
 
 def _pad(x: Any, shape: tuple[int, ...]) -> Any:

@@ -99,12 +99,17 @@ def test_a_repacked_state_gets_other_workers_and_another_rho(name, saver):
 
 
 def test_a_checkpoint_describes_a_state_whose_step_no_longer_exists(saver):
-    state = train(*start(make_admm(0.3), {"data": 2}), [0])
-    start(make_admm(0.6), {"data": 2})  # a newer state of the same types
+    step, state = start(make_admm(0.3), {"data": 2}, programs.with_nnx)
+    saver.save(0, state, wait=True)
+    state, _ = restore(saver, state)
+    create_other, _ = programs.with_nnx(make_admm(0.6))
+    saver.save(1, step.init(create_other, make_batch(0)))  # a newer state of the same types
+    train(step, state, range(2))
+    del step
     jax.clear_caches()
     gc.collect()
-    saver.save(1, state, wait=True)
-    assert saver.metadata(1)["methods"]["described"][0]["settings"]["rho"] == 0.3
+    saver.save(2, state, wait=True)
+    assert saver.metadata(2)["methods"]["described"][0]["settings"]["rho"] == 0.3
 
 
 def test_the_settings_are_those_of_the_step_that_made_the_state(saver):

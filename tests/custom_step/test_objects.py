@@ -116,17 +116,20 @@ def test_a_closed_over_teacher_stays_usable_after_a_loss_changes_the_student():
 
 
 @pytest.mark.parametrize("jit", JITS)
-@pytest.mark.parametrize(
-    "change",
-    [
-        lambda model, x: setattr(model.first, "kernel", model.second.kernel),
-        lambda model, x: setattr(model, "last", x),
-    ],
-    ids=["tie", "array"],
-)
-def test_a_change_that_cannot_be_applied_is_refused(change, jit):
-    with pytest.raises(ValueError, match=r"adds or removes variables|stores an array in"):
-        JITS[jit](change, {"data": 8})(Model(), X)
+def test_a_change_that_cannot_be_applied_is_named(jit):
+    def tie(model):
+        model.first.kernel = model.second.kernel
+
+    def stash(model, x):
+        model.last = model.first.activation = x
+        return model.last.sum()
+
+    model = Model()
+    with pytest.raises(ValueError, match="adds or removes variables"):
+        JITS[jit](tie, {"data": 8})(model)
+    with pytest.warns(UserWarning, match="'last' cannot leave the function"):
+        assert JITS[jit](stash, {"data": 8})(model, np.ones(8)) == 8
+    assert describe(model) == describe(Model())
 
 
 @pytest.mark.parametrize("jit", JITS)

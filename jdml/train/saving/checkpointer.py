@@ -44,7 +44,7 @@ from jdml.train.saving.repeated import find_unsaved_changes
 from jdml.train.saving.residuals import ResidualPolicy as ResidualPolicy
 from jdml.train.saving.retention import RetentionPolicy
 from jdml.train.saving.target import RestoreTarget, with_shardings, with_shared_variables
-from jdml.train.saving.worker_states import WorkerState, find_worker_state
+from jdml.train.saving.worker_states import WorkerState, find_worker_state, follow_worker_state
 from jdml.train.saving.writing import CheckpointWriter
 
 _log = logging.getLogger(__name__)
@@ -530,6 +530,8 @@ class Checkpointer:
             state = reading.read_step(self.folder, number, metadata, *read_args)
             state = leaves.replace_leaves(shapes, leaves.by_path(state)) if static else state
             self.restored_with[number], self.restored_record = residual, metadata
+            if isinstance(inputs, WorkerState):
+                follow_worker_state(jax.tree.leaves(target.given), jax.tree.leaves(state))
             return Restored(with_shared_variables(state, shapes), metadata["data"], number)
 
         return reading.retry_if_removed(lambda: self._read_first_intact(read, step))

@@ -24,7 +24,7 @@ from jdml.sharding.paths import drop_paths
 from jdml.train.saving import leaves, record
 from jdml.train.saving.residuals import ResidualPolicy, redistribute
 from jdml.train.saving.worker_layouts import LeafSource, guess_source, is_below
-from jdml.train.step.consensus import mean_over_dim_0
+from jdml.train.step.consensus import mean_over_dim_0, rounded_mean
 
 
 class CheckpointMismatch(Exception):
@@ -208,9 +208,7 @@ def _average(x: jax.Array) -> jax.Array:
     if x.ndim == 1 and jnp.issubdtype(x.dtype, jnp.floating):
         return jnp.where((x == x[0]).all(), x[0], mean_over_dim_0(x))
     if x.ndim == 1 and jnp.issubdtype(x.dtype, jnp.signedinteger):
-        # A metric's count must match its averaged total. Averaging the differences keeps a step
-        # counter exact beyond float32's 24 bits.
-        return x[0] + jnp.round(jnp.mean(x - x[0])).astype(x.dtype)
+        return rounded_mean(x)  # A metric's count must match its averaged total.
     return mean_over_dim_0(x)
 
 

@@ -12,7 +12,7 @@ its step has been garbage-collected.
 import dataclasses
 import itertools
 import weakref
-from collections.abc import Callable, Container, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any, NamedTuple
 
 import jax
@@ -138,39 +138,44 @@ class WorkerState:
         }
 
 
-class Registration:
+class _Registration(NamedTuple):
     """A description, and weak references to the arrays that the user has received for it.
 
     Attributes:
       state: The description. Its paths start with the names of the state's parts.
-      initial: The first array at each path.
+      initial: The first leaf at each path.
+      arrays: The later arrays of the state that still exist, by their ids.
     """
 
-    def __init__(self, state: WorkerState, leaves: Mapping[str, Any]) -> None:
-        self.state = state
-        self.initial = {path: _refer_to(leaves[path]) for path in state.types}
-        self._newest: list[Callable[[], Any]] = []
+    state: WorkerState
+    initial: dict[str, Callable[[], Any]]
+    arrays: weakref.WeakValueDictionary[int, jax.Array]
 
-    def note_results(self, arrays: Iterable[jax.Array]) -> None:
-        """Remembers the results of a step, which tell its state from another of equal types."""
-        self._newest = list(map(weakref.ref, arrays))
-
-    def has_any_of(self, ids: Container[int]) -> bool:
-        """Checks whether one of the initial or of the newest arrays has one of these ids."""
-        return any(id(get()) in ids for get in (*self.initial.values(), *self._newest))
+    def has_any_of(self, ids: set[int]) -> bool:
+        """Checks whether a leaf of the state has one of these ids."""
+        return not ids.isdisjoint(self.arrays) or any(id(x()) in ids for x in self.initial.values())
 
 
-def _refer_to(leaf: Any) -> Callable[[], Any]:
-    return weakref.ref(leaf) if isinstance(leaf, jax.Array) else lambda: leaf
+_registry: list[_Registration] = []
 
 
-_registry: list[Registration] = []
+def register_worker_state(state: WorkerState, leaves: Mapping[str, Any]) -> None:
+    """Makes a state known to :func:`find_worker_state`; ``leaves`` has its leaves by path."""
+
+    def refer_to(x: Any) -> Callable[[], Any]:
+        return weakref.ref(x) if isinstance(x, jax.Array) else lambda: x
+
+    initial = {path: refer_to(x) for path, x in leaves.items()}
+    _registry.append(_Registration(state, initial, weakref.WeakValueDictionary()))
 
 
-def register_worker_state(state: WorkerState, leaves: Mapping[str, Any]) -> Registration:
-    """Makes a state known to :func:`find_worker_state`; ``leaves`` has its arrays by path."""
-    _registry.append(Registration(state, leaves))
-    return _registry[-1]
+def follow_worker_state(old: Iterable[Any], new: Iterable[Any]) -> None:
+    """Records that the arrays ``new`` belong to the same state as the leaves ``old``."""
+    ids = set(map(id, old))
+    for registration in reversed(_registry):
+        if registration.has_any_of(ids):
+            registration.arrays.update({id(x): x for x in new if isinstance(x, jax.Array)})
+            return
 
 
 def find_worker_state(tree: PyTree, previous: WorkerState | None) -> WorkerState | None:
@@ -196,7 +201,7 @@ def join_paths(*paths: str) -> str:
     return "/".join(x for x in paths if x not in ("", "<root>")) or "<root>"
 
 
-def _locate_parts(registration: Registration, named: Mapping[str, Any]) -> dict[str, str]:
+def _locate_parts(registration: _Registration, named: Mapping[str, Any]) -> dict[str, str]:
     """Maps each part of a state, or else each of its fields, to its path among these leaves."""
     state, available = registration.state, dict(named)
     prefixes: dict[str, str] = {}

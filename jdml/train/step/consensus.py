@@ -58,6 +58,12 @@ def mean_over_dim_0(x: jax.Array) -> jax.Array:
     return x[0]
 
 
+def rounded_mean(counts: jax.Array) -> jax.Array:
+    """Averages one signed integer per worker, and keeps the dtype."""
+    # Averaging the differences keeps a step counter exact beyond float32's 24 bits.
+    return counts[0] + jnp.round(jnp.mean(counts - counts[0])).astype(counts.dtype)
+
+
 def mean_keeping_equal_values(x: jax.Array) -> jax.Array:
     """Averages over the worker dim, without rounding a value that all workers share.
 
