@@ -130,6 +130,7 @@ def test_an_output_may_leave_out_lines_and_parts_of_a_line(shown, is_true):
     assert (with_true_outputs(page) == page) == is_true
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("among_inputs")
 def test_an_island_whose_partner_fails_or_never_comes_is_ended(monkeypatch):
     island = shlex.split("jdml train --islands.store store --islands.name home --islands.min 2")
