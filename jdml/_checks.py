@@ -4,6 +4,7 @@ Checks raise a ``ValueError`` of one form: ``caller(name=value): expected ...; h
 ``caller`` is left out, and ``hint`` says what the argument means, or gives a usual value.
 """
 
+import difflib
 import inspect
 import itertools
 import math
@@ -91,3 +92,12 @@ def abridged(items: Collection[Any], most: int, separator: str = ", ", spec: str
     """The first items for a message, formatted by ``spec``: ``a, b, … and 5 more``."""
     shown = separator.join(format(item, spec) for item in itertools.islice(items, most))
     return shown if len(items) <= most else f"{shown}{separator}… and {len(items) - most} more"
+
+
+def check_keywords(name: str, keywords: Iterable[str], known: Collection[str]) -> None:
+    """Raises ``TypeError`` for an unknown keyword argument, suggesting the closest known one."""
+    for keyword in (x for x in keywords if x not in known):
+        suggestion = "".join(
+            f"; did you mean {x}?" for x in difflib.get_close_matches(keyword, known, 1)
+        )
+        raise TypeError(f"{name}() got an unexpected keyword argument {keyword!r}{suggestion}")

@@ -18,11 +18,11 @@ from rich.console import Console
 
 import jdml
 from benchmarks.maxtext.roofline import kernels
+from jdml.compiler.planning.mesh import format_mesh
 from jdml.rewrite import mixed_precision
 from jdml.sharding import WITHOUT_GPUS, compiling_without_gpus, gpu_devices
 from jdml.sharding.programs.gpus import FAST_COMPILE_OPTIONS
 from jdml.sharding.programs.memory import peak_bytes
-from jdml.trainer.planning.mesh import format_mesh
 
 EXPERTS, WIDTH, HIDDEN, CHOSEN = 128, 2048, 768, 8
 SHAPES = {

@@ -18,11 +18,11 @@ import tyro
 from benchmarks.memory.models import cross_entropy
 from benchmarks.planning.trainers import get_costs, make_trainer
 from benchmarks.scaling.jobs import Job
+from jdml.compiler.planning.costs import TaskCosts
+from jdml.compiler.planning.mesh import mesh_to_layout
 from jdml.plan import Layout, parse_topology
 from jdml.plan.chips.device_memory import MARGIN
 from jdml.sharding import gpu_devices
-from jdml.trainer.planning.costs import TaskCosts
-from jdml.trainer.planning.mesh import mesh_to_layout
 
 MEMORY_SHARE = 0.9
 """The value of ``XLA_PYTHON_CLIENT_MEM_FRACTION``, as the recipes fill their GPUs."""

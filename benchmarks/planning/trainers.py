@@ -5,9 +5,9 @@ import functools
 from rich.console import Console
 
 from jdml import Trainer
+from jdml.compiler.planning.costs import TaskCosts
+from jdml.compiler.planning.mesh import plan_to_layout
 from jdml.plan import Prediction
-from jdml.trainer.planning.costs import TaskCosts
-from jdml.trainer.planning.mesh import plan_to_layout
 
 make_trainer = functools.partial(Trainer, console=Console(quiet=True))
 

@@ -8,8 +8,9 @@ from typing import Any
 import jax
 from jax.sharding import Mesh
 
-from jdml._checks import abridged
+from jdml._checks import abridged, check_keywords
 from jdml.communicate.uncompressed import check_matches
+from jdml.compiler.planning.ragged import apply_grouped_matmuls
 from jdml.custom_step.analysis import StepAnalysis
 from jdml.custom_step.arguments import FlatStep
 from jdml.custom_step.options import CALLER, JitOptions
@@ -25,8 +26,6 @@ from jdml.tracing.primitives import OpKind, get_named_axes
 from jdml.tracing.walk import walk_equations
 from jdml.train.step.assembly import WORKERS, get_batch_axes
 from jdml.train.step.loss.exact_accumulation import plan_accumulation
-from jdml.trainer.arguments import check_keywords
-from jdml.trainer.task.ragged import apply_grouped_matmuls
 
 
 def check_loss_options(analysis: StepAnalysis, is_first: bool) -> None:

@@ -13,6 +13,10 @@ import jax
 from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
+from jdml.compiler.planning.costs import TaskCosts
+from jdml.compiler.planning.layout import choose_sharding, resolve_user_mesh
+from jdml.compiler.planning.memory_errors import StepTooLargeError
+from jdml.compiler.planning.mesh import get_fixed_sizes, resolve_mesh
 from jdml.custom_step.analysis import DimsKey, StepAnalysis
 from jdml.custom_step.options import CALLER, JitOptions
 from jdml.custom_step.specs import choose_result_specs, choose_specs, get_mesh_sharding
@@ -27,10 +31,6 @@ from jdml.plan.step_plan import Decision, StepPlan
 from jdml.runtime.wording import format_bytes
 from jdml.sharding.explicit import with_auto_axes
 from jdml.train.step.assembly import WORKERS
-from jdml.trainer.planning.costs import TaskCosts
-from jdml.trainer.planning.layout import choose_sharding, resolve_user_mesh
-from jdml.trainer.planning.memory_errors import StepTooLargeError
-from jdml.trainer.planning.mesh import get_fixed_sizes, resolve_mesh
 
 _MAX_REPLICATED_SHARE = 1 / 3
 """A step without a planned loss replicates its state up to this share of a device's memory."""

@@ -13,6 +13,13 @@ from typing import Any, NamedTuple
 import jax
 from jax.sharding import Mesh
 
+from jdml.compiler.messages import describe_memory
+from jdml.compiler.planned_step import PlannedStep
+from jdml.compiler.planning.costs import TaskCosts
+from jdml.compiler.planning.memory import compute_available_budget
+from jdml.compiler.planning.memory_errors import StepTooLargeError
+from jdml.compiler.planning.memory_plan import build_within_budget
+from jdml.compiler.planning.mesh import format_mesh, plan_to_layout
 from jdml.custom_step.layout import PlannedLoss, with_donation_advice
 from jdml.custom_step.options import CALLER
 from jdml.custom_step.program import CustomProgram, ProgramSignature
@@ -24,13 +31,6 @@ from jdml.plan.step_plan import MemoryPolicy, StepPlan
 from jdml.runtime.wording import format_bytes
 from jdml.sharding.divisibility import count_shards
 from jdml.sharding.host_arrays import spans_all_processes
-from jdml.trainer.compilation.planned_step import PlannedStep
-from jdml.trainer.plan_messages import describe_memory
-from jdml.trainer.planning.costs import TaskCosts
-from jdml.trainer.planning.memory import compute_available_budget
-from jdml.trainer.planning.memory_errors import StepTooLargeError
-from jdml.trainer.planning.memory_plan import build_within_budget
-from jdml.trainer.planning.mesh import format_mesh, plan_to_layout
 
 
 class FittedProgram(NamedTuple):

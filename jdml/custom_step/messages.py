@@ -7,6 +7,9 @@ import jax
 from jax.sharding import Mesh
 
 from jdml._checks import abridged
+from jdml.compiler.messages import describe_attention, describe_mesh, describe_rewrites
+from jdml.compiler.report import Report, describe_compiler_options
+from jdml.compiler.unrolled_layers import describe_unrolled_layers
 from jdml.custom_step.layout import describe_donation
 from jdml.custom_step.memory import FittedProgram
 from jdml.custom_step.program import CustomProgram, ProgramSignature
@@ -19,9 +22,6 @@ from jdml.sharding.auto.explain import explain_graph
 from jdml.sharding.auto.traffic import total_bytes
 from jdml.sharding.divisibility import count_shards
 from jdml.train.step.assembly import WORKERS, get_batch_axes
-from jdml.trainer.explain import Report, describe_compiler_options
-from jdml.trainer.plan_messages import describe_attention, describe_mesh, describe_rewrites
-from jdml.trainer.unrolled_layers import describe_unrolled_layers
 
 _NOTABLE_BYTES = 1e8
 """Avoidable copies are logged if they take at least this much memory on a device."""

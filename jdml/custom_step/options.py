@@ -10,16 +10,16 @@ from jdml.communicate.codecs.base import Reducer
 from jdml.communicate.collectives.all_reduce import check_exchange
 from jdml.communicate.compression import keeps_errors
 from jdml.communicate.uncompressed import PathSelector, check_uncompressed
+from jdml.compiler.options import PlanOptions
 from jdml.sharding import Rules
 from jdml.sharding.host_batches import HostBatch
 from jdml.train.step.assembly import WORKERS
-from jdml.trainer.options import TrainerOptions
 
 CALLER = "jdml.jit"
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True, eq=False)
-class JitOptions(TrainerOptions):
+class JitOptions(PlanOptions):
     """The planner's options, and those that only :func:`jdml.jit` has.
 
     ``static`` and ``donated`` hold positions and names of arguments. ``argument_dims`` is the

@@ -16,6 +16,7 @@ from jax.sharding import PartitionSpec as P
 from jdml._checks import abridged
 from jdml.aggregate.description import providing_wire
 from jdml.communicate import Wire
+from jdml.compiler.planning.mesh import resolve_mesh
 from jdml.custom_step.analysis import StepAnalysis
 from jdml.custom_step.arguments import FlatStep, to_abstract
 from jdml.custom_step.checks import (
@@ -39,7 +40,6 @@ from jdml.tracing.primitives import get_primitive_name
 from jdml.tracing.ragged import RAGGED_MATMULS
 from jdml.tracing.walk import walk_equations
 from jdml.train.step.assembly import WORKERS
-from jdml.trainer.planning.mesh import resolve_mesh
 
 Types = list[jax.ShapeDtypeStruct]
 

@@ -13,6 +13,8 @@ import numpy as np
 from jax.sharding import Mesh
 from rich.console import Console
 
+from jdml.compiler.planning.memory_errors import StepTooLargeError
+from jdml.compiler.planning.mesh import get_fixed_sizes
 from jdml.custom_step import checks, messages
 from jdml.custom_step.arguments import (
     FlatStep,
@@ -37,8 +39,6 @@ from jdml.sharding.paths import leaves_with_paths
 from jdml.train.running.settings import MonitorSettings, default_console
 from jdml.train.saving.worker_states import find_worker_state
 from jdml.train.step.assembly import WORKERS
-from jdml.trainer.planning.memory_errors import StepTooLargeError
-from jdml.trainer.planning.mesh import get_fixed_sizes
 
 _MANY_PLANS = 5
 """The number of plans at which a message points out the recompilations."""

@@ -20,6 +20,9 @@ from jax.extend.core import ClosedJaxpr
 from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
+from jdml.compiler.passes import apply_forward_rewrites
+from jdml.compiler.planned_step import get_compile_context, get_compiler_options
+from jdml.compiler.planning.attention import MIN_LENGTH
 from jdml.custom_step.gradient_call import (
     FlatFunction,
     TracedLoss,
@@ -31,7 +34,8 @@ from jdml.custom_step.optimizer_matrices import distribute_optimizer
 from jdml.custom_step.options import CALLER
 from jdml.custom_step.sharded_gradient import ShardedGradient
 from jdml.custom_step.tasks import list_updated_leaves
-from jdml.custom_step.workers import WorkerMapping, find_per_example_draws, with_independent_draws
+from jdml.custom_step.worker_draws import find_per_example_draws, with_independent_draws
+from jdml.custom_step.workers import WorkerMapping
 from jdml.plan.step_plan import Decision, FusedAttention, MemoryPolicy
 from jdml.rewrite.attention.report import AttentionReport
 from jdml.sharding.auto.step import ActivationPass
@@ -43,9 +47,6 @@ from jdml.tracing.interpret import evaluate
 from jdml.tracing.walk import get_shape
 from jdml.train.step.assembly import WORKERS, get_step_axes
 from jdml.train.step.compiler_options import CompilerOptions
-from jdml.trainer.compilation.planned_step import get_compile_context, get_compiler_options
-from jdml.trainer.compilation.rewrites import apply_forward_rewrites
-from jdml.trainer.planning.attention import MIN_LENGTH
 
 
 @dataclasses.dataclass(frozen=True, eq=False)

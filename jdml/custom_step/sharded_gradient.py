@@ -25,6 +25,8 @@ from jdml.communicate import Wire
 from jdml.communicate.exchange import exchange_used
 from jdml.communicate.uncompressed import is_selected
 from jdml.communicate.wire import OneMessage
+from jdml.compiler.passes import apply_forward_rewrites, apply_memory_rewrites
+from jdml.compiler.task import PureLoss
 from jdml.custom_step.gradient_call import TracedLoss
 from jdml.custom_step.options import JitOptions
 from jdml.custom_step.specs import get_batch_spec
@@ -43,8 +45,6 @@ from jdml.sharding.partial_gradients.passes import (
 from jdml.train.state import WorkerRegion
 from jdml.train.step.assembly import WORKERS, get_step_axes
 from jdml.train.step.loss.exact_accumulation import run_split_gradients
-from jdml.trainer.compilation.rewrites import apply_forward_rewrites, apply_memory_rewrites
-from jdml.trainer.task.loss import PureLoss
 
 GradientsAndOutputs = tuple[Arrays, Arrays]
 

@@ -16,6 +16,8 @@ from jdml._internals.tracing import is_outside_of_traces
 from jdml._typing import PyTree
 from jdml.communicate.codecs import Codec
 from jdml.communicate.uncompressed import PathSelector
+from jdml.compiler.options import MeshSizes, get_dtype_name
+from jdml.compiler.report import Report
 from jdml.custom_step import checks, messages
 from jdml.custom_step.arguments import flatten_call
 from jdml.custom_step.consensus import WorkerConsensus
@@ -32,8 +34,6 @@ from jdml.sharding.host_batches import HostBatch
 from jdml.sharding.jit_arguments import check_donated, is_deleted
 from jdml.train.saving.checkpointer import Checkpointer, Restored
 from jdml.train.saving.worker_states import follow_worker_state, register_worker_state
-from jdml.trainer.explain import Report
-from jdml.trainer.options import MeshSizes, get_dtype_name
 
 
 def jit(

@@ -8,11 +8,11 @@ import jax
 import jax.numpy as jnp
 from jax.sharding import PartitionSpec as P
 
+from jdml.compiler.passes import apply_precision
+from jdml.compiler.task import LossTask, PureLoss
 from jdml.custom_step.analysis import LossSite, StepAnalysis
 from jdml.custom_step.gradient_call import TracedLoss
 from jdml.custom_step.options import JitOptions
-from jdml.trainer.task.loss import PureLoss, apply_precision
-from jdml.trainer.task.loss_task import LossTask
 
 Arrays = list[Any]
 

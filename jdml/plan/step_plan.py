@@ -1,7 +1,7 @@
 """An immutable record of all decisions about how a training step is executed.
 
-``jdml.trainer.planning`` fills in a ``StepPlan`` from the user's options and from automatic
-searches, and ``jdml.trainer.compilation`` builds the step from it.
+``jdml.compiler.planning`` fills in a ``StepPlan`` from the user's options and from automatic
+searches, and ``jdml.compiler.passes`` applies it.
 """
 
 import dataclasses

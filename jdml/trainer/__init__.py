@@ -7,16 +7,16 @@ Create a :class:`Trainer` from a model, a loss, an optimizer and a batch, and ca
 # Reading order:
 # - trainer, options, arguments: the class and its validated arguments;
 # - task: the user's model, loss and optimizer, as pure functions and shapes;
-# - planning: chooses a StepPlan for the task; plan_messages and explain describe it;
+# - planning: gets a StepPlan from jdml.compiler; plan_messages and explain describe it;
 # - compilation: builds the training step from the task and its plan;
 # - state: owns the weights and the optimizer state;
 # - fit, inference: training runs; evaluation and prediction;
 # - weights: initialization, export and loading;
 # - debug: verify and find_nan.
 
+from jdml.compiler.report import Report
 from jdml.trainer.debug.nans import NanReport
 from jdml.trainer.debug.verification import Verification
-from jdml.trainer.explain import Report
 from jdml.trainer.trainer import Trainer
 from jdml.trainer.weights.loading.model import load
 

@@ -3,11 +3,10 @@
 The constructor's keyword options are validated separately, in :mod:`.options`.
 """
 
-import difflib
 import itertools
 import os
 import re
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -26,15 +25,6 @@ _SET_BY_FIT = {
     "model_state": "leave it out",
 }
 """Options of ``jdml.train.run`` that ``fit`` sets itself, each with advice for the user."""
-
-
-def check_keywords(name: str, keywords: Iterable[str], known: Collection[str]) -> None:
-    """Raises ``TypeError`` for an unknown keyword argument, suggesting the closest known one."""
-    for keyword in (x for x in keywords if x not in known):
-        suggestion = "".join(
-            f"; did you mean {x}?" for x in difflib.get_close_matches(keyword, known, 1)
-        )
-        raise TypeError(f"{name}() got an unexpected keyword argument {keyword!r}{suggestion}")
 
 
 def warn_of_tied_weights(

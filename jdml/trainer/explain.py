@@ -4,28 +4,21 @@ The report lists the decisions in the step's plan (mesh, rewrites, memory policy
 between workers, and the sharding of each weight.
 """
 
-import dataclasses
 from pathlib import Path
 
 import jax
-from jax.sharding import Mesh
-from rich.console import Group, RenderableType
-from rich.text import Text
 
 from jdml._checks import abridged
-from jdml.runtime.printable import for_print
+from jdml.compiler.report import Report, describe_compiler_options
 from jdml.runtime.wording import format_bytes
-from jdml.sharding import Explanation, explain_specs, overlap_options
+from jdml.sharding import explain_specs
 from jdml.sharding.constrain import remove_spec_axes
-from jdml.sharding.describe import as_text
 from jdml.train import RunResult
 from jdml.train.monitor.log_rows import summarize
 from jdml.train.monitor.report import plot_runs
 from jdml.train.running.result import get_lazy_rows
 from jdml.train.step.assembly import WORKERS
-from jdml.train.step.compiler_options import CompilerOptions
 from jdml.train.step.worker_traffic import measure_worker_traffic
-from jdml.trainer.compilation.planned_step import get_compile_context
 from jdml.trainer.compilation.step import BuiltStep
 from jdml.trainer.plan_messages import describe_layout, describe_step
 from jdml.trainer.planning.one_message import describe_one_message
@@ -33,27 +26,6 @@ from jdml.trainer.state.lineage import best_record
 
 _MAX_PLOTTED_METRICS = 4
 """The maximum number of metrics that get a panel below the loss."""
-
-
-@dataclasses.dataclass(frozen=True, repr=False)
-class Report:
-    """The result of ``explain`` of a Trainer or of a :func:`jdml.jit` step; ``print`` it.
-
-    Attributes:
-      lines: One sentence for each choice.
-      weights: The table of the weights' specs, which can also ``draw`` itself.
-    """
-
-    lines: tuple[str, ...]
-    weights: Explanation
-
-    def __rich__(self) -> RenderableType:
-        return Group(*map(Text, self.lines), Text(), self.weights)
-
-    def __str__(self) -> str:
-        return for_print("\n".join((*self.lines, "", as_text(self.weights))))
-
-    __repr__ = __str__
 
 
 def explain(planned: BuiltStep) -> Report:
@@ -100,15 +72,6 @@ def _describe_worker_traffic(planned: BuiltStep) -> list[str]:
                 "metrics, gathered samples and exact gradients"
             )
     return lines
-
-
-def describe_compiler_options(options: CompilerOptions, mesh: Mesh) -> list[str]:
-    """Lists the XLA options for overlapping collectives, and all options that XLA rejected."""
-    with get_compile_context(mesh):
-        passed, overlap = options.passed, overlap_options(mesh)
-    values = ", ".join(f"{name}={passed[name]}" for name in overlap if name in passed)
-    line = f"the compiler's options for overlapping collectives: {values or 'none'}"
-    return [*([line] if overlap else []), *options.dropped.values()]
 
 
 def plot_losses(result: RunResult, folder: Path) -> None:

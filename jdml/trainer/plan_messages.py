@@ -1,23 +1,26 @@
-"""Formats the decisions in a ``StepPlan`` as log messages.
+"""Selects the log messages for the Trainer's plan, and adds those on its workers.
 
 The Trainer logs them as planning proceeds: the layout in its constructor, then the rewrites and the
-memory policy before the first step. ``Trainer.explain`` shows all of them. Each decision carries
-ready-made sentences in its ``effects``, which this module selects and orders.
+memory policy before the first step. ``Trainer.explain`` shows all of them.
 """
 
 import jax
 from jax.sharding import Mesh
 
 from jdml._typing import PyTree
+from jdml.compiler.messages import (
+    describe_attention,
+    describe_memory,
+    describe_mesh,
+)
+from jdml.compiler.unrolled_layers import describe_unrolled_layers
 from jdml.plan.chips.device_memory import MemoryBudget
-from jdml.plan.step_plan import NO_REMAT, Decision, StepPlan
+from jdml.plan.step_plan import StepPlan
 from jdml.sharding.host_arrays import format_array_type
 from jdml.sharding.paths import leaves_with_paths
 from jdml.train.step.assembly import WORKERS
 from jdml.trainer.compilation.step import BuiltStep
-from jdml.trainer.planning.mesh import format_mesh
 from jdml.trainer.task.task import Task
-from jdml.trainer.unrolled_layers import describe_unrolled_layers
 
 
 def describe_layout(built: BuiltStep) -> list[str]:
@@ -30,13 +33,6 @@ def describe_layout(built: BuiltStep) -> list[str]:
     if plan.stages.value is None:  # A pipeline stacks the layers itself.
         lines += describe_unrolled_layers(task.jaxpr, mesh, is_loss=True)
     return lines
-
-
-def describe_mesh(decision: Decision[Mesh]) -> str:
-    """Describes a mesh, with the reason for choosing it."""
-    mesh = decision.value
-    line = f"mesh {format_mesh(mesh)}" if mesh.size > 1 else format_mesh(mesh)
-    return f"{line}: {decision.reason}" if decision.reason else line
 
 
 def describe_rounds(task: Task) -> list[str]:
@@ -61,14 +57,6 @@ def _describe_workers(task: Task, mesh: Mesh) -> str:
     return (
         f"{line}; each has a loss on its part of the batch, because {task.per_worker_reason.value}"
     )
-
-
-def describe_rewrites(plan: StepPlan) -> list[str]:
-    """Returns the messages on sequence sharding and fused attention."""
-    # The report lists the fused sites first; omit the others.
-    fused = describe_attention(plan)[: len(plan.attention.value.report.replaced)]
-    hint = "" if plan.sequence.value else "; fuse_attention=False turns this off"
-    return [*plan.attention.effects, *plan.sequence.effects, *(line + hint for line in fused)]
 
 
 def describe_memory_search(plan: StepPlan, budget: MemoryBudget | None) -> list[str]:
@@ -98,26 +86,8 @@ def describe_step(plan: StepPlan) -> list[str]:
     ]
 
 
-def describe_memory(plan: StepPlan) -> list[str]:
-    """Describes chunking, rematerialization, the step's memory use, and gradient accumulation."""
-    if plan.memory is None:
-        return ["the memory is not checked, and jdml recomputes nothing"]
-    remat, needed = plan.remat.value, plan.remat.reason
-    if remat == NO_REMAT:
-        recomputed = f"{needed}, without recomputation"
-    else:
-        recomputed = f"{remat.describe(plan.memory.num_blocks)}, and {needed}"
-    return [*plan.pieces.effects, recomputed, *plan.accumulate.effects]
-
-
 def format_shapes(batch: PyTree) -> str:
     """Formats the shapes of a batch, as in ``x: float32[8, 4], y: int32[8]``."""
     if not isinstance(batch, jax.ShapeDtypeStruct):
         return ", ".join(f"{path}: {format_array_type(x)}" for path, x in leaves_with_paths(batch))
     return format_array_type(batch)
-
-
-def describe_attention(plan: StepPlan) -> list[str]:
-    """Returns one message per attention site, starting with those that are fused."""
-    user_micro_batches = plan.accumulate.value if plan.accumulate.chosen_by == "user" else 1
-    return plan.attention.value.report.lines(plan.mesh.value.size * user_micro_batches)

@@ -16,9 +16,11 @@ import optax
 from jax.sharding import Mesh
 from rich.console import Console
 
-from jdml._checks import abridged, check_choice, check_int, check_number
+from jdml._checks import abridged, check_choice, check_int, check_keywords, check_number
 from jdml._typing import PyTree
 from jdml.communicate.codecs import Codec
+from jdml.compiler.options import MeshSizes, get_dtype_name
+from jdml.compiler.report import Report
 from jdml.partition.pipeline import Schedule
 from jdml.plan.traced.case import Remat
 from jdml.rewrite.precision import Precision
@@ -48,13 +50,13 @@ from jdml.trainer.compilation.persistent_cache import use_default_cache
 from jdml.trainer.debug.nans import NanReport, find_nan
 from jdml.trainer.debug.verification import Verification
 from jdml.trainer.debug.verify import verify
-from jdml.trainer.explain import Report, explain, plot_losses
+from jdml.trainer.explain import explain, plot_losses
 from jdml.trainer.fit import stopped
 from jdml.trainer.fit.epochs import compute_run_length
 from jdml.trainer.fit.fit_run import FitRun
 from jdml.trainer.fit.input_scales import warn_about_input_scales
 from jdml.trainer.fit.request import FitRequest
-from jdml.trainer.options import MeshSizes, OptimizerPaths, TrainerOptions, get_dtype_name
+from jdml.trainer.options import OptimizerPaths, TrainerOptions
 from jdml.trainer.plan_messages import describe_layout
 from jdml.trainer.planning.batch_shapes import supports_batch_size
 from jdml.trainer.planning.one_message import describe_one_message
@@ -236,7 +238,7 @@ class Trainer:
         constrain_activations: bool = True,
         **unknown: Never,
     ) -> None:
-        arguments.check_keywords("Trainer", unknown, TrainerOptions.__dataclass_fields__)
+        check_keywords("Trainer", unknown, TrainerOptions.__dataclass_fields__)
         options = TrainerOptions(
             key=key,
             frozen=frozen,

@@ -10,6 +10,7 @@ from jax.sharding import PartitionSpec as P
 
 from benchmarks.maxtext.roofline import kernels
 from benchmarks.memory import ragged
+from jdml.compiler.planning.mesh import mesh_to_layout
 from jdml.models.experts.batched import blocks_of
 from jdml.models.experts.dropless import SLACK
 from jdml.models.experts.placed import sizes_of
@@ -17,7 +18,6 @@ from jdml.models.transformer.experts import Experts
 from jdml.plan import Layout
 from jdml.sharding import collectives, launches, presets, specs, use_rules
 from jdml.sharding.programs.flops import program_flops
-from jdml.trainer.planning.mesh import mesh_to_layout
 from tests.gpu.programs import SMALL, compile_quickly, decoder_step, gpu_mesh, placed
 
 BATCH, SEQ = 4, 2048  # of one GPU

@@ -18,7 +18,7 @@ X, WEIGHTS = np.ones((16, 4), np.float32), [np.eye(4, dtype=np.float32) + i for 
 
 @pytest.fixture
 def console(monkeypatch):
-    monkeypatch.setattr("jdml.trainer.unrolled_layers._MANY_MATMULS_ON_CPUS", 30)  # ten layers
+    monkeypatch.setattr("jdml.compiler.unrolled_layers._MANY_MATMULS_ON_CPUS", 30)  # ten layers
     output, compile_step = io.StringIO(), jax.stages.Lowered.compile
 
     def compile_after_advice(*args, **kwargs):

@@ -15,11 +15,11 @@ import pytest
 from flax import nnx
 
 import jdml
+from jdml.compiler.planning import memory_plan
 from jdml.train import NotFiniteError
 from jdml.train.monitor.metrics_log import read_metrics
 from jdml.train.running import save_clock
 from jdml.trainer.compilation import persistent_cache
-from jdml.trainer.planning import memory_plan
 from tests.support.compiling import compiling_lightly
 from tests.support.one_weight import make, rows, saved_steps, weight
 
@@ -145,7 +145,7 @@ def test_a_plan_holds_while_program_and_devices_are_the_same(tmp_path, monkeypat
 RESTARTED = """
 import json, sys, jax, jdml, numpy as np, optax
 from jdml.trainer.compilation import persistent_cache
-from jdml.trainer.planning import memory_plan
+from jdml.compiler.planning import memory_plan
 
 events, search = [], memory_plan.choose_memory
 memory_plan.choose_memory = lambda *x: events.append("search") or search(*x)

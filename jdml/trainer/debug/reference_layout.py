@@ -17,6 +17,8 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from jdml import plan
 from jdml._typing import PyTree
+from jdml.compiler.planning.costs import TaskCosts
+from jdml.compiler.planning.mesh import build_mesh, format_mesh, mesh_to_layout
 from jdml.rewrite import remat_options
 from jdml.rewrite.calls import with_rewritten_jaxpr
 from jdml.runtime.messages import all_gather
@@ -37,8 +39,6 @@ from jdml.tracing.walk import rewrite_jaxpr, walk_equations
 from jdml.train.step.assembly import get_batch_axes
 from jdml.train.step.offload import HOST
 from jdml.trainer.compilation.step import BuiltStep
-from jdml.trainer.planning.costs import TaskCosts
-from jdml.trainer.planning.mesh import build_mesh, format_mesh, mesh_to_layout
 from jdml.trainer.task.task import Task
 
 

@@ -28,6 +28,7 @@ import optax
 
 from jdml._typing import PyTree
 from jdml.aggregate import mean_gradients
+from jdml.compiler.planning.fsdp_exchange import exact_request
 from jdml.plan.step_plan import Decision
 from jdml.rewrite import fuse_attention, in_pieces, remat_blocks
 from jdml.runtime.wording import format_bytes
@@ -72,7 +73,6 @@ from jdml.trainer.debug.verification import (
     find_undecided,
     relative_errors,
 )
-from jdml.trainer.planning.codec import exact_request
 from jdml.trainer.state.held import HeldTrainState, copy_with_sharding
 from jdml.trainer.state.trainer_state import TrainerState
 from jdml.trainer.task.loss_call import LossExtras

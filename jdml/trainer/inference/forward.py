@@ -15,6 +15,7 @@ import jax
 from jax.sharding import PartitionSpec
 
 from jdml._typing import PyTree
+from jdml.compiler.passes import apply_forward_rewrites
 from jdml.partition.accumulation.loops import run_split_loss
 from jdml.partition.accumulation.search import trace_and_split
 from jdml.plan.chips.device_memory import MemoryBudget
@@ -30,7 +31,6 @@ from jdml.sharding.explicit import is_explicit_mesh_set, with_auto_axes
 from jdml.train.evaluate import BatchProgram
 from jdml.train.held_out import HeldOutBatch
 from jdml.train.step.offload import HOST
-from jdml.trainer.compilation.rewrites import apply_forward_rewrites
 from jdml.trainer.inference.streams import ModelFunction, RandomStreams, call_with_streams
 from jdml.trainer.planning.planner import StepPlanner
 from jdml.trainer.task.loss import Weights

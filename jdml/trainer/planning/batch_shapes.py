@@ -10,6 +10,10 @@ import dataclasses
 from collections.abc import Callable
 
 from jdml._typing import PyTree
+from jdml.compiler.messages import describe_memory
+from jdml.compiler.planning.costs import TaskCosts
+from jdml.compiler.planning.memory_plan import build_within_budget
+from jdml.compiler.planning.mesh import plan_to_layout
 from jdml.plan.chips.device_memory import MemoryBudget
 from jdml.plan.step_plan import MemoryPolicy, StepPlan
 from jdml.runtime.warn import warn_once_per_job
@@ -18,12 +22,9 @@ from jdml.sharding.divisibility import count_shards
 from jdml.sharding.samples import num_elements, split_batch_shapes
 from jdml.train.step.assembly import get_batch_axes
 from jdml.train.step.loss.worker_loss import InexactMicroBatchesError
-from jdml.trainer.compilation.step import BuiltStep, build_step
+from jdml.trainer.compilation.step import BuiltStep, build_step, keep_if_exact
 from jdml.trainer.options import TrainerOptions
-from jdml.trainer.plan_messages import describe_memory, format_shapes
-from jdml.trainer.planning.costs import TaskCosts
-from jdml.trainer.planning.memory_plan import build_within_budget, keep_if_exact
-from jdml.trainer.planning.mesh import plan_to_layout
+from jdml.trainer.plan_messages import format_shapes
 from jdml.trainer.task.task import Task
 
 

@@ -1,61 +1,25 @@
-"""Chooses the collectives with which FSDP gathers weights and reduces gradients.
-
-By default XLA inserts them. With ``Trainer(fsdp_codec=...)``, jdml inserts its own collectives,
-which compress their values (to int8, for example), and the planned mesh and specs favor FSDP.
-Between CPU processes, jdml's collectives are also used without compression, since they are faster.
-"""
+"""Validates ``Trainer(fsdp_codec=...)`` against the plan, and reports which weights it sends."""
 
 import dataclasses
 
-import jax
-import numpy as np
-from jax.sharding import Mesh
-
 from jdml._checks import abridged
-from jdml._typing import PyTree
 from jdml.communicate.fsdp import fsdp_request
+from jdml.compiler.planning.fsdp_exchange import (
+    MIN_SIZE,
+    choose_exact_exchange,
+    has_user_codec,
+)
+from jdml.compiler.planning.mesh import format_mesh
 from jdml.plan.step_plan import Decision, StepPlan
 from jdml.runtime.warn import warn_once_per_job
 from jdml.runtime.wording import without_defaults
-from jdml.sharding import infer_specs
 from jdml.sharding.divisibility import entry_to_axes
 from jdml.sharding.explicit import get_array_spec
 from jdml.sharding.paths import leaves_with_paths
-from jdml.sharding.platforms import platform
-from jdml.sharding.quantized.marks import QuantizationRequest, mark_p
-from jdml.tracing.walk import walk_equations
+from jdml.sharding.quantized.marks import QuantizationRequest
 from jdml.train.step.assembly import WORKERS
 from jdml.trainer.compilation.step import BuiltStep, build_step
-from jdml.trainer.planning.mesh import build_mesh, format_mesh
-from jdml.trainer.task.loss_task import LossTask
 from jdml.trainer.task.task import Task
-
-MIN_SIZE = 2**12
-"""With a codec, FSDP shards weights that have at least this many elements.
-
-The threshold is low because the exact all-reduce of a replicated weight's gradient sends up to four
-times the bytes of a gather and a reduction in int8.
-"""
-
-
-def mesh_for_codec(task: LossTask, planned: Decision[Mesh]) -> Decision[Mesh]:
-    """Moves devices from ``data`` to ``fsdp`` if there is a codec; ``data`` still spans slices."""
-    if task.options.fsdp_codec is None or task.has_workers:
-        return planned
-    mesh = planned.value
-    devices = sorted(mesh.devices.flat, key=lambda device: device.id)
-    slices = {getattr(x, "slice_index", 0) for x in devices if x.platform == "tpu"}
-    num_slices = max(len(slices), 1)
-    if mesh.shape[WORKERS] <= num_slices:
-        return planned
-    mesh = build_mesh({**mesh.shape, WORKERS: num_slices, "fsdp": -1}, devices)
-    return Decision(mesh, "jdml", "FSDP in place of data parallelism, for fsdp_codec")
-
-
-def specs_for_codec(task: LossTask, mesh: Mesh) -> PyTree:
-    """Infers specs that also shard small weights."""
-    keywords = task.loss_keywords
-    return infer_specs(task.loss, task.params, task.batch, mesh, min_size=MIN_SIZE, **keywords)
 
 
 def choose_exchange(task: Task, plan: StepPlan) -> Decision[QuantizationRequest | None]:
@@ -66,8 +30,11 @@ def choose_exchange(task: Task, plan: StepPlan) -> Decision[QuantizationRequest 
     """
     mesh, codec = plan.mesh.value, task.options.fsdp_codec
     if codec is None:
-        return _choose_exact_exchange(task, plan)
-    if _has_user_codec(task):
+        exact = choose_exact_exchange(task, mesh)
+        if exact.value is not None and _find_sharded_weights(task, plan):
+            return exact
+        return Decision(None, "jdml")
+    if has_user_codec(task):
         raise ValueError(
             "Trainer: the rules or the loss have a codec already; leave out fsdp_codec=."
         )
@@ -108,39 +75,6 @@ def with_codec_report(built: BuiltStep) -> BuiltStep:
     ]:
         line += f"; sharded but exact, as no matmul gathers them: {abridged(exact, 4)}"
     return built.with_explanations(fsdp_exchange=dataclasses.replace(exchange, effects=(line,)))
-
-
-def exact_request() -> QuantizationRequest:
-    """Returns a request for jdml's FSDP collectives without compression."""
-    return dataclasses.replace(fsdp_request("fsdp", None, None), is_optional=True)
-
-
-def _choose_exact_exchange(task: Task, plan: StepPlan) -> Decision[QuantizationRequest | None]:
-    """Chooses jdml's uncompressed collectives if FSDP spans CPU processes, and otherwise XLA's.
-
-    XLA sums a gradient with an all-reduce, which sends twice the bytes of jdml's all-to-all.
-    """
-    mesh, by_compiler = plan.mesh.value, Decision(None, "jdml")
-    if platform(mesh) != "cpu" or "fsdp" not in mesh.shape or mesh.shape.get("stage", 1) > 1:
-        return by_compiler
-    processes = np.vectorize(lambda device: device.process_index)(mesh.devices)
-    # FSDP spans processes only if the process index varies along its axis.
-    if not np.ptp(processes, axis=mesh.axis_names.index("fsdp")).any():
-        return by_compiler
-    # A private step sums its gradients itself, and the collectives would sum float64 in float32.
-    if task.options.privacy is not None or jax.config.values["jax_enable_x64"]:
-        return by_compiler
-    if _has_user_codec(task) or not _find_sharded_weights(task, plan):
-        return by_compiler
-    line = "FSDP spans CPU processes, so it sums gradients by an all-to-all, not by an all-reduce"
-    return Decision(exact_request(), "jdml", effects=(line,))
-
-
-def _has_user_codec(task: Task) -> bool:
-    """Checks whether the user has called ``compress_fsdp`` or ``quantize_fsdp``."""
-    rules = task.options.rules
-    is_marked = any(equation.primitive is mark_p for equation in walk_equations(task.jaxpr))
-    return is_marked or (rules is not None and rules.fsdp_codec is not None)
 
 
 def _find_sharded_weights(task: Task, plan: StepPlan) -> list[int]:

@@ -11,6 +11,7 @@ from collections.abc import Sequence
 import jax
 from jax.sharding import Mesh
 
+from jdml.compiler.planning.mesh import format_mesh
 from jdml.partition.pipeline.activation_codec import check_codec
 from jdml.plan.step_plan import Decision, StepPlan
 from jdml.rewrite import LayerPipeline, pipeline_layers
@@ -20,7 +21,6 @@ from jdml.sharding.divisibility import entry_to_axes
 from jdml.sharding.paths import leaves_with_specs
 from jdml.sharding.samples import split_batch_shapes
 from jdml.trainer.compilation.step import BuiltStep
-from jdml.trainer.planning.mesh import format_mesh
 from jdml.trainer.task.task import Task
 
 _PIPELINE_OPTIONS = ("micro_batches", "schedule", "stage_codec", "ends_codec")

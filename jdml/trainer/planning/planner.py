@@ -15,18 +15,19 @@ import numpy as np
 from jax.sharding import Mesh
 
 from jdml._typing import PyTree
+from jdml.compiler.messages import describe_rewrites
+from jdml.compiler.planning.memory import compute_available_budget
+from jdml.compiler.planning.memory_plan import build_within_budget
+from jdml.compiler.planning.mesh import plan_to_layout
 from jdml.plan.chips.device_memory import MemoryBudget
 from jdml.plan.step_plan import Decision
 from jdml.runtime.garbage import collecting_rarely
 from jdml.train.saving.record import Json
-from jdml.trainer.compilation.step import BuiltStep
-from jdml.trainer.plan_messages import describe_memory_search, describe_rewrites
+from jdml.trainer.compilation.step import BuiltStep, build_from_saved_plan
+from jdml.trainer.plan_messages import describe_memory_search
 from jdml.trainer.planning import codec, saved_plan
 from jdml.trainer.planning.batch_shapes import plan_step_for_shapes
 from jdml.trainer.planning.layout import choose_layout
-from jdml.trainer.planning.memory import compute_available_budget
-from jdml.trainer.planning.memory_plan import build_from_saved_plan, build_within_budget
-from jdml.trainer.planning.mesh import plan_to_layout
 from jdml.trainer.planning.one_message import describe_one_message
 from jdml.trainer.task.task import Task
 

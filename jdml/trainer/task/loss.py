@@ -14,8 +14,7 @@ from flax import nnx
 
 from jdml._checks import abridged
 from jdml._typing import PyTree
-from jdml.rewrite.calls import Function
-from jdml.rewrite.precision import Precision, mixed_precision
+from jdml.compiler.task import PureLoss
 from jdml.runtime.warn import warn_once_per_job
 from jdml.sharding.paths import leaves_with_paths
 from jdml.tracing.trace_cache import CachedTrace
@@ -24,9 +23,6 @@ from jdml.train.step.loss.step_number import STEP
 from jdml.trainer.task.effects import get_updated_arrays, with_new_arrays
 from jdml.trainer.task.loss_call import LossCall, LossExtras, allow_missing_rules
 from jdml.trainer.task.moving_average import MovingAverage
-
-PureLoss = Callable[[PyTree, PyTree, PyTree, jax.Array], tuple[jax.Array, tuple[Any, PyTree]]]
-"""``(params, model_state, batch, key) -> (loss, (metrics, model_state))``, as for ``make_step``."""
 
 Weights = tuple[PyTree, PyTree]
 """``(params, model_state)`` on the mesh, with the frozen parameters and without a worker dim."""
@@ -209,11 +205,6 @@ class ModelLoss:
             return x if is_stored else jnp.asarray(x, stored.dtype)
 
         return jax.tree.map(cast, state, self._shapes)
-
-
-def apply_precision(function: Function, precision: Precision | None) -> Function:
-    """Applies mixed precision to a function of the parameters, unless ``precision`` is None."""
-    return function if precision is None else mixed_precision(function, precision)
 
 
 def _is_random_stream(x: Any) -> bool:

@@ -23,6 +23,7 @@ from jdml._behavior import TrainerBehavior
 from jdml._checks import abridged
 from jdml._internals.errors import is_of_unbound_axis
 from jdml._typing import PyTree
+from jdml.compiler.passes import apply_precision
 from jdml.partition.pipeline import Pipeline
 from jdml.runtime.warn import warn_once_per_job
 from jdml.sharding.paths import leaves_with_paths
@@ -35,7 +36,7 @@ from jdml.trainer.arguments import check_weights, warn_of_tied_weights
 from jdml.trainer.options import TrainerOptions
 from jdml.trainer.task.batches import BatchReader
 from jdml.trainer.task.effects import LossEffects, TracedConstantError, find_effects
-from jdml.trainer.task.loss import ModelLoss, apply_precision
+from jdml.trainer.task.loss import ModelLoss
 from jdml.trainer.task.loss_call import LossCall
 from jdml.trainer.task.masks import MaskChoice, choose_paths
 from jdml.trainer.task.model_structure import ModelStructure

@@ -19,6 +19,7 @@ from jax.sharding import AbstractMesh, AxisType
 from jdml._behavior import TrainerBehavior
 from jdml._typing import PyTree
 from jdml.aggregate.description import PlacedMethod, find_methods
+from jdml.compiler.task import LossTask
 from jdml.partition.pipeline import Pipeline
 from jdml.train.saving.record import Json
 from jdml.train.state import WorkerRegion
@@ -26,9 +27,9 @@ from jdml.train.step.assembly import WORKERS
 from jdml.train.step.frozen import filter_trainable
 from jdml.train.step.loss.fp8_scales import get_fp8_scales
 from jdml.train.step.offload import HOST
+from jdml.trainer.options import TrainerOptions
 from jdml.trainer.task.effects import LossEffects
 from jdml.trainer.task.loss import ModelLoss
-from jdml.trainer.task.loss_task import LossTask
 from jdml.trainer.task.masks import MaskChoice
 from jdml.trainer.task.moving_average import MovingAverage
 from jdml.trainer.task.per_worker_loss import PerWorkerLossReason
@@ -65,6 +66,7 @@ class Task(LossTask):
       is_for_example: False if the task is for a batch whose shapes differ from the example batch.
     """
 
+    options: TrainerOptions
     model_loss: ModelLoss
     initial_state: PyTree
     effects: LossEffects

@@ -39,8 +39,8 @@ def head(table, x):
 )
 def test_a_step_fits_and_is_that_of_one_device(create, optimizer, options, monkeypatch):
     # One program is compiled, instead of up to three.
-    monkeypatch.setattr("jdml.trainer.planning.chunking.CHUNK_COUNTS", (16,))
-    monkeypatch.setattr("jdml.trainer.planning.memory._TRUSTED_SHARE", 1)
+    monkeypatch.setattr("jdml.compiler.planning.chunking.CHUNK_COUNTS", (16,))
+    monkeypatch.setattr("jdml.compiler.planning.memory._TRUSTED_SHARE", 1)
     model, memory = create(), 1.6e6
     weights = jax.device_get(model.create())
     if "layers" in weights:

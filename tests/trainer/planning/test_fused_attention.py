@@ -11,7 +11,7 @@ from rich.console import Console
 
 import jdml
 from jdml.aggregate import mean_gradients
-from jdml.trainer.planning import attention
+from jdml.compiler.planning import attention
 from tests.support.random_weights import normal
 from tests.support.sharded import verify_split
 

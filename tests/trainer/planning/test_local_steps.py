@@ -13,10 +13,10 @@ from rich.console import Console
 from jdml.aggregate import average_params, consensus_admm, gossip, mean_gradients
 from jdml.communicate.frequency import post_local
 from jdml.communicate.topology import ring
+from jdml.compiler.planning import layout
 from jdml.sharding import collectives
 from jdml.train import Privacy
 from jdml.train.running.settings import HookResult
-from jdml.trainer.planning import layout
 from jdml.trainer.task.sync_reason import SyncReason
 from tests.trainer.programs import (
     EQUINOX,

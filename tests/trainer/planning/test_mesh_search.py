@@ -7,6 +7,8 @@ import jax.numpy as jnp
 import optax
 
 import jdml
+from jdml.compiler.planning import layout as layout_module
+from jdml.compiler.planning.costs import TaskCosts
 from jdml.plan import Layout, LossCase
 from jdml.plan.search.mesh import MeshPreference, PredictedMeshes, search_mesh
 from jdml.plan.traced import analysis as loss_analysis
@@ -14,8 +16,6 @@ from jdml.plan.traced import costs as costs_module
 from jdml.plan.traced.costs import TIME_TOLERANCE
 from jdml.plan.traced.mesh_costs import TracedMeshCosts
 from jdml.sharding.auto import weight_sharding
-from jdml.trainer.planning import layout as layout_module
-from jdml.trainer.planning.costs import TaskCosts
 from tests.support.planned_mlp import floats, layer
 
 

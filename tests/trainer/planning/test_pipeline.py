@@ -179,7 +179,7 @@ def test_layers_that_differ_in_their_window_form_even_stages(remat, monkeypatch)
         return jnp.mean(x**2)
 
     if remat == "full":  # the two kinds of attention are then fused, in different ways
-        monkeypatch.setattr("jdml.trainer.planning.attention.MIN_LENGTH", 0)
+        monkeypatch.setattr("jdml.compiler.planning.attention.MIN_LENGTH", 0)
     random = np.random.default_rng(0)
     layers = list(map(list, random.normal(size=(8, 3, 8, 8)) / 8))
     batch = {"x": random.normal(size=(4, 16, 8)), "positions": np.tile(np.arange(16), (4, 1))}
@@ -202,7 +202,7 @@ def test_layers_stay_layers_when_fused_attention_computes_their_mask_once(monkey
             x += jax.nn.softmax(jnp.where(visible, query @ key.mT, -1e30)) @ value
         return jnp.mean(x**2)
 
-    monkeypatch.setattr("jdml.trainer.planning.attention.MIN_LENGTH", 0)
+    monkeypatch.setattr("jdml.compiler.planning.attention.MIN_LENGTH", 0)
     random = np.random.default_rng(0)
     layers = list(map(list, np.float32(random.normal(size=(2, 3, 8, 8)) / 8)))
     batch = np.float32(random.normal(size=(2, 16, 8))), random.integers(4, size=(2, 16))

@@ -115,7 +115,7 @@ def test_a_custom_step_shards_its_state_over_fsdp_and_seq(small_weights_sharded)
 
 @pytest.mark.slow
 def test_fsdps_codec_sends_weights_that_seq_shards_too(monkeypatch):
-    monkeypatch.setattr("jdml.trainer.planning.codec.MIN_SIZE", 64)
+    monkeypatch.setattr("jdml.compiler.planning.fsdp_exchange.MIN_SIZE", 64)
     model, loss_fn, tokens = decoder(sequences.called, rows=8, length=64)
     trainer = make(model, loss_fn, tokens, {"fsdp": 2, "seq": 4}, fsdp_codec=codecs.int8())
     trainer.step(tokens)

@@ -95,7 +95,7 @@ def test_a_plan_from_an_estimate_does_not_hold(tmp_path, monkeypatch):
         return jdml.Trainer(W, loss_fn, SGD, X, mesh={"data": 1}, memory=1e5, accumulate=1)
 
     with monkeypatch.context() as patch:  # as in jdml 0.5
-        patch.setattr("jdml.trainer.planning.memory.find_unestimated_operation", lambda task: "")
+        patch.setattr("jdml.compiler.planning.memory.find_unestimated_operation", lambda task: "")
         patch.setattr("jdml.trainer.planning.saved_plan.FORMAT", "jdml.plan.1")
         trainer().save(tmp_path)
     with pytest.raises(ValueError, match=r"a step on .* needs [\d.]+ MB on a device"):

@@ -11,10 +11,10 @@ from rich.console import Console
 import jdml
 from jdml import plan
 from jdml.aggregate import mean_gradients
+from jdml.compiler.planning.precision import describe_dtype_costs
 from jdml.rewrite import mixed_precision
 from jdml.tracing.primitives import OpKind, get_op_kind
 from jdml.tracing.walk import walk_equations
-from jdml.trainer.task.precision import describe_dtype_costs
 from tests.support.sharded import verify_split
 from tests.trainer.drawn import FRAMEWORKS, SGD, batch_at, mean
 

@@ -195,7 +195,7 @@ def test_a_line_says_what_stays_dense():
 
 
 def test_fsdp_codec_gathers_the_experts_of_a_device(monkeypatch):
-    monkeypatch.setattr("jdml.trainer.planning.codec.MIN_SIZE", 2048)
+    monkeypatch.setattr("jdml.compiler.planning.fsdp_exchange.MIN_SIZE", 2048)
     options = {"mesh": {"fsdp": 2, "expert": 4}, "fsdp_codec": int8()}
     # int8 rounds weights and gradients to 1/254 of a block's range. The router stays exact.
     trainer = stepped(make_loss(route=ROUTERS["unbalanced"]), tolerance=0.1, **options)

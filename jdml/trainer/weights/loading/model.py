@@ -14,6 +14,7 @@ from rich.console import Console
 from jdml import sharding
 from jdml._checks import refuse
 from jdml._typing import PyTree
+from jdml.compiler.planning.mesh import resolve_mesh
 from jdml.plan.chips.device_memory import get_memory_budget
 from jdml.runtime.hosts import initialize
 from jdml.sharding.auto.weight_sharding import FSDP_AXES
@@ -23,7 +24,6 @@ from jdml.sharding.rules import axes_to_entry
 from jdml.train.privacy.guarantee import inherit_guarantee
 from jdml.train.running.settings import MonitorSettings, default_console
 from jdml.train.saving.reading import retry_if_removed
-from jdml.trainer.planning.mesh import resolve_mesh
 from jdml.trainer.weights.initial import InitialWeights
 from jdml.trainer.weights.loading.loader import LoadOptions, WeightLoader
 from jdml.trainer.weights.loading.opening import SourceLocation

@@ -11,6 +11,7 @@ import jax
 from jax.sharding import Mesh
 
 from jdml._typing import PyTree
+from jdml.compiler.task import LossTask
 from jdml.plan.step_plan import Decision, get_decision_source
 from jdml.rewrite.attention.fuse import explain_traced_attention, fuse_attention
 from jdml.rewrite.attention.report import REMAT_ADVICE, Site
@@ -23,7 +24,6 @@ from jdml.sharding.kernel_exchange import is_sequence_sharded
 from jdml.sharding.mesh import SEQ
 from jdml.sharding.platforms import first_device
 from jdml.train.step.assembly import get_batch_axes
-from jdml.trainer.task.loss_task import LossTask
 
 _OTHER_AXES = "give these devices to 'fsdp' or 'model'"
 

@@ -10,12 +10,12 @@ from typing import Any
 
 from jax.sharding import Mesh
 
+from jdml.compiler.planning.sequence import raise_sequence_error
+from jdml.compiler.task import LossTask, LossTaskT
 from jdml.plan.step_plan import Decision, FusedAttention
 from jdml.rewrite.attention.fuse import explain_traced_attention, replace_cudnn_calls
 from jdml.rewrite.attention.report import AttentionReport, FusionObstacle
 from jdml.sharding.platforms import first_device
-from jdml.trainer.planning.sequence import raise_sequence_error
-from jdml.trainer.task.loss_task import LossTask, LossTaskT
 
 MIN_LENGTH = 512
 """The shortest sequence that is fused on devices without an attention kernel.

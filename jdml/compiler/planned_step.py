@@ -11,13 +11,13 @@ from typing import Any, Self, TypeVar
 import jax
 from jax.sharding import Mesh
 
+from jdml.compiler.options import PlanOptions
+from jdml.compiler.task import LossTask
 from jdml.partition.accumulation.split import CutReport
 from jdml.plan.step_plan import NO_REMAT, RematLevel, StepPlan
 from jdml.rewrite import remat_options
 from jdml.sharding import WITHOUT_GPUS, compiling_without_gpus, overlap_options
 from jdml.sharding.platforms import platform
-from jdml.trainer.options import TrainerOptions
-from jdml.trainer.task.loss_task import LossTask
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
@@ -67,7 +67,7 @@ def get_compile_context(mesh: Mesh) -> contextlib.AbstractContextManager[None]:
     return compiling_without_gpus() if _has_absent_gpus(mesh) else contextlib.nullcontext()
 
 
-def get_compiler_options(options: TrainerOptions, mesh: Mesh, remat: RematLevel) -> dict[str, Any]:
+def get_compiler_options(options: PlanOptions, mesh: Mesh, remat: RematLevel) -> dict[str, Any]:
     """Returns the XLA options for overlap and remat, overridden by the user's options."""
     for_absent_gpus = WITHOUT_GPUS if _has_absent_gpus(mesh) else {}
     for_remat = remat_options(mesh) if remat != NO_REMAT else {}

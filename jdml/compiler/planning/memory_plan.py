@@ -9,36 +9,14 @@ import dataclasses
 import functools
 from collections.abc import Callable
 
+from jdml.compiler.planned_step import PlannedStep, PlannedStepT
+from jdml.compiler.planning import attention
+from jdml.compiler.planning.costs import TaskCosts
+from jdml.compiler.planning.memory import MemoryChoice, choose_memory
 from jdml.plan.chips.device_memory import MemoryBudget
 from jdml.plan.layout import Layout
-from jdml.plan.step_plan import MemoryPolicy, StepPlan
+from jdml.plan.step_plan import MemoryPolicy
 from jdml.runtime.wording import format_bytes
-from jdml.train.step.loss.worker_loss import InexactMicroBatchesError
-from jdml.trainer.compilation.planned_step import PlannedStep, PlannedStepT
-from jdml.trainer.compilation.step import BuiltStep, build_step
-from jdml.trainer.planning import attention
-from jdml.trainer.planning.costs import TaskCosts
-from jdml.trainer.planning.memory import MemoryChoice, choose_memory
-
-
-def keep_if_exact(built: BuiltStep) -> BuiltStep | None:
-    """Returns the step, or None if its automatic micro-batches would change the result.
-
-    Tracing the step performs this check, and the step's first call reuses the trace.
-    """
-    try:
-        if built.plan.has_chosen_micro_batches:
-            built.lower()
-    except InexactMicroBatchesError:
-        return None
-    return built
-
-
-def build_from_saved_plan(baseline: BuiltStep, saved: StepPlan) -> BuiltStep | None:
-    """Builds the step for a checkpoint's plan; returns None if its micro-batches are inexact."""
-    if saved.policy == baseline.plan.policy:
-        return dataclasses.replace(baseline, plan=saved)
-    return keep_if_exact(build_step(baseline.task, saved))
 
 
 def build_within_budget(

@@ -11,11 +11,11 @@ from collections.abc import Sequence
 from typing import Any
 
 from jdml._checks import abridged
+from jdml.compiler.task import LossTaskT
 from jdml.rewrite import group_ragged_dots
 from jdml.rewrite.ragged.group import find_ragged_dots
 from jdml.rewrite.ragged.local_routing import GlobalRouting, route_locally
 from jdml.runtime.wording import format_bytes
-from jdml.trainer.task.loss_task import LossTaskT
 
 _INSIDE_CUSTOM_PIPELINE = (
     "it is inside your own pipeline; apply jdml.rewrite.group_ragged_dots to its block"

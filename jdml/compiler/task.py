@@ -8,19 +8,21 @@ import abc
 import dataclasses
 import functools
 import weakref
-from collections.abc import Hashable, MutableMapping
+from collections.abc import Callable, Hashable, MutableMapping
 from typing import Any, Self, TypeVar
 
 import jax
 from jax.extend.core import ClosedJaxpr
 
 from jdml._typing import PyTree
+from jdml.compiler.options import PlanOptions
 from jdml.sharding.samples import batch_size_gcd
 from jdml.tracing.primitives import get_named_axes
 from jdml.tracing.walk import walk_equations
 from jdml.train.step.assembly import WORKERS
-from jdml.trainer.options import TrainerOptions
-from jdml.trainer.task.loss import PureLoss
+
+PureLoss = Callable[[PyTree, PyTree, PyTree, jax.Array], tuple[jax.Array, tuple[Any, PyTree]]]
+"""``(params, model_state, batch, key) -> (loss, (metrics, model_state))``, as for ``make_step``."""
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True, eq=False)
@@ -45,7 +47,7 @@ class LossTask(abc.ABC):
     trained: PyTree
     has_workers: bool
     scales_loss: bool
-    options: TrainerOptions
+    options: PlanOptions
     whole_batch: bool = True
     notes: tuple[str, ...] = ()
     # A cache of jaxprs, keyed by loss and then by batch shapes. Copies from ``replace`` share it.

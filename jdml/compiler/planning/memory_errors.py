@@ -8,6 +8,8 @@ import dataclasses
 import math
 from collections.abc import Sequence
 
+from jdml.compiler.planning.costs import TaskCosts
+from jdml.compiler.task import LossTask
 from jdml.plan.chips.device_memory import MemoryBudget
 from jdml.plan.layout import Layout
 from jdml.plan.planner import make_plan, suggest_remedies
@@ -16,8 +18,6 @@ from jdml.plan.step_plan import NO_REMAT, MemoryPolicy
 from jdml.plan.traced.costs import TracedCostModel
 from jdml.plan.traced.memory_costs import TracedMemoryCosts
 from jdml.runtime.wording import format_bytes
-from jdml.trainer.planning.costs import TaskCosts
-from jdml.trainer.task.loss_task import LossTask
 
 
 class StepTooLargeError(ValueError):

@@ -6,16 +6,15 @@ order. Evaluation and prediction get the rewrites that also matter without a bac
 
 from jax.sharding import Mesh
 
+from jdml.compiler.task import LossTask, PureLoss
 from jdml.plan.step_plan import NO_REMAT, FusedAttention, StepPlan
 from jdml.rewrite import fuse_attention, group_ragged_dots, in_pieces, remat_blocks
 from jdml.rewrite.attention.fuse import replace_cudnn_calls
 from jdml.rewrite.calls import Function
-from jdml.rewrite.precision import Precision
+from jdml.rewrite.precision import Precision, mixed_precision
 from jdml.rewrite.ragged.recompute import recompute_experts
 from jdml.sharding.auto.experts import EXPERT
 from jdml.sharding.platforms import first_device
-from jdml.trainer.task.loss import PureLoss, apply_precision
-from jdml.trainer.task.loss_task import LossTask
 
 
 def apply_plan_rewrites(task: LossTask, plan: StepPlan) -> PureLoss:
@@ -53,3 +52,8 @@ def apply_forward_rewrites(
     if attention.min_length is not None:
         function = fuse_attention(function, min_length=attention.min_length, device=device)
     return replace_cudnn_calls(function, True) if attention.has_query_blocks else function
+
+
+def apply_precision(function: Function, precision: Precision | None) -> Function:
+    """Applies mixed precision to a function of the parameters, unless ``precision`` is None."""
+    return function if precision is None else mixed_precision(function, precision)

@@ -8,8 +8,8 @@ and micro-batches do not save enough memory.
 import functools
 from collections.abc import Iterator
 
+from jdml.compiler.task import LossTask
 from jdml.rewrite.chunking.transform import ChunkingSite, chunk_and_report
-from jdml.trainer.task.loss_task import LossTask
 
 CHUNK_COUNTS = (4, 16, 64, 256)
 """The numbers of chunks to try for the largest array. Each costs one trace of the loss."""

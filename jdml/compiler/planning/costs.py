@@ -10,13 +10,13 @@ import functools
 from collections.abc import Iterator, Sequence
 from typing import Any
 
+from jdml.compiler.planning.chunking import ChunkChoices
+from jdml.compiler.task import LossTask
 from jdml.plan.chips.topology import topology_of
 from jdml.plan.layout import Layout
 from jdml.plan.traced.case import LossCase, Remat
 from jdml.plan.traced.costs import TracedCostModel
 from jdml.rewrite import in_pieces
-from jdml.trainer.planning.chunking import ChunkChoices
-from jdml.trainer.task.loss_task import LossTask
 
 
 class TaskCosts:

@@ -15,6 +15,11 @@ from typing import Any, Literal, NamedTuple
 import jax
 
 from jdml._typing import PyTree
+from jdml.compiler.options import PlanOptions
+from jdml.compiler.planned_step import PlannedStep
+from jdml.compiler.planning.costs import TaskCosts
+from jdml.compiler.planning.memory_errors import make_step_too_large_error
+from jdml.compiler.task import LossTask
 from jdml.plan.chips.device_memory import MemoryBudget, count_other_array_bytes
 from jdml.plan.compiler.program import measure_memory
 from jdml.plan.layout import Layout
@@ -26,11 +31,6 @@ from jdml.plan.traced.unknown_memory import find_unknown_operation
 from jdml.runtime.wording import format_bytes
 from jdml.sharding.host_arrays import spans_all_processes
 from jdml.train.step.frozen import filter_trainable
-from jdml.trainer.compilation.planned_step import PlannedStep
-from jdml.trainer.options import TrainerOptions
-from jdml.trainer.planning.costs import TaskCosts
-from jdml.trainer.planning.memory_errors import make_step_too_large_error
-from jdml.trainer.task.loss_task import LossTask
 
 _NEGLIGIBLE_SHARE = 0.01
 """Other arrays are not counted if they take less than this share of a device's memory."""
@@ -51,7 +51,7 @@ _BASIS_BY_VERDICT: dict[str, Literal["estimate", "compiler", "too large"]] = {
 
 
 def compute_available_budget(
-    options: TrainerOptions,
+    options: PlanOptions,
     devices: Sequence[Any],
     step_arrays: PyTree,
     log: Callable[[str], None] | None = None,

@@ -15,6 +15,9 @@ import jax
 from jax.sharding import Mesh
 
 from jdml._checks import is_int, refuse
+from jdml.compiler.planning.costs import TaskCosts
+from jdml.compiler.planning.experts import list_expert_sizes
+from jdml.compiler.planning.memory_errors import make_no_mesh_error
 from jdml.partition.pipeline import gpipe, zero_bubble
 from jdml.plan.chips.device_memory import MemoryBudget
 from jdml.plan.layout import AXES as _ALL_AXES
@@ -25,9 +28,6 @@ from jdml.plan.traced.costs import TIME_TOLERANCE
 from jdml.plan.traced.mesh_costs import TracedMeshCosts
 from jdml.runtime.wording import format_bytes
 from jdml.sharding import make_mesh
-from jdml.trainer.planning.costs import TaskCosts
-from jdml.trainer.planning.experts import list_expert_sizes
-from jdml.trainer.planning.memory_errors import make_no_mesh_error
 
 AXES = ("data", "fsdp", "model")
 """The axes that a mesh built from sizes always has, even with size 1."""

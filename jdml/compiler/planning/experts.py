@@ -2,11 +2,11 @@
 
 from collections.abc import Mapping
 
+from jdml.compiler.planning.costs import TaskCosts
 from jdml.plan.layout import Layout, split_off_experts
 from jdml.runtime.wording import format_bytes
 from jdml.sharding.auto.experts import EXPERT, check_expert_axis
 from jdml.sharding.programs.gpus import GPUS_PER_NODE
-from jdml.trainer.planning.costs import TaskCosts
 
 _MIN_SAVING = 3
 """The axis is recommended only if it divides a step's bytes by at least this factor."""

@@ -7,11 +7,11 @@ import jax
 
 from jdml import plan
 from jdml._checks import abridged
+from jdml.compiler.task import LossTask
 from jdml.rewrite.precision import Float32Reason, plan_precision
 from jdml.runtime.warn import warn_once_per_job
 from jdml.tracing.primitives import OpKind, get_op_kind
 from jdml.tracing.walk import get_dtype, source_line, walk_equations
-from jdml.trainer.task.loss_task import LossTask
 
 _MIN_REPORTED_SHARE = 0.25
 """A costly dtype is reported if it accounts for at least this fraction of the matmul FLOPs."""

@@ -1,0 +1,138 @@
+"""The user's options for planning, which ``TrainerOptions`` and ``JitOptions`` extend."""
+
+import abc
+import dataclasses
+import math
+from collections.abc import Mapping, Sequence
+from typing import Any, Literal, get_args
+
+import jax
+import jax.numpy as jnp
+from jax.sharding import Mesh
+
+from jdml._checks import check_choice, check_int, check_number
+from jdml._typing import PyTree
+from jdml.communicate.codecs import Codec
+from jdml.plan.chips.device_memory import MemoryBudget, get_memory_budget
+from jdml.plan.traced.case import Remat
+from jdml.rewrite.precision import Precision
+from jdml.runtime.messages import all_gather
+from jdml.sharding import Rules
+from jdml.sharding.host_batches import HostBatch
+from jdml.sharding.programs.overlap import ASYNCHRONOUS_ON_GPU, ASYNCHRONOUS_ON_TPU
+from jdml.train import Privacy
+from jdml.train.step.compiler_options import check_compiler_options
+from jdml.train.step.config import ZeroStage
+from jdml.train.step.frozen import FrozenSelector
+
+MeshSizes = Mapping[str, int | Literal["auto"]]
+
+
+_DEFAULT_COMPILER_OPTIONS = (*ASYNCHRONOUS_ON_TPU, *ASYNCHRONOUS_ON_GPU, "xla_disable_hlo_passes")
+"""The XLA options that ``overlap_options`` and ``remat_options`` may set, on any platform."""
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True, eq=False)
+class PlanOptions(abc.ABC):
+    """The options that the planner reads. See ``jdml.Trainer`` for the meaning of each field.
+
+    The fields with a default are those that users of ``jdml.jit`` cannot set.
+
+    Raises:
+      ValueError: an option is invalid, or two options are incompatible.
+    """
+
+    # Training
+    frozen: FrozenSelector | None = None
+    precision: Precision | None
+    privacy: Privacy | None = None
+    loss_per_part: bool = False
+    # The batch
+    sample_dims: PyTree
+    host_batch: HostBatch
+    # Mesh and sharding
+    mesh: MeshSizes | Mesh | None
+    devices: Sequence[Any] | None
+    specs: PyTree = None
+    rules: Rules | None
+    zero: ZeroStage = 0
+    constrain_activations: bool = True
+    # Memory
+    memory: float | None
+    remat: Remat
+    accumulate: int | Literal["auto"]
+    fuse_attention: bool
+    # Communication
+    fsdp_codec: Codec | None = None
+    compiler_options: dict[str, Any] | None
+
+    def __post_init__(self) -> None:
+        check_choice(self.caller, "remat", self.remat, get_args(Remat))
+        check_choice(self.caller, "fuse_attention", self.fuse_attention, (True, False))
+        if self.accumulate != "auto":
+            hint = "it counts the micro-batches, or is 'auto'"
+            check_int(self.caller, "accumulate", self.accumulate, hint=hint)
+        if self.limits_memory:
+            hint = "it is the bytes of one device, such as 16e9"
+            check_number(self.caller, "memory", self.memory, least=1e4, optional=True, hint=hint)
+        elif self.plans_mesh or self.remat in ("dots", "full"):
+            raise ValueError(
+                f"{self.caller}: memory=inf turns off the planning of the mesh and of "
+                "recomputation. Give all sizes of mesh= and no remat='full' or 'dots', or a finite "
+                "memory=."
+            )
+        _check_compiler_options(self.caller, self.compiler_options)
+
+    @property
+    @abc.abstractmethod
+    def caller(self) -> str:
+        """The name that prefixes errors and warnings."""
+
+    @property
+    @abc.abstractmethod
+    def allows_inexact_accumulation(self) -> bool:
+        """Whether a given ``accumulate`` averages the micro-batches if no exact split exists."""
+
+    @property
+    def limits_memory(self) -> bool:
+        """Whether memory use is estimated or measured; ``memory=math.inf`` turns that off."""
+        return self.memory != math.inf
+
+    @property
+    def plans_mesh(self) -> bool:
+        """Whether the planner has to choose the size of at least one mesh axis."""
+        sizes = self.mesh.values() if isinstance(self.mesh, Mapping) else ()
+        return self.mesh is None or "auto" in sizes
+
+    @property
+    def has_attached_devices(self) -> bool:
+        """Whether the devices can run programs, unlike the compile-only ``gpu_devices``."""
+        given = self.mesh.devices.flat if isinstance(self.mesh, Mesh) else self.devices or ()
+        return set(given) <= set(jax.devices())
+
+    def budget(self, devices: Sequence[Any]) -> MemoryBudget:
+        """Returns the memory budget per device. Every process must call this.
+
+        If the processes passed different values of ``memory=``, the smallest applies to all.
+        """
+        spans_processes = len({device.process_index for device in devices}) > 1
+        memories = all_gather(self.memory, "reading memory=") if spans_processes else [self.memory]
+        smallest = min((x for x in memories if x is not None), default=None)
+        return get_memory_budget(devices) if smallest is None else MemoryBudget(smallest, smallest)
+
+
+def get_dtype_name(given: Any) -> Any:
+    """Converts a dtype such as ``jnp.bfloat16`` to its name; returns other values unchanged."""
+    return jnp.dtype(given).name if isinstance(given, type | jnp.dtype) else given
+
+
+def _check_compiler_options(caller: str, given: Any) -> None:
+    check_compiler_options(caller, given)
+    # An option that is None never reaches the compiler, which therefore cannot report a typo in its
+    # name.
+    for name, value in (given or {}).items():
+        if value is None and name not in _DEFAULT_COMPILER_OPTIONS:
+            raise ValueError(
+                f"{caller}: compiler_options= has None for {name!r}, which jdml never sets. "
+                f"None removes one of {', '.join(_DEFAULT_COMPILER_OPTIONS)}."
+            )

@@ -1,0 +1,1 @@
+"""Chooses a ``StepPlan`` for a ``LossTask``: first its ``layout``, then its ``memory_plan``."""

@@ -1,0 +1,43 @@
+"""The report that ``explain`` returns, for a Trainer and for a step of ``jdml.jit``."""
+
+import dataclasses
+
+from jax.sharding import Mesh
+from rich.console import Group, RenderableType
+from rich.text import Text
+
+from jdml.compiler.planned_step import get_compile_context
+from jdml.runtime.printable import for_print
+from jdml.sharding import Explanation, overlap_options
+from jdml.sharding.describe import as_text
+from jdml.train.step.compiler_options import CompilerOptions
+
+
+@dataclasses.dataclass(frozen=True, repr=False)
+class Report:
+    """The result of ``explain`` of a Trainer or of a :func:`jdml.jit` step; ``print`` it.
+
+    Attributes:
+      lines: One sentence for each choice.
+      weights: The table of the weights' specs, which can also ``draw`` itself.
+    """
+
+    lines: tuple[str, ...]
+    weights: Explanation
+
+    def __rich__(self) -> RenderableType:
+        return Group(*map(Text, self.lines), Text(), self.weights)
+
+    def __str__(self) -> str:
+        return for_print("\n".join((*self.lines, "", as_text(self.weights))))
+
+    __repr__ = __str__
+
+
+def describe_compiler_options(options: CompilerOptions, mesh: Mesh) -> list[str]:
+    """Lists the XLA options for overlapping collectives, and all options that XLA rejected."""
+    with get_compile_context(mesh):
+        passed, overlap = options.passed, overlap_options(mesh)
+    values = ", ".join(f"{name}={passed[name]}" for name in overlap if name in passed)
+    line = f"the compiler's options for overlapping collectives: {values or 'none'}"
+    return [*([line] if overlap else []), *options.dropped.values()]
