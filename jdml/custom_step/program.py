@@ -34,7 +34,7 @@ from jdml.custom_step.optimizer_matrices import distribute_optimizer
 from jdml.custom_step.options import CALLER
 from jdml.custom_step.sharded_gradient import ShardedGradient
 from jdml.custom_step.tasks import list_updated_leaves
-from jdml.custom_step.worker_draws import find_per_example_draws, with_independent_draws
+from jdml.custom_step.worker_draws import with_independent_draws
 from jdml.custom_step.workers import WorkerMapping
 from jdml.plan.step_plan import Decision, FusedAttention, MemoryPolicy
 from jdml.rewrite.attention.report import AttentionReport
@@ -201,18 +201,18 @@ class CustomProgram:
             jaxpr = analysis.step.trace(
                 leaves, self.mesh if self.signature.sets_mesh else None
             ).jaxpr
+        self._check_same_trace(jaxpr)
+        if workers:
+            jaxpr = with_independent_draws(jaxpr, analysis)
         planned = self._match_losses(jaxpr)
         jaxpr = replace_gradient_calls(jaxpr, lambda x: None if x in planned else x.differentiate)
-        if workers:
-            jaxpr = with_independent_draws(jaxpr, find_per_example_draws(analysis, in_loss=False))
         jaxpr, distributed = distribute_optimizer(jaxpr, self.signature.layout, self.mesh)
         traced = trace_call(functools.partial(self._evaluate_on_mesh, jaxpr), leaves)
         jaxpr = replace_gradient_calls(traced.jaxpr, (planned | distributed).get)
         results = traced.rebuild(evaluate(jaxpr, traced.inputs))
         return {j: results[j] for j in self.signature.result_shardings}
 
-    def _match_losses(self, jaxpr: ClosedJaxpr) -> dict[TracedLoss, FlatFunction]:
-        """Returns the replacement for each loss in a new trace that has a plan."""
+    def _check_same_trace(self, jaxpr: ClosedJaxpr) -> None:
 
         def describe(jaxpr: ClosedJaxpr) -> list[Any]:
             operands = [call.invars for call in find_gradient_calls(jaxpr)]
@@ -224,15 +224,15 @@ class CustomProgram:
                 "Python code depend only on its arguments, and pass settings that change as "
                 "static ones."
             )
+
+    def _match_losses(self, jaxpr: ClosedJaxpr) -> dict[TracedLoss, FlatFunction]:
+        """Returns the replacement for each loss in a new trace that has a plan."""
         by_site = {x.task.site: x for x in self.gradients}
         planned: dict[TracedLoss, FlatFunction] = {}
         for call, site in zip(find_gradient_calls(jaxpr), self._analysis.calls, strict=True):
-            loss = rewritten = call.params["loss"]
-            if self.signature.workers:
-                shapes = find_per_example_draws(self._analysis, in_loss=True)
-                rewritten = TracedLoss(with_independent_draws(loss.jaxpr, shapes), loss.num_params)
+            loss = call.params["loss"]
             if site is not None:
-                planned[loss] = functools.partial(by_site[site], rewritten)
+                planned[loss] = functools.partial(by_site[site], loss)
         return planned
 
     def _evaluate_on_mesh(self, jaxpr: ClosedJaxpr, leaves: list[Any]) -> list[Any]:

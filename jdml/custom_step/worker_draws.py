@@ -1,5 +1,6 @@
 """Gives each worker its own per-example random numbers, although all store the same keys."""
 
+import dataclasses
 from collections.abc import Collection
 from typing import Any
 
@@ -9,6 +10,7 @@ from jax.extend.core import ClosedJaxpr, JaxprEqn
 
 from jdml.aggregate.description import METHOD_SCOPE
 from jdml.custom_step.analysis import StepAnalysis
+from jdml.custom_step.gradient_call import gradient_p
 from jdml.tracing.interpret import trace_replacement
 from jdml.tracing.primitives import OpKind, get_op_kind, get_primitive_name
 from jdml.tracing.walk import get_shape, rewrite_jaxpr
@@ -30,7 +32,7 @@ def find_per_example_draws(analysis: StepAnalysis, in_loss: bool) -> set[tuple[i
     return shapes if in_loss else shapes - {analysis.leaves[i].shape for i in analysis.weights}
 
 
-def with_independent_draws(jaxpr: ClosedJaxpr, shapes: Collection[tuple[int, ...]]) -> ClosedJaxpr:
+def _fold_in_worker(jaxpr: ClosedJaxpr, shapes: Collection[tuple[int, ...]]) -> ClosedJaxpr:
     """Folds the worker's index into the keys of the draws with these shapes.
 
     The workers then use different dropout masks and noise, although they store the same keys.
@@ -54,3 +56,18 @@ def with_independent_draws(jaxpr: ClosedJaxpr, shapes: Collection[tuple[int, ...
         return trace_replacement(draw, equation)
 
     return rewrite_jaxpr(jaxpr, replace, skip=is_skipped)
+
+
+def with_independent_draws(jaxpr: ClosedJaxpr, analysis: StepAnalysis) -> ClosedJaxpr:
+    """Gives each worker its own per-example draws, in a step and in its losses."""
+    in_losses = find_per_example_draws(analysis, in_loss=True)
+
+    def rewrite_loss(equation: JaxprEqn) -> list[JaxprEqn]:
+        if equation.primitive is not gradient_p:
+            return [equation]
+        loss = equation.params["loss"]
+        loss = dataclasses.replace(loss, jaxpr=_fold_in_worker(loss.jaxpr, in_losses))
+        return [equation.replace(params={"loss": loss})]
+
+    jaxpr = rewrite_jaxpr(jaxpr, rewrite_loss)
+    return _fold_in_worker(jaxpr, find_per_example_draws(analysis, in_loss=False))
