@@ -101,7 +101,11 @@ def backup_workers(
                 f"({num_workers},), one time for each worker on axis {axis!r}."
             )
         order = jnp.argsort(times, stable=True)
-        rank = jnp.zeros(num_workers, jnp.int32).at[order].set(jnp.arange(num_workers))
+        rank = (
+            jnp.zeros(num_workers, jnp.int32)
+            .at[order]
+            .set(jnp.arange(num_workers, dtype=jnp.int32))
+        )
         early = (rank < num_workers - num_backups) & jnp.isfinite(times)
         num_early = jnp.sum(early)
         is_early = early[jax.lax.axis_index(axis)]

@@ -34,6 +34,7 @@ from jdml.aggregate.transformation import transformation, updates_to
 from jdml.communicate import Wire, exchange_mean, init_exchange
 from jdml.communicate.branch import choose, choose_update, first_branch, needs_two_conditionals
 from jdml.communicate.collectives.all_reduce import Axis, check_exchange
+from jdml.communicate.collectives.checks import check_dtypes
 from jdml.communicate.compression import Compression
 from jdml.communicate.exchange import has_masks
 from jdml.communicate.frequency import check_every
@@ -161,6 +162,8 @@ def consensus_admm(
     may_start_from_z = from_consensus or rho is None
 
     def init(params: PyTree) -> ConsensusADMMState:
+        if any(map(jnp.iscomplexobj, jax.tree.leaves(params))):
+            check_dtypes("consensus_admm", params)  # The residuals' norms assume real numbers.
         metrics = dict.fromkeys(METRICS, jnp.zeros((), jnp.float32))
         metrics["admm_rho"] = jnp.asarray(rho or 0, jnp.float32)
         return ConsensusADMMState(

@@ -13,6 +13,7 @@ from jdml.aggregate.look_ahead import look_ahead
 from jdml.aggregate.transformation import if_due, transformation
 from jdml.communicate import Wire, exchange_mean, init_exchange, note_new_params
 from jdml.communicate.branch import first_branch
+from jdml.communicate.buckets import widen
 from jdml.communicate.collectives.all_reduce import Axis, check_exchange
 from jdml.communicate.compression import Compression
 from jdml.communicate.frequency import check_every
@@ -123,9 +124,7 @@ def elastic_average(
         new_params = optax.apply_updates(params, updates)
 
         def exchange() -> tuple[PyTree, PyTree, PyTree, PyTree]:
-            offsets = jax.tree.map(
-                lambda x, c: x.astype(jnp.float32) - c.astype(jnp.float32), position, state.center
-            )
+            offsets = jax.tree.map(lambda x, c: widen(x) - widen(c), position, state.center)
             mean, residual = exchange_mean(offsets, state.residual, axis, codec, topology, wire)
             new_updates = jax.tree.map(
                 lambda u, d: (u - alpha * d).astype(u.dtype), updates, offsets

@@ -73,7 +73,8 @@ def mean_gradients(
 
     Args:
       axis: The worker axis. ``update`` runs inside a ``shard_map`` in which it is manual.
-      codec: ``None`` for the exact mean; ``int8()``; ``error_feedback(int8())``.
+      codec: ``None`` for the exact mean; ``int8()``; ``error_feedback(int8())``. Codecs take real
+        gradients and compute in f32; the exact mean also keeps f64 and complex gradients.
       topology: See :func:`jdml.communicate.all_reduce_mean`, which also gives the bytes sent.
       uncompressed: The weights that get their exact mean despite the codec: a regular expression
         that is searched for in each path, such as ``"^layers/0/"``, a list of them, or a function

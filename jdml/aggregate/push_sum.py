@@ -11,6 +11,7 @@ from jdml.aggregate.description import MethodDescription, described
 from jdml.aggregate.gossip import GraphOf, check_graph, check_keeps_elements, graph_for, mix_shards
 from jdml.aggregate.transformation import transformation, updates_to
 from jdml.communicate import Wire, mark_varying, note_new_params
+from jdml.communicate.buckets import widen
 from jdml.communicate.codecs import Codec
 from jdml.communicate.collectives.all_reduce import Axis
 from jdml.communicate.topology import mix, one_peer_exponential
@@ -73,9 +74,7 @@ def push_sum(
     ) -> tuple[PyTree, PushSumState]:
         mixing_graph = graph_for("push_sum", graph, axis, doubly=False)
         # The parameters store z = x / w, so the formula's x + u is w z + u.
-        numerator = jax.tree.map(
-            lambda z, u: state.weight * z.astype(jnp.float32) + u, params, updates
-        )
+        numerator = jax.tree.map(lambda z, u: state.weight * widen(z) + u, params, updates)
         mixed = mix_shards(numerator, axis, mixing_graph, state.rounds, codec, wire)
         weight = mix(mark_varying(state.weight, axis), axis, mixing_graph, state.rounds)
         new_params = jax.tree.map(lambda x: x / weight, mixed)

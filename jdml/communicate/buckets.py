@@ -7,9 +7,11 @@ exchange each vector, and split the results back into leaves.
 
 import math
 from collections.abc import Callable, Hashable, Sequence
+from typing import Any
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 
 from jdml.communicate.codecs.base import Codec, fill_up
 from jdml.communicate.tiles import SUBLANES, filled_up, tile_width
@@ -21,12 +23,24 @@ BUCKET_ELEMENTS = 1 << 20
 """A leaf with at least this many elements is sent alone, because joining it would only copy it."""
 
 
+def sum_dtype(leaf: jax.Array) -> np.dtype[Any]:
+    """Returns the dtype for exact sums of a real leaf: f64 for f64, and otherwise f32."""
+    return np.dtype(np.float64 if jnp.result_type(leaf) == np.float64 else np.float32)
+
+
+def widen(leaf: jax.Array) -> jax.Array:
+    """Casts a real leaf to its :func:`sum_dtype`, which never rounds it."""
+    return leaf.astype(sum_dtype(leaf))
+
+
 def map_in_buckets(
     exchange: Callable[[int, jax.Array], tuple[jax.Array, ...]],
     leaves: Sequence[jax.Array],
     codec: Codec,
     bucket_elements: int = BUCKET_ELEMENTS,
     num_results: int = 1,
+    *,
+    keeps_float64: bool = False,
 ) -> tuple[list[jax.Array], ...]:
     """Joins leaves into 1-D f32 vectors, and applies a function to each vector.
 
@@ -38,18 +52,25 @@ def map_in_buckets(
         no block contains elements of two leaves.
       bucket_elements: Largest length of a bucket with more than one leaf.
       num_results: Number of vectors that ``exchange`` returns.
+      keeps_float64: Whether f64 leaves get f64 vectors and results, for an uncompressed exchange.
 
     Returns:
       One list of f32 leaves for each vector that ``exchange`` returns. Empty leaves stay empty.
     """
     # With a width, matrices are flattened in the memory order of TPUs if possible; see _flat.
     width = tile_width(codec) if platform() == "tpu" else None
-    outputs = [[jnp.zeros(x.shape, jnp.float32) for x in leaves] for _ in range(num_results)]
+
+    def dtype_of(leaf: jax.Array) -> np.dtype[Any]:
+        return sum_dtype(leaf) if keeps_float64 else np.dtype(np.float32)
+
+    outputs = [[jnp.zeros(x.shape, dtype_of(x)) for x in leaves] for _ in range(num_results)]
     # Only leaves that vary over the same mesh axes are joined. Otherwise JAX's types would no
     # longer show that a replicated leaf is replicated.
-    kinds, lengths = list(map(varying_axes, leaves)), [codec.padded_length(x.size) for x in leaves]
+    kinds = [(varying_axes(leaf), dtype_of(leaf)) for leaf in leaves]
+    lengths = [codec.padded_length(leaf.size) for leaf in leaves]
     for number, members in enumerate(group_into_buckets(kinds, lengths, bucket_elements)):
-        results = exchange(number, _join([leaves[i] for i in members], codec, width))
+        bucket = [leaves[i] for i in members]
+        results = exchange(number, _join(bucket, codec, width, dtype_of(bucket[0])))
         for out, vector in zip(outputs, results, strict=True):
             start = 0
             for i in members:
@@ -77,9 +98,11 @@ def group_into_buckets(
     return groups
 
 
-def _join(leaves: Sequence[jax.Array], codec: Codec, width: int | None) -> jax.Array:
-    """Concatenates flat f32 leaves, each padded for the codec."""
-    flat = [_flat(leaf.astype(jnp.float32), width) for leaf in leaves]
+def _join(
+    leaves: Sequence[jax.Array], codec: Codec, width: int | None, dtype: np.dtype[Any]
+) -> jax.Array:
+    """Concatenates flat leaves in ``dtype``, each padded for the codec."""
+    flat = [_flat(leaf.astype(dtype), width) for leaf in leaves]
     parts = [fill_up(x, codec.padded_length(x.size), codec.fill) for x in flat]
     if len(parts) == 1:
         return parts[0]
@@ -140,7 +163,7 @@ def _padded_row_count(shape: tuple[int, ...], width: int | None) -> int | None:
 def joined_mean(
     xs: Sequence[jax.Array], axis: str | tuple[str, ...], small: int = BUCKET_ELEMENTS
 ) -> list[jax.Array]:
-    """Exact means of f32 arrays over a mesh axis; concatenates arrays below ``small`` elements.
+    """Exact means of f32 or f64 arrays over an axis; concatenates those below ``small`` elements.
 
     If another mesh axis is automatic, arrays may be sharded over it, and concatenating them would
     need a gather. All arrays are then passed to one ``psum``, and XLA decides which of them share a
@@ -153,13 +176,13 @@ def joined_mean(
         for i, mean in zip(nonempty, jax.lax.pmean([xs[i] for i in nonempty], axis), strict=True):
             means[i] = mean
         return means
-    # Only arrays that vary over the same mesh axes are concatenated, to preserve their types.
-    joined: dict[frozenset[str], list[int]] = {}
+    # Only arrays of one dtype that vary over the same axes are joined, to preserve their types.
+    joined: dict[Hashable, list[int]] = {}
     for i, x in enumerate(xs):
         if x.size >= small:
             means[i] = jax.lax.pmean(x, axis)
         elif x.size:
-            joined.setdefault(varying_axes(x), []).append(i)
+            joined.setdefault((varying_axes(x), x.dtype), []).append(i)
     for members in joined.values():
         vector = jnp.concatenate([xs[i].reshape(-1) for i in members])
         vector = jax.lax.pmean(vector, axis)

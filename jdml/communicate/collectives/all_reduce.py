@@ -11,7 +11,7 @@ import jax.numpy as jnp
 
 from jdml._typing import PyTree
 from jdml.communicate import transport
-from jdml.communicate.buckets import BUCKET_ELEMENTS, joined_mean, map_in_buckets
+from jdml.communicate.buckets import BUCKET_ELEMENTS, joined_mean, map_in_buckets, widen
 from jdml.communicate.codecs.base import Codec, Payload, Reducer, sum_rows
 from jdml.communicate.codecs.block_codes import BlockCodes
 from jdml.communicate.collectives.checks import check_call, check_codec, check_names
@@ -58,9 +58,9 @@ def all_reduce_mean(
 ) -> PyTree:
     """Computes the mean of ``x`` over a mesh axis; for use inside ``shard_map``.
 
-    The result is bit-identical on all workers, and sums are f32. Without a codec and a topology
-    this is ``jax.lax.pmean``. Otherwise small leaves are concatenated, and ``topology`` selects the
-    algorithm:
+    The result is bit-identical on all workers. Sums are f32, except that f64 and complex leaves
+    keep their precision without a codec. Without a codec and a topology this is ``jax.lax.pmean``.
+    Otherwise small leaves are concatenated, and ``topology`` selects the algorithm:
 
     - ``"two_phase"``: an all-to-all of encoded chunks; each worker averages one chunk and sends the
       mean to all others.
@@ -94,7 +94,8 @@ def all_reduce_mean(
       True
 
     Args:
-      x: Array or pytree of float arrays of any shape, as each device holds them.
+      x: Array or pytree of float arrays of any shape, as each device holds them. Without a codec
+        they may be complex.
       axis: Name of the worker axis, or names of several, bound by the surrounding ``shard_map``.
       codec: ``None``, a codec, ``error_feedback(codec)``, or a reducer such as ``power_sgd(4)``,
         which has its own algorithm and does not support ``topology``.
@@ -113,11 +114,11 @@ def all_reduce_mean(
       residual for the next round)``.
 
     Raises:
-      ValueError: a leaf is not floating, the axis is not bound, or an argument is missing or
+      ValueError: a leaf has another dtype, the axis is not bound, or an argument is missing or
         unknown.
 
     Largest number of bytes that one of K workers sends for d elements, where c(n) is
-    ``codec.payload_bytes`` for n elements, rounded up to whole blocks (4 n without a codec):
+    ``codec.payload_bytes`` for n elements, rounded up to whole blocks (4 n for exact f32):
 
     - exact, two-phase and ring: ``2 (K-1) c(d/K)``; all-gather: ``(K-1) c(d)``;
     - tree: ``m c(d)`` with ``m = floor(log2 K)``, and ``(m + 1) c(d)`` if K is not a power of two;
@@ -152,19 +153,25 @@ def mean_carrying(
     """
     check_exchange("all_reduce_mean", axis, codec, topology)
     topology = topology or default_topology(codec)
-    num_workers = check_call("all_reduce_mean", x, axis, codec, key, residual)
+    num_workers = check_call(
+        "all_reduce_mean", x, axis, codec, key, residual, allows_complex=codec is None
+    )
     if isinstance(codec, Reducer):
         state = codec.init(x) if residual is None else residual
         return codec.mean_carrying(x, exact, state, axis, key)
     base_codec, feedback = split_feedback(codec)
     leaves, treedef = jax.tree.flatten(x)
     residuals = jax.tree.leaves(residual)
-    values = [a.astype(jnp.float32) for a in leaves]
+    is_exact = base_codec is None
+    if is_exact:
+        values = [widen(_as_real(leaf)) for leaf in leaves]
+    else:
+        values = [leaf.astype(jnp.float32) for leaf in leaves]
     if feedback:
         # Stored in the leaf's shape, the sum overwrites one of its terms.
         values = [stored_on_cpu(a + e) for a, e in zip(values, residuals, strict=True)]
     carried: list[jax.Array] = []  # receives the mean of ``exact``, if that is sent
-    if num_workers == 1 or (base_codec is None and topology == "two_phase"):
+    if num_workers == 1 or (is_exact and topology == "two_phase"):
         join_threshold = (
             bucket_elements if bucket_elements and transport.between_processes() else SMALL
         )
@@ -187,11 +194,24 @@ def mean_carrying(
             return (mean,) if error is None else (mean, error)
 
         limit = bucket_elements or BUCKET_ELEMENTS
-        results = map_in_buckets(exchange, values, encoder, limit, 2 if feedback else 1)
+        results = map_in_buckets(
+            exchange, values, encoder, limit, 2 if feedback else 1, keeps_float64=is_exact
+        )
         means, errors = results[0], results[-1]
-    means = [m.astype(leaf.dtype) for m, leaf in zip(means, leaves, strict=True)]
+    means = [_restore_dtype(mean, leaf) for mean, leaf in zip(means, leaves, strict=True)]
     new_residual = jax.tree.unflatten(treedef, errors) if feedback else ()
     return jax.tree.unflatten(treedef, means), new_residual, next(iter(carried), None)
+
+
+def _as_real(leaf: jax.Array) -> jax.Array:
+    """Stacks the two parts of a complex leaf, so that collectives get only real numbers."""
+    return jnp.stack([leaf.real, leaf.imag]) if jnp.iscomplexobj(leaf) else leaf
+
+
+def _restore_dtype(mean: jax.Array, leaf: jax.Array) -> jax.Array:
+    if jnp.iscomplexobj(leaf):
+        return jax.lax.complex(mean[0], mean[1])
+    return mean.astype(leaf.dtype)
 
 
 @dataclasses.dataclass(frozen=True)

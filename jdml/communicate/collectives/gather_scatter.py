@@ -15,6 +15,7 @@ import jax
 import jax.numpy as jnp
 
 from jdml._typing import PyTree
+from jdml.communicate.buckets import widen
 from jdml.communicate.codecs.base import Codec, Payload
 from jdml.communicate.collectives.payloads import (
     Axis,
@@ -147,8 +148,8 @@ def reduce_scatter_mean(
     """Averages ``x`` and gives chunk k of the mean to worker k; for use inside ``shard_map``.
 
     ``y_k = (1/K) sum_j C(x_j)[k]``, where the worker's own contribution is not compressed; sums are
-    f32. This is the push of a sharded parameter server. An :func:`all_gather` of ``y`` completes a
-    two-phase all-reduce.
+    f32, or f64 for f64 leaves without a codec. This is the push of a sharded parameter server. An
+    :func:`all_gather` of ``y`` completes a two-phase all-reduce.
 
     Args:
       x: Float array or pytree of them, each ``[..., K n, ...]``, as each device holds them.
@@ -176,7 +177,7 @@ def reduce_scatter_mean(
     ) -> tuple[jax.Array, jax.Array]:
         num_workers = rows.shape[0]
         if isinstance(encoder, Uncompressed):
-            rows = rows.astype(jnp.float32)
+            rows = widen(rows)
             return sum_scattered(rows, axis) / num_workers, jnp.zeros_like(rows)
         total, sent = scatter_sum(rows, axis, encoder, key)
         return total[None] / num_workers, sent.error(encoder)

@@ -3,6 +3,7 @@
 Each is a function ``(f32 vector, axis, codec, key, feedback) -> (mean, residual or None)``. The
 residual, which is returned only with error feedback, is the worker's share of the compression error
 of this round. The exact mean equals the returned mean plus the mean of the workers' residuals.
+Without compression the vector may also be f64.
 
 A *worker* is one position along ``axis``, and a *payload* is the output of the codec. In the
 formulas, d is the length of the vector. ``in_chunks`` pads and reshapes the vector to one row per

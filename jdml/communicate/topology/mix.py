@@ -6,6 +6,7 @@ which is one ``ppermute``. Leaves are sent concatenated into flat vectors, the *
 """
 
 import dataclasses
+import functools
 from typing import Any
 
 import jax
@@ -13,7 +14,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from jdml._typing import PyTree
-from jdml.communicate.buckets import BUCKET_ELEMENTS, map_in_buckets
+from jdml.communicate.buckets import BUCKET_ELEMENTS, map_in_buckets, widen
 from jdml.communicate.codecs.base import Codec
 from jdml.communicate.codecs.packing import pack, unpack
 from jdml.communicate.codecs.plain import Identity
@@ -54,11 +55,11 @@ def mix(
       graph: A graph with as many workers as ``axis``.
       step: Number of the round, the same on every worker; required if ``graph.period > 1``. With an
         int only this round is compiled, and with an array all rounds of a period.
-      codec: Codec for the payloads; ``None`` sends f32.
+      codec: Codec for the payloads; ``None`` sends f32, or f64 for f64 leaves.
       key: Random key, the same on every worker; required by codecs that use random numbers.
 
     Returns:
-      Arrays like ``x``, varying over ``axis``; sums are computed in f32.
+      Arrays like ``x``, varying over ``axis``; sums are computed in f32, or in f64 if that is sent.
 
     Raises:
       ValueError: a leaf is not floating, ``axis`` is not bound or has another size than the graph,
@@ -72,14 +73,18 @@ def mix(
     differences).
     """
     received, sent = neighbour_sum(x, axis, graph, step, codec, key)
-    diagonals = jnp.asarray([np.diag(m) for m in graph.matrices], jnp.float32)
-    round_index = 0 if graph.period == 1 or step is None else step % graph.period
-    self_weight = diagonals[
-        round_index, jax.lax.axis_index(axis)
-    ]  # W_ii, the worker's weight for itself
+    diagonals = [np.diag(matrix) for matrix in graph.matrices]
+
+    @functools.cache
+    def get_self_weight(dtype: np.dtype[Any]) -> jax.Array:
+        """Returns W_ii, the worker's weight for itself."""
+        weights = jnp.asarray(diagonals, dtype)
+        round_index = 0 if graph.period == 1 or step is None else step % graph.period
+        return weights[round_index, jax.lax.axis_index(axis)]
 
     def combine(x: jax.Array, received: jax.Array, sent: jax.Array) -> jax.Array:
-        mine = x.astype(jnp.float32)
+        self_weight = get_self_weight(received.dtype)
+        mine = x.astype(received.dtype)
         mine = self_weight * mine if codec is None else mine - (1 - self_weight) * sent
         return (mine + received).astype(x.dtype)
 
@@ -99,13 +104,13 @@ def neighbour_sum(
     ``received`` is the weighted sum ``sum_j W_ij C(x_j)`` over the neighbors j, and ``sent`` is
     ``C(x_i)``. Arguments, errors and bytes are those of :func:`mix`. CHOCO calls it with
     ``x = x_i - xhat_i``; then ``s_i = sum_j W_ij xhat_j`` changes by ``received + W_ii sent``, and
-    ``xhat_i`` by ``sent``.
+    ``xhat_i`` by ``sent``. Without a codec, f64 leaves stay f64.
     """
     _check(x, axis, graph, step, codec, key)
     x = mark_varying(x, axis)
     leaves, treedef = jax.tree.flatten(x)
     if graph.num_workers == 1:
-        sent = jax.tree.map(lambda leaf: leaf.astype(jnp.float32), x)
+        sent = jax.tree.map(widen if codec is None else lambda leaf: leaf.astype(jnp.float32), x)
         return jax.tree.map(jnp.zeros_like, sent), sent
     me = jax.lax.axis_index(axis)
 
@@ -128,7 +133,7 @@ def neighbour_sum(
             total = mark_varying(jnp.zeros_like(vector), axis)
             for permutation in permutations:
                 received = permute(buffer, axis, permutation.pairs)
-                weight = jnp.asarray(permutation.weights, jnp.float32)[me]
+                weight = jnp.asarray(permutation.weights, vector.dtype)[me]
                 share = weight * read(received)
                 if not np.all(permutation.weights):
                     # A worker that receives nothing gets zero bytes, which may decode to any value.
@@ -150,7 +155,9 @@ def neighbour_sum(
         return received, sent
 
     limit = SMALL if codec is None else BUCKET_ELEMENTS
-    received, sent = map_in_buckets(exchange, leaves, codec or _Whole(), limit, num_results=2)
+    received, sent = map_in_buckets(
+        exchange, leaves, codec or _Whole(), limit, num_results=2, keeps_float64=codec is None
+    )
     return jax.tree.unflatten(treedef, received), jax.tree.unflatten(treedef, sent)
 
 

@@ -108,7 +108,7 @@ def test_refuses_what_cannot_work(mesh):
     with pytest.raises(ValueError, match="leaf 'a' has dtype int32"):
         run(mesh, {"a": x.astype(np.int32)})
     with pytest.raises(ValueError, match="dtype complex64"):
-        run(mesh, x.astype(np.complex64))
+        run(mesh, x.astype(np.complex64), int8())
     with pytest.raises(ValueError, match="forget to call"):
         run(mesh, x, int8)
     with pytest.raises(ValueError, match="needs residual="):
