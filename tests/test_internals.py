@@ -1,7 +1,8 @@
-"""What ``jdml._internals`` assumes of JAX and Flax. After an upgrade, these fail first."""
+"""What ``jdml._internals`` assumes of JAX, Flax and Orbax. After an upgrade, these fail first."""
 
 import functools
 import socket
+import sys
 
 import equinox as eqx
 import jax
@@ -15,12 +16,22 @@ from jax._src.lib import _jax
 from jax.extend import core
 from jax.sharding import AxisType
 
-from jdml._internals import calls, equations, errors, kernels, modules, processes, threefry
+from jdml._internals import (
+    calls,
+    checkpoints,
+    equations,
+    errors,
+    kernels,
+    modules,
+    processes,
+    threefry,
+)
 from jdml._internals.equations import traced_equations, with_results
 from jdml._internals.errors import Failure
 from jdml.communicate import all_reduce_mean
 from jdml.models.attention import splash
 from jdml.models.attention.visible import Band
+from jdml.train.saving.checkpointer import Checkpointer
 
 X = np.ones(2, np.float32)
 
@@ -211,6 +222,42 @@ def test_errors_can_leave_out_a_tracers_origin():
     with modules.without_origins_in_errors():
         assert "while tracing" not in message()
     assert "while tracing" in message()
+
+
+# Checkpoints
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("missing", "fallbacks"),
+    [
+        (None, []),
+        ("serialization.jax_array_handlers", ["Saving"]),
+        ("metadata.array_metadata_store", ["Saving", "Restoring"]),
+    ],
+)
+def test_a_checkpoint_needs_no_private_module(missing, fallbacks, tmp_path, monkeypatch, caplog):
+    if missing:
+        monkeypatch.setitem(sys.modules, f"orbax.checkpoint._src.{missing}", None)
+    mesh = jax.make_mesh((2, 2), ("a", "b"), axis_types=(AxisType.Auto,) * 2)
+    state = {"x": np.arange(8), "keys": jax.random.split(jax.random.key(0, impl="rbg"))}
+    state = jax.device_put(state, jax.NamedSharding(mesh, jax.P("a")))
+    with Checkpointer(tmp_path) as checkpointer:
+        checkpointer.save(1, state)
+        checkpointer.save(2, state)
+        restored = checkpointer.restore(state).state
+    assert jax.tree.all(jax.tree.map(lambda a, b: (a == b).all(), restored, state))
+    assert [line.split()[0] for line in caplog.messages if "private name" in line] == fallbacks
+
+
+def test_orbax_has_the_names_that_speed_up_checkpoints():
+    store = checkpoints.ChunkWriter().metadata_store
+    assert isinstance(checkpoints.make_first_process_store(), type(store))
+
+
+def test_orbax_builds_the_spec_of_a_folder():
+    spec = checkpoints.get_kvstore_spec_builder()("/run", "x", use_ocdbt=False)
+    assert (spec["driver"], spec["path"].rstrip("/")) == ("file", "/run/x")
 
 
 # Errors

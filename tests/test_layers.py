@@ -3,6 +3,7 @@
 import ast
 import functools
 import graphlib
+import re
 from pathlib import Path
 
 import pytest
@@ -180,14 +181,28 @@ def test_private_names_of_jax_and_orbax_are_imported_where_they_are_used():
     assert not found
 
 
-def test_only_one_package_imports_private_modules_of_jax_and_flax():
+def test_only_one_package_imports_private_modules_of_jax_flax_and_orbax():
     found = {
         part_of(module)
         for module, is_package, path in sources()
         for _, name in imported_names(path.read_text("utf-8"), module, is_package)
-        if module.startswith("jdml") and name.startswith(("jax", "flax")) and "._" in name
+        if module.startswith("jdml") and name.startswith(("jax", "flax", "orbax")) and "._" in name
     }
     assert found == {"_internals"}
+
+
+def test_only_one_package_reads_private_attributes_of_orbax():
+    """Other modules that import Orbax read private attributes only of ``self`` and ``super()``."""
+    found = []
+    for path in (ROOT / "jdml").rglob("*.py"):
+        source = path.read_text("utf-8")
+        if "orbax.checkpoint" not in source or path.parent.name == "_internals":
+            continue
+        for node in ast.walk(ast.parse(source)):
+            is_private = isinstance(node, ast.Attribute) and re.match("_(?!_|replace$)", node.attr)
+            if is_private and ast.unparse(node.value) not in ("self", "super()"):
+                found.append(f"{path}:{node.lineno}")
+    assert not found
 
 
 def circle(imports: dict[str, list[str]]) -> list[str] | None:

@@ -1,4 +1,4 @@
-"""All code that relies on private APIs of JAX or Flax.
+"""All code that relies on private APIs of JAX, Flax or Orbax.
 
 - ``processes``: the connection between hosts, and the compilation cache;
 - ``calls``: the pytree structures of a compiled program's arguments and results;
@@ -8,9 +8,10 @@
 - ``threefry``: slices of random arrays from JAX's default generator;
 - ``modules``: tracing the creation of NNX modules;
 - ``graphs``: splitting and merging NNX objects with their identities;
+- ``checkpoints``: Orbax's writer of chunks, its array metadata and its TensorStore specs;
 - ``errors``: errors that can only be recognized by their text.
 
 Private names are imported inside functions. A release that renames one then breaks one feature, and
-not the import of jdml. Nothing here imports another part of jdml. After upgrading JAX or Flax, run
+not the import of jdml. Nothing here imports another part of jdml. After upgrading one of them, run
 ``tests/test_internals.py``.
 """

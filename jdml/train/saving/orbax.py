@@ -7,6 +7,7 @@ files do not depend on the types of its containers.
 import asyncio
 import contextlib
 import functools
+import logging
 import math
 import os
 import re
@@ -21,8 +22,11 @@ import orbax.checkpoint as ocp
 from etils import epath
 from etils.epath import gpath
 
+from jdml._internals import checkpoints
 from jdml.runtime.storage import file_system, scheme_of
+from jdml.runtime.warn import log_once_per_job
 
+_log = logging.getLogger(__name__)
 _S3 = re.compile(r"s3:/+")
 # The beginnings of the error messages from requests that Orbax abandons after a failure.
 ABANDONED = (
@@ -86,16 +90,18 @@ class _CancellingArrayHandler(ocp.type_handlers.ArrayHandler):
 
 
 def _make_reader() -> ocp.PyTreeCheckpointHandler:
-    from orbax.checkpoint._src.metadata.array_metadata_store import Store  # no public API
-
-    class FirstProcessStore(Store):
-        """Reads the kinds of random keys from one file, and not from each process's copy."""
-
-        async def read(self, checkpoint_dir: epath.Path, process_index: int | None = None) -> Any:
-            found = await super().read(checkpoint_dir, process_index or 0)
-            return {0: found} if found and process_index is None else found
-
-    arrays = _CancellingArrayHandler(array_metadata_store=FirstProcessStore())
+    try:
+        store = checkpoints.make_first_process_store()
+    except ImportError as error:
+        log_once_per_job(
+            _log,
+            "Restoring uses Orbax's default reader, which reads the metadata of every process, "
+            "because Orbax %s lacks a private name (%s).",
+            ocp.__version__,
+            error,
+        )
+        return ocp.PyTreeCheckpointHandler()
+    arrays = _CancellingArrayHandler(array_metadata_store=store)
     handlers = ocp.type_handlers.create_type_handler_registry((jax.Array, arrays))
     return ocp.PyTreeCheckpointHandler(type_handler_registry=handlers)
 
@@ -175,9 +181,7 @@ def _enable_s3() -> None:
     Orbax's ``build_kvstore_tspec`` rejects such paths, so it is patched. Its replacement calls it
     with the same path on a disk, and puts the S3 driver in place of the disk driver in the result.
     """
-    from orbax.checkpoint._src.serialization import tensorstore_utils  # no public API
-
-    build = tensorstore_utils.build_kvstore_tspec
+    build = checkpoints.get_kvstore_spec_builder()
     if hasattr(build, "__wrapped__"):
         return
 
@@ -188,7 +192,7 @@ def _enable_s3() -> None:
             return build(directory, *args, **options)
         return _to_s3_spec(build("/" + os.fspath(directory)[match.end() :], *args, **options))
 
-    tensorstore_utils.build_kvstore_tspec = build_with_s3
+    checkpoints.set_kvstore_spec_builder(build_with_s3)
 
 
 def _to_s3_spec(spec: Any) -> Any:

@@ -23,9 +23,12 @@ import jax
 import orbax.checkpoint as ocp
 from etils import epath
 
+from jdml._checks import quoted
+from jdml._internals.checkpoints import ArrayChunks, ChunkWriter, make_composite_handler
 from jdml.runtime.full_disk import is_full
 from jdml.runtime.messages import FAILED_WAITS, LONGEST_WAIT, all_sum_in_background
 from jdml.runtime.storage import scheme_of
+from jdml.runtime.warn import log_once_per_job
 from jdml.runtime.watchdog import STEP_LIMITS, end_process, limit_from_environment
 from jdml.sharding.host_arrays import is_key
 from jdml.train.saving import host_shards
@@ -39,6 +42,9 @@ from jdml.train.saving.retention import RetentionPolicy
 _log = logging.getLogger(__name__)
 _LOGGERS = ("absl", "asyncio")
 _writer_counter = itertools.count()  # all processes create their writers in the same order
+
+_HashArrays = Callable[[Mapping[str, HostArray]], list[str]]
+"""Hashes host copies in the background, and returns the arrays whose replicas differ."""
 
 
 class CheckpointWriter:
@@ -57,7 +63,7 @@ class CheckpointWriter:
         self._thread = ThreadPoolExecutor(1, "jdml save")
         self._finished: Future[None] | None = None
         self._orbax = _make_async_checkpointer(
-            _HashingArrayHandler(self._hash), scheme_of(self._folder), name, seconds
+            _make_array_handler(self._hash), scheme_of(self._folder), name, seconds
         )
         hide_abandoned_requests()
         for logger in _LOGGERS:
@@ -130,70 +136,87 @@ class CheckpointWriter:
             end_process(str(make_os_error(error, "a checkpoint was not saved", self._folder)))
 
 
+def _make_array_handler(hash_arrays: _HashArrays) -> ocp.type_handlers.ArrayHandler:
+    try:
+        return _HashingArrayHandler(hash_arrays, ChunkWriter())
+    except ImportError as error:
+        log_once_per_job(
+            _log,
+            "Saving uses Orbax's default writer, which copies each array to the host a second "
+            "time, because Orbax %s lacks a private name (%s).",
+            ocp.__version__,
+            error,
+        )
+        return _FallbackArrayHandler(hash_arrays)
+
+
 class _HashingArrayHandler(ocp.type_handlers.ArrayHandler):
     """Hashes the host copies before it writes them, with Orbax's own functions for each part.
 
     Orbax's handler does not expose these copies, and would mix replicas that differ.
-
-    Args:
-      hash_arrays: Is called in the background, and returns the arrays whose replicas differ.
     """
 
-    def __init__(self, hash_arrays: Callable[[Mapping[str, HostArray]], list[str]]) -> None:
-        from orbax.checkpoint._src.metadata.array_metadata_store import Store  # no public API
-
-        # Without a primary host, no process polls for the folder that process 0 creates.
-        self._hash_arrays, self._store = hash_arrays, Store(primary_host=None)
-        super().__init__(array_metadata_store=self._store)
+    def __init__(self, hash_arrays: _HashArrays, writer: ChunkWriter) -> None:
+        super().__init__(array_metadata_store=writer.metadata_store)
+        self._hash_arrays = hash_arrays
+        self._writer = writer
 
     async def serialize(
         self, values: Sequence[jax.Array], infos: Sequence[Any], args: Any = None
     ) -> Sequence[Any]:
-        from orbax.checkpoint._src.metadata.array_metadata import RANDOM_KEY_IMPL
-        from orbax.checkpoint._src.serialization import jax_array_handlers
-
-        pairs = list(zip(infos, values, strict=True))
-        arrays = host_shards.copy_to_host(
-            {info.keypath[0].key: x for info, x in pairs}, infos[0].enable_pinned_host_transfer
-        )
-        key_kinds = {
-            info.name: {RANDOM_KEY_IMPL: str(jax.random.key_impl(x))}
-            for info, x in pairs
-            if is_key(x)
-        }
+        arrays = _copy_to_host(values, infos)
+        key_kinds = {}
+        for info, value in zip(infos, values, strict=True):
+            if is_key(value):
+                key_kinds[info.name] = str(jax.random.key_impl(value))
 
         async def write_chunks() -> None:
             unequal = set(self._hash_arrays(arrays))
-            chunks = host_shards.assign_chunks(arrays, unequal, jax.process_index())
-            await jax_array_handlers._async_serialize_replica_slices(
-                [_to_replica_slices(x, chunks[path]) for path, x in arrays.items()],
-                infos,
-                args,
-                primary_host=0,
-                metadata_key=None,
-                array_metadata_store=self._store,
-                enable_replica_parallel_separate_folder=False,
-                use_replica_parallel=True,
-                ext_metadata=key_kinds,
-            )
+            assigned = host_shards.assign_chunks(arrays, unequal, jax.process_index())
+            chunks = [_describe_chunks(array, assigned[path]) for path, array in arrays.items()]
+            await self._writer.write_chunks(chunks, infos, args, key_kinds)
 
-        write_shardings = jax_array_handlers._async_serialize_shardings(
-            [x.sharding for x in arrays.values()], infos, primary_host=0
-        )
+        shardings = [array.sharding for array in arrays.values()]
         start = ocp.future.CommitFutureAwaitingContractedSignals
-        return [start(write_shardings), start(write_chunks())]
+        return [start(self._writer.write_shardings(shardings, infos)), start(write_chunks())]
 
 
-def _to_replica_slices(x: HostArray, chunks: Sequence[host_shards.HostShard]) -> Any:
-    from orbax.checkpoint._src.serialization.replica_slices import ReplicaSlice, ReplicaSlices
+class _FallbackArrayHandler(ocp.type_handlers.ArrayHandler):
+    """Hashes host copies of its own, and leaves the writing to Orbax's default handler."""
 
-    return ReplicaSlices(
-        global_shape=x.shape,
-        local_shape=host_shards.choose_chunk_shape(x),
-        sharding=x.sharding,
-        dtype=x.dtype,
-        is_on_host=True,
-        replica_slices=[ReplicaSlice(chunk.slices, chunk.values, None) for chunk in chunks],
+    def __init__(self, hash_arrays: _HashArrays) -> None:
+        super().__init__()
+        self._hash_arrays = hash_arrays
+
+    async def serialize(
+        self, values: Sequence[jax.Array], infos: Sequence[Any], args: Any = None
+    ) -> Sequence[Any]:
+        arrays = _copy_to_host(values, infos)
+
+        async def hash_copies() -> None:
+            unequal = self._hash_arrays(arrays)
+            if unequal:  # Orbax writes a part of each replica, which would not match the digest.
+                raise ValueError(
+                    f"The processes hold different values of {quoted(unequal)}, which should be "
+                    "replicated. Create the state from the same values in all processes."
+                )
+
+        writes = await ocp.type_handlers.get_type_handler(jax.Array).serialize(values, infos, args)
+        return [*writes, ocp.future.CommitFutureAwaitingContractedSignals(hash_copies())]
+
+
+def _copy_to_host(values: Sequence[jax.Array], infos: Sequence[Any]) -> dict[str, HostArray]:
+    by_path = {info.keypath[0].key: value for info, value in zip(infos, values, strict=True)}
+    return host_shards.copy_to_host(by_path, infos[0].enable_pinned_host_transfer)
+
+
+def _describe_chunks(array: HostArray, chunks: Sequence[host_shards.HostShard]) -> ArrayChunks:
+    return ArrayChunks(
+        shape=array.shape,
+        dtype=array.dtype,
+        sharding=array.sharding,
+        chunk_shape=host_shards.choose_chunk_shape(array),
+        chunks=[(chunk.slices, chunk.values) for chunk in chunks],
     )
 
 
@@ -213,10 +236,8 @@ class _RecordHandler(ocp.JsonCheckpointHandler):
 
 
 def _make_async_checkpointer(
-    arrays: _HashingArrayHandler, scheme: str | None, name: str, seconds: int
+    arrays: ocp.type_handlers.ArrayHandler, scheme: str | None, name: str, seconds: int
 ) -> ocp.AsyncCheckpointer:
-    from orbax.checkpoint._src.handlers.composite_checkpoint_handler import CompositeOptions
-
     options: dict[str, Any] = {
         "multiprocessing_options": ocp.options.MultiprocessingOptions(barrier_sync_key_prefix=name),
         # In the background, an error in creating a folder would appear only after the timeout.
@@ -233,7 +254,4 @@ def _make_async_checkpointer(
         "state", ocp.args.PyTreeSave, ocp.PyTreeCheckpointHandler(type_handler_registry=types)
     )
     items.add("record", ocp.args.JsonSave, _RecordHandler())
-    handler = ocp.CompositeCheckpointHandler(
-        composite_options=CompositeOptions(**options), handler_registry=items
-    )
-    return ocp.AsyncCheckpointer(handler, **options)
+    return ocp.AsyncCheckpointer(make_composite_handler(items, options), **options)

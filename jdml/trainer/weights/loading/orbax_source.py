@@ -17,6 +17,7 @@ import numpy as np
 import orbax.checkpoint as ocp
 import tensorstore as ts
 
+from jdml._internals.checkpoints import get_kvstore_spec_builder
 from jdml.train.saving import folder as folders
 from jdml.train.saving import orbax
 from jdml.trainer.weights.loading.files import SliceableSource, make_msgpack_error
@@ -104,9 +105,8 @@ class OrbaxSource(SliceableSource):
 
 def _get_array_specs(item: Path) -> Iterator[tuple[Keys, Any]]:
     """Yields each array's path and TensorStore spec, or None if it is stored with MessagePack."""
-    from orbax.checkpoint._src.serialization import tensorstore_utils  # no public API
-
     folder = orbax.to_orbax_path(folders.absolute(item))
+    build_kvstore_spec = get_kvstore_spec_builder()  # after to_orbax_path has adapted it to S3
     metadata = json.loads((folder / TREE_METADATA).read_text())
     use_ocdbt = ocp.type_handlers.is_ocdbt_checkpoint(folder)
     options = {
@@ -119,9 +119,7 @@ def _get_array_specs(item: Path) -> Iterator[tuple[Keys, Any]]:
     for entry in metadata["tree_metadata"].values():
         keys, value = tuple(str(x["key"]) for x in entry["key_metadata"]), entry["value_metadata"]
         if value["value_type"] in _ARRAY_TYPES:
-            store = tensorstore_utils.build_kvstore_tspec(
-                str(folder), ".".join(keys), use_ocdbt=use_ocdbt
-            )
+            store = build_kvstore_spec(str(folder), ".".join(keys), use_ocdbt=use_ocdbt)
             yield keys, None if value.get("skip_deserialize") else options | {"kvstore": store}
 
 
