@@ -15,6 +15,7 @@ gradients see ``jdml.train.make_step``.
 
 import dataclasses
 import functools
+import logging
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
@@ -23,6 +24,7 @@ from jax.sharding import Mesh
 
 from jdml._checks import refuse
 from jdml._typing import PyTree
+from jdml.runtime.warn import log_once_per_job
 from jdml.sharding import explicit
 from jdml.sharding.divisibility import entry_to_axes
 from jdml.sharding.host_arrays import is_on_mesh
@@ -38,6 +40,8 @@ from jdml.sharding.jit_hosts import MultiHostArguments
 from jdml.sharding.jit_program import JitProgram, JitSettings
 from jdml.sharding.mesh import Sizes, as_mesh
 from jdml.sharding.rules import Axis, Rules, axes_to_entry
+
+_log = logging.getLogger("jdml.sharding")
 
 
 def jit_step(
@@ -138,6 +142,7 @@ class JittedStep(JitSettings):
         # Both caches are keyed by `CallArguments.cache_key`; `_weights` is for `_find_weights`.
         self._programs: dict[Any, JitProgram] = {}
         self._weights: dict[Any, list[int]] = {}
+        self._has_logged_guess = False
         self._hosts = MultiHostArguments(self.mesh, self.batch, self.host_batch, self.sample_dims)
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
@@ -208,7 +213,21 @@ class JittedStep(JitSettings):
         if (key := call.cache_key()) not in self._weights:
             try:
                 self._weights[key] = self._program_for(call, is_explicit).weight_indices
-            except Exception:
+            except Exception as error:
                 # Tracing may need the global batch. A real error is raised again in that trace.
                 self._weights[key] = guess_weight_arguments(call, self.sample_dims)
+                self._log_guess([call.names[index] for index in self._weights[key]], error)
         return self._weights[key]
+
+    def _log_guess(self, weight_names: list[str], error: Exception) -> None:
+        if self._has_logged_guess:
+            return
+        self._has_logged_guess = True
+        log_once_per_job(
+            _log,
+            "jit_step: the step cannot be traced with one process's batch (%s), so it guesses that "
+            "the arguments %s, besides NNX objects, are state or weights. If one of them is data, "
+            "name it in sample_dims=.",
+            f"{type(error).__name__}: {error}".splitlines()[0],
+            weight_names,
+        )

@@ -11,6 +11,7 @@ import pytest
 from jdml.aggregate import mean_gradients
 from jdml.sharding import make_mesh
 from jdml.train import make_step
+from jdml.train.step.loss.workers import _log_fallback
 from tests.support.sharded import assert_step_split
 
 _draws = np.random.default_rng(0)
@@ -74,13 +75,16 @@ def from_the_first(x):
         (from_the_first, {"data": 2, "model": 2}, None, BATCH[:8] / 2),
     ],
 )
-def test_other_operations_that_vmap_refuses(change, sizes, mapping, changed):
+def test_other_operations_that_vmap_refuses(change, sizes, mapping, changed, caplog):
+    _log_fallback.cache_clear()
+
     def loss_fn(w, x, key):
         return jnp.mean(change(x) @ w[0]), {}
 
     found = gradient_of(loss_fn, sizes, mapping=mapping, loss_per_part=True)
     wanted = changed.reshape(-1, 4).mean(0) / 4
     np.testing.assert_allclose(found[0].T, [wanted] * 4, atol=1e-6)  # weights near 1 round
+    assert caplog.text.count("under shard_map") == (mapping is None)
 
 
 @pytest.mark.parametrize("mapping", [None, "vmap"])

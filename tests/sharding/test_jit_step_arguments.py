@@ -91,3 +91,12 @@ ENSEMBLE, BATCH = {"w": np.ones((2, 8, 4)), "b": np.ones((2, 4))}, {"x": X}
 )
 def test_an_ensemble_is_told_from_a_batch(args, expected):
     assert find_stacked_weights(CallArguments.from_call(args, {}, {}, ()), (), True) == expected
+
+
+def test_guessed_weights_are_logged_once(caplog):
+    """With several processes, the step is first traced with the local batch."""
+    step = jit_step(lambda w, x: w - x.reshape(16, 8).mean(0), MESH)
+    for local_size, num_lines in (16, 0), (8, 1), (4, 1):
+        call = CallArguments.from_call((X[0], X[:local_size]), {}, step._parameters, ())
+        assert step._find_weights(call, is_explicit=False) == [0]
+        assert caplog.text.count("arguments ['w']") == num_lines

@@ -12,7 +12,8 @@ The checks are the heuristics of ``jdml.tracing.mixing`` and ``jdml.tracing.batc
 They miss differences that arise inside an unknown primitive.
 """
 
-import contextlib
+import functools
+import logging
 from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import Any, NamedTuple
 
@@ -20,6 +21,7 @@ import jax
 from flax import nnx
 
 from jdml._typing import PyTree
+from jdml.runtime.warn import log_once_per_job
 from jdml.sharding.counts import split_count
 from jdml.sharding.paths import leaves_with_paths
 from jdml.tracing.batch_size_dependence import (
@@ -32,6 +34,8 @@ from jdml.tracing.graph import GraphArray, GraphNode
 from jdml.tracing.mixing import SampleMixingKind, find_mixing
 from jdml.tracing.primitives import OpKind
 from jdml.tracing.trace import TracedGraph, trace_graph
+
+_log = logging.getLogger("jdml.train")
 
 _MAX_LISTED = 6
 
@@ -105,13 +109,26 @@ def find_differences(
     # little. A loss written for a fixed batch size may raise anything; the comparison of sizes is
     # then skipped.
     times = 1 if min(sizes, default=0) > 2 else 4
-    traces = []
-    with contextlib.suppress(Exception):
+    try:
         traces = [trace_repeated(times), trace_repeated(2 * times)]
-    if not (traces and sizes):
+    except Exception as error:
+        traced = trace_repeated(1)  # raises if the size was not the cause
+        _log_skipped_check(type(error).__name__)
+        return _check_results(traced, {}, setup)
+    if not sizes:
         return _check_results(trace_repeated(1), {}, setup)
     dependences = find_batch_size_dependence(traces[0].graph, traces[1].graph, times * min(sizes))
     return _check_results(traces[0], dependences, setup)
+
+
+@functools.cache  # A planner checks the same loss for many splits of the batch.
+def _log_skipped_check(error_type: str) -> None:
+    log_once_per_job(
+        _log,
+        "The loss raises %s for a larger batch, so it was not checked for sums and other results "
+        "that change when the batch is split. Take sizes from the batch's shape.",
+        error_type,
+    )
 
 
 def _check_results(

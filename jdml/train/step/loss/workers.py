@@ -7,6 +7,7 @@ get each worker's unreduced gradients, which it then passes to the Optax chain.
 
 import contextlib
 import functools
+import logging
 from collections.abc import Callable
 from typing import Any
 
@@ -15,6 +16,7 @@ from jax.sharding import Mesh
 from jax.sharding import PartitionSpec as P
 
 from jdml._typing import PyTree
+from jdml.runtime.warn import log_once_per_job
 from jdml.sharding import use_rules
 from jdml.sharding.counts import split_count
 from jdml.sharding.divisibility import entry_to_axes
@@ -22,6 +24,8 @@ from jdml.sharding.platforms import platform
 from jdml.train.step.config import StepConfig
 from jdml.train.step.loss.gradients import GradientResult, WorkerGradientFn
 from jdml.train.step.validate import explain_axis_errors
+
+_log = logging.getLogger("jdml.train")
 
 
 def run_on_workers(
@@ -133,18 +137,32 @@ def _add_worker_dim(results: GradientResult, out_flags: PyTree) -> GradientResul
     return jax.tree.map(expand, out_flags, results)
 
 
-def _with_fallback(first: Callable[..., Any], second: Callable[..., Any]) -> Callable[..., Any]:
-    """Returns a function that tries ``first``, then ``second``, then raises the first error."""
+def _with_fallback(
+    by_vmap: Callable[..., Any], by_shard_map: Callable[..., Any]
+) -> Callable[..., Any]:
+    """Returns a function that tries both mappings in turn, and then raises the first error."""
 
     def call(*args: PyTree) -> PyTree:
         try:
-            return first(*args)
-        except Exception:  # vmap raises many different error types for unsupported code
+            return by_vmap(*args)
+        except Exception as error:  # vmap raises many different error types for unsupported code
             with contextlib.suppress(Exception):
-                return second(*args)
+                results = by_shard_map(*args)
+                _log_fallback(f"{type(error).__name__}: {error}".splitlines()[0])
+                return results
             raise
 
     return call
+
+
+@functools.cache  # A step is traced several times.
+def _log_fallback(reason: str) -> None:
+    log_once_per_job(
+        _log,
+        "The workers run the loss under shard_map, with the same results, because vmap cannot "
+        "trace it (%s).",
+        reason,
+    )
 
 
 def _call_with_axis_names(
