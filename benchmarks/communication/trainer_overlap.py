@@ -99,7 +99,7 @@ def compile_step(mesh_name: str, optimizer_name: str, num_layers: int, unordered
     """One step, for a mesh of ``MESHES`` and an optimizer of ``OPTIMIZERS``."""
     mesh = make_mesh(MESHES[mesh_name], dcn={"data": 2}, devices=gpu_devices("h100", 16))
     combined = {"xla_gpu_all_reduce_combine_threshold_bytes": None} if unordered else {}
-    without_barriers = mock.patch("jdml.train.step.jitted.wants_barriers", return_value=False)
+    without_barriers = mock.patch("jdml.train.step.jitted.can_overlap", return_value=False)
     with without_barriers if unordered else contextlib.nullcontext():
         trainer = jdml.Trainer(
             lambda: create(num_layers),

@@ -15,6 +15,7 @@ from typing import Any, Literal, NamedTuple
 
 import jax
 import optax
+from jax.ad_checkpoint import checkpoint_name
 
 from jdml._checks import check_choice, check_int
 from jdml._internals.errors import unbound_axis
@@ -22,10 +23,17 @@ from jdml._typing import PyTree
 from jdml.communicate.collectives.checks import advise_on_unbound_axis
 from jdml.communicate.summed_gradients import allow_invariant_inputs
 from jdml.communicate.wire import Wire
+from jdml.sharding.auto.traffic import UPDATE_SCOPE
 from jdml.sharding.paths import path_str
 
-METHOD_SCOPE = "jdml.method"
-"""The named scope of each method's ``update`` inside :func:`providing_wire`."""
+METHOD_SCOPE = f"{UPDATE_SCOPE}.method"
+"""The named scope of each method's ``update`` inside :func:`providing_wire`.
+
+It contains ``UPDATE_SCOPE``, by which the passes tell the optimizer from the loss.
+"""
+
+EXCHANGED_PREFIX = "jdml.exchanged:"
+"""Inside :func:`providing_wire`, this and its path name each gradient that a method returns."""
 
 
 class Resume(NamedTuple):
@@ -210,9 +218,16 @@ def described(
             allow_invariant_inputs() if is_in_jdml_step else contextlib.nullcontext(),
             jax.named_scope(METHOD_SCOPE) if make_wire else contextlib.nullcontext(),
         ):
-            return inner.update(updates, state, params, **extra)
+            updates, state = inner.update(updates, state, params, **extra)
+            if make_wire and description.exchanges == "gradients":
+                updates = jax.tree.map_with_path(_name_exchanged, updates)
+        return updates, state
 
     return optax.GradientTransformationExtraArgs(init, update)
+
+
+def _name_exchanged(path: Any, gradient: jax.Array) -> jax.Array:
+    return checkpoint_name(gradient, EXCHANGED_PREFIX + path_str(path))
 
 
 @contextlib.contextmanager

@@ -1,12 +1,11 @@
 """The second phase of planning a custom step: makes it fit in the memory of the devices.
 
-The Trainer's search proposes policies (micro-batches, remat and chunking) from the cost model of
+The compiler's search proposes policies (micro-batches, remat and chunking) from the cost model of
 one loss: that with the most activations, and then the others if none fits. Each policy applies to
 all losses, and is measured by compiling the user's whole step.
 """
 
 import dataclasses
-import functools
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
@@ -61,25 +60,27 @@ class _Candidate(PlannedStep):
         self.program.check_hosts()
 
     def count_known_bytes(self) -> tuple[int, int]:
-        gradient_bytes = sum(
-            x.size * x.dtype.itemsize // count_shards(jax.tree.leaves(tuple(spec)), self.mesh)
-            for x, spec in zip(self.task.trained, self.plan.specs.value, strict=True)
-            if x is not None
-        )
+        gradient_bytes = 0
+        for param, spec in zip(self.task.trained, self.plan.specs.value, strict=True):
+            if param is not None:
+                num_shards = count_shards(jax.tree.leaves(tuple(spec)), self.mesh)
+                gradient_bytes += param.size * param.dtype.itemsize // num_shards
         return _count_state_bytes(self.program.signature), gradient_bytes
 
     def get_split_report(self) -> CutReport | None:
-        report = next(x.split_report for x in self.program.gradients if x.task is self.task)
-        return report if report and report.is_exact else None
+        for gradient in self.program.gradients:
+            report = gradient.stage.split_report
+            if gradient.task is self.task and report and report.is_exact:
+                return report
+        return None
 
 
 def check_state_fits(signature: ProgramSignature) -> None:
     """Raises ``StepTooLargeError`` if the state alone exceeds a device, before it is created."""
-    analysis, mesh = signature.layout.analysis, signature.mesh.value
-    size, limit = (
-        _count_state_bytes(signature),
-        analysis.step.options.budget([*mesh.devices.flat]).limit,
-    )
+    analysis = signature.layout.analysis
+    mesh = signature.mesh.value
+    size = _count_state_bytes(signature)
+    limit = analysis.step.options.budget(list(mesh.devices.flat)).limit
     if size > limit:
         error = StepTooLargeError(
             f"{CALLER}: on {format_mesh(mesh)}, the state takes {format_bytes(size)} of a device, "
@@ -102,27 +103,40 @@ def fit_in_memory(
     Raises:
       StepTooLargeError: the step does not fit under any policy that the user's options allow.
     """
-    layout, options = signature.layout, signature.layout.analysis.step.options
+    layout = signature.layout
+    options = layout.analysis.step.options
     policy = layout.losses[0].plan.policy if layout.losses else MemoryPolicy()
     program = CustomProgram(signature, policy)
     if not options.limits_memory:
         program.check_hosts()
         return FittedProgram(program, policy, ["the memory is not checked"])
     budget = compute_available_budget(options, list(program.mesh.devices.flat), leaves, log)
-    losses = sorted(layout.losses, key=lambda x: -x.task.site.activation_bytes)
+    try:
+        if not layout.losses:
+            return _measure(program, budget)
+        return _search_each_loss(program, budget, log)
+    except StepTooLargeError as error:
+        raise with_donation_advice(error, layout.analysis) from None
+
+
+def _search_each_loss(
+    baseline: CustomProgram, budget: MemoryBudget, log: Callable[[str], None]
+) -> FittedProgram:
+    """Lets each loss guide the search in turn, starting with the one with the most activations."""
+    layout = baseline.signature.layout
     errors = []
-    searches = [functools.partial(_search, program, x, budget, log) for x in losses]
-    for search in searches or [functools.partial(_measure, program, budget)]:
+    for loss in sorted(layout.losses, key=lambda loss: -loss.task.site.activation_bytes):
         try:
-            return search()
+            return _search(baseline, loss, budget, log)
         except StepTooLargeError as error:
             errors.append(error)
-    if losses and (outer := layout.analysis.outer_contractions):
-        errors[0] = StepTooLargeError(
-            f"{errors[0]} Code outside of the losses, as at {outer[0].line}, runs on the whole "
-            "batch; move a teacher's or target's forward pass into the loss."
-        )
-    raise with_donation_advice(errors[0], layout.analysis)
+    outer_contractions = layout.analysis.outer_contractions
+    if not outer_contractions:
+        raise errors[0]
+    raise StepTooLargeError(
+        f"{errors[0]} Code outside of the losses, as at {outer_contractions[0].line}, runs on the "
+        "whole batch; move a teacher's or target's forward pass into the loss."
+    )
 
 
 def _search(
@@ -135,7 +149,8 @@ def _search(
         devices = costs.devices[: len(costs.devices) // layout.samples]
         costs = TaskCosts(costs.task, devices, task.options.remat)
         layout = dataclasses.replace(layout, data=1, fsdp=1)
-    built = build_within_budget(_Candidate(task, plan, baseline), costs, layout, budget, log, True)
+    candidate = _Candidate(task, plan, baseline)
+    built = build_within_budget(candidate, costs, layout, budget, log, must_fit=True)
     return FittedProgram(built.program, built.plan.policy, describe_memory(built.plan))
 
 

@@ -78,7 +78,7 @@ def describe_program(fitted: FittedProgram) -> list[str]:
     lines = [line for x in program.gradients for line in describe_rewrites(x.plan)] + fitted.lines
     _ = program.traced  # Tracing fills in the reports of the gradients.
     for gradient in program.gradients:
-        loss, report = f"the loss at {gradient.task.site.line}", gradient.split_report
+        loss, report = f"the loss at {gradient.task.site.line}", gradient.stage.split_report
         if report and not report.is_exact:
             lines.append(f"{loss} runs on the whole batch, because {report.reason}")
         if gradient.uses_codec:

@@ -6,13 +6,12 @@ The step is traced again, now on the mesh. Its jaxpr then passes through these s
 2. The optimizer's matrix operations are divided among the devices.
 3. The rest of the step, such as a target network's forward pass, gets fused attention, sharding
    constraints and XLA's workarounds. The remaining gradient calls are opaque to these passes.
-4. Each of those calls is replaced with its ``ShardedGradient``.
+4. Each of those calls is replaced with its ``PlannedGradient``.
 """
 
-import contextlib
 import dataclasses
 import functools
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import jax
@@ -20,9 +19,10 @@ from jax.extend.core import ClosedJaxpr
 from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
-from jdml.compiler.passes import apply_forward_rewrites
+from jdml.compiler.passes import apply_forward_passes
 from jdml.compiler.planned_step import get_compile_context, get_compiler_options
 from jdml.compiler.planning.attention import MIN_LENGTH
+from jdml.compiler.planning.fsdp_exchange import choose_exact_exchange
 from jdml.custom_step.gradient_call import (
     FlatFunction,
     TracedLoss,
@@ -30,23 +30,25 @@ from jdml.custom_step.gradient_call import (
     replace_gradient_calls,
 )
 from jdml.custom_step.layout import CustomStepLayout
+from jdml.custom_step.method_wires import connect_methods
 from jdml.custom_step.optimizer_matrices import distribute_optimizer
 from jdml.custom_step.options import CALLER
-from jdml.custom_step.sharded_gradient import ShardedGradient
+from jdml.custom_step.planned_gradient import PlannedGradient
 from jdml.custom_step.tasks import list_updated_leaves
+from jdml.custom_step.used_gradients import find_exchanged_paths, find_used_gradients
 from jdml.custom_step.worker_draws import with_independent_draws
 from jdml.custom_step.workers import WorkerMapping
 from jdml.plan.step_plan import Decision, FusedAttention, MemoryPolicy
 from jdml.rewrite.attention.report import AttentionReport
 from jdml.sharding.auto.step import ActivationPass
-from jdml.sharding.host_arrays import spans_all_processes
-from jdml.sharding.host_programs import check_same_program
 from jdml.sharding.mesh import SEQ
 from jdml.tracing.call import trace_call
 from jdml.tracing.interpret import evaluate
 from jdml.tracing.walk import get_shape
 from jdml.train.step.assembly import WORKERS, get_step_axes
 from jdml.train.step.compiler_options import CompilerOptions
+from jdml.train.step.overlap.barriers import can_overlap, with_barriers
+from jdml.train.step.worker_traffic import log_heavy_loss_traffic
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
@@ -118,6 +120,11 @@ class ProgramSignature:
         """Returns the program's two arguments: the donated leaves, and the others."""
         return [leaves[i] for i in self.donated], [leaves[i] for i in self.retained]
 
+    def ungroup_leaves(self, donated: list[Any], retained: list[Any]) -> list[Any]:
+        """Reverses :meth:`group_leaves`."""
+        by_index = dict(zip(self.donated + self.retained, donated + retained, strict=True))
+        return [by_index[index] for index in sorted(by_index)]
+
     def _keeps_type(self, index: int) -> bool:
         """Checks that the successor of a leaf does not gain a worker dim."""
         return self.workers is None or index in self.workers.stacked
@@ -131,31 +138,34 @@ class CustomProgram:
     """
 
     def __init__(self, signature: ProgramSignature, policy: MemoryPolicy) -> None:
-        self.signature, self.mesh = signature, signature.mesh.value
+        self.signature = signature
+        self.mesh = signature.mesh.value
         self._analysis = signature.layout.analysis
-        self._options = options = self._analysis.step.options
-        self.gradients = [
-            ShardedGradient(task, plan.with_policy(policy), self.mesh, options)
-            for task, plan, _ in signature.layout.losses
-        ]
-        batch_axes = get_step_axes(self.mesh, bool(options.workers))[1]
-        self._activations = ActivationPass(self.mesh, batch_axes, options.rules)
-        given = get_compiler_options(options, self.mesh, policy.remat)
-        self.compiler_options = CompilerOptions(given, self.mesh)
+        self._options = self._analysis.step.options
+        self._policy = policy
+        self.gradients: list[PlannedGradient] = []
+        for loss in signature.layout.losses:
+            exchange = choose_exact_exchange(loss.task, self.mesh)
+            plan = dataclasses.replace(loss.plan.with_policy(policy), fsdp_exchange=exchange)
+            self.gradients.append(PlannedGradient(loss.task, plan, self.mesh))
+        _, batch_axes = get_step_axes(self.mesh, bool(signature.workers))
+        self._outer_activations = ActivationPass(self.mesh, batch_axes, self._options.rules)
+        xla_options = get_compiler_options(self._options, self.mesh, policy.remat)
+        self.compiler_options = CompilerOptions(xla_options, self.mesh)
 
     @functools.cached_property
     def jitted(self) -> Any:
         """The function that returns the results in ``signature.result_shardings``, as a list."""
         signature = self.signature
-        results = list(signature.result_shardings)
+        returned = list(signature.result_shardings)
 
         def step(donated: list[Any], retained: list[Any]) -> list[Any]:
-            by_index = dict(
-                zip(signature.donated + signature.retained, donated + retained, strict=True)
-            )
-            leaves, workers = [by_index[i] for i in range(len(by_index))], signature.workers
-            outputs = workers.run(self._run, leaves, results) if workers else self._run(leaves)
-            return [outputs[j] for j in results]
+            leaves = signature.ungroup_leaves(donated, retained)
+            if signature.workers:
+                results = signature.workers.run(self._run_on_worker, leaves, returned)
+            else:
+                results = self._run(self._trace(leaves), leaves)
+            return [results[index] for index in returned]
 
         return jax.jit(
             step,
@@ -177,88 +187,120 @@ class CustomProgram:
 
     def check_hosts(self) -> None:
         """Raises ``ValueError`` in every process unless all would compile this program."""
-        if spans_all_processes(self.mesh):
-            self.compiler_options.drop_in_all()
-            check_same_program(CALLER, self.lower())
-            self.compiler_options.check_same(CALLER)
+        self.compiler_options.check_hosts(CALLER, self.lower)
 
     def check_traffic(self) -> None:
-        """Warns of excessive communication, if a single pass has seen all of the step's matmuls."""
-        if self.signature.workers:
-            return
+        """Reports excessive communication in the compiled step."""
+        compile = functools.cache(lambda: self.lower().compile())
+        compressed = [gradient for gradient in self.gradients if gradient.uses_codec]
+        if compressed:
+            log_heavy_loss_traffic(compile(), compressed[0].stage, f"workers={WORKERS!r}")
+        # The least possible traffic is known only if a single pass has seen all matmuls once.
         if not self.gradients:
-            self._activations.check(lambda: self.lower().compile())
+            self._outer_activations.check(compile)
         elif len(self._analysis.calls) == 1 and not self._analysis.outer_contractions:
             (gradient,) = self.gradients
             if not gradient.task.site.is_in_loop:
-                count = gradient.num_micro_batches
-                gradient.activations.check(lambda: self.lower().compile(), micro_batches=count)
+                stage = gradient.stage
+                stage.activations.check(compile, micro_batches=stage.num_micro_batches)
 
-    def _run(self, leaves: list[Any]) -> dict[int, Any]:
-        """Evaluates the rewritten step, or one worker's, and returns its results by index."""
-        analysis, workers = self._analysis, self.signature.workers
-        with workers.connect_methods(leaves) if workers else contextlib.nullcontext():
-            jaxpr = analysis.step.trace(
-                leaves, self.mesh if self.signature.sets_mesh else None
-            ).jaxpr
-        self._check_same_trace(jaxpr)
-        if workers:
-            jaxpr = with_independent_draws(jaxpr, analysis)
-        planned = self._match_losses(jaxpr)
-        jaxpr = replace_gradient_calls(jaxpr, lambda x: None if x in planned else x.differentiate)
-        jaxpr, distributed = distribute_optimizer(jaxpr, self.signature.layout, self.mesh)
-        traced = trace_call(functools.partial(self._evaluate_on_mesh, jaxpr), leaves)
-        jaxpr = replace_gradient_calls(traced.jaxpr, (planned | distributed).get)
-        results = traced.rebuild(evaluate(jaxpr, traced.inputs))
-        return {j: results[j] for j in self.signature.result_shardings}
+    @property
+    def _can_overlap(self) -> bool:
+        num_replicas = self.mesh.shape.get(WORKERS, 1)
+        return can_overlap(num_replicas, self._policy.accumulate, self.compiler_options.passed)
 
-    def _check_same_trace(self, jaxpr: ClosedJaxpr) -> None:
-
-        def describe(jaxpr: ClosedJaxpr) -> list[Any]:
-            operands = [call.invars for call in find_gradient_calls(jaxpr)]
-            return [list(map(get_shape, xs)) for xs in (*operands, jaxpr.jaxpr.outvars)]
-
-        if describe(jaxpr) != describe(self._analysis.trace.jaxpr):
+    def _trace(self, leaves: list[Any]) -> ClosedJaxpr:
+        """Traces the user's step again, and checks that the plan still describes it."""
+        mesh = self.mesh if self.signature.sets_mesh else None
+        jaxpr = self._analysis.step.trace(leaves, mesh).jaxpr
+        if _list_planned_shapes(jaxpr) != _list_planned_shapes(self._analysis.trace.jaxpr):
             raise ValueError(
                 f"{CALLER}: two traces of the step have different losses or results. Let its "
                 "Python code depend only on its arguments, and pass settings that change as "
                 "static ones."
             )
+        return jaxpr
 
-    def _match_losses(self, jaxpr: ClosedJaxpr) -> dict[TracedLoss, FlatFunction]:
+    def _run_on_worker(self, leaves: list[Any]) -> dict[int, Any]:
+        """Traces and evaluates the step of one worker, whose methods do the exchange."""
+        assert self.signature.workers is not None
+        with connect_methods(self.signature.workers, leaves):
+            jaxpr = self._trace(leaves)
+        jaxpr = with_independent_draws(jaxpr, self._analysis)
+        run: Callable[..., dict[int, Any]] = functools.partial(self._run, jaxpr)
+        if self._can_overlap and find_exchanged_paths(jaxpr):
+            run = with_barriers(run, has_workers=True)
+        return run(leaves)
+
+    def _run(self, jaxpr: ClosedJaxpr, leaves: list[Any]) -> dict[int, Any]:
+        """Evaluates the step in the module's four stages, and returns its results by index."""
+        planned = self._plan_gradient_calls(jaxpr)
+
+        def differentiate_unplanned(loss: TracedLoss) -> FlatFunction | None:
+            return None if loss in planned else loss.differentiate
+
+        jaxpr = replace_gradient_calls(jaxpr, differentiate_unplanned)
+        jaxpr, optimizer_calls = distribute_optimizer(jaxpr, self.signature.layout, self.mesh)
+        traced = trace_call(functools.partial(self._evaluate_outside_losses, jaxpr), leaves)
+        jaxpr = replace_gradient_calls(traced.jaxpr, (planned | optimizer_calls).get)
+        results = traced.rebuild(evaluate(jaxpr, traced.inputs))
+        return {index: results[index] for index in self.signature.result_shardings}
+
+    def _plan_gradient_calls(self, jaxpr: ClosedJaxpr) -> dict[TracedLoss, FlatFunction]:
         """Returns the replacement for each loss in a new trace that has a plan."""
-        by_site = {x.task.site: x for x in self.gradients}
-        planned: dict[TracedLoss, FlatFunction] = {}
+        if not self.gradients:
+            return {}
+        by_site = {gradient.task.site: gradient for gradient in self.gradients}
+        used = find_used_gradients(jaxpr)
+        # Workers exchange their gradients after the call, so their whole step gets the barriers.
+        overlaps = self._can_overlap and not self.signature.workers
+        replacements: dict[TracedLoss, FlatFunction] = {}
         for call, site in zip(find_gradient_calls(jaxpr), self._analysis.calls, strict=True):
-            loss = call.params["loss"]
             if site is not None:
-                planned[loss] = functools.partial(by_site[site], loss)
-        return planned
+                loss = call.params["loss"]
+                replacements[loss] = functools.partial(
+                    by_site[site], loss=loss, used=used[loss], overlaps=overlaps
+                )
+        return replacements
 
-    def _evaluate_on_mesh(self, jaxpr: ClosedJaxpr, leaves: list[Any]) -> list[Any]:
-        """Evaluates the step with the rewrites for the code outside of its planned losses."""
-        analysis, options = self._analysis, self._options
-        # The forward rewrites take the weights first, and the activation pass takes the batch
-        # second.
-        weights, batch = sorted(analysis.weights), sorted(analysis.batch_dims)
-        others = sorted(set(range(len(leaves))) - {*weights, *batch})
+    def _evaluate_outside_losses(self, jaxpr: ClosedJaxpr, leaves: list[Any]) -> list[Any]:
+        """Evaluates the step with the passes for the code outside of its planned losses."""
+        analysis = self._analysis
+        # The passes take the weights as the first argument, and the batch as the second.
+        others = dict(enumerate(leaves))
+        weights = {index: others.pop(index) for index in sorted(analysis.weights)}
+        batch = {index: others.pop(index) for index in sorted(analysis.batch_dims)}
 
-        def step(*groups: dict[int, Any]) -> list[Any]:
-            by_index = {i: x for group in groups for i, x in group.items()}
-            return evaluate(jaxpr, [by_index[i] for i in range(len(leaves))])
+        def step(weights: dict[int, Any], batch: dict[int, Any], others: dict[int, Any]) -> Any:
+            by_index = weights | batch | others
+            return evaluate(jaxpr, [by_index[index] for index in sorted(by_index)])
 
         rewritten = step
         if analysis.outer_contractions and not analysis.plain_gradient_lines:
-            min_length = 0 if self.mesh.shape.get(SEQ, 1) > 1 else MIN_LENGTH
-            fusion = FusedAttention(
-                min_length if options.fuse_attention else None, AttentionReport()
-            )
             # A training step has matmuls that must keep their precision, such as Muon's.
-            precision = None if analysis.is_training else options.precision
-            rewritten = apply_forward_rewrites(step, precision, fusion, self.mesh)
-        return self._activations.call(
+            precision = None if analysis.is_training else self._options.precision
+            rewritten = apply_forward_passes(
+                step, precision, self._choose_outer_fusion(), self.mesh
+            )
+        return self._outer_activations.call(
             rewritten,
-            *({i: leaves[i] for i in group} for group in (weights, batch, others)),
-            specs=[self.signature.layout.specs[i] for i in weights],
-            sample_dims=[analysis.batch_dims[i] for i in batch],
+            weights,
+            batch,
+            others,
+            specs=[self.signature.layout.specs[index] for index in weights],
+            sample_dims=[analysis.batch_dims[index] for index in batch],
         )
+
+    def _choose_outer_fusion(self) -> FusedAttention:
+        if not self._options.fuse_attention:
+            return FusedAttention(None, AttentionReport())
+        # The axis `seq` can shard only fused attention, however short.
+        min_length = 0 if self.mesh.shape.get(SEQ, 1) > 1 else MIN_LENGTH
+        return FusedAttention(min_length, AttentionReport())
+
+
+def _list_planned_shapes(step: ClosedJaxpr) -> list[list[tuple[int, ...]]]:
+    """Returns the shapes of each gradient call's operands, and then of the step's results."""
+    groups = [call.invars for call in find_gradient_calls(step)]
+    groups.append(step.jaxpr.outvars)
+    return [list(map(get_shape, variables)) for variables in groups]

@@ -5,10 +5,8 @@ each runs the whole step on its shard of the batch, and the state and the result
 *worker dim*. Only the *methods* in the Optax chain, such as ADMM, communicate between workers.
 """
 
-import contextlib
 import dataclasses
 import functools
-import itertools
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any
 
@@ -17,20 +15,14 @@ import jax.numpy as jnp
 from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
-from jdml._typing import PyTree
-from jdml.aggregate.description import MethodUpdate, providing_wire
-from jdml.communicate import Wire
-from jdml.communicate.wire import OneMessage
-from jdml.custom_step.analysis import StepAnalysis
 from jdml.custom_step.layout import CustomStepLayout
 from jdml.custom_step.options import CALLER
 from jdml.plan.step_plan import Decision
-from jdml.sharding.constrain import manual_axes, remove_spec_axes
+from jdml.sharding.constrain import remove_spec_axes
 from jdml.sharding.divisibility import count_shards, entry_to_axes
-from jdml.sharding.paths import leaves_with_paths
-from jdml.sharding.platforms import platform
 from jdml.sharding.samples import sample_spec
 from jdml.tracing.origins import find_dependent_results
+from jdml.train.state import WorkerRegion
 from jdml.train.step.assembly import WORKERS
 
 
@@ -65,8 +57,10 @@ class WorkerMapping:
         spec = remove_spec_axes(self.layout.specs[index], frozenset({WORKERS}))
         if index in self.stacked:
             spec = P(WORKERS, *self._slice_specs.get(index, spec))
-        elif (dim := self.split_dims.get(index)) is not None:
-            spec = sample_spec(dim, (WORKERS, *entry_to_axes(spec[dim] if spec else None)))
+        elif index in self.split_dims:
+            dim = self.split_dims[index]
+            axes_in_worker = entry_to_axes(spec[dim]) if spec else ()
+            spec = sample_spec(dim, (WORKERS, *axes_in_worker))
         return NamedSharding(self.mesh.value, spec)
 
     def find_shared_results(self) -> set[int]:
@@ -76,14 +70,19 @@ class WorkerMapping:
           ValueError: the workers update an NNX object that has no worker dim.
         """
         analysis = self.layout.analysis
-        varies = [i in self.stacked or i in self.split_dims for i in range(len(analysis.leaves))]
-        result_varies = find_dependent_results(analysis.trace.jaxpr, varies)
-        shared = {j for i, j in analysis.successors.items() if not (varies[i] or result_varies[j])}
-        for i in range(analysis.step.num_variables):
-            if i not in self.stacked and i not in shared:
+        leaf_varies = [dim is not None for dim in self._mapped_dims]
+        result_varies = find_dependent_results(analysis.trace.jaxpr, leaf_varies)
+        shared = set()
+        for leaf, result in analysis.successors.items():
+            if not leaf_varies[leaf] and not result_varies[result]:
+                shared.add(result)
+        # An NNX variable has the same index among the leaves and among the results.
+        for index in range(analysis.step.num_variables):
+            if index not in self.stacked and index not in shared:
+                path = analysis.step.infos[index].path
                 raise ValueError(
-                    f"{CALLER}: each worker changes {analysis.step.infos[i].path!r}, so each needs "
-                    "a copy. Return that argument from the function that you pass to init."
+                    f"{CALLER}: each worker changes {path!r}, so each needs a copy. Return that "
+                    "argument from the function that you pass to init."
                 )
         return shared
 
@@ -91,102 +90,90 @@ class WorkerMapping:
         self, step: Callable[[list[Any]], dict[int, Any]], leaves: list[Any], results: Sequence[int]
     ) -> dict[int, Any]:
         """Calls ``step`` on every worker. It maps the leaves to the ``results``, by their index."""
-        mesh, shared = self.mesh.value, self.find_shared_results()
-        # See `WorkerRegion._prevent_fusion`.
-        barrier = jax.lax.optimization_barrier if platform(mesh) == "cpu" else lambda x: x
+        mesh = self.mesh.value
+        shared = self.find_shared_results()
+        region = WorkerRegion(mesh, WORKERS)
 
         def on_worker(*leaves: Any) -> dict[int, Any]:
-            own = [barrier(x[0]) if i in self.stacked else x for i, x in enumerate(leaves)]
-            outputs = step(own).items()
-            return {j: x if j in shared else barrier(jnp.asarray(x))[None] for j, x in outputs}
+            unstacked = list(leaves)
+            for index in sorted(self.stacked):
+                unstacked[index] = region.prevent_fusion(leaves[index][0])
+            outputs = step(unstacked)
+            for index in results:
+                if index not in shared:
+                    outputs[index] = region.prevent_fusion(jnp.asarray(outputs[index]))[None]
+            return outputs
 
-        dims = {**self.split_dims, **dict.fromkeys(self.stacked, 0)}
+        manual_axes = {WORKERS}
         # Callbacks and kernels need every axis to be manual, and sharding constraints the opposite.
-        is_all_manual = (
-            mesh.size == mesh.shape[WORKERS] and not self.layout.analysis.graph.constraints
-        )
+        if mesh.size == mesh.shape[WORKERS] and not self.layout.analysis.graph.constraints:
+            manual_axes = set(mesh.axis_names)
         return jax.shard_map(
             on_worker,
             mesh=mesh,
-            in_specs=tuple(sample_spec(dims.get(i), WORKERS) for i in range(len(leaves))),
-            out_specs={j: P() if j in shared else P(WORKERS) for j in results},
-            axis_names=set(mesh.axis_names) if is_all_manual else {WORKERS},
+            in_specs=tuple(sample_spec(dim, WORKERS) for dim in self._mapped_dims),
+            out_specs={index: P() if index in shared else P(WORKERS) for index in results},
+            axis_names=manual_axes,
             check_vma=False,  # Otherwise every loop of the model would have to declare what varies.
         )(*leaves)
 
-    def connect_methods(self, leaves: Sequence[Any]) -> contextlib.AbstractContextManager[None]:
-        """Returns a context that gives each method the specs of its arrays, and a random key."""
-        other_axes = tuple(x for x in self.mesh.value.axis_names if x not in manual_axes())
-        analysis, call_numbers = self.layout.analysis, itertools.count()
-        counters = [leaves[i] for i in _find_step_counters(analysis, self.split_dims)]
-        if any(x.is_in_loop for x in analysis.sites):  # They would not count the iterations.
-            counters = []
-
-        def make_wire(call: MethodUpdate) -> Wire:
-            updates = leaves_with_paths(call.updates)
-            specs = tuple((path, self._find_spec(path, [x.shape])) for path, x in updates)
-            # The key must change in every update, and be equal on all workers.
-            seeds = _get_method_counters(call.state) or counters or [_hash_updates(call.updates)]
-            key = functools.reduce(jax.random.fold_in, seeds, jax.random.key(next(call_numbers)))
-            return Wire(key, other_axes, specs, one_message=OneMessage(), unchecked_axes=(WORKERS,))
-
-        return providing_wire(make_wire)
-
-    @functools.cached_property
-    def _slice_specs(self) -> dict[int, P]:
-        """Leaf index → its weight's spec, for a worker's slice as in ``parameter_server``."""
-        analysis, mesh = self.layout.analysis, self.mesh.value
-        weight_keys = {analysis.get_dims_key(analysis.leaves[i]) for i in analysis.weights}
-        count, specs = mesh.shape[WORKERS], {}
-        for i in set(self.stacked) - analysis.batch_dims.keys():
-            if analysis.get_dims_key(analysis.leaves[i]) in weight_keys:
-                continue
-            shape = analysis.leaves[i].shape
-            wholes = [(*shape[:d], n * count, *shape[d + 1 :]) for d, n in enumerate(shape)]
-            spec = self._find_spec(analysis.step.infos[i].path, [shape, *wholes])
-            sizes = zip(shape, spec, strict=False)
-            if any(spec) and all(n % count_shards(axes, mesh) == 0 for n, axes in sizes):
-                specs[i] = spec
-        return specs
-
-    def _find_spec(self, path: str, shapes: Collection[tuple[int, ...]]) -> P:
+    def find_weight_spec(self, path: str, shapes: Collection[tuple[int, ...]]) -> P:
         """Returns the spec of the weight with one of these shapes and the most similar path.
 
         A wrong match only costs bytes.
         """
         analysis = self.layout.analysis
-
-        def count_common_suffix(index: int) -> int:
-            keys = (reversed(x.split("/")) for x in (analysis.step.infos[index].path, path))
-            return sum(itertools.takewhile(bool, map(str.__eq__, *keys)))
-
-        candidates = [i for i in sorted(analysis.weights) if analysis.leaves[i].shape in shapes]
-        if not candidates:
+        similarities = {}
+        for index in sorted(analysis.weights):
+            if analysis.leaves[index].shape in shapes:
+                similarities[index] = _count_common_suffix(analysis.step.infos[index].path, path)
+        if not similarities:
             return P()
-        spec = self.layout.specs[max(candidates, key=count_common_suffix)]
-        return remove_spec_axes(spec, frozenset({WORKERS}))
+        best = max(similarities, key=similarities.__getitem__)
+        return remove_spec_axes(self.layout.specs[best], frozenset({WORKERS}))
+
+    @property
+    def _mapped_dims(self) -> list[int | None]:
+        """The dim of each leaf that the workers divide; None if each gets the whole leaf."""
+        dims = {**self.split_dims, **dict.fromkeys(self.stacked, 0)}
+        return [dims.get(index) for index in range(len(self.layout.specs))]
+
+    @functools.cached_property
+    def _slice_specs(self) -> dict[int, P]:
+        """Leaf index → spec, for state that is a worker's slice of a weight.
+
+        In ``parameter_server``, for example, each of K workers has the moments of 1/K of the rows.
+        """
+        analysis = self.layout.analysis
+        mesh = self.mesh.value
+        weight_keys = {analysis.get_dims_key(analysis.leaves[index]) for index in analysis.weights}
+        specs = {}
+        for index in self.stacked:
+            leaf = analysis.leaves[index]
+            if index in analysis.batch_dims or analysis.get_dims_key(leaf) in weight_keys:
+                continue
+            shapes = _list_unsliced_shapes(leaf.shape, mesh.shape[WORKERS])
+            spec = self.find_weight_spec(analysis.step.infos[index].path, shapes)
+            sharded_dims = zip(leaf.shape, spec, strict=False)
+            divides = all(size % count_shards(axes, mesh) == 0 for size, axes in sharded_dims)
+            if any(spec) and divides:
+                specs[index] = spec
+        return specs
 
 
-def _get_method_counters(state: Any) -> list[jax.Array]:
-    """Returns the fields in which a method counts its own updates."""
-    fields = (getattr(state, name, None) for name in ("steps", "rounds"))
-    return [x for x in fields if isinstance(x, jax.Array) and not x.shape]
+def _list_unsliced_shapes(shape: tuple[int, ...], num_workers: int) -> list[tuple[int, ...]]:
+    """Returns ``shape``, and each shape from which the workers could have sliced it."""
+    shapes = [shape]
+    for dim, size in enumerate(shape):
+        shapes.append((*shape[:dim], size * num_workers, *shape[dim + 1 :]))
+    return shapes
 
 
-def _hash_updates(updates: PyTree) -> jax.Array:
-    """Returns a uint32 that depends on all workers' updates, for a state without any counter.
-
-    It costs an all-reduce of four bytes, which is removed unless the method uses its key.
-    """
-    sums = [jnp.abs(x).sum(dtype=jnp.float32) for x in jax.tree.leaves(updates)]
-    bits = jax.lax.bitcast_convert_type(jnp.array(sums, jnp.float32), jnp.uint32)
-    return jax.lax.psum(bits.sum(dtype=jnp.uint32), WORKERS)
-
-
-def _find_step_counters(analysis: StepAnalysis, batch: Collection[int]) -> list[int]:
-    """Returns the integer scalars that a step changes independently of the workers' data."""
-    is_counter = [not x.shape and jnp.issubdtype(x.dtype, jnp.integer) for x in analysis.leaves]
-    is_data = [i in batch or i in analysis.weights for i in range(len(is_counter))]
-    from_data = find_dependent_results(analysis.trace.jaxpr, is_data)
-    pairs = sorted(analysis.successors.items())
-    return [i for i, j in pairs if is_counter[i] and not (from_data[j] or j in analysis.forwarded)]
+def _count_common_suffix(first_path: str, second_path: str) -> int:
+    """Returns the number of equal keys at the end of two paths."""
+    first = first_path.split("/")
+    second = second_path.split("/")
+    count = 0
+    while first and second and first.pop() == second.pop():
+        count += 1
+    return count

@@ -76,14 +76,14 @@ class WorkerRegion(NamedTuple):
             unstacked = self.unstack(stacked, arg_flags)
             for i in updated:
                 unstacked[i] = jax.tree.map(
-                    lambda x, flag: self._prevent_fusion(x) if flag else x,
+                    lambda x, flag: self.prevent_fusion(x) if flag else x,
                     unstacked[i],
                     arg_flags[i],
                 )
             outputs = f(*unstacked)
             return jax.tree.map(
                 lambda x, flag: (
-                    self._prevent_fusion(mark_varying(x, self.axis))[None] if flag else x
+                    self.prevent_fusion(mark_varying(x, self.axis))[None] if flag else x
                 ),
                 outputs,
                 out_flags,
@@ -138,7 +138,7 @@ class WorkerRegion(NamedTuple):
             jax.tree.map(lambda x, flag: jax.lax.squeeze(x, (0,)) if flag else x, stacked, flags)
         )
 
-    def _prevent_fusion(self, x: jax.Array) -> jax.Array:
+    def prevent_fusion(self, x: jax.Array) -> jax.Array:
         """Keeps XLA from fusing the worker dim's removal or addition with the computation on ``x``.
 
         On CPUs such a fusion cannot write to the buffer that it reads, so that every step would

@@ -53,7 +53,7 @@ def explain(planned: BuiltStep) -> Report:
 def _describe_worker_traffic(planned: BuiltStep) -> list[str]:
     """Describes what workers with a shared loss send, including gradients that bypass the codec."""
     lowered, lines = planned.lower(), []
-    if exact := planned.step.program.loss.exact_gradients:
+    if exact := planned.step.program.loss.stage.exact_gradients:
         lines.append(
             f"the workers sum the gradients of {abridged(exact, 8)} exactly, wholly or in part, "
             "before the optimizer and its codec get them"
@@ -61,7 +61,7 @@ def _describe_worker_traffic(planned: BuiltStep) -> list[str]:
     # Compiling for devices that are not attached may take minutes, or may be impossible.
     if planned.task.options.has_attached_devices:
         planned.check_hosts()
-        sent = measure_worker_traffic(lowered.compile(), planned.step.program.config)
+        sent = measure_worker_traffic(lowered.compile(), planned.step.program.loss.stage)
         lines.append(
             f"in a step, a device sends up to {format_bytes(sent.chain_bytes)} over {WORKERS!r} "
             "for the optimizer"

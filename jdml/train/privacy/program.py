@@ -151,7 +151,7 @@ class PrivateProgram(StepProgram):
 
             specs = jax.tree.leaves((layout.param_specs, layout.frozen_specs))
             weights, dims = (params, shared.frozen), resolve_sample_dims("step", sample, 1)
-            call = self.loss.activations.call
+            call = self.loss.stage.activations.call
             return call(compute_sum, weights, sample, specs=specs, sample_dims=dims)
 
         sample = self._split_micro_batches(sample)

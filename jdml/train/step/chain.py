@@ -6,7 +6,7 @@ local SGD issue their collectives. These methods receive a random key and the pa
 the extra argument ``wire``.
 
 ``layout.find_layout`` calls ``trace_chain`` to learn the structure of the optimizer state, and the
-training step calls ``WorkerChain.update``.
+training step calls ``WorkerChain.update``. ``jdml.jit(codec=)`` calls ``WorkerChain.exchange``.
 """
 
 import contextlib
@@ -15,6 +15,7 @@ import functools
 import itertools
 import weakref
 from collections.abc import Hashable
+from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -28,6 +29,7 @@ from jdml.communicate import Wire
 from jdml.communicate.exchange import find_ignored, has_masks
 from jdml.communicate.piggybacked_metrics import PiggybackedMetrics
 from jdml.communicate.wire import OneMessage
+from jdml.sharding.auto.step import UPDATE_SCOPE
 from jdml.sharding.divisibility import count_shards, entry_to_axes
 from jdml.sharding.paths import leaves_with_paths
 from jdml.train.state import WorkerRegion, check_stable, find_per_worker_leaves, strip_weak_type
@@ -68,11 +70,9 @@ class WorkerChain:
     @property
     def tx(self) -> optax.GradientTransformationExtraArgs:
         """The whole chain."""
-        return (
-            self.after_backward
-            if self.in_backward is None
-            else optax.chain(self.in_backward, self.after_backward)
-        )
+        if self.in_backward is None:
+            return self.after_backward
+        return optax.chain(self.in_backward, self.after_backward)
 
     def init_state(self, params: PyTree) -> PyTree:
         """Returns the initial optimizer state of one worker; call it inside the worker region."""
@@ -105,10 +105,7 @@ class WorkerChain:
         Returns:
           The new ``(params, opt_state)``.
         """
-        mesh, workers = self.region
-        other_axes = tuple(
-            a for a in mesh.axis_names if workers and a not in entry_to_axes(workers)
-        )
+        workers = self.region.axis
         trained = filter_trainable(params)
         loss_kwargs = {} if loss is None else {"value": loss}
 
@@ -116,15 +113,7 @@ class WorkerChain:
             return (tx or self.tx).update(gradients, opt_state, trained, wire=wire, **loss_kwargs)
 
         make_wire = functools.partial(
-            Wire,
-            key,
-            other_axes,
-            self.wire_specs,
-            share=share,
-            averaged=averaged,
-            has_workers=bool(workers),
-            cargo=cargo,
-            one_message=self.one_message,
+            self._make_wire, key, share=share, averaged=averaged, cargo=cargo
         )
         ignored: frozenset[str] = frozenset()
         # A chain with optax.masked may discard some gradients. An extra trace finds which ones.
@@ -139,6 +128,33 @@ class WorkerChain:
         if not workers:
             check_stable((params, opt_state), updated)
         return updated
+
+    def exchange(self, gradients: PyTree, key: jax.Array) -> PyTree:
+        """Runs a chain that only averages and keeps no state; call it outside the worker region.
+
+        The gradients have a leading worker dim, and their mean has none.
+        """
+
+        def on_worker(gradients: PyTree, key: jax.Array) -> PyTree:
+            mean, _ = self.tx.update(gradients, self.tx.init(gradients), wire=self._make_wire(key))
+            return mean
+
+        per_worker = jax.tree.map(lambda _: True, gradients)
+        shared = jax.tree.map(lambda _: False, gradients)
+        with jax.named_scope(UPDATE_SCOPE):
+            return self.region.run(on_worker, (gradients, key), (per_worker, False), shared)
+
+    def _make_wire(self, key: jax.Array, **fields: Any) -> Wire:
+        worker_axes = entry_to_axes(self.region.axis)
+        other_axes = tuple(axis for axis in self.region.mesh.axis_names if axis not in worker_axes)
+        return Wire(
+            key,
+            other_axes if worker_axes else (),
+            self.wire_specs,
+            has_workers=bool(worker_axes),
+            one_message=self.one_message,
+            **fields,
+        )
 
     def find_per_worker_leaves(
         self, shapes: PyTree, along: str | None = None
@@ -175,7 +191,9 @@ class WorkerChain:
         is_overridden: list[bool] = []
 
         def on_worker(gradients: PyTree, params: PyTree) -> None:
-            opt_state, loss, key = self.init_state(params), jnp.zeros(()), jax.random.key(0)
+            opt_state = self.init_state(params)
+            loss = jnp.zeros(())
+            key = jax.random.key(0)
 
             def chain(gradients: PyTree, params: PyTree) -> PyTree:
                 return self.update(gradients, params, opt_state, loss, key)[0]
@@ -210,7 +228,11 @@ class WorkerChain:
 
         # Keep each axis along which at least one trained leaf does not vary. A leaf stays equal if
         # it varies along none of those axes.
-        flags_by_axis = {axis: flags for axis in axes if not all(flags := varies_along(axis))}
+        flags_by_axis = {}
+        for axis in axes:
+            flags = varies_along(axis)
+            if not all(flags):
+                flags_by_axis[axis] = flags
         stays_equal = tuple(not any(flags) for flags in zip(*flags_by_axis.values(), strict=True))
         return LockstepWorkers(tuple(flags_by_axis), stays_equal, sizes)
 

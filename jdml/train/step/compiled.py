@@ -231,7 +231,7 @@ class TrainStep:
     @property
     def cut(self) -> CutReport | None:
         """A report on the micro-batches of the last trace with ``whole_batch``, if any."""
-        return self._program.loss.split_report
+        return self._program.loss.stage.split_report
 
     @property
     def per_worker(self) -> TrainState:

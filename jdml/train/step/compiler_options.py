@@ -6,7 +6,7 @@ calling it.
 """
 
 import functools
-from collections.abc import Hashable, Mapping
+from collections.abc import Callable, Hashable, Mapping
 from typing import Any
 
 import jax
@@ -17,6 +17,8 @@ from jdml._checks import refuse
 from jdml._internals.errors import rejected_option
 from jdml.runtime.messages import agree, all_gather
 from jdml.runtime.warn import warn_once_per_job
+from jdml.sharding.host_arrays import spans_all_processes
+from jdml.sharding.host_programs import check_same_program
 from jdml.sharding.platforms import first_device
 
 
@@ -50,14 +52,29 @@ class CompilerOptions:
         """The options that the compiler gets."""
         return {name: x for name, x in self._given.items() if name not in self.dropped}
 
-    def drop_in_all(self) -> None:
+    def check_hosts(self, caller: str, lower: Callable[[], jax.stages.Lowered]) -> None:
+        """Raises ``ValueError`` in every process unless all have the same options and program.
+
+        Call it before compiling. On GPUs the processes autotune kernels together, and with
+        different programs they would wait a day for each other's results.
+
+        Args:
+          caller: The prefix of the error message.
+          lower: Lowers the step; it is called only if there are several processes.
+        """
+        if spans_all_processes(self._mesh):
+            self._drop_in_all()
+            check_same_program(caller, lower())
+            self._check_same(caller)
+
+    def _drop_in_all(self) -> None:
         """Drops the options that any process's compiler rejects. Every process must call it."""
         for rank, messages in enumerate(all_gather(self.dropped, "a comparison of programs")):
             for name in sorted(messages.keys() - self.dropped.keys()):
                 self.dropped[name] = f"in process {rank}, {messages[name]}"
                 _warn_once(self.dropped[name])
 
-    def check_same(self, caller: str) -> None:
+    def _check_same(self, caller: str) -> None:
         """Raises ``ValueError`` in every process if they were given different options."""
         # Dump options do not affect the program, and often name a different folder per process.
         compared = {name: x for name, x in self.passed.items() if "_dump_" not in name}

@@ -16,8 +16,6 @@ from jdml.partition.pipeline.staged_loss import StagedLoss
 from jdml.runtime.garbage import collecting_rarely
 from jdml.sharding.auto.step import UPDATE_SCOPE
 from jdml.sharding.gathered import warn_of_unused_codec
-from jdml.sharding.host_arrays import spans_all_processes
-from jdml.sharding.host_programs import check_same_program
 from jdml.sharding.platforms import platform
 from jdml.train.loss_scale import check_float16
 from jdml.train.state import TrainState
@@ -28,7 +26,7 @@ from jdml.train.step.loss.gradients import Metrics
 from jdml.train.step.loss.objective import warn_of_separate_models
 from jdml.train.step.offload import constrain_on_device
 from jdml.train.step.optimizer_matrices import may_stack_layers, with_whole_matrices
-from jdml.train.step.overlap.barriers import wants_barriers, with_barriers
+from jdml.train.step.overlap.barriers import can_overlap, with_barriers
 from jdml.train.step.program import StepProgram
 from jdml.train.step.validate import check_batches
 from jdml.train.step.worker_traffic import log_heavy_loss_traffic
@@ -97,19 +95,8 @@ class JittedStep:
                 unused_axes.warn_unless_named(config.caller, config.mesh, idle_axes, jaxpr)
 
     def check_hosts(self, caller: str, lower: Callable[[], jax.stages.Lowered]) -> None:
-        """Raises ``ValueError`` in every process unless all would compile the same step.
-
-        Call it before compiling. On GPUs the processes autotune kernels together, and with
-        different programs they would wait a day for each other's results.
-
-        Args:
-          caller: The prefix of the error message.
-          lower: Lowers this step; it is called only if there are several processes.
-        """
-        if spans_all_processes(self.program.mesh):
-            self.compiler_options.drop_in_all()
-            check_same_program(caller, lower())
-            self.compiler_options.check_same(caller)
+        """Raises ``ValueError`` in every process unless all would compile the same step."""
+        self.compiler_options.check_hosts(caller, lower)
 
     @collecting_rarely()
     def check_traffic(self, compile: Callable[[], jax.stages.Compiled]) -> None:
@@ -120,8 +107,21 @@ class JittedStep:
         elif "stage" in mesh.shape and platform(mesh) == "cpu":
             check_compiled(compile, mesh, "stage")  # the loss may call a pipeline
         if program.config.partial_axes and program.config.num_workers > 1:
-            log_heavy_loss_traffic(compile(), program.config)
-        program.loss.activations.check(compile, self.steps_per_call, program.passes_per_step)
+            log_heavy_loss_traffic(compile(), program.loss.stage, "loss_per_part=True")
+        program.loss.stage.activations.check(compile, self.steps_per_call, program.passes_per_step)
+
+
+def _wants_barriers(program: StepProgram, options: dict[str, Any]) -> bool:
+    """Checks whether the step reduces gradients over replicas in a way that XLA can overlap."""
+    config = program.config
+    # These steps accumulate gradients in a loop of their own.
+    if config.is_pipeline or config.privacy is not None:
+        return False
+    weights_differ = any(jax.tree.leaves(program.layout.flags.params))
+    if weights_differ or config.in_backward is not None:
+        return False
+    num_replicas = max(config.num_workers, config.mesh.shape.get("data", 1))
+    return can_overlap(num_replicas, config.accumulate, options)
 
 
 def _jit_step(
@@ -135,7 +135,7 @@ def _jit_step(
     # have changed since an earlier trace.
     step: Callable[..., Any] = functools.partial(program.step)
     abstract = program.layout.abstract
-    if wants_barriers(program, options or {}):
+    if _wants_barriers(program, options or {}):
         step = with_barriers(step, has_workers=bool(program.config.workers))
     single_step = step if stacking is None else stacking.stacked_step(step)
     shardings = jax.tree.map(

@@ -39,6 +39,7 @@ from jdml.train.step.diagnostics import (
     get_learning_rates,
 )
 from jdml.train.step.frozen import filter_like_trainable, unwrap_lookahead
+from jdml.train.step.gradient_stage import round_up_to_divisor
 from jdml.train.step.layout import StateLayout, find_layout
 from jdml.train.step.loss.batch import split_batch
 from jdml.train.step.loss.gradients import Metrics, SharedInputs
@@ -357,9 +358,7 @@ class StepProgram:
         per_device, remainder = divmod(batch_size, count_shards(config.all_batch_axes, config.mesh))
         if remainder or not per_device:  # split_batch reports the error
             return config.accumulate
-        return next(
-            (n for n in range(config.accumulate, per_device) if per_device % n == 0), per_device
-        )
+        return round_up_to_divisor(config.accumulate, per_device)
 
     def _make_worker_arguments(
         self,

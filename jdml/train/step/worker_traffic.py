@@ -17,7 +17,7 @@ from jdml.sharding.auto.traffic import UPDATE_SCOPE, total_bytes
 from jdml.sharding.programs.collectives import collectives
 from jdml.sharding.programs.hlo import get_text
 from jdml.sharding.programs.resharding import find_source_locations
-from jdml.train.step.config import StepConfig
+from jdml.train.step.gradient_stage import GradientStage
 
 MIN_REPORTED_BYTES = 2**20
 """Less traffic per step than this, such as BatchNorm's statistics, is not reported."""
@@ -43,10 +43,10 @@ class WorkerTraffic(NamedTuple):
     largest_location: str
 
 
-def measure_worker_traffic(compiled: jax.stages.Compiled, config: StepConfig) -> WorkerTraffic:
-    """Counts the bytes of a compiled step's collectives over ``config.partial_axes``."""
-    all_collectives = collectives(compiled, config.mesh)
-    between_workers = [x for x in all_collectives if set(x.axes or ()) & set(config.partial_axes)]
+def measure_worker_traffic(compiled: jax.stages.Compiled, stage: GradientStage) -> WorkerTraffic:
+    """Counts the bytes of a compiled step's collectives over the stage's partial axes."""
+    all_collectives = collectives(compiled, stage.mesh)
+    between_workers = [x for x in all_collectives if set(x.axes or ()) & set(stage.deferred.axes)]
     pairs = zip(
         between_workers,
         find_source_locations(get_text(compiled), [x.name for x in between_workers]),
@@ -63,13 +63,15 @@ def measure_worker_traffic(compiled: jax.stages.Compiled, config: StepConfig) ->
     )
 
 
-def log_heavy_loss_traffic(compiled: jax.stages.Compiled, config: StepConfig) -> None:
+def log_heavy_loss_traffic(
+    compiled: jax.stages.Compiled, stage: GradientStage, per_worker_option: str
+) -> None:
     """Logs a message if the loss sends more than half as many bytes as the optimizer."""
-    chain_bytes, loss_bytes, largest = measure_worker_traffic(compiled, config)
+    chain_bytes, loss_bytes, largest = measure_worker_traffic(compiled, stage)
     if loss_bytes > max(chain_bytes / 2, MIN_REPORTED_BYTES):
         log_once_per_job(
             _log,
             f"In each step the loss sends {format_bytes(loss_bytes)} between the workers, with no "
             f"codec, and the optimizer {format_bytes(chain_bytes)}. The largest part is at "
-            f"{largest}. loss_per_part=True avoids that, but gives each worker a separate loss.",
+            f"{largest}. {per_worker_option} avoids that, but gives each worker a separate loss.",
         )

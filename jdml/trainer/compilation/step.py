@@ -10,21 +10,19 @@ from typing import Any, Literal
 
 import jax
 
-from jdml._typing import PyTree
-from jdml.compiler.passes import apply_plan_rewrites
+from jdml.compiler.passes import apply_attention_fusion, apply_training_passes, has_pipeline
 from jdml.compiler.planned_step import (
     PlannedStep,
     get_compile_context,
     get_compiler_options,
 )
-from jdml.compiler.task import PureLoss
 from jdml.partition.accumulation.split import CutReport
 from jdml.partition.pipeline.staged_loss import StagedLoss
 from jdml.plan.compiler.program import count_device_bytes
 from jdml.plan.step_plan import StepPlan
-from jdml.rewrite.quantize import with_quantization_marks
 from jdml.sharding import Rules
 from jdml.sharding.divisibility import entry_to_axes
+from jdml.sharding.platforms import first_device
 from jdml.train.state import TrainState
 from jdml.train.step.assembly import WORKERS, get_step_axes, lower_for_shapes
 from jdml.train.step.compiled import TrainStep
@@ -111,7 +109,7 @@ def build_step(task: Task, plan: StepPlan) -> BuiltStep:
         must_be_exact=plan.has_chosen_micro_batches,
         given_mapping=StagedLoss.mapping if has_per_worker_pipeline else None,
         model_state=_state_mode(task),
-        passes_empty_state=not _has_pipeline(task, plan),
+        passes_empty_state=not has_pipeline(task, plan),
         before_step=None if task.average is None else task.average.update,
         in_backward=None,
         diagnostics=True,
@@ -142,18 +140,12 @@ def build_step(task: Task, plan: StepPlan) -> BuiltStep:
 
 def _make_step_loss(task: Task, plan: StepPlan, gathered: set[int]) -> Any:
     """Returns the rewritten loss, wrapped in the plan's pipeline and FSDP collectives, if any."""
-    has_state = bool(jax.tree.leaves(task.model_state))
-    loss: Any = apply_plan_rewrites(task, plan)
-    if _has_pipeline(task, plan) and not has_state:
-        loss = _without_state(loss)
-    if (pipeline := plan.stages.value) is not None:
-        loss = dataclasses.replace(pipeline, loss_fn=loss)
-    elif task.custom_pipeline is not None and task.has_custom_pipeline and not has_state:
-        # Pass the pipeline unwrapped, so that the step recognizes, constrains and checks it.
-        loss = task.custom_pipeline
-    if (request := plan.fsdp_exchange.value) is None:
-        return loss
-    return with_quantization_marks(loss, dataclasses.replace(request, report=gathered.update))
+    if plan.fsdp_exchange.value is not None:
+        reporting = dataclasses.replace(plan.fsdp_exchange.value, report=gathered.update)
+        exchange = dataclasses.replace(plan.fsdp_exchange, value=reporting)
+        plan = dataclasses.replace(plan, fsdp_exchange=exchange)
+    loss = apply_attention_fusion(task, plan.attention.value, first_device(plan.mesh.value))
+    return apply_training_passes(loss, task, plan, task.custom_pipeline)
 
 
 def _get_sharding_rules(task: Task) -> Rules | None:
@@ -169,18 +161,6 @@ def _get_sharding_rules(task: Task) -> Rules | None:
         return rules
     batch_axes = next((entry_to_axes(axis) for name, axis in table if name == "batch"), ())
     return rules.for_activations(batch=(WORKERS, *batch_axes))
-
-
-def _has_pipeline(task: Task, plan: StepPlan) -> bool:
-    return plan.stages.value is not None or task.has_custom_pipeline
-
-
-def _without_state(loss: PureLoss) -> Any:
-    def stateless(params: PyTree, batch: PyTree, key: jax.Array) -> tuple[jax.Array, Any]:
-        value, (metrics, _) = loss(params, (), batch, key)
-        return value, metrics
-
-    return stateless
 
 
 def _state_mode(task: Task) -> Literal["mean", "local"] | None:

@@ -15,7 +15,7 @@ import jax
 from jax.sharding import PartitionSpec
 
 from jdml._typing import PyTree
-from jdml.compiler.passes import apply_forward_rewrites
+from jdml.compiler.passes import apply_forward_passes
 from jdml.partition.accumulation.loops import run_split_loss
 from jdml.partition.accumulation.search import trace_and_split
 from jdml.plan.chips.device_memory import MemoryBudget
@@ -110,7 +110,7 @@ class ForwardProgram(BatchProgram):
         rules = None if options.rules is None else options.rules.with_fsdp_codec(None)
         task, mesh = context.task, context.plan.mesh.value
         forward = functools.partial(call_with_streams, function, task.model_loss.structure)
-        forward = apply_forward_rewrites(
+        forward = apply_forward_passes(
             forward, task.options.precision, context.plan.attention.value, context.plan.mesh.value
         )
         super().__init__(caller, forward, mesh, rules, context.batch_axes, host_batch, sample_dims)

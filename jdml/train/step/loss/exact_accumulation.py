@@ -10,18 +10,14 @@ If no exact split exists, the ``CutReport`` gives the reason, and ``WorkerLoss``
 averaging or raises an error.
 """
 
-import copy
 from collections.abc import Callable, Sequence
 from typing import Any
 
 import jax
-from jax.sharding import PartitionSpec
 
 from jdml._typing import PyTree
-from jdml.partition.accumulation.loops import ShardedCall, run_split_loss
 from jdml.partition.accumulation.search import LossRewrite, trace_and_split
-from jdml.partition.accumulation.split import CutReport, LossSplit
-from jdml.sharding.auto.step import ActivationPass
+from jdml.partition.accumulation.split import CutReport
 from jdml.sharding.samples import resolve_sample_dims
 from jdml.train.step.frozen import FrozenSelector, split_frozen
 from jdml.train.step.loss.gradients import DifferentiatedLoss, LossWeights
@@ -66,23 +62,3 @@ def plan_accumulation(
         return DifferentiatedLoss(loss, join, takes_state=True, rewrite=rewrite)
 
     return trace_and_split(make_gradient_fn, arguments, dims, count, axis_names)[1].report
-
-
-def run_split_gradients(
-    split: LossSplit,
-    arguments: list[Any],
-    activations: ActivationPass,
-    specs: Sequence[PartitionSpec],
-) -> list[Any]:
-    """Evaluates a split with constrained activations; ``specs`` has one entry per weight."""
-
-    def make_call(activations: ActivationPass) -> ShardedCall:
-        return lambda function, weights, samples, dims: activations.call(
-            function, weights, samples, specs=specs, sample_dims=dims
-        )
-
-    # The pass remembers the expected communication of its last call, which must be the per-example
-    # body. Code outside the loop, such as the loss's epilogue, therefore uses a copy.
-    return run_split_loss(
-        split, arguments, make_call(activations), make_call(copy.copy(activations))
-    )

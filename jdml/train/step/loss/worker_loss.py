@@ -11,6 +11,8 @@ outside in:
 3. ``call_loss`` traces on Auto mesh axes, and retries on Explicit axes if the loss needs them.
 4. Activations get sharding constraints, and a one-time check warns if splitting the batch changes
    the objective.
+
+``GradientStage`` implements the layers that ``jdml.jit`` needs too.
 """
 
 import contextlib
@@ -24,28 +26,20 @@ import jax.numpy as jnp
 
 from jdml._internals.errors import Failure
 from jdml._typing import PyTree
-from jdml.partition.accumulation.search import LossRewrite, trace_and_split
-from jdml.partition.accumulation.split import CutReport, LossSplit
+from jdml.partition.accumulation.search import LossRewrite
 from jdml.partition.pipeline.intra_stage_sharding import IntraStageLayout
 from jdml.partition.pipeline.staged_loss import StagedLoss
 from jdml.runtime.messages import describe_error
-from jdml.sharding.auto.step import ActivationPass, DeferredReductions
 from jdml.sharding.constrain import call_in_mesh
 from jdml.sharding.host_arrays import is_key
-from jdml.sharding.partial_gradients.passes import (
-    StepLayout,
-    call_for_partial_gradients,
-    call_with_deferred_reductions,
-)
-from jdml.sharding.paths import leaves_with_paths
 from jdml.sharding.samples import resolve_sample_dims
 from jdml.tracing.call import trace_call
 from jdml.tracing.interpret import evaluate
 from jdml.train.step.config import StepConfig
 from jdml.train.step.frozen import unwrap_lookahead
+from jdml.train.step.gradient_stage import GradientStage
 from jdml.train.step.layout import StateLayout
 from jdml.train.step.loss.batch import join_micro_batches
-from jdml.train.step.loss.exact_accumulation import run_split_gradients
 from jdml.train.step.loss.explicit_loss import call_explicit_loss
 from jdml.train.step.loss.gradients import (
     DifferentiatedLoss,
@@ -75,44 +69,31 @@ class WorkerLoss:
     """A builder of per-worker gradient functions, for one configuration and state layout.
 
     Attributes:
-      activations: Constrains the activations, and checks the compiled step's communication volume.
+      stage: Accumulates, shards and reduces the gradients, and reports on its last trace.
       needs_explicit: Whether a trace has shown that the loss needs Explicit axes.
-      split_report: Describes how the last trace with ``whole_batch`` was split into micro-batches.
-      exact_gradients: With ``config.partial_axes``, the paths of the parameters whose gradients the
-        last trace summed over the workers without compression, fully or in part.
     """
 
     def __init__(self, config: StepConfig, layout: StateLayout) -> None:
         self.config = config
         self.layout = layout
         self.needs_explicit = False
-        self.split_report: CutReport | None = None
         # True while the one-time check of the objective is still due.
         self._checks_objective = not config.loss_per_part
         specs = unwrap_lookahead(layout.param_specs)
         self._specs = LossWeights(specs, layout.frozen_specs, layout.model_state_specs)
-        self.exact_gradients: tuple[str, ...] = ()
-        self._deferred = self._find_deferred_reductions()
-        self.activations = ActivationPass(
+        has_loop = config.accumulate > 1 or config.is_pipeline
+        # A partial gradient has the size of the full gradient, which would defeat zero=2.
+        may_defer = config.constrain_activations and config.zero < 2 and config.privacy is None
+        self.stage = GradientStage(
             config.mesh,
             config.batch_axes,
+            jax.tree.leaves(self._specs),
             config.rules,
-            config.constrain_activations,
-            deferred=self._deferred,
+            num_micro_batches=config.accumulate,
+            partial_axes=config.partial_axes,
+            reduces_after_loop=has_loop and may_defer,
+            constrains_activations=config.constrain_activations,
         )
-
-    def _find_deferred_reductions(self) -> DeferredReductions:
-        """Returns the axes along which gradients stay unreduced until after all micro-batches."""
-        config, count = self.config, self.config.accumulate
-        if config.partial_axes:
-            axes = tuple(axis for axis in config.partial_axes if config.mesh.shape[axis] > 1)
-            return DeferredReductions(axes, are_workers=True, micro_batches=count)
-        has_loop = (count > 1 or config.is_pipeline) and config.constrain_activations
-        # A partial gradient has the size of the full gradient, which would defeat zero=2.
-        if not has_loop or config.zero >= 2 or config.privacy is not None:
-            return DeferredReductions()
-        layout = StepLayout(jax.tree.leaves(self._specs), config.mesh, config.batch_axes)
-        return DeferredReductions(layout.replica_axes, micro_batches=count)
 
     def make_gradient_fn(
         self, loss_fn: Callable[..., Any], weighting_axis: WorkerAxis | None = None
@@ -126,41 +107,34 @@ class WorkerLoss:
         With a ``weighting_axis``, a loss that reports a count (of tokens, for example) is
         multiplied by ``count / mean count`` over that mesh axis.
         """
-        gradient_fn, mesh = self._make_accumulating_fn(loss_fn, weighting_axis), self.config.mesh
-        axes = self._deferred.axes
+        gradient_fn = self._make_accumulating_fn(loss_fn, weighting_axis)
+
+        def with_batch_last(other_args: PyTree, batch: PyTree) -> GradientResult:
+            params, state, key, shared = other_args
+            return gradient_fn(params, state, batch, key, shared)
 
         def with_deferred_sums(
             params: PyTree, state: PyTree, batch: PyTree, key: jax.Array, shared: SharedInputs
         ) -> GradientResult:
-            def function(non_batch_args: PyTree, batch: PyTree) -> GradientResult:
-                return gradient_fn(*non_batch_args[:2], batch, *non_batch_args[2:])
-
-            non_batch_args = params, state, key, shared
-            if not self._deferred.are_workers:
-                return call_with_deferred_reductions(function, non_batch_args, batch, axes, mesh)
-            if not axes:  # a single worker
-                full, *results = function(non_batch_args, batch)
-                return jax.tree.map(lambda x: x[None], full), *results
+            other_args = params, state, key, shared
+            if not self.config.partial_axes:
+                return self.stage.reduce(with_batch_last, other_args, batch)
             select = select_small_metrics if self.config.piggybacks_metrics else lambda _: {}
-            result = call_for_partial_gradients(function, non_batch_args, batch, axes, mesh, select)
-            self.exact_gradients = tuple(
-                x for x, flag in leaves_with_paths(result.is_exact) if flag
-            )
+            result = self.stage.keep_partials(with_batch_last, other_args, batch, select)
             loss, metrics, state = result.others
-            return (
-                result.partials,
-                loss,
-                with_partial_metrics(metrics, result.other_partials),
-                state,
-            )
+            metrics = with_partial_metrics(metrics, result.other_partials)
+            return result.partials, loss, metrics, state
 
-        return with_deferred_sums if axes or self._deferred.are_workers else gradient_fn
+        if self.config.partial_axes or self.stage.deferred.axes:
+            return with_deferred_sums
+        return gradient_fn
 
     def _make_accumulating_fn(
         self, loss_fn: Callable[..., Any], weighting_axis: WorkerAxis | None
     ) -> WorkerGradientFn:
         """Returns a gradient function that uses either exact or averaged accumulation."""
-        config, count = self.config, self.config.accumulate
+        config = self.config
+        count = config.accumulate
         loss_fn = self.place_pipeline(loss_fn) if isinstance(loss_fn, StagedLoss) else loss_fn
         loss = DifferentiatedLoss(
             loss_fn, self.layout.join, config.loss_takes_state, weighting_axis
@@ -183,11 +157,9 @@ class WorkerLoss:
         """Returns a gradient function that averages the losses of ``count`` micro-batches."""
         constrained = functools.partial(self._check_and_constrain, loss, count)
         micro_batch_fn = functools.partial(self.call_loss, constrained, use_workarounds=True)
-        return (
-            micro_batch_fn
-            if count == 1
-            else functools.partial(average_micro_batches, micro_batch_fn, count)
-        )
+        if count == 1:
+            return micro_batch_fn
+        return functools.partial(average_micro_batches, micro_batch_fn, count)
 
     def call_loss(
         self,
@@ -206,7 +178,8 @@ class WorkerLoss:
         Only a failed trace shows that a loss needs Explicit axes. ``mapped`` and
         ``use_workarounds`` are then passed to ``call_explicit_loss``.
         """
-        config, results = self.config, None
+        config = self.config
+        results = None
         if config.num_workers > 1:  # so that dropout differs between workers
             model_state = mix_into_keys(key, model_state)
         weights = LossWeights(unwrap_lookahead(params), shared.frozen, model_state)
@@ -235,7 +208,8 @@ class WorkerLoss:
         :meth:`call_loss` does. The loss itself must therefore not change the keys.
         """
         count = self.config.accumulate
-        is_split_exactly = self.split_report is not None and self.split_report.is_exact
+        report = self.stage.split_report
+        is_split_exactly = report is not None and report.is_exact
         if count == 1 or is_split_exactly:
             old = mix_into_keys(first_key, old)
         else:
@@ -258,10 +232,11 @@ class WorkerLoss:
         if isinstance(config.loss_fn, StagedLoss) and not config.loss_fn.whole_batch:
             micro_batches *= config.loss_fn.micro_batches
         checks = self._checks_objective and config.num_workers * micro_batches > 1
-        constrains = constrains and self.activations.is_needed()
+        constrains = constrains and self.stage.activations.is_needed()
         # A pipeline runs its stages in a shard_map of its own, and constrains them itself.
         if config.is_pipeline or not (checks or constrains):
-            results, traced = loss(*arguments), None
+            results = loss(*arguments)
+            traced = None
         else:
             traced = trace_call(loss, *arguments)
         if checks:
@@ -272,7 +247,7 @@ class WorkerLoss:
         if not constrains:
             return traced.rebuild(evaluate(traced.jaxpr, traced.inputs))
         dims = resolve_sample_dims("step", arguments[1], config.sample_dims)
-        return self.activations.evaluate(traced, jax.tree.leaves(self._specs), dims)
+        return self.stage.activations.evaluate(traced, self.stage.specs, dims)
 
     def _accumulate_exactly(
         self,
@@ -288,7 +263,8 @@ class WorkerLoss:
         If no exact split exists, the micro-batches' losses are averaged instead. With
         ``config.must_be_exact``, that case raises ``InexactMicroBatchesError``.
         """
-        config, count = self.config, self.config.accumulate
+        config = self.config
+        count = config.accumulate
         batch = join_micro_batches(config, micro_batches)
 
         # Sharding constraints and XLA workarounds are applied after the split.
@@ -304,35 +280,34 @@ class WorkerLoss:
         weights = LossWeights(unwrap_lookahead(params), shared.frozen, model_state)
         dims = resolve_sample_dims("step", batch, config.sample_dims)
         arguments = weights, batch, key, shared.scale
-        traced, split = trace_and_split(
-            lambda rewrite: functools.partial(full_batch_fn, rewrite), arguments, dims, count
+        results = self.stage.accumulate(
+            lambda rewrite: functools.partial(full_batch_fn, rewrite), arguments, dims
         )
-        self.split_report = split.report
-        if not split.report.is_exact and config.must_be_exact:
-            raise InexactMicroBatchesError(count, split.report.reason)
-        if not split.report.is_exact:
-            with _explain_micro_batch_errors(count, split.report.reason):
-                return self._make_averaging_fn(loss, count)(
-                    params, model_state, micro_batches, key, shared
-                )
+        if results is None:
+            assert self.stage.split_report is not None
+            reason = self.stage.split_report.reason
+            if config.must_be_exact:
+                raise InexactMicroBatchesError(count, reason)
+            averaging_fn = self._make_averaging_fn(loss, count)
+            with _explain_micro_batch_errors(count, reason):
+                return averaging_fn(params, model_state, micro_batches, key, shared)
         if self._checks_objective and config.num_workers > 1:  # workers are still averaged
             checked = functools.partial(self._check_and_constrain, loss, 1, constrains=False)
             check = functools.partial(self.call_loss, checked)
             jax.eval_shape(check, params, model_state, batch, key, shared)
-        return jax.tree.map(jnp.asarray, traced.rebuild(self._run_split(split, traced.inputs)))
-
-    def _run_split(self, split: LossSplit, arguments: list[Any]) -> list[Any]:
-        """Evaluates a split loss, with sharding constraints on its activations."""
-        specs = jax.tree.leaves(self._specs)
-        run = functools.partial(run_split_gradients, split, arguments, self.activations, specs)
-        return run() if self.config.rules is None else call_in_mesh(run, self.config.mesh)
+        return results
 
     def place_pipeline(self, pipeline: StagedLoss) -> StagedLoss:
         """Passes this step's shardings to a pipeline, which constrains its activations itself."""
-        config, specs = self.config, self.layout.join(self._specs.params, self._specs.frozen)
+        config = self.config
+        specs = self.layout.join(self._specs.params, self._specs.frozen)
         has_rules = config.rules is not None
         stage_layout = IntraStageLayout(
-            specs, config.batch_axes, has_rules, config.constrain_activations, self._deferred.axes
+            specs,
+            config.batch_axes,
+            has_rules,
+            config.constrain_activations,
+            self.stage.deferred.axes,
         )
         return pipeline.placed(stage_layout)
 

@@ -1,8 +1,8 @@
 """Inserts optimization barriers so that gradient collectives overlap with the backward pass.
 
-XLA's GPU scheduler would otherwise run all these collectives at the end of the step. ``JittedStep``
-wraps the step in ``with_barriers``, which traces it and replays the jaxpr in *rounds* that each
-compute a few gradients. The collectives for round n's gradients run during round n + 1, and a
+XLA's GPU scheduler would otherwise run all these collectives at the end of the step.
+``with_barriers`` traces a step, or the gradient of one loss, and replays the jaxpr in *rounds* that
+each compute a few gradients. The collectives for round n's gradients run during round n + 1, and a
 barrier keeps round n + 2 from starting before they finish. The values do not change. The package's
 docstring has an example.
 
@@ -10,6 +10,7 @@ If the step has *workers*, the collectives are explicit in the Optax chain. Othe
 them, so the barriers are applied to the reduced gradients.
 """
 
+import itertools
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
@@ -31,26 +32,24 @@ from jdml.tracing.interpret import Environment, bind, is_plain_call, read_values
 from jdml.tracing.walk import get_dtype, get_name_stack, get_size, is_float
 from jdml.train.step.overlap.backward import LARGE, BackwardRounds
 from jdml.train.step.overlap.exchanges import ExchangeRounds
-from jdml.train.step.program import StepProgram
 
 GRADIENTS_PER_ROUND = 3
 """With workers, a round then has six matmuls for three reduce-scatters and two exchanges."""
 
 
-def wants_barriers(program: StepProgram, options: Mapping[str, Any]) -> bool:
-    """Checks whether the step reduces gradients over replicas in a way that XLA can overlap."""
-    config = program.config
-    has_replicas = config.num_workers > 1 or config.mesh.shape.get("data", 1) > 1
-    # These steps accumulate gradients in a loop, and exchange them only afterwards.
-    is_looped = config.accumulate > 1 or config.is_pipeline or config.privacy is not None
-    weights_differ = any(jax.tree.leaves(program.layout.flags.params))
-    exchanges_otherwise = weights_differ or config.in_backward is not None
-    is_scheduled = options.get(SCHEDULER_ON_GPU) is True
-    return is_scheduled and has_replicas and not is_looped and not exchanges_otherwise
+def can_overlap(num_replicas: int, num_micro_batches: int, options: Mapping[str, Any]) -> bool:
+    """Checks for an all-reduce that XLA can overlap, given the step's compiler options."""
+    # Micro-batches are accumulated in a loop, and exchanged only afterwards.
+    return options.get(SCHEDULER_ON_GPU) is True and num_replicas > 1 and num_micro_batches == 1
 
 
 def with_barriers(unordered: Callable[..., Any], has_workers: bool) -> Callable[..., Any]:
-    """Returns an equivalent step with barriers. The Optax chain must be in ``UPDATE_SCOPE``."""
+    """Returns an equivalent function with barriers.
+
+    Args:
+      unordered: Computes gradients, and passes them to an Optax chain in ``UPDATE_SCOPE``.
+      has_workers: Whether the chain has explicit collectives.
+    """
 
     def step(*arguments: Any) -> Any:
         traced = trace_call(unordered, *arguments)
@@ -59,13 +58,31 @@ def with_barriers(unordered: Callable[..., Any], has_workers: bool) -> Callable[
         if program.effects:  # prints and callbacks keep their order
             run_equations(program.equations, values)
         else:
-            _run_in_rounds(program.equations, values, has_workers)
+            _run_updates(program.equations, values, has_workers)
         return traced.rebuild(read_values(values, program.outputs))
 
     return step
 
 
-def _run_in_rounds(equations: Sequence[JaxprEqn], values: Environment, has_workers: bool) -> None:
+def _run_updates(equations: Sequence[JaxprEqn], values: Environment, has_workers: bool) -> None:
+    """Orders each run of a chain with the equations before it. A GAN's step has two such runs."""
+    preceding: list[JaxprEqn] = []
+    for is_chain, group in itertools.groupby(equations, _is_in_chain):
+        if is_chain:
+            _run_in_rounds(preceding, list(group), values, has_workers)
+            preceding = []
+        else:
+            preceding = list(group)
+    run_equations(preceding, values)
+
+
+def _is_in_chain(equation: JaxprEqn) -> bool:
+    return UPDATE_SCOPE in get_name_stack(equation)
+
+
+def _run_in_rounds(
+    preceding: list[JaxprEqn], chain: list[JaxprEqn], values: Environment, has_workers: bool
+) -> None:
     """Evaluates the equations into ``values``, with a barrier between consecutive rounds.
 
     Each barrier ties together two groups of arrays. The *due* arrays are the results of the
@@ -73,10 +90,10 @@ def _run_in_rounds(equations: Sequence[JaxprEqn], values: Environment, has_worke
     equation that computes a large gradient in the next round. Only those equations read the gates
     through the barrier, so only they wait for the collectives.
     """
-    chain = [x for x in equations if UPDATE_SCOPE in get_name_stack(x)]
     operands = collect_inputs(chain)
-    before_chain = find_needed_equations(equations, operands)
-    placed = {*before_chain, *chain}
+    before_chain = find_needed_equations(preceding, operands)
+    needed = set(before_chain)
+    unrelated = [equation for equation in preceding if equation not in needed]
     if has_workers:
         backward = BackwardRounds(before_chain, operands, GRADIENTS_PER_ROUND)
         rounds = ExchangeRounds(chain, backward.ready, last=len(backward.gates) - 1)
@@ -87,7 +104,7 @@ def _run_in_rounds(equations: Sequence[JaxprEqn], values: Environment, has_worke
     else:
         backward = BackwardRounds(before_chain, operands, per_round=1)
         due_by_round = _schedule_compiler_reductions(backward, before_chain)
-    pending = PendingEquations([*before_chain, *chain, *(x for x in equations if x not in placed)])
+    pending = PendingEquations([*before_chain, *chain, *unrelated])
     # Maps a gradient's equation to {its gate: the gate's value after the barrier}.
     delayed: dict[JaxprEqn, dict[Var, Any]] = {}
 
