@@ -12,31 +12,42 @@ from jdml.plan.step_plan import NO_REMAT, Decision, StepPlan
 def describe_mesh(decision: Decision[Mesh]) -> str:
     """Describes a mesh, with the reason for choosing it."""
     mesh = decision.value
-    line = f"mesh {format_mesh(mesh)}" if mesh.size > 1 else format_mesh(mesh)
-    return f"{line}: {decision.reason}" if decision.reason else line
+    line = format_mesh(mesh)
+    if mesh.size > 1:
+        line = f"mesh {line}"
+    if decision.reason:
+        line += f": {decision.reason}"
+    return line
 
 
 def describe_rewrites(plan: StepPlan) -> list[str]:
     """Returns the messages on sequence sharding and fused attention."""
-    # The report lists the fused sites first; omit the others.
-    fused = describe_attention(plan)[: len(plan.attention.value.report.replaced)]
+    lines = [*plan.attention.effects, *plan.sequence.effects]
+    num_fused = len(plan.attention.value.report.replaced)
+    # A sharded sequence needs fused attention, so the user cannot turn it off.
     hint = "" if plan.sequence.value else "; fuse_attention=False turns this off"
-    return [*plan.attention.effects, *plan.sequence.effects, *(line + hint for line in fused)]
+    for line in describe_attention(plan)[:num_fused]:
+        lines.append(line + hint)
+    return lines
 
 
 def describe_memory(plan: StepPlan) -> list[str]:
     """Describes chunking, rematerialization, the step's memory use, and gradient accumulation."""
     if plan.memory is None:
         return ["the memory is not checked, and jdml recomputes nothing"]
-    remat, needed = plan.remat.value, plan.remat.reason
+    remat = plan.remat.value
+    memory_use = plan.remat.reason
     if remat == NO_REMAT:
-        recomputed = f"{needed}, without recomputation"
+        recomputed = f"{memory_use}, without recomputation"
     else:
-        recomputed = f"{remat.describe(plan.memory.num_blocks)}, and {needed}"
+        recomputed = f"{remat.describe(plan.memory.num_blocks)}, and {memory_use}"
     return [*plan.pieces.effects, recomputed, *plan.accumulate.effects]
 
 
 def describe_attention(plan: StepPlan) -> list[str]:
     """Returns one message per attention site, starting with those that are fused."""
-    user_micro_batches = plan.accumulate.value if plan.accumulate.chosen_by == "user" else 1
-    return plan.attention.value.report.lines(plan.mesh.value.size * user_micro_batches)
+    # The messages give sizes per device, and per micro-batch if the user has asked for those.
+    num_parts = plan.mesh.value.size
+    if plan.accumulate.chosen_by == "user":
+        num_parts *= plan.accumulate.value
+    return plan.attention.value.report.lines(num_parts)

@@ -101,14 +101,17 @@ class PlanOptions(abc.ABC):
     @property
     def plans_mesh(self) -> bool:
         """Whether the planner has to choose the size of at least one mesh axis."""
-        sizes = self.mesh.values() if isinstance(self.mesh, Mapping) else ()
-        return self.mesh is None or "auto" in sizes
+        if isinstance(self.mesh, Mapping):
+            return "auto" in self.mesh.values()
+        return self.mesh is None
 
     @property
     def has_attached_devices(self) -> bool:
         """Whether the devices can run programs, unlike the compile-only ``gpu_devices``."""
-        given = self.mesh.devices.flat if isinstance(self.mesh, Mesh) else self.devices or ()
-        return set(given) <= set(jax.devices())
+        attached = set(jax.devices())
+        if isinstance(self.mesh, Mesh):
+            return attached.issuperset(self.mesh.devices.flat)
+        return attached.issuperset(self.devices or ())
 
     def budget(self, devices: Sequence[Any]) -> MemoryBudget:
         """Returns the memory budget per device. Every process must call this.
@@ -116,9 +119,13 @@ class PlanOptions(abc.ABC):
         If the processes passed different values of ``memory=``, the smallest applies to all.
         """
         spans_processes = len({device.process_index for device in devices}) > 1
-        memories = all_gather(self.memory, "reading memory=") if spans_processes else [self.memory]
-        smallest = min((x for x in memories if x is not None), default=None)
-        return get_memory_budget(devices) if smallest is None else MemoryBudget(smallest, smallest)
+        memories = [self.memory]
+        if spans_processes:
+            memories = all_gather(self.memory, "reading memory=")
+        given = [memory for memory in memories if memory is not None]
+        if not given:
+            return get_memory_budget(devices)
+        return MemoryBudget(usable=min(given), limit=min(given))
 
 
 def get_dtype_name(given: Any) -> Any:

@@ -37,7 +37,11 @@ class Report:
 def describe_compiler_options(options: CompilerOptions, mesh: Mesh) -> list[str]:
     """Lists the XLA options for overlapping collectives, and all options that XLA rejected."""
     with get_compile_context(mesh):
-        passed, overlap = options.passed, overlap_options(mesh)
-    values = ", ".join(f"{name}={passed[name]}" for name in overlap if name in passed)
-    line = f"the compiler's options for overlapping collectives: {values or 'none'}"
-    return [*([line] if overlap else []), *options.dropped.values()]
+        passed = options.passed
+        overlap_names = list(overlap_options(mesh))
+    lines = []
+    if overlap_names:
+        values = ", ".join(f"{name}={passed[name]}" for name in overlap_names if name in passed)
+        lines.append(f"the compiler's options for overlapping collectives: {values or 'none'}")
+    lines.extend(options.dropped.values())
+    return lines

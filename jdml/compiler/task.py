@@ -149,11 +149,13 @@ class LossTask(abc.ABC):
         """The cached jaxpr of ``loss``, traced with ``loss_axes`` bound to size 1."""
         leaves, structure = jax.tree.flatten(self.batch)
         traces = self._traces.setdefault(self.loss, {})
-        if (shapes := (structure, *((x.shape, x.dtype) for x in leaves))) not in traces:
+        leaf_types = tuple((leaf.shape, leaf.dtype) for leaf in leaves)
+        batch_type = (structure, leaf_types)
+        if batch_type not in traces:
             trace = jax.make_jaxpr(self.loss, axis_env=[(axis, 1) for axis in self.loss_axes])
             key = jax.eval_shape(jax.random.key, 0)
-            traces[shapes] = trace(self.params, self.model_state, self.batch, key)
-        return traces[shapes]
+            traces[batch_type] = trace(self.params, self.model_state, self.batch, key)
+        return traces[batch_type]
 
 
 LossTaskT = TypeVar("LossTaskT", bound=LossTask)

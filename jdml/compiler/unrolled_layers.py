@@ -5,6 +5,7 @@ XLA compiles each layer of such a loop separately, even if the layers share a ``
 """
 
 from collections.abc import Iterator, Sequence
+from typing import NamedTuple
 
 from jax.extend.core import JaxprEqn
 from jax.sharding import Mesh
@@ -14,13 +15,17 @@ from jdml.tracing.repeated_layers import find_repeated_layers
 from jdml.tracing.residuals import num_matmuls
 from jdml.tracing.walk import AnyJaxpr, get_bodies
 
-_MANY_MATMULS, _MANY_MATMULS_ON_CPUS = 768, 1536
-"""A step with this many unrolled matmuls, backward pass included, compiles for a minute or more.
+# A step with this many unrolled matmuls, backward pass included, compiles for a minute or more.
+_MANY_MATMULS = 768  # a Llama with 29 layers
+_MANY_MATMULS_ON_CPUS = 1536  # a Llama with 57 layers
 
-A Llama reaches them with 29 and 57 layers.
-"""
 _MIN_REPEATS = 4
 """A shorter loop is more likely to repeat a whole model, whose layers are the ones to scan."""
+
+
+class _UnrolledLoop(NamedTuple):
+    total_matmuls: int
+    repeats: int
 
 
 def describe_unrolled_layers(jaxpr: AnyJaxpr, mesh: Mesh, *, is_loss: bool) -> list[str]:
@@ -28,28 +33,33 @@ def describe_unrolled_layers(jaxpr: AnyJaxpr, mesh: Mesh, *, is_loss: bool) -> l
     limit = _MANY_MATMULS_ON_CPUS if platform(mesh) == "cpu" else _MANY_MATMULS
     if is_loss:  # The backward pass will add two matmuls for each one.
         limit //= 3
-    if sum(map(num_matmuls, jaxpr.eqns)) < limit:
+    if sum(map(num_matmuls, jaxpr.eqns)) < limit:  # Small programs skip the search for loops.
         return []
     loops = list(_find_loops(jaxpr.eqns))
-    if sum(matmuls for matmuls, _ in loops) < limit:
+    if sum(loop.total_matmuls for loop in loops) < limit:
         return []
-    _, repeats = max(loops)
+    repeats = max(loops).repeats  # of the loop with the most matmuls
     return [
         f"compiling can take minutes, because a Python loop repeats the same layers {repeats} "
         "times; to compile them once, use nnx.scan (nn.scan in Linen, otherwise jax.lax.scan)"
     ]
 
 
-def _find_loops(equations: Sequence[JaxprEqn]) -> Iterator[tuple[int, int]]:
-    """Yields the total matmuls and the repeats of each outermost unrolled loop."""
-    others = dict(enumerate(equations))
+def _find_loops(equations: Sequence[JaxprEqn]) -> Iterator[_UnrolledLoop]:
+    """Yields the outermost unrolled loops with at least ``_MIN_REPEATS`` iterations."""
+    outside_loops = dict(enumerate(equations))
     for loop in find_repeated_layers(equations):
-        copies = [[others.pop(i) for i in copy] for copy in loop.copies]
+        total_matmuls = 0
+        for indices in loop.copies:
+            iteration = [outside_loops.pop(index) for index in indices]
+            total_matmuls += sum(map(num_matmuls, iteration))
+            if loop.count < _MIN_REPEATS:
+                yield from _find_loops(iteration)
         if loop.count >= _MIN_REPEATS:
-            yield sum(num_matmuls(x) for copy in copies for x in copy), loop.count
-        else:
-            for copy in copies:
-                yield from _find_loops(copy)
-    for equation in filter(num_matmuls, others.values()):
+            yield _UnrolledLoop(total_matmuls, loop.count)
+    # A nested call, such as a jit, may contain further loops.
+    for equation in outside_loops.values():
+        if num_matmuls(equation) == 0:
+            continue
         for body in get_bodies(equation):
             yield from _find_loops(body.jaxpr.eqns)

@@ -1,7 +1,7 @@
 """Decides which attention in a planned loss is replaced with fused attention.
 
 Fused attention does not store the score matrix, and jdml can shard it over heads and sequence
-positions. ``choose_layout`` records these decisions in the step's plan, and
+positions. ``choose_sharding`` records these decisions in the step's plan, and
 ``jdml.rewrite.attention`` implements the rewrite. A decision's report lists the attention sites
 that are ``replaced``, and those that are ``kept`` unfused, with the reason.
 """
@@ -29,7 +29,8 @@ def choose_fusion(task: LossTask, device: Any) -> Decision[FusedAttention]:
     report = explain_traced_attention(task.jaxpr, task.params, MIN_LENGTH, device)
     if task.options.fuse_attention:
         return Decision(FusedAttention(MIN_LENGTH, report), "jdml", "it is provably the same")
-    reason, change = "fusing is turned off", "leave out fuse_attention=False"
+    reason = "fusing is turned off"
+    change = "leave out fuse_attention=False"
     turned_off = (site._replace(reason=reason, change=change) for site in report.replaced)
     unfused = AttentionReport(kept=(*turned_off, *report.kept))
     return Decision(FusedAttention(None, unfused), "user", reason)
@@ -50,29 +51,37 @@ def with_shardable_cudnn(
     Raises:
       ValueError: a call cannot be replaced, and JAX cannot partition it in this mesh's pipeline.
     """
-    # min_length is None if the user has turned fusion off.
-    min_length, report, _ = fusion.value
-    axes = {axis for axis, size in (mesh.shape if mesh else {}).items() if size > 1}
-    unreplaced = [x for x in report.kept if x.calls_cudnn]
-    allows_blocks = min_length is not None and not axes.isdisjoint(("stage", "seq", "model"))
-    biased = [x for x in unreplaced if allows_blocks and x.reason == FusionObstacle.BIAS.value]
-    for site in unreplaced:
-        if site not in biased and "stage" in axes and not axes.isdisjoint(("fsdp", "model")):
+    min_length = fusion.value.min_length  # None if the user has turned fusion off
+    report = fusion.value.report
+    axes = set()
+    if mesh is not None:
+        axes = {axis for axis, size in mesh.shape.items() if size > 1}
+    allows_blocks = min_length is not None and bool(axes & {"stage", "seq", "model"})
+    has_sharded_stages = "stage" in axes and bool(axes & {"fsdp", "model"})
+
+    kept = []
+    block_messages = []
+    for site in report.kept:
+        if site.calls_cudnn and allows_blocks and site.reason == FusionObstacle.BIAS.value:
+            block_messages.append(
+                f"the attention at {site.line} has a bias, so it runs in query blocks instead of "
+                "cuDNN, whose call this mesh cannot split"
+            )
+        elif site.calls_cudnn and has_sharded_stages:
             raise ValueError(
-                f"Trainer: JAX cannot partition the call of cuDNN at {site.line} in a "
+                f"{task.caller}: JAX cannot partition the call of cuDNN at {site.line} in a "
                 f"pipeline, and jdml cannot replace it: {site.reason}. Change that, or give "
                 "the devices of 'stage' to 'fsdp'."
             )
-    if not biased and not any(x.calls_cudnn for x in report.replaced):
+        else:
+            kept.append(site)
+    has_query_blocks = bool(block_messages)
+    if not has_query_blocks and not any(site.calls_cudnn for site in report.replaced):
         return task, fusion
-    report = AttentionReport(report.replaced, tuple(x for x in report.kept if x not in biased))
-    effects = tuple(
-        f"the attention at {x.line} has a bias, so it runs in query blocks instead of cuDNN, "
-        "whose call this mesh cannot split"
-        for x in biased
-    )
-    value = FusedAttention(min_length, report, has_query_blocks=bool(biased))
-    fusion = Decision(value, fusion.chosen_by, fusion.reason, effects)
+
+    report = AttentionReport(report.replaced, tuple(kept))
+    value = FusedAttention(min_length, report, has_query_blocks)
+    fusion = Decision(value, fusion.chosen_by, fusion.reason, tuple(block_messages))
     return task.replace(loss=replace_cudnn_calls(task.loss, allows_blocks)), fusion
 
 
@@ -81,17 +90,22 @@ def fuse_for_sequence_sharding(
 ) -> Decision[FusedAttention]:
     """Extends fusion to short sequences, because ``seq`` can shard only fused attention."""
     report = explain_traced_attention(task.jaxpr, task.params, 0, first_device(mesh))
-    is_allowed = fusion.value.min_length is not None
-    if report.replaced and not is_allowed:
+    value = fusion.value._replace(report=report)
+    is_fusion_on = value.min_length is not None
+    if is_fusion_on:
+        value = value._replace(min_length=0)
+    elif report.replaced:
         line = report.replaced[0].line
         raise_sequence_error(
             task, mesh, f"the attention at {line} is not jdml's; leave out fuse_attention=False"
         )
-    value = fusion.value._replace(min_length=0 if is_allowed else None, report=report)
     return Decision(value, fusion.chosen_by, "'seq' splits only fused attention", fusion.effects)
 
 
 def memory_advice(attention: FusedAttention) -> str:
     """Returns sentences for an out-of-memory error on how to make unfused attention fusible."""
-    sites = (x for x in attention.report.kept if x.change and not x.calls_cudnn)
-    return "".join(f". The attention at {x.line} keeps its scores: {x.change}" for x in sites)
+    advice = ""
+    for site in attention.report.kept:
+        if site.change and not site.calls_cudnn:  # cuDNN does not store the scores either.
+            advice += f". The attention at {site.line} keeps its scores: {site.change}"
+    return advice

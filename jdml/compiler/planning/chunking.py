@@ -25,35 +25,47 @@ class ChunkChoices:
     def __iter__(self) -> Iterator[int]:
         previous: list[str] = []
         for count in CHUNK_COUNTS:
-            if not self._sites(count):
+            if not self._sites(count):  # The loss has no huge array.
                 return
-            if (chunked := self._describe_chunked(count)) != previous:
+            # The messages have each array's actual number of chunks, which its shape may limit.
+            chunked = self._describe_chunked(count)
+            if chunked != previous:
                 yield count
             previous = chunked
 
     def describe(self, count: int) -> tuple[str, ...]:
         """Returns a message per huge array on how it is chunked; identical layers share one."""
-        return (
-            (*self._describe_chunked(count), *self._describe_unchunked(count)) if count > 1 else ()
-        )
+        if count == 1:
+            return ()
+        return (*self._describe_chunked(count), *self._describe_unchunked(count))
 
     @property
     def advice(self) -> str:
         """Sentences for an out-of-memory error on the arrays that cannot be chunked, and why."""
-        return "".join(
-            f". {x[0].upper()}{x[1:]}" for x in self._describe_unchunked(CHUNK_COUNTS[0])
-        )
+        sentences = ""
+        for line in self._describe_unchunked(CHUNK_COUNTS[0]):
+            sentences += f". {line[0].upper()}{line[1:]}"
+        return sentences
 
     def _describe_chunked(self, count: int) -> list[str]:
-        sites = (x for x in self._sites(count) if not x.reason)
-        return [f"the {x.array} is computed in {x.num_chunks} chunks" for x in sites]
+        lines = []
+        for site in self._sites(count):
+            if not site.reason:
+                lines.append(f"the {site.array} is computed in {site.num_chunks} chunks")
+        return lines
 
     def _describe_unchunked(self, count: int) -> list[str]:
-        sites = (x for x in self._sites(count) if x.reason)
-        return [f"the {x.array} cannot be computed in chunks, because {x.reason}" for x in sites]
+        lines = []
+        for site in self._sites(count):
+            if site.reason:
+                lines.append(
+                    f"the {site.array} cannot be computed in chunks, because {site.reason}"
+                )
+        return lines
 
     def _find_sites(self, count: int) -> list[ChunkingSite]:
         """Traces the chunked loss, and returns the distinct huge arrays that it reports."""
         sites: list[ChunkingSite] = []
-        _ = self._task.replace(loss=chunk_and_report(self._task.loss, count, sites.extend)).jaxpr
+        chunked_loss = chunk_and_report(self._task.loss, count, sites.extend)
+        _ = self._task.replace(loss=chunked_loss).jaxpr  # Tracing fills `sites`.
         return list(dict.fromkeys(sites))

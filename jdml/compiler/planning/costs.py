@@ -27,10 +27,12 @@ class TaskCosts:
     """
 
     def __init__(self, task: LossTask, devices: Sequence[Any], remat: Remat) -> None:
-        self.task, self.devices, self._remat = task, devices, remat
+        self.task = task
+        self.devices = devices
+        self._remat = remat
         self.chunk_choices = ChunkChoices(task)
         self._models = functools.cache(self._make_model)
-        self._worker_bytes = functools.cache(task.count_optimizer_bytes)
+        self._count_optimizer_bytes = functools.cache(task.count_optimizer_bytes)
 
     @property
     def model(self) -> TracedCostModel:
@@ -50,8 +52,11 @@ class TaskCosts:
 
     def _make_model(self, num_chunks: int) -> TracedCostModel:
         task = self.task
+        loss = task.loss
+        if num_chunks > 1:
+            loss = in_pieces(loss, num_chunks)
         case = LossCase(
-            in_pieces(task.loss, num_chunks) if num_chunks > 1 else task.loss,
+            loss,
             task.params,
             task.batch,
             topology_of(self.devices, memory=1),  # A placeholder; each query passes the memory.
@@ -72,5 +77,7 @@ class TaskCosts:
     def _optimizer_bytes(self, layout: Layout) -> float:
         """Returns the bytes of optimizer state per position on the layout's ``data`` axis."""
         if self.task.has_workers:
-            return self._worker_bytes(layout.data)
-        return self._worker_bytes(1) / (layout.data if self.task.options.zero else 1)
+            return self._count_optimizer_bytes(layout.data)
+        # Without workers there is one optimizer state, which ZeRO shards over `data`.
+        num_shards = layout.data if self.task.options.zero else 1
+        return self._count_optimizer_bytes(1) / num_shards

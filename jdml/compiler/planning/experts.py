@@ -12,37 +12,45 @@ _MIN_SAVING = 3
 """The axis is recommended only if it divides a step's bytes by at least this factor."""
 
 
-def list_expert_sizes(costs: TaskCosts, fixed: Mapping[str, int]) -> list[int]:
+def list_expert_sizes(costs: TaskCosts, fixed_sizes: Mapping[str, int]) -> list[int]:
     """Returns the sizes above 1 that the search may give to the axis ``expert``.
 
     Raises:
       ValueError: the user's size does not suit the experts.
     """
-    task, case = costs.task, costs.model.base_case
-    if (size := fixed.get(EXPERT)) == 1:
+    task = costs.task
+    case = costs.model.base_case
+    user_size = fixed_sizes.get(EXPERT)
+    if user_size == 1:
         return []
-    if size is not None:
+    if user_size is not None:
         if not case.has_given_specs:
-            check_expert_axis(task.caller, case.mixtures.graph, size)
-        return [size]
+            check_expert_axis(task.caller, case.mixtures.graph, user_size)
+        return [user_size]
     has_conflict = task.options.privacy is not None or task.options.fsdp_codec is not None
     if has_conflict or case.has_given_specs or not task.auto_shards_activations:
         return []
     # A batched matmul need not belong to a mixture, and can keep its weights sharded over `fsdp`.
-    is_wanted = case.mixtures.has_grouped or task.options.mesh is not None
-    return case.mixtures.axis_sizes if is_wanted else []
+    # So without grouped matmuls, the axis is searched only if the user's mesh= leaves it open.
+    if case.mixtures.has_grouped or task.options.mesh is not None:
+        return case.mixtures.axis_sizes
+    return []
 
 
 def recommend_expert_axis(costs: TaskCosts, layout: Layout) -> list[str]:
     """Returns a message if FSDP gathers experts whose tokens would be far cheaper to send."""
     is_fsdp_alone = layout.fsdp > 1 and layout.expert == layout.stage == 1
-    if not (
-        is_fsdp_alone and costs.task.options.mesh and costs.model.base_case.mixtures.has_grouped
-    ):
+    if not is_fsdp_alone:
+        return []
+    if not costs.task.options.mesh:  # The search has already considered the axis.
+        return []
+    if not costs.model.base_case.mixtures.has_grouped:
         return []
 
-    def count_bytes(x: Layout) -> float:
-        return sum(y.sent_bytes for y in costs.model.case(x, memory=1).predict(x).exchanges)
+    def count_bytes(candidate: Layout) -> float:
+        # The traffic does not depend on the devices' memory.
+        prediction = costs.model.case(candidate, memory=1).predict(candidate)
+        return sum(exchange.sent_bytes for exchange in prediction.exchanges)
 
     sizes = [size for size in list_expert_sizes(costs, {}) if size <= GPUS_PER_NODE]
     best = min(split_off_experts([layout], sizes), key=count_bytes, default=layout)

@@ -13,7 +13,7 @@ from jax.sharding import Mesh
 
 from jdml._typing import PyTree
 from jdml.communicate.fsdp import fsdp_request
-from jdml.compiler.planning.mesh import build_mesh
+from jdml.compiler.planning.mesh import build_mesh, count_slices
 from jdml.compiler.task import LossTask
 from jdml.plan.step_plan import Decision
 from jdml.sharding import infer_specs
@@ -36,8 +36,7 @@ def mesh_for_codec(task: LossTask, planned: Decision[Mesh]) -> Decision[Mesh]:
         return planned
     mesh = planned.value
     devices = sorted(mesh.devices.flat, key=lambda device: device.id)
-    slices = {getattr(x, "slice_index", 0) for x in devices if x.platform == "tpu"}
-    num_slices = max(len(slices), 1)
+    num_slices = count_slices(devices)
     if mesh.shape[WORKERS] <= num_slices:
         return planned
     mesh = build_mesh({**mesh.shape, WORKERS: num_slices, "fsdp": -1}, devices)
@@ -63,17 +62,21 @@ def choose_exact_exchange(task: LossTask, mesh: Mesh) -> Decision[QuantizationRe
     by_compiler = Decision(None, "jdml")
     if platform(mesh) != "cpu" or "fsdp" not in mesh.shape or mesh.shape.get("stage", 1) > 1:
         return by_compiler
-    processes = np.vectorize(lambda device: device.process_index)(mesh.devices)
-    # FSDP spans processes only if the process index varies along its axis.
-    if not np.ptp(processes, axis=mesh.axis_names.index("fsdp")).any():
+    if not _fsdp_spans_processes(mesh):
         return by_compiler
-    # A private step sums its gradients itself, and the collectives would sum float64 in float32.
+    # A private step sums its gradients itself, and the exchange is tuned for up to 32 bits.
     if task.options.privacy is not None or jax.config.values["jax_enable_x64"]:
         return by_compiler
     if has_user_codec(task):
         return by_compiler
     line = "FSDP spans CPU processes, so it sums gradients by an all-to-all, not by an all-reduce"
     return Decision(exact_request(), "jdml", effects=(line,))
+
+
+def _fsdp_spans_processes(mesh: Mesh) -> bool:
+    processes = np.vectorize(lambda device: device.process_index)(mesh.devices)
+    changes_along_fsdp = np.diff(processes, axis=mesh.axis_names.index("fsdp"))
+    return bool(changes_along_fsdp.any())
 
 
 def has_user_codec(task: LossTask) -> bool:

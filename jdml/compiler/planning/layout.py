@@ -41,6 +41,11 @@ def choose_sharding(
 ) -> tuple[LossTaskT, StepPlan, TaskCosts, list[str]]:
     """Chooses the kernels, the mesh and the specs for a loss.
 
+    Args:
+      task: The loss and the user's options.
+      step_arrays: The step's own arrays. All others on the devices reduce the memory budget.
+      mesh: The mesh, if the caller has already chosen it.
+
     Returns:
       The task with its kernels, a plan without a pipeline or memory savings, the cost models of the
       loss, and messages on its precision and kernels.
@@ -48,25 +53,27 @@ def choose_sharding(
     options = task.options
     if mesh is None and not options.plans_mesh:
         mesh = resolve_user_mesh(options)
-    given = None if mesh is None else mesh.value
-    devices = list((options.devices or jax.devices()) if given is None else given.devices.flat)
-    device = devices[0] if given is None else first_device(given)
+    if mesh is None:
+        known_mesh = None
+        devices = list(options.devices or jax.devices())
+        device = devices[0]
+    else:
+        known_mesh = mesh.value
+        devices = list(known_mesh.devices.flat)
+        device = first_device(known_mesh)
 
     # 1. Select the kernels for these devices first, because the cost of every mesh depends on them.
     precision_notes = describe_precision(task)
     has_ragged_dots = any(find_ragged_dots(task.jaxpr))
     task, ragged_notes = apply_grouped_matmuls(task, device, len(devices))
-    task, fusion = attention.with_shardable_cudnn(
-        task, attention.choose_fusion(task, device), given
-    )
-    costs = TaskCosts(
-        task.replace(loss=apply_attention_fusion(task, fusion.value, device)),
-        devices,
-        options.remat,
-    )
+    fusion = attention.choose_fusion(task, device)
+    task, fusion = attention.with_shardable_cudnn(task, fusion, known_mesh)
+    fused_loss = apply_attention_fusion(task, fusion.value, device)
+    costs = TaskCosts(task.replace(loss=fused_loss), devices, options.remat)
 
     # 2. Choose the mesh.
-    mesh = mesh or _choose_mesh(task, costs, step_arrays, attention.memory_advice(fusion.value))
+    if mesh is None:
+        mesh = _choose_mesh(task, costs, step_arrays, attention.memory_advice(fusion.value))
     notes = [*precision_notes, *_describe_dtype_costs(costs, mesh.value), *ragged_notes]
     if has_ragged_dots:
         notes += recommend_expert_axis(costs, mesh_to_layout(mesh.value))
@@ -76,8 +83,8 @@ def choose_sharding(
     sequence = choose_sequence(task, mesh.value, specs.value)
     if sequence.value:
         fusion = attention.fuse_for_sequence_sharding(task, fusion, mesh.value)
-        fused = apply_attention_fusion(task, fusion.value, device)
-        costs = TaskCosts(task.replace(loss=fused), devices, options.remat)
+        fused_loss = apply_attention_fusion(task, fusion.value, device)
+        costs = TaskCosts(task.replace(loss=fused_loss), devices, options.remat)
     plan = StepPlan(
         mesh=mesh,
         specs=specs,
@@ -95,10 +102,11 @@ def choose_sharding(
 def resolve_user_mesh(options: PlanOptions) -> Decision[Mesh]:
     """Returns the mesh for a ``mesh=`` argument that leaves no size open."""
     mesh = resolve_mesh(options.mesh, options.devices, options.caller)
-    idle = len(options.devices or jax.devices()) - mesh.size
-    may_be_unintended = idle > 0 and not isinstance(options.mesh, Mesh)
-    reason = f"this leaves {counted(idle, 'device')} idle" if may_be_unintended else ""
-    return Decision(mesh, "user", reason)
+    num_idle = len(options.devices or jax.devices()) - mesh.size
+    # A Mesh lists its devices, whereas sizes may leave some out by mistake.
+    if num_idle > 0 and not isinstance(options.mesh, Mesh):
+        return Decision(mesh, "user", f"this leaves {counted(num_idle, 'device')} idle")
+    return Decision(mesh, "user", "")
 
 
 def _choose_mesh(
@@ -106,13 +114,16 @@ def _choose_mesh(
 ) -> Decision[Mesh]:
     options = task.options
     if task.has_custom_pipeline:
-        raise ValueError("Trainer: the loss runs a pipeline; pass that pipeline's mesh=.")
+        raise ValueError(f"{task.caller}: the loss runs a pipeline; pass that pipeline's mesh=.")
     budget = compute_available_budget(options, costs.devices, step_arrays)
-    if (searched := costs.task.for_mesh_search(len(costs.devices))) is not costs.task:
-        costs = TaskCosts(searched, costs.devices, options.remat)
+    search_task = costs.task.for_mesh_search(len(costs.devices))
+    if search_task is not costs.task:
+        costs = TaskCosts(search_task, costs.devices, options.remat)
     mesh, reason = plan_mesh(costs, budget, advice, find_unestimated_operation(task))
     planned = Decision(mesh, "jdml", reason)
-    return planned if options.mesh else fsdp_exchange.mesh_for_codec(task, planned)
+    if options.mesh:  # A codec must not change the sizes that the user has fixed.
+        return planned
+    return fsdp_exchange.mesh_for_codec(task, planned)
 
 
 def _describe_dtype_costs(costs: TaskCosts, mesh: Mesh) -> Sequence[str]:
@@ -120,9 +131,8 @@ def _describe_dtype_costs(costs: TaskCosts, mesh: Mesh) -> Sequence[str]:
     # The cost model does not know the speed of CPUs.
     if not task.checks_memory or costs.devices[0].platform == "cpu":
         return []
-    return describe_dtype_costs(
-        costs.model.case(mesh_to_layout(mesh), task.options.budget(costs.devices).usable)
-    )
+    budget = task.options.budget(costs.devices)
+    return describe_dtype_costs(costs.model.case(mesh_to_layout(mesh), budget.usable))
 
 
 def _choose_specs(task: LossTask, mesh: Mesh) -> Decision[PyTree]:
@@ -130,18 +140,19 @@ def _choose_specs(task: LossTask, mesh: Mesh) -> Decision[PyTree]:
     options = task.options
     specs: Any
     if options.specs is not None:
-        specs, reason = options.specs, "as given"
+        specs = options.specs
+        reason = "as given"
     elif options.rules is not None:
-        specs, reason = specs_by_rules(task.params, mesh, options.rules), "by the given rules"
+        specs = specs_by_rules(task.params, mesh, options.rules)
+        reason = "by the given rules"
     else:
-        specs, reason = _infer_param_specs(task, mesh), "inferred from the loss"
-    flat = [x or PartitionSpec() for x in broadcast_specs(specs, task.params)]
+        specs = _infer_param_specs(task, mesh)
+        reason = "inferred from the loss"
+    # So far, one spec may stand for a whole subtree, and None for a replicated one.
+    flat_specs = [spec or PartitionSpec() for spec in broadcast_specs(specs, task.params)]
+    specs = jax.tree.unflatten(jax.tree.structure(task.params), flat_specs)
     is_given = options.specs is not None or options.rules is not None
-    return Decision(
-        jax.tree.unflatten(jax.tree.structure(task.params), flat),
-        get_decision_source(is_given),
-        reason,
-    )
+    return Decision(specs, get_decision_source(is_given), reason)
 
 
 def _infer_param_specs(task: LossTask, mesh: Mesh) -> PyTree:
@@ -149,12 +160,12 @@ def _infer_param_specs(task: LossTask, mesh: Mesh) -> PyTree:
         return fsdp_exchange.specs_for_codec(task, mesh)
     if task.has_custom_pipeline:
         raise ValueError(
-            "Trainer: the specs for a pipeline of your own are not inferred. Pass rules= or "
+            f"{task.caller}: the specs for a pipeline of your own are not inferred. Pass rules= or "
             "specs=, such as pipe.specs(...)."
         )
     if not has_weight_axis(mesh.shape):
         return PartitionSpec()
     # The estimate of the memory uses the same trace.
     analysis = get_loss_analysis(task.loss, task.params, task.batch, **task.loss_keywords)
-    check_expert_axis(task.options.caller, analysis.graph, mesh.shape.get(EXPERT, 1))
+    check_expert_axis(task.caller, analysis.graph, mesh.shape.get(EXPERT, 1))
     return analysis.specs(mesh.shape)

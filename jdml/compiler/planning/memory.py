@@ -24,7 +24,7 @@ from jdml.plan.chips.device_memory import MemoryBudget, count_other_array_bytes
 from jdml.plan.compiler.program import measure_memory
 from jdml.plan.layout import Layout
 from jdml.plan.memory import MeasuredMemory
-from jdml.plan.search.memory import MemorySearchOptions, search_memory
+from jdml.plan.search.memory import MemoryResult, MemorySearchOptions, search_memory
 from jdml.plan.step_plan import MemoryPolicy, StepMemory
 from jdml.plan.traced.memory_costs import TracedMemoryCosts
 from jdml.plan.traced.unknown_memory import find_unknown_operation
@@ -77,7 +77,8 @@ def find_unestimated_operation(task: LossTask) -> str:
     if not task.checks_memory:
         return ""
     structure: Any = jax.tree.structure(task.params)
-    is_trained = [x is not None for x in structure.flatten_up_to(filter_trainable(task.trained))]
+    trained_or_none = structure.flatten_up_to(filter_trainable(task.trained))
+    is_trained = [param is not None for param in trained_or_none]
     return find_unknown_operation(task.jaxpr, is_trained, task.loss_axes)
 
 
@@ -116,7 +117,7 @@ def choose_memory(
       ValueError: the step does not fit under any policy that the user's options allow.
     """
     task = baseline.task
-    unestimated_op = find_unestimated_operation(baseline.task)
+    unestimated_op = find_unestimated_operation(task)
     known_bytes = baseline.count_known_bytes()
 
     @functools.cache
@@ -125,8 +126,10 @@ def choose_memory(
             costs.chunked_model(num_chunks), layout, budget.usable, *known_bytes, num_chunks
         )
 
+    # 1. Decide up to which size an estimate is trusted without compiling.
     unchunked = get_memory_costs(1)
     default = unchunked.default()
+    # The user has set remat, and the search's default policy adds no micro-batches to theirs.
     is_user_policy = task.options.remat != "auto" and default.accumulate == task.accumulate
     trusted_share = 0 if unestimated_op else _trusted_share(task, is_user_policy)
     is_near_budget = unchunked.estimate(default).size > trusted_share * budget.usable
@@ -145,6 +148,8 @@ def choose_memory(
     )
     if unestimated_op:
         log(f"only the compiler knows the memory of the {unestimated_op}")
+
+    # 2. Search, and compile the candidates whose estimate is not conclusive.
     log_once = functools.cache(log)
 
     def measure(policy: MemoryPolicy) -> MeasuredMemory:
@@ -168,27 +173,39 @@ def choose_memory(
     # check here reports the mismatch instead of hanging.
     build(result.policy).check_hosts()
 
-    size = result.size if math.isfinite(result.size) else final_costs.estimate(result.policy).size
-    # An unmeasured estimate stays valid only for budgets of which it is at most the trusted share.
-    needed = size / trusted_share if result.verdict == "trusted" else size
-    # Record the smallest budget for which a restart may reuse this plan. It is capped at the
-    # current budget, which a last resort may exceed, because a new search would give the same plan.
-    least_budget = float(min(needed, budget.usable))
-    basis = _BASIS_BY_VERDICT.get(result.verdict, "compiler")
-    memory = StepMemory(
-        float(size), basis, least_budget, final_costs.case().blocks.count, unestimated_op
-    )
+    memory = _summarize_memory(result, final_costs, budget, trusted_share, unestimated_op)
     return MemoryChoice(result.policy, memory, costs.chunk_choices.describe(result.policy.pieces))
+
+
+def _summarize_memory(
+    result: MemoryResult[MemoryPolicy],
+    memory_costs: TracedMemoryCosts,
+    budget: MemoryBudget,
+    trusted_share: float,
+    unestimated_op: str,
+) -> StepMemory:
+    """Returns the step's size, and the smallest budget for which a restart may reuse its plan."""
+    size = result.size
+    if not math.isfinite(size):  # The compiler rejected the step without giving a size.
+        size = memory_costs.estimate(result.policy).size
+    least_budget = size
+    if result.verdict == "trusted":
+        # An estimate stays valid only for budgets of which it is at most the trusted share.
+        least_budget = size / trusted_share
+    # A last resort may exceed the current budget, but a new search would give the same plan.
+    least_budget = min(least_budget, budget.usable)
+    basis = _BASIS_BY_VERDICT.get(result.verdict, "compiler")
+    num_blocks = memory_costs.case().blocks.count
+    return StepMemory(float(size), basis, float(least_budget), num_blocks, unestimated_op)
 
 
 def _usable_chunk_counts(costs: TaskCosts, layout: Layout) -> Iterator[int]:
     """Yields the chunk counts that preserve the result of the already fixed micro-batches."""
-    fixed = costs.task.accumulate * layout.micro_batches
+    num_micro_batches = costs.task.accumulate * layout.micro_batches
     for num_chunks in costs.chunk_counts():
         # Chunks along the batch dimension may straddle those micro-batches.
-        if costs.chunked_model(num_chunks).is_exact(layout, fixed) == costs.model.is_exact(
-            layout, fixed
-        ):
+        is_exact_in_chunks = costs.chunked_model(num_chunks).is_exact(layout, num_micro_batches)
+        if is_exact_in_chunks == costs.model.is_exact(layout, num_micro_batches):
             yield num_chunks
 
 
@@ -196,12 +213,17 @@ def _trusted_share(task: LossTask, is_user_policy: bool) -> float:
     """Returns the fraction of the budget up to which an estimate needs no measurement."""
     if is_user_policy:
         return _TRUSTED_SHARE_WITH_USER_REMAT
-    # The estimate omits the per-example gradients of DP-SGD.
-    return _TRUSTED_SHARE if task.options.privacy is None else 0
+    if task.options.privacy is not None:  # The estimate omits DP-SGD's per-example gradients.
+        return 0
+    return _TRUSTED_SHARE
 
 
 def _describe_compilation(policy: MemoryPolicy, may_recompute: bool) -> str:
-    details = " in chunks" if policy.pieces > 1 else ""
-    details += f" with {policy.accumulate} micro-batches" if policy.accumulate > 1 else ""
-    question = "what must be recomputed" if may_recompute else "whether it fits"
-    return f"compiling the step{details}, to see {question}"
+    action = "compiling the step"
+    if policy.pieces > 1:
+        action += " in chunks"
+    if policy.accumulate > 1:
+        action += f" with {policy.accumulate} micro-batches"
+    if may_recompute:
+        return f"{action}, to see what must be recomputed"
+    return f"{action}, to see whether it fits"

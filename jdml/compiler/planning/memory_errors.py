@@ -34,23 +34,23 @@ def make_no_mesh_error(
     max_chunks = max(costs.chunk_counts(), default=1)
     if max_chunks > 1:
         advice = f". These figures assume that huge arrays are computed in chunks{advice}"
-    elif any(costs.chunk_choices):
+    elif any(costs.chunk_choices):  # Chunking is possible, but remat="none" has turned it off.
         advice = f". With remat='auto', huge arrays can be computed in chunks{advice}"
-    advice, model = costs.chunk_choices.advice + advice, costs.chunked_model(max_chunks)
-    # Report the best attempt: the layout that needs least memory, with the most micro-batches.
+    advice = costs.chunk_choices.advice + advice
+    model = costs.chunked_model(max_chunks)
     case = model.case(Layout(), limit)
-    # Shifting the tokens by one often leaves an odd length.
-    if (length := case.sequence_length) % 2 and len(costs.devices) > costs.task.batch_size:
-        padded = length + -length % len(costs.devices)
-        advice += (
-            f". The axis 'seq' could split sequences of {padded:,} tokens, instead of {length:,}"
-        )
-    smallest = min(layouts, key=lambda x: case.predict(x).memory.total)
-    case = model.case(smallest, limit, max(model.list_micro_batch_counts(smallest), default=None))
-    # The case itself lists neither the user's sizes nor those of `expert`.
-    lists_layouts = costs.task.options.mesh or any(x.expert > 1 for x in layouts)
+    advice += _advise_on_odd_length(costs, case.sequence_length)
+
+    # Report the best attempt: the layout that needs least memory, with the most micro-batches.
+    smallest = min(layouts, key=lambda layout: case.predict(layout).memory.total)
+    max_micro_batches = max(model.list_micro_batch_counts(smallest), default=None)
+    best_attempt = model.case(smallest, limit, max_micro_batches)
+    # By default make_plan lists its own layouts, which ignore the user's sizes and `expert`.
+    only_layouts: Sequence[Layout] = ()
+    if costs.task.options.mesh or any(layout.expert > 1 for layout in layouts):
+        only_layouts = layouts
     try:  # make_plan is called only for its error, which lists sizes and remedies.
-        make_plan(case, only=layouts if lists_layouts else ())
+        make_plan(best_attempt, only=only_layouts)
     except ValueError as error:
         return StepTooLargeError(
             f"{error}{_why_not_accumulated(costs.task, model, smallest)}{advice}"
@@ -58,6 +58,16 @@ def make_no_mesh_error(
     return StepTooLargeError(
         f"{costs.task.caller}: the step fits no mesh with {format_bytes(limit)} per device{advice}."
     )
+
+
+def _advise_on_odd_length(costs: TaskCosts, length: int) -> str:
+    """Suggests a sequence length that ``seq`` can shard, if devices outnumber the examples."""
+    num_devices = len(costs.devices)
+    # Shifting the tokens by one often leaves an odd length.
+    if length % 2 == 0 or num_devices <= costs.task.batch_size:
+        return ""
+    padded = length + -length % num_devices
+    return f". The axis 'seq' could split sequences of {padded:,} tokens, instead of {length:,}"
 
 
 def make_step_too_large_error(
@@ -76,7 +86,8 @@ def make_step_too_large_error(
       budget: The memory per device.
       advice: Text to append to the message.
     """
-    layout, case = memory_costs.layout, memory_costs.case(result.policy.accumulate)
+    layout = memory_costs.layout
+    case = memory_costs.case(result.policy.accumulate)
     start = f"{costs.task.caller}: with {_describe_policy(result.policy, case.blocks.count)}"
     if result.policy.remat != memory_costs.remat_levels[-1]:
         start += " (more recomputation takes more memory)"
@@ -86,7 +97,9 @@ def make_step_too_large_error(
         return StepTooLargeError(
             f"{start}, the compiler rejects a step on {layout}: {result.compiler_error}"
         )
-    size = format_bytes(result.size) if result.is_measured else f"about {format_bytes(result.size)}"
+    size = format_bytes(result.size)
+    if not result.is_measured:
+        size = f"about {size}"
     # The compiler reports sizes relative to the chip's capacity, which may exceed the limit.
     if result.compiler_error:
         size += " or more"
@@ -109,36 +122,47 @@ def make_step_too_large_error(
 
 def _describe_policy(policy: MemoryPolicy, num_layers: int) -> str:
     """Returns a phrase such as ``all 8 layers recomputed and 4 micro-batches``."""
-    layers = f"all {num_layers} layers" if num_layers > 1 else "its layer"
-    if policy.remat == NO_REMAT:
+    remat = policy.remat
+    if remat == NO_REMAT:
         layers = "no layer"
-    elif policy.remat.others == "none" and policy.remat.fraction < 1:
-        layers = f"{round(policy.remat.fraction * num_layers)} of {num_layers} layers"
-    words = f"{layers} recomputed"
-    words += " except for matmuls" if policy.remat.others == "dots" else ""
-    words += f" and {policy.accumulate} micro-batches" if policy.accumulate > 1 else ""
-    return words + (" and huge arrays in chunks" if policy.pieces > 1 else "")
+    elif remat.others == "none" and remat.fraction < 1:
+        layers = f"{round(remat.fraction * num_layers)} of {num_layers} layers"
+    elif num_layers > 1:
+        layers = f"all {num_layers} layers"
+    else:
+        layers = "its layer"
+    phrase = f"{layers} recomputed"
+    if remat.others == "dots":
+        phrase += " except for matmuls"
+    if policy.accumulate > 1:
+        phrase += f" and {policy.accumulate} micro-batches"
+    if policy.pieces > 1:
+        phrase += " and huge arrays in chunks"
+    return phrase
 
 
 def _suggest_remedies(
     memory_costs: TracedMemoryCosts, result: MemoryResult[MemoryPolicy], limit: float
 ) -> str:
     """Returns the planner's advice, scaling the limit down by as much as it underestimated."""
-    case, layout = memory_costs.case(result.policy.accumulate), memory_costs.layout
+    case = memory_costs.case(result.policy.accumulate)
+    layout = memory_costs.layout
     # The cost model does not support a batch that cannot be sharded evenly.
     if case.refusal(layout):
         return "fewer samples"
     predicted = min(
-        memory_costs.predict_memory(result.policy._replace(remat=x)).total
-        for x in memory_costs.remat_levels
+        memory_costs.predict_memory(result.policy._replace(remat=level)).total
+        for level in memory_costs.remat_levels
     )
     scaled_limit = limit * min(predicted / result.size, 1)
     case = dataclasses.replace(case, topology=case.topology.with_memory(scaled_limit))
-    return suggest_remedies(case, case.predict(layout), result.size if result.is_measured else None)
+    measured_size = result.size if result.is_measured else None
+    return suggest_remedies(case, case.predict(layout), measured_size)
 
 
 def _why_not_accumulated(task: LossTask, model: TracedCostModel, layout: Layout) -> str:
-    if (obstacle := model.explain_inexact_split(layout)) is None:
+    obstacle = model.explain_inexact_split(layout)
+    if obstacle is None:
         return ""
     problem = f". Micro-batches would change the result, because {obstacle}"
     if not task.options.allows_inexact_accumulation:

@@ -1,8 +1,8 @@
 """The second phase of planning: builds a step that fits in device memory, for one batch shape.
 
 It starts from the *baseline* step, which has its mesh and specs but no automatic memory savings.
-The memory policy (micro-batches, remat, chunking) comes from a checkpoint's saved plan, or from the
-search in :mod:`.memory`.
+The search in :mod:`.memory` chooses the memory policy (micro-batches, remat, chunking). This module
+builds the candidates, and adds the explanations to the plan of the chosen one.
 """
 
 import dataclasses
@@ -42,8 +42,9 @@ def build_within_budget(
 
     @functools.cache
     def build(policy: MemoryPolicy) -> PlannedStepT:
-        is_baseline = policy == baseline.plan.policy
-        return baseline if is_baseline else baseline.rebuild(baseline.plan.with_policy(policy))
+        if policy == baseline.plan.policy:
+            return baseline
+        return baseline.rebuild(baseline.plan.with_policy(policy))
 
     advice = attention.memory_advice(baseline.plan.attention.value)
     choice = choose_memory(baseline, build, costs, layout, budget, log, advice, must_fit)
@@ -58,23 +59,26 @@ def build_within_budget(
 
 
 def _describe_memory_use(choice: MemoryChoice, budget: MemoryBudget) -> str:
-    about = "" if choice.memory.basis == "compiler" else "about "
-    size, usable = format_bytes(choice.memory.size), format_bytes(budget.usable)
-    return f"a step needs {about}{size} of the {usable} on a device"
+    size = format_bytes(choice.memory.size)
+    if choice.memory.basis != "compiler":
+        size = f"about {size}"
+    return f"a step needs {size} of the {format_bytes(budget.usable)} on a device"
 
 
 def _describe_accumulation(built: PlannedStep) -> tuple[str, ...]:
     """Describes the step's gradient accumulation, if any, and whether it is exact."""
-    if (count := built.plan.accumulate.value) == 1:
+    num_micro_batches = built.plan.accumulate.value
+    if num_micro_batches == 1:
         return ()
-    built.lower()  # the step reuses this trace
-    line, report = f"the gradients of {count} micro-batches are", built.get_split_report()
+    built.lower()  # This creates the report. The step reuses the trace.
+    report = built.get_split_report()
+    line = f"the gradients of {num_micro_batches} micro-batches are"
     if report is None:
         return (f"{line} accumulated",)
     if not report.is_exact:
         return (f"{line} averaged, which is not the whole batch's result: {report.reason}",)
     scope = "each worker's whole part" if built.task.loss_per_worker else "the whole batch"
-    second_pass = (
-        f"; a second forward pass is needed, because {report.reason}" if report.passes > 1 else ""
-    )
-    return (f"{line} accumulated, with the result of {scope}{second_pass}",)
+    line += f" accumulated, with the result of {scope}"
+    if report.passes > 1:
+        line += f"; a second forward pass is needed, because {report.reason}"
+    return (line,)

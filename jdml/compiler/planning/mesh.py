@@ -57,16 +57,21 @@ def resolve_mesh(mesh: Any, devices: Sequence[Any] | None, caller: str = "Traine
     sizes = {axis: mesh.get(axis, 1) for axis in _ALL_AXES}
     if not all(is_int(size) and (size > 0 or size == -1) for size in sizes.values()):
         refuse(caller, "mesh", mesh, "positive sizes, -1 for all remaining devices, or 'auto'")
-    used, devices = math.prod(sizes.values()), list(devices or jax.devices())
+    devices = list(devices or jax.devices())
+    num_requested = math.prod(size for size in sizes.values() if size != -1)
+    num_open_axes = list(sizes.values()).count(-1)
     # Every process needs devices, so only a single-process job can leave some unused.
-    if -1 not in sizes.values() and used <= len(devices) and jax.process_count() == 1:
-        devices = devices[:used]
-    # Optional axes of size 1 are dropped. A size of -1 makes the product `used` negative, and
-    # resolves to 1 if the other axes already take all devices.
-    trivial_sizes = (1, -1) if used == -len(devices) else (1,)
-    return build_mesh(
-        {a: n for a, n in sizes.items() if a in AXES or n not in trivial_sizes}, devices
-    )
+    if num_open_axes == 0 and jax.process_count() == 1:
+        devices = devices[:num_requested]
+    # Optional axes of size 1 are dropped. A -1 means 1 if the other axes take all devices.
+    trivial_sizes = [1]
+    if num_open_axes == 1 and num_requested == len(devices):
+        trivial_sizes.append(-1)
+    kept_sizes = {}
+    for axis, size in sizes.items():
+        if axis in AXES or size not in trivial_sizes:
+            kept_sizes[axis] = size
+    return build_mesh(kept_sizes, devices)
 
 
 def _check_axes(sizes: Mapping[str, Any], caller: str) -> None:
@@ -83,9 +88,14 @@ def get_fixed_sizes(mesh: Any, caller: str) -> dict[str, int]:
     if mesh is None:
         return {}
     _check_axes(mesh, caller)
-    sizes = {axis: mesh.get(axis, 1) for axis in _ALL_AXES if mesh.get(axis) not in ("auto", -1)}
-    if not all(is_int(size) and size > 0 for size in sizes.values()):
-        refuse(caller, "mesh", mesh, "positive sizes, or 'auto' for a size that is planned")
+    sizes = {}
+    for axis in _ALL_AXES:
+        size = mesh.get(axis, 1)
+        if size in ("auto", -1):
+            continue
+        if not is_int(size) or size <= 0:
+            refuse(caller, "mesh", mesh, "positive sizes, or 'auto' for a size that is planned")
+        sizes[axis] = size
     return sizes
 
 
@@ -97,7 +107,8 @@ def mesh_to_layout(mesh: Mesh, **pipeline: Any) -> Layout:
 
 def plan_to_layout(step_plan: StepPlan) -> Layout:
     """Converts a plan's mesh and pipeline to a ``Layout``; unknown schedules count as 1F1B."""
-    if (pipeline := step_plan.stages.value) is None:
+    pipeline = step_plan.stages.value
+    if pipeline is None:
         return mesh_to_layout(step_plan.mesh.value)
     schedule = pipeline.schedule
     name = {gpipe(): "gpipe", zero_bubble(): "zero_bubble"}.get(schedule, "1f1b")
@@ -108,19 +119,26 @@ def plan_to_layout(step_plan: StepPlan) -> Layout:
 
 def build_mesh(sizes: Mapping[str, int], devices: Sequence[Any]) -> Mesh:
     """Builds a mesh. With several TPU slices, ``data`` (or else ``stage``) spans the slices."""
-    slices = {getattr(x, "slice_index", 0) for x in devices if x.platform == "tpu"}
-    if len(slices) < 2:
+    num_slices = count_slices(devices)
+    if num_slices == 1:
         return make_mesh(sizes, None, devices)
-    can_span = sizes["data"] == -1 or sizes["data"] % len(slices) == 0
-    across = "data" if can_span or "stage" not in sizes else "stage"
-    return make_mesh(sizes, {across: len(slices)}, devices)
+    data_can_span = sizes["data"] == -1 or sizes["data"] % num_slices == 0
+    if "stage" in sizes and not data_can_span:
+        return make_mesh(sizes, {"stage": num_slices}, devices)
+    return make_mesh(sizes, {"data": num_slices}, devices)
+
+
+def count_slices(devices: Sequence[Any]) -> int:
+    """Returns the number of TPU slices, or 1 for other devices."""
+    slices = {getattr(device, "slice_index", 0) for device in devices if device.platform == "tpu"}
+    return max(len(slices), 1)
 
 
 def plan_mesh(
     costs: TaskCosts,
     budget: MemoryBudget,
     advice: str = "",
-    unknown: str = "",
+    unestimated_op: str = "",
 ) -> tuple[Mesh, str]:
     """Returns the best mesh according to the cost model, and a sentence that justifies it.
 
@@ -130,37 +148,39 @@ def plan_mesh(
       costs: The task, its devices and its cost models.
       budget: The memory per device.
       advice: Text to append to the error if no mesh fits.
-      unknown: An operation without a memory estimate, if any, which the sentence then mentions.
+      unestimated_op: An operation without a memory estimate, if any, for the sentence to mention.
 
     Raises:
       ValueError: no mesh fits.
     """
-    task, devices = costs.task, costs.devices
+    task = costs.task
+    devices = costs.devices
     fixed = get_fixed_sizes(task.options.mesh, task.caller)
     if len(devices) == 1 and math.prod(fixed.values()) == 1:
         return build_mesh(dict.fromkeys(AXES, 1), devices), ""
     baseline = TracedMeshCosts(
         costs.model,
         budget.limit,
-        is_allowed=lambda x: x.has_sizes(fixed),
+        is_allowed=lambda layout: layout.has_sizes(fixed),
         accumulates=False,
         allows_stages=task.allows_stages and fixed.get("stage") != 1,
         expert_sizes=list_expert_sizes(costs, fixed),
     )
     layouts = baseline.layouts()
     # If no layout without a pipeline is allowed, fall back to pipelines, provided they are exact.
-    if not layouts and not (
-        (layouts := baseline.pipeline_layouts()) and baseline.has_exact_pipelines
-    ):
-        raise ValueError(
-            f"{task.caller}: the planner knows no mesh of {len(devices)} devices that has the "
-            f"sizes of mesh={task.options.mesh} and suits this model and batch. Change them, or "
-            "give all."
-        )
+    if not layouts:
+        layouts = baseline.pipeline_layouts()
+        if not layouts or not baseline.has_exact_pipelines:
+            raise ValueError(
+                f"{task.caller}: the planner knows no mesh of {len(devices)} devices that has the "
+                f"sizes of mesh={task.options.mesh} and suits this model and batch. Change them, "
+                "or give all."
+            )
     goal = _choose_goal(costs)
     preference = MeshPreference(goal, tolerance=TIME_TOLERANCE, max_flops_ratio=_MAX_WORK_RATIO)
     result = search_mesh(_iter_cost_models(baseline, costs, budget, goal), preference)
-    if (best := result.best) is None:
+    best = result.best
+    if best is None:
         raise make_no_mesh_error(costs, layouts, budget.limit, advice)
 
     reason = "the most workers that fit" if task.has_workers else _REASONS[result.decided_by]
@@ -168,14 +188,17 @@ def plan_mesh(
         reason += f" for the example's batch size of {task.batch_size}"
     reason += f", with an estimated {format_bytes(best.memory.total)}"
     reason += f" of the {format_bytes(best.capacity)} on a device"
-    reason += f", unless the {unknown} needs more" if unknown else ""
+    if unestimated_op:
+        reason += f", unless the {unestimated_op} needs more"
     return build_mesh(best.layout.sizes, devices), reason
 
 
 def _choose_goal(costs: TaskCosts) -> MeshGoal:
     if costs.task.prefers_data_parallelism:
         return "data parallelism"
-    return "time" if costs.model.knows_speed else "least recomputation"
+    if costs.model.knows_speed:
+        return "time"
+    return "least recomputation"
 
 
 def _iter_cost_models(
@@ -186,8 +209,11 @@ def _iter_cost_models(
     They add micro-batches, then the margin up to ``budget.limit``, then more and more chunks
     in which huge intermediate arrays are computed.
     """
+    memory_sizes = [budget.usable]
+    if budget.limit != budget.usable:
+        memory_sizes.append(budget.limit)
     for num_chunks in itertools.chain([1], costs.chunk_counts()):
-        for memory in dict.fromkeys((budget.usable, budget.limit)):
+        for memory in memory_sizes:
             model = dataclasses.replace(
                 baseline, model=costs.chunked_model(num_chunks), memory=memory
             )

@@ -1,9 +1,10 @@
-"""Reports the effect of ``Trainer(precision=...)``, and points out slow or unsafe dtypes.
+"""Reports the effect of the option ``precision``, and points out slow or unsafe dtypes.
 
 The planner logs these messages. The mixed-precision rewrite itself is ``jdml.rewrite.precision``.
 """
 
 import jax
+from jax.extend.core import JaxprEqn
 
 from jdml import plan
 from jdml._checks import abridged
@@ -26,65 +27,81 @@ def describe_precision(task: LossTask) -> list[str]:
       ValueError: float16 was requested but applies to no operation, or ``precision`` was given for
         a loss that runs a user-defined pipeline.
     """
-    if task.options.precision and task.has_custom_pipeline:
-        raise ValueError(
-            "Trainer: precision= does not reach into a pipeline of your own; cast in its layers."
-        )
-    matmuls = [
-        x
-        for x in walk_equations(task.jaxpr)
-        if get_op_kind(x) in (OpKind.MATMUL, OpKind.CONVOLUTION)
-    ]
-    wanted = task.options.precision or "float16"
-    half_matmuls = [x for x in matmuls if get_dtype(x.invars[0]) == wanted]
-    if task.options.precision is None:
-        if half_matmuls and not task.scales_loss:
-            warn_once_per_job(
-                f"{task.caller}: the matmul at {source_line(half_matmuls[0])} is in float16, in "
-                "which small gradients become 0. Pass precision='float16', which adds a "
-                "dynamic_loss_scale."
-            )
+    precision = task.options.precision
+    if precision is None:
+        _warn_of_unscaled_float16(task)
         return []
+    if task.has_custom_pipeline:
+        raise ValueError(
+            f"{task.caller}: precision= does not reach into a pipeline of your own; cast in its "
+            "layers."
+        )
     # The model state counts as weights too, because it may hold a teacher model.
     num_weights = len(jax.tree.leaves((task.params, task.model_state)))
-    float32_sites = plan_precision(
-        task.jaxpr, [i < num_weights for i in range(len(task.jaxpr.in_avals))]
-    ).float32_lines
-    float32_lines = [
-        f"float32 stays at {abridged(x, 3)}, {reason.value}" for reason, x in float32_sites.items()
-    ]
-    if not half_matmuls and float32_sites.keys() - {Float32Reason.USER_DEFINED}:
-        # Only warn, even for float16: an existing run of such a model must be able to resume with
-        # its loss scale.
-        message = (
-            f"{task.caller}: precision={wanted!r} changes no matmul: {'; '.join(float32_lines)}."
-        )
-        warn_once_per_job(message)
+    is_weight = [index < num_weights for index in range(len(task.jaxpr.in_avals))]
+    float32_sites = plan_precision(task.jaxpr, is_weight).float32_lines
+    float32_messages = []
+    for reason, source_lines in float32_sites.items():
+        float32_messages.append(f"float32 stays at {abridged(source_lines, 3)}, {reason.value}")
+
+    if _find_matmul(task, precision) is not None:
+        summary = f"matmuls and convolutions with weights are in {precision}"
+        if precision == "float16":
+            summary += "; a dynamic loss scale skips the steps that overflow"
+        return [summary, *float32_messages]
+
+    if any(reason is not Float32Reason.USER_DEFINED for reason in float32_sites):
+        # jdml itself keeps the matmuls in float32. Only warn, even for float16: an existing run of
+        # such a model must be able to resume with its loss scale.
+        reasons = "; ".join(float32_messages)
+        warn_once_per_job(f"{task.caller}: precision={precision!r} changes no matmul: {reasons}.")
         return []
-    if not half_matmuls:
-        message = (
-            f"{task.caller}: precision={wanted!r} changes nothing, because no matmul or "
-            "convolution with weights has float32 and JAX's default precision. Leave it out."
+    message = (
+        f"{task.caller}: precision={precision!r} changes nothing, because no matmul or "
+        "convolution with weights has float32 and JAX's default precision. Leave it out."
+    )
+    if precision == "float16":
+        raise ValueError(message)
+    warn_once_per_job(message)
+    return []
+
+
+def _warn_of_unscaled_float16(task: LossTask) -> None:
+    matmul = _find_matmul(task, "float16")
+    if matmul is not None and not task.scales_loss:
+        warn_once_per_job(
+            f"{task.caller}: the matmul at {source_line(matmul)} is in float16, in which small "
+            "gradients become 0. Pass precision='float16', which adds a dynamic_loss_scale."
         )
-        if wanted == "float16":
-            raise ValueError(message)
-        warn_once_per_job(message)
-        return []
-    scale = "; a dynamic loss scale skips the steps that overflow" if wanted == "float16" else ""
-    return [f"matmuls and convolutions with weights are in {wanted}{scale}", *float32_lines]
+
+
+def _find_matmul(task: LossTask, dtype: str) -> JaxprEqn | None:
+    """Returns the loss's first matmul or convolution in this dtype, if there is one."""
+    for equation in walk_equations(task.jaxpr):
+        is_matmul = get_op_kind(equation) in (OpKind.MATMUL, OpKind.CONVOLUTION)
+        if is_matmul and get_dtype(equation.invars[0]) == dtype:
+            return equation
+    return None
 
 
 def describe_dtype_costs(case: plan.LossCase) -> list[str]:
     """Returns a message for each heavily used dtype that wastes accelerator time or memory."""
-    chip, lines = case.topology.chip, []
-    fast = "bfloat16" if chip.slowness("bfloat16") == 1 else "float16"
+    chip = case.topology.chip
+    fast_dtype = "bfloat16" if chip.slowness("bfloat16") == 1 else "float16"
+    lines = []
     for dtype, share in case.dtype_shares.items():
-        costs = [f"{factor:g} times the time"] if (factor := chip.slowness(dtype)) > 1 else []
-        costs += ["twice the memory"] if dtype == "float32" else []
-        remedy = f"pass precision={fast!r}" if dtype == "float32" else f"use {fast}"
+        costs = []
+        slowdown = chip.slowness(dtype)
+        if slowdown > 1:
+            costs.append(f"{slowdown:g} times the time")
+        if dtype == "float32":
+            costs.append("twice the memory")
+            remedy = f"pass precision={fast_dtype!r}"
+        else:
+            remedy = f"use {fast_dtype}"
         if costs and share >= _MIN_REPORTED_SHARE:
             lines.append(
                 f"{share:.0%} of the matmuls' work is in {dtype}, for which these devices need "
-                f"{' and '.join(costs)} of {fast}; for mixed precision, {remedy}"
+                f"{' and '.join(costs)} of {fast_dtype}; for mixed precision, {remedy}"
             )
     return lines

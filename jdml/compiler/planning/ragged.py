@@ -6,7 +6,6 @@ applies :func:`jdml.rewrite.group_ragged_dots`, which removes both and preserves
 message gives the reason for each sort or call that stays.
 """
 
-import dataclasses
 from collections.abc import Sequence
 from typing import Any
 
@@ -28,34 +27,39 @@ def apply_grouped_matmuls(
     """Rewrites the loss for devices of this kind; returns the task, and messages on its calls."""
     sites = list(dict.fromkeys(find_ragged_dots(task.jaxpr)))
     if sites and task.has_custom_pipeline:
-        sites = [x._replace(obstacle=_INSIDE_CUSTOM_PIPELINE) for x in sites]
-    lines = []
-    if grouped := list(dict.fromkeys(x.line for x in sites if not x.obstacle)):
-        lines.append(f"grouped matmuls replace the ragged_dot at {abridged(grouped, 3)}")
-    lines += [
-        f"the ragged_dot at {x.line} multiplies every row with all {x.num_groups} kernels, "
-        f"because {x.obstacle}"
-        for x in sites
-        if x.obstacle
-    ]
-    if device.platform == "tpu":  # TPUs have an instruction for ragged_dot.
-        lines = []
-    if grouped and num_devices > 1:
-        lines += _describe_global_routing(
-            route_locally(task.jaxpr, device.platform)[1], num_devices
-        )
-    if grouped:
-        task = dataclasses.replace(task, loss=group_ragged_dots(task.loss, device=device))
-    return task, lines
+        sites = [site._replace(obstacle=_INSIDE_CUSTOM_PIPELINE) for site in sites]
+    replaced_at: list[str] = []
+    obstacle_messages = []
+    for site in sites:
+        if site.obstacle:
+            obstacle_messages.append(
+                f"the ragged_dot at {site.line} multiplies every row with all {site.num_groups} "
+                f"kernels, because {site.obstacle}"
+            )
+        elif site.line not in replaced_at:
+            replaced_at.append(site.line)
+
+    messages = []
+    if device.platform != "tpu":  # TPUs have an instruction for ragged_dot.
+        if replaced_at:
+            messages.append(f"grouped matmuls replace the ragged_dot at {abridged(replaced_at, 3)}")
+        messages += obstacle_messages
+    if not replaced_at:
+        return task, messages
+    if num_devices > 1:
+        _, global_routings = route_locally(task.jaxpr, device.platform)
+        messages += _describe_global_routing(global_routings, num_devices)
+    return task.replace(loss=group_ragged_dots(task.loss, device=device)), messages
 
 
 def _describe_global_routing(mixtures: Sequence[GlobalRouting], num_devices: int) -> list[str]:
     """Returns one message for all mixtures whose sort remains, or none."""
     if not mixtures:
         return []
-    largest = max(mixtures, key=lambda x: x.moved_bytes)
+    largest = max(mixtures, key=lambda mixture: mixture.moved_bytes)
+    moved_bytes = sum(mixture.moved_bytes for mixture in mixtures)
     # The backward pass moves the rows again. A row stays on its device only by chance.
-    sent = 2 * sum(x.moved_bytes for x in mixtures) / num_devices * (1 - 1 / num_devices)
+    sent = 2 * moved_bytes / num_devices * (1 - 1 / num_devices)
     return [
         f"the routing for the ragged_dot at {largest.line} sorts the global batch, because "
         f"{largest.reason}. For that, each device sends at least {format_bytes(sent)} per step; "

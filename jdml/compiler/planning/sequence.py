@@ -1,7 +1,7 @@
 """Validates sequence (context) parallelism for a step whose mesh has a ``seq`` axis.
 
 jdml can shard the sequence dimension of an unmodified model if all of its attention is jdml's fused
-attention, or can be rewritten to it. ``choose_layout`` uses this module to check that, and to
+attention, or can be rewritten to it. ``choose_sharding`` uses this module to check that, and to
 report overheads or explain what the user has to change.
 """
 
@@ -30,11 +30,12 @@ _OTHER_AXES = "give these devices to 'fsdp' or 'model'"
 
 def _shards_sequence(task: LossTask, mesh: Mesh) -> bool:
     """Checks whether the mesh has a ``seq`` axis that the user's sharding rules do not handle."""
+    if mesh.shape.get(SEQ, 1) == 1:
+        return False
     rules = task.options.rules
-    has_rule = rules is not None and any(
-        SEQ in entry_to_axes(x) for _, x in rules.activations.table
-    )
-    return mesh.shape.get(SEQ, 1) > 1 and not has_rule
+    if rules is None:
+        return True
+    return not any(SEQ in entry_to_axes(axes) for _, axes in rules.activations.table)
 
 
 def choose_sequence(task: LossTask, mesh: Mesh, specs: PyTree) -> Decision[bool]:
@@ -44,33 +45,32 @@ def choose_sequence(task: LossTask, mesh: Mesh, specs: PyTree) -> Decision[bool]
       ValueError: the model's attention is neither jdml's nor recognized, the sequence length is not
         divisible by the axis size, or another argument rules the axis out.
     """
+    chosen_by = get_decision_source(not task.options.plans_mesh)
     if not _shards_sequence(task, mesh):
-        return Decision(False, get_decision_source(not task.options.plans_mesh))
-    num_shards, flat_specs = mesh.shape[SEQ], jax.tree.leaves(specs)
+        return Decision(False, chosen_by)
+    num_shards = mesh.shape[SEQ]
     if not task.options.constrain_activations:
         raise_sequence_error(task, mesh, "constrain_activations=False forbids that; leave it out")
     device = first_device(mesh)
     fused = fuse_attention(task.loss, device=device)
     graph = trace_loss(fused, task.params, task.batch, **task.loss_keywords)
     positions = SequenceDims(graph, num_shards)
-    if not positions.max_length or positions.find_unfused_attention():
+    length = positions.max_length  # 0 if the loss has no fused attention
+    if not length or positions.find_unfused_attention():
         unfused = explain_traced_attention(task.jaxpr, task.params, 0, device).kept
         raise_sequence_error(task, mesh, _describe_unshardable_attention(positions, unfused))
-    if positions.max_length % num_shards:
+    if length % num_shards:
+        padded_length = length + -length % num_shards
         raise_sequence_error(
             task,
             mesh,
-            f"it does not divide the length {positions.max_length:,} of the attention at "
-            f"{positions.max_length_line}; use "
-            f"{positions.max_length + -positions.max_length % num_shards:,}",
+            f"it does not divide the length {length:,} of the attention at "
+            f"{positions.max_length_line}; use {padded_length:,}",
         )
-    placement = ArrayPlacement(graph, flat_specs, mesh.shape, get_batch_axes(mesh))
-    summary = (
-        f"{SEQ!r} splits the {positions.max_length:,} positions, "
-        f"{positions.max_length // num_shards:,} for each device"
-    )
-    effects = (summary, *_describe_kernel_overheads(positions, placement, task.accumulate))
-    return Decision(True, get_decision_source(not task.options.plans_mesh), effects=effects)
+    placement = ArrayPlacement(graph, jax.tree.leaves(specs), mesh.shape, get_batch_axes(mesh))
+    summary = f"{SEQ!r} splits the {length:,} positions, {length // num_shards:,} for each device"
+    overheads = _describe_kernel_overheads(positions, placement, task.accumulate)
+    return Decision(True, chosen_by, effects=(summary, *overheads))
 
 
 def raise_sequence_error(task: LossTask, mesh: Mesh, reason: str) -> NoReturn:
@@ -83,16 +83,17 @@ def raise_sequence_error(task: LossTask, mesh: Mesh, reason: str) -> NoReturn:
 def _describe_unshardable_attention(positions: SequenceDims, unfused: tuple[Site, ...]) -> str:
     """Names the attention that needs unsharded sequences, and suggests a fix."""
     remedy = f"Call jdml.models.attention.dot_product_attention in the model, or {_OTHER_AXES}"
-    if node := positions.find_unfused_attention():
-        unfused = tuple(site for site in unfused if site.line == node.line)
-        if not unfused:
-            return f"the matmul at {node.line} takes all their pairs. {remedy}"
+    scores_matmul = positions.find_unfused_attention()
+    if scores_matmul:
+        unfused = tuple(site for site in unfused if site.line == scores_matmul.line)
+        if not unfused:  # It pairs all positions, but the rewrite does not see attention in it.
+            return f"the matmul at {scores_matmul.line} takes all their pairs. {remedy}"
     if not unfused:
         by_rules = f"jdml's own decoder needs rules= with seq={SEQ!r}"
         return f"no attention was found in the loss. {remedy}; {by_rules}"
     site = unfused[0]
     problem = f"the attention at {site.line} is not jdml's and cannot be replaced: {site.reason}"
-    if site.change in (None, REMAT_ADVICE):
+    if site.change in (None, REMAT_ADVICE):  # Remat would save memory, but not allow sharding.
         return f"{problem}. Change that, or {_OTHER_AXES}"
     return f"{problem}. To split it, {site.change}"
 
@@ -103,12 +104,15 @@ def _describe_kernel_overheads(
     """Returns a message for each attention with padded heads or a replicated mask."""
     lines = []
     for node in positions.kernels.values():
-        if (padding := get_head_partition(node, placement, accumulate).padding_factor) > 1:
+        padding = get_head_partition(node, placement, accumulate).padding_factor
+        if padding > 1:
             lines.append(
                 f"{SEQ!r} does not divide the heads of the attention at {node.line}, so a device "
                 f"computes {padding:.2g} times its share of it"
             )
-        if any(not is_sequence_sharded(x) and min(x.shape[-2:]) > 1 for x in node.operands):
+        replicated = [operand for operand in node.operands if not is_sequence_sharded(operand)]
+        # A mask is large only if it is broadcast over neither queries nor keys.
+        if any(min(mask.shape[-2:]) > 1 for mask in replicated):
             lines.append(
                 f"every device holds the whole mask of the attention at {node.line}; is_causal, "
                 "segment_ids and key_value_seq_lengths need no mask"
