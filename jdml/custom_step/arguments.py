@@ -37,8 +37,9 @@ class _Unhashed:
 def flatten_call(call: CallArguments) -> tuple[list[Any], Hashable]:
     """Returns the leaves of a call, NNX variables first, and a cache key for its structure."""
     leaves, structure = jax.tree.flatten((call.variables, call.args))
-    context = jax.sharding.get_abstract_mesh()
-    return leaves, (_Unhashed(call.graphdef), context, *call.modules, call.keywords, structure)
+    context_mesh = jax.sharding.get_abstract_mesh()
+    cache_key = (_Unhashed(call.graphdef), context_mesh, *call.modules, call.keywords, structure)
+    return leaves, cache_key
 
 
 LeafTypes = tuple[tuple[tuple[int, ...], Any], ...]
@@ -94,27 +95,27 @@ class FlatStep:
     def __init__(
         self, function: Callable[..., Any], options: JitOptions, call: CallArguments
     ) -> None:
-        self.options, self.pure = options, PureStep(CALLER, function, call)
+        self.options = options
+        self.pure = PureStep(CALLER, function, call)
         self.structure: Any = jax.tree.structure((call.variables, call.args))
         self.num_variables = len(jax.tree.leaves(call.variables))
         self.infos: list[LeafInfo] = []
         self.given_dims: dict[int, int | None] = {}
         donated = call.select_indices(options.donated, parameter_positions(function))
         check_arguments(call, options)
-        # An argument such as (model, key) has leaves in both parts.
-        parts = [(index, call.variables.get(n)) for n, index in enumerate(call.modules)]
-        taken: set[str] = set()
-        for index, tree in (*parts, *enumerate(call.args)):
-            name = call.names[index]
+        taken_paths: set[str] = set()
+        for argument, tree in _list_argument_trees(call):
+            name = call.names[argument]
             if name in options.argument_dims and jax.tree.leaves(tree):
                 dims = resolve_sample_dims(CALLER, tree, options.argument_dims[name])
-                self.given_dims.update(enumerate(dims, len(self.infos)))
-            nodes = jax.tree.leaves(tree, is_leaf=lambda x: isinstance(x, nnx.Param))
-            is_param = [isinstance(x, nnx.Param) for x in nodes for _ in jax.tree.leaves(x)]
-            paths = [_make_unique(path, taken) for path, _ in leaves_with_paths({name: tree})]
-            self.infos += [
-                LeafInfo(index, *x, index in donated) for x in zip(paths, is_param, strict=True)
-            ]
+                for leaf_index, dim in enumerate(dims, start=len(self.infos)):
+                    self.given_dims[leaf_index] = dim
+            named_leaves = leaves_with_paths({name: tree})
+            for (path, _), is_nnx_param in zip(named_leaves, _flag_nnx_params(tree), strict=True):
+                unique_path = _make_unique(path, taken_paths)
+                self.infos.append(
+                    LeafInfo(argument, unique_path, is_nnx_param, argument in donated)
+                )
 
     def trace(
         self, leaves: Sequence[Any], mesh: Mesh | None, axes: Mapping[str, int] | None = None
@@ -127,23 +128,27 @@ class FlatStep:
           axes: The sizes of further axes that the step may use in collectives.
         """
         rules = self.options.rules
-        context: contextlib.AbstractContextManager[None]
-        context = no_mesh() if mesh is None or rules is None else use_rules(mesh, rules)
+        context: contextlib.AbstractContextManager[None] = no_mesh()
+        if mesh is not None and rules is not None:
+            context = use_rules(mesh, rules)
 
         def step(*leaves: Any) -> PyTree:
-            arrays = self.structure.unflatten(leaves)
-            return self.pure(*arrays) if mesh is None else call_in_mesh(self.pure, mesh, *arrays)
+            variables, args = self.structure.unflatten(leaves)
+            if mesh is None:
+                return self.pure(variables, args)
+            return call_in_mesh(self.pure, mesh, variables, args)
 
         trace = jax.make_jaxpr(step, axis_env=list((axes or {}).items()), return_shape=True)
         try:
             with context, recording(True):
                 return StepTrace(*trace(*leaves))
         except TypeError as error:  # JAX names the arguments of `step` that it has traced.
-            if indices := re.findall(r"leaves\[(\d+)\]", str(error)):
+            match = re.search(r"leaves\[(\d+)\]", str(error))
+            if match:
+                index = int(match[1])
                 error.add_note(
-                    f"{CALLER}: leaves[{indices[0]}] is {self.infos[int(indices[0])].path}. Python "
-                    "numbers and bools are traced, as by jax.jit, unless static_argnames lists "
-                    "them."
+                    f"{CALLER}: leaves[{index}] is {self.infos[index].path}. Python numbers and "
+                    "bools are traced, as by jax.jit, unless static_argnames lists them."
                 )
             raise
         except (ValueError, NotImplementedError) as error:
@@ -156,6 +161,26 @@ class FlatStep:
             ) from error
 
 
+def _list_argument_trees(call: CallArguments) -> list[tuple[int, PyTree]]:
+    """Returns ``(argument index, pytree)`` pairs in the order of the leaves.
+
+    An argument such as ``(model, key)`` appears twice: with its NNX variables, and with the rest.
+    """
+    trees = []
+    for module_index, argument in enumerate(call.modules):
+        trees.append((argument, call.variables.get(module_index)))
+    trees.extend(enumerate(call.args))
+    return trees
+
+
+def _flag_nnx_params(tree: PyTree) -> list[bool]:
+    """Returns for each leaf whether it is inside an ``nnx.Param``."""
+    flags = []
+    for node in jax.tree.leaves(tree, is_leaf=lambda node: isinstance(node, nnx.Param)):
+        flags += [isinstance(node, nnx.Param)] * len(jax.tree.leaves(node))
+    return flags
+
+
 def _make_unique(path: str, taken: set[str]) -> str:
     """Marks a repeated path, which arises because paths omit attributes named ``value``."""
     while path in taken:
@@ -166,28 +191,30 @@ def _make_unique(path: str, taken: set[str]) -> str:
 
 def check_arguments(call: CallArguments, options: JitOptions) -> None:
     """Raises ``ValueError`` for an argument that the step cannot take, and names it."""
-    if unknown := [name for name in options.argument_dims if name not in call.names]:
-        raise ValueError(
-            f"{CALLER}: sample_dims names {unknown[0]!r}, but the arguments are "
-            f"{list(call.names)}. "
-            "Its keys are names of arguments, as in {'batch': {'frames': 1, 'priors': None}}."
-        )
+    for name in options.argument_dims:
+        if name not in call.names:
+            raise ValueError(
+                f"{CALLER}: sample_dims names {name!r}, but the arguments are {list(call.names)}. "
+                "Its keys are names of arguments, as in {'batch': {'frames': 1, 'priors': None}}."
+            )
     args = dict(zip(call.names, call.args, strict=True))
     for tree in (call.select_by_name(call.modules), args):
-        for path, x in leaves_with_paths(tree, is_leaf=is_static):
-            if isinstance(x, jax.Ref):
-                raise ValueError(
-                    f"{CALLER}: {path} is a jax.Ref, which cannot be moved to a planned layout. "
-                    "Pass an array and return its new value, or use jdml.sharding.jit_step."
-                )
-            if isinstance(x, np.ndarray) and x.dtype.kind in "OSUMm":
-                raise ValueError(
-                    f"{CALLER}: {path} has the dtype {x.dtype}, but JAX takes only numbers; remove "
-                    "it."
-                ) from None
-            if is_static(x) and not isinstance(x.value, Hashable):
-                raise ValueError(
-                    f"{CALLER}: {path} is static, but a {type(x.value).__name__} can change "
-                    "without the step being traced again. Pass a hashable value, such as a frozen "
-                    "dataclass."
-                )
+        for path, leaf in leaves_with_paths(tree, is_leaf=is_static):
+            _check_leaf(path, leaf)
+
+
+def _check_leaf(path: str, leaf: Any) -> None:
+    if isinstance(leaf, jax.Ref):
+        raise ValueError(
+            f"{CALLER}: {path} is a jax.Ref, which cannot be moved to a planned layout. "
+            "Pass an array and return its new value, or use jdml.sharding.jit_step."
+        )
+    if isinstance(leaf, np.ndarray) and leaf.dtype.kind in "OSUMm":  # objects, strings or times
+        raise ValueError(
+            f"{CALLER}: {path} has the dtype {leaf.dtype}, but JAX takes only numbers; remove it."
+        ) from None
+    if is_static(leaf) and not isinstance(leaf.value, Hashable):
+        raise ValueError(
+            f"{CALLER}: {path} is static, but a {type(leaf.value).__name__} can change without "
+            "the step being traced again. Pass a hashable value, such as a frozen dataclass."
+        )

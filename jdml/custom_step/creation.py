@@ -1,4 +1,9 @@
-"""Creates the state of a custom step in shards."""
+"""Creates the state of a custom step in shards.
+
+``TracedState`` traces the user's function without allocating its results. Once the step has been
+planned for their types, ``PlannedState`` runs that trace with the planned shardings. A *method* is
+a distributed algorithm in the optimizer, such as ADMM.
+"""
 
 import contextlib
 from collections.abc import Callable, Sequence
@@ -36,12 +41,16 @@ def flatten_state(state: Sequence[Any]) -> tuple[list[Any], Callable[[Sequence[A
     call = CallArguments.from_call(tuple(state), {}, {}, (), by_node=True)
     check_no_tracers(call.graphdef)
     leaves, structure = jax.tree.flatten((call.variables, call.args))
-    graphdef, positions = call.graphdef, list(call.modules)
+    # `rebuild` must not close over `call`, which would keep the arrays alive.
+    graphdef = call.graphdef
+    module_positions = list(call.modules)
 
     def rebuild(leaves: Sequence[Any]) -> tuple[Any, ...]:
         variables, args = jax.tree.unflatten(structure, leaves)
-        modules = nnx.merge(graphdef, variables) if positions else ()
-        return tuple(join_arguments(dict(zip(positions, modules, strict=True)), args))
+        modules = {}
+        if module_positions:
+            modules = dict(zip(module_positions, nnx.merge(graphdef, variables), strict=True))
+        return tuple(join_arguments(modules, args))
 
     return leaves, rebuild
 
@@ -67,8 +76,12 @@ class TracedState:
 
     def __init__(self, create: Callable[[], Any], num_workers: int | None) -> None:
         self._num_workers = num_workers
+        self.types: list[jax.ShapeDtypeStruct] = []
+        self.existing: dict[int, Any] = {}
+        worker_shape = (num_workers,) if num_workers else ()
 
         def create_leaves() -> list[Any]:
+            """Sets the attributes, and returns the arrays that ``create`` computes."""
             with no_mesh(), recording_inits() as inits:
                 created = create()
             self.is_tuple = type(created) is tuple
@@ -77,31 +90,36 @@ class TracedState:
             leaves, self.rebuild = flatten_state(state)
             self.methods = locate_methods(inits, state)
             self.inits = list(map(_without_arrays, inits))
-            self.param_indices = [_find_params(x, leaves) for x in inits]
-            self.existing = {
-                i: x for i, x in enumerate(leaves) if not isinstance(x, jax.core.Tracer)
-            }
-            self.types = list(map(to_abstract, leaves))
-            return [x for x in leaves if isinstance(x, jax.core.Tracer)]
+            self.param_indices = [_find_params(init, leaves) for init in inits]
+            computed = []
+            for index, leaf in enumerate(leaves):
+                # Weak types are dropped, as in a checkpoint, so a resumed run has the same program.
+                aval = jax.typeof(leaf)
+                self.types.append(jax.ShapeDtypeStruct((*worker_shape, *aval.shape), aval.dtype))
+                if isinstance(leaf, jax.core.Tracer):
+                    computed.append(leaf)
+                else:
+                    self.existing[index] = leaf
+            return computed
 
         axes = [(WORKERS, num_workers)] if num_workers else []
         with jax.set_mesh(None):
             closed = jax.make_jaxpr(create_leaves, axis_env=axes)()
-        self._jaxpr, self.constants = closed.jaxpr, list(closed.consts)
-        # A checkpoint has no weak types, so without them a resumed run has the same program.
-        leading = (num_workers,) if num_workers else ()
-        self.types = [jax.ShapeDtypeStruct((*leading, *x.shape), x.dtype) for x in self.types]
+        self._jaxpr = closed.jaxpr
+        self.constants = list(closed.consts)
 
     def evaluate(self, existing: dict[int, Any], constants: list[Any]) -> list[Any]:
-        """Computes the arrays of the state from the values of the attributes of these names."""
+        """Computes the state's arrays from placed copies of ``existing`` and ``constants``."""
 
         def on_worker() -> list[Any]:
             computed = iter(jax.core.eval_jaxpr(self._jaxpr, constants))
-            # The copy keeps a step that donates its state from deleting the caller's array.
-            leaves = [
-                jnp.copy(existing[i]) if i in existing else next(computed)
-                for i in range(len(self.types))
-            ]
+            leaves = []
+            for index in range(len(self.types)):
+                if index in existing:
+                    # The copy keeps a step that donates its state from deleting the caller's array.
+                    leaves.append(jnp.copy(existing[index]))
+                else:
+                    leaves.append(next(computed))
             return strip_weak_type(leaves)
 
         if self._num_workers is None:
@@ -110,9 +128,13 @@ class TracedState:
 
 
 class PlannedState(NamedTuple):
-    """The traced creation of a state, its plan, and the indices of its arrays among the leaves.
+    """A traced state with the shardings that the step has planned for it.
 
-    ``overridden`` has the indices of the leaves for which the step overrides a method's result.
+    Attributes:
+      traced: The function that creates the state.
+      signature: The plan of the step's inputs and outputs.
+      indices: For each array of the state, its index among the step's leaves.
+      overridden: The indices of the leaves for which the step overrides a method's result.
     """
 
     traced: TracedState
@@ -128,23 +150,20 @@ class PlannedState(NamedTuple):
     def get_unstacked_shardings(self) -> list[NamedSharding]:
         """Returns the shardings of the arrays without their worker dim."""
         shardings = [self.signature.shardings[i] for i in self.indices]
-        return [x.update(spec=P(*x.spec[1:])) if self.signature.workers else x for x in shardings]
+        if not self.signature.workers:
+            return shardings
+        return [sharding.update(spec=P(*sharding.spec[1:])) for sharding in shardings]
 
     def create(self) -> list[Any]:
         """Creates the arrays; each device computes or receives only its shards."""
-        traced, mesh = self.traced, self.signature.mesh.value
-        paths = [self.signature.layout.analysis.step.infos[i].path for i in self.indices]
-        check_same_types(CALLER, dict(zip(paths, traced.types, strict=True)), mesh)
-        existing, constants = sync_across_hosts(CALLER, (traced.existing, traced.constants), mesh)
-        unstacked = self.get_unstacked_shardings()
-        existing = {i: put_local_shards(x, unstacked[i]) for i, x in existing.items()}
-        # A large constant is usually a pretrained weight that the function casts or copies.
-        shapes = (x.shape[1:] if self.signature.workers else x.shape for x in traced.types)
-        by_shape, replicated = dict(zip(shapes, unstacked, strict=True)), NamedSharding(mesh, P())
-        constants = [put_local_shards(x, by_shape.get(np.shape(x), replicated)) for x in constants]
+        mesh = self.signature.mesh.value
+        infos = self.signature.layout.analysis.step.infos
+        paths = [infos[index].path for index in self.indices]
+        check_same_types(CALLER, dict(zip(paths, self.traced.types, strict=True)), mesh)
+        existing, constants = self._place_inputs()
         jitted = jax.jit(
-            traced.evaluate,
-            out_shardings=[x.sharding for x in self.abstract_leaves],
+            self.traced.evaluate,
+            out_shardings=[leaf.sharding for leaf in self.abstract_leaves],
             compiler_options=local_autotuning_options(mesh),
         )
         with jax.set_mesh(None):
@@ -153,6 +172,29 @@ class PlannedState(NamedTuple):
             named = sync_across_hosts(CALLER, dict(zip(paths, leaves, strict=True)), mesh)
         return [named[path] for path in paths]
 
+    def _place_inputs(self) -> tuple[dict[int, Any], list[Any]]:
+        """Shards the trace's existing arrays and constants, with the values of process 0."""
+        traced = self.traced
+        mesh = self.signature.mesh.value
+        existing, constants = sync_across_hosts(CALLER, (traced.existing, traced.constants), mesh)
+        shardings = self.get_unstacked_shardings()
+        placed_existing = {}
+        for index, array in existing.items():
+            placed_existing[index] = put_local_shards(array, shardings[index])
+
+        # A large constant is usually a pretrained weight that the function casts or copies, so it
+        # is sharded like an array of the state with its shape.
+        sharding_by_shape = {}
+        for leaf, sharding in zip(traced.types, shardings, strict=True):
+            shape = leaf.shape[1:] if self.signature.workers else leaf.shape
+            sharding_by_shape[shape] = sharding
+        replicated = NamedSharding(mesh, P())
+        placed_constants = []
+        for constant in constants:
+            sharding = sharding_by_shape.get(np.shape(constant), replicated)
+            placed_constants.append(put_local_shards(constant, sharding))
+        return placed_existing, placed_constants
+
     def assemble(self, leaves: Sequence[Any]) -> Any:
         """Returns what the user's function returns, with these arrays."""
         state = self.traced.rebuild(leaves)
@@ -160,30 +202,50 @@ class PlannedState(NamedTuple):
 
     def describe_workers(self) -> tuple[WorkerState, dict[str, int]]:
         """Returns the description of a state with workers, and the array index for each path."""
-        traced, analysis = self.traced, self.signature.layout.analysis
-        index_of = {id(x): i for i, x in enumerate(traced.types)}
-        # Unlike the step's leaves, these have a tied NNX variable at each of its paths.
-        named = leaves_with_paths(traced.rebuild(traced.types))
-        types = {path: x for path, x in named if id(x) in index_of}
-        paths = {index_of[id(x)]: path for path, x in reversed(types.items())}
+        traced = self.traced
+        index_by_id = {id(leaf): index for index, leaf in enumerate(traced.types)}
+        types = {}
+        first_paths: dict[int, str] = {}
+        # Unlike among the step's leaves, a tied NNX variable appears here at each of its paths.
+        for path, leaf in leaves_with_paths(traced.rebuild(traced.types)):
+            if id(leaf) in index_by_id:  # Other leaves are static, such as strings.
+                types[path] = leaf
+                first_paths.setdefault(index_by_id[id(leaf)], path)
+        methods = self._describe_methods(first_paths)
+        state = WorkerState(self.signature.mesh.value, WORKERS, types, methods)
+
+        # Paths start with a position so far: "0/kernel" becomes "model/kernel".
+        argument_names = {}
+        for info in self.signature.layout.analysis.step.infos:
+            argument_names[str(info.argument)] = info.path.partition("/")[0]
+        state = state.move(argument_names)
+        index_by_path = {path: index_by_id[id(leaf)] for path, leaf in state.types.items()}
+        return state, index_by_path
+
+    def _describe_methods(self, paths: dict[int, str]) -> list[WorkerMethod]:
+        """Returns each method with the paths of its parameters, given the path of each array."""
+        traced = self.traced
+        analysis = self.signature.layout.analysis
         trained = analysis.params or analysis.weights
 
         def find_path(copies: list[int]) -> str | None:
-            # A moving average may have started as the same array as the parameter.
-            copies = [i for i in copies if self.indices[i] in trained] or copies
+            # A moving average may have started as the same array, so prefer the trained copy.
+            for index in copies:
+                if self.indices[index] in trained:
+                    return paths[index]
             return paths[copies[0]] if copies else None
 
-        def is_overridden(copies: list[int]) -> bool:
-            return any(self.indices[i] in self.overridden for i in copies)
-
-        calls = zip(traced.inits, traced.methods, traced.param_indices, strict=True)
-        methods = [
-            WorkerMethod(x, y.path, list(map(find_path, params)), list(map(is_overridden, params)))
-            for x, y, params in calls
-        ]
-        names = {str(x.argument): x.path.partition("/")[0] for x in analysis.step.infos}
-        state = WorkerState(self.signature.mesh.value, WORKERS, types, methods).move(names)
-        return state, {path: index_of[id(x)] for path, x in state.types.items()}
+        methods = []
+        for init, method, param_indices in zip(
+            traced.inits, traced.methods, traced.param_indices, strict=True
+        ):
+            param_paths = []
+            is_overridden = []
+            for copies in param_indices:
+                param_paths.append(find_path(copies))
+                is_overridden.append(any(self.indices[i] in self.overridden for i in copies))
+            methods.append(WorkerMethod(init, method.path, param_paths, is_overridden))
+        return methods
 
 
 def _restore_eager_sharding(state: Sequence[Any]) -> None:
@@ -191,12 +253,14 @@ def _restore_eager_sharding(state: Sequence[Any]) -> None:
 
     Annotated variables keep it, because with eager sharding their copies would need a mesh.
     """
-    for x in jax.tree.leaves(state, is_leaf=lambda x: isinstance(x, nnx.Variable)):
-        metadata = x.get_metadata() if isinstance(x, nnx.Variable) else {}
+    for node in jax.tree.leaves(state, is_leaf=lambda node: isinstance(node, nnx.Variable)):
+        if not isinstance(node, nnx.Variable):
+            continue
+        metadata = node.get_metadata()
         if metadata.get("eager_sharding") is False and "out_sharding" not in metadata:
             # A variable from outside the trace cannot be changed, and keeps its setting.
             with contextlib.suppress(TraceContextError):
-                x.set_metadata(eager_sharding=nnx.using_eager_sharding())
+                node.set_metadata(eager_sharding=nnx.using_eager_sharding())
 
 
 def _without_arrays(init: MethodInit) -> MethodInit:
@@ -206,11 +270,12 @@ def _without_arrays(init: MethodInit) -> MethodInit:
 
 def _find_params(init: MethodInit, leaves: list[Any]) -> list[list[int]]:
     """Finds each parameter of a method among the leaves, by its identity."""
-    indices: dict[int, list[int]] = {}
-    for i, x in enumerate(leaves):
-        indices.setdefault(id(x), []).append(i)
-    found = [indices.get(id(x), []) for x in jax.tree.leaves(init.params)]
-    if (init.description.result or init.description.model_weight) and not all(found):
+    indices_by_id: dict[int, list[int]] = {}
+    for index, leaf in enumerate(leaves):
+        indices_by_id.setdefault(id(leaf), []).append(index)
+    found = [indices_by_id.get(id(param), []) for param in jax.tree.leaves(init.params)]
+    has_own_consensus = init.description.result or init.description.model_weight
+    if has_own_consensus and not all(found):
         warn_once_per_job(
             f"{CALLER}: the state does not contain the arrays with which {init.description.name} "
             "was initialized, so consensus() returns the workers' plain mean, and not the method's "

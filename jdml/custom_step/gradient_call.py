@@ -24,26 +24,31 @@ from jdml.tracing.walk import rewrite_jaxpr, walk_equations
 FlatFunction = Callable[..., list[Any]]
 """A function from arrays to a list of arrays."""
 
-# The manual axes around the step that is being recorded, False inside one of its losses, or None
-# outside of any step. It is part of JAX's cache keys.
-_recorded_axes = jax.make_user_context(None)
+_OUTSIDE_STEP = None
+_INSIDE_LOSS = False
+# One of these two values, or else the manual mesh axes with which the recording of a step began.
+# It is part of JAX's cache keys, so a jitted function is traced again for each value.
+_recording_state = jax.make_user_context(_OUTSIDE_STEP)
 
 
 def recording(is_on: bool) -> contextlib.AbstractContextManager[None]:
     """Returns a context that turns the recording of gradient calls on or off."""
     if is_on:
-        return _recorded_axes(manual_axes())
-    return _recorded_axes(False if is_in_step() else None)
+        return _recording_state(manual_axes())
+    if is_in_step():
+        return _recording_state(_INSIDE_LOSS)
+    return _recording_state(_OUTSIDE_STEP)
 
 
 def is_recording() -> bool:
     """Checks whether to emit gradient calls; never in a ``shard_map`` of the user's."""
-    return bool(_recorded_axes.value == manual_axes())
+    # Such a shard_map adds manual axes to those with which the recording began.
+    return bool(_recording_state.value == manual_axes())
 
 
 def is_in_step() -> bool:
     """Checks whether ``jdml.jit`` is tracing the caller."""
-    return _recorded_axes.value is not None
+    return _recording_state.value is not _OUTSIDE_STEP
 
 
 @dataclasses.dataclass(frozen=True, eq=False, repr=False)
@@ -65,22 +70,24 @@ class TracedLoss:
 
     def evaluate(self, *operands: Any) -> list[Any]:
         """Returns ``[loss, *aux]``."""
-        return [jnp.asarray(x) for x in jaxpr_as_fun(self.jaxpr)(*operands)]
+        return [jnp.asarray(output) for output in jaxpr_as_fun(self.jaxpr)(*operands)]
 
     def differentiate(self, *operands: Any) -> list[Any]:
         """Returns ``[*grads, loss, *aux]``, without any rewrite."""
+        params = operands[: self.num_params]
+        closed_over = operands[self.num_params :]
 
         def loss(params: Sequence[Any]) -> tuple[jax.Array, list[Any]]:
-            outputs = self.evaluate(*params, *operands[self.num_params :])
+            outputs = self.evaluate(*params, *closed_over)
             return outputs[0], outputs
 
-        grads, outputs = jax.grad(loss, has_aux=True)(operands[: self.num_params])
+        grads, outputs = jax.grad(loss, has_aux=True)(params)
         return [*grads, *outputs]
 
 
 def find_gradient_calls(jaxpr: ClosedJaxpr) -> list[JaxprEqn]:
     """Returns the gradient calls in program order, including those in loops and nested calls."""
-    return [x for x in walk_equations(jaxpr) if x.primitive is gradient_p]
+    return [equation for equation in walk_equations(jaxpr) if equation.primitive is gradient_p]
 
 
 def replace_gradient_calls(
@@ -90,14 +97,20 @@ def replace_gradient_calls(
 
     @functools.cache  # A jitted function that is called twice has its equations listed twice.
     def replace(equation: JaxprEqn) -> list[JaxprEqn]:
-        function = equation.primitive is gradient_p and get_function(equation.params["loss"])
-        if not function:
+        if equation.primitive is not gradient_p:
+            return [equation]
+        function = get_function(equation.params["loss"])
+        if function is None:
             return [equation]
 
         def gradient(*operands: Any) -> list[Any]:
             # The replacement must define each result itself, instead of forwarding an operand.
-            given = set(map(id, operands))
-            return [jnp.copy(x) if id(x) in given else x for x in function(*operands)]
+            operand_ids = set(map(id, operands))
+            results = list(function(*operands))
+            for index, result in enumerate(results):
+                if id(result) in operand_ids:
+                    results[index] = jnp.copy(result)
+            return results
 
         return trace_replacement(jax.jit(gradient), equation)
 
@@ -109,7 +122,8 @@ def _differentiate(*operands: Any, loss: TracedLoss) -> list[Any]:
 
 
 def _abstract_eval(*operands: Any, loss: TracedLoss) -> tuple[list[Any], Any]:
-    return [*operands[: loss.num_params], *loss.jaxpr.out_avals], loss.jaxpr.effects
+    gradient_types = operands[: loss.num_params]
+    return [*gradient_types, *loss.jaxpr.out_avals], loss.jaxpr.effects
 
 
 def _batching_rule(
@@ -122,12 +136,18 @@ def _batching_rule(
 
 def _jvp_rule(primals: Sequence[Any], tangents: Sequence[Any], *, loss: TracedLoss) -> Any:
     # Operands without a tangent stay constants: a zero times an infinite derivative would be NaN.
-    active = {i: x for i, x in enumerate(tangents) if not isinstance(x, ad.Zero)}
+    active_primals = {}
+    active_tangents = {}
+    for index, tangent in enumerate(tangents):
+        if not isinstance(tangent, ad.Zero):
+            active_primals[index] = primals[index]
+            active_tangents[index] = tangent
 
-    def function(inputs: dict[int, Any]) -> list[Any]:
-        return loss.differentiate(*(inputs.get(i, x) for i, x in enumerate(primals)))
+    def differentiate(active: dict[int, Any]) -> list[Any]:
+        operands = [active.get(index, primal) for index, primal in enumerate(primals)]
+        return loss.differentiate(*operands)
 
-    return jax.jvp(function, ({i: primals[i] for i in active},), (active,))
+    return jax.jvp(differentiate, (active_primals,), (active_tangents,))
 
 
 gradient_p = Primitive("jdml_gradient")

@@ -1,6 +1,12 @@
-"""``jdml.value_and_grad`` and ``jdml.grad``, which show ``jdml.jit`` the losses of a step."""
+"""``jdml.value_and_grad`` and ``jdml.grad``, which show ``jdml.jit`` the losses of a step.
+
+Each call first makes the loss a pure function of its parameters. Inside ``jdml.jit`` that function
+is recorded in a primitive (see ``gradient_call``), to be rewritten and differentiated later.
+Otherwise JAX differentiates it at once.
+"""
 
 import functools
+import itertools
 import sys
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -66,15 +72,18 @@ def value_and_grad(
     @functools.wraps(fun)
     def call(*args: Any, **kwargs: Any) -> tuple[Any, Any]:
         loss = _PureLoss(fun, args, kwargs, selectors, has_aux)
-        result = _record_gradient(loss) if is_recording() else None
+        result = None
+        if is_recording():
+            result = _record_gradient(loss)
         if result is None:
             with recording(False):
                 result = jax.value_and_grad(loss, has_aux=True, allow_int=allow_int)(loss.params)
         (value, (aux, changed)), grads = result
         loss.update_nodes(changed)
         grads = tuple(grads) if isinstance(argnums, Sequence) else grads[0]
-        aux = restore_leaves(aux, loss.nodes)
-        return ((value, aux) if has_aux else value), grads
+        if not has_aux:
+            return value, grads
+        return (value, restore_leaves(aux, loss.nodes)), grads
 
     return call
 
@@ -90,8 +99,11 @@ def grad(
 
     @functools.wraps(fun)
     def call(*args: Any, **kwargs: Any) -> Any:
-        value, grads = differentiate(*args, **kwargs)
-        return (grads, value[1]) if has_aux else grads
+        outputs, grads = differentiate(*args, **kwargs)
+        if not has_aux:
+            return grads
+        _, aux = outputs
+        return grads, aux
 
     return call
 
@@ -101,7 +113,7 @@ class _PureLoss:
 
     Attributes:
       params: For each differentiated argument, a pytree with the structure of its gradient.
-      nodes: The NNX objects among the arguments.
+      nodes: Position → NNX objects, for the arguments that have some. Keyword arguments come last.
     """
 
     def __init__(
@@ -112,63 +124,91 @@ class _PureLoss:
         selectors: Sequence[int | nnx.DiffState],
         has_aux: bool,
     ) -> None:
-        self._fun, self._has_aux, self._keywords = fun, has_aux, list(kwargs)
-        self._values = [*args, *kwargs.values()]
-        positions = [x.argnum if isinstance(x, nnx.DiffState) else x for x in selectors]
-        if any(not -len(args) <= i < len(args) for i in positions):
-            raise TypeError(
-                f"jdml.value_and_grad: argnums selects {positions}, but the loss was called with "
-                f"{len(args)} positional arguments; pass the differentiated ones by position."
-            )
-        self._positions = [i % len(args) for i in positions]
+        self._fun = fun
+        self._has_aux = has_aux
+        self._keywords = list(kwargs)
+        self._arguments = [*args, *kwargs.values()]
+        self._param_positions = _resolve_positions(selectors, len(args))
+        self.params = []
         seen: set[int] = set()
-        self.params = [
-            _select_params(args[i], getattr(selector, "filter", nnx.Param), seen)
-            for i, selector in zip(self._positions, selectors, strict=True)
-        ]
-        self.nodes = {
-            position: list_nodes(value)
-            for position, value in enumerate(self._values)
-            if holds_modules(value) or isinstance(value, nnx.Variable)
-        }
+        for position, selector in zip(self._param_positions, selectors, strict=True):
+            nnx_filter = getattr(selector, "filter", nnx.Param)
+            self.params.append(_select_params(args[position], nnx_filter, seen))
+        self.nodes = {}
+        for position, argument in enumerate(self._arguments):
+            if holds_modules(argument) or isinstance(argument, nnx.Variable):
+                self.nodes[position] = list_nodes(argument)
 
     def __call__(self, params: list[PyTree]) -> tuple[Any, tuple[Any, nnx.State]]:
         # NNX lets only the trace that created a variable change it, so the loss gets copies.
-        copies, values = nnx.merge(*nnx.split(self.nodes), copy=True), list(self._values)
-        for position, nodes in copies.items():
-            slots = hide_nodes(values[position], self.nodes[position])
-            values[position] = restore_leaves(slots, nodes)
-        for position, tree in zip(self._positions, params, strict=True):
-            values[position] = _insert_params(values[position], tree, position in copies)
+        copies = nnx.merge(*nnx.split(self.nodes), copy=True)
+        arguments = self._make_arguments(copies, params)
         variables = nnx.state(copies)
-        before = jax.tree.map(lambda x: x, variables)
+        before = jax.tree.map(lambda array: array, variables)  # a snapshot that shares the arrays
         tracker = NodeTracker("jdml.value_and_grad", copies)
-        num_positional = len(values) - len(self._keywords)
-        kwargs = dict(zip(self._keywords, values[num_positional:], strict=True))
-        result = self._fun(*values[:num_positional], **kwargs)
-        if self._has_aux != (isinstance(result, tuple | list) and len(result) == 2):
+        value, aux = self._call_user_loss(arguments)
+        self._new_structure, aux = tracker.finish(aux)
+        after = nnx.state(copies)
+        if self._new_structure is None:
+            return value, (aux, find_changed_variables(before, after))
+        # The loss has changed the objects' structure, as `sow` does, so all variables are needed.
+        # Unchanged weights must not become results of the loss, so their paths stand for them.
+        unchanged_paths = _find_unchanged_variables(before, variables)
+        changed = nnx.map_state(
+            lambda _, variable: unchanged_paths.get(id(variable), variable), after
+        )
+        return value, (aux, changed)
+
+    def _make_arguments(self, copies: dict[int, list[Any]], params: list[PyTree]) -> list[Any]:
+        """Returns the arguments, with these copies of their NNX objects and these parameters."""
+        arguments = list(self._arguments)
+        for position, copied_nodes in copies.items():
+            with_placeholders = hide_nodes(arguments[position], self.nodes[position])
+            arguments[position] = restore_leaves(with_placeholders, copied_nodes)
+        for position, tree in zip(self._param_positions, params, strict=True):
+            arguments[position] = _insert_params(arguments[position], tree, position in copies)
+        return arguments
+
+    def _call_user_loss(self, arguments: list[Any]) -> tuple[Any, Any]:
+        """Returns ``(loss, aux)``, where ``aux`` is None without ``has_aux``."""
+        num_positional = len(arguments) - len(self._keywords)
+        kwargs = dict(zip(self._keywords, arguments[num_positional:], strict=True))
+        result = self._fun(*arguments[:num_positional], **kwargs)
+        is_pair = isinstance(result, tuple | list) and len(result) == 2
+        if self._has_aux != is_pair:
             expected = "a pair (loss, aux)" if self._has_aux else "only the loss"
             raise TypeError(
                 f"jdml.value_and_grad: with has_aux={self._has_aux}, the function must return "
                 f"{expected}. Change has_aux, or what it returns."
             )
-        value, aux = result if self._has_aux else (result, None)
-        self._new_structure, aux = tracker.finish(aux)
-        after = nnx.state(copies)
-        if self._new_structure is None:
-            return value, (aux, find_changed_variables(before, after))
-        # Unchanged weights must not become results of the loss, so their paths stand for them.
-        paths = _find_unchanged_variables(before, variables)
-        return value, (aux, nnx.map_state(lambda _, x: paths.get(id(x), x), after))
+        return tuple(result) if self._has_aux else (result, None)
 
     def update_nodes(self, changed: nnx.State) -> None:
         """Applies the changes that the last call has made to its copies of the NNX objects."""
         if self._new_structure is None:
             nnx.update(self.nodes, changed)
             return
-        own = dict(nnx.to_flat_state(nnx.state(self.nodes)))
-        state = nnx.map_state(lambda _, x: own[x.value] if is_static(x) else x, changed)
-        apply_structure(self.nodes, self._new_structure, state)
+        originals = dict(nnx.to_flat_state(nnx.state(self.nodes)))
+
+        def restore_unchanged(_: Any, entry: Any) -> Any:
+            if is_static(entry):  # the path of an unchanged variable
+                return originals[entry.value]
+            return entry
+
+        apply_structure(self.nodes, self._new_structure, nnx.map_state(restore_unchanged, changed))
+
+
+def _resolve_positions(selectors: Sequence[int | nnx.DiffState], num_args: int) -> list[int]:
+    """Returns the non-negative positions of the differentiated arguments."""
+    positions = []
+    for selector in selectors:
+        positions.append(selector.argnum if isinstance(selector, nnx.DiffState) else selector)
+    if not all(-num_args <= position < num_args for position in positions):
+        raise TypeError(
+            f"jdml.value_and_grad: argnums selects {positions}, but the loss was called with "
+            f"{num_args} positional arguments; pass the differentiated ones by position."
+        )
+    return [position % num_args for position in positions]
 
 
 def _find_unchanged_variables(before: nnx.State, variables: nnx.State) -> dict[int, StaticLeaf]:
@@ -178,20 +218,21 @@ def _find_unchanged_variables(before: nnx.State, variables: nnx.State) -> dict[i
         arrays, structure = jax.tree.flatten(variable)
         return structure, list(map(id, arrays))
 
-    copies = dict(nnx.to_flat_state(before))
-    return {
-        id(variable): StaticLeaf(path)
-        for path, variable in nnx.to_flat_state(variables)
-        if identify(variable) == identify(copies[path])
-    }
+    earlier = dict(nnx.to_flat_state(before))
+    unchanged = {}
+    for path, variable in nnx.to_flat_state(variables):
+        if identify(variable) == identify(earlier[path]):
+            unchanged[id(variable)] = StaticLeaf(path)
+    return unchanged
 
 
-def _is_equinox_module(x: Any) -> bool:
-    return isinstance(x, getattr(sys.modules.get("equinox"), "Module", ()))
+def _is_equinox_module(node: Any) -> bool:
+    # Equinox is optional. If the user has not imported it, nothing is one of its modules.
+    return isinstance(node, getattr(sys.modules.get("equinox"), "Module", ()))
 
 
-def _is_model(x: Any) -> bool:
-    return is_node(x) or _is_equinox_module(x)
+def _is_model(node: Any) -> bool:
+    return is_node(node) or _is_equinox_module(node)
 
 
 def _select_params(argument: PyTree, nnx_filter: Any, seen: set[int]) -> PyTree:
@@ -200,13 +241,13 @@ def _select_params(argument: PyTree, nnx_filter: Any, seen: set[int]) -> PyTree:
     ``seen`` collects the ids of the selected variables; a shared one belongs to its first module.
     """
 
-    def select(x: Any) -> PyTree:
-        if _is_equinox_module(x):
+    def select(node: Any) -> PyTree:
+        if _is_equinox_module(node):
             equinox = sys.modules["equinox"]
-            return equinox.filter(x, equinox.is_inexact_array)
-        if not isinstance(x, nnx.Pytree):
-            return x
-        state = nnx.state(x, nnx.All(nnx_filter, lambda _, variable: id(variable) not in seen))
+            return equinox.filter(node, equinox.is_inexact_array)
+        if not isinstance(node, nnx.Pytree):
+            return node
+        state = nnx.state(node, nnx.All(nnx_filter, lambda _, variable: id(variable) not in seen))
         seen.update(map(id, list_nodes(state)))
         return state
 
@@ -216,12 +257,12 @@ def _select_params(argument: PyTree, nnx_filter: Any, seen: set[int]) -> PyTree:
 def _insert_params(argument: PyTree, params: PyTree, has_copied_nodes: bool) -> PyTree:
     """Reverses :func:`_select_params`. Copied NNX objects are updated in place."""
 
-    def insert(x: Any, selected: PyTree) -> Any:
-        if _is_equinox_module(x):
-            return sys.modules["equinox"].combine(selected, x)
-        if has_copied_nodes and is_node(x):
-            nnx.update(x, selected)
-            return x
+    def insert(node: Any, selected: PyTree) -> Any:
+        if _is_equinox_module(node):
+            return sys.modules["equinox"].combine(selected, node)
+        if has_copied_nodes and is_node(node):
+            nnx.update(node, selected)
+            return node
         return selected
 
     return jax.tree.map(insert, argument, params, is_leaf=_is_model)
@@ -233,27 +274,35 @@ def _record_gradient(loss: _PureLoss) -> tuple[Any, PyTree] | None:
     Returns None if JAX must differentiate the loss immediately, or raise an error about it.
     """
     params, structure = jax.tree.flatten(loss.params)
-    if not params or not all(is_only_staged(x) and is_float(x) for x in params):
+    # Under another transformation, such as vmap or an outer grad, the gradient is needed now.
+    if not params or not all(is_only_staged(param) and is_float(param) for param in params):
         return None
     with recording(False):  # A gradient inside the loss, as in a penalty, is part of that loss.
         traced = trace_call(loss, loss.params)
     jaxpr = traced.jaxpr
-    value = traced.rebuild(jaxpr.out_avals)[0]
-    if not isinstance(value, jax.core.ShapedArray) or value.shape:
+    loss_type, _ = traced.rebuild(jaxpr.out_avals)
+    is_scalar = isinstance(loss_type, jax.core.ShapedArray) and loss_type.shape == ()
+    if not is_scalar or not jnp.issubdtype(loss_type.dtype, jnp.floating):
         return None
-    if not jnp.issubdtype(value.dtype, jnp.floating) or not _can_differentiate_later(jaxpr):
+    if not _can_differentiate_later(jaxpr):
         return None
-    is_traced = [isinstance(x, jax.core.Tracer) for x in jaxpr.consts]
-    closed_over = [x for x in jaxpr.consts if isinstance(x, jax.core.Tracer)]
+
+    # The step's arrays that the loss closes over, such as the batch, become operands of the call.
+    is_traced = [isinstance(constant, jax.core.Tracer) for constant in jaxpr.consts]
+    closed_over = list(itertools.compress(jaxpr.consts, is_traced))
 
     def without_closure(params: list[Any], closed_over: list[Any]) -> list[Any]:
         constants = replace_leaves(jaxpr.consts, is_traced, closed_over)
         return jax.core.eval_jaxpr(jaxpr.jaxpr, constants, *params)
 
-    paths = tuple(path for tree in loss.params for path, _ in leaves_with_paths(tree))
-    recorded = TracedLoss(jax.make_jaxpr(without_closure)(params, closed_over), len(params), paths)
+    paths = []
+    for tree in loss.params:
+        paths += [path for path, _ in leaves_with_paths(tree)]
+    loss_jaxpr = jax.make_jaxpr(without_closure)(params, closed_over)
+    recorded = TracedLoss(loss_jaxpr, len(params), tuple(paths))
     results = gradient_p.bind(*params, *closed_over, loss=recorded)
-    grads, outputs = results[: len(params)], results[len(params) :]
+    grads = results[: len(params)]
+    outputs = results[len(params) :]
     return traced.rebuild(outputs), jax.tree.unflatten(structure, grads)
 
 
@@ -262,11 +311,13 @@ def _can_differentiate_later(jaxpr: ClosedJaxpr) -> bool:
 
     A custom derivative is Python code that runs only under ``grad``, and may close over a tracer.
     """
-    if any(isinstance(x, jax.Ref) for x in jaxpr.consts):
+    if any(isinstance(constant, jax.Ref) for constant in jaxpr.consts):
         return False
     for equation in filter(has_user_derivative, walk_equations(jaxpr)):
         rule = trace_custom_derivative(equation)
-        constants = (*rule.forward.consts, *rule.backward.consts) if rule else ()
-        if rule is None or any(isinstance(x, jax.core.Tracer) for x in constants):
+        if rule is None:  # It cannot be traced here.
+            return False
+        constants = (*rule.forward.consts, *rule.backward.consts)
+        if any(isinstance(constant, jax.core.Tracer) for constant in constants):
             return False
     return True

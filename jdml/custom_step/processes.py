@@ -36,21 +36,21 @@ class ProcessArguments:
         self._mesh = signature.mesh.value
         self._infos = analysis.step.infos
         self._batch_dims = signature.batch_dims
-        updated = {i for i in analysis.successors if not analysis.is_small(i)}
-        weights = (analysis.weights | updated) - self._batch_dims.keys()
-        models = {self._infos[i].argument for i in weights}
+        state_arguments = _find_state_arguments(signature)
         self.state: list[int] = []
         self._data: list[int] = []
         for index, info in enumerate(self._infos):
-            is_state = info.argument in models and index not in self._batch_dims
-            (self.state if is_state else self._data).append(index)
-        dims = list(map(self._batch_dims.get, self._data))
+            if info.argument in state_arguments and index not in self._batch_dims:
+                self.state.append(index)
+            else:
+                self._data.append(index)
+        data_batch_dims = [self._batch_dims.get(index) for index in self._data]
         self._placer = BatchPlacer(
             CALLER,
             self._mesh,
             get_batch_axes(self._mesh),
             analysis.step.options.host_batch,
-            lambda _: dims,
+            lambda _: data_batch_dims,
             joins_unequal_sizes=True,
         )
         returned_weights = analysis.weights & analysis.successors.keys()
@@ -68,6 +68,7 @@ class ProcessArguments:
     def join_batches(self, leaves: Sequence[Any]) -> list[Any]:
         """Returns the leaves with global arrays as their data."""
         joined = self._placer(self._select(leaves, self._data))
+        # Both checks concern local examples, which a fully global batch does not have.
         if self.has_local_batches and not all(is_global(leaves[i]) for i in self._batch_dims):
             self._check_example_order(leaves)
             warn_of_plain_evaluation(CALLER, self._mesh, self._weight_specs)
@@ -85,15 +86,26 @@ class ProcessArguments:
     def _check_example_order(self, leaves: Sequence[Any]) -> None:
         """Refuses another step's results if they would be paired with the wrong local examples."""
         for index, dim in self._batch_dims.items():
-            sharding: Any = get_mesh_sharding(leaves[index]) if is_global(leaves[index]) else None
+            leaf = leaves[index]
+            if not is_global(leaf):
+                continue
+            sharding: Any = get_mesh_sharding(leaf)
             if sharding is None or sharding.mesh == self._mesh:
                 continue
-            if not _order_examples_alike(sharding.mesh, self._mesh, leaves[index].shape[dim]):
+            if not _order_examples_alike(sharding.mesh, self._mesh, leaf.shape[dim]):
                 raise ValueError(
                     f"{CALLER}: {self._infos[index].path} is on a mesh that joins the processes' "
                     "examples in another order than this step's, so it does not match the local "
                     "batch. Give both steps the same mesh=."
                 )
+
+
+def _find_state_arguments(signature: ProgramSignature) -> set[int]:
+    """Returns the arguments that hold a weight, or a large array that the step updates."""
+    analysis = signature.layout.analysis
+    large_updated = {index for index in analysis.successors if not analysis.is_small(index)}
+    state_leaves = (analysis.weights | large_updated) - signature.batch_dims.keys()
+    return {analysis.step.infos[index].argument for index in state_leaves}
 
 
 @functools.cache
@@ -131,13 +143,15 @@ class WorkerScalars:
             return
         shared = signature.workers.find_shared_results()
         for index, sharding in signature.result_shardings.items():
-            # The state has planned shardings, which it must keep.
-            if sharding is None and index not in shared and not graph.results[index].shape:
+            is_state = sharding is not None  # It must keep its planned sharding.
+            if not is_state and index not in shared and graph.results[index].shape == ():
                 self.indices.append(index)
         for node in graph.nodes:
             if node.kind is OpKind.COLLECTIVE and WORKERS in get_named_axes(node.equations[-1]):
+                # A collective inside a branch or a while loop need not run in every step.
                 enclosing = set(map(get_primitive_name, node.equations))
-                self.is_step_synchronous |= enclosing.isdisjoint({"cond", "while"})
+                if enclosing.isdisjoint({"cond", "while"}):
+                    self.is_step_synchronous = True
 
     def replicate(self, results: dict[int, jax.Array]) -> dict[int, jax.Array]:
         """Returns the scalars among a step's results, by index. Every process must call this."""

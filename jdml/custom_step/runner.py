@@ -2,7 +2,7 @@
 
 import weakref
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import jax
 
@@ -18,8 +18,15 @@ from jdml.sharding.jit_arguments import copy_aliased_arrays
 from jdml.sharding.platforms import platform
 
 
+class _MovedWeight(NamedTuple):
+    """A weight that the step only reads, so that its copy on the mesh can serve many calls."""
+
+    original: weakref.ref[jax.Array]
+    on_mesh: jax.Array
+
+
 class StepRunner:
-    """The caller of one program.
+    """Calls one program. A *leaf* is an array of the flattened arguments.
 
     Args:
       signature: The plan of the program's inputs and outputs.
@@ -33,48 +40,63 @@ class StepRunner:
     """
 
     def __init__(self, signature: ProgramSignature, leaves: Sequence[Any]) -> None:
-        self.signature, mesh = signature, signature.mesh.value
+        mesh = signature.mesh.value
+        analysis = signature.layout.analysis
+        self.signature = signature
         self.fitted: FittedProgram | None = None
+        self.global_types = get_leaf_types(signature.types)
         self.spans_processes = spans_all_processes(mesh)
-        self._analysis = analysis = signature.layout.analysis
-        self._planned_for = list(map(get_mesh_sharding, leaves))
+        self.processes = ProcessArguments(signature)
+        self.worker_scalars = WorkerScalars(signature)
+
+        self._analysis = analysis
+        self._shardings_before_planning = list(map(get_mesh_sharding, leaves))
         self._batch_dims = signature.batch_dims
         self._result_structure: Any = jax.tree.structure(analysis.trace.results)
         self._has_run = False
-        # Leaf index → (the caller's array, its copy on the mesh), for weights that are only read.
-        self._moved: dict[int, tuple[weakref.ref[jax.Array], jax.Array]] = {}
         self._read_only = analysis.weights - analysis.successors.keys()
-        # Simulated CPU devices can deadlock if several steps with collectives are queued.
+        self._moved: dict[int, _MovedWeight] = {}  # by leaf index
+
+        # Simulated CPU devices can deadlock if several steps with collectives are queued. Each call
+        # then waits for a result of the previous one; keeping the smallest costs the least memory.
         self._limits_queue = platform(mesh) == "cpu" and mesh.size > 1
-        sizes = [analysis.graph.results[j].size for j in signature.result_shardings]
-        self._smallest_result = min(range(len(sizes)), key=lambda i: (sizes[i], -i), default=0)
+        self._smallest_result = _find_smallest_result(signature)
         self._last_result: jax.Array | None = None
-        self.processes = ProcessArguments(signature)
-        self.worker_scalars = WorkerScalars(signature)
-        self.global_types = get_leaf_types(signature.types)
 
     def find_misplaced(self, leaves: Sequence[Any]) -> list[int]:
         """Returns the indices of the leaves that do not have the program's shardings."""
-        pairs = enumerate(zip(leaves, self.signature.shardings, strict=True))
-        return [i for i, (x, sharding) in pairs if getattr(x, "sharding", None) != sharding]
+        misplaced = []
+        for index, (leaf, planned) in enumerate(zip(leaves, self.signature.shardings, strict=True)):
+            if getattr(leaf, "sharding", None) != planned:
+                misplaced.append(index)
+        return misplaced
 
     def may_move(self, leaves: Sequence[Any], indices: Sequence[int]) -> bool:
         """Checks that the plan has considered the current layout of any state in these leaves."""
-        for i in indices:
-            sharding, x = get_mesh_sharding(leaves[i]), leaves[i]
-            is_known = sharding in (None, self._planned_for[i]) or i in self._batch_dims
-            if not (is_known or x.sharding.is_equivalent_to(self.signature.shardings[i], x.ndim)):
+        for index in indices:
+            if index in self._batch_dims:
+                continue
+            leaf = leaves[index]
+            sharding = get_mesh_sharding(leaf)
+            if sharding is None or sharding == self._shardings_before_planning[index]:
+                continue
+            # The user has resharded this state. Only another spelling of the plan's layout will do.
+            if not leaf.sharding.is_equivalent_to(self.signature.shardings[index], leaf.ndim):
                 return False
         return True
 
     def sync_state(self, leaves: list[Any]) -> list[Any]:
         """Gives all processes the state of the first."""
-        # Global arrays that a step has returned already agree.
-        state = self.processes.state
-        is_known = (is_global(leaves[i]) or self._was_moved(i, leaves[i]) for i in state)
-        if self._has_run and all(is_known):
+        if self._has_run and self._is_state_in_sync(leaves):
             return leaves
         return self.processes.sync_state(leaves)
+
+    def _is_state_in_sync(self, leaves: Sequence[Any]) -> bool:
+        # Global arrays that a step has returned agree, as do weights that an earlier call moved.
+        for index in self.processes.state:
+            if not is_global(leaves[index]) and not self._was_moved(index, leaves[index]):
+                return False
+        return True
 
     def takes_batch(self, leaves: Sequence[Any]) -> bool:
         """Checks whether the batch among these global leaves has the planned shapes."""
@@ -92,31 +114,36 @@ class StepRunner:
 
     def place(self, leaves: Sequence[Any], indices: Sequence[int]) -> list[Any]:
         """Returns the leaves, with those at ``indices`` moved, and no donated array twice."""
-        signature, leaves = self.signature, list(leaves)
-        if signature.donated and len(set(map(id, leaves))) < len(leaves):
-            copies = copy_aliased_arrays(*signature.group_leaves(leaves))
-            for i, x in zip(signature.donated, copies, strict=True):
-                leaves[i] = x
-        for i in indices:
-            leaves[i] = self._move(i, leaves[i])
-        return leaves
-
-    def _move(self, index: int, x: Any) -> jax.Array:
-        """Places one leaf. The copy of a read-only weight is reused as long as that exists."""
-        if self._was_moved(index, x):
-            return self._moved[index][1]
-        placed = put_local_shards(x, self.signature.shardings[index])
-        if index in self._read_only and isinstance(x, jax.Array) and placed is not x:
-            self._moved[index] = weakref.ref(x, lambda _: self._moved.pop(index, None)), placed
+        signature = self.signature
+        placed = list(leaves)
+        # A buffer cannot be donated if the call passes it a second time.
+        if signature.donated and len(set(map(id, placed))) < len(placed):
+            copies = copy_aliased_arrays(*signature.group_leaves(placed))
+            for index, copy in zip(signature.donated, copies, strict=True):
+                placed[index] = copy
+        for index in indices:
+            placed[index] = self._move(index, placed[index])
         return placed
 
-    def _was_moved(self, index: int, x: Any) -> bool:
-        return index in self._moved and self._moved[index][0]() is x
+    def _move(self, index: int, leaf: Any) -> jax.Array:
+        """Places one leaf. The copy of a read-only weight is reused while the original exists."""
+        if self._was_moved(index, leaf):
+            return self._moved[index].on_mesh
+        on_mesh = put_local_shards(leaf, self.signature.shardings[index])
+        # A NumPy array may change in place, so only the copy of a JAX array stays valid.
+        if index in self._read_only and isinstance(leaf, jax.Array) and on_mesh is not leaf:
+            original = weakref.ref(leaf, lambda _: self._moved.pop(index, None))
+            self._moved[index] = _MovedWeight(original, on_mesh)
+        return on_mesh
+
+    def _was_moved(self, index: int, leaf: Any) -> bool:
+        return index in self._moved and self._moved[index].original() is leaf
 
     def run(self, leaves: Sequence[Any], replicates_scalars: bool) -> tuple[Any, Any]:
         """Calls the program on placed leaves, and returns ``(NNX variables, outputs)``."""
         assert self.fitted is not None
-        program, signature = self.fitted.program, self.signature
+        program = self.fitted.program
+        signature = self.signature
         if not self._has_run:
             program.check_traffic()
             self._has_run = True
@@ -129,9 +156,22 @@ class StepRunner:
             self._last_result = computed[self._smallest_result]
         results = dict(zip(signature.result_shardings, computed, strict=True))
         if replicates_scalars:
-            if self._limits_queue:
-                jax.block_until_ready(computed)
-            scalars = self.worker_scalars.replicate(results)
-            results |= jax.block_until_ready(scalars) if self._limits_queue else scalars
-        results.update((j, leaves[i]) for j, i in self._analysis.reused.items())
-        return self._result_structure.unflatten([results[j] for j in range(len(results))])
+            results |= self._replicate_scalars(results)
+        # The program leaves out the results that are unchanged arguments.
+        for result_index, leaf_index in self._analysis.reused.items():
+            results[result_index] = leaves[leaf_index]
+        return self._result_structure.unflatten([results[index] for index in range(len(results))])
+
+    def _replicate_scalars(self, results: dict[int, jax.Array]) -> dict[int, jax.Array]:
+        if not self._limits_queue:
+            return self.worker_scalars.replicate(results)
+        # This program has collectives too, so it must overlap with neither this step nor the next.
+        jax.block_until_ready(list(results.values()))
+        return jax.block_until_ready(self.worker_scalars.replicate(results))
+
+
+def _find_smallest_result(signature: ProgramSignature) -> int:
+    """Returns the position of the program's smallest result; among equals, that of the last."""
+    results = signature.layout.analysis.graph.results
+    sizes = [results[index].size for index in signature.result_shardings]
+    return min(reversed(range(len(sizes))), key=lambda position: sizes[position], default=0)
