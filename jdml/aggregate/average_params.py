@@ -15,7 +15,7 @@ import optax
 from jdml._typing import PyTree
 from jdml.aggregate.description import MethodDescription, described
 from jdml.aggregate.rounds import align_rounds
-from jdml.aggregate.transformation import if_due, transformation, updates_to
+from jdml.aggregate.transformation import check_real, if_due, transformation, updates_to
 from jdml.communicate import Wire, exchange_mean, init_exchange, note_new_params
 from jdml.communicate.branch import first_branch
 from jdml.communicate.collectives.all_reduce import Axis, check_exchange
@@ -129,6 +129,7 @@ def averaging(
     optimizer = None if outer is None else optax.with_extra_args_support(outer)
 
     def init(params: PyTree) -> AverageParamsState:
+        check_real(name, params)
         return AverageParamsState(
             steps=jnp.zeros((), jnp.int32),
             last=jnp.zeros((), jnp.int32),

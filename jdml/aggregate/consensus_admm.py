@@ -30,11 +30,10 @@ from jdml.aggregate.proximal import (
     prox_non_negative,
 )
 from jdml.aggregate.sums import sum_over_workers, sum_terms
-from jdml.aggregate.transformation import transformation, updates_to
+from jdml.aggregate.transformation import check_real, transformation, updates_to
 from jdml.communicate import Wire, exchange_mean, init_exchange
 from jdml.communicate.branch import choose, choose_update, first_branch, needs_two_conditionals
 from jdml.communicate.collectives.all_reduce import Axis, check_exchange
-from jdml.communicate.collectives.checks import check_dtypes
 from jdml.communicate.compression import Compression
 from jdml.communicate.exchange import has_masks
 from jdml.communicate.frequency import check_every
@@ -162,8 +161,7 @@ def consensus_admm(
     may_start_from_z = from_consensus or rho is None
 
     def init(params: PyTree) -> ConsensusADMMState:
-        if any(map(jnp.iscomplexobj, jax.tree.leaves(params))):
-            check_dtypes("consensus_admm", params)  # The residuals' norms assume real numbers.
+        check_real("consensus_admm", params)
         metrics = dict.fromkeys(METRICS, jnp.zeros((), jnp.float32))
         metrics["admm_rho"] = jnp.asarray(rho or 0, jnp.float32)
         return ConsensusADMMState(

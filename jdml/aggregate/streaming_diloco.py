@@ -11,7 +11,7 @@ from jdml._checks import check_int, check_number
 from jdml._typing import PyTree
 from jdml.aggregate.description import MethodDescription, described
 from jdml.aggregate.rounds import restart_delayed_rounds
-from jdml.aggregate.transformation import transformation, updates_to
+from jdml.aggregate.transformation import check_real, transformation, updates_to
 from jdml.communicate import Wire, exchange_mean, init_exchange, note_new_params
 from jdml.communicate.branch import branch, choose, first_branch
 from jdml.communicate.collectives.all_reduce import Axis, check_exchange
@@ -122,6 +122,7 @@ def streaming_diloco(
         return ids
 
     def init(params: PyTree) -> StreamingDiLoCoState:
+        check_real("streaming_diloco", params)
         ids = fragments(params)
         parts = [_part(params, ids, p) for p in range(num_fragments)]
         return StreamingDiLoCoState(

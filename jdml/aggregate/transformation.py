@@ -17,6 +17,7 @@ from jdml.communicate.branch import choose
 from jdml.communicate.frequency import Every
 from jdml.communicate.summed_gradients import warn_if_summed
 from jdml.communicate.transport import Axis
+from jdml.sharding.paths import leaves_with_paths
 
 T = TypeVar("T")
 
@@ -58,6 +59,16 @@ def transformation(
         return update(updates, state, params, wire or Wire(None), **extra)
 
     return optax.GradientTransformationExtraArgs(init, optax_update)
+
+
+def check_real(name: str, params: PyTree) -> None:
+    """Raises ``ValueError`` for complex weights, which a step's ``consensus`` does not average."""
+    for path, weight in leaves_with_paths(params):
+        if jnp.issubdtype(jnp.result_type(weight), jnp.complexfloating):
+            raise ValueError(
+                f"{name}: the weight {path!r} is complex; expected real weights. Keep its real and "
+                "imaginary parts as two weights, or use mean_gradients."
+            )
 
 
 def if_due(

@@ -113,6 +113,7 @@ def test_a_method_sees_changes_below_the_resolution_of_float32(name):
     assert_exact(train(1e-9) - train(0), (train(1e-6) - train(0)) / 1000)
 
 
-def test_admm_refuses_complex_weights():
-    with pytest.raises(ValueError, match="consensus_admm: leaf 'w' has dtype complex128"):
-        METHODS["consensus_admm"].make(optax.sgd(0.1)).init({"w": Z})
+@pytest.mark.parametrize("name", ["consensus_admm", "DiLoCo", "streaming DiLoCo"])
+def test_methods_that_average_weights_refuse_complex_ones(name):
+    with pytest.raises(ValueError, match="'w' is complex"):
+        METHODS[name].make(optax.sgd(0.1)).init({"w": Z})

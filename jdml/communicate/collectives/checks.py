@@ -49,17 +49,6 @@ def check_codec(name: str, codec: Compression, *, reducers: bool) -> None:
         )
 
 
-def check_dtypes(name: str, tree: PyTree, *, allows_complex: bool = False) -> None:
-    """Raises ``ValueError`` for a leaf that is not floating point."""
-    for path, leaf in leaves_with_paths(tree):
-        dtype = jnp.result_type(leaf)
-        if not jnp.issubdtype(dtype, jnp.inexact if allows_complex else jnp.floating):
-            raise ValueError(
-                f"{name}: leaf {path!r} has dtype {dtype}; expected floating point. Cast it, or "
-                "leave it out of the tree."
-            )
-
-
 def check_call(
     name: str,
     x: PyTree,
@@ -71,7 +60,13 @@ def check_call(
     allows_complex: bool = False,
 ) -> int:
     """Raises ``ValueError`` for invalid arguments; returns the number of workers."""
-    check_dtypes(name, x, allows_complex=allows_complex)
+    for path, leaf in leaves_with_paths(x):
+        dtype = jnp.result_type(leaf)
+        if not jnp.issubdtype(dtype, jnp.inexact if allows_complex else jnp.floating):
+            raise ValueError(
+                f"{name}: leaf {path!r} has dtype {dtype}; expected floating point. Cast it, or "
+                "leave it out of the tree."
+            )
     inner, feedback = split_feedback(codec)
     if inner is not None and inner.needs_key and key is None:
         raise ValueError(
