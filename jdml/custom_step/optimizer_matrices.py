@@ -11,18 +11,15 @@ from jax.extend.core import ClosedJaxpr, JaxprEqn
 from jax.sharding import Mesh
 
 from jdml.custom_step.analysis import StepAnalysis
-from jdml.custom_step.gradient_call import (
-    FlatFunction,
-    TracedLoss,
-    find_gradient_calls,
-    gradient_p,
-)
+from jdml.custom_step.equation_paths import EquationPath, to_label_rule
+from jdml.custom_step.gradient_call import FlatFunction, TracedLoss, gradient_p
 from jdml.custom_step.layout import CustomStepLayout
+from jdml.custom_step.worker_draws import find_per_example_draws
 from jdml.sharding.auto.step import UPDATE_SCOPE
 from jdml.sharding.auto.whole_matrices.operations import get_matrix_sizes
 from jdml.sharding.auto.whole_matrices.rewrite import WholeMatrixPass, can_distribute_matrices
 from jdml.tracing.dataflow import NO_LABELS, Labels, propagate_labels
-from jdml.tracing.primitives import OpKind, get_op_kind, get_primitive_name
+from jdml.tracing.primitives import OpKind, get_op_kind
 from jdml.tracing.walk import get_bodies, get_shape, walk_equation_paths
 from jdml.train.step.assembly import WORKERS
 
@@ -60,36 +57,48 @@ def distribute_optimizer(
 
 def _find_optimizer_operations(jaxpr: ClosedJaxpr, analysis: StepAnalysis) -> set[JaxprEqn]:
     """Returns the optimizer's matrix operations, and the equations that enclose them."""
-    paths = [x for x in walk_equation_paths(jaxpr) if get_matrix_sizes(x[-1])]
-    if not paths or not find_gradient_calls(jaxpr):
+    matrix_paths = []
+    around_gradients: set[JaxprEqn] = set()
+    for path in walk_equation_paths(jaxpr):
+        if path[-1].primitive is gradient_p:
+            around_gradients.update(path)
+        elif get_matrix_sizes(path[-1]):
+            matrix_paths.append(path)
+    if not matrix_paths or not around_gradients:
         return set()
-    weight_shapes = {analysis.leaves[i].shape for i in analysis.weights}
-    on_examples = set()
+    # Calls, branches and loops over steps may enclose the optimizer, but a loop over layers not.
+    in_model = set()
+    for equation in _find_readers_of_examples(jaxpr, analysis) - around_gradients:
+        if get_op_kind(equation) not in (OpKind.CALL, OpKind.COND):
+            in_model.add(equation)
+    operations: set[JaxprEqn] = set()
+    for path in filter(in_model.isdisjoint, matrix_paths):
+        operations.update(path)
+    return operations
 
-    def rule(equation: JaxprEqn, operands: list[Labels]) -> list[Labels] | None:
+
+def _find_readers_of_examples(jaxpr: ClosedJaxpr, analysis: StepAnalysis) -> set[JaxprEqn]:
+    """Returns the equations that read examples, other than through a gradient or a scalar."""
+    drawn_examples = find_per_example_draws(jaxpr, analysis)
+    readers = set()
+
+    def rule(path: EquationPath, operands: list[Labels]) -> list[Labels] | None:
+        equation = path[-1]
         if any(operands):
-            on_examples.add(equation)
+            readers.add(equation)
+        if path in drawn_examples:
+            return [_FROM_EXAMPLES]
         shapes = list(map(get_shape, equation.outvars))
         if equation.primitive is gradient_p:  # Only its auxiliary arrays may hold examples.
-            start = equation.params["loss"].num_params
-            return [_FROM_EXAMPLES if i >= start and x else NO_LABELS for i, x in enumerate(shapes)]
+            num_grads = equation.params["loss"].num_params
+            outputs = [_FROM_EXAMPLES if shape else NO_LABELS for shape in shapes[num_grads:]]
+            return [NO_LABELS] * num_grads + outputs
         if not any(shapes) and not get_bodies(equation):
             return [NO_LABELS] * len(shapes)
-        # A generator draws its examples, whereas noise for a gradient has the shape of a weight.
-        if get_primitive_name(equation) == "random_bits" and shapes[0] not in weight_shapes:
-            return [_FROM_EXAMPLES]
         return None
 
-    leaves = range(len(analysis.leaves))
-    labels = [_FROM_EXAMPLES if i in analysis.batch_dims else NO_LABELS for i in leaves]
-    propagate_labels(jaxpr, labels, rule)
-    # Calls, branches and loops over steps may enclose the optimizer, but a loop over layers not.
-    around_gradients = {
-        x for path in walk_equation_paths(jaxpr) if path[-1].primitive is gradient_p for x in path
-    }
-    in_model = {
-        x
-        for x in on_examples - around_gradients
-        if get_op_kind(x) not in (OpKind.CALL, OpKind.COND)
-    }
-    return {x for path in paths if in_model.isdisjoint(path) for x in path}
+    labels = [NO_LABELS] * len(analysis.leaves)
+    for index in analysis.batch_dims:
+        labels[index] = _FROM_EXAMPLES
+    propagate_labels(jaxpr, labels, to_label_rule(rule))
+    return readers

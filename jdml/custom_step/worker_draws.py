@@ -1,7 +1,14 @@
-"""Gives each worker its own per-example random numbers, although all store the same keys."""
+"""Gives each worker its own per-example random numbers, although all store the same keys::
 
-import dataclasses
-from collections.abc import Collection
+    mask = bernoulli(key, 0.9, activations.shape)    # has a batch dim: key = fold_in(key, worker)
+    noise = normal(key, gradient.shape)              # has none: equal on all workers
+
+The dataflow decides which draws have a batch dim, so the two may have the same shape. Draws inside
+a method, such as PowerSGD's, or inside a ``shard_map`` are never changed.
+"""
+
+import collections
+import itertools
 from typing import Any
 
 import jax
@@ -10,64 +17,75 @@ from jax.extend.core import ClosedJaxpr, JaxprEqn
 
 from jdml.aggregate.description import METHOD_SCOPE
 from jdml.custom_step.analysis import StepAnalysis
+from jdml.custom_step.equation_paths import EquationPath, replace_at_paths, walk_paths
 from jdml.custom_step.gradient_call import gradient_p
 from jdml.tracing.interpret import trace_replacement
 from jdml.tracing.primitives import OpKind, get_op_kind, get_primitive_name
-from jdml.tracing.walk import get_shape, rewrite_jaxpr
+from jdml.tracing.walk import get_name_stack, get_shape
 from jdml.train.step.assembly import WORKERS
 
 _DRAWS = ("random_bits", "random_gamma", "random_poisson")
 """The primitives that draw numbers from the keys in their first operand."""
 
 
-def find_per_example_draws(analysis: StepAnalysis, in_loss: bool) -> set[tuple[int, ...]]:
-    """Returns the shapes of the random arrays with a batch dim.
-
-    Outside of the losses, a weight's shape is left out: the optimizer may draw noise of that shape,
-    which must be equal on all workers.
-    """
-    draws = [x.results[0] for x in analysis.graph.nodes if x.name in _DRAWS]
-    pairs = zip(draws, analysis.find_batch_dims(draws), strict=True)
-    shapes = {x.shape for x, dim in pairs if dim is not None}
-    return shapes if in_loss else shapes - {analysis.leaves[i].shape for i in analysis.weights}
-
-
-def _fold_in_worker(jaxpr: ClosedJaxpr, shapes: Collection[tuple[int, ...]]) -> ClosedJaxpr:
-    """Folds the worker's index into the keys of the draws with these shapes.
-
-    The workers then use different dropout masks and noise, although they store the same keys.
-    Draws inside a method, such as PowerSGD's, must be equal on all workers, and are not changed.
-    """
-
-    def is_skipped(equation: JaxprEqn) -> bool:
-        is_in_method = METHOD_SCOPE in str(equation.source_info.name_stack)
-        return is_in_method or get_op_kind(equation) is OpKind.SHARD_MAP
-
-    def replace(equation: JaxprEqn) -> list[JaxprEqn]:
-        is_draw = get_primitive_name(equation) in _DRAWS and not is_skipped(equation)
-        if not is_draw or get_shape(equation.outvars[0]) not in shapes:
-            return [equation]
-
-        def draw(keys: jax.Array, *others: Any) -> jax.Array:
-            index = jax.lax.axis_index(WORKERS)
-            fold_in = jnp.vectorize(lambda key: jax.random.fold_in(key, index))
-            return equation.primitive.bind(fold_in(keys), *others, **equation.params)
-
-        return trace_replacement(draw, equation)
-
-    return rewrite_jaxpr(jaxpr, replace, skip=is_skipped)
-
-
 def with_independent_draws(jaxpr: ClosedJaxpr, analysis: StepAnalysis) -> ClosedJaxpr:
     """Gives each worker its own per-example draws, in a step and in its losses."""
-    in_losses = find_per_example_draws(analysis, in_loss=True)
+    return replace_at_paths(jaxpr, find_per_example_draws(jaxpr, analysis), _fold_in_worker)
 
-    def rewrite_loss(equation: JaxprEqn) -> list[JaxprEqn]:
-        if equation.primitive is not gradient_p:
-            return [equation]
-        loss = equation.params["loss"]
-        loss = dataclasses.replace(loss, jaxpr=_fold_in_worker(loss.jaxpr, in_losses))
-        return [equation.replace(params={"loss": loss})]
 
-    jaxpr = rewrite_jaxpr(jaxpr, rewrite_loss)
-    return _fold_in_worker(jaxpr, find_per_example_draws(analysis, in_loss=False))
+def find_per_example_draws(jaxpr: ClosedJaxpr, analysis: StepAnalysis) -> set[EquationPath]:
+    """Returns the draws with a batch dim in ``jaxpr``, which is any trace of the analyzed step.
+
+    The n-th draw of a shape in that trace corresponds to the n-th of that shape in the analysis.
+    """
+    analyzed_per_example = _find_in_analysis(analysis)
+    if not analyzed_per_example:
+        return set()
+    analyzed_draws = _list_draws_by_shape(analysis.graph.jaxpr)
+    weight_shapes = {analysis.leaves[index].shape for index in analysis.weights}
+    per_example: set[EquationPath] = set()
+    for shape, draws in _list_draws_by_shape(jaxpr).items():
+        is_per_example = [draw in analyzed_per_example for draw in analyzed_draws.get(shape, ())]
+        if not any(is_per_example):
+            continue
+        # The counts differ if a model runs other code on a mesh, or if a backward pass redraws.
+        if len(draws) == len(is_per_example):
+            per_example.update(itertools.compress(draws, is_per_example))
+        elif all(is_per_example) or shape not in weight_shapes:
+            per_example.update(draws)
+        else:  # A draw outside of the losses may be the optimizer's.
+            per_example.update(filter(_is_in_loss, draws))
+    return per_example
+
+
+def _find_in_analysis(analysis: StepAnalysis) -> set[EquationPath]:
+    """Returns the draws with a batch dim in the jaxpr of the analysis's graph."""
+    nodes = [node for node in analysis.graph.nodes if node.name in _DRAWS]
+    batch_dims = analysis.find_batch_dims([node.results[0] for node in nodes])
+    return {node.equations for node, dim in zip(nodes, batch_dims, strict=True) if dim is not None}
+
+
+def _list_draws_by_shape(jaxpr: ClosedJaxpr) -> dict[tuple[int, ...], list[EquationPath]]:
+    draws = collections.defaultdict(list)
+    for path in walk_paths(jaxpr):
+        equation = path[-1]
+        if get_primitive_name(equation) in _DRAWS and not any(map(_keeps_its_keys, path)):
+            draws[get_shape(equation.outvars[0])].append(path)
+    return draws
+
+
+def _keeps_its_keys(equation: JaxprEqn) -> bool:
+    return METHOD_SCOPE in get_name_stack(equation) or get_op_kind(equation) is OpKind.SHARD_MAP
+
+
+def _is_in_loss(path: EquationPath) -> bool:
+    return any(equation.primitive is gradient_p for equation in path)
+
+
+def _fold_in_worker(equation: JaxprEqn) -> list[JaxprEqn]:
+    def draw(keys: jax.Array, *others: Any) -> jax.Array:
+        worker = jax.lax.axis_index(WORKERS)
+        fold_in = jnp.vectorize(lambda key: jax.random.fold_in(key, worker))
+        return equation.primitive.bind(fold_in(keys), *others, **equation.params)
+
+    return trace_replacement(draw, equation)
