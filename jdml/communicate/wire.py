@@ -13,16 +13,20 @@ from typing import Any
 
 import jax
 import optax
-from jax.extend.core import Primitive
+from jax.ad_checkpoint import checkpoint_name
+from jax.extend.core import JaxprEqn, Primitive
 from jax.interpreters import batching, mlir
 from jax.sharding import PartitionSpec
 
+from jdml._internals.equations import get_equation_params, get_primitive_name
 from jdml._typing import PyTree
 from jdml.communicate.piggybacked_metrics import PiggybackedMetrics
 from jdml.sharding.constrain import manual_axes
 from jdml.sharding.divisibility import entry_to_axes
 from jdml.sharding.paths import path_str
 from jdml.sharding.region import varying_axes as varying_axes
+
+_EQUALITY_MARKER = "jdml.equal_over."
 
 
 class NewParams:
@@ -229,8 +233,19 @@ def claim_equal(x: jax.Array, axis: str | tuple[str, ...]) -> jax.Array:
     The caller must guarantee that ``x`` is bit-identical on all workers. If it is not, the workers
     silently continue with different values.
     """
+    for name in entry_to_axes(axis):
+        # Types name only manual axes. `jdml.jit` analyzes its step without any, and reads a marker.
+        if name not in manual_axes():
+            x = checkpoint_name(x, f"{_EQUALITY_MARKER}{name}")
     varying = varying_axes(x) & set(entry_to_axes(axis))
     return _claim.bind(x, axes=tuple(sorted(varying))) if varying else x
+
+
+def is_equality_claim(equation: JaxprEqn, axis: str) -> bool:
+    """Checks whether an equation is a :func:`claim_equal` over an axis that is not manual."""
+    if get_primitive_name(equation) not in ("name", "CheckpointName"):
+        return False
+    return bool(get_equation_params(equation)["name"] == f"{_EQUALITY_MARKER}{axis}")
 
 
 def typed_barrier(tree: PyTree) -> PyTree:

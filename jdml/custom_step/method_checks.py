@@ -7,7 +7,7 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
-from jax.extend.core import JaxprEqn, Literal
+from jax.extend.core import ClosedJaxpr, JaxprEqn, Literal
 
 from jdml._typing import PyTree
 from jdml.aggregate.description import MethodDescription, PlacedMethod, recording_updates
@@ -35,10 +35,10 @@ def check_methods(signature: ProgramSignature, initialized: Sequence[PlacedMetho
     """
     with recording_updates() as updated:
         overridden = _check_order(signature)
-    located = {x.description.name for x in initialized if x.path}
+    located = {placed.description.name for placed in initialized if placed.path}
     for method in updated:
-        is_needed = method.result or method.convert or method.sliced or method.model_weight
-        if is_needed and method.name not in located:
+        needs_state = method.result or method.convert or method.sliced or method.model_weight
+        if needs_state and method.name not in located:
             warn_once_per_job(
                 f"{CALLER}: the state of {method.name} was not found, so consensus() returns the "
                 "workers' plain mean, and a resumed run cannot adapt that state to new settings. "
@@ -48,25 +48,34 @@ def check_methods(signature: ProgramSignature, initialized: Sequence[PlacedMetho
     return overridden
 
 
+def trace_with_stubs(signature: ProgramSignature, types: Sequence[Any]) -> ClosedJaxpr:
+    """Traces one worker's step, for a caller that has replaced the methods by ``standing_in``."""
+    mesh = signature.layout.mesh.value if signature.sets_mesh else None
+    with _has_stubs(True):
+        return signature.layout.analysis.step.trace(types, mesh).jaxpr
+
+
 def _check_order(signature: ProgramSignature) -> set[int]:
     """Runs the Trainer's check on the step, as a function from its gradients to its parameters."""
-    analysis, num_workers = signature.layout.analysis, signature.mesh.value.shape[WORKERS]
-    mesh = signature.layout.mesh.value if signature.sets_mesh else None
-    types: Sequence[Any] = analysis.trace.jaxpr.in_avals
-    updated = {i: j for i, j in analysis.successors.items() if i in analysis.params}
+    analysis = signature.layout.analysis
+    num_workers = signature.mesh.value.shape[WORKERS]
+    types = analysis.trace.jaxpr.in_avals
+    updated_params = [index for index in analysis.successors if index in analysis.params]
     overridden: set[int] = set()
 
     def chain(gradient: jax.Array, params: dict[int, Any]) -> PyTree:
-        leaves = [params.get(i, jnp.zeros(x.shape, x.dtype)) for i, x in enumerate(types)]
-        results = _evaluate_with_gradient(analysis.step.trace(types, mesh).jaxpr, gradient, *leaves)
-        return [results[j] for j in updated.values()]
+        leaves = _make_zeros(types)
+        for index, param in params.items():
+            leaves[index] = param
+        results = _evaluate_with_gradient(trace_with_stubs(signature, types), gradient, *leaves)
+        return [results[analysis.successors[index]] for index in updated_params]
 
     def check() -> None:
-        params = {i: types[i] for i in analysis.params}
-        flags = warn_of_wrong_order(CALLER, chain, jnp.zeros(()), params, num_workers)
-        overridden.update(itertools.compress(updated, flags))
+        params = {index: types[index] for index in analysis.params}
+        is_overridden = warn_of_wrong_order(CALLER, chain, jnp.zeros(()), params, num_workers)
+        overridden.update(itertools.compress(updated_params, is_overridden))
 
-    with jax.set_mesh(None), _has_stubs(True):
+    with jax.set_mesh(None):  # The trace only binds the workers' axis.
         jax.make_jaxpr(check, axis_env=[(WORKERS, num_workers)])()
     return overridden
 
@@ -77,35 +86,55 @@ def _evaluate_with_gradient(jaxpr: AnyJaxpr, gradient: jax.Array, *arguments: An
     def rule(equation: JaxprEqn, operands: list[Any]) -> list[Any] | None:
         if equation.primitive is gradient_p:
             loss = equation.params["loss"]
-            outputs = [jnp.zeros(x.shape, x.dtype) for x in loss.jaxpr.out_avals]
-            return [*(jnp.full_like(x, gradient) for x in operands[: loss.num_params]), *outputs]
-        kind, bodies = get_op_kind(equation), [x.jaxpr for x in get_bodies(equation)]
-        if not any(x.primitive is gradient_p for body in bodies for x in walk_equations(body)):
+            grads = [jnp.full_like(param, gradient) for param in operands[: loss.num_params]]
+            return grads + _make_zeros(loss.jaxpr.out_avals)
+        bodies = [body.jaxpr for body in get_bodies(equation)]
+        if not any(map(_has_gradient_call, bodies)):
             return None
-        functions = [functools.partial(_evaluate_with_gradient, x, gradient) for x in bodies]
+        functions = [functools.partial(_evaluate_with_gradient, body, gradient) for body in bodies]
+        kind = get_op_kind(equation)
         if kind in (OpKind.SCAN, OpKind.COND):
             return bind_with_bodies(equation, functions, operands)
-        return functions[0](*operands) if kind is OpKind.CALL else None
+        if kind is OpKind.CALL:
+            return functions[0](*operands)
+        return None
 
     return evaluate(jaxpr, arguments, rule)
+
+
+def _make_zeros(types: Sequence[Any]) -> list[jax.Array]:
+    return [jnp.zeros(array_type.shape, array_type.dtype) for array_type in types]
+
+
+def _has_gradient_call(jaxpr: AnyJaxpr) -> bool:
+    return any(equation.primitive is gradient_p for equation in walk_equations(jaxpr))
 
 
 def _check_look_ahead(analysis: StepAnalysis, method: MethodDescription) -> None:
     """Warns of a chain that ``make_step`` runs as EAMSGD; see ``aggregate.look_ahead``."""
     if method.name != "elastic_average" or method.settings.get("momentum"):
         return
+    if momentum := _find_nesterov_momentum(analysis):
+        warn_once_per_job(
+            f"{CALLER}: elastic_average follows an optimizer with Nesterov momentum, so it "
+            "averages the look-ahead points. For EAMSGD, use optax.sgd(lr) and "
+            f"elastic_average(..., momentum={momentum:g})."
+        )
+
+
+def _find_nesterov_momentum(analysis: StepAnalysis) -> float | None:
+    """Returns the constant by which ``optax.trace`` multiplies both its old and its new state."""
     jaxpr = analysis.trace.jaxpr.jaxpr
-    products = [x.invars for x in jaxpr.eqns if get_primitive_name(x) == "mul"]
-    factors = {id(x): float(c.val) for c, x in products if isinstance(c, Literal)}
-    for i, j in analysis.successors.items():
-        # With Nesterov momentum, optax.trace multiplies its old and its new state by the
-        # decay.
-        decay = factors.get(id(jaxpr.invars[i]))
-        is_trace = "trace" in analysis.step.infos[i].path.split("/")
-        if is_trace and decay and decay == factors.get(id(jaxpr.outvars[j])):
-            warn_once_per_job(
-                f"{CALLER}: elastic_average follows an optimizer with Nesterov momentum, so it "
-                "averages the look-ahead points. For EAMSGD, use optax.sgd(lr) and "
-                f"elastic_average(..., momentum={decay:g})."
-            )
-            return
+    factor_by_id = {}
+    for equation in jaxpr.eqns:
+        if get_primitive_name(equation) == "mul":
+            factor, variable = equation.invars
+            if isinstance(factor, Literal):
+                factor_by_id[id(variable)] = float(factor.val)
+    for index, result_index in analysis.successors.items():
+        old_factor = factor_by_id.get(id(jaxpr.invars[index]))
+        new_factor = factor_by_id.get(id(jaxpr.outvars[result_index]))
+        is_momentum = "trace" in analysis.step.infos[index].path.split("/")
+        if is_momentum and old_factor and old_factor == new_factor:
+            return old_factor
+    return None

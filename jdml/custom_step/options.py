@@ -22,8 +22,12 @@ CALLER = "jdml.jit"
 class JitOptions(PlanOptions):
     """The planner's options, and those that only :func:`jdml.jit` has.
 
-    ``static`` and ``donated`` hold positions and names of arguments. ``argument_dims`` is the
-    user's ``sample_dims``; the inherited field of that name describes the batch of one loss.
+    Attributes:
+      static, donated: The positions and names of such arguments.
+      argument_dims: The user's ``sample_dims``. The inherited field of that name describes the
+        batch of one loss.
+      has_separate_losses: The user's ``loss_per_part``, which concerns only the workers. The
+        inherited field of that name stays False, because it would make micro-batches inexact.
     """
 
     codec: Codec | None
@@ -32,6 +36,7 @@ class JitOptions(PlanOptions):
     argument_dims: Mapping[str, object]
     static: frozenset[int | str]
     donated: frozenset[int | str]
+    has_separate_losses: bool = False
 
     def __post_init__(self) -> None:
         if self.precision not in (None, "bfloat16"):
@@ -46,6 +51,15 @@ class JitOptions(PlanOptions):
             refuse(CALLER, "sample_dims", self.argument_dims, expected)
         if not isinstance(self.rules, Rules | None):
             refuse(CALLER, "rules", self.rules, "a jdml.sharding.Rules")
+        check_choice(CALLER, "loss_per_part", self.has_separate_losses, (True, False))
+        if self.has_separate_losses and not self.workers:
+            raise ValueError(
+                f"{CALLER}: loss_per_part=True needs workers={WORKERS!r}. Without workers, the "
+                "loss is always that of the whole batch, so leave it out."
+            )
+        self._check_codec()
+
+    def _check_codec(self) -> None:
         is_stateful = isinstance(self.codec, Reducer) or keeps_errors(self.codec)
         if not (is_stateful or isinstance(self.codec, Codec | None)):
             expected = "None or a codec such as jdml.communicate.codecs.int8()"
@@ -89,8 +103,9 @@ class JitOptions(PlanOptions):
             self.rules,
             self.compiler_options,
         )
-        defaults = self.fuse_attention and self.host_batch == "auto" and not self.argument_dims
-        return bool(self.loss_options) or any(x is not None for x in given) or not defaults
+        if self.loss_options or any(option is not None for option in given):
+            return True
+        return not self.fuse_attention or self.host_batch != "auto" or bool(self.argument_dims)
 
     @property
     def loss_options(self) -> list[str]:

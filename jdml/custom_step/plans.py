@@ -13,6 +13,7 @@ import numpy as np
 from jax.sharding import Mesh
 from rich.console import Console
 
+from jdml._internals.axes import binding_axis
 from jdml.compiler.planning.memory_errors import StepTooLargeError
 from jdml.compiler.planning.mesh import get_fixed_sizes
 from jdml.custom_step import checks, messages
@@ -31,6 +32,13 @@ from jdml.custom_step.options import CALLER, JitOptions
 from jdml.custom_step.planner import IndivisibleBatchError, plan_step, plan_workers
 from jdml.custom_step.program import ProgramSignature
 from jdml.custom_step.runner import StepRunner
+from jdml.custom_step.state_variation import (
+    StateArray,
+    WorkerStep,
+    get_state_array,
+    register_state_arrays,
+)
+from jdml.custom_step.worker_checks import check_workers
 from jdml.plan.step_plan import Decision, MemoryPolicy
 from jdml.runtime.garbage import collecting_rarely
 from jdml.runtime.hosts import initialize
@@ -57,15 +65,19 @@ class StepPlans:
     def __init__(
         self, function: Callable[..., Any], options: JitOptions, console: Console | None
     ) -> None:
-        self._function, self._options, self._console = function, options, console
+        self._function = function
+        self._options = options
+        self._console = console
         self._parameters = parameter_positions(function)
         self.mesh: Decision[Mesh] | None = None
         # Later plans keep this mesh. That of an evaluation may be too small for training.
         self._training_mesh: Decision[Mesh] | None = None
         self._runners: dict[Hashable, _RunnersByTypes] = collections.defaultdict(dict)
         self._newest: StepRunner | None = None
-        # With workers, the shape of each array of the state that `plan_state` has traced, by path.
-        self._stacked_shapes: dict[str, tuple[int, ...]] = {}
+        # With workers, the arrays of the state that `plan_state` has traced, by path.
+        self._state_arrays: dict[str, StateArray] = {}
+        # A state refers to its steps only weakly, so this list keeps them alive.
+        self._worker_steps: list[WorkerStep] = []
         self._logged: set[str] = set()
         self._policies: set[MemoryPolicy] = set()
 
@@ -92,13 +104,15 @@ class StepPlans:
         because the processes may have unequal parts of it, or none.
         """
         by_types, types = self._get_runners(call, leaves, structure)
-        similar = (
-            runner
-            for runner in itertools.chain(*by_types.values())
-            if runner.processes.has_local_batches
-            and runner.processes.has_host_data(leaves)
-            and runner.has_types_up_to_batch_size(types)
-        )
+
+        def can_join_batch(runner: StepRunner) -> bool:
+            return (
+                runner.processes.has_local_batches
+                and runner.processes.has_host_data(leaves)
+                and runner.has_types_up_to_batch_size(types)
+            )
+
+        similar = filter(can_join_batch, itertools.chain(*by_types.values()))
         found = _choose_runner(itertools.chain(by_types.get(types, ()), similar), leaves)
         return found or self._add_runner(self._plan(call, leaves), call, leaves, structure)
 
@@ -107,7 +121,8 @@ class StepPlans:
     ) -> tuple[StepRunner, list[int]]:
         """Works like :meth:`find_runner`, after the processes have joined their batches."""
         by_types, types = self._get_runners(call, leaves, structure)
-        matching = (x for x in itertools.chain(*by_types.values()) if x.global_types == types)
+        runners = itertools.chain(*by_types.values())
+        matching = (runner for runner in runners if runner.global_types == types)
         found = _choose_runner(matching, leaves)
         return found or self._add_runner(self._plan(call, leaves), call, leaves, structure)
 
@@ -160,11 +175,11 @@ class StepPlans:
         """Plans the step for the result of ``create``; with workers, for the most that fit."""
         initialize()
         mesh = find_given_mesh(self._options) or self.mesh
-        *others, last = self._list_worker_counts(mesh)
-        for num_workers in others:
+        *larger_counts, smallest_count = self._list_worker_counts(mesh)
+        for num_workers in larger_counts:
             with contextlib.suppress(StepTooLargeError, IndivisibleBatchError):
                 return self._plan_state(create, rest, kwargs, num_workers, mesh)
-        return self._plan_state(create, rest, kwargs, last, mesh)
+        return self._plan_state(create, rest, kwargs, smallest_count, mesh)
 
     def _plan_state(
         self,
@@ -180,14 +195,16 @@ class StepPlans:
         call = self.parse((*state, *rest), kwargs)
         step = self._make_step(call)
         leaves, structure = flatten_call(call)
-        indices = [i for i, x in enumerate(step.infos) if x.argument < len(state)]
+        indices = [index for index, info in enumerate(step.infos) if info.argument < len(state)]
         if num_workers is None:
             signature = plan_step(step, leaves, find_given_mesh(self._options), self._training_mesh)
         else:
-            signature = plan_workers(step, leaves, set(indices), num_workers, mesh, not self.mesh)
-            self._stacked_shapes = {step.infos[i].path: leaves[i].shape for i in indices}
+            arrays = dict(zip(indices, register_state_arrays(traced), strict=True))
+            signature = self._plan_workers(step, leaves, arrays, num_workers, mesh)
+            self._state_arrays = {step.infos[index].path: arrays[index] for index in indices}
         self._adopt(signature)
-        self.log(*(line for x in traced.methods for line in x.description.notes))
+        for method in traced.methods:
+            self.log(*method.description.notes)
         self._add_runner(signature, call, leaves, structure)
         overridden = check_methods(signature, traced.methods) if signature.workers else set()
         return PlannedState(traced, signature, indices, overridden)
@@ -201,34 +218,58 @@ class StepPlans:
         if mesh or WORKERS in fixed:
             return [fixed.get(WORKERS, 1)]
         most = max(len(options.devices or jax.devices()) // math.prod(fixed.values()), 1)
-        has_open_axis = not {"fsdp", "expert", "model"} <= fixed.keys()
-        return [n for n in range(most, 0, -1) if most % n == 0] if has_open_axis else [most]
+        if {"fsdp", "expert", "model"} <= fixed.keys():  # No other axis could take devices.
+            return [most]
+        return [count for count in range(most, 0, -1) if most % count == 0]
 
     @collecting_rarely()
     def _plan(self, call: CallArguments, leaves: Sequence[Any]) -> ProgramSignature:
         initialize()
         step = self._make_step(call)
-        if not self._options.workers:
-            checks.warn_of_worker_state(step, leaves)
-            given = find_given_mesh(self._options)
-            return self._adopt(plan_step(step, leaves, given, self._training_mesh))
-        mesh, shapes = self.mesh, self._stacked_shapes
-        if not shapes:  # The state may come from the `init` of another step, as in a GAN.
-            args = dict(zip(call.names, join_arguments(call.modules, call.args), strict=True))
-            if state := find_worker_state(args, None):
-                mesh = find_given_mesh(self._options)
-                mesh = mesh or Decision(state.mesh, "user", "the state is already on it")
-                ids = {id(x) for path, x in leaves_with_paths(args) if path in state.types}
-                pairs = zip(step.infos, leaves, strict=True)
-                shapes = {info.path: x.shape for info, x in pairs if id(x) in ids}
-        stacked = {i for i, x in enumerate(step.infos) if shapes.get(x.path) == np.shape(leaves[i])}
-        counts = {leaves[i].shape[0] for i in stacked}
-        if not mesh or len(stacked) < len(shapes) or counts != {mesh.value.shape.get(WORKERS)}:
+        if self._options.workers:
+            return self._adopt(self._plan_for_existing_state(step, call, leaves))
+        checks.warn_of_worker_state(step, leaves)
+        given = find_given_mesh(self._options)
+        return self._adopt(plan_step(step, leaves, given, self._training_mesh))
+
+    def _plan_for_existing_state(
+        self, step: FlatStep, call: CallArguments, leaves: Sequence[Any]
+    ) -> ProgramSignature:
+        """Plans a step with workers for a state that already exists."""
+        mesh = self.mesh
+        expected = self._state_arrays
+        if not expected:
+            mesh, expected = _find_state_of_other_step(step, call, leaves)
+        arrays = {}
+        for index, info in enumerate(step.infos):
+            array = expected.get(info.path)
+            if array and array.type.shape == np.shape(leaves[index]):
+                arrays[index] = array
+        counts = {array.type.shape[0] for array in arrays.values()}
+        if not mesh or len(arrays) < len(expected) or counts != {mesh.value.shape.get(WORKERS)}:
             raise ValueError(
                 f"{CALLER}: with workers=, each worker needs its own copy of the state. Create it "
                 "with state = step.init(create, batch), and pass that state, not its consensus."
             )
-        return self._adopt(plan_workers(step, leaves, stacked, counts.pop(), mesh, not self.mesh))
+        return self._plan_workers(step, leaves, arrays, counts.pop(), mesh)
+
+    def _plan_workers(
+        self,
+        step: FlatStep,
+        leaves: Sequence[Any],
+        state: dict[int, StateArray],
+        num_workers: int,
+        mesh: Decision[Mesh] | None,
+    ) -> ProgramSignature:
+        """Plans and checks a step with workers, given leaf index → array for its state."""
+        # The planner sees one worker, whose losses may contain collectives.
+        with binding_axis(WORKERS, 1):
+            signature = plan_workers(step, leaves, set(state), num_workers, mesh, not self.mesh)
+        worker_step = WorkerStep(signature, state)
+        check_workers(worker_step)
+        worker_step.register()
+        self._worker_steps.append(worker_step)
+        return signature
 
     def _get_runners(
         self, call: CallArguments, leaves: Sequence[Any], structure: Hashable
@@ -243,7 +284,8 @@ class StepPlans:
         """Returns the step for a call. Once batches have been local, they are so for new shapes."""
         options = self._options
         for by_types in self._runners.values():
-            if any(x.processes.has_local_batches for x in itertools.chain(*by_types.values())):
+            runners = itertools.chain(*by_types.values())
+            if any(runner.processes.has_local_batches for runner in runners):
                 options = dataclasses.replace(options, host_batch="local")
         return FlatStep(self._function, options, call)
 
@@ -259,7 +301,9 @@ class StepPlans:
         # An evaluation has nothing to say about the mesh that the training step has chosen.
         is_chosen = signature.layout.analysis.is_training or signature.mesh.chosen_by == "jdml"
         if self.mesh is None or self.mesh.value != signature.mesh.value:
-            self.mesh, lines = signature.mesh, [mesh_line, *lines] if is_chosen else lines
+            self.mesh = signature.mesh
+            if is_chosen:
+                self.log(mesh_line)
         self.log(*lines)
         return signature
 
@@ -270,6 +314,27 @@ class StepPlans:
             if line not in self._logged:
                 self._logged.add(line)
                 monitor.log(line)
+
+
+def _find_state_of_other_step(
+    step: FlatStep, call: CallArguments, leaves: Sequence[Any]
+) -> tuple[Decision[Mesh] | None, dict[str, StateArray]]:
+    """Returns the mesh, and path → array, of a state from another step's ``init``, as in a GAN."""
+    args = dict(zip(call.names, join_arguments(call.modules, call.args), strict=True))
+    state = find_worker_state(args, None)
+    if state is None:
+        return None, {}
+    # The paths of the step's leaves may differ from those in `args`, as for tied variables.
+    array_by_leaf_id = {}
+    for path, leaf in leaves_with_paths(args):
+        if path in state.types:
+            array_by_leaf_id[id(leaf)] = get_state_array(state.types[path])
+    arrays = {}
+    for info, leaf in zip(step.infos, leaves, strict=True):
+        if id(leaf) in array_by_leaf_id:
+            arrays[info.path] = array_by_leaf_id[id(leaf)]
+    given = find_given_mesh(step.options)
+    return given or Decision(state.mesh, "user", "the state is already on it"), arrays
 
 
 def _choose_runner(

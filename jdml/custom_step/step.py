@@ -26,6 +26,7 @@ from jdml.custom_step.gradient_call import is_in_step
 from jdml.custom_step.memory import FittedProgram, check_state_fits
 from jdml.custom_step.options import CALLER, JitOptions
 from jdml.custom_step.plans import StepPlans
+from jdml.custom_step.program import ProgramSignature
 from jdml.custom_step.runner import StepRunner
 from jdml.plan.traced.case import Remat
 from jdml.runtime.watchdog import set_status
@@ -58,6 +59,7 @@ def jit(
     compiler_options: dict[str, Any] | None = None,
     console: Console | None = None,
     uncompressed: PathSelector | None = None,
+    loss_per_part: bool = False,
     **unknown: Never,
 ) -> Any:
     """Compiles a single-device step for all devices, within their memory and with the same result.
@@ -110,6 +112,8 @@ def jit(
       uncompressed: The weights whose gradients are summed exactly despite ``codec``: a regular
         expression that is searched for in each path within the differentiated argument, such as
         ``"^layers/0/"``, a list of them, or a function of the path.
+      loss_per_part: Declares that each of the ``workers`` should compute a separate loss on its
+        shard, as with BatchNorm in PyTorch DDP. It turns off the warning about such a loss.
 
     Returns:
       A :class:`CustomStep`, or without ``fun`` a decorator that returns one.
@@ -126,6 +130,7 @@ def jit(
         codec=codec,
         uncompressed=uncompressed,
         workers=workers,
+        has_separate_losses=loss_per_part,
         rules=rules,
         sample_dims=0,
         argument_dims={} if sample_dims is None else sample_dims,
@@ -152,7 +157,8 @@ class CustomStep:
             refuse(CALLER, "fun", fun, "the step's function", "pass a mesh as mesh=")
         check_donated(fun, options.donated, CALLER)
         functools.update_wrapper(self, fun, updated=())
-        self._function, self._options = fun, options
+        self._function = fun
+        self._options = options
         self._plans = StepPlans(fun, options, console)
         self._consensus: WorkerConsensus | None = None
         self._num_calls = 0
@@ -184,11 +190,7 @@ class CustomStep:
             self._plans.fit(runner, leaves)
             results = runner.run(runner.place(leaves, misplaced), replicates_scalars)
         variables, outputs = explicit.restore_axis_types(results, runner.signature.mesh.value)
-        if workers := runner.signature.workers:
-            successors = runner.signature.layout.analysis.successors
-            updated = successors.keys() & workers.stacked
-            new = jax.tree.leaves((variables, outputs))
-            follow_worker_state((leaves[i] for i in updated), (new[successors[i]] for i in updated))
+        _follow_state(runner.signature, leaves, (variables, outputs))
         pure = runner.signature.layout.analysis.step.pure
         if call.modules:
             pure.update_modules(call, variables)
@@ -271,7 +273,8 @@ class CustomStep:
     def _fit(self, args: Sequence[Any], kwargs: dict[str, Any]) -> FittedProgram:
         call = self._plans.parse(args, kwargs)
         leaves, structure = flatten_call(call)
-        return self._plans.fit(self._plans.find_runner(call, leaves, structure)[0], leaves)
+        runner, _ = self._plans.find_runner(call, leaves, structure)
+        return self._plans.fit(runner, leaves)
 
     def _plan_state(
         self, create: Callable[[], Any], rest: Sequence[Any], kwargs: dict[str, Any]
@@ -325,6 +328,18 @@ class CustomStep:
         if not is_in_step():
             self._plans.log(f"{problem}, so it is not planned; wrap the outermost one in {CALLER}")
         return self._function(*args, **kwargs)
+
+
+def _follow_state(signature: ProgramSignature, leaves: Sequence[Any], results: PyTree) -> None:
+    """Lets checkpoints and other steps recognize the new arrays of a state with workers."""
+    if not signature.workers:
+        return
+    successors = signature.layout.analysis.successors
+    updated = successors.keys() & signature.workers.stacked
+    flat_results = jax.tree.leaves(results)
+    old_arrays = (leaves[index] for index in updated)
+    new_arrays = (flat_results[successors[index]] for index in updated)
+    follow_worker_state(old_arrays, new_arrays)
 
 
 def _on_auto_axes() -> contextlib.AbstractContextManager[Any]:

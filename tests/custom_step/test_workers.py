@@ -13,6 +13,7 @@ from jdml.communicate import error_feedback
 from jdml.communicate.codecs import int8, random_k
 from jdml.sharding import collectives
 from jdml.train import Checkpointer
+from jdml.train.loss_scale import dynamic_loss_scale
 from tests.aggregate.methods import METHODS, synchronous
 from tests.custom_step import programs
 from tests.custom_step.worker_programs import (
@@ -152,7 +153,7 @@ def test_workers_draw_different_numbers_and_keep_equal_weights():
 def list_collectives(tx, mesh):
     """Compiles a wider model, whose specs are inferred."""
     program = programs.regression(jdml.value_and_grad, tx)
-    step = jit(program.step, mesh)
+    step = jit(program.step, mesh, loss_per_part=True)  # The loss is a masked mean.
     state = step.abstract_state(program.create, *program.data)
     for x in jax.tree.leaves(state):
         assert x.size < programs.WIDTH**2 or np.prod(x.sharding.shard_shape(x.shape)) * 8 == x.size
@@ -228,9 +229,13 @@ def test_the_consensus_obeys_a_projection_and_a_freeze_after_admm(name, tmp_path
         assert_weights(jdml.load(NnxModel, tmp_path), [frozen, projected], 0)
 
 
-@pytest.mark.parametrize("wrap", [optax.apply_if_finite, optax.MultiSteps])
+@pytest.mark.parametrize(
+    "wrap",
+    [lambda tx: dynamic_loss_scale(tx, "data", initial=1.0), lambda tx: optax.MultiSteps(tx, 2)],
+    ids=["loss scale", "MultiSteps"],
+)
 def test_skipping_steps_does_not_override_the_consensus_of_admm(wrap):
-    step, state = start(wrap(METHODS["consensus_admm"].make(SGD), 2), DATA)
+    step, state = start(wrap(METHODS["consensus_admm"].make(SGD)), DATA)
     state = train(step, state, range(7))
     assert_weights(step.consensus(state), [x[0] for x in matrices(state)[2:4]], 0)
 

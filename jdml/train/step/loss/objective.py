@@ -4,7 +4,8 @@ Workers (data-parallel replicas) and micro-batches each compute the loss on a sl
 and the results are averaged. That is correct for ``mean(f(x))``, but not for a loss that *mixes*
 examples, such as ``mean(f(x - mean(x)))``, BatchNorm or a contrastive loss. A masked mean is
 correct only if the loss also returns its denominator (the *count*, see ``with_count``).
-``WorkerLoss`` calls ``check_objective`` once to find such cases in the traced loss.
+``WorkerLoss`` calls ``check_objective`` once to find such cases in the traced loss, and
+``jdml.jit`` calls ``find_worker_differences``.
 
 ``warn_of_separate_models`` detects another mistake: an optimizer that never communicates, so that
 every worker trains a different model.
@@ -86,12 +87,54 @@ def check_objective(
         graph = build_graph_from_call(
             traced, len(jax.tree.leaves((trained, frozen))), [*state_dims, *dims]
         )
-        if any(samples.count > 1 for samples in graph.example_layouts.values()):
+        if _has_several_examples(graph):
             _warn_if_mixed(config, layout, graph, traced.rebuild(graph.results), micro_batches)
             return
-    if doubled := _trace_doubled_batch(loss_to_trace, (trained, frozen), batch, dims):
+    if doubled := _trace_doubled_batch("step", loss_to_trace, (trained, frozen), batch, dims):
         results = doubled.rebuild(doubled.graph.results)
         _warn_if_mixed(config, layout, doubled.graph, results, micro_batches)
+
+
+def find_worker_differences(
+    caller: str,
+    loss: Callable[[PyTree, PyTree], jax.Array],
+    params: PyTree,
+    batch: PyTree,
+    dims: Sequence[int | None],
+    *,
+    worker_axes: Sequence[str],
+    is_lockstep: bool,
+) -> list[AveragingDifference]:
+    """Runs the checks of :func:`check_objective` on a loss without metrics or micro-batches.
+
+    Args:
+      caller: The name that prefixes a warning if the check is impossible.
+      loss: Maps ``(params, batch)`` to one worker's loss.
+      params, batch: Its arguments, or their types.
+      dims: The batch dim of each leaf of the batch.
+      worker_axes: The workers' axes, which must be bound.
+      is_lockstep: Whether the workers keep equal parameters, which selects the strict check.
+    """
+
+    def pure_loss(params: PyTree, model_state: None, batch: PyTree, key: None) -> PyTree:
+        return loss(params, batch), ({}, None)
+
+    if is_lockstep:
+        arguments = params, None, batch, None
+        return list(find_differences(pure_loss, arguments, dims, AveragingSetup(worker_axes)))
+    traced = trace_graph(loss, params, batch, sample_dims=dims)
+    if not _has_several_examples(traced.graph):
+        traced = _trace_doubled_batch(caller, loss, params, batch, dims) or traced
+    value = traced.rebuild(traced.graph.results)
+    return _find_loss_mixing(traced.graph, value, worker_axes, is_lockstep=False)
+
+
+def _has_several_examples(graph: DataflowGraph) -> bool:
+    return any(layout.count > 1 for layout in graph.example_layouts.values())
+
+
+def _list_worker_axes(config: StepConfig) -> list[str]:
+    return [axis for axis in entry_to_axes(config.workers) if config.mesh.shape[axis] > 1]
 
 
 def _warn_of_differences(
@@ -113,19 +156,21 @@ def _warn_of_differences(
         value, metrics = config.loss_fn(params, batch, key)
         return value, (metrics, None)
 
-    workers = [axis for axis in entry_to_axes(config.workers) if config.mesh.shape[axis] > 1]
-    setup = (
-        AveragingSetup(workers)
-        if micro_batches == 1
-        else AveragingSetup(is_sequential=config.accumulate > 1)
-    )
+    if micro_batches == 1:
+        setup = AveragingSetup(_list_worker_axes(config))
+    else:
+        setup = AveragingSetup(is_sequential=config.accumulate > 1)
     dims = resolve_sample_dims("step", arguments[2], config.sample_dims)
     if differences := select_for_report(find_differences(loss, arguments, dims, setup)):
         _warn(config, differences, micro_batches)
 
 
 def _trace_doubled_batch(
-    function: Callable[..., PyTree], params: PyTree, batch: PyTree, dims: Sequence[int | None]
+    caller: str,
+    function: Callable[..., PyTree],
+    params: PyTree,
+    batch: PyTree,
+    dims: Sequence[int | None],
 ) -> TracedGraph | None:
     """Traces with twice the batch size, because a batch of one example cannot reveal mixing.
 
@@ -136,13 +181,13 @@ def _trace_doubled_batch(
     def doubled(x: jax.Array, dim: int | None) -> jax.Array:
         return x if dim is None else jax.lax.concatenate([x, x], dim)
 
-    twice = jax.eval_shape(lambda: jax.tree.unflatten(structure, map(doubled, leaves, dims)))
+    twice = jax.eval_shape(lambda xs: jax.tree.unflatten(structure, map(doubled, xs, dims)), leaves)
     try:
         return trace_graph(function, params, twice, sample_dims=dims)
     except Exception as error:  # a loss that is written for one size may fail in any way
         reason = f"{type(error).__name__}: {error}".splitlines()[0]
         warn_once_per_job(
-            f"step: the loss fails on twice as many samples ({reason}), so it was not checked "
+            f"{caller}: the loss fails on twice as many samples ({reason}), so it was not checked "
             "whether splitting the batch preserves the objective of one device. Take sizes from "
             "the batch's shape, or pass loss_per_part=True."
         )
@@ -158,11 +203,32 @@ def _warn_if_mixed(
 ) -> None:
     """Warns if the loss in ``results = (gradients, loss, metrics, state)`` mixes examples."""
     _, loss, metrics, _ = results
+    differences = _find_loss_mixing(
+        graph,
+        loss,
+        _list_worker_axes(config),
+        is_lockstep=bool(layout.traced.lockstep.axes),
+        has_count=isinstance(split_count(metrics)[1], GraphArray),
+        micro_batches=micro_batches,
+    )
+    if differences:
+        _warn(config, differences, micro_batches)
+
+
+def _find_loss_mixing(
+    graph: DataflowGraph,
+    loss: object,
+    worker_axes: Sequence[str],
+    *,
+    is_lockstep: bool,
+    has_count: bool = False,
+    micro_batches: int = 1,
+) -> list[AveragingDifference]:
+    """Returns the first place where the loss mixes examples in a way that matters, if any."""
     if not isinstance(loss, GraphArray):  # a constant
-        return
+        return []
     # Workers get contiguous slices of the batch, and can share statistics through collectives.
     # Neither holds for micro-batches.
-    worker_axes = [axis for axis in entry_to_axes(config.workers) if config.mesh.shape[axis] > 1]
     mixing = find_mixing(
         graph,
         loss,
@@ -170,27 +236,34 @@ def _warn_if_mixed(
         is_contiguous=micro_batches == 1,
     )
     if mixing is None:
-        return
-    has_count = isinstance(split_count(metrics)[1], GraphArray)
+        return []
     # Workers whose parameters differ optimize their local loss, so a count makes no difference.
-    count_matters = bool(layout.traced.lockstep.axes) or micro_batches > 1
+    count_matters = is_lockstep or micro_batches > 1
     if mixing.kind is SampleMixingKind.COUNT and (has_count or not count_matters):
-        return
-    _warn(config, [AveragingDifference("loss", mixing.kind.value, mixing.line)], micro_batches)
+        return []
+    return [AveragingDifference("loss", mixing.kind.value, mixing.line)]
 
 
 def _warn(
     config: StepConfig, differences: Sequence[AveragingDifference], micro_batches: int
 ) -> None:
-    first, *others = differences
     splits = {"workers": config.num_workers, "micro-batches": micro_batches}
     parts = " × ".join(f"{number} {name}" for name, number in splits.items() if number > 1)
+    remedy = _describe_remedy(config, differences[0], micro_batches)
+    warn_once_per_job(describe_differences(differences, parts, remedy))
+
+
+def describe_differences(
+    differences: Sequence[AveragingDifference], parts: str, remedy: str
+) -> str:
+    """Returns the warning for a batch that is split among ``parts``, such as ``"4 workers"``."""
+    first, *others = differences
     effect = "train the objective" if first.path == "loss" else "return the value"
     also = f"Likewise, {'; '.join(map(str, others))}. " if others else ""
-    warn_once_per_job(
+    return (
         f"{first}, but {parts} each compute it on their own part of the batch, so the step does "
-        f"not {effect} of one device. {_describe_remedy(config, first, micro_batches)} {also}If a "
-        "separate loss for each part is intended, pass loss_per_part=True."
+        f"not {effect} of one device. {remedy} {also}If a separate loss for each part is "
+        "intended, pass loss_per_part=True."
     )
 
 
@@ -213,15 +286,11 @@ def _describe_remedy(
         if not config.whole_batch:  # new Trainer runs always set it, so this is likely make_step
             changes[-1] += f", or make_step(workers=None, batch_axes={config.all_batch_axes})"
     remedy = f"To {'train' if is_loss else 'get'} that, {' and '.join(changes)}."
-    if (
-        is_loss
-        and difference.description == SampleMixingKind.STATISTIC.value
-        and micro_batches == 1
-    ):
+    is_statistic = difference.description == SampleMixingKind.STATISTIC.value
+    if is_loss and is_statistic and micro_batches == 1:
         remedy += f" For BatchNorm, axis_name={config.workers!r} suffices"
-        remedy += (
-            ", but the workers then wait for each other in every step" if config.local_steps else ""
-        )
+        if config.local_steps:
+            remedy += ", but the workers then wait for each other in every step"
         remedy += "."
     return remedy
 
@@ -232,18 +301,13 @@ def warn_of_separate_models(config: StepConfig, step_jaxpr: ClosedJaxpr) -> None
     def in_scope(name: str) -> Callable[[JaxprEqn], bool]:
         return lambda equation: name in get_name_stack(equation)
 
-    updates = filter(in_scope(UPDATE_SCOPE), walk_equations(step_jaxpr))
-    exchanged = {
-        axis
-        for update in updates
-        for body in get_bodies(update)
-        for equation in walk_equations(body.jaxpr, skip=in_scope(AGREEMENT_SCOPE))
-        if get_op_kind(equation) is OpKind.COLLECTIVE
-        for axis in get_named_axes(equation)
-    }
-    idle_axes = [
-        a for a in entry_to_axes(config.workers) if config.mesh.shape[a] > 1 and a not in exchanged
-    ]
+    exchanged: set[str] = set()
+    for update in filter(in_scope(UPDATE_SCOPE), walk_equations(step_jaxpr)):
+        for body in get_bodies(update):
+            for equation in walk_equations(body.jaxpr, skip=in_scope(AGREEMENT_SCOPE)):
+                if get_op_kind(equation) is OpKind.COLLECTIVE:
+                    exchanged |= get_named_axes(equation)
+    idle_axes = [axis for axis in _list_worker_axes(config) if axis not in exchanged]
     if idle_axes:
         warn_once_per_job(
             f"The optimizer exchanges nothing over the workers' axis {idle_axes[0]!r}, so its "

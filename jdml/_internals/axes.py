@@ -1,0 +1,10 @@
+"""Binds a named axis outside of any trace, which JAX's public functions cannot do."""
+
+import contextlib
+
+
+def binding_axis(name: str, size: int) -> contextlib.AbstractContextManager[None]:
+    """Returns a context in which every trace may use collectives over the axis ``name``."""
+    from jax._src import core
+
+    return core.extend_axis_env_nd([(name, size)])

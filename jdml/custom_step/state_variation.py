@@ -1,0 +1,134 @@
+"""Finds the arrays of the workers' state that may come to differ, over any number of calls.
+
+A counter that one call makes differ may decide a branch in the next call, or in another step that
+shares the state, as in a GAN. The labels of :mod:`.worker_variation` are therefore propagated
+through all steps of a state, until they stop growing.
+"""
+
+import dataclasses
+import weakref
+from collections.abc import Mapping
+from typing import NamedTuple
+
+import jax
+
+from jdml.custom_step.analysis import StepAnalysis
+from jdml.custom_step.creation import TracedState
+from jdml.custom_step.program import ProgramSignature
+from jdml.custom_step.worker_draws import find_per_example_draws
+from jdml.custom_step.worker_variation import DivergentBranch, Source, trace_variation
+from jdml.sharding.paths import leaves_with_paths
+from jdml.tracing.dataflow import NO_LABELS, Labels
+
+
+@dataclasses.dataclass(frozen=True, eq=False)
+class StateArray:
+    """One array of a state from ``init``, which has the same record in every step.
+
+    Attributes:
+      type: Its type, with the worker dim.
+      initial_labels: Why it differs between workers from the start, if it does.
+      steps: The steps that use the state. All of the state's arrays share this list.
+    """
+
+    type: jax.ShapeDtypeStruct
+    initial_labels: Labels
+    steps: list[weakref.ref["WorkerStep"]]
+
+
+_array_by_type_id: dict[int, StateArray] = {}
+"""Extends the registry of ``jdml.train.saving.worker_states``, which holds the same types."""
+
+
+def register_state_arrays(traced: TracedState) -> list[StateArray]:
+    """Returns the records for the arrays of a new state."""
+    computed_labels = iter(trace_variation(traced._jaxpr, []).results)
+    steps: list[weakref.ref[WorkerStep]] = []
+    for index, array_type in enumerate(traced.types):
+        labels = NO_LABELS if index in traced.existing else next(computed_labels)
+        _array_by_type_id[id(array_type)] = StateArray(array_type, labels, steps)
+    return list(map(get_state_array, traced.types))
+
+
+def get_state_array(array_type: jax.ShapeDtypeStruct) -> StateArray:
+    """Returns the record for a value of ``WorkerState.types``."""
+    return _array_by_type_id[id(array_type)]
+
+
+class StateVariation(NamedTuple):
+    """The labels of a state's arrays after any calls, and the divergent branches of its steps."""
+
+    labels: dict[StateArray, Labels]
+    divergent_branches: list[DivergentBranch]
+
+
+class WorkerStep:
+    """A planned step with workers, as a function from the labels of its state to new ones.
+
+    Args:
+      signature: The step's plan.
+      state: Leaf index → array, for the leaves with a worker dim.
+    """
+
+    def __init__(self, signature: ProgramSignature, state: Mapping[int, StateArray]) -> None:
+        self.signature = signature
+        self.state = state
+        self.analysis = signature.layout.analysis
+        self._draws = find_per_example_draws(self.analysis.trace.jaxpr, self.analysis)
+        self._successors = _find_state_successors(self.analysis, state)
+        self._registered_steps = next((array.steps for array in state.values()), [])
+
+    def register(self) -> None:
+        """Includes this step in the analysis of the state's later steps, as long as it exists."""
+        self._registered_steps.append(weakref.ref(self))
+
+    def list_steps_of_state(self) -> list["WorkerStep"]:
+        """Returns this step, and the registered ones with the same state."""
+        others = (reference() for reference in self._registered_steps)
+        return [self, *filter(None, others)]
+
+    def propagate(self, labels: dict[StateArray, Labels]) -> list[DivergentBranch]:
+        """Adds the effect of one call to ``labels``, and returns that call's divergent branches."""
+        arguments = [NO_LABELS] * len(self.analysis.leaves)
+        for index in self.signature.batch_dims:
+            arguments[index] = Source.EXAMPLES.labels
+        for index, array in self.state.items():
+            arguments[index] = labels[array]
+        variation = trace_variation(self.analysis.trace.jaxpr, arguments, self._draws)
+        for index, result_index in self._successors.items():
+            labels[self.state[index]] |= variation.results[result_index]
+        return variation.divergent_branches
+
+
+def find_state_variation(steps: list[WorkerStep]) -> StateVariation:
+    """Simulates calls of the steps until the labels are stable, or until a branch diverges."""
+    labels = {array: array.initial_labels for step in steps for array in step.state.values()}
+    while True:
+        before = dict(labels)
+        divergent_branches = []
+        for step in steps:
+            divergent_branches += step.propagate(labels)
+        if divergent_branches or labels == before:
+            return StateVariation(labels, divergent_branches)
+
+
+def _find_state_successors(
+    analysis: StepAnalysis, state: Mapping[int, StateArray]
+) -> dict[int, int]:
+    """Returns leaf index → result index, for the arrays of the state that the step returns.
+
+    The analysis pairs any two scalars of one dtype, such as an optimizer's counter and the number
+    of correct predictions that an evaluation returns. Such a pair needs further evidence.
+    """
+    result_paths = [path for path, _ in leaves_with_paths(analysis.trace.results)]
+    returns_whole_state = state.keys() <= analysis.successors.keys()
+    successors = {}
+    for index in sorted(state.keys() & analysis.successors.keys()):
+        result_index = analysis.successors[index]
+        path_in_argument = analysis.step.infos[index].path.partition("/")[2]
+        has_same_path = result_paths[result_index].endswith(f"/{path_in_argument}")
+        is_nnx_variable = index < analysis.step.num_variables
+        is_scalar = analysis.leaves[index].size == 1
+        if returns_whole_state or has_same_path or is_nnx_variable or not is_scalar:
+            successors[index] = result_index
+    return successors
