@@ -1,9 +1,10 @@
-"""Shows how much of the Trainer's exchange between two nodes of H100s overlaps the backward pass.
+"""Shows how much of a step's exchange between two nodes of H100s overlaps the backward pass.
 
     python -m benchmarks.communication.trainer_overlap [--layers N] [--unordered] [fsdp:int8 ...]
 
 It compiles a plain Flax decoder without annotations, with JAX's CUDA plugin but without a GPU, and
 reads the schedule. ``--unordered`` leaves out the barriers, and lets XLA combine the all-reduces.
+It compares the Trainer with ``jdml.jit``, unless ``--entries`` selects one.
 """
 
 import argparse
@@ -32,6 +33,9 @@ OPTIMIZERS = {
     "exact": optax.chain(mean_gradients("data"), ADAMW),
     "int8": optax.chain(mean_gradients("data", int8()), ADAMW),
 }
+ENTRIES = {"trainer": tuple(OPTIMIZERS), "jit": ("plain", "int8"), "workers": ("exact", "int8")}
+"""The optimizers that each entry point can run. ``workers`` is ``jdml.jit(workers="data")``."""
+BATCH = dict.fromkeys(("inputs", "targets"), jax.ShapeDtypeStruct((ROWS, LENGTH), jnp.int32))
 FLOPS_PER_SECOND, BYTES_PER_SECOND = 989e12, 50e9
 """The peak of an H100's matmuls, and a network of 400 Gbit/s for each GPU."""
 
@@ -95,24 +99,54 @@ def shares(found: list[Overlap]) -> Shares:
     return Shares(sent, beside / max(sent, 1), covered / max(sent, 1))
 
 
-def compile_step(mesh_name: str, optimizer_name: str, num_layers: int, unordered: bool) -> Schedule:
-    """One step, for a mesh of ``MESHES`` and an optimizer of ``OPTIMIZERS``."""
+def lower_custom_step(
+    optimizer_name: str, num_layers: int, has_workers: bool, **options: Any
+) -> jax.stages.Lowered:
+    """The same step under ``jdml.jit``, with ``workers=`` or else with ``codec=``."""
+    tx = ADAMW
+    if has_workers:
+        options["workers"] = "data"
+        tx = OPTIMIZERS[optimizer_name]
+    elif optimizer_name == "int8":
+        options["codec"] = int8()
+
+    def create_state() -> tuple[nnx.Module, nnx.Optimizer]:
+        model = create(num_layers)
+        return model, nnx.Optimizer(model, tx, wrt=nnx.Param)
+
+    @jdml.jit(donate_argnums=(0, 1), **options)
+    def train_step(model: nnx.Module, optimizer: nnx.Optimizer, batch: Any) -> jax.Array:
+        loss, grads = jdml.value_and_grad(loss_fn)(model, batch)
+        optimizer.update(model, grads)
+        return loss
+
+    return train_step.lower(*train_step.abstract_state(create_state, BATCH), BATCH)
+
+
+def compile_step(
+    mesh_name: str, optimizer_name: str, num_layers: int, unordered: bool, entry: str = "trainer"
+) -> Schedule:
+    """One step, for names from ``MESHES``, ``OPTIMIZERS`` and ``ENTRIES``."""
     mesh = make_mesh(MESHES[mesh_name], dcn={"data": 2}, devices=gpu_devices("h100", 16))
     combined = {"xla_gpu_all_reduce_combine_threshold_bytes": None} if unordered else {}
-    without_barriers = mock.patch("jdml.train.step.jitted.can_overlap", return_value=False)
+    options: dict[str, Any] = {
+        "mesh": mesh,
+        "precision": "bfloat16",
+        "remat": "none",
+        "memory": math.inf,
+        "compiler_options": gpus.FAST_COMPILE_OPTIONS | combined,
+    }
+    builder = "jdml.train.step.jitted" if entry == "trainer" else "jdml.custom_step.program"
+    without_barriers = mock.patch(f"{builder}.can_overlap", return_value=False)
     with without_barriers if unordered else contextlib.nullcontext():
-        trainer = jdml.Trainer(
-            lambda: create(num_layers),
-            loss_fn,
-            OPTIMIZERS[optimizer_name],
-            dict.fromkeys(("inputs", "targets"), jax.ShapeDtypeStruct((ROWS, LENGTH), jnp.int32)),
-            mesh=mesh,
-            precision="bfloat16",
-            remat="none",
-            memory=math.inf,
-            compiler_options=gpus.FAST_COMPILE_OPTIONS | combined,
-        )
-        compiled = trainer.lower().compile()
+        if entry == "trainer":
+            tx = OPTIMIZERS[optimizer_name]
+            lowered = jdml.Trainer(
+                lambda: create(num_layers), loss_fn, tx, BATCH, **options
+            ).lower()
+        else:
+            lowered = lower_custom_step(optimizer_name, num_layers, entry == "workers", **options)
+        compiled = lowered.compile()
     found, memory = overlap(compiled, mesh), compiled.memory_analysis()
     gigabytes = (memory.argument_size_in_bytes + memory.temp_size_in_bytes) / 1e9
     groups = sorted({x.collective.axes or () for x in found})
@@ -133,6 +167,7 @@ def main() -> None:
     parser.add_argument("cases", nargs="*", help=f"of {', '.join(cases)}; all if none is given")
     parser.add_argument("--layers", type=int, default=4)
     parser.add_argument("--unordered", action="store_true", help="leave the order to XLA")
+    parser.add_argument("--entries", nargs="+", choices=ENTRIES, default=list(ENTRIES))
     arguments = parser.parse_args()
     if unknown := set(arguments.cases) - set(cases):
         parser.error(f"unknown case {min(unknown)!r}; expected one of {', '.join(cases)}")
@@ -142,7 +177,12 @@ def main() -> None:
     jax.config.update("jax_platforms", "cpu")
     for case in arguments.cases or cases:
         mesh_name, optimizer_name = case.split(":")
-        show(case, compile_step(mesh_name, optimizer_name, arguments.layers, arguments.unordered))
+        for entry in arguments.entries:
+            if optimizer_name in ENTRIES[entry]:
+                schedule = compile_step(
+                    mesh_name, optimizer_name, arguments.layers, arguments.unordered, entry
+                )
+                show(f"{case} ({entry})", schedule)
     print(machine("jax"))
 
 

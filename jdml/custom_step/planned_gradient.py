@@ -128,6 +128,8 @@ class PlannedGradient:
             return self._constrain_like_weights(gradients), outputs
         gradients, outputs = self.stage.reduce(compute, (weights, shared), batch)
         gradients = self._constrain_like_weights(gradients)
+        if self.task.options.workers:  # Their methods exchange the gradients later.
+            return gradients, outputs
         # `with_barriers` takes the inputs of this scope for the gradients. The copies are free.
         with jax.named_scope(UPDATE_SCOPE):
             return jax.tree.map(jnp.copy, gradients), outputs

@@ -97,7 +97,8 @@ class WorkerMapping:
         def on_worker(*leaves: Any) -> dict[int, Any]:
             unstacked = list(leaves)
             for index in sorted(self.stacked):
-                unstacked[index] = region.prevent_fusion(leaves[index][0])
+                own = region.prevent_fusion(leaves[index][0])
+                unstacked[index] = self._keep_sharding(own, index)
             outputs = step(unstacked)
             for index in results:
                 if index not in shared:
@@ -131,6 +132,13 @@ class WorkerMapping:
             return P()
         best = max(similarities, key=similarities.__getitem__)
         return remove_spec_axes(self.layout.specs[best], frozenset({WORKERS}))
+
+    def _keep_sharding(self, own: jax.Array, index: int) -> jax.Array:
+        """Constrains a worker's part of a leaf, which XLA might otherwise reshard in each step."""
+        mesh = self.mesh.value
+        if mesh.size == mesh.shape[WORKERS] or not own.shape:
+            return own
+        return jax.lax.with_sharding_constraint(own, P(*self.get_sharding(index).spec[1:]))
 
     @property
     def _mapped_dims(self) -> list[int | None]:

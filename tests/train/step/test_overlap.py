@@ -20,6 +20,7 @@ OPTIMIZERS = {
     "exact": optax.chain(mean_gradients("data"), optax.clip_by_global_norm(0.1), SGD),
     "int8": optax.chain(mean_gradients("data", error_feedback(int8())), SGD),
 }
+KERNELS = np.float32(np.random.default_rng(1).normal(0, 0.05, (NUM_LAYERS, WIDTH, WIDTH)))
 BATCH = np.random.default_rng(0).normal(size=(8, WIDTH)).astype(np.float32)
 
 
@@ -38,9 +39,8 @@ def loss_fn(kernels, x):
 
 
 def trainer_of(name, is_ordered, loss=loss_fn):
-    kernels = np.random.default_rng(1).normal(0, 0.05, (NUM_LAYERS, WIDTH, WIDTH))
     return jdml.Trainer(
-        list(kernels.astype(np.float32)),
+        list(KERNELS),
         loss,
         OPTIMIZERS[name],
         BATCH,
@@ -77,3 +77,38 @@ def test_a_step_with_a_callback_keeps_its_order():
         return loss_fn(kernels, x)
 
     assert num_barriers(trainer_of("plain", True, printing)) == 0
+
+
+def run_custom_step(name, is_ordered, **options):
+    """Returns the weights after a step with two updates, as in a GAN, and its barriers."""
+    tx = OPTIMIZERS[name]
+
+    def train_step(kernels, opt_state, x):
+        for _ in range(2):
+            updates, opt_state = tx.update(jdml.grad(loss_fn)(kernels, x), opt_state)
+            kernels = optax.apply_updates(kernels, updates)
+        return kernels, opt_state
+
+    step = jdml.jit(train_step, compiler_options={SCHEDULER_ON_GPU: is_ordered}, **options)
+    state = step.init(lambda: (list(KERNELS), tx.init(list(KERNELS))), BATCH)
+    text = step.lower(*state, BATCH).as_text()
+    return np.array(step(*state, BATCH)[0]), text.count("optimization_barrier")
+
+
+@pytest.mark.slow
+@pytest.mark.core
+@pytest.mark.parametrize("mesh", [{"data": 4}, {"data": 4, "fsdp": 2}], ids=["data", "fsdp"])
+@pytest.mark.parametrize(
+    ("name", "options"),
+    [
+        ("plain", {}),
+        ("plain", {"codec": int8()}),
+        ("exact", {"workers": "data"}),
+        ("int8", {"workers": "data"}),
+    ],
+)
+def test_a_custom_step_gets_barriers_in_each_backward_pass(name, options, mesh):
+    expected, usual_barriers = run_custom_step(name, False, mesh=mesh, **options)
+    weights, barriers = run_custom_step(name, True, mesh=mesh, **options)
+    assert barriers >= usual_barriers + 2
+    np.testing.assert_allclose(weights, expected, atol=1e-6)
