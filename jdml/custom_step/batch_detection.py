@@ -1,211 +1,184 @@
-"""Finds the batch dims of a step's arguments from its dataflow graph.
+"""Finds the batch dim of each array in a step's dataflow graph.
 
-The batch dim is the one that passes through the model's *contractions* (matmuls and
-convolutions) without being summed over::
+1. ``sample_dims=`` always wins, also for the arrays that are computed from those arguments.
+2. Otherwise the examples are in the leading dim that no scan runs over, unless the trace proves
+   that this dim is something else: a dim of a weight, a position, or the rows of a table.
+3. An array without a batch dim is a weight or a *side input*.
 
-    h = x @ w1   # [batch, d] @ [d, f]
-    y = h @ w2   # [batch, f] @ [f, e]: only batch is a free dim of both
-
-That identifies the activation of each contraction. Of its free dims, the one that leads an argument
-is the batch dim, and :mod:`.dim_sources` follows it back to all arguments. A dim that a scan runs
-over is skipped, so a stack of batches or a time-major sequence is sharded along its second dim.
-
-A wrong answer only costs communication, unless the batch is divided among workers or processes.
-``sample_dims=`` overrides it.
+:mod:`.contractions` and :mod:`.batch_rule` apply this rule to the matmuls and convolutions. This
+module extends their answer to all arrays.
 """
 
-import collections
-import math
-from collections.abc import Iterable, Iterator, Sequence
-from typing import NamedTuple
+from collections.abc import Collection, Mapping, Sequence
 
 import jax
 import jax.numpy as jnp
 
-from jdml.aggregate.description import METHOD_SCOPE
+from jdml.custom_step.batch_rule import BatchRule, Candidate
+from jdml.custom_step.contractions import Contraction, ContractionFinder
+from jdml.custom_step.contractions import is_in_method as is_in_method
 from jdml.custom_step.dim_sources import DimSources
-from jdml.tracing.graph import DataflowGraph, DimId, GraphArray, GraphNode, MatmulOp
-from jdml.tracing.walk import get_name_stack
+from jdml.tracing.graph import DataflowGraph, DimId, GraphArray
 
 
-class BatchContraction(NamedTuple):
-    """A contraction of the forward pass, with its activation operand and that one's batch dim."""
-
-    op: MatmulOp
-    node: GraphNode
-    activation: GraphArray
-    dim: DimId
-
-    @property
-    def weights(self) -> list[GraphArray]:
-        """The other operand, unless both are the same array."""
-        return [x for x in self.op.operands.values() if x is not self.activation]
-
-
-def is_in_backward_pass(node: GraphNode) -> bool:
-    """Checks whether JAX has generated an operation by transposing another."""
-    return any("transpose(" in get_name_stack(x) for x in node.equations)
-
-
-def is_in_method(node: GraphNode) -> bool:
-    """Checks whether an operation belongs to a method of ``jdml.aggregate``, such as PowerSGD."""
-    return any(METHOD_SCOPE in get_name_stack(x) for x in node.equations)
-
-
-def is_key_like(x: GraphArray) -> bool:
+def is_key_like(array: GraphArray) -> bool:
     """Checks whether an array holds typed PRNG keys, or has the type of one legacy key."""
-    is_legacy = x.dtype == jnp.uint32 and x.shape == (2,)
-    return is_legacy or jnp.issubdtype(x.dtype, jax.dtypes.prng_key)
+    is_legacy = array.dtype == jnp.uint32 and array.shape == (2,)
+    return is_legacy or jnp.issubdtype(array.dtype, jax.dtypes.prng_key)
 
 
 class BatchDetection:
-    """The batch dims of a graph. A *root* is the representative of joined dims of equal size.
+    """The batch dims of a graph.
 
     Args:
       graph: The graph of a step, without marked weights or batch.
       params: The arrays that are known to be parameters.
+      known_dims: Argument → batch dim or None, for the arguments whose dim is not to be inferred.
 
     Attributes:
-      contractions: The contractions of an activation with a weight.
+      contractions: The contractions of the batches and of the side inputs.
       weight_groups: The dimension groups of their weights, and of ``params``.
     """
 
-    def __init__(self, graph: DataflowGraph, params: Iterable[GraphArray]) -> None:
-        self._graph, self._groups = graph, graph.get_dim_groups()
-        self.weight_groups = {group for x in params for group in self._groups.get_groups(x)}
-        self._sources = DimSources(graph)
-        # The groups that an activation has besides its batch dim, such as positions and channels.
-        self._feature_groups: set[DimId] = set()
-        self.contractions = self._choose_consistent(list(self._find_candidates()))
-        self._roots = self._follow_to_arguments()
+    def __init__(
+        self,
+        graph: DataflowGraph,
+        params: Collection[GraphArray],
+        known_dims: Mapping[GraphArray, int | None],
+    ) -> None:
+        self._graph = graph
+        self._groups = graph.get_dim_groups()
+        self.sources = DimSources(graph, params, known_dims)
+        finder = ContractionFinder(graph, self.sources, params)
+        self.rule = BatchRule(graph, self.sources, finder.find_all())
+        self.contractions = self._list_contractions()
+        batch_groups = {batch.group for batch in self.rule.batches}
+        weights = [use.weight for use in self.contractions if use.weight is not None]
+        self.weight_groups = self._get_groups([*params, *weights]) - batch_groups
+        activations = [use.activation for use in self.contractions]
+        self._non_batch_groups = (self._get_groups(activations) | self.weight_groups) - batch_groups
+        self._batch_roots = self._find_batch_roots()
+        self._declared_shared = self._find_declared_shared()
 
-    def find_dim(self, array: GraphArray) -> int | None:
-        """Returns the position of the dim of ``array`` that becomes a contraction's batch dim."""
-        is_batch = [self._is_batch_root(self._graph.find_root(dim)) for dim in array.dims]
-        return is_batch.index(True) if any(is_batch) else None
+    def find_traced_dim(self, array: GraphArray) -> int | None:
+        """Returns the position of the dim that the dataflow connects to a batch dim."""
+        if array in self.sources.known_dims:
+            return self.sources.known_dims[array]
+        if array in self._declared_shared:
+            return None
+        for roots in (self.sources.named, self._batch_roots):
+            for position, dim in enumerate(array.dims):
+                if self._graph.find_root(dim) in roots:
+                    return position
+        return None
 
     def find_dims(self, arrays: Sequence[GraphArray]) -> list[int | None]:
         """Returns the batch dim of each array, also for labels that no contraction depends on.
 
-        An array that is not tied to a batch dim counts if its leading dim has the batch size and no
-        other meaning. If the step has no contraction, all such dims must have one size.
+        An array without a traced dim counts if its leading dim has the batch size and no other
+        meaning. If the step has no contraction, all such dims must have one size.
         """
-        dims = list(map(self.find_dim, arrays))
-        leading = {i: self._find_unexplained_dim(x) for i, x in enumerate(arrays)}
-        open_sizes = {
-            i: arrays[i].shape[dim]
-            for i, dim in leading.items()
-            if dims[i] is None and dim is not None
-        }
-        sizes = {self._graph.sizes[root] for root in self._roots}
-        if not self.contractions and len(set(open_sizes.values())) == 1:
-            sizes = set(open_sizes.values())
-        return [leading[i] if open_sizes.get(i) in sizes else dim for i, dim in enumerate(dims)]
+        dims = {array: self.find_traced_dim(array) for array in arrays}
+        unexplained = {}
+        for array in arrays:
+            if dims[array] is None and (position := self._find_unexplained_dim(array)) is not None:
+                unexplained[array] = position
+        batch_sizes = {self._graph.sizes[root] for root in self._batch_roots}
+        other_sizes = {array.shape[position] for array, position in unexplained.items()}
+        if not batch_sizes and len(other_sizes) == 1:
+            batch_sizes = other_sizes
+        for array, position in unexplained.items():
+            if array.shape[position] in batch_sizes:
+                dims[array] = position
+        return [dims[array] for array in arrays]
 
-    def _is_batch_root(self, root: DimId) -> bool:
-        return root in self._roots and root not in self._sources.scanned
+    def add_batch_dim(self, dim: DimId) -> None:
+        """Makes ``dim`` a batch dim of every array that has it."""
+        self._batch_roots.add(self._graph.find_root(dim))
 
-    def _find_unexplained_dim(self, array: GraphArray) -> int | None:
-        """Returns the first dim that is not scanned, unless it is known not to index examples."""
-        position = self._sources.find_leading_dim(array)
-        if position is None or is_key_like(array):
-            return None
-        if self._graph.find_root(array.dims[position]) in self._sources.indexed:
-            return None
-        group = self._groups.get_groups(array)[position]
-        return None if group in self.weight_groups or group in self._feature_groups else position
+    def has_weight_dim(self, array: GraphArray) -> bool:
+        """Checks whether an array shares a dim with a weight."""
+        return not self.weight_groups.isdisjoint(self._groups.get_groups(array))
 
-    def _find_candidates(self) -> Iterator[BatchContraction]:
-        """Yields each contraction, with the operand that has the best-scoring free dim."""
-        graph, group_of = self._graph, self._groups.group_by_dim
-        nodes = {x.results[0]: x for x in graph.nodes if x.results}
-        # Lookups are left out, because a table may be a dataset as well as an embedding.
-        ops = [x for x in graph.matmuls if x.kind != "lookup"]
-        ops = [x for x in ops if not is_in_backward_pass(nodes[x.result])]
-        ops = [x for x in ops if not is_in_method(nodes[x.result])]
-        # A group gains for each contraction that keeps it, and loses more if it is summed over.
-        scores: collections.Counter[DimId] = collections.Counter()
-        for op in ops:
-            kept = self._groups.get_groups(op.result)
-            for group in {group_of[dim] for x in op.operands.values() for dim in x.dims}:
-                scores[group] += 1 if group in kept else -2
-        # A single matmul is symmetric. The later argument wins then, because weights come first.
-        first_argument: dict[DimId, int] = {}
-        for index, argument in enumerate(graph.scope.arguments):
-            for group in self._groups.get_groups(argument):
-                first_argument.setdefault(group, index)
+    def is_kernel(self, array: GraphArray) -> bool:
+        """Checks whether an array has several dims, which are all dims of weights."""
+        groups = self._groups.get_groups(array)
+        return len(groups) > 1 and self.weight_groups.issuperset(groups)
 
-        def rank(candidate: BatchContraction) -> tuple[float, float]:
-            group = group_of[candidate.dim]
-            if graph.sizes[candidate.dim] == 1:  # never joined, so it has no score
-                return math.inf, 0
-            return scores[group], first_argument.get(group, math.inf)
+    def is_side_input(self, array: GraphArray) -> bool:
+        """Checks whether an array without a batch dim passes through the model like data."""
+        if self.is_kernel(array) or not array.dims:
+            return False
+        root = self._graph.find_root(array.dims[0])
+        return any(root in data.roots for data in self.rule.batches + self.rule.side_inputs)
 
-        for op in ops:
-            candidates = [
-                BatchContraction(op, nodes[op.result], x, dim)
-                for x in (op.operands.values() if op.kind == "dot" else [op.operands[0]])
-                if (dim := self._choose_free_dim(op, x)) is not None
-            ]
-            if candidates and rank(best := max(candidates, key=rank))[0] > 0:
-                yield best
+    def _list_contractions(self) -> list[Contraction]:
+        """Returns the chosen contractions. An operand that holds data never counts as a weight."""
+        chosen: list[Candidate] = [*self.rule.batches, *self.rule.side_inputs]
+        data_groups = {candidate.group for candidate in chosen if candidate.inputs}
+        data_groups.update(batch.group for batch in self.rule.batches)
+        by_result: dict[GraphArray, Contraction] = {}
+        for candidate in chosen:
+            for contraction in candidate.contractions:
+                if contraction.weight and data_groups & self._get_groups([contraction.weight]):
+                    contraction = contraction._replace(weight=None)
+                by_result.setdefault(contraction.op.result, contraction)
+        return list(by_result.values())
 
-    def _choose_free_dim(self, op: MatmulOp, operand: GraphArray) -> DimId | None:
-        """Chooses among the operand's dims that the result has, and the other operand lacks."""
-        find_root = self._graph.find_root
-        others = {
-            find_root(dim) for x in op.operands.values() if x is not operand for dim in x.dims
-        }
-        free = set(map(find_root, op.result.dims)) - others - self._sources.scanned
-        if operand.shape[:1] == op.result.shape[:1] == (1,):  # a single example
-            free.add(find_root(operand.dims[0]))
-        dims = [x for x in operand.dims if find_root(x) in free and not self._is_weight_dim(x)]
-        return self._sources.choose_dim(dims) if dims else None
-
-    def _choose_consistent(self, candidates: list[BatchContraction]) -> list[BatchContraction]:
-        """Drops the candidates whose dim has another role in a more important contraction.
-
-        For example, the free dim of attention is the sequence.
-        """
-        get_groups, group_of = self._groups.get_groups, self._groups.group_by_dim
-        by_group: dict[DimId, list[BatchContraction]] = collections.defaultdict(list)
-        for candidate in candidates:
-            by_group[group_of[candidate.dim]].append(candidate)
-
-        def importance(group: DimId) -> tuple[int, int]:
-            # A batched matmul may combine two activations, so it only breaks ties.
-            ops = [x.op for x in by_group[group]]
-            plain = [x for x in ops if not set.intersection(*map(set, map(get_groups, x.arrays)))]
-            return sum(x.result.size * x.repeats for x in plain), sum(x.result.size for x in ops)
-
-        chosen: list[BatchContraction] = []
-        batch_groups: set[DimId] = set()
-        for group in sorted(by_group, key=importance, reverse=True):
-            if group in self._feature_groups or group in self.weight_groups:
-                continue
-            for candidate in by_group[group]:
-                weight_groups = {x for weight in candidate.weights for x in get_groups(weight)}
-                if not batch_groups.isdisjoint(weight_groups):
-                    continue
-                chosen.append(candidate)
-                batch_groups.add(group)
-                self._feature_groups |= set(get_groups(candidate.activation)) - batch_groups
-                # The other operand may hold examples too, as in the logits of a contrastive loss.
-                if weight_groups.isdisjoint(by_group):
-                    self.weight_groups |= weight_groups - batch_groups
-        return chosen
-
-    def _follow_to_arguments(self) -> set[DimId]:
-        """Returns the roots from which the contractions' batch dims were computed."""
-        graph = self._graph
-        of_arguments = {graph.find_root(dim) for x in graph.scope.arguments for dim in x.dims}
-        starts = {graph.find_root(x.dim) for x in self.contractions}
-        roots = self._sources.follow(starts, with_gathers=False, skip=self._is_weight_dim)
+    def _find_batch_roots(self) -> set[DimId]:
+        """Returns the roots of the batch dims, and those from which they were computed."""
+        graph, sources = self._graph, self.sources
+        dims = [use.dim for batch in self.rule.batches for use in batch.contractions]
+        roots = sources.follow(dims, avoid=self.weight_groups)
+        of_arguments = {graph.find_root(dim) for leaf in graph.scope.arguments for dim in leaf.dims}
         # A gather usually reads a table, such as a noise schedule. It draws or shuffles the
         # examples only if they come from no argument in another way.
-        if roots.isdisjoint(of_arguments) and any(graph.sizes[x] > 1 for x in roots):
-            return self._sources.follow(starts, with_gathers=True, skip=self._is_weight_dim)
-        return roots | (self._sources.find_gathered(roots) & self._sources.leading)
+        if roots.isdisjoint(of_arguments) and all(graph.sizes[root] > 1 for root in roots):
+            roots = sources.follow(dims, avoid=self.weight_groups, with_gathers=True)
+        else:
+            roots |= sources.find_gathered(roots) & sources.leading
+        if any(graph.sizes[root] > 1 for root in roots & of_arguments):
+            # A single row that is appended to the batch is a side input.
+            roots = {root for root in roots if graph.sizes[root] > 1}
+        return (roots - sources.skipped) | sources.named
 
-    def _is_weight_dim(self, dim: DimId) -> bool:
-        return self._groups.group_by_dim[dim] in self.weight_groups
+    def _find_declared_shared(self) -> set[GraphArray]:
+        """Returns the arrays that get their rows only from arguments whose batch dim is None."""
+        graph, sources = self._graph, self.sources
+        shared: list[GraphArray] = []
+        examples = []
+        has_single_example = any(graph.sizes[root] == 1 for root in self._batch_roots)
+        for argument in graph.scope.arguments:
+            has_batch_root = not self._batch_roots.isdisjoint(map(graph.find_root, argument.dims))
+            if has_batch_root or (has_single_example and argument in sources.single_rows):
+                if argument in sources.shared:
+                    shared.append(argument)
+                else:
+                    examples.append(argument)
+        if not shared:
+            return set()
+        if not examples:  # The step may select its batch from a replicated dataset.
+            for node in graph.nodes:
+                if node.name in ("gather", "dynamic_slice") and node.operands[0] in shared:
+                    examples += node.results
+        return graph.find_dependents(shared) - graph.find_dependents(examples + sources.draws)
+
+    def _find_unexplained_dim(self, array: GraphArray) -> int | None:
+        """Returns the position of the leading dim, unless it is known not to index examples."""
+        if array in self.sources.shared or array in self._declared_shared or is_key_like(array):
+            return None
+        position = self.sources.find_leading_dim(array)
+        if position is None:
+            return None
+        dim = array.dims[position]
+        if self._graph.find_root(dim) in self.sources.indexed:
+            return None
+        if self._groups.group_by_dim[dim] in self._non_batch_groups:
+            return None
+        origins = self.sources.follow([dim])
+        if any(self.sources.leading_roots.get(leaf) in origins for leaf in self.sources.shared):
+            return None
+        return position
+
+    def _get_groups(self, arrays: Sequence[GraphArray]) -> set[DimId]:
+        return {group for array in arrays for group in self._groups.get_groups(array)}

@@ -15,12 +15,12 @@ from jdml.custom_step.analysis import StepAnalysis
 from jdml.custom_step.arguments import FlatStep
 from jdml.custom_step.options import CALLER, JitOptions
 from jdml.custom_step.program import CustomProgram, ProgramSignature
-from jdml.custom_step.specs import get_mesh_sharding
-from jdml.custom_step.tasks import make_site_task
+from jdml.custom_step.specs import count_batch_shards, get_mesh_sharding
+from jdml.custom_step.tasks import SiteTask, make_site_task
 from jdml.plan.step_plan import Decision
+from jdml.rewrite.precision import plan_precision
 from jdml.runtime.warn import warn_once_per_job
 from jdml.sharding.auto.unused_axes import find_non_sharding_axes, find_unreferenced_axes
-from jdml.sharding.divisibility import count_shards
 from jdml.sharding.platforms import first_device
 from jdml.tracing.primitives import OpKind, get_named_axes
 from jdml.tracing.walk import walk_equations
@@ -29,28 +29,62 @@ from jdml.train.step.loss.exact_accumulation import plan_accumulation
 
 
 def check_loss_options(analysis: StepAnalysis, is_first: bool) -> None:
-    """Raises ``ValueError`` for an option that needs a planned loss, if the step has none.
+    """Warns of options that miss a loss, and raises ``ValueError`` if the step has none for them.
 
     A call without any gradient only warns, because a static flag may select an evaluation.
     """
-    names = analysis.step.options.loss_options
-    names = [x for x in names if analysis.is_training or x != "precision"]
-    if names and not analysis.is_training:
+    options = analysis.step.options
+    if is_first:
+        _warn_of_unused_sample_dims(analysis.step)
+    if not analysis.is_training:
         if is_first:
-            warn_once_per_job(f"{CALLER}: {names[0]}= is unused in a call without a gradient.")
-    elif names and not analysis.sites:
-        raise ValueError(
-            f"{CALLER}: {names[0]}= applies to a loss on a batch that jdml.value_and_grad or "
-            "jdml.grad differentiates, outside of vmap, shard_map and other gradients, but the "
-            f"step has none. Use one of these two functions, or leave out {names[0]}=."
-        )
-    if analysis.sites and (uncompressed := analysis.step.options.uncompressed) is not None:
-        check_matches(CALLER, uncompressed, [x for site in analysis.sites for x in site.loss.paths])
-    if names and (lines := analysis.plain_gradient_lines):
-        warn_once_per_job(
-            f"{CALLER}: {names[0]}= does not apply to the gradient at {abridged(lines, 2)}, which "
-            "JAX computes directly."
-        )
+            _warn_of_options_in_evaluation(analysis)
+        return
+    if analysis.sites and options.uncompressed is not None:
+        paths = [path for site in analysis.sites for path in site.loss.paths]
+        check_matches(CALLER, options.uncompressed, paths)
+    for name in options.loss_options:
+        if lines := analysis.unplanned_lines:
+            warn_once_per_job(
+                f"{CALLER}: {name}= does not apply to the loss at {abridged(lines, 2)}, which has "
+                "no batch, or is differentiated with respect to its examples."
+            )
+        elif not analysis.sites:
+            raise ValueError(
+                f"{CALLER}: {name}= applies to a loss on a batch that jdml.value_and_grad or "
+                "jdml.grad differentiates, outside of vmap, shard_map and other gradients, but the "
+                f"step has none. Use one of these two functions, or leave out {name}=."
+            )
+        if lines := analysis.plain_gradient_lines:
+            warn_once_per_job(
+                f"{CALLER}: {name}= does not apply to the gradient at {abridged(lines, 2)}, which "
+                "JAX computes directly."
+            )
+
+
+def _warn_of_unused_sample_dims(step: FlatStep) -> None:
+    with_batch = set()
+    for index, dim in step.given_dims.items():
+        if dim is not None:
+            with_batch.add(step.infos[index].path.partition("/")[0])
+    for name, dims in step.options.argument_dims.items():
+        if jax.tree.leaves(dims) and name not in with_batch:
+            warn_once_per_job(
+                f"{CALLER}: sample_dims is unused for {name!r}, which is static, empty or a scalar."
+            )
+
+
+def _warn_of_options_in_evaluation(analysis: StepAnalysis) -> None:
+    for name in analysis.step.options.loss_options:
+        if name != "precision":
+            warn_once_per_job(f"{CALLER}: {name}= is unused in a call without a gradient.")
+            continue
+        is_weight = [index in analysis.weights for index in range(len(analysis.leaves))]
+        if not plan_precision(analysis.trace.jaxpr, is_weight).to_cast:
+            warn_once_per_job(
+                f"{CALLER}: precision= is unused, because it finds no float32 matmul with a weight "
+                "to cast. If the step closes over its weights, pass them as an argument."
+            )
 
 
 def check_accumulation(
@@ -63,8 +97,9 @@ def check_accumulation(
     """
     if options.accumulate == "auto" or options.accumulate == 1 or not analysis.sites:
         return options
-    count, task = options.accumulate, make_site_task(analysis, analysis.sites[0], options)
-    num_shards = count_shards(get_batch_axes(mesh.value), mesh.value) if mesh else 1
+    count = options.accumulate
+    task, *others = (make_site_task(analysis, site, options) for site in analysis.sites)
+    num_shards = count_batch_shards(mesh.value) if mesh else 1
     if task.batch_size % (count * num_shards):
         if not is_first:
             return dataclasses.replace(options, accumulate="auto")
@@ -74,34 +109,64 @@ def check_accumulation(
             f"form {count} equal micro-batches{devices}. Change the batch size or accumulate=."
         )
     device = first_device(mesh.value) if mesh else (options.devices or jax.devices())[0]
+    if reason := _find_accumulation_obstacle(task, count, device):
+        raise ValueError(
+            f"{CALLER}: accumulate={count} would change the result of the loss at "
+            f"{task.site.line}, because {reason}. Batch normalization is a common cause. "
+            "Leave accumulate= out, or use smaller batches with optax.MultiSteps."
+        )
+    if is_first:
+        for other in others:
+            _warn_unless_accumulated(other, count, num_shards, device)
+    return options
+
+
+def _warn_unless_accumulated(task: SiteTask, count: int, num_shards: int, device: Any) -> None:
+    if task.batch_size % (count * num_shards):
+        reason = f"its {task.batch_size} examples do not form {count * num_shards} equal parts"
+    else:
+        reason = _find_accumulation_obstacle(task, count, device)
+    if reason:
+        warn_once_per_job(
+            f"{CALLER}: accumulate={count} does not apply to the loss at {task.site.line}, because "
+            f"{reason}."
+        )
+
+
+def _find_accumulation_obstacle(task: SiteTask, count: int, device: Any) -> str:
+    """Returns the reason why micro-batches would change a loss, or ``""``."""
     task, _ = apply_grouped_matmuls(task, device, 1)  # A sort by expert would mix the examples.
     arguments = task.loss, task.params, task.model_state, task.batch, task.sample_dims
     report = plan_accumulation(*arguments, count, task.loss_axes, task.options.frozen)
-    if not report.is_exact:
-        raise ValueError(
-            f"{CALLER}: accumulate={count} would change the result of the loss at "
-            f"{task.site.line}, because {report.reason}. Batch normalization is a common cause. "
-            "Leave accumulate= out, or use smaller batches with optax.MultiSteps."
-        )
-    return options
+    return "" if report.is_exact else str(report.reason)
 
 
 def describe_repeated_work(signature: ProgramSignature) -> str:
     """Returns a message if the devices cannot share the batch, and otherwise ``""``."""
+    analysis = signature.layout.analysis
     mesh = signature.mesh.value
-    num_shards = count_shards(get_batch_axes(mesh), mesh)
-    sizes = [signature.types[i].shape[dim] for i, dim in signature.batch_dims.items()]
-    if not sizes or any(size % num_shards == 0 for size in sizes):
-        return ""
-    return (
-        f"{num_shards} devices cannot share a batch of {sizes[0]}. The result is right, but they "
-        f"repeat each other's work; a multiple of {num_shards} examples avoids that"
+    num_shards = count_batch_shards(mesh)
+    advice = (
+        "The result is right, but they repeat each other's work; a multiple of "
+        f"{num_shards} examples avoids that"
     )
+    unshared = [site for site in analysis.sites if site.batch_size % num_shards]
+    if unshared and analysis.step.options.codec is not None:
+        lines = abridged([site.line for site in unshared], 2)
+        return (
+            f"codec= is unused for the loss at {lines}, because {num_shards} devices cannot share "
+            f"a batch of {unshared[0].batch_size}. {advice}"
+        )
+    sizes = [signature.types[index].shape[dim] for index, dim in signature.batch_dims.items()]
+    if sizes and all(size % num_shards for size in sizes):
+        return f"{num_shards} devices cannot share a batch of {sizes[0]}. {advice}"
+    return ""
 
 
 def warn_about_layout(signature: ProgramSignature) -> None:
     """Warns if the codec is unused, if devices repeat work, or if workers never communicate."""
-    analysis, mesh = signature.layout.analysis, signature.mesh.value
+    analysis = signature.layout.analysis
+    mesh = signature.mesh.value
     if analysis.step.options.codec is not None and mesh.shape.get(WORKERS, 1) == 1:
         warn_once_per_job(
             f"{CALLER}: codec= is unused, because it compresses the all-reduce over {WORKERS!r}, "
@@ -109,8 +174,8 @@ def warn_about_layout(signature: ProgramSignature) -> None:
         )
     if repeated := describe_repeated_work(signature):
         warn_once_per_job(f"{CALLER}: {repeated}.")
-    collectives = (x.equations[-1] for x in analysis.graph.nodes if x.kind is OpKind.COLLECTIVE)
-    is_silent = not any(WORKERS in get_named_axes(x) for x in collectives)
+    collectives = (node for node in analysis.graph.nodes if node.kind is OpKind.COLLECTIVE)
+    is_silent = not any(WORKERS in get_named_axes(node.equations[-1]) for node in collectives)
     if signature.workers and mesh.shape[WORKERS] > 1 and is_silent:
         warn_once_per_job(
             f"{CALLER}: the workers never communicate, so each trains a separate model. Put a "
@@ -120,17 +185,20 @@ def warn_about_layout(signature: ProgramSignature) -> None:
 
 def find_worker_results(leaves: Sequence[Any]) -> set[int]:
     """Returns the leaves that have one entry per position on ``data``, as results of workers do."""
-    shardings = {i: x for i, x in enumerate(map(get_mesh_sharding, leaves)) if x is not None}
-    return {
-        i
-        for i, x in shardings.items()
-        if x.spec[:1] == (WORKERS,) and leaves[i].shape[0] == x.mesh.shape[WORKERS] > 1
-    }
+    found = set()
+    for index, leaf in enumerate(leaves):
+        sharding = get_mesh_sharding(leaf)
+        if sharding is None or sharding.spec[:1] != (WORKERS,):
+            continue
+        if leaf.shape[0] == sharding.mesh.shape[WORKERS] > 1:
+            found.add(index)
+    return found
 
 
 def warn_of_worker_state(step: FlatStep, leaves: Sequence[Any]) -> None:
     """Warns if the first argument of a step without workers looks like a state with workers."""
-    first = {i for i, x in enumerate(step.infos) if x.argument == 0} - step.given_dims.keys()
+    first = {index for index, info in enumerate(step.infos) if info.argument == 0}
+    first -= step.given_dims.keys()
     if first and len(first) < len(leaves) and first <= find_worker_results(leaves):
         warn_once_per_job(
             f"{CALLER}: {step.infos[min(first)].path} seems to have a worker dim, but this step "
@@ -151,7 +219,8 @@ def check_no_worker_dim(step: FlatStep, suspects: Collection[int]) -> None:
 
 def warn_of_unused_axes(program: CustomProgram) -> None:
     """Warns about an axis of the user's mesh over which nothing is sharded."""
-    mesh, signature = program.mesh, program.signature
+    mesh = program.mesh
+    signature = program.signature
     if signature.layout.analysis.step.options.mesh is None:
         return
     of_results = jax.tree.leaves(list(map(tuple, signature.layout.result_specs.values())))

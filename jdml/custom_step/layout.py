@@ -17,7 +17,8 @@ from jdml.compiler.planning.costs import TaskCosts
 from jdml.compiler.planning.layout import choose_sharding, resolve_user_mesh
 from jdml.compiler.planning.memory_errors import StepTooLargeError
 from jdml.compiler.planning.mesh import get_fixed_sizes, resolve_mesh
-from jdml.custom_step.analysis import DimsKey, StepAnalysis
+from jdml.custom_step.analysis import StepAnalysis
+from jdml.custom_step.dim_sources import DimsKey
 from jdml.custom_step.options import CALLER, JitOptions
 from jdml.custom_step.specs import choose_result_specs, choose_specs, get_mesh_sharding
 from jdml.custom_step.tasks import (
@@ -87,11 +88,17 @@ def find_state_mesh(analysis: StepAnalysis, leaves: Sequence[Any]) -> Decision[M
     options = analysis.step.options
     if options.mesh is not None or options.devices is not None:
         return None
-    others = (x for i, x in enumerate(leaves) if i not in analysis.batch_dims)
-    shardings = list(filter(None, map(get_mesh_sharding, others)))
-    meshes: list[Any] = [x.mesh for x in shardings if not x.is_fully_replicated]
+    meshes: list[Any] = []
+    of_replicated = []
+    for index, sharding in enumerate(map(get_mesh_sharding, leaves)):
+        if sharding is None or index in analysis.batch_dims:
+            continue
+        if not sharding.is_fully_replicated:
+            meshes.append(sharding.mesh)
+        elif set(sharding.mesh.axis_names) <= set(ALL_AXES):
+            of_replicated.append(sharding.mesh)
     if not analysis.is_training:
-        meshes += [x.mesh for x in shardings if set(x.mesh.axis_names) <= set(ALL_AXES)]
+        meshes += of_replicated
     if not meshes:
         return None
     return Decision(resolve_mesh(meshes[0], None, CALLER), "user", "the state is already on it")
@@ -116,7 +123,8 @@ def choose_step_layout(
     Raises:
       StepTooLargeError: the step fits no mesh.
     """
-    losses, notes = [], []
+    losses = []
+    notes = []
     by_key: dict[DimsKey, P] = {}
     for site in analysis.sites:
         try:
@@ -128,13 +136,12 @@ def choose_step_layout(
         mesh = plan.mesh
         losses.append(PlannedLoss(task, plan, costs))
         notes += lines
-        # The spec from a larger loss wins.
-        by_key = dict(zip(site.weights.values(), plan.specs.value, strict=True)) | by_key
+        of_site = dict(zip(site.weights.values(), plan.specs.value, strict=True))
+        by_key = of_site | by_key  # The spec from a larger loss wins.
     mesh = mesh or _choose_mesh_by_size(analysis, options)
     specs, unused = choose_specs(analysis, mesh.value, shardings, by_key)
-    by_key |= {
-        analysis.get_dims_key(analysis.leaves[i]): specs[i] for i in sorted(analysis.weights)
-    }
+    for index in sorted(analysis.weights):
+        by_key[analysis.get_dims_key(analysis.leaves[index])] = specs[index]
 
     def with_final_specs(loss: PlannedLoss) -> PlannedLoss:
         final = [by_key[key] for key in loss.task.site.weights.values()]
@@ -150,28 +157,33 @@ def choose_step_layout(
 def describe_donation(analysis: StepAnalysis) -> str:
     """Returns advice on the state that is not donated, or ``""`` if there is none."""
     infos = analysis.step.infos
-    copied = {infos[i].argument for i in list_copied_leaves(analysis) if not analysis.is_small(i)}
-    positions = tuple(sorted(copied | {x.argument for x in infos if x.is_donated}))
-    return f"donate_argnums={positions} saves a second copy of the state" if copied else ""
+    copied = [index for index in list_copied_leaves(analysis) if not analysis.is_small(index)]
+    if not copied:
+        return ""
+    positions = {infos[index].argument for index in copied}
+    positions |= {info.argument for info in infos if info.is_donated}
+    return f"donate_argnums={tuple(sorted(positions))} saves a second copy of the state"
 
 
 def with_donation_advice(error: StepTooLargeError, analysis: StepAnalysis) -> StepTooLargeError:
     """Extends an out-of-memory error, if donating the state would help."""
     advice = describe_donation(analysis)
-    size = format_bytes(sum(analysis.leaves[i].num_bytes for i in list_copied_leaves(analysis)))
+    if not advice:
+        return error
+    size = format_bytes(analysis.count_bytes(list_copied_leaves(analysis)))
     message = f"{str(error).rstrip('.')}. {advice}, which has {size} before sharding."
-    return StepTooLargeError(message) if advice else error
+    return StepTooLargeError(message)
 
 
 def _choose_mesh_by_size(analysis: StepAnalysis, options: JitOptions) -> Decision[Mesh]:
     """Chooses data parallelism or FSDP, for a step that has no loss for the cost model."""
     devices = options.devices or jax.devices()
     fixed = get_fixed_sizes(options.mesh, CALLER)
-    size = sum(analysis.leaves[i].num_bytes for i in list_resident_leaves(analysis))
+    size = analysis.count_bytes(list_resident_leaves(analysis))
     size //= math.prod(fixed.get(axis, 1) for axis in ("fsdp", "expert", "model"))
     is_small = size <= _MAX_REPLICATED_SHARE * options.budget(devices).usable
     preferred = (WORKERS, "fsdp", "model") if is_small else ("fsdp", "model", WORKERS)
-    axis = next(x for x in (*preferred, *ALL_AXES) if x not in fixed)
+    axis = next(name for name in (*preferred, *ALL_AXES) if name not in fixed)
     reason = "the state is small enough to replicate" if axis == WORKERS and is_small else ""
     return Decision(resolve_mesh(fixed | {axis: -1}, devices, CALLER), "jdml", reason)
 

@@ -4,7 +4,6 @@ The step is traced more than once if a process passes only its share of the batc
 divide it, because only a trace shows which arguments are the batch.
 """
 
-import contextlib
 import dataclasses
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
@@ -13,9 +12,6 @@ import jax
 from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
-from jdml._checks import abridged
-from jdml.aggregate.description import providing_wire
-from jdml.communicate import Wire
 from jdml.compiler.planning.mesh import resolve_mesh
 from jdml.custom_step.analysis import StepAnalysis
 from jdml.custom_step.arguments import FlatStep, to_abstract
@@ -26,24 +22,17 @@ from jdml.custom_step.checks import (
     find_worker_results,
 )
 from jdml.custom_step.layout import choose_step_layout, find_state_mesh
-from jdml.custom_step.mixed_batches import propose_batch_sizes
 from jdml.custom_step.options import CALLER, JitOptions
+from jdml.custom_step.passed_batch import SHAPE_ERRORS, Types, analyze_step, find_passed_batch
+from jdml.custom_step.passed_batch import IndivisibleBatchError as IndivisibleBatchError
 from jdml.custom_step.program import ProgramSignature
-from jdml.custom_step.specs import get_mesh_sharding
+from jdml.custom_step.specs import count_batch_shards, get_mesh_sharding
 from jdml.custom_step.workers import WorkerMapping, get_mesh_of_one_worker
 from jdml.plan.step_plan import Decision
-from jdml.sharding.host_arrays import is_abstract, is_global
-from jdml.sharding.host_batches import global_shapes
-from jdml.sharding.jit_arguments import is_unbatched
-from jdml.sharding.samples import split_batch_shapes
 from jdml.tracing.primitives import get_primitive_name
 from jdml.tracing.ragged import RAGGED_MATMULS
 from jdml.tracing.walk import walk_equations
 from jdml.train.step.assembly import WORKERS
-
-Types = list[jax.ShapeDtypeStruct]
-
-_SHAPE_ERRORS = (TypeError, ValueError, AssertionError)
 
 
 def plan_step(
@@ -60,13 +49,15 @@ def plan_step(
       given: The user's mesh, if any.
       previous: The mesh of the step's last plan for training, if any.
     """
-    types, options = list(map(to_abstract, leaves)), step.options
+    types = list(map(to_abstract, leaves))
+    options = step.options
     known_dims = step.given_dims
     if _spans_processes(options, given):
-        dims, crossed = _find_batch_dims(step, types, leaves, given, {})
-        types = _with_global_batch(step, types, leaves, dims, crossed)
-        known_dims = {i: dims.get(i) for i in range(len(leaves))}
-    analysis = _analyze(step, types, given, {}, known_dims)
+        batch = find_passed_batch(step, types, leaves, given, {})
+        types = batch.join_across_processes(types, leaves)
+        known_dims = {index: batch.dims.get(index) for index in range(len(leaves))}
+    num_parts = _count_batch_parts(options, given or previous)
+    analysis = analyze_step(step, types, given, {}, known_dims, num_parts)
     check_loss_options(analysis, is_first=previous is None)
     mesh = given or find_state_mesh(analysis, leaves) or previous
     options = check_accumulation(analysis, options, mesh, is_first=previous is None)
@@ -93,189 +84,85 @@ def plan_workers(
       mesh: The mesh, or None to choose the axes within a worker.
       is_first: Whether this is the step's first plan.
     """
-    types, options, axes = list(map(to_abstract, leaves)), step.options, {WORKERS: num_workers}
-    one = mesh and dataclasses.replace(mesh, value=get_mesh_of_one_worker(mesh.value))
-    given = one if one and one.chosen_by == "user" else None
+    types = list(map(to_abstract, leaves))
+    options = step.options
+    axes = {WORKERS: num_workers}
+    worker_mesh = given = None
+    if mesh is not None:
+        worker_mesh = dataclasses.replace(mesh, value=get_mesh_of_one_worker(mesh.value))
+        if mesh.chosen_by == "user":
+            given = worker_mesh
 
-    def unstack(types: Types) -> Types:
-        return [x.update(shape=x.shape[1:]) if i in stacked else x for i, x in enumerate(types)]
-
-    dims, crossed = _find_batch_dims(step, unstack(types), leaves, given, axes, stacked)
-    check_no_worker_dim(step, find_worker_results(leaves) - {*stacked, *dims, *step.given_dims})
+    batch = find_passed_batch(step, _unstack(types, stacked), leaves, given, axes, stacked)
+    explained = {*stacked, *batch.dims, *step.given_dims}
+    check_no_worker_dim(step, find_worker_results(leaves) - explained)
     if _spans_processes(options, mesh):
-        types = _with_global_batch(step, types, leaves, dims, crossed)
-    _check_unambiguous(step, types, dims, crossed, "that the workers divide")
-    _check_worker_batch(step, types, dims, stacked, num_workers)
-    shards = [
-        split_batch_shapes(x, dims[i], num_workers) if i in dims else x
-        for i, x in enumerate(unstack(types))
-    ]
-    known_dims = {i: dims.get(i) for i in range(len(leaves)) if i not in stacked}
+        types = batch.join_across_processes(types, leaves)
+    shards = batch.divide_among_workers(_unstack(types, stacked), stacked, num_workers)
+    unstacked = (index for index in range(len(leaves)) if index not in stacked)
+    known_dims = {index: batch.dims.get(index) for index in unstacked}
+    num_parts = _count_batch_parts(options, mesh) // num_workers
     try:
-        analysis = _analyze(step, shards, given, axes, known_dims)
-    except _SHAPE_ERRORS as error:
+        analysis = analyze_step(step, shards, given, axes, known_dims, num_parts)
+    except SHAPE_ERRORS as error:
         error.add_note(
             f"{CALLER}: each worker gets 1/{num_workers} of the batch, so a carry in its state, or "
             "a batch size in the code, must have that size."
         )
         raise
     check_loss_options(analysis, is_first)
-    options = check_accumulation(analysis, options, one, is_first)
+    options = check_accumulation(analysis, options, worker_mesh, is_first)
 
-    def get_worker_sharding(index: int) -> NamedSharding | None:
-        sharding = get_mesh_sharding(leaves[index])
-        if not (mesh and one and sharding and sharding.mesh == mesh.value and index in stacked):
-            return None
-        return NamedSharding(one.value, P(*sharding.spec[1:]))
-
-    devices = list(mesh.value.devices.flat if mesh else options.devices or jax.devices())
-    shardings = list(map(get_worker_sharding, range(len(leaves))))
+    shardings: list[NamedSharding | None] = [None] * len(leaves)
+    if mesh and worker_mesh:
+        for index in stacked:
+            sharding = get_mesh_sharding(leaves[index])
+            if sharding and sharding.mesh == mesh.value:
+                shardings[index] = NamedSharding(worker_mesh.value, P(*sharding.spec[1:]))
+    devices = _list_devices(options, mesh)
     options = _for_one_worker(options, devices, num_workers, _has_ragged_dots(analysis))
-    layout = choose_step_layout(analysis, options, one, leaves, shardings)
+    layout = choose_step_layout(analysis, options, worker_mesh, leaves, shardings)
     if mesh is None:
         sizes = {**layout.mesh.value.shape, **axes}
         mesh = Decision(resolve_mesh(sizes, devices, CALLER), "jdml", "the most workers that fit")
-    workers = WorkerMapping(mesh, layout, stacked, dims)
+    workers = WorkerMapping(mesh, layout, stacked, batch.dims)
     workers.find_shared_results()  # Raises before anything is created.
     return ProgramSignature(layout, types, workers, given is not None or options.rules is not None)
 
 
-class IndivisibleBatchError(ValueError):
-    """The workers cannot get equal shards of the batch."""
+def _unstack(types: Types, stacked: Collection[int]) -> Types:
+    """Removes the worker dim."""
+    unstacked = list(types)
+    for index in stacked:
+        unstacked[index] = types[index].update(shape=types[index].shape[1:])
+    return unstacked
 
 
-def _analyze(
-    step: FlatStep,
-    types: Types,
-    mesh: Decision[Mesh] | None,
-    axes: Mapping[str, int],
-    known_dims: dict[int, int | None],
-) -> StepAnalysis:
-    with providing_wire(lambda _: Wire(jax.random.key(0))):
-        trace = step.trace(types, mesh.value if mesh else None, axes)
-    return StepAnalysis(step, trace, known_dims)
-
-
-def _find_batch_dims(
-    step: FlatStep,
-    types: Types,
-    leaves: Sequence[Any],
-    mesh: Decision[Mesh] | None,
-    axes: Mapping[str, int],
-    state: Collection[int] = (),
-) -> tuple[dict[int, int], list[int]]:
-    """Analyzes a step whose batch does not have its final size yet.
-
-    Returns:
-      Leaf index → batch dim, and the result of ``StepAnalysis.find_crossed_batches``.
-    """
-    dims: Mapping[int, int | None]
-    try:
-        analysis = _analyze_as_passed(step, types, leaves, mesh, axes)
-        dims, crossed = analysis.batch_dims, analysis.find_crossed_batches()
-    except _SHAPE_ERRORS as error:
-        # The step may have its batch size in the code. Any other error recurs in the next trace.
-        if not step.given_dims:
-            for note in _explain_shapes(step, leaves, state):
-                error.add_note(note)
-            error.add_note(
-                f"{CALLER} traced the step with the arrays as they were passed, to find the batch. "
-                "If the step needs another batch size, name the batch with sample_dims=."
-            )
-            raise
-        dims, crossed = step.given_dims, []
-    return {i: dim for i, dim in dims.items() if dim is not None and i not in state}, crossed
-
-
-def _explain_shapes(step: FlatStep, leaves: Sequence[Any], state: Collection[int]) -> list[str]:
-    """Returns hints for a shape error in a step that may have got another step's results."""
-    if from_workers := find_worker_results(leaves) - set(state):
-        path = step.infos[min(from_workers)].path
-        return [f"{path} may have a worker dim; x.reshape(-1, *x.shape[2:]) turns it into a batch."]
-    if any(map(is_global, leaves)):
-        return ["A step's per-example results have the batch size of all processes together."]
-    return []
-
-
-def _analyze_as_passed(
-    step: FlatStep,
-    types: Types,
-    leaves: Sequence[Any],
-    mesh: Decision[Mesh] | None,
-    axes: Mapping[str, int],
-) -> StepAnalysis:
-    """Analyzes a step with one process's shapes, also if a part of its batch is global."""
-    try:
-        return _analyze(step, types, mesh, axes, step.given_dims)
-    except _SHAPE_ERRORS:
-        if jax.process_count() == 1 or step.options.host_batch == "global":
-            raise
-        for resized in propose_batch_sizes(step, types, leaves):
-            with contextlib.suppress(*_SHAPE_ERRORS, IndexError):
-                analysis = _analyze(step, resized.types, mesh, axes, step.given_dims)
-                if resized.dims.items() <= analysis.batch_dims.items():
-                    return analysis
-        raise
+def _list_devices(options: JitOptions, mesh: Decision[Mesh] | None) -> list[Any]:
+    if mesh:
+        return list(mesh.value.devices.flat)
+    return list(options.devices or jax.devices())
 
 
 def _spans_processes(options: JitOptions, mesh: Decision[Mesh] | None) -> bool:
-    devices = mesh.value.devices.flat if mesh else options.devices or jax.devices()
-    return jax.process_count() > 1 and len({x.process_index for x in devices}) > 1
+    devices = _list_devices(options, mesh)
+    return jax.process_count() > 1 and len({device.process_index for device in devices}) > 1
 
 
-def _with_global_batch(
-    step: FlatStep, types: Types, leaves: Sequence[Any], dims: Mapping[int, int], crossed: list[int]
-) -> Types:
-    """Returns the types of the leaves after the batches of all processes have been joined."""
-    # A shape is already global, such as that of a carry which `init` is about to create.
-    paths = {i: step.infos[i].path for i in dims if not is_abstract(leaves[i])}
-    if dims and not paths:
-        return types
-    batch = {path: leaves[i] for i, path in paths.items()}
-    sample_dims = {path: dims[i] for i, path in paths.items()}
-    shapes = global_shapes(batch, step.options.host_batch, sample_dims, caller=CALLER)
-    joined = [shapes[paths[i]] if i in paths else x for i, x in enumerate(types)]
-    if any(joined[i].shape != types[i].shape for i in dims):
-        _check_unambiguous(step, joined, dims, crossed, "that the processes join")
-    return joined
-
-
-def _check_unambiguous(
-    step: FlatStep, types: Types, dims: Mapping[int, int], crossed: list[int], use: str
-) -> None:
-    """Raises ``ValueError`` if an array with an inferred batch dim may be a shared table."""
-    inferred = (i for i in dims if i not in step.given_dims)
-    paths = {types[i].shape[dims[i]]: step.infos[i].path for i in inferred}
-    sizes = abridged([f"{path} has {size}" for size, path in paths.items()], 3)
-    names = " and ".join(step.infos[i].path for i in crossed)
-    reason = f"the step pairs all rows of {names}" if crossed else f"its sizes differ ({sizes})"
-    if crossed or len(paths) > 1:
-        raise ValueError(
-            f"{CALLER}: the batch {use} is ambiguous, because {reason}. Specify which arrays hold "
-            "examples, as in sample_dims={'batch': 0, 'table': None}."
-        )
-
-
-def _check_worker_batch(
-    step: FlatStep, types: Types, dims: Mapping[int, int], stacked: Collection[int], count: int
-) -> None:
-    for i, dim in dims.items():
-        if types[i].shape[dim] % count:
-            raise IndivisibleBatchError(
-                f"{CALLER}: {step.infos[i].path} has {types[i].shape[dim]} examples, which {count} "
-                f"workers cannot share; pass a multiple of {count}."
-            )
-    others = [i for i in range(len(types)) if i not in stacked and i not in step.given_dims]
-    if not dims and (paths := [step.infos[i].path for i in others if not is_unbatched(types[i])]):
-        raise ValueError(
-            f"{CALLER}: the step does not show which of {abridged(paths, 4)} is the batch that the "
-            "workers divide. Name it, as in sample_dims={'batch': 0, 'table': None}."
-        )
+def _count_batch_parts(options: JitOptions, mesh: Decision[Mesh] | None) -> int:
+    """Returns the most shards that a batch may get, times a given number of micro-batches."""
+    num_shards = count_batch_shards(mesh.value) if mesh else len(_list_devices(options, mesh))
+    if options.accumulate == "auto":
+        return num_shards
+    return num_shards * options.accumulate
 
 
 def _has_ragged_dots(analysis: StepAnalysis) -> bool:
-    equations = (x for site in analysis.sites for x in walk_equations(site.loss.jaxpr))
-    return any(get_primitive_name(x) in RAGGED_MATMULS for x in equations)
+    for site in analysis.sites:
+        names = map(get_primitive_name, walk_equations(site.loss.jaxpr))
+        if any(name in RAGGED_MATMULS for name in names):
+            return True
+    return False
 
 
 def _for_one_worker(

@@ -17,7 +17,8 @@ from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
 from jdml._checks import quoted
-from jdml.custom_step.analysis import DimsKey, StepAnalysis
+from jdml.custom_step.analysis import StepAnalysis
+from jdml.custom_step.dim_sources import DimsKey
 from jdml.sharding.annotations import AnnotationReader
 from jdml.sharding.auto.weight_sharding import choose_weight_sharding, has_weight_axis
 from jdml.sharding.divisibility import count_shards
@@ -27,12 +28,17 @@ from jdml.sharding.specs import specs as specs_by_rules
 from jdml.train.step.assembly import get_batch_axes
 
 
-def get_mesh_sharding(x: Any) -> NamedSharding | None:
+def get_mesh_sharding(array: Any) -> NamedSharding | None:
     """Returns the sharding of an array or of its type with Auto axes; None if it has no mesh."""
-    sharding = getattr(x, "sharding", None)
+    sharding = getattr(array, "sharding", None)
     if not (isinstance(sharding, NamedSharding) and isinstance(sharding.mesh, Mesh)):
         return None
     return sharding.update(mesh=with_auto_axes(sharding.mesh))
+
+
+def count_batch_shards(mesh: Mesh) -> int:
+    """Returns the number of shards of a batch that the mesh divides."""
+    return count_shards(get_batch_axes(mesh), mesh)
 
 
 def get_batch_spec(shape: Sequence[int], dim: int, mesh: Mesh) -> P:
@@ -58,26 +64,39 @@ def choose_specs(
     leaves = analysis.leaves
     keys = list(map(analysis.get_dims_key, leaves))
     specs, notes = _read_annotations(analysis, mesh)
-    for i, dim in analysis.batch_dims.items():
-        specs[i] = get_batch_spec(leaves[i].shape, dim, mesh)
+    for index, dim in analysis.batch_dims.items():
+        specs[index] = get_batch_spec(leaves[index].shape, dim, mesh)
     specs |= _find_placed_specs(analysis, mesh, shardings)
-    by_key = dict(of_losses) | {keys[i]: specs[i] for i in sorted(analysis.weights & specs.keys())}
-    inferred = functools.cache(lambda: _infer_from_step(analysis, mesh))
-    for i in sorted(analysis.weights - specs.keys()):
-        specs[i] = by_key[keys[i]] = by_key[keys[i]] if keys[i] in by_key else inferred()[keys[i]]
-    by_shape = {leaves[i].shape: specs[i] for i in sorted(analysis.weights)}
 
-    def follow_weights(i: int) -> P:
-        key = keys[i]
-        if leaves[i].size <= 1 or key in by_key:
-            return by_key.get(key, P())
+    infer_specs = functools.cache(lambda: _infer_from_step(analysis, mesh))
+    by_key = dict(of_losses)
+    for index in sorted(analysis.weights & specs.keys()):
+        by_key[keys[index]] = specs[index]
+    for index in sorted(analysis.weights - specs.keys()):
+        key = keys[index]
+        if key not in by_key:
+            by_key[key] = infer_specs()[key]
+        specs[index] = by_key[key]
+    by_shape = {leaves[index].shape: specs[index] for index in sorted(analysis.weights)}
+
+    def choose_spec(index: int) -> P:
+        if index in specs:
+            return specs[index]
+        leaf = leaves[index]
+        key = keys[index]
+        if key in by_key:
+            return by_key[key]
+        if leaf.size <= 1 or index in analysis.side_inputs:
+            return P()
         if key[1:] in by_key and any(by_key[key[1:]]):  # a stack of copies, as in L-BFGS
             return P(None, *by_key[key[1:]])
-        if leaves[i].shape in by_shape:
-            return by_shape[leaves[i].shape]
-        return inferred()[key] if i in analysis.successors else P()
+        if leaf.shape in by_shape:
+            return by_shape[leaf.shape]
+        if index in analysis.successors:
+            return infer_specs()[key]
+        return P()
 
-    return [specs[i] if i in specs else follow_weights(i) for i in range(len(leaves))], notes
+    return list(map(choose_spec, range(len(leaves)))), notes
 
 
 def _find_placed_specs(
@@ -89,32 +108,37 @@ def _find_placed_specs(
     which shows that the layout is deliberate.
     """
     infos = analysis.step.infos
-    placed = {i: x for i, x in enumerate(shardings) if x is not None and x.mesh == mesh}
-    sharded = {i for i, x in placed.items() if not x.is_fully_replicated}
-    laid_out = {infos[i].argument for i in sharded & analysis.weights}
-
-    def stays_replicated(i: int) -> bool:
-        if i in analysis.batch_dims:
-            return False
-        return not analysis.is_training or (i in analysis.weights and infos[i].argument in laid_out)
-
-    return {i: x.spec for i, x in placed.items() if i in sharded or stays_replicated(i)}
+    kept = {}
+    replicated = {}
+    for index, sharding in enumerate(shardings):
+        if sharding is None or sharding.mesh != mesh:
+            continue
+        if not sharding.is_fully_replicated:
+            kept[index] = sharding.spec
+        elif index not in analysis.batch_dims:
+            replicated[index] = sharding.spec
+    sharded_arguments = {infos[index].argument for index in analysis.weights & kept.keys()}
+    for index, spec in replicated.items():
+        is_deliberate = index in analysis.weights and infos[index].argument in sharded_arguments
+        if is_deliberate or not analysis.is_training:
+            kept[index] = spec
+    return kept
 
 
 def _read_annotations(analysis: StepAnalysis, mesh: Mesh) -> tuple[dict[int, P], list[str]]:
     """Returns the specs from ``rules=`` or from Flax's metadata, and messages on unused names."""
     step = analysis.step
-    shapes = [jax.ShapeDtypeStruct(x.shape, x.dtype) for x in analysis.leaves]
+    shapes = [jax.ShapeDtypeStruct(leaf.shape, leaf.dtype) for leaf in analysis.leaves]
     if step.options.rules is not None:
         return _apply_rules(analysis, shapes, mesh), []
     reader = AnnotationReader(step.structure.unflatten(shapes), mesh)
     specs = {}
-    for i, leaf in enumerate(reader.leaves):
+    for index, leaf in enumerate(reader.leaves):
         # An optimizer's factored moment has the names of its parameter, but fewer dims.
-        if i not in analysis.weights and len(leaf.names or ()) != leaf.value.ndim:
+        if index not in analysis.weights and len(leaf.names or ()) != leaf.value.ndim:
             continue
-        if (spec := reader.read_spec(leaf, step.infos[i].path)) is not None:
-            specs[i] = spec
+        if (spec := reader.read_spec(leaf, step.infos[index].path)) is not None:
+            specs[index] = spec
     return specs, _describe_unused_names(reader, mesh)
 
 
@@ -140,19 +164,20 @@ def _apply_rules(analysis: StepAnalysis, shapes: Sequence[Any], mesh: Mesh) -> d
     """Applies ``rules=`` to the weights, with paths that are relative to their arguments."""
     step = analysis.step
     assert step.options.rules is not None
-    weights = [x if i in analysis.weights else None for i, x in enumerate(shapes)]
+    weights = [shape if index in analysis.weights else None for index, shape in enumerate(shapes)]
     variables, args = step.structure.unflatten(weights)
     trees = [*(variables.values() if variables else ()), *args]
-    specs = [specs_by_rules(x, mesh, step.options.rules) for x in trees if jax.tree.leaves(x)]
+    with_weights = filter(jax.tree.leaves, trees)
+    specs = [specs_by_rules(tree, mesh, step.options.rules) for tree in with_weights]
     return dict(zip(sorted(analysis.weights), jax.tree.leaves(specs), strict=True))
 
 
 def _infer_from_step(analysis: StepAnalysis, mesh: Mesh) -> dict[DimsKey, P]:
     """Runs the search of ``infer_specs`` on the whole step, for one leaf of each dims key."""
     others = sorted(analysis.successors.keys() - analysis.batch_dims.keys())
-    indices = {
-        analysis.get_dims_key(analysis.leaves[i]): i for i in (*others, *sorted(analysis.weights))
-    }
+    indices = {}
+    for index in (*others, *sorted(analysis.weights)):
+        indices[analysis.get_dims_key(analysis.leaves[index])] = index
     if not has_weight_axis(mesh.shape):
         return dict.fromkeys(indices, P())
     graph = analysis.build_marked_graph(list(indices.values()))

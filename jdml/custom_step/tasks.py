@@ -10,9 +10,10 @@ from jax.sharding import PartitionSpec as P
 
 from jdml.compiler.passes import apply_precision
 from jdml.compiler.task import LossTask, PureLoss
-from jdml.custom_step.analysis import LossSite, StepAnalysis
+from jdml.custom_step.analysis import StepAnalysis
 from jdml.custom_step.gradient_call import TracedLoss
 from jdml.custom_step.options import JitOptions
+from jdml.custom_step.sites import LossSite
 
 Arrays = list[Any]
 
@@ -50,18 +51,19 @@ class SiteTask(LossTask):
 
 def make_site_task(analysis: StepAnalysis, site: LossSite, options: JitOptions) -> SiteTask:
     """Returns the task for one of the step's losses."""
-    shapes = [jax.ShapeDtypeStruct(x.shape, x.dtype) for x in site.loss.jaxpr.in_avals]
-    weights, shared, batch = jax.eval_shape(lambda x: group_operands(site, x), shapes)
+    shapes = [jax.ShapeDtypeStruct(aval.shape, aval.dtype) for aval in site.loss.jaxpr.in_avals]
+    weights, shared, batch = jax.eval_shape(lambda operands: group_operands(site, operands), shapes)
     num_params = site.loss.num_params
-    frozen_paths = {str(i) for i in range(num_params, len(weights))}
-    state_bytes = sum(analysis.leaves[i].num_bytes for i in list_resident_leaves(analysis))
+    frozen_paths = set(map(str, range(num_params, len(weights))))
+    state_bytes = analysis.count_bytes(list_resident_leaves(analysis))
+    weight_bytes = sum(weight.size * weight.dtype.itemsize for weight in weights)
     return SiteTask(
         site=site,
         loss=apply_precision(as_pure_loss(site, site.loss), options.precision),
         params=weights,
         model_state=shared,
         batch=batch,
-        trained=[x if i < num_params else None for i, x in enumerate(weights)],
+        trained=weights[:num_params] + [None] * len(frozen_paths),
         has_workers=False,  # With workers, the planner sees only one.
         scales_loss=True,  # Whether float16 needs a loss scale is up to the user's step.
         options=dataclasses.replace(
@@ -70,7 +72,7 @@ def make_site_task(analysis: StepAnalysis, site: LossSite, options: JitOptions) 
             frozen=frozen_paths.__contains__ if frozen_paths else None,
             specs=None if options.rules is None else P(),  # Rules apply to the step's arguments.
         ),
-        other_bytes=max(state_bytes - sum(x.size * x.dtype.itemsize for x in weights), 0),
+        other_bytes=max(state_bytes - weight_bytes, 0),
         is_only_loss=len(analysis.sites) == 1,
     )
 
@@ -80,8 +82,10 @@ def group_operands(site: LossSite, operands: Sequence[Any]) -> tuple[Arrays, Arr
 
     If the loss draws its own examples, the batch is an unused array that tells their number.
     """
-    batch = [operands[i] for i in site.batch] or [jnp.zeros(site.batch_size, bool)]
-    return [operands[i] for i in site.weights], [operands[i] for i in site.shared], batch
+    weights = [operands[position] for position in site.weights]
+    shared = [operands[position] for position in site.shared]
+    batch = [operands[position] for position in site.batch]
+    return weights, shared, batch or [jnp.zeros(site.batch_size, bool)]
 
 
 def as_pure_loss(site: LossSite, loss: TracedLoss) -> PureLoss:
@@ -90,7 +94,7 @@ def as_pure_loss(site: LossSite, loss: TracedLoss) -> PureLoss:
 
     def pure_loss(weights: Arrays, shared: Arrays, batch: Arrays, key: Any) -> Any:
         operands = dict(zip(positions, (*weights, *shared, *batch), strict=False))
-        value, *aux = loss.evaluate(*(operands[i] for i in range(len(positions))))
+        value, *aux = loss.evaluate(*(operands[position] for position in sorted(positions)))
         return value, ({}, aux)
 
     return pure_loss
@@ -99,17 +103,20 @@ def as_pure_loss(site: LossSite, loss: TracedLoss) -> PureLoss:
 def list_updated_leaves(analysis: StepAnalysis) -> list[int]:
     """Returns the leaves whose memory the step could reuse for their new values."""
     reused = set(analysis.reused.values())
-    pairs = analysis.successors.items()
-    return sorted(i for i, j in pairs if i not in reused and j not in analysis.reused)
+    updated = []
+    for leaf, result in sorted(analysis.successors.items()):
+        if leaf not in reused and result not in analysis.reused:
+            updated.append(leaf)
+    return updated
 
 
 def list_copied_leaves(analysis: StepAnalysis) -> list[int]:
     """Returns the state that is in memory twice during a step, because it is not donated."""
-    updated = (i for i in list_updated_leaves(analysis) if i not in analysis.batch_dims)
-    return [i for i in updated if not analysis.step.infos[i].is_donated]
+    updated = (index for index in list_updated_leaves(analysis) if index not in analysis.batch_dims)
+    return [index for index in updated if not analysis.step.infos[index].is_donated]
 
 
 def list_resident_leaves(analysis: StepAnalysis) -> list[int]:
     """Returns the leaves other than the batch, once for each copy in memory during a step."""
-    others = [i for i in range(len(analysis.leaves)) if i not in analysis.batch_dims]
+    others = [index for index in range(len(analysis.leaves)) if index not in analysis.batch_dims]
     return others + list_copied_leaves(analysis)

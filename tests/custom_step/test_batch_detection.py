@@ -2,14 +2,18 @@
 
 import jax
 import jax.numpy as jnp
+import optax
 import pytest
+from flax import nnx
 
 import jdml
 from benchmarks.zoo import ZOO
+from jdml.aggregate import mean_gradients
+from jdml.communicate.codecs import int8
 from jdml.custom_step.analysis import StepAnalysis
 from jdml.custom_step.arguments import FlatStep, flatten_call
 from jdml.sharding.samples import resolve_sample_dims
-from tests.custom_step.programs import mlp
+from tests.custom_step.programs import assert_close, initializer, layers, mlp, normal, update
 
 
 def floats(*shape):
@@ -31,6 +35,33 @@ def contrastive(w, a, b):
 
 def graph(w, nodes, edges, senders):
     return jax.ops.segment_sum((nodes @ w[0])[senders] * (edges @ w[1]), senders, len(nodes)) @ w[2]
+
+
+def bare_attention(w, tokens):
+    x = w[0][tokens]
+    for _ in range(3):
+        x += jax.nn.softmax((x @ w[1]) @ x.mT) @ (x @ w[2])
+    return x
+
+
+def spectral_norm(w, x, u):
+    return mlp([w[0] / (u @ w[0].T @ w[0] @ u.T), *w[1:]], x)
+
+
+def two_towers(w, a, b):
+    return mlp(w[:2], a) @ (b @ w[2]).T
+
+
+def two_terms(w, a, b):
+    return mlp(w, a).mean() + mlp(w, b).mean()
+
+
+def skip_gram(w, words, negatives):
+    return jax.nn.softplus(w[0][words] @ w[1][negatives].T).sum(1)
+
+
+def positions(w, x, table):
+    return (x @ w[0] + table @ w[1]) @ w[2]
 
 
 X = floats(8, 8)
@@ -57,12 +88,43 @@ CASES = {
     "contrastive": (contrastive, [X, X], [0, 0]),
     "graph": (graph, [X, floats(24, 8), ints(24)], [0, 0, 0]),
     "no matmul": (lambda w, u, v: w[0][u] * w[1][v] + w[2][u], [ints(8)] * 2, [0, 0]),
+    "bare attention": (bare_attention, [ints(4, 32)], [0]),
+    "spectral norm": (spectral_norm, [X, floats(1, 8)], [0, None]),
+    "shuffled": (
+        lambda w, x, u: spectral_norm(w, x[jnp.argsort(x[:, 0])], u),
+        [X, floats(1, 8)],
+        [0, None],
+    ),
+    "positions": (positions, [floats(8, 8, 8), X], [0, None]),
+    "broadcast positions": (positions, [floats(8, 8, 8), floats(1, 8, 8)], [0, None]),
+    "null prompt": (two_terms, [X, floats(1, 8)], [0, None]),
+    "class prompts": (contrastive, [X, floats(20, 8)], [0, None]),
+    "hard negatives": (contrastive, [X, floats(16, 8)], [0, 0]),
+    "shared negatives": (skip_gram, [ints(4), ints(16)], [0, None]),
+    "grid": (
+        lambda w, x, grid, y: two_towers(w, x, grid) - y,
+        [X, floats(16, 8), floats(8, 16)],
+        [0, None, 0],
+    ),
+    "boundary points": (two_terms, [X, floats(2, 8)], [0, None]),
+    "unlabelled": (two_terms, [X, floats(28, 8)], [0, 0]),
+    "covariance": (lambda w, a, b: mlp(w, a).T @ mlp(w, b), [X, X], [0, 0]),
+    "one column": (lambda w, x: jax.vmap(lambda x: w[1] @ (w[0] @ x))(x), [floats(1, 8)], [0]),
     "own micro-batches": (
         lambda w, x: jax.lax.map(lambda x: mlp(w, x), x.reshape(2, 4, 8)),
         [X],
         [0],
     ),
 }
+
+
+def analyze(step, *arguments, **options):
+    """Analyzes a step for four devices."""
+    jitted = jdml.jit(step, **options)
+    call = jitted._plans.parse(arguments, {})
+    flat = FlatStep(step, jitted._options, call)
+    trace = flat.trace(flatten_call(call)[0], None)
+    return StepAnalysis(flat, trace, flat.given_dims, num_parts=4)
 
 
 def find_dims(loss_fn, kind, params, data):
@@ -74,11 +136,8 @@ def find_dims(loss_fn, kind, params, data):
         grads = (jdml if kind == "jdml" else jax).grad(loss_fn)(params, data)
         return jax.tree.map(jnp.subtract, params, grads)
 
-    jitted = jdml.jit(step)
-    call = jitted._plans.parse((params, data), {})
-    flat, leaves = FlatStep(step, jitted._options, call), flatten_call(call)[0]
-    dims = StepAnalysis(flat, flat.trace(leaves, None), {}).batch_dims
-    return [dims.get(i) for i in range(len(leaves))]
+    analysis = analyze(step, params, data)
+    return list(map(analysis.batch_dims.get, range(len(analysis.leaves))))
 
 
 KINDS = ["jdml", "jax", "forward"]
@@ -117,3 +176,80 @@ def test_workers_ask_if_a_table_could_be_part_of_the_batch():
         jdml.jit(step, {"data": 2}, workers="data").abstract_state(*arguments)
     named = jdml.jit(step, {"data": 2}, workers="data", sample_dims={"schedule": None})
     assert named.abstract_state(*arguments)[0].shape == (2, 8, 8)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("sample_dims", "dims", "size"),
+    [({}, [0, 0], 4), ({"a": None}, [0], 24), ({"b": None}, [0], 4), ({"a": 1, "b": None}, [1], 6)],
+)
+def test_sample_dims_reach_the_arrays_that_a_loss_gets(sample_dims, dims, size):
+    def step(w, a, b):
+        return jdml.grad(two_terms)(w, a.reshape(4, 6, 8), jnp.tile(b, (2, 1)))
+
+    (site,) = analyze(
+        step, [X] * 2, floats(4, 6, 2, 4), floats(12, 8), sample_dims=sample_dims
+    ).sites
+    assert (list(site.batch.values()), site.batch_size, len(site.weights)) == (dims, size, 2)
+
+
+@pytest.mark.slow
+def test_a_differentiated_input_is_a_batch_and_a_soft_prompt_is_not():
+    def step(w, chains, x):
+        chains -= jdml.grad(lambda chains: mlp(w, chains).sum())(chains)
+        return jdml.grad(two_terms)(w, chains, x), chains
+
+    analysis = analyze(step, [X] * 2, X, X)
+    assert (analysis.params, analysis.batch_dims) == ({0, 1}, {2: 0, 3: 0})
+    analysis = analyze(jdml.grad(two_terms, 1), [X] * 2, X, X)
+    assert (analysis.params, analysis.batch_dims) == ({2}, {3: 0})
+
+
+@pytest.mark.slow
+def test_spectral_normalization_keeps_the_codec_and_the_micro_batches():
+    def create():
+        layer = nnx.Linear(32, 64, kernel_init=initializer, rngs=nnx.Rngs(0))
+        return nnx.SpectralNorm(layer, update_stats=True, rngs=nnx.Rngs(0))
+
+    def gradient(model, x, grad=jdml.grad):
+        return grad(lambda model: jnp.mean(model(x) ** 2))(model)
+
+    x = normal(16, 32)
+    step = jdml.jit(gradient, {"data": 4}, codec=int8(), accumulate=2)
+    assert_close([step(create(), x)], [gradient(create(), x, nnx.grad)], 3e-2)  # for int8
+    assert "xi8>" in step.lower(create(), x).as_text()
+
+
+def start_workers(model, *data, **options):
+    tx = optax.chain(mean_gradients("data"), optax.sgd(0.1))
+
+    def function(w, opt_state, a, b):
+        loss, grads = jdml.value_and_grad(lambda w: model(w, a, b).mean())(w)
+        return *update(w, opt_state, grads, tx), loss
+
+    w = layers(8, 8, 8, 8)
+    step = jdml.jit(function, {"data": 4}, workers="data", **options)
+    return step, step.init(lambda: (w, tx.init(w)), *data)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("batch_size", [4, 8])
+@pytest.mark.parametrize("model", [skip_gram, contrastive])
+def test_each_worker_gets_all_of_a_side_input(model, batch_size):
+    data = jnp.arange(batch_size), jnp.arange(12) % 8
+    sample_dims = {}
+    if model is contrastive:
+        data = normal(batch_size, 8), normal(12, 8, seed=1)
+        sample_dims = {"b": None}
+        with pytest.raises(ValueError, match=r"pairs all rows of a and b.*sample_dims"):
+            start_workers(model, *data)
+    step, state = start_workers(model, *data, sample_dims=sample_dims)
+    expected = model(layers(8, 8, 8, 8), *data).reshape(4, -1).mean(1)
+    assert_close([step(*state, *data)[-1]], [expected])
+
+
+@pytest.mark.slow
+def test_a_workers_single_example_is_not_broadcast_to_a_carry():
+    step = jdml.jit(lambda w, h, x: (w, mlp(w, h + x)), {"data": 8}, workers="data")
+    with pytest.raises(ValueError, match="h has 8 rows, but each worker gets one example of x"):
+        step.abstract_state(lambda: (layers(8, 8, 8), jnp.zeros((8, 8))), X)

@@ -78,11 +78,12 @@ def test_evaluation_and_sampling_use_the_state_where_it_is():
 @pytest.mark.parametrize(
     "options", [{"accumulate": 4}, {"codec": int8()}], ids=["accumulate", "codec"]
 )
-def test_a_short_last_batch_is_exact(options):
+def test_a_short_last_batch_is_exact(options, capsys):
     step, (*state, _) = run_with_jdml(regression, mesh={"data": 2, "fsdp": 2}, **options)
     plain = regression(jax.value_and_grad)
     batch = jax.tree.map(lambda x: x[:7], plain.data[0])
     assert_close(step(*state, batch), jax.jit(plain.step)(*jax.device_get(state), batch))
+    assert ("codec= is unused" in capsys.readouterr().out) == ("codec" in options)
 
 
 @pytest.mark.slow
@@ -230,6 +231,43 @@ def test_an_invalid_option_is_explained(options, message):
     program = regression(options.pop("gradient", jdml.value_and_grad), options.pop("tx", SGD))
     with pytest.raises(ValueError, match=message):
         jdml.jit(program.step, **options).lower(*jax.eval_shape(program.create), *program.data)
+
+
+def with_second_gradient(second):
+    return lambda w, x, scale: (jdml.grad(deep_loss)(w, x), second(w, x))
+
+
+UNUSED_OPTIONS = {
+    "codec= is unused for the loss at .* a batch of 3": (
+        with_second_gradient(lambda w, x: jdml.grad(deep_loss)(w, x[:3])),
+        {"codec": int8()},
+    ),
+    "accumulate=2 does not apply .* its 2 examples": (
+        with_second_gradient(lambda w, x: jdml.grad(deep_loss)(w, x[:2])),
+        {"accumulate": 2},
+    ),
+    "remat= does not apply to the loss": (
+        with_second_gradient(jdml.grad(deep_loss, 1)),
+        {"remat": "full"},
+    ),
+    "precision= is unused": (
+        lambda w, x, scale: deep_loss(layers(8, 8), x),
+        {"precision": "bfloat16"},
+    ),
+    "sample_dims is unused for 'scale'": (
+        with_second_gradient(deep_loss),
+        {"sample_dims": {"scale": 0}},
+    ),
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("message", UNUSED_OPTIONS)
+def test_an_option_without_effect_warns(message):
+    function, options = UNUSED_OPTIONS[message]
+    step = jdml.jit(function, {"data": 2}, **options)
+    with pytest.warns(UserWarning, match=message):
+        step.abstract_state(lambda: layers(8, 8), normal(16, 8), 1.0)
 
 
 @pytest.mark.slow

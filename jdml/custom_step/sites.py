@@ -1,0 +1,157 @@
+"""Classifies the operands of each gradient call as weights, examples and shared arrays."""
+
+import dataclasses
+import math
+from collections.abc import Collection
+
+from jax.extend.core import JaxprEqn, Literal
+
+from jdml.custom_step.batch_detection import BatchDetection, is_key_like
+from jdml.custom_step.contractions import Contraction
+from jdml.custom_step.dim_sources import DimsKey, get_dims_key
+from jdml.custom_step.gradient_call import TracedLoss
+from jdml.tracing.graph import DataflowGraph, DimId, GraphArray, GraphNode
+from jdml.tracing.walk import describe_location
+
+
+@dataclasses.dataclass(frozen=True, eq=False)
+class LossSite:
+    """A gradient call, with its operands classified by their positions.
+
+    Attributes:
+      loss: The differentiated function.
+      line: The call's ``file:line``.
+      weights: Position → dims key, for the differentiated operands and then the frozen weights.
+      batch: Position → batch dim, for the operands with examples.
+      batch_size: The number of examples, even if the loss draws all of them itself. For several
+        batches, it is the greatest common divisor of their sizes.
+      weight_bytes, activation_bytes: Rough sizes, which only serve to rank the losses.
+      is_in_loop: Whether a call of the step may differentiate the loss several times.
+    """
+
+    loss: TracedLoss
+    line: str
+    weights: dict[int, DimsKey]
+    batch: dict[int, int]
+    batch_size: int
+    weight_bytes: int
+    activation_bytes: int
+    is_in_loop: bool
+
+    @property
+    def shared(self) -> list[int]:
+        """The positions of all other operands, such as side inputs and PRNG keys."""
+        positions = range(len(self.loss.jaxpr.in_avals))
+        return sorted(set(positions) - self.weights.keys() - self.batch.keys())
+
+
+@dataclasses.dataclass(frozen=True)
+class SiteBuilder:
+    """Builds the sites of one step.
+
+    Attributes:
+      weights: The step's arguments that are weights.
+      given_roots: The roots of the batch dims in the user's ``sample_dims``.
+      num_parts: The number of parts into which devices and micro-batches may divide a batch.
+    """
+
+    graph: DataflowGraph
+    detection: BatchDetection
+    weights: Collection[GraphArray]
+    given_roots: set[DimId]
+    num_parts: int
+
+    def build(self, call: JaxprEqn, is_in_loop: bool) -> LossSite | None:
+        """Returns None for a loss without examples, and for a gradient with respect to examples."""
+        loss = call.params["loss"]
+        operands = get_operands(self.graph, call)
+        if not operands.keys() >= set(range(loss.num_params)):
+            return None
+        weights: dict[int, DimsKey] = {}
+        batch_dims: dict[int, DimId] = {}
+        found = self.detection.find_dims(list(operands.values()))
+        for (position, array), dim in zip(operands.items(), found, strict=True):
+            if position < loss.num_params:
+                if dim is not None and array.shape[dim] > 1:
+                    return None
+                weights[position] = get_dims_key(self.graph, array)
+            elif dim is not None:
+                batch_dims[position] = array.dims[dim]
+            elif self._is_frozen_weight(array):
+                weights[position] = get_dims_key(self.graph, array)
+
+        contractions = [use for use in self.detection.contractions if is_inside(use.node, call)]
+        if not batch_dims and not contractions:
+            return None
+        dims = list(batch_dims.values()) or self._find_inner_dims(contractions)
+        divided = self.select_divided(dims)
+        sizes = [self.graph.sizes[dim] for dim in divided] or [1]
+        if 0 in sizes:
+            return None
+        batch = {}
+        for position, dim in batch_dims.items():
+            if dim in divided:
+                batch[position] = operands[position].dims.index(dim)
+        repeats = max((use.op.repeats for use in contractions), default=1)
+        return LossSite(
+            loss=loss,
+            line=describe_location(call),
+            weights=weights,
+            batch=batch,
+            batch_size=math.gcd(*sizes),
+            weight_bytes=sum(operands[position].num_bytes for position in weights),
+            activation_bytes=self._count_activation_bytes(call) * repeats,
+            is_in_loop=is_in_loop,
+        )
+
+    def _find_inner_dims(self, contractions: list[Contraction]) -> list[DimId]:
+        """Returns the batch dims of a loss that draws or computes its own examples."""
+        find_dim = self.detection.find_traced_dim
+        return [use.dim for use in contractions if find_dim(use.activation) is not None]
+
+    def select_divided(self, dims: list[DimId]) -> list[DimId]:
+        """Selects the main batch, and any other that can be divided into as many parts.
+
+        The main batch is the one that the user has named, or else the largest. The rest, such as a
+        few boundary points, are side inputs, and do not limit how the main batch is divided.
+        """
+        if not dims:
+            return []
+        sizes = self.graph.sizes
+        follow = self.detection.sources.follow
+        named = [dim for dim in dims if follow([dim]) & self.given_roots]
+        main = max(named or dims, key=sizes.__getitem__)
+        main_roots = follow([main, *named])
+        num_parts = math.gcd(sizes[main], self.num_parts)
+        return [dim for dim in dims if sizes[dim] % num_parts == 0 or follow([dim]) & main_roots]
+
+    def _is_frozen_weight(self, array: GraphArray) -> bool:
+        if is_key_like(array):
+            return False
+        if array in self.weights:
+            return True
+        return self.detection.has_weight_dim(array) and not self.detection.is_side_input(array)
+
+    def _count_activation_bytes(self, call: JaxprEqn) -> int:
+        total = 0
+        for node in self.graph.nodes:
+            if not is_inside(node, call):
+                continue
+            for result in node.results:
+                if self.detection.find_traced_dim(result) is not None:
+                    total += result.num_bytes
+        return total
+
+
+def get_operands(graph: DataflowGraph, call: JaxprEqn) -> dict[int, GraphArray]:
+    """Returns position → array for the operands that the graph has; it omits constants."""
+    operands = {}
+    for position, variable in enumerate(call.invars):
+        if not isinstance(variable, Literal) and variable in graph.array_by_var:
+            operands[position] = graph.array_by_var[variable]
+    return operands
+
+
+def is_inside(node: GraphNode, call: JaxprEqn) -> bool:
+    """Checks whether a node is in the replacement of a gradient call, which has its results."""
+    return any(enclosing.outvars[:1] == call.outvars[:1] for enclosing in node.equations[:-1])
