@@ -13,7 +13,6 @@ import numpy as np
 from jax.sharding import Mesh
 from rich.console import Console
 
-from jdml._internals.axes import binding_axis
 from jdml.compiler.planning.memory_errors import StepTooLargeError
 from jdml.compiler.planning.mesh import get_fixed_sizes
 from jdml.custom_step import checks, messages
@@ -26,6 +25,7 @@ from jdml.custom_step.arguments import (
 )
 from jdml.custom_step.creation import PlannedState, TracedState
 from jdml.custom_step.layout import find_given_mesh
+from jdml.custom_step.loss_collectives import FlatWorkerStep
 from jdml.custom_step.memory import FittedProgram, fit_in_memory
 from jdml.custom_step.method_checks import check_methods
 from jdml.custom_step.options import CALLER, JitOptions
@@ -262,9 +262,7 @@ class StepPlans:
         mesh: Decision[Mesh] | None,
     ) -> ProgramSignature:
         """Plans and checks a step with workers, given leaf index → array for its state."""
-        # The planner sees one worker, whose losses may contain collectives.
-        with binding_axis(WORKERS, 1):
-            signature = plan_workers(step, leaves, set(state), num_workers, mesh, not self.mesh)
+        signature = plan_workers(step, leaves, set(state), num_workers, mesh, not self.mesh)
         worker_step = WorkerStep(signature, state)
         check_workers(worker_step)
         worker_step.register()
@@ -287,6 +285,8 @@ class StepPlans:
             runners = itertools.chain(*by_types.values())
             if any(runner.processes.has_local_batches for runner in runners):
                 options = dataclasses.replace(options, host_batch="local")
+        if options.workers:
+            return FlatWorkerStep(self._function, options, call)
         return FlatStep(self._function, options, call)
 
     def _adopt(self, signature: ProgramSignature) -> ProgramSignature:

@@ -30,11 +30,9 @@ def check_workers(step: WorkerStep) -> None:
     variation = find_state_variation(steps)
     if variation.divergent_branches:
         _refuse_branch(variation.divergent_branches[0])
-    weight_labels = _get_trained_weight_labels(step, variation)
-    is_lockstep = _is_lockstep(weight_labels)
-    if is_lockstep:
-        _warn_of_drift(weight_labels)
+    _warn_of_drift(steps, variation)
     if not step.analysis.step.options.has_separate_losses:
+        is_lockstep = _is_lockstep(_get_trained_weight_labels(step, variation))
         warn_of_changed_objective(step.signature, is_lockstep)
 
 
@@ -55,10 +53,14 @@ def _is_lockstep(weight_labels: dict[str, Labels]) -> bool:
     return bool(weight_labels) and not takes_local_steps
 
 
-def _warn_of_drift(weight_labels: dict[str, Labels]) -> None:
-    for path, labels in weight_labels.items():
-        if labels:
-            source = get_main_source(labels)
+def _warn_of_drift(steps: list[WorkerStep], variation: StateVariation) -> None:
+    """Checks the weights of all steps, because an evaluation may set a training step's rate."""
+    for step in steps:
+        weight_labels = _get_trained_weight_labels(step, variation)
+        differing_paths = [path for path, labels in weight_labels.items() if labels]
+        if differing_paths and _is_lockstep(weight_labels):
+            path = differing_paths[0]
+            source = get_main_source(weight_labels[path])
             warn_once_per_job(
                 f"{CALLER}: the workers exchange their gradients, but {path} also depends on each "
                 f"worker's own {source.value}, so their weights can drift apart. "

@@ -32,7 +32,7 @@ from jdml.tracing.dataflow import (
     find_dependents,
     find_needed_equations,
 )
-from jdml.tracing.interpret import read_values, run_equations
+from jdml.tracing.interpret import evaluate, read_values, run_equations
 from jdml.tracing.mixing import SampleMixingKind
 from jdml.tracing.primitives import get_primitive_name
 from jdml.tracing.walk import get_bodies, get_dtype, get_shape, walk_equations
@@ -116,7 +116,8 @@ class _ResizableLosses:
             raise TypeError("the step fixes the size of its batch")
         operands = dict(zip((*site.weights, *site.batch), (*weights, *batch), strict=True))
         operands |= _compute_shared_operands(_find_siblings(step, call), call, site, batch)
-        return call.params["loss"].evaluate(*map(operands.get, sorted(operands)))[0]
+        arguments = [operands[position] for position in sorted(operands)]
+        return evaluate(call.params["loss"].jaxpr, arguments)[0]
 
     def _trace_step(self, multiple: int) -> ClosedJaxpr:
         types: list[Any] = list(self._analysis.trace.jaxpr.in_avals)

@@ -212,6 +212,15 @@ def test_a_schedule_by_the_local_loss_warns_of_drift(topology, monkeypatch):
     plan(tx, make_step(tx, loss_fn=lambda w, x: pmean(mean_loss(w, x))), mesh={"data": 2})
 
 
+def test_a_second_step_that_makes_the_weights_differ_warns():
+    def shrink(w, x):
+        return jnp.where(mean_loss(w, x) > 1, w / 2, w)
+
+    _step, (w, _) = plan(MEAN, make_step(MEAN))
+    with pytest.warns(UserWarning, match="own examples, so their weights can drift"):
+        jit(shrink, DATA).lower(w, X)
+
+
 # The objective
 
 
@@ -256,7 +265,7 @@ def test_the_advice_for_a_changed_objective_gives_the_gradient_of_one_device(los
         plan(MEAN, make_step(MEAN, loss_fn=loss_fn), mesh=mesh)
     step = make_step(MEAN, loss_fn=functools.partial(loss_fn, share=share))
     expected = W - 0.1 * jax.jit(jax.grad(loss_fn))(W, X)
-    for w in run(MEAN, step, [X], mesh):
+    for w in run(MEAN, step, [X], mesh, accumulate=mesh.get("fsdp", 1)):
         np.testing.assert_allclose(w, expected, atol=1e-6)
 
 
