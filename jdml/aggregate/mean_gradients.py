@@ -85,7 +85,7 @@ def mean_gradients(
     learning rate falls in between, part of the error is lost.
     :func:`jdml.communicate.in_step_units` explains when this matters, and avoids it.
 
-    In ``make_step`` a codec leaves out the gradients that the rest of the chain ignores, for
+    In jdml's steps, a codec leaves out the gradients that the rest of the chain ignores, for
     example through ``optax.freeze``, or ``optax.partition`` with ``optax.set_to_zero``.
 
     State kept: with error feedback one f32 residual per worker, of the gradients' size; else none.

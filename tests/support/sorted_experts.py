@@ -178,8 +178,8 @@ def plan_experts_as_for(platform, monkeypatch):
     def rewrite(function, device):
         return group_ragged_dots(function, device=types.SimpleNamespace(platform=platform))
 
-    for module in ("task.ragged", "compilation.rewrites"):
-        monkeypatch.setattr(f"jdml.trainer.{module}.group_ragged_dots", rewrite)
+    for module in ("planning.ragged", "passes"):
+        monkeypatch.setattr(f"jdml.compiler.{module}.group_ragged_dots", rewrite)
     monkeypatch.setattr("jdml.sharding.grouped_matmuls.region.platform", lambda _: platform)
     monkeypatch.setattr(jax.lax, "ragged_all_to_all", ragged_all_to_all)
     for module in (batched, placed):
