@@ -8,6 +8,7 @@
 - ``threefry``: slices of random arrays from JAX's default generator;
 - ``modules``: tracing the creation of NNX modules;
 - ``graphs``: splitting and merging NNX objects with their identities;
+- ``axes``: binding the name of an axis without a map;
 - ``checkpoints``: Orbax's writer of chunks, its array metadata and its TensorStore specs;
 - ``errors``: errors that can only be recognized by their text.
 

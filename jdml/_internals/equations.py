@@ -149,3 +149,10 @@ def traced_equations(function: Any, *arguments: Any) -> list[JaxprEqn]:
     """Traces a function to its equations, preserving ``jit`` calls even if jit is disabled."""
     with jax.disable_jit(False):
         return jax.make_jaxpr(function)(*arguments).eqns
+
+
+def get_checkpoint_name(equation: JaxprEqn) -> str:
+    """Returns the name in a call of ``checkpoint_name``, and ``""`` for any other equation."""
+    if get_primitive_name(equation) not in ("name", "CheckpointName"):
+        return ""
+    return str(get_equation_params(equation)["name"])

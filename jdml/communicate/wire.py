@@ -18,7 +18,7 @@ from jax.extend.core import JaxprEqn, Primitive
 from jax.interpreters import batching, mlir
 from jax.sharding import PartitionSpec
 
-from jdml._internals.equations import get_equation_params, get_primitive_name
+from jdml._internals.equations import get_checkpoint_name
 from jdml._typing import PyTree
 from jdml.communicate.piggybacked_metrics import PiggybackedMetrics
 from jdml.sharding.constrain import manual_axes
@@ -243,9 +243,7 @@ def claim_equal(x: jax.Array, axis: str | tuple[str, ...]) -> jax.Array:
 
 def is_equality_claim(equation: JaxprEqn, axis: str) -> bool:
     """Checks whether an equation is a :func:`claim_equal` over an axis that is not manual."""
-    if get_primitive_name(equation) not in ("name", "CheckpointName"):
-        return False
-    return bool(get_equation_params(equation)["name"] == f"{_EQUALITY_MARKER}{axis}")
+    return get_checkpoint_name(equation) == f"{_EQUALITY_MARKER}{axis}"
 
 
 def typed_barrier(tree: PyTree) -> PyTree:

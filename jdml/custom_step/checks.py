@@ -11,7 +11,7 @@ from jax.sharding import Mesh
 from jdml._checks import abridged, check_keywords
 from jdml.communicate.uncompressed import check_matches
 from jdml.compiler.planning.ragged import apply_grouped_matmuls
-from jdml.custom_step.analysis import StepAnalysis
+from jdml.custom_step.analysis.roles import StepAnalysis
 from jdml.custom_step.arguments import FlatStep
 from jdml.custom_step.options import CALLER, JitOptions
 from jdml.custom_step.program import CustomProgram, ProgramSignature

@@ -66,6 +66,7 @@ class TracedState:
       types: The type of each array of the state, with the worker dim.
       existing: Index → array, for the arrays that existed before, such as pretrained weights.
       constants: The other arrays that ``create`` reads.
+      jaxpr: Computes the arrays that are not in ``existing``, from ``constants``.
       rebuild: Builds the tuple of arguments from its arrays.
       is_tuple: Whether ``create`` has returned a tuple.
       methods: The methods in its optimizers, with the paths of their states in that tuple.
@@ -105,14 +106,14 @@ class TracedState:
         axes = [(WORKERS, num_workers)] if num_workers else []
         with jax.set_mesh(None):
             closed = jax.make_jaxpr(create_leaves, axis_env=axes)()
-        self._jaxpr = closed.jaxpr
+        self.jaxpr = closed.jaxpr
         self.constants = list(closed.consts)
 
     def evaluate(self, existing: dict[int, Any], constants: list[Any]) -> list[Any]:
         """Computes the state's arrays from placed copies of ``existing`` and ``constants``."""
 
         def on_worker() -> list[Any]:
-            computed = iter(jax.core.eval_jaxpr(self._jaxpr, constants))
+            computed = iter(jax.core.eval_jaxpr(self.jaxpr, constants))
             leaves = []
             for index in range(len(self.types)):
                 if index in existing:

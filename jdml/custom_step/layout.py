@@ -17,8 +17,8 @@ from jdml.compiler.planning.costs import TaskCosts
 from jdml.compiler.planning.layout import choose_sharding, resolve_user_mesh
 from jdml.compiler.planning.memory_errors import StepTooLargeError
 from jdml.compiler.planning.mesh import get_fixed_sizes, resolve_mesh
-from jdml.custom_step.analysis import StepAnalysis
-from jdml.custom_step.dim_sources import DimsKey
+from jdml.custom_step.analysis.dim_sources import DimsKey
+from jdml.custom_step.analysis.roles import StepAnalysis
 from jdml.custom_step.options import CALLER, JitOptions
 from jdml.custom_step.specs import choose_result_specs, choose_specs, get_mesh_sharding
 from jdml.custom_step.tasks import (

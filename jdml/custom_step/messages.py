@@ -12,7 +12,7 @@ from jdml._typing import PyTree
 from jdml.compiler.messages import describe_attention, describe_mesh, describe_rewrites
 from jdml.compiler.report import Report, describe_compiler_options
 from jdml.compiler.unrolled_layers import describe_unrolled_layers
-from jdml.custom_step.analysis import StepAnalysis
+from jdml.custom_step.analysis.roles import StepAnalysis
 from jdml.custom_step.layout import describe_donation
 from jdml.custom_step.memory import FittedProgram
 from jdml.custom_step.planned_gradient import PlannedGradient

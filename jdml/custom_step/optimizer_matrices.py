@@ -10,11 +10,11 @@ import jax
 from jax.extend.core import ClosedJaxpr, JaxprEqn
 from jax.sharding import Mesh
 
-from jdml.custom_step.analysis import StepAnalysis
+from jdml.custom_step.analysis.roles import StepAnalysis
 from jdml.custom_step.equation_paths import EquationPath, to_label_rule
 from jdml.custom_step.gradient_call import FlatFunction, TracedLoss, gradient_p
 from jdml.custom_step.layout import CustomStepLayout
-from jdml.custom_step.worker_draws import find_per_example_draws
+from jdml.custom_step.workers.draws import find_per_example_draws
 from jdml.sharding.auto.step import UPDATE_SCOPE
 from jdml.sharding.auto.whole_matrices.operations import get_matrix_sizes
 from jdml.sharding.auto.whole_matrices.rewrite import WholeMatrixPass, can_distribute_matrices

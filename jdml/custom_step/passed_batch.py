@@ -14,14 +14,13 @@ from jax.sharding import Mesh
 from jdml._checks import abridged
 from jdml.aggregate.description import providing_wire
 from jdml.communicate import Wire
-from jdml.custom_step.analysis import StepAnalysis
+from jdml.custom_step.analysis.roles import StepAnalysis
 from jdml.custom_step.arguments import FlatStep
-from jdml.custom_step.checks import (
-    find_worker_results,
-)
+from jdml.custom_step.checks import find_worker_results
 from jdml.custom_step.mixed_batches import propose_batch_sizes
 from jdml.custom_step.options import CALLER
 from jdml.plan.step_plan import Decision
+from jdml.runtime.warn import warn_once_per_job
 from jdml.sharding.host_arrays import is_abstract, is_global
 from jdml.sharding.host_batches import global_shapes
 from jdml.sharding.jit_arguments import is_unbatched
@@ -51,13 +50,14 @@ class PassedBatch:
 
     Attributes:
       dims: Leaf index → batch dim.
-      tied: The result of ``StepAnalysis.find_tied_leaves``.
+      tied, unnamed_towers: The leaves that ``StepAnalysis`` finds under these names.
     """
 
     step: FlatStep
     dims: dict[int, int]
     tied: Sequence[int] = ()
     carries: Sequence[Carry] = ()
+    unnamed_towers: Sequence[int] = ()
 
     def join_across_processes(self, types: Types, leaves: Sequence[Any]) -> Types:
         """Returns the types of the leaves after the batches of all processes have been joined."""
@@ -113,11 +113,21 @@ class PassedBatch:
             sizes = [f"{path} has {size}" for size, path in path_by_size.items()]
             reason = f"its sizes differ ({abridged(sizes, 3)})"
         else:
+            self._warn_of_unnamed_towers(purpose)
             return
         raise ValueError(
             f"{CALLER}: the batch {purpose} is ambiguous, because {reason}. Specify which arrays "
             "hold examples, as in sample_dims={'batch': 0, 'table': None}."
         )
+
+    def _warn_of_unnamed_towers(self, purpose: str) -> None:
+        paths = [self._get_path(index) for index in self.unnamed_towers if index in self.dims]
+        if paths:
+            warn_once_per_job(
+                f"{CALLER}: the batch {purpose} also includes {abridged(paths, 3)}, which "
+                "sample_dims= does not name. Give it 0 there if it holds examples, or None if "
+                "every example needs all of it, as with class prompts."
+            )
 
     def _check_carries(self, shards: Types) -> None:
         """Refuses to broadcast one example to a larger carry. Other sizes fail in the trace."""
@@ -174,7 +184,13 @@ def find_passed_batch(
             raise
         return PassedBatch(step, without_state(step.given_dims))
     dims = without_state(analysis.batch_dims)
-    return PassedBatch(step, dims, analysis.find_tied_leaves(), _find_carries(analysis, dims))
+    return PassedBatch(
+        step,
+        dims,
+        analysis.find_tied_leaves(),
+        _find_carries(analysis, dims),
+        analysis.find_unnamed_towers(),
+    )
 
 
 def _explain_shapes(step: FlatStep, leaves: Sequence[Any], state: Collection[int]) -> list[str]:

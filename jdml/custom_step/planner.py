@@ -13,7 +13,7 @@ from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
 from jdml.compiler.planning.mesh import resolve_mesh
-from jdml.custom_step.analysis import StepAnalysis
+from jdml.custom_step.analysis.roles import StepAnalysis
 from jdml.custom_step.arguments import FlatStep, to_abstract
 from jdml.custom_step.checks import (
     check_accumulation,
@@ -24,10 +24,9 @@ from jdml.custom_step.checks import (
 from jdml.custom_step.layout import choose_step_layout, find_state_mesh
 from jdml.custom_step.options import CALLER, JitOptions
 from jdml.custom_step.passed_batch import SHAPE_ERRORS, Types, analyze_step, find_passed_batch
-from jdml.custom_step.passed_batch import IndivisibleBatchError as IndivisibleBatchError
 from jdml.custom_step.program import ProgramSignature
 from jdml.custom_step.specs import count_batch_shards, get_mesh_sharding
-from jdml.custom_step.workers import WorkerMapping, get_mesh_of_one_worker
+from jdml.custom_step.workers.mapping import WorkerMapping, get_mesh_of_one_worker
 from jdml.plan.step_plan import Decision
 from jdml.tracing.primitives import get_primitive_name
 from jdml.tracing.ragged import RAGGED_MATMULS

@@ -25,20 +25,21 @@ from jdml.custom_step.arguments import (
 )
 from jdml.custom_step.creation import PlannedState, TracedState
 from jdml.custom_step.layout import find_given_mesh
-from jdml.custom_step.loss_collectives import FlatWorkerStep
 from jdml.custom_step.memory import FittedProgram, fit_in_memory
-from jdml.custom_step.method_checks import check_methods
 from jdml.custom_step.options import CALLER, JitOptions
-from jdml.custom_step.planner import IndivisibleBatchError, plan_step, plan_workers
+from jdml.custom_step.passed_batch import IndivisibleBatchError
+from jdml.custom_step.planner import plan_step, plan_workers
 from jdml.custom_step.program import ProgramSignature
 from jdml.custom_step.runner import StepRunner
-from jdml.custom_step.state_variation import (
+from jdml.custom_step.workers.checks import check_workers
+from jdml.custom_step.workers.loss_collectives import FlatWorkerStep
+from jdml.custom_step.workers.method_checks import check_methods
+from jdml.custom_step.workers.state_variation import (
     StateArray,
     WorkerStep,
     get_state_array,
     register_state_arrays,
 )
-from jdml.custom_step.worker_checks import check_workers
 from jdml.plan.step_plan import Decision, MemoryPolicy
 from jdml.runtime.garbage import collecting_rarely
 from jdml.runtime.hosts import initialize

@@ -23,6 +23,7 @@ from jdml.compiler.passes import apply_forward_passes
 from jdml.compiler.planned_step import get_compile_context, get_compiler_options
 from jdml.compiler.planning.attention import MIN_LENGTH
 from jdml.compiler.planning.fsdp_exchange import choose_exact_exchange
+from jdml.custom_step.analysis.used_gradients import find_exchanged_paths, find_used_gradients
 from jdml.custom_step.gradient_call import (
     FlatFunction,
     TracedLoss,
@@ -30,14 +31,13 @@ from jdml.custom_step.gradient_call import (
     replace_gradient_calls,
 )
 from jdml.custom_step.layout import CustomStepLayout
-from jdml.custom_step.method_wires import connect_methods
 from jdml.custom_step.optimizer_matrices import distribute_optimizer
 from jdml.custom_step.options import CALLER
 from jdml.custom_step.planned_gradient import PlannedGradient
 from jdml.custom_step.tasks import list_updated_leaves
-from jdml.custom_step.used_gradients import find_exchanged_paths, find_used_gradients
-from jdml.custom_step.worker_draws import with_independent_draws
-from jdml.custom_step.workers import WorkerMapping
+from jdml.custom_step.workers.draws import with_independent_draws
+from jdml.custom_step.workers.mapping import WorkerMapping
+from jdml.custom_step.workers.method_wires import connect_methods
 from jdml.plan.step_plan import Decision, FusedAttention, MemoryPolicy
 from jdml.rewrite.attention.report import AttentionReport
 from jdml.sharding.auto.step import ActivationPass

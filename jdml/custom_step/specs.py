@@ -17,8 +17,8 @@ from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
 from jdml._checks import quoted
-from jdml.custom_step.analysis import StepAnalysis
-from jdml.custom_step.dim_sources import DimsKey
+from jdml.custom_step.analysis.dim_sources import DimsKey
+from jdml.custom_step.analysis.roles import StepAnalysis
 from jdml.sharding.annotations import AnnotationReader
 from jdml.sharding.auto.weight_sharding import choose_weight_sharding, has_weight_axis
 from jdml.sharding.divisibility import count_shards

@@ -20,7 +20,6 @@ from jdml.compiler.options import MeshSizes, get_dtype_name
 from jdml.compiler.report import Report
 from jdml.custom_step import checks, messages
 from jdml.custom_step.arguments import flatten_call
-from jdml.custom_step.consensus import WorkerConsensus
 from jdml.custom_step.creation import PlannedState
 from jdml.custom_step.gradient_call import is_in_step
 from jdml.custom_step.memory import FittedProgram, check_state_fits
@@ -28,6 +27,7 @@ from jdml.custom_step.options import CALLER, JitOptions
 from jdml.custom_step.plans import StepPlans
 from jdml.custom_step.program import ProgramSignature
 from jdml.custom_step.runner import StepRunner
+from jdml.custom_step.workers.consensus import WorkerConsensus
 from jdml.plan.traced.case import Remat
 from jdml.runtime.watchdog import set_status
 from jdml.sharding import Rules, explicit

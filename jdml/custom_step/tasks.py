@@ -10,10 +10,10 @@ from jax.sharding import PartitionSpec as P
 
 from jdml.compiler.passes import apply_precision
 from jdml.compiler.task import LossTask, PureLoss
-from jdml.custom_step.analysis import StepAnalysis
+from jdml.custom_step.analysis.roles import StepAnalysis
+from jdml.custom_step.analysis.sites import LossSite
 from jdml.custom_step.gradient_call import TracedLoss
 from jdml.custom_step.options import JitOptions
-from jdml.custom_step.sites import LossSite
 
 Arrays = list[Any]
 

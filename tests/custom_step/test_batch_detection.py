@@ -10,7 +10,7 @@ import jdml
 from benchmarks.zoo import ZOO
 from jdml.aggregate import mean_gradients
 from jdml.communicate.codecs import int8
-from jdml.custom_step.analysis import StepAnalysis
+from jdml.custom_step.analysis.roles import StepAnalysis
 from jdml.custom_step.arguments import FlatStep, flatten_call
 from jdml.sharding.samples import resolve_sample_dims
 from tests.custom_step.programs import assert_close, initializer, layers, mlp, normal, update

@@ -1,7 +1,7 @@
 """Finds the arrays of the workers' state that may come to differ, over any number of calls.
 
 A counter that one call makes differ may decide a branch in the next call, or in another step that
-shares the state, as in a GAN. The labels of :mod:`.worker_variation` are therefore propagated
+shares the state, as in a GAN. The labels of :mod:`.variation` are therefore propagated
 through all steps of a state, until they stop growing.
 """
 
@@ -12,11 +12,11 @@ from typing import NamedTuple
 
 import jax
 
-from jdml.custom_step.analysis import StepAnalysis
+from jdml.custom_step.analysis.roles import StepAnalysis
 from jdml.custom_step.creation import TracedState
 from jdml.custom_step.program import ProgramSignature
-from jdml.custom_step.worker_draws import find_per_example_draws
-from jdml.custom_step.worker_variation import DivergentBranch, Source, trace_variation
+from jdml.custom_step.workers.draws import find_per_example_draws
+from jdml.custom_step.workers.variation import DivergentBranch, Source, trace_variation
 from jdml.sharding.paths import leaves_with_paths
 from jdml.tracing.dataflow import NO_LABELS, Labels
 
@@ -42,7 +42,7 @@ _array_by_type_id: dict[int, StateArray] = {}
 
 def register_state_arrays(traced: TracedState) -> list[StateArray]:
     """Returns the records for the arrays of a new state."""
-    computed_labels = iter(trace_variation(traced._jaxpr, []).results)
+    computed_labels = iter(trace_variation(traced.jaxpr, []).results)
     steps: list[weakref.ref[WorkerStep]] = []
     for index, array_type in enumerate(traced.types):
         labels = NO_LABELS if index in traced.existing else next(computed_labels)

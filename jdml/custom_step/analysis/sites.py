@@ -6,9 +6,9 @@ from collections.abc import Collection
 
 from jax.extend.core import JaxprEqn, Literal
 
-from jdml.custom_step.batch_detection import BatchDetection, is_key_like
-from jdml.custom_step.contractions import Contraction
-from jdml.custom_step.dim_sources import DimsKey, get_dims_key
+from jdml.custom_step.analysis.batch_detection import BatchDetection, is_key_like
+from jdml.custom_step.analysis.contractions import Contraction
+from jdml.custom_step.analysis.dim_sources import DimsKey, get_dims_key
 from jdml.custom_step.gradient_call import TracedLoss
 from jdml.tracing.graph import DataflowGraph, DimId, GraphArray, GraphNode
 from jdml.tracing.walk import describe_location

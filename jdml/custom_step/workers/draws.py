@@ -16,7 +16,7 @@ import jax.numpy as jnp
 from jax.extend.core import ClosedJaxpr, JaxprEqn
 
 from jdml.aggregate.description import METHOD_SCOPE
-from jdml.custom_step.analysis import StepAnalysis
+from jdml.custom_step.analysis.roles import StepAnalysis
 from jdml.custom_step.equation_paths import EquationPath, replace_at_paths, walk_paths
 from jdml.custom_step.gradient_call import gradient_p
 from jdml.tracing.interpret import trace_replacement

@@ -13,8 +13,8 @@ from collections.abc import Callable, Iterable, Sequence
 
 import jax.numpy as jnp
 
-from jdml.custom_step.contractions import Contraction, is_in_backward_pass
-from jdml.custom_step.dim_sources import DimSources
+from jdml.custom_step.analysis.contractions import Contraction, is_in_backward_pass
+from jdml.custom_step.analysis.dim_sources import DimSources
 from jdml.tracing.graph import DataflowGraph, DimId, GraphArray
 from jdml.tracing.primitives import OpKind
 

@@ -12,7 +12,7 @@ from collections.abc import Collection, Iterator
 from typing import NamedTuple
 
 from jdml.aggregate.description import METHOD_SCOPE
-from jdml.custom_step.dim_sources import DimSources
+from jdml.custom_step.analysis.dim_sources import DimSources
 from jdml.tracing.graph import DataflowGraph, DimId, GraphArray, GraphNode, MatmulOp
 from jdml.tracing.walk import get_name_stack
 

@@ -14,10 +14,9 @@ from collections.abc import Collection, Mapping, Sequence
 import jax
 import jax.numpy as jnp
 
-from jdml.custom_step.batch_rule import BatchRule, Candidate
-from jdml.custom_step.contractions import Contraction, ContractionFinder
-from jdml.custom_step.contractions import is_in_method as is_in_method
-from jdml.custom_step.dim_sources import DimSources
+from jdml.custom_step.analysis.batch_rule import BatchRule, Candidate
+from jdml.custom_step.analysis.contractions import Contraction, ContractionFinder
+from jdml.custom_step.analysis.dim_sources import DimSources
 from jdml.tracing.graph import DataflowGraph, DimId, GraphArray
 
 
@@ -127,7 +126,8 @@ class BatchDetection:
 
     def _find_batch_roots(self) -> set[DimId]:
         """Returns the roots of the batch dims, and those from which they were computed."""
-        graph, sources = self._graph, self.sources
+        graph = self._graph
+        sources = self.sources
         dims = [use.dim for batch in self.rule.batches for use in batch.contractions]
         roots = sources.follow(dims, avoid=self.weight_groups)
         of_arguments = {graph.find_root(dim) for leaf in graph.scope.arguments for dim in leaf.dims}
@@ -144,7 +144,8 @@ class BatchDetection:
 
     def _find_declared_shared(self) -> set[GraphArray]:
         """Returns the arrays that get their rows only from arguments whose batch dim is None."""
-        graph, sources = self._graph, self.sources
+        graph = self._graph
+        sources = self.sources
         shared: list[GraphArray] = []
         examples = []
         has_single_example = any(graph.sizes[root] == 1 for root in self._batch_roots)

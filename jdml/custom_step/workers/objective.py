@@ -17,12 +17,12 @@ from jax.extend.core import ClosedJaxpr, JaxprEqn
 
 from jdml._internals.axes import binding_axis
 from jdml.aggregate.description import standing_in
-from jdml.custom_step.analysis import LossSite
+from jdml.custom_step.analysis.sites import LossSite
 from jdml.custom_step.gradient_call import find_gradient_calls
-from jdml.custom_step.method_checks import trace_with_stubs
 from jdml.custom_step.options import CALLER
 from jdml.custom_step.program import ProgramSignature
-from jdml.custom_step.worker_variation import is_worker_collective
+from jdml.custom_step.workers.method_checks import trace_with_stubs
+from jdml.custom_step.workers.variation import is_worker_collective
 from jdml.partition.accumulation.averaging_differences import AveragingDifference
 from jdml.runtime.warn import warn_once_per_job
 from jdml.tracing.batch_size_dependence import DependenceCause

@@ -16,8 +16,8 @@ from jdml._typing import PyTree
 from jdml.aggregate.description import MethodUpdate, providing_wire
 from jdml.communicate import Wire
 from jdml.communicate.wire import OneMessage
-from jdml.custom_step.used_gradients import find_ignored_paths
-from jdml.custom_step.workers import WorkerMapping
+from jdml.custom_step.analysis.used_gradients import find_ignored_paths
+from jdml.custom_step.workers.mapping import WorkerMapping
 from jdml.sharding.constrain import manual_axes
 from jdml.sharding.paths import leaves_with_paths
 from jdml.tracing.origins import find_dependent_results

@@ -9,9 +9,13 @@ from typing import NoReturn
 
 from jdml.aggregate.description import METHOD_SCOPE
 from jdml.custom_step.options import CALLER
-from jdml.custom_step.state_variation import StateVariation, WorkerStep, find_state_variation
-from jdml.custom_step.worker_objective import warn_of_changed_objective
-from jdml.custom_step.worker_variation import DivergentBranch, Source, get_main_source
+from jdml.custom_step.workers.objective import warn_of_changed_objective
+from jdml.custom_step.workers.state_variation import (
+    StateVariation,
+    WorkerStep,
+    find_state_variation,
+)
+from jdml.custom_step.workers.variation import DivergentBranch, Source, get_main_source
 from jdml.runtime.warn import warn_once_per_job
 from jdml.tracing.dataflow import Labels
 from jdml.tracing.walk import describe_location, get_frames, get_name_stack, is_user_file

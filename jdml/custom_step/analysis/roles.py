@@ -14,19 +14,27 @@ from typing import Any
 
 import jax
 
+from jdml.custom_step.analysis.batch_detection import BatchDetection
+from jdml.custom_step.analysis.contractions import is_in_backward_pass, is_in_method
+from jdml.custom_step.analysis.dim_sources import DimsKey, get_dims_key
+from jdml.custom_step.analysis.sites import LossSite, SiteBuilder, get_operands, is_inside
+from jdml.custom_step.analysis.successors import (
+    find_forwarded_leaves,
+    find_successors,
+    select_reused_leaves,
+)
+from jdml.custom_step.analysis.weights import (
+    find_param_leaves,
+    find_trained_arrays,
+    find_weight_leaves,
+)
 from jdml.custom_step.arguments import FlatStep, StepTrace
-from jdml.custom_step.batch_detection import BatchDetection
-from jdml.custom_step.contractions import is_in_backward_pass, is_in_method
-from jdml.custom_step.dim_sources import DimsKey, get_dims_key
 from jdml.custom_step.gradient_call import (
     FlatFunction,
     TracedLoss,
     find_gradient_calls,
     replace_gradient_calls,
 )
-from jdml.custom_step.sites import LossSite, SiteBuilder, get_operands, is_inside
-from jdml.custom_step.successors import find_forwarded_leaves, find_successors, select_reused_leaves
-from jdml.custom_step.weights import find_param_leaves, find_trained_arrays, find_weight_leaves
 from jdml.tracing.graph import DataflowGraph, GraphArray, GraphNode
 from jdml.tracing.primitives import OpKind
 from jdml.tracing.trace import build_graph, mark_arguments
@@ -160,6 +168,15 @@ class StepAnalysis:
             if len(paired := leaf_by_group.keys() & get_groups(array)) > 1:
                 return sorted(leaf_by_group[group] for group in paired)
         return []
+
+    def find_unnamed_towers(self) -> list[int]:
+        """Returns the leaves that are taken for examples because they pair with a named batch."""
+        rule = self._detection.rule
+        towers: list[int] = []
+        for batch, rival in rule.ties:
+            if batch.roots & self._detection.sources.named and rival in rule.batches:
+                towers += map(self.leaves.index, rival.inputs)
+        return towers
 
     def get_dims_key(self, array: GraphArray) -> DimsKey:
         """Returns a key that is equal for arrays whose dims are joined."""

@@ -9,10 +9,10 @@ import collections
 from jax.extend.core import ClosedJaxpr, Jaxpr, Var
 from jax.interpreters.partial_eval import dce_jaxpr
 
+from jdml._internals.equations import get_checkpoint_name
 from jdml.aggregate.description import EXCHANGED_PREFIX
 from jdml.custom_step.gradient_call import TracedLoss, gradient_p
 from jdml.tracing.dataflow import filter_variables
-from jdml.tracing.primitives import get_primitive_name
 from jdml.tracing.walk import AnyJaxpr, get_bodies, open_jaxpr, walk_equations
 
 
@@ -35,9 +35,7 @@ def find_exchanged_paths(step: AnyJaxpr) -> frozenset[str]:
     """Returns the paths of the gradients that methods such as ``mean_gradients`` exchange."""
     paths = set()
     for equation in walk_equations(step):
-        if get_primitive_name(equation) != "name":  # the primitive of `checkpoint_name`
-            continue
-        name = str(equation.params["name"])
+        name = get_checkpoint_name(equation)
         if name.startswith(EXCHANGED_PREFIX):
             paths.add(name.removeprefix(EXCHANGED_PREFIX))
     return frozenset(paths)

@@ -5,9 +5,9 @@ from collections.abc import Collection, Mapping, Sequence
 
 from jax.extend.core import JaxprEqn
 
-from jdml.custom_step.batch_detection import BatchDetection
-from jdml.custom_step.dim_sources import get_dims_key
-from jdml.custom_step.sites import get_operands
+from jdml.custom_step.analysis.batch_detection import BatchDetection
+from jdml.custom_step.analysis.dim_sources import get_dims_key
+from jdml.custom_step.analysis.sites import get_operands
 from jdml.tracing.graph import DataflowGraph, DimId, GraphArray
 from jdml.tracing.walk import is_float
 

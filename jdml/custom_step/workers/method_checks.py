@@ -11,7 +11,7 @@ from jax.extend.core import ClosedJaxpr, JaxprEqn, Literal
 
 from jdml._typing import PyTree
 from jdml.aggregate.description import MethodDescription, PlacedMethod, recording_updates
-from jdml.custom_step.analysis import StepAnalysis
+from jdml.custom_step.analysis.roles import StepAnalysis
 from jdml.custom_step.gradient_call import gradient_p
 from jdml.custom_step.options import CALLER
 from jdml.custom_step.program import ProgramSignature

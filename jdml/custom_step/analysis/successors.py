@@ -5,8 +5,8 @@ from collections.abc import Callable, Hashable
 
 from jax.extend.core import Literal
 
+from jdml.custom_step.analysis.dim_sources import get_dims_key
 from jdml.custom_step.arguments import FlatStep, StepTrace
-from jdml.custom_step.dim_sources import get_dims_key
 from jdml.sharding.paths import leaves_with_paths
 from jdml.tracing.graph import DataflowGraph, GraphArray
 

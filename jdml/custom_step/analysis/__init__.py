@@ -1,0 +1,11 @@
+"""Finds the weights, the state, the batch and the losses in a traced step.
+
+``roles`` has the result, ``StepAnalysis``. It is built in this order:
+
+1. ``successors`` pairs the state with its new values, and ``weights`` finds the parameters.
+2. ``batch_detection`` finds the batch: ``dim_sources`` follows dims to the arguments,
+   ``contractions`` lists the candidates, and ``batch_rule`` chooses among them.
+3. ``sites`` classifies the operands of each loss.
+
+``used_gradients`` finds the gradients that need no exchange.
+"""

@@ -1,0 +1,9 @@
+"""``jdml.jit(workers="data")``: runs a step once per worker, for methods such as ADMM.
+
+- Running: ``mapping`` maps the step over the workers, ``method_wires`` connects its methods,
+  ``draws`` separates the workers' random numbers, and ``consensus`` joins their states.
+- Planning: ``loss_collectives`` lets the planner trace a loss that communicates.
+- Checking: ``variation`` and ``state_variation`` find the values that differ between workers, and
+  ``checks`` reports deadlocks and drift. ``objective`` checks the losses, and ``method_checks`` the
+  Optax chain.
+"""
