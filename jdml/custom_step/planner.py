@@ -125,7 +125,7 @@ def plan_workers(
         sizes = {**layout.mesh.value.shape, **axes}
         mesh = Decision(resolve_mesh(sizes, devices, CALLER), "jdml", "the most workers that fit")
     workers = WorkerMapping(mesh, layout, stacked, batch.dims)
-    workers.find_shared_results()  # Raises before anything is created.
+    _ = workers.shared_results  # Raises before anything is created.
     return ProgramSignature(layout, types, workers, given is not None or options.rules is not None)
 
 

@@ -141,7 +141,7 @@ class WorkerScalars:
         self._replicate = jax.jit(lambda scalars: scalars, out_shardings=NamedSharding(mesh, P()))
         if not signature.workers or WORKERS not in axes_across_processes(mesh):
             return
-        shared = signature.workers.find_shared_results()
+        shared = signature.workers.shared_results
         for index, sharding in signature.result_shardings.items():
             is_state = sharding is not None  # It must keep its planned sharding.
             if not is_state and index not in shared and graph.results[index].shape == ():

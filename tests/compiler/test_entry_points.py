@@ -70,7 +70,9 @@ def test_both_entry_points_agree(name, setup):
                 dict(leaves_with_paths(weights))[path], dict(leaves_with_paths(start))[path]
             )
     assert jit_warnings == trainer_warnings
-    assert jit_costs == pytest.approx(trainer_costs, rel=0.05)
+    # The Trainer also computes diagnostics, which can cost more in such small models.
+    for name, cost in trainer_costs.items():
+        assert 0.85 * cost <= jit_costs[name] <= 1.05 * cost, name
 
 
 def test_inexact_micro_batches_are_a_warning_in_the_trainer_and_an_error_in_jit():

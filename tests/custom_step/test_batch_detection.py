@@ -253,3 +253,24 @@ def test_a_workers_single_example_is_not_broadcast_to_a_carry():
     step = jdml.jit(lambda w, h, x: (w, mlp(w, h + x)), {"data": 8}, workers="data")
     with pytest.raises(ValueError, match="h has 8 rows, but each worker gets one example of x"):
         step.abstract_state(lambda: (layers(8, 8, 8), jnp.zeros((8, 8))), X)
+
+
+@pytest.mark.slow
+def test_workers_warn_before_they_divide_an_unnamed_tower():
+    data = normal(12, 8), normal(24, 8, seed=1)
+    with pytest.warns(UserWarning, match="also includes b, which sample_dims= does not name"):
+        start_workers(contrastive, *data, sample_dims={"a": 0}, loss_per_part=True)
+    start_workers(contrastive, *data, sample_dims={"a": 0, "b": 0}, loss_per_part=True)
+
+
+@pytest.mark.slow
+def test_muon_does_not_make_a_square_kernel_the_batch():
+    tx = optax.contrib.muon(0.01)
+
+    def train_step(w, opt_state, x):
+        grads = jdml.grad(lambda w: (x + jnp.tanh(x @ w)).mean())(w)
+        return update(w, opt_state, grads, tx)
+
+    w = normal(8, 8)
+    report = jdml.jit(train_step, {"data": 4}).explain(w, tx.init(w), normal(12, 8))
+    assert "the examples are in x" in report.lines

@@ -66,3 +66,15 @@ def test_a_step_may_discard_all_gradients():
 
     step = jdml.jit(evaluate, {"data": 2}, codec=int8(), accumulate=2)
     np.testing.assert_allclose(step(WEIGHTS, BATCH), loss_fn(WEIGHTS, BATCH), rtol=1e-5)
+
+
+def test_a_mean_is_sent_if_only_its_derivative_is_used():
+    tx = mean_gradients("data")
+
+    def hessian_product(weights, batch, mean=lambda grads: tx.update(grads, tx.init(grads))[0]):
+        return jax.jvp(lambda w: mean(jax.grad(loss_fn)(w, batch)), (weights,), (weights,))[1]
+
+    step = jdml.jit(hessian_product, {"data": 2}, workers="data")
+    _, head = step(step.init(lambda: WEIGHTS, BATCH), BATCH)
+    _, expected = hessian_product(WEIGHTS, BATCH, lambda grads: grads)
+    np.testing.assert_allclose(np.asarray(head)[0], expected, atol=1e-6)

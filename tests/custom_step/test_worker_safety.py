@@ -342,3 +342,20 @@ def test_draws_of_one_shape_are_told_apart(in_loss):
         own_key = jax.random.fold_in(key, worker)
         np.testing.assert_allclose(example_noise[worker], jax.random.normal(own_key, (6, 6)), 1e-6)
         np.testing.assert_allclose(gradient_noise[worker], jax.random.normal(key, (6, 6)), 1e-6)
+
+
+def test_a_counter_stays_equal_in_both_branches_and_beside_a_metric():
+    def local_sgd(w, count, x):
+        loss, grads = jdml.value_and_grad(lambda w: ((x @ w) ** 2).mean())(w)
+        w, count = jax.lax.cond(
+            jnp.isfinite(loss), lambda: (w - grads, count + 1), lambda: (w, count + 1)
+        )
+        w = jax.lax.cond(count % 2 == 1, lambda: jax.lax.pmean(w, "data"), lambda: w)
+        return w, (x > 0).sum(), count
+
+    x = normal(12, 8)
+    start = normal(8, 4)
+    step = jdml.jit(local_sgd, {"data": 2}, workers="data")
+    w, _, _ = step(*step.init(lambda: (start, 0), x), x)
+    expected = start - jax.grad(lambda w: ((x @ w) ** 2).mean())(start)
+    np.testing.assert_allclose(w, [expected, expected], atol=1e-6)

@@ -11,9 +11,10 @@ from jax.interpreters.partial_eval import dce_jaxpr
 
 from jdml._internals.equations import get_checkpoint_name
 from jdml.aggregate.description import EXCHANGED_PREFIX
+from jdml.custom_step.equation_paths import walk_paths
 from jdml.custom_step.gradient_call import TracedLoss, gradient_p
 from jdml.tracing.dataflow import filter_variables
-from jdml.tracing.walk import AnyJaxpr, get_bodies, open_jaxpr, walk_equations
+from jdml.tracing.walk import AnyJaxpr, get_bodies, get_name_stack, open_jaxpr, walk_equations
 
 
 def find_used_gradients(step: ClosedJaxpr) -> dict[TracedLoss, set[int]]:
@@ -43,7 +44,20 @@ def find_exchanged_paths(step: AnyJaxpr) -> frozenset[str]:
 
 def find_ignored_paths(step: ClosedJaxpr) -> frozenset[str]:
     """Returns the exchanged paths whose means affect no result, for ``Wire.ignored``."""
+    # A name marks only the mean itself, so it does not show whether a derivative of it is used.
+    if _differentiates_exchange(step):
+        return frozenset()
     return find_exchanged_paths(step) - find_exchanged_paths(_remove_dead_code(step))
+
+
+def _differentiates_exchange(step: ClosedJaxpr) -> bool:
+    for path in walk_paths(step):
+        if not get_checkpoint_name(path[-1]).startswith(EXCHANGED_PREFIX):
+            continue
+        for equation in path:
+            if equation.primitive is gradient_p or "jvp(" in get_name_stack(equation):
+                return True
+    return False
 
 
 def _remove_dead_code(step: ClosedJaxpr) -> Jaxpr:

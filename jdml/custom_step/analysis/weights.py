@@ -55,7 +55,7 @@ def _select_examples(
 ) -> set[GraphArray]:
     """Selects the arrays that are clearly a batch if they are not taken for parameters."""
     detection = BatchDetection(graph, params, known_dims)
-    roots: set[DimId] = set(detection.sources.named)
+    roots: set[DimId] = set()
     for batch in detection.rule.batches:
         is_tied = any(batch in tie for tie in detection.rule.ties)
         # If the step trains nothing else, rows beside another batch are a soft prompt.
@@ -63,7 +63,14 @@ def _select_examples(
         is_prompt = not params and any(other.inputs for other in others)
         if batch.has_own_layer and not is_tied and not is_prompt:
             roots |= batch.roots
-    return {array for array in arrays if graph.find_root(array.dims[0]) in roots}
+    examples = set()
+    for array in arrays:
+        root = graph.find_root(array.dims[0])
+        # A kernel's rows are another argument's features, even if Muon multiplies them like data.
+        is_width = graph.get_dim_groups().get_groups(array)[0] in detection.sources.trailing_groups
+        if root in detection.sources.named or (root in roots and not is_width):
+            examples.add(array)
+    return examples
 
 
 def find_param_leaves(graph: DataflowGraph, trained: Collection[GraphArray]) -> set[int]:

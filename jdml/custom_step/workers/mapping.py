@@ -17,10 +17,13 @@ from jax.sharding import PartitionSpec as P
 
 from jdml.custom_step.layout import CustomStepLayout
 from jdml.custom_step.options import CALLER
+from jdml.custom_step.workers.draws import find_per_example_draws
+from jdml.custom_step.workers.variation import trace_variation
 from jdml.plan.step_plan import Decision
 from jdml.sharding.constrain import remove_spec_axes
 from jdml.sharding.divisibility import count_shards, entry_to_axes
 from jdml.sharding.samples import sample_spec
+from jdml.tracing.dataflow import NO_LABELS
 from jdml.tracing.origins import find_dependent_results
 from jdml.train.state import WorkerRegion
 from jdml.train.step.assembly import WORKERS
@@ -63,8 +66,9 @@ class WorkerMapping:
             spec = sample_spec(dim, (WORKERS, *axes_in_worker))
         return NamedSharding(self.mesh.value, spec)
 
-    def find_shared_results(self) -> set[int]:
-        """Returns the results without a worker dim: new values of shared arguments, such as a key.
+    @functools.cached_property
+    def shared_results(self) -> set[int]:
+        """The results without a worker dim: new values of shared arguments, such as a key.
 
         Raises:
           ValueError: the workers update an NNX object that has no worker dim.
@@ -72,9 +76,12 @@ class WorkerMapping:
         analysis = self.layout.analysis
         leaf_varies = [dim is not None for dim in self._mapped_dims]
         result_varies = find_dependent_results(analysis.trace.jaxpr, leaf_varies)
+        # Per-example random numbers differ too, even if they come from a shared key.
+        draws = find_per_example_draws(analysis.trace.jaxpr, analysis)
+        drawn = trace_variation(analysis.trace.jaxpr, [NO_LABELS] * len(leaf_varies), draws).results
         shared = set()
         for leaf, result in analysis.successors.items():
-            if not leaf_varies[leaf] and not result_varies[result]:
+            if not (leaf_varies[leaf] or result_varies[result] or drawn[result]):
                 shared.add(result)
         # An NNX variable has the same index among the leaves and among the results.
         for index in range(analysis.step.num_variables):
@@ -91,7 +98,7 @@ class WorkerMapping:
     ) -> dict[int, Any]:
         """Calls ``step`` on every worker. It maps the leaves to the ``results``, by their index."""
         mesh = self.mesh.value
-        shared = self.find_shared_results()
+        shared = self.shared_results
         region = WorkerRegion(mesh, WORKERS)
 
         def on_worker(*leaves: Any) -> dict[int, Any]:

@@ -5,6 +5,7 @@ shares the state, as in a GAN. The labels of :mod:`.variation` are therefore pro
 through all steps of a state, until they stop growing.
 """
 
+import collections
 import dataclasses
 import weakref
 from collections.abc import Mapping
@@ -18,7 +19,7 @@ from jdml.custom_step.program import ProgramSignature
 from jdml.custom_step.workers.draws import find_per_example_draws
 from jdml.custom_step.workers.variation import DivergentBranch, Source, trace_variation
 from jdml.sharding.paths import leaves_with_paths
-from jdml.tracing.dataflow import NO_LABELS, Labels
+from jdml.tracing.dataflow import NO_LABELS, Labels, propagate_labels
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
@@ -115,20 +116,53 @@ def find_state_variation(steps: list[WorkerStep]) -> StateVariation:
 def _find_state_successors(
     analysis: StepAnalysis, state: Mapping[int, StateArray]
 ) -> dict[int, int]:
-    """Returns leaf index → result index, for the arrays of the state that the step returns.
-
-    The analysis pairs any two scalars of one dtype, such as an optimizer's counter and the number
-    of correct predictions that an evaluation returns. Such a pair needs further evidence.
-    """
-    result_paths = [path for path, _ in leaves_with_paths(analysis.trace.results)]
-    returns_whole_state = state.keys() <= analysis.successors.keys()
+    """Returns leaf index → result index, for the arrays of the state that the step returns."""
     successors = {}
+    scalars = []
     for index in sorted(state.keys() & analysis.successors.keys()):
-        result_index = analysis.successors[index]
-        path_in_argument = analysis.step.infos[index].path.partition("/")[2]
-        has_same_path = result_paths[result_index].endswith(f"/{path_in_argument}")
         is_nnx_variable = index < analysis.step.num_variables
-        is_scalar = analysis.leaves[index].size == 1
-        if returns_whole_state or has_same_path or is_nnx_variable or not is_scalar:
-            successors[index] = result_index
+        if is_nnx_variable or analysis.leaves[index].size > 1:
+            successors[index] = analysis.successors[index]
+        else:
+            scalars.append(index)
+    returns_whole_state = state.keys() <= analysis.successors.keys()
+    return successors | _match_scalars(analysis, scalars, returns_whole_state)
+
+
+def _match_scalars(
+    analysis: StepAnalysis, scalars: list[int], returns_whole_state: bool
+) -> dict[int, int]:
+    """Returns the successors of scalar leaves, by their paths and then by the dataflow.
+
+    The analysis pairs scalars of one dtype in order. That suffices for sharding, but may take a
+    number of correct predictions for an optimizer's new count.
+    """
+    if not scalars:
+        return {}
+    result_paths = [path for path, _ in leaves_with_paths(analysis.trace.results)]
+    leaf_labels: list[Labels] = [frozenset({"an array"})] * len(analysis.leaves)
+    for index in scalars:
+        leaf_labels[index] = frozenset({index})
+    dependencies = propagate_labels(analysis.trace.jaxpr, leaf_labels)
+    results_by_type = collections.defaultdict(list)
+    for result, array in enumerate(analysis.graph.results):
+        results_by_type[array.shape, array.dtype].append(result)
+
+    successors = {}
+    for index in scalars:
+        leaf = analysis.leaves[index]
+        candidates = results_by_type[leaf.shape, leaf.dtype]
+        suffix = "/" + analysis.step.infos[index].path.partition("/")[2]
+        same_path = [result for result in candidates if result_paths[result].endswith(suffix)]
+        if not same_path and not returns_whole_state:  # as in an evaluation
+            continue
+        candidates = same_path or candidates
+        dependents = [result for result in candidates if index in dependencies[result]]
+        if dependents:
+            # A metric may depend on a counter too, but on more besides than `count + 1` does.
+            successors[index] = min(dependents, key=lambda result: len(dependencies[result]))
+        elif analysis.successors[index] in candidates:
+            successors[index] = analysis.successors[index]
+        else:
+            successors[index] = candidates[0]
     return successors

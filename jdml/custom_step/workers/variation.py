@@ -8,11 +8,14 @@ with the *sources* of its differences. A value without a label is equal on all w
     params = jnp.where(loss < 9, params - grads, params)        # {LOSS}
 """
 
+import collections
 import enum
-from collections.abc import Collection, Sequence
+import itertools
+from collections.abc import Collection, Hashable, Sequence
 from typing import NamedTuple
 
-from jax.extend.core import JaxprEqn
+import numpy as np
+from jax.extend.core import JaxprEqn, Literal, Var
 
 from jdml.communicate.wire import is_equality_claim
 from jdml.custom_step.equation_paths import (
@@ -30,7 +33,7 @@ from jdml.tracing.primitives import (
     get_op_kind,
     get_primitive_name,
 )
-from jdml.tracing.walk import AnyJaxpr, get_name_stack, get_size
+from jdml.tracing.walk import AnyJaxpr, Atom, get_name_stack, get_size
 from jdml.train.step.assembly import WORKERS
 
 _EQUALIZING_COLLECTIVES = frozenset(
@@ -106,7 +109,7 @@ class _VariationRule:
         if kind is OpKind.WHILE:
             return self._label_while(path, operands)
         if kind is OpKind.COND:
-            self._check_predicate(path, operands[0])
+            return self._label_cond(path, operands)
         if kind in CONTROL_FLOW:
             return None
         if get_primitive_name(equation) == "optimization_barrier":
@@ -141,6 +144,15 @@ class _VariationRule:
         results.append(_relabel(value, Source.LOSS))
         return results + [_relabel(labels, Source.AUX) for labels in aux]
 
+    def _label_cond(self, path: EquationPath, operands: list[Labels]) -> list[Labels]:
+        predicate, *others = operands
+        self._check_predicate(path, predicate)
+        results = propagate_inside(path, [NO_LABELS, *others], self)
+        if predicate:
+            for position in _find_branch_dependent_results(path[-1]):
+                results[position] |= predicate
+        return results
+
     def _label_while(self, path: EquationPath, operands: list[Labels]) -> list[Labels]:
         params = path[-1].params
         carries = propagate_inside(path, operands, self)
@@ -152,6 +164,31 @@ class _VariationRule:
     def _check_predicate(self, path: EquationPath, predicate: Labels) -> None:
         if predicate and any(is_worker_collective(inner[-1]) for inner in walk_paths_inside(path)):
             self.divergent_branches.append(DivergentBranch(path, predicate))
+
+
+def _find_branch_dependent_results(cond: JaxprEqn) -> list[int]:
+    """Returns all results except those that every branch computes alike, such as ``count + 1``."""
+    # Each distinct expression of the operands gets a number, which is the same in all branches.
+    numbers: dict[Hashable, int] = collections.defaultdict(itertools.count().__next__)
+    expressions: dict[Var, Hashable] = {}
+
+    def number_of(atom: Atom) -> int:
+        if isinstance(atom, Literal):
+            return numbers[atom.aval, np.asarray(atom.val).tobytes()]
+        return numbers[expressions.get(atom, atom)]
+
+    results_by_branch = []
+    for branch in cond.params["branches"]:
+        for inner, outer in zip(branch.jaxpr.invars, cond.invars[1:], strict=True):
+            expressions[inner] = number_of(outer)
+        for equation in branch.eqns:
+            operation = equation.primitive, *equation.params.items()
+            operands = tuple(map(number_of, equation.invars))
+            for position, result in enumerate(equation.outvars):
+                expressions[result] = operation, operands, position
+        results_by_branch.append(list(map(number_of, branch.jaxpr.outvars)))
+    alternatives = enumerate(zip(*results_by_branch, strict=True))
+    return [position for position, numbers in alternatives if len(set(numbers)) > 1]
 
 
 def _relabel(labels: Collection[object], source: Source) -> Labels:
