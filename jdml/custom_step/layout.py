@@ -2,6 +2,8 @@
 
 The loss that reads the most weights chooses the mesh, with the Trainer's planner. Nothing is
 compiled. With workers, this module plans a single worker on that worker's devices.
+
+A *leaf* is an array among the step's flattened arguments, and a *site* is a call of ``jdml.grad``.
 """
 
 import dataclasses
@@ -89,16 +91,16 @@ def find_state_mesh(analysis: StepAnalysis, leaves: Sequence[Any]) -> Decision[M
     if options.mesh is not None or options.devices is not None:
         return None
     meshes: list[Any] = []
-    of_replicated = []
+    replicated_meshes = []
     for index, sharding in enumerate(map(get_mesh_sharding, leaves)):
         if sharding is None or index in analysis.batch_dims:
             continue
         if not sharding.is_fully_replicated:
             meshes.append(sharding.mesh)
         elif set(sharding.mesh.axis_names) <= set(ALL_AXES):
-            of_replicated.append(sharding.mesh)
+            replicated_meshes.append(sharding.mesh)
     if not analysis.is_training:
-        meshes += of_replicated
+        meshes += replicated_meshes
     if not meshes:
         return None
     return Decision(resolve_mesh(meshes[0], None, CALLER), "user", "the state is already on it")
@@ -125,32 +127,33 @@ def choose_step_layout(
     """
     losses = []
     notes = []
-    by_key: dict[DimsKey, P] = {}
+    spec_by_key: dict[DimsKey, P] = {}  # A weight has the same key in every loss that reads it.
     for site in analysis.sites:
         try:
-            task, plan, costs, lines = choose_sharding(
+            task, plan, costs, site_notes = choose_sharding(
                 make_site_task(analysis, site, options), leaves, mesh
             )
         except StepTooLargeError as error:
             raise with_donation_advice(error, analysis) from None
-        mesh = plan.mesh
+        mesh = plan.mesh  # Later losses must use the mesh of the first.
         losses.append(PlannedLoss(task, plan, costs))
-        notes += lines
-        of_site = dict(zip(site.weights.values(), plan.specs.value, strict=True))
-        by_key = of_site | by_key  # The spec from a larger loss wins.
+        notes += site_notes
+        site_specs = dict(zip(site.weights.values(), plan.specs.value, strict=True))
+        spec_by_key = site_specs | spec_by_key  # The spec from a larger loss wins.
     mesh = mesh or _choose_mesh_by_size(analysis, options)
-    specs, unused = choose_specs(analysis, mesh.value, shardings, by_key)
+    specs, argument_notes = choose_specs(analysis, mesh.value, shardings, spec_by_key)
     for index in sorted(analysis.weights):
-        by_key[analysis.get_dims_key(analysis.leaves[index])] = specs[index]
+        spec_by_key[analysis.get_dims_key(analysis.leaves[index])] = specs[index]
 
     def with_final_specs(loss: PlannedLoss) -> PlannedLoss:
-        final = [by_key[key] for key in loss.task.site.weights.values()]
+        """Updates a plan, since annotations or existing shardings may override its specs."""
+        final = [spec_by_key[key] for key in loss.task.site.weights.values()]
         decision = dataclasses.replace(loss.plan.specs, value=final)
         return loss._replace(plan=dataclasses.replace(loss.plan, specs=decision))
 
     losses = list(map(with_final_specs, losses))
-    result_specs, unused_by_results = choose_result_specs(analysis, mesh.value)
-    notes += unused or unused_by_results
+    result_specs, result_notes = choose_result_specs(analysis, mesh.value)
+    notes += argument_notes or result_notes
     return CustomStepLayout(analysis, mesh, specs, result_specs, losses, notes)
 
 
@@ -183,6 +186,7 @@ def _choose_mesh_by_size(analysis: StepAnalysis, options: JitOptions) -> Decisio
     size //= math.prod(fixed.get(axis, 1) for axis in ("fsdp", "expert", "model"))
     is_small = size <= _MAX_REPLICATED_SHARE * options.budget(devices).usable
     preferred = (WORKERS, "fsdp", "model") if is_small else ("fsdp", "model", WORKERS)
+    # The first axis whose size the user has not fixed gets all remaining devices.
     axis = next(name for name in (*preferred, *ALL_AXES) if name not in fixed)
     reason = "the state is small enough to replicate" if axis == WORKERS and is_small else ""
     return Decision(resolve_mesh(fixed | {axis: -1}, devices, CALLER), "jdml", reason)

@@ -4,6 +4,9 @@ A step's per-example results are global, such as a teacher's targets or an RNN's
 step gets them beside each process's own examples, so it cannot be traced with the shapes as they
 are, although only a trace shows which arrays are the batch. The planner therefore tries these
 proposals, and accepts one only if its trace confirms that every resized dim is a batch dim.
+
+With 2 processes, a local ``x[8, d]`` and a global ``y[16]`` give two proposals: first ``x[16, d]``
+with ``y[16]``, then ``x[8, d]`` with ``y[8]``.
 """
 
 from collections.abc import Iterator, Sequence
@@ -33,7 +36,8 @@ def propose_batch_sizes(
     local_shapes: dict[int, tuple[int, ...]] = {}
     global_shapes: dict[int, tuple[int, ...]] = {}
     for index, leaf in enumerate(leaves):
-        if step.infos[index].is_nnx_param or step.given_dims.get(index, 0) is None:
+        is_declared_unbatched = index in step.given_dims and step.given_dims[index] is None
+        if step.infos[index].is_nnx_param or is_declared_unbatched:
             continue
         shapes = global_shapes if is_global(leaf) or is_abstract(leaf) else local_shapes
         shapes[index] = types[index].shape
@@ -41,12 +45,12 @@ def propose_batch_sizes(
     local_sizes = [size for shape in reversed(local_shapes.values()) for size in shape]
     for local_size in dict.fromkeys(local_sizes):
         global_size = local_size * jax.process_count()
-        if global_dims := _find_dims(global_shapes, global_size):
-            yield _resize(types, _find_dims(local_shapes, local_size), global_size)
+        if global_dims := _find_dims_of_size(global_shapes, global_size):
+            yield _resize(types, _find_dims_of_size(local_shapes, local_size), global_size)
             yield _resize(types, global_dims, local_size)
 
 
-def _find_dims(shapes: dict[int, tuple[int, ...]], size: int) -> dict[int, int]:
+def _find_dims_of_size(shapes: dict[int, tuple[int, ...]], size: int) -> dict[int, int]:
     return {index: shape.index(size) for index, shape in shapes.items() if size in shape}
 
 

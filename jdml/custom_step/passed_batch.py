@@ -1,6 +1,11 @@
 """Finds the batch of a call before processes join it or workers divide it.
 
-Elsewhere a wrong batch dim only costs time. Here it would change the result, so a tie is an error.
+Each process passes its own examples, which are *joined* into one global batch. With ``workers=``,
+that batch is *divided* among replicas that each run the step. Both change the shapes that the step
+sees, so a wrong guess would change its result. An ambiguous batch is therefore an error.
+
+A *leaf* is an array among the flattened arguments, and is identified by its index. ``state`` holds
+the leaves of which each worker has its own copy. ``step.given_dims`` is the user's ``sample_dims``.
 """
 
 import contextlib
@@ -36,8 +41,8 @@ class IndivisibleBatchError(ValueError):
     """The workers cannot get equal shards of the batch."""
 
 
-class Carry(NamedTuple):
-    """A leaf of the workers' state with one row for each example of the leaf ``batch_leaf``."""
+class PerExampleState(NamedTuple):
+    """A state leaf with one row per example of ``batch_leaf``, such as an RNN's hidden state."""
 
     leaf: int
     num_rows: int
@@ -50,18 +55,23 @@ class PassedBatch:
 
     Attributes:
       dims: Leaf index → batch dim.
-      tied, unnamed_towers: The leaves that ``StepAnalysis`` finds under these names.
+      ambiguous_leaves: Leaves that may or may not be examples. In ``f(images) @ g(texts).T``, the
+        texts could be one caption per image, or class prompts that every image needs.
+      per_example_state: The workers' state that has a batch dim, but is not divided.
+      implied_leaves: Leaves that are assumed to be examples, such as those texts if ``sample_dims``
+        names only the images.
     """
 
     step: FlatStep
     dims: dict[int, int]
-    tied: Sequence[int] = ()
-    carries: Sequence[Carry] = ()
-    unnamed_towers: Sequence[int] = ()
+    ambiguous_leaves: Sequence[int] = ()
+    per_example_state: Sequence[PerExampleState] = ()
+    implied_leaves: Sequence[int] = ()
 
     def join_across_processes(self, types: Types, leaves: Sequence[Any]) -> Types:
         """Returns the types of the leaves after the batches of all processes have been joined."""
-        # A shape is already global, such as that of a carry which `init` is about to create.
+        # Only concrete arrays are joined. An abstract leaf stands for state that `init` has yet to
+        # create, and already has its global shape.
         concrete = [index for index in self.dims if not is_abstract(leaves[index])]
         if self.dims and not concrete:
             return types
@@ -88,10 +98,11 @@ class PassedBatch:
                     "every worker needs all of it."
                 )
             shards[index] = split_batch_shapes(types[index], dim, count)
-        self._check_carries(shards)
+        self._check_no_broadcast_to_state(shards)
         return shards
 
     def _check_found(self, types: Types, state: Collection[int]) -> None:
+        """Raises ``ValueError`` if no batch was found, although some leaf could be one."""
         if self.dims:
             return
         unnamed = sorted(set(range(len(types))) - {*state, *self.step.given_dims})
@@ -102,26 +113,27 @@ class PassedBatch:
             )
 
     def _check_unambiguous(self, types: Types, purpose: str) -> None:
-        """Raises ``ValueError`` if an array could be a part of the batch or a side input."""
+        """Raises ``ValueError`` if an array could be either examples or data that they share."""
         path_by_size = {}
         for index, dim in self.dims.items():
             if index not in self.step.given_dims:
                 path_by_size[types[index].shape[dim]] = self._get_path(index)
-        if self.tied:
-            reason = f"the step pairs all rows of {' and '.join(map(self._get_path, self.tied))}"
+        if self.ambiguous_leaves:
+            paths = map(self._get_path, self.ambiguous_leaves)
+            reason = f"the step pairs all rows of {' and '.join(paths)}"
         elif len(path_by_size) > 1:
             sizes = [f"{path} has {size}" for size, path in path_by_size.items()]
             reason = f"its sizes differ ({abridged(sizes, 3)})"
         else:
-            self._warn_of_unnamed_towers(purpose)
+            self._warn_of_implied_leaves(purpose)
             return
         raise ValueError(
             f"{CALLER}: the batch {purpose} is ambiguous, because {reason}. Specify which arrays "
             "hold examples, as in sample_dims={'batch': 0, 'table': None}."
         )
 
-    def _warn_of_unnamed_towers(self, purpose: str) -> None:
-        paths = [self._get_path(index) for index in self.unnamed_towers if index in self.dims]
+    def _warn_of_implied_leaves(self, purpose: str) -> None:
+        paths = [self._get_path(index) for index in self.implied_leaves if index in self.dims]
         if paths:
             warn_once_per_job(
                 f"{CALLER}: the batch {purpose} also includes {abridged(paths, 3)}, which "
@@ -129,13 +141,16 @@ class PassedBatch:
                 "every example needs all of it, as with class prompts."
             )
 
-    def _check_carries(self, shards: Types) -> None:
-        """Refuses to broadcast one example to a larger carry. Other sizes fail in the trace."""
-        for carry in self.carries:
-            if shards[carry.batch_leaf].shape[self.dims[carry.batch_leaf]] == 1:
+    def _check_no_broadcast_to_state(self, shards: Types) -> None:
+        """Raises ``ValueError`` if a worker's single example would broadcast against its state."""
+        # hidden[8, d] + x[2, d] fails in the trace, but hidden[8, d] + x[1, d] would silently run.
+        for state in self.per_example_state:
+            batch_dim = self.dims[state.batch_leaf]
+            examples_per_worker = shards[state.batch_leaf].shape[batch_dim]
+            if examples_per_worker == 1:
                 raise ValueError(
-                    f"{CALLER}: {self._get_path(carry.leaf)} has {carry.num_rows} rows, but each "
-                    f"worker gets one example of {self._get_path(carry.batch_leaf)}. Create it "
+                    f"{CALLER}: {self._get_path(state.leaf)} has {state.num_rows} rows, but each "
+                    f"worker gets one example of {self._get_path(state.batch_leaf)}. Create it "
                     "with one worker's batch size, and name the batch with sample_dims=."
                 )
 
@@ -173,7 +188,8 @@ def find_passed_batch(
     try:
         analysis = _analyze_as_passed(step, types, leaves, mesh, axes)
     except SHAPE_ERRORS as error:
-        # The step may have its batch size in the code. Any other error recurs in the next trace.
+        # The step may hard-code its final batch size, as in x.reshape(32, -1). Then `sample_dims`
+        # alone must identify the batch. An unrelated error is raised again by the next trace.
         if not step.given_dims:
             for note in _explain_shapes(step, leaves, state):
                 error.add_note(note)
@@ -187,9 +203,9 @@ def find_passed_batch(
     return PassedBatch(
         step,
         dims,
-        analysis.find_tied_leaves(),
-        _find_carries(analysis, dims),
-        analysis.find_unnamed_towers(),
+        analysis.find_ambiguous_leaves(),
+        _find_per_example_state(analysis, dims),
+        analysis.find_implied_batch_leaves(),
     )
 
 
@@ -216,22 +232,26 @@ def _analyze_as_passed(
     except SHAPE_ERRORS:
         if jax.process_count() == 1 or step.options.host_batch == "global":
             raise
+        # Local examples x[8] may have met global targets y[16]. Retry with matching sizes.
         for resized in propose_batch_sizes(step, types, leaves):
             with contextlib.suppress(*SHAPE_ERRORS, IndexError):
                 analysis = analyze_step(step, resized.types, mesh, axes, step.given_dims)
-                if resized.dims.items() <= analysis.batch_dims.items():
+                resized_only_batch_dims = resized.dims.items() <= analysis.batch_dims.items()
+                if resized_only_batch_dims:
                     return analysis
         raise
 
 
-def _find_carries(analysis: StepAnalysis, dims: Mapping[int, int]) -> list[Carry]:
-    """Returns the leaves outside of ``dims`` whose batch dim is joined with one of those."""
+def _find_per_example_state(
+    analysis: StepAnalysis, dims: Mapping[int, int]
+) -> list[PerExampleState]:
+    """Returns the state leaves whose rows the step matches with those of a leaf in ``dims``."""
     get_groups = analysis.graph.get_dim_groups().get_groups
     leaf_by_group = {get_groups(analysis.leaves[index])[dim]: index for index, dim in dims.items()}
-    carries = []
+    per_example_state = []
     for index, dim in analysis.batch_dims.items():
         array = analysis.leaves[index]
         group = get_groups(array)[dim]
         if index not in dims and group in leaf_by_group:
-            carries.append(Carry(index, array.shape[dim], leaf_by_group[group]))
-    return carries
+            per_example_state.append(PerExampleState(index, array.shape[dim], leaf_by_group[group]))
+    return per_example_state

@@ -6,6 +6,9 @@
 4. the spec of an array with which the step combines the leaf elementwise, such as a loss's weight;
 5. inference on the whole step, for weights that no loss reads;
 6. the spec of a weight of the same shape, for a copy that this step does not update.
+
+A *leaf* is an array among the step's flattened arguments. Arrays that the step combines
+elementwise, such as a weight and its Adam moments, have the same *dims key*.
 """
 
 import functools
@@ -51,7 +54,7 @@ def choose_specs(
     analysis: StepAnalysis,
     mesh: Mesh,
     shardings: Sequence[NamedSharding | None],
-    of_losses: Mapping[DimsKey, P],
+    loss_weight_specs: Mapping[DimsKey, P],
 ) -> tuple[list[P], list[str]]:
     """Returns the spec of each leaf, and messages on annotations that were not used.
 
@@ -59,7 +62,7 @@ def choose_specs(
       analysis: The roles of the leaves.
       mesh: The mesh; with workers, that of one worker.
       shardings: The current sharding of each leaf that is on a mesh.
-      of_losses: The planner's specs for the weights of the losses.
+      loss_weight_specs: The planner's specs for the weights of the losses.
     """
     leaves = analysis.leaves
     keys = list(map(analysis.get_dims_key, leaves))
@@ -69,30 +72,32 @@ def choose_specs(
     specs |= _find_placed_specs(analysis, mesh, shardings)
 
     infer_specs = functools.cache(lambda: _infer_from_step(analysis, mesh))
-    by_key = dict(of_losses)
+    spec_by_key = dict(loss_weight_specs)
     for index in sorted(analysis.weights & specs.keys()):
-        by_key[keys[index]] = specs[index]
+        spec_by_key[keys[index]] = specs[index]
     for index in sorted(analysis.weights - specs.keys()):
         key = keys[index]
-        if key not in by_key:
-            by_key[key] = infer_specs()[key]
-        specs[index] = by_key[key]
-    by_shape = {leaves[index].shape: specs[index] for index in sorted(analysis.weights)}
+        if key not in spec_by_key:
+            spec_by_key[key] = infer_specs()[key]
+        specs[index] = spec_by_key[key]
+    spec_by_shape = {leaves[index].shape: specs[index] for index in sorted(analysis.weights)}
 
     def choose_spec(index: int) -> P:
         if index in specs:
             return specs[index]
         leaf = leaves[index]
         key = keys[index]
-        if key in by_key:
-            return by_key[key]
+        if key in spec_by_key:
+            return spec_by_key[key]
         if leaf.size <= 1 or index in analysis.side_inputs:
             return P()
-        if key[1:] in by_key and any(by_key[key[1:]]):  # a stack of copies, as in L-BFGS
-            return P(None, *by_key[key[1:]])
-        if leaf.shape in by_shape:
-            return by_shape[leaf.shape]
-        if index in analysis.successors:
+        # L-BFGS keeps a history [steps, *w.shape], whose rows are sharded like w.
+        row_spec = spec_by_key.get(key[1:], P())
+        if any(row_spec):
+            return P(None, *row_spec)
+        if leaf.shape in spec_by_shape:
+            return spec_by_shape[leaf.shape]
+        if index in analysis.successors:  # other state that the step updates
             return infer_specs()[key]
         return P()
 
@@ -174,11 +179,11 @@ def _apply_rules(analysis: StepAnalysis, shapes: Sequence[Any], mesh: Mesh) -> d
 
 def _infer_from_step(analysis: StepAnalysis, mesh: Mesh) -> dict[DimsKey, P]:
     """Runs the search of ``infer_specs`` on the whole step, for one leaf of each dims key."""
-    others = sorted(analysis.successors.keys() - analysis.batch_dims.keys())
-    indices = {}
-    for index in (*others, *sorted(analysis.weights)):
-        indices[analysis.get_dims_key(analysis.leaves[index])] = index
+    state = sorted(analysis.successors.keys() - analysis.batch_dims.keys())
+    leaf_by_key = {}
+    for index in (*state, *sorted(analysis.weights)):
+        leaf_by_key[analysis.get_dims_key(analysis.leaves[index])] = index
     if not has_weight_axis(mesh.shape):
-        return dict.fromkeys(indices, P())
-    graph = analysis.build_marked_graph(list(indices.values()))
-    return dict(zip(indices, choose_weight_sharding(graph, mesh.shape).specs, strict=True))
+        return dict.fromkeys(leaf_by_key, P())
+    graph = analysis.build_marked_graph(list(leaf_by_key.values()))
+    return dict(zip(leaf_by_key, choose_weight_sharding(graph, mesh.shape).specs, strict=True))

@@ -1,4 +1,9 @@
-"""Presents each loss of a custom step to the planner, as a ``LossTask``."""
+"""Presents each loss of a custom step to the planner, as a ``LossTask``.
+
+The planner expects the Trainer's ``loss(params, model_state, batch, key)``. A *site* is a call of
+``jdml.grad`` whose flat operands are classified as weights, shared arrays and the batch. These
+three lists become the first three arguments. A *leaf* is an array among the step's arguments.
+"""
 
 import dataclasses
 from collections.abc import Sequence
@@ -54,6 +59,7 @@ def make_site_task(analysis: StepAnalysis, site: LossSite, options: JitOptions) 
     shapes = [jax.ShapeDtypeStruct(aval.shape, aval.dtype) for aval in site.loss.jaxpr.in_avals]
     weights, shared, batch = jax.eval_shape(lambda operands: group_operands(site, operands), shapes)
     num_params = site.loss.num_params
+    # The frozen weights follow the trained ones, and the path of a list item is its index.
     frozen_paths = set(map(str, range(num_params, len(weights))))
     state_bytes = analysis.count_bytes(list_resident_leaves(analysis))
     weight_bytes = sum(weight.size * weight.dtype.itemsize for weight in weights)
@@ -93,6 +99,7 @@ def as_pure_loss(site: LossSite, loss: TracedLoss) -> PureLoss:
     positions = [*site.weights, *site.shared, *site.batch]
 
     def pure_loss(weights: Arrays, shared: Arrays, batch: Arrays, key: Any) -> Any:
+        # Not strict, because the placeholder batch of `group_operands` has no position.
         operands = dict(zip(positions, (*weights, *shared, *batch), strict=False))
         value, *aux = loss.evaluate(*(operands[position] for position in sorted(positions)))
         return value, ({}, aux)
@@ -102,10 +109,10 @@ def as_pure_loss(site: LossSite, loss: TracedLoss) -> PureLoss:
 
 def list_updated_leaves(analysis: StepAnalysis) -> list[int]:
     """Returns the leaves whose memory the step could reuse for their new values."""
-    reused = set(analysis.reused.values())
+    unchanged = set(analysis.reused.values())
     updated = []
     for leaf, result in sorted(analysis.successors.items()):
-        if leaf not in reused and result not in analysis.reused:
+        if leaf not in unchanged and result not in analysis.reused:
             updated.append(leaf)
     return updated
 

@@ -3,10 +3,11 @@
 1. ``sample_dims=`` always wins, also for the arrays that are computed from those arguments.
 2. Otherwise the examples are in the leading dim that no scan runs over, unless the trace proves
    that this dim is something else: a dim of a weight, a position, or the rows of a table.
-3. An array without a batch dim is a weight or a *side input*.
+3. An array without a batch dim is a weight or a *side input*: data that all examples share.
 
-:mod:`.contractions` and :mod:`.batch_rule` apply this rule to the matmuls and convolutions. This
-module extends their answer to all arrays.
+:mod:`.contractions` and :mod:`.batch_rule` apply this rule to the *contractions*: the matmuls and
+convolutions. This module extends their answer to all arrays. Dims that the step matches one to one
+have the same *root*, like the rows of x and ``x @ w``; a *group* also spans reshapes.
 """
 
 from collections.abc import Collection, Mapping, Sequence
@@ -52,20 +53,20 @@ class BatchDetection:
         self.rule = BatchRule(graph, self.sources, finder.find_all())
         self.contractions = self._list_contractions()
         batch_groups = {batch.group for batch in self.rule.batches}
-        weights = [use.weight for use in self.contractions if use.weight is not None]
+        weights = [layer.weight for layer in self.contractions if layer.weight is not None]
         self.weight_groups = self._get_groups([*params, *weights]) - batch_groups
-        activations = [use.activation for use in self.contractions]
+        activations = [layer.activation for layer in self.contractions]
         self._non_batch_groups = (self._get_groups(activations) | self.weight_groups) - batch_groups
         self._batch_roots = self._find_batch_roots()
-        self._declared_shared = self._find_declared_shared()
+        self._declared_unbatched = self._find_declared_unbatched()
 
     def find_traced_dim(self, array: GraphArray) -> int | None:
         """Returns the position of the dim that the dataflow connects to a batch dim."""
         if array in self.sources.known_dims:
             return self.sources.known_dims[array]
-        if array in self._declared_shared:
+        if array in self._declared_unbatched:
             return None
-        for roots in (self.sources.named, self._batch_roots):
+        for roots in (self.sources.known_batch_roots, self._batch_roots):
             for position, dim in enumerate(array.dims):
                 if self._graph.find_root(dim) in roots:
                     return position
@@ -74,8 +75,9 @@ class BatchDetection:
     def find_dims(self, arrays: Sequence[GraphArray]) -> list[int | None]:
         """Returns the batch dim of each array, also for labels that no contraction depends on.
 
-        An array without a traced dim counts if its leading dim has the batch size and no other
-        meaning. If the step has no contraction, all such dims must have one size.
+        If the dataflow gives an array's leading dim no role, that dim is *unexplained*. It counts
+        as a batch dim if it has the batch size. If the dataflow shows no batch at all, the
+        unexplained dims are the batch, provided that they have the same size.
         """
         dims = {array: self.find_traced_dim(array) for array in arrays}
         unexplained = {}
@@ -120,7 +122,7 @@ class BatchDetection:
         for candidate in chosen:
             for contraction in candidate.contractions:
                 if contraction.weight and data_groups & self._get_groups([contraction.weight]):
-                    contraction = contraction._replace(weight=None)
+                    contraction = contraction._replace(weight=None)  # as in images @ texts.T
                 by_result.setdefault(contraction.op.result, contraction)
         return list(by_result.values())
 
@@ -128,57 +130,67 @@ class BatchDetection:
         """Returns the roots of the batch dims, and those from which they were computed."""
         graph = self._graph
         sources = self.sources
-        dims = [use.dim for batch in self.rule.batches for use in batch.contractions]
-        roots = sources.follow(dims, avoid=self.weight_groups)
-        of_arguments = {graph.find_root(dim) for leaf in graph.scope.arguments for dim in leaf.dims}
+        dims = [layer.dim for batch in self.rule.batches for layer in batch.contractions]
+        roots = sources.trace_back(dims, stop_groups=self.weight_groups)
+        argument_roots = {
+            graph.find_root(dim) for leaf in graph.scope.arguments for dim in leaf.dims
+        }
         # A gather usually reads a table, such as a noise schedule. It draws or shuffles the
         # examples only if they come from no argument in another way.
-        if roots.isdisjoint(of_arguments) and all(graph.sizes[root] > 1 for root in roots):
-            roots = sources.follow(dims, avoid=self.weight_groups, with_gathers=True)
+        has_single_example = any(graph.sizes[root] <= 1 for root in roots)
+        if roots.isdisjoint(argument_roots) and not has_single_example:
+            roots = sources.trace_back(dims, stop_groups=self.weight_groups, through_gathers=True)
         else:
-            roots |= sources.find_gathered(roots) & sources.leading
-        if any(graph.sizes[root] > 1 for root in roots & of_arguments):
+            # Arguments that index the batch belong to it, like the edges in `nodes[senders]`.
+            roots |= sources.find_index_roots(roots) & sources.leading_roots
+        if any(graph.sizes[root] > 1 for root in roots & argument_roots):
             # A single row that is appended to the batch is a side input.
             roots = {root for root in roots if graph.sizes[root] > 1}
-        return (roots - sources.skipped) | sources.named
+        return (roots - sources.skipped_roots) | sources.known_batch_roots
 
-    def _find_declared_shared(self) -> set[GraphArray]:
+    def _find_declared_unbatched(self) -> set[GraphArray]:
         """Returns the arrays that get their rows only from arguments whose batch dim is None."""
         graph = self._graph
         sources = self.sources
-        shared: list[GraphArray] = []
+        unbatched: list[GraphArray] = []
         examples = []
         has_single_example = any(graph.sizes[root] == 1 for root in self._batch_roots)
         for argument in graph.scope.arguments:
             has_batch_root = not self._batch_roots.isdisjoint(map(graph.find_root, argument.dims))
-            if has_batch_root or (has_single_example and argument in sources.single_rows):
-                if argument in sources.shared:
-                    shared.append(argument)
-                else:
-                    examples.append(argument)
-        if not shared:
+            may_be_that_example = has_single_example and argument in sources.single_row_arguments
+            if not (has_batch_root or may_be_that_example):
+                continue
+            if argument in sources.unbatched_arguments:
+                unbatched.append(argument)
+            else:
+                examples.append(argument)
+        if not unbatched:
             return set()
         if not examples:  # The step may select its batch from a replicated dataset.
             for node in graph.nodes:
-                if node.name in ("gather", "dynamic_slice") and node.operands[0] in shared:
+                if node.name in ("gather", "dynamic_slice") and node.operands[0] in unbatched:
                     examples += node.results
-        return graph.find_dependents(shared) - graph.find_dependents(examples + sources.draws)
+        from_examples = graph.find_dependents(examples + sources.random_arrays)
+        return graph.find_dependents(unbatched) - from_examples
 
     def _find_unexplained_dim(self, array: GraphArray) -> int | None:
         """Returns the position of the leading dim, unless it is known not to index examples."""
-        if array in self.sources.shared or array in self._declared_shared or is_key_like(array):
+        if array in self.sources.unbatched_arguments or array in self._declared_unbatched:
+            return None
+        if is_key_like(array):
             return None
         position = self.sources.find_leading_dim(array)
         if position is None:
             return None
         dim = array.dims[position]
-        if self._graph.find_root(dim) in self.sources.indexed:
+        if self._graph.find_root(dim) in self.sources.table_roots:
             return None
         if self._groups.group_by_dim[dim] in self._non_batch_groups:
             return None
-        origins = self.sources.follow([dim])
-        if any(self.sources.leading_roots.get(leaf) in origins for leaf in self.sources.shared):
-            return None
+        origins = self.sources.trace_back([dim])
+        for argument in self.sources.unbatched_arguments:
+            if self.sources.leading_root_by_argument.get(argument) in origins:
+                return None  # such as a slice of that argument
         return position
 
     def _get_groups(self, arrays: Sequence[GraphArray]) -> set[DimId]:

@@ -1,8 +1,11 @@
 """Finds the role of each array in a traced step, from dataflow and not from names.
 
+- A *leaf* is an array among the step's flattened arguments, and is identified by its index.
 - *Parameters* are trained. *Weights* also include those of frozen and target networks.
 - The *batch* is found by :mod:`.batch_detection`. A *side input* is data that all examples share.
 - *State* is any leaf for which the step returns a new value, its *successor*.
+- A *gradient call* is a use of ``jdml.grad`` or ``jdml.value_and_grad``. Its *site* tells the
+  planner which operands of the loss are weights and which are examples.
 
 Arrays that are combined elementwise, such as a parameter, its moments and its moving average, have
 the same *dims key*, and so get the same sharding.
@@ -77,19 +80,21 @@ class StepAnalysis:
         self.forwarded = find_forwarded_leaves(trace)
         self.reused = select_reused_leaves(step, self.forwarded)
         self.successors = find_successors(step, trace, graph)
-        self._equations = find_gradient_calls(trace.jaxpr)
+        self._call_equations = find_gradient_calls(trace.jaxpr)
 
         known = {self.leaves[index]: dim for index, dim in known_dims.items()}
         nnx_params = {index for index, info in enumerate(step.infos) if info.is_nnx_param}
-        trained = find_trained_arrays(graph, self._equations, self._get_arrays(nnx_params), known)
+        nnx_arrays = self._get_arrays(nnx_params)
+        trained = find_trained_arrays(graph, self._call_equations, nnx_arrays, known)
         self.params = find_param_leaves(graph, trained)
-        declared = self.params | nnx_params
-        self._detection = BatchDetection(graph, trained | self._get_arrays(declared), known)
-        weights = find_weight_leaves(graph, self._detection) | declared
+        all_params = self.params | nnx_params
+        self._detection = BatchDetection(graph, trained | self._get_arrays(all_params), known)
+        weights = find_weight_leaves(graph, self._detection) | all_params
+
         data = self._list_leaves_outside_models(weights)
-        self.batch_dims = self._find_leaf_dims(data)
+        self.batch_dims = self._register_batch_dims(data)
         self.side_inputs: set[int] = set()
-        for index in set(data) - self.batch_dims.keys() - declared:
+        for index in set(data) - self.batch_dims.keys() - all_params:
             if self._detection.is_side_input(self.leaves[index]):
                 self.side_inputs.add(index)
         self.weights = weights - self.batch_dims.keys() - self.side_inputs
@@ -97,7 +102,7 @@ class StepAnalysis:
         builder = self._make_site_builder(num_parts)
         build_site = functools.cache(builder.build)  # Two calls of a jitted function share a site.
         self.calls: list[LossSite | None] = []
-        for call in self._equations:
+        for call in self._call_equations:
             self.calls.append(build_site(call, is_in_loop=call not in trace.jaxpr.eqns))
         for index in self._find_undivided_leaves(builder) - known_dims.keys():
             del self.batch_dims[index]
@@ -111,18 +116,18 @@ class StepAnalysis:
 
     @functools.cached_property
     def outer_contractions(self) -> list[GraphNode]:
-        """The matmuls, convolutions and attention kernels outside of gradient calls and methods."""
+        """The matmuls, convolutions and attention outside of gradient calls and aggregation."""
         outer = []
         for node in self.graph.nodes:
             if node.kind not in _CONTRACTION_KINDS or is_in_method(node):
                 continue
-            if not any(is_inside(node, call) for call in self._equations):
+            if not any(is_inside(node, call) for call in self._call_equations):
                 outer.append(node)
         return outer
 
     @functools.cached_property
     def plain_gradient_lines(self) -> list[str]:
-        """The source lines at which JAX has differentiated contractions directly."""
+        """The source lines that differentiate a model with ``jax.grad``, not ``jdml.grad``."""
         backward = filter(is_in_backward_pass, self.outer_contractions)
         return list(dict.fromkeys(map(_locate_differentiation, backward)))
 
@@ -131,7 +136,7 @@ class StepAnalysis:
         """The source lines of the gradient calls that have matmuls, but no site."""
         contractions = [node for node in self.graph.nodes if node.kind in _CONTRACTION_KINDS]
         lines = []
-        for call, site in zip(self._equations, self.calls, strict=True):
+        for call, site in zip(self._call_equations, self.calls, strict=True):
             if site is None and any(is_inside(node, call) for node in contractions):
                 lines.append(describe_location(call))
         return lines
@@ -149,16 +154,24 @@ class StepAnalysis:
         """Returns the unsharded size of these leaves."""
         return sum(self.leaves[index].num_bytes for index in indices)
 
-    def find_tied_leaves(self) -> list[int]:
-        """Returns two leaves whose rows the step pairs, if either or both could be the batch."""
+    def find_ambiguous_leaves(self) -> list[int]:
+        """Returns leaves of which either or both could be the batch; empty if the batch is clear.
+
+        In ``f(images) @ g(texts).T``, the texts could be one caption per image, or class prompts.
+        """
         rule = self._detection.rule
-        for batch, rival in rule.ties:
-            if not (batch.inputs and rival.inputs):
+        for batch, other in rule.ambiguous_pairs:
+            if not (batch.inputs and other.inputs):
                 continue
-            is_named = batch.roots & self._detection.sources.named
-            if not is_named or (rival.has_own_layer and rival in rule.side_inputs):
-                return sorted(map(self.leaves.index, (batch.inputs[0], rival.inputs[0])))
-        # Leaves can also be paired without a contraction, as in pairwise distances.
+            is_batch_known = batch.roots & self._detection.sources.known_batch_roots
+            # Even beside 8 known examples, 12 encoded texts could be examples too.
+            is_other_unclear = other.is_layer_input and other in rule.side_inputs
+            if not is_batch_known or is_other_unclear:
+                return sorted(map(self.leaves.index, (batch.inputs[0], other.inputs[0])))
+        return self._find_leaves_paired_by_broadcast()
+
+    def _find_leaves_paired_by_broadcast(self) -> list[int]:
+        """Returns leaves whose inferred batch dims meet in one array, as in ``a[:, None] - b``."""
         get_groups = self.graph.get_dim_groups().get_groups
         leaf_by_group = {}
         for index, dim in self.batch_dims.items():
@@ -169,17 +182,18 @@ class StepAnalysis:
                 return sorted(leaf_by_group[group] for group in paired)
         return []
 
-    def find_unnamed_towers(self) -> list[int]:
-        """Returns the leaves that are taken for examples because they pair with a named batch."""
+    def find_implied_batch_leaves(self) -> list[int]:
+        """Returns the leaves assumed to be examples, like captions if only the images are named."""
         rule = self._detection.rule
-        towers: list[int] = []
-        for batch, rival in rule.ties:
-            if batch.roots & self._detection.sources.named and rival in rule.batches:
-                towers += map(self.leaves.index, rival.inputs)
-        return towers
+        implied: list[int] = []
+        for batch, other in rule.ambiguous_pairs:
+            is_batch_known = batch.roots & self._detection.sources.known_batch_roots
+            if is_batch_known and other in rule.batches:
+                implied += map(self.leaves.index, other.inputs)
+        return implied
 
     def get_dims_key(self, array: GraphArray) -> DimsKey:
-        """Returns a key that is equal for arrays whose dims are joined."""
+        """Returns a key that is equal for arrays that the step combines elementwise."""
         return get_dims_key(self.graph, array)
 
     def find_batch_dims(self, arrays: Sequence[GraphArray]) -> list[int | None]:
@@ -210,7 +224,8 @@ class StepAnalysis:
                 models.discard(info.argument)
         return [index for index, info in enumerate(infos) if info.argument not in models]
 
-    def _find_leaf_dims(self, indices: list[int]) -> dict[int, int]:
+    def _register_batch_dims(self, indices: list[int]) -> dict[int, int]:
+        """Returns leaf index → batch dim, and marks these dims in all arrays that have them."""
         dims = self._detection.find_dims([self.leaves[index] for index in indices])
         batch_dims = {}
         for index, dim in zip(indices, dims, strict=True):
@@ -228,14 +243,14 @@ class StepAnalysis:
         return SiteBuilder(self.graph, self._detection, weights, given_roots, num_parts)
 
     def _find_undivided_leaves(self, builder: SiteBuilder) -> set[int]:
-        """Returns the leaves of further batches that both the step and its losses replicate."""
+        """Returns the leaves of extra batches that stay whole, such as 3 points on 4 devices."""
         dims = {index: self.leaves[index].dims[dim] for index, dim in self.batch_dims.items()}
         divided = builder.select_divided(list(dims.values()))
-        for call, site in zip(self._equations, self.calls, strict=True):
+        for call, site in zip(self._call_equations, self.calls, strict=True):
             if site is not None:
                 operands = get_operands(self.graph, call)
                 divided += [operands[position].dims[dim] for position, dim in site.batch.items()]
-        roots = self._detection.sources.follow(divided)
+        roots = self._detection.sources.trace_back(divided)
         return {index for index, dim in dims.items() if self.graph.find_root(dim) not in roots}
 
 

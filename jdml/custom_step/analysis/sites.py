@@ -1,4 +1,9 @@
-"""Classifies the operands of each gradient call as weights, examples and shared arrays."""
+"""Classifies the operands of each gradient call as weights, examples and shared arrays.
+
+A *gradient call* is the equation that ``jdml.grad`` leaves in a step's jaxpr, and its *site* is the
+result of this classification. For ``jdml.grad(loss)(params, teacher, x, key)``, the weights are
+``params`` and the frozen ``teacher``, the batch is ``x``, and ``key`` is shared.
+"""
 
 import dataclasses
 import math
@@ -22,6 +27,7 @@ class LossSite:
       loss: The differentiated function.
       line: The call's ``file:line``.
       weights: Position → dims key, for the differentiated operands and then the frozen weights.
+        Arrays with the same key, such as a weight and its momentum, get the same sharding.
       batch: Position → batch dim, for the operands with examples.
       batch_size: The number of examples, even if the loss draws all of them itself. For several
         batches, it is the greatest common divisor of their sizes.
@@ -51,7 +57,7 @@ class SiteBuilder:
 
     Attributes:
       weights: The step's arguments that are weights.
-      given_roots: The roots of the batch dims in the user's ``sample_dims``.
+      given_roots: The batch dims in the user's ``sample_dims``, as ids from ``graph.find_root``.
       num_parts: The number of parts into which devices and micro-batches may divide a batch.
     """
 
@@ -62,10 +68,11 @@ class SiteBuilder:
     num_parts: int
 
     def build(self, call: JaxprEqn, is_in_loop: bool) -> LossSite | None:
-        """Returns None for a loss without examples, and for a gradient with respect to examples."""
+        """Returns the call's site, or None if it has no examples or differentiates them."""
         loss = call.params["loss"]
         operands = get_operands(self.graph, call)
-        if not operands.keys() >= set(range(loss.num_params)):
+        differentiates_constant = any(index not in operands for index in range(loss.num_params))
+        if differentiates_constant:
             return None
         weights: dict[int, DimsKey] = {}
         batch_dims: dict[int, DimId] = {}
@@ -73,17 +80,17 @@ class SiteBuilder:
         for (position, array), dim in zip(operands.items(), found, strict=True):
             if position < loss.num_params:
                 if dim is not None and array.shape[dim] > 1:
-                    return None
+                    return None  # a gradient with respect to examples, as in an adversarial attack
                 weights[position] = get_dims_key(self.graph, array)
             elif dim is not None:
                 batch_dims[position] = array.dims[dim]
             elif self._is_frozen_weight(array):
                 weights[position] = get_dims_key(self.graph, array)
 
-        contractions = [use for use in self.detection.contractions if is_inside(use.node, call)]
-        if not batch_dims and not contractions:
+        layers = [layer for layer in self.detection.contractions if is_inside(layer.node, call)]
+        if not batch_dims and not layers:
             return None
-        dims = list(batch_dims.values()) or self._find_inner_dims(contractions)
+        dims = list(batch_dims.values()) or self._find_generated_batch_dims(layers)
         divided = self.select_divided(dims)
         sizes = [self.graph.sizes[dim] for dim in divided] or [1]
         if 0 in sizes:
@@ -92,7 +99,7 @@ class SiteBuilder:
         for position, dim in batch_dims.items():
             if dim in divided:
                 batch[position] = operands[position].dims.index(dim)
-        repeats = max((use.op.repeats for use in contractions), default=1)
+        loop_iterations = max((layer.op.repeats for layer in layers), default=1)
         return LossSite(
             loss=loss,
             line=describe_location(call),
@@ -100,14 +107,14 @@ class SiteBuilder:
             batch=batch,
             batch_size=math.gcd(*sizes),
             weight_bytes=sum(operands[position].num_bytes for position in weights),
-            activation_bytes=self._count_activation_bytes(call) * repeats,
+            activation_bytes=self._count_activation_bytes(call) * loop_iterations,
             is_in_loop=is_in_loop,
         )
 
-    def _find_inner_dims(self, contractions: list[Contraction]) -> list[DimId]:
+    def _find_generated_batch_dims(self, layers: list[Contraction]) -> list[DimId]:
         """Returns the batch dims of a loss that draws or computes its own examples."""
         find_dim = self.detection.find_traced_dim
-        return [use.dim for use in contractions if find_dim(use.activation) is not None]
+        return [layer.dim for layer in layers if find_dim(layer.activation) is not None]
 
     def select_divided(self, dims: list[DimId]) -> list[DimId]:
         """Selects the main batch, and any other that can be divided into as many parts.
@@ -118,12 +125,17 @@ class SiteBuilder:
         if not dims:
             return []
         sizes = self.graph.sizes
-        follow = self.detection.sources.follow
-        named = [dim for dim in dims if follow([dim]) & self.given_roots]
+        trace_back = self.detection.sources.trace_back
+        named = [dim for dim in dims if trace_back([dim]) & self.given_roots]
         main = max(named or dims, key=sizes.__getitem__)
-        main_roots = follow([main, *named])
+        main_roots = trace_back([main, *named])
         num_parts = math.gcd(sizes[main], self.num_parts)
-        return [dim for dim in dims if sizes[dim] % num_parts == 0 or follow([dim]) & main_roots]
+        divided = []
+        for dim in dims:
+            is_from_main_batch = trace_back([dim]) & main_roots  # such as the slice x[:3]
+            if is_from_main_batch or sizes[dim] % num_parts == 0:
+                divided.append(dim)
+        return divided
 
     def _is_frozen_weight(self, array: GraphArray) -> bool:
         if is_key_like(array):
@@ -153,5 +165,6 @@ def get_operands(graph: DataflowGraph, call: JaxprEqn) -> dict[int, GraphArray]:
 
 
 def is_inside(node: GraphNode, call: JaxprEqn) -> bool:
-    """Checks whether a node is in the replacement of a gradient call, which has its results."""
+    """Checks whether a node belongs to the loss of a gradient call."""
+    # The graph replaces each call with its forward pass, which keeps the call's output variables.
     return any(enclosing.outvars[:1] == call.outvars[:1] for enclosing in node.equations[:-1])

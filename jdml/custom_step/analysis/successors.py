@@ -1,4 +1,9 @@
-"""Pairs each leaf of a step's state with its *successor*, the result that holds its new value."""
+"""Pairs each leaf of a step's state with its *successor*, the result that holds its new value.
+
+In ``params, loss = step(params, x)``, each array of ``params`` has a successor, and ``x`` has none.
+Leaves and results are indices into the flattened arguments and outputs. Both start with the step's
+``num_variables`` NNX variables, in the same order.
+"""
 
 import collections
 from collections.abc import Callable, Hashable
@@ -37,7 +42,7 @@ def select_reused_leaves(step: FlatStep, forwarded: dict[int, int]) -> dict[int,
 
 
 def find_successors(step: FlatStep, trace: StepTrace, graph: DataflowGraph) -> dict[int, int]:
-    """Returns leaf index → result index. Arrays of one type match by joined dims, then by paths."""
+    """Returns leaf index → result index. Arrays of one type match by dataflow, then by paths."""
     leaves = graph.scope.arguments
     successors = {}
     for index in range(step.num_variables):
@@ -47,6 +52,7 @@ def find_successors(step: FlatStep, trace: StepTrace, graph: DataflowGraph) -> d
     result_paths = ["/".join(path.split("/")[2:]) for path, _ in leaves_with_paths(trace.results)]
 
     def match_by(get_key: Callable[[GraphArray, str], Hashable]) -> None:
+        """Pairs the remaining leaves and results that agree in shape, dtype and key."""
         taken = set(successors.values())
         unmatched = collections.defaultdict(list)
         for result, array in enumerate(graph.results):
@@ -58,14 +64,16 @@ def find_successors(step: FlatStep, trace: StepTrace, graph: DataflowGraph) -> d
                 continue
             key = get_key(array, step.infos[leaf].path.partition("/")[2])
             if matches := unmatched[array.shape, array.dtype, key]:
-                # Bare scalars look alike, but a step returns its state in order, so a loss
-                # before that state is not the new value of a scalar in it.
+                # In `return loss, params, scale`, both scalars match the argument `scale`. State is
+                # usually returned in order, so prefer a result after that of the previous leaf.
                 previous = successors.get(leaf - 1, -1)
                 later = (result for result in matches if result > previous)
                 successors[leaf] = next(later, matches[0])
                 matches.remove(successors[leaf])
 
+    # Arrays have the same dims key if the step combines them elementwise, like w and `w - update`.
     match_by(lambda array, path: (get_dims_key(graph, array), path))
     match_by(lambda array, path: get_dims_key(graph, array))
-    match_by(lambda array, path: path or object())  # Bare arrays do not match by shape alone.
+    # An array outside of any container has an empty path. `object()` keeps it from matching.
+    match_by(lambda array, path: path or object())
     return successors
