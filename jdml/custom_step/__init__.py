@@ -14,10 +14,10 @@ Reading order:
 5. ``program`` builds the jitted program with ``planned_gradient`` and ``optimizer_matrices``, and
    ``memory`` makes it fit.
 6. ``workers`` runs the step once per worker, for methods such as ADMM.
-7. ``plans`` caches the plans, ``runner`` calls a program, and ``creation`` creates its state.
-   ``processes`` adds what a job with several processes needs.
+7. ``runner`` calls a program, ``runner_cache`` finds the runner for a call, and ``plans`` makes a
+   missing one. ``creation`` creates the state, and ``processes`` supports several processes.
 8. ``step`` is the public interface. ``options`` and ``checks`` validate its arguments, and
-   ``messages`` describes the plan.
+   ``messages`` describes the plan for ``step_log`` to print.
 """
 
 from jdml.custom_step.gradients import grad, value_and_grad

@@ -1,4 +1,8 @@
-"""``jdml.jit`` and the step that it returns."""
+"""``jdml.jit`` and the step that it returns.
+
+A call flattens its arguments to arrays (*leaves*), and looks up the *runner* that calls the program
+for their shapes. If there is none, the step is planned first.
+"""
 
 import contextlib
 import functools
@@ -27,6 +31,8 @@ from jdml.custom_step.options import CALLER, JitOptions
 from jdml.custom_step.plans import StepPlans
 from jdml.custom_step.program import ProgramSignature
 from jdml.custom_step.runner import StepRunner
+from jdml.custom_step.runner_cache import RunnerCache
+from jdml.custom_step.step_log import StepLog
 from jdml.custom_step.workers.consensus import WorkerConsensus
 from jdml.plan.traced.case import Remat
 from jdml.runtime.watchdog import set_status
@@ -159,7 +165,9 @@ class CustomStep:
         functools.update_wrapper(self, fun, updated=())
         self._function = fun
         self._options = options
-        self._plans = StepPlans(fun, options, console)
+        self._log = StepLog(console)
+        self._runners = RunnerCache(options, self._log)
+        self._plans = StepPlans(fun, options, self._runners, self._log)
         self._consensus: WorkerConsensus | None = None
         self._num_calls = 0
 
@@ -177,14 +185,17 @@ class CustomStep:
         if any(map(is_deleted, leaves)):  # JAX 0.10 may crash instead of raising an error.
             call.check_not_deleted(CALLER)
         with _on_auto_axes():
-            runner, misplaced = self._plans.find_batch_joiner(call, leaves, structure)
+            cached = self._runners.find_before_join(call, leaves, structure)
+            runner, misplaced = cached or self._plans.plan_call(call, leaves, structure)
             replicates_scalars = self._may_replicate_scalars(runner, leaves)
             if runner.spans_processes:
                 self._report_progress(runner, leaves)
-                # The batch comes first, as in a process that has new arguments and is planning.
+                # Join the processes' batches before syncing the state. A process that is planning
+                # also starts with the batch, and all must communicate in the same order.
                 leaves = runner.processes.join_batches(leaves)
-                if not runner.takes_batch(leaves):
-                    runner, _ = self._plans.find_global_runner(call, leaves, structure)
+                if not runner.takes_batch(leaves):  # The global batch has another size.
+                    cached = self._runners.find_after_join(call, leaves, structure)
+                    runner, _ = cached or self._plans.plan_call(call, leaves, structure)
                 leaves = runner.sync_state(leaves)
                 misplaced = runner.find_misplaced(leaves)
             self._plans.fit(runner, leaves)
@@ -199,7 +210,7 @@ class CustomStep:
     @property
     def mesh(self) -> Mesh | None:
         """The mesh of the step, or None until it has been planned."""
-        return None if self._plans.mesh is None else self._plans.mesh.value
+        return None if self._plans.newest_mesh is None else self._plans.newest_mesh.value
 
     def lower(self, *args: Any, **kwargs: Any) -> jax.stages.Lowered:
         """Plans and lowers the step, without moving or changing the arguments.
@@ -251,7 +262,7 @@ class CustomStep:
         if checkpointer.latest_step() is None:
             return checkpointer.restore(self._create(planned), missing_ok=True)
         target = self._assemble(planned, planned.abstract_leaves)
-        return checkpointer.restore(target, say=self._plans.log)
+        return checkpointer.restore(target, say=self._log)
 
     def consensus(self, state: Any) -> Any:
         """Returns a state from :meth:`init` without its worker dim, for evaluation or export.
@@ -273,7 +284,8 @@ class CustomStep:
     def _fit(self, args: Sequence[Any], kwargs: dict[str, Any]) -> FittedProgram:
         call = self._plans.parse(args, kwargs)
         leaves, structure = flatten_call(call)
-        runner, _ = self._plans.find_runner(call, leaves, structure)
+        cached = self._runners.find_exact(call, leaves, structure)
+        runner, _ = cached or self._plans.plan_call(call, leaves, structure)
         return self._plans.fit(runner, leaves)
 
     def _plan_state(
@@ -310,7 +322,7 @@ class CustomStep:
             return False
         if runner.worker_scalars.is_step_synchronous or runner.processes.has_host_data(leaves):
             return True
-        self._plans.log(
+        self._log(
             "the workers do not wait for each other between rounds, so their results stay in their "
             "own processes; to log a loss, call jdml.sharding.to_host on it in every process"
         )
@@ -326,7 +338,7 @@ class CustomStep:
                 "outermost function; jdml.value_and_grad works anywhere below it."
             )
         if not is_in_step():
-            self._plans.log(f"{problem}, so it is not planned; wrap the outermost one in {CALLER}")
+            self._log(f"{problem}, so it is not planned; wrap the outermost one in {CALLER}")
         return self._function(*args, **kwargs)
 
 

@@ -2,7 +2,8 @@
 
 - Running: ``mapping`` maps the step over the workers, ``method_wires`` connects its methods,
   ``draws`` separates the workers' random numbers, and ``consensus`` joins their states.
-- Planning: ``loss_collectives`` lets the planner trace a loss that communicates.
+- Planning: ``loss_collectives`` lets the planner trace a loss that communicates, and
+  ``state_lookup`` finds the workers' state among the arguments.
 - Checking: ``variation`` and ``state_variation`` find the values that differ between workers, and
   ``checks`` reports deadlocks and drift. ``objective`` checks the losses, and ``method_checks`` the
   Optax chain.
