@@ -168,11 +168,17 @@ class PlannedGradient:
             partial = self._constrain(partial, P(WORKERS, *spec))
             per_worker[position] = partial * self._mesh.shape[WORKERS]  # Their mean is the sum.
         region = WorkerRegion(self._mesh, WORKERS)
-        chain = WorkerChain(None, method, region, tuple(wire_specs), OneMessage())
+        chain = WorkerChain(
+            in_backward=None,
+            after_backward=method,
+            region=region,
+            wire_specs=tuple(wire_specs),
+            one_message=OneMessage(),
+        )
         # A random codec needs a key that all devices share, that changes in each step, and that a
         # resumed run reproduces. The bits of the loss provide one without any state.
         seed = jax.lax.bitcast_convert_type(loss.astype(jnp.float32), jnp.uint32)
-        return chain.exchange(per_worker, jax.random.key(seed))
+        return chain.average_gradients(per_worker, jax.random.key(seed))
 
     def _constrain_examples(self, array: jax.Array, dim: int) -> jax.Array:
         return self._constrain(array, get_batch_spec(array.shape, dim, self.plan.mesh.value))

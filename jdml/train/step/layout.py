@@ -25,11 +25,12 @@ from jdml.sharding.state_specs import extend_specs_to_copies
 from jdml.train.loss_scale import DynamicLossScaleState, check_outermost
 from jdml.train.state import TrainState, stack_shapes
 from jdml.train.step import validate
-from jdml.train.step.chain import TracedChain, WireSpecs, get_chain_metrics, trace_chain
+from jdml.train.step.chain import WireSpecs, get_chain_metrics
 from jdml.train.step.config import StepConfig
 from jdml.train.step.frozen import FrozenSplit, split_frozen, unwrap_lookahead
 from jdml.train.step.loss.fp8_scales import get_fp8_scales
 from jdml.train.step.offload import HOST, with_host_memory
+from jdml.train.step.traced_chain import TracedChain, trace_chain
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True, eq=False)

@@ -1,0 +1,195 @@
+"""Traces an Optax chain to find its state, and which arrays come to differ between workers.
+
+A *worker* is one data-parallel replica, and a *method* is a transformation in the chain that
+communicates between workers. With ``mean_gradients``, the workers' parameters stay equal: they are
+in *lockstep*. With local SGD they differ, so the step must store a copy per worker.
+
+``layout.find_layout`` calls ``trace_chain`` before any array exists. Throughout, ``shapes`` is the
+pytree of one worker's abstract parameters, and *flags* are a pytree of booleans that are True for
+the leaves that differ between workers.
+"""
+
+import dataclasses
+import itertools
+import weakref
+from collections.abc import Hashable
+
+import jax
+import jax.numpy as jnp
+import optax
+
+from jdml._typing import PyTree
+from jdml.aggregate.description import PlacedMethod, find_methods
+from jdml.aggregate.look_ahead import may_look_ahead, with_look_ahead
+from jdml.communicate.wire import OneMessage
+from jdml.sharding.divisibility import count_shards, entry_to_axes
+from jdml.sharding.paths import leaves_with_paths
+from jdml.train.state import find_per_worker_leaves
+from jdml.train.step.chain import WireSpecs, WorkerChain
+from jdml.train.step.chain_order import warn_of_wrong_order
+from jdml.train.step.config import StepConfig
+from jdml.train.step.frozen import (
+    filter_like_trainable,
+    filter_trainable,
+    unwrap_lookahead,
+)
+from jdml.train.step.loss.worker_weighting import LockstepWorkers
+
+
+@dataclasses.dataclass(frozen=True, eq=False)
+class TracedChain:
+    """A chain, and the results of tracing it for given parameter shapes.
+
+    Attributes:
+      chain: The chain that the step runs.
+      tx: The user's transformation. Holding it keeps its ``id``, which is a cache key, unique.
+      shapes: The trained parameters on one worker.
+      opt_state: The shapes of the chain's state on one worker.
+      params_flags, opt_flags: True for each leaf that differs between workers.
+      lockstep: The worker axes along which parameters stay equal.
+      methods: The methods in the chain that have a ``MethodDescription``.
+      overridden: The paths of the parameters that the chain changes after a method, such as by a
+        projection. The method's own result, such as ADMM's consensus, lacks that change.
+    """
+
+    chain: WorkerChain
+    tx: optax.GradientTransformation
+    shapes: PyTree
+    opt_state: PyTree
+    params_flags: PyTree
+    opt_flags: PyTree
+    lockstep: LockstepWorkers
+    methods: tuple[PlacedMethod, ...]
+    overridden: frozenset[str]
+
+    def is_valid_for(self, shapes: PyTree, wire_specs: WireSpecs) -> bool:
+        """Checks whether the chain was traced for these shapes and specs."""
+        same_shapes = jax.tree.flatten(self.shapes) == jax.tree.flatten(shapes)
+        return same_shapes and self.chain.wire_specs == wire_specs
+
+
+_TRACE_CACHE: weakref.WeakValueDictionary[Hashable, TracedChain] = weakref.WeakValueDictionary()
+
+
+def trace_chain(config: StepConfig, shapes: PyTree, wire_specs: WireSpecs) -> TracedChain:
+    """Traces the chain, several times, for trained parameters of these shapes.
+
+    That takes a second for a few hundred leaves. Steps that exist at the same time and differ only
+    in their loss, like the candidates of a ``Trainer``, therefore share the result.
+    """
+    chain_id = id(config.tx), id(config.in_backward), config.allows_one_message
+    key = *chain_id, config.region, jnp.result_type(float)
+    traced = _TRACE_CACHE.get(key)
+    if traced is None or not traced.is_valid_for(shapes, wire_specs):
+        traced = _TRACE_CACHE[key] = _trace_chain(config, shapes, wire_specs)
+    return traced
+
+
+def _trace_chain(config: StepConfig, shapes: PyTree, wire_specs: WireSpecs) -> TracedChain:
+    tx = optax.with_extra_args_support(config.tx)
+    one_message = OneMessage() if config.allows_one_message else None
+    chain = WorkerChain(config.in_backward, tx, config.region, wire_specs, one_message)
+    opt_state, params_flags, opt_flags = _trace_state_and_flags(chain, shapes)
+    # elastic_average may have to take over the Nesterov momentum of the optimizer before it. That
+    # can change the state, so the chain is traced again.
+    if may_look_ahead(opt_state, filter_trainable(shapes)):
+        chain = dataclasses.replace(chain, after_backward=with_look_ahead(tx))
+        opt_state, params_flags, opt_flags = _trace_state_and_flags(chain, shapes)
+    lockstep = _find_lockstep(chain, shapes, params_flags)
+    methods = _list_methods(chain, shapes)
+    overridden = _check_order(chain, shapes, config.caller) if methods else frozenset()
+    return TracedChain(
+        chain, config.tx, shapes, opt_state, params_flags, opt_flags, lockstep, methods, overridden
+    )
+
+
+def _trace_state_and_flags(
+    chain: WorkerChain, shapes: PyTree, along: str | None = None
+) -> tuple[PyTree, PyTree, PyTree]:
+    """Returns the abstract optimizer state, the parameters' flags, and that state's flags.
+
+    With ``along``, only differences along that mesh axis count.
+    """
+
+    def update(gradients: PyTree, params: PyTree, opt_state: PyTree) -> tuple[PyTree, PyTree]:
+        return chain.update(gradients, params, opt_state, loss=jnp.zeros(()), key=jax.random.key(0))
+
+    gradients = _get_gradient_shapes(shapes)
+    return find_per_worker_leaves(chain.region, chain.init_state, update, gradients, shapes, along)
+
+
+def _find_lockstep(chain: WorkerChain, shapes: PyTree, params_flags: PyTree) -> LockstepWorkers:
+    """Finds the worker axes along which at least one trained parameter stays equal.
+
+    For example, a chain may average gradients along one axis, and run local SGD along another.
+    Only the first is in lockstep, so only there does the step weight gradients by token counts.
+    """
+    region = chain.region
+    axis_sizes = {axis: region.mesh.shape[axis] for axis in entry_to_axes(region.axis)}
+    axes = [axis for axis, size in axis_sizes.items() if size > 1]
+
+    def list_flags_along(axis: str) -> list[bool]:
+        """Returns, for each trained parameter, whether it differs along this axis."""
+        flags = params_flags
+        if chain.in_backward is not None:  # The backward pass has averaged over all workers.
+            flags = _flag_as_equal(params_flags)
+        elif len(axes) > 1 and any(jax.tree.leaves(params_flags)):
+            # `params_flags` does not say along which of the axes a parameter differs.
+            _, flags, _ = _trace_state_and_flags(chain, shapes, along=axis)
+        trained_flags = filter_like_trainable(unwrap_lookahead(flags), unwrap_lookahead(shapes))
+        return jax.tree.leaves(trained_flags)
+
+    flags_by_lockstep_axis = {}
+    for axis in axes:
+        flags = list_flags_along(axis)
+        if not all(flags):
+            flags_by_lockstep_axis[axis] = flags
+    flags_by_param = zip(*flags_by_lockstep_axis.values(), strict=True)
+    stays_equal = tuple(not any(flags) for flags in flags_by_param)
+    return LockstepWorkers(tuple(flags_by_lockstep_axis), stays_equal, axis_sizes)
+
+
+def _list_methods(chain: WorkerChain, shapes: PyTree) -> tuple[PlacedMethod, ...]:
+    """Returns the methods in the chain that have a ``MethodDescription``."""
+    if not chain.has_workers:
+        return ()
+    methods: list[PlacedMethod] = []
+
+    def on_worker(params: PyTree) -> None:
+        methods.extend(find_methods(chain.tx.init, filter_trainable(params)))
+
+    chain.region.trace(on_worker, (shapes,), _flag_as_equal((shapes,)))
+    return tuple(methods)
+
+
+def _check_order(chain: WorkerChain, shapes: PyTree, caller: str) -> frozenset[str]:
+    """Warns of a method at the wrong position, and returns ``TracedChain.overridden``."""
+    num_workers = count_shards(chain.region.axis, chain.region.mesh)
+    is_overridden: list[bool] = []
+
+    def on_worker(gradients: PyTree, params: PyTree) -> None:
+        opt_state = chain.init_state(params)
+        loss = jnp.zeros(())
+        key = jax.random.key(0)
+
+        def update(gradients: PyTree, params: PyTree) -> PyTree:
+            new_params, _ = chain.update(gradients, params, opt_state, loss, key)
+            return new_params
+
+        is_overridden.extend(warn_of_wrong_order(caller, update, gradients, params, num_workers))
+
+    # The check replaces the methods by markers that do not average, so it must be traced with
+    # inputs that are equal on all workers.
+    arguments = _get_gradient_shapes(shapes), shapes
+    chain.region.trace(on_worker, arguments, _flag_as_equal(arguments))
+    paths = (path for path, _ in leaves_with_paths({"params": shapes}))
+    return frozenset(itertools.compress(paths, is_overridden))
+
+
+def _get_gradient_shapes(shapes: PyTree) -> PyTree:
+    """Leaves out frozen parameters, and the slow copy that ``optax.lookahead`` keeps."""
+    return filter_trainable(unwrap_lookahead(shapes))
+
+
+def _flag_as_equal(tree: PyTree) -> PyTree:
+    return jax.tree.map(lambda _: False, tree)
