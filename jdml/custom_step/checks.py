@@ -1,4 +1,9 @@
-"""Rejects or reports the options of ``jdml.jit`` that cannot take effect in a given step."""
+"""Reports misuse of ``jdml.jit``: options without effect, wasteful meshes and wrong arguments.
+
+A *site* is a loss on a batch that ``jdml.value_and_grad`` differentiates. With ``workers=``, each
+data-parallel replica has its own copy of the state, along a leading *worker dim*. A step is planned
+again for new shapes, so some checks apply only to its first plan.
+"""
 
 import dataclasses
 import inspect
@@ -28,16 +33,16 @@ from jdml.train.step.assembly import WORKERS, get_batch_axes
 from jdml.train.step.loss.exact_accumulation import plan_accumulation
 
 
-def check_loss_options(analysis: StepAnalysis, is_first: bool) -> None:
+def check_loss_options(analysis: StepAnalysis, is_first_plan: bool) -> None:
     """Warns of options that miss a loss, and raises ``ValueError`` if the step has none for them.
 
     A call without any gradient only warns, because a static flag may select an evaluation.
     """
     options = analysis.step.options
-    if is_first:
+    if is_first_plan:
         _warn_of_unused_sample_dims(analysis.step)
     if not analysis.is_training:
-        if is_first:
+        if is_first_plan:
             _warn_of_options_in_evaluation(analysis)
         return
     if analysis.sites and options.uncompressed is not None:
@@ -88,7 +93,7 @@ def _warn_of_options_in_evaluation(analysis: StepAnalysis) -> None:
 
 
 def check_accumulation(
-    analysis: StepAnalysis, options: JitOptions, mesh: Decision[Mesh] | None, is_first: bool
+    analysis: StepAnalysis, options: JitOptions, mesh: Decision[Mesh] | None, is_first_plan: bool
 ) -> JitOptions:
     """Validates a given ``accumulate``, and returns the options with which to plan.
 
@@ -101,7 +106,7 @@ def check_accumulation(
     task, *others = (make_site_task(analysis, site, options) for site in analysis.sites)
     num_shards = count_batch_shards(mesh.value) if mesh else 1
     if task.batch_size % (count * num_shards):
-        if not is_first:
+        if not is_first_plan:
             return dataclasses.replace(options, accumulate="auto")
         devices = f" on each of {num_shards} devices" if num_shards > 1 else ""
         raise ValueError(
@@ -115,7 +120,7 @@ def check_accumulation(
             f"{task.site.line}, because {reason}. Batch normalization is a common cause. "
             "Leave accumulate= out, or use smaller batches with optax.MultiSteps."
         )
-    if is_first:
+    if is_first_plan:
         for other in others:
             _warn_unless_accumulated(other, count, num_shards, device)
     return options
@@ -175,8 +180,10 @@ def warn_about_layout(signature: ProgramSignature) -> None:
     if repeated := describe_repeated_work(signature):
         warn_once_per_job(f"{CALLER}: {repeated}.")
     collectives = (node for node in analysis.graph.nodes if node.kind is OpKind.COLLECTIVE)
-    is_silent = not any(WORKERS in get_named_axes(node.equations[-1]) for node in collectives)
-    if signature.workers and mesh.shape[WORKERS] > 1 and is_silent:
+    never_communicates = not any(
+        WORKERS in get_named_axes(node.equations[-1]) for node in collectives
+    )
+    if signature.workers and mesh.shape[WORKERS] > 1 and never_communicates:
         warn_once_per_job(
             f"{CALLER}: the workers never communicate, so each trains a separate model. Put a "
             "method of jdml.aggregate in the Optax chain, or leave out workers=."
@@ -199,7 +206,8 @@ def warn_of_worker_state(step: FlatStep, leaves: Sequence[Any]) -> None:
     """Warns if the first argument of a step without workers looks like a state with workers."""
     first = {index for index, info in enumerate(step.infos) if info.argument == 0}
     first -= step.given_dims.keys()
-    if first and len(first) < len(leaves) and first <= find_worker_results(leaves):
+    has_other_leaves = len(first) < len(leaves)
+    if first and has_other_leaves and first <= find_worker_results(leaves):
         warn_once_per_job(
             f"{CALLER}: {step.infos[min(first)].path} seems to have a worker dim, but this step "
             "has no workers=. To evaluate, pass the result of the training step's "
@@ -223,8 +231,8 @@ def warn_of_unused_axes(program: CustomProgram) -> None:
     signature = program.signature
     if signature.layout.analysis.step.options.mesh is None:
         return
-    of_results = jax.tree.leaves(list(map(tuple, signature.layout.result_specs.values())))
-    used = *get_batch_axes(mesh), *of_results
+    result_axes = jax.tree.leaves(list(map(tuple, signature.layout.result_specs.values())))
+    used = *get_batch_axes(mesh), *result_axes
     if unused := find_non_sharding_axes(mesh, used, signature.abstract_leaves):
         for axis in find_unreferenced_axes(unused, walk_equations(program.traced.jaxpr)):
             warn_once_per_job(

@@ -1,7 +1,11 @@
-"""Applies ``jdml.sharding.auto.whole_matrices`` to the optimizer of a custom step.
+"""Divides an optimizer's matrix operations, such as Muon's, among the devices of a custom step.
+
+This module finds the operations, and ``jdml.sharding.auto.whole_matrices`` rewrites them.
 
 Nothing marks the optimizer in a user's step. Its matrix operations are those that depend on the
 examples only through a gradient call or a scalar, unlike those of a target network.
+
+A *gradient call* is the equation in which ``jdml.value_and_grad`` records its loss.
 """
 
 from typing import Any

@@ -5,6 +5,9 @@
 
 The passes, the gradient stage, the exchange and the barriers are those of the Trainer's step. This
 module converts between their arguments and the flat operands of the call.
+
+A *gradient call* is the equation in which ``jdml.value_and_grad`` records its loss. Its operands
+are the weights, the batch, and *shared* arrays that are neither, such as random keys.
 """
 
 import functools

@@ -2,6 +2,9 @@
 
 The step is traced more than once if a process passes only its share of the batch, or if workers
 divide it, because only a trace shows which arguments are the batch.
+
+A *worker* is a data-parallel replica with its own copy of the state. The copies are *stacked* along
+a leading *worker dim*.
 """
 
 import dataclasses
@@ -57,12 +60,14 @@ def plan_step(
         known_dims = {index: batch.dims.get(index) for index in range(len(leaves))}
     num_parts = _count_batch_parts(options, given or previous)
     analysis = analyze_step(step, types, given, {}, known_dims, num_parts)
-    check_loss_options(analysis, is_first=previous is None)
+    is_first_plan = previous is None
+    check_loss_options(analysis, is_first_plan)
     mesh = given or find_state_mesh(analysis, leaves) or previous
-    options = check_accumulation(analysis, options, mesh, is_first=previous is None)
+    options = check_accumulation(analysis, options, mesh, is_first_plan)
     shardings = list(map(get_mesh_sharding, leaves))
     layout = choose_step_layout(analysis, options, mesh, leaves, shardings)
-    return ProgramSignature(layout, types, None, given is not None or options.rules is not None)
+    sets_mesh = given is not None or options.rules is not None
+    return ProgramSignature(layout, types, workers=None, sets_mesh=sets_mesh)
 
 
 def plan_workers(
@@ -71,7 +76,7 @@ def plan_workers(
     stacked: Collection[int],
     num_workers: int,
     mesh: Decision[Mesh] | None,
-    is_first: bool,
+    is_first_plan: bool,
 ) -> ProgramSignature:
     """Plans the step of one worker, and maps it over all. Every process must call this.
 
@@ -81,7 +86,7 @@ def plan_workers(
       stacked: The indices of the leaves with a worker dim.
       num_workers: The size of that dim.
       mesh: The mesh, or None to choose the axes within a worker.
-      is_first: Whether this is the step's first plan.
+      is_first_plan: Whether this is the step's first plan.
     """
     types = list(map(to_abstract, leaves))
     options = step.options
@@ -92,26 +97,28 @@ def plan_workers(
         if mesh.chosen_by == "user":
             given = worker_mesh
 
+    # 1. Find the batch, and analyze the step at the shapes that one worker sees.
     batch = find_passed_batch(step, _unstack(types, stacked), leaves, given, axes, stacked)
-    explained = {*stacked, *batch.dims, *step.given_dims}
-    check_no_worker_dim(step, find_worker_results(leaves) - explained)
+    with_known_role = {*stacked, *batch.dims, *step.given_dims}
+    check_no_worker_dim(step, find_worker_results(leaves) - with_known_role)
     if _spans_processes(options, mesh):
         types = batch.join_across_processes(types, leaves)
-    shards = batch.divide_among_workers(_unstack(types, stacked), stacked, num_workers)
+    worker_types = batch.divide_among_workers(_unstack(types, stacked), stacked, num_workers)
     unstacked = (index for index in range(len(leaves)) if index not in stacked)
     known_dims = {index: batch.dims.get(index) for index in unstacked}
     num_parts = _count_batch_parts(options, mesh) // num_workers
     try:
-        analysis = analyze_step(step, shards, given, axes, known_dims, num_parts)
+        analysis = analyze_step(step, worker_types, given, axes, known_dims, num_parts)
     except SHAPE_ERRORS as error:
         error.add_note(
             f"{CALLER}: each worker gets 1/{num_workers} of the batch, so a carry in its state, or "
             "a batch size in the code, must have that size."
         )
         raise
-    check_loss_options(analysis, is_first)
-    options = check_accumulation(analysis, options, worker_mesh, is_first)
+    check_loss_options(analysis, is_first_plan)
+    options = check_accumulation(analysis, options, worker_mesh, is_first_plan)
 
+    # 2. Choose one worker's layout, given the current shardings of its state.
     shardings: list[NamedSharding | None] = [None] * len(leaves)
     if mesh and worker_mesh:
         for index in stacked:
@@ -121,12 +128,15 @@ def plan_workers(
     devices = _list_devices(options, mesh)
     options = _for_one_worker(options, devices, num_workers, _has_ragged_dots(analysis))
     layout = choose_step_layout(analysis, options, worker_mesh, leaves, shardings)
+
+    # 3. Repeat that layout for all workers.
     if mesh is None:
         sizes = {**layout.mesh.value.shape, **axes}
         mesh = Decision(resolve_mesh(sizes, devices, CALLER), "jdml", "the most workers that fit")
     workers = WorkerMapping(mesh, layout, stacked, batch.dims)
     _ = workers.shared_results  # Raises before anything is created.
-    return ProgramSignature(layout, types, workers, given is not None or options.rules is not None)
+    sets_mesh = given is not None or options.rules is not None
+    return ProgramSignature(layout, types, workers, sets_mesh)
 
 
 def _unstack(types: Types, stacked: Collection[int]) -> Types:

@@ -7,6 +7,9 @@ The step is traced again, now on the mesh. Its jaxpr then passes through these s
 3. The rest of the step, such as a target network's forward pass, gets fused attention, sharding
    constraints and XLA's workarounds. The remaining gradient calls are opaque to these passes.
 4. Each of those calls is replaced with its ``PlannedGradient``.
+
+A *gradient call* is the equation in which ``jdml.value_and_grad`` records its loss. A *leaf* is an
+array of the step's flattened arguments, and its *successor* is the result that holds its new value.
 """
 
 import dataclasses

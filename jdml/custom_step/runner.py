@@ -36,7 +36,8 @@ class StepRunner:
       fitted: The program, once its memory has been planned.
       global_types: The types of the program's leaves.
       spans_processes: Whether the mesh has devices of other processes.
-      processes, worker_scalars: Its handling of arguments and of results in that case.
+      processes: Joins the batches of those processes, and synchronizes their state.
+      worker_scalars: Makes per-worker scalars, such as the loss, readable in every process.
     """
 
     def __init__(self, signature: ProgramSignature, leaves: Sequence[Any]) -> None:
@@ -72,7 +73,7 @@ class StepRunner:
         return misplaced
 
     def may_move(self, leaves: Sequence[Any], indices: Sequence[int]) -> bool:
-        """Checks that the plan has considered the current layout of any state in these leaves."""
+        """Checks that moving these leaves would not undo a sharding chosen since planning."""
         for index in indices:
             if index in self._batch_dims:
                 continue
@@ -80,7 +81,8 @@ class StepRunner:
             sharding = get_mesh_sharding(leaf)
             if sharding is None or sharding == self._shardings_before_planning[index]:
                 continue
-            # The user has resharded this state. Only another spelling of the plan's layout will do.
+            # The user has resharded this state. It needs a new plan unless the two shardings are
+            # equivalent, as P("fsdp") and P("fsdp", None) are.
             if not leaf.sharding.is_equivalent_to(self.signature.shardings[index], leaf.ndim):
                 return False
         return True

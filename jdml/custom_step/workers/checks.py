@@ -2,6 +2,9 @@
 
 Workers are in *lockstep* if their gradients reach the weights only through an exchange, as with
 ``mean_gradients``. Their weights are then meant to stay equal, unlike those of ADMM or local SGD.
+
+A *worker* is one data-parallel replica. The *labels* of a value are the reasons why it may differ
+between workers, such as ``{Source.LOSS}``; a value without labels is equal on all of them.
 """
 
 from pathlib import Path

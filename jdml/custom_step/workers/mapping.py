@@ -3,6 +3,9 @@
 A *worker* is one position on the ``data`` axis, and may span several devices. As under ``pmap``,
 each runs the whole step on its shard of the batch, and the state and the results have a leading
 *worker dim*. Only the *methods* in the Optax chain, such as ADMM, communicate between workers.
+
+A *leaf* is an array of the step's flattened arguments, and its *successor* is the result that holds
+its new value.
 """
 
 import dataclasses
@@ -114,7 +117,8 @@ class WorkerMapping:
 
         manual_axes = {WORKERS}
         # Callbacks and kernels need every axis to be manual, and sharding constraints the opposite.
-        if mesh.size == mesh.shape[WORKERS] and not self.layout.analysis.graph.constraints:
+        has_one_device_per_worker = mesh.size == mesh.shape[WORKERS]
+        if has_one_device_per_worker and not self.layout.analysis.graph.constraints:
             manual_axes = set(mesh.axis_names)
         return jax.shard_map(
             on_worker,
@@ -128,7 +132,8 @@ class WorkerMapping:
     def find_weight_spec(self, path: str, shapes: Collection[tuple[int, ...]]) -> P:
         """Returns the spec of the weight with one of these shapes and the most similar path.
 
-        A wrong match only costs bytes.
+        For example, ``mu/dense/kernel`` matches ``params/dense/kernel``. A wrong match may add
+        communication, but does not change the results.
         """
         analysis = self.layout.analysis
         similarities = {}

@@ -1,4 +1,10 @@
-"""Warns about distributed training *methods*, such as ADMM, that a custom step uses wrongly."""
+"""Warns about distributed training *methods*, such as ADMM, that a custom step uses wrongly.
+
+A method is an Optax transformation that communicates between data-parallel replicas (*workers*).
+The checks cover its position in the chain, whether ``step.init`` has found its state, and Nesterov
+momentum before ``elastic_average``. To find the position, the step is traced with a *stub* in place
+of each method, which only marks the updates that pass through it.
+"""
 
 import functools
 import itertools
@@ -33,12 +39,12 @@ def check_methods(signature: ProgramSignature, initialized: Sequence[PlacedMetho
       The indices of the parameters for which the step overrides a method's result, for example by a
       projection; see ``jdml.train.step.result_flow``.
     """
-    with recording_updates() as updated:
+    with recording_updates() as called_methods:
         overridden = _check_order(signature)
-    located = {placed.description.name for placed in initialized if placed.path}
-    for method in updated:
+    names_with_state = {placed.description.name for placed in initialized if placed.path}
+    for method in called_methods:
         needs_state = method.result or method.convert or method.sliced or method.model_weight
-        if needs_state and method.name not in located:
+        if needs_state and method.name not in names_with_state:
             warn_once_per_job(
                 f"{CALLER}: the state of {method.name} was not found, so consensus() returns the "
                 "workers' plain mean, and a resumed run cannot adapt that state to new settings. "

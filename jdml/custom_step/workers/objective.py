@@ -1,5 +1,8 @@
 """Warns if the mean of the workers' losses is not the loss of the whole batch.
 
+For example, workers that each divide by their own token count weight the tokens unequally. A
+*site* is a loss that ``jdml.value_and_grad`` has recorded in an equation, its *gradient call*.
+
 The check is the Trainer's; see ``jdml.train.step.loss.objective``. This module presents each
 gradient call to it as a loss function, and names the collective that makes the loss global.
 

@@ -3,6 +3,10 @@
 A counter that one call makes differ may decide a branch in the next call, or in another step that
 shares the state, as in a GAN. The labels of :mod:`.variation` are therefore propagated
 through all steps of a state, until they stop growing.
+
+An array's *labels* are the reasons why it may differ, such as ``{Source.GRADIENT}``. A branch is
+*divergent* if it contains a collective that only some workers might run. A *leaf* is an array of
+the step's flattened arguments, and its *successor* is the result that holds its new value.
 """
 
 import collections
@@ -152,6 +156,7 @@ def _match_scalars(
     for index in scalars:
         leaf = analysis.leaves[index]
         candidates = results_by_type[leaf.shape, leaf.dtype]
+        # The leaf "opt_state/0/count" matches the results whose paths end in "/0/count".
         suffix = "/" + analysis.step.infos[index].path.partition("/")[2]
         same_path = [result for result in candidates if result_paths[result].endswith(suffix)]
         if not same_path and not returns_whole_state:  # as in an evaluation
@@ -159,7 +164,7 @@ def _match_scalars(
         candidates = same_path or candidates
         dependents = [result for result in candidates if index in dependencies[result]]
         if dependents:
-            # A metric may depend on a counter too, but on more besides than `count + 1` does.
+            # Prefer `count + 1` to a metric that depends on the count and on other leaves.
             successors[index] = min(dependents, key=lambda result: len(dependencies[result]))
         elif analysis.successors[index] in candidates:
             successors[index] = analysis.successors[index]

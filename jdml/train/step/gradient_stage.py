@@ -58,8 +58,8 @@ class GradientStage:
       activations: Constrains the activations, and can check the compiled step's traffic.
       deferred: The reductions that wait for :meth:`reduce`, or are left to the caller.
       split_report: How :meth:`accumulate` last split the loss, or why it could not.
-      exact_gradients: The paths of the gradients that :meth:`keep_partials` last had to sum
-        already, wholly or in part.
+      exact_gradients: The paths of the gradients that :meth:`keep_partials` could not keep fully
+        partial in its last call. They are summed exactly, wholly or in part, before any codec.
     """
 
     def __init__(
@@ -113,10 +113,10 @@ class GradientStage:
             make_gradient_fn, arguments, sample_dims, self.num_micro_batches
         )
         self.split_report = split.report
-        if not split.report.is_exact:
+        if not split.report.is_exact:  # as with batch normalization
             return None
-        # The pass remembers the expected traffic of its last call, which must be the loop's body.
-        # The code around the loop therefore uses a copy.
+        # `self.activations` records how much communication its last call should need. That record
+        # must describe the loop's body, so the code around the loop uses a copy.
         shard_around_loop = functools.partial(self.shard, activations=copy.copy(self.activations))
         run = functools.partial(run_split_loss, split, traced.inputs, self.shard, shard_around_loop)
         results = call_in_mesh(run, self.mesh) if self._has_rules else run()

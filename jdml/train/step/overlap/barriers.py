@@ -3,11 +3,13 @@
 XLA's GPU scheduler would otherwise run all these collectives at the end of the step.
 ``with_barriers`` traces a step, or the gradient of one loss, and replays the jaxpr in *rounds* that
 each compute a few gradients. The collectives for round n's gradients run during round n + 1, and a
-barrier keeps round n + 2 from starting before they finish. The values do not change. The package's
-docstring has an example.
+barrier keeps round n + 2 from starting before they finish. The values do not change::
 
-If the step has *workers*, the collectives are explicit in the Optax chain. Otherwise XLA inserts
-them, so the barriers are applied to the reduced gradients.
+    backward pass:   round 0   round 1       |  round 2       |
+    collectives:               for round 0   |  for round 1   |  for round 2      (| is a barrier)
+
+If the step has *workers* (data-parallel replicas in a ``shard_map``), the collectives are explicit
+in the Optax chain. Otherwise XLA inserts them, so the barriers apply to the reduced gradients.
 """
 
 import itertools
@@ -115,20 +117,21 @@ def _run_in_rounds(
         """
         if (replacements := delayed.get(equation)) is None:
             return None
-        pairs = zip(equation.invars, operands, strict=True)
-        return bind(
-            equation, [replacements.get(x, y) if isinstance(x, Var) else y for x, y in pairs]
-        )
+        new_operands = list(operands)
+        for position, variable in enumerate(equation.invars):
+            if isinstance(variable, Var) and variable in replacements:
+                new_operands[position] = replacements[variable]
+        return bind(equation, new_operands)
 
-    for previous, gates in enumerate(backward.gates[1:]):
-        if due := due_by_round.get(previous):
+    for round_index, gates in enumerate(backward.gates[1:], start=1):
+        if due := due_by_round.get(round_index - 1):
             run_equations(pending.take([*due, *gates.values()]), values, behind_barrier)
             barrier_inputs = read_values(values, due), read_values(values, gates.values())
-            due_values, cotangents = jax.lax.optimization_barrier(barrier_inputs)
+            due_values, gate_values = jax.lax.optimization_barrier(barrier_inputs)
             # XLA drops an operand of a barrier unless the program uses the corresponding output.
             values.update(zip(due, due_values, strict=True))
-            for (equation, gate), cotangent in zip(gates.items(), cotangents, strict=True):
-                delayed[equation] = {gate: cotangent}
+            for (equation, gate), gate_value in zip(gates.items(), gate_values, strict=True):
+                delayed[equation] = {gate: gate_value}
     run_equations(pending.remaining(), values, behind_barrier)
 
 
@@ -138,9 +141,9 @@ def _schedule_compiler_reductions(
     """Groups the large gradients by the round in which XLA's collectives should reduce them."""
     producers = {x: equation for equation in before for x in equation.outvars}
     due_by_round: dict[int, list[Var]] = {}
-    for gradient, index in backward.ready.items():
+    for gradient, ready_round in backward.ready.items():
         if get_size(gradient) >= LARGE:
-            due_by_round.setdefault(index + 1, []).append(
+            due_by_round.setdefault(ready_round + 1, []).append(
                 _find_narrowest_source(gradient, producers)
             )
     return due_by_round
@@ -148,11 +151,15 @@ def _schedule_compiler_reductions(
 
 def _find_narrowest_source(gradient: Var, producers: dict[Var, JaxprEqn]) -> Var:
     """Returns the gradient before any upcast, because a barrier materializes its operands."""
-    narrowest = x = gradient
-    while x in producers and len(operands := filter_variables(producers[x].invars)) == 1:
-        (x,) = operands
-        if get_size(x) != get_size(gradient) or not is_float(x.aval):
+    narrowest = source = gradient
+    # Walk back through unary operations that keep the size, such as casts and transposes.
+    while source in producers:
+        operands = filter_variables(producers[source].invars)
+        if len(operands) != 1:
             break
-        if get_dtype(x).itemsize < get_dtype(narrowest).itemsize:
-            narrowest = x
+        (source,) = operands
+        if get_size(source) != get_size(gradient) or not is_float(source.aval):
+            break
+        if get_dtype(source).itemsize < get_dtype(narrowest).itemsize:
+            narrowest = source
     return narrowest
