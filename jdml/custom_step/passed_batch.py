@@ -60,6 +60,7 @@ class PassedBatch:
       per_example_state: The workers' state that has a batch dim, but is not divided.
       implied_leaves: Leaves that are assumed to be examples, such as those texts if ``sample_dims``
         names only the images.
+      mapped_leaves: Leaves whose first dim is passed over, because ``lax.map`` runs over it.
     """
 
     step: FlatStep
@@ -67,6 +68,7 @@ class PassedBatch:
     ambiguous_leaves: Sequence[int] = ()
     per_example_state: Sequence[PerExampleState] = ()
     implied_leaves: Sequence[int] = ()
+    mapped_leaves: Sequence[int] = ()
 
     def join_across_processes(self, types: Types, leaves: Sequence[Any]) -> Types:
         """Returns the types of the leaves after the batches of all processes have been joined."""
@@ -114,32 +116,50 @@ class PassedBatch:
 
     def _check_unambiguous(self, types: Types, purpose: str) -> None:
         """Raises ``ValueError`` if an array could be either examples or data that they share."""
-        path_by_size = {}
+        leaf_by_size = {}
         for index, dim in self.dims.items():
             if index not in self.step.given_dims:
-                path_by_size[types[index].shape[dim]] = self._get_path(index)
+                leaf_by_size[types[index].shape[dim]] = index
         if self.ambiguous_leaves:
-            paths = map(self._get_path, self.ambiguous_leaves)
-            reason = f"the step pairs all rows of {' and '.join(paths)}"
-        elif len(path_by_size) > 1:
-            sizes = [f"{path} has {size}" for size, path in path_by_size.items()]
+            unclear = self.ambiguous_leaves
+            reason = f"the step pairs all rows of {' and '.join(map(self._get_path, unclear))}"
+        elif len(leaf_by_size) > 1:
+            unclear = list(leaf_by_size.values())
+            sizes = [f"{self._get_path(index)} has {size}" for size, index in leaf_by_size.items()]
             reason = f"its sizes differ ({abridged(sizes, 3)})"
         else:
-            self._warn_of_implied_leaves(purpose)
+            self._warn_of_assumptions(purpose)
             return
         raise ValueError(
-            f"{CALLER}: the batch {purpose} is ambiguous, because {reason}. Specify which arrays "
-            "hold examples, as in sample_dims={'batch': 0, 'table': None}."
+            f"{CALLER}: the batch {purpose} is ambiguous, because {reason}. {self._advise(unclear)}"
         )
 
-    def _warn_of_implied_leaves(self, purpose: str) -> None:
-        paths = [self._get_path(index) for index in self.implied_leaves if index in self.dims]
-        if paths:
+    def _warn_of_assumptions(self, purpose: str) -> None:
+        implied = [index for index in self.implied_leaves if index in self.dims]
+        if implied:
+            paths = abridged(list(map(self._get_path, implied)), 3)
             warn_once_per_job(
-                f"{CALLER}: the batch {purpose} also includes {abridged(paths, 3)}, which "
-                "sample_dims= does not name. Give it 0 there if it holds examples, or None if "
-                "every example needs all of it, as with class prompts."
+                f"{CALLER}: the batch {purpose} also includes {paths}, which sample_dims= does not "
+                f"name. {self._advise(implied)}"
             )
+        mapped = [index for index in self.mapped_leaves if index in self.dims]
+        if mapped:
+            warn_once_per_job(
+                f"{CALLER}: the batch {purpose} is dim {self.dims[mapped[0]]} of "
+                f"{self._get_path(mapped[0])}, because lax.map runs over dim 0. If dim 0 holds the "
+                "examples, the result is wrong. Name the right dim in sample_dims=."
+            )
+
+    def _advise(self, leaves: Sequence[int]) -> str:
+        """Returns a sentence with the ``sample_dims`` for the arguments of these leaves."""
+        dims = {}
+        for index in leaves:
+            argument = self._get_path(index).partition("/")[0]
+            dims[argument] = self.dims.get(index, 0)
+        return (
+            f"If these are examples, pass sample_dims={dims}. Use None for an array that all "
+            "examples share, and a nested dict for the parts of an argument."
+        )
 
     def _check_no_broadcast_to_state(self, shards: Types) -> None:
         """Raises ``ValueError`` if a worker's single example would broadcast against its state."""
@@ -206,6 +226,7 @@ def find_passed_batch(
         analysis.find_ambiguous_leaves(),
         _find_per_example_state(analysis, dims),
         analysis.find_implied_batch_leaves(),
+        analysis.find_mapped_leaves(),
     )
 
 

@@ -111,7 +111,10 @@ class PlannedGradient:
         function = apply_training_passes(function, task, self.plan)
         compute: Callable[..., Any] = functools.partial(self._compute_reduced, function, used)
         if overlaps:
-            compute = with_barriers(compute, has_workers=self.uses_codec)
+            has_fsdp = self._mesh.shape.get("fsdp", 1) > 1
+            compute = with_barriers(
+                compute, has_workers=self.uses_codec, delays_small_gradients=has_fsdp
+            )
         gradients, outputs = compute(*group_operands(task.site, operands))
         results = []
         for position, param in enumerate(operands[: loss.num_params]):

@@ -121,7 +121,7 @@ class BatchComparison:
             raise JobError(
                 f"{self._caller}: {names} holds no samples, but differs between the processes "
                 f"{first} and {other}. Pass the same value in all; for random numbers, the same "
-                "key."
+                "key. If it does hold samples, name their dim in sample_dims=."
             )
 
     def _start(

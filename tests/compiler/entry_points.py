@@ -16,6 +16,7 @@ from jdml.sharding import collectives
 from jdml.sharding.auto.traffic import total_bytes
 from jdml.sharding.paths import leaves_with_paths, path_str
 from jdml.sharding.programs.memory import peak_bytes
+from jdml.sharding.samples import resolve_sample_dims
 
 RATE = 0.05
 RHO = 1.0
@@ -151,8 +152,11 @@ def train_in_jax(model, setup):
         return weights
 
     def get_half(index):
-        dims = jax.tree.broadcast(model.sample_dims, model.batch)
-        return jax.tree.map(lambda x, dim: np.split(x, 2, dim)[index], model.batch, dims)
+        leaves, structure = jax.tree.flatten(model.batch)
+        for position, dim in enumerate(resolve_sample_dims("", model.batch, model.sample_dims)):
+            if dim is not None:
+                leaves[position] = np.split(leaves[position], 2, dim)[index]
+        return structure.unflatten(leaves)
 
     if setup.method is not ADMM:
         return train(model.batch)

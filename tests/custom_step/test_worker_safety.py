@@ -226,7 +226,8 @@ def test_a_second_step_that_makes_the_weights_differ_warns():
 
 def masked(w, x, share=identity):
     mask = x[:, 0] > 0
-    return (errors(w, x) * mask).sum() / jnp.maximum(share(mask.sum()), 1e-9)
+    total, count = share(((errors(w, x) * mask).sum(), mask.sum()))
+    return total / jnp.maximum(count, 1)
 
 
 def contrastive(w, x, share=identity):
@@ -245,15 +246,15 @@ def batch_norm(w, x, share=None):
 
 
 def summed(w, x, share=identity):
-    return share(errors(w, x).sum())
+    return share(errors(w, x).sum()) + (w**2).sum()
 
 
 ADVICE = {
-    masked: (r"count = jax.lax.pmean\(count", pmean),
+    masked: (r"total, count = jax.lax.psum\(\(total, count\)", psum),
     contrastive: (r"x = jax.lax.all_gather\(x", gather),
     centered: (r"mean = jax.lax.pmean\(mean", pmean),
     batch_norm: ('axis_name="data"', "data"),
-    summed: (r"loss = jax.lax.psum\(loss", psum),
+    summed: (r"total = jax.lax.psum\(total", psum),
 }
 
 
@@ -307,10 +308,11 @@ def test_a_nan_guard_and_a_masked_loss_equal_plain_jax(name, accumulate):
     def gradient(weights, step, worker):
         x = batches[step]
         mean_count = (x[:, 0] > 0).sum() / 4
-        return [jax.grad(masked)(weights[0], np.split(x, 4)[worker], lambda _: mean_count)]
+        shard = np.split(x, 4)[worker]
+        return [jax.grad(masked)(weights[0], shard, lambda sums: (sums[0], mean_count))]
 
     tx = METHODS[name].make(SGD)
-    step = make_step(tx, jax.lax.cond, finite_everywhere, functools.partial(masked, share=pmean))
+    step = make_step(tx, jax.lax.cond, finite_everywhere, functools.partial(masked, share=psum))
     weights = run(tx, step, [batches[0], broken, *batches[1:]], accumulate=accumulate)
     expected = np.array(METHODS[name].reference(gradient, SGD, [W], 4, 4))[:, 0]
     np.testing.assert_allclose(weights, expected, atol=1e-3 if "int8" in name else 1e-6)

@@ -39,9 +39,15 @@ from jdml.custom_step.gradient_call import (
     replace_gradient_calls,
 )
 from jdml.tracing.graph import DataflowGraph, GraphArray, GraphNode
-from jdml.tracing.primitives import OpKind
+from jdml.tracing.primitives import OpKind, get_op_kind
 from jdml.tracing.trace import build_graph, mark_arguments
-from jdml.tracing.walk import describe_location, get_frames, is_user_file
+from jdml.tracing.walk import (
+    describe_location,
+    get_frames,
+    get_scan_counts,
+    is_user_file,
+    walk_equations,
+)
 
 _CONTRACTION_KINDS = (OpKind.MATMUL, OpKind.CONVOLUTION, OpKind.KERNEL)
 
@@ -190,7 +196,30 @@ class StepAnalysis:
             is_batch_known = batch.roots & self._detection.sources.known_batch_roots
             if is_batch_known and other in rule.batches:
                 implied += map(self.leaves.index, other.inputs)
-        return implied
+        # A separate term of the loss may have unlabelled examples, or fixed boundary points.
+        passed = [batch for batch in rule.batches if batch.inputs and batch.is_layer_input]
+        for other in passed[1:]:
+            if other.roots.isdisjoint(passed[0].roots | self._detection.sources.known_batch_roots):
+                implied += map(self.leaves.index, other.inputs)
+        return sorted(set(implied))
+
+    def find_mapped_leaves(self) -> list[int]:
+        """Returns the leaves whose inferred batch dim comes after one that ``lax.map`` runs over.
+
+        Unlike time in an RNN, a dim without a carry may well hold the examples.
+        """
+        map_lengths = set()
+        for equation in walk_equations(self.graph.jaxpr):
+            if get_op_kind(equation) is OpKind.SCAN:
+                _, num_carries = get_scan_counts(equation)
+                if num_carries == 0:
+                    map_lengths.add(equation.params["length"])
+        mapped = []
+        for index, dim in self.batch_dims.items():
+            is_inferred = index not in self.step.given_dims
+            if is_inferred and dim > 0 and self.leaves[index].shape[0] in map_lengths:
+                mapped.append(index)
+        return mapped
 
     def get_dims_key(self, array: GraphArray) -> DimsKey:
         """Returns a key that is equal for arrays that the step combines elementwise."""

@@ -44,14 +44,15 @@ from jdml.train.step.loss.objective import describe_differences, find_worker_dif
 
 _REMEDIES = {
     SampleMixingKind.COUNT.value: (
-        f'In the loss, add count = jax.lax.pmean(count, "{WORKERS}") before dividing by the count.'
+        f'In the loss, add total, count = jax.lax.psum((total, count), "{WORKERS}") before you '
+        "clamp the count or divide by it."
     ),
     SampleMixingKind.STATISTIC.value: (
-        f'In the loss, add mean = jax.lax.pmean(mean, "{WORKERS}") for each mean over the batch. '
-        f'For BatchNorm, pass axis_name="{WORKERS}".'
+        f'In the loss, add mean = jax.lax.pmean(mean, "{WORKERS}") for each mean over the batch, '
+        f'and a psum for each sum. For BatchNorm, pass axis_name="{WORKERS}".'
     ),
     DependenceCause.SUM.value: (
-        f'Take the mean, or end the loss with loss = jax.lax.psum(loss, "{WORKERS}").'
+        f'Take the mean, or add total = jax.lax.psum(total, "{WORKERS}") directly after that sum.'
     ),
 }
 _GENERAL_REMEDY = (

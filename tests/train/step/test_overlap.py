@@ -82,17 +82,21 @@ def test_a_step_with_a_callback_keeps_its_order():
 def run_custom_step(name, is_ordered, **options):
     """Returns the weights after a step with two updates, as in a GAN, and its barriers."""
     tx = OPTIMIZERS[name]
+    params = list(KERNELS), np.zeros(WIDTH, np.float32)
+    batch = np.random.default_rng(2).normal(size=(256, WIDTH)).astype(np.float32)
 
-    def train_step(kernels, opt_state, x):
+    def train_step(params, opt_state, x):
         for _ in range(2):
-            updates, opt_state = tx.update(jdml.grad(loss_fn)(kernels, x), opt_state)
-            kernels = optax.apply_updates(kernels, updates)
-        return kernels, opt_state
+            grads = jdml.grad(lambda params: loss_fn(params[0], x + params[1]))(params)
+            updates, opt_state = tx.update(grads, opt_state)
+            params = optax.apply_updates(params, updates)
+        return params, opt_state
 
     step = jdml.jit(train_step, compiler_options={SCHEDULER_ON_GPU: is_ordered}, **options)
-    state = step.init(lambda: (list(KERNELS), tx.init(list(KERNELS))), BATCH)
-    text = step.lower(*state, BATCH).as_text()
-    return np.array(step(*state, BATCH)[0]), text.count("optimization_barrier")
+    state = step.init(lambda: (params, tx.init(params)), batch)
+    text = step.lower(*state, batch).as_text()
+    weights = jax.tree.leaves(jax.device_get(step(*state, batch)[0]))
+    return np.concatenate(weights, None), text.count("optimization_barrier")
 
 
 @pytest.mark.slow

@@ -31,6 +31,7 @@ from jdml.tracing.dataflow import (
 )
 from jdml.tracing.inlining import InlinedJaxpr
 from jdml.tracing.interpret import Environment, bind, is_plain_call, read_values, run_equations
+from jdml.tracing.primitives import OpKind, get_op_kind
 from jdml.tracing.walk import get_dtype, get_name_stack, get_size, is_float
 from jdml.train.step.overlap.backward import LARGE, BackwardRounds
 from jdml.train.step.overlap.exchanges import ExchangeRounds
@@ -45,12 +46,16 @@ def can_overlap(num_replicas: int, num_micro_batches: int, options: Mapping[str,
     return options.get(SCHEDULER_ON_GPU) is True and num_replicas > 1 and num_micro_batches == 1
 
 
-def with_barriers(unordered: Callable[..., Any], has_workers: bool) -> Callable[..., Any]:
+def with_barriers(
+    unordered: Callable[..., Any], has_workers: bool, delays_small_gradients: bool = False
+) -> Callable[..., Any]:
     """Returns an equivalent function with barriers.
 
     Args:
       unordered: Computes gradients, and passes them to an Optax chain in ``UPDATE_SCOPE``.
       has_workers: Whether the chain has explicit collectives.
+      delays_small_gradients: Whether FSDP's all-reduce of the small gradients must be moved to the
+        end. A step that reports each worker's gradient norm, as the Trainer's does, has it there.
     """
 
     def step(*arguments: Any) -> Any:
@@ -60,18 +65,23 @@ def with_barriers(unordered: Callable[..., Any], has_workers: bool) -> Callable[
         if program.effects:  # prints and callbacks keep their order
             run_equations(program.equations, values)
         else:
-            _run_updates(program.equations, values, has_workers)
+            _run_updates(program.equations, values, has_workers, delays_small_gradients)
         return traced.rebuild(read_values(values, program.outputs))
 
     return step
 
 
-def _run_updates(equations: Sequence[JaxprEqn], values: Environment, has_workers: bool) -> None:
+def _run_updates(
+    equations: Sequence[JaxprEqn],
+    values: Environment,
+    has_workers: bool,
+    delays_small_gradients: bool,
+) -> None:
     """Orders each run of a chain with the equations before it. A GAN's step has two such runs."""
     preceding: list[JaxprEqn] = []
     for is_chain, group in itertools.groupby(equations, _is_in_chain):
         if is_chain:
-            _run_in_rounds(preceding, list(group), values, has_workers)
+            _run_in_rounds(preceding, list(group), values, has_workers, delays_small_gradients)
             preceding = []
         else:
             preceding = list(group)
@@ -83,7 +93,11 @@ def _is_in_chain(equation: JaxprEqn) -> bool:
 
 
 def _run_in_rounds(
-    preceding: list[JaxprEqn], chain: list[JaxprEqn], values: Environment, has_workers: bool
+    preceding: list[JaxprEqn],
+    chain: list[JaxprEqn],
+    values: Environment,
+    has_workers: bool,
+    delays_small_gradients: bool,
 ) -> None:
     """Evaluates the equations into ``values``, with a barrier between consecutive rounds.
 
@@ -103,6 +117,8 @@ def _run_in_rounds(
         due_by_round = {
             index: collect_outputs(collectives) for index, collectives in rounds.exchanges.items()
         }
+        if delays_small_gradients:
+            due_by_round |= _add_round_for_small_gradients(backward, before_chain)
     else:
         backward = BackwardRounds(before_chain, operands, per_round=1)
         due_by_round = _schedule_compiler_reductions(backward, before_chain)
@@ -133,6 +149,28 @@ def _run_in_rounds(
             for (equation, gate), gate_value in zip(gates.items(), gate_values, strict=True):
                 delayed[equation] = {gate: gate_value}
     run_equations(pending.remaining(), values, behind_barrier)
+
+
+def _add_round_for_small_gradients(
+    backward: BackwardRounds, equations: list[JaxprEqn]
+) -> dict[int, list[Var]]:
+    """Makes one small gradient, such as a bias's, wait for the last large ones; returns those.
+
+    Under FSDP, XLA sums all small gradients in one all-reduce, which it schedules as early as it
+    can. The whole chain of cotangents then runs first, so its matmuls overlap no exchange.
+    """
+    last_round = len(backward.gates) - 1
+    large = [gradient for gradient in backward.ready if get_size(gradient) >= LARGE]
+    needed_by_large = set(find_needed_equations(equations, large))
+    for equation in reversed(equations):
+        if get_op_kind(equation) is not OpKind.REDUCTION or equation in needed_by_large:
+            continue
+        operand = equation.invars[0]
+        is_small_gradient = 1 < get_size(equation.outvars[0]) < LARGE <= get_size(operand)
+        if is_small_gradient and isinstance(operand, Var):
+            backward.gates.append({equation: operand})
+            return {last_round: [x for x in large if backward.ready[x] == last_round]}
+    return {}
 
 
 def _schedule_compiler_reductions(
