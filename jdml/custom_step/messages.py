@@ -115,9 +115,9 @@ def _describe_gradient_stage(gradient: PlannedGradient) -> Iterator[str]:
         if gradient.uncompressed:
             line += f", except for {abridged(gradient.uncompressed.values(), 4)}"
         yield line
-    if gradient.exact_share >= 0.01:
+    if gradient.share_summed_before_codec >= 0.01:
         yield (
-            f"{gradient.exact_share:.0%} of the gradient of {loss} is also summed without the "
+            f"{gradient.share_summed_before_codec:.0%} of the gradient of {loss} is also summed without the "
             "codec, because it is not provably a sum over the examples"
         )
 

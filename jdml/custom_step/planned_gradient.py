@@ -3,8 +3,9 @@
     grads = jdml_gradient[loss](params, batch)                   # before
     grads = exchange(stage(grad(passes(loss))))(params, batch)   # after
 
-The passes, the gradient stage, the exchange and the barriers are those of the Trainer's step. This
-module converts between their arguments and the flat operands of the call.
+The *passes* rewrite the loss, the *gradient stage* shards and accumulates its gradient, and the
+*exchange* sums that through the codec. All are those of the Trainer's step. This module converts
+between their arguments and the flat operands of the call.
 
 A *gradient call* is the equation in which ``jdml.value_and_grad`` records its loss. Its operands
 are the weights, the batch, and *shared* arrays that are neither, such as random keys.
@@ -65,7 +66,7 @@ class PlannedGradient:
         is_sharded = task.batch_size % num_shards == 0
         device_batch_size = task.batch_size // num_shards if is_sharded else task.batch_size
         num_micro_batches = round_up_to_divisor(plan.accumulate.value, device_batch_size)
-        has_replicas = mesh.shape.get(WORKERS, 1) > 1
+        has_replicas = mesh.shape.get(WORKERS, 1) > 1  # the axis `data`, with or without workers
         self.uses_codec = options.codec is not None and has_replicas and is_sharded
         shared_specs = [P()] * len(task.model_state)
         self.stage = GradientStage(
@@ -86,7 +87,7 @@ class PlannedGradient:
         return {position: path for position, path in paths if is_selected(selector, path)}
 
     @property
-    def exact_share(self) -> float:
+    def share_summed_before_codec(self) -> float:
         """The fraction of the parameters whose gradients the last trace summed before the codec."""
         sizes = [param.size for param in self.task.params[: self.task.site.loss.num_params]]
         exact_size = sum(sizes[int(position)] for position in self.stage.exact_gradients)
@@ -113,7 +114,7 @@ class PlannedGradient:
         if overlaps:
             has_fsdp = self._mesh.shape.get("fsdp", 1) > 1
             compute = with_barriers(
-                compute, has_workers=self.uses_codec, delays_small_gradients=has_fsdp
+                compute, has_collectives=self.uses_codec, delays_small_gradients=has_fsdp
             )
         gradients, outputs = compute(*group_operands(task.site, operands))
         results = []
@@ -136,7 +137,7 @@ class PlannedGradient:
         gradients = self._constrain_like_weights(gradients)
         if self.task.options.workers:  # Their methods exchange the gradients later.
             return gradients, outputs
-        # `with_barriers` takes the inputs of this scope for the gradients. The copies are free.
+        # `with_barriers` finds the gradients as the inputs of this scope. XLA removes the copies.
         with jax.named_scope(UPDATE_SCOPE):
             return jax.tree.map(jnp.copy, gradients), outputs
 

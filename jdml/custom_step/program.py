@@ -233,7 +233,7 @@ class CustomProgram:
         run: Callable[..., dict[int, Any]] = functools.partial(self._run, jaxpr)
         if self._can_overlap and find_exchanged_paths(jaxpr):
             has_fsdp = self.mesh.shape.get("fsdp", 1) > 1
-            run = with_barriers(run, has_workers=True, delays_small_gradients=has_fsdp)
+            run = with_barriers(run, has_collectives=True, delays_small_gradients=has_fsdp)
         return run(leaves)
 
     def _run(self, jaxpr: ClosedJaxpr, leaves: list[Any]) -> dict[int, Any]:

@@ -5,7 +5,8 @@
 3. ``rules=``, or the leaf's Flax annotation;
 4. the spec of an array with which the step combines the leaf elementwise, such as a loss's weight;
 5. inference on the whole step, for weights that no loss reads;
-6. the spec of a weight of the same shape, for a copy that this step does not update.
+6. the spec of a weight of the same shape, also for a stack of its copies;
+7. inference on the whole step for other state, and replication for the rest.
 
 A *leaf* is an array among the step's flattened arguments. Arrays that the step combines
 elementwise, such as a weight and its Adam moments, have the same *dims key*.

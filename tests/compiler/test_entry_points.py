@@ -70,7 +70,8 @@ def test_both_entry_points_agree(name, setup):
                 dict(leaves_with_paths(weights))[path], dict(leaves_with_paths(start))[path]
             )
     assert jit_warnings == trainer_warnings
-    # In such small models, the Trainer's diagnostics or a single buffer can make a difference.
+    # The Trainer's step also has diagnostics, so it may cost more. On CPUs, the sorted experts need
+    # more memory under jdml.jit if they are frozen or have workers.
     for kind, cost in trainer_costs.items():
         most = 1.15 if (name, kind) == ("ragged_experts", "memory") else 1.05
         assert 0.85 * cost <= jit_costs[kind] <= most * cost, kind

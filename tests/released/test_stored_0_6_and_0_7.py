@@ -48,6 +48,8 @@ def test_a_custom_loop_resumes(name, tmp_path):
     assert_matches_release("0.6", name, weights, losses, start=runs.STOPPED_AT)
 
 
+# The workers of the ADMM loop each normalize their own part of the batch.
+@pytest.mark.filterwarnings("ignore:jdml.jit. The loss uses a statistic of the batch")
 @pytest.mark.parametrize("name", runs_0_7.LOOPS)
 def test_a_loop_with_jdml_jit_resumes(name, tmp_path):
     folder = shutil.copytree(STORED / "0.7" / name, tmp_path / name)

@@ -41,7 +41,7 @@ _TRUSTED_SHARE = 1 / 3
 _TRUSTED_SHARE_WITH_USER_REMAT = 1 / 2
 """The threshold that replaces ``_TRUSTED_SHARE`` if the user has set ``remat``."""
 
-_SEARCH_RULES = MemorySearchOptions(safety_factor=1.25, max_guesses=2)
+_SEARCH_OPTIONS = MemorySearchOptions(safety_factor=1.25, max_guesses=2)
 """A conservative first guess, and at most three compilations per number of micro-batches."""
 
 _BASIS_BY_VERDICT: dict[str, Literal["estimate", "compiler", "too large"]] = {
@@ -132,17 +132,17 @@ def choose_memory(
     # The user has set remat, and the search's default policy adds no micro-batches to theirs.
     is_user_policy = task.options.remat != "auto" and default.accumulate == task.accumulate
     trusted_share = 0 if unestimated_op else _trusted_share(task, is_user_policy)
-    is_near_budget = unchunked.estimate(default).size > trusted_share * budget.usable
+    exceeds_trusted_size = unchunked.estimate(default).size > trusted_share * budget.usable
     # If the user has set remat, a measurement could only lead to chunking. Skip it if nothing can
     # be chunked.
     skips_measuring = (
         is_user_policy
         and not unestimated_op
-        and is_near_budget
+        and exceeds_trusted_size
         and not any(_usable_chunk_counts(costs, layout))
     )
-    rules = dataclasses.replace(
-        _SEARCH_RULES,
+    search_options = dataclasses.replace(
+        _SEARCH_OPTIONS,
         trusted_fraction=math.inf if skips_measuring else trusted_share,
         checks_default=not task.has_complete_estimate,
     )
@@ -162,7 +162,7 @@ def choose_memory(
 
     # The search gets one cost model per number of chunks (`policy.pieces`), built on demand.
     cost_models = map(get_memory_costs, itertools.chain([1], _usable_chunk_counts(costs, layout)))
-    result = search_memory(cost_models, budget, measure, rules)
+    result = search_memory(cost_models, budget, measure, search_options)
     final_costs = get_memory_costs(result.policy.pieces)
     if result.verdict == "too large" and must_fit:
         error = make_step_too_large_error(costs, final_costs, result, budget, advice)
@@ -203,7 +203,7 @@ def _usable_chunk_counts(costs: TaskCosts, layout: Layout) -> Iterator[int]:
     """Yields the chunk counts that preserve the result of the already fixed micro-batches."""
     num_micro_batches = costs.task.accumulate * layout.micro_batches
     for num_chunks in costs.chunk_counts():
-        # Chunks along the batch dimension may straddle those micro-batches.
+        # Chunks along the batch dimension may straddle those micro-batches, and make them inexact.
         is_exact_in_chunks = costs.chunked_model(num_chunks).is_exact(layout, num_micro_batches)
         if is_exact_in_chunks == costs.model.is_exact(layout, num_micro_batches):
             yield num_chunks

@@ -58,13 +58,13 @@ class BatchDetection:
         activations = [layer.activation for layer in self.contractions]
         self._non_batch_groups = (self._get_groups(activations) | self.weight_groups) - batch_groups
         self._batch_roots = self._find_batch_roots()
-        self._declared_unbatched = self._find_declared_unbatched()
+        self._derived_from_unbatched = self._find_derived_from_unbatched()
 
     def find_traced_dim(self, array: GraphArray) -> int | None:
         """Returns the position of the dim that the dataflow connects to a batch dim."""
         if array in self.sources.known_dims:
             return self.sources.known_dims[array]
-        if array in self._declared_unbatched:
+        if array in self._derived_from_unbatched:
             return None
         for roots in (self.sources.known_batch_roots, self._batch_roots):
             for position, dim in enumerate(array.dims):
@@ -148,7 +148,7 @@ class BatchDetection:
             roots = {root for root in roots if graph.sizes[root] > 1}
         return (roots - sources.skipped_roots) | sources.known_batch_roots
 
-    def _find_declared_unbatched(self) -> set[GraphArray]:
+    def _find_derived_from_unbatched(self) -> set[GraphArray]:
         """Returns the arrays that get their rows only from arguments whose batch dim is None."""
         graph = self._graph
         sources = self.sources
@@ -175,7 +175,7 @@ class BatchDetection:
 
     def _find_unexplained_dim(self, array: GraphArray) -> int | None:
         """Returns the position of the leading dim, unless it is known not to index examples."""
-        if array in self.sources.unbatched_arguments or array in self._declared_unbatched:
+        if array in self.sources.unbatched_arguments or array in self._derived_from_unbatched:
             return None
         if is_key_like(array):
             return None

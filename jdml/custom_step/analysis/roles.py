@@ -88,6 +88,7 @@ class StepAnalysis:
         self.successors = find_successors(step, trace, graph)
         self._call_equations = find_gradient_calls(trace.jaxpr)
 
+        # 1. The parameters, which tell the batch detection that their dims hold no examples.
         known = {self.leaves[index]: dim for index, dim in known_dims.items()}
         nnx_params = {index for index, info in enumerate(step.infos) if info.is_nnx_param}
         nnx_arrays = self._get_arrays(nnx_params)
@@ -97,6 +98,7 @@ class StepAnalysis:
         self._detection = BatchDetection(graph, trained | self._get_arrays(all_params), known)
         weights = find_weight_leaves(graph, self._detection) | all_params
 
+        # 2. The batch and the side inputs.
         data = self._list_leaves_outside_models(weights)
         self.batch_dims = self._register_batch_dims(data)
         self.side_inputs: set[int] = set()
@@ -105,6 +107,7 @@ class StepAnalysis:
                 self.side_inputs.add(index)
         self.weights = weights - self.batch_dims.keys() - self.side_inputs
 
+        # 3. The losses. A further batch that they cannot divide becomes a side input after all.
         builder = self._make_site_builder(num_parts)
         build_site = functools.cache(builder.build)  # Two calls of a jitted function share a site.
         self.calls: list[LossSite | None] = []
@@ -153,7 +156,7 @@ class StepAnalysis:
         return bool(self.calls or self.plain_gradient_lines)
 
     def is_small(self, index: int) -> bool:
-        """Checks whether a leaf is a scalar or a single PRNG key."""
+        """Checks whether a leaf is no larger than a PRNG key."""
         return self.leaves[index].size <= 2
 
     def count_bytes(self, indices: Collection[int]) -> int:
@@ -197,6 +200,7 @@ class StepAnalysis:
             if is_batch_known and other in rule.batches:
                 implied += map(self.leaves.index, other.inputs)
         # A separate term of the loss may have unlabelled examples, or fixed boundary points.
+        # The rule lists the main batch first.
         passed = [batch for batch in rule.batches if batch.inputs and batch.is_layer_input]
         for other in passed[1:]:
             if other.roots.isdisjoint(passed[0].roots | self._detection.sources.known_batch_roots):

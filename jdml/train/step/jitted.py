@@ -136,7 +136,7 @@ def _jit_step(
     step: Callable[..., Any] = functools.partial(program.step)
     abstract = program.layout.abstract
     if _wants_barriers(program, options or {}):
-        step = with_barriers(step, has_workers=bool(program.config.workers))
+        step = with_barriers(step, has_collectives=bool(program.config.workers))
     single_step = step if stacking is None else stacking.stacked_step(step)
     shardings = jax.tree.map(
         lambda x: x.sharding, stacking.stack(abstract) if stacking else abstract

@@ -47,13 +47,13 @@ def can_overlap(num_replicas: int, num_micro_batches: int, options: Mapping[str,
 
 
 def with_barriers(
-    unordered: Callable[..., Any], has_workers: bool, delays_small_gradients: bool = False
+    unordered: Callable[..., Any], has_collectives: bool, delays_small_gradients: bool = False
 ) -> Callable[..., Any]:
     """Returns an equivalent function with barriers.
 
     Args:
       unordered: Computes gradients, and passes them to an Optax chain in ``UPDATE_SCOPE``.
-      has_workers: Whether the chain has explicit collectives.
+      has_collectives: Whether the chain has explicit collectives.
       delays_small_gradients: Whether FSDP's all-reduce of the small gradients must be moved to the
         end. A step that reports each worker's gradient norm, as the Trainer's does, has it there.
     """
@@ -65,7 +65,7 @@ def with_barriers(
         if program.effects:  # prints and callbacks keep their order
             run_equations(program.equations, values)
         else:
-            _run_updates(program.equations, values, has_workers, delays_small_gradients)
+            _run_updates(program.equations, values, has_collectives, delays_small_gradients)
         return traced.rebuild(read_values(values, program.outputs))
 
     return step
@@ -74,14 +74,14 @@ def with_barriers(
 def _run_updates(
     equations: Sequence[JaxprEqn],
     values: Environment,
-    has_workers: bool,
+    has_collectives: bool,
     delays_small_gradients: bool,
 ) -> None:
     """Orders each run of a chain with the equations before it. A GAN's step has two such runs."""
     preceding: list[JaxprEqn] = []
     for is_chain, group in itertools.groupby(equations, _is_in_chain):
         if is_chain:
-            _run_in_rounds(preceding, list(group), values, has_workers, delays_small_gradients)
+            _run_in_rounds(preceding, list(group), values, has_collectives, delays_small_gradients)
             preceding = []
         else:
             preceding = list(group)
@@ -96,7 +96,7 @@ def _run_in_rounds(
     preceding: list[JaxprEqn],
     chain: list[JaxprEqn],
     values: Environment,
-    has_workers: bool,
+    has_collectives: bool,
     delays_small_gradients: bool,
 ) -> None:
     """Evaluates the equations into ``values``, with a barrier between consecutive rounds.
@@ -110,7 +110,7 @@ def _run_in_rounds(
     before_chain = find_needed_equations(preceding, operands)
     needed = set(before_chain)
     unrelated = [equation for equation in preceding if equation not in needed]
-    if has_workers:
+    if has_collectives:
         backward = BackwardRounds(before_chain, operands, GRADIENTS_PER_ROUND)
         rounds = ExchangeRounds(chain, backward.ready, last=len(backward.gates) - 1)
         chain = rounds.equations
