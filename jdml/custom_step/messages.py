@@ -117,8 +117,8 @@ def _describe_gradient_stage(gradient: PlannedGradient) -> Iterator[str]:
         yield line
     if gradient.share_summed_before_codec >= 0.01:
         yield (
-            f"{gradient.share_summed_before_codec:.0%} of the gradient of {loss} is also summed without the "
-            "codec, because it is not provably a sum over the examples"
+            f"{gradient.share_summed_before_codec:.0%} of the gradient of {loss} is also summed "
+            "without the codec, because it is not provably a sum over the examples"
         )
 
 
