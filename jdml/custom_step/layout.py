@@ -1,6 +1,6 @@
 """The first phase of planning a custom step: its mesh, its specs, and the kernels of its losses.
 
-The loss that reads the most weights chooses the mesh, with the Trainer's planner. Nothing is
+The loss that reads the most weights chooses the mesh, with the compiler's planner. Nothing is
 compiled. With workers, this module plans a single worker on that worker's devices.
 
 A *leaf* is an array among the step's flattened arguments, and a *site* is a call of ``jdml.grad``.

@@ -23,6 +23,22 @@ from tests.compiler.entry_points import (
 
 pytestmark = pytest.mark.slow
 
+KNOWN_RATIOS = {
+    ("gpt_loop", "fsdp"): {"sent over data": 0.88},
+    ("gpt_loop", "admm"): {"memory": 0.92},
+    ("packed_documents", "fsdp"): {"sent over data": 0.91},
+    ("dit", "feedback"): {"memory": 0.94},
+    ("fourier", "admm"): {"sent": 0.93},
+    ("fourier", "feedback"): {"sent": 0.92},
+    ("one_hot_experts", "admm"): {"memory": 0.87},
+    ("one_hot_experts", "feedback"): {"memory": 0.92},
+    ("ragged_experts", "frozen"): {"memory": 1.12},
+    ("ragged_experts", "admm"): {"memory": 1.09},
+    ("gru", "admm"): {"memory": 0.91},
+    ("time_major", "admm"): {"memory": 0.91},
+}
+"""``jdml.jit``'s cost over the Trainer's, on the JAX version where they differ most."""
+
 
 def run(entry_point, model, setup):
     """Returns the trained weights, the costs, and the model's line that each warning names."""
@@ -55,6 +71,7 @@ MIXING = [name for name, make in ZOO.items() if make().mixes_samples]
     [(name, setup) for name in ZOO for setup in SETUPS if is_comparable(name, setup)],
 )
 def test_both_entry_points_agree(name, setup):
+    known_ratios = KNOWN_RATIOS.get((name, setup), {})
     model = ZOO[name]()
     setup = SETUPS[setup]
     trainer_weights, trainer_costs, trainer_warnings = run(InTrainer, model, setup)
@@ -70,11 +87,11 @@ def test_both_entry_points_agree(name, setup):
                 dict(leaves_with_paths(weights))[path], dict(leaves_with_paths(start))[path]
             )
     assert jit_warnings == trainer_warnings
-    # The Trainer's step also has diagnostics, so it may cost more. On CPUs, the sorted experts need
-    # more memory under jdml.jit if they are frozen or have workers.
     for kind, cost in trainer_costs.items():
-        most = 1.15 if (name, kind) == ("ragged_experts", "memory") else 1.05
-        assert 0.85 * cost <= jit_costs[kind] <= most * cost, kind
+        known = known_ratios.get(kind, 1)
+        least = min(0.95, known - 0.01)
+        most = max(1.05, known + 0.01)
+        assert least <= jit_costs[kind] / cost <= most, kind
 
 
 def test_inexact_micro_batches_are_a_warning_in_the_trainer_and_an_error_in_jit():
