@@ -2,6 +2,7 @@
 
 - ``processes``: the connection between hosts, and the compilation cache;
 - ``calls``: the pytree structures of a compiled program's arguments and results;
+- ``stages``: subclasses of lowered and compiled programs;
 - ``kernels``: the separate passes of cuDNN's attention and of splash attention;
 - ``equations``: private parameters of jaxpr equations, and equations that are built by hand;
 - ``tracing``: the state of the current trace;

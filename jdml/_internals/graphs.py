@@ -4,6 +4,9 @@ Flax's public ``update_context`` must enclose both a call and its trace, but jdm
 apart from its calls. These classes use the functions below that context.
 """
 
+import contextlib
+import functools
+import types
 from typing import Any
 
 import jax
@@ -27,7 +30,7 @@ class GraphSplitter:
         for node, before in self._attributes:
             for name, value in list(vars(node).items()):
                 is_static = node._pytree__is_pytree and not node._pytree__nodes.get(name)
-                if not is_static or value is before.get(name) or not _holds_tracer(value):
+                if not is_static or value is before.get(name) or not _holds_tracer(value, {}):
                     continue
                 names.append(name)
                 if name in before:
@@ -78,11 +81,32 @@ def apply_structure(nodes: Any, graphdef: Any, state: nnx.State) -> None:
         vars(node)["_pytree__state"] = trace_state
 
 
-def _holds_tracer(value: Any) -> bool:
+def _holds_tracer(value: Any, seen: dict[int, Any]) -> bool:
+    """Searches a pytree, and what its functions capture. ``seen`` holds the visited leaves."""
     try:
-        return any(isinstance(leaf, jax.core.Tracer) for leaf in jax.tree.leaves(value))
+        # A module may be cyclic, and a function that captures one may read only its settings.
+        leaves = jax.tree.leaves(value, is_leaf=lambda x: bool(seen) and isinstance(x, nnx.Pytree))
     except ValueError:  # JAX cannot sort the keys of every dict.
         return False
+    for leaf in leaves:
+        if id(leaf) in seen:
+            continue
+        seen[id(leaf)] = leaf
+        if isinstance(leaf, jax.core.Tracer) or _holds_tracer(_list_captured(leaf), seen):
+            return True
+    return False
+
+
+def _list_captured(function: Any) -> list[Any]:
+    if isinstance(function, functools.partial):
+        return [function.func, function.args, function.keywords]
+    if not isinstance(function, types.FunctionType):
+        return []
+    captured: list[Any] = [function.__defaults__, function.__kwdefaults__]
+    for cell in function.__closure__ or ():
+        with contextlib.suppress(ValueError):  # The variable has not been assigned yet.
+            captured.append(cell.cell_contents)
+    return captured
 
 
 def _index_objects(nodes: Any) -> Any:

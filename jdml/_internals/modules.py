@@ -1,8 +1,11 @@
 """Lets JAX trace the creation of NNX modules."""
 
 import contextlib
-from collections.abc import Iterator
+import threading
+from collections.abc import Callable, Iterator
 from typing import Any
+
+_PATCH_LOCK = threading.RLock()
 
 
 @contextlib.contextmanager
@@ -20,6 +23,28 @@ def tracers_as_data() -> Iterator[None]:
         yield
     finally:
         DATA_REGISTRY.difference_update(added)
+
+
+@contextlib.contextmanager
+def visiting_new_variables(visit: Callable[[Any], None]) -> Iterator[None]:
+    """Calls ``visit`` on each NNX variable that this thread constructs, before anything uses it."""
+    from flax import nnx
+
+    variable_class: Any = nnx.Variable
+    thread = threading.current_thread()
+
+    def initialize_and_visit(variable: Any, *args: Any, **kwargs: Any) -> None:
+        initialize(variable, *args, **kwargs)
+        if threading.current_thread() is thread:
+            visit(variable)
+
+    with _PATCH_LOCK:
+        initialize = variable_class.__init__
+        variable_class.__init__ = initialize_and_visit
+        try:
+            yield
+        finally:
+            variable_class.__init__ = initialize
 
 
 @contextlib.contextmanager

@@ -7,7 +7,7 @@ again for new shapes, so some checks apply only to its first plan.
 
 import dataclasses
 import inspect
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any
 
 import jax
@@ -225,6 +225,32 @@ def check_no_worker_dim(step: FlatStep, suspects: Collection[int]) -> None:
         )
 
 
+def check_written_back(signature: ProgramSignature) -> None:
+    """Raises ``ValueError`` if workers would write different values to one variable of a State."""
+    assert signature.workers is not None
+    step = signature.layout.analysis.step
+    for leaf, result in step.pure.written_back.items():
+        if leaf not in signature.workers.stacked and result not in signature.workers.shared_results:
+            raise ValueError(
+                f"{CALLER}: each worker changes {step.infos[leaf].path!r}, so each needs a copy. "
+                "Return that argument from the function that you pass to init."
+            )
+
+
+def warn_of_unused_donation(signature: ProgramSignature) -> None:
+    """With ``donate="warn"``, names the donated arrays whose memory the step does not reuse."""
+    analysis = signature.layout.analysis
+    if not analysis.step.options.donate.startswith("warn"):
+        return
+    infos = analysis.step.infos
+    unused = sorted(set(signature.retained) - set(analysis.reused.values()))
+    if paths := [infos[index].path for index in unused if infos[index].is_donated]:
+        warn_once_per_job(
+            f"{CALLER}: the memory of {abridged(paths, 3)} is donated but not reused, because the "
+            "step returns no new value for it. To accept that, write 'all' for 'warn' in donate=."
+        )
+
+
 def warn_of_unused_axes(program: CustomProgram) -> None:
     """Warns about an axis of the user's mesh over which nothing is sharded."""
     mesh = program.mesh
@@ -257,13 +283,24 @@ def check_create(create: Any) -> None:
     )
 
 
-def check_keywords_of_jit(unknown: Collection[str], known: Collection[str]) -> None:
+def check_keywords_of_jit(given: Mapping[str, Any], known: Collection[str]) -> None:
     """Raises ``TypeError`` for an unknown option, with advice for those of ``jax.jit``."""
+    # These values ask for what jdml does anyway. It inlines a step that another function traces.
+    accepted = {
+        "keep_unused": [False],
+        "device": [None],
+        "backend": [None],
+        "inline": [False, True],
+    }
+    unknown = [name for name, value in given.items() if value not in accepted.get(name, ())]
     shardings = "leave it out, because jdml chooses shardings, and arrays on a mesh keep theirs"
     advice = {
         "in_shardings": shardings,
         "out_shardings": shardings,
-        "donate": "pass donate_argnums=",
+        "keep_unused": "leave it out, because it does not change the step's results",
+        "inline": "leave it out, because a step inside another transformation is always inlined",
+        "device": "pass devices=[device]",
+        "backend": "pass devices=jax.devices(backend)",
         "axis_name": "leave it and the step's pmean out, because the step gets the whole batch",
     }
     for name in advice.keys() & unknown:

@@ -13,10 +13,10 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 from flax import nnx
-from flax.errors import TraceContextError
 from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
 
+from jdml._internals.modules import visiting_new_variables
 from jdml.aggregate.description import MethodInit, locate_methods, recording_inits
 from jdml.custom_step.arguments import to_abstract
 from jdml.custom_step.options import CALLER
@@ -34,10 +34,7 @@ from jdml.train.step.assembly import WORKERS
 
 
 def flatten_state(state: Sequence[Any]) -> tuple[list[Any], Callable[[Sequence[Any]], Any]]:
-    """Returns the arrays of a step's leading arguments, and a function that rebuilds the tuple.
-
-    The arrays are in the order that they have among the leaves of a call.
-    """
+    """Returns the arrays of a step's leading arguments, and a function that rebuilds them."""
     call = CallArguments.from_call(tuple(state), {}, {}, (), by_node=True)
     check_no_tracers(call.graphdef)
     leaves, structure = jax.tree.flatten((call.variables, call.args))
@@ -83,11 +80,10 @@ class TracedState:
 
         def create_leaves() -> list[Any]:
             """Sets the attributes, and returns the arrays that ``create`` computes."""
-            with no_mesh(), recording_inits() as inits:
+            with _keeping_eager_sharding(), no_mesh(), recording_inits() as inits:
                 created = create()
             self.is_tuple = type(created) is tuple
             state = created if self.is_tuple else (created,)
-            _restore_eager_sharding(state)
             leaves, self.rebuild = flatten_state(state)
             self.methods = locate_methods(inits, state)
             self.inits = list(map(_without_arrays, inits))
@@ -249,19 +245,19 @@ class PlannedState(NamedTuple):
         return methods
 
 
-def _restore_eager_sharding(state: Sequence[Any]) -> None:
+def _keeping_eager_sharding() -> contextlib.AbstractContextManager[None]:
     """Undoes the effect of ``no_mesh`` on NNX's metadata, which is part of the pytree structure.
 
-    Annotated variables keep it, because with eager sharding their copies would need a mesh.
+    That must happen at once, because ``create`` may derive other trees, such as an Optax mask.
+    Annotated variables keep the effect, because with eager sharding their copies would need a mesh.
     """
-    for node in jax.tree.leaves(state, is_leaf=lambda node: isinstance(node, nnx.Variable)):
-        if not isinstance(node, nnx.Variable):
-            continue
-        metadata = node.get_metadata()
-        if metadata.get("eager_sharding") is False and "out_sharding" not in metadata:
-            # A variable from outside the trace cannot be changed, and keeps its setting.
-            with contextlib.suppress(TraceContextError):
-                node.set_metadata(eager_sharding=nnx.using_eager_sharding())
+    is_eager = nnx.using_eager_sharding()
+
+    def restore(variable: Any) -> None:
+        if not variable.eager_sharding and "out_sharding" not in variable.get_metadata():
+            variable.set_metadata(eager_sharding=is_eager)
+
+    return visiting_new_variables(restore)
 
 
 def _without_arrays(init: MethodInit) -> MethodInit:

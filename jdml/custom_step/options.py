@@ -1,8 +1,11 @@
 """The validated arguments of ``jdml.jit``."""
 
 import dataclasses
-from collections.abc import Mapping
-from typing import get_args
+import operator
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, Literal, get_args
+
+import jax
 
 from jdml._checks import check_choice, refuse
 from jdml.communicate.codecs import Codec
@@ -17,6 +20,21 @@ from jdml.train.step.assembly import WORKERS
 
 CALLER = "jdml.jit"
 
+Donate = Literal["none", "all", "all-except-first", "warn", "warn-except-first"]
+
+
+def read_selectors(kind: str, argnums: Any, argnames: Any) -> frozenset[int | str]:
+    """Returns the positions and the names in two options such as ``static_argnums``."""
+    selectors: set[int | str] = set()
+    for option, value in ((f"{kind}_argnums", argnums), (f"{kind}_argnames", argnames)):
+        is_collection = isinstance(value, Iterable) and not isinstance(value, str)
+        for entry in jax.tree.leaves(list(value) if is_collection else value):
+            try:
+                selectors.add(entry if isinstance(entry, str) else operator.index(entry))
+            except TypeError:
+                refuse(CALLER, option, value, "positions or names of arguments")
+    return frozenset(selectors)
+
 
 @dataclasses.dataclass(frozen=True, kw_only=True, eq=False)
 class JitOptions(PlanOptions):
@@ -28,6 +46,9 @@ class JitOptions(PlanOptions):
         batch of one loss.
       has_separate_losses: The user's ``loss_per_part``, which concerns only the workers. The
         inherited field of that name stays False, because it would make micro-batches inexact.
+      donate: Equinox's way to select donated arguments; see :meth:`select_donated`.
+      updates_graphs: Whether changes to the attributes of NNX objects reach the caller.
+      shares_variables: Whether variables in plain containers keep their identity, like objects.
     """
 
     codec: Codec | None
@@ -37,6 +58,9 @@ class JitOptions(PlanOptions):
     static: frozenset[int | str]
     donated: frozenset[int | str]
     has_separate_losses: bool = False
+    donate: Donate = "none"
+    updates_graphs: bool = True
+    shares_variables: bool = False
 
     def __post_init__(self) -> None:
         if self.precision not in (None, "bfloat16"):
@@ -57,7 +81,14 @@ class JitOptions(PlanOptions):
                 f"{CALLER}: loss_per_part=True needs workers={WORKERS!r}. Without workers, the "
                 "loss is always that of the whole batch, so leave it out."
             )
+        check_choice(CALLER, "donate", self.donate, get_args(Donate))
         self._check_codec()
+
+    def select_donated(self, names: Sequence[str]) -> frozenset[int | str]:
+        """Returns ``donated``, and what ``donate`` selects from the names of a call's arguments."""
+        if self.donate == "none":
+            return self.donated
+        return self.donated.union(names[1:] if self.donate.endswith("except-first") else names)
 
     def _check_codec(self) -> None:
         is_stateful = isinstance(self.codec, Reducer) or keeps_errors(self.codec)

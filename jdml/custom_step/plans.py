@@ -52,6 +52,8 @@ from jdml.plan.step_plan import Decision, MemoryPolicy
 from jdml.runtime.garbage import collecting_rarely
 from jdml.runtime.hosts import initialize
 from jdml.sharding.jit_arguments import CallArguments, parameter_positions
+from jdml.sharding.jit_leaves import list_nodes
+from jdml.sharding.paths import holds_modules
 from jdml.train.step.assembly import WORKERS
 
 
@@ -83,7 +85,13 @@ class StepPlans:
     def parse(self, args: Sequence[Any], kwargs: dict[str, Any]) -> CallArguments:
         """Splits the NNX objects and the static values off the arguments of a call."""
         return CallArguments.from_call(
-            tuple(args), kwargs, self._parameters, self._options.static, by_node=True
+            tuple(args),
+            kwargs,
+            self._parameters,
+            self._options.static,
+            by_node=True,
+            updates_graphs=self._options.updates_graphs,
+            holds_nodes=list_nodes if self._options.shares_variables else holds_modules,
         )
 
     def plan_call(
@@ -118,6 +126,7 @@ class StepPlans:
         if runner.fitted is None:
             with collecting_rarely():
                 fitted = fit_in_memory(runner.signature, leaves, self._log)
+                checks.warn_of_unused_donation(runner.signature)
                 if not self._logged_policies:
                     checks.warn_of_unused_axes(fitted.program)
                 is_training = runner.signature.layout.analysis.is_training
@@ -168,9 +177,8 @@ class StepPlans:
         call = self.parse((*abstract_state, *rest), kwargs)
         step = self._make_flat_step(call)
         leaves, structure = flatten_call(call)
-        state_indices = [
-            index for index, info in enumerate(step.infos) if info.argument < len(abstract_state)
-        ]
+        index_by_id = {id(leaf): index for index, leaf in enumerate(leaves)}
+        state_indices = [index_by_id[id(leaf)] for leaf in traced.types]
 
         if num_workers is None:
             signature = self._plan_without_workers(step, leaves)
@@ -202,6 +210,7 @@ class StepPlans:
         """Plans and checks a step with workers, given leaf index → array for its state."""
         is_first_plan = self.newest_mesh is None
         signature = plan_workers(step, leaves, set(state), num_workers, mesh, is_first_plan)
+        checks.check_written_back(signature)
         worker_step = WorkerStep(signature, state)
         check_workers(worker_step)
         worker_step.register()
@@ -211,6 +220,11 @@ class StepPlans:
     def _make_flat_step(self, call: CallArguments) -> FlatStep:
         """Returns the user's step as a function of this call's leaves."""
         options = self._options
+        if options.donate != "none":
+            # The first argument may be passed by keyword, after another one.
+            positions = self._parameters
+            names = sorted(call.names, key=lambda name: positions.get(name, len(positions)))
+            options = dataclasses.replace(options, donated=options.select_donated(names))
         # Processes that have passed different examples once are assumed to do so for new shapes.
         if self._runners.has_seen_local_batches():
             options = dataclasses.replace(options, host_batch="local")

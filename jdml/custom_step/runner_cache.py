@@ -103,6 +103,11 @@ class RunnerCache:
                 "of a module, compiles it again"
             )
 
+    def clear(self) -> None:
+        """Forgets all runners."""
+        self._by_structure.clear()
+        self.newest = None
+
     def has_seen_local_batches(self) -> bool:
         """Checks whether the processes have passed different examples to any runner."""
         for by_types in self._by_structure.values():

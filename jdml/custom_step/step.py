@@ -26,19 +26,28 @@ from jdml.custom_step import checks, messages
 from jdml.custom_step.arguments import flatten_call
 from jdml.custom_step.creation import PlannedState
 from jdml.custom_step.gradient_call import is_in_step
+from jdml.custom_step.graph_mode import GraphMode, resolve_graph_mode
 from jdml.custom_step.memory import FittedProgram, check_state_fits
-from jdml.custom_step.options import CALLER, JitOptions
+from jdml.custom_step.options import CALLER, Donate, JitOptions, read_selectors
 from jdml.custom_step.plans import StepPlans
 from jdml.custom_step.program import ProgramSignature
 from jdml.custom_step.runner import StepRunner
 from jdml.custom_step.runner_cache import RunnerCache
+from jdml.custom_step.stages import CompiledStep, LoweredStep
 from jdml.custom_step.step_log import StepLog
 from jdml.custom_step.workers.consensus import WorkerConsensus
 from jdml.plan.traced.case import Remat
 from jdml.runtime.watchdog import set_status
 from jdml.sharding import Rules, explicit
 from jdml.sharding.host_batches import HostBatch
-from jdml.sharding.jit_arguments import check_donated, is_deleted
+from jdml.sharding.jit_arguments import (
+    CallArguments,
+    check_donated,
+    is_deleted,
+    parameter_positions,
+)
+from jdml.sharding.jit_function import evaluate_shapes
+from jdml.sharding.jit_leaves import release_flax_cache, with_copied_objects
 from jdml.train.saving.checkpointer import Checkpointer, Restored
 from jdml.train.saving.worker_states import follow_worker_state, register_worker_state
 
@@ -66,6 +75,9 @@ def jit(
     console: Console | None = None,
     uncompressed: PathSelector | None = None,
     loss_per_part: bool = False,
+    donate: Donate = "none",
+    graph: bool | None = None,
+    graph_updates: bool | None = None,
     **unknown: Never,
 ) -> Any:
     """Compiles a single-device step for all devices, within their memory and with the same result.
@@ -120,11 +132,17 @@ def jit(
         ``"^layers/0/"``, a list of them, or a function of the path.
       loss_per_part: Declares that each of the ``workers`` should compute a separate loss on its
         shard, as with BatchNorm in PyTorch DDP. It turns off the warning about such a loss.
+      donate: Donates ``"all"`` arguments, or ``"all-except-first"``, as for ``eqx.filter_jit``.
+      graph, graph_updates: As for ``nnx.jit``, and by default Flax's current settings. If either is
+        False, changes to the variables of NNX objects reach the caller, but not those to their
+        attributes. An ``nnx.State`` that the step changes and returns is a copy, as under
+        ``jax.jit``, unless you pass one of these options and both are True.
 
     Returns:
       A :class:`CustomStep`, or without ``fun`` a decorator that returns one.
     """
     checks.check_keywords_of_jit(unknown, inspect.signature(jit).parameters)
+    updates_graphs = resolve_graph_mode(CALLER, graph, graph_updates) is GraphMode.GRAPH_UPDATES
     options = JitOptions(
         mesh=mesh,
         devices=devices,
@@ -141,8 +159,11 @@ def jit(
         sample_dims=0,
         argument_dims={} if sample_dims is None else sample_dims,
         host_batch=host_batch,
-        static=frozenset(jax.tree.leaves((static_argnums, static_argnames))),
-        donated=frozenset(jax.tree.leaves((donate_argnums, donate_argnames))),
+        static=read_selectors("static", static_argnums, static_argnames),
+        donated=read_selectors("donate", donate_argnums, donate_argnames),
+        donate=donate,
+        updates_graphs=updates_graphs,
+        shares_variables=updates_graphs and bool(graph or graph_updates),
         compiler_options=compiler_options,
     )
     decorate = functools.partial(CustomStep, options=options, console=console)
@@ -176,16 +197,24 @@ class CustomStep:
         return self if instance is None else types.MethodType(self, instance)
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
+        release_flax_cache()
         if not is_outside_of_traces():
             return self._call_in_trace(args, kwargs)
         if jax.config.values["jax_disable_jit"] and not self._options.workers:
-            return self._function(*args, **kwargs)
+            return self._call_directly(args, kwargs)
+        return self._run(args, kwargs)
+
+    def _run(
+        self, args: Sequence[Any], kwargs: dict[str, Any], compiled: CompiledStep | None = None
+    ) -> Any:
+        """Runs ``compiled``, or else the program for these arguments, which it may first plan."""
         call = self._plans.parse(args, kwargs)
         leaves, structure = flatten_call(call)
         if any(map(is_deleted, leaves)):  # JAX 0.10 may crash instead of raising an error.
             call.check_not_deleted(CALLER)
         with _on_auto_axes():
-            cached = self._runners.find_before_join(call, leaves, structure)
+            cached = compiled.match(call, leaves, is_joined=False) if compiled else None
+            cached = cached or self._runners.find_before_join(call, leaves, structure)
             runner, misplaced = cached or self._plans.plan_call(call, leaves, structure)
             replicates_scalars = self._may_replicate_scalars(runner, leaves)
             if runner.spans_processes:
@@ -194,7 +223,8 @@ class CustomStep:
                 # also starts with the batch, and all must communicate in the same order.
                 leaves = runner.processes.join_batches(leaves)
                 if not runner.takes_batch(leaves):  # The global batch has another size.
-                    cached = self._runners.find_after_join(call, leaves, structure)
+                    cached = compiled.match(call, leaves, is_joined=True) if compiled else None
+                    cached = cached or self._runners.find_after_join(call, leaves, structure)
                     runner, _ = cached or self._plans.plan_call(call, leaves, structure)
                 leaves = runner.sync_state(leaves)
                 misplaced = runner.find_misplaced(leaves)
@@ -208,6 +238,17 @@ class CustomStep:
         return pure.assemble_result(call, outputs)
 
     @property
+    def trace(self) -> Never:
+        """Not supported; use :meth:`lower`."""
+        raise AttributeError(f"{CALLER}: a step has no trace(); call step.lower(...) directly.")
+
+    def eval_shape(self, *args: Any, **kwargs: Any) -> Any:
+        """Returns the shapes and dtypes of the step's results, without planning or running it."""
+        if self._options.workers:
+            raise ValueError(f"{CALLER}: with workers=, use abstract_state instead of eval_shape.")
+        return evaluate_shapes(CALLER, self._function, self._plans.parse(args, kwargs))
+
+    @property
     def mesh(self) -> Mesh | None:
         """The mesh of the step, or None until it has been planned."""
         return None if self._plans.newest_mesh is None else self._plans.newest_mesh.value
@@ -216,14 +257,24 @@ class CustomStep:
         """Plans and lowers the step, without moving or changing the arguments.
 
         Any array may be a ``jax.ShapeDtypeStruct``. Checking the memory compiles the step.
+        The result of ``compile()`` is called like the step, with or without its static arguments.
         """
+        call = self._plans.parse(args, kwargs)
+        static = call.select_indices(self._options.static, parameter_positions(self._function))
         with _on_auto_axes():
-            return self._fit(args, kwargs).program.lower()
+            runner, _ = self._fit(call)
+            return LoweredStep(runner, call, static, self._run)
+
+    def clear_cache(self) -> None:
+        """Makes the next call trace, plan and compile the step again, on the same mesh."""
+        self._runners.clear()
 
     def explain(self, *args: Any, **kwargs: Any) -> Report:
         """Returns the plan and its reasons for these arguments, or else the newest plan."""
         with _on_auto_axes():
-            fitted = self._fit(args, kwargs) if args or kwargs else self._plans.fit_newest()
+            if not (args or kwargs):
+                return messages.explain(self._plans.fit_newest())
+            _, fitted = self._fit(self._plans.parse(args, kwargs))
             return messages.explain(fitted)
 
     def init(self, create: Callable[[], Any], *rest: Any, **kwargs: Any) -> Any:
@@ -281,12 +332,11 @@ class CustomStep:
         with _on_auto_axes():
             return self._consensus(state)
 
-    def _fit(self, args: Sequence[Any], kwargs: dict[str, Any]) -> FittedProgram:
-        call = self._plans.parse(args, kwargs)
+    def _fit(self, call: CallArguments) -> tuple[StepRunner, FittedProgram]:
         leaves, structure = flatten_call(call)
         cached = self._runners.find_exact(call, leaves, structure)
         runner, _ = cached or self._plans.plan_call(call, leaves, structure)
-        return self._plans.fit(runner, leaves)
+        return runner, self._plans.fit(runner, leaves)
 
     def _plan_state(
         self, create: Callable[[], Any], rest: Sequence[Any], kwargs: dict[str, Any]
@@ -338,7 +388,15 @@ class CustomStep:
                 "outermost function; jdml.value_and_grad works anywhere below it."
             )
         if not is_in_step():
-            self._log(f"{problem}, so it is not planned; wrap the outermost one in {CALLER}")
+            self._log(
+                f"{problem}, so it is not planned; wrap the outermost one in {CALLER}, and use "
+                "functools.partial instead of nnx.jit_partial"
+            )
+        return self._call_directly(args, kwargs)
+
+    def _call_directly(self, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
+        if not self._options.updates_graphs:
+            args, kwargs = with_copied_objects((args, kwargs))
         return self._function(*args, **kwargs)
 
 

@@ -45,6 +45,9 @@ class CallArguments(NamedTuple):
       args: Positional and then keyword argument values, with None in place of NNX objects.
       names: A name for each entry of ``args``.
       keywords: The names of the arguments that were passed by keyword.
+      originals: The user's value for each entry of ``args``.
+      updates_graphs: Whether changes to the objects' attributes reach the user, as with NNX's
+        ``graph_updates=True``. Otherwise only changes to their variables do.
     """
 
     modules: dict[int, Any]
@@ -53,6 +56,8 @@ class CallArguments(NamedTuple):
     args: tuple[Any, ...]
     names: tuple[str, ...]
     keywords: tuple[str, ...]
+    originals: tuple[Any, ...]
+    updates_graphs: bool
 
     @classmethod
     def from_call(
@@ -62,27 +67,36 @@ class CallArguments(NamedTuple):
         parameters: dict[str, int],
         static: Collection[int | str],
         by_node: bool = False,
+        *,
+        updates_graphs: bool = True,
+        holds_nodes: Callable[[PyTree], Any] = holds_modules,
     ) -> "CallArguments":
         """Splits off the NNX objects and wraps the static values of a call.
 
         ``parameters`` comes from :func:`parameter_positions`. ``static`` holds the positions and
         names of the static arguments. With ``by_node``, the other leaves of a container of NNX
         objects, such as ``(model, key)``, stay in ``args`` instead of becoming part of the graph.
+        ``holds_nodes`` recognizes such a container.
         """
         unnamed = (f"args[{i}]" for i in range(len(parameters), len(args)))
         names = (*list(parameters)[: len(args)], *unnamed, *kwargs)
         modules, others = {}, []
-        for i, (name, x) in enumerate(zip(names, (*args, *kwargs.values()), strict=True)):
+        originals = (*args, *kwargs.values())
+        for i, (name, x) in enumerate(zip(names, originals, strict=True)):
             if _is_selected(static, i, name, len(args), parameters):
                 x = StaticLeaf(x)
-            elif is_node(x) or (not by_node and holds_modules(x)):
+            elif is_node(x) or (not by_node and holds_nodes(x)):
                 modules[i], x = x, None
-            elif by_node and holds_modules(x):
+            elif by_node and holds_nodes(x):
                 modules[i] = jax.tree.map(lambda y: y if is_node(y) else None, x, is_leaf=is_node)
                 x = hide_nodes(x, x)
             others.append(wrap_static(x))
-        graphdef, variables = nnx.split(tuple(modules.values())) if modules else (None, ())
-        return cls(modules, graphdef, variables, tuple(others), names, tuple(kwargs))
+        nodes = tuple(modules.values())
+        graphdef, variables = nnx.split(nodes, graph=True) if nodes else (None, ())
+        keywords = tuple(kwargs)
+        return cls(
+            modules, graphdef, variables, tuple(others), names, keywords, originals, updates_graphs
+        )
 
     def cache_key(self) -> tuple[Any, ...]:
         """Returns a key that is equal for calls that can share a compiled program."""

@@ -3,7 +3,6 @@
 ``jit_step`` and ``jdml.jit`` trace this function instead of the user's.
 """
 
-import logging
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -13,30 +12,58 @@ from flax import nnx
 from jdml._internals.errors import Failure, unbound_axis
 from jdml._internals.graphs import apply_structure
 from jdml._typing import PyTree
-from jdml.runtime.warn import log_once_per_job
+from jdml.runtime.warn import warn_once_per_job
 from jdml.sharding.jit_arguments import CallArguments, join_arguments
-from jdml.sharding.jit_leaves import NodeTracker, restore_leaves, unwrap_static, wrap_static
+from jdml.sharding.jit_leaves import (
+    NodeTracker,
+    is_static,
+    list_nodes,
+    restore_leaves,
+    unwrap_static,
+    wrap_static,
+)
+from jdml.sharding.jit_variables import (
+    RepeatedVariables,
+    VariablePlaces,
+    VariableTracker,
+    list_variables,
+    write_back,
+)
 from jdml.sharding.paths import leaves_with_paths
-
-_log = logging.getLogger("jdml.sharding")
 
 
 class PureStep:
     """A function ``(NNX variables, args) -> (new variables, tuple of outputs)``.
 
+    The outputs end with one entry for each argument whose bare variables (see ``jit_variables``)
+    must be written back.
+
     Args:
       caller: The name that prefixes messages.
       function: The user's step.
       call: A call with the structure of the arguments. Its arrays are not retained.
+
+    Attributes:
+      written_back: Input index → result index, among the flattened arrays, for those variables.
     """
 
     def __init__(self, caller: str, function: Callable[..., Any], call: CallArguments) -> None:
         self._caller, self._function = caller, function
         self._graphdef, self._module_indices = call.graphdef, tuple(call.modules)
         self._names, self._keywords = call.names, call.keywords
-        self._was_traced = False
+        self._updates_graphs = call.updates_graphs
+        self._plain_indices = [
+            index
+            for index, argument in enumerate(call.args)
+            if index not in call.modules and not is_static(argument)
+        ]
+        plain = {index: call.originals[index] for index in self._plain_indices}
+        self._repeated = RepeatedVariables(plain, call.variables)
+        self._updated_places: VariablePlaces = {}
+        self.written_back: dict[int, int] = {}
         # The objects' graph definition, if the step changes more than arrays, as `eval()` does.
         self._new_structure: Any = None
+        self._returned_modules: dict[int, int] = {}
 
     def __call__(self, *arrays: PyTree) -> tuple[PyTree, Any]:
         # Unwrapping also copies the containers, which a trace that fails may have changed.
@@ -44,14 +71,34 @@ class PureStep:
         modules = nnx.merge(self._graphdef, variables) if self._graphdef is not None else ()
         by_index = dict(zip(self._module_indices, modules, strict=True))
         args = join_arguments(by_index, arrays[1])
-        # These are listed first, because Equinox forbids flattening a `State` that has been used.
-        others = {name: args[i] for i, name in enumerate(self._names) if i not in by_index}
-        bare_variables = _find_variables(others)
-        before = {path for path, _ in leaves_with_paths(variables)}
-        tracker = NodeTracker(self._caller, modules)
+        before = nnx.state(modules, graph=True)
+        paths_before = {path for path, _ in leaves_with_paths(before)}
+        bare = {index: VariableTracker(args[index]) for index in self._plain_indices}
+        tracker = NodeTracker(self._caller, modules if self._updates_graphs else before)
         outputs = self._call_function(args)
         self._has_single_output = type(outputs) is not tuple
         outputs = (outputs,) if self._has_single_output else outputs
+        if self._updates_graphs:
+            self._warn_of_replaced_nodes(by_index, args, outputs)
+            outputs = self._hide_returned_modules(by_index, outputs)
+            self._new_structure, outputs = tracker.finish(outputs)
+            after = nnx.state(modules, graph=True)
+        else:
+            _, outputs = tracker.finish(outputs)
+            after = before  # It holds the variables themselves, and so has their new values.
+        if changed := paths_before ^ {path for path, _ in leaves_with_paths(after)}:
+            raise ValueError(
+                f"{self._caller}: the function adds or removes variables of its arguments "
+                f"({', '.join(sorted(changed)[:4])}); pop them before it returns, or add them first"
+            )
+        updates = self._find_updates(bare, outputs)
+        results = after if modules else (), wrap_static((*outputs, *updates))
+        self.written_back = self._pair_updated_arrays(arrays, results)
+        return results
+
+    def _hide_returned_modules(
+        self, by_index: dict[int, Any], outputs: tuple[Any, ...]
+    ) -> tuple[Any, ...]:
         # As under nnx.jit, an argument that is returned is the caller's object, and not a copy.
         index_by_id = {id(x): index for index, x in by_index.items()}
         # This dict maps output positions to argument indices. Nested objects get slots instead.
@@ -60,22 +107,33 @@ class PureStep:
             for position, x in enumerate(outputs)
             if id(x) in index_by_id
         }
-        outputs = tuple(None if id(x) in index_by_id else x for x in outputs)
-        self._new_structure, outputs = tracker.finish(outputs)
-        outputs = wrap_static(outputs)
-        if not self._was_traced:
-            self._warn_of_lost_updates(arrays[1], bare_variables, (outputs, modules))
-            self._was_traced = True
-        if self._graphdef is None:
-            return (), outputs
-        after = nnx.state(modules)
-        changed = before ^ {path for path, _ in leaves_with_paths(after)}
-        if changed:
-            raise ValueError(
-                f"{self._caller}: the function adds or removes variables of its arguments "
-                f"({', '.join(sorted(changed)[:4])}); pop them before it returns, or add them first"
-            )
-        return after, outputs
+        return tuple(None if id(x) in index_by_id else x for x in outputs)
+
+    def _find_updates(self, trackers: dict[int, VariableTracker], outputs: PyTree) -> list[PyTree]:
+        """Returns the bare variables that must be written back, and records their places."""
+        self._updated_places = {}
+        updates = []
+        for argument, tracker in trackers.items():
+            if changed := tracker.find_changed(outputs):
+                self._updated_places[argument] = changed
+                updates.append(tracker.select(changed))
+        self._repeated.warn_if_updated(self._caller, self._updated_places)
+        return updates
+
+    def _pair_updated_arrays(self, arrays: PyTree, results: PyTree) -> dict[int, int]:
+        if not self._updated_places:
+            return {}
+        _, args = _number_leaves(arrays)
+        _, outputs = _number_leaves(results)
+        updates = outputs[-len(self._updated_places) :]
+        pairs: dict[int, int] = {}
+        for (argument, indices), update in zip(self._updated_places.items(), updates, strict=True):
+            variables = list_variables(args[argument])
+            for index, new in zip(indices, list_variables(update), strict=True):
+                # A variable may hold any pytree, so its number of arrays can change.
+                old_leaves = jax.tree.leaves(variables[index])
+                pairs.update(zip(old_leaves, jax.tree.leaves(new), strict=False))
+        return pairs
 
     def update_modules(self, call: CallArguments, variables: PyTree) -> None:
         """Applies the step's changes to the caller's NNX objects."""
@@ -88,7 +146,11 @@ class PureStep:
 
     def assemble_result(self, call: CallArguments, outputs: Sequence[Any]) -> Any:
         """Converts the outputs to the function's result, after :meth:`update_modules`."""
-        results = restore_leaves(list(outputs), tuple(call.modules.values()))
+        nodes = tuple(call.modules.values()) if self._updates_graphs else call.variables
+        results = restore_leaves(list(outputs), nodes)
+        if num_updates := len(self._updated_places):
+            write_back(call.originals, self._updated_places, results[-num_updates:])
+            del results[-num_updates:]
         for position, index in self._returned_modules.items():
             results[position] = call.modules[index]
         return results[0] if self._has_single_output else tuple(results)
@@ -116,23 +178,32 @@ class PureStep:
                 f"traced. Pass its static_argnums or static_argnames to {self._caller} too."
             ) from error
 
-    def _warn_of_lost_updates(
-        self, old: PyTree, variables: dict[str, Any], results: PyTree
+    def _warn_of_replaced_nodes(
+        self, by_index: dict[int, Any], args: list[Any], outputs: PyTree
     ) -> None:
-        """Warns if a bare NNX variable, as in an ``nnx.State``, is updated but not returned."""
-        known = set(map(id, jax.tree.leaves((old, results))))
-        for path, x in variables.items():
-            if not known.issuperset(map(id, jax.tree.leaves(x))):
-                log_once_per_job(
-                    _log,
-                    "%s: the function changes %r in place, and the change is lost. Return the "
-                    "argument, or pass its module.",
-                    self._caller,
-                    path,
+        """Warns if an NNX object is put into a dict or list argument, which is only a copy."""
+        for index, nodes in by_index.items():
+            known = set(map(id, list_nodes((nodes, outputs))))
+            if isinstance(nodes, dict | list) and set(map(id, list_nodes(args[index]))) - known:
+                warn_once_per_job(
+                    f"{self._caller}: the function puts a new NNX object into its copy of "
+                    f"{self._names[index]!r}, so the change is lost, as under nnx.jit. Return that "
+                    "argument, or pass an nnx.Dict or nnx.List."
                 )
-                return
 
 
-def _find_variables(tree: PyTree) -> dict[str, Any]:
-    nodes = leaves_with_paths(tree, is_leaf=lambda x: isinstance(x, nnx.Variable))
-    return {path: x for path, x in nodes if isinstance(x, nnx.Variable)}
+def evaluate_shapes(caller: str, function: Callable[..., Any], call: CallArguments) -> Any:
+    """Works like ``jax.eval_shape``, and leaves the NNX objects of the call unchanged."""
+    pure = PureStep(caller, function, call)
+    variables, outputs = jax.eval_shape(pure, call.variables, call.args)
+    copies = nnx.clone(call.modules, graph=True)
+    state = nnx.state(tuple(copies.values()), graph=True)
+    call = call._replace(modules=copies, variables=state, originals=call.args)
+    if copies:
+        pure.update_modules(call, variables)
+    return pure.assemble_result(call, outputs)
+
+
+def _number_leaves(tree: PyTree) -> PyTree:
+    structure: Any = jax.tree.structure(tree)
+    return structure.unflatten(range(structure.num_leaves))

@@ -92,6 +92,18 @@ def hide_nodes(tree: PyTree, nodes: PyTree) -> PyTree:
     return jax.tree.map(lambda x: slots.get(id(x), x), tree, is_leaf=is_node)
 
 
+def with_copied_objects(tree: PyTree) -> PyTree:
+    """Replaces the NNX objects in a pytree with copies that have the same variables."""
+    nodes = list_nodes(tree)
+    return restore_leaves(hide_nodes(tree, nodes), nnx.clone(nodes, variables=False, graph=True))
+
+
+def release_flax_cache() -> None:
+    """Takes the cache of an enclosing ``nnx.cached_partial``, which fails if nothing does."""
+    with nnx.update_context("jdml"):
+        pass
+
+
 class NodeTracker:
     """Observes a function's NNX arguments, ``nodes``. Create it before calling the function."""
 
@@ -131,14 +143,15 @@ def restore_leaves(tree: PyTree, nodes: PyTree) -> PyTree:
 
     ``nodes`` are the objects for the slots, in the containers in which they were hidden.
     """
-    outermost = list_nodes(nodes)
-    get_merger = functools.cache(lambda: GraphMerger(nodes))  # It traverses all of their variables.
+    # Both may traverse all variables, and most results need neither.
+    get_outermost = functools.cache(lambda: list_nodes(nodes))
+    get_merger = functools.cache(lambda: GraphMerger(nodes))
 
     def restore(x: Any) -> Any:
         if isinstance(x, _SplitNode):
             return get_merger().merge(x.graphdef, unwrap_static(x.value))
         if isinstance(x, _NodeSlot):
-            return outermost[x.index]
+            return get_outermost()[x.index]
         return x.value if is_static(x) else x
 
     hidden = _NodeSlot, _SplitNode, StaticLeaf

@@ -37,6 +37,7 @@ from jdml.sharding.jit_arguments import (
     parameter_positions,
 )
 from jdml.sharding.jit_hosts import MultiHostArguments
+from jdml.sharding.jit_leaves import release_flax_cache
 from jdml.sharding.jit_program import JitProgram, JitSettings
 from jdml.sharding.mesh import Sizes, as_mesh
 from jdml.sharding.rules import Axis, Rules, axes_to_entry
@@ -146,6 +147,7 @@ class JittedStep(JitSettings):
         self._hosts = MultiHostArguments(self.mesh, self.batch, self.host_batch, self.sample_dims)
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
+        release_flax_cache()
         call = CallArguments.from_call(args, kwargs, self._parameters, self.static)
         program, results = self._apply(call, JitProgram.run)
         state, others = explicit.restore_axis_types(results, self.given_mesh, program.is_explicit)

@@ -30,7 +30,7 @@ def leaves_with_paths(tree: PyTree, is_leaf: Any = None) -> list[tuple[str, Any]
 
 def as_pytree(tree: PyTree) -> PyTree:
     """Returns ``nnx.state(tree)`` if the tree contains NNX objects, or else the tree unchanged."""
-    return nnx.state(tree) if holds_modules(tree) else tree
+    return nnx.state(tree, graph=True) if holds_modules(tree) else tree
 
 
 def holds_modules(tree: PyTree) -> bool:

@@ -1,0 +1,9 @@
+"""Lets a subclass of ``jax.stages.Lowered`` or ``Compiled`` stand for an existing instance."""
+
+from typing import Any
+
+
+def copy_stage(source: Any, target: Any) -> None:
+    """Initializes ``target`` from the fields of ``source``; the constructors are private."""
+    for name in (*type(source).__slots__, *vars(source)):
+        setattr(target, name, getattr(source, name))

@@ -1,0 +1,248 @@
+"""Turns one call of a user's loss, which may update NNX objects, into a pure function.
+
+NNX objects are copied together, so that they keep sharing variables. *Bare* variables, as in an
+``nnx.State``, are copied as pytrees (see ``jit_variables``). In tree mode, all variables are bare.
+"""
+
+import sys
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import jax
+from flax import nnx
+
+from jdml._internals.graphs import apply_structure
+from jdml._typing import PyTree
+from jdml.custom_step.graph_mode import GraphMode
+from jdml.rewrite.calls import find_changed_variables
+from jdml.sharding.jit_leaves import (
+    NodeTracker,
+    StaticLeaf,
+    hide_nodes,
+    is_node,
+    is_static,
+    list_nodes,
+    restore_leaves,
+)
+from jdml.sharding.jit_variables import (
+    RepeatedVariables,
+    VariablePlaces,
+    VariableTracker,
+    copy_variables,
+    identify_contents,
+    list_variables,
+    write_back,
+)
+from jdml.sharding.paths import holds_modules
+
+CALLER = "jdml.value_and_grad"
+
+
+class PureLoss:
+    """One call of a loss, as a function ``params -> (loss, (aux, changes to NNX variables))``.
+
+    Attributes:
+      params: For each differentiated argument, a pytree with the structure of its gradient.
+    """
+
+    def __init__(
+        self,
+        fun: Callable[..., Any],
+        args: tuple[Any, ...],
+        kwargs: dict[str, Any],
+        selectors: Sequence[int | nnx.DiffState],
+        has_aux: bool,
+        mode: GraphMode,
+    ) -> None:
+        self._mode = mode
+        self._fun = fun
+        self._has_aux = has_aux
+        self._keywords = list(kwargs)
+        self._arguments = [*args, *kwargs.values()]
+        self._param_positions = _resolve_positions(selectors, len(args))
+        self.params = []
+        seen: set[int] = set()
+        for position, selector in zip(self._param_positions, selectors, strict=True):
+            self.params.append(_select_params(args[position], _get_filter(selector, mode), seen))
+        # Both are keyed by position, and keyword arguments come last.
+        self._nodes: dict[int, list[Any]] = {}
+        self._with_bare_variables: dict[int, PyTree] = {}
+        for position, argument in enumerate(self._arguments):
+            if mode is not GraphMode.TREE and (is_node(argument) or holds_modules(argument)):
+                self._nodes[position] = list_nodes(argument)
+            elif list_variables(argument):
+                self._with_bare_variables[position] = argument
+        self._new_structure: Any = None
+        self._updated_places: VariablePlaces = {}
+
+    def __call__(self, params: list[PyTree]) -> tuple[Any, tuple[Any, PyTree]]:
+        # NNX lets only the trace that created a variable change it, so the loss gets copies.
+        copies = nnx.clone(self._nodes, graph=True)
+        arguments = self._make_arguments(copies, params)
+        variables = nnx.state(copies, graph=True)
+        before = copy_variables(variables)
+        bare = {index: VariableTracker(arguments[index]) for index in self._with_bare_variables}
+        updates_graphs = self._mode is GraphMode.GRAPH_UPDATES
+        tracker = NodeTracker(CALLER, copies if updates_graphs else ())
+        value, aux = self._call_user_loss(arguments)
+        self._new_structure, aux = tracker.finish(aux)
+        after = nnx.state(copies, graph=True) if updates_graphs else variables
+        changed = self._find_changed_state(before, variables, after)
+        return value, (aux, (changed, self._find_bare_updates(bare, aux)))
+
+    def finish(self, aux: PyTree, changes: PyTree, grads: list[PyTree]) -> tuple[Any, list[PyTree]]:
+        """Applies the changes of the last call, and returns ``(aux, grads)`` for the user."""
+        changed, bare_updates = changes
+        self._update_nodes(changed)
+        if self._updated_places:
+            owned = nnx.state(self._nodes, graph=True)
+            repeated = RepeatedVariables(self._with_bare_variables, owned)
+            repeated.warn_if_updated(CALLER, self._updated_places)
+            write_back(self._arguments, self._updated_places, bare_updates)
+        if self._mode is GraphMode.GRAPH:
+            grads = self._as_modules(grads)
+        updates_graphs = self._mode is GraphMode.GRAPH_UPDATES
+        return restore_leaves(aux, self._nodes if updates_graphs else ()), grads
+
+    def _as_modules(self, grads: list[PyTree]) -> list[PyTree]:
+        """Returns the gradients of NNX objects in copies of those objects, instead of states."""
+        arguments = self._make_arguments(nnx.clone(self._nodes, graph=True), grads)
+        pairs = zip(self._param_positions, grads, strict=True)
+        return [arguments[index] if index in self._nodes else tree for index, tree in pairs]
+
+    def _find_bare_updates(self, trackers: dict[int, VariableTracker], aux: PyTree) -> list[PyTree]:
+        """Returns the bare variables that must be written back, and records their places."""
+        self._updated_places = {}
+        updates = []
+        for position, tracker in trackers.items():
+            # jax.grad copies only the differentiated arguments, so the others always change.
+            if changed := tracker.find_changed(aux if position in self._param_positions else ()):
+                self._updated_places[position] = changed
+                updates.append(tracker.select(changed))
+        return updates
+
+    def _find_changed_state(
+        self, before: nnx.State, variables: nnx.State, after: nnx.State
+    ) -> nnx.State:
+        """Compares the objects' new state with a snapshot, ``before``, of their ``variables``."""
+        if self._new_structure is None:
+            return find_changed_variables(before, after)
+        # The loss has changed the objects' structure, as `sow` does, so all variables are needed.
+        # Unchanged weights must not become results of the loss, so their paths stand for them.
+        unchanged_paths = _find_unchanged_variables(before, variables)
+        return nnx.map_state(lambda _, variable: unchanged_paths.get(id(variable), variable), after)
+
+    def _make_arguments(self, copies: dict[int, list[Any]], params: list[PyTree]) -> list[Any]:
+        """Returns the arguments, with these copies of their NNX objects and these parameters."""
+        arguments = list(self._arguments)
+        for position, copied_nodes in copies.items():
+            with_placeholders = hide_nodes(arguments[position], self._nodes[position])
+            arguments[position] = restore_leaves(with_placeholders, copied_nodes)
+        for position, tree in zip(self._param_positions, params, strict=True):
+            arguments[position] = _insert_params(arguments[position], tree, position in copies)
+        for position in self._with_bare_variables:
+            arguments[position] = copy_variables(arguments[position])
+        return arguments
+
+    def _call_user_loss(self, arguments: list[Any]) -> tuple[Any, Any]:
+        """Returns ``(loss, aux)``, where ``aux`` is None without ``has_aux``."""
+        num_positional = len(arguments) - len(self._keywords)
+        kwargs = dict(zip(self._keywords, arguments[num_positional:], strict=True))
+        result = self._fun(*arguments[:num_positional], **kwargs)
+        is_pair = isinstance(result, tuple | list) and len(result) == 2
+        if self._has_aux != is_pair:
+            expected = "a pair (loss, aux)" if self._has_aux else "only the loss"
+            raise TypeError(
+                f"{CALLER}: with has_aux={self._has_aux}, the function must return "
+                f"{expected}. Change has_aux, or what it returns."
+            )
+        return tuple(result) if self._has_aux else (result, None)
+
+    def _update_nodes(self, changed: nnx.State) -> None:
+        """Applies the changes that the last call has made to its copies of the NNX objects."""
+        if self._new_structure is None:
+            nnx.update(self._nodes, changed)
+            return
+        originals = dict(nnx.to_flat_state(nnx.state(self._nodes, graph=True)))
+
+        def restore_unchanged(_: Any, entry: Any) -> Any:
+            if is_static(entry):  # the path of an unchanged variable
+                return originals[entry.value]
+            return entry
+
+        apply_structure(self._nodes, self._new_structure, nnx.map_state(restore_unchanged, changed))
+
+
+def _resolve_positions(selectors: Sequence[int | nnx.DiffState], num_args: int) -> list[int]:
+    """Returns the non-negative positions of the differentiated arguments."""
+    positions = []
+    for selector in selectors:
+        positions.append(selector.argnum if isinstance(selector, nnx.DiffState) else selector)
+    if not all(-num_args <= position < num_args for position in positions):
+        raise TypeError(
+            f"{CALLER}: argnums selects {positions}, but the loss was called with "
+            f"{num_args} positional arguments; pass the differentiated ones by position."
+        )
+    return [position % num_args for position in positions]
+
+
+def _find_unchanged_variables(before: nnx.State, variables: nnx.State) -> dict[int, StaticLeaf]:
+    """Returns id → path for the variables with the arrays and metadata of their earlier copies."""
+    earlier = dict(nnx.to_flat_state(before))
+    unchanged = {}
+    for path, variable in nnx.to_flat_state(variables):
+        if identify_contents(variable) == identify_contents(earlier[path]):
+            unchanged[id(variable)] = StaticLeaf(path)
+    return unchanged
+
+
+def _is_equinox_module(node: Any) -> bool:
+    # Equinox is optional. If the user has not imported it, nothing is one of its modules.
+    return isinstance(node, getattr(sys.modules.get("equinox"), "Module", ()))
+
+
+def _is_model(node: Any) -> bool:
+    return is_node(node) or _is_equinox_module(node)
+
+
+def _get_filter(selector: int | nnx.DiffState, mode: GraphMode) -> Any:
+    """Returns the NNX filter for what gets a gradient, or None to treat modules as pytrees."""
+    if mode is GraphMode.TREE:
+        return None
+    if mode is GraphMode.GRAPH:
+        return nnx.Everything()
+    return nnx.All(getattr(selector, "filter", nnx.Param))
+
+
+def _select_params(argument: PyTree, nnx_filter: Any, seen: set[int]) -> PyTree:
+    """Replaces each NNX or Equinox module in an argument with the part that gets a gradient.
+
+    ``seen`` collects the ids of the selected variables; a shared one belongs to its first module.
+    """
+
+    def select(node: Any) -> PyTree:
+        if _is_equinox_module(node):
+            equinox = sys.modules["equinox"]
+            return equinox.filter(node, equinox.is_inexact_array)
+        if nnx_filter is None or not isinstance(node, nnx.Pytree):
+            return node
+        is_selected = nnx.All(nnx_filter, lambda _, variable: id(variable) not in seen)
+        state = nnx.state(node, is_selected, graph=True)
+        seen.update(map(id, list_nodes(state)))
+        return state
+
+    return jax.tree.map(select, argument, is_leaf=_is_model)
+
+
+def _insert_params(argument: PyTree, params: PyTree, has_copied_nodes: bool) -> PyTree:
+    """Reverses :func:`_select_params`. Copied NNX objects are updated in place."""
+
+    def insert(node: Any, selected: PyTree) -> Any:
+        if _is_equinox_module(node):
+            return sys.modules["equinox"].combine(selected, node)
+        if has_copied_nodes and is_node(node):
+            nnx.update(node, selected)
+            return node
+        return selected
+
+    return jax.tree.map(insert, argument, params, is_leaf=_is_model)

@@ -1,0 +1,106 @@
+"""Carries in-place updates of *bare* NNX variables out of a traced function.
+
+A bare variable is passed in a plain pytree, such as an ``nnx.State``, so the function gets a copy.
+Programs for ``jax.jit`` return the changed copy, and may still use the original. Programs for
+``nnx.jit`` expect the original to change. So a change is written back unless it is returned.
+"""
+
+import collections
+from collections.abc import Hashable, Mapping, Sequence
+from typing import Any
+
+import jax
+from flax import nnx
+
+from jdml._typing import PyTree
+from jdml.runtime.warn import warn_once_per_job
+from jdml.sharding.paths import leaves_with_paths
+
+VariablePlaces = dict[int, list[int]]
+"""Argument index → indices into :func:`list_variables` of that argument."""
+
+
+def is_variable(node: Any) -> bool:
+    """Checks for an NNX variable."""
+    return isinstance(node, nnx.Variable)
+
+
+def list_variables(tree: PyTree) -> list[Any]:
+    """Returns the NNX variables in a pytree."""
+    return list(filter(is_variable, jax.tree.leaves(tree, is_leaf=is_variable)))
+
+
+def copy_variables(tree: PyTree) -> PyTree:
+    """Returns a pytree with the same arrays, in variables that belong to the current trace."""
+    return jax.tree.map(lambda leaf: leaf, tree)
+
+
+def identify_contents(variable: Any) -> Hashable:
+    """Returns a value that changes with the arrays and the metadata, while those arrays live."""
+    arrays, structure = jax.tree.flatten(variable)
+    return structure, tuple(map(id, arrays))
+
+
+class VariableTracker:
+    """Observes the bare variables of one argument. Create it before calling the function."""
+
+    def __init__(self, argument: PyTree) -> None:
+        self._leaves, self._structure = jax.tree.flatten(argument, is_leaf=is_variable)
+        self._variables = list(filter(is_variable, self._leaves))
+        self._snapshots = copy_variables(self._variables)
+
+    def find_changed(self, results: PyTree) -> list[int]:
+        """Returns the indices of the changed variables that have no equal among ``results``."""
+        if not self._variables:
+            return []
+        returned = set(map(identify_contents, list_variables(results)))
+        changed = []
+        for index, variable in enumerate(self._variables):
+            contents = identify_contents(variable)
+            if contents != identify_contents(self._snapshots[index]) and contents not in returned:
+                changed.append(index)
+        return changed
+
+    def select(self, indices: Sequence[int]) -> PyTree:
+        """Returns the argument with only these variables, and None in place of all other leaves."""
+        selected = {id(self._variables[index]) for index in indices}
+        leaves = [leaf if id(leaf) in selected else None for leaf in self._leaves]
+        return jax.tree.unflatten(self._structure, leaves)
+
+
+def write_back(arguments: Sequence[Any], places: VariablePlaces, updates: Sequence[PyTree]) -> None:
+    """Applies one :meth:`VariableTracker.select` to each of the arguments in ``places``."""
+    for (argument, indices), update in zip(places.items(), updates, strict=True):
+        originals = list_variables(arguments[argument])
+        for index, variable in zip(indices, list_variables(update), strict=True):
+            originals[index].update_from_state(variable)
+
+
+class RepeatedVariables:
+    """The bare variables that a call passes more than once. It holds no arrays.
+
+    Args:
+      arguments: Index → value, for the arguments that are passed as plain pytrees.
+      owned: The state of the NNX objects in the other arguments.
+    """
+
+    def __init__(self, arguments: Mapping[int, PyTree], owned: PyTree) -> None:
+        counts = collections.Counter(map(id, list_variables((arguments, owned))))
+        self._paths = {}
+        for argument, tree in arguments.items():
+            leaves = leaves_with_paths(tree, is_leaf=is_variable)
+            variables = [(path, leaf) for path, leaf in leaves if is_variable(leaf)]
+            for index, (path, variable) in enumerate(variables):
+                if counts[id(variable)] > 1:
+                    self._paths[argument, index] = path
+
+    def warn_if_updated(self, caller: str, places: VariablePlaces) -> None:
+        """Warns if one copy of such a variable has changed, which its other copies do not see."""
+        for (argument, index), path in self._paths.items():
+            if index in places.get(argument, ()):
+                warn_once_per_job(
+                    f"{caller}: the function changes the variable {path!r} of argument {argument}, "
+                    "which is passed twice, and its other copy does not see that change. Pass it "
+                    "once, or pass an nnx.clone."
+                )
+                return
