@@ -1,4 +1,4 @@
-"""Binds a named axis without starting a trace, which JAX's public functions cannot do."""
+"""Reads and binds named axes without starting a trace, which JAX has no public functions for."""
 
 import contextlib
 
@@ -11,3 +11,18 @@ def binding_axis(name: str, size: int) -> contextlib.AbstractContextManager[None
     from jax._src import core
 
     return core.extend_axis_env_nd([(name, size)])
+
+
+def get_bound_axes() -> dict[str, int]:
+    """Returns name → size for the axes that collectives may use here."""
+    from jax._src import core
+
+    sizes = core.get_axis_env().axis_sizes
+    return {name: size for name, size in sizes.items() if isinstance(name, str)}
+
+
+def get_vmapped_mesh_axes() -> frozenset[str]:
+    """Returns the ``spmd_axis_name`` of each surrounding ``vmap``."""
+    from jax._src import core
+
+    return frozenset(map(str, core.get_axis_env().spmd_axis_names))

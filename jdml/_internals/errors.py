@@ -19,10 +19,12 @@ class Failure(enum.Enum):
     # XLA's allocator; and CUDA, cuBLAS, cuDNN and NCCL, which allocate beside it.
     ALLOCATION = r"(?i)RESOURCE_EXHAUSTED: .*(allocat|memory|hbm)|out.of.memory|STATUS_ALLOC_FAILED"
 
-    # These two trigger a retry with another way of tracing. Retrying after any other error could
+    # These trigger a retry with another way of tracing. Retrying after any other error could
     # hide a bug.
     NEEDS_EXPLICIT_AXES = r"axis names that are of type Auto|not under a mesh context|Explicit"
     AXIS_NOT_FREE = r"Resource axis|spmd_axis_name"
+    NEEDS_MESH = r"requires a non-empty mesh|context mesh cannot be empty|Please set a mesh"
+    OTHER_MESH = r"(?s)[Cc]ontext mesh.* should match the|is not found in mesh|Mesh for all inputs"
 
     # These only select a better message for an error that is raised anyway.
     CONSTRAINS_VMAPPED_AXIS = r"spmd_axis_name"

@@ -20,10 +20,12 @@ from jdml.communicate.collectives.all_reduce import Axis, check_exchange
 from jdml.communicate.collectives.payloads import Uncompressed, gather, in_chunks, key_of, scatter
 from jdml.communicate.wire import varying_axes
 from jdml.sharding.divisibility import entry_to_axes
+from jdml.sharding.user_mesh.methods import accepts_user_axis
 
 _EXPONENT = 0x7F800000  # the exponent bits of a float32
 
 
+@accepts_user_axis
 def adasum(axis: Axis, codec: Codec | None = None) -> optax.GradientTransformationExtraArgs:
     """Replaces each gradient with the adaptive sum over all workers; first in the Optax chain.
 

@@ -21,6 +21,7 @@ from jdml.communicate.branch import first_branch
 from jdml.communicate.collectives.all_reduce import Axis, check_exchange
 from jdml.communicate.compression import Compression
 from jdml.communicate.frequency import Every, check_every, is_due, period_of
+from jdml.sharding.user_mesh.methods import accepts_user_axis
 
 
 class AverageParamsState(NamedTuple):
@@ -44,6 +45,7 @@ class AverageParamsState(NamedTuple):
     metrics: dict[str, jax.Array]
 
 
+@accepts_user_axis
 def average_params(
     axis: Axis,
     every: Every,

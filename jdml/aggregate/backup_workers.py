@@ -15,6 +15,7 @@ from jdml.communicate.arrivals import Arrivals
 from jdml.communicate.codecs.base import Reducer
 from jdml.communicate.collectives.all_reduce import Axis, check_exchange
 from jdml.communicate.compression import Compression, keeps_errors
+from jdml.sharding.user_mesh.methods import accepts_user_axis
 
 
 class BackupWorkersState(NamedTuple):
@@ -32,6 +33,7 @@ class BackupWorkersState(NamedTuple):
     metrics: dict[str, jax.Array]
 
 
+@accepts_user_axis
 def backup_workers(
     axis: Axis,
     num_backups: int,

@@ -12,8 +12,10 @@ from jdml.aggregate.rounds import align_rounds
 from jdml.communicate.collectives.all_reduce import Axis
 from jdml.communicate.compression import Compression
 from jdml.communicate.frequency import Every, period_of
+from jdml.sharding.user_mesh.methods import accepts_user_axis
 
 
+@accepts_user_axis
 def bmuf(
     axis: Axis,
     every: Every,

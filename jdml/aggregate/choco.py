@@ -16,6 +16,7 @@ from jdml.communicate import Wire, mark_varying, note_new_params, on_shards
 from jdml.communicate.codecs import Codec
 from jdml.communicate.collectives.all_reduce import Axis
 from jdml.communicate.topology import Graph, neighbour_sum
+from jdml.sharding.user_mesh.methods import accepts_user_axis
 
 
 class ChocoState(NamedTuple):
@@ -32,6 +33,7 @@ class ChocoState(NamedTuple):
     pull: PyTree
 
 
+@accepts_user_axis
 def choco(
     axis: Axis, graph: GraphOf, codec: Codec | None, gamma: float
 ) -> optax.GradientTransformationExtraArgs:

@@ -38,6 +38,7 @@ from jdml.communicate.compression import Compression
 from jdml.communicate.exchange import has_masks
 from jdml.communicate.frequency import check_every
 from jdml.communicate.wire import note_new_params, typed_barrier
+from jdml.sharding.user_mesh.methods import accepts_user_axis
 
 NOTE_ON_DEFAULTS = (
     "consensus_admm chooses rho from the optimizer's updates (the metric admm_rho), and starts "
@@ -72,6 +73,7 @@ class _Iterate(NamedTuple):
 _Finish = Callable[[_Iterate, _LocalStep], _Iterate]
 
 
+@accepts_user_axis
 def consensus_admm(
     inner: optax.GradientTransformation,
     axis: Axis,

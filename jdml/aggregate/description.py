@@ -25,6 +25,7 @@ from jdml.communicate.summed_gradients import allow_invariant_inputs
 from jdml.communicate.wire import Wire
 from jdml.sharding.auto.traffic import UPDATE_SCOPE
 from jdml.sharding.paths import path_str
+from jdml.sharding.user_mesh.methods import on_planner_mesh
 
 METHOD_SCOPE = f"{UPDATE_SCOPE}.method"
 """The named scope of each method's ``update`` inside :func:`providing_wire`.
@@ -204,6 +205,7 @@ def described(
             listener.on_init(MethodInit(description, params, state, inner))
         return state
 
+    @on_planner_mesh
     def update(updates: PyTree, state: Any, params: PyTree = None, **extra: Any) -> tuple[Any, Any]:
         if (updated := _updated.get()) is not None:
             updated.append(description)

@@ -17,6 +17,7 @@ from jdml.communicate.branch import choose, first_branch
 from jdml.communicate.codecs import Codec, top_k
 from jdml.communicate.codecs.sparse import check_values
 from jdml.communicate.collectives.all_reduce import Axis, check_exchange
+from jdml.sharding.user_mesh.methods import accepts_user_axis
 
 _TOPOLOGY = "all_gather"
 
@@ -49,6 +50,7 @@ class DgcState(NamedTuple):
     metrics: dict[str, jax.Array]
 
 
+@accepts_user_axis
 def dgc(
     axis: Axis,
     sparsity: float = 0.999,

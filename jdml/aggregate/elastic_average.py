@@ -17,6 +17,7 @@ from jdml.communicate.buckets import widen
 from jdml.communicate.collectives.all_reduce import Axis, check_exchange
 from jdml.communicate.compression import Compression
 from jdml.communicate.frequency import check_every
+from jdml.sharding.user_mesh.methods import accepts_user_axis
 
 
 class ElasticAverageState(NamedTuple):
@@ -37,6 +38,7 @@ class ElasticAverageState(NamedTuple):
     velocity: PyTree = ()
 
 
+@accepts_user_axis
 def elastic_average(
     axis: Axis,
     every: int,

@@ -20,6 +20,7 @@ from jdml.communicate.collectives.all_reduce import Axis
 from jdml.communicate.frequency import Every, check_every, is_due, period_of
 from jdml.communicate.topology import Graph, mix
 from jdml.communicate.topology.mix import round_taken
+from jdml.sharding.user_mesh.methods import accepts_user_axis
 
 GraphOf = Graph | Callable[[int], Graph]
 """A graph, or a function from the number of workers to a graph: ``ring(8)``, or ``ring``."""
@@ -42,6 +43,7 @@ class GossipState(NamedTuple):
     metrics: dict[str, jax.Array]
 
 
+@accepts_user_axis
 def gossip(
     axis: Axis,
     graph: GraphOf,

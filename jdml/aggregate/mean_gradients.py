@@ -21,6 +21,7 @@ from jdml.communicate.uncompressed import (
 from jdml.communicate.wire import varies
 from jdml.runtime.warn import warn_once_per_job
 from jdml.sharding.paths import leaves_with_paths
+from jdml.sharding.user_mesh.methods import accepts_user_axis
 
 
 class MeanGradientsState(NamedTuple):
@@ -42,6 +43,7 @@ class MeanGradientsSettings(NamedTuple):
     uncompressed: PathSelector | None
 
 
+@accepts_user_axis
 def mean_gradients(
     axis: Axis,
     codec: Compression = None,

@@ -15,6 +15,7 @@ from jdml.communicate.branch import choose, first_branch
 from jdml.communicate.codecs import one_bit
 from jdml.communicate.collectives.all_reduce import Axis, check_exchange
 from jdml.communicate.compression import Compression
+from jdml.sharding.user_mesh.methods import accepts_user_axis
 
 SIGNS = error_feedback(one_bit())
 
@@ -37,6 +38,7 @@ class OneBitAdamState(NamedTuple):
     metrics: dict[str, jax.Array]
 
 
+@accepts_user_axis
 def one_bit_adam(
     axis: Axis,
     learning_rate: optax.ScalarOrSchedule,

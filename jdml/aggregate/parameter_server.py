@@ -18,6 +18,7 @@ from jdml.communicate.codecs.base import Reducer
 from jdml.communicate.collectives.all_reduce import Axis, check_exchange
 from jdml.communicate.collectives.payloads import key_of
 from jdml.communicate.compression import Compression, keeps_errors
+from jdml.sharding.user_mesh.methods import accepts_user_axis
 
 _PUSH, _PULL = "parameter_server.push", "parameter_server.pull"
 
@@ -63,6 +64,7 @@ class ParameterServerState(NamedTuple):
     metrics: dict[str, jax.Array]
 
 
+@accepts_user_axis
 def parameter_server(
     inner: optax.GradientTransformation,
     axis: Axis,

@@ -16,6 +16,7 @@ from jdml.communicate.codecs import Codec
 from jdml.communicate.collectives.all_reduce import Axis
 from jdml.communicate.topology import mix, one_peer_exponential
 from jdml.communicate.topology.mix import round_taken
+from jdml.sharding.user_mesh.methods import accepts_user_axis
 
 
 class PushSumState(NamedTuple):
@@ -32,6 +33,7 @@ class PushSumState(NamedTuple):
     metrics: dict[str, jax.Array]
 
 
+@accepts_user_axis
 def push_sum(
     axis: Axis, graph: GraphOf = one_peer_exponential, codec: Codec | None = None
 ) -> optax.GradientTransformationExtraArgs:

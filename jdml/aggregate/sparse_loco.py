@@ -31,6 +31,7 @@ from jdml.communicate.transport import gather_rows
 from jdml.communicate.wire import map_over_other_axes, mark_varying, note_new_params, varying_axes
 from jdml.sharding.divisibility import entry_to_axes
 from jdml.sharding.paths import leaves_with_paths
+from jdml.sharding.user_mesh.methods import accepts_user_axis
 
 Arrays = list[jax.Array]
 
@@ -56,6 +57,7 @@ class SparseLoCoState(NamedTuple):
     metrics: dict[str, jax.Array]
 
 
+@accepts_user_axis
 def sparse_loco(
     axis: Axis,
     every: int,

@@ -17,6 +17,7 @@ from jdml.communicate.branch import branch, choose, first_branch
 from jdml.communicate.collectives.all_reduce import Axis, check_exchange
 from jdml.communicate.compression import Compression
 from jdml.communicate.frequency import check_every
+from jdml.sharding.user_mesh.methods import accepts_user_axis
 
 
 class StreamingDiLoCoState(NamedTuple):
@@ -41,6 +42,7 @@ class StreamingDiLoCoState(NamedTuple):
     metrics: dict[str, jax.Array]
 
 
+@accepts_user_axis
 def streaming_diloco(
     axis: Axis,
     every: int,

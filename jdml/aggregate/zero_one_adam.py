@@ -23,6 +23,7 @@ from jdml.communicate.collectives.all_reduce import Axis, check_exchange
 from jdml.communicate.compression import Compression
 from jdml.communicate.exchange import exchange_mean, init_exchange, scale_residual
 from jdml.communicate.frequency import is_due
+from jdml.sharding.user_mesh.methods import accepts_user_axis
 
 _VARIANCE, _MOMENTUM = "zero_one_adam.variance", "zero_one_adam.momentum"
 
@@ -62,6 +63,7 @@ class ZeroOneAdamState(NamedTuple):
     metrics: dict[str, jax.Array]
 
 
+@accepts_user_axis
 def zero_one_adam(
     axis: Axis,
     learning_rate: optax.ScalarOrSchedule,

@@ -20,6 +20,7 @@ from jdml.runtime.messages import all_gather
 from jdml.sharding import Rules
 from jdml.sharding.host_batches import HostBatch
 from jdml.sharding.programs.overlap import ASYNCHRONOUS_ON_GPU, ASYNCHRONOUS_ON_TPU
+from jdml.sharding.user_mesh.roles import AxisRoles, check_axis_roles
 from jdml.train import Privacy
 from jdml.train.step.compiler_options import check_compiler_options
 from jdml.train.step.config import ZeroStage
@@ -36,7 +37,7 @@ _DEFAULT_COMPILER_OPTIONS = (*ASYNCHRONOUS_ON_TPU, *ASYNCHRONOUS_ON_GPU, "xla_di
 class PlanOptions(abc.ABC):
     """The options that the planner reads. See ``jdml.Trainer`` for the meaning of each field.
 
-    The fields with a default are those that users of ``jdml.jit`` cannot set.
+    Users of ``jdml.jit`` cannot set the fields with a default, except for ``axis_roles``.
 
     Raises:
       ValueError: an option is invalid, or two options are incompatible.
@@ -52,6 +53,7 @@ class PlanOptions(abc.ABC):
     host_batch: HostBatch
     # Mesh and sharding
     mesh: MeshSizes | Mesh | None
+    axis_roles: AxisRoles | None = None
     devices: Sequence[Any] | None
     specs: PyTree = None
     rules: Rules | None
@@ -67,6 +69,7 @@ class PlanOptions(abc.ABC):
     compiler_options: dict[str, Any] | None
 
     def __post_init__(self) -> None:
+        check_axis_roles(self.caller, self.axis_roles)
         check_choice(self.caller, "remat", self.remat, get_args(Remat))
         check_choice(self.caller, "fuse_attention", self.fuse_attention, (True, False))
         if self.accumulate != "auto":

@@ -7,7 +7,7 @@ The rules are stored in one of JAX's user contexts and so are part of every jit 
 function is therefore traced again under other rules.
 """
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any, NamedTuple
 
@@ -72,6 +72,19 @@ def use_rules(mesh: Mesh | Sizes, rules: Rules, hide: Iterable[str] = ()) -> Ite
         logical_axis_rules(_make_linen_rules(context)),
         allow_flattened_kernels(),
     ):
+        yield
+
+
+@contextmanager
+def renaming_rules(mesh: Mesh, names: Mapping[str, str]) -> Iterator[None]:
+    """Moves the active rules, if any, to a mesh with other axis names, given old → new name."""
+    context = _context.value
+    if context is None or context.mesh is None:
+        yield
+        return
+    hidden = [names.get(axis, axis) for axis in context.hide]
+    rules = context.param_rules.rename_axes(names)
+    with no_mesh() if mesh.empty else use_rules(mesh, rules, hidden):
         yield
 
 

@@ -200,6 +200,20 @@ class Rules:
         """Returns these rules with a new codec; see :func:`jdml.communicate.compress_fsdp`."""
         return self._with(fsdp_codec=codec)
 
+    def rename_axes(self, names: Mapping[str, str]) -> "Rules":
+        """Returns these rules for a mesh whose axes have new names, given old name → new name."""
+
+        def rename(axis: Axis) -> Any:
+            if isinstance(axis, tuple):
+                return tuple(map(rename, axis))
+            return names.get(axis, axis) if isinstance(axis, str) else axis
+
+        return self._with(
+            table=tuple((name, rename(axis)) for name, axis in self.table),
+            activation_table=tuple((name, rename(axis)) for name, axis in self.activation_table),
+            inferred=self.inferred and self.inferred._replace(axis=rename(self.inferred.axis)),
+        )
+
     def match(self, path: str) -> PathMatch | None:
         """Returns the names from the first pattern that matches the path, or None."""
         for pattern, names in self.patterns:

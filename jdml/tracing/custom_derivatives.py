@@ -31,9 +31,14 @@ class TracedDerivative(NamedTuple):
 def trace_custom_derivative(call: JaxprEqn) -> TracedDerivative | None:
     """Returns both passes of a custom derivative, or None if its rule cannot be traced."""
     try:
-        trace = jax.make_jaxpr(functools.partial(bind_with_vjp, call), return_shape=True)
-        forward, (results, pullback) = trace(*(x.aval for x in call.invars))
-        backward = jax.make_jaxpr(lambda f, ys: f(ys))(pullback, list(filter(is_float, results)))
+        return trace_both_passes(call)
     except Exception:  # A rule that the loss never uses may raise anything.
         return None
+
+
+def trace_both_passes(call: JaxprEqn) -> TracedDerivative:
+    """Works like :func:`trace_custom_derivative`, but lets the rule's errors through."""
+    trace = jax.make_jaxpr(functools.partial(bind_with_vjp, call), return_shape=True)
+    forward, (results, pullback) = trace(*(x.aval for x in call.invars))
+    backward = jax.make_jaxpr(lambda f, ys: f(ys))(pullback, list(filter(is_float, results)))
     return TracedDerivative(forward, backward, len(forward.out_avals) - len(results))

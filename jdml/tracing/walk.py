@@ -10,6 +10,7 @@ import math
 import sysconfig
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
+from traceback import extract_tb
 from typing import Any, NamedTuple, TypeVar, cast
 
 import jax
@@ -220,3 +221,11 @@ def describe_location(*nested: JaxprEqn) -> str:
     ``nested`` lists the enclosing equations, outermost first, followed by the equation itself.
     """
     return next(filter(None, map(source_line, reversed(nested))), "an unknown line")
+
+
+def locate_error(error: BaseException) -> str:
+    """Returns ``file:line`` of the innermost user frame in an error's traceback, for a message."""
+    for frame in reversed(extract_tb(error.__traceback__)):
+        if is_user_file(frame.filename):
+            return f"{frame.filename}:{frame.lineno}"
+    return "an unknown line"

@@ -49,7 +49,6 @@ def resolve_mesh(mesh: Any, devices: Sequence[Any] | None, caller: str = "Traine
             raise ValueError(
                 f"{caller}: a Mesh has its devices; leave out devices=, or give sizes."
             )
-        _check_axes(mesh.shape, caller)
         return mesh
     if not isinstance(mesh, Mapping):
         refuse(caller, "mesh", mesh, "sizes such as {'data': 2, 'fsdp': 4}, a Mesh, or None")
@@ -79,7 +78,8 @@ def _check_axes(sizes: Mapping[str, Any], caller: str) -> None:
         if axis not in _ALL_AXES:
             raise ValueError(
                 f"{caller}: the mesh has the axis {axis!r}, which the planner cannot use. Its axes "
-                f"are {', '.join(map(repr, _ALL_AXES))}."
+                f"are {', '.join(map(repr, _ALL_AXES))}. For other names, give all sizes, and "
+                f"their roles, as in axis_roles={{{axis!r}: 'data'}}."
             )
 
 

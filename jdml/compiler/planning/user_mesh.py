@@ -1,0 +1,67 @@
+"""Translates the options that name the user's mesh axes, before the planner reads them."""
+
+import dataclasses
+from collections.abc import Mapping
+from typing import TypeVar
+
+import jax
+from jax.sharding import Mesh
+
+from jdml.compiler.options import PlanOptions
+from jdml.compiler.planning.mesh import resolve_mesh
+from jdml.sharding.user_mesh.roles import UserMesh, choose_planner_names, rename_spec
+
+OptionsT = TypeVar("OptionsT", bound=PlanOptions)
+
+EXPLICIT_AXES_NOTE = (
+    "the model uses Explicit axes, so its weights keep their shardings; jdml chooses those of the "
+    "activations, in place of out_sharding= and reshard"
+)
+
+
+def read_user_mesh(options: PlanOptions) -> UserMesh | None:
+    """Returns the mesh of ``mesh=``, or None if that leaves a size to the planner."""
+    caller = options.caller
+    if options.plans_mesh:
+        return None
+    if not isinstance(options.mesh, Mapping):
+        mesh = resolve_mesh(options.mesh, options.devices, caller)
+        return UserMesh.from_roles(caller, mesh, options.axis_roles)
+    planner_names = choose_planner_names(caller, options.mesh, options.axis_roles)
+    sizes = {planner_names[axis]: size for axis, size in options.mesh.items()}
+    planner_mesh = resolve_mesh(sizes, options.devices, caller)
+    user_names = {name: axis for axis, name in planner_names.items()}
+    names = []
+    for role in planner_mesh.axis_names:
+        # The planner adds axes of size 1, whose names the user may have given to other roles.
+        added_name = f"unused_{role}" if role in planner_names else role
+        names.append(user_names.get(role, added_name))
+    mesh = Mesh(planner_mesh.devices, tuple(names), axis_types=planner_mesh.axis_types)
+    return UserMesh(mesh, planner_mesh)
+
+
+def translate_options(options: OptionsT, user: UserMesh | None) -> OptionsT:
+    """Returns the options with the planner's axis names in ``mesh``, ``specs`` and ``rules``.
+
+    Raises:
+      ValueError: ``axis_roles`` is given, but there is no mesh for it to describe.
+    """
+    if user is None and options.axis_roles:
+        raise ValueError(
+            f"{options.caller}: axis_roles= describes your own mesh, but there is none. Pass a "
+            "Mesh, or all of its sizes, as mesh=."
+        )
+    if user is None or not user.is_renamed:
+        return options
+    names = user.planner_names
+    mesh = options.mesh
+    if isinstance(mesh, Mesh):
+        mesh = user.planner_mesh
+    elif mesh is not None:
+        mesh = dict(user.planner_mesh.shape)
+    return dataclasses.replace(
+        options,
+        mesh=mesh,
+        specs=jax.tree.map(lambda spec: rename_spec(spec, names), options.specs),
+        rules=options.rules and options.rules.rename_axes(names),
+    )

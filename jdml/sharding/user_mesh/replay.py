@@ -1,0 +1,285 @@
+"""Evaluates a jaxpr that was traced on the user's mesh, on the planner's mesh::
+
+    before: y = constrain(x @ w, P("batch", "tp"))            # Auto axes
+    after:  y = constrain(x @ w, P("data", "model"))
+
+    before: y = reshard(dot(x, w, out_sharding=P("batch")), P())   # Explicit axes
+    after:  y = dot(x, w)
+
+Constraints, collectives and ``shard_map`` calls get the planner's axis names. Explicit layouts are
+dropped, because a jaxpr does not tell the user's from those that JAX has derived. The operations,
+their source lines and their results stay the same. An operation that cannot be translated raises
+``ValueError`` with its line.
+"""
+
+import abc
+import contextlib
+import dataclasses
+import functools
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any, NoReturn, Self
+
+import jax
+import jax.numpy as jnp
+from jax.extend.core import ClosedJaxpr, JaxprEqn
+from jax.sharding import Mesh, NamedSharding
+from jax.sharding import PartitionSpec as P
+
+from jdml._internals.axes import binding_axis, get_bound_axes
+from jdml._internals.meshes import MeshContext, convert_jvp_rule, convert_stored_types
+from jdml.sharding.constrain import manual_axes, remove_spec_axes
+from jdml.sharding.region import varying_axes
+from jdml.sharding.user_mesh.methods import planner_call_p
+from jdml.sharding.user_mesh.roles import UserMesh, rename_spec
+from jdml.sharding.user_mesh.shard_maps import PIECES, map_over_shards
+from jdml.tracing.custom_derivatives import TracedDerivative, trace_both_passes
+from jdml.tracing.interpret import bind, interpret, use_source_info
+from jdml.tracing.primitives import get_primitive_name
+from jdml.tracing.walk import AnyJaxpr, describe_location, is_float, open_jaxpr
+
+_AXIS_PARAMS = ("axes", "axis_name", "positions_axis")
+_PLACEMENT_PARAMS = ("in_shardings", "out_shardings", "devices", "srcs")
+
+
+class HiddenJaxpr(abc.ABC):
+    """A parameter of an equation, with a jaxpr that other passes do not enter."""
+
+    @abc.abstractmethod
+    def map_jaxpr(self, function: Callable[[ClosedJaxpr], ClosedJaxpr]) -> Self:
+        """Returns a copy with ``function`` applied to its jaxpr."""
+
+
+@dataclasses.dataclass(frozen=True)
+class Replay:
+    """The translation of one trace.
+
+    Attributes:
+      caller: The name that prefixes errors.
+      user: The two meshes.
+      source: The context in which the user's code was traced.
+      target: The planner's mesh, or one worker's part of it.
+      taken_axes: The planner's axes that the step maps over, and that specs must leave out.
+      names: The new name of each axis in a collective.
+    """
+
+    caller: str
+    user: UserMesh
+    source: MeshContext
+    target: Mesh
+    taken_axes: frozenset[str]
+    names: Mapping[str, str]
+    # Layers share the jaxprs of jitted functions, and later passes rely on that to save time.
+    _bodies: dict[Any, Any] = dataclasses.field(default_factory=dict, init=False)
+
+    def evaluate(self, jaxpr: AnyJaxpr, *arguments: Any) -> list[Any]:
+        """Evaluates a jaxpr of the user's in the current context."""
+        rule = functools.partial(self._evaluate_equation, MeshContext.current())
+        return interpret(jaxpr, arguments, rule, self._convert_constant)
+
+    def _evaluate_equation(
+        self, context: MeshContext, equation: JaxprEqn, operands: list[Any]
+    ) -> Sequence[Any]:
+        # The equation keeps its other settings, such as its XLA metadata.
+        with equation.ctx.manager, context.enter():
+            with use_source_info(equation):
+                results = self._replace(equation, operands)
+            if results is not None:
+                return results
+            return bind(equation, operands, self._convert_params(equation))
+
+    def _replace(self, equation: JaxprEqn, operands: list[Any]) -> Sequence[Any] | None:
+        """Evaluates an equation for which new parameters are not enough; else returns None."""
+        params = equation.params
+        match get_primitive_name(equation):
+            case "reshard":
+                return operands
+            case "sharding_constraint":
+                if manual_axes().issuperset(self.target.axis_names):
+                    return operands
+                sharding = self._convert_placement(params["sharding"])
+                return jax.lax.with_sharding_constraint(operands, sharding)
+            case "shard_map":
+                return self._map_over_shards(equation)(*operands)
+            case "pvary":
+                axes = self._select_manual(params["axes"])
+                return jax.lax.pcast(operands, axes, to="varying") if axes else operands
+            case "psum_invariant":
+                return _sum_over_axes(operands, self._rename(params["axes"]))
+            case "custom_vjp_call":
+                return self._make_custom_vjp(equation)(*operands)
+            case planner_call_p.name:
+                return params["call"](*operands)
+        return None
+
+    def _convert_params(self, equation: JaxprEqn) -> dict[str, Any]:
+        params = dict(equation.params)
+        primitive = get_primitive_name(equation)
+        for name, value in params.items():
+            if name in _AXIS_PARAMS:
+                params[name] = self._rename(value)
+            elif name in _PLACEMENT_PARAMS:
+                params[name] = tuple(map(self._convert_placement, value))
+            elif name == "ctx_mesh":
+                params[name] = MeshContext.current().concrete
+            # A kernel works on one device's blocks, and cannot be traced outside of its call.
+            elif primitive != "pallas_call" or name == "out_avals":
+                params[name] = self._convert_param(value)
+        if primitive == "custom_jvp_call":
+            convert = functools.partial(self._retrace_rule, equation, MeshContext.current())
+            return convert_jvp_rule(params, convert)
+        return convert_stored_types(params, self._convert_type)
+
+    def _convert_param(self, value: Any) -> Any:
+        if isinstance(value, NamedSharding):  # the layout of a result
+            return None
+        if isinstance(value, jax.core.ShapedArray):
+            return self._convert_type(value)
+        if isinstance(value, HiddenJaxpr):
+            return value.map_jaxpr(self._retrace)
+        if hasattr(value, "eqns"):
+            return self._retrace(value)
+        if isinstance(value, tuple):  # such as the branches of a cond
+            items = list(map(self._convert_param, value))
+            if any(new is not old for new, old in zip(items, value, strict=True)):
+                return getattr(value, "_make", tuple)(items)
+        return value
+
+    def _retrace(self, jaxpr: Any) -> Any:
+        """Returns the translation of a nested jaxpr, which is open or closed like the original."""
+        key = (jaxpr, MeshContext.current())
+        if key not in self._bodies:
+            original = open_jaxpr(jaxpr)
+            types = [self._convert_type(variable.aval) for variable in original.invars]
+            traced = jax.make_jaxpr(functools.partial(self.evaluate, jaxpr))(*types)
+            # Passes recognize JAX's own functions, such as softmax, by their debug info.
+            body = traced.jaxpr.replace(debug_info=original.debug_info)
+            self._bodies[key] = traced.replace(jaxpr=body) if hasattr(jaxpr, "consts") else body
+        return self._bodies[key]
+
+    def _convert_type(self, aval: Any) -> Any:
+        if not isinstance(aval, jax.core.ShapedArray):  # a token or a Ref
+            return aval
+        varying = frozenset(self._select_manual(tuple(varying_axes(aval))))
+        return aval.update(
+            sharding=NamedSharding(jax.sharding.get_abstract_mesh(), P()),
+            manual_axis_type=jax.sharding.ManualAxisType(varying=varying),
+        )
+
+    def _convert_constant(self, constant: Any) -> Any:
+        if not isinstance(constant, jax.Array) or isinstance(constant, jax.core.Tracer):
+            return constant
+        with jax.core.eval_context(), MeshContext.empty().enter():
+            return self.user.to_planner(constant)
+
+    def _convert_placement(self, sharding: Any) -> Any:
+        """Translates the sharding of a constraint, a ``jit`` or a ``device_put``."""
+        if not isinstance(sharding, NamedSharding):
+            return sharding
+        if sharding.mesh.axis_names != self.user.mesh.axis_names:
+            return sharding  # JAX accepts another mesh of the same devices.
+        spec = rename_spec(sharding.spec, self.user.planner_names)
+        spec = remove_spec_axes(spec, self.taken_axes | manual_axes())
+        mesh = jax.sharding.get_abstract_mesh() if manual_axes() else self.target
+        return sharding.update(mesh=mesh, spec=spec)
+
+    def _rename(self, axes: Any) -> Any:
+        return jax.tree.map(lambda axis: self.names.get(axis, axis), axes)
+
+    def _select_manual(self, axes: tuple[str, ...]) -> tuple[str, ...]:
+        """Renames the axes, and keeps those that types can name."""
+        return tuple(axis for axis in self._rename(axes) if axis in manual_axes())
+
+    def _map_over_shards(self, equation: JaxprEqn) -> Callable[..., Sequence[Any]]:
+        params = equation.params
+        planner_names = self.user.planner_names
+        if any(spec.unreduced or spec.reduced for spec in params["in_specs"] + params["out_specs"]):
+            self._refuse(equation, "has unreduced or reduced specs. Use psum in its body")
+        if self.source.omits_unit_axes:  # The body has the shapes of whole arrays.
+            self._refuse(
+                equation,
+                "needs arguments that its Explicit axes divide, with the shardings in its "
+                "in_specs. Place or reshard them, or give the mesh Auto axes",
+            )
+        sizes = {}
+        names = dict(self.names)
+        for axis in sorted(params["newly_manual_axes"]):
+            name = planner_names[axis]
+            sizes[name] = params["mesh"].shape[axis]
+            if name in self.taken_axes:
+                names[axis] = PIECES + name
+        inside = dataclasses.replace(self, names=names)
+        return map_over_shards(
+            functools.partial(inside.evaluate, params["jaxpr"]),
+            [rename_spec(spec, planner_names) for spec in params["in_specs"]],
+            [rename_spec(spec, planner_names) for spec in params["out_specs"]],
+            mesh=self.target,
+            sizes=sizes,
+            taken_axes=self.taken_axes.intersection(sizes),
+            check_vma=params["check_vma"],
+        )
+
+    def _refuse(self, equation: JaxprEqn, problem: str) -> NoReturn:
+        operation = f"{get_primitive_name(equation)} at {describe_location(equation)}"
+        raise ValueError(f"{self.caller}: the {operation} {problem}.")
+
+    # A custom derivative is Python code of the user's, which runs only when it is differentiated.
+
+    def _trace_rule(self, equation: JaxprEqn, trace: Callable[[], Any]) -> Any:
+        """Calls ``trace`` on the user's mesh, with the axes that were bound at ``equation``."""
+        with self.source.enter(), equation.ctx.manager, binding_user_axes(self.names):
+            return trace()
+
+    def _retrace_rule(
+        self, equation: JaxprEqn, context: MeshContext, trace: Callable[[], ClosedJaxpr]
+    ) -> ClosedJaxpr:
+        jaxpr = self._trace_rule(equation, trace)
+        with context.enter():
+            return self._retrace(jaxpr)
+
+    def _make_custom_vjp(self, equation: JaxprEqn) -> Callable[..., list[Any]]:
+        @functools.cache
+        def get_rule() -> TracedDerivative:
+            return self._trace_rule(equation, lambda: trace_both_passes(equation))
+
+        def evaluate(jaxpr: AnyJaxpr, *operands: Any) -> list[jax.Array]:
+            return list(map(jnp.asarray, self.evaluate(jaxpr, *operands)))
+
+        def forward(*operands: Any) -> tuple[list[Any], list[Any]]:
+            outputs = evaluate(get_rule().forward, *operands)
+            return outputs[: len(equation.outvars)], outputs[len(equation.outvars) :]
+
+        def backward(residuals: list[Any], cotangents: list[Any]) -> tuple[Any, ...]:
+            floats = filter(is_float, cotangents)
+            gradients = iter(evaluate(get_rule().backward, *residuals, *floats))
+            results = []
+            for position, operand in enumerate(equation.invars):
+                is_constant = position < equation.params["num_consts"] or not is_float(operand.aval)
+                results.append(None if is_constant else next(gradients))
+            return tuple(results)
+
+        @jax.custom_vjp
+        def call(*operands: Any) -> list[Any]:
+            return evaluate(equation.params["call_jaxpr"], *operands)
+
+        call.defvjp(forward, backward)
+        return call
+
+
+@contextlib.contextmanager
+def binding_user_axes(names: Mapping[str, str]) -> Iterator[None]:
+    """Lets collectives use the user's name for each bound axis, given that name → the bound one."""
+    bound = get_bound_axes()
+    with contextlib.ExitStack() as stack:
+        for user_name, name in names.items():
+            if name in bound:
+                stack.enter_context(binding_axis(user_name, bound[name]))
+        yield
+
+
+def _sum_over_axes(arrays: list[Any], axes: tuple[Any, ...]) -> list[Any]:
+    """Works like ``psum``, which cannot take the axes of a mesh and of a ``vmap`` together."""
+    if mesh_axes := tuple(axis for axis in axes if axis in manual_axes()):
+        arrays = jax.lax.psum(arrays, mesh_axes)
+    if other_axes := tuple(axis for axis in axes if axis not in mesh_axes):
+        arrays = jax.lax.psum(arrays, other_axes)
+    return arrays

@@ -1,0 +1,207 @@
+"""Calls the user's code from a program for the planner's mesh.
+
+Most code mentions no mesh, and is called directly. Other code is traced on the user's mesh, and
+then replayed on the planner's. Only a trace shows what the code needs, so these are tried in order:
+
+1. A direct call, if both meshes have the same axis names.
+2. The user's mesh with Auto axes, on which no layout is ambiguous.
+3. With Explicit axes, and the shardings of the user's arrays in the types, as under ``jax.jit``.
+4. With Explicit axes of size 1, which divide any shape and never conflict. This serves shapes that
+   the user's own program does not see, such as one process's part of the batch.
+"""
+
+import contextlib
+import itertools
+from collections.abc import Callable, Collection, Iterator, Sequence
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+from jax.sharding import Mesh, NamedSharding
+from jax.sharding import PartitionSpec as P
+
+from jdml._internals.axes import get_bound_axes, get_vmapped_mesh_axes
+from jdml._internals.errors import Failure
+from jdml._internals.meshes import MeshContext
+from jdml._typing import PyTree
+from jdml.sharding.constrain import call_in_mesh, renaming_rules
+from jdml.sharding.explicit import with_auto_axes, with_explicit_axes
+from jdml.sharding.user_mesh.methods import leaving_workers_context, naming_data_axis
+from jdml.sharding.user_mesh.replay import Replay, binding_user_axes
+from jdml.sharding.user_mesh.roles import UserMesh
+from jdml.tracing.call import TracedCall, trace_call
+from jdml.tracing.walk import locate_error
+
+_MESH_FAILURES = (Failure.NEEDS_EXPLICIT_AXES, Failure.NEEDS_MESH, Failure.OTHER_MESH)
+
+
+class MeshMismatchError(ValueError):
+    """The user's code needs another mesh than the step has."""
+
+
+class UserMeshTracer:
+    """Calls functions of one user's program, and remembers what they need.
+
+    Args:
+      caller: The name that prefixes errors.
+      user: The user's mesh, or None if the planner chooses the mesh.
+
+    Attributes:
+      needs_explicit_axes: Whether a call has failed with Auto axes.
+      result_specs: Leaf index → spec on the user's mesh, for the results of the last call. It is
+        empty unless that call had Explicit axes, and the true types of its arguments.
+    """
+
+    def __init__(self, caller: str, user: UserMesh | None) -> None:
+        self._caller = caller
+        self.user = user
+        self._needs_replay = user is not None and user.is_renamed
+        self.needs_explicit_axes = False
+        self.result_specs: dict[int, P] = {}
+
+    def call(
+        self,
+        function: Callable[..., PyTree],
+        *args: PyTree,
+        mesh: Mesh | None = None,
+        get_specs: Callable[[], Sequence[P]] | None = None,
+    ) -> PyTree:
+        """Returns ``function(*args)`` inside a trace. The function may run several times.
+
+        Args:
+          function: A pure function of pytrees.
+          *args: Its arguments. Leaves that are not arrays stay static.
+          mesh: The planner's mesh, or one worker's part of it, if it is to be JAX's current mesh.
+          get_specs: Returns the spec that each leaf has in the user's own program. By default all
+            are replicated. Only Explicit axes need them.
+
+        Raises:
+          MeshMismatchError: the function does not work on the user's mesh.
+        """
+        if not self._needs_replay:
+            try:
+                return function(*args) if mesh is None else call_in_mesh(function, mesh, *args)
+            except Exception as error:  # JAX's errors about meshes have no common class.
+                is_mapped = Failure.CONSTRAINS_MAPPED_AXIS.matches(error)
+                if not _is_mesh_failure(error) and not (is_mapped and self.user):
+                    raise
+                if self.user is None:
+                    raise self._explain(error) from None
+            self._needs_replay = True
+        with _with_current_mesh(mesh):
+            return self._trace_and_replay(function, args, mesh, get_specs)
+
+    def _trace_and_replay(
+        self,
+        function: Callable[..., PyTree],
+        args: PyTree,
+        mesh: Mesh | None,
+        get_specs: Callable[[], Sequence[P]] | None,
+    ) -> PyTree:
+        user = self.user
+        assert user is not None
+        bound_axes = get_bound_axes().keys() & user.user_names.keys()
+        taken_axes = get_vmapped_mesh_axes() | bound_axes
+        leaves, structure = jax.tree.flatten(args)
+        has_workers = "data" in bound_axes
+
+        def trace(source: MeshContext) -> TracedCall:
+            specs: Sequence[P] = [P()] * len(leaves)
+            if get_specs and source.abstract.explicit_axes:
+                specs = get_specs()
+            with (
+                leaving_workers_context(MeshContext.current() if has_workers else None),
+                naming_data_axis(user.user_names["data"] if has_workers else "data"),
+                binding_user_axes(user.planner_names),
+                source.enter(),
+                renaming_rules(source.concrete, user.user_names),
+            ):
+                types = jax.tree.unflatten(structure, map(_with_type, leaves, specs))
+                return trace_call(function, *types)
+
+        source, traced = self._try_meshes(trace, [user.user_names[axis] for axis in taken_axes])
+        self.result_specs = {}
+        if source.abstract.explicit_axes and not source.omits_unit_axes:
+            for index, result in enumerate(jax.tree.leaves(traced.rebuild(traced.jaxpr.out_avals))):
+                if isinstance(result, jax.core.ShapedArray):
+                    self.result_specs[index] = result.sharding.spec
+        target = mesh or user.planner_mesh
+        replay = Replay(self._caller, user, source, target, taken_axes, user.planner_names)
+        results = replay.evaluate(traced.jaxpr, *itertools.compress(leaves, traced.is_input))
+        return traced.rebuild(list(map(jnp.asarray, results)))
+
+    def _try_meshes(
+        self, trace: Callable[[MeshContext], TracedCall], taken_axes: Collection[str]
+    ) -> tuple[MeshContext, TracedCall]:
+        errors: list[Exception] = []
+        for source in self._iter_meshes(taken_axes, errors):
+            try:
+                return source, trace(source)
+            except Exception as error:
+                errors.append(error)
+        # An error of another kind is a bug in the function, which the last trace came closest to.
+        for failure in reversed(errors):
+            if not _is_mesh_failure(failure):
+                raise failure
+        raise self._explain(errors[-1]) from None
+
+    def _iter_meshes(
+        self, taken_axes: Collection[str], errors: list[Exception]
+    ) -> Iterator[MeshContext]:
+        """Yields the contexts to try. The caller appends the error of each to ``errors``."""
+        assert self.user is not None
+
+        def iter_sizes(mesh: Mesh) -> Iterator[MeshContext]:
+            # A worker has one position on its axis, unless the code refers to the whole Mesh.
+            of_worker = _shrink(mesh, taken_axes)
+            yield MeshContext(of_worker.abstract_mesh, of_worker)
+            if of_worker != mesh:
+                yield MeshContext(mesh.abstract_mesh, mesh)
+
+        if not self.needs_explicit_axes:
+            yield from iter_sizes(with_auto_axes(self.user.mesh))
+            # With a current mesh, Linen takes logical names for mesh axes.
+            if Failure.AXIS_NOT_FREE.matches(errors[-1]):
+                yield MeshContext.empty()
+            if not Failure.NEEDS_EXPLICIT_AXES.matches(errors[-1]):
+                return
+            self.needs_explicit_axes = True
+        explicit = with_explicit_axes(self.user.mesh)
+        yield from iter_sizes(explicit)
+        one_device = _shrink(explicit, explicit.axis_names)
+        yield MeshContext(one_device.abstract_mesh, one_device, omits_unit_axes=True)
+
+    def _explain(self, error: Exception) -> MeshMismatchError:
+        if self.user is None:
+            problem = "needs a mesh, but none is given"
+        else:
+            problem = f"is written for another mesh than {dict(self.user.mesh.shape)}"
+        return MeshMismatchError(
+            f"{self._caller}: the code at {locate_error(error)} {problem}. Pass the model's own "
+            "Mesh as mesh=."
+        )
+
+
+def _is_mesh_failure(error: Exception) -> bool:
+    return any(failure.matches(error) for failure in _MESH_FAILURES)
+
+
+def _with_current_mesh(mesh: Mesh | None) -> contextlib.AbstractContextManager[None]:
+    if mesh is None or not jax.sharding.get_abstract_mesh().empty:
+        return contextlib.nullcontext()
+    return jax.sharding.use_abstract_mesh(mesh.abstract_mesh)
+
+
+def _with_type(leaf: Any, spec: P) -> Any:
+    """Returns the type of an array on the current mesh, and any other leaf unchanged."""
+    if not (hasattr(leaf, "shape") and hasattr(leaf, "dtype")):
+        return leaf
+    aval = jax.typeof(leaf)
+    sharding = NamedSharding(jax.sharding.get_abstract_mesh(), spec)
+    return jax.ShapeDtypeStruct(aval.shape, aval.dtype, sharding=sharding, weak_type=aval.weak_type)
+
+
+def _shrink(mesh: Mesh, axes: Collection[str]) -> Mesh:
+    """Returns the part of the mesh at the first position of these axes."""
+    index = tuple(slice(1 if axis in axes else None) for axis in mesh.axis_names)
+    return Mesh(mesh.devices[index], mesh.axis_names, axis_types=mesh.axis_types)
