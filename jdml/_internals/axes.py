@@ -3,14 +3,14 @@
 import contextlib
 
 
-def binding_axis(name: str, size: int) -> contextlib.AbstractContextManager[None]:
-    """Returns a context in which every trace may use collectives over the axis ``name``.
+def binding_axes(sizes: dict[str, int]) -> contextlib.AbstractContextManager[None]:
+    """Returns a context in which every trace may use collectives over these axes.
 
     JAX treats the context like a trace, so ``jax.set_mesh`` fails inside it.
     """
     from jax._src import core
 
-    return core.extend_axis_env_nd([(name, size)])
+    return core.extend_axis_env_nd(sizes.items())
 
 
 def get_bound_axes() -> dict[str, int]:
@@ -26,3 +26,10 @@ def get_vmapped_mesh_axes() -> frozenset[str]:
     from jax._src import core
 
     return frozenset(map(str, core.get_axis_env().spmd_axis_names))
+
+
+def checking_varying_axes(is_on: bool) -> contextlib.AbstractContextManager[None]:
+    """Returns the context that ``shard_map`` enters for its argument ``check_vma``."""
+    from jax._src import config
+
+    return config._check_vma(is_on)

@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
 import jax
+import numpy as np
 from jax.sharding import AbstractMesh, Mesh, NamedSharding, use_abstract_mesh
 
 
@@ -75,6 +76,15 @@ def _get_type(aval: Any, sharding: NamedSharding) -> Any:
     return jax.typeof(
         jax.ShapeDtypeStruct(aval.shape, aval.dtype, sharding=sharding, weak_type=aval.weak_type)
     )
+
+
+def convert_literal_type(value: Any, convert: Callable[[Any], Any]) -> Any:
+    """Converts the type that JAX stores with a constant of a jaxpr, which includes a mesh."""
+    from jax._src.literals import TypedNdArray
+
+    if not isinstance(value, TypedNdArray) or value.aval.sharding.mesh.empty:
+        return value
+    return TypedNdArray(np.asarray(value), aval=convert(value.aval))
 
 
 def convert_stored_types(params: dict[str, Any], convert: Callable[[Any], Any]) -> dict[str, Any]:

@@ -4,27 +4,35 @@ The other modules refer to an array of the arguments by its index in this flat l
 """
 
 import contextlib
+import copy
 import dataclasses
 import re
 from collections.abc import Callable, Hashable, Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Self
 
 import jax
 import numpy as np
 from flax import nnx
 from jax.extend.core import ClosedJaxpr
 from jax.sharding import Mesh
+from jax.sharding import PartitionSpec as P
 
-from jdml._internals.errors import Failure
 from jdml._typing import PyTree
+from jdml.compiler.planning.user_mesh import translate_options
 from jdml.custom_step.gradient_call import recording
+from jdml.custom_step.meshes import (
+    get_callers_context,
+)
 from jdml.custom_step.options import CALLER, JitOptions
-from jdml.sharding.constrain import call_in_mesh, no_mesh, use_rules
+from jdml.sharding.annotations import AnnotationReader
+from jdml.sharding.constrain import no_mesh, use_rules
 from jdml.sharding.jit_arguments import CallArguments, parameter_positions
 from jdml.sharding.jit_function import PureStep
 from jdml.sharding.jit_leaves import is_static
 from jdml.sharding.paths import leaves_with_paths
 from jdml.sharding.samples import resolve_sample_dims
+from jdml.sharding.user_mesh.roles import UserMesh
+from jdml.sharding.user_mesh.tracer import UserMeshTracer
 
 
 @dataclasses.dataclass(frozen=True)
@@ -37,7 +45,7 @@ class _Unhashed:
 def flatten_call(call: CallArguments) -> tuple[list[Any], Hashable]:
     """Returns the leaves of a call, NNX variables first, and a cache key for its structure."""
     leaves, structure = jax.tree.flatten((call.variables, call.args))
-    context_mesh = jax.sharding.get_abstract_mesh()
+    context_mesh = get_callers_context().abstract
     cache_key = (_Unhashed(call.graphdef), context_mesh, *call.modules, call.keywords, structure)
     return leaves, cache_key
 
@@ -90,6 +98,7 @@ class FlatStep:
       infos: The place of each leaf.
       num_variables: The number of leading leaves that belong to NNX objects.
       given_dims: Leaf index → batch dim or None, for the leaves that ``sample_dims`` covers.
+      tracer: Calls the step on the user's own mesh, if it has one.
     """
 
     def __init__(
@@ -99,6 +108,10 @@ class FlatStep:
         self.pure = PureStep(CALLER, function, call)
         self.structure: Any = jax.tree.structure((call.variables, call.args))
         self.num_variables = len(jax.tree.leaves(call.variables))
+        self.tracer = UserMeshTracer(CALLER, None)
+        leaves = jax.tree.leaves((call.variables, call.args))
+        self._passed_shardings = [getattr(leaf, "sharding", None) for leaf in leaves]
+        self._passed_ranks = list(map(np.ndim, leaves))
         self.infos: list[LeafInfo] = []
         self.given_dims: dict[int, int | None] = {}
         donated = call.select_indices(options.donated, parameter_positions(function))
@@ -117,6 +130,28 @@ class FlatStep:
                     LeafInfo(argument, unique_path, is_nnx_param, argument in donated)
                 )
 
+    def on_mesh(self, user: UserMesh | None) -> Self:
+        """Returns the step for the user's own mesh, with the planner's names in its options."""
+        step = copy.copy(self)
+        step.options = translate_options(self.options, user)
+        step.tracer = UserMeshTracer(CALLER, user)
+        return step
+
+    def get_user_specs(self, leaves: Sequence[Any]) -> list[P]:
+        """Returns the specs that the leaves have in the user's own program, on the user's mesh.
+
+        These are the specs with which they were passed, or else their annotations.
+        """
+        assert self.tracer.user is not None
+        mesh = self.tracer.user.mesh
+        shapes = [jax.ShapeDtypeStruct(leaf.shape, leaf.dtype) for leaf in leaves]
+        specs = AnnotationReader(self.structure.unflatten(shapes), mesh).read_result_specs()
+        for index, sharding in enumerate(self._passed_shardings):
+            if isinstance(sharding, jax.NamedSharding) and sharding.mesh.shape == mesh.shape:
+                num_worker_dims = self._passed_ranks[index] - shapes[index].ndim
+                specs[index] = P(*sharding.spec[num_worker_dims:])
+        return [specs.get(index, P()) for index in range(len(leaves))]
+
     def trace(
         self, leaves: Sequence[Any], mesh: Mesh | None, axes: Mapping[str, int] | None = None
     ) -> StepTrace:
@@ -132,15 +167,18 @@ class FlatStep:
         if mesh is not None and rules is not None:
             context = use_rules(mesh, rules)
 
+        def record(*leaves: Any) -> PyTree:
+            with recording(True):
+                return self.pure(*self.structure.unflatten(leaves))
+
         def step(*leaves: Any) -> PyTree:
-            variables, args = self.structure.unflatten(leaves)
-            if mesh is None:
-                return self.pure(variables, args)
-            return call_in_mesh(self.pure, mesh, variables, args)
+            return self.tracer.call(
+                record, *leaves, mesh=mesh, get_specs=lambda: self.get_user_specs(leaves)
+            )
 
         trace = jax.make_jaxpr(step, axis_env=list((axes or {}).items()), return_shape=True)
         try:
-            with context, recording(True):
+            with context:
                 return StepTrace(*trace(*leaves))
         except TypeError as error:  # JAX names the arguments of `step` that it has traced.
             match = re.search(r"leaves\[(\d+)\]", str(error))
@@ -151,14 +189,6 @@ class FlatStep:
                     "bools are traced, as by jax.jit, unless static_argnames lists them."
                 )
             raise
-        except (ValueError, NotImplementedError) as error:
-            if not Failure.NEEDS_EXPLICIT_AXES.matches(error):
-                raise
-            raise ValueError(
-                f"{CALLER}: the step needs Explicit mesh axes, as out_sharding= of an operation "
-                "and reshard do, but the planner uses Auto axes. Replace these with "
-                "jax.lax.with_sharding_constraint, or use jdml.sharding.jit_step."
-            ) from error
 
 
 def _list_argument_trees(call: CallArguments) -> list[tuple[int, PyTree]]:

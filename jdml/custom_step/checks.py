@@ -16,6 +16,7 @@ from jax.sharding import Mesh
 from jdml._checks import abridged, check_keywords
 from jdml.communicate.uncompressed import check_matches
 from jdml.compiler.planning.ragged import apply_grouped_matmuls
+from jdml.compiler.planning.user_mesh import describe_new_types
 from jdml.custom_step.analysis.roles import StepAnalysis
 from jdml.custom_step.arguments import FlatStep
 from jdml.custom_step.options import CALLER, JitOptions
@@ -26,7 +27,9 @@ from jdml.plan.step_plan import Decision
 from jdml.rewrite.precision import plan_precision
 from jdml.runtime.warn import warn_once_per_job
 from jdml.sharding.auto.unused_axes import find_non_sharding_axes, find_unreferenced_axes
+from jdml.sharding.divisibility import count_shards
 from jdml.sharding.platforms import first_device
+from jdml.sharding.user_mesh.roles import rename_spec
 from jdml.tracing.primitives import OpKind, get_named_axes
 from jdml.tracing.walk import walk_equations
 from jdml.train.step.assembly import WORKERS, get_batch_axes
@@ -190,14 +193,14 @@ def warn_about_layout(signature: ProgramSignature) -> None:
         )
 
 
-def find_worker_results(leaves: Sequence[Any]) -> set[int]:
+def find_worker_results(step: FlatStep, leaves: Sequence[Any]) -> set[int]:
     """Returns the leaves that have one entry per position on ``data``, as results of workers do."""
     found = set()
     for index, leaf in enumerate(leaves):
         sharding = get_mesh_sharding(leaf)
-        if sharding is None or sharding.spec[:1] != (WORKERS,):
+        if sharding is None or not sharding.spec or sharding.spec[0] not in step.options.data_axes:
             continue
-        if leaf.shape[0] == sharding.mesh.shape[WORKERS] > 1:
+        if leaf.shape[0] == sharding.mesh.shape[sharding.spec[0]] > 1:
             found.add(index)
     return found
 
@@ -207,7 +210,7 @@ def warn_of_worker_state(step: FlatStep, leaves: Sequence[Any]) -> None:
     first = {index for index, info in enumerate(step.infos) if info.argument == 0}
     first -= step.given_dims.keys()
     has_other_leaves = len(first) < len(leaves)
-    if first and has_other_leaves and first <= find_worker_results(leaves):
+    if first and has_other_leaves and first <= find_worker_results(step, leaves):
         warn_once_per_job(
             f"{CALLER}: {step.infos[min(first)].path} seems to have a worker dim, but this step "
             "has no workers=. To evaluate, pass the result of the training step's "
@@ -255,16 +258,39 @@ def warn_of_unused_axes(program: CustomProgram) -> None:
     """Warns about an axis of the user's mesh over which nothing is sharded."""
     mesh = program.mesh
     signature = program.signature
-    if signature.layout.analysis.step.options.mesh is None:
+    user = signature.user_mesh
+    analysis = signature.layout.analysis
+    lacks_roles = user.axes_without_role and analysis.is_training
+    if analysis.step.options.mesh is None and not lacks_roles:
         return
     result_axes = jax.tree.leaves(list(map(tuple, signature.layout.result_specs.values())))
     used = *get_batch_axes(mesh), *result_axes
     if unused := find_non_sharding_axes(mesh, used, signature.abstract_leaves):
         for axis in find_unreferenced_axes(unused, walk_equations(program.traced.jaxpr)):
+            name = user.user_names[axis]
+            advice = f"Give them to {WORKERS!r} or 'fsdp'"
+            if name in user.axes_without_role:
+                advice = f"Give it a role, as in axis_roles={{{name!r}: 'fsdp'}}"
             warn_once_per_job(
-                f"{CALLER}: nothing is sharded over the mesh axis {axis!r}, so its "
-                f"{mesh.shape[axis]} devices do the same work. Give them to {WORKERS!r} or 'fsdp'."
+                f"{CALLER}: nothing is sharded over the mesh axis {name!r}, so its "
+                f"{mesh.shape[axis]} devices do the same work. {advice}."
             )
+
+
+def warn_of_new_types(signature: ProgramSignature) -> None:
+    """Warns if a step returns weights with Explicit shardings that the user has not chosen."""
+    analysis = signature.layout.analysis
+    step = analysis.step
+    mesh = signature.user_mesh.mesh
+    if not mesh.explicit_axes or step.tracer.user is None or step.options.rules:
+        return
+    own_specs = step.get_user_specs(analysis.trace.jaxpr.in_avals)
+    for index in sorted(analysis.weights & analysis.successors.keys()):
+        spec = rename_spec(signature.layout.specs[index], signature.user_mesh.user_names)
+        axes = set(jax.tree.leaves(tuple(spec))).intersection(mesh.explicit_axes)
+        if count_shards(axes, mesh) > 1 and not any(own_specs[index]):
+            warn_once_per_job(describe_new_types(CALLER, step.infos[index].path))
+            return
 
 
 def check_create(create: Any) -> None:

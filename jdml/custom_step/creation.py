@@ -22,12 +22,14 @@ from jdml.custom_step.arguments import to_abstract
 from jdml.custom_step.options import CALLER
 from jdml.custom_step.program import ProgramSignature
 from jdml.runtime.warn import warn_once_per_job
-from jdml.sharding.constrain import no_mesh
+from jdml.sharding.constrain import no_mesh, remove_spec_axes
 from jdml.sharding.host_arrays import put_local_shards
 from jdml.sharding.host_weights import check_same_types, local_autotuning_options, sync_across_hosts
 from jdml.sharding.jit_arguments import CallArguments, join_arguments
 from jdml.sharding.paths import leaves_with_paths
 from jdml.sharding.place import check_no_tracers
+from jdml.sharding.user_mesh.roles import UserMesh
+from jdml.sharding.user_mesh.tracer import UserMeshTracer
 from jdml.train.saving.worker_states import WorkerMethod, WorkerState
 from jdml.train.state import strip_weak_type
 from jdml.train.step.assembly import WORKERS
@@ -58,6 +60,7 @@ class TracedState:
     Args:
       create: Returns a tuple of the step's leading arguments, or only the first.
       num_workers: The size of the worker dim to add, or None for a step without workers.
+      user: The user's own mesh, if any.
 
     Attributes:
       types: The type of each array of the state, with the worker dim.
@@ -72,7 +75,9 @@ class TracedState:
         state that start as that parameter.
     """
 
-    def __init__(self, create: Callable[[], Any], num_workers: int | None) -> None:
+    def __init__(
+        self, create: Callable[[], Any], num_workers: int | None, user: UserMesh | None
+    ) -> None:
         self._num_workers = num_workers
         self.types: list[jax.ShapeDtypeStruct] = []
         self.existing: dict[int, Any] = {}
@@ -88,6 +93,7 @@ class TracedState:
             self.methods = locate_methods(inits, state)
             self.inits = list(map(_without_arrays, inits))
             self.param_indices = [_find_params(init, leaves) for init in inits]
+            self.types = []
             computed = []
             for index, leaf in enumerate(leaves):
                 # Weak types are dropped, as in a checkpoint, so a resumed run has the same program.
@@ -100,10 +106,29 @@ class TracedState:
             return computed
 
         axes = [(WORKERS, num_workers)] if num_workers else []
+        tracer = UserMeshTracer(CALLER, user)
         with jax.set_mesh(None):
-            closed = jax.make_jaxpr(create_leaves, axis_env=axes)()
+            closed = jax.make_jaxpr(lambda: tracer.call(create_leaves), axis_env=axes)()
         self.jaxpr = closed.jaxpr
         self.constants = list(closed.consts)
+        if user is not None:
+            self._add_shardings(user, tracer.result_specs)
+
+    def _add_shardings(self, user: UserMesh, computed_specs: dict[int, P]) -> None:
+        """Records in the types how ``create`` has sharded arrays on the user's mesh."""
+        computed = [index for index in range(len(self.types)) if index not in self.existing]
+        specs = {computed[position]: spec for position, spec in computed_specs.items()}
+        for index, array in self.existing.items():
+            sharding = getattr(array, "sharding", None)
+            if isinstance(sharding, NamedSharding) and sharding.mesh.shape == user.mesh.shape:
+                specs[index] = sharding.spec
+        for index, spec in specs.items():
+            if not any(spec):
+                continue
+            if self._num_workers:
+                axis = user.user_names.get(WORKERS)
+                spec = P(axis, *remove_spec_axes(spec, frozenset({str(axis)})))
+            self.types[index] = self.types[index].update(sharding=NamedSharding(user.mesh, spec))
 
     def evaluate(self, existing: dict[int, Any], constants: list[Any]) -> list[Any]:
         """Computes the state's arrays from placed copies of ``existing`` and ``constants``."""
@@ -209,7 +234,7 @@ class PlannedState(NamedTuple):
                 types[path] = leaf
                 first_paths.setdefault(index_by_id[id(leaf)], path)
         methods = self._describe_methods(first_paths)
-        state = WorkerState(self.signature.mesh.value, WORKERS, types, methods)
+        state = WorkerState(self.signature.user_mesh, WORKERS, types, methods)
 
         # Paths start with a position so far: "0/kernel" becomes "model/kernel".
         argument_names = {}

@@ -10,7 +10,7 @@ import contextlib
 import dataclasses
 import functools
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, Self
 
 import jax
 import jax.numpy as jnp
@@ -18,6 +18,7 @@ from jax.extend.core import ClosedJaxpr, JaxprEqn, Primitive, jaxpr_as_fun
 from jax.interpreters import ad, batching, mlir
 
 from jdml.sharding.constrain import manual_axes
+from jdml.sharding.user_mesh.replay import HiddenJaxpr
 from jdml.tracing.interpret import trace_replacement
 from jdml.tracing.walk import rewrite_jaxpr, walk_equations
 
@@ -52,7 +53,7 @@ def is_in_step() -> bool:
 
 
 @dataclasses.dataclass(frozen=True, eq=False, repr=False)
-class TracedLoss:
+class TracedLoss(HiddenJaxpr):
     """A loss, with the arrays that it closes over turned into arguments.
 
     Attributes:
@@ -67,6 +68,9 @@ class TracedLoss:
 
     def __repr__(self) -> str:
         return f"TracedLoss(num_params={self.num_params})"
+
+    def map_jaxpr(self, function: Callable[[ClosedJaxpr], ClosedJaxpr]) -> Self:
+        return dataclasses.replace(self, jaxpr=function(self.jaxpr))
 
     def evaluate(self, *operands: Any) -> list[Any]:
         """Returns ``[loss, *aux]``."""

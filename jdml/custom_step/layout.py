@@ -16,13 +16,13 @@ from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
 from jdml.compiler.planning.costs import TaskCosts
-from jdml.compiler.planning.layout import choose_sharding, resolve_user_mesh
+from jdml.compiler.planning.layout import choose_sharding
 from jdml.compiler.planning.memory_errors import StepTooLargeError
 from jdml.compiler.planning.mesh import get_fixed_sizes, resolve_mesh
 from jdml.custom_step.analysis.dim_sources import DimsKey
 from jdml.custom_step.analysis.roles import StepAnalysis
 from jdml.custom_step.options import CALLER, JitOptions
-from jdml.custom_step.specs import choose_result_specs, choose_specs, get_mesh_sharding
+from jdml.custom_step.specs import choose_result_specs, choose_specs
 from jdml.custom_step.tasks import (
     SiteTask,
     list_copied_leaves,
@@ -32,7 +32,6 @@ from jdml.custom_step.tasks import (
 from jdml.plan.layout import AXES as ALL_AXES
 from jdml.plan.step_plan import Decision, StepPlan
 from jdml.runtime.wording import format_bytes
-from jdml.sharding.explicit import with_auto_axes
 from jdml.train.step.assembly import WORKERS
 
 _MAX_REPLICATED_SHARE = 1 / 3
@@ -66,44 +65,6 @@ class CustomStepLayout:
     result_specs: dict[int, P]
     losses: list[PlannedLoss]
     notes: list[str]
-
-
-def find_given_mesh(options: JitOptions) -> Decision[Mesh] | None:
-    """Returns the mesh from ``mesh=`` or ``jax.set_mesh``; None if it has to be chosen."""
-    if not options.plans_mesh:
-        decision = resolve_user_mesh(options)
-    elif options.mesh is None and options.devices is None and not jax.sharding.get_mesh().empty:
-        mesh = resolve_mesh(jax.sharding.get_mesh(), None, CALLER)
-        decision = Decision(mesh, "user", "the mesh of jax.set_mesh")
-    else:
-        _check_supported_axes(get_fixed_sizes(options.mesh, CALLER))
-        return None
-    _check_supported_axes(decision.value.shape)
-    return dataclasses.replace(decision, value=with_auto_axes(decision.value))
-
-
-def find_state_mesh(analysis: StepAnalysis, leaves: Sequence[Any]) -> Decision[Mesh] | None:
-    """Returns the mesh on which the state is, unless the step is free to choose another.
-
-    A training step is free if its state is replicated, for example by an earlier evaluation.
-    """
-    options = analysis.step.options
-    if options.mesh is not None or options.devices is not None:
-        return None
-    meshes: list[Any] = []
-    replicated_meshes = []
-    for index, sharding in enumerate(map(get_mesh_sharding, leaves)):
-        if sharding is None or index in analysis.batch_dims:
-            continue
-        if not sharding.is_fully_replicated:
-            meshes.append(sharding.mesh)
-        elif set(sharding.mesh.axis_names) <= set(ALL_AXES):
-            replicated_meshes.append(sharding.mesh)
-    if not analysis.is_training:
-        meshes += replicated_meshes
-    if not meshes:
-        return None
-    return Decision(resolve_mesh(meshes[0], None, CALLER), "user", "the state is already on it")
 
 
 def choose_step_layout(
@@ -190,11 +151,3 @@ def _choose_mesh_by_size(analysis: StepAnalysis, options: JitOptions) -> Decisio
     axis = next(name for name in (*preferred, *ALL_AXES) if name not in fixed)
     reason = "the state is small enough to replicate" if axis == WORKERS and is_small else ""
     return Decision(resolve_mesh(fixed | {axis: -1}, devices, CALLER), "jdml", reason)
-
-
-def _check_supported_axes(sizes: Any) -> None:
-    if sizes.get("stage", 1) > 1:
-        raise ValueError(
-            f"{CALLER}: the axis 'stage' needs a pipeline, which only jdml.Trainer builds. Use the "
-            "Trainer, or give these devices to 'fsdp' or 'model'."
-        )

@@ -33,7 +33,7 @@ _NOTABLE_BYTES = 1e8
 
 def describe_layout(signature: ProgramSignature) -> list[str]:
     """Returns the messages of the first phase of planning, starting with that on the mesh."""
-    lines = [describe_mesh(signature.mesh)]
+    lines = [describe_mesh(signature.mesh), *signature.layout.analysis.step.tracer.describe()]
     if signature.workers:
         workers = counted(signature.mesh.value.shape[WORKERS], "worker")
         lines.append(f"the step runs on each of {workers}; {_describe_batch(signature)}")

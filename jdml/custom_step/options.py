@@ -16,6 +16,7 @@ from jdml.communicate.uncompressed import PathSelector, check_uncompressed
 from jdml.compiler.options import PlanOptions
 from jdml.sharding import Rules
 from jdml.sharding.host_batches import HostBatch
+from jdml.sharding.user_mesh.roles import COMMON_NAMES
 from jdml.train.step.assembly import WORKERS
 
 CALLER = "jdml.jit"
@@ -68,7 +69,9 @@ class JitOptions(PlanOptions):
             hint = "it needs a loss scale, which only the Trainer adds" if is_half else ""
             refuse(CALLER, "precision", self.precision, "'bfloat16' or None", hint)
         super().__post_init__()
-        check_choice(CALLER, "workers", self.workers, (None, WORKERS))
+        if self.workers not in (None, *self.data_axes):
+            expected = f"None, {WORKERS!r}, or the axis that has this role in axis_roles="
+            refuse(CALLER, "workers", self.workers, expected)
         check_choice(CALLER, "host_batch", self.host_batch, get_args(HostBatch))
         if not isinstance(self.argument_dims, Mapping):
             expected = "a dict by the names of the arguments, such as {'batch': 0}"
@@ -116,6 +119,12 @@ class JitOptions(PlanOptions):
         check_uncompressed(CALLER, self.uncompressed, self.codec)
 
     @property
+    def data_axes(self) -> tuple[str, ...]:
+        """The names that the axis with the role ``data`` may have."""
+        given = [axis for axis, role in (self.axis_roles or {}).items() if role == WORKERS]
+        return WORKERS, *(given or COMMON_NAMES[WORKERS])
+
+    @property
     def caller(self) -> str:
         return CALLER
 
@@ -128,6 +137,7 @@ class JitOptions(PlanOptions):
         """Whether any option is given, except for static and donated arguments."""
         given = (
             self.mesh,
+            self.axis_roles,
             self.devices,
             self.memory,
             self.workers,

@@ -8,6 +8,7 @@ a leading *worker dim*.
 """
 
 import dataclasses
+import itertools
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
@@ -24,13 +25,18 @@ from jdml.custom_step.checks import (
     check_no_worker_dim,
     find_worker_results,
 )
-from jdml.custom_step.layout import choose_step_layout, find_state_mesh
+from jdml.custom_step.layout import choose_step_layout
+from jdml.custom_step.meshes import (
+    find_state_mesh,
+    get_planner_mesh,
+)
 from jdml.custom_step.options import CALLER, JitOptions
 from jdml.custom_step.passed_batch import SHAPE_ERRORS, Types, analyze_step, find_passed_batch
 from jdml.custom_step.program import ProgramSignature
 from jdml.custom_step.specs import count_batch_shards, get_mesh_sharding
 from jdml.custom_step.workers.mapping import WorkerMapping, get_mesh_of_one_worker
 from jdml.plan.step_plan import Decision
+from jdml.sharding.user_mesh.roles import UserMesh
 from jdml.tracing.primitives import get_primitive_name
 from jdml.tracing.ragged import RAGGED_MATMULS
 from jdml.tracing.walk import walk_equations
@@ -40,7 +46,7 @@ from jdml.train.step.assembly import WORKERS
 def plan_step(
     step: FlatStep,
     leaves: Sequence[Any],
-    given: Decision[Mesh] | None,
+    given: Decision[UserMesh] | None,
     previous: Decision[Mesh] | None,
 ) -> ProgramSignature:
     """Plans a step without workers. Every process must call this.
@@ -51,23 +57,54 @@ def plan_step(
       given: The user's mesh, if any.
       previous: The mesh of the step's last plan for training, if any.
     """
-    types = list(map(to_abstract, leaves))
-    options = step.options
-    known_dims = step.given_dims
-    if _spans_processes(options, given):
-        batch = find_passed_batch(step, types, leaves, given, {})
-        types = batch.join_across_processes(types, leaves)
-        known_dims = {index: batch.dims.get(index) for index in range(len(leaves))}
-    num_parts = _count_batch_parts(options, given or previous)
-    analysis = analyze_step(step, types, given, {}, known_dims, num_parts)
+    if given is None:
+        # Only a trace shows which other leaves are state, unless the user describes their mesh.
+        has_roles = bool(step.options.axis_roles)
+        is_state = (info.is_nnx_param or has_roles for info in step.infos)
+        found = find_state_mesh(step.options, itertools.compress(leaves, is_state), has_roles)
+        if found and (has_roles or found.value.needs_translation):
+            given = found
+    mesh = get_planner_mesh(given)
+    types, analysis = _analyze_global_step(
+        step.on_mesh(given.value if given else None), leaves, mesh, previous
+    )
+    if given is None:
+        state = (leaf for index, leaf in enumerate(leaves) if index not in analysis.batch_dims)
+        # A training step may leave the mesh of a replicated state, as after an evaluation.
+        found = find_state_mesh(step.options, state, accepts_replicated=not analysis.is_training)
+        if found and found.value.needs_translation:
+            return plan_step(step, leaves, found, previous)
+        mesh = get_planner_mesh(found) or previous
     is_first_plan = previous is None
     check_loss_options(analysis, is_first_plan)
-    mesh = given or find_state_mesh(analysis, leaves) or previous
-    options = check_accumulation(analysis, options, mesh, is_first_plan)
-    shardings = list(map(get_mesh_sharding, leaves))
+    options = check_accumulation(analysis, analysis.step.options, mesh, is_first_plan)
+    shardings = _get_planner_shardings(analysis.step, leaves)
     layout = choose_step_layout(analysis, options, mesh, leaves, shardings)
     sets_mesh = given is not None or options.rules is not None
     return ProgramSignature(layout, types, workers=None, sets_mesh=sets_mesh)
+
+
+def _analyze_global_step(
+    step: FlatStep,
+    leaves: Sequence[Any],
+    given: Decision[Mesh] | None,
+    previous: Decision[Mesh] | None,
+) -> tuple[Types, StepAnalysis]:
+    """Returns the leaves' types with the batch of all processes, and the analysis for these."""
+    types = list(map(to_abstract, leaves))
+    known_dims = step.given_dims
+    if _spans_processes(step.options, given):
+        batch = find_passed_batch(step, types, leaves, given, {})
+        types = batch.join_across_processes(types, leaves)
+        known_dims = {index: batch.dims.get(index) for index in range(len(leaves))}
+    num_parts = _count_batch_parts(step.options, given or previous)
+    return types, analyze_step(step, types, given, {}, known_dims, num_parts)
+
+
+def _get_planner_shardings(step: FlatStep, leaves: Sequence[Any]) -> list[NamedSharding | None]:
+    """Returns the sharding of each leaf that is on a mesh, with the planner's axis names."""
+    shardings = list(map(get_mesh_sharding, leaves))
+    return step.tracer.user.to_planner(shardings) if step.tracer.user else shardings
 
 
 def plan_workers(
@@ -100,7 +137,7 @@ def plan_workers(
     # 1. Find the batch, and analyze the step at the shapes that one worker sees.
     batch = find_passed_batch(step, _unstack(types, stacked), leaves, given, axes, stacked)
     with_known_role = {*stacked, *batch.dims, *step.given_dims}
-    check_no_worker_dim(step, find_worker_results(leaves) - with_known_role)
+    check_no_worker_dim(step, find_worker_results(step, leaves) - with_known_role)
     if _spans_processes(options, mesh):
         types = batch.join_across_processes(types, leaves)
     worker_types = batch.divide_among_workers(_unstack(types, stacked), stacked, num_workers)
@@ -121,8 +158,9 @@ def plan_workers(
     # 2. Choose one worker's layout, given the current shardings of its state.
     shardings: list[NamedSharding | None] = [None] * len(leaves)
     if mesh and worker_mesh:
+        current = _get_planner_shardings(step, leaves)
         for index in stacked:
-            sharding = get_mesh_sharding(leaves[index])
+            sharding = current[index]
             if sharding and sharding.mesh == mesh.value:
                 shardings[index] = NamedSharding(worker_mesh.value, P(*sharding.spec[1:]))
     devices = _list_devices(options, mesh)

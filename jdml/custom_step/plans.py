@@ -30,8 +30,12 @@ from jdml.custom_step.arguments import (
     flatten_call,
 )
 from jdml.custom_step.creation import PlannedState, TracedState
-from jdml.custom_step.layout import find_given_mesh
 from jdml.custom_step.memory import FittedProgram, fit_in_memory
+from jdml.custom_step.meshes import (
+    check_worker_axis,
+    find_given_mesh,
+    get_planner_mesh,
+)
 from jdml.custom_step.options import CALLER, JitOptions
 from jdml.custom_step.passed_batch import IndivisibleBatchError
 from jdml.custom_step.planner import plan_step, plan_workers
@@ -54,6 +58,7 @@ from jdml.runtime.hosts import initialize
 from jdml.sharding.jit_arguments import CallArguments, parameter_positions
 from jdml.sharding.jit_leaves import list_nodes
 from jdml.sharding.paths import holds_modules
+from jdml.sharding.user_mesh.roles import UserMesh
 from jdml.train.step.assembly import WORKERS
 
 
@@ -72,7 +77,7 @@ class StepPlans:
         self._runners = runners
         self._log = log
         self._parameters = parameter_positions(function)
-        self.newest_mesh: Decision[Mesh] | None = None
+        self.newest_mesh: Decision[UserMesh] | None = None
         # Later plans inherit a mesh only from a plan that trains. A call with a static
         # `train=False`, for example, may get a mesh on which the gradients would not fit.
         self._newest_training_mesh: Decision[Mesh] | None = None
@@ -115,7 +120,7 @@ class StepPlans:
         mesh = find_given_mesh(self._options) or self.newest_mesh
         if not self._options.workers:
             return self._trace_and_plan_state(create, rest, kwargs, mesh, num_workers=None)
-        *larger_counts, smallest_count = _list_worker_counts(self._options, mesh)
+        *larger_counts, smallest_count = _list_worker_counts(self._options, get_planner_mesh(mesh))
         for num_workers in larger_counts:
             with contextlib.suppress(StepTooLargeError, IndivisibleBatchError):
                 return self._trace_and_plan_state(create, rest, kwargs, mesh, num_workers)
@@ -155,7 +160,7 @@ class StepPlans:
             mesh, state = find_state_in_call(
                 step, call, leaves, self.newest_mesh, self._state_array_by_path
             )
-            num_workers = mesh.value.shape[WORKERS]
+            num_workers = mesh.value.planner_mesh.shape[WORKERS]
             signature = self._plan_with_workers(step, leaves, state, num_workers, mesh)
         else:
             checks.warn_of_worker_state(step, leaves)
@@ -168,10 +173,12 @@ class StepPlans:
         create: Callable[[], Any],
         rest: Sequence[Any],
         kwargs: dict[str, Any],
-        mesh: Decision[Mesh] | None,
+        mesh: Decision[UserMesh] | None,
         num_workers: int | None,
     ) -> PlannedState:
-        traced = TracedState(create, num_workers)
+        user = _get_own_mesh(mesh)
+        check_worker_axis(self._options, user)
+        traced = TracedState(create, num_workers, user)
         abstract_state = traced.rebuild(traced.types)  # the step's leading arguments
         checks.check_init_arguments(self._function, abstract_state, rest, kwargs)
         call = self.parse((*abstract_state, *rest), kwargs)
@@ -205,11 +212,18 @@ class StepPlans:
         leaves: Sequence[Any],
         state: dict[int, StateArray],
         num_workers: int,
-        mesh: Decision[Mesh] | None,
+        mesh: Decision[UserMesh] | None,
     ) -> ProgramSignature:
         """Plans and checks a step with workers, given leaf index → array for its state."""
         is_first_plan = self.newest_mesh is None
-        signature = plan_workers(step, leaves, set(state), num_workers, mesh, is_first_plan)
+        signature = plan_workers(
+            step.on_mesh(_get_own_mesh(mesh)),
+            leaves,
+            set(state),
+            num_workers,
+            get_planner_mesh(mesh),
+            is_first_plan,
+        )
         checks.check_written_back(signature)
         worker_step = WorkerStep(signature, state)
         check_workers(worker_step)
@@ -243,14 +257,21 @@ class StepPlans:
                 self._log(repeated_work)
             self._newest_training_mesh = mesh
 
+        checks.warn_of_new_types(signature)
         mesh_line, *other_lines = messages.describe_layout(signature)
-        if self.newest_mesh is None or self.newest_mesh.value != mesh.value:
-            self.newest_mesh = mesh
+        user = signature.layout.analysis.step.tracer.user or signature.user_mesh
+        if self.newest_mesh is None or self.newest_mesh.value != user:
+            self.newest_mesh = Decision(user, mesh.chosen_by, mesh.reason)
             # An evaluation usually runs where its weights are, and training has logged that mesh.
             evaluates_on_existing_mesh = not is_training and mesh.chosen_by != "jdml"
             if not evaluates_on_existing_mesh:
                 self._log(mesh_line)
         self._log(*other_lines)
+
+
+def _get_own_mesh(mesh: Decision[UserMesh] | None) -> UserMesh | None:
+    """Returns the mesh, unless the planner has chosen it."""
+    return mesh.value if mesh and mesh.chosen_by == "user" else None
 
 
 def _list_worker_counts(options: JitOptions, mesh: Decision[Mesh] | None) -> list[int]:

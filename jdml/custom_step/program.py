@@ -34,6 +34,9 @@ from jdml.custom_step.gradient_call import (
     replace_gradient_calls,
 )
 from jdml.custom_step.layout import CustomStepLayout
+from jdml.custom_step.meshes import (
+    choose_result_mesh,
+)
 from jdml.custom_step.optimizer_matrices import distribute_optimizer
 from jdml.custom_step.options import CALLER
 from jdml.custom_step.planned_gradient import PlannedGradient
@@ -45,6 +48,7 @@ from jdml.plan.step_plan import Decision, FusedAttention, MemoryPolicy
 from jdml.rewrite.attention.report import AttentionReport
 from jdml.sharding.auto.step import ActivationPass
 from jdml.sharding.mesh import SEQ
+from jdml.sharding.user_mesh.roles import UserMesh
 from jdml.tracing.call import trace_call
 from jdml.tracing.interpret import evaluate
 from jdml.tracing.walk import get_shape
@@ -74,6 +78,13 @@ class ProgramSignature:
     def mesh(self) -> Decision[Mesh]:
         """The mesh of the whole step."""
         return (self.workers or self.layout).mesh
+
+    @functools.cached_property
+    def user_mesh(self) -> UserMesh:
+        """Pairs the mesh with that of the arrays that the user passes and gets back."""
+        tracer = self.layout.analysis.step.tracer
+        user = tracer.user or UserMesh(self.mesh.value, self.mesh.value)
+        return choose_result_mesh(user, tracer.needs_explicit_axes)
 
     @property
     def batch_dims(self) -> dict[int, int]:

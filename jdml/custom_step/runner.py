@@ -51,6 +51,8 @@ class StepRunner:
         self.worker_scalars = WorkerScalars(signature)
 
         self._analysis = analysis
+        self._shardings = signature.user_mesh.to_user(signature.shardings)
+        self._changes_mesh = signature.user_mesh.mesh != mesh
         self._shardings_before_planning = list(map(get_mesh_sharding, leaves))
         self._batch_dims = signature.batch_dims
         self._result_structure: Any = jax.tree.structure(analysis.trace.results)
@@ -67,7 +69,7 @@ class StepRunner:
     def find_misplaced(self, leaves: Sequence[Any]) -> list[int]:
         """Returns the indices of the leaves that do not have the program's shardings."""
         misplaced = []
-        for index, (leaf, planned) in enumerate(zip(leaves, self.signature.shardings, strict=True)):
+        for index, (leaf, planned) in enumerate(zip(leaves, self._shardings, strict=True)):
             if getattr(leaf, "sharding", None) != planned:
                 misplaced.append(index)
         return misplaced
@@ -83,7 +85,7 @@ class StepRunner:
                 continue
             # The user has resharded this state. It needs a new plan unless the two shardings are
             # equivalent, as P("fsdp") and P("fsdp", None) are.
-            if not leaf.sharding.is_equivalent_to(self.signature.shardings[index], leaf.ndim):
+            if not leaf.sharding.is_equivalent_to(self._shardings[index], leaf.ndim):
                 return False
         return True
 
@@ -131,7 +133,7 @@ class StepRunner:
         """Places one leaf. The copy of a read-only weight is reused while the original exists."""
         if self._was_moved(index, leaf):
             return self._moved[index].on_mesh
-        on_mesh = put_local_shards(leaf, self.signature.shardings[index])
+        on_mesh = put_local_shards(leaf, self._shardings[index])
         # A NumPy array may change in place, so only the copy of a JAX array stays valid.
         if index in self._read_only and isinstance(leaf, jax.Array) and on_mesh is not leaf:
             original = weakref.ref(leaf, lambda _: self._moved.pop(index, None))
@@ -153,12 +155,15 @@ class StepRunner:
             order.count_step(f"a call of {CALLER}")
         if self._last_result is not None and not self._last_result.is_deleted():
             self._last_result.block_until_ready()
-        computed = program.jitted(*signature.group_leaves(leaves))
+        inputs = signature.user_mesh.to_planner(leaves) if self._changes_mesh else leaves
+        computed = program.jitted(*signature.group_leaves(inputs))
         if self._limits_queue and computed:
             self._last_result = computed[self._smallest_result]
         results = dict(zip(signature.result_shardings, computed, strict=True))
         if replicates_scalars:
             results |= self._replicate_scalars(results)
+        if self._changes_mesh:
+            results = signature.user_mesh.to_user(results)
         # The program leaves out the results that are unchanged arguments.
         for result_index, leaf_index in self._analysis.reused.items():
             results[result_index] = leaves[leaf_index]

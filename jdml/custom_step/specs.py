@@ -27,8 +27,10 @@ from jdml.sharding.annotations import AnnotationReader
 from jdml.sharding.auto.weight_sharding import choose_weight_sharding, has_weight_axis
 from jdml.sharding.divisibility import count_shards
 from jdml.sharding.explicit import with_auto_axes
+from jdml.sharding.rules import Rules
 from jdml.sharding.samples import sample_spec
 from jdml.sharding.specs import specs as specs_by_rules
+from jdml.sharding.user_mesh.roles import UserMesh, rename_spec
 from jdml.train.step.assembly import get_batch_axes
 
 
@@ -67,10 +69,14 @@ def choose_specs(
     """
     leaves = analysis.leaves
     keys = list(map(analysis.get_dims_key, leaves))
-    specs, notes = _read_annotations(analysis, mesh)
+    user = _pair_with_user_mesh(analysis, mesh)
+    specs, notes = _read_annotations(analysis, user)
+    specs = _to_planner_specs(specs, user)
     for index, dim in analysis.batch_dims.items():
         specs[index] = get_batch_spec(leaves[index].shape, dim, mesh)
     specs |= _find_placed_specs(analysis, mesh, shardings)
+    if analysis.step.tracer.fixes_types:
+        specs = dict.fromkeys(analysis.weights, P()) | specs
 
     infer_specs = functools.cache(lambda: _infer_from_step(analysis, mesh))
     spec_by_key = dict(loss_weight_specs)
@@ -126,17 +132,33 @@ def _find_placed_specs(
     sharded_arguments = {infos[index].argument for index in analysis.weights & kept.keys()}
     for index, spec in replicated.items():
         is_deliberate = index in analysis.weights and infos[index].argument in sharded_arguments
-        if is_deliberate or not analysis.is_training:
+        if is_deliberate or analysis.step.tracer.fixes_types or not analysis.is_training:
             kept[index] = spec
     return kept
 
 
-def _read_annotations(analysis: StepAnalysis, mesh: Mesh) -> tuple[dict[int, P], list[str]]:
+def _pair_with_user_mesh(analysis: StepAnalysis, mesh: Mesh) -> UserMesh:
+    """Gives ``mesh``, which may be one worker's, the axis names of the user's annotations."""
+    user = analysis.step.tracer.user
+    return UserMesh(Mesh(mesh.devices, user.mesh.axis_names) if user else mesh, mesh)
+
+
+def _to_planner_specs(specs: dict[int, P], user: UserMesh) -> dict[int, P]:
+    return {index: rename_spec(spec, user.planner_names) for index, spec in specs.items()}
+
+
+def _get_user_rules(analysis: StepAnalysis, user: UserMesh) -> Rules | None:
+    rules = analysis.step.options.rules
+    return rules and rules.rename_axes(user.user_names)
+
+
+def _read_annotations(analysis: StepAnalysis, user: UserMesh) -> tuple[dict[int, P], list[str]]:
     """Returns the specs from ``rules=`` or from Flax's metadata, and messages on unused names."""
     step = analysis.step
     shapes = [jax.ShapeDtypeStruct(leaf.shape, leaf.dtype) for leaf in analysis.leaves]
-    if step.options.rules is not None:
-        return _apply_rules(analysis, shapes, mesh), []
+    mesh = user.mesh
+    if rules := _get_user_rules(analysis, user):
+        return _apply_rules(analysis, shapes, mesh, rules), []
     reader = AnnotationReader(step.structure.unflatten(shapes), mesh)
     specs = {}
     for index, leaf in enumerate(reader.leaves):
@@ -149,10 +171,13 @@ def _read_annotations(analysis: StepAnalysis, mesh: Mesh) -> tuple[dict[int, P],
 
 
 def choose_result_specs(analysis: StepAnalysis, mesh: Mesh) -> tuple[dict[int, P], list[str]]:
-    """Returns result index → spec for new annotated arrays, and messages on unused names."""
-    reader = AnnotationReader(analysis.trace.results, mesh, analysis.step.options.rules)
+    """Returns result index → spec from annotations or Explicit types, and messages on the names."""
+    user = _pair_with_user_mesh(analysis, mesh)
+    reader = AnnotationReader(analysis.trace.results, user.mesh, _get_user_rules(analysis, user))
     specs = reader.read_result_specs(skip={*analysis.successors.values(), *analysis.forwarded})
-    return specs, _describe_unused_names(reader, mesh)
+    if not analysis.step.options.workers:
+        specs = analysis.step.tracer.result_specs | specs
+    return _to_planner_specs(specs, user), _describe_unused_names(reader, mesh)
 
 
 def _describe_unused_names(reader: AnnotationReader, mesh: Mesh) -> list[str]:
@@ -166,15 +191,16 @@ def _describe_unused_names(reader: AnnotationReader, mesh: Mesh) -> list[str]:
     return [note]
 
 
-def _apply_rules(analysis: StepAnalysis, shapes: Sequence[Any], mesh: Mesh) -> dict[int, P]:
+def _apply_rules(
+    analysis: StepAnalysis, shapes: Sequence[Any], mesh: Mesh, rules: Rules
+) -> dict[int, P]:
     """Applies ``rules=`` to the weights, with paths that are relative to their arguments."""
     step = analysis.step
-    assert step.options.rules is not None
     weights = [shape if index in analysis.weights else None for index, shape in enumerate(shapes)]
     variables, args = step.structure.unflatten(weights)
     trees = [*(variables.values() if variables else ()), *args]
     with_weights = filter(jax.tree.leaves, trees)
-    specs = [specs_by_rules(tree, mesh, step.options.rules) for tree in with_weights]
+    specs = [specs_by_rules(tree, mesh, rules) for tree in with_weights]
     return dict(zip(sorted(analysis.weights), jax.tree.leaves(specs), strict=True))
 
 

@@ -4,7 +4,6 @@ A call flattens its arguments to arrays (*leaves*), and looks up the *runner* th
 for their shapes. If there is none, the step is planned first.
 """
 
-import contextlib
 import functools
 import inspect
 import types
@@ -28,6 +27,9 @@ from jdml.custom_step.creation import PlannedState
 from jdml.custom_step.gradient_call import is_in_step
 from jdml.custom_step.graph_mode import GraphMode, resolve_graph_mode
 from jdml.custom_step.memory import FittedProgram, check_state_fits
+from jdml.custom_step.meshes import (
+    hiding_callers_mesh,
+)
 from jdml.custom_step.options import CALLER, Donate, JitOptions, read_selectors
 from jdml.custom_step.plans import StepPlans
 from jdml.custom_step.program import ProgramSignature
@@ -38,7 +40,7 @@ from jdml.custom_step.step_log import StepLog
 from jdml.custom_step.workers.consensus import WorkerConsensus
 from jdml.plan.traced.case import Remat
 from jdml.runtime.watchdog import set_status
-from jdml.sharding import Rules, explicit
+from jdml.sharding import Rules
 from jdml.sharding.host_batches import HostBatch
 from jdml.sharding.jit_arguments import (
     CallArguments,
@@ -48,6 +50,7 @@ from jdml.sharding.jit_arguments import (
 )
 from jdml.sharding.jit_function import evaluate_shapes
 from jdml.sharding.jit_leaves import release_flax_cache, with_copied_objects
+from jdml.sharding.user_mesh.roles import AxisRoles
 from jdml.train.saving.checkpointer import Checkpointer, Restored
 from jdml.train.saving.worker_states import follow_worker_state, register_worker_state
 
@@ -63,7 +66,7 @@ def jit(
     precision: Literal["bfloat16"] | None = None,
     fuse_attention: bool = True,
     codec: Codec | None = None,
-    workers: Literal["data"] | None = None,
+    workers: str | None = None,
     rules: Rules | None = None,
     sample_dims: Mapping[str, PyTree] | None = None,
     host_batch: HostBatch = "auto",
@@ -78,6 +81,7 @@ def jit(
     donate: Donate = "none",
     graph: bool | None = None,
     graph_updates: bool | None = None,
+    axis_roles: AxisRoles | None = None,
     **unknown: Never,
 ) -> Any:
     """Compiles a single-device step for all devices, within their memory and with the same result.
@@ -137,6 +141,9 @@ def jit(
         False, changes to the variables of NNX objects reach the caller, but not those to their
         attributes. An ``nnx.State`` that the step changes and returns is a copy, as under
         ``jax.jit``, unless you pass one of these options and both are True.
+      axis_roles: What the axes of your own mesh are for, as in ``{"x": "data", "y": "model"}``.
+        Common names, such as ``batch`` and ``tp``, need no entry. An axis without a role, or with
+        the role None, is left to the model's annotations.
 
     Returns:
       A :class:`CustomStep`, or without ``fun`` a decorator that returns one.
@@ -145,6 +152,7 @@ def jit(
     updates_graphs = resolve_graph_mode(CALLER, graph, graph_updates) is GraphMode.GRAPH_UPDATES
     options = JitOptions(
         mesh=mesh,
+        axis_roles=axis_roles,
         devices=devices,
         memory=memory,
         remat=remat,
@@ -212,7 +220,7 @@ class CustomStep:
         leaves, structure = flatten_call(call)
         if any(map(is_deleted, leaves)):  # JAX 0.10 may crash instead of raising an error.
             call.check_not_deleted(CALLER)
-        with _on_auto_axes():
+        with hiding_callers_mesh(self._options):
             cached = compiled.match(call, leaves, is_joined=False) if compiled else None
             cached = cached or self._runners.find_before_join(call, leaves, structure)
             runner, misplaced = cached or self._plans.plan_call(call, leaves, structure)
@@ -229,8 +237,7 @@ class CustomStep:
                 leaves = runner.sync_state(leaves)
                 misplaced = runner.find_misplaced(leaves)
             self._plans.fit(runner, leaves)
-            results = runner.run(runner.place(leaves, misplaced), replicates_scalars)
-        variables, outputs = explicit.restore_axis_types(results, runner.signature.mesh.value)
+            variables, outputs = runner.run(runner.place(leaves, misplaced), replicates_scalars)
         _follow_state(runner.signature, leaves, (variables, outputs))
         pure = runner.signature.layout.analysis.step.pure
         if call.modules:
@@ -251,7 +258,7 @@ class CustomStep:
     @property
     def mesh(self) -> Mesh | None:
         """The mesh of the step, or None until it has been planned."""
-        return None if self._plans.newest_mesh is None else self._plans.newest_mesh.value
+        return None if self._plans.newest_mesh is None else self._plans.newest_mesh.value.mesh
 
     def lower(self, *args: Any, **kwargs: Any) -> jax.stages.Lowered:
         """Plans and lowers the step, without moving or changing the arguments.
@@ -261,7 +268,7 @@ class CustomStep:
         """
         call = self._plans.parse(args, kwargs)
         static = call.select_indices(self._options.static, parameter_positions(self._function))
-        with _on_auto_axes():
+        with hiding_callers_mesh(self._options):
             runner, _ = self._fit(call)
             return LoweredStep(runner, call, static, self._run)
 
@@ -271,7 +278,7 @@ class CustomStep:
 
     def explain(self, *args: Any, **kwargs: Any) -> Report:
         """Returns the plan and its reasons for these arguments, or else the newest plan."""
-        with _on_auto_axes():
+        with hiding_callers_mesh(self._options):
             if not (args or kwargs):
                 return messages.explain(self._plans.fit_newest())
             _, fitted = self._fit(self._plans.parse(args, kwargs))
@@ -329,7 +336,7 @@ class CustomStep:
             return state
         if self._consensus is None:
             raise ValueError(f"{CALLER}: consensus takes a state from init, so call that first.")
-        with _on_auto_axes():
+        with hiding_callers_mesh(self._options):
             return self._consensus(state)
 
     def _fit(self, call: CallArguments) -> tuple[StepRunner, FittedProgram]:
@@ -342,7 +349,7 @@ class CustomStep:
         self, create: Callable[[], Any], rest: Sequence[Any], kwargs: dict[str, Any]
     ) -> PlannedState:
         checks.check_create(create)
-        with _on_auto_axes():
+        with hiding_callers_mesh(self._options):
             planned = self._plans.plan_state(create, rest, kwargs)
         self._consensus = WorkerConsensus(planned) if self._options.workers else None
         return planned
@@ -353,7 +360,7 @@ class CustomStep:
 
     def _assemble(self, planned: PlannedState, leaves: Sequence[Any]) -> Any:
         """Returns the state with these arrays. With workers, it describes it for checkpoints."""
-        leaves = explicit.restore_axis_types(leaves, planned.signature.mesh.value)
+        leaves = planned.signature.user_mesh.to_user(leaves)
         if self._options.workers:
             description, indices = planned.describe_workers()
             named = {path: leaves[index] for path, index in indices.items()}
@@ -410,10 +417,3 @@ def _follow_state(signature: ProgramSignature, leaves: Sequence[Any], results: P
     old_arrays = (leaves[index] for index in updated)
     new_arrays = (flat_results[successors[index]] for index in updated)
     follow_worker_state(old_arrays, new_arrays)
-
-
-def _on_auto_axes() -> contextlib.AbstractContextManager[Any]:
-    """Returns a context in which the mesh of ``jax.set_mesh``, if there is one, has Auto axes."""
-    if not explicit.is_explicit_mesh_set():
-        return contextlib.nullcontext()
-    return jax.set_mesh(explicit.with_auto_axes(jax.sharding.get_mesh()))

@@ -13,10 +13,14 @@ from jdml.sharding.user_mesh.roles import UserMesh, choose_planner_names, rename
 
 OptionsT = TypeVar("OptionsT", bound=PlanOptions)
 
-EXPLICIT_AXES_NOTE = (
-    "the model uses Explicit axes, so its weights keep their shardings; jdml chooses those of the "
-    "activations, in place of out_sharding= and reshard"
-)
+
+def describe_new_types(caller: str, path: str) -> str:
+    """Returns the warning for weights that the planner has sharded over Explicit axes."""
+    return (
+        f"{caller}: weights such as {path} are now sharded over Explicit axes, so calling the "
+        "model directly may raise ShardingTypeError. Call it inside jdml.jit, or create the mesh "
+        "with Auto axes, as jdml.make_mesh does."
+    )
 
 
 def read_user_mesh(options: PlanOptions) -> UserMesh | None:

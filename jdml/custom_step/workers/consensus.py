@@ -22,7 +22,6 @@ from jdml._checks import quoted
 from jdml.custom_step.creation import PlannedState, flatten_state
 from jdml.custom_step.options import CALLER
 from jdml.runtime.warn import warn_once_per_job
-from jdml.sharding.explicit import convert_axis_types
 from jdml.sharding.jit_leaves import list_nodes
 from jdml.train.saving.conversion import apply_worker_weights
 from jdml.train.saving.worker_layouts import is_below
@@ -84,7 +83,8 @@ class WorkerConsensus:
             if jnp.issubdtype(state.types[path].dtype, jnp.signedinteger):
                 self._user_integer_paths[index] = path
 
-        replicated = NamedSharding(state.mesh, P())
+        self._user_mesh = state.user_mesh
+        replicated = NamedSharding(state.user_mesh.planner_mesh, P())
         shardings = (planned.get_unstacked_shardings(), replicated)
         self._jitted = jax.jit(self._combine, out_shardings=shardings)
 
@@ -113,7 +113,7 @@ class WorkerConsensus:
                 f"{len(self._shapes)} from init. Pass the whole state with its worker dim, as in "
                 f"consensus(({', '.join(self._argument_names)}))."
             )
-        combined, summaries = self._jitted(convert_axis_types(arrays))
+        combined, summaries = self._jitted(self._user_mesh.to_planner(arrays))
         from_first_worker = []
         for index, path in self._user_integer_paths.items():
             summary = summaries[index]
@@ -129,7 +129,7 @@ class WorkerConsensus:
                 f"{CALLER}: the integer arrays {quoted(from_first_worker)} differ between workers, "
                 "and consensus returns those of worker 0. To average counts, store them as floats."
             )
-        return rebuild(combined)
+        return rebuild(self._user_mesh.to_user(combined))
 
     def _combine(
         self, arrays: list[jax.Array]

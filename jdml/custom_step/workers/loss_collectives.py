@@ -15,7 +15,7 @@ import jax.numpy as jnp
 from jax.extend.core import JaxprEqn
 from jax.sharding import Mesh
 
-from jdml._internals.axes import binding_axis
+from jdml._internals.axes import binding_axes
 from jdml.custom_step.arguments import FlatStep, StepTrace
 from jdml.custom_step.gradient_call import TracedLoss, gradient_p
 from jdml.tracing.interpret import trace_replacement
@@ -54,7 +54,7 @@ class _CommunicatingLoss(TracedLoss):
     num_workers: int
 
     def evaluate(self, *operands: Any) -> list[Any]:
-        with binding_axis(WORKERS, self.num_workers):
+        with binding_axes({WORKERS: self.num_workers}):
             jaxpr = rewrite_jaxpr(self.jaxpr, _gather_from_one_worker)
             return TracedLoss(jaxpr, self.num_params).evaluate(*operands)
 
@@ -71,7 +71,7 @@ def _gather_from_one_worker(equation: JaxprEqn) -> list[JaxprEqn]:
     dim = params["all_gather_dimension"]
 
     def gather(shard: jax.Array) -> jax.Array:
-        with binding_axis(WORKERS, 1):
+        with binding_axes({WORKERS: 1}):
             gathered = jax.lax.all_gather(shard, WORKERS, axis=dim, tiled=params["tiled"])
         return jnp.concatenate([gathered] * params["axis_size"], dim)
 

@@ -18,7 +18,7 @@ import jax
 import jax.numpy as jnp
 from jax.extend.core import ClosedJaxpr, JaxprEqn
 
-from jdml._internals.axes import binding_axis
+from jdml._internals.axes import binding_axes
 from jdml.aggregate.description import standing_in
 from jdml.custom_step.analysis.sites import LossSite
 from jdml.custom_step.gradient_call import find_gradient_calls
@@ -85,7 +85,7 @@ def warn_of_changed_objective(signature: ProgramSignature, is_lockstep: bool) ->
         message = describe_differences(differences, f"{num_workers} workers", remedy)
         warn_once_per_job(f"{CALLER}: {message}")
 
-    with jax.set_mesh(None), binding_axis(WORKERS, num_workers):
+    with jax.set_mesh(None), binding_axes({WORKERS: num_workers}):
         for site in signature.layout.analysis.sites:
             if site.batch:
                 check(site)

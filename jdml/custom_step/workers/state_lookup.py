@@ -9,12 +9,11 @@ from collections.abc import Sequence
 from typing import Any
 
 import numpy as np
-from jax.sharding import Mesh
 
 from jdml.custom_step.arguments import (
     FlatStep,
 )
-from jdml.custom_step.layout import find_given_mesh
+from jdml.custom_step.meshes import find_given_mesh
 from jdml.custom_step.options import CALLER
 from jdml.custom_step.workers.state_variation import (
     StateArray,
@@ -23,6 +22,7 @@ from jdml.custom_step.workers.state_variation import (
 from jdml.plan.step_plan import Decision
 from jdml.sharding.jit_arguments import CallArguments, join_arguments
 from jdml.sharding.paths import leaves_with_paths
+from jdml.sharding.user_mesh.roles import UserMesh
 from jdml.train.saving.worker_states import find_worker_state
 from jdml.train.step.assembly import WORKERS
 
@@ -31,9 +31,9 @@ def find_state_in_call(
     step: FlatStep,
     call: CallArguments,
     leaves: Sequence[Any],
-    mesh: Decision[Mesh] | None,
+    mesh: Decision[UserMesh] | None,
     array_by_path: dict[str, StateArray],
-) -> tuple[Decision[Mesh], dict[int, StateArray]]:
+) -> tuple[Decision[UserMesh], dict[int, StateArray]]:
     """Returns the mesh of the state, and leaf index → array for all of its arrays.
 
     Args:
@@ -53,7 +53,11 @@ def find_state_in_call(
             found[index] = array
     is_complete = len(found) >= len(array_by_path)
     worker_dim_sizes = {array.type.shape[0] for array in found.values()}
-    if mesh is None or not is_complete or worker_dim_sizes != {mesh.value.shape.get(WORKERS)}:
+    if (
+        mesh is None
+        or not is_complete
+        or worker_dim_sizes != {mesh.value.planner_mesh.shape.get(WORKERS)}
+    ):
         raise ValueError(
             f"{CALLER}: with workers=, each worker needs its own copy of the state. Create it "
             "with state = step.init(create, batch), and pass that state, not its consensus."
@@ -63,7 +67,7 @@ def find_state_in_call(
 
 def _find_state_of_other_step(
     step: FlatStep, call: CallArguments, leaves: Sequence[Any]
-) -> tuple[Decision[Mesh] | None, dict[str, StateArray]]:
+) -> tuple[Decision[UserMesh] | None, dict[str, StateArray]]:
     """Returns the mesh, and path → array, of a state from another step's ``init``, as in a GAN."""
     args = dict(zip(call.names, join_arguments(call.modules, call.args), strict=True))
     state = find_worker_state(args, None)
@@ -79,4 +83,4 @@ def _find_state_of_other_step(
         if id(leaf) in array_by_leaf_id:
             arrays[info.path] = array_by_leaf_id[id(leaf)]
     given = find_given_mesh(step.options)
-    return given or Decision(state.mesh, "user", "the state is already on it"), arrays
+    return given or Decision(state.user_mesh, "user", "the state is already on it"), arrays

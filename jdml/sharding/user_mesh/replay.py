@@ -25,9 +25,14 @@ from jax.extend.core import ClosedJaxpr, JaxprEqn
 from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
-from jdml._internals.axes import binding_axis, get_bound_axes
-from jdml._internals.meshes import MeshContext, convert_jvp_rule, convert_stored_types
-from jdml.sharding.constrain import manual_axes, remove_spec_axes
+from jdml._internals.axes import binding_axes, checking_varying_axes, get_bound_axes
+from jdml._internals.meshes import (
+    MeshContext,
+    convert_jvp_rule,
+    convert_literal_type,
+    convert_stored_types,
+)
+from jdml.sharding.constrain import manual_axes, remove_spec_axes, renaming_rules
 from jdml.sharding.region import varying_axes
 from jdml.sharding.user_mesh.methods import planner_call_p
 from jdml.sharding.user_mesh.roles import UserMesh, rename_spec
@@ -60,6 +65,7 @@ class Replay:
       target: The planner's mesh, or one worker's part of it.
       taken_axes: The planner's axes that the step maps over, and that specs must leave out.
       names: The new name of each axis in a collective.
+      check_vma: The setting of the user's surrounding ``shard_map``.
     """
 
     caller: str
@@ -68,6 +74,7 @@ class Replay:
     target: Mesh
     taken_axes: frozenset[str]
     names: Mapping[str, str]
+    check_vma: bool = False
     # Layers share the jaxprs of jitted functions, and later passes rely on that to save time.
     _bodies: dict[Any, Any] = dataclasses.field(default_factory=dict, init=False)
 
@@ -125,8 +132,7 @@ class Replay:
             elif primitive != "pallas_call" or name == "out_avals":
                 params[name] = self._convert_param(value)
         if primitive == "custom_jvp_call":
-            convert = functools.partial(self._retrace_rule, equation, MeshContext.current())
-            return convert_jvp_rule(params, convert)
+            return convert_jvp_rule(params, self._make_rule_converter(equation))
         return convert_stored_types(params, self._convert_type)
 
     def _convert_param(self, value: Any) -> Any:
@@ -166,8 +172,10 @@ class Replay:
         )
 
     def _convert_constant(self, constant: Any) -> Any:
-        if not isinstance(constant, jax.Array) or isinstance(constant, jax.core.Tracer):
+        if isinstance(constant, jax.core.Tracer):
             return constant
+        if not isinstance(constant, jax.Array):
+            return convert_literal_type(constant, self._convert_type)
         with jax.core.eval_context(), MeshContext.empty().enter():
             return self.user.to_planner(constant)
 
@@ -207,7 +215,7 @@ class Replay:
             sizes[name] = params["mesh"].shape[axis]
             if name in self.taken_axes:
                 names[axis] = PIECES + name
-        inside = dataclasses.replace(self, names=names)
+        inside = dataclasses.replace(self, names=names, check_vma=params["check_vma"])
         return map_over_shards(
             functools.partial(inside.evaluate, params["jaxpr"]),
             [rename_spec(spec, planner_names) for spec in params["in_specs"]],
@@ -224,22 +232,37 @@ class Replay:
 
     # A custom derivative is Python code of the user's, which runs only when it is differentiated.
 
-    def _trace_rule(self, equation: JaxprEqn, trace: Callable[[], Any]) -> Any:
-        """Calls ``trace`` on the user's mesh, with the axes that were bound at ``equation``."""
-        with self.source.enter(), equation.ctx.manager, binding_user_axes(self.names):
-            return trace()
+    @contextlib.contextmanager
+    def _returning_to(self, equation: JaxprEqn, bound_axes: dict[str, int]) -> Iterator[None]:
+        """Restores the context in which the user's code has created an equation."""
+        with (
+            self.source.enter(),
+            equation.ctx.manager,
+            binding_axes(add_user_names(bound_axes, self.names)),
+            checking_varying_axes(self.check_vma),
+            renaming_rules(self.source.concrete, self.user.user_names),
+        ):
+            yield
 
-    def _retrace_rule(
-        self, equation: JaxprEqn, context: MeshContext, trace: Callable[[], ClosedJaxpr]
-    ) -> ClosedJaxpr:
-        jaxpr = self._trace_rule(equation, trace)
-        with context.enter():
-            return self._retrace(jaxpr)
+    def _make_rule_converter(self, equation: JaxprEqn) -> Callable[..., ClosedJaxpr]:
+        context = MeshContext.current()
+        bound_axes = get_bound_axes()
+
+        def convert(trace_rule: Callable[[], ClosedJaxpr]) -> ClosedJaxpr:
+            with self._returning_to(equation, bound_axes):
+                jaxpr = trace_rule()
+            with context.enter(), binding_axes(bound_axes):
+                return self._retrace(jaxpr)
+
+        return convert
 
     def _make_custom_vjp(self, equation: JaxprEqn) -> Callable[..., list[Any]]:
+        bound_axes = get_bound_axes()
+
         @functools.cache
         def get_rule() -> TracedDerivative:
-            return self._trace_rule(equation, lambda: trace_both_passes(equation))
+            with self._returning_to(equation, bound_axes):
+                return trace_both_passes(equation)
 
         def evaluate(jaxpr: AnyJaxpr, *operands: Any) -> list[jax.Array]:
             return list(map(jnp.asarray, self.evaluate(jaxpr, *operands)))
@@ -265,15 +288,9 @@ class Replay:
         return call
 
 
-@contextlib.contextmanager
-def binding_user_axes(names: Mapping[str, str]) -> Iterator[None]:
-    """Lets collectives use the user's name for each bound axis, given that name → the bound one."""
-    bound = get_bound_axes()
-    with contextlib.ExitStack() as stack:
-        for user_name, name in names.items():
-            if name in bound:
-                stack.enter_context(binding_axis(user_name, bound[name]))
-        yield
+def add_user_names(bound_axes: dict[str, int], names: Mapping[str, str]) -> dict[str, int]:
+    """Adds the user's name for each bound axis, given the user's name → the bound name."""
+    return bound_axes | {own: bound_axes[name] for own, name in names.items() if name in bound_axes}
 
 
 def _sum_over_axes(arrays: list[Any], axes: tuple[Any, ...]) -> list[Any]:

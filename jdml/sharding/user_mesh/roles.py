@@ -110,6 +110,11 @@ class UserMesh:
         return self.mesh.axis_names != self.planner_mesh.axis_names
 
     @property
+    def needs_translation(self) -> bool:
+        """Whether the user's mesh has an Explicit axis, or one that is not named for its role."""
+        return self.mesh != self.planner_mesh or bool(self.axes_without_role)
+
+    @property
     def axes_without_role(self) -> list[str]:
         """The user's names of the axes of several devices that the planner does not use."""
         unknown = (axis for axis, name in self.planner_names.items() if name not in COMMON_NAMES)
@@ -157,7 +162,7 @@ def _convert_sharding(sharding: Any, old: Mesh, new: Mesh) -> NamedSharding | No
     """Returns the equivalent sharding on ``new``, or None if there is nothing to convert."""
     if not isinstance(sharding, NamedSharding) or sharding.mesh == new:
         return None
-    if with_auto_axes(sharding.mesh) != with_auto_axes(old):
+    if not isinstance(sharding.mesh, Mesh) or with_auto_axes(sharding.mesh) != with_auto_axes(old):
         return None
     names = dict(zip(old.axis_names, new.axis_names, strict=True))
     return sharding.update(mesh=new, spec=rename_spec(sharding.spec, names))

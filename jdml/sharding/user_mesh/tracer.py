@@ -20,14 +20,14 @@ import jax.numpy as jnp
 from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
-from jdml._internals.axes import get_bound_axes, get_vmapped_mesh_axes
+from jdml._internals.axes import binding_axes, get_bound_axes, get_vmapped_mesh_axes
 from jdml._internals.errors import Failure
 from jdml._internals.meshes import MeshContext
 from jdml._typing import PyTree
 from jdml.sharding.constrain import call_in_mesh, renaming_rules
 from jdml.sharding.explicit import with_auto_axes, with_explicit_axes
 from jdml.sharding.user_mesh.methods import leaving_workers_context, naming_data_axis
-from jdml.sharding.user_mesh.replay import Replay, binding_user_axes
+from jdml.sharding.user_mesh.replay import Replay, add_user_names
 from jdml.sharding.user_mesh.roles import UserMesh
 from jdml.tracing.call import TracedCall, trace_call
 from jdml.tracing.walk import locate_error
@@ -58,6 +58,19 @@ class UserMeshTracer:
         self._needs_replay = user is not None and user.is_renamed
         self.needs_explicit_axes = False
         self.result_specs: dict[int, P] = {}
+
+    @property
+    def fixes_types(self) -> bool:
+        """Whether the user's code relies on the shardings in its weights' types."""
+        return bool(self.needs_explicit_axes and self.user and self.user.mesh.explicit_axes)
+
+    def describe(self) -> list[str]:
+        """Returns messages on the roles of the axes, and on Explicit layouts."""
+        lines = self.user.describe() if self.user else []
+        if self.needs_explicit_axes:
+            line = "the activations get planned shardings, in place of out_sharding= and reshard"
+            lines.append(f"{line}; the weights keep theirs" if self.fixes_types else line)
+        return lines
 
     def call(
         self,
@@ -112,7 +125,7 @@ class UserMeshTracer:
             with (
                 leaving_workers_context(MeshContext.current() if has_workers else None),
                 naming_data_axis(user.user_names["data"] if has_workers else "data"),
-                binding_user_axes(user.planner_names),
+                binding_axes(add_user_names(get_bound_axes(), user.planner_names)),
                 source.enter(),
                 renaming_rules(source.concrete, user.user_names),
             ):

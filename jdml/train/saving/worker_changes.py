@@ -16,7 +16,6 @@ import optax
 from jdml._typing import PyTree
 from jdml.aggregate.description import MethodInit, Resume
 from jdml.communicate import Wire
-from jdml.sharding.explicit import call_on_auto_axes
 from jdml.sharding.paths import drop_paths, leaves_with_paths
 from jdml.train.saving import change_messages, leaves
 from jdml.train.saving.changes import Arrays, run_converter
@@ -102,8 +101,9 @@ class WorkerChanges:
             if changes := ", ".join(change_messages.describe_settings(pair)):
                 messages.append(f"{pair.current.name} resumes with changes: {changes}")
             if self._state and method.path and method.init.description.convert:
-                convert = functools.partial(self._convert, method, pair, messages.append)
-                changed = call_on_auto_axes(convert, self._state.mesh, arrays, explicit=True)
+                with jax.set_mesh(None):
+                    on_planner_mesh = self._state.user_mesh.to_planner(arrays)
+                    changed = self._convert(method, pair, messages.append, on_planner_mesh)
                 shardings = {path: self._wanted[path].sharding for path in changed}
                 arrays = arrays | jax.device_put(changed, shardings)
         if messages:
@@ -153,7 +153,8 @@ class WorkerChanges:
         """Calls a method's ``convert``, and returns the changed leaves with their worker dim."""
         assert self._state is not None
         assert method.path is not None
-        init, region = method.init, WorkerRegion(self._state.mesh, self._state.axis)
+        init = method.init
+        region = WorkerRegion(self._state.user_mesh.planner_mesh, self._state.axis)
         paths = [join_paths(method.path, x) for x, _ in leaves_with_paths(init.state)]
         flags = _find_varying_leaves(init, region)
         structure = jax.tree.structure((init.params, init.state))

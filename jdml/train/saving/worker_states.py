@@ -22,6 +22,7 @@ from jdml._typing import PyTree
 from jdml.aggregate.description import MethodInit, PlacedMethod, result_trees
 from jdml.sharding.explicit import with_auto_axes
 from jdml.sharding.paths import leaves_with_paths
+from jdml.sharding.user_mesh.roles import UserMesh
 from jdml.train.saving import method_records
 from jdml.train.saving.record import Json
 from jdml.train.saving.worker_layouts import is_below
@@ -74,13 +75,13 @@ class WorkerState:
     """The description of a state whose arrays all have a worker dim.
 
     Attributes:
-      mesh: The mesh of its arrays.
-      axis: The mesh axis of the workers.
+      user_mesh: The mesh of its arrays, and that on which the methods run.
+      axis: The planner's name for the axis of the workers.
       types: The type of each array, by path.
       methods: The methods in its optimizers.
     """
 
-    mesh: Mesh
+    user_mesh: UserMesh
     axis: str
     types: Mapping[str, jax.ShapeDtypeStruct]
     methods: list[WorkerMethod]
@@ -88,7 +89,7 @@ class WorkerState:
     @property
     def num_workers(self) -> int:
         """The size of the worker dim."""
-        return int(self.mesh.shape[self.axis])
+        return int(self.user_mesh.planner_mesh.shape[self.axis])
 
     def accepts(self, path: str, x: Any) -> bool:
         """Checks whether ``x`` has the mesh and the type of the array at ``path``."""
@@ -97,7 +98,7 @@ class WorkerState:
             isinstance(sharding, NamedSharding)
             and (x.shape, x.dtype) == (like.shape, like.dtype)
             and isinstance(sharding.mesh, Mesh)
-            and with_auto_axes(sharding.mesh) == self.mesh
+            and with_auto_axes(sharding.mesh) == with_auto_axes(self.user_mesh.mesh)
             and sharding.shard_shape(x.shape)[0] == 1
         )
 
@@ -115,7 +116,7 @@ class WorkerState:
             x._replace(path=rename(x.path), params=list(map(rename, x.params)))
             for x in self.methods
         ]
-        return WorkerState(self.mesh, self.axis, types, methods)
+        return WorkerState(self.user_mesh, self.axis, types, methods)
 
     def as_json(self) -> Json:
         """Returns entries for a checkpoint's record; see ``inputs`` and ``method_records``."""

@@ -1,0 +1,124 @@
+"""Finds the user's own mesh for a step: in ``mesh=``, in ``jax.set_mesh``, or under the state.
+
+The step is planned and run on the *planner's mesh*, which has the same devices, but Auto axes that
+are named for their roles (see ``jdml.sharding.user_mesh``).
+"""
+
+import contextlib
+import dataclasses
+from collections.abc import Iterable, Iterator, Mapping
+from contextvars import ContextVar
+from typing import Any
+
+from jax.sharding import Mesh, NamedSharding
+
+from jdml._internals.meshes import MeshContext
+from jdml.compiler.planning.layout import resolve_user_mesh
+from jdml.compiler.planning.mesh import get_fixed_sizes
+from jdml.compiler.planning.user_mesh import read_user_mesh, translate_options
+from jdml.custom_step.options import CALLER, JitOptions
+from jdml.plan.step_plan import Decision
+from jdml.sharding.explicit import with_auto_axes, with_axis_types
+from jdml.sharding.user_mesh.roles import COMMON_NAMES, UserMesh
+from jdml.train.step.assembly import WORKERS
+
+_callers_context: ContextVar[MeshContext | None] = ContextVar("callers_context", default=None)
+
+
+def get_callers_context() -> MeshContext:
+    """Returns the mesh that the user has set, even inside :func:`hiding_callers_mesh`."""
+    return _callers_context.get() or MeshContext.current()
+
+
+@contextlib.contextmanager
+def hiding_callers_mesh(options: JitOptions) -> Iterator[None]:
+    """Gives the mesh of ``jax.set_mesh`` Auto axes, or unsets it if the planner renames them."""
+    callers = MeshContext.current()
+    if callers.concrete.empty:
+        yield
+        return
+    context = MeshContext.empty()
+    if not options.axis_roles and callers.concrete.shape.keys() <= COMMON_NAMES.keys():
+        mesh = with_auto_axes(callers.concrete)
+        context = MeshContext(mesh.abstract_mesh, mesh)
+    token = _callers_context.set(callers)
+    try:
+        with context.enter():
+            yield
+    finally:
+        _callers_context.reset(token)
+
+
+def find_given_mesh(options: JitOptions) -> Decision[UserMesh] | None:
+    """Returns the mesh from ``mesh=`` or ``jax.set_mesh``; None if it has to be chosen."""
+    if user := read_user_mesh(options):
+        reason = resolve_user_mesh(translate_options(options, user)).reason
+        return _decide(user, reason)
+    current = get_callers_context().concrete
+    if options.mesh is None and options.devices is None and not current.empty:
+        user = UserMesh.from_roles(CALLER, current, options.axis_roles)
+        return _decide(user, "the mesh of jax.set_mesh")
+    _check_supported_axes(get_fixed_sizes(options.mesh, CALLER))
+    return None
+
+
+def find_state_mesh(
+    options: JitOptions, state: Iterable[Any], accepts_replicated: bool
+) -> Decision[UserMesh] | None:
+    """Returns the mesh on which these arrays are sharded, unless the options ask for another.
+
+    With ``accepts_replicated``, a mesh on which they are replicated is the second choice.
+    """
+    if options.mesh is not None or options.devices is not None:
+        return None
+    shardings = []
+    for array in state:
+        sharding: Any = getattr(array, "sharding", None)
+        if isinstance(sharding, NamedSharding) and isinstance(sharding.mesh, Mesh):
+            shardings.append(sharding)
+    if not shardings:
+        return None
+    sharding = min(shardings, key=lambda sharding: sharding.is_fully_replicated)
+    user = UserMesh.from_roles(CALLER, sharding.mesh, options.axis_roles)
+    if sharding.is_fully_replicated and (not accepts_replicated or user.axes_without_role):
+        return None
+    return _decide(user, "the state is already on it")
+
+
+def get_planner_mesh(decision: Decision[UserMesh] | None) -> Decision[Mesh] | None:
+    """Returns the same decision for the planner's mesh."""
+    return decision and Decision(decision.value.planner_mesh, decision.chosen_by, decision.reason)
+
+
+def choose_result_mesh(user: UserMesh, needs_explicit_axes: bool) -> UserMesh:
+    """Chooses the axis types of the arrays that the user gets back.
+
+    Auto axes are preferred, because any code works with any layout on them.
+    """
+    current = get_callers_context().abstract
+    if current.axis_names == user.mesh.axis_names:
+        return dataclasses.replace(user, mesh=with_axis_types(user.mesh, current.axis_types))
+    return user if needs_explicit_axes else user.with_auto_axes()
+
+
+def check_worker_axis(options: JitOptions, user: UserMesh | None) -> None:
+    """Raises ``ValueError`` unless ``workers=`` names the axis with the role ``data``."""
+    own_name = user and user.user_names.get(WORKERS)
+    if options.workers not in (None, WORKERS, own_name):
+        raise ValueError(
+            f"{CALLER}: workers={options.workers!r} needs a mesh on which that axis has the role "
+            f"{WORKERS!r}. Pass that mesh as mesh=, or use workers={WORKERS!r}."
+        )
+
+
+def _decide(user: UserMesh, reason: str) -> Decision[UserMesh]:
+    _check_supported_axes(user.planner_mesh.shape)
+    return Decision(user, "user", reason)
+
+
+def _check_supported_axes(sizes: Mapping[str, int]) -> None:
+    if sizes.get("stage", 1) > 1:
+        raise ValueError(
+            f"{CALLER}: the axis 'stage' needs a pipeline, which only jdml.Trainer builds. Use the "
+            "Trainer, or give these devices to 'fsdp' or 'model'."
+        )
