@@ -6,7 +6,6 @@ The other modules refer to an array of the arguments by its index in this flat l
 import contextlib
 import copy
 import dataclasses
-import re
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from typing import Any, NamedTuple, Self
 
@@ -17,8 +16,10 @@ from jax.extend.core import ClosedJaxpr
 from jax.sharding import Mesh
 from jax.sharding import PartitionSpec as P
 
+from jdml._internals.debugging import get_function_name, is_about_traced_argument, report_as
 from jdml._typing import PyTree
 from jdml.compiler.planning.user_mesh import translate_options
+from jdml.custom_step.debugging import hide_own_frames
 from jdml.custom_step.gradient_call import recording
 from jdml.custom_step.meshes import (
     get_callers_context,
@@ -93,6 +94,7 @@ class FlatStep:
     """The user's step as a function of leaves, for one structure of arguments. It holds no arrays.
 
     Attributes:
+      name: The name of the user's function.
       pure: The step as a function of NNX variables and other arguments.
       structure: The pytree structure of ``(variables, args)``.
       infos: The place of each leaf.
@@ -104,6 +106,9 @@ class FlatStep:
     def __init__(
         self, function: Callable[..., Any], options: JitOptions, call: CallArguments
     ) -> None:
+        hide_own_frames()
+        self._function = function
+        self.name = get_function_name(function)
         self.options = options
         self.pure = PureStep(CALLER, function, call)
         self.structure: Any = jax.tree.structure((call.variables, call.args))
@@ -176,17 +181,16 @@ class FlatStep:
                 record, *leaves, mesh=mesh, get_specs=lambda: self.get_user_specs(leaves)
             )
 
+        report_as(step, self._function, [info.path for info in self.infos])
         trace = jax.make_jaxpr(step, axis_env=list((axes or {}).items()), return_shape=True)
         try:
             with context:
                 return StepTrace(*trace(*leaves))
-        except TypeError as error:  # JAX names the arguments of `step` that it has traced.
-            match = re.search(r"leaves\[(\d+)\]", str(error))
-            if match:
-                index = int(match[1])
+        except TypeError as error:
+            if is_about_traced_argument(error):
                 error.add_note(
-                    f"{CALLER}: leaves[{index}] is {self.infos[index].path}. Python numbers and "
-                    "bools are traced, as by jax.jit, unless static_argnames lists them."
+                    f"{CALLER}: Python numbers and bools are traced, as by jax.jit, unless "
+                    "static_argnames lists them."
                 )
             raise
 

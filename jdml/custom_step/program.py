@@ -27,6 +27,11 @@ from jdml.compiler.planned_step import get_compile_context, get_compiler_options
 from jdml.compiler.planning.attention import MIN_LENGTH
 from jdml.compiler.planning.fsdp_exchange import choose_exact_exchange
 from jdml.custom_step.analysis.used_gradients import find_exchanged_paths, find_used_gradients
+from jdml.custom_step.debugging import (
+    check_ordered_effects,
+    with_one_callback_per_worker,
+    without_nan_checks,
+)
 from jdml.custom_step.gradient_call import (
     FlatFunction,
     TracedLoss,
@@ -156,14 +161,14 @@ class CustomProgram:
         self.mesh = signature.mesh.value
         self._analysis = signature.layout.analysis
         self._options = self._analysis.step.options
-        self._policy = policy
+        self.policy = policy
         self.gradients: list[PlannedGradient] = []
         for loss in signature.layout.losses:
             exchange = choose_exact_exchange(loss.task, self.mesh)
             plan = dataclasses.replace(loss.plan.with_policy(policy), fsdp_exchange=exchange)
             self.gradients.append(PlannedGradient(loss.task, plan, self.mesh))
-        _, batch_axes = get_step_axes(self.mesh, bool(signature.workers))
-        self._outer_activations = ActivationPass(self.mesh, batch_axes, self._options.rules)
+        _, self._batch_axes = get_step_axes(self.mesh, bool(signature.workers))
+        self._outer_activations = ActivationPass(self.mesh, self._batch_axes, self._options.rules)
         xla_options = get_compiler_options(self._options, self.mesh, policy.remat)
         self.compiler_options = CompilerOptions(xla_options, self.mesh)
 
@@ -176,11 +181,12 @@ class CustomProgram:
         def step(donated: list[Any], retained: list[Any]) -> list[Any]:
             leaves = signature.ungroup_leaves(donated, retained)
             if signature.workers:
-                results = signature.workers.run(self._run_on_worker, leaves, returned)
+                results = signature.workers.run(self._compute_results, leaves, returned)
             else:
-                results = self._run(self._trace(leaves), leaves)
+                results = self._compute_results(leaves)
             return [results[index] for index in returned]
 
+        step.__name__ = self._analysis.step.name  # for profiles and logs
         return jax.jit(
             step,
             out_shardings=list(signature.result_shardings.values()),
@@ -191,7 +197,8 @@ class CustomProgram:
     @functools.cached_property
     def traced(self) -> jax.stages.Traced:
         """The trace for the signature's types. Calls reuse it, and its compiled program."""
-        with get_compile_context(self.mesh):
+        # Under `jax_debug_nans`, JAX would ignore the donation that the plan relies on.
+        with get_compile_context(self.mesh), without_nan_checks():
             return self.jitted.trace(*self.signature.group_leaves(self.signature.abstract_leaves))
 
     def lower(self) -> jax.stages.Lowered:
@@ -221,7 +228,7 @@ class CustomProgram:
     @property
     def _can_overlap(self) -> bool:
         num_replicas = self.mesh.shape.get(WORKERS, 1)
-        return can_overlap(num_replicas, self._policy.accumulate, self.compiler_options.passed)
+        return can_overlap(num_replicas, self.policy.accumulate, self.compiler_options.passed)
 
     def _trace(self, leaves: list[Any]) -> ClosedJaxpr:
         """Traces the user's step again, and checks that the plan still describes it."""
@@ -233,11 +240,13 @@ class CustomProgram:
                 "Python code depend only on its arguments, and pass settings that change as "
                 "static ones."
             )
+        check_ordered_effects(jaxpr, self.mesh.size)
         return jaxpr
 
-    def _run_on_worker(self, leaves: list[Any]) -> dict[int, Any]:
-        """Traces and evaluates the step of one worker, whose methods do the exchange."""
-        assert self.signature.workers is not None
+    def _compute_results(self, leaves: list[Any]) -> dict[int, Any]:
+        """Traces and evaluates the step, or that of one worker, whose methods do the exchange."""
+        if not self.signature.workers:
+            return self._run(self._trace(leaves), leaves)
         with connect_methods(self.signature.workers, leaves):
             jaxpr = self._trace(leaves)
         jaxpr = with_independent_draws(jaxpr, self._analysis)
@@ -258,6 +267,8 @@ class CustomProgram:
         jaxpr, optimizer_calls = distribute_optimizer(jaxpr, self.signature.layout, self.mesh)
         traced = trace_call(functools.partial(self._evaluate_outside_losses, jaxpr), leaves)
         jaxpr = replace_gradient_calls(traced.jaxpr, (planned | optimizer_calls).get)
+        if self.signature.workers:
+            jaxpr = with_one_callback_per_worker(jaxpr, self.mesh)
         results = traced.rebuild(evaluate(jaxpr, traced.inputs))
         return {index: results[index] for index in self.signature.result_shardings}
 

@@ -8,6 +8,7 @@ import jax
 
 from jdml.custom_step.arguments import LeafTypes, get_leaf_types
 from jdml.custom_step.memory import FittedProgram
+from jdml.custom_step.nans import run_checked
 from jdml.custom_step.options import CALLER
 from jdml.custom_step.processes import ProcessArguments, WorkerScalars
 from jdml.custom_step.program import ProgramSignature
@@ -156,7 +157,10 @@ class StepRunner:
         if self._last_result is not None and not self._last_result.is_deleted():
             self._last_result.block_until_ready()
         inputs = signature.user_mesh.to_planner(leaves) if self._changes_mesh else leaves
-        computed = program.jitted(*signature.group_leaves(inputs))
+        if jax.debug_nans.value or jax.debug_infs.value:
+            computed = run_checked(program, inputs)
+        else:
+            computed = program.jitted(*signature.group_leaves(inputs))
         if self._limits_queue and computed:
             self._last_result = computed[self._smallest_result]
         results = dict(zip(signature.result_shardings, computed, strict=True))

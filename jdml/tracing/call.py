@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 import jax
 from jax.extend.core import ClosedJaxpr
 
+from jdml._internals.debugging import report_as
 from jdml._typing import PyTree
 
 
@@ -37,6 +38,7 @@ def trace_call(
     *arguments: PyTree,
     axis_names: Sequence[str] = (),
     trace_all_leaves: bool = False,
+    reported_as: tuple[Callable[..., Any], Sequence[str]] | None = None,
 ) -> TracedCall:
     """Traces ``function(*arguments)``, treating non-array leaves as static.
 
@@ -46,6 +48,7 @@ def trace_call(
       axis_names: Axes that the function may use in collectives, in addition to those of enclosing
         ``vmap`` or ``shard_map`` calls. They are bound with size 1.
       trace_all_leaves: Whether to trace every leaf, including Python scalars.
+      reported_as: The user's function and a name for each traced leaf, for JAX's tracer errors.
     """
     leaves, structure = jax.tree.flatten(arguments)
     is_input = [trace_all_leaves or (hasattr(x, "shape") and hasattr(x, "dtype")) for x in leaves]
@@ -65,6 +68,8 @@ def trace_call(
         result_structure, constants, is_output = result_info
         return result_structure.unflatten(replace_leaves(constants, is_output, outputs))
 
+    if reported_as is not None:
+        report_as(flat, *reported_as)
     jaxpr = jax.make_jaxpr(flat, axis_env=[(name, 1) for name in axis_names])(*inputs)
     return TracedCall(jaxpr, inputs, is_input, rebuild)
 

@@ -7,6 +7,7 @@ primitives.
 
 import functools
 import math
+import sys
 import sysconfig
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
@@ -180,8 +181,13 @@ def rewrite_jaxpr(
 # Source locations
 
 _STDLIB_DIR = sysconfig.get_path("stdlib")
-_JDML_DIR = str(Path(__file__).parents[1])
-_FRAMEWORKS = frozenset({"jax", "jaxlib", "flax", "optax", "equinox", "haiku", "keras", "einops"})
+_FRAMEWORKS = ("jdml", "jax", "jaxlib", "flax", "optax", "equinox", "haiku", "keras", "einops")
+
+
+def is_in_package(file: str, package: str) -> bool:
+    """Checks whether a file belongs to an imported package, wherever that is installed."""
+    folders = getattr(sys.modules.get(package), "__path__", ())
+    return any(Path(file).is_relative_to(folder) for folder in folders)
 
 
 @functools.cache
@@ -190,11 +196,12 @@ def is_user_file(file: str) -> bool:
 
     Other installed packages count as user code, because the model may come from one of them.
     """
-    parts = Path(file).parts
-    for folder in ("site-packages", "dist-packages"):
-        if folder in parts[:-1]:
-            return parts[parts.index(folder) + 1] not in _FRAMEWORKS | {"jdml"}
-    return not file.startswith((_STDLIB_DIR, _JDML_DIR + "/", "<frozen"))
+    if file.startswith("<frozen") or any(is_in_package(file, name) for name in _FRAMEWORKS):
+        return False
+    path = Path(file)
+    # Without a virtual environment, packages are installed inside the standard library's folder.
+    is_installed = "site-packages" in path.parts or "dist-packages" in path.parts
+    return is_installed or not path.is_relative_to(_STDLIB_DIR)
 
 
 def get_frames(equation: JaxprEqn) -> Sequence[Any]:

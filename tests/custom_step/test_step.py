@@ -330,7 +330,7 @@ def test_static_arguments_select_the_plan():
     assert_close([agent.step(*arguments, train=False)], [deep_loss(*arguments)])
     with pytest.raises(ValueError, match="train is static, but a dict can change"):
         agent.step(*arguments, train={})
-    with pytest.raises(TypeError, match=r"leaves\[0\] is train"):
+    with pytest.raises(TypeError, match=r"(?s)the argument train.*static_argnames"):
         jdml.jit(lambda train: 1 if train else 0)(True)
 
 
