@@ -28,6 +28,7 @@ from jdml.rewrite.precision import plan_precision
 from jdml.runtime.warn import warn_once_per_job
 from jdml.sharding.auto.unused_axes import find_non_sharding_axes, find_unreferenced_axes
 from jdml.sharding.divisibility import count_shards
+from jdml.sharding.jit_parameters import find_unknown_selectors, read_parameters
 from jdml.sharding.platforms import first_device
 from jdml.sharding.user_mesh.roles import rename_spec
 from jdml.tracing.primitives import OpKind, get_named_axes
@@ -332,6 +333,20 @@ def check_keywords_of_jit(given: Mapping[str, Any], known: Collection[str]) -> N
     for name in advice.keys() & unknown:
         raise TypeError(f"{CALLER} has no option {name}=; {advice[name]}.")
     check_keywords(CALLER, unknown, known)
+
+
+def warn_of_unused_selectors(function: Callable[..., Any], options: JitOptions) -> None:
+    """Warns of a static argument that does not exist, or that is also donated."""
+    for selector in find_unknown_selectors(function, options.static):
+        warn_once_per_job(
+            f"{CALLER}: the argument {selector!r} is declared static, but the step takes "
+            f"({', '.join(read_parameters(function))}). Correct static_argnums or static_argnames."
+        )
+    for selector in options.static & options.donated:
+        warn_once_per_job(
+            f"{CALLER}: the argument {selector!r} is static, so it cannot be donated. Remove it "
+            "from one of the two options."
+        )
 
 
 def check_init_arguments(

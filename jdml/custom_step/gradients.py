@@ -9,7 +9,7 @@ import dataclasses
 import functools
 import itertools
 from collections.abc import Callable, Sequence
-from typing import Any, Never
+from typing import Any, Never, SupportsIndex
 
 import jax
 import jax.numpy as jnp
@@ -99,7 +99,13 @@ def grad(
 
 
 def _list_selectors(argnums: Argnums) -> list[int | nnx.DiffState]:
-    return list(argnums) if isinstance(argnums, Sequence) else [argnums]
+    selectors = list(argnums) if isinstance(argnums, Sequence) else [argnums]
+    if not all(isinstance(selector, SupportsIndex | nnx.DiffState) for selector in selectors):
+        raise ValueError(
+            f"{CALLER}: argnums is a {type(argnums).__name__}; expected a position, an "
+            "nnx.DiffState, or a tuple of these."
+        )
+    return selectors
 
 
 def _choose_mode(argnums: Argnums, graph: bool | None, graph_updates: bool | None) -> GraphMode:
@@ -111,7 +117,8 @@ def _choose_mode(argnums: Argnums, graph: bool | None, graph_updates: bool | Non
             f"{CALLER}: an nnx.DiffState in argnums needs graph=True and graph_updates=True. Pass "
             "those, or differentiate one of the states of nnx.split(model, filter, ...)."
         )
-    return GraphMode.GRAPH_UPDATES  # the only mode with filters, whatever Flax's settings are
+    # Only this mode has filters, so Flax's settings do not apply.
+    return mode._replace(is_graph=True, updates_graphs=True)
 
 
 @dataclasses.dataclass(frozen=True)

@@ -14,6 +14,7 @@ from jdml.communicate.collectives.all_reduce import check_exchange
 from jdml.communicate.compression import keeps_errors
 from jdml.communicate.uncompressed import PathSelector, check_uncompressed
 from jdml.compiler.options import PlanOptions
+from jdml.custom_step.graph_mode import GraphMode
 from jdml.sharding import Rules
 from jdml.sharding.host_batches import HostBatch
 from jdml.sharding.user_mesh.roles import COMMON_NAMES
@@ -48,8 +49,7 @@ class JitOptions(PlanOptions):
       has_separate_losses: The user's ``loss_per_part``, which concerns only the workers. The
         inherited field of that name stays False, because it would make micro-batches inexact.
       donate: Equinox's way to select donated arguments; see :meth:`select_donated`.
-      updates_graphs: Whether changes to the attributes of NNX objects reach the caller.
-      shares_variables: Whether variables in plain containers keep their identity, like objects.
+      graph_mode: How the step treats NNX objects.
     """
 
     codec: Codec | None
@@ -60,8 +60,7 @@ class JitOptions(PlanOptions):
     donated: frozenset[int | str]
     has_separate_losses: bool = False
     donate: Donate = "none"
-    updates_graphs: bool = True
-    shares_variables: bool = False
+    graph_mode: GraphMode = dataclasses.field(default_factory=GraphMode)
 
     def __post_init__(self) -> None:
         if self.precision not in (None, "bfloat16"):

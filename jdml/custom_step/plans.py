@@ -89,14 +89,17 @@ class StepPlans:
 
     def parse(self, args: Sequence[Any], kwargs: dict[str, Any]) -> CallArguments:
         """Splits the NNX objects and the static values off the arguments of a call."""
+        mode = self._options.graph_mode
+        # Without graph updates, a step can only return new variables, as for a State of weights.
+        keeps_identity = mode.shares_bare_variables and mode.updates_graphs
         return CallArguments.from_call(
             tuple(args),
             kwargs,
             self._parameters,
             self._options.static,
             by_node=True,
-            updates_graphs=self._options.updates_graphs,
-            holds_nodes=list_nodes if self._options.shares_variables else holds_modules,
+            updates_graphs=mode.updates_graphs,
+            holds_nodes=list_nodes if keeps_identity else holds_modules,
         )
 
     def plan_call(

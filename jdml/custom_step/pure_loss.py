@@ -15,6 +15,7 @@ from jdml._internals.graphs import apply_structure
 from jdml._typing import PyTree
 from jdml.custom_step.graph_mode import GraphMode
 from jdml.rewrite.calls import find_changed_variables
+from jdml.runtime.warn import warn_once_per_job
 from jdml.sharding.jit_leaves import (
     NodeTracker,
     StaticLeaf,
@@ -60,18 +61,20 @@ class PureLoss:
         self._keywords = list(kwargs)
         self._arguments = [*args, *kwargs.values()]
         self._param_positions = _resolve_positions(selectors, len(args))
-        self.params = []
-        seen: set[int] = set()
-        for position, selector in zip(self._param_positions, selectors, strict=True):
-            self.params.append(_select_params(args[position], _get_filter(selector, mode), seen))
         # Both are keyed by position, and keyword arguments come last.
         self._nodes: dict[int, list[Any]] = {}
         self._with_bare_variables: dict[int, PyTree] = {}
         for position, argument in enumerate(self._arguments):
-            if mode is not GraphMode.TREE and (is_node(argument) or holds_modules(argument)):
+            if _is_graph(argument, mode):
                 self._nodes[position] = list_nodes(argument)
             elif list_variables(argument):
                 self._with_bare_variables[position] = argument
+        self.params = []
+        selected_ids: set[int] = set()
+        for position, selector in zip(self._param_positions, selectors, strict=True):
+            nnx_filter = _get_filter(selector, mode) if position in self._nodes else None
+            self.params.append(_select_params(args[position], nnx_filter, selected_ids))
+        self._warn_of_repeated_params(selected_ids)
         self._new_structure: Any = None
         self._updated_places: VariablePlaces = {}
 
@@ -82,11 +85,10 @@ class PureLoss:
         variables = nnx.state(copies, graph=True)
         before = copy_variables(variables)
         bare = {index: VariableTracker(arguments[index]) for index in self._with_bare_variables}
-        updates_graphs = self._mode is GraphMode.GRAPH_UPDATES
-        tracker = NodeTracker(CALLER, copies if updates_graphs else ())
+        tracker = NodeTracker(CALLER, copies if self._mode.updates_graphs else ())
         value, aux = self._call_user_loss(arguments)
         self._new_structure, aux = tracker.finish(aux)
-        after = nnx.state(copies, graph=True) if updates_graphs else variables
+        after = nnx.state(copies, graph=True) if self._mode.updates_graphs else variables
         changed = self._find_changed_state(before, variables, after)
         return value, (aux, (changed, self._find_bare_updates(bare, aux)))
 
@@ -99,10 +101,27 @@ class PureLoss:
             repeated = RepeatedVariables(self._with_bare_variables, owned)
             repeated.warn_if_updated(CALLER, self._updated_places)
             write_back(self._arguments, self._updated_places, bare_updates)
-        if self._mode is GraphMode.GRAPH:
+        if self._nodes and not self._mode.updates_graphs:
             grads = self._as_modules(grads)
-        updates_graphs = self._mode is GraphMode.GRAPH_UPDATES
-        return restore_leaves(aux, self._nodes if updates_graphs else ()), grads
+        return restore_leaves(aux, self._nodes if self._mode.updates_graphs else ()), grads
+
+    def _warn_of_repeated_params(self, selected_ids: set[int]) -> None:
+        """Warns if a variable is passed twice in a way on which JAX and NNX disagree."""
+        for position in self._nodes.keys() - self._param_positions:
+            variables = list_variables(nnx.state(self._nodes[position], graph=True))
+            if not selected_ids.isdisjoint(map(id, variables)):
+                warn_once_per_job(
+                    f"{CALLER}: argument {position} is not differentiated, but shares parameters "
+                    "with one that is, so the gradient flows through both. To hold it constant, "
+                    "pass an nnx.clone; otherwise pass these parameters once."
+                )
+        for position in self._with_bare_variables.keys() & self._param_positions:
+            variables = list_variables(self._arguments[position])
+            if len(set(map(id, variables))) < len(variables):
+                warn_once_per_job(
+                    f"{CALLER}: argument {position} holds a variable twice, and each place gets "
+                    "its own gradient, as under jax.grad. For their sum, pass graph=True."
+                )
 
     def _as_modules(self, grads: list[PyTree]) -> list[PyTree]:
         """Returns the gradients of NNX objects in copies of those objects, instead of states."""
@@ -205,11 +224,16 @@ def _is_model(node: Any) -> bool:
     return is_node(node) or _is_equinox_module(node)
 
 
+def _is_graph(argument: PyTree, mode: GraphMode) -> bool:
+    """Checks whether the variables in an argument keep their identity, instead of being bare."""
+    if mode.shares_bare_variables:
+        return bool(list_nodes(argument))
+    return mode.is_graph and (is_node(argument) or holds_modules(argument))
+
+
 def _get_filter(selector: int | nnx.DiffState, mode: GraphMode) -> Any:
-    """Returns the NNX filter for what gets a gradient, or None to treat modules as pytrees."""
-    if mode is GraphMode.TREE:
-        return None
-    if mode is GraphMode.GRAPH:
+    """Returns the NNX filter for the part of a module that gets a gradient."""
+    if not mode.updates_graphs:
         return nnx.Everything()
     return nnx.All(getattr(selector, "filter", nnx.Param))
 
@@ -218,14 +242,19 @@ def _select_params(argument: PyTree, nnx_filter: Any, seen: set[int]) -> PyTree:
     """Replaces each NNX or Equinox module in an argument with the part that gets a gradient.
 
     ``seen`` collects the ids of the selected variables; a shared one belongs to its first module.
+    Without a filter, NNX objects are plain pytrees.
     """
 
     def select(node: Any) -> PyTree:
         if _is_equinox_module(node):
             equinox = sys.modules["equinox"]
             return equinox.filter(node, equinox.is_inexact_array)
-        if nnx_filter is None or not isinstance(node, nnx.Pytree):
+        if nnx_filter is None or not is_node(node):
             return node
+        if isinstance(node, nnx.Variable):
+            is_repeated = id(node) in seen
+            seen.add(id(node))
+            return nnx.State({}) if is_repeated else node
         is_selected = nnx.All(nnx_filter, lambda _, variable: id(variable) not in seen)
         state = nnx.state(node, is_selected, graph=True)
         seen.update(map(id, list_nodes(state)))
@@ -241,7 +270,8 @@ def _insert_params(argument: PyTree, params: PyTree, has_copied_nodes: bool) -> 
         if _is_equinox_module(node):
             return sys.modules["equinox"].combine(selected, node)
         if has_copied_nodes and is_node(node):
-            nnx.update(node, selected)
+            if jax.tree.leaves(selected):
+                nnx.update(node, selected)
             return node
         return selected
 

@@ -25,7 +25,7 @@ from jdml.custom_step import checks, messages
 from jdml.custom_step.arguments import flatten_call
 from jdml.custom_step.creation import PlannedState
 from jdml.custom_step.gradient_call import is_in_step
-from jdml.custom_step.graph_mode import GraphMode, resolve_graph_mode
+from jdml.custom_step.graph_mode import resolve_graph_mode
 from jdml.custom_step.memory import FittedProgram, check_state_fits
 from jdml.custom_step.meshes import (
     hiding_callers_mesh,
@@ -44,12 +44,12 @@ from jdml.sharding import Rules
 from jdml.sharding.host_batches import HostBatch
 from jdml.sharding.jit_arguments import (
     CallArguments,
-    check_donated,
     is_deleted,
     parameter_positions,
 )
 from jdml.sharding.jit_function import evaluate_shapes
 from jdml.sharding.jit_leaves import release_flax_cache, with_copied_objects
+from jdml.sharding.jit_parameters import check_donated
 from jdml.sharding.user_mesh.roles import AxisRoles
 from jdml.train.saving.checkpointer import Checkpointer, Restored
 from jdml.train.saving.worker_states import follow_worker_state, register_worker_state
@@ -149,7 +149,6 @@ def jit(
       A :class:`CustomStep`, or without ``fun`` a decorator that returns one.
     """
     checks.check_keywords_of_jit(unknown, inspect.signature(jit).parameters)
-    updates_graphs = resolve_graph_mode(CALLER, graph, graph_updates) is GraphMode.GRAPH_UPDATES
     options = JitOptions(
         mesh=mesh,
         axis_roles=axis_roles,
@@ -170,8 +169,7 @@ def jit(
         static=read_selectors("static", static_argnums, static_argnames),
         donated=read_selectors("donate", donate_argnums, donate_argnames),
         donate=donate,
-        updates_graphs=updates_graphs,
-        shares_variables=updates_graphs and bool(graph or graph_updates),
+        graph_mode=resolve_graph_mode(CALLER, graph, graph_updates),
         compiler_options=compiler_options,
     )
     decorate = functools.partial(CustomStep, options=options, console=console)
@@ -191,7 +189,11 @@ class CustomStep:
         if not callable(fun):
             refuse(CALLER, "fun", fun, "the step's function", "pass a mesh as mesh=")
         check_donated(fun, options.donated, CALLER)
+        checks.warn_of_unused_selectors(fun, options)
         functools.update_wrapper(self, fun, updated=())
+        if inspect.isfunction(fun):  # Its attributes are kept, unless they would hide a method.
+            for name in vars(fun).keys() - dir(self):
+                setattr(self, name, getattr(fun, name))
         self._function = fun
         self._options = options
         self._log = StepLog(console)
@@ -402,7 +404,7 @@ class CustomStep:
         return self._call_directly(args, kwargs)
 
     def _call_directly(self, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
-        if not self._options.updates_graphs:
+        if not self._options.graph_mode.updates_graphs:
             args, kwargs = with_copied_objects((args, kwargs))
         return self._function(*args, **kwargs)
 

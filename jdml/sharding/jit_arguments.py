@@ -10,7 +10,6 @@ heuristics here use pytree structures and shapes to distinguish:
 - static values, which JAX cannot trace.
 """
 
-import inspect
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, NamedTuple
 
@@ -19,7 +18,6 @@ import jax.numpy as jnp
 from flax import nnx
 from jax.sharding import Mesh
 
-from jdml._checks import refuse
 from jdml._typing import PyTree
 from jdml.sharding.divisibility import get_leaf_shape
 from jdml.sharding.host_arrays import is_on_mesh
@@ -30,6 +28,7 @@ from jdml.sharding.jit_leaves import (
     restore_leaves,
     wrap_static,
 )
+from jdml.sharding.jit_parameters import read_parameters
 from jdml.sharding.paths import as_pytree, holds_modules, leaves_with_paths
 from jdml.sharding.samples import resolve_sample_dims
 from jdml.sharding.specs import holds_optimizer
@@ -188,31 +187,9 @@ def _is_selected(
     return any(selector in selectors for selector in (name, *positions))
 
 
-def check_donated(
-    function: Callable[..., Any], selectors: Collection[int | str], caller: str = "jit_step"
-) -> None:
-    """Raises an error if a donated position or name is not a parameter of ``function``."""
-    if not selectors:
-        return
-    parameters = inspect.signature(function).parameters
-    kinds = {x.kind for x in parameters.values()}
-    count = len(parameter_positions(function))
-    for selector in selectors:
-        if isinstance(selector, str):
-            is_known = selector in parameters or inspect.Parameter.VAR_KEYWORD in kinds
-        else:
-            is_known = -count <= selector < count or inspect.Parameter.VAR_POSITIONAL in kinds
-        if not is_known:
-            option = "donate_argnames" if isinstance(selector, str) else "donate_argnums"
-            refuse(caller, option, selector, f"one of the arguments ({', '.join(parameters)})")
-
-
 def parameter_positions(function: Callable[..., Any]) -> dict[str, int]:
     """Returns name → position for the parameters that can be passed positionally."""
-    try:
-        parameters = inspect.signature(function).parameters.values()
-    except ValueError:  # a built-in function
-        return {}
+    parameters = read_parameters(function).values()
     return {x.name: i for i, x in enumerate(parameters) if x.kind < x.VAR_POSITIONAL}
 
 

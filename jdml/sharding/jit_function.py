@@ -89,7 +89,8 @@ class PureStep:
         if changed := paths_before ^ {path for path, _ in leaves_with_paths(after)}:
             raise ValueError(
                 f"{self._caller}: the function adds or removes variables of its arguments "
-                f"({', '.join(sorted(changed)[:4])}); pop them before it returns, or add them first"
+                f"({', '.join(sorted(changed)[:4])}); pop them before it returns, add them "
+                "first, or apply nnx.capture inside the function"
             )
         updates = self._find_updates(bare, outputs)
         results = after if modules else (), wrap_static((*outputs, *updates))

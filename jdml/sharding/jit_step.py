@@ -32,12 +32,12 @@ from jdml.sharding.host_batches import HostBatch, default_batch_axes
 from jdml.sharding.host_examples import warn_of_plain_evaluation
 from jdml.sharding.jit_arguments import (
     CallArguments,
-    check_donated,
     guess_weight_arguments,
     parameter_positions,
 )
 from jdml.sharding.jit_hosts import MultiHostArguments
 from jdml.sharding.jit_leaves import release_flax_cache
+from jdml.sharding.jit_parameters import check_donated
 from jdml.sharding.jit_program import JitProgram, JitSettings
 from jdml.sharding.mesh import Sizes, as_mesh
 from jdml.sharding.rules import Axis, Rules, axes_to_entry
