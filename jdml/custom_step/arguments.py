@@ -21,9 +21,6 @@ from jdml._typing import PyTree
 from jdml.compiler.planning.user_mesh import translate_options
 from jdml.custom_step.debugging import hide_own_frames
 from jdml.custom_step.gradient_call import recording
-from jdml.custom_step.meshes import (
-    get_callers_context,
-)
 from jdml.custom_step.options import CALLER, JitOptions
 from jdml.sharding.annotations import AnnotationReader
 from jdml.sharding.constrain import no_mesh, use_rules
@@ -32,6 +29,7 @@ from jdml.sharding.jit_function import PureStep
 from jdml.sharding.jit_leaves import is_static
 from jdml.sharding.paths import leaves_with_paths
 from jdml.sharding.samples import resolve_sample_dims
+from jdml.sharding.user_mesh.caller import get_callers_context
 from jdml.sharding.user_mesh.roles import UserMesh
 from jdml.sharding.user_mesh.tracer import UserMeshTracer
 

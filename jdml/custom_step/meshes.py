@@ -5,9 +5,7 @@ are named for their roles (see ``jdml.sharding.user_mesh``).
 """
 
 import contextlib
-import dataclasses
 from collections.abc import Iterable, Iterator, Mapping
-from contextvars import ContextVar
 from typing import Any
 
 from jax.sharding import Mesh, NamedSharding
@@ -18,16 +16,10 @@ from jdml.compiler.planning.mesh import get_fixed_sizes
 from jdml.compiler.planning.user_mesh import read_user_mesh, translate_options
 from jdml.custom_step.options import CALLER, JitOptions
 from jdml.plan.step_plan import Decision
-from jdml.sharding.explicit import with_auto_axes, with_axis_types
+from jdml.sharding.explicit import with_auto_axes
+from jdml.sharding.user_mesh.caller import get_callers_context, replacing_callers_mesh
 from jdml.sharding.user_mesh.roles import COMMON_NAMES, UserMesh
 from jdml.train.step.assembly import WORKERS
-
-_callers_context: ContextVar[MeshContext | None] = ContextVar("callers_context", default=None)
-
-
-def get_callers_context() -> MeshContext:
-    """Returns the mesh that the user has set, even inside :func:`hiding_callers_mesh`."""
-    return _callers_context.get() or MeshContext.current()
 
 
 @contextlib.contextmanager
@@ -41,12 +33,8 @@ def hiding_callers_mesh(options: JitOptions) -> Iterator[None]:
     if not options.axis_roles and callers.concrete.shape.keys() <= COMMON_NAMES.keys():
         mesh = with_auto_axes(callers.concrete)
         context = MeshContext(mesh.abstract_mesh, mesh)
-    token = _callers_context.set(callers)
-    try:
-        with context.enter():
-            yield
-    finally:
-        _callers_context.reset(token)
+    with replacing_callers_mesh(context):
+        yield
 
 
 def find_given_mesh(options: JitOptions) -> Decision[UserMesh] | None:
@@ -88,17 +76,6 @@ def find_state_mesh(
 def get_planner_mesh(decision: Decision[UserMesh] | None) -> Decision[Mesh] | None:
     """Returns the same decision for the planner's mesh."""
     return decision and Decision(decision.value.planner_mesh, decision.chosen_by, decision.reason)
-
-
-def choose_result_mesh(user: UserMesh, needs_explicit_axes: bool) -> UserMesh:
-    """Chooses the axis types of the arrays that the user gets back.
-
-    Auto axes are preferred, because any code works with any layout on them.
-    """
-    current = get_callers_context().abstract
-    if current.axis_names == user.mesh.axis_names:
-        return dataclasses.replace(user, mesh=with_axis_types(user.mesh, current.axis_types))
-    return user if needs_explicit_axes else user.with_auto_axes()
 
 
 def check_worker_axis(options: JitOptions, user: UserMesh | None) -> None:

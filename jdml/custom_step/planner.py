@@ -26,10 +26,7 @@ from jdml.custom_step.checks import (
     find_worker_results,
 )
 from jdml.custom_step.layout import choose_step_layout
-from jdml.custom_step.meshes import (
-    find_state_mesh,
-    get_planner_mesh,
-)
+from jdml.custom_step.meshes import find_state_mesh, get_planner_mesh
 from jdml.custom_step.options import CALLER, JitOptions
 from jdml.custom_step.passed_batch import SHAPE_ERRORS, Types, analyze_step, find_passed_batch
 from jdml.custom_step.program import ProgramSignature

@@ -31,11 +31,7 @@ from jdml.custom_step.arguments import (
 )
 from jdml.custom_step.creation import PlannedState, TracedState
 from jdml.custom_step.memory import FittedProgram, fit_in_memory
-from jdml.custom_step.meshes import (
-    check_worker_axis,
-    find_given_mesh,
-    get_planner_mesh,
-)
+from jdml.custom_step.meshes import check_worker_axis, find_given_mesh, get_planner_mesh
 from jdml.custom_step.options import CALLER, JitOptions
 from jdml.custom_step.passed_batch import IndivisibleBatchError
 from jdml.custom_step.planner import plan_step, plan_workers

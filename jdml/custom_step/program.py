@@ -39,9 +39,6 @@ from jdml.custom_step.gradient_call import (
     replace_gradient_calls,
 )
 from jdml.custom_step.layout import CustomStepLayout
-from jdml.custom_step.meshes import (
-    choose_result_mesh,
-)
 from jdml.custom_step.optimizer_matrices import distribute_optimizer
 from jdml.custom_step.options import CALLER
 from jdml.custom_step.planned_gradient import PlannedGradient
@@ -53,6 +50,7 @@ from jdml.plan.step_plan import Decision, FusedAttention, MemoryPolicy
 from jdml.rewrite.attention.report import AttentionReport
 from jdml.sharding.auto.step import ActivationPass
 from jdml.sharding.mesh import SEQ
+from jdml.sharding.user_mesh.caller import choose_result_mesh
 from jdml.sharding.user_mesh.roles import UserMesh
 from jdml.tracing.call import trace_call
 from jdml.tracing.interpret import evaluate

@@ -27,9 +27,7 @@ from jdml.custom_step.creation import PlannedState
 from jdml.custom_step.gradient_call import is_in_step
 from jdml.custom_step.graph_mode import resolve_graph_mode
 from jdml.custom_step.memory import FittedProgram, check_state_fits
-from jdml.custom_step.meshes import (
-    hiding_callers_mesh,
-)
+from jdml.custom_step.meshes import hiding_callers_mesh
 from jdml.custom_step.options import CALLER, Donate, JitOptions, read_selectors
 from jdml.custom_step.plans import StepPlans
 from jdml.custom_step.program import ProgramSignature
