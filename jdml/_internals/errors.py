@@ -25,6 +25,7 @@ class Failure(enum.Enum):
     AXIS_NOT_FREE = r"Resource axis|spmd_axis_name"
     NEEDS_MESH = r"requires a non-empty mesh|context mesh cannot be empty|Please set a mesh"
     OTHER_MESH = r"(?s)[Cc]ontext mesh.* should match the|is not found in mesh|Mesh for all inputs"
+    SHARDS_MAPPED_AXIS = r"must refer to an axis marked as manual"
 
     # These only select a better message for an error that is raised anyway.
     CONSTRAINS_VMAPPED_AXIS = r"spmd_axis_name"

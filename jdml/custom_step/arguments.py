@@ -22,6 +22,7 @@ from jdml.compiler.planning.user_mesh import translate_options
 from jdml.custom_step.debugging import hide_own_frames
 from jdml.custom_step.gradient_call import recording
 from jdml.custom_step.options import CALLER, JitOptions
+from jdml.custom_step.pins import PinReader
 from jdml.sharding.annotations import AnnotationReader
 from jdml.sharding.constrain import no_mesh, use_rules
 from jdml.sharding.jit_arguments import CallArguments, parameter_positions
@@ -65,10 +66,14 @@ def to_abstract(x: Any) -> jax.ShapeDtypeStruct:
 
 
 class StepTrace(NamedTuple):
-    """A step's jaxpr, from the leaves to the flattened ``results``: ``(variables, outputs)``."""
+    """A step's jaxpr, from the leaves to the flattened ``results``: ``(variables, outputs)``.
+
+    ``pinned_results`` has the specs from ``out_shardings``, by result index.
+    """
 
     jaxpr: ClosedJaxpr
     results: PyTree
+    pinned_results: Mapping[int, P]
 
 
 @dataclasses.dataclass(frozen=True)
@@ -99,6 +104,7 @@ class FlatStep:
       num_variables: The number of leading leaves that belong to NNX objects.
       given_dims: Leaf index → batch dim or None, for the leaves that ``sample_dims`` covers.
       tracer: Calls the step on the user's own mesh, if it has one.
+      pinned_leaves: Leaf index → spec on the user's mesh, from ``in_shardings``.
     """
 
     def __init__(
@@ -119,6 +125,11 @@ class FlatStep:
         self.given_dims: dict[int, int | None] = {}
         donated = call.select_indices(options.donated, parameter_positions(function))
         check_arguments(call, options)
+        self.pinned_leaves: dict[int, P] = {}
+        self._pins = None
+        if options.has_pins:
+            static = call.select_indices(options.static, parameter_positions(function))
+            self._pins = PinReader(options, call, static)
         taken_paths: set[str] = set()
         for argument, tree in _list_argument_trees(call):
             name = call.names[argument]
@@ -138,12 +149,14 @@ class FlatStep:
         step = copy.copy(self)
         step.options = translate_options(self.options, user)
         step.tracer = UserMeshTracer(CALLER, user)
+        if self._pins:
+            step.pinned_leaves = self._pins.read_inputs(user.mesh if user else None)
         return step
 
     def get_user_specs(self, leaves: Sequence[Any]) -> list[P]:
         """Returns the specs that the leaves have in the user's own program, on the user's mesh.
 
-        These are the specs with which they were passed, or else their annotations.
+        These come from ``in_shardings``, the passed arrays or their annotations, in this order.
         """
         assert self.tracer.user is not None
         mesh = self.tracer.user.mesh
@@ -153,6 +166,7 @@ class FlatStep:
             if isinstance(sharding, jax.NamedSharding) and sharding.mesh.shape == mesh.shape:
                 num_worker_dims = self._passed_ranks[index] - shapes[index].ndim
                 specs[index] = P(*sharding.spec[num_worker_dims:])
+        specs |= self.pinned_leaves
         return [specs.get(index, P()) for index in range(len(leaves))]
 
     def trace(
@@ -165,6 +179,7 @@ class FlatStep:
           mesh: The mesh for the model's own sharding constraints, if it is known.
           axes: The sizes of further axes that the step may use in collectives.
         """
+        paths = [info.path for info in self.infos]
         rules = self.options.rules
         context: contextlib.AbstractContextManager[None] = no_mesh()
         if mesh is not None and rules is not None:
@@ -176,14 +191,18 @@ class FlatStep:
 
         def step(*leaves: Any) -> PyTree:
             return self.tracer.call(
-                record, *leaves, mesh=mesh, get_specs=lambda: self.get_user_specs(leaves)
+                record,
+                *leaves,
+                mesh=mesh,
+                get_specs=lambda: self.get_user_specs(leaves),
+                reported_as=(self._function, paths),
             )
 
-        report_as(step, self._function, [info.path for info in self.infos])
+        report_as(step, self._function, paths)
         trace = jax.make_jaxpr(step, axis_env=list((axes or {}).items()), return_shape=True)
         try:
             with context:
-                return StepTrace(*trace(*leaves))
+                jaxpr, results = trace(*leaves)
         except TypeError as error:
             if is_about_traced_argument(error):
                 error.add_note(
@@ -191,6 +210,11 @@ class FlatStep:
                     "static_argnames lists them."
                 )
             raise
+        pinned = {}
+        if self._pins:
+            user = self.tracer.user
+            pinned = self._pins.read_results(user.mesh if user else None, self.pure, results)
+        return StepTrace(jaxpr, results, pinned)
 
 
 def _list_argument_trees(call: CallArguments) -> list[tuple[int, PyTree]]:

@@ -16,9 +16,10 @@ from jax.sharding import Mesh
 from jdml._checks import abridged, check_keywords
 from jdml.communicate.uncompressed import check_matches
 from jdml.compiler.planning.ragged import apply_grouped_matmuls
-from jdml.compiler.planning.user_mesh import describe_new_types
+from jdml.compiler.planning.user_mesh import check_same_devices, describe_new_types
 from jdml.custom_step.analysis.roles import StepAnalysis
 from jdml.custom_step.arguments import FlatStep
+from jdml.custom_step.gradient_call import find_gradient_calls
 from jdml.custom_step.options import CALLER, JitOptions
 from jdml.custom_step.program import CustomProgram, ProgramSignature
 from jdml.custom_step.specs import count_batch_shards, get_mesh_sharding
@@ -183,6 +184,14 @@ def warn_about_layout(signature: ProgramSignature) -> None:
         )
     if repeated := describe_repeated_work(signature):
         warn_once_per_job(f"{CALLER}: {repeated}.")
+    user = signature.user_mesh
+    batch_axes = jax.tree.leaves([tuple(signature.shardings[i].spec) for i in signature.batch_dims])
+    for axis in user.axes_without_role:
+        if user.planner_names[axis] in batch_axes:
+            warn_once_per_job(
+                f"{CALLER}: the batch is sharded over {axis!r}, which has no role, so its devices "
+                f"may repeat each other's work. Give it one, as in axis_roles={{{axis!r}: 'data'}}."
+            )
     collectives = (node for node in analysis.graph.nodes if node.kind is OpKind.COLLECTIVE)
     never_communicates = not any(
         WORKERS in get_named_axes(node.equations[-1]) for node in collectives
@@ -278,6 +287,14 @@ def warn_of_unused_axes(program: CustomProgram) -> None:
             )
 
 
+def check_model_meshes(signature: ProgramSignature) -> None:
+    """Raises ``ValueError`` if the step refers to a mesh of other devices."""
+    jaxpr = signature.layout.analysis.trace.jaxpr
+    losses = [call.params["loss"].jaxpr for call in find_gradient_calls(jaxpr)]
+    for program in (jaxpr, *losses):
+        check_same_devices(CALLER, program, signature.mesh.value, signature.layout.mesh.value)
+
+
 def warn_of_new_types(signature: ProgramSignature) -> None:
     """Warns if a step returns weights with Explicit shardings that the user has not chosen."""
     analysis = signature.layout.analysis
@@ -289,7 +306,8 @@ def warn_of_new_types(signature: ProgramSignature) -> None:
     for index in sorted(analysis.weights & analysis.successors.keys()):
         spec = rename_spec(signature.layout.specs[index], signature.user_mesh.user_names)
         axes = set(jax.tree.leaves(tuple(spec))).intersection(mesh.explicit_axes)
-        if count_shards(axes, mesh) > 1 and not any(own_specs[index]):
+        is_pinned = analysis.successors[index] in analysis.trace.pinned_results
+        if count_shards(axes, mesh) > 1 and not any(own_specs[index]) and not is_pinned:
             warn_once_per_job(describe_new_types(CALLER, step.infos[index].path))
             return
 
@@ -320,10 +338,7 @@ def check_keywords_of_jit(given: Mapping[str, Any], known: Collection[str]) -> N
         "inline": [False, True],
     }
     unknown = [name for name, value in given.items() if value not in accepted.get(name, ())]
-    shardings = "leave it out, because jdml chooses shardings, and arrays on a mesh keep theirs"
     advice = {
-        "in_shardings": shardings,
-        "out_shardings": shardings,
         "keep_unused": "leave it out, because it does not change the step's results",
         "inline": "leave it out, because a step inside another transformation is always inlined",
         "device": "pass devices=[device]",

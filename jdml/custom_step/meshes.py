@@ -15,6 +15,7 @@ from jdml.compiler.planning.layout import resolve_user_mesh
 from jdml.compiler.planning.mesh import get_fixed_sizes
 from jdml.compiler.planning.user_mesh import read_user_mesh, translate_options
 from jdml.custom_step.options import CALLER, JitOptions
+from jdml.custom_step.pins import find_pinned_mesh
 from jdml.plan.step_plan import Decision
 from jdml.sharding.explicit import with_auto_axes
 from jdml.sharding.user_mesh.caller import get_callers_context, replacing_callers_mesh
@@ -38,10 +39,13 @@ def hiding_callers_mesh(options: JitOptions) -> Iterator[None]:
 
 
 def find_given_mesh(options: JitOptions) -> Decision[UserMesh] | None:
-    """Returns the mesh from ``mesh=`` or ``jax.set_mesh``; None if it has to be chosen."""
+    """Returns the mesh from the options or ``jax.set_mesh``; None if it has to be chosen."""
     if user := read_user_mesh(options):
         reason = resolve_user_mesh(translate_options(options, user)).reason
         return _decide(user, reason)
+    if options.mesh is None and options.devices is None and (pinned := find_pinned_mesh(options)):
+        user = UserMesh.from_roles(CALLER, pinned, options.axis_roles)
+        return _decide(user, "the mesh of the given shardings")
     current = get_callers_context().concrete
     if options.mesh is None and options.devices is None and not current.empty:
         user = UserMesh.from_roles(CALLER, current, options.axis_roles)

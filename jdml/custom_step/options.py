@@ -8,6 +8,7 @@ from typing import Any, Literal, get_args
 import jax
 
 from jdml._checks import check_choice, refuse
+from jdml._typing import PyTree
 from jdml.communicate.codecs import Codec
 from jdml.communicate.codecs.base import Reducer
 from jdml.communicate.collectives.all_reduce import check_exchange
@@ -61,6 +62,8 @@ class JitOptions(PlanOptions):
     has_separate_losses: bool = False
     donate: Donate = "none"
     graph_mode: GraphMode = dataclasses.field(default_factory=GraphMode)
+    in_shardings: PyTree = None
+    out_shardings: PyTree = None
 
     def __post_init__(self) -> None:
         if self.precision not in (None, "bfloat16"):
@@ -84,6 +87,11 @@ class JitOptions(PlanOptions):
                 "loss is always that of the whole batch, so leave it out."
             )
         check_choice(CALLER, "donate", self.donate, get_args(Donate))
+        if self.has_pins and self.workers:
+            raise ValueError(
+                f"{CALLER}: in_shardings and out_shardings do not work with workers=, whose arrays "
+                "get a worker dim. Annotate the weights, or pass rules=, instead."
+            )
         self._check_codec()
 
     def select_donated(self, names: Sequence[str]) -> frozenset[int | str]:
@@ -118,6 +126,11 @@ class JitOptions(PlanOptions):
         check_uncompressed(CALLER, self.uncompressed, self.codec)
 
     @property
+    def has_pins(self) -> bool:
+        """Whether ``in_shardings`` or ``out_shardings`` fixes any layout."""
+        return bool(jax.tree.leaves((self.in_shardings, self.out_shardings)))
+
+    @property
     def data_axes(self) -> tuple[str, ...]:
         """The names that the axis with the role ``data`` may have."""
         given = [axis for axis, role in (self.axis_roles or {}).items() if role == WORKERS]
@@ -143,7 +156,7 @@ class JitOptions(PlanOptions):
             self.rules,
             self.compiler_options,
         )
-        if self.loss_options or any(option is not None for option in given):
+        if self.loss_options or self.has_pins or any(option is not None for option in given):
             return True
         return not self.fuse_attention or self.host_batch != "auto" or bool(self.argument_dims)
 

@@ -246,6 +246,7 @@ class StepPlans:
         return FlatStep(self._function, options, call)
 
     def _log_plan_and_keep_mesh(self, signature: ProgramSignature) -> None:
+        checks.check_model_meshes(signature)
         mesh = signature.mesh
         is_training = signature.layout.analysis.is_training
         if is_training:

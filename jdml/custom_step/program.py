@@ -51,7 +51,7 @@ from jdml.rewrite.attention.report import AttentionReport
 from jdml.sharding.auto.step import ActivationPass
 from jdml.sharding.mesh import SEQ
 from jdml.sharding.user_mesh.caller import choose_result_mesh
-from jdml.sharding.user_mesh.roles import UserMesh
+from jdml.sharding.user_mesh.roles import UserMesh, rename_spec
 from jdml.tracing.call import trace_call
 from jdml.tracing.interpret import evaluate
 from jdml.tracing.walk import get_shape
@@ -85,9 +85,9 @@ class ProgramSignature:
     @functools.cached_property
     def user_mesh(self) -> UserMesh:
         """Pairs the mesh with that of the arrays that the user passes and gets back."""
-        tracer = self.layout.analysis.step.tracer
-        user = tracer.user or UserMesh(self.mesh.value, self.mesh.value)
-        return choose_result_mesh(user, tracer.needs_explicit_axes)
+        step = self.layout.analysis.step
+        user = step.tracer.user or UserMesh(self.mesh.value, self.mesh.value)
+        return choose_result_mesh(user, step.tracer.needs_explicit_axes or step.options.has_pins)
 
     @property
     def batch_dims(self) -> dict[int, int]:
@@ -130,6 +130,9 @@ class ProgramSignature:
         for leaf, result in analysis.successors.items():
             if self._keeps_type(leaf):
                 chosen[result] = self.shardings[leaf]
+        for result, spec in analysis.trace.pinned_results.items():
+            spec = rename_spec(spec, self.user_mesh.planner_names)
+            chosen[result] = NamedSharding(self.mesh.value, spec)
         results = range(len(analysis.graph.results))
         return {j: chosen.get(j) for j in results if j not in analysis.reused}
 

@@ -78,7 +78,7 @@ class StepRunner:
     def may_move(self, leaves: Sequence[Any], indices: Sequence[int]) -> bool:
         """Checks that moving these leaves would not undo a sharding chosen since planning."""
         for index in indices:
-            if index in self._batch_dims:
+            if index in self._batch_dims or index in self._analysis.step.pinned_leaves:
                 continue
             leaf = leaves[index]
             sharding = get_mesh_sharding(leaf)

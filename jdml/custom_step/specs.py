@@ -1,6 +1,6 @@
 """Chooses the partition spec of every leaf of a step. The first source that applies wins:
 
-1. the sharding of an array that is already on the mesh;
+1. ``in_shardings``, the sharding of an array that is already on the mesh, or ``out_shardings``;
 2. the batch dim, for the batch;
 3. ``rules=``, or the leaf's Flax annotation;
 4. the spec of an array with which the step combines the leaf elementwise, such as a loss's weight;
@@ -74,7 +74,13 @@ def choose_specs(
     specs = _to_planner_specs(specs, user)
     for index, dim in analysis.batch_dims.items():
         specs[index] = get_batch_spec(leaves[index].shape, dim, mesh)
+    # State starts in the layout in which the step returns it, so that one program serves all calls.
+    pinned_results = _to_planner_specs(analysis.trace.pinned_results, user)
+    for index, result in analysis.successors.items():
+        if result in pinned_results and index not in analysis.batch_dims:
+            specs[index] = pinned_results[result]
     specs |= _find_placed_specs(analysis, mesh, shardings)
+    specs |= _to_planner_specs(analysis.step.pinned_leaves, user)
     if analysis.step.tracer.fixes_types:
         specs = dict.fromkeys(analysis.weights, P()) | specs
 
@@ -143,7 +149,7 @@ def _pair_with_user_mesh(analysis: StepAnalysis, mesh: Mesh) -> UserMesh:
     return UserMesh(Mesh(mesh.devices, user.mesh.axis_names) if user else mesh, mesh)
 
 
-def _to_planner_specs(specs: dict[int, P], user: UserMesh) -> dict[int, P]:
+def _to_planner_specs(specs: Mapping[int, P], user: UserMesh) -> dict[int, P]:
     return {index: rename_spec(spec, user.planner_names) for index, spec in specs.items()}
 
 

@@ -80,6 +80,8 @@ def jit(
     graph: bool | None = None,
     graph_updates: bool | None = None,
     axis_roles: AxisRoles | None = None,
+    in_shardings: PyTree = None,
+    out_shardings: PyTree = None,
     **unknown: Never,
 ) -> Any:
     """Compiles a single-device step for all devices, within their memory and with the same result.
@@ -142,6 +144,8 @@ def jit(
       axis_roles: What the axes of your own mesh are for, as in ``{"x": "data", "y": "model"}``.
         Common names, such as ``batch`` and ``tp``, need no entry. An axis without a role, or with
         the role None, is left to the model's annotations.
+      in_shardings, out_shardings: Pin layouts, as for ``jax.jit`` and ``nnx.jit``. Their mesh
+        becomes the step's. Entries that are None are planned.
 
     Returns:
       A :class:`CustomStep`, or without ``fun`` a decorator that returns one.
@@ -150,6 +154,8 @@ def jit(
     options = JitOptions(
         mesh=mesh,
         axis_roles=axis_roles,
+        in_shardings=in_shardings,
+        out_shardings=out_shardings,
         devices=devices,
         memory=memory,
         remat=remat,

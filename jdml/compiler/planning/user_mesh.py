@@ -10,6 +10,7 @@ from jax.sharding import Mesh
 from jdml.compiler.options import PlanOptions
 from jdml.compiler.planning.mesh import resolve_mesh
 from jdml.sharding.user_mesh.roles import UserMesh, choose_planner_names, rename_spec
+from jdml.tracing.walk import AnyJaxpr, describe_location, walk_equation_paths
 
 OptionsT = TypeVar("OptionsT", bound=PlanOptions)
 
@@ -69,3 +70,17 @@ def translate_options(options: OptionsT, user: UserMesh | None) -> OptionsT:
         specs=jax.tree.map(lambda spec: rename_spec(spec, names), options.specs),
         rules=options.rules and options.rules.rename_axes(names),
     )
+
+
+def check_same_devices(caller: str, jaxpr: AnyJaxpr, *meshes: Mesh) -> None:
+    """Raises ``ValueError`` for a constraint or a ``shard_map`` on devices that no mesh has."""
+    allowed = [list(mesh.devices.flat) for mesh in meshes]
+    for path in walk_equation_paths(jaxpr):
+        params = path[-1].params
+        used = getattr(params.get("sharding"), "mesh", params.get("mesh"))
+        if isinstance(used, Mesh) and not used.empty and list(used.devices.flat) not in allowed:
+            raise ValueError(
+                f"{caller}: the code at {describe_location(*path)} uses the mesh "
+                f"{dict(used.shape)}, whose devices differ from the step's, or have another order. "
+                "Pass the model's own Mesh as mesh=."
+            )

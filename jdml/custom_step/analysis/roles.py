@@ -85,6 +85,8 @@ class StepAnalysis:
         self.leaves = list(graph.scope.arguments)
         self.forwarded = find_forwarded_leaves(trace)
         self.reused = select_reused_leaves(step, self.forwarded)
+        for result in trace.pinned_results:  # It may need another layout than its leaf has.
+            self.reused.pop(result, None)
         self.successors = find_successors(step, trace, graph)
         self._call_equations = find_gradient_calls(trace.jaxpr)
 

@@ -43,7 +43,7 @@ def _switching(context: MeshContext, callers: MeshContext | None) -> Iterator[No
         _callers_context.reset(token)
 
 
-def choose_result_mesh(user: UserMesh, needs_explicit_axes: bool) -> UserMesh:
+def choose_result_mesh(user: UserMesh, keeps_axis_types: bool) -> UserMesh:
     """Chooses the axis types of the arrays that the user gets back.
 
     Auto axes are preferred, because any code works with any layout on them.
@@ -51,4 +51,4 @@ def choose_result_mesh(user: UserMesh, needs_explicit_axes: bool) -> UserMesh:
     current = get_callers_context().abstract
     if current.axis_names == user.mesh.axis_names:
         return dataclasses.replace(user, mesh=with_axis_types(user.mesh, current.axis_types))
-    return user if needs_explicit_axes else user.with_auto_axes()
+    return user if keeps_axis_types else user.with_auto_axes()

@@ -11,6 +11,7 @@ then replayed on the planner's. Only a trace shows what the code needs, so these
 """
 
 import contextlib
+import functools
 import itertools
 from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import Any
@@ -32,7 +33,8 @@ from jdml.sharding.user_mesh.roles import UserMesh
 from jdml.tracing.call import TracedCall, trace_call
 from jdml.tracing.walk import locate_error
 
-_MESH_FAILURES = (Failure.NEEDS_EXPLICIT_AXES, Failure.NEEDS_MESH, Failure.OTHER_MESH)
+_WRONG_MESH = (Failure.NEEDS_MESH, Failure.OTHER_MESH)
+_USES_WORKER_AXIS = (Failure.CONSTRAINS_MAPPED_AXIS, Failure.SHARDS_MAPPED_AXIS)
 
 
 class MeshMismatchError(ValueError):
@@ -78,6 +80,7 @@ class UserMeshTracer:
         *args: PyTree,
         mesh: Mesh | None = None,
         get_specs: Callable[[], Sequence[P]] | None = None,
+        reported_as: tuple[Callable[..., Any], Sequence[str]] | None = None,
     ) -> PyTree:
         """Returns ``function(*args)`` inside a trace. The function may run several times.
 
@@ -87,6 +90,7 @@ class UserMeshTracer:
           mesh: The planner's mesh, or one worker's part of it, if it is to be JAX's current mesh.
           get_specs: Returns the spec that each leaf has in the user's own program. By default all
             are replicated. Only Explicit axes need them.
+          reported_as: As for ``trace_call``.
 
         Raises:
           MeshMismatchError: the function does not work on the user's mesh.
@@ -95,18 +99,19 @@ class UserMeshTracer:
             try:
                 return function(*args) if mesh is None else call_in_mesh(function, mesh, *args)
             except Exception as error:  # JAX's errors about meshes have no common class.
-                is_mapped = Failure.CONSTRAINS_MAPPED_AXIS.matches(error)
-                if not _is_mesh_failure(error) and not (is_mapped and self.user):
+                if _matches(error, *_WRONG_MESH, Failure.NEEDS_EXPLICIT_AXES):
+                    if self.user is None:
+                        raise self._explain(error) from None
+                elif self.user is None or not _matches(error, *_USES_WORKER_AXIS):
                     raise
-                if self.user is None:
-                    raise self._explain(error) from None
             self._needs_replay = True
+        trace_function = functools.partial(trace_call, function, reported_as=reported_as)
         with _with_current_mesh(mesh):
-            return self._trace_and_replay(function, args, mesh, get_specs)
+            return self._trace_and_replay(trace_function, args, mesh, get_specs)
 
     def _trace_and_replay(
         self,
-        function: Callable[..., PyTree],
+        trace_function: Callable[..., TracedCall],
         args: PyTree,
         mesh: Mesh | None,
         get_specs: Callable[[], Sequence[P]] | None,
@@ -130,7 +135,7 @@ class UserMeshTracer:
                 renaming_rules(source.concrete, user.user_names),
             ):
                 types = jax.tree.unflatten(structure, map(_with_type, leaves, specs))
-                return trace_call(function, *types)
+                return trace_function(*types)
 
         source, traced = self._try_meshes(trace, [user.user_names[axis] for axis in taken_axes])
         self.result_specs = {}
@@ -154,7 +159,7 @@ class UserMeshTracer:
                 errors.append(error)
         # An error of another kind is a bug in the function, which the last trace came closest to.
         for failure in reversed(errors):
-            if not _is_mesh_failure(failure):
+            if not _matches(failure, *_WRONG_MESH):
                 raise failure
         raise self._explain(errors[-1]) from None
 
@@ -179,6 +184,7 @@ class UserMeshTracer:
             if not Failure.NEEDS_EXPLICIT_AXES.matches(errors[-1]):
                 return
             self.needs_explicit_axes = True
+            errors.clear()
         explicit = with_explicit_axes(self.user.mesh)
         yield from iter_sizes(explicit)
         one_device = _shrink(explicit, explicit.axis_names)
@@ -195,8 +201,8 @@ class UserMeshTracer:
         )
 
 
-def _is_mesh_failure(error: Exception) -> bool:
-    return any(failure.matches(error) for failure in _MESH_FAILURES)
+def _matches(error: Exception, *failures: Failure) -> bool:
+    return any(failure.matches(error) for failure in failures)
 
 
 def _with_current_mesh(mesh: Mesh | None) -> contextlib.AbstractContextManager[None]:
