@@ -81,6 +81,15 @@ def apply_structure(nodes: Any, graphdef: Any, state: nnx.State) -> None:
         vars(node)["_pytree__state"] = trace_state
 
 
+def update_objects(nodes: Any, state: Any) -> None:
+    """Works like ``nnx.update``, also for an array in an immutable attribute such as a tuple."""
+    try:
+        nnx.update(nodes, state)
+    except ValueError:  # Rebuilding the attributes is slower, and replaces their containers.
+        graphdef, old = nnx.split(nodes, graph=True)
+        apply_structure(nodes, graphdef.with_same_outer_index(), nnx.merge_state(old, state))
+
+
 def _holds_tracer(value: Any, seen: dict[int, Any]) -> bool:
     """Searches a pytree, and what its functions capture. ``seen`` holds the visited leaves."""
     try:

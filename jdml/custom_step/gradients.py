@@ -180,12 +180,13 @@ class _Gradient:
 def _check_differentiable(params: list[PyTree]) -> None:
     """Raises ``TypeError`` for a leaf without a gradient; unlike JAX's error, it names the leaf."""
     for path, leaf in itertools.chain(*map(leaves_with_paths, params)):
-        if isinstance(leaf, int | str) or callable(leaf):
-            kind = type(leaf).__name__
-        elif hasattr(leaf, "dtype") and not jnp.issubdtype(leaf.dtype, jnp.inexact):
-            kind = str(leaf.dtype)
-        else:
+        if hasattr(leaf, "dtype"):
+            is_invalid = not jnp.issubdtype(leaf.dtype, jnp.inexact)
+        else:  # JAX decides about other types.
+            is_invalid = isinstance(leaf, int | str) or callable(leaf)
+        if not is_invalid:
             continue
+        kind = getattr(leaf, "dtype", type(leaf).__name__)
         raise TypeError(
             f"{CALLER}: a gradient requires real- or complex-valued inputs, but {path} has the "
             f"type {kind}. Move it to another argument with nnx.split(model, nnx.Param, ...) or "

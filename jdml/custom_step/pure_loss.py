@@ -11,7 +11,7 @@ from typing import Any
 import jax
 from flax import nnx
 
-from jdml._internals.graphs import apply_structure
+from jdml._internals.graphs import apply_structure, update_objects
 from jdml._typing import PyTree
 from jdml.custom_step.graph_mode import GraphMode
 from jdml.rewrite.calls import find_changed_variables
@@ -29,6 +29,7 @@ from jdml.sharding.jit_variables import (
     RepeatedVariables,
     VariablePlaces,
     VariableTracker,
+    check_no_hijax,
     copy_variables,
     identify_contents,
     list_variables,
@@ -74,6 +75,8 @@ class PureLoss:
         for position, selector in zip(self._param_positions, selectors, strict=True):
             nnx_filter = _get_filter(selector, mode) if position in self._nodes else None
             self.params.append(_select_params(args[position], nnx_filter, selected_ids))
+            if position in self._nodes:
+                check_no_hijax(CALLER, self.params[-1])
         self._warn_of_repeated_params(selected_ids)
         self._new_structure: Any = None
         self._updated_places: VariablePlaces = {}
@@ -180,7 +183,7 @@ class PureLoss:
     def _update_nodes(self, changed: nnx.State) -> None:
         """Applies the changes that the last call has made to its copies of the NNX objects."""
         if self._new_structure is None:
-            nnx.update(self._nodes, changed)
+            update_objects(self._nodes, changed)
             return
         originals = dict(nnx.to_flat_state(nnx.state(self._nodes, graph=True)))
 
@@ -271,7 +274,7 @@ def _insert_params(argument: PyTree, params: PyTree, has_copied_nodes: bool) -> 
             return sys.modules["equinox"].combine(selected, node)
         if has_copied_nodes and is_node(node):
             if jax.tree.leaves(selected):
-                nnx.update(node, selected)
+                update_objects(node, selected)
             return node
         return selected
 

@@ -22,10 +22,11 @@ from jdml.custom_step.arguments import (
     check_arguments,
     get_leaf_types,
 )
-from jdml.custom_step.options import JitOptions
+from jdml.custom_step.options import CALLER, JitOptions
 from jdml.custom_step.runner import StepRunner
 from jdml.custom_step.step_log import StepLog
 from jdml.sharding.jit_arguments import CallArguments
+from jdml.sharding.jit_variables import check_no_hijax
 
 _MANY_PLANS = 5
 """The number of plans at which a message points out the recompilations."""
@@ -122,7 +123,8 @@ class RunnerCache:
         """Returns the runners for this structure, and the types of these leaves."""
         try:
             return self._by_structure[structure], get_leaf_types(leaves)
-        except TypeError:  # For example, a static argument is not hashable.
+        except (TypeError, AttributeError):  # For example, a static argument is not hashable.
+            check_no_hijax(CALLER, call.select_by_name(range(len(call.args))))
             check_arguments(call, self._options)  # Raises an error that names the argument.
             raise
 

@@ -359,7 +359,9 @@ class ResNet(nnx.Module):
         return constrain(logits, "batch", None), tuple(call.used)
 
     def _check(self, statistics: Statistics) -> None:
-        norms = [m.scale.shape for _, m in nnx.iter_modules(self) if isinstance(m, Norm)]
+        norms = [
+            m.scale.shape for _, m in nnx.iter_modules(self, graph=True) if isinstance(m, Norm)
+        ]
         norms = norms if self.config.norm == "batch" else []
         shapes = [m.mean.shape for m in statistics]
         if sorted(shapes) != sorted(norms):

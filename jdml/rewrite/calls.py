@@ -39,14 +39,16 @@ def with_rewritten_jaxpr(
     def rewritten(*args: Any, **kwargs: Any) -> Any:
         leaves, structure = jax.tree.flatten((args, kwargs), is_leaf=_is_nnx_node)
         nodes = {position: x for position, x in enumerate(leaves) if _is_nnx_node(x)}
-        graphdef, state = nnx.split(nodes)
+        graphdef, state = nnx.split(nodes, graph=True)
         arrays = {position: x for position, x in enumerate(leaves) if _is_array(x)}
 
         def pure(arrays: dict[int, Any], state: nnx.State) -> tuple[PyTree, nnx.State]:
             copies = nnx.merge(graphdef, state, copy=True)
             traced_leaves = {**dict(enumerate(leaves)), **arrays, **copies}
             args, kwargs = jax.tree.unflatten(structure, traced_leaves.values())
-            return function(*args, **kwargs), find_changed_variables(state, nnx.state(copies))
+            return function(*args, **kwargs), find_changed_variables(
+                state, nnx.state(copies, graph=True)
+            )
 
         call = trace_call(pure, arrays, state, trace_all_leaves=True)
         # The jaxpr's inputs are the leaves of `arrays`, then those of `state`. Both are keyed by

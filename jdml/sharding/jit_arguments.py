@@ -18,6 +18,7 @@ import jax.numpy as jnp
 from flax import nnx
 from jax.sharding import Mesh
 
+from jdml._internals.graphs import update_objects
 from jdml._typing import PyTree
 from jdml.sharding.divisibility import get_leaf_shape
 from jdml.sharding.host_arrays import is_on_mesh
@@ -149,7 +150,7 @@ class CallArguments(NamedTuple):
             elif isinstance(old, nnx.Variable) and type(new) is type(old):
                 old.update_from_state(new)
             else:  # An array outside of a variable can only be replaced through its module.
-                nnx.update(tuple(self.modules.values()), variables)
+                update_objects(tuple(self.modules.values()), variables)
                 return
 
     def check_not_deleted(self, caller: str = "jit_step") -> None:

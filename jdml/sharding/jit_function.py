@@ -10,7 +10,7 @@ import jax
 from flax import nnx
 
 from jdml._internals.errors import Failure, unbound_axis
-from jdml._internals.graphs import apply_structure
+from jdml._internals.graphs import apply_structure, update_objects
 from jdml._typing import PyTree
 from jdml.runtime.warn import warn_once_per_job
 from jdml.sharding.jit_arguments import CallArguments, join_arguments
@@ -45,6 +45,8 @@ class PureStep:
 
     Attributes:
       written_back: Input index → result index, among the flattened arrays, for those variables.
+      kept: If there are any, the input indices of all other bare variables. The caller of such a
+        step keeps using its arguments, so these must survive donation, as under ``nnx.jit``.
     """
 
     def __init__(self, caller: str, function: Callable[..., Any], call: CallArguments) -> None:
@@ -61,6 +63,7 @@ class PureStep:
         self._repeated = RepeatedVariables(plain, call.variables)
         self._updated_places: VariablePlaces = {}
         self.written_back: dict[int, int] = {}
+        self.kept: set[int] = set()
         # The objects' graph definition, if the step changes more than arrays, as `eval()` does.
         self._new_structure: Any = None
         self._returned_modules: dict[int, int] = {}
@@ -94,7 +97,8 @@ class PureStep:
             )
         updates = self._find_updates(bare, outputs)
         results = after if modules else (), wrap_static((*outputs, *updates))
-        self.written_back = self._pair_updated_arrays(arrays, results)
+        if updates:
+            self._index_bare_variables(arrays, results)
         return results
 
     def _hide_returned_modules(
@@ -121,9 +125,8 @@ class PureStep:
         self._repeated.warn_if_updated(self._caller, self._updated_places)
         return updates
 
-    def _pair_updated_arrays(self, arrays: PyTree, results: PyTree) -> dict[int, int]:
-        if not self._updated_places:
-            return {}
+    def _index_bare_variables(self, arrays: PyTree, results: PyTree) -> None:
+        """Sets ``written_back`` and ``kept``."""
         _, args = _number_leaves(arrays)
         _, outputs = _number_leaves(results)
         updates = outputs[-len(self._updated_places) :]
@@ -134,7 +137,8 @@ class PureStep:
                 # A variable may hold any pytree, so its number of arrays can change.
                 old_leaves = jax.tree.leaves(variables[index])
                 pairs.update(zip(old_leaves, jax.tree.leaves(new), strict=False))
-        return pairs
+        self.written_back = pairs
+        self.kept = set(jax.tree.leaves(list_variables(args))) - pairs.keys()
 
     def update_modules(self, call: CallArguments, variables: PyTree) -> None:
         """Applies the step's changes to the caller's NNX objects."""
@@ -143,7 +147,7 @@ class PureStep:
             return
         modules = tuple(call.modules.values())
         apply_structure(modules, self._new_structure, variables)
-        nnx.update(modules, variables)  # for arrays in a plain container beside the objects
+        update_objects(modules, variables)  # for arrays in a plain container beside the objects
 
     def assemble_result(self, call: CallArguments, outputs: Sequence[Any]) -> Any:
         """Converts the outputs to the function's result, after :meth:`update_modules`."""

@@ -41,6 +41,16 @@ def identify_contents(variable: Any) -> Hashable:
     return structure, tuple(map(id, arrays))
 
 
+def check_no_hijax(caller: str, tree: PyTree) -> None:
+    """Raises ``ValueError`` for a hijax variable, which is a pytree leaf without an array type."""
+    for path, leaf in leaves_with_paths(tree):
+        if is_variable(leaf):
+            raise ValueError(
+                f"{caller}: {path} is a hijax variable, which is not supported. Create the model "
+                "without hijax=True."
+            ) from None
+
+
 class VariableTracker:
     """Observes the bare variables of one argument. Create it before calling the function."""
 

@@ -73,7 +73,7 @@ def shard(
     mesh = as_mesh("shard", mesh)
     validate_policy(on_indivisible)
     if holds_modules(tree):
-        graphdef, state = nnx.split(tree)
+        graphdef, state = nnx.split(tree, graph=True)
         with nnx.use_eager_sharding(False):
             return nnx.merge(graphdef, shard(state, mesh, specs, on_indivisible))
     notes: list[Note] = []
@@ -220,7 +220,7 @@ def _compile_init(
         with allow_flattened_kernels():
             model = make_model(*args)
         if holds_modules(model):
-            graphdef, model = nnx.split(model)
+            graphdef, model = nnx.split(model, graph=True)
             check_no_tracers(graphdef)
             graphdefs[:] = [graphdef]
         return model

@@ -13,7 +13,9 @@ from flax import nnx
 import jdml
 from jdml.aggregate import mean_gradients
 from jdml.communicate.codecs import int8
+from jdml.models import Transformer, TransformerConfig
 from jdml.sharding import collectives, jit_step
+from jdml.sharding.constrain import no_mesh
 from jdml.train import Checkpointer
 from tests.custom_step.programs import SGD, WIDTH, normal, update
 
@@ -175,6 +177,50 @@ def test_gradients_and_effects_are_those_of_the_mode(mode, is_global):
         assert_same(run(jdml), run(nnx))
 
 
+@pytest.mark.parametrize("mode", MODES)
+def test_a_module_may_hold_arrays_in_a_tuple(mode):
+    def shifted_loss(model, x):
+        model.bounds = (model.bounds[0] + 1, model.bounds[1])
+        return loss_fn(model, x) * model.bounds[0]
+
+    def run(lib):
+        model = Model()
+        model.bounds = nnx.data((jnp.zeros(()), jnp.ones(())))
+        return lib.jit(lib.grad(shifted_loss))(model, X), model
+
+    with flax_mode(mode):
+        assert_same(run(jdml), run(nnx))
+
+
+@pytest.mark.parametrize("is_tied", [False, True])
+def test_the_trainer_works_in_tree_mode(is_tied, tmp_path):
+    def create():
+        model = Model()
+        model.head = nnx.data(model.kernel if is_tied else None)
+        return model
+
+    expected = create()
+    optimizer = nnx.Optimizer(expected, SGD, wrt=nnx.Param)
+    for num_steps in (1, 2):  # The second run resumes.
+        split_step(nnx, expected, optimizer, X)
+        with flax_mode("tree"):
+            trainer = jdml.Trainer(create(), loss_fn, SGD, X, mesh=MESH)
+            trainer.fit([X], tmp_path, num_steps)
+            trainer.verify(X)
+            assert_same(jax.tree.leaves(trainer.model), jax.tree.leaves(expected))
+
+
+def test_the_decoder_is_the_same_in_tree_mode():
+    def run():
+        config = TransformerConfig(vocab_size=16, embed_dim=64, num_layers=2)
+        with no_mesh():
+            return Transformer(config, rngs=nnx.Rngs(0))(jnp.zeros((1, 4), jnp.int32))
+
+    with flax_mode("tree"):
+        logits = run()
+    assert_same(logits, run())
+
+
 def count(state, other=None):
     state["calls"][...] += 1
 
@@ -291,6 +337,7 @@ def test_a_change_that_is_lost_is_named():
         (lambda: jdml.jit(backend="cpu"), "pass devices="),
         (lambda: jdml.jit(static_argnums=1.5), "positions or names"),
         (lambda: jdml.grad(graph="tree"), "graph='tree'"),
+        (lambda: jdml.jit(count)({"calls": nnx.Variable(X, hijax=True)}), "calls is a hijax"),
         (lambda: jdml.grad(1), "by keyword"),
         (lambda: jdml.grad(reduce_axes=("data",)), "psum"),
         (lambda: jdml.grad(argnums=nnx.DiffState(0, nnx.Param), graph=False), "needs graph=True"),

@@ -160,7 +160,7 @@ def _find_metrics(planned: PlannedState) -> list[dict[str, int]]:
     types = planned.traced.types
     index_by_id = {id(leaf): index for index, leaf in enumerate(types)}
     metrics = []
-    for _, node in nnx.iter_graph(list_nodes(planned.traced.rebuild(types))):
+    for _, node in nnx.iter_graph(list_nodes(planned.traced.rebuild(types)), graph=True):
         if not isinstance(node, nnx.metrics.Average | nnx.metrics.Welford):
             continue
         value_ids = {}

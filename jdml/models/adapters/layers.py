@@ -237,6 +237,6 @@ def _ends_in(layer: Any, *shape: int) -> bool:
 
 def modules_of(model: nnx.Module) -> Iterator[tuple[str, Any]]:
     """Yields ``(path, module)`` for all modules; a shared one only once, under its first path."""
-    for path, node in nnx.iter_graph(model):
+    for path, node in nnx.iter_graph(model, graph=True):
         if isinstance(node, nnx.Module):
             yield "/".join(map(str, path)), node

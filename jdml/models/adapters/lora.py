@@ -194,7 +194,7 @@ def merge_lora(model: Model) -> Model:
       UserWarning: an adapted layer shares its kernel with another layer, and now gets its own.
     """
     check_factors(model, "merge_lora")
-    model = nnx.merge(*nnx.split(model), copy=True)
+    model = nnx.merge(*nnx.split(model, graph=True), copy=True)
     _warn_of_tied_kernels(model)
     for _, layer in list(adapted_layers(model)):
         kernel, lora = layer.kernel, layer.lora
@@ -242,7 +242,7 @@ def without_adapters(model: Model, caller: str) -> Model:
             f"{caller}: the model already has adapters; merge them into its weights with "
             "merge_lora first"
         )
-    return nnx.merge(*nnx.split(model), copy=True)
+    return nnx.merge(*nnx.split(model, graph=True), copy=True)
 
 
 def attach_values(layer: Any, a: np.ndarray, b: np.ndarray, scale: float) -> None:

@@ -170,5 +170,5 @@ def _factor_names(layer: str) -> list[str]:
 
 def _variables(model: nnx.Module) -> dict[str, nnx.Variable]:
     """The model's own variables by their paths, without random keys."""
-    flat = nnx.to_flat_state(nnx.state(model, nnx.Variable))
+    flat = nnx.to_flat_state(nnx.state(model, nnx.Variable, graph=True))
     return {"/".join(map(str, path)): x for path, x in flat if not is_key(x.get_value())}

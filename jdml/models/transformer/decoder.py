@@ -450,7 +450,7 @@ def matrices(model: Transformer) -> list[tuple[Any, nnx.Module, str, int]]:
       index of the parameter's last input dim.
     """
     entries: list[tuple[Any, nnx.Module, str, int]] = []
-    for path, layer in nnx.iter_graph(model):
+    for path, layer in nnx.iter_graph(model, graph=True):
         if isinstance(layer, Dense):
             entries.append((path, layer, "kernel", -1 - layer.num_outputs))
         elif isinstance(layer, Embed):

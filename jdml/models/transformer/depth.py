@@ -55,7 +55,7 @@ def make_layers(config: TransformerConfig, rngs: nnx.Rngs) -> Any:
     """The stacked ``Block``; if there are several stacks, an ``nnx.Dict`` of them by name."""
 
     def stacked(stack: Stack) -> Block:
-        make = nnx.vmap(
+        make = nnx.compat.vmap(
             lambda rngs: Block(stack.config, rngs, stack),
             transform_metadata={nnx.PARTITION_NAME: "layers"},
         )

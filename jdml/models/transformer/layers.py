@@ -332,7 +332,9 @@ class DropsInputs(nnx.Module):
 
 def dropping(module: nnx.Module) -> list[DropsInputs]:
     """Returns the submodules that need a dropout key."""
-    return [x for _, x in nnx.iter_graph(module) if isinstance(x, DropsInputs) and x.rate]
+    return [
+        x for _, x in nnx.iter_graph(module, graph=True) if isinstance(x, DropsInputs) and x.rate
+    ]
 
 
 def with_keys(module: Module, key: jax.Array) -> Module:

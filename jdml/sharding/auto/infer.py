@@ -114,7 +114,7 @@ def trace_loss(
             f"infer_specs: loss_fn must take ({', '.join(names)}), but: {error}. Wrap it in a "
             "lambda, or pass model_state= if it takes some."
         ) from None
-    graphdef, params = nnx.split(params) if holds_modules(params) else (None, params)
+    graphdef, params = nnx.split(params, graph=True) if holds_modules(params) else (None, params)
 
     def call(params: PyTree, batch: PyTree, model_state: PyTree) -> None:
         model = params if graphdef is None else nnx.merge(graphdef, params)

@@ -59,14 +59,14 @@ class RestoreTarget:
         if self.mesh is not None:
             return self._on_mesh(init_shapes, self.mesh)
         with nnx.use_eager_sharding(False):
-            return nnx.eval_shape(self.given) if self.is_function else self.given
+            return nnx.compat.eval_shape(self.given) if self.is_function else self.given
 
     def _on_mesh(self, place: Callable[..., PyTree], mesh: Mesh | Sizes) -> PyTree:
         mesh = as_mesh("restore", mesh)
         if self.is_function:
             return place(self.given, mesh, self.specs)
         if holds_modules(self.given):
-            graphdef, variables = nnx.split(self.given)
+            graphdef, variables = nnx.split(self.given, graph=True)
             return place(functools.partial(nnx.merge, graphdef), mesh, self.specs, variables)
         return place(lambda tree: tree, mesh, self.specs, self.given)
 
@@ -126,7 +126,7 @@ def with_shared_variables(restored: PyTree, like: PyTree) -> PyTree:
         return isinstance(x, nnx.Pytree)
 
     modules = [x for x in jax.tree.leaves(like, is_leaf=is_module) if is_module(x)]
-    graphdef, variables = nnx.split(modules)
+    graphdef, variables = nnx.split(modules, graph=True)
     # nnx.split lists a tied variable once, so equal counts mean that nothing is tied.
     if len(jax.tree.leaves(variables)) == len(jax.tree.leaves(modules)):
         return restored

@@ -117,7 +117,7 @@ class ReferenceStep:
 
         if holds_modules(model := self.structure.merge(params, state)):
             wanted = nnx.DiffState(0, lambda keys, _: "/".join(map(str, keys)) in trained)
-            gradients, outcome = nnx.grad(objective, argnums=wanted, has_aux=True)(model)
+            gradients, outcome = nnx.compat.grad(objective, argnums=wanted, has_aux=True)(model)
             return outcome._replace(gradients=dict(leaves_with_paths(gradients)))
 
         def array_objective(trained: PyTree, scales: PyTree) -> tuple[jax.Array, Any]:

@@ -252,7 +252,7 @@ def _snapshot_attributes(model: Any) -> dict[str, Any]:
     Booleans are omitted because a loss may call ``model.train()``. Sown values are omitted too.
     """
     snapshot: dict[str, Any] = {}
-    for keys, x in nnx.iter_graph(model):
+    for keys, x in nnx.iter_graph(model, graph=True):
         if isinstance(x, nnx.Variable) and not isinstance(x, nnx.Intermediate):
             snapshot["/".join(map(str, keys))] = type(x)
         elif type(x) in (int, float):

@@ -52,7 +52,7 @@ class ModelStructure(abc.ABC):
 def split_model(model: Any) -> tuple[ModelStructure, PyTree, PyTree]:
     """Returns ``(structure, params, state)``; both trees hold only arrays or their shapes."""
     if holds_modules(model):
-        graphdef, *states = nnx.split(model, nnx.Param, ...)
+        graphdef, *states = nnx.split(model, nnx.Param, ..., graph=True)
         params, state = jax.tree.map(_number_as_array, states)
         shared = [["/".join(map(str, x)) for x in paths] for paths in nnx.find_duplicates(model)]
         return _NnxStructure(graphdef, shared, _find_adapters(model)), params, state

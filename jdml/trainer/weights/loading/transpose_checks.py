@@ -59,6 +59,6 @@ def _find_unflipped_kernels(model: Any) -> set[str]:
         return set()
     return {
         "/".join(map(str, (*path, "kernel")))
-        for path, x in nnx.iter_graph(model)
+        for path, x in nnx.iter_graph(model, graph=True)
         if isinstance(x, nnx.ConvTranspose) and not x.transpose_kernel
     }
