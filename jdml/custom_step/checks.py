@@ -331,7 +331,7 @@ def check_create(create: Any) -> None:
 def check_keywords_of_jit(given: Mapping[str, Any], known: Collection[str]) -> None:
     """Raises ``TypeError`` for an unknown option, with advice for those of ``jax.jit``."""
     # These values ask for what jdml does anyway. It inlines a step that another function traces.
-    accepted = {
+    accepted: dict[str, list[Any]] = {
         "keep_unused": [False],
         "device": [None],
         "backend": [None],
