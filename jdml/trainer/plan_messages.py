@@ -29,7 +29,8 @@ def describe_layout(built: BuiltStep) -> list[str]:
     worker_lines = [_describe_workers(task, mesh)] if task.has_workers else []
     worker_lines += [line for method in built.step.methods for line in method.description.notes]
     mesh_line = describe_mesh(plan.mesh)
-    lines = [mesh_line, *worker_lines, *describe_rounds(task), *task.notes, *plan.stages.effects]
+    lines = [mesh_line, *task.tracer.describe(), *worker_lines]
+    lines += [*describe_rounds(task), *task.notes, *plan.stages.effects]
     if plan.stages.value is None:  # A pipeline stacks the layers itself.
         lines += describe_unrolled_layers(task.jaxpr, mesh, is_loss=True)
     return lines

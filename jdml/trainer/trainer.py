@@ -9,7 +9,7 @@ import functools
 import os
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal, Never, Unpack
+from typing import TYPE_CHECKING, Any, Literal, Never, TypeVar, Unpack, cast
 
 import jax
 import optax
@@ -32,12 +32,14 @@ from jdml.sharding import Rules
 from jdml.sharding.explicit import get_array_spec
 from jdml.sharding.host_batches import HostBatch
 from jdml.sharding.host_examples import warn_of_plain_evaluation
+from jdml.sharding.user_mesh.caller import call_in_callers_mesh
+from jdml.sharding.user_mesh.roles import AxisRoles, UserMesh
 from jdml.train import Privacy, RunResult, TrainState
 from jdml.train.monitor.log_rows import summarize
 from jdml.train.running.batch_arrays import copy_buffers
 from jdml.train.running.loaders import ResumableLoader
 from jdml.train.running.recovery import find_non_finite_paths
-from jdml.train.running.result import get_lazy_rows
+from jdml.train.running.result import get_lazy_rows, replace_fields
 from jdml.train.running.settings import MonitorSettings, RunKeywords, default_console
 from jdml.train.running.sources import is_list
 from jdml.train.saving.folder import absolute
@@ -64,10 +66,11 @@ from jdml.trainer.planning.planner import StepPlanner
 from jdml.trainer.state.held import HeldTrainState, HeldWeights
 from jdml.trainer.state.overflow import warn_of_overflow
 from jdml.trainer.state.trainer_state import TrainerState
-from jdml.trainer.task.batches import BatchReader, unwrap_batch
-from jdml.trainer.task.make import make_task, retrace_task
+from jdml.trainer.task.batches import unwrap_batch
+from jdml.trainer.task.make import retrace_task
+from jdml.trainer.user_mesh.boundary import MeshBoundary, hiding_user_mesh
+from jdml.trainer.user_mesh.choice import MeshChooser
 from jdml.trainer.weights.exporting.options import ExportOptions
-from jdml.trainer.weights.initial import InitialWeights
 from jdml.trainer.weights.loading.loader import LoadOptions
 from jdml.trainer.weights.loading.opening import SourceLocation
 from jdml.trainer.weights.loading.runs import StepChoice
@@ -75,6 +78,18 @@ from jdml.trainer.weights.translation import NameSelector, Rename, TensorTransla
 
 if TYPE_CHECKING:
     from jdml import islands
+
+
+MethodT = TypeVar("MethodT", bound=Callable[..., Any])
+
+
+def _on_planner_mesh(method: MethodT) -> MethodT:
+    @functools.wraps(method)
+    def call(self: "Trainer", *args: Any, **kwargs: Any) -> Any:
+        with self._boundary.enter():
+            return method(self, *args, **kwargs)
+
+    return cast(MethodT, call)
 
 
 class Trainer:
@@ -122,7 +137,12 @@ class Trainer:
 
     Args: Mesh and sharding
       mesh: Sizes of the axes ``data``, ``fsdp``, ``model``, ``stage``, ``seq`` and ``expert``; or a
-        ``Mesh``. A missing axis has size 1, and ``"auto"`` is planned. By default all are planned.
+        ``Mesh``. A missing axis has size 1, and ``"auto"`` is planned. By default all are planned,
+        unless the mesh of ``jax.set_mesh`` or of the weights suits the program. Your own mesh may
+        have other names and Explicit axes. Weights then keep their shardings and annotations.
+      axis_roles: What the axes of your own mesh are for, as in ``{"x": "data", "y": "model"}``.
+        Common names, such as ``batch`` and ``tp``, need no entry. An axis without a role is left to
+        the model's annotations.
       devices: The devices to use, unless ``mesh`` is a ``Mesh``; by default all.
       specs: The parameters' partition specs. By default they follow ``rules`` or are inferred.
       rules: Maps the model's logical axis names to mesh axes, in place of inferred specs.
@@ -236,6 +256,7 @@ class Trainer:
         local_steps: bool | Literal["auto"] = "auto",
         compiler_options: dict[str, Any] | None = None,
         constrain_activations: bool = True,
+        axis_roles: AxisRoles | None = None,
         **unknown: Never,
     ) -> None:
         check_keywords("Trainer", unknown, TrainerOptions.__dataclass_fields__)
@@ -251,6 +272,7 @@ class Trainer:
             sample_dims=sample_dims,
             host_batch=host_batch,
             mesh=mesh,
+            axis_roles=axis_roles,
             devices=devices,
             specs=specs,
             rules=rules,
@@ -277,22 +299,32 @@ class Trainer:
         self._log = MonitorSettings(name="jdml", console=self._console).log
         with collecting_rarely():
             # Trace the model, the loss and the optimizer on shapes alone.
-            initial = InitialWeights(model, self._log)
-            self._reader = BatchReader(batch, host_batch, sample_dims, self._log)
-            task = make_task(initial, loss_fn, optimizer, self._reader, options)
+            chooser = MeshChooser(model, loss_fn, optimizer, batch, options, self._log)
+            task, own_mesh = chooser.choose()
+            task.effects.warn()
+            initial = chooser.initial
             # Choose the mesh, the specs and the pipeline. Memory is planned at the first step.
-            planner = StepPlanner(task, initial.on_devices, self._log)
+            with hiding_user_mesh(task.tracer.user):
+                planner = StepPlanner(task, initial.on_devices, self._log, own_mesh)
+                for line in describe_layout(planner.current):
+                    self._log(line)
         plan = planner.current.plan
-        self.mesh, self.specs = plan.mesh.value, plan.specs.value
-        for line in describe_layout(planner.current):
-            self._log(line)
+        user = task.tracer.user or UserMesh(plan.mesh.value, plan.mesh.value)
+        self._boundary = MeshBoundary(user, task.tracer.needs_explicit_axes)
+        self.mesh = user.mesh
+        self.specs = self._boundary.specs_to_user(plan.specs.value)
+        self._reader = chooser.reader
+        self._reader.to_planner = self._boundary.to_planner
+        with self._boundary.enter():
+            key = self._boundary.to_planner(key)
         self._state = TrainerState(HeldWeights(initial, planner), self._reader, key, self._log)
-        self._retrace = functools.partial(retrace_task, loss_fn, optimizer, self._reader, options)
+        self._retrace = functools.partial(retrace_task, loss_fn, optimizer, self._reader, frozen)
         # Describes the last fit if a signal stopped it, so that export can warn about the model.
         self._stop: stopped.StoppedRun | None = None
 
     # Training
 
+    @_on_planner_mesh
     def fit(
         self,
         batches: Any,
@@ -381,13 +413,14 @@ class Trainer:
             length=length,
             first_batch_matches=self._reader.first_batch_matches(batches),
             validation=validation,
-            on_evaluation=on_evaluation and functools.partial(on_evaluation, self),
+            on_evaluation=on_evaluation
+            and functools.partial(call_in_callers_mesh, on_evaluation, self),
             prefix=metric_prefix,
             patience=patience or 0,
             island=island,
             job_info=job_info,
             enforce_budget=enforce_budget,
-            options=options,
+            options=self._boundary.convert_run_options(options),
         )
         self._state.retrace_if_changed(self._retrace)
         planner = self._state.planner_for(request.settings_folder)
@@ -396,7 +429,10 @@ class Trainer:
             data.short_batches.step_takes = lambda size: supports_batch_size(planner.current, size)
             data.short_batches.counts_epochs = length.epochs is not None
         result = fitting.run(data)
-        self.specs = planner.current.plan.specs.value  # Retracing may have changed them.
+        params, model_state = self._boundary.to_user((result.params, result.model_state))
+        result = replace_fields(result, params=params, model_state=model_state)
+        # Retracing may have changed the specs.
+        self.specs = self._boundary.specs_to_user(planner.current.plan.specs.value)
         if fitting.stop_signal:
             self._stop = stopped.StoppedRun(
                 folder, result.step, length.last_step, fitting.stop_signal
@@ -429,6 +465,12 @@ class Trainer:
           NotFiniteError: float16 or ``skip_not_finite`` has skipped enough steps that ``fit`` would
             have stopped. The error is raised one step later than in ``fit``.
         """
+        if not self._boundary.is_needed:
+            return self._step(batch)
+        with self._boundary.enter():
+            return self._boundary.to_user(self._step(batch))
+
+    def _step(self, batch: PyTree) -> dict[str, Any]:
         return self._state.step(copy_buffers(self._reader.for_step(batch)))
 
     @property
@@ -436,6 +478,7 @@ class Trainer:
         """The number of steps for which the model has been trained."""
         return self._state.held.step_number
 
+    @_on_planner_mesh
     def save(self, folder: str | os.PathLike[str]) -> None:
         """Saves the training state in a run's folder, with its position in the data.
 
@@ -449,6 +492,7 @@ class Trainer:
         self._state.save(arguments.as_folder("save", folder))
         self._warn_of_weights("save")
 
+    @_on_planner_mesh
     def restore(
         self, folder: str | os.PathLike[str], *, missing_ok: bool = False, step: int | None = None
     ) -> int:
@@ -473,6 +517,7 @@ class Trainer:
         self._warn_of_weights("restore")
         return self.step_number
 
+    @_on_planner_mesh
     def load(
         self,
         source: SourceLocation,
@@ -499,30 +544,40 @@ class Trainer:
     # The trained model
 
     @property
+    @_on_planner_mesh
     def model(self) -> Any:
         """A copy of the model, as an instance of your own class, sharded over the mesh.
 
         If the workers' weights differ, this is their mean, unless the method keeps its own result:
         ADMM gives its consensus and elastic averaging its center, as of the last round.
         """
-        return self._state.task.model_loss.model(*self._copy_weights_for_user())
+        params, model_state = self._copy_weights_for_user()
+        return self._build_model(params, self._state.task.model_loss.unwrap_state(model_state))
 
     @property
+    @_on_planner_mesh
     def ema_model(self) -> Any:
         """Like :attr:`model`, with the moving average as its parameters and statistics."""
         loss = self._state.task.model_loss
         if loss.average is None:
             raise ValueError("ema_model: there is no moving average; pass Trainer(..., ema=0.999).")
-        return loss.structure.merge(*loss.evaluation_weights(*self._copy_weights_for_user()))
+        return self._build_model(*loss.evaluation_weights(*self._copy_weights_for_user()))
+
+    def _build_model(self, params: PyTree, state: PyTree) -> Any:
+        task = self._state.task
+        user = self._boundary.result_mesh
+        weights = task.tracer.with_own_types(user.to_user((params, state)), user.mesh)
+        return task.model_loss.structure.merge(*weights)
 
     def _copy_weights_for_user(self) -> tuple[PyTree, PyTree]:
         weights = self._state.copy_weights()
         held = self._state.held
         if isinstance(held, HeldTrainState) and held.step.placer.is_local:
             specs = map(get_array_spec, jax.tree.leaves(weights))
-            warn_of_plain_evaluation("the Trainer's evaluate or predict", self.mesh, specs)
+            warn_of_plain_evaluation("the Trainer's evaluate or predict", held.step.mesh, specs)
         return weights
 
+    @_on_planner_mesh
     def evaluate(self, batches: Any) -> dict[str, float]:
         """Returns the mean loss and metrics in evaluation mode; every example counts once.
 
@@ -533,6 +588,7 @@ class Trainer:
         warn_of_overflow("evaluate", "the loss", metrics["loss"], self._state.task)
         return metrics
 
+    @_on_planner_mesh
     def predict(
         self, batches: Any, function: Callable[[Any, PyTree], PyTree] | None = None
     ) -> PyTree:
@@ -549,6 +605,7 @@ class Trainer:
         warn_of_overflow("predict", "an output", outputs, self._state.task)
         return outputs
 
+    @_on_planner_mesh
     def export(
         self,
         path: str | os.PathLike[str],
@@ -624,19 +681,22 @@ class Trainer:
 
     # Inspection and debugging
 
+    @_on_planner_mesh
     def lower(self) -> jax.stages.Lowered:
         """Lowers the step for the example batch like ``jax.jit(...).lower``; allocates nothing."""
         return self._state.planned_step.lower()
 
+    @_on_planner_mesh
     def lower_evaluation(self, batch: PyTree) -> jax.stages.Lowered:
         """Lowers the program of :meth:`evaluate` for a global batch or its shapes."""
-        return self._state.inference().lower(batch)
+        return self._state.inference().lower(self._boundary.to_planner(batch))
 
     @property
     def abstract_state(self) -> TrainState:
         """The shapes and shardings of the training state; frozen parameters are None in it."""
-        return self._state.planner.current.abstract
+        return self._boundary.to_user(self._state.planner.current.abstract)
 
+    @_on_planner_mesh
     def explain(self) -> Report:
         """Returns a printable report on the mesh, the rewrites and each weight's spec.
 
@@ -644,6 +704,7 @@ class Trainer:
         """
         return explain(self._state.planned_step)
 
+    @_on_planner_mesh
     def verify(self, batch: PyTree, *, tolerance: float | None = None) -> Verification:
         """Compares the next step with your own program on one device; no state changes.
 
@@ -689,6 +750,7 @@ class Trainer:
             warn_once_per_job(f"verify: {result}")
         return result
 
+    @_on_planner_mesh
     def find_nan(self, batch: PyTree = None) -> NanReport:
         """Names the first line of the model or the loss that makes a NaN; no state changes.
 
@@ -698,7 +760,7 @@ class Trainer:
         Returns:
           The report, which is also printed. It is false if all values are finite.
         """
-        return find_nan(self._state, batch)
+        return find_nan(self._state, self._boundary.to_planner(batch))
 
 
 def describe_new_exchange(trainer: Trainer) -> list[str]:

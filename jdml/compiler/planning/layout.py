@@ -146,7 +146,7 @@ def _choose_specs(task: LossTask, mesh: Mesh) -> Decision[PyTree]:
         specs = specs_by_rules(task.params, mesh, options.rules)
         reason = "by the given rules"
     else:
-        specs = _infer_param_specs(task, mesh)
+        specs = infer_param_specs(task, mesh)
         reason = "inferred from the loss"
     # So far, one spec may stand for a whole subtree, and None for a replicated one.
     flat_specs = [spec or PartitionSpec() for spec in broadcast_specs(specs, task.params)]
@@ -155,7 +155,8 @@ def _choose_specs(task: LossTask, mesh: Mesh) -> Decision[PyTree]:
     return Decision(specs, get_decision_source(is_given), reason)
 
 
-def _infer_param_specs(task: LossTask, mesh: Mesh) -> PyTree:
+def infer_param_specs(task: LossTask, mesh: Mesh) -> PyTree:
+    """Returns the specs that the loss suggests; one spec may stand for a whole subtree."""
     if task.options.fsdp_codec is not None and mesh.shape.get("fsdp", 1) > 1:
         return fsdp_exchange.specs_for_codec(task, mesh)
     if task.has_custom_pipeline:

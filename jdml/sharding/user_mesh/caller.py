@@ -19,6 +19,11 @@ def get_callers_context() -> MeshContext:
     return _callers_context.get() or MeshContext.current()
 
 
+def is_callers_mesh_hidden() -> bool:
+    """Checks whether this is inside :func:`replacing_callers_mesh`."""
+    return _callers_context.get() is not None
+
+
 def replacing_callers_mesh(context: MeshContext) -> contextlib.AbstractContextManager[None]:
     """Enters ``context``, and remembers the current one as the caller's."""
     return _switching(context, callers=MeshContext.current())

@@ -30,6 +30,7 @@ from jdml.runtime.messages import all_gather
 from jdml.sharding.divisibility import count_shards
 from jdml.sharding.host_arrays import is_global
 from jdml.sharding.paths import leaves_with_paths
+from jdml.sharding.user_mesh.caller import call_in_callers_mesh
 from jdml.train.monitor.time_breakdown import TimeBreakdown
 from jdml.train.running.batch_arrays import copy_buffers, warn_of_wide_integers
 from jdml.train.running.history import tree_nbytes
@@ -286,10 +287,15 @@ class BatchFeed:
         position = copy.deepcopy(self._data.state())
         return lambda: position
 
+    def _read_next(self) -> PyTree:
+        if self._loader is not None:
+            return next(self._loader)
+        return call_in_callers_mesh(next, self._data)
+
     def _read_batch(self) -> PyTree:
         """Reads the batch for one call, stacking several if a call runs several steps."""
         try:
-            batches = [copy_buffers(next(self._data)) for _ in range(self._step.steps_per_call)]
+            batches = [copy_buffers(self._read_next()) for _ in range(self._step.steps_per_call)]
         except StopIteration:
             raise DataEndedError(
                 "the batches have ended before num_steps; repeat the data, or shorten the run."

@@ -24,6 +24,7 @@ from jdml.runtime import fingerprint
 from jdml.runtime.messages import all_gather
 from jdml.runtime.warn import warn
 from jdml.sharding.host_arrays import compute_checksum, is_global
+from jdml.sharding.user_mesh.caller import call_in_callers_mesh
 from jdml.train.running.batch_arrays import as_arrays, copy_buffers
 from jdml.train.running.numbered_batches import NumberedBatches, check_batch_function
 from jdml.train.running.short_batches import ShortBatchPolicy
@@ -61,7 +62,9 @@ def make_resumable(batches: Any, read: Callable[[Any], PyTree] | None = None) ->
         return batches
     if callable(batches):
         check_batch_function(batches)
-        return NumberedBatches(batches if read is None else lambda number: read(batches(number)))
+        return NumberedBatches(
+            batches if read is None else lambda number: read(call_in_callers_mesh(batches, number))
+        )
     is_iterable = isinstance(batches, Iterable) or hasattr(batches, "__next__")
     if not is_iterable or isinstance(batches, str | Mapping):
         is_indexable = not is_iterable and hasattr(batches, "__getitem__")
@@ -209,7 +212,9 @@ class ResumableLoader:
         source = self.source
         if self._epoch:
             self._source_epochs.set_epoch(self._epoch)
-        self._iterator = iter(source) if isinstance(source, Iterable) else source
+        self._iterator = (
+            call_in_callers_mesh(iter, source) if isinstance(source, Iterable) else source
+        )
         # iter() may have rewound a source that is its own iterator, so load its state again.
         if self._iterator is source and self._restored_state is not None:
             source.load_state_dict(copy.deepcopy(self._restored_state))
@@ -244,10 +249,10 @@ class ResumableLoader:
             self._begin_epoch()
         self._num_to_skip -= 0 if peeked is None else 1  # a peeked batch is the first to be skipped
         while self._num_to_skip:
-            has_ended = next(self._iterator, None) is None
+            has_ended = call_in_callers_mesh(next, self._iterator, None) is None
             self._num_to_skip = 0 if has_ended else self._num_to_skip - 1
         restored_state, self._restored_state = self._restored_state, None
-        batch = next(self._iterator, None)
+        batch = call_in_callers_mesh(next, self._iterator, None)
         if restored_state is not None:
             forget_loaded_state(self.source)
         return self._read(batch)

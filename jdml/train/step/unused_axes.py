@@ -20,6 +20,7 @@ from jdml.runtime.warn import warn_once_per_job
 from jdml.sharding.auto.step import UPDATE_SCOPE
 from jdml.sharding.auto.unused_axes import explain_unused_axis, find_unreferenced_axes
 from jdml.sharding.auto.unused_axes import find_non_sharding_axes as find_non_sharding_axes
+from jdml.sharding.user_mesh.roles import COMMON_NAMES
 from jdml.tracing.walk import get_name_stack, walk_equations
 
 
@@ -31,7 +32,9 @@ def loss_equations(jaxpr: ClosedJaxpr) -> Iterator[JaxprEqn]:
 def warn_unless_named(caller: str, mesh: Mesh, axes: tuple[str, ...], jaxpr: ClosedJaxpr) -> None:
     """Warns of each of these axes that no constraint, spec or collective of the loss names."""
     for axis in find_unreferenced_axes(axes, loss_equations(jaxpr)):
-        if caller == "Trainer":  # which has no batch_axes
+        if caller == "Trainer" and axis not in COMMON_NAMES:
+            advice = f"Give it a role, as in axis_roles={{{axis!r}: 'fsdp'}}."
+        elif caller == "Trainer":  # which has no batch_axes
             advice = "Its devices do the same work; give them to 'data' or 'fsdp', or pass specs=."
         else:
             advice = explain_unused_axis(mesh, axis, f"batch_axes=({axis!r},)")

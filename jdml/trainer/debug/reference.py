@@ -5,7 +5,8 @@ chain. Any ``mean_gradients`` is skipped, because one device already has the ful
 
 To be an independent check, it shares only two things with the Trainer's step: rebuilding the model
 from arrays, and selecting the loss's arguments. It must not use ``ModelLoss``, ``make_step`` or the
-step's adapted optimizer.
+step's adapted optimizer. Code for the user's own mesh is differentiated on that mesh, and only the
+resulting trace is translated.
 """
 
 import dataclasses
@@ -34,6 +35,7 @@ from jdml.trainer.debug.verification import StepOutcome
 from jdml.trainer.task.loss_call import LossExtras, LossResults
 from jdml.trainer.task.model_structure import ModelStructure
 from jdml.trainer.task.optimizer import OptimizerCall
+from jdml.trainer.user_mesh.model_tracer import ModelTracer
 
 
 class ReferenceInputs(NamedTuple):
@@ -69,6 +71,7 @@ class ReferenceStep:
     Attributes:
       structure: Rebuilds the model from arrays.
       loss_fn: Calls the user's loss with ``(model, batch, key, extras)``.
+      tracer: Traces the loss and its gradient on the user's mesh, if they need that.
       trained: The shapes of the trained parameters, with None for the others.
       optimizer: The user's chain; None skips the update.
       num_workers: The number of workers to emulate with ``vmap``; None for a single global loss.
@@ -77,6 +80,7 @@ class ReferenceStep:
 
     structure: ModelStructure
     loss_fn: Callable[[Any, PyTree, jax.Array, LossExtras], LossResults]
+    tracer: ModelTracer
     trained: PyTree
     optimizer: OptimizerCall | None
     num_workers: int | None
@@ -101,11 +105,22 @@ class ReferenceStep:
         Its ``weights`` and ``state`` include any changes that the loss made to the model. Its
         gradients are still multiplied by the loss scale.
         """
-        params, state = start.params, start.state
+        others = key, start.extras, start.scale
+        return self.tracer.call_model(self._call_grad, start.params, start.state, batch, *others)
+
+    def _call_grad(
+        self,
+        params: PyTree,
+        state: PyTree,
+        batch: PyTree,
+        key: jax.Array,
+        extras: LossExtras,
+        scale: jax.Array,
+    ) -> StepOutcome:
         trained = _select_leaves(params, self.trained)
 
         def objective(model: Any) -> tuple[jax.Array, Any]:
-            loss, metrics, returned_model = self.loss_fn(model, batch, key, start.extras)
+            loss, metrics, returned_model = self.loss_fn(model, batch, key, extras)
             arrays = dict(
                 leaves_with_paths(as_pytree(model if returned_model is None else returned_model))
             )
@@ -113,7 +128,7 @@ class ReferenceStep:
                 dict(leaves_with_paths(_replace_leaves(x, arrays))) for x in (state, params)
             )
             outcome = StepOutcome(loss, metrics, {}, *state_and_weights)
-            return start.scale * jnp.float32(loss), jax.tree.map(jnp.asarray, outcome)
+            return scale * jnp.float32(loss), jax.tree.map(jnp.asarray, outcome)
 
         if holds_modules(model := self.structure.merge(params, state)):
             wanted = nnx.DiffState(0, lambda keys, _: "/".join(map(str, keys)) in trained)

@@ -24,12 +24,6 @@ from jdml.rewrite.calls import with_rewritten_jaxpr
 from jdml.runtime.messages import all_gather
 from jdml.sharding import infer_specs, optimizer_specs
 from jdml.sharding.divisibility import fit_spec
-from jdml.sharding.explicit import (
-    call_with_explicit_fallback,
-    convert_axis_types,
-    with_auto_axes,
-    with_explicit_axes,
-)
 from jdml.sharding.host_arrays import put_local_shards
 from jdml.sharding.host_copy import HostCopy
 from jdml.sharding.programs.memory import peak_bytes
@@ -98,17 +92,8 @@ class ReferenceLayout(NamedTuple):
         return functools.partial(self._call_on_mesh, jitted), max(all_gather(size))
 
     def _call_on_mesh(self, function: Callable[[PyTree], Any], arrays: PyTree) -> Any:
-        """Calls the function with auto or explicit mesh axes, whichever the user's loss needs."""
-
-        def on_explicit_axes() -> Any:
-            with jax.set_mesh(explicit := with_explicit_axes(self.mesh)):
-                results = function(convert_axis_types(arrays, explicit))
-            return convert_axis_types(results)
-
         with jax.set_mesh(self.mesh):
-            return jax.block_until_ready(
-                call_with_explicit_fallback(lambda: function(arrays), on_explicit_axes)
-            )
+            return jax.block_until_ready(function(arrays))
 
 
 def find_reference_layout(
@@ -122,7 +107,7 @@ def find_reference_layout(
       free: The available bytes per device.
       num_copies: The number of extra copies of the parameters that the comparison needs.
     """
-    mesh, devices = with_auto_axes(planned.mesh), list(planned.mesh.devices.flat)
+    mesh, devices = planned.mesh, list(planned.mesh.devices.flat)
     if _fits(task, devices, plan.Layout(), free, num_copies):
         # Keep the full mesh if several processes must take part, or if the model has a shard_map
         # that refers to the mesh. Every device then repeats the same work.

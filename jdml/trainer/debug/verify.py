@@ -34,7 +34,6 @@ from jdml.rewrite import fuse_attention, in_pieces, remat_blocks
 from jdml.runtime.wording import format_bytes
 from jdml.sharding import describe
 from jdml.sharding.divisibility import count_shards
-from jdml.sharding.explicit import convert_axis_types
 from jdml.sharding.host_arrays import is_key, put_local_shards, to_host
 from jdml.sharding.paths import leaves_with_paths
 from jdml.sharding.platforms import first_device, platform
@@ -292,7 +291,13 @@ def _iter_scopes(
                 notes.append("the updated weights, for lack of memory")
             structure, trained = loss.structure, task.optimized
             step = ReferenceStep(
-                structure, rewrite(loss_fn), trained, optimizer, num_workers, task.sample_dims
+                structure,
+                rewrite(loss_fn),
+                task.tracer,
+                trained,
+                optimizer,
+                num_workers,
+                task.sample_dims,
             )
             truncated = jax.tree.map(_truncate, batch, task.batch)
             yield _ComparisonScope(layout, step, notes, truncated, has_exact_update=not has_codec)
@@ -444,7 +449,7 @@ def _run_step(
 
     def place(tree: PyTree) -> PyTree:
         with jax.set_mesh(None):
-            return layout.place(convert_axis_types(tree))
+            return layout.place(tree)
 
     gradients = _leaves_by_path(place(metrics.pop(GradientReportingProgram.KEY)))
     state_arrays = _leaves_by_path(place(loss.unwrap_state(new_state))) if loss.stores_state else {}

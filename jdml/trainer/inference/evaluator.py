@@ -19,7 +19,6 @@ from jax.sharding import NamedSharding
 from jdml._typing import PyTree
 from jdml.runtime.warn import warn_once_per_job
 from jdml.sharding import optimizer_specs, shard, to_host
-from jdml.sharding.explicit import with_auto_axes
 from jdml.sharding.paths import leaves_with_paths
 from jdml.sharding.samples import num_elements, resolve_sample_dims
 from jdml.tracing.residuals import num_bytes
@@ -104,7 +103,7 @@ class InferencePrograms:
         streams = jax.eval_shape(
             functools.partial(get_initial_streams, self._loss), task.model_state
         )
-        call = functools.partial(call_with_streams, function, self._loss.structure)
+        call = functools.partial(call_with_streams, function, self._loss)
         return jax.eval_shape(call, params, batch, state, streams, np.int32(0))[0]
 
     def validation(self, batches: Any) -> "ValidationSet":
@@ -132,7 +131,7 @@ class InferencePrograms:
 
     def lower(self, batch: PyTree) -> jax.stages.Lowered:
         """Lowers the evaluation for a global batch or its shapes, without allocating weights."""
-        task, mesh = self._task, with_auto_axes(self._plan.mesh.value)
+        task, mesh = self._task, self._plan.mesh.value
         weights = task.params, task.model_state
         placed = jax.tree.map(
             lambda x, spec: x.update(sharding=NamedSharding(mesh, spec)), weights, self._specs

@@ -12,6 +12,7 @@ from jdml._typing import PyTree
 from jdml.plan.chips.device_memory import host_memory
 from jdml.runtime.warn import warn
 from jdml.runtime.wording import format_bytes
+from jdml.sharding.user_mesh.caller import call_in_callers_mesh
 from jdml.train.running.loaders import get_epoch_length
 
 WARN_AFTER_BATCHES = 1_000
@@ -37,7 +38,7 @@ def iterate_with_limit(
 ) -> Iterator[PyTree]:
     """Yields the batches; for a long source without a length, warns and raises past ``limit``."""
     name, has_length = type(batches).__name__, get_epoch_length(batches) is not None
-    for number, batch in enumerate(batches):
+    for number, batch in enumerate(_iterate_in_callers_mesh(batches)):
         if not has_length and number in (WARN_AFTER_BATCHES, limit):
             message = (
                 f"{caller}: the {name} has not ended after {number:,} batches. If it is endless, "
@@ -46,6 +47,13 @@ def iterate_with_limit(
             if number == limit:
                 raise ValueError(message)
             warn(message)
+        yield batch
+
+
+def _iterate_in_callers_mesh(batches: Iterable[PyTree]) -> Iterator[PyTree]:
+    iterator = call_in_callers_mesh(iter, batches)
+    end = object()
+    while (batch := call_in_callers_mesh(next, iterator, end)) is not end:
         yield batch
 
 

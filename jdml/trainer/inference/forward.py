@@ -27,7 +27,6 @@ from jdml.rewrite import in_pieces
 from jdml.runtime.wording import format_bytes
 from jdml.sharding.auto.step import ActivationPass
 from jdml.sharding.divisibility import count_shards
-from jdml.sharding.explicit import is_explicit_mesh_set, with_auto_axes
 from jdml.train.evaluate import BatchProgram
 from jdml.train.held_out import HeldOutBatch
 from jdml.train.step.offload import HOST
@@ -109,7 +108,7 @@ class ForwardProgram(BatchProgram):
         host_batch = options.host_batch
         rules = None if options.rules is None else options.rules.with_fsdp_codec(None)
         task, mesh = context.task, context.plan.mesh.value
-        forward = functools.partial(call_with_streams, function, task.model_loss.structure)
+        forward = functools.partial(call_with_streams, function, task.model_loss)
         forward = apply_forward_passes(
             forward, task.options.precision, context.plan.attention.value, context.plan.mesh.value
         )
@@ -120,7 +119,7 @@ class ForwardProgram(BatchProgram):
         self._policies: dict[Hashable, MemoryPolicy] = {}
         constrains = options.constrain_activations
         self._activations = ActivationPass(
-            with_auto_axes(mesh), self._batch_axes, rules, constrains, quantizes=False
+            mesh, self._batch_axes, rules, constrains, quantizes=False
         )
 
     def run(
@@ -151,8 +150,7 @@ class ForwardProgram(BatchProgram):
             )
 
         def call_sharded(function: Any, weights: PyTree, samples: PyTree, dims: Any) -> Any:
-            call: Any = self._guarded if is_explicit_mesh_set() else self._activations.call
-            return call(function, weights, samples, specs=specs, sample_dims=dims)
+            return self._activations.call(function, weights, samples, specs=specs, sample_dims=dims)
 
         if variant.accumulate == 1:
             return call_sharded(function, params, batch, dims)

@@ -5,6 +5,7 @@ not modify the training state. The streams are therefore extracted from the mode
 from batch to batch separately.
 """
 
+import functools
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
@@ -38,7 +39,7 @@ def get_initial_streams(loss: ModelLoss, model_state: PyTree) -> RandomStreams:
 
 def call_with_streams(
     function: ModelFunction,
-    structure: ModelStructure,
+    loss: ModelLoss,
     params: PyTree,
     batch: PyTree,
     state: PyTree,
@@ -46,6 +47,19 @@ def call_with_streams(
     step: jax.Array | None = None,
 ) -> tuple[PyTree, RandomStreams]:
     """Calls the function on the model in evaluation mode; returns outputs and the next streams."""
+    run = functools.partial(_run_with_streams, function, loss.structure)
+    return loss.call.tracer.call_model(run, params, state, batch, streams, step)
+
+
+def _run_with_streams(
+    function: ModelFunction,
+    structure: ModelStructure,
+    params: PyTree,
+    state: PyTree,
+    batch: PyTree,
+    streams: RandomStreams,
+    step: jax.Array | None,
+) -> tuple[PyTree, RandomStreams]:
     pairs = zip(_find_streams(state).items(), streams.bits, strict=True)
     by_path = {path: _from_bits(x, bits) for (path, x), bits in pairs}
     state = jax.tree.map_with_path(lambda path, x: by_path.get(path, x), state)

@@ -29,7 +29,7 @@ FORMAT = "jdml.plan.2"
 _SAVED_DECISIONS = ("accumulate", "remat", "pieces")
 """The decisions that a restart reuses (``pieces`` is chunking). The rest need no compilation."""
 
-_UNHASHED_OPTIONS = ("key", "frozen", "mesh", "devices", "specs", "privacy")
+_UNHASHED_OPTIONS = ("key", "frozen", "mesh", "axis_roles", "devices", "specs", "privacy")
 """Options that do not affect memory, or that are covered by the state's shapes and the mesh."""
 
 # Memory addresses in reprs, which differ between runs and must not be hashed.

@@ -27,6 +27,8 @@ class BatchReader:
     Attributes:
       example: The global shapes of the example batch, across all processes.
       is_placed: Whether the example batch is already sharded over a mesh.
+      shardings: The sharding of each leaf of the example batch, or None.
+      to_planner: Converts arrays on the user's mesh. The Trainer sets it once it has a mesh.
 
     Raises:
       ValueError: the example is not a single batch.
@@ -36,6 +38,7 @@ class BatchReader:
         self, example: Any, host_batch: HostBatch, sample_dims: PyTree, log: Callable[[str], None]
     ) -> None:
         self._log, self._logged = log, set[str]()
+        self.to_planner: Callable[[PyTree], PyTree] = lambda batch: batch
         if example is None or callable(example) or _is_loader(example):
             raise ValueError(
                 f"Trainer: the example batch is a {type(example).__name__}; expected one batch of "
@@ -46,12 +49,12 @@ class BatchReader:
             example = self(example)
         if all(dim is None for dim in resolve_sample_dims("Trainer", example, sample_dims)):
             raise ValueError("Trainer: the example batch has no array with samples.")
-        shardings = (getattr(x, "sharding", None) for x in jax.tree.leaves(example))
-        self.is_placed = all(isinstance(x, jax.NamedSharding) for x in shardings)
+        self.shardings: list[Any] = [getattr(x, "sharding", None) for x in jax.tree.leaves(example)]
+        self.is_placed = all(isinstance(x, jax.NamedSharding) for x in self.shardings)
         self.example = global_shapes(example, host_batch, sample_dims)
 
     def __call__(self, batch: Any) -> PyTree:
-        return as_arrays(batch, self._log_once)
+        return self.to_planner(as_arrays(batch, self._log_once))
 
     def for_step(self, batch: Any) -> PyTree:
         """Converts and validates a training batch.

@@ -196,6 +196,11 @@ class _LossObserver:
     def _run(
         self, params: PyTree, state: PyTree, batch: PyTree, key: jax.Array, extras: LossExtras
     ) -> tuple[PyTree, PyTree, Any, dict[str, Any]]:
+        return self._call.tracer.call_model(self._observe, params, state, batch, key, extras)
+
+    def _observe(
+        self, params: PyTree, state: PyTree, batch: PyTree, key: jax.Array, extras: LossExtras
+    ) -> tuple[PyTree, PyTree, Any, dict[str, Any]]:
         model = self._structure.merge(params, state)
         # Check this before the call, because the loss invalidates an Equinox State.
         is_mutable = holds_modules(model)

@@ -96,17 +96,24 @@ class ModelLoss:
             if self._trace.is_valid_for(arguments := (params, state, batch, key, extras)):
                 new_params, state, loss, metrics = self._trace.replay(arguments)
             else:
-                model = self.structure.merge(params, state)
-                loss, metrics, _ = results = self.call(model, batch, key, extras, True)
-                # Variables that the loss has created, such as NNX's intermediates, are dropped.
-                arrays = get_updated_arrays(model, results)
-                new_params, state = with_new_arrays(params, arrays), with_new_arrays(state, arrays)
+                new_params, state, loss, metrics = self.call.tracer.call_model(
+                    self._run, *arguments
+                )
         if self.written:
             metrics = with_writes(metrics, params, new_params, self.written)
         state = self._cast_to_stored_dtypes(state)
         if not self._is_dict:
             return loss, (metrics, state if self.stores_state else ())
         return loss, (metrics, model_state | {"model": state})
+
+    def _run(
+        self, params: PyTree, state: PyTree, batch: PyTree, key: jax.Array, extras: LossExtras
+    ) -> tuple[PyTree, PyTree, Any, dict[str, Any]]:
+        model = self.structure.merge(params, state)
+        loss, metrics, _ = results = self.call(model, batch, key, extras, True)
+        # Variables that the loss has created, such as NNX's intermediates, are dropped.
+        arrays = get_updated_arrays(model, results)
+        return with_new_arrays(params, arrays), with_new_arrays(state, arrays), loss, metrics
 
     def renew_trace(self) -> None:
         """Refreshes the arrays that the loss closes over, such as a newly loaded teacher."""
@@ -188,10 +195,6 @@ class ModelLoss:
         if not self.stores_state:
             return _make_rng_streams(self._shapes, key)
         return model_state["model"] if self._is_dict else model_state
-
-    def model(self, params: PyTree, model_state: PyTree) -> Any:
-        """Builds the user's model from these arrays."""
-        return self.structure.merge(params, self.unwrap_state(model_state))
 
     def evaluation_weights(self, params: PyTree, model_state: PyTree) -> tuple[PyTree, PyTree]:
         """Returns the ``(params, state)`` to evaluate and export: the moving average, if any."""

@@ -18,6 +18,7 @@ from jdml.sharding.constrain import current_param_rules, no_mesh
 from jdml.train.step.loss.gradients import fold_into_keys
 from jdml.train.step.validate import check_loss
 from jdml.trainer.task.model_structure import ModelStructure
+from jdml.trainer.user_mesh.model_tracer import ModelTracer
 
 _MODES = {"training": True, "is_training": True, "train": True, "deterministic": False}
 """The recognized names of the train/eval flag, each with its value during training."""
@@ -53,19 +54,21 @@ class LossCall:
 
     Attributes:
       takes_step, takes_average: Whether it has a required argument ``step``, or ``ema_model``.
+      tracer: Runs code that builds the model and calls the loss on the user's mesh.
       messages: Notes on arguments that the user might expect to be supplied, but that are not.
 
     Raises:
       ValueError: ``loss_fn`` is not callable, or needs other arguments.
     """
 
-    def __init__(self, loss_fn: Any, structure: ModelStructure) -> None:
+    def __init__(self, loss_fn: Any, structure: ModelStructure, tracer: ModelTracer) -> None:
         if not callable(loss_fn):
             raise ValueError(
                 f"Trainer: loss_fn is a {type(loss_fn).__name__}; expected a function (model, "
                 "batch)."
             )
         self._loss_fn, self.structure = loss_fn, structure
+        self.tracer = tracer
         signature, bound = inspect.signature(loss_fn), _bound_keywords(loss_fn)
         parameters = [x for x in list(signature.parameters.values())[2:] if x.name not in bound]
         self._modes = [x.name for x in parameters if x.name in _MODES]

@@ -29,7 +29,7 @@ from jdml.runtime.warn import warn_once_per_job
 from jdml.sharding.paths import leaves_with_paths
 from jdml.train.loss_scale import has_loss_scale
 from jdml.train.step.assembly import WORKERS
-from jdml.train.step.frozen import FrozenSplit, filter_trainable, split_frozen
+from jdml.train.step.frozen import FrozenSelector, FrozenSplit, filter_trainable, split_frozen
 from jdml.train.step.loss.fp8_scales import get_fp8_scales
 from jdml.train.step.validate import explain_axis_errors
 from jdml.trainer.arguments import check_weights, warn_of_tied_weights
@@ -39,11 +39,11 @@ from jdml.trainer.task.effects import LossEffects, TracedConstantError, find_eff
 from jdml.trainer.task.loss import ModelLoss
 from jdml.trainer.task.loss_call import LossCall
 from jdml.trainer.task.masks import MaskChoice, choose_paths
-from jdml.trainer.task.model_structure import ModelStructure
 from jdml.trainer.task.moving_average import MovingAverage
 from jdml.trainer.task.optimizer import OptimizerCall, PathStyle, find_optimizer_call
 from jdml.trainer.task.per_worker_loss import PerWorkerLossReason, find_per_worker_reason
 from jdml.trainer.task.task import Task
+from jdml.trainer.user_mesh.model_tracer import ModelTracer
 from jdml.trainer.weights.initial import InitialWeights
 
 
@@ -53,39 +53,45 @@ def make_task(
     optimizer: Any,
     reader: BatchReader,
     options: TrainerOptions,
+    tracer: ModelTracer,
 ) -> Task:
     """Returns the task for a new run, given the arguments of ``Trainer``.
 
     Raises:
       ValueError: the loss or the optimizer does not work with this model.
     """
+
+    def trace() -> Task:
+        call = LossCall(loss_fn, initial.form, tracer)
+        return _trace_task(call, initial.shapes, loss_fn, optimizer, reader, options)
+
     try:
-        task = _trace_task(initial.form, initial.shapes, loss_fn, optimizer, reader, options)
+        return trace()
     except TracedConstantError:
         initial.create_unsharded(
             "keeps a traced array outside the model's variables (make it with NumPy)"
         )
-        task = _trace_task(initial.form, initial.shapes, loss_fn, optimizer, reader, options)
-    task.effects.warn()
-    return task
+        return trace()
 
 
 def retrace_task(
     loss_fn: Callable[..., Any],
     optimizer: Any,
     reader: BatchReader,
-    options: TrainerOptions,
+    frozen: FrozenSelector | None,
     old: Task,
 ) -> Task:
     """Returns a new task for the model of ``old``, after its loss has changed."""
     shapes = old.params, old.initial_state
-    task = _trace_task(old.model_loss.structure, shapes, loss_fn, optimizer, reader, options)
+    call = LossCall(loss_fn, old.model_loss.structure, old.tracer)
+    options = dataclasses.replace(old.options, frozen=frozen)  # A task narrows the user's value.
+    task = _trace_task(call, shapes, loss_fn, optimizer, reader, options)
     task.effects.warn()
     return task
 
 
 def _trace_task(
-    structure: ModelStructure,
+    call: LossCall,
     shapes: tuple[PyTree, PyTree],
     loss_fn: Callable[..., Any],
     optimizer: Any,
@@ -98,7 +104,7 @@ def _trace_task(
     ``shapes`` is the abstract ``(params, state)``.
     """
     params, state = shapes
-    call = LossCall(loss_fn, structure)
+    structure = call.structure
     unfrozen = params
     if options.frozen is not None:
         warn_of_tied_weights(options.frozen, params, structure.shared)

@@ -256,7 +256,8 @@ def find_optimizer_call(
             if (axis := unbound_axis(error)) not in (WORKERS, None):  # the step would fail too
                 raise ValueError(
                     f"Trainer: the optimizer exchanges over the axis {axis!r}, but a Trainer's "
-                    f"workers are the positions of {WORKERS!r}. Name that axis, or use make_step."
+                    f"workers are the positions of {WORKERS!r}. Name that axis, or use make_step. "
+                    f"jdml's own methods also take your mesh's axis with the role {WORKERS!r}."
                 ) from None
             if "wire" not in call.extras:  # codecs need it for their keys and shards
                 break

@@ -34,6 +34,7 @@ from jdml.trainer.task.masks import MaskChoice
 from jdml.trainer.task.moving_average import MovingAverage
 from jdml.trainer.task.per_worker_loss import PerWorkerLossReason
 from jdml.trainer.task.sync_reason import SyncReason
+from jdml.trainer.user_mesh.model_tracer import ModelTracer
 
 
 def get_run_behavior(record: Json) -> TrainerBehavior:
@@ -82,6 +83,11 @@ class Task(LossTask):
     has_auto_local_steps: bool = False
     sync_reason: SyncReason | None = None
     is_for_example: bool = True
+
+    @property
+    def tracer(self) -> ModelTracer:
+        """Calls the user's code on the user's mesh."""
+        return self.model_loss.call.tracer
 
     @property
     def loss_per_worker(self) -> bool:

@@ -25,6 +25,9 @@ from jdml.sharding.explicit import restore_axis_types, with_auto_axes
 from jdml.sharding.host_arrays import put_local_shards
 from jdml.sharding.host_weights import check_same_types, sync_across_hosts
 from jdml.sharding.paths import holds_modules, leaves_with_paths
+from jdml.sharding.user_mesh.caller import call_in_callers_mesh
+from jdml.sharding.user_mesh.roles import UserMesh
+from jdml.sharding.user_mesh.tracer import UserMeshTracer
 from jdml.tracing.dataflow import find_needed_equations
 from jdml.tracing.interpret import get_constants, read_values, run_equations
 from jdml.tracing.signature import fingerprint
@@ -45,21 +48,31 @@ class InitialWeights:
       model: A function without arguments that creates the model, or the model.
       log: Receives messages for the user.
       caller: The prefix of error messages.
+      user: The mesh on which the function is traced, if it needs one.
 
     Attributes:
       form: The model's structure, which rebuilds a model from parameters and state.
       shapes: ``(parameters, state)`` as ``ShapeDtypeStruct``s.
       given: The concrete (untraced) arrays, keyed by their leaf indices in ``shapes``.
+      explicit_specs: Leaf index → spec, if the function creates its arrays on Explicit axes.
     """
 
-    def __init__(self, model: Any, log: Callable[[str], None], caller: str = "Trainer") -> None:
+    def __init__(
+        self,
+        model: Any,
+        log: Callable[[str], None],
+        caller: str = "Trainer",
+        user: UserMesh | None = None,
+    ) -> None:
         # Computes the leaves that are not in `given`, in order; None if nothing was traced.
         self._jaxpr: ClosedJaxpr | None = None
         self._log, self._caller = log, caller
+        self.explicit_specs: dict[int, PartitionSpec] = {}
         self._create = model if _is_model_factory(model, caller) else None
         if self._create is None:
             self._record_model(model)
             return
+        tracer = UserMeshTracer(caller, user)
         try:
             with (
                 tracers_as_data(),
@@ -67,17 +80,22 @@ class InitialWeights:
                 nnx.use_eager_sharding(False),
                 no_mesh(),
             ):
-                self._jaxpr = jax.make_jaxpr(lambda: self._record_model(model()))()
+                self._jaxpr = jax.make_jaxpr(
+                    lambda: tracer.call(lambda: self._record_model(model()))
+                )()
         except Exception as error:
             # The function may need concrete values, or mutate an outer Rngs. If it has a real bug,
             # the eager call raises the error again.
             self.create_unsharded(f"cannot be traced ({type(error).__name__})")
+            return
+        traced = sorted(set(range(len(jax.tree.leaves(self.shapes)))) - self.given.keys())
+        self.explicit_specs = {traced[index]: spec for index, spec in tracer.result_specs.items()}
 
     def create_unsharded(self, reason: str) -> None:
         """Calls the model's function eagerly, and logs ``reason`` as the explanation."""
         if self._create is not None:
             with nnx.use_eager_sharding(False), no_mesh():
-                self._record_model(self._create())
+                self._record_model(call_in_callers_mesh(self._create))
             self._jaxpr = None
             self._log(
                 f"the model's function {reason}, so the model was created unsharded, and is "
@@ -161,6 +179,15 @@ class InitialWeights:
     def on_devices(self) -> list[jax.Array]:
         """The concrete arrays that are ``jax.Array``s."""
         return [x for x in self.given.values() if isinstance(x, jax.Array)]
+
+    @property
+    def shardings(self) -> dict[int, NamedSharding]:
+        """Leaf index → sharding, for the given arrays and shapes that are on a mesh."""
+        shardings = {}
+        for index, leaf in self.given.items():
+            if isinstance(sharding := getattr(leaf, "sharding", None), NamedSharding):
+                shardings[index] = sharding
+        return shardings
 
     def release(self) -> None:
         """Releases the concrete arrays; :meth:`place` cannot be called afterwards."""

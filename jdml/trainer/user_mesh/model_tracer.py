@@ -1,0 +1,156 @@
+"""Calls the user's model on the user's mesh, with the layout of the user's own program."""
+
+import functools
+from collections.abc import Callable
+from typing import Any
+
+import jax
+from jax.sharding import Mesh, NamedSharding
+from jax.sharding import PartitionSpec as P
+
+from jdml._typing import PyTree
+from jdml.compiler.planning.user_mesh import describe_new_types
+from jdml.runtime.warn import warn_once_per_job
+from jdml.sharding import specs as specs_by_rules
+from jdml.sharding.annotations import AnnotationReader
+from jdml.sharding.divisibility import count_shards, fit_spec
+from jdml.sharding.explicit import get_array_spec
+from jdml.sharding.paths import broadcast_specs, leaves_with_paths
+from jdml.sharding.samples import resolve_sample_dims, sample_spec
+from jdml.sharding.user_mesh.roles import UserMesh, rename_spec
+from jdml.sharding.user_mesh.tracer import UserMeshTracer
+from jdml.train.step.assembly import get_batch_axes
+from jdml.trainer.options import TrainerOptions
+from jdml.trainer.task.batches import BatchReader
+from jdml.trainer.weights.initial import InitialWeights
+
+
+class ModelTracer(UserMeshTracer):
+    """A tracer for functions of the model's arrays and a batch. It holds no arrays.
+
+    ``options`` and all specs in this class have the user's axis names.
+    """
+
+    def __init__(
+        self,
+        user: UserMesh | None,
+        initial: InitialWeights,
+        reader: BatchReader,
+        options: TrainerOptions,
+    ) -> None:
+        super().__init__(options.caller, user)
+        self._options = options
+        self._shapes = initial.shapes
+        self._created_specs = initial.explicit_specs
+        self._shardings = initial.shardings
+        self._reader = reader
+
+    def call_model(
+        self,
+        function: Callable[..., PyTree],
+        params: PyTree,
+        state: PyTree,
+        batch: PyTree,
+        *others: PyTree,
+    ) -> PyTree:
+        """Returns ``function(params, state, batch, *others)`` inside a trace.
+
+        ``others`` count as replicated, except for further pairs ``(params, state)`` in them.
+        """
+
+        def get_specs() -> list[P]:
+            structure: Any = jax.tree.structure((params, state))
+
+            def is_model(node: Any) -> bool:
+                return structure == jax.tree.structure(node)
+
+            model_specs = self._list_model_specs()
+            specs = model_specs + self._list_batch_specs(batch)
+            for node in jax.tree.leaves(others, is_leaf=is_model):
+                specs += model_specs if is_model(node) else [P()]
+            return specs
+
+        return self.call(function, params, state, batch, *others, get_specs=get_specs)
+
+    @functools.cached_property
+    def own_specs(self) -> dict[int, P]:
+        """Leaf index in ``(params, state)`` → spec, for the arrays whose layout the user chose.
+
+        ``specs=`` and ``rules=`` come first, then the arrays' shardings, then their annotations.
+        """
+        if self.user is None:
+            return {}
+        params = self._shapes[0]
+        given = self._options.specs
+        if given is None and self._options.rules is not None:
+            given = specs_by_rules(params, self.user.mesh, self._options.rules)
+        if given is not None:
+            return dict(enumerate(spec or P() for spec in broadcast_specs(given, params)))
+        specs = {index: spec for index, spec in self._created_specs.items() if any(spec)}
+        specs |= read_annotations(self._shapes, self.user.mesh)
+        placed = {}
+        for index, sharding in self._shardings.items():
+            if self._is_on_user_mesh(sharding):
+                placed[index] = sharding
+        # A replicated array is deliberate only if another one is sharded.
+        if not all(sharding.is_fully_replicated for sharding in placed.values()):
+            specs |= {index: sharding.spec for index, sharding in placed.items()}
+        return specs
+
+    def with_own_types(self, weights: tuple[PyTree, PyTree], mesh: Mesh) -> tuple[PyTree, PyTree]:
+        """Gives ``(params, state)`` on ``mesh`` the Explicit shardings that the model relies on.
+
+        A model without Explicit operations may not fit in its own layout, and gets a warning.
+        """
+        if not mesh.explicit_axes or self.user is None:
+            return weights
+        specs = self._list_model_specs()
+        if self.fixes_types:
+            shardings = [NamedSharding(mesh, spec) for spec in specs]
+            return jax.device_put(weights, jax.tree.structure(weights).unflatten(shardings))
+        for (path, array), own_spec in zip(leaves_with_paths(weights[0]), specs, strict=False):
+            axes = set(jax.tree.leaves(tuple(get_array_spec(array))))
+            if count_shards(axes.intersection(mesh.explicit_axes), mesh) > 1 and not any(own_spec):
+                warn_once_per_job(describe_new_types(self._caller, path))
+                break
+        return weights
+
+    def _list_model_specs(self) -> list[P]:
+        num_leaves = len(jax.tree.leaves(self._shapes))
+        return [self.own_specs.get(index, P()) for index in range(num_leaves)]
+
+    def _list_batch_specs(self, batch: PyTree) -> list[P]:
+        """Shards each array like the example's of the same path, or else of the same rank."""
+        assert self.user is not None
+        reader = self._reader
+        dims = resolve_sample_dims(self._caller, reader.example, self._options.sample_dims)
+        axes = get_batch_axes(self.user.planner_mesh)
+        axes = tuple(axis for axis in axes if self.user.planner_mesh.shape[axis] > 1)
+        by_path = {}
+        by_rank: dict[int, P] = {}
+        examples = zip(leaves_with_paths(reader.example), reader.shardings, dims, strict=True)
+        for (path, leaf), sharding, dim in examples:
+            spec = rename_spec(sample_spec(dim, axes), self.user.user_names)
+            if self._is_on_user_mesh(sharding):
+                spec = sharding.spec
+            by_path[path, leaf.ndim] = spec
+            by_rank.setdefault(leaf.ndim, spec)
+        specs = []
+        for path, leaf in leaves_with_paths(batch):
+            spec = by_path.get((path, leaf.ndim), by_rank.get(leaf.ndim, P()))
+            specs.append(fit_spec(path, leaf.shape, spec, self.user.mesh, "replicate"))
+        return specs
+
+    def _is_on_user_mesh(self, sharding: Any) -> bool:
+        assert self.user is not None
+        return isinstance(sharding, NamedSharding) and sharding.mesh.shape == self.user.mesh.shape
+
+
+def read_annotations(tree: PyTree, mesh: Mesh) -> dict[int, P]:
+    """Returns leaf index → spec, for the leaves whose Flax annotations apply to the mesh."""
+    reader = AnnotationReader(tree, mesh)
+    specs = {}
+    for index, leaf in enumerate(reader.leaves):
+        if (spec := reader.read_spec(leaf, leaf.path)) is not None:
+            specs[index] = spec
+    return specs
