@@ -1,0 +1,297 @@
+"""``jdml.jit`` on the user's own mesh: other axis names, Explicit axes and pinned layouts."""
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+import pytest
+from flax import linen, nnx
+from jax import P
+from jax.sharding import AxisType, NamedSharding
+
+import jdml
+from jdml.aggregate import average_params, consensus_admm
+from jdml.communicate.codecs import int8
+from jdml.sharding import Rules, collectives, constrain
+from jdml.train import Checkpointer
+from tests.custom_step.programs import assert_close, initializer, normal
+
+pytestmark = pytest.mark.slow
+
+X = normal(16, 32)
+SGD = optax.sgd(0.5)
+
+
+def make_mesh(names=("batch", "tp"), axis_type="Auto", shape=(2, 2)):
+    return jax.make_mesh(shape, names, (AxisType[axis_type],) * len(names))
+
+
+class Block(nnx.Module):
+    """Two matmuls, of which ``project`` computes the second."""
+
+    def __init__(self, project=jnp.dot, axis=None):
+        def annotate(*spec):
+            return {"out_sharding": spec} if axis else {}
+
+        self.up = nnx.Param(initializer(None, (32, 2048)), **annotate(None, axis))
+        self.down = nnx.Param(initializer(None, (2048, 32)), **annotate(axis, None))
+        self.project = project
+
+    def __call__(self, x):
+        return self.project(nnx.relu(x @ self.up[...]), self.down[...]) / 8
+
+
+def loss_fn(model, x):
+    return ((model(x) - x) ** 2).mean()
+
+
+def train_step(model, optimizer, x, grad=jdml.grad):
+    optimizer.update(model, grad(loss_fn)(model, x))
+
+
+def create(*args, tx=SGD):
+    model = Block(*args)
+    return model, nnx.Optimizer(model, tx, wrt=nnx.Param)
+
+
+def train_plainly():
+    state = create()
+    for _ in range(2):
+        train_step(*state, X, nnx.grad)
+    return state[0]
+
+
+def make_projection(style, mesh):
+    spec = P(*mesh.axis_names)
+    data, model = mesh.axis_names
+
+    def mapped(x, w):
+        return jax.shard_map(
+            lambda x, w: jax.lax.psum(nnx.relu(x) @ w, model),
+            mesh=mesh if style == "shard_map with a Mesh" else None,
+            in_specs=(spec, P(model)),
+            out_specs=P(data),
+        )(x, w)
+
+    return {
+        "constraint": lambda x, w: jax.lax.with_sharding_constraint(x, spec) @ w,
+        "out_sharding": lambda x, w: jnp.dot(x, w, out_sharding=P(data)),
+        "Explicit shard_map": lambda x, w: mapped(jax.reshard(x, spec), w),
+    }.get(style, mapped)
+
+
+STYLES = {
+    "constraint": "Auto",
+    "shard_map": "Auto",
+    "shard_map with a Mesh": "Auto",
+    "out_sharding": "Explicit",
+    "Explicit shard_map": "Explicit",
+}
+
+
+@pytest.mark.each_value
+@pytest.mark.parametrize("feature", ["none", "accumulate", "int8", "workers"])
+@pytest.mark.parametrize("names", ["batch tp", "data model", "model data", "batch y"])
+@pytest.mark.parametrize("style", STYLES)
+def test_a_sharded_model_trains_on_its_mesh_and_stays_callable(style, names, feature):
+    expected = train_plainly()
+    expected_loss = float(loss_fn(expected, X))
+    data, tensor = names.split()
+    mesh = make_mesh((data, tensor), STYLES[style])
+    options = {
+        "accumulate": {"accumulate": 2, "remat": "full"},
+        "int8": {"codec": int8()},
+        "workers": {"workers": data},
+    }.get(feature, {})
+    roles = {data: "data", tensor: "model"} if data == "model" else None
+    tx = optax.chain(SGD, average_params(data, every=1)) if feature == "workers" else SGD
+    step = jdml.jit(train_step, axis_roles=roles, donate_argnums=(0, 1), **options)
+    tolerance = 3e-3 if feature == "int8" else 1e-5
+    with jax.set_mesh(mesh):
+        x = jax.device_put(X, P(data))
+        state = step.init(lambda: create(make_projection(style, mesh), tensor, tx=tx), x)
+        for _ in range(2):
+            step(*state, x)
+        model, _ = step.consensus(state)
+        assert float(loss_fn(model, x)) == pytest.approx(expected_loss, rel=tolerance)
+    assert step.mesh == mesh
+    assert model.up[...].sharding == NamedSharding(mesh, P(None, tensor))
+    assert_close([model], [expected], tolerance)
+
+
+@pytest.mark.parametrize("axis_type", ["Auto", "Explicit"])
+def test_loaded_weights_bring_their_mesh_and_keep_their_layout(axis_type, capsys):
+    mesh = make_mesh(("fsdp", "tensor"), axis_type)
+    w = jax.device_put(normal(32, 8), NamedSharding(mesh, P("tensor", "fsdp")))
+    step = jdml.jit(lambda w, x: w - jdml.grad(lambda w: jnp.mean(x @ w))(w))
+    new = step(w, X)
+    assert (new.sharding.mesh.axis_names, new.sharding.spec) == (mesh.axis_names, w.sharding.spec)
+    assert_close([new], [normal(32, 8) - X.mean(0)[:, None] / 8])
+    assert "'tensor' has the role model" in capsys.readouterr().out
+    assert step.init(lambda: w, X).sharding.spec == w.sharding.spec
+
+
+def test_other_names_compile_to_the_same_collectives():
+    def compile_for(sizes, **options):
+        step = jdml.jit(train_step, sizes, codec=int8(), **options)
+        compiled = step.lower(*create(), X).compile()
+        return [(x.kind, x.axes) for x in collectives(compiled, make_mesh())]
+
+    renamed = compile_for({"x": 2, "tp": 2}, axis_roles={"x": "data"})
+    assert renamed == compile_for({"data": 2, "model": 2})
+    assert {axes for _, axes in renamed} >= {("batch",), ("tp",)}
+
+
+@pytest.mark.parametrize("way", ["mesh axes", "rules", "flax rules"])
+def test_linen_annotations_name_the_users_axes(way):
+    partition = linen.with_partitioning if way == "mesh axes" else linen.with_logical_partitioning
+    names = (None, "tp" if way == "mesh axes" else "mlp")
+    layer = linen.Dense(8, kernel_init=partition(initializer, names))
+
+    def update(w, x):
+        def loss(w):
+            y = linen.with_logical_constraint(layer.apply(w, x), (None, "mlp"))
+            return constrain(y, None, "mlp").mean()
+
+        return jax.tree.map(jnp.subtract, w, jdml.grad(loss)(w))
+
+    step = jdml.jit(update, make_mesh(), rules=Rules(mlp="tp") if way == "rules" else None)
+    with linen.logical_axis_rules([("mlp", "tp")] if way == "flax rules" else []):
+        w = step(step.init(lambda: layer.init(jax.random.key(0), X), X), X)
+    kernel = w["params"]["kernel"].value
+    assert kernel.sharding.spec == P(None, "tp")
+    assert_close([kernel], [initializer(None, (32, 8)) - X.mean(0)[:, None] / 8])
+
+
+def test_admm_resumes_with_other_axis_names_and_fewer_workers(tmp_path):
+    def start(mesh):
+        axis = mesh.axis_names[0]
+        tx = consensus_admm(SGD, axis, every=2)
+        step = jdml.jit(train_step, workers=axis)
+        return step, step.restore(saver, lambda: create(tx=tx), X).state
+
+    first = make_mesh(("batch",), "Explicit", (4,))
+    second = make_mesh(("dp", "tp"))
+    with Checkpointer(tmp_path) as saver:
+        with jax.set_mesh(first):
+            step, state = start(first)
+            for _ in range(2):
+                step(*state, X)
+            saver.save(2, state)
+            saved, _ = step.consensus(state)
+        with jax.set_mesh(second):
+            step, state = start(second)
+            assert_close(step.consensus(state)[:1], [saved], 1e-6)
+            step(*state, X)
+    assert state[0].up[...].sharding == NamedSharding(second, P("dp", None, "tp"))
+
+
+def test_planned_explicit_shardings_get_a_warning_whose_advice_works():
+    expected = float(loss_fn(train_plainly(), X))
+    with jax.set_mesh(make_mesh(axis_type="Explicit")):
+        state = create()
+        step = jdml.jit(train_step)
+        with pytest.warns(UserWarning, match="ShardingTypeError. Call it inside jdml.jit"):
+            step(*state, X)
+        step(*state, X)
+        assert float(jdml.jit(loss_fn)(state[0], X)) == pytest.approx(expected, rel=1e-5)
+
+
+def test_explicit_results_have_the_types_of_jax_jit():
+    def create_weight():
+        return jax.random.normal(jax.random.key(0), (32, 8), out_sharding=P("tp"))
+
+    def project(w, x):
+        return jnp.dot(x, w, out_sharding=P("tp", "batch"))
+
+    with jax.set_mesh(make_mesh(axis_type="Explicit")):
+        step = jdml.jit(project)
+        w = step.init(create_weight, X)
+        assert jax.typeof(w) == jax.typeof(create_weight())
+        assert jax.typeof(step(w, X)) == jax.typeof(jax.jit(project)(w, X))
+        assert_close([step(w, X[:3])], [X[:3] @ np.asarray(w)])  # which the axes do not divide
+
+
+def test_an_axis_without_a_role_gets_advice():
+    mesh = make_mesh(("x",), shape=(4,))
+    with pytest.warns(UserWarning, match="nothing is sharded over the mesh axis 'x'.*axis_roles"):
+        jdml.jit(train_step, mesh)(*create(), X)
+    with pytest.warns(UserWarning, match="batch is sharded over 'x', which has no role"):
+        jdml.jit(train_step, mesh)(*create(), jax.device_put(X, NamedSharding(mesh, P("x"))))
+
+
+@pytest.mark.never_sampled
+@pytest.mark.parametrize("mesh", [None, {"fsdp": 8}])
+@pytest.mark.parametrize("style", ["constraint", "shard_map with a Mesh", "out_sharding"])
+def test_a_model_for_another_mesh_is_refused_with_its_line(style, mesh):
+    with pytest.raises(ValueError, match=r"^[^\n]*test_user_mesh.py:\d+ .*own Mesh as mesh=.$"):
+        jdml.jit(train_step, mesh)(*create(make_projection(style, make_mesh())), X)
+
+
+def test_a_tracer_error_names_the_argument_on_any_mesh():
+    with pytest.raises(jax.errors.TracerBoolConversionError, match="argument flag"):
+        jdml.jit(lambda x, flag: x if flag else -x, make_mesh())(X, True)
+
+
+@pytest.mark.parametrize("axis_type", ["Auto", "Explicit"])
+def test_pins_give_the_layouts_of_jax_jit(axis_type):
+    def update(weights, rate, x, grad=jdml.grad):
+        gradient = grad(lambda w: jnp.mean(x @ w))(weights["trained"])
+        return weights | {"trained": weights["trained"] - rate * gradient}, x * 2
+
+    mesh = make_mesh(axis_type=axis_type)
+    rows, columns = NamedSharding(mesh, P("batch")), NamedSharding(mesh, P(None, "tp"))
+    options = {
+        "in_shardings": ({"trained": columns, "frozen": None}, rows),
+        "out_shardings": (rows, columns),
+    }
+    weights = {"trained": normal(32, 8), "frozen": normal(4, 4)}
+    expected = jax.jit(lambda w, x: update(w, 0.5, x, jax.grad), **options)(weights, X)
+    step = jdml.jit(update, static_argnums=1, **options)
+    actual = step(weights, 0.5, X)
+    assert_close(actual, expected)
+    for ours, theirs in zip(*map(jax.tree.leaves, (actual, expected)), strict=True):
+        assert ours.sharding == theirs.sharding
+    assert step.abstract_state(lambda: weights, 0.5, X)["trained"].sharding == columns
+
+
+@pytest.mark.parametrize("form", ["spec", "StateSharding", "State", "module"])
+def test_pins_apply_to_nnx_objects(form):
+    mesh = make_mesh()
+    prefix = {
+        "spec": P("batch"),
+        "StateSharding": nnx.StateSharding({nnx.PathContains("up"): P("batch"), ...: None}),
+        "State": jax.tree.map(lambda _: P("batch"), nnx.state(Block())),
+        "module": jax.tree.map(lambda _: P("batch"), Block()),
+    }[form]
+    state = create()
+    step = jdml.jit(train_step, mesh, in_shardings=(prefix, None, None))
+    for _ in range(2):
+        step(*state, X)
+    assert_close(state[:1], [train_plainly()])
+    created = jdml.jit(lambda: Block(), mesh, out_shardings=prefix)()
+    for model in (state[0], created):
+        assert model.up[...].sharding == NamedSharding(mesh, P("batch"))
+
+
+@pytest.mark.never_sampled
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ({"in_shardings": (P(),)}, r"an entry for each of \(w, x\)"),
+        ({"in_shardings": ({"b": P()}, None)}, r"\['b'\] for w, which has \['a'\]"),
+        ({"out_shardings": P(None, "tp")}, "out_shardings for result.*3"),
+        ({"out_shardings": "tp"}, "a NamedSharding, a PartitionSpec or None"),
+        ({"out_shardings": P(), "mesh": None}, "needs a mesh"),
+        ({"out_shardings": P(), "workers": "batch"}, "do not work with workers="),
+        ({"axis_roles": {"x": "data"}}, "axis_roles names 'x', but the mesh has"),
+        ({"axis_roles": {"x": "data"}, "mesh": None}, "but there is none"),
+        ({"axis_roles": {"data": "batch"}}, "from your mesh's axis names to"),
+        ({"axis_roles": {"batch": "data", "tp": "data"}}, "at most one axis for each role"),
+        ({"mesh": {"x": 8}}, "axis_roles={'x': 'data'}"),
+    ],
+)
+def test_wrong_options_get_one_line(options, message):
+    options = {"mesh": make_mesh()} | options
+    with pytest.raises(ValueError, match=message):
+        jdml.jit(lambda w, x: x @ w["a"], **options)({"a": normal(32, 3)}, X)
