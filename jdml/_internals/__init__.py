@@ -10,6 +10,7 @@
 - ``modules``: tracing the creation of NNX modules;
 - ``graphs``: splitting and merging NNX objects with their identities;
 - ``axes``: binding the name of an axis without a map;
+- ``meshes``: the mesh of a trace, of an array, and of the types that equations store;
 - ``checkpoints``: Orbax's writer of chunks, its array metadata and its TensorStore specs;
 - ``errors``: errors that can only be recognized by their text.
 

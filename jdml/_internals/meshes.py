@@ -1,4 +1,4 @@
-"""Changes the mesh of the current trace, of an array, and of a high-level primitive."""
+"""Changes the mesh of the current trace, of an array, and of the types that equations store."""
 
 import contextlib
 import copy
@@ -120,3 +120,14 @@ def convert_jvp_rule(params: dict[str, Any], convert: Callable[[Callable[[], Any
 
     wrapped = linear_util.wrap_init(trace_converted, debug_info=rule.debug_info)
     return params | {"jvp_jaxpr_fun": wrapped}
+
+
+def convert_kernel(params: dict[str, Any], retrace: Callable[[Any], Any]) -> dict[str, Any]:
+    """Returns the parameters of a ``pallas_call``, with its body and its index maps retraced."""
+    grid = params["grid_mapping"]
+    with grid.trace_env():
+        body = retrace(params["jaxpr"])
+        blocks = []
+        for block in grid.block_mappings:
+            blocks.append(block.replace(index_map_jaxpr=retrace(block.index_map_jaxpr)))
+    return params | {"jaxpr": body, "grid_mapping": grid.replace(block_mappings=tuple(blocks))}

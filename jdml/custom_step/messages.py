@@ -31,9 +31,14 @@ _NOTABLE_BYTES = 1e8
 """Avoidable copies are logged if they take at least this much memory on a device."""
 
 
+def describe_step_mesh(signature: ProgramSignature) -> list[str]:
+    """Returns the messages on the mesh, and on how the user's own axes are read."""
+    return [describe_mesh(signature.mesh), *signature.layout.analysis.step.tracer.describe()]
+
+
 def describe_layout(signature: ProgramSignature) -> list[str]:
-    """Returns the messages of the first phase of planning, starting with that on the mesh."""
-    lines = [describe_mesh(signature.mesh), *signature.layout.analysis.step.tracer.describe()]
+    """Returns the other messages of the first phase of planning."""
+    lines = []
     if signature.workers:
         workers = counted(signature.mesh.value.shape[WORKERS], "worker")
         lines.append(f"the step runs on each of {workers}; {_describe_batch(signature)}")
@@ -126,7 +131,7 @@ def explain(fitted: FittedProgram) -> Report:
     """Returns the report of ``CustomStep.explain``."""
     program = fitted.program
     signature = program.signature
-    lines = describe_layout(signature)
+    lines = describe_step_mesh(signature) + describe_layout(signature)
     if not signature.workers:  # The line on the workers already names the batch.
         lines.append(_describe_batch(signature))
     for gradient in program.gradients:

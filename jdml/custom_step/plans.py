@@ -258,15 +258,14 @@ class StepPlans:
             self._newest_training_mesh = mesh
 
         checks.warn_of_new_types(signature)
-        mesh_line, *other_lines = messages.describe_layout(signature)
         user = signature.layout.analysis.step.tracer.user or signature.user_mesh
         if self.newest_mesh is None or self.newest_mesh.value != user:
             self.newest_mesh = Decision(user, mesh.chosen_by, mesh.reason)
             # An evaluation usually runs where its weights are, and training has logged that mesh.
             evaluates_on_existing_mesh = not is_training and mesh.chosen_by != "jdml"
-            if not evaluates_on_existing_mesh:
-                self._log(mesh_line)
-        self._log(*other_lines)
+            if not evaluates_on_existing_mesh or user.axes_without_role:
+                self._log(*messages.describe_step_mesh(signature))
+        self._log(*messages.describe_layout(signature))
 
 
 def _get_own_mesh(mesh: Decision[UserMesh] | None) -> UserMesh | None:

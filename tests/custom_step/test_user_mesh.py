@@ -224,7 +224,7 @@ def test_an_axis_without_a_role_gets_advice():
 @pytest.mark.parametrize("mesh", [None, {"fsdp": 8}])
 @pytest.mark.parametrize("style", ["constraint", "shard_map with a Mesh", "out_sharding"])
 def test_a_model_for_another_mesh_is_refused_with_its_line(style, mesh):
-    with pytest.raises(ValueError, match=r"^[^\n]*test_user_mesh.py:\d+ .*own Mesh as mesh=.$"):
+    with pytest.raises(ValueError, match=r"^[^\n]*test_user_mesh.py:\d+ .*own Mesh as mesh="):
         jdml.jit(train_step, mesh)(*create(make_projection(style, make_mesh())), X)
 
 
@@ -257,7 +257,7 @@ def test_pins_give_the_layouts_of_jax_jit(axis_type):
 
 @pytest.mark.parametrize("form", ["spec", "StateSharding", "State", "module"])
 def test_pins_apply_to_nnx_objects(form):
-    mesh = make_mesh()
+    mesh = make_mesh(shape=(4, 1))
     prefix = {
         "spec": P("batch"),
         "StateSharding": nnx.StateSharding({nnx.PathContains("up"): P("batch"), ...: None}),

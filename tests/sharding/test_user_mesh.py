@@ -67,7 +67,11 @@ def double_in_kernel(x):
         target[...] = 2 * source[...]
 
     shape = jax.ShapeDtypeStruct(x.shape, x.dtype)
-    return x * pallas.pallas_call(kernel, shape, interpret=True)(lax.stop_gradient(x))
+    rows = pallas.BlockSpec((2, x.shape[1]), lambda i: (1 - i, 0))
+    call = pallas.pallas_call(
+        kernel, shape, grid=2, in_specs=[rows], out_specs=rows, interpret=True
+    )
+    return x * call(lax.stop_gradient(x))
 
 
 SHARD_MAPS = {

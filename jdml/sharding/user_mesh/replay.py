@@ -29,6 +29,7 @@ from jdml._internals.axes import binding_axes, checking_varying_axes, get_bound_
 from jdml._internals.meshes import (
     MeshContext,
     convert_jvp_rule,
+    convert_kernel,
     convert_literal_type,
     convert_stored_types,
 )
@@ -39,8 +40,8 @@ from jdml.sharding.user_mesh.roles import UserMesh, rename_spec
 from jdml.sharding.user_mesh.shard_maps import PIECES, map_over_shards
 from jdml.tracing.custom_derivatives import TracedDerivative, trace_both_passes
 from jdml.tracing.interpret import bind, interpret, use_source_info
-from jdml.tracing.primitives import get_primitive_name
-from jdml.tracing.walk import AnyJaxpr, describe_location, is_float, open_jaxpr
+from jdml.tracing.primitives import get_named_axes, get_primitive_name
+from jdml.tracing.walk import AnyJaxpr, describe_location, is_float, open_jaxpr, walk_equations
 
 _AXIS_PARAMS = ("axes", "axis_name", "positions_axis")
 _PLACEMENT_PARAMS = ("in_shardings", "out_shardings", "devices", "srcs")
@@ -110,8 +111,8 @@ class Replay:
             case "pvary":
                 axes = self._select_manual(params["axes"])
                 return jax.lax.pcast(operands, axes, to="varying") if axes else operands
-            case "psum_invariant":
-                return _sum_over_axes(operands, self._rename(params["axes"]))
+            case "psum_invariant" if self.taken_axes:
+                return [_sum_over_axes(operands[0], self._rename(params["axes"]))]
             case "custom_vjp_call":
                 return self._make_custom_vjp(equation)(*operands)
             case planner_call_p.name:
@@ -121,6 +122,8 @@ class Replay:
     def _convert_params(self, equation: JaxprEqn) -> dict[str, Any]:
         params = dict(equation.params)
         primitive = get_primitive_name(equation)
+        if primitive == "pallas_call":
+            return self._convert_kernel_params(equation)
         for name, value in params.items():
             if name in _AXIS_PARAMS:
                 params[name] = self._rename(value)
@@ -128,12 +131,21 @@ class Replay:
                 params[name] = tuple(map(self._convert_placement, value))
             elif name == "ctx_mesh":
                 params[name] = MeshContext.current().concrete
-            # A kernel works on one device's blocks, and cannot be traced outside of its call.
-            elif primitive != "pallas_call" or name == "out_avals":
+            else:
                 params[name] = self._convert_param(value)
         if primitive == "custom_jvp_call":
             return convert_jvp_rule(params, self._make_rule_converter(equation))
         return convert_stored_types(params, self._convert_type)
+
+    def _convert_kernel_params(self, equation: JaxprEqn) -> dict[str, Any]:
+        params = equation.params
+        for inner in walk_equations(params["jaxpr"]):
+            if any(self._rename(axis) != axis for axis in get_named_axes(inner)):
+                self._refuse(equation, "names a mesh axis. Name that axis for its role")
+        # A compiled kernel sees only one device's blocks, so its mesh does not matter.
+        if params["interpret"]:
+            params = convert_kernel(params, self._retrace)
+        return params | {"out_avals": self._convert_param(params["out_avals"])}
 
     def _convert_param(self, value: Any) -> Any:
         if isinstance(value, NamedSharding):  # the layout of a result
@@ -163,7 +175,9 @@ class Replay:
         return self._bodies[key]
 
     def _convert_type(self, aval: Any) -> Any:
-        if not isinstance(aval, jax.core.ShapedArray):  # a token or a Ref
+        if hasattr(aval, "inner_aval"):  # a Ref
+            return aval.update(inner_aval=self._convert_type(aval.inner_aval))
+        if not isinstance(aval, jax.core.ShapedArray):  # a token
             return aval
         varying = frozenset(self._select_manual(tuple(varying_axes(aval))))
         return aval.update(
@@ -293,10 +307,13 @@ def add_user_names(bound_axes: dict[str, int], names: Mapping[str, str]) -> dict
     return bound_axes | {own: bound_axes[name] for own, name in names.items() if name in bound_axes}
 
 
-def _sum_over_axes(arrays: list[Any], axes: tuple[Any, ...]) -> list[Any]:
-    """Works like ``psum``, which cannot take the axes of a mesh and of a ``vmap`` together."""
+def _sum_over_axes(array: jax.Array, axes: tuple[Any, ...]) -> jax.Array:
+    """Works like ``psum``, which cannot take the axis of a ``vmap`` under ``check_vma``."""
     if mesh_axes := tuple(axis for axis in axes if axis in manual_axes()):
-        arrays = jax.lax.psum(arrays, mesh_axes)
-    if other_axes := tuple(axis for axis in axes if axis not in mesh_axes):
-        arrays = jax.lax.psum(arrays, other_axes)
-    return arrays
+        array = jax.lax.psum(array, mesh_axes)
+    for axis in axes:
+        if axis not in mesh_axes:
+            with checking_varying_axes(False):
+                gather = jax.make_jaxpr(functools.partial(jax.lax.all_gather, axis_name=axis))(0.0)
+            array = bind(gather.eqns[-1], [array])[0].sum(0, array.dtype)
+    return array
