@@ -62,13 +62,13 @@ class MeshContext(NamedTuple):
 def relabel_array(array: Any, sharding: NamedSharding) -> Any:
     """Gives an array or its type a sharding under which each device keeps the shard that it has.
 
-    The result is that of ``jax.device_put``, which takes several times as long.
+    ``jax.device_put`` takes several times as long, and refuses keys that span processes.
     """
     if isinstance(array, jax.ShapeDtypeStruct):
         return array.update(sharding=sharding)
-    if hasattr(array, "_rewrap_with_aval_and_sharding"):
-        return array._rewrap_with_aval_and_sharding(_get_type(array.aval, sharding), sharding)
-    return jax.device_put(array, sharding)  # a PRNG key
+    if hasattr(array, "_base_array"):  # a PRNG key
+        return type(array)(array._impl, relabel_array(array._base_array, sharding))
+    return array._rewrap_with_aval_and_sharding(_get_type(array.aval, sharding), sharding)
 
 
 @functools.lru_cache(maxsize=4096)

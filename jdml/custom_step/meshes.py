@@ -79,7 +79,9 @@ def find_state_mesh(
 
 def get_planner_mesh(decision: Decision[UserMesh] | None) -> Decision[Mesh] | None:
     """Returns the same decision for the planner's mesh."""
-    return decision and Decision(decision.value.planner_mesh, decision.chosen_by, decision.reason)
+    if decision is None:
+        return None
+    return Decision(decision.value.planner_mesh, decision.chosen_by, decision.reason)
 
 
 def check_worker_axis(options: JitOptions, user: UserMesh | None) -> None:

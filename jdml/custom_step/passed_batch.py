@@ -232,7 +232,7 @@ def find_passed_batch(
 
 def _explain_shapes(step: FlatStep, leaves: Sequence[Any], state: Collection[int]) -> list[str]:
     """Returns hints for a shape error in a step that may have got another step's results."""
-    if from_workers := find_worker_results(leaves) - set(state):
+    if from_workers := find_worker_results(step, leaves) - set(state):
         path = step.infos[min(from_workers)].path
         return [f"{path} may have a worker dim; x.reshape(-1, *x.shape[2:]) turns it into a batch."]
     if any(map(is_global, leaves)):

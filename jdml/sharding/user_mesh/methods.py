@@ -9,7 +9,7 @@ import contextlib
 import functools
 import inspect
 from collections.abc import Callable
-from typing import Any, ParamSpec
+from typing import Any, ParamSpec, TypeAlias
 
 import jax
 import optax
@@ -20,7 +20,7 @@ from jdml._typing import PyTree
 from jdml.tracing.call import trace_call
 
 Args = ParamSpec("Args")
-Method = optax.GradientTransformationExtraArgs
+Method: TypeAlias = optax.GradientTransformationExtraArgs
 
 _DATA = "data"
 _data_axis = jax.make_user_context(_DATA)

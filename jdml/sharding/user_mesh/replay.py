@@ -313,6 +313,7 @@ def _sum_over_axes(array: jax.Array, axes: tuple[Any, ...]) -> jax.Array:
         array = jax.lax.psum(array, mesh_axes)
     for axis in axes:
         if axis not in mesh_axes:
+            # `all_gather` has the same check, so only its primitive is applied.
             with checking_varying_axes(False):
                 gather = jax.make_jaxpr(functools.partial(jax.lax.all_gather, axis_name=axis))(0.0)
             array = bind(gather.eqns[-1], [array])[0].sum(0, array.dtype)
