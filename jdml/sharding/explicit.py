@@ -18,6 +18,7 @@ from jax.sharding import AxisType, Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
 from jdml._internals.errors import Failure
+from jdml._internals.meshes import relabel_array
 from jdml._typing import PyTree
 
 AxisTypes = tuple[AxisType, ...]
@@ -78,10 +79,7 @@ def convert_axis_types(tree: PyTree, mesh: Mesh | None = None) -> PyTree:
         if types == old.mesh.axis_types:
             continue
         new = old.update(mesh=with_axis_types(old.mesh, types))
-        if isinstance(x, jax.ShapeDtypeStruct):
-            leaves[i] = jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=new, weak_type=x.weak_type)
-        else:
-            leaves[i] = jax.device_put(x, new)
+        leaves[i] = relabel_array(x, new)
     return jax.tree.unflatten(treedef, leaves)
 
 

@@ -295,3 +295,17 @@ def test_wrong_options_get_one_line(options, message):
     options = {"mesh": make_mesh()} | options
     with pytest.raises(ValueError, match=message):
         jdml.jit(lambda w, x: x @ w["a"], **options)({"a": normal(32, 3)}, X)
+
+
+def test_a_method_that_closes_over_an_explicit_array_gets_advice_that_works():
+    def train(tx):
+        step = jdml.jit(train_step, workers="batch")
+        project = make_projection("out_sharding", mesh)
+        step(*step.init(lambda: create(project, "tp", tx=tx), X), X)
+
+    mesh = make_mesh(axis_type="Explicit")
+    inject = optax.inject_hyperparams
+    with jax.set_mesh(mesh):
+        with pytest.raises(ValueError, match="inject_hyperparams only to its inner optimizer"):
+            train(inject(lambda rate: consensus_admm(optax.sgd(rate), "batch"))(0.1))
+        train(consensus_admm(inject(optax.sgd)(0.1), "batch"))

@@ -8,13 +8,14 @@ own mesh. But its exchanges need the planner's specs, and a manual axis named ``
 import contextlib
 import functools
 import inspect
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any, ParamSpec, TypeAlias
 
 import jax
 import optax
 from jax.extend.core import ClosedJaxpr, Primitive
 
+from jdml._internals.errors import Failure
 from jdml._internals.meshes import MeshContext
 from jdml._typing import PyTree
 from jdml.tracing.call import trace_call
@@ -78,7 +79,7 @@ def on_planner_mesh(update: Callable[..., Any]) -> Callable[..., Any]:
         if context is None:
             return update(updates, state, params, **extra)
         arguments = (updates, state, params), extra
-        with context.enter(), leaving_workers_context(None):
+        with context.enter(), leaving_workers_context(None), _explain_closures():
             types = jax.tree.map(_without_mesh, arguments)
             traced = trace_call(lambda args, kwargs: update(*args, **kwargs), *types)
         leaves = zip(jax.tree.leaves(arguments), traced.is_input, strict=True)
@@ -89,6 +90,19 @@ def on_planner_mesh(update: Callable[..., Any]) -> Callable[..., Any]:
         return _with_explicit_types(traced.rebuild(results), like=(updates, state))
 
     return call
+
+
+@contextlib.contextmanager
+def _explain_closures() -> Iterator[None]:
+    try:
+        yield
+    except (ValueError, NotImplementedError) as error:
+        if not (Failure.OTHER_MESH.matches(error) or Failure.CLOSES_OVER_EXPLICIT.matches(error)):
+            raise
+        raise ValueError(
+            "jdml.jit: a distributed method closes over an array with Explicit axes. Use NumPy "
+            "for its constants, and apply optax.inject_hyperparams only to its inner optimizer."
+        ) from error
 
 
 def _without_mesh(leaf: Any) -> Any:
