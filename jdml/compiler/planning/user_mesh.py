@@ -1,15 +1,15 @@
 """Translates the options that name the user's mesh axes, before the planner reads them."""
 
 import dataclasses
-from collections.abc import Mapping
-from typing import TypeVar
+from collections.abc import Mapping, Sequence
+from typing import Any, TypeVar
 
 import jax
 from jax.sharding import Mesh
 
 from jdml.compiler.options import PlanOptions
 from jdml.compiler.planning.mesh import resolve_mesh
-from jdml.sharding.user_mesh.roles import UserMesh, choose_planner_names, rename_spec
+from jdml.sharding.user_mesh.roles import AxisRoles, UserMesh, choose_planner_names, rename_spec
 from jdml.tracing.walk import AnyJaxpr, describe_location, walk_equation_paths
 
 OptionsT = TypeVar("OptionsT", bound=PlanOptions)
@@ -26,15 +26,21 @@ def describe_new_types(caller: str, path: str) -> str:
 
 def read_user_mesh(options: PlanOptions) -> UserMesh | None:
     """Returns the mesh of ``mesh=``, or None if that leaves a size to the planner."""
-    caller = options.caller
     if options.plans_mesh:
         return None
-    if not isinstance(options.mesh, Mapping):
-        mesh = resolve_mesh(options.mesh, options.devices, caller)
-        return UserMesh.from_roles(caller, mesh, options.axis_roles)
-    planner_names = choose_planner_names(caller, options.mesh, options.axis_roles)
-    sizes = {planner_names[axis]: size for axis, size in options.mesh.items()}
-    planner_mesh = resolve_mesh(sizes, options.devices, caller)
+    return pair_with_planner_mesh(options.caller, options.mesh, options.devices, options.axis_roles)
+
+
+def pair_with_planner_mesh(
+    caller: str, given: Any, devices: Sequence[Any] | None = None, roles: AxisRoles | None = None
+) -> UserMesh:
+    """Returns both meshes for a ``Mesh`` or for all of its sizes."""
+    if not isinstance(given, Mapping):
+        mesh = resolve_mesh(given, devices, caller)
+        return UserMesh.from_roles(caller, mesh, roles)
+    planner_names = choose_planner_names(caller, given, roles)
+    sizes = {planner_names[axis]: size for axis, size in given.items()}
+    planner_mesh = resolve_mesh(sizes, devices, caller)
     user_names = {name: axis for axis, name in planner_names.items()}
     names = []
     for role in planner_mesh.axis_names:

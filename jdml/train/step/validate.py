@@ -198,6 +198,11 @@ def explain_chain_errors(workers: WorkerAxis, params: PyTree) -> Iterator[None]:
             "optax.LookaheadParams.init_synced(params) to init. The loss gets the fast parameters."
         ) from error
     except (NameError, ValueError) as error:
+        if Failure.OTHER_MESH.matches(error):
+            raise ValueError(
+                "step: the chain holds an array of another mesh, or with Explicit axes. Create the "
+                "chain and its schedules within jax.set_mesh(None), or use NumPy."
+            ) from error
         if not workers and (axis := unbound_axis(error)):
             raise ValueError(
                 f"make_step: the chain exchanges between workers on axis {axis!r}, but "

@@ -15,6 +15,7 @@ from jdml.compiler.planning.costs import TaskCosts
 from jdml.compiler.planning.layout import (
     choose_sharding,
 )
+from jdml.compiler.planning.user_mesh import check_same_devices
 from jdml.plan.step_plan import Decision, StepPlan
 from jdml.sharding.auto.weight_sharding import has_weight_axis
 from jdml.sharding.specs import named_leaves
@@ -42,6 +43,7 @@ def choose_layout(
       The step without any automatic memory savings, and the cost models of its loss.
     """
     task, plan, costs, notes = choose_sharding(task, trainer_arrays, mesh)
+    check_same_devices(task.caller, task.jaxpr, plan.mesh.value)
     num_workers = plan.mesh.value.shape.get(WORKERS, 1)
     task = with_optimizer_paths(task.with_notes(*describe_loss(task)), num_workers)
     task = task.with_notes(*notes, *_describe_unused_annotations(task, plan))

@@ -90,7 +90,7 @@ class MeshChooser:
         return MeshChoice(task, None)
 
     def _find_weights_mesh(self) -> UserMesh | None:
-        shardings = self.initial.shardings.values()
+        shardings = self.initial.layout.shardings.values()
         if not self._may_adopt or not shardings:
             return None
         mesh = min(shardings, key=lambda sharding: sharding.is_fully_replicated).mesh
@@ -99,7 +99,7 @@ class MeshChooser:
         return UserMesh.from_roles(self._options.caller, mesh, self._options.axis_roles)
 
     def _make_tracer(self, user: UserMesh | None) -> ModelTracer:
-        return ModelTracer(user, self.initial, self.reader, self._options)
+        return ModelTracer(user, self.initial.layout, self.reader, self._options)
 
     def _trace(self, user: UserMesh | None) -> Task:
         options = self._options
@@ -148,11 +148,13 @@ class MeshChooser:
         named_axes = set(jax.tree.leaves(list(map(tuple, own_specs.values()))))
         if not named_axes.issubset(ambient.mesh.axis_names):
             return False
+        has_stages = ambient.planner_mesh.shape.get("stage", 1) > 1  # They may change the result.
+        if _refers_to_mesh(task) and not has_stages:
+            return True
         # Weights on jdml's own axes usually come from jdml.load, or from another Trainer.
         if not self._current and not (ambient.needs_translation and named_axes and has_all_devices):
             return False
-        has_stages = ambient.planner_mesh.shape.get("stage", 1) > 1  # They may change the result.
-        if (named_axes or _refers_to_mesh(task)) and not has_stages:
+        if named_axes and not has_stages:
             return True
         return not ambient.axes_without_role and _could_be_planned(ambient, task)
 
@@ -179,7 +181,7 @@ def _could_be_planned(user: UserMesh, task: Task) -> bool:
 def _with_own_specs(task: Task, user: UserMesh) -> Task:
     """Sets ``specs=`` to the layout that the user gave the weights, and infers the rest."""
     tracer = task.tracer
-    if not tracer.own_specs and not tracer.fixes_types:
+    if not tracer.own_specs:
         return task
     structure = jax.tree.structure(task.params)
     indices = range(structure.num_leaves)

@@ -12,7 +12,6 @@ from jdml._typing import PyTree
 from jdml.compiler.planning.user_mesh import describe_new_types
 from jdml.runtime.warn import warn_once_per_job
 from jdml.sharding import specs as specs_by_rules
-from jdml.sharding.annotations import AnnotationReader
 from jdml.sharding.divisibility import count_shards, fit_spec
 from jdml.sharding.explicit import get_array_spec
 from jdml.sharding.paths import broadcast_specs, leaves_with_paths
@@ -22,7 +21,7 @@ from jdml.sharding.user_mesh.tracer import UserMeshTracer
 from jdml.train.step.assembly import get_batch_axes
 from jdml.trainer.options import TrainerOptions
 from jdml.trainer.task.batches import BatchReader
-from jdml.trainer.weights.initial import InitialWeights
+from jdml.trainer.weights.own_layout import OwnLayout, has_axes_of
 
 
 class ModelTracer(UserMeshTracer):
@@ -34,15 +33,13 @@ class ModelTracer(UserMeshTracer):
     def __init__(
         self,
         user: UserMesh | None,
-        initial: InitialWeights,
+        layout: OwnLayout,
         reader: BatchReader,
         options: TrainerOptions,
     ) -> None:
         super().__init__(options.caller, user)
         self._options = options
-        self._shapes = initial.shapes
-        self._created_specs = initial.explicit_specs
-        self._shardings = initial.shardings
+        self._layout = layout
         self._reader = reader
 
     def call_model(
@@ -80,32 +77,24 @@ class ModelTracer(UserMeshTracer):
         """
         if self.user is None:
             return {}
-        params = self._shapes[0]
+        params = self._layout.shapes[0]
         given = self._options.specs
         if given is None and self._options.rules is not None:
             given = specs_by_rules(params, self.user.mesh, self._options.rules)
         if given is not None:
             return dict(enumerate(spec or P() for spec in broadcast_specs(given, params)))
-        specs = {index: spec for index, spec in self._created_specs.items() if any(spec)}
-        specs |= read_annotations(self._shapes, self.user.mesh)
-        placed = {}
-        for index, sharding in self._shardings.items():
-            if self._is_on_user_mesh(sharding):
-                placed[index] = sharding
-        # A replicated array is deliberate only if another one is sharded.
-        if not all(sharding.is_fully_replicated for sharding in placed.values()):
-            specs |= {index: sharding.spec for index, sharding in placed.items()}
-        return specs
+        return self._layout.read_specs(self.user.mesh)
 
     def with_own_types(self, weights: tuple[PyTree, PyTree], mesh: Mesh) -> tuple[PyTree, PyTree]:
         """Gives ``(params, state)`` on ``mesh`` the Explicit shardings that the model relies on.
 
-        A model without Explicit operations may not fit in its own layout, and gets a warning.
+        If they do not fit in memory, or the model has no Explicit operations, the weights keep
+        the planner's layout, with a warning.
         """
         if not mesh.explicit_axes or self.user is None:
             return weights
         specs = self._list_model_specs()
-        if self.fixes_types:
+        if self.fixes_types and (self.own_specs or self._fits_replicated(mesh)):
             shardings = [NamedSharding(mesh, spec) for spec in specs]
             return jax.device_put(weights, jax.tree.structure(weights).unflatten(shardings))
         for (path, array), own_spec in zip(leaves_with_paths(weights[0]), specs, strict=False):
@@ -115,8 +104,13 @@ class ModelTracer(UserMeshTracer):
                 break
         return weights
 
+    def _fits_replicated(self, mesh: Mesh) -> bool:
+        size = sum(leaf.size * leaf.dtype.itemsize for leaf in jax.tree.leaves(self._layout.shapes))
+        # The other half is left to the training state.
+        return size <= self._options.budget(list(mesh.devices.flat)).usable / 2
+
     def _list_model_specs(self) -> list[P]:
-        num_leaves = len(jax.tree.leaves(self._shapes))
+        num_leaves = len(jax.tree.leaves(self._layout.shapes))
         return [self.own_specs.get(index, P()) for index in range(num_leaves)]
 
     def _list_batch_specs(self, batch: PyTree) -> list[P]:
@@ -131,7 +125,7 @@ class ModelTracer(UserMeshTracer):
         examples = zip(leaves_with_paths(reader.example), reader.shardings, dims, strict=True)
         for (path, leaf), sharding, dim in examples:
             spec = rename_spec(sample_spec(dim, axes), self.user.user_names)
-            if self._is_on_user_mesh(sharding):
+            if has_axes_of(self.user.mesh, sharding):
                 spec = sharding.spec
             by_path[path, leaf.ndim] = spec
             by_rank.setdefault(leaf.ndim, spec)
@@ -140,17 +134,3 @@ class ModelTracer(UserMeshTracer):
             spec = by_path.get((path, leaf.ndim), by_rank.get(leaf.ndim, P()))
             specs.append(fit_spec(path, leaf.shape, spec, self.user.mesh, "replicate"))
         return specs
-
-    def _is_on_user_mesh(self, sharding: Any) -> bool:
-        assert self.user is not None
-        return isinstance(sharding, NamedSharding) and sharding.mesh.shape == self.user.mesh.shape
-
-
-def read_annotations(tree: PyTree, mesh: Mesh) -> dict[int, P]:
-    """Returns leaf index → spec, for the leaves whose Flax annotations apply to the mesh."""
-    reader = AnnotationReader(tree, mesh)
-    specs = {}
-    for index, leaf in enumerate(reader.leaves):
-        if (spec := reader.read_spec(leaf, leaf.path)) is not None:
-            specs[index] = spec
-    return specs

@@ -35,6 +35,7 @@ from jdml.tracing.walk import open_jaxpr
 from jdml.train.running.batch_arrays import warn_of_wide_integers
 from jdml.trainer.task.model_structure import is_array, split_model
 from jdml.trainer.weights.creation import create_arrays
+from jdml.trainer.weights.own_layout import OwnLayout
 
 
 class InitialWeights:
@@ -54,7 +55,6 @@ class InitialWeights:
       form: The model's structure, which rebuilds a model from parameters and state.
       shapes: ``(parameters, state)`` as ``ShapeDtypeStruct``s.
       given: The concrete (untraced) arrays, keyed by their leaf indices in ``shapes``.
-      explicit_specs: Leaf index → spec, if the function creates its arrays on Explicit axes.
     """
 
     def __init__(
@@ -67,7 +67,7 @@ class InitialWeights:
         # Computes the leaves that are not in `given`, in order; None if nothing was traced.
         self._jaxpr: ClosedJaxpr | None = None
         self._log, self._caller = log, caller
-        self.explicit_specs: dict[int, PartitionSpec] = {}
+        self._explicit_specs: dict[int, PartitionSpec] = {}
         self._create = model if _is_model_factory(model, caller) else None
         if self._create is None:
             self._record_model(model)
@@ -89,7 +89,7 @@ class InitialWeights:
             self.create_unsharded(f"cannot be traced ({type(error).__name__})")
             return
         traced = sorted(set(range(len(jax.tree.leaves(self.shapes)))) - self.given.keys())
-        self.explicit_specs = {traced[index]: spec for index, spec in tracer.result_specs.items()}
+        self._explicit_specs = {traced[index]: spec for index, spec in tracer.result_specs.items()}
 
     def create_unsharded(self, reason: str) -> None:
         """Calls the model's function eagerly, and logs ``reason`` as the explanation."""
@@ -181,13 +181,13 @@ class InitialWeights:
         return [x for x in self.given.values() if isinstance(x, jax.Array)]
 
     @property
-    def shardings(self) -> dict[int, NamedSharding]:
-        """Leaf index → sharding, for the given arrays and shapes that are on a mesh."""
+    def layout(self) -> OwnLayout:
+        """The layout that the model brings with it."""
         shardings = {}
         for index, leaf in self.given.items():
             if isinstance(sharding := getattr(leaf, "sharding", None), NamedSharding):
                 shardings[index] = sharding
-        return shardings
+        return OwnLayout(self.shapes, shardings, self._explicit_specs)
 
     def release(self) -> None:
         """Releases the concrete arrays; :meth:`place` cannot be called afterwards."""

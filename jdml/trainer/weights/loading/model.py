@@ -14,13 +14,15 @@ from rich.console import Console
 from jdml import sharding
 from jdml._checks import refuse
 from jdml._typing import PyTree
-from jdml.compiler.planning.mesh import resolve_mesh
+from jdml.compiler.planning.user_mesh import pair_with_planner_mesh
 from jdml.plan.chips.device_memory import get_memory_budget
 from jdml.runtime.hosts import initialize
 from jdml.sharding.auto.weight_sharding import FSDP_AXES
+from jdml.sharding.explicit import convert_axis_types
 from jdml.sharding.host_arrays import is_key, is_on_mesh
 from jdml.sharding.paths import broadcast_specs
 from jdml.sharding.rules import axes_to_entry
+from jdml.sharding.user_mesh.roles import UserMesh, rename_spec
 from jdml.train.privacy.guarantee import inherit_guarantee
 from jdml.train.running.settings import MonitorSettings, default_console
 from jdml.train.saving.reading import retry_if_removed
@@ -94,7 +96,8 @@ def load(
         layout, and ``jax.set_mesh`` gives the mesh. Otherwise a model that fits one device of a
         single process gets ordinary arrays there, and any other is sharded over all devices.
       specs: The parameters' specs on ``mesh``, or ``Rules``; by default ``fsdp`` and ``expert``
-        together shard the large ones.
+        together shard the large ones. On a mesh with other axes than these and ``data``, a model's
+        own annotations or shardings come first.
       console: Where to print; by default the standard output of process 0.
 
     Raises:
@@ -117,12 +120,18 @@ def load(
         raise ValueError("load: specs= name the axes of a mesh; give mesh= too.")
     initialize()
     log = MonitorSettings(name="jdml", console=console or default_console()).log
-    initial = InitialWeights(create, log, "load")
-    if mesh is None:
+    user = None if mesh is None else pair_with_planner_mesh("load", mesh)
+    # A function that is called with a current mesh needs no other.
+    initial = InitialWeights(create, log, "load", user if jax.sharding.get_mesh().empty else None)
+    keeps_types = False
+    if user is None:
         target_mesh, specs = _choose_default_layout(initial, log)
     else:
-        target_mesh = mesh if isinstance(mesh, Mesh) else resolve_mesh(mesh, None)
-        specs = _resolve_specs(target_mesh, initial.shapes[0], specs)
+        target_mesh = user.mesh
+        if specs is None:
+            specs = _find_own_specs(user, initial)
+            keeps_types = specs is not None
+        specs = _resolve_specs(user, initial.shapes[0], specs)
 
     def read() -> tuple[WeightLoader, tuple[list[jax.Array], Any]]:
         loader = WeightLoader(
@@ -141,6 +150,8 @@ def load(
     if mesh is None and target_mesh.size == 1:
         for index, x in enumerate(leaves):  # in place, so the model is never in memory twice
             leaves[index] = _to_uncommitted(x)
+    if keeps_types:
+        leaves = convert_axis_types(leaves, target_mesh)
     model = loader.read_steps(initial.form.merge(*jax.tree.unflatten(structure, leaves)))
     for message in loader.get_messages():
         log(message)
@@ -165,7 +176,8 @@ def _choose_default_layout(
                 y.sharding.spec if is_on_mesh(y, mesh) else PartitionSpec() for y in given
             ]
     if not (active_mesh := jax.sharding.get_mesh()).empty:
-        return active_mesh, _make_fsdp_specs(active_mesh, params)
+        own_specs = _find_own_specs(UserMesh.from_roles("load", active_mesh, None), initial)
+        return active_mesh, jax.tree.leaves(own_specs) or _make_fsdp_specs(active_mesh, params)
     size = sum(x.size * x.dtype.itemsize for x in jax.tree.leaves(initial.shapes))
     if jax.process_count() == 1 and size <= get_memory_budget(devices[:1]).usable:
         devices = devices[:1]
@@ -175,17 +187,38 @@ def _choose_default_layout(
     return mesh, _make_fsdp_specs(mesh, params)
 
 
-def _resolve_specs(mesh: Mesh, params: PyTree, specs: PyTree) -> list[PartitionSpec]:
+def _find_own_specs(user: UserMesh, initial: InitialWeights) -> PyTree:
+    """Returns the parameters' specs as the model gives them, or None to use the default."""
+    # On a mesh for FSDP with jdml's own names, all large weights are sharded.
+    if not user.is_renamed and not _find_other_axes(user):
+        return None
+    specs = initial.layout.read_specs(user.mesh)
+    if not specs:
+        return None
+    structure = jax.tree.structure(initial.shapes[0])
+    return structure.unflatten(
+        specs.get(index, PartitionSpec()) for index in range(structure.num_leaves)
+    )
+
+
+def _find_other_axes(user: UserMesh) -> list[str]:
+    """Returns the axes of several devices that serve neither data parallelism nor FSDP."""
+    others = (axis for axis, role in user.planner_names.items() if role not in ("data", *FSDP_AXES))
+    return [axis for axis in others if user.mesh.shape[axis] > 1]
+
+
+def _resolve_specs(user: UserMesh, params: PyTree, specs: PyTree) -> list[PartitionSpec]:
     """Converts the user's ``specs`` (a pytree, ``Rules`` or None) to one spec per parameter."""
     if isinstance(specs, sharding.Rules):
-        specs = sharding.specs(params, mesh, specs)
+        specs = sharding.specs(params, user.mesh, specs)
     elif specs is None:
-        if others := [a for a, n in mesh.shape.items() if n > 1 and a not in ("data", *FSDP_AXES)]:
+        if others := _find_other_axes(user):
             raise ValueError(
                 f"load: without a loss, jdml cannot tell what the axis {others[0]!r} shards; give "
                 "specs=, or use Trainer.load."
             )
-        return _make_fsdp_specs(mesh, params)
+        fsdp_specs = _make_fsdp_specs(user.planner_mesh, params)
+        return [rename_spec(spec, user.user_names) for spec in fsdp_specs]
     return [x or PartitionSpec() for x in broadcast_specs(specs, params)]
 
 
