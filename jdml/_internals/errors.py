@@ -21,7 +21,7 @@ class Failure(enum.Enum):
 
     # These trigger a retry with another way of tracing. Retrying after any other error could
     # hide a bug.
-    NEEDS_EXPLICIT_AXES = r"axis names that are of type Auto|not under a mesh context|Explicit"
+    NEEDS_EXPLICIT_AXES = r"(is|are) of type (AxisType\.)?Auto|not under a mesh context|Explicit"
     AXIS_NOT_FREE = r"Resource axis|spmd_axis_name"
     NEEDS_MESH = r"requires a non-empty mesh|context mesh cannot be empty|Please set a mesh"
     OTHER_MESH = r"(?s)[Cc]ontext mesh.* should match the|is not found in mesh|Mesh for all inputs"

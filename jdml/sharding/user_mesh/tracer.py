@@ -22,7 +22,7 @@ from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
 from jdml._internals.axes import binding_axes, get_bound_axes, get_vmapped_mesh_axes
-from jdml._internals.errors import Failure
+from jdml._internals.errors import Failure, is_of_unbound_axis
 from jdml._internals.meshes import MeshContext
 from jdml._typing import PyTree
 from jdml.sharding.constrain import call_in_mesh, renaming_rules
@@ -187,8 +187,15 @@ class UserMeshTracer:
             errors.clear()
         explicit = with_explicit_axes(self.user.mesh)
         yield from iter_sizes(explicit)
-        one_device = _shrink(explicit, explicit.axis_names)
-        yield MeshContext(one_device.abstract_mesh, one_device, omits_unit_axes=True)
+        # In the last context, JAX drops a collective over an axis of size 1, even an unbound one.
+        if is_of_unbound_axis(errors[-1]):
+            return
+        bound_axes = get_bound_axes()
+        names = self.user.planner_names
+        smallest = _shrink(
+            explicit, [axis for axis in names if bound_axes.get(names[axis], 1) == 1]
+        )
+        yield MeshContext(smallest.abstract_mesh, smallest, omits_unit_axes=True)
 
     def _explain(self, error: Exception) -> MeshMismatchError:
         if self.user is None:
