@@ -164,6 +164,19 @@ def test_callbacks_and_loaders_see_the_users_mesh(style, source, tmp_path):
     assert result.rows[-1]["val_own"] == plain_loss(2)
 
 
+@pytest.mark.parametrize("style", ["constraint", "out_sharding"])
+def test_a_loss_may_name_the_users_data_axis(style):
+    def with_count(model, x):
+        count = jax.lax.psum((0 * x[:, 0] + 1).sum(), "batch")
+        return loss_fn(model, x), {"examples": count, "workers": jax.lax.psum(1.0, "batch")}
+
+    mesh = make_mesh(style)
+    tx = optax.chain(mean_gradients("batch"), SGD)
+    metrics = jdml.Trainer(lambda: Model(style), with_count, tx, X, mesh=mesh).step(X)
+    assert float(metrics["examples"]) == len(X)
+    assert float(metrics["workers"]) == mesh.shape["batch"]
+
+
 def test_checkpoints_and_exports_pass_between_meshes(tmp_path):
     mesh = make_mesh("out_sharding")
     create = functools.partial(Model, "out_sharding")

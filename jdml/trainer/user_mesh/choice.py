@@ -183,7 +183,7 @@ def _with_own_specs(task: Task, user: UserMesh) -> Task:
     tracer = task.tracer
     if not tracer.own_specs:
         return task
-    structure = jax.tree.structure(task.params)
+    structure: Any = jax.tree.structure(task.params)
     indices = range(structure.num_leaves)
     defaults = P()
     if not tracer.fixes_types and not tracer.own_specs.keys() >= set(indices):

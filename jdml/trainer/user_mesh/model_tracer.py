@@ -96,7 +96,9 @@ class ModelTracer(UserMeshTracer):
         specs = self._list_model_specs()
         if self.fixes_types and (self.own_specs or self._fits_replicated(mesh)):
             shardings = [NamedSharding(mesh, spec) for spec in specs]
-            return jax.device_put(weights, jax.tree.structure(weights).unflatten(shardings))
+            return jax.device_put(
+                weights, jax.tree.unflatten(jax.tree.structure(weights), shardings)
+            )
         for (path, array), own_spec in zip(leaves_with_paths(weights[0]), specs, strict=False):
             axes = set(jax.tree.leaves(tuple(get_array_spec(array))))
             if count_shards(axes.intersection(mesh.explicit_axes), mesh) > 1 and not any(own_spec):

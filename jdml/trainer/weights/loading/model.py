@@ -195,7 +195,7 @@ def _find_own_specs(user: UserMesh, initial: InitialWeights) -> PyTree:
     specs = initial.layout.read_specs(user.mesh)
     if not specs:
         return None
-    structure = jax.tree.structure(initial.shapes[0])
+    structure: Any = jax.tree.structure(initial.shapes[0])
     return structure.unflatten(
         specs.get(index, PartitionSpec()) for index in range(structure.num_leaves)
     )
