@@ -60,14 +60,14 @@ class VariableTracker:
         self._snapshots = copy_variables(self._variables)
 
     def find_changed(self, results: PyTree) -> list[int]:
-        """Returns the indices of the changed variables that have no equal among ``results``."""
+        """Returns the indices of the changed variables that are not among ``results``."""
         if not self._variables:
             return []
-        returned = set(map(identify_contents, list_variables(results)))
+        returned = set(map(id, list_variables(results)))
         changed = []
         for index, variable in enumerate(self._variables):
-            contents = identify_contents(variable)
-            if contents != identify_contents(self._snapshots[index]) and contents not in returned:
+            is_changed = identify_contents(variable) != identify_contents(self._snapshots[index])
+            if is_changed and id(variable) not in returned:
                 changed.append(index)
         return changed
 

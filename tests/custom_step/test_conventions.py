@@ -231,6 +231,8 @@ def test_a_state_changes_in_place_unless_it_is_returned(jit):
     jit(count, {"data": 8})(state=old)
     new = jit(lambda state, target: count(state) or state, {"data": 8})(old, old)
     assert (old["calls"][...], new["calls"][...]) == (1, 2)
+    jit(lambda state, target: nnx.update(target, state) or state, {"data": 8})(new, old)
+    assert old["calls"][...] == 2
     with pytest.warns(UserWarning, match="'calls' of argument 0, which is passed twice"):
         jit(count, {"data": 8})(old, old)
 

@@ -265,13 +265,14 @@ def test_modules_and_variables_may_be_keywords_and_come_back_as_themselves(mesh)
 
 @expects_idle_axis
 @pytest.mark.parametrize("returns", [True, False])
-def test_a_change_of_a_state_that_is_not_returned_gets_a_warning(mesh, caplog, returns):
+def test_a_change_of_a_state_that_is_not_returned_is_written_back(mesh, returns):
     def halve(average):
         average["kernel"][...] *= 0.5
         return average if returns else None
 
-    jit_step(halve, mesh, RULES).lower(nnx.state(linear(mesh)))
-    assert caplog.text.count("changes 'average/kernel' in place") == (not returns)
+    average = nnx.state(linear(mesh))
+    jit_step(halve, mesh, RULES)(average)
+    np.testing.assert_array_equal(average["kernel"][...], 1 if returns else 0.5)
 
 
 @expects_idle_axis
