@@ -18,6 +18,7 @@ from jdml.compiler.planning.costs import TaskCosts
 from jdml.compiler.planning.layout import infer_param_specs, resolve_user_mesh
 from jdml.compiler.planning.mesh import plan_mesh
 from jdml.compiler.planning.user_mesh import read_user_mesh, translate_options
+from jdml.partition.pipeline import Pipeline
 from jdml.plan.step_plan import Decision
 from jdml.sharding.constrain import remove_spec_axes
 from jdml.sharding.paths import broadcast_specs
@@ -119,6 +120,7 @@ class MeshChooser:
             return None
 
     def _take(self, user: UserMesh, reason: str) -> MeshChoice:
+        _check_custom_pipeline(self._loss_fn, user)
         task = self._trace(user)
         if task.has_workers and WORKERS not in user.user_names:
             raise ValueError(
@@ -157,6 +159,17 @@ class MeshChooser:
         if named_axes and not has_stages:
             return True
         return not ambient.axes_without_role and _could_be_planned(ambient, task)
+
+
+def _check_custom_pipeline(loss_fn: Any, user: UserMesh) -> None:
+    """The step runs a ``Pipeline`` itself, so the tracer cannot translate its stages."""
+    if not isinstance(loss_fn, Pipeline):
+        return
+    if user.user_names.get("stage", "stage") != "stage" or loss_fn.mesh.explicit_axes:
+        raise ValueError(
+            "Trainer: a pipeline of your own needs Auto axes, with its stages on one named "
+            "'stage'. Create its mesh with jdml.make_mesh, or pass the loss for one device."
+        )
 
 
 def _refers_to_mesh(task: Task) -> bool:
