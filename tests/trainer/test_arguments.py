@@ -50,7 +50,7 @@ WRONG = {
     "expert=8, but the loss has no experts": lambda: make(
         LINEAR, mesh=jdml.make_mesh({"expert": 8})
     ),
-    "has the axis 'batch'": lambda: make(LINEAR, mesh={"batch": 8}),
+    "has the axis 'rows'": lambda: make(LINEAR, mesh={"rows": 8}),
     "multiply to 9": lambda: make(LINEAR, mesh={"data": 9}),
     "expected sizes such as": lambda: make(LINEAR, mesh=8),
     "positive sizes": lambda: make(LINEAR, mesh={"data": 0}),

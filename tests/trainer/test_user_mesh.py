@@ -12,7 +12,6 @@ import optax
 import pytest
 from flax import nnx
 from jax import NamedSharding, P
-from jax.sharding import AxisType
 
 import jdml
 from jdml.aggregate import average_params, consensus_admm, mean_gradients
@@ -20,63 +19,18 @@ from jdml.communicate.codecs import int8
 from jdml.sharding import Rules
 from jdml.train.running.settings import HookResult
 from tests.support.compiling import child_environment
+from tests.trainer.mesh_models import (
+    EXPLICIT_STYLES,
+    SGD,
+    Model,
+    X,
+    loss_fn,
+    make_mesh,
+    plain_loss,
+    train_plainly,
+)
 
 pytestmark = pytest.mark.slow
-
-X = np.random.default_rng(0).normal(size=(16, 32)).astype(np.float32)
-SGD = optax.sgd(0.05)
-EXPLICIT_STYLES = ("out_sharding", "inferred shard_map")
-
-
-def make_mesh(style="plain", names=("batch", "tp")):
-    kind = AxisType.Explicit if style in EXPLICIT_STYLES else AxisType.Auto
-    return jax.make_mesh((jax.device_count() // 2, 2), names, (kind, kind))
-
-
-class Model(nnx.Module):
-    """An MLP that refers to its mesh in one of several styles, or not at all if it is plain."""
-
-    def __init__(self, style="plain", names=("batch", "tp")):
-        def linear(sizes, spec):
-            metadata = {} if style == "plain" else {"out_sharding": spec}
-            return nnx.Linear(*sizes, use_bias=False, kernel_metadata=metadata, rngs=rngs)
-
-        rngs = nnx.Rngs(0)
-        self.style = style
-        self.names = names
-        self.up = linear((32, 2048), (None, names[1]))
-        self.down = linear((2048, 32), (names[1], None))
-
-    def __call__(self, x):
-        batch, tp = self.names
-        hidden = nnx.tanh(self.up(x))
-        if self.style == "constraint":
-            hidden = jax.lax.with_sharding_constraint(hidden, P(batch, tp))
-        if self.style == "out_sharding":
-            return self.down(hidden, out_sharding=P(batch))
-        if self.style.endswith("shard_map"):
-            specs = {"in_specs": (P(batch, tp), P(tp))} if self.style == "shard_map" else {}
-            down = jax.shard_map(lambda h, w: jax.lax.psum(h @ w, tp), out_specs=P(batch), **specs)
-            return down(hidden, self.down.kernel[...])
-        return self.down(hidden)
-
-
-def loss_fn(model, x):
-    return ((model(x) - x) ** 2).mean()
-
-
-@functools.cache
-def train_plainly(num_steps):
-    with jax.set_mesh(None):
-        model = Model()
-        optimizer = nnx.Optimizer(model, SGD, wrt=nnx.Param)
-        for _ in range(num_steps):
-            optimizer.update(model, nnx.grad(loss_fn)(model, X))
-        return np.asarray(model(X))
-
-
-def plain_loss(num_steps, rel=1e-5):
-    return pytest.approx(((train_plainly(num_steps) - X) ** 2).mean(), rel=rel)
 
 
 def get_meshes(*trees):
@@ -241,6 +195,16 @@ def test_an_ambient_mesh_does_not_change_the_number_of_workers(capsys):
     assert "pass it as mesh=" in capsys.readouterr().out
 
 
+@pytest.mark.parametrize("style", ["constraint", "shard_map", "out_sharding"])
+def test_verify_shards_a_reference_that_fits_no_device(style):
+    trainer = jdml.Trainer(
+        lambda: Model(style), loss_fn, SGD, X, mesh=make_mesh(style), memory=2.5e6
+    )
+    result = trainer.verify(X)
+    assert result
+    assert result.reference.endswith("fits no single device")
+
+
 def test_warnings():
     with pytest.warns(UserWarning, match="axis_roles={'y'"):
         jdml.Trainer(Model, loss_fn, SGD, X, mesh=make_mesh(names=("batch", "y"))).step(X)
@@ -249,7 +213,7 @@ def test_warnings():
 
 
 def test_errors():
-    with pytest.raises(ValueError, match=r"test_user_mesh.py:\d+ is written for another mesh"):
+    with pytest.raises(ValueError, match=r"mesh_models.py:\d+ is written for another mesh"):
         jdml.Trainer(lambda: Model("constraint"), loss_fn, SGD, X, mesh={"fsdp": 2})
     with pytest.raises(ValueError, match="axis_roles= describes your own mesh"):
         jdml.Trainer(Model, loss_fn, SGD, X, axis_roles={"x": "data"})
@@ -265,7 +229,7 @@ import jax, numpy as np
 jax.config.update("jax_num_cpu_devices", 2)
 import jdml
 from jdml.runtime.hosts import initialize
-from tests.trainer.test_user_mesh import SGD, X, Model, loss_fn, plain_loss
+from tests.trainer.mesh_models import SGD, X, Model, loss_fn, plain_loss
 initialize()
 for style, kind in ("constraint", "Auto"), ("out_sharding", "Explicit"):
     types = (jax.sharding.AxisType[kind],) * 2

@@ -108,25 +108,28 @@ def find_reference_layout(
       num_copies: The number of extra copies of the parameters that the comparison needs.
     """
     mesh, devices = planned.mesh, list(planned.mesh.devices.flat)
+    has_regions = any(
+        get_op_kind(x) is OpKind.SHARD_MAP for x in walk_equations(planned.task.jaxpr)
+    )
     if _fits(task, devices, plan.Layout(), free, num_copies):
         # Keep the full mesh if several processes must take part, or if the model has a shard_map
         # that refers to the mesh. Every device then repeats the same work.
-        has_regions = any(
-            get_op_kind(x) is OpKind.SHARD_MAP for x in walk_equations(planned.task.jaxpr)
-        )
         if jax.process_count() == 1 and not has_regions:
             # Take the first device, and keep every axis with size 1.
             mesh = Mesh(mesh.devices[(slice(1),) * mesh.devices.ndim], mesh.axis_names)
         return ReferenceLayout("one device", planned.task, mesh)
-    case = _make_loss_case(task, devices)
-    possible = (x for x in case.layouts() if not case.refusal(x))
-    fitting = [x for x in possible if _fits(task, devices, x, free, num_copies)]
-    if not fitting:
-        return None
-    # Prefer a different layout than the step's, so that a compiler bug does not affect both.
-    layout = min(fitting, key=lambda x: (x == mesh_to_layout(mesh), x.model, x.data))
-    mesh = build_mesh(layout.sizes, devices)
-    specs = infer_specs(task.loss, task.params, task.batch, mesh, **task.loss_keywords)
+    if has_regions:  # The compiler will show whether this fits.
+        specs = planned.plan.specs.value
+    else:
+        case = _make_loss_case(task, devices)
+        possible = (x for x in case.layouts() if not case.refusal(x))
+        fitting = [x for x in possible if _fits(task, devices, x, free, num_copies)]
+        if not fitting:
+            return None
+        # Prefer a different layout than the step's, so that a compiler bug does not affect both.
+        layout = min(fitting, key=lambda x: (x == mesh_to_layout(mesh), x.model, x.data))
+        mesh = build_mesh(layout.sizes, devices)
+        specs = infer_specs(task.loss, task.params, task.batch, mesh, **task.loss_keywords)
     name = f"{format_mesh(mesh)}, because with this batch the model fits no single device"
     return ReferenceLayout(name, planned.task, mesh, specs)
 
