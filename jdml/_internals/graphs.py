@@ -90,6 +90,11 @@ def update_objects(nodes: Any, state: Any) -> None:
         apply_structure(nodes, graphdef.with_same_outer_index(), nnx.merge_state(old, state))
 
 
+def unwrap_prefix(node: Any) -> Any:
+    """Returns the state for which ``nnx.prefix`` has replaced an object; else ``node`` itself."""
+    return getattr(node, "__state__", node) if type(node).__name__ == "TreeState" else node
+
+
 def _holds_tracer(value: Any, seen: dict[int, Any]) -> bool:
     """Searches a pytree, and what its functions capture. ``seen`` holds the visited leaves."""
     try:

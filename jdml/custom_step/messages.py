@@ -45,6 +45,7 @@ def describe_layout(signature: ProgramSignature) -> list[str]:
     lines += signature.layout.notes
     lines += _describe_unplanned_gradients(signature.layout.analysis)
     lines += _describe_avoidable_copies(signature)
+    lines += _describe_unused_donation(signature)
     lines += _describe_deep_loop(signature)
     return list(dict.fromkeys(lines))
 
@@ -82,6 +83,17 @@ def _describe_avoidable_copies(signature: ProgramSignature) -> Iterator[str]:
             f"the step reads {format_bytes(constant_bytes)} of global or closed-over arrays, which "
             "jdml cannot shard; pass them as arguments"
         )
+
+
+def _describe_unused_donation(signature: ProgramSignature) -> Iterator[str]:
+    infos = signature.layout.analysis.step.infos
+    reused_arguments = {infos[index].argument for index in signature.donated}
+    names = {}
+    for info in infos:
+        if info.is_donated and info.argument not in reused_arguments:
+            names[info.argument] = info.path.partition("/")[0]
+    if names:
+        yield f"donating {abridged(names.values(), 4)} saves no memory, and leaves the arrays valid"
 
 
 def _describe_deep_loop(signature: ProgramSignature) -> list[str]:

@@ -14,6 +14,7 @@ from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
 from jdml._checks import quoted, refuse
+from jdml._internals.graphs import unwrap_prefix
 from jdml._typing import PyTree
 from jdml.custom_step.options import CALLER, JitOptions
 from jdml.sharding.divisibility import fit_spec
@@ -95,11 +96,15 @@ class _Matcher:
         self._index_by_id = {id(leaf): index for index, leaf in enumerate(jax.tree.leaves(flat))}
 
     def read(self, prefix: PyTree, tree: PyTree) -> dict[int, P]:
-        specs = {}
+        specs: dict[int, P] = {}
         for path, entry, leaf in self._pair(prefix, tree, ""):
             if entry is not None and id(leaf) in self._index_by_id:  # Other leaves are static.
                 spec = self._to_spec(entry, path.lstrip("/"), leaf.shape)
-                specs[self._index_by_id[id(leaf)]] = spec
+                if specs.setdefault(self._index_by_id[id(leaf)], spec) != spec:
+                    raise ValueError(
+                        f"{CALLER}: {self._option} gives the shared variable {path.lstrip('/')} "
+                        "two shardings. Give it one."
+                    )
         return specs
 
     def _pair(self, prefix: PyTree, tree: PyTree, path: str) -> Iterator[tuple[str, Any, PyTree]]:
@@ -160,6 +165,7 @@ def _is_entry(prefix: PyTree) -> bool:
 def _get_children(node: PyTree) -> dict[str, PyTree]:
     if isinstance(node, nnx.Pytree):
         node = nnx.state(node, graph=True)
+    node = unwrap_prefix(node)
     children = jax.tree.leaves_with_path(node, is_leaf=lambda child: child is not node)
     return {jax.tree_util.keystr(keys, simple=True): child for keys, child in children if keys}
 

@@ -1,19 +1,22 @@
 """The results of ``step.lower(...)`` and of its ``compile()``, which takes the step's arguments.
 
-Both are instances of JAX's classes. What they report, such as ``input_shardings``, describes the
-program, whose arguments are two flat lists of arrays (*leaves*): the donated ones and the others.
+Both are instances of JAX's classes. The lowered step describes the user's arguments. The compiled
+one describes its executable, which JAX may serialize, and whose arguments are two flat lists of
+arrays (*leaves*): the donated ones and the others.
 """
 
 import copy
+import dataclasses
 from collections.abc import Callable, Sequence
 from typing import Any
 
 import jax
 
-from jdml._internals.stages import copy_stage
+from jdml._internals.stages import copy_stage, get_argument_type
 from jdml._internals.tracing import is_outside_of_traces
 from jdml.custom_step.arguments import get_leaf_types
 from jdml.custom_step.options import CALLER
+from jdml.custom_step.program import ProgramSignature
 from jdml.custom_step.runner import StepRunner
 from jdml.custom_step.runner_cache import RunnerMatch
 from jdml.sharding.jit_arguments import CallArguments
@@ -40,14 +43,21 @@ class LoweredStep(jax.stages.Lowered):
         run: Callable[[Sequence[Any], dict[str, Any], "CompiledStep"], Any],
     ) -> None:
         assert runner.fitted is not None
-        copy_stage(runner.fitted.program.lower(), self)
+        self._program = runner.fitted.program.lower()
+        copy_stage(self._program, self)
+        self.args_info = _describe_arguments(self._program, runner.signature, call, static)
         self._runner = runner
         self._expected = _ExpectedCall(call, static)
         self._run = run
 
+    @property
+    def in_avals(self) -> Any:
+        """The types in ``args_info``."""
+        return jax.tree.map(get_argument_type, self.args_info)
+
     def compile(self, *args: Any, **kwargs: Any) -> "CompiledStep":
         """Compiles the step, with the options of ``jax.stages.Lowered.compile``."""
-        compiled = super().compile(*args, **kwargs)
+        compiled = self._program.compile(*args, **kwargs)
         return CompiledStep(compiled, self._runner, self._expected, self._run)
 
 
@@ -123,6 +133,24 @@ class _ExpectedCall:
                 "structure or static values from those that the step was compiled for "
                 f"({', '.join(self._names)}). {_ADVICE}"
             )
+
+
+def _describe_arguments(
+    program: jax.stages.Lowered,
+    signature: ProgramSignature,
+    call: CallArguments,
+    static: Sequence[int],
+) -> tuple[tuple[Any, ...], dict[str, Any]]:
+    """Returns JAX's ``args_info`` for a call, with a ``State`` for an argument with NNX objects."""
+    step = signature.layout.analysis.step
+    leaves = []
+    for leaf, info in zip(signature.ungroup_leaves(*program.args_info[0]), step.infos, strict=True):
+        leaves.append(dataclasses.replace(leaf, donated=info.is_donated))
+    variables, args = step.structure.unflatten(leaves)
+    traced = set(range(len(args))).difference(static)
+    by_name = call._replace(variables=variables, args=args).select_by_name(traced)
+    keywords = {name: by_name.pop(name) for name in call.keywords if name in by_name}
+    return tuple(by_name.values()), keywords
 
 
 def _get_structure(call: CallArguments) -> tuple[Any, ...]:

@@ -109,7 +109,7 @@ def as_pure_loss(site: LossSite, loss: TracedLoss) -> PureLoss:
 
 def list_updated_leaves(analysis: StepAnalysis) -> list[int]:
     """Returns the leaves whose memory the step could reuse for their new values."""
-    unchanged = set(analysis.reused.values())
+    unchanged = set(analysis.reused.values()) | analysis.step.pure.kept
     updated = []
     for leaf, result in sorted(analysis.successors.items()):
         if leaf not in unchanged and result not in analysis.reused:

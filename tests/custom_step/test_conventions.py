@@ -237,6 +237,19 @@ def test_a_state_changes_in_place_unless_it_is_returned(jit):
         jit(count, {"data": 8})(old, old)
 
 
+def test_a_step_that_changes_a_state_in_place_donates_only_what_it_changes():
+    def update_average(params, average, x):
+        average["kernel"][...] = (average["kernel"][...] + params["kernel"][...]) / 2
+        return (x @ params["kernel"][...]).mean()  # It has the type of the variable "calls".
+
+    step = jdml.jit(update_average, {"data": 8}, donate="all")
+    params, average = step.init(lambda: (nnx.state(Model(), nnx.Variable),) * 2, X)
+    old = average["kernel"][...]
+    step(params, average, X)
+    assert old.is_deleted()
+    assert_same(average, params)
+
+
 def test_with_graph_true_a_state_shares_the_variables_of_its_module():
     model = Model()
     step = jdml.jit(lambda state, model: count(state) or (state, model.calls[...]), graph=True)
@@ -349,3 +362,15 @@ def test_a_change_that_is_lost_is_named():
 def test_misuse_is_explained(misuse, message):
     with pytest.raises((TypeError, ValueError), match=message):
         misuse()
+
+
+def test_a_lowered_step_describes_its_arguments_like_jax_jit(capsys):
+    def function(state, mode, x):
+        return {"w": state["w"] + x.sum()}
+
+    options = {"static_argnums": 1, "donate_argnums": (0, 2)}
+    lowered = jdml.jit(function, {"data": 1}, **options).lower({"w": X[0]}, "train", x=X)
+    (state,), keywords = lowered.args_info
+    assert state["w"].donated
+    assert keywords["x"].shape == lowered.in_avals[1]["x"].shape == X.shape
+    assert "donating x saves no memory" in capsys.readouterr().out

@@ -7,86 +7,28 @@ import optax
 import pytest
 from flax import linen, nnx
 from jax import P
-from jax.sharding import AxisType, NamedSharding
+from jax.sharding import NamedSharding
 
 import jdml
 from jdml.aggregate import average_params, consensus_admm
 from jdml.communicate.codecs import int8
 from jdml.sharding import Rules, collectives, constrain
 from jdml.train import Checkpointer
+from tests.custom_step.mesh_programs import (
+    SGD,
+    STYLES,
+    Block,
+    X,
+    create,
+    loss_fn,
+    make_mesh,
+    make_projection,
+    train_plainly,
+    train_step,
+)
 from tests.custom_step.programs import assert_close, initializer, normal
 
 pytestmark = pytest.mark.slow
-
-X = normal(16, 32)
-SGD = optax.sgd(0.5)
-
-
-def make_mesh(names=("batch", "tp"), axis_type="Auto", shape=(2, 2)):
-    return jax.make_mesh(shape, names, (AxisType[axis_type],) * len(names))
-
-
-class Block(nnx.Module):
-    """Two matmuls, of which ``project`` computes the second."""
-
-    def __init__(self, project=jnp.dot, axis=None):
-        def annotate(*spec):
-            return {"out_sharding": spec} if axis else {}
-
-        self.up = nnx.Param(initializer(None, (32, 2048)), **annotate(None, axis))
-        self.down = nnx.Param(initializer(None, (2048, 32)), **annotate(axis, None))
-        self.project = project
-
-    def __call__(self, x):
-        return self.project(nnx.relu(x @ self.up[...]), self.down[...]) / 8
-
-
-def loss_fn(model, x):
-    return ((model(x) - x) ** 2).mean()
-
-
-def train_step(model, optimizer, x, grad=jdml.grad):
-    optimizer.update(model, grad(loss_fn)(model, x))
-
-
-def create(*args, tx=SGD):
-    model = Block(*args)
-    return model, nnx.Optimizer(model, tx, wrt=nnx.Param)
-
-
-def train_plainly():
-    state = create()
-    for _ in range(2):
-        train_step(*state, X, nnx.grad)
-    return state[0]
-
-
-def make_projection(style, mesh):
-    spec = P(*mesh.axis_names)
-    data, model = mesh.axis_names
-
-    def mapped(x, w):
-        return jax.shard_map(
-            lambda x, w: jax.lax.psum(nnx.relu(x) @ w, model),
-            mesh=mesh if style == "shard_map with a Mesh" else None,
-            in_specs=(spec, P(model)),
-            out_specs=P(data),
-        )(x, w)
-
-    return {
-        "constraint": lambda x, w: jax.lax.with_sharding_constraint(x, spec) @ w,
-        "out_sharding": lambda x, w: jnp.dot(x, w, out_sharding=P(data)),
-        "Explicit shard_map": lambda x, w: mapped(jax.reshard(x, spec), w),
-    }.get(style, mapped)
-
-
-STYLES = {
-    "constraint": "Auto",
-    "shard_map": "Auto",
-    "shard_map with a Mesh": "Auto",
-    "out_sharding": "Explicit",
-    "Explicit shard_map": "Explicit",
-}
 
 
 @pytest.mark.each_value
@@ -255,7 +197,7 @@ def test_pins_give_the_layouts_of_jax_jit(axis_type):
     assert step.abstract_state(lambda: weights, 0.5, X)["trained"].sharding == columns
 
 
-@pytest.mark.parametrize("form", ["spec", "StateSharding", "State", "module"])
+@pytest.mark.parametrize("form", ["spec", "StateSharding", "State", "module", "prefix"])
 def test_pins_apply_to_nnx_objects(form):
     mesh = make_mesh(shape=(4, 1))
     prefix = {
@@ -263,6 +205,7 @@ def test_pins_apply_to_nnx_objects(form):
         "StateSharding": nnx.StateSharding({nnx.PathContains("up"): P("batch"), ...: None}),
         "State": jax.tree.map(lambda _: P("batch"), nnx.state(Block())),
         "module": jax.tree.map(lambda _: P("batch"), Block()),
+        "prefix": nnx.prefix(Block(), {...: P("batch")}, graph=True),
     }[form]
     state = create()
     step = jdml.jit(train_step, mesh, in_shardings=(prefix, None, None))

@@ -14,7 +14,7 @@ rank, _ = jdml.initialize()
 from jdml.aggregate import mean_gradients  # noqa: E402
 from jdml.sharding import to_host  # noqa: E402
 from jdml.train import Checkpointer  # noqa: E402
-from tests.custom_step import test_user_mesh as programs  # noqa: E402
+from tests.custom_step import mesh_programs as programs  # noqa: E402
 from tests.custom_step.programs import assert_close  # noqa: E402
 
 

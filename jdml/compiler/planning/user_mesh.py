@@ -83,7 +83,14 @@ def check_same_devices(caller: str, jaxpr: AnyJaxpr, *meshes: Mesh) -> None:
     allowed = [list(mesh.devices.flat) for mesh in meshes]
     for path in walk_equation_paths(jaxpr):
         params = path[-1].params
-        used = getattr(params.get("sharding"), "mesh", params.get("mesh"))
+        sharding: Any = params.get("sharding")
+        is_constraint = path[-1].primitive.name == "sharding_constraint"
+        if is_constraint and sharding.num_devices == 1 and min(map(len, allowed)) > 1:
+            raise ValueError(
+                f"{caller}: the constraint at {describe_location(*path)} is for one device, but "
+                "the step runs on several. Remove it, or pass that device in devices=."
+            )
+        used = getattr(sharding, "mesh", params.get("mesh"))
         if isinstance(used, Mesh) and not used.empty and list(used.devices.flat) not in allowed:
             raise ValueError(
                 f"{caller}: the code at {describe_location(*path)} uses the mesh "

@@ -45,9 +45,10 @@ def find_successors(step: FlatStep, trace: StepTrace, graph: DataflowGraph) -> d
     """Returns leaf index → result index. Arrays of one type match by dataflow, then by paths."""
     leaves = graph.scope.arguments
     successors = {}
-    for index in range(step.num_variables):
-        if leaves[index].shape == graph.results[index].shape:
-            successors[index] = index
+    in_place = {index: index for index in range(step.num_variables)} | step.pure.written_back
+    for leaf, result in in_place.items():
+        if leaves[leaf].shape == graph.results[result].shape:
+            successors[leaf] = result
     # A result's path starts with its positions in `(variables, outputs)` and in the outputs.
     result_paths = ["/".join(path.split("/")[2:]) for path, _ in leaves_with_paths(trace.results)]
 
