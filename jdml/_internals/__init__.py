@@ -6,6 +6,7 @@
 - ``kernels``: the separate passes of cuDNN's attention and of splash attention;
 - ``equations``: private parameters of jaxpr equations, and equations that are built by hand;
 - ``tracing``: the state of the current trace;
+- ``debugging``: the names and frames in JAX's errors and in its debugger;
 - ``threefry``: slices of random arrays from JAX's default generator;
 - ``modules``: tracing the creation of NNX modules;
 - ``graphs``: splitting and merging NNX objects with their identities;

@@ -18,6 +18,7 @@ Reading order:
    missing one. ``creation`` creates the state, and ``processes`` supports several processes.
 8. ``step`` is the public interface. ``options`` and ``checks`` validate its arguments, and
    ``messages`` describes the plan for ``step_log`` to print.
+9. ``debugging`` and ``nans`` support JAX's debugging tools.
 """
 
 from jdml.custom_step.gradients import grad, value_and_grad

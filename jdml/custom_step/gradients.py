@@ -204,7 +204,7 @@ def _record_gradient(loss: PureLoss) -> tuple[Any, PyTree] | None:
     if not params or not all(is_only_staged(param) and is_float(param) for param in params):
         return None
     with recording(False):  # A gradient inside the loss, as in a penalty, is part of that loss.
-        traced = trace_call(loss, loss.params)
+        traced = trace_call(loss, loss.params, reported_as=loss.describe())
     jaxpr = traced.jaxpr
     loss_type, _ = traced.rebuild(jaxpr.out_avals)
     is_scalar = isinstance(loss_type, jax.core.ShapedArray) and loss_type.shape == ()

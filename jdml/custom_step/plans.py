@@ -30,6 +30,7 @@ from jdml.custom_step.arguments import (
     flatten_call,
 )
 from jdml.custom_step.creation import PlannedState, TracedState
+from jdml.custom_step.debugging import with_short_tracebacks
 from jdml.custom_step.memory import FittedProgram, fit_in_memory
 from jdml.custom_step.meshes import check_worker_axis, find_given_mesh, get_planner_mesh
 from jdml.custom_step.options import CALLER, JitOptions
@@ -98,6 +99,7 @@ class StepPlans:
             holds_nodes=list_nodes if keeps_identity else holds_modules,
         )
 
+    @with_short_tracebacks
     def plan_call(
         self, call: CallArguments, leaves: Sequence[Any], structure: Hashable
     ) -> RunnerMatch:
@@ -106,6 +108,7 @@ class StepPlans:
         self._runners.add(runner, call, leaves, structure)
         return runner, runner.find_misplaced(leaves)
 
+    @with_short_tracebacks
     @collecting_rarely()
     def plan_state(
         self, create: Callable[[], Any], rest: Sequence[Any], kwargs: dict[str, Any]

@@ -16,6 +16,7 @@ from jdml._typing import PyTree
 from jdml.custom_step.graph_mode import GraphMode
 from jdml.rewrite.calls import find_changed_variables
 from jdml.runtime.warn import warn_once_per_job
+from jdml.sharding.jit_arguments import parameter_positions
 from jdml.sharding.jit_leaves import (
     NodeTracker,
     StaticLeaf,
@@ -35,7 +36,7 @@ from jdml.sharding.jit_variables import (
     list_variables,
     write_back,
 )
-from jdml.sharding.paths import holds_modules
+from jdml.sharding.paths import holds_modules, leaves_with_paths
 
 CALLER = "jdml.value_and_grad"
 
@@ -94,6 +95,15 @@ class PureLoss:
         after = nnx.state(copies, graph=True) if self._mode.updates_graphs else variables
         changed = self._find_changed_state(before, variables, after)
         return value, (aux, (changed, self._find_bare_updates(bare, aux)))
+
+    def describe(self) -> tuple[Callable[..., Any], list[str]]:
+        """Returns the user's loss and the paths of its parameters, for JAX's tracer errors."""
+        names = dict(enumerate(parameter_positions(self._fun)))
+        paths = []
+        for position, tree in zip(self._param_positions, self.params, strict=True):
+            name = names.get(position, f"args[{position}]")
+            paths += [path for path, _ in leaves_with_paths({name: tree})]
+        return self._fun, paths
 
     def finish(self, aux: PyTree, changes: PyTree, grads: list[PyTree]) -> tuple[Any, list[PyTree]]:
         """Applies the changes of the last call, and returns ``(aux, grads)`` for the user."""

@@ -20,5 +20,6 @@ Nothing here depends on the choice of a mesh. The modules, in reading order:
 - ``residuals`` estimates what the forward pass saves for the backward pass. ``repeated_layers`` and
   ``remat_blocks`` find the layers of a model.
 - ``precision_sensitivity`` finds positions and angles, which must not be rounded to 16 bits.
+- ``nan_origins`` tracks which operation made each NaN or infinity.
 - ``pytree_key_usage`` tests whether a function reads the keys of a pytree.
 """

@@ -5,6 +5,7 @@ import io
 import re
 import subprocess
 import sys
+import traceback
 from pathlib import Path
 
 import flax
@@ -28,6 +29,7 @@ SETUPS = {
     "accumulated": ({"accumulate": 2}, SGD),
     "remat": ({"remat": "full"}, SGD),
     "int8": ({"codec": int8(), "accumulate": 2}, SGD),
+    "own mesh": ({}, SGD),
     "admm": ({"workers": "data"}, consensus_admm(SGD, "data", every=2)),
     "int8 workers": ({"workers": "data"}, optax.chain(mean_gradients("data", int8()), SGD)),
 }
@@ -50,7 +52,8 @@ def make_step(loss_fn, library=jdml, **options):
 
 def set_up(name, loss_fn):
     options, tx = SETUPS[name]
-    step = make_step(loss_fn, mesh={"data": 2, "fsdp": 2}, **options)
+    mesh = jax.make_mesh((2, 2), ("dp", "fsdp")) if name == "own mesh" else {"data": 2, "fsdp": 2}
+    step = make_step(loss_fn, mesh=mesh, **options)
     return step, step.init(lambda: create(tx), X)
 
 
@@ -130,7 +133,7 @@ def test_all_processes_report_the_nan_of_one(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("setup", ["plain", "accumulated", "remat", "int8", "admm"])
+@pytest.mark.parametrize("setup", ["plain", "accumulated", "remat", "int8", "own mesh", "admm"])
 def test_a_breakpoint_opens_in_the_users_frame(setup):
     commands = io.StringIO("p hidden.shape\nbt\nc\n" * 8)
     output = io.StringIO()
@@ -149,12 +152,45 @@ def test_a_breakpoint_opens_in_the_users_frame(setup):
     assert str(Path(jdml.__file__).parent) not in output.getvalue()
 
 
-def test_a_tracer_error_names_the_step_and_its_argument():
+@pytest.mark.parametrize("axis", ["data", "batch"])
+def test_a_tracer_error_names_the_step_and_its_argument(axis):
     def step(w, batch):
         return w if batch["flag"] else -w
 
     with pytest.raises(TypeError, match=r"function step at .*test_debugging.*argument batch/flag"):
-        jdml.jit(step)(X, {"flag": True})
+        jdml.jit(step, jax.make_mesh((2,), (axis,)))(X, {"flag": True})
+
+
+@pytest.mark.slow
+def test_a_tracer_error_names_the_loss_and_its_argument():
+    def loss_fn(network, x):
+        return float(network.layers[0].bias[0])
+
+    with pytest.raises(TypeError, match=r"function loss_fn at .*argument network/layers/0/bias"):
+        make_step(loss_fn)(*create(), X)
+
+
+@pytest.mark.slow
+def test_a_traceback_is_as_short_as_under_nnx():
+    def count_frames(library):
+        with pytest.raises(TypeError, match="contracting dimensions") as caught:
+            make_step(lambda model, x: model(x.T).sum(), library)(*create(), X)
+        return len(traceback.extract_tb(caught.tb))
+
+    assert count_frames(jdml) <= count_frames(nnx)
+
+
+@pytest.mark.slow
+def test_a_nan_keeps_its_line_in_recomputed_layers_of_micro_batches():
+    def loss_fn(model, x):
+        hidden = x
+        for layer in model.layers[::2]:
+            hidden = hidden + jnp.linalg.norm(layer(hidden) * x[:, -1:], axis=1)[:, None]  # culprit
+        return hidden.mean()
+
+    step = make_step(loss_fn, mesh={"data": 2}, accumulate=2, remat="full")
+    with jax.debug_nans(True), pytest.raises(FloatingPointError, match="# culprit"):
+        step(*create(), ending_in(0))
 
 
 @pytest.mark.slow

@@ -7,7 +7,6 @@ A *worker* is one data-parallel replica. The *labels* of a value are the reasons
 between workers, such as ``{Source.LOSS}``; a value without labels is equal on all of them.
 """
 
-from pathlib import Path
 from typing import NoReturn
 
 from jdml.aggregate.description import METHOD_SCOPE
@@ -21,7 +20,13 @@ from jdml.custom_step.workers.state_variation import (
 from jdml.custom_step.workers.variation import DivergentBranch, Source, get_main_source
 from jdml.runtime.warn import warn_once_per_job
 from jdml.tracing.dataflow import Labels
-from jdml.tracing.walk import describe_location, get_frames, get_name_stack, is_user_file
+from jdml.tracing.walk import (
+    describe_location,
+    get_frames,
+    get_name_stack,
+    is_in_package,
+    is_user_file,
+)
 from jdml.train.step.assembly import WORKERS
 
 
@@ -99,7 +104,7 @@ def _is_from_optax(branch: DivergentBranch) -> bool:
     for frame in get_frames(branch.path[-1]):  # from the innermost
         if is_user_file(frame.file_name):
             return False
-        if "optax" in Path(frame.file_name).parts:
+        if is_in_package(frame.file_name, "optax"):
             return True
     return False
 

@@ -7,14 +7,13 @@ line, the report gives their size, the obstacle to fusion, and a suggested code 
 import collections
 import dataclasses
 import enum
-import os
 from collections.abc import Iterable
 from typing import NamedTuple
 
 from jax.extend.core import JaxprEqn
 
 from jdml.runtime.wording import format_bytes
-from jdml.tracing.walk import get_frames
+from jdml.tracing.walk import get_frames, is_in_package
 
 
 class FusionObstacle(enum.Enum):
@@ -142,7 +141,7 @@ def suggest_change(matmul: JaxprEqn, obstacle: FusionObstacle) -> str | None:
     flax_functions = [
         frame.function_name
         for frame in get_frames(matmul)
-        if "flax" in frame.file_name.split(os.sep) and frame.file_name.endswith("attention.py")
+        if is_in_package(frame.file_name, "flax") and frame.file_name.endswith("attention.py")
     ]
     if any(name.endswith("__call__") for name in flax_functions):
         return "give the layer attention_fn=jdml.models.attention.flax_attention"

@@ -10,16 +10,13 @@ device's partition id.
 """
 
 import re
-import sysconfig
 from collections.abc import Callable, Iterable, Iterator
-from pathlib import Path
 from typing import Any, NamedTuple
 
 from jdml.sharding.programs import hlo
+from jdml.tracing.walk import is_user_file
 
 _SAME_ARRAY = {"copy", "bitcast", "reshape", "transpose", "convert", "all-gather-done", "fusion"}
-_LIBRARIES = (*{sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib")},)
-_JDML_ROOT = str(Path(__file__).parents[2])
 
 
 class FullGather(NamedTuple):
@@ -182,11 +179,7 @@ class _SourceMap:
             location, parent = self._frames[number]
             locations.append(location)
             number = parent if parent < number else 0
-        user_locations = [
-            location
-            for location in locations
-            if not location[0].startswith((*_LIBRARIES, _JDML_ROOT))
-        ]
+        user_locations = [(file, line) for file, line in locations if is_user_file(file)]
         file, line = (user_locations or locations or [("?", "")])[0]
         return f"{file}:{line}" if line else file
 

@@ -43,7 +43,15 @@ from jdml.tracing.primitives import (
     get_primitive_name,
     is_checkpoint,
 )
-from jdml.tracing.walk import get_bodies, get_scan_counts, get_shape, open_jaxpr
+from jdml.tracing.walk import (
+    AnyJaxpr,
+    get_bodies,
+    get_scan_counts,
+    get_shape,
+    is_in_package,
+    open_jaxpr,
+    replace_equations,
+)
 
 
 def split_control_flow(
@@ -80,6 +88,19 @@ def _get_slots(equation: JaxprEqn) -> tuple[list[int], list[int]]:
     return positions[: len(equation.invars)], positions[len(equation.invars) :]
 
 
+def _get_body_with_lines(call: JaxprEqn) -> AnyJaxpr:
+    """Returns a call's body. That of a function such as ``jnp.var`` gets the line of the call."""
+    body = get_bodies(call)[0].jaxpr
+    file = open_jaxpr(body).debug_info.func_filename or ""
+    if get_primitive_name(call) != "jit" or not is_in_package(file, "jax"):
+        return body
+    equations = []
+    for equation in body.eqns:
+        source = equation.source_info.replace(traceback=call.source_info.traceback)
+        equations.append(equation.replace(source_info=source))
+    return replace_equations(body, equations)
+
+
 def split_call(
     outer: SplitAnalysis,
     equation: JaxprEqn,
@@ -88,7 +109,7 @@ def split_call(
 ) -> EquationSplit:
     """Splits a call with ``solve``. A checkpoint is rebuilt, and other calls are inlined."""
     params = get_equation_params(equation)
-    body = BodySlots(get_bodies(equation)[0].jaxpr, *_get_slots(equation))
+    body = BodySlots(_get_body_with_lines(equation), *_get_slots(equation))
     # Inlining would lose the custom rule, which a later vmap over the workers needs.
     if get_primitive_name(equation) == "custom_vmap_call":
         raise CannotSplitError

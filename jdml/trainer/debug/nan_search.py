@@ -6,7 +6,6 @@ first, then the gradients, and then the new model state.
 """
 
 import dataclasses
-import linecache
 import warnings
 
 import jax
@@ -16,10 +15,10 @@ from jdml.runtime.printable import for_print
 from jdml.sharding.explicit import call_on_auto_axes
 from jdml.sharding.host_arrays import to_host
 from jdml.sharding.paths import leaves_with_paths
+from jdml.tracing.nan_origins import FINITE, NanSite, NanTracker, min_tag
 from jdml.train import TrainState, TrainStep
 from jdml.train.running.skips import FLOAT16_ADVICE
 from jdml.train.step.program import StepProgram
-from jdml.trainer.debug.nan_origins import FINITE, NanSite, NanTracker, min_tag
 
 _HINTS = {
     "gather": "An index is out of bounds, such as a label or a token.",
@@ -115,11 +114,7 @@ class NanSearch:
     def _report(self, symptom: str, tag: int, hint: str = "") -> NanReport:
         """Builds the report for a tag, which encodes the origins of a NaN and of an infinity."""
         nan, infinity = self._tracker.sites(tag)
-        lines = [f"{symptom}."]
-        if infinity is not None:
-            lines += _describe_site(infinity, "an infinity")
-        if nan is not None:
-            lines += _describe_site(nan, "a NaN of it" if infinity else "a NaN")
+        lines = [f"{symptom}.", *self._tracker.describe(tag)]
         first = infinity or nan
         assert first is not None
         # A matmul's sum can overflow to both +inf and -inf, and so produce a NaN directly.
@@ -128,13 +123,3 @@ class NanSearch:
             hint = FLOAT16_ADVICE
         lines += filter(None, (_HINTS.get(first.name), hint))
         return NanReport("\n  ".join(lines), line=first.line)
-
-
-def _describe_site(site: NanSite, what: str) -> list[str]:
-    if site.is_input:
-        return [f"{site.name} holds {what} already"]
-    if not site.line:
-        return [f"{site.name} makes {what}, outside your code"]
-    file, _, number = site.line.rpartition(":")
-    source = linecache.getline(file, int(number)).strip()
-    return [f"{site.line}: {site.name} makes {what}", *([f"    {source}"] if source else [])]
