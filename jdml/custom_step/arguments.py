@@ -20,6 +20,7 @@ from jdml._internals.debugging import get_function_name, is_about_traced_argumen
 from jdml._typing import PyTree
 from jdml.compiler.planning.user_mesh import translate_options
 from jdml.custom_step.debugging import hide_own_frames
+from jdml.custom_step.eager_sharding import keeping_eager_sharding
 from jdml.custom_step.gradient_call import recording
 from jdml.custom_step.options import CALLER, JitOptions
 from jdml.custom_step.pins import PinReader
@@ -114,7 +115,7 @@ class FlatStep:
         self._function = function
         self.name = get_function_name(function)
         self.options = options
-        self.pure = PureStep(CALLER, function, call)
+        self.pure = PureStep(CALLER, function, call, may_add_variables=not options.workers)
         self.structure: Any = jax.tree.structure((call.variables, call.args))
         self.num_variables = len(jax.tree.leaves(call.variables))
         self.tracer = UserMeshTracer(CALLER, None)
@@ -201,7 +202,7 @@ class FlatStep:
         report_as(step, self._function, paths)
         trace = jax.make_jaxpr(step, axis_env=list((axes or {}).items()), return_shape=True)
         try:
-            with context:
+            with keeping_eager_sharding(), context:
                 jaxpr, results = trace(*leaves)
         except TypeError as error:
             if is_about_traced_argument(error):

@@ -5,7 +5,6 @@ planned for their types, ``PlannedState`` runs that trace with the planned shard
 a distributed algorithm in the optimizer, such as ADMM.
 """
 
-import contextlib
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
@@ -16,9 +15,9 @@ from flax import nnx
 from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
 
-from jdml._internals.modules import visiting_new_variables
 from jdml.aggregate.description import MethodInit, locate_methods, recording_inits
 from jdml.custom_step.arguments import to_abstract
+from jdml.custom_step.eager_sharding import keeping_eager_sharding
 from jdml.custom_step.options import CALLER
 from jdml.custom_step.program import ProgramSignature
 from jdml.runtime.warn import warn_once_per_job
@@ -85,7 +84,7 @@ class TracedState:
 
         def create_leaves() -> list[Any]:
             """Sets the attributes, and returns the arrays that ``create`` computes."""
-            with _keeping_eager_sharding(), no_mesh(), recording_inits() as inits:
+            with keeping_eager_sharding(), no_mesh(), recording_inits() as inits:
                 created = create()
             self.is_tuple = type(created) is tuple
             state = created if self.is_tuple else (created,)
@@ -268,21 +267,6 @@ class PlannedState(NamedTuple):
                 is_overridden.append(any(self.indices[i] in self.overridden for i in copies))
             methods.append(WorkerMethod(init, method.path, param_paths, is_overridden))
         return methods
-
-
-def _keeping_eager_sharding() -> contextlib.AbstractContextManager[None]:
-    """Undoes the effect of ``no_mesh`` on NNX's metadata, which is part of the pytree structure.
-
-    That must happen at once, because ``create`` may derive other trees, such as an Optax mask.
-    Annotated variables keep the effect, because with eager sharding their copies would need a mesh.
-    """
-    is_eager = nnx.using_eager_sharding()
-
-    def restore(variable: Any) -> None:
-        if not variable.eager_sharding and "out_sharding" not in variable.get_metadata():
-            variable.set_metadata(eager_sharding=is_eager)
-
-    return visiting_new_variables(restore)
 
 
 def _without_arrays(init: MethodInit) -> MethodInit:

@@ -46,6 +46,7 @@ def describe_layout(signature: ProgramSignature) -> list[str]:
     lines += _describe_unplanned_gradients(signature.layout.analysis)
     lines += _describe_avoidable_copies(signature)
     lines += _describe_unused_donation(signature)
+    lines += _describe_write_back(signature.layout.analysis)
     lines += _describe_deep_loop(signature)
     return list(dict.fromkeys(lines))
 
@@ -94,6 +95,14 @@ def _describe_unused_donation(signature: ProgramSignature) -> Iterator[str]:
             names[info.argument] = info.path.partition("/")[0]
     if names:
         yield f"donating {abridged(names.values(), 4)} saves no memory, and leaves the arrays valid"
+
+
+def _describe_write_back(analysis: StepAnalysis) -> Iterator[str]:
+    if paths := [analysis.step.infos[index].path for index in analysis.step.pure.written_back]:
+        yield (
+            f"the step changes {abridged(paths, 2)} in place, as under nnx.jit; to discard that, "
+            "as jax.jit does, use nnx.merge(..., copy=True)"
+        )
 
 
 def _describe_deep_loop(signature: ProgramSignature) -> list[str]:

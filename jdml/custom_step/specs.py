@@ -70,7 +70,7 @@ def choose_specs(
     leaves = analysis.leaves
     keys = list(map(analysis.get_dims_key, leaves))
     user = _pair_with_user_mesh(analysis, mesh)
-    specs, notes = _read_annotations(analysis, user)
+    specs, notes = _read_annotations(analysis, user, shardings)
     specs = _to_planner_specs(specs, user)
     for index, dim in analysis.batch_dims.items():
         specs[index] = get_batch_spec(leaves[index].shape, dim, mesh)
@@ -158,7 +158,9 @@ def _get_user_rules(analysis: StepAnalysis, user: UserMesh) -> Rules | None:
     return rules and rules.rename_axes(user.user_names)
 
 
-def _read_annotations(analysis: StepAnalysis, user: UserMesh) -> tuple[dict[int, P], list[str]]:
+def _read_annotations(
+    analysis: StepAnalysis, user: UserMesh, shardings: Sequence[NamedSharding | None]
+) -> tuple[dict[int, P], list[str]]:
     """Returns the specs from ``rules=`` or from Flax's metadata, and messages on unused names."""
     step = analysis.step
     shapes = [jax.ShapeDtypeStruct(leaf.shape, leaf.dtype) for leaf in analysis.leaves]
@@ -171,7 +173,14 @@ def _read_annotations(analysis: StepAnalysis, user: UserMesh) -> tuple[dict[int,
         # An optimizer's factored moment has the names of its parameter, but fewer dims.
         if index not in analysis.weights and len(leaf.names or ()) != leaf.value.ndim:
             continue
-        if (spec := reader.read_spec(leaf, step.infos[index].path)) is not None:
+        try:
+            spec = reader.read_spec(leaf, step.infos[index].path)
+        except ValueError:
+            # Inside jit, Flax puts an array on the mesh even if its annotation does not divide it.
+            if shardings[index] is None:
+                raise
+            continue
+        if spec is not None:
             specs[index] = spec
     return specs, _describe_unused_names(reader, mesh)
 

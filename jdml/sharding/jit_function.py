@@ -42,6 +42,8 @@ class PureStep:
       caller: The name that prefixes messages.
       function: The user's step.
       call: A call with the structure of the arguments. Its arrays are not retained.
+      may_add_variables: Whether the step may give its NNX objects new variables. These follow the
+        existing ones in the result, under the index after that of the last object.
 
     Attributes:
       written_back: Input index → result index, among the flattened arrays, for those variables.
@@ -49,8 +51,15 @@ class PureStep:
         step keeps using its arguments, so these must survive donation, as under ``nnx.jit``.
     """
 
-    def __init__(self, caller: str, function: Callable[..., Any], call: CallArguments) -> None:
+    def __init__(
+        self,
+        caller: str,
+        function: Callable[..., Any],
+        call: CallArguments,
+        may_add_variables: bool = False,
+    ) -> None:
         self._caller, self._function = caller, function
+        self._may_add_variables = may_add_variables
         self._graphdef, self._module_indices = call.graphdef, tuple(call.modules)
         self._names, self._keywords = call.names, call.keywords
         self._updates_graphs = call.updates_graphs
@@ -89,12 +98,18 @@ class PureStep:
         else:
             _, outputs = tracker.finish(outputs)
             after = before  # It holds the variables themselves, and so has their new values.
+        added = None
+        if self._may_add_variables and self._new_structure is not None:
+            existing = set(nnx.to_flat_state(before).paths)
+            after, added = nnx.split_state(after, lambda path, _: path in existing, ...)
         if changed := paths_before ^ {path for path, _ in leaves_with_paths(after)}:
             raise ValueError(
                 f"{self._caller}: the function adds or removes variables of its arguments "
                 f"({', '.join(sorted(changed)[:4])}); pop them before it returns, add them "
                 "first, or apply nnx.capture inside the function"
             )
+        if added:
+            after[len(modules)] = added
         updates = self._find_updates(bare, outputs)
         results = after if modules else (), wrap_static((*outputs, *updates))
         if updates:
@@ -146,6 +161,8 @@ class PureStep:
             call.update_modules(variables)
             return
         modules = tuple(call.modules.values())
+        if added := variables.pop(len(modules), None):
+            variables = nnx.merge_state(variables, added)
         apply_structure(modules, self._new_structure, variables)
         update_objects(modules, variables)  # for arrays in a plain container beside the objects
 
@@ -199,7 +216,7 @@ class PureStep:
 
 def evaluate_shapes(caller: str, function: Callable[..., Any], call: CallArguments) -> Any:
     """Works like ``jax.eval_shape``, and leaves the NNX objects of the call unchanged."""
-    pure = PureStep(caller, function, call)
+    pure = PureStep(caller, function, call, may_add_variables=True)
     variables, outputs = jax.eval_shape(pure, call.variables, call.args)
     copies = nnx.clone(call.modules, graph=True)
     state = nnx.state(tuple(copies.values()), graph=True)

@@ -374,3 +374,30 @@ def test_a_lowered_step_describes_its_arguments_like_jax_jit(capsys):
     assert state["w"].donated
     assert keywords["x"].shape == lowered.in_avals[1]["x"].shape == X.shape
     assert "donating x saves no memory" in capsys.readouterr().out
+
+
+@pytest.mark.slow
+def test_a_step_can_add_a_variable_as_under_nnx_jit():
+    def record(model, x):
+        model.calls[...] += 1
+        model.activations = nnx.Intermediate(x * model.calls[...])  # before "calls" in the state
+        return model
+
+    expected, actual = Model(), Model()
+    step = jdml.jit(record, donate_argnums=0)
+    for _ in range(3):
+        nnx.jit(record)(expected, X)
+        assert step(actual, X) is actual
+        assert_same(actual, expected)
+
+
+@pytest.mark.slow
+def test_a_write_back_is_logged_with_advice_that_works(capsys):
+    def evaluate(state, copy):
+        nnx.merge(graphdef, state, copy=copy).calls[...] += 1
+
+    graphdef, state = nnx.split(Model())
+    for copy in (True, False):
+        jdml.jit(evaluate, static_argnums=1)(state, copy)
+        assert state["calls"][...] == (not copy)
+        assert ("changes state/calls in place" in capsys.readouterr().out) == (not copy)

@@ -252,3 +252,14 @@ def test_a_method_that_closes_over_an_explicit_array_gets_advice_that_works():
         with pytest.raises(ValueError, match="inject_hyperparams only to its inner optimizer"):
             train(inject(lambda rate: consensus_admm(optax.sgd(rate), "batch"))(0.1))
         train(consensus_admm(inject(optax.sgd)(0.1), "batch"))
+
+
+def test_a_created_model_has_the_structure_of_one_from_flax():
+    def create_layer():
+        metadata = {"out_sharding": (None, "tp")}  # which does not divide the single column
+        return nnx.Linear(32, 1, kernel_metadata=metadata, rngs=nnx.Rngs(0))
+
+    with jax.set_mesh(make_mesh()):
+        expected = nnx.jit(create_layer)()
+        assert jax.tree.structure(jdml.jit(create_layer)()) == jax.tree.structure(expected)
+        assert_close([jdml.jit(loss_fn)(expected, X)], [loss_fn(expected, X)])
