@@ -46,7 +46,7 @@ class _Unhashed:
 def flatten_call(call: CallArguments) -> tuple[list[Any], Hashable]:
     """Returns the leaves of a call, NNX variables first, and a cache key for its structure."""
     leaves, structure = jax.tree.flatten((call.variables, call.args))
-    context_mesh = get_callers_context().abstract
+    context_mesh = get_callers_context()
     cache_key = (_Unhashed(call.graphdef), context_mesh, *call.modules, call.keywords, structure)
     return leaves, cache_key
 

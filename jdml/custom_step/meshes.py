@@ -72,7 +72,8 @@ def find_state_mesh(
         return None
     sharding = min(shardings, key=lambda sharding: sharding.is_fully_replicated)
     user = UserMesh.from_roles(CALLER, sharding.mesh, options.axis_roles)
-    if sharding.is_fully_replicated and (not accepts_replicated or user.axes_without_role):
+    has_idle_axes = user.axes_without_role or user.planner_mesh.shape.get("stage", 1) > 1
+    if sharding.is_fully_replicated and (not accepts_replicated or has_idle_axes):
         return None
     return _decide(user, "the state is already on it")
 

@@ -98,6 +98,11 @@ def _describe_unused_donation(signature: ProgramSignature) -> Iterator[str]:
 
 
 def _describe_write_back(analysis: StepAnalysis) -> Iterator[str]:
+    if names := sorted(analysis.step.pure.copied_arguments):
+        yield (
+            f"the step returns a tree like {abridged(names, 2)}, so its changes do not reach the "
+            "original, as under jax.jit; for nnx.jit's behavior, pass graph=True"
+        )
     if paths := [analysis.step.infos[index].path for index in analysis.step.pure.written_back]:
         yield (
             f"the step changes {abridged(paths, 2)} in place, as under nnx.jit; to discard that, "

@@ -10,6 +10,7 @@ from typing import Any
 
 import jax
 from flax import nnx
+from flax.errors import TraceContextError
 
 from jdml._internals.graphs import apply_structure, update_objects
 from jdml._typing import PyTree
@@ -113,10 +114,20 @@ class PureLoss:
             owned = nnx.state(self._nodes, graph=True)
             repeated = RepeatedVariables(self._with_bare_variables, owned)
             repeated.warn_if_updated(CALLER, self._updated_places)
-            write_back(self._arguments, self._updated_places, bare_updates)
+            self._write_back(bare_updates)
         if self._nodes and not self._mode.updates_graphs:
             grads = self._as_modules(grads)
         return restore_leaves(aux, self._nodes if self._mode.updates_graphs else ()), grads
+
+    def _write_back(self, updates: list[PyTree]) -> None:
+        for (position, indices), update in zip(self._updated_places.items(), updates, strict=True):
+            try:
+                write_back(self._arguments, {position: indices}, [update])
+            except TraceContextError:
+                # NNX cannot change a variable of an outer trace, so this code is for jax.grad,
+                # which discards the changes to a differentiated argument.
+                if position not in self._param_positions:
+                    raise
 
     def _warn_of_repeated_params(self, selected_ids: set[int]) -> None:
         """Warns if a variable is passed twice in a way on which JAX and NNX disagree."""

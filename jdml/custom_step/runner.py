@@ -56,6 +56,12 @@ class StepRunner:
         self._changes_mesh = signature.user_mesh.mesh != mesh
         self._shardings_before_planning = list(map(get_mesh_sharding, leaves))
         self._batch_dims = signature.batch_dims
+        # Code for Explicit axes is traced with the shardings in the types of its data.
+        self._data_specs = {}
+        if analysis.step.tracer.needs_explicit_axes:
+            state = (analysis.weights | analysis.successors.keys()) - self._batch_dims.keys()
+            for index in set(range(len(leaves))).difference(state, analysis.step.pinned_leaves):
+                self._data_specs[index] = jax.typeof(leaves[index]).sharding.spec
         self._result_structure: Any = jax.tree.structure(analysis.trace.results)
         self._has_run = False
         self._read_only = analysis.weights - analysis.successors.keys()
@@ -74,6 +80,11 @@ class StepRunner:
             if getattr(leaf, "sharding", None) != planned:
                 misplaced.append(index)
         return misplaced
+
+    def has_traced_specs(self, leaves: Sequence[Any]) -> bool:
+        """Checks that the data has the Explicit shardings for which the step was traced."""
+        specs = self._data_specs.items()
+        return all(jax.typeof(leaves[index]).sharding.spec == spec for index, spec in specs)
 
     def may_move(self, leaves: Sequence[Any], indices: Sequence[int]) -> bool:
         """Checks that moving these leaves would not undo a sharding chosen since planning."""

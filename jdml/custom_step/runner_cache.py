@@ -133,6 +133,6 @@ def _match_shardings(runners: Iterable[StepRunner], leaves: Sequence[Any]) -> Ru
     """Returns the first runner whose plan is valid for the current shardings of the leaves."""
     for runner in runners:
         misplaced = runner.find_misplaced(leaves)
-        if runner.may_move(leaves, misplaced):
+        if runner.may_move(leaves, misplaced) and runner.has_traced_specs(leaves):
             return runner, misplaced
     return None

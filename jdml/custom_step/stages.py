@@ -99,6 +99,11 @@ class CompiledStep(jax.stages.Compiled):
                         f"{CALLER}: {info.path} is {_format_type(*given)}, but the step was "
                         f"compiled for {_format_type(*planned)}. {_ADVICE}"
                     )
+        if not is_joined and not runner.has_traced_specs(leaves):
+            raise TypeError(
+                f"{CALLER}: the data has other Explicit shardings than the step was compiled for. "
+                f"{_ADVICE}"
+            )
         return runner, runner.find_misplaced(leaves)
 
 

@@ -49,6 +49,7 @@ class PureStep:
       written_back: Input index → result index, among the flattened arrays, for those variables.
       kept: If there are any, the input indices of all other bare variables. The caller of such a
         step keeps using its arguments, so these must survive donation, as under ``nnx.jit``.
+      copied_arguments: The changed arguments that are left alone, because a result looks like them.
     """
 
     def __init__(
@@ -73,6 +74,7 @@ class PureStep:
         self._updated_places: VariablePlaces = {}
         self.written_back: dict[int, int] = {}
         self.kept: set[int] = set()
+        self.copied_arguments: set[str] = set()
         # The objects' graph definition, if the step changes more than arrays, as `eval()` does.
         self._new_structure: Any = None
         self._returned_modules: dict[int, int] = {}
@@ -134,7 +136,10 @@ class PureStep:
         self._updated_places = {}
         updates = []
         for argument, tracker in trackers.items():
-            if changed := tracker.find_changed(outputs):
+            changed = tracker.find_changed(outputs)
+            if changed and tracker.has_counterpart(outputs, trackers.values()):
+                self.copied_arguments.add(self._names[argument])
+            elif changed:
                 self._updated_places[argument] = changed
                 updates.append(tracker.select(changed))
         self._repeated.warn_if_updated(self._caller, self._updated_places)

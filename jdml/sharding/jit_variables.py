@@ -6,10 +6,11 @@ Programs for ``jax.jit`` return the changed copy, and may still use the original
 """
 
 import collections
-from collections.abc import Hashable, Mapping, Sequence
+from collections.abc import Hashable, Iterable, Mapping, Sequence
 from typing import Any
 
 import jax
+import numpy as np
 from flax import nnx
 
 from jdml._typing import PyTree
@@ -32,7 +33,13 @@ def list_variables(tree: PyTree) -> list[Any]:
 
 def copy_variables(tree: PyTree) -> PyTree:
     """Returns a pytree with the same arrays, in variables that belong to the current trace."""
-    return jax.tree.map(lambda leaf: leaf, tree)
+
+    def copy(node: Any) -> Any:
+        if type(node) is dict:  # JAX would sort its keys.
+            return {key: copy_variables(value) for key, value in node.items()}
+        return node
+
+    return jax.tree.map(copy, tree, is_leaf=lambda node: type(node) is dict)
 
 
 def identify_contents(variable: Any) -> Hashable:
@@ -70,6 +77,22 @@ class VariableTracker:
             if is_changed and id(variable) not in returned:
                 changed.append(index)
         return changed
+
+    def has_counterpart(self, results: PyTree, trackers: Iterable["VariableTracker"]) -> bool:
+        """Checks for a new version of the whole argument in ``results``, as from ``jax.tree.map``.
+
+        The variables of the arguments, which ``trackers`` observe, are not new.
+        """
+        passed = {id(variable) for tracker in trackers for variable in tracker._variables}
+        suffixes = set()
+        for path, leaf in leaves_with_paths(results, is_leaf=lambda node: id(node) in passed):
+            if isinstance(leaf, jax.Array):
+                keys = path.split("/")
+                suffixes.update(("/".join(keys[start:]), leaf.shape) for start in range(len(keys)))
+        own = leaves_with_paths(self.select(range(len(self._variables))))
+        # Positions in a tuple would match by coincidence.
+        has_names = any(not path.replace("/", "").isdigit() for path, _ in own)
+        return has_names and all((path, np.shape(leaf)) in suffixes for path, leaf in own)
 
     def select(self, indices: Sequence[int]) -> PyTree:
         """Returns the argument with only these variables, and None in place of all other leaves."""

@@ -376,7 +376,6 @@ def test_a_lowered_step_describes_its_arguments_like_jax_jit(capsys):
     assert "donating x saves no memory" in capsys.readouterr().out
 
 
-@pytest.mark.slow
 def test_a_step_can_add_a_variable_as_under_nnx_jit():
     def record(model, x):
         model.calls[...] += 1
@@ -391,7 +390,6 @@ def test_a_step_can_add_a_variable_as_under_nnx_jit():
         assert_same(actual, expected)
 
 
-@pytest.mark.slow
 def test_a_write_back_is_logged_with_advice_that_works(capsys):
     def evaluate(state, copy):
         nnx.merge(graphdef, state, copy=copy).calls[...] += 1
@@ -401,3 +399,27 @@ def test_a_write_back_is_logged_with_advice_that_works(capsys):
         jdml.jit(evaluate, static_argnums=1)(state, copy)
         assert state["calls"][...] == (not copy)
         assert ("changes state/calls in place" in capsys.readouterr().out) == (not copy)
+
+
+def test_a_state_that_is_returned_through_a_map_is_not_written_back(capsys):
+    def step(state):
+        state["calls"][...] += 1
+        return jax.tree.map(jnp.nan_to_num, state)
+
+    old = nnx.state(Model())
+    new = jdml.jit(step)(old)
+    assert (old["calls"][...], new["calls"][...]) == (0, 1)
+    assert "returns a tree like state" in capsys.readouterr().out
+
+
+def test_bare_variables_keep_their_order_and_may_be_closed_over_as_under_jax_grad():
+    def loss(state, others, x):
+        state["calls"][...] += 1
+        return state["scale"].sum() * next(iter(others.values()))[...] * x
+
+    def map_gradient(grad):
+        state = nnx.state(Model())
+        others = {"z": nnx.Param(jnp.array(2.0)), "a": nnx.Param(jnp.array(3.0))}
+        return jax.vmap(lambda x: grad(loss)(state, others, x))(jnp.arange(2.0))
+
+    assert_same(map_gradient(jdml.grad), map_gradient(jax.grad))

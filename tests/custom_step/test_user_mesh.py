@@ -263,3 +263,28 @@ def test_a_created_model_has_the_structure_of_one_from_flax():
         expected = nnx.jit(create_layer)()
         assert jax.tree.structure(jdml.jit(create_layer)()) == jax.tree.structure(expected)
         assert_close([jdml.jit(loss_fn)(expected, X)], [loss_fn(expected, X)])
+
+
+def sum_over_shards(w, x):
+    """Like code that omits ``in_specs``, it adds up copies if ``x`` is replicated."""
+    axis = jax.sharding.get_abstract_mesh().axis_names[0]
+
+    @jax.shard_map(in_specs=jax.typeof(x).sharding.spec, out_specs=P())
+    def total(shard):
+        return jax.lax.psum(shard.sum(), axis)
+
+    return total(x @ w)
+
+
+@pytest.mark.parametrize("axis", ["data", "batch"])
+def test_specs_from_types_are_those_of_each_call(axis):
+    w = normal(32, 8)
+    with jax.set_mesh(make_mesh((axis,), "Explicit", (2,))):
+        sharded = jax.device_put(X, P(axis))
+        step = jdml.jit(jdml.value_and_grad(sum_over_shards))
+        for x in (X, sharded):
+            assert_close(step(w, x), jax.jit(jax.value_and_grad(sum_over_shards))(w, x))
+        trainer = jdml.Trainer(w, sum_over_shards, SGD, sharded, mesh=step.mesh)
+        assert trainer.evaluate(X)["loss"] == pytest.approx((X @ w).sum(), rel=1e-4)
+        with pytest.raises(ValueError, match="needs arguments that its Explicit axes divide"):
+            trainer.evaluate(X[:15])

@@ -5,7 +5,7 @@ A user's mesh may have any names, and Explicit axes. Both meshes have the same d
 order, so an array changes from one to the other without moving.
 
 - ``roles`` pairs the two meshes, and converts specs and arrays.
-- ``tracer`` traces the user's code on the user's mesh.
+- ``tracer`` traces the user's code on the user's mesh, and ``typed_specs`` checks that trace.
 - ``replay`` evaluates that trace on the planner's mesh, and ``shard_maps`` its ``shard_map`` calls.
 - ``caller`` hides the mesh of ``jax.set_mesh`` from the planner.
 - ``methods`` lets distributed methods, such as ADMM, name the user's data axis.

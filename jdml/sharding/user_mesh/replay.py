@@ -50,6 +50,8 @@ _PLACEMENT_PARAMS = ("in_shardings", "out_shardings", "devices", "srcs")
 class HiddenJaxpr(abc.ABC):
     """A parameter of an equation, with a jaxpr that other passes do not enter."""
 
+    jaxpr: ClosedJaxpr
+
     @abc.abstractmethod
     def map_jaxpr(self, function: Callable[[ClosedJaxpr], ClosedJaxpr]) -> Self:
         """Returns a copy with ``function`` applied to its jaxpr."""

@@ -3,11 +3,11 @@
 Most code mentions no mesh, and is called directly. Other code is traced on the user's mesh, and
 then replayed on the planner's. Only a trace shows what the code needs, so these are tried in order:
 
-1. A direct call, if both meshes have the same axis names.
+1. A direct call, if the axis names are the planner's, and no argument has Explicit axes.
 2. The user's mesh with Auto axes, on which no layout is ambiguous.
 3. With Explicit axes, and the shardings of the user's arrays in the types, as under ``jax.jit``.
-4. With Explicit axes of size 1, which divide any shape and never conflict. This serves shapes that
-   the user's own program does not see, such as one process's part of the batch.
+4. With the batch axes, and then all axes, of size 1. These divide any shape and never conflict,
+   which serves shapes that the user's own program does not see, such as one process's batch.
 """
 
 import contextlib
@@ -25,11 +25,13 @@ from jdml._internals.axes import binding_axes, get_bound_axes, get_vmapped_mesh_
 from jdml._internals.errors import Failure, is_of_unbound_axis
 from jdml._internals.meshes import MeshContext
 from jdml._typing import PyTree
-from jdml.sharding.constrain import call_in_mesh, renaming_rules
+from jdml.sharding.constrain import call_in_mesh, remove_spec_axes, renaming_rules
+from jdml.sharding.divisibility import count_shards, entry_to_axes
 from jdml.sharding.explicit import with_auto_axes, with_explicit_axes
 from jdml.sharding.user_mesh.methods import leaving_workers_context, naming_data_axis
 from jdml.sharding.user_mesh.replay import Replay, add_user_names
 from jdml.sharding.user_mesh.roles import UserMesh
+from jdml.sharding.user_mesh.typed_specs import check_no_collective_over_copies
 from jdml.tracing.call import TracedCall, trace_call
 from jdml.tracing.walk import locate_error
 
@@ -58,13 +60,14 @@ class UserMeshTracer:
         self._caller = caller
         self.user = user
         self._needs_replay = user is not None and user.is_renamed
+        self._explicit_axes = frozenset(user.mesh.explicit_axes if user else ())
         self.needs_explicit_axes = False
         self.result_specs: dict[int, P] = {}
 
     @property
     def fixes_types(self) -> bool:
         """Whether the user's code relies on the shardings in its weights' types."""
-        return bool(self.needs_explicit_axes and self.user and self.user.mesh.explicit_axes)
+        return self.needs_explicit_axes and bool(self._explicit_axes)
 
     def describe(self) -> list[str]:
         """Returns messages on the roles of the axes, and on Explicit layouts."""
@@ -95,7 +98,8 @@ class UserMeshTracer:
         Raises:
           MeshMismatchError: the function does not work on the user's mesh.
         """
-        if not self._needs_replay:
+        may_read_types = bool(self._explicit_axes and args)
+        if not self._needs_replay and not may_read_types:
             try:
                 return function(*args) if mesh is None else call_in_mesh(function, mesh, *args)
             except Exception as error:  # JAX's errors about meshes have no common class.
@@ -125,8 +129,10 @@ class UserMeshTracer:
 
         def trace(source: MeshContext) -> TracedCall:
             specs: Sequence[P] = [P()] * len(leaves)
-            if get_specs and source.abstract.explicit_axes:
-                specs = get_specs()
+            missing_axes = self._explicit_axes if args else frozenset()
+            if source.abstract.explicit_axes:
+                specs = get_specs() if get_specs else specs
+                specs, missing_axes = _fit_specs(leaves, specs, source.concrete)
             with (
                 leaving_workers_context(MeshContext.current() if has_workers else None),
                 naming_data_axis(user.user_names["data"] if has_workers else "data"),
@@ -135,7 +141,9 @@ class UserMeshTracer:
                 renaming_rules(source.concrete, user.user_names),
             ):
                 types = jax.tree.unflatten(structure, map(_with_type, leaves, specs))
-                return trace_function(*types)
+                traced = trace_function(*types)
+            check_no_collective_over_copies(self._caller, traced.jaxpr, missing_axes)
+            return traced
 
         source, traced = self._try_meshes(trace, [user.user_names[axis] for axis in taken_axes])
         self.result_specs = {}
@@ -176,7 +184,7 @@ class UserMeshTracer:
             if of_worker != mesh:
                 yield MeshContext(mesh.abstract_mesh, mesh)
 
-        if not self.needs_explicit_axes:
+        if not self.fixes_types:
             yield from iter_sizes(with_auto_axes(self.user.mesh))
             # With a current mesh, Linen takes logical names for mesh axes.
             if Failure.AXIS_NOT_FREE.matches(errors[-1]):
@@ -187,15 +195,15 @@ class UserMeshTracer:
             errors.clear()
         explicit = with_explicit_axes(self.user.mesh)
         yield from iter_sizes(explicit)
-        # In the last context, JAX drops a collective over an axis of size 1, even an unbound one.
+        # In the last contexts, JAX drops a collective over an axis of size 1, even an unbound one.
         if is_of_unbound_axis(errors[-1]):
             return
         bound_axes = get_bound_axes()
         names = self.user.planner_names
-        smallest = _shrink(
-            explicit, [axis for axis in names if bound_axes.get(names[axis], 1) == 1]
-        )
-        yield MeshContext(smallest.abstract_mesh, smallest, omits_unit_axes=True)
+        free_axes = [axis for axis in names if bound_axes.get(names[axis], 1) == 1]
+        batch_axes = [axis for axis in free_axes if names[axis] in ("data", "fsdp", "expert")]
+        for mesh in dict.fromkeys([_shrink(explicit, batch_axes), _shrink(explicit, free_axes)]):
+            yield MeshContext(mesh.abstract_mesh, mesh, omits_unit_axes=True)
 
     def _explain(self, error: Exception) -> MeshMismatchError:
         if self.user is None:
@@ -216,6 +224,20 @@ def _with_current_mesh(mesh: Mesh | None) -> contextlib.AbstractContextManager[N
     if mesh is None or not jax.sharding.get_abstract_mesh().empty:
         return contextlib.nullcontext()
     return jax.sharding.use_abstract_mesh(mesh.abstract_mesh)
+
+
+def _fit_specs(
+    leaves: Sequence[Any], specs: Sequence[P], mesh: Mesh
+) -> tuple[list[P], frozenset[str]]:
+    """Replicates the dims that their axes do not divide; also returns those axes."""
+    fitted = list(specs)
+    missing_axes: set[str] = set()
+    for index, spec in enumerate(specs):
+        for dim, axes in enumerate(map(entry_to_axes, spec.partitions)):
+            if leaves[index].shape[dim] % count_shards(axes, mesh):
+                fitted[index] = remove_spec_axes(fitted[index], frozenset(axes))
+                missing_axes.update(axes)
+    return fitted, frozenset(missing_axes)
 
 
 def _with_type(leaf: Any, spec: P) -> Any:

@@ -12,7 +12,7 @@ from jdml._typing import PyTree
 from jdml.compiler.planning.user_mesh import describe_new_types
 from jdml.runtime.warn import warn_once_per_job
 from jdml.sharding import specs as specs_by_rules
-from jdml.sharding.divisibility import count_shards, fit_spec
+from jdml.sharding.divisibility import count_shards
 from jdml.sharding.explicit import get_array_spec
 from jdml.sharding.paths import broadcast_specs, leaves_with_paths
 from jdml.sharding.samples import resolve_sample_dims, sample_spec
@@ -133,6 +133,5 @@ class ModelTracer(UserMeshTracer):
             by_rank.setdefault(leaf.ndim, spec)
         specs = []
         for path, leaf in leaves_with_paths(batch):
-            spec = by_path.get((path, leaf.ndim), by_rank.get(leaf.ndim, P()))
-            specs.append(fit_spec(path, leaf.shape, spec, self.user.mesh, "replicate"))
+            specs.append(by_path.get((path, leaf.ndim), by_rank.get(leaf.ndim, P())))
         return specs
