@@ -63,6 +63,12 @@ def unbound_axis(error: BaseException | None) -> str | None:
     return found[1] if found else unbound_axis(error.__cause__)
 
 
+def missing_mesh_axis(error: BaseException) -> str | None:
+    """Extracts the axis of a spec that JAX did not find in the mesh; None for other errors."""
+    found = re.search(r"Resource axis: (\S+) of", str(error))
+    return found[1] if found else None
+
+
 def late_processes(error: BaseException) -> list[str]:
     """Extracts the ids of the processes that missed a barrier from its timeout error."""
     found = re.search(r"timed out task names:\s*([\d\s,]+)", str(error))

@@ -10,7 +10,7 @@ import jax
 import jax.numpy as jnp
 from jax.sharding import Mesh
 
-from jdml._checks import check_choice, check_int, check_number
+from jdml._checks import check_choice, check_int, check_number, refuse
 from jdml._typing import PyTree
 from jdml.communicate.codecs import Codec
 from jdml.plan.chips.device_memory import MemoryBudget, get_memory_budget
@@ -69,6 +69,8 @@ class PlanOptions(abc.ABC):
     compiler_options: dict[str, Any] | None
 
     def __post_init__(self) -> None:
+        if not isinstance(self.rules, Rules | None):
+            refuse(self.caller, "rules", self.rules, "a jdml.sharding.Rules")
         check_axis_roles(self.caller, self.axis_roles)
         check_choice(self.caller, "remat", self.remat, get_args(Remat))
         check_choice(self.caller, "fuse_attention", self.fuse_attention, (True, False))

@@ -154,6 +154,12 @@ class FlatStep:
             step.pinned_leaves = self._pins.read_inputs(user.mesh if user else None)
         return step
 
+    @property
+    def has_explicit_arguments(self) -> bool:
+        """Whether any leaf was passed on a mesh with Explicit axes."""
+        shardings = (x for x in self._passed_shardings if isinstance(x, jax.NamedSharding))
+        return any(sharding.mesh.explicit_axes for sharding in shardings)
+
     def get_user_specs(self, leaves: Sequence[Any]) -> list[P]:
         """Returns the specs that the leaves have in the user's own program, on the user's mesh.
 
@@ -202,7 +208,7 @@ class FlatStep:
         report_as(step, self._function, paths)
         trace = jax.make_jaxpr(step, axis_env=list((axes or {}).items()), return_shape=True)
         try:
-            with keeping_eager_sharding(), context:
+            with keeping_eager_sharding(get_callers_context().concrete.axis_names), context:
                 jaxpr, results = trace(*leaves)
         except TypeError as error:
             if is_about_traced_argument(error):

@@ -20,6 +20,7 @@ from jdml.compiler.planning.user_mesh import check_same_devices, describe_new_ty
 from jdml.custom_step.analysis.roles import StepAnalysis
 from jdml.custom_step.arguments import FlatStep
 from jdml.custom_step.gradient_call import find_gradient_calls
+from jdml.custom_step.layout import find_retyped_weight
 from jdml.custom_step.options import CALLER, JitOptions
 from jdml.custom_step.program import CustomProgram, ProgramSignature
 from jdml.custom_step.specs import count_batch_shards, get_mesh_sharding
@@ -28,10 +29,8 @@ from jdml.plan.step_plan import Decision
 from jdml.rewrite.precision import plan_precision
 from jdml.runtime.warn import warn_once_per_job
 from jdml.sharding.auto.unused_axes import find_non_sharding_axes, find_unreferenced_axes
-from jdml.sharding.divisibility import count_shards
 from jdml.sharding.jit_parameters import find_unknown_selectors, read_parameters
 from jdml.sharding.platforms import first_device
-from jdml.sharding.user_mesh.roles import rename_spec
 from jdml.tracing.primitives import OpKind, get_named_axes
 from jdml.tracing.walk import walk_equations
 from jdml.train.step.assembly import WORKERS, get_batch_axes
@@ -180,7 +179,7 @@ def warn_about_layout(signature: ProgramSignature) -> None:
     if analysis.step.options.codec is not None and mesh.shape.get(WORKERS, 1) == 1:
         warn_once_per_job(
             f"{CALLER}: codec= is unused, because it compresses the all-reduce over {WORKERS!r}, "
-            f"and the mesh is {dict(mesh.shape)}."
+            f"and the mesh is {dict(mesh.shape)}. Add that axis, or name one in axis_roles=."
         )
     if repeated := describe_repeated_work(signature):
         warn_once_per_job(f"{CALLER}: {repeated}.")
@@ -297,19 +296,8 @@ def check_model_meshes(signature: ProgramSignature) -> None:
 
 def warn_of_new_types(signature: ProgramSignature) -> None:
     """Warns if a step returns weights with Explicit shardings that the user has not chosen."""
-    analysis = signature.layout.analysis
-    step = analysis.step
-    mesh = signature.user_mesh.mesh
-    if not mesh.explicit_axes or step.tracer.user is None or step.options.rules:
-        return
-    own_specs = step.get_user_specs(analysis.trace.jaxpr.in_avals)
-    for index in sorted(analysis.weights & analysis.successors.keys()):
-        spec = rename_spec(signature.layout.specs[index], signature.user_mesh.user_names)
-        axes = set(jax.tree.leaves(tuple(spec))).intersection(mesh.explicit_axes)
-        is_pinned = analysis.successors[index] in analysis.trace.pinned_results
-        if count_shards(axes, mesh) > 1 and not any(own_specs[index]) and not is_pinned:
-            warn_once_per_job(describe_new_types(CALLER, step.infos[index].path))
-            return
+    if path := find_retyped_weight(signature.layout, signature.user_mesh):
+        warn_once_per_job(describe_new_types(CALLER, path))
 
 
 def check_create(create: Any) -> None:

@@ -27,6 +27,7 @@ from jdml.sharding.host_weights import check_same_types, local_autotuning_option
 from jdml.sharding.jit_arguments import CallArguments, join_arguments
 from jdml.sharding.paths import leaves_with_paths
 from jdml.sharding.place import check_no_tracers
+from jdml.sharding.user_mesh.created_specs import read_created_specs
 from jdml.sharding.user_mesh.roles import UserMesh
 from jdml.sharding.user_mesh.tracer import UserMeshTracer
 from jdml.train.saving.worker_states import WorkerMethod, WorkerState
@@ -84,6 +85,7 @@ class TracedState:
 
         def create_leaves() -> list[Any]:
             """Sets the attributes, and returns the arrays that ``create`` computes."""
+            # Flax must not shard annotated variables, because methods are found by their arrays.
             with keeping_eager_sharding(), no_mesh(), recording_inits() as inits:
                 created = create()
             self.is_tuple = type(created) is tuple
@@ -111,7 +113,7 @@ class TracedState:
         self.jaxpr = closed.jaxpr
         self.constants = list(closed.consts)
         if user is not None:
-            self._add_shardings(user, tracer.result_specs)
+            self._add_shardings(user, read_created_specs(tracer, closed))
 
     def _add_shardings(self, user: UserMesh, computed_specs: dict[int, P]) -> None:
         """Records in the types how ``create`` has sharded arrays on the user's mesh."""

@@ -6,26 +6,30 @@ such as an Optax mask, or the shardings of an abstract model.
 """
 
 import contextlib
+from collections.abc import Collection
 from typing import Any
 
 import jax
 from flax import nnx
 
 from jdml._internals.modules import visiting_new_variables
-from jdml.sharding.user_mesh.caller import get_callers_context
 
 
-def keeping_eager_sharding() -> contextlib.AbstractContextManager[None]:
-    """Returns a context in which new variables record the current setting, where that is safe."""
+def keeping_eager_sharding(
+    mesh_axes: Collection[str] = (),
+) -> contextlib.AbstractContextManager[None]:
+    """Returns a context in which new variables record the current setting.
+
+    An annotated variable does so only if it names nothing but ``mesh_axes``.
+    """
     is_eager = nnx.using_eager_sharding()
-    callers_axes = set(get_callers_context().concrete.axis_names)
 
     def restore(variable: Any) -> None:
         if variable.eager_sharding:
             return
         # Flax shards each copy of an annotated variable, which needs a mesh with those axes.
         if (annotation := variable.get_metadata().get("out_sharding")) is not None:
-            axes = callers_axes.intersection(jax.sharding.get_abstract_mesh().axis_names)
+            axes = set(mesh_axes).intersection(jax.sharding.get_abstract_mesh().axis_names)
             names = tuple(annotation) if isinstance(annotation, jax.P) else annotation
             if not axes or not axes.issuperset(jax.tree.leaves(names)):
                 return

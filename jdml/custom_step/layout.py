@@ -32,6 +32,8 @@ from jdml.custom_step.tasks import (
 from jdml.plan.layout import AXES as ALL_AXES
 from jdml.plan.step_plan import Decision, StepPlan
 from jdml.runtime.wording import format_bytes
+from jdml.sharding.divisibility import count_shards
+from jdml.sharding.user_mesh.roles import UserMesh, rename_spec
 from jdml.train.step.assembly import WORKERS
 
 _MAX_REPLICATED_SHARE = 1 / 3
@@ -116,6 +118,23 @@ def choose_step_layout(
     result_specs, result_notes = choose_result_specs(analysis, mesh.value)
     notes += argument_notes or result_notes
     return CustomStepLayout(analysis, mesh, specs, result_specs, losses, notes)
+
+
+def find_retyped_weight(layout: CustomStepLayout, user: UserMesh) -> str | None:
+    """Returns the path of a returned weight that the planner has sharded over Explicit axes."""
+    analysis = layout.analysis
+    step = analysis.step
+    if not user.mesh.explicit_axes or step.tracer.user is None or step.options.rules:
+        return None
+    own_specs = step.get_user_specs(analysis.trace.jaxpr.in_avals)
+    for index in sorted(analysis.weights & analysis.successors.keys()):
+        if any(own_specs[index]) or analysis.successors[index] in analysis.trace.pinned_results:
+            continue
+        spec = rename_spec(layout.specs[index], user.user_names)
+        axes = set(jax.tree.leaves(tuple(spec))).intersection(user.mesh.explicit_axes)
+        if count_shards(axes, user.mesh) > 1:
+            return step.infos[index].path
+    return None
 
 
 def describe_donation(analysis: StepAnalysis) -> str:

@@ -94,7 +94,10 @@ def _describe_unused_donation(signature: ProgramSignature) -> Iterator[str]:
         if info.is_donated and info.argument not in reused_arguments:
             names[info.argument] = info.path.partition("/")[0]
     if names:
-        yield f"donating {abridged(names.values(), 4)} saves no memory, and leaves the arrays valid"
+        yield (
+            f"donating {abridged(names.values(), 4)} saves no memory; that needs a returned new "
+            "value, or for an NNX object an update in place, as with nnx.update"
+        )
 
 
 def _describe_write_back(analysis: StepAnalysis) -> Iterator[str]:

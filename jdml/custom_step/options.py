@@ -16,7 +16,6 @@ from jdml.communicate.compression import keeps_errors
 from jdml.communicate.uncompressed import PathSelector, check_uncompressed
 from jdml.compiler.options import PlanOptions
 from jdml.custom_step.graph_mode import GraphMode
-from jdml.sharding import Rules
 from jdml.sharding.host_batches import HostBatch
 from jdml.sharding.user_mesh.roles import COMMON_NAMES
 from jdml.train.step.assembly import WORKERS
@@ -78,8 +77,6 @@ class JitOptions(PlanOptions):
         if not isinstance(self.argument_dims, Mapping):
             expected = "a dict by the names of the arguments, such as {'batch': 0}"
             refuse(CALLER, "sample_dims", self.argument_dims, expected)
-        if not isinstance(self.rules, Rules | None):
-            refuse(CALLER, "rules", self.rules, "a jdml.sharding.Rules")
         check_choice(CALLER, "loss_per_part", self.has_separate_losses, (True, False))
         if self.has_separate_losses and not self.workers:
             raise ValueError(

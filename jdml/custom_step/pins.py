@@ -17,7 +17,7 @@ from jdml._checks import quoted, refuse
 from jdml._internals.graphs import unwrap_prefix
 from jdml._typing import PyTree
 from jdml.custom_step.options import CALLER, JitOptions
-from jdml.sharding.divisibility import fit_spec
+from jdml.sharding.divisibility import count_shards, fit_spec
 from jdml.sharding.explicit import with_auto_axes
 from jdml.sharding.jit_arguments import CallArguments, join_arguments
 from jdml.sharding.jit_function import PureStep
@@ -154,7 +154,14 @@ class _Matcher:
                     "Trainer's optimizer_memory=."
                 )
             entry = entry.spec
-        fit_spec(where, shape, entry, self._mesh)  # Raises unless the axes divide the shape.
+        fit_spec(where, shape, entry, self._mesh, "replicate", [])  # Checks the rank and the names.
+        if any(
+            size % count_shards(axes, self._mesh) for size, axes in zip(shape, entry, strict=False)
+        ):
+            raise ValueError(
+                f"{where} is {entry}, whose axes do not divide the shape {shape}. Change the "
+                "shape, or pass None for it."
+            )
         return entry
 
 

@@ -67,8 +67,13 @@ def plan_step(
     )
     if given is None:
         state = (leaf for index, leaf in enumerate(leaves) if index not in analysis.batch_dims)
-        # A training step may leave the mesh of a replicated state, as after an evaluation.
-        found = find_state_mesh(step.options, state, accepts_replicated=not analysis.is_training)
+        # A training step may leave the mesh of a replicated state, as after an evaluation, unless
+        # the batch is sharded on a mesh of the user's own.
+        of_any_leaf = find_state_mesh(step.options, leaves, accepts_replicated=False)
+        stays = not analysis.is_training or bool(
+            of_any_leaf and of_any_leaf.value.needs_translation
+        )
+        found = find_state_mesh(step.options, state, accepts_replicated=stays)
         if found and found.value.needs_translation:
             return plan_step(step, leaves, found, previous)
         mesh = get_planner_mesh(found) or previous

@@ -38,7 +38,7 @@ from jdml.custom_step.gradient_call import (
     find_gradient_calls,
     replace_gradient_calls,
 )
-from jdml.custom_step.layout import CustomStepLayout
+from jdml.custom_step.layout import CustomStepLayout, find_retyped_weight
 from jdml.custom_step.optimizer_matrices import distribute_optimizer
 from jdml.custom_step.options import CALLER
 from jdml.custom_step.planned_gradient import PlannedGradient
@@ -87,7 +87,12 @@ class ProgramSignature:
         """Pairs the mesh with that of the arrays that the user passes and gets back."""
         step = self.layout.analysis.step
         user = step.tracer.user or UserMesh(self.mesh.value, self.mesh.value)
-        return choose_result_mesh(user, step.tracer.needs_explicit_axes or step.options.has_pins)
+        needs_types = step.tracer.needs_explicit_axes or step.options.has_pins
+        # Programs for jdml's own axis names rely on getting planned layouts with Auto axes.
+        keeps_types = step.has_explicit_arguments and (
+            user.is_renamed or not find_retyped_weight(self.layout, user)
+        )
+        return choose_result_mesh(user, needs_types or keeps_types)
 
     @property
     def batch_dims(self) -> dict[int, int]:

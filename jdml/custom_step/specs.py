@@ -170,6 +170,8 @@ def _read_annotations(
     reader = AnnotationReader(step.structure.unflatten(shapes), mesh)
     specs = {}
     for index, leaf in enumerate(reader.leaves):
+        if index in step.pinned_leaves:
+            continue
         # An optimizer's factored moment has the names of its parameter, but fewer dims.
         if index not in analysis.weights and len(leaf.names or ()) != leaf.value.ndim:
             continue
@@ -182,24 +184,33 @@ def _read_annotations(
             continue
         if spec is not None:
             specs[index] = spec
-    return specs, _describe_unused_names(reader, mesh)
+    return specs, _describe_unused_names(reader, analysis, mesh)
 
 
 def choose_result_specs(analysis: StepAnalysis, mesh: Mesh) -> tuple[dict[int, P], list[str]]:
     """Returns result index → spec from annotations or Explicit types, and messages on the names."""
     user = _pair_with_user_mesh(analysis, mesh)
     reader = AnnotationReader(analysis.trace.results, user.mesh, _get_user_rules(analysis, user))
-    specs = reader.read_result_specs(skip={*analysis.successors.values(), *analysis.forwarded})
+    specs = reader.read_result_specs(
+        skip={*analysis.successors.values(), *analysis.forwarded, *analysis.trace.pinned_results}
+    )
     if not analysis.step.options.workers:
         specs = analysis.step.tracer.result_specs | specs
-    return _to_planner_specs(specs, user), _describe_unused_names(reader, mesh)
+    return _to_planner_specs(specs, user), _describe_unused_names(reader, analysis, mesh)
 
 
-def _describe_unused_names(reader: AnnotationReader, mesh: Mesh) -> list[str]:
-    if not reader.unused_names or mesh.size == 1:
+def _describe_unused_names(
+    reader: AnnotationReader, analysis: StepAnalysis, mesh: Mesh
+) -> list[str]:
+    step = analysis.step
+    names = reader.unused_names
+    # The user knows which axes of their own Mesh have size 1. To sizes, the planner adds others.
+    if step.tracer.user and not isinstance(step.options.mesh, Mapping):
+        names = names.difference(step.tracer.user.mesh.axis_names)
+    if not names or mesh.size == 1:
         return []
     note = (
-        f"the annotations name {quoted(sorted(reader.unused_names), 6)}, but the mesh has no such "
+        f"the annotations name {quoted(sorted(names), 6)}, but the mesh has no such "
         "axis of several devices, so these specs are inferred; to use them, pass mesh=, and rules= "
         "for logical names"
     )

@@ -1,5 +1,7 @@
 """``jdml.jit`` on the user's own mesh: other axis names, Explicit axes and pinned layouts."""
 
+import contextlib
+
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -49,7 +51,10 @@ def test_a_sharded_model_trains_on_its_mesh_and_stays_callable(style, names, fea
     tx = optax.chain(SGD, average_params(data, every=1)) if feature == "workers" else SGD
     step = jdml.jit(train_step, axis_roles=roles, donate_argnums=(0, 1), **options)
     tolerance = 3e-3 if feature == "int8" else 1e-5
-    with jax.set_mesh(mesh):
+    warning = contextlib.nullcontext()
+    if (style, feature) == ("shard_map with a Mesh", "workers"):
+        warning = pytest.warns(UserWarning, match="into 2 shards again")
+    with jax.set_mesh(mesh), warning:
         x = jax.device_put(X, P(data))
         state = step.init(lambda: create(make_projection(style, mesh), tensor, tx=tx), x)
         for _ in range(2):
@@ -166,7 +171,7 @@ def test_an_axis_without_a_role_gets_advice():
 @pytest.mark.parametrize("mesh", [None, {"fsdp": 8}])
 @pytest.mark.parametrize("style", ["constraint", "shard_map with a Mesh", "out_sharding"])
 def test_a_model_for_another_mesh_is_refused_with_its_line(style, mesh):
-    with pytest.raises(ValueError, match=r"^[^\n]*test_user_mesh.py:\d+ .*own Mesh as mesh="):
+    with pytest.raises(ValueError, match=r"^[^\n]*mesh_programs.py:\d+ .*own Mesh as mesh="):
         jdml.jit(train_step, mesh)(*create(make_projection(style, make_mesh())), X)
 
 
@@ -288,3 +293,28 @@ def test_specs_from_types_are_those_of_each_call(axis):
         assert trainer.evaluate(X)["loss"] == pytest.approx((X @ w).sum(), rel=1e-4)
         with pytest.raises(ValueError, match="needs arguments that its Explicit axes divide"):
             trainer.evaluate(X[:15])
+
+
+@pytest.mark.parametrize("axis_type", ["Auto", "Explicit"])
+def test_layouts_that_create_gives_are_kept(axis_type):
+    def create_weights():
+        first = jax.device_put(jnp.ones((32, 8)), P(None, "y")).copy()
+        return [first, jax.jit(lambda: jnp.ones((8, 8)), out_shardings=P("y"))()]
+
+    def loss(weights, x):
+        return (x @ weights[0] @ weights[1]).mean()
+
+    mesh = make_mesh(("batch", "y"), axis_type)
+    with jax.set_mesh(mesh):
+        expected = [w.addressable_data(0).shape for w in create_weights()]
+        trainer = jdml.Trainer(create_weights, loss, SGD, X, mesh=mesh)
+        for weights in (jdml.jit(loss).init(create_weights, X), trainer.model):
+            assert [w.addressable_data(0).shape for w in weights] == expected
+
+
+def test_replicated_weights_stay_on_the_mesh_of_a_sharded_batch():
+    mesh = make_mesh(("batch",), "Explicit", (4,))
+    w = jax.device_put(normal(32, 8), NamedSharding(mesh, P()))
+    x = jax.device_put(X, NamedSharding(mesh, P("batch")))
+    step = jdml.jit(lambda w, x: w - jdml.grad(lambda w: jnp.mean(x @ w))(w))
+    assert step(w, x).sharding == w.sharding

@@ -144,7 +144,8 @@ def test_a_worker_computes_a_shard_map_over_its_axis_alone(name):
     batches = np.stack([X, X.T])
     with jax.set_mesh(user.mesh):
         expected = list(map(jax.jit(jax.grad(loss)), batches))
-    assert_close(np.asarray(on_workers(batches)), expected)
+    with pytest.warns(UserWarning, match="each worker's batch into 2 shards again"):
+        assert_close(np.asarray(on_workers(batches)), expected)
 
 
 @pytest.mark.parametrize(

@@ -213,7 +213,9 @@ def test_warnings():
 
 
 def test_errors():
-    with pytest.raises(ValueError, match=r"mesh_models.py:\d+ is written for another mesh"):
+    with pytest.raises(
+        ValueError, match=r"mesh_models.py:\d+ names the axis 'batch', but the mesh"
+    ):
         jdml.Trainer(lambda: Model("constraint"), loss_fn, SGD, X, mesh={"fsdp": 2})
     with pytest.raises(ValueError, match="axis_roles= describes your own mesh"):
         jdml.Trainer(Model, loss_fn, SGD, X, axis_roles={"x": "data"})

@@ -8,5 +8,6 @@ order, so an array changes from one to the other without moving.
 - ``tracer`` traces the user's code on the user's mesh, and ``typed_specs`` checks that trace.
 - ``replay`` evaluates that trace on the planner's mesh, and ``shard_maps`` its ``shard_map`` calls.
 - ``caller`` hides the mesh of ``jax.set_mesh`` from the planner.
+- ``created_specs`` reads the layouts of the weights that the user's code creates.
 - ``methods`` lets distributed methods, such as ADMM, name the user's data axis.
 """

@@ -33,6 +33,7 @@ from jdml._internals.meshes import (
     convert_literal_type,
     convert_stored_types,
 )
+from jdml.runtime.warn import warn_once_per_job
 from jdml.sharding.constrain import manual_axes, remove_spec_axes, renaming_rules
 from jdml.sharding.region import varying_axes
 from jdml.sharding.user_mesh.methods import planner_call_p
@@ -231,6 +232,7 @@ class Replay:
             sizes[name] = params["mesh"].shape[axis]
             if name in self.taken_axes:
                 names[axis] = PIECES + name
+                self._warn_of_pieces(equation, axis)
         inside = dataclasses.replace(self, names=names, check_vma=params["check_vma"])
         return map_over_shards(
             functools.partial(inside.evaluate, params["jaxpr"]),
@@ -241,6 +243,16 @@ class Replay:
             taken_axes=self.taken_axes.intersection(sizes),
             check_vma=params["check_vma"],
         )
+
+    def _warn_of_pieces(self, equation: JaxprEqn, axis: str) -> None:
+        num_pieces = equation.params["mesh"].shape[axis]
+        splits_inputs = axis in jax.tree.leaves(list(map(tuple, equation.params["in_specs"])))
+        if num_pieces > 1 and splits_inputs:
+            warn_once_per_job(
+                f"{self.caller}: the shard_map at {describe_location(equation)} splits each "
+                f"worker's batch into {num_pieces} shards again, which changes any per-shard "
+                "statistics. To avoid that, use the current mesh and bare specs, not a Mesh object."
+            )
 
     def _refuse(self, equation: JaxprEqn, problem: str) -> NoReturn:
         operation = f"{get_primitive_name(equation)} at {describe_location(equation)}"

@@ -22,7 +22,7 @@ from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
 from jdml._internals.axes import binding_axes, get_bound_axes, get_vmapped_mesh_axes
-from jdml._internals.errors import Failure, is_of_unbound_axis
+from jdml._internals.errors import Failure, is_of_unbound_axis, missing_mesh_axis
 from jdml._internals.meshes import MeshContext
 from jdml._typing import PyTree
 from jdml.sharding.constrain import call_in_mesh, remove_spec_axes, renaming_rules
@@ -169,7 +169,7 @@ class UserMeshTracer:
         for failure in reversed(errors):
             if not _matches(failure, *_WRONG_MESH):
                 raise failure
-        raise self._explain(errors[-1]) from None
+        raise self._explain(next(filter(missing_mesh_axis, errors), errors[-1])) from None
 
     def _iter_meshes(
         self, taken_axes: Collection[str], errors: list[Exception]
@@ -210,6 +210,8 @@ class UserMeshTracer:
             problem = "needs a mesh, but none is given"
         else:
             problem = f"is written for another mesh than {dict(self.user.mesh.shape)}"
+            if axis := missing_mesh_axis(error):
+                problem = f"names the axis {axis!r}, but the mesh is {dict(self.user.mesh.shape)}"
         return MeshMismatchError(
             f"{self._caller}: the code at {locate_error(error)} {problem}. Pass the model's own "
             "Mesh as mesh=."

@@ -26,6 +26,7 @@ from jdml.sharding.host_arrays import put_local_shards
 from jdml.sharding.host_weights import check_same_types, sync_across_hosts
 from jdml.sharding.paths import holds_modules, leaves_with_paths
 from jdml.sharding.user_mesh.caller import call_in_callers_mesh
+from jdml.sharding.user_mesh.created_specs import read_created_specs
 from jdml.sharding.user_mesh.roles import UserMesh
 from jdml.sharding.user_mesh.tracer import UserMeshTracer
 from jdml.tracing.dataflow import find_needed_equations
@@ -67,7 +68,7 @@ class InitialWeights:
         # Computes the leaves that are not in `given`, in order; None if nothing was traced.
         self._jaxpr: ClosedJaxpr | None = None
         self._log, self._caller = log, caller
-        self._explicit_specs: dict[int, PartitionSpec] = {}
+        self._created_specs: dict[int, PartitionSpec] = {}
         self._create = model if _is_model_factory(model, caller) else None
         if self._create is None:
             self._record_model(model)
@@ -89,7 +90,8 @@ class InitialWeights:
             self.create_unsharded(f"cannot be traced ({type(error).__name__})")
             return
         traced = sorted(set(range(len(jax.tree.leaves(self.shapes)))) - self.given.keys())
-        self._explicit_specs = {traced[index]: spec for index, spec in tracer.result_specs.items()}
+        specs = read_created_specs(tracer, self._jaxpr)
+        self._created_specs = {traced[index]: spec for index, spec in specs.items()}
 
     def create_unsharded(self, reason: str) -> None:
         """Calls the model's function eagerly, and logs ``reason`` as the explanation."""
@@ -187,7 +189,7 @@ class InitialWeights:
         for index, leaf in self.given.items():
             if isinstance(sharding := getattr(leaf, "sharding", None), NamedSharding):
                 shardings[index] = sharding
-        return OwnLayout(self.shapes, shardings, self._explicit_specs)
+        return OwnLayout(self.shapes, shardings, self._created_specs)
 
     def release(self) -> None:
         """Releases the concrete arrays; :meth:`place` cannot be called afterwards."""

@@ -15,16 +15,16 @@ class OwnLayout(NamedTuple):
     Attributes:
       shapes: The model's ``(params, state)``, with their annotations.
       shardings: The shardings of the arrays that were given on a mesh.
-      explicit_specs: The specs of the arrays that the model's function creates on Explicit axes.
+      created_specs: The specs of the arrays that the model's function shards itself.
     """
 
     shapes: tuple[PyTree, PyTree]
     shardings: dict[int, NamedSharding]
-    explicit_specs: dict[int, P]
+    created_specs: dict[int, P]
 
     def read_specs(self, mesh: Mesh) -> dict[int, P]:
         """Returns the specs that apply to this mesh. A sharding overrides an annotation."""
-        specs = {index: spec for index, spec in self.explicit_specs.items() if any(spec)}
+        specs = {index: spec for index, spec in self.created_specs.items() if any(spec)}
         reader = AnnotationReader(self.shapes, mesh)
         for index, leaf in enumerate(reader.leaves):
             if (spec := reader.read_spec(leaf, leaf.path.partition("/")[2])) is not None:
