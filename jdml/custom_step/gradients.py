@@ -22,9 +22,7 @@ from jdml._typing import PyTree
 from jdml.custom_step.gradient_call import TracedLoss, gradient_p, is_recording, recording
 from jdml.custom_step.graph_mode import GraphMode, resolve_graph_mode
 from jdml.custom_step.pure_loss import CALLER, PureLoss
-from jdml.sharding.jit_leaves import (
-    release_flax_cache,
-)
+from jdml.sharding.jit_leaves import release_flax_cache
 from jdml.sharding.paths import leaves_with_paths
 from jdml.tracing.call import replace_leaves, trace_call
 from jdml.tracing.custom_derivatives import trace_custom_derivative

@@ -93,6 +93,7 @@ class _Matcher:
     def __init__(self, option: str, mesh: Mesh | None, flat: PyTree) -> None:
         self._option = option
         self._mesh = mesh
+        self._paired_ids: set[int] = set()
         self._index_by_id = {id(leaf): index for index, leaf in enumerate(jax.tree.leaves(flat))}
 
     def read(self, prefix: PyTree, tree: PyTree) -> dict[int, P]:
@@ -120,12 +121,15 @@ class _Matcher:
             return
         children = _get_children(tree)
         if _is_entry(prefix) and not children:
+            self._paired_ids.add(id(tree))
             yield path, prefix, tree
             return
         entries = dict.fromkeys(children, prefix) if _is_entry(prefix) else _get_children(prefix)
         missing = {key: child for key, child in children.items() if key not in entries}
         unused = {key: entry for key, entry in entries.items() if key not in children}
-        if jax.tree.leaves((missing, unused)):
+        # Flax's prefixes list a shared variable only at its first place.
+        is_covered = self._paired_ids.issuperset(map(id, jax.tree.leaves(missing)))
+        if not is_covered or jax.tree.leaves(unused):
             raise ValueError(
                 f"{CALLER}: {self._option} has the entries [{quoted(entries, 6)}] for "
                 f"{path.lstrip('/')}, which has [{quoted(children, 6)}]. Give each a sharding or "

@@ -46,9 +46,8 @@ def with_rewritten_jaxpr(
             copies = nnx.merge(graphdef, state, copy=True)
             traced_leaves = {**dict(enumerate(leaves)), **arrays, **copies}
             args, kwargs = jax.tree.unflatten(structure, traced_leaves.values())
-            return function(*args, **kwargs), find_changed_variables(
-                state, nnx.state(copies, graph=True)
-            )
+            results = function(*args, **kwargs)
+            return results, find_changed_variables(state, nnx.state(copies, graph=True))
 
         call = trace_call(pure, arrays, state, trace_all_leaves=True)
         # The jaxpr's inputs are the leaves of `arrays`, then those of `state`. Both are keyed by

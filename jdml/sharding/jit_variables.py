@@ -84,7 +84,7 @@ class VariableTracker:
         The variables of the arguments, which ``trackers`` observe, are not new.
         """
         passed = {id(variable) for tracker in trackers for variable in tracker._variables}
-        suffixes = set()
+        suffixes: set[tuple[str, tuple[int, ...]]] = set()
         for path, leaf in leaves_with_paths(results, is_leaf=lambda node: id(node) in passed):
             if isinstance(leaf, jax.Array):
                 keys = path.split("/")

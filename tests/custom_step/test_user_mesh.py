@@ -318,3 +318,17 @@ def test_replicated_weights_stay_on_the_mesh_of_a_sharded_batch():
     x = jax.device_put(X, NamedSharding(mesh, P("batch")))
     step = jdml.jit(lambda w, x: w - jdml.grad(lambda w: jnp.mean(x @ w))(w))
     assert step(w, x).sharding == w.sharding
+
+
+def test_a_shared_module_is_pinned_once():
+    mesh = make_mesh(shape=(4, 1))
+
+    def create_twice():
+        return (Block(),) * 2
+
+    prefix = nnx.prefix(create_twice(), {...: P("batch")}, graph=True)
+    first, second = jdml.jit(create_twice, mesh, out_shardings=prefix)()
+    assert first is second
+    assert first.up[...].sharding.spec == P("batch")
+    with pytest.raises(ValueError, match="two shardings"):
+        jdml.jit(create_twice, mesh, out_shardings=(P("batch"), P()))()
