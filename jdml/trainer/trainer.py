@@ -465,13 +465,10 @@ class Trainer:
           NotFiniteError: float16 or ``skip_not_finite`` has skipped enough steps that ``fit`` would
             have stopped. The error is raised one step later than in ``fit``.
         """
-        if not self._boundary.is_needed:
-            return self._step(batch)
+        converts = self._boundary.is_needed
         with self._boundary.enter():
-            return self._boundary.to_user(self._step(batch))
-
-    def _step(self, batch: PyTree) -> dict[str, Any]:
-        return self._state.step(copy_buffers(self._reader.for_step(batch)))
+            metrics = self._state.step(copy_buffers(self._reader.for_step(batch)))
+            return self._boundary.to_user(metrics) if converts else metrics
 
     @property
     def step_number(self) -> int:

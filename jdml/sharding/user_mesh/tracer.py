@@ -69,6 +69,11 @@ class UserMeshTracer:
         """Whether the user's code relies on the shardings in its weights' types."""
         return self.needs_explicit_axes and bool(self._explicit_axes)
 
+    @property
+    def always_replays(self) -> bool:
+        """Whether :meth:`call` no longer tries a direct call for a function with arguments."""
+        return self._needs_replay or bool(self._explicit_axes)
+
     def describe(self) -> list[str]:
         """Returns messages on the roles of the axes, and on Explicit layouts."""
         lines = self.user.describe() if self.user else []

@@ -5,6 +5,7 @@ explicitly, as ``make_step`` and the jaxpr rewrites require. It also defines the
 ``model_state``, which may hold a moving average and the step number besides the model's state.
 """
 
+import functools
 from collections.abc import Callable, Collection
 from typing import Any
 
@@ -17,11 +18,13 @@ from jdml._typing import PyTree
 from jdml.compiler.task import PureLoss
 from jdml.runtime.warn import warn_once_per_job
 from jdml.sharding.paths import leaves_with_paths
+from jdml.tracing.primitives import get_primitive_name
 from jdml.tracing.trace_cache import CachedTrace
+from jdml.tracing.walk import walk_equations
 from jdml.train.step.loss.param_writes import with_writes
 from jdml.train.step.loss.step_number import STEP
 from jdml.trainer.task.effects import get_updated_arrays, with_new_arrays
-from jdml.trainer.task.loss_call import LossCall, LossExtras, allow_missing_rules
+from jdml.trainer.task.loss_call import LossCall, LossExtras, LossResults, allow_missing_rules
 from jdml.trainer.task.moving_average import MovingAverage
 
 Weights = tuple[PyTree, PyTree]
@@ -95,10 +98,13 @@ class ModelLoss:
         with allow_missing_rules():
             if self._trace.is_valid_for(arguments := (params, state, batch, key, extras)):
                 new_params, state, loss, metrics = self._trace.replay(arguments)
-            else:
-                new_params, state, loss, metrics = self.call.tracer.call_model(
-                    self._run, *arguments
-                )
+            elif self.call.tracer.always_replays or self.refers_to_mesh:
+                call_model = self.call.tracer.call_model
+                new_params, state, loss, metrics = call_model(self._run, *arguments)
+            else:  # Most losses need no tracer, which would only lengthen their tracebacks.
+                model = self.structure.merge(params, state)
+                results = self.call(model, batch, key, extras, True)
+                new_params, state, loss, metrics = _collect_outputs(model, results, params, state)
         if self.written:
             metrics = with_writes(metrics, params, new_params, self.written)
         state = self._cast_to_stored_dtypes(state)
@@ -110,10 +116,13 @@ class ModelLoss:
         self, params: PyTree, state: PyTree, batch: PyTree, key: jax.Array, extras: LossExtras
     ) -> tuple[PyTree, PyTree, Any, dict[str, Any]]:
         model = self.structure.merge(params, state)
-        loss, metrics, _ = results = self.call(model, batch, key, extras, True)
-        # Variables that the loss has created, such as NNX's intermediates, are dropped.
-        arrays = get_updated_arrays(model, results)
-        return with_new_arrays(params, arrays), with_new_arrays(state, arrays), loss, metrics
+        return _collect_outputs(model, self.call(model, batch, key, extras, True), params, state)
+
+    @functools.cached_property
+    def refers_to_mesh(self) -> bool:
+        """Whether the loss has a sharding constraint or a ``shard_map`` of its own."""
+        names = map(get_primitive_name, walk_equations(self._trace.jaxpr))
+        return not {"sharding_constraint", "shard_map"}.isdisjoint(names)
 
     def renew_trace(self) -> None:
         """Refreshes the arrays that the loss closes over, such as a newly loaded teacher."""
@@ -208,6 +217,16 @@ class ModelLoss:
             return x if is_stored else jnp.asarray(x, stored.dtype)
 
         return jax.tree.map(cast, state, self._shapes)
+
+
+def _collect_outputs(
+    model: Any, results: LossResults, params: PyTree, state: PyTree
+) -> tuple[PyTree, PyTree, Any, dict[str, Any]]:
+    """Returns ``(new params, new state, loss, metrics)`` after a call of the loss on ``model``."""
+    # Variables that the loss has created, such as NNX's intermediates, are dropped.
+    arrays = get_updated_arrays(model, results)
+    new_params = with_new_arrays(params, arrays)
+    return new_params, with_new_arrays(state, arrays), results.loss, results.metrics
 
 
 def _is_random_stream(x: Any) -> bool:

@@ -24,8 +24,6 @@ from jdml.sharding.constrain import remove_spec_axes
 from jdml.sharding.paths import broadcast_specs
 from jdml.sharding.user_mesh.caller import get_callers_context
 from jdml.sharding.user_mesh.roles import UserMesh, rename_spec
-from jdml.tracing.primitives import get_primitive_name
-from jdml.tracing.walk import walk_equations
 from jdml.train.step.assembly import WORKERS
 from jdml.trainer.options import TrainerOptions
 from jdml.trainer.task.batches import BatchReader
@@ -151,7 +149,7 @@ class MeshChooser:
         if not named_axes.issubset(ambient.mesh.axis_names):
             return False
         has_stages = ambient.planner_mesh.shape.get("stage", 1) > 1  # They may change the result.
-        if _refers_to_mesh(task) and not has_stages:
+        if task.model_loss.refers_to_mesh and not has_stages:
             return True
         # Weights on jdml's own axes usually come from jdml.load, or from another Trainer.
         if not self._current and not (ambient.needs_translation and named_axes and has_all_devices):
@@ -170,11 +168,6 @@ def _check_custom_pipeline(loss_fn: Any, user: UserMesh) -> None:
             "Trainer: a pipeline of your own needs Auto axes, with its stages on one named "
             "'stage'. Create its mesh with jdml.make_mesh, or pass the loss for one device."
         )
-
-
-def _refers_to_mesh(task: Task) -> bool:
-    names = map(get_primitive_name, walk_equations(task.effects.trace.jaxpr))
-    return not {"sharding_constraint", "shard_map"}.isdisjoint(names)
 
 
 def _could_be_planned(user: UserMesh, task: Task) -> bool:
