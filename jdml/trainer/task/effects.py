@@ -14,6 +14,7 @@ of an unknown primitive counts as a change.
 """
 
 import dataclasses
+import functools
 from collections.abc import Collection, Sequence
 from typing import Any
 
@@ -173,6 +174,7 @@ class _LossObserver:
 
     def __init__(self, call: LossCall, structure: ModelStructure) -> None:
         self._call, self._structure = call, structure
+        self._needs_tracer = True
         self.lost_changes: list[str] = []
 
     def trace(
@@ -191,16 +193,23 @@ class _LossObserver:
             raise TracedConstantError from error
         if any(isinstance(x, jax.core.Tracer) for x in trace.jaxpr.consts):
             raise TracedConstantError
+        # The trace is repeated in the same context, to see whether the loss has changed.
+        self._needs_tracer = call.tracer.always_replays
         return trace
 
     def _run(
-        self, params: PyTree, state: PyTree, batch: PyTree, key: jax.Array, extras: LossExtras
+        self,
+        params: PyTree,
+        state: PyTree,
+        batch: PyTree,
+        key: jax.Array,
+        extras: LossExtras,
+        *,
+        is_in_tracer: bool = False,
     ) -> tuple[PyTree, PyTree, Any, dict[str, Any]]:
-        return self._call.tracer.call_model(self._observe, params, state, batch, key, extras)
-
-    def _observe(
-        self, params: PyTree, state: PyTree, batch: PyTree, key: jax.Array, extras: LossExtras
-    ) -> tuple[PyTree, PyTree, Any, dict[str, Any]]:
+        if self._needs_tracer and not is_in_tracer:
+            run = functools.partial(self._run, is_in_tracer=True)
+            return self._call.tracer.call_model(run, params, state, batch, key, extras)
         model = self._structure.merge(params, state)
         # Check this before the call, because the loss invalidates an Equinox State.
         is_mutable = holds_modules(model)
