@@ -129,7 +129,7 @@ def test_cudnn_gets_another_name_for_a_while():
 def test_splash_has_a_backward_pass_of_its_own():
     shapes = [(1, 1, 128, 128), (1, 1, 256, 128), (1, 1, 256, 128)]
     *arrays, log_sum = (np.ones(x, np.float32) for x in (*shapes, (1, 1, 128)))
-    backward = functools.partial(splash.backward, Band())
+    backward = splash.Kernel(Band(), 1.0, None).backward
     gradients = jax.eval_shape(backward, arrays, None, arrays[0], log_sum, arrays[0])
     assert [x.shape for x in gradients] == shapes
 

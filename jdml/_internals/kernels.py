@@ -68,5 +68,13 @@ def splash_backward(kernel: Any, arrays: Sequence[jax.Array], ids: Any, *saved: 
       *saved: The output, its log-sum-exp, and the gradient of the output.
     """
     output, log_sum, gradient = saved
-    residuals = (*arrays, ids, None, output, log_sum, kernel.dq_mask_info, kernel.dkv_mask_info)
+    mask_infos = map(_flatten_mask_blocks, (kernel.dq_mask_info, kernel.dkv_mask_info))
+    residuals = (*arrays, ids, None, output, log_sum, *mask_infos)
     return splash_module()._splash_attention_bwd(**kernel.kwargs, res=residuals, do=gradient)[3:6]
+
+
+def _flatten_mask_blocks(info: Any) -> Any:
+    """Lists the blocks of a mask array along one dim, as the kernels expect them."""
+    if info is None or info.partial_mask_blocks is None:
+        return info
+    return info._replace(partial_mask_blocks=jax.lax.collapse(info.partial_mask_blocks, 0, -2))

@@ -76,16 +76,13 @@ class HeadPartition(NamedTuple):
         is_shared = heads == group == 1 and (self.dim == 1 or samples == 1)
         if is_shared and not is_sequence_sharded(x):  # one mask serves all units
             return x
+        if is_shared and self.heads > 1:  # a bias for all heads needs only one copy per device
+            return x.repeat(self.num_devices, self.dim)
         samples = samples if self.dim == 1 else self.samples
         x = jnp.broadcast_to(x, (samples, self.heads, max(group, self.copies), *rest))
         if self.dim == 1:
             return x.reshape(samples, self.heads * self.copies, -1, *rest)
         return pad_dim_to_multiple(x.reshape(self.num_units, 1, -1, *rest), 0, self.num_devices)
-
-    def from_units(self, x: jax.Array, is_shared_by_group: bool) -> jax.Array:
-        """Applies the transpose of :meth:`to_units`, which sums the gradients of copied keys."""
-        x = x[: self.num_units].reshape(self.samples, self.heads, -1, *x.shape[SEQUENCE_DIM:])
-        return x.sum(axis=2, keepdims=True) if is_shared_by_group else x
 
 
 def with_sequence_exchange(
@@ -108,8 +105,11 @@ def with_sequence_exchange(
         batch = shards[0].shape[: num_dims - 2]
         partition = HeadPartition.from_shape(shards[0].shape[:num_dims], jax.lax.axis_size(axis))
 
+        def to_units(x: jax.Array) -> jax.Array:
+            return partition.to_units(flatten_batch_dims(batch, x))
+
         def shard_by_heads(x: jax.Array, global_type: Any) -> jax.Array:
-            x = partition.to_units(flatten_batch_dims(batch, x))
+            x = to_units(x)
             if is_sequence_sharded(x):
                 x = jax.lax.all_to_all(x, axis, partition.dim, SEQUENCE_DIM, tiled=True)
                 return jax.lax.slice_in_dim(x, 0, global_type.shape[num_dims], axis=SEQUENCE_DIM)
@@ -122,8 +122,9 @@ def with_sequence_exchange(
         def shard_by_sequence(x: jax.Array, global_type: Any) -> jax.Array:
             x = pad_dim_to_multiple(x, SEQUENCE_DIM, partition.num_devices)
             x = jax.lax.all_to_all(x, axis, SEQUENCE_DIM, partition.dim, tiled=True)
-            x = partition.from_units(x, is_shared_by_group=global_type.shape[num_dims - 1] == 1)
-            return x.reshape(*batch, *x.shape[1:])
+            # A result has size 1 where it is a sum, and otherwise the size of the queries' shard.
+            leading = map(min, global_type.shape[:num_dims], shards[0].shape)
+            return transpose_rearrangement(to_units, (*leading, *x.shape[SEQUENCE_DIM:]), x)
 
         return list(
             map(shard_by_sequence, function(*map(shard_by_heads, shards, operands)), results)
@@ -138,6 +139,14 @@ def flatten_batch_dims(batch: tuple[int, ...], x: jax.Array) -> jax.Array:
     if math.prod(x.shape[: len(batch)]) > 1:  # a mask shared by all examples keeps size 1
         x = jnp.broadcast_to(x, batch + rest)
     return x.reshape(-1, *rest)
+
+
+def transpose_rearrangement(
+    rearrange: Callable[[jax.Array], jax.Array], shape: Sequence[int], x: jax.Array
+) -> jax.Array:
+    """Undoes ``rearrange`` of an array of this ``shape``, summing over the copies that it made."""
+    like = jnp.broadcast_to(jnp.float32(x).ravel()[0], shape)  # varies over the same axes as x
+    return jax.linear_transpose(rearrange, like)(jnp.float32(x))[0].astype(x.dtype)
 
 
 def pad_dim_to_multiple(x: jax.Array, dim: int, multiple: int) -> jax.Array:

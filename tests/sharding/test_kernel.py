@@ -48,13 +48,13 @@ def after_one_step():
 @pytest.fixture
 def shapes_on_a_device(monkeypatch):
     """The shapes of the queries for which attention is lowered."""
-    shapes, in_blocks = set(), whole.in_blocks
+    shapes, loop_tile = set(), whole.loop_tile
 
-    def recording(device, band, scale, arrays):
+    def recording(platform, arrays):
         shapes.add(arrays[0].shape)
-        return in_blocks(device, band, scale, arrays)
+        return loop_tile(platform, arrays)
 
-    monkeypatch.setattr(whole, "in_blocks", recording)
+    monkeypatch.setattr(whole, "loop_tile", recording)
     return shapes
 
 

@@ -15,7 +15,7 @@ References: Milakov & Gimelshein, "Online normalizer calculation for softmax", 2
 Staats, "Self-attention does not need O(n²) memory", 2021; Dao et al., "FlashAttention", 2022.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple, Protocol, TypeVar
 
@@ -105,9 +105,10 @@ class SoftmaxSums(NamedTuple):
     peak: jax.Array
 
     @classmethod
-    def initial(cls, query: jax.Array) -> "SoftmaxSums":
-        """The sums over no keys; ``query`` [batch, kv_heads, group, seq, head_dim]."""
-        mixed = jnp.zeros_like(query, jnp.float32)
+    def initial(cls, query: jax.Array, width: int | None = None) -> "SoftmaxSums":
+        """The sums over no keys, for values of this ``width``; by default that of the queries."""
+        shape = (*query.shape[:-1], width or query.shape[-1])
+        mixed = jnp.broadcast_to(jnp.zeros_like(query[..., :1], jnp.float32), shape)
         total = mixed[..., 0]
         return cls(mixed, total, jnp.full_like(total, _LOWEST))
 
@@ -266,35 +267,42 @@ def slope(output: jax.Array, gradient: jax.Array) -> jax.Array:
 def gradients_of_pairs(
     gradients: Gradients, saved: Saved, held: jax.Array, pairs: BlockPairs, scores: Scores
 ) -> Gradients:
-    """Adds the gradients of these pairs; the arguments are those of ``attend_pairs``.
+    """Adds the gradients of these pairs; the arguments are those of ``attend_pairs``."""
+    unstacked = (held[0], held[1])
+
+    def add(number: jax.Array, gradients: Gradients) -> Gradients:
+        return gradients_of_pair(gradients, saved, unstacked, pairs.pair(number), scores)[0]
+
+    return walk(pairs.count, add, gradients)
+
+
+def gradients_of_pair(
+    gradients: Gradients, saved: Saved, held: Sequence[jax.Array], pair: BlockPair, scores: Scores
+) -> tuple[Gradients, jax.Array]:
+    """Adds the gradients of one pair, and also returns ``ds``, the gradient of the softmax's input.
 
     With the attention weights ``p = exp(score − log_sum)`` and the gradient ``g`` of the output:
     ``dv += pᵀ g``, ``ds = p (g vᵀ − slope)``, ``dq += ds k / sqrt(d)``, ``dk += dsᵀ q / sqrt(d)``.
-    With a soft cap, ``ds`` is multiplied by its derivative.
+    With a soft cap, ``ds`` is multiplied by its derivative for ``dq`` and ``dk``.
     """
-    block, key, value = scores.block, held[0], held[1]
-
-    def add(number: jax.Array, gradients: Gradients) -> Gradients:
-        query_start, key_start = pair = pairs.pair(number)
-        q, g, log_sum, slope = (block_at(x, query_start, block) for x in saved)
-        k, v = (block_at(x, key_start, block, _SEQ - 1) for x in (key, value))
-        raw_scores = scores.of(q, k)
-        weights = jnp.exp(scores.masked(raw_scores, pair) - log_sum[..., None])
-        d_scores = weights * (_product("bkgtd,bksd->bkgts", g, v) - slope[..., None])
-        d_scores = d_scores * scores.slope(raw_scores)
-        d_scores = (d_scores * scores.factor(q)).astype(q.dtype)
-        new = Gradients(
-            _product("bkgts,bksd->bkgtd", d_scores, k),
-            _product("bkgts,bkgtd->bksd", d_scores, q),
-            _product("bkgts,bkgtd->bksd", weights.astype(g.dtype), g),
-        )
-        return Gradients(
-            add_at(gradients.query, new.query, query_start),
-            add_at(gradients.key, new.key, key_start, _SEQ - 1),
-            add_at(gradients.value, new.value, key_start, _SEQ - 1),
-        )
-
-    return walk(pairs.count, add, gradients)
+    q, g, log_sum, slope = (block_at(x, pair.queries, scores.block) for x in saved)
+    k, v = (block_at(x, pair.keys, scores.block, _SEQ - 1) for x in held)
+    raw_scores = scores.of(q, k)
+    weights = jnp.exp(scores.masked(raw_scores, pair) - log_sum[..., None])
+    d_logits = weights * (_product("bkgtd,bksd->bkgts", g, v) - slope[..., None])
+    d_scores = d_logits * scores.slope(raw_scores)
+    d_scores = (d_scores * scores.factor(q)).astype(q.dtype)
+    new = Gradients(
+        _product("bkgts,bksd->bkgtd", d_scores, k),
+        _product("bkgts,bkgtd->bksd", d_scores, q),
+        _product("bkgts,bkgtd->bksd", weights.astype(g.dtype), g),
+    )
+    sums = Gradients(
+        add_at(gradients.query, new.query, pair.queries),
+        add_at(gradients.key, new.key, pair.keys, _SEQ - 1),
+        add_at(gradients.value, new.value, pair.keys, _SEQ - 1),
+    )
+    return sums, d_logits
 
 
 def walk(count: Any, add: Callable[[jax.Array, _T], _T], start: _T) -> _T:

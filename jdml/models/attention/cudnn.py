@@ -8,6 +8,7 @@ batching rule fails on masks; a training step maps over workers, of which a devi
 """
 
 import functools
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -16,9 +17,12 @@ import jax.numpy as jnp
 from jax.custom_batching import sequential_vmap
 
 from jdml._internals.kernels import cudnn_module, pullback_at
-from jdml.models.attention.form import Arrays
+from jdml.models.attention.visible import padded
 from jdml.sharding.platforms import first_device, platform
 from jdml.sharding.programs.gpus import get_gpu_generation
+
+DTYPES = (jnp.bfloat16, jnp.float16)
+_Operands = Sequence[jax.Array]
 
 
 def runs_on(device: Any) -> bool:
@@ -52,7 +56,7 @@ def supports(
     Assumes that ``runs_on`` accepts the device, which defaults to the current one. ``masked`` is
     True if the kernel is given an explicit mask array.
     """
-    if jnp.dtype(dtype) not in (jnp.bfloat16, jnp.float16) or head_dim % 8 or softcap is not None:
+    if jnp.dtype(dtype) not in DTYPES or head_dim % 8 or softcap is not None:
         return False
     if head_dim <= 128:
         return True
@@ -63,13 +67,31 @@ def supports(
     return generation == 9 and head_dim <= 256
 
 
+def supports_bias(head_dim: int, device: Any) -> bool:
+    """Checks whether cuDNN computes the gradient of a bias, which JAX always requests.
+
+    JAX verifies it for every way of broadcasting over examples and heads only from Hopper on.
+    """
+    return _generation(device) >= 9 and head_dim <= 128
+
+
+def padded_width(arrays: Sequence[Any]) -> int:
+    """Returns the head_dim at which the kernel runs for these queries, keys and values.
+
+    cuDNN has backward passes for only a few unequal widths, so all three are padded with zeros.
+    """
+    width = max(x.shape[-1] for x in arrays[:3])
+    return width + -width % 8
+
+
 @dataclass(frozen=True)
 class Kernel:
     """The cuDNN kernel with its built-in causal and window masks, which skip masked scores.
 
     Both passes take ``arrays``: queries [batch, heads, seq, head_dim], and keys and values [batch,
     kv_heads, seq, head_dim]; and ``mask``: None, or bool [batch or 1, heads or 1, seq, seq],
-    which is True for visible keys. JAX rejects the backward pass for an odd ``seq``.
+    which is True for visible keys. JAX rejects the backward pass for an odd ``seq``. A fourth array
+    is a bias, shaped like a mask and with the dtype of the queries.
 
     Attributes:
       causal: whether a query attends only to its own and earlier positions.
@@ -82,27 +104,27 @@ class Kernel:
     window: int | None = None
     scale: float | None = None
 
-    def forward(self, arrays: Arrays, mask: jax.Array | None) -> tuple[jax.Array, jax.Array]:
-        """The output, like the queries, and the log-sum-exp, float32 [batch, heads, seq].
+    def forward(self, arrays: _Operands, mask: jax.Array | None) -> tuple[jax.Array, jax.Array]:
+        """The output, as wide as the values, and the log-sum-exp, float32 [batch, heads, seq].
 
         Both are undefined for queries whose keys are all masked.
         """
 
         @sequential_vmap
-        def run(arrays: Arrays, mask: jax.Array | None) -> tuple[jax.Array, jax.Array]:
-            output, log_sum = self._call(_swap(arrays), mask)
-            return _swap(output), log_sum
+        def run(arrays: _Operands, mask: jax.Array | None) -> tuple[jax.Array, jax.Array]:
+            output, log_sum = self._call(_to_kernel(arrays), mask, arrays[0].shape[-1])
+            return _from_kernel(output, arrays[2]), log_sum
 
         return run(arrays, mask)
 
     def backward(
         self,
-        arrays: Arrays,
+        arrays: _Operands,
         mask: jax.Array | None,
         output: jax.Array,
         log_sum: jax.Array,
         gradient: jax.Array,
-    ) -> Arrays:
+    ) -> Any:
         """The gradients of ``arrays``, for the ``gradient`` of the output.
 
         If the keys are only a subset of the keys that the queries attend to, ``output`` and
@@ -111,25 +133,38 @@ class Kernel:
         """
 
         @sequential_vmap
-        def run(arrays: Arrays, mask: Any, output: Any, log_sum: Any, gradient: Any) -> Arrays:
-            call = functools.partial(self._call, mask=mask)
-            pull_back = pullback_at(call, _swap(arrays), (_swap(output), log_sum))
-            return _swap(pull_back((_swap(gradient), jnp.zeros_like(log_sum)))[0])
+        def run(
+            arrays: _Operands, mask: Any, output: Any, log_sum: Any, gradient: Any
+        ) -> _Operands:
+            call = functools.partial(self._call, mask=mask, head_dim=arrays[0].shape[-1])
+            width = padded_width(arrays)
+            output, gradient = (padded(x, width, -1).swapaxes(1, 2) for x in (output, gradient))
+            pull_back = pullback_at(call, _to_kernel(arrays), (output, log_sum))
+            (gradients,) = pull_back((gradient, jnp.zeros_like(log_sum)))
+            return *map(_from_kernel, gradients[:3], arrays), *gradients[3:]
 
         return run(arrays, mask, output, log_sum, gradient)
 
-    def _call(self, arrays: Arrays, mask: jax.Array | None) -> tuple[jax.Array, jax.Array]:
+    def _call(
+        self, arrays: _Operands, mask: jax.Array | None, head_dim: int
+    ) -> tuple[jax.Array, jax.Array]:
         masks = cudnn_module().MaskType
         return cudnn_module().dot_product_attention(
             *arrays,
             mask=mask,
-            scale=arrays[0].shape[-1] ** -0.5 if self.scale is None else self.scale,
+            scale=head_dim**-0.5 if self.scale is None else self.scale,
             mask_type=masks.CAUSAL if self.causal else masks.NO_MASK,
             sliding_window_length=self.window,
             return_residual=True,
         )
 
 
-def _swap(arrays: Any) -> Any:
-    """Swaps heads and positions. The kernel has positions first, as the projections have."""
-    return jax.tree.map(lambda x: x.swapaxes(1, 2), arrays)
+def _to_kernel(arrays: _Operands) -> _Operands:
+    """Pads queries, keys and values, and puts positions first, as the projections have them."""
+    width = padded_width(arrays)
+    return *(padded(x, width, -1).swapaxes(1, 2) for x in arrays[:3]), *arrays[3:]
+
+
+def _from_kernel(x: jax.Array, like: jax.Array) -> jax.Array:
+    """Puts heads before positions, and restores the width of ``like``."""
+    return x.swapaxes(1, 2)[..., : like.shape[-1]]

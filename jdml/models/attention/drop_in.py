@@ -1,8 +1,8 @@
 """Memory-efficient replacements for JAX's and Flax's attention functions.
 
 Both functions validate their arguments, convert the arrays to a grouped-query layout, and call the
-fused kernels in ``whole.py``. Options that no kernel supports, such as a bias or dropout, fall back
-to the loop over query blocks in ``strips.py``. Neither path stores the full score matrix.
+fused kernels in ``whole.py``. Options that no kernel supports, such as dropout, fall back to the
+loop over query blocks in ``strips.py``. Neither path stores the full score matrix.
 """
 
 import math
@@ -18,6 +18,7 @@ from jdml._checks import check_int, refuse
 from jdml.models.attention.strips import attend_in_strips
 from jdml.models.attention.visible import Band, Masks
 from jdml.models.attention.whole import MIN_LENGTH, Pass, attend, with_auto_axes
+from jdml.sharding.platforms import first_device
 
 Window = int | tuple[int, int]
 
@@ -58,8 +59,8 @@ def dot_product_attention(
     Args:
       query: [*batch, queries, heads, head_dim].
       key, value: [*batch, keys, kv_heads, head_dim]; ``kv_heads`` divides ``heads``.
-      bias: is added to the scores; it broadcasts to [*batch, heads, queries, keys]. No kernel
-        supports it, so the scores are then computed for 256 queries at a time.
+      bias: is added to the scores; it broadcasts to [*batch, heads, queries, keys]. Of the
+        kernels only cuDNN supports it, on an H100 or later.
       mask: bool, shaped like ``bias``, True where a query sees a key. Prefer the arguments below,
         which need no such array and let the kernels skip scores.
       scale: the factor of the scores; by default ``1 / sqrt(head_dim)``.
@@ -69,7 +70,7 @@ def dot_product_attention(
       local_window_size: a query sees this number of positions ``(before, after)`` its own.
       implementation: must be None, because the kernel is selected from the device type.
       return_residual: also return the log-sum-exp of the scores, [*batch, queries, heads], without
-        a gradient. The scores are then computed as with a bias.
+        a gradient. No kernel runs then, and the scores are computed for 256 queries at a time.
       segment_ids: int [*batch, queries]; a query sees only the keys with the same id.
 
     Returns:
@@ -138,10 +139,10 @@ def flax_attention(
         in :func:`dot_product_attention`.
       mask: as in :func:`dot_product_attention`, but of any dtype; 0 masks a key.
       broadcast_dropout, dropout_rng, dropout_rate, deterministic: dropout of the weights, with the
-        same random numbers as Flax. The scores are then computed as with a bias, and without
+        same random numbers as Flax. No kernel runs then, and without
         ``broadcast_dropout`` the random mask takes a byte per score.
       dtype, promote_dtype: the dtype of the computation, and the function that converts to it.
-      precision: of the matmuls. For float32 the scores are then computed as with a bias.
+      precision: of the matmuls. For float32 no kernel runs then.
       force_fp32_for_softmax: the softmax is in float32 in either case.
       module, einsum_dot_general, qk_attn_weights_einsum, attn_weights_value_einsum: must be None,
         because they need all scores at once.
@@ -266,21 +267,24 @@ class _Call:
         is_half = query.dtype.itemsize == 2  # every precision multiplies 16-bit floats exactly
         default_precision = None if is_half else jax.config.values["jax_default_matmul_precision"]
         bias, keep = self._like_scores("bias", bias), self._like_scores("dropout", keep)
+        if bias is not None and not jnp.issubdtype(bias.dtype, jnp.floating):
+            bias = bias.astype(float)
         is_fused = (
-            bias is None
-            and keep is None
+            keep is None
             and not needs_log_sum
-            and key.shape == value.shape
             and min(self.num_queries, self.num_keys) >= MIN_LENGTH
             and (is_half or (query.dtype == jnp.float32 and precision is None))
         )
+        kernel = Pass(band, float(scale), default_precision)
+        if is_fused and (bias is not None or key.shape != value.shape):
+            # Query blocks also have higher derivatives, so only a kernel replaces them here.
+            by_head: Any = [x.swapaxes(-3, -2) for x in self.arrays]
+            is_fused = kernel.is_custom_call(first_device(), by_head, masks, None, bias)
 
         def compute(arrays: Any, masks: Masks, bias: Any, keep: Any) -> Any:
             arrays = tuple(self._grouped(x.swapaxes(-3, -2)) for x in arrays)
             if is_fused:
-                return self._ungrouped(
-                    attend(Pass(band, float(scale), default_precision), arrays, masks)
-                )
+                return self._ungrouped(attend(kernel, arrays, masks, bias=bias))
             output, log_sum = attend_in_strips(
                 arrays, masks, band, float(scale), bias=bias, keep=keep, precision=precision
             )

@@ -13,7 +13,8 @@ Reference: Dao et al., "FlashAttention", 2022; ``jax.experimental.pallas.ops.tpu
 
 import functools
 import math
-from typing import Any
+from collections.abc import Callable
+from typing import Any, NamedTuple
 
 import jax
 from jax.sharding import PartitionSpec as P
@@ -80,41 +81,73 @@ def splash_attention(
     return on_device(query, key, value, *segments)
 
 
-def forward(band: Band, arrays: Arrays, segments: Any) -> tuple[jax.Array, jax.Array]:
-    """The output and the log-sum-exp of the scores ``q kᵀ``, on one device.
+class Kernel(NamedTuple):
+    """Splash attention as separate forward and backward passes on one device.
 
-    Args:
-      band: the positions that a query sees.
-      arrays: as in ``splash_attention``, but queries and keys may differ in number.
-      segments: None, or the segment ids of the queries and of the keys, int32 [batch, seq].
+    Both take ``arrays`` as in ``splash_attention``, but queries and keys may differ in number, and
+    keys and values in width. ``segments`` is None, or the segment ids of the queries and of the
+    keys, int32 [batch, seq].
+
+    Attributes:
+      mask: the positions that a query sees, or bool [batch or 1, heads or 1, queries, keys].
+      scale: the factor of the scores.
+      softcap: scores become ``softcap · tanh(score / softcap)``.
     """
-    kernel = _kernel(band, *arrays[:2], save_residuals=True)
-    ids = None if segments is None else splash_module().SegmentIds(*segments)
-    output, (log_sum,) = jax.vmap(kernel)(*arrays, ids)
-    return output, log_sum
+
+    mask: Band | jax.Array
+    scale: float
+    softcap: float | None
+
+    def forward(self, arrays: Arrays, segments: Any) -> tuple[jax.Array, jax.Array]:
+        """The output and the log-sum-exp of the scores."""
+        output, (log_sum,) = self._map(lambda kernel, qkv, ids: kernel(*qkv, ids), arrays, segments)
+        return output, log_sum
+
+    def backward(self, arrays: Arrays, segments: Any, *saved: jax.Array) -> Arrays:
+        """The gradients of ``arrays``, given ``forward``'s results and the output's gradient."""
+        query_grad, key_grad, value_grad = self._map(splash_backward, arrays, segments, *saved)
+        return query_grad * self.scale, key_grad, value_grad
+
+    def _map(self, run: Callable[..., Any], arrays: Arrays, segments: Any, *saved: Any) -> Any:
+        """Calls ``run(kernel, arrays, ids, *saved)`` for each example."""
+        query, key, value = arrays
+        ids = None if segments is None else splash_module().SegmentIds(*segments)
+        operands = ((query * self.scale, key, value), ids, *saved)
+
+        def of_example(mask: Band | jax.Array, operands: Any) -> Any:
+            options: Any = {"save_residuals": True, "attn_logits_soft_cap": self.softcap}
+            return run(_kernel(mask, query, key, **options), *operands)
+
+        if isinstance(self.mask, Band):
+            return jax.vmap(functools.partial(of_example, self.mask))(operands)
+        if len(self.mask) == 1:
+            return jax.vmap(functools.partial(of_example, self.mask[0]))(operands)
+        # Scalar memory holds the list of one example's blocks. The loop also limits the kernel's
+        # int32 copy of the mask to one example.
+        return jax.lax.map(lambda example: of_example(*example), (self.mask, operands))
 
 
-def backward(band: Band, arrays: Arrays, segments: Any, *saved: jax.Array) -> Arrays:
-    """The gradients of ``arrays``, given the results of ``forward`` and the output's gradient."""
-    kernel = _kernel(band, *arrays[:2])
-    ids = None if segments is None else splash_module().SegmentIds(*segments)
-    return jax.vmap(functools.partial(splash_backward, kernel))(arrays, ids, *saved)
-
-
-def _kernel(band: Band, query: jax.Array, key: jax.Array, block: int = _TILE, **more: Any) -> Any:
+def _kernel(
+    mask: Band | jax.Array, query: jax.Array, key: jax.Array, block: int = _TILE, **more: Any
+) -> Any:
     """The kernel for one example of these queries and keys."""
-    masks, shape = splash_module().mask_lib, (query.shape[2], key.shape[2])
+    shape = (query.shape[2], key.shape[2])
+    window = None
+    if isinstance(mask, Band):
+        window = mask.before
+        mask = splash_module().mask_lib.MultiHeadMask([_band_mask(mask, shape)] * query.shape[1])
+    sizes = splash_module().BlockSizes(**block_sizes(math.gcd(*shape), block, window))
+    return splash_module().make_splash_mha_single_device(mask, block_sizes=sizes, **more)
+
+
+def _band_mask(band: Band, shape: tuple[int, int]) -> Any:
+    """Returns JAX's description of this band for one head."""
+    masks = splash_module().mask_lib
     if band == Band():
-        mask = masks.FullMask(shape)
-    elif band == Band(after=0):
-        mask = _with_cached_tiles(masks.CausalMask, band)(shape)
-    else:
-        mask = _with_cached_tiles(masks.LocalMask, band)(shape, band, 0)
-    return splash_module().make_splash_mha_single_device(
-        masks.MultiHeadMask([mask] * query.shape[1]),
-        block_sizes=splash_module().BlockSizes(**block_sizes(math.gcd(*shape), block, band.before)),
-        **more,
-    )
+        return masks.FullMask(shape)
+    if band == Band(after=0):
+        return _with_cached_tiles(masks.CausalMask, band)(shape)
+    return _with_cached_tiles(masks.LocalMask, band)(shape, band, 0)
 
 
 @functools.cache

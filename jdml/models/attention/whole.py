@@ -5,7 +5,7 @@ forward and backward pass are each one ``jdml.sharding.kernel.call_kernel``, whi
 and heads over the devices. A query is called *blind* if all of its keys are masked.
 
 Queries are [*batch, kv_heads, group, queries, head_dim], and keys and values are
-[*batch, kv_heads, 1, keys, head_dim].
+[*batch, kv_heads, 1, keys, head_dim]. Values may have another head_dim, which the output then has.
 """
 
 import dataclasses
@@ -17,11 +17,24 @@ import jax
 import jax.numpy as jnp
 from jax.ad_checkpoint import checkpoint_name
 
+from jdml.models.attention import cudnn
+from jdml.models.attention.bias import Bias, from_operand, to_operand
+from jdml.models.attention.choice import Choice, Needs, choose_implementation
 from jdml.models.attention.form import KEPT, Arrays
-from jdml.models.attention.implementations import HUGE, Saved, in_blocks, with_kernel
+from jdml.models.attention.implementations import (
+    HUGE,
+    Blocks,
+    Cudnn,
+    Implementation,
+    Inputs,
+    Saved,
+    Splash,
+    loop_tile,
+)
+from jdml.models.attention.masked_kernels import BiasedCudnn, MaskedCudnn, MaskedSplash, call_tile
 from jdml.models.attention.visible import Band, Masks
 from jdml.sharding.kernel import call_kernel
-from jdml.sharding.kernel_exchange import flatten_batch_dims
+from jdml.sharding.kernel_exchange import flatten_batch_dims, transpose_rearrangement
 from jdml.sharding.region import unify_varying_axes
 
 MIN_LENGTH = 8
@@ -37,19 +50,25 @@ def attend(
     masks: Masks,
     queries: jax.Array | None = None,
     blind_weight: float = 1.0,
+    *,
+    bias: jax.Array | None = None,
 ) -> jax.Array:
-    """Computes ``softmax(scale · q kᵀ) v`` over the unmasked keys.
+    """Computes ``softmax(scale · q kᵀ + bias) v`` over the unmasked keys.
 
     Args:
-      kernel: the static options: causal or window mask, scale and precision.
+      kernel: the static options: causal or window mask, scale, precision and soft cap.
       arrays: queries, keys and values.
       masks: the masks that are arrays.
       queries: bool [..., queries, 1]; False masks all keys of a query.
       blind_weight: a fully masked query gets this factor times the mean of all values. The default
         matches JAX's and Flax's attention.
+      bias: floats that have the rank of the scores and broadcast to them.
     """
-    query, key, value = unify_varying_axes(*arrays, *jax.tree.leaves(masks))[:3]
-    output, is_blind = _attend(kernel, (query, key, value), masks)
+    if bias is not None:
+        bias = to_operand(bias, arrays[1].shape[-2])
+    leaves, tree = jax.tree.flatten((arrays, bias, masks))
+    (query, key, value), bias, _ = tree.unflatten(unify_varying_axes(*leaves))
+    output, is_blind = _attend(kernel, (query, key, value), masks, bias)
     if queries is None and not may_be_blind(kernel.band, masks, query.shape[-2], key.shape[-2]):
         return output
     is_blind = is_blind[..., None] if queries is None else is_blind[..., None] | ~queries
@@ -79,48 +98,108 @@ def may_be_blind(band: Band, masks: Masks, num_queries: int, num_keys: int) -> b
 class Pass:
     """Attention as a ``jdml.sharding.kernel.Kernel``: backward if given ``saved``, else forward.
 
-    A ``precision``, as in ``jax.default_matmul_precision``, rules out cuDNN and splash.
+    Its methods take a ``bias`` in the form of ``to_operand``.
+
+    Attributes:
+      band: the causal or sliding-window mask.
+      scale: the factor of the scores.
+      precision: as in ``jax.default_matmul_precision``; it rules out cuDNN and splash.
+      softcap: scaled scores become ``softcap · tanh(score / softcap)``, before bias and masks.
     """
 
     band: Band
     scale: float
     precision: str | None
+    softcap: float | None = None
 
-    def results(self, arrays: Arrays, masks: Masks, saved: Saved | None) -> list[Any]:
-        """Returns the shapes of the output and log-sum-exp, or of the three gradients."""
-        if saved is not None:
-            return list(arrays)
-        return [arrays[0], jax.ShapeDtypeStruct(arrays[0].shape[:-1], jnp.float32)]
-
-    def is_custom_call(self, device: Any, arrays: Arrays, masks: Masks, _: Any) -> bool:
-        """Checks whether cuDNN or splash will run, which XLA cannot partition."""
-        return not self.precision and bool(
-            with_kernel(device, self.band, self.scale, arrays, masks)
+    def choose(self, device: Any, arrays: Arrays, masks: Masks, has_bias: bool = False) -> Choice:
+        """Returns the implementation that runs on ``device``; the arrays may be abstract."""
+        needs = Needs(
+            dtype=arrays[0].dtype,
+            head_dim=cudnn.padded_width(arrays),
+            softcap=self.softcap,
+            is_masked=self._needs_cudnn_mask(arrays, masks),
+            has_bias=has_bias,
+            precision=self.precision,
         )
+        return choose_implementation(device, needs)
+
+    def results(
+        self, arrays: Arrays, masks: Masks, saved: Saved | None, bias: Any = None
+    ) -> list[Any]:
+        """Returns the shapes of the output and log-sum-exp, or of the gradients."""
+        if saved is not None:
+            return list(arrays) if bias is None else [*arrays, bias]
+        query, _, value = arrays
+        output = jax.ShapeDtypeStruct((*query.shape[:-1], value.shape[-1]), query.dtype)
+        return [output, jax.ShapeDtypeStruct(query.shape[:-1], jnp.float32)]
+
+    def is_custom_call(
+        self, device: Any, arrays: Arrays, masks: Masks, _: Any, bias: Any = None
+    ) -> bool:
+        """Checks whether cuDNN or splash will run, which XLA cannot partition."""
+        return self.choose(device, arrays, masks, bias is not None).name != "tiled"
 
     def run(
-        self, device: Any, on_shards: bool, arrays: Arrays, masks: Masks, saved: Saved | None
+        self,
+        device: Any,
+        on_shards: bool,
+        arrays: Arrays,
+        masks: Masks,
+        saved: Saved | None,
+        bias: jax.Array | None = None,
     ) -> list[jax.Array]:
         """Runs the pass, with the device's fused kernel if possible and otherwise in tiles."""
         shapes = [x.shape for x in self.results(arrays, masks, saved)]
         merge = functools.partial(flatten_batch_dims, arrays[0].shape[:-4])
         arrays, masks, saved = jax.tree.map(merge, (arrays, masks, saved))
-        chosen = None
-        if on_shards and not self.precision:
-            chosen = with_kernel(device, self.band, self.scale, arrays, masks)
-        chosen = chosen or in_blocks(device, self.band, self.scale, arrays)
+
+        def arrange_bias(bias: jax.Array) -> jax.Array:
+            return merge(from_operand(bias))
+
+        bias_with_peak = None
+        if bias is not None:
+            bias_with_peak = Bias.of(arrange_bias(bias), self.band, masks, arrays[0].shape[-2])
+        inputs = Inputs(arrays, masks, bias_with_peak)
         # This runs while the program is lowered, where the default may differ from the model's.
         with jax.default_matmul_precision(self.precision):
-            if saved is None:
-                results = chosen.forward(arrays, masks)
-            else:
-                results = chosen.backward(arrays, masks, saved)
-        return list(map(jnp.reshape, results, shapes))
+            merged = self._implementation(device, on_shards, inputs).run(inputs, saved)
+        results = list(map(jnp.reshape, merged, shapes))
+        if bias is not None and saved is not None:
+            results.append(transpose_rearrangement(arrange_bias, bias.shape, merged[3]))
+        return results
+
+    def _implementation(self, device: Any, on_shards: bool, inputs: Inputs) -> Implementation:
+        """Builds what ``choose`` names, with the cheapest way of passing the masks."""
+        arrays, masks, bias = inputs
+        options = (self.band, self.scale, self.softcap)
+        name = self.choose(device, arrays, masks, bias is not None).name
+        if name == "tiled" or not on_shards:
+            return Blocks(*options, loop_tile(device.platform, arrays))
+        if name == "splash":
+            num_queries, num_keys = inputs.lengths
+            if masks.pairs is None and (num_queries == num_keys or self.band == Band()):
+                return Splash(*options, (128, 128))
+            return MaskedSplash(*options, call_tile(inputs, 128))
+        if bias is not None:
+            return BiasedCudnn(*options, call_tile(inputs, 2))
+        if self._needs_cudnn_mask(arrays, masks):
+            return MaskedCudnn(*options, call_tile(inputs, 2))
+        return Cudnn(*options, (2, 2))
+
+    def _needs_cudnn_mask(self, arrays: Arrays, masks: Masks) -> bool:
+        """Checks whether cuDNN's built-in mask, causal with an optional window, is not enough."""
+        num_queries, num_keys = (x.shape[-2] for x in arrays[:2])
+        if any(mask is not None for mask in masks):
+            return True
+        if self.band == Band():
+            return num_keys % 2 == 1  # padded, because JAX rejects their backward pass
+        return self.band.after != 0 or num_queries != num_keys
 
 
-def _forward(kernel: Pass, arrays: Arrays, masks: Masks) -> Any:
+def _forward(kernel: Pass, arrays: Arrays, masks: Masks, bias: jax.Array | None) -> Any:
     query, key, _ = arrays
-    output, log_sum = call_kernel(kernel, query.ndim - 2, arrays, masks, None)
+    output, log_sum = call_kernel(kernel, query.ndim - 2, arrays, masks, None, bias)
     if may_be_blind(kernel.band, masks, query.shape[-2], key.shape[-2]):
         # A blind query has a hugely negative log-sum-exp. Replacing it by +HUGE makes the backward
         # pass's weights, exp(score - log_sum), zero, and also marks the query as blind.
@@ -128,19 +207,22 @@ def _forward(kernel: Pass, arrays: Arrays, masks: Masks) -> Any:
         output = jnp.where(is_blind[..., None], 0, output)
         log_sum = jnp.where(is_blind, HUGE, log_sum)
     output, log_sum = checkpoint_name((output, log_sum), KEPT)
-    return (output, log_sum == HUGE), (arrays, masks, output, log_sum)
+    return (output, log_sum == HUGE), (arrays, masks, bias, output, log_sum)
 
 
 def _backward(kernel: Pass, kept: Any, gradients: Any) -> Any:
-    arrays, masks, output, log_sum = kept
+    arrays, masks, bias, output, log_sum = kept
     saved = Saved(output, log_sum, gradients[0])
-    return tuple(call_kernel(kernel, output.ndim - 2, arrays, masks, saved)), None
+    results = call_kernel(kernel, output.ndim - 2, arrays, masks, saved, bias)
+    return tuple(results[:3]), None, None if bias is None else results[3]
 
 
 @functools.partial(jax.custom_vjp, nondiff_argnums=(0,))
-def _attend(kernel: Pass, arrays: Arrays, masks: Masks) -> tuple[jax.Array, jax.Array]:
+def _attend(
+    kernel: Pass, arrays: Arrays, masks: Masks, bias: jax.Array | None
+) -> tuple[jax.Array, jax.Array]:
     """The output, and for each query whether it sees no key."""
-    return _forward(kernel, arrays, masks)[0]
+    return _forward(kernel, arrays, masks, bias)[0]
 
 
 _attend.defvjp(_forward, _backward)

@@ -22,9 +22,9 @@ import jax
 import jax.numpy as jnp
 
 from jdml.models.attention import cudnn, divided_attention
+from jdml.models.attention.choice import Needs, choose_implementation
 from jdml.models.attention.context_parallel import attention_axis_size
 from jdml.models.attention.form import Arrays
-from jdml.models.attention.implementations import kernel_for
 from jdml.models.attention.splash import splash_attention
 from jdml.models.attention.visible import padded
 from jdml.models.transformer.config import TransformerConfig
@@ -52,7 +52,9 @@ def choose(config: TransformerConfig, device: Any, seq: int, parts: int = 1) -> 
     """
     if parts > 1:
         return "blocks" if seq >= MIN_BLOCKS and seq % (parts * SMALLEST_BLOCK) == 0 else "full"
-    if kernel := kernel_for(device, config.dtype, config.head_dim, config.attention_softcap):
+    needs = Needs(config.dtype, config.head_dim, config.attention_softcap)
+    kernel = choose_implementation(device, needs).name
+    if kernel != "tiled":
         return kernel
     if device.platform == "cpu" and config.causal and 2 * MIN_STRIP <= seq < MIN_BLOCKS:
         return "strips"

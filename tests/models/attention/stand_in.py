@@ -51,7 +51,8 @@ def _backward(query, key, value, bias, *rest, **options):
     q, k, v, o, g = _wide(query, key, value, output, gradient, heads=query.shape[2])
     weights = jnp.exp(_scores(q, k, bias, **options) - log_sum[..., None])
     slope = jnp.einsum("btnh,btnh->bnt", o, g)[..., None]
-    of_scores = options["scale"] * weights * (jnp.einsum("btnh,bsnh->bnts", g, v) - slope)
+    of_logits = weights * (jnp.einsum("btnh,bsnh->bnts", g, v) - slope)
+    of_scores = options["scale"] * of_logits
 
     def of_key_heads(x, y):
         product = jnp.einsum("bnts,btnh->bsnh", x, y)
@@ -59,7 +60,11 @@ def _backward(query, key, value, bias, *rest, **options):
 
     of_query = jnp.einsum("bnts,bsnh->btnh", of_scores, k)
     gradients = [of_query, of_key_heads(of_scores, q), of_key_heads(weights, g)]
-    return [x.astype(query.dtype) for x in gradients] + [bias] * options["variadic_args"][1]
+    if options["variadic_args"][1]:
+        assert bias.dtype == query.dtype
+        shared_dims = [dim for dim in (0, 1) if bias.shape[dim] == 1]
+        gradients.append(of_logits.sum(shared_dims, keepdims=True))
+    return [x.astype(query.dtype) for x in gradients]
 
 
 @contextlib.contextmanager
@@ -79,6 +84,7 @@ def cudnn_on_cpu():
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(of_jax, "check_cudnn_version", lambda: 92600)
         patch.setattr(cudnn, "runs_on", lambda device: True)
+        patch.setattr(cudnn, "supports_bias", lambda *_: True)
         patch.setattr(cudnn, "runs_in_region", lambda: True)
         yield lowered
 

@@ -14,8 +14,8 @@ from jax.sharding import PartitionSpec as P
 from jdml.models.attention import (
     dot_product_attention,
     flax_attention,
-    fused,
     implementations,
+    masked_kernels,
     strips,
 )
 from jdml.sharding import collectives, make_mesh
@@ -102,7 +102,7 @@ def test_cudnn_equals_jax(name):
 
 @pytest.mark.slow
 def test_cudnn_takes_long_packed_sequences_in_several_calls(monkeypatch):
-    monkeypatch.setattr(fused, "MAX_MASKED", 10)
+    monkeypatch.setattr(masked_kernels, "MAX_MASKED", 10)
     options = {"segment_ids": SEGMENTS, "is_causal": True, "local_window_size": 6, "scale": 0.2}
     options["mask"] = np.arange(LENGTH) > 2  # the first queries see no key
     ours, theirs = (functools.partial(f, **options) for f in (dot_product_attention, of_jax))
