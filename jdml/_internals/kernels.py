@@ -58,6 +58,22 @@ def splash_module() -> Any:
     return splash_attention_kernel
 
 
+def make_splash(mask: Any, **options: Any) -> Any:
+    """Returns a splash kernel for one example, whose ``mask`` may be a traced array."""
+
+    def like_static(info: Any) -> Any:
+        if info is None or info.is_dynamic_mask is None:
+            return info
+        # JAX 0.12 turns the flag into a tracer and then branches on it. The blocks are listed along
+        # one dim for `splash_backward`.
+        blocks = jax.lax.collapse(info.partial_mask_blocks, 0, -2)
+        return info._replace(partial_mask_blocks=blocks, is_dynamic_mask=None)
+
+    kernel = splash_module().make_splash_mha_single_device(mask, **options)
+    infos = (kernel.fwd_mask_info, kernel.dq_mask_info, kernel.dkv_mask_info)
+    return type(kernel)(*map(like_static, infos), **kernel.kwargs)
+
+
 def splash_backward(kernel: Any, arrays: Sequence[jax.Array], ids: Any, *saved: jax.Array) -> Any:
     """Runs the backward pass of splash attention for one example, and returns ``(dq, dk, dv)``.
 
@@ -68,13 +84,5 @@ def splash_backward(kernel: Any, arrays: Sequence[jax.Array], ids: Any, *saved: 
       *saved: The output, its log-sum-exp, and the gradient of the output.
     """
     output, log_sum, gradient = saved
-    mask_infos = map(_flatten_mask_blocks, (kernel.dq_mask_info, kernel.dkv_mask_info))
-    residuals = (*arrays, ids, None, output, log_sum, *mask_infos)
+    residuals = (*arrays, ids, None, output, log_sum, kernel.dq_mask_info, kernel.dkv_mask_info)
     return splash_module()._splash_attention_bwd(**kernel.kwargs, res=residuals, do=gradient)[3:6]
-
-
-def _flatten_mask_blocks(info: Any) -> Any:
-    """Lists the blocks of a mask array along one dim, as the kernels expect them."""
-    if info is None or info.partial_mask_blocks is None:
-        return info
-    return info._replace(partial_mask_blocks=jax.lax.collapse(info.partial_mask_blocks, 0, -2))

@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 import jax
 from jax.sharding import PartitionSpec as P
 
-from jdml._internals.kernels import splash_backward, splash_module
+from jdml._internals.kernels import make_splash, splash_backward, splash_module
 from jdml.models.attention.form import KEPT, Arrays
 from jdml.models.attention.layout import Selection, check_arrays, region, specs_of
 from jdml.models.attention.visible import Band
@@ -137,7 +137,7 @@ def _kernel(
         window = mask.before
         mask = splash_module().mask_lib.MultiHeadMask([_band_mask(mask, shape)] * query.shape[1])
     sizes = splash_module().BlockSizes(**block_sizes(math.gcd(*shape), block, window))
-    return splash_module().make_splash_mha_single_device(mask, block_sizes=sizes, **more)
+    return make_splash(mask, block_sizes=sizes, **more)
 
 
 def _band_mask(band: Band, shape: tuple[int, int]) -> Any:
