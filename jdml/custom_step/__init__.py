@@ -11,7 +11,8 @@ Reading order:
 3. ``analysis`` finds its batch, weights and state. ``passed_batch`` and ``mixed_batches`` do so
    before processes join the batch, or workers divide it.
 4. ``planner`` chooses the mesh and the shardings, through ``tasks``, ``layout`` and ``specs``.
-   ``meshes`` and ``pins`` read those that the user gives.
+   ``meshes`` and ``pins`` read those that the user gives. ``outer_code`` first moves a teacher or a
+   mask into the loss that it feeds.
 5. ``program`` builds the jitted program with ``planned_gradient`` and ``optimizer_matrices``, and
    ``memory`` makes it fit.
 6. ``workers`` runs the step once per worker, for methods such as ADMM.

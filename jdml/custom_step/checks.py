@@ -15,26 +15,23 @@ from jax.sharding import Mesh
 
 from jdml._checks import abridged, check_keywords
 from jdml.communicate.uncompressed import check_matches
-from jdml.compiler.planning.ragged import apply_grouped_matmuls
 from jdml.compiler.planning.user_mesh import check_same_devices, describe_new_types
 from jdml.custom_step.analysis.roles import StepAnalysis
 from jdml.custom_step.arguments import FlatStep
 from jdml.custom_step.gradient_call import find_gradient_calls
-from jdml.custom_step.layout import find_retyped_weight
+from jdml.custom_step.layout import find_retyped_weight, get_first_device
 from jdml.custom_step.options import CALLER, JitOptions
 from jdml.custom_step.program import CustomProgram, ProgramSignature
 from jdml.custom_step.specs import count_batch_shards, get_mesh_sharding
-from jdml.custom_step.tasks import SiteTask, make_site_task
+from jdml.custom_step.tasks import SiteTask, find_accumulation_obstacle, make_site_task
 from jdml.plan.step_plan import Decision
 from jdml.rewrite.precision import plan_precision
 from jdml.runtime.warn import warn_once_per_job
 from jdml.sharding.auto.unused_axes import find_non_sharding_axes, find_unreferenced_axes
 from jdml.sharding.jit_parameters import find_unknown_selectors, read_parameters
-from jdml.sharding.platforms import first_device
 from jdml.tracing.primitives import OpKind, get_named_axes
 from jdml.tracing.walk import walk_equations
 from jdml.train.step.assembly import WORKERS, get_batch_axes
-from jdml.train.step.loss.exact_accumulation import plan_accumulation
 
 
 def check_loss_options(analysis: StepAnalysis, is_first_plan: bool) -> None:
@@ -88,8 +85,7 @@ def _warn_of_options_in_evaluation(analysis: StepAnalysis) -> None:
         if name != "precision":
             warn_once_per_job(f"{CALLER}: {name}= is unused in a call without a gradient.")
             continue
-        is_weight = [index in analysis.weights for index in range(len(analysis.leaves))]
-        if not plan_precision(analysis.trace.jaxpr, is_weight).to_cast:
+        if not plan_precision(analysis.trace.jaxpr, analysis.weight_flags).to_cast:
             warn_once_per_job(
                 f"{CALLER}: precision= is unused, because it finds no float32 matmul with a weight "
                 "to cast. If the step closes over its weights, pass them as an argument."
@@ -117,8 +113,8 @@ def check_accumulation(
             f"{CALLER}: the loss at {task.site.line} has {task.batch_size} examples, which do not "
             f"form {count} equal micro-batches{devices}. Change the batch size or accumulate=."
         )
-    device = first_device(mesh.value) if mesh else (options.devices or jax.devices())[0]
-    if reason := _find_accumulation_obstacle(task, count, device):
+    device = get_first_device(options, mesh)
+    if reason := find_accumulation_obstacle(task, count, device):
         raise ValueError(
             f"{CALLER}: accumulate={count} would change the result of the loss at "
             f"{task.site.line}, because {reason}. Batch normalization is a common cause. "
@@ -134,20 +130,12 @@ def _warn_unless_accumulated(task: SiteTask, count: int, num_shards: int, device
     if task.batch_size % (count * num_shards):
         reason = f"its {task.batch_size} examples do not form {count * num_shards} equal parts"
     else:
-        reason = _find_accumulation_obstacle(task, count, device)
+        reason = find_accumulation_obstacle(task, count, device)
     if reason:
         warn_once_per_job(
             f"{CALLER}: accumulate={count} does not apply to the loss at {task.site.line}, because "
             f"{reason}."
         )
-
-
-def _find_accumulation_obstacle(task: SiteTask, count: int, device: Any) -> str:
-    """Returns the reason why micro-batches would change a loss, or ``""``."""
-    task, _ = apply_grouped_matmuls(task, device, 1)  # A sort by expert would mix the examples.
-    arguments = task.loss, task.params, task.model_state, task.batch, task.sample_dims
-    report = plan_accumulation(*arguments, count, task.loss_axes, task.options.frozen)
-    return "" if report.is_exact else str(report.reason)
 
 
 def describe_repeated_work(signature: ProgramSignature) -> str:

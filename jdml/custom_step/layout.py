@@ -19,9 +19,12 @@ from jdml.compiler.planning.costs import TaskCosts
 from jdml.compiler.planning.layout import choose_sharding
 from jdml.compiler.planning.memory_errors import StepTooLargeError
 from jdml.compiler.planning.mesh import get_fixed_sizes, resolve_mesh
+from jdml.compiler.planning.sequence import UnshardableSequenceError
 from jdml.custom_step.analysis.dim_sources import DimsKey
 from jdml.custom_step.analysis.roles import StepAnalysis
 from jdml.custom_step.options import CALLER, JitOptions
+from jdml.custom_step.outer_code.precision import describe_outer_precision
+from jdml.custom_step.outer_code.sites import MergedSites
 from jdml.custom_step.specs import choose_result_specs, choose_specs
 from jdml.custom_step.tasks import (
     SiteTask,
@@ -33,6 +36,7 @@ from jdml.plan.layout import AXES as ALL_AXES
 from jdml.plan.step_plan import Decision, StepPlan
 from jdml.runtime.wording import format_bytes
 from jdml.sharding.divisibility import count_shards
+from jdml.sharding.platforms import first_device
 from jdml.sharding.user_mesh.roles import UserMesh, rename_spec
 from jdml.train.step.assembly import WORKERS
 
@@ -58,6 +62,7 @@ class CustomStepLayout:
       specs: The spec of each leaf.
       result_specs: Result index → spec, for annotated arrays that the step creates.
       losses: The planned losses, in the order of ``analysis.sites``.
+      merged: Moves the code around these losses into them.
       notes: Messages on precision, kernels and annotations.
     """
 
@@ -66,6 +71,7 @@ class CustomStepLayout:
     specs: list[P]
     result_specs: dict[int, P]
     losses: list[PlannedLoss]
+    merged: MergedSites
     notes: list[str]
 
 
@@ -88,21 +94,20 @@ def choose_step_layout(
     Raises:
       StepTooLargeError: the step fits no mesh.
     """
-    losses = []
-    notes = []
+    merged = MergedSites(analysis)
+    merged.merge(options, get_first_device(options, mesh))
+    try:
+        losses, notes = _plan_losses(analysis, merged, options, mesh, leaves)
+    except UnshardableSequenceError:
+        if not merged.has_changed:
+            raise
+        merged.undo("'seq' cannot split its positions")
+        losses, notes = _plan_losses(analysis, merged, options, mesh, leaves)
+    notes += describe_outer_precision(merged.step, analysis)
     spec_by_key: dict[DimsKey, P] = {}  # A weight has the same key in every loss that reads it.
-    for site in analysis.sites:
-        try:
-            task, plan, costs, site_notes = choose_sharding(
-                make_site_task(analysis, site, options), leaves, mesh
-            )
-        except StepTooLargeError as error:
-            raise with_donation_advice(error, analysis) from None
-        mesh = plan.mesh  # Later losses must use the mesh of the first.
-        losses.append(PlannedLoss(task, plan, costs))
-        notes += site_notes
-        site_specs = dict(zip(site.weights.values(), plan.specs.value, strict=True))
-        spec_by_key = site_specs | spec_by_key  # The spec from a larger loss wins.
+    for loss in reversed(losses):  # The spec from a larger loss wins.
+        mesh = loss.plan.mesh
+        spec_by_key.update(zip(loss.task.site.weights.values(), loss.plan.specs.value, strict=True))
     mesh = mesh or _choose_mesh_by_size(analysis, options)
     specs, argument_notes = choose_specs(analysis, mesh.value, shardings, spec_by_key)
     for index in sorted(analysis.weights):
@@ -117,7 +122,35 @@ def choose_step_layout(
     losses = list(map(with_final_specs, losses))
     result_specs, result_notes = choose_result_specs(analysis, mesh.value)
     notes += argument_notes or result_notes
-    return CustomStepLayout(analysis, mesh, specs, result_specs, losses, notes)
+    return CustomStepLayout(analysis, mesh, specs, result_specs, losses, merged, notes)
+
+
+def get_first_device(options: JitOptions, mesh: Decision[Mesh] | None) -> Any:
+    """Returns a device of the kind that will run the step."""
+    return first_device(mesh.value) if mesh else (options.devices or jax.devices())[0]
+
+
+def _plan_losses(
+    analysis: StepAnalysis,
+    merged: MergedSites,
+    options: JitOptions,
+    mesh: Decision[Mesh] | None,
+    leaves: Sequence[Any],
+) -> tuple[list[PlannedLoss], list[str]]:
+    """Returns the plan of each loss, and their messages."""
+    losses = []
+    notes = []
+    for site in merged.sites:
+        try:
+            task, plan, costs, site_notes = choose_sharding(
+                make_site_task(analysis, site, options), leaves, mesh
+            )
+        except StepTooLargeError as error:
+            raise with_donation_advice(with_outer_advice(error, merged), analysis) from None
+        mesh = plan.mesh  # Later losses must use the mesh of the first.
+        losses.append(PlannedLoss(task, plan, costs))
+        notes += site_notes
+    return losses, notes
 
 
 def find_retyped_weight(layout: CustomStepLayout, user: UserMesh) -> str | None:
@@ -156,6 +189,17 @@ def with_donation_advice(error: StepTooLargeError, analysis: StepAnalysis) -> St
     size = format_bytes(analysis.count_bytes(list_copied_leaves(analysis)))
     message = f"{str(error).rstrip('.')}. {advice}, which has {size} before sharding."
     return StepTooLargeError(message)
+
+
+def with_outer_advice(error: StepTooLargeError, merged: MergedSites) -> StepTooLargeError:
+    """Extends an out-of-memory error, if layers run outside of the losses."""
+    problem = merged.describe_outer_layers()
+    if not problem:
+        return error
+    return StepTooLargeError(
+        f"{str(error).rstrip('.')}. Also, {problem}; call it inside the loss, or in a step of its "
+        "own."
+    )
 
 
 def _choose_mesh_by_size(analysis: StepAnalysis, options: JitOptions) -> Decision[Mesh]:

@@ -19,7 +19,7 @@ from jdml.compiler.planning.memory import compute_available_budget
 from jdml.compiler.planning.memory_errors import StepTooLargeError
 from jdml.compiler.planning.memory_plan import build_within_budget
 from jdml.compiler.planning.mesh import format_mesh, plan_to_layout
-from jdml.custom_step.layout import PlannedLoss, with_donation_advice
+from jdml.custom_step.layout import PlannedLoss, with_donation_advice, with_outer_advice
 from jdml.custom_step.options import CALLER
 from jdml.custom_step.program import CustomProgram, ProgramSignature
 from jdml.custom_step.tasks import list_resident_leaves
@@ -130,13 +130,7 @@ def _search_each_loss(
             return _search(baseline, loss, budget, log)
         except StepTooLargeError as error:
             errors.append(error)
-    outer_contractions = layout.analysis.outer_contractions
-    if not outer_contractions:
-        raise errors[0]
-    raise StepTooLargeError(
-        f"{errors[0]} Code outside of the losses, as at {outer_contractions[0].line}, runs on the "
-        "whole batch; move a teacher's or target's forward pass into the loss."
-    )
+    raise with_outer_advice(errors[0], layout.merged)
 
 
 def _search(

@@ -165,6 +165,8 @@ def explain(fitted: FittedProgram) -> Report:
         lines.append(_describe_batch(signature))
     for gradient in program.gradients:
         lines += _explain_loss(gradient)
+    if program.gradients and (outer_layers := signature.layout.merged.describe_outer_layers()):
+        lines.append(outer_layers)
     if program.gradients and signature.layout.analysis.params:
         lines.append("moments, averages and targets are sharded like their weights, and not listed")
     elif program.gradients:

@@ -1,9 +1,7 @@
 """Divides an optimizer's matrix operations, such as Muon's, among the devices of a custom step.
 
 This module finds the operations, and ``jdml.sharding.auto.whole_matrices`` rewrites them.
-
-Nothing marks the optimizer in a user's step. Its matrix operations are those that depend on the
-examples only through a gradient call or a scalar, unlike those of a target network.
+They are those that read no examples, unlike the matmuls of a target network.
 
 A *gradient call* is the equation in which ``jdml.value_and_grad`` records its loss.
 """
@@ -15,19 +13,15 @@ from jax.extend.core import ClosedJaxpr, JaxprEqn
 from jax.sharding import Mesh
 
 from jdml.custom_step.analysis.roles import StepAnalysis
-from jdml.custom_step.equation_paths import EquationPath, to_label_rule
 from jdml.custom_step.gradient_call import FlatFunction, TracedLoss, gradient_p
 from jdml.custom_step.layout import CustomStepLayout
-from jdml.custom_step.workers.draws import find_per_example_draws
+from jdml.custom_step.outer_code.examples import ExampleFlow
 from jdml.sharding.auto.step import UPDATE_SCOPE
 from jdml.sharding.auto.whole_matrices.operations import get_matrix_sizes
 from jdml.sharding.auto.whole_matrices.rewrite import WholeMatrixPass, can_distribute_matrices
-from jdml.tracing.dataflow import NO_LABELS, Labels, propagate_labels
 from jdml.tracing.primitives import OpKind, get_op_kind
-from jdml.tracing.walk import get_bodies, get_shape, walk_equation_paths
+from jdml.tracing.walk import walk_equation_paths
 from jdml.train.step.assembly import WORKERS
-
-_FROM_EXAMPLES: Labels = frozenset({"examples"})
 
 
 def distribute_optimizer(
@@ -72,37 +66,10 @@ def _find_optimizer_operations(jaxpr: ClosedJaxpr, analysis: StepAnalysis) -> se
         return set()
     # Calls, branches and loops over steps may enclose the optimizer, but a loop over layers not.
     in_model = set()
-    for equation in _find_readers_of_examples(jaxpr, analysis) - around_gradients:
+    for equation in ExampleFlow(jaxpr, analysis).readers - around_gradients:
         if get_op_kind(equation) not in (OpKind.CALL, OpKind.COND):
             in_model.add(equation)
     operations: set[JaxprEqn] = set()
     for path in filter(in_model.isdisjoint, matrix_paths):
         operations.update(path)
     return operations
-
-
-def _find_readers_of_examples(jaxpr: ClosedJaxpr, analysis: StepAnalysis) -> set[JaxprEqn]:
-    """Returns the equations that read examples, other than through a gradient or a scalar."""
-    drawn_examples = find_per_example_draws(jaxpr, analysis)
-    readers = set()
-
-    def rule(path: EquationPath, operands: list[Labels]) -> list[Labels] | None:
-        equation = path[-1]
-        if any(operands):
-            readers.add(equation)
-        if path in drawn_examples:
-            return [_FROM_EXAMPLES]
-        shapes = list(map(get_shape, equation.outvars))
-        if equation.primitive is gradient_p:  # Only its auxiliary arrays may hold examples.
-            num_grads = equation.params["loss"].num_params
-            outputs = [_FROM_EXAMPLES if shape else NO_LABELS for shape in shapes[num_grads:]]
-            return [NO_LABELS] * num_grads + outputs
-        if not any(shapes) and not get_bodies(equation):
-            return [NO_LABELS] * len(shapes)
-        return None
-
-    labels = [NO_LABELS] * len(analysis.leaves)
-    for index in analysis.batch_dims:
-        labels[index] = _FROM_EXAMPLES
-    propagate_labels(jaxpr, labels, to_label_rule(rule))
-    return readers

@@ -2,11 +2,13 @@
 
 The step is traced again, now on the mesh. Its jaxpr then passes through these stages:
 
-1. Gradient calls without a plan become JAX's ordinary gradients.
-2. The optimizer's matrix operations are divided among the devices.
-3. The rest of the step, such as a target network's forward pass, gets fused attention, sharding
-   constraints and XLA's workarounds. The remaining gradient calls are opaque to these passes.
-4. Each of those calls is replaced with its ``PlannedGradient``.
+1. Code around a loss, such as a teacher, moves into it. Layers that cannot move get ``precision``.
+2. Gradient calls without a plan become JAX's ordinary gradients.
+3. The optimizer's matrix operations are divided among the devices.
+4. The rest of the step gets fused attention, sharding constraints and XLA's workarounds. The
+   remaining gradient calls are opaque to these passes. A step without any gradient also gets
+   ``precision``, chunking and micro-batches here.
+5. Each of those calls is replaced with its ``PlannedGradient``.
 
 A *gradient call* is the equation in which ``jdml.value_and_grad`` records its loss. A *leaf* is an
 array of the step's flattened arguments, and its *successor* is the result that holds its new value.
@@ -26,6 +28,7 @@ from jdml.compiler.passes import apply_forward_passes
 from jdml.compiler.planned_step import get_compile_context, get_compiler_options
 from jdml.compiler.planning.attention import MIN_LENGTH
 from jdml.compiler.planning.fsdp_exchange import choose_exact_exchange
+from jdml.custom_step.analysis.sites import LossSite
 from jdml.custom_step.analysis.used_gradients import find_exchanged_paths, find_used_gradients
 from jdml.custom_step.debugging import (
     check_ordered_effects,
@@ -41,6 +44,7 @@ from jdml.custom_step.gradient_call import (
 from jdml.custom_step.layout import CustomStepLayout, find_retyped_weight
 from jdml.custom_step.optimizer_matrices import distribute_optimizer
 from jdml.custom_step.options import CALLER
+from jdml.custom_step.outer_code.precision import cast_outer_layers
 from jdml.custom_step.planned_gradient import PlannedGradient
 from jdml.custom_step.tasks import list_updated_leaves
 from jdml.custom_step.workers.draws import with_independent_draws
@@ -263,8 +267,10 @@ class CustomProgram:
         return run(leaves)
 
     def _run(self, jaxpr: ClosedJaxpr, leaves: list[Any]) -> dict[int, Any]:
-        """Evaluates the step in the module's four stages, and returns its results by index."""
-        planned = self._plan_gradient_calls(jaxpr)
+        """Evaluates the step in the module's five stages, and returns its results by index."""
+        jaxpr, sites = self.signature.layout.merged.apply(jaxpr)
+        jaxpr = cast_outer_layers(jaxpr, self._analysis)
+        planned = self._plan_gradient_calls(jaxpr, sites)
 
         def differentiate_unplanned(loss: TracedLoss) -> FlatFunction | None:
             return None if loss in planned else loss.differentiate
@@ -278,7 +284,9 @@ class CustomProgram:
         results = traced.rebuild(evaluate(jaxpr, traced.inputs))
         return {index: results[index] for index in self.signature.result_shardings}
 
-    def _plan_gradient_calls(self, jaxpr: ClosedJaxpr) -> dict[TracedLoss, FlatFunction]:
+    def _plan_gradient_calls(
+        self, jaxpr: ClosedJaxpr, sites: dict[TracedLoss, LossSite]
+    ) -> dict[TracedLoss, FlatFunction]:
         """Returns the replacement for each loss in a new trace that has a plan."""
         if not self.gradients:
             return {}
@@ -287,12 +295,10 @@ class CustomProgram:
         # Workers exchange their gradients after the call, so their whole step gets the barriers.
         overlaps = self._can_overlap and not self.signature.workers
         replacements: dict[TracedLoss, FlatFunction] = {}
-        for call, site in zip(find_gradient_calls(jaxpr), self._analysis.calls, strict=True):
-            if site is not None:
-                loss = call.params["loss"]
-                replacements[loss] = functools.partial(
-                    by_site[site], loss=loss, used=used[loss], overlaps=overlaps
-                )
+        for loss, site in sites.items():
+            replacements[loss] = functools.partial(
+                by_site[site], loss=loss, used=used[loss], overlaps=overlaps
+            )
         return replacements
 
     def _evaluate_outside_losses(self, jaxpr: ClosedJaxpr, leaves: list[Any]) -> list[Any]:

@@ -14,11 +14,13 @@ import jax.numpy as jnp
 from jax.sharding import PartitionSpec as P
 
 from jdml.compiler.passes import apply_precision
+from jdml.compiler.planning.ragged import apply_grouped_matmuls
 from jdml.compiler.task import LossTask, PureLoss
 from jdml.custom_step.analysis.roles import StepAnalysis
 from jdml.custom_step.analysis.sites import LossSite
 from jdml.custom_step.gradient_call import TracedLoss
 from jdml.custom_step.options import JitOptions
+from jdml.train.step.loss.exact_accumulation import plan_accumulation
 
 Arrays = list[Any]
 
@@ -81,6 +83,14 @@ def make_site_task(analysis: StepAnalysis, site: LossSite, options: JitOptions) 
         other_bytes=max(state_bytes - weight_bytes, 0),
         is_only_loss=len(analysis.sites) == 1,
     )
+
+
+def find_accumulation_obstacle(task: SiteTask, count: int, device: Any) -> str:
+    """Returns the reason why micro-batches would change a loss, or ``""``."""
+    task, _ = apply_grouped_matmuls(task, device, 1)  # A sort by expert would mix the examples.
+    arguments = task.loss, task.params, task.model_state, task.batch, task.sample_dims
+    report = plan_accumulation(*arguments, count, task.loss_axes, task.options.frozen)
+    return "" if report.is_exact else str(report.reason)
 
 
 def group_operands(site: LossSite, operands: Sequence[Any]) -> tuple[Arrays, Arrays, Arrays]:

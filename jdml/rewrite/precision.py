@@ -11,7 +11,8 @@ unchanged, and the Trainer uses :func:`plan_precision` to report the reason.
 """
 
 import enum
-from collections.abc import Collection, Iterator
+import functools
+from collections.abc import Callable, Collection, Iterator
 from typing import Literal, NamedTuple, get_args
 
 import jax
@@ -63,21 +64,27 @@ def mixed_precision(loss_fn: Function, dtype: Precision = "bfloat16") -> Functio
       dtype: ``"bfloat16"`` or ``"float16"``.
     """
     check_choice("mixed_precision", "dtype", dtype, get_args(Precision))
+    return with_rewritten_jaxpr(loss_fn, functools.partial(cast_contractions, dtype=dtype))
 
-    def rewrite(jaxpr: ClosedJaxpr, is_weight: list[bool]) -> ClosedJaxpr:
-        # Calls of a jitted function share one body, but one call may compute angles while another
-        # does not. Copying the equations gives each call distinct equation ids.
-        jaxpr = rewrite_jaxpr(
-            jaxpr, lambda x: [x.replace() if _is_float32_contraction(x) else x], _has_custom_rules
-        )
-        cast_ids = set(map(id, plan_precision(jaxpr, is_weight).to_cast))
-        return rewrite_jaxpr(
-            jaxpr,
-            lambda x: _cast_contraction(x, dtype) if id(x) in cast_ids else [x],
-            _has_custom_rules,
-        )
 
-    return with_rewritten_jaxpr(loss_fn, rewrite)
+def cast_contractions(
+    jaxpr: ClosedJaxpr,
+    is_weight: list[bool],
+    dtype: Precision,
+    may_cast: Callable[[JaxprEqn], bool] = lambda _: True,
+) -> ClosedJaxpr:
+    """Applies :func:`mixed_precision` to a jaxpr, but only where ``may_cast`` allows it."""
+    # Calls of a jitted function share one body, but one call may compute angles while another
+    # does not. Copying the equations gives each call distinct equation ids.
+    jaxpr = rewrite_jaxpr(
+        jaxpr, lambda x: [x.replace() if _is_float32_contraction(x) else x], _has_custom_rules
+    )
+    cast_ids = set(map(id, filter(may_cast, plan_precision(jaxpr, is_weight).to_cast)))
+    return rewrite_jaxpr(
+        jaxpr,
+        lambda x: _cast_contraction(x, dtype) if id(x) in cast_ids else [x],
+        _has_custom_rules,
+    )
 
 
 class Float32Reason(enum.Enum):

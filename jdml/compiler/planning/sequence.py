@@ -73,9 +73,13 @@ def choose_sequence(task: LossTask, mesh: Mesh, specs: PyTree) -> Decision[bool]
     return Decision(True, chosen_by, effects=(summary, *overheads))
 
 
+class UnshardableSequenceError(ValueError):
+    """The mesh has a ``seq`` axis, but the positions of a loss cannot be sharded."""
+
+
 def raise_sequence_error(task: LossTask, mesh: Mesh, reason: str) -> NoReturn:
-    """Raises the ``ValueError`` for a task whose sequence dimension cannot be sharded."""
-    raise ValueError(
+    """Raises the error for a task whose sequence dimension cannot be sharded."""
+    raise UnshardableSequenceError(
         f"{task.caller}: {SEQ}={mesh.shape[SEQ]} is to split the positions, but {reason}."
     )
 

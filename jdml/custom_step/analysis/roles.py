@@ -12,10 +12,12 @@ the same *dims key*, and so get the same sharding.
 """
 
 import functools
+import math
 from collections.abc import Collection, Sequence
 from typing import Any
 
 import jax
+from jax.extend.core import JaxprEqn
 
 from jdml.custom_step.analysis.batch_detection import BatchDetection
 from jdml.custom_step.analysis.contractions import is_in_backward_pass, is_in_method
@@ -45,6 +47,7 @@ from jdml.tracing.walk import (
     describe_location,
     get_frames,
     get_scan_counts,
+    get_shape,
     is_user_file,
     walk_equations,
 )
@@ -70,6 +73,7 @@ class StepAnalysis:
       reused: The entries of ``forwarded`` for which the caller may get the leaf and not a copy.
       successors: Leaf index → the index of the result with its new value.
       calls: The site of each gradient call in program order; None if there is nothing to plan.
+      site_builder: Builds the site of any gradient call whose operands are in the trace.
     """
 
     def __init__(
@@ -110,7 +114,7 @@ class StepAnalysis:
         self.weights = weights - self.batch_dims.keys() - self.side_inputs
 
         # 3. The losses. A further batch that they cannot divide becomes a side input after all.
-        builder = self._make_site_builder(num_parts)
+        self.site_builder = builder = self._make_site_builder(num_parts)
         build_site = functools.cache(builder.build)  # Two calls of a jitted function share a site.
         self.calls: list[LossSite | None] = []
         for call in self._call_equations:
@@ -135,6 +139,30 @@ class StepAnalysis:
             if not any(is_inside(node, call) for call in self._call_equations):
                 outer.append(node)
         return outer
+
+    @functools.cached_property
+    def outer_layer_shapes(self) -> set[tuple[tuple[int, ...], ...]]:
+        """The operand shapes of the outer contractions that multiply examples by a weight."""
+        outer = set(map(id, self.outer_contractions))
+        shapes = set()
+        for layer in self._detection.contractions:
+            if id(layer.node) not in outer or layer.weight is None:
+                continue
+            if self._detection.find_traced_dim(layer.activation) is not None:
+                shapes.add(get_operand_shapes(layer.node.equations[-1]))
+        return shapes
+
+    @property
+    def weight_flags(self) -> list[bool]:
+        """Whether each leaf is a weight."""
+        return [index in self.weights for index in range(len(self.leaves))]
+
+    @functools.cached_property
+    def batch_size(self) -> int:
+        """The number of examples that the step takes or draws; for several batches, their gcd."""
+        dims = [self.leaves[index].dims[dim] for index, dim in self.batch_dims.items()]
+        dims = dims or self.site_builder.find_generated_batch_dims(self._detection.contractions)
+        return math.gcd(*(self.graph.sizes[dim] for dim in dims)) or 1
 
     @functools.cached_property
     def plain_gradient_lines(self) -> list[str]:
@@ -287,6 +315,11 @@ class StepAnalysis:
                 divided += [operands[position].dims[dim] for position, dim in site.batch.items()]
         roots = self._detection.sources.trace_back(divided)
         return {index for index, dim in dims.items() if self.graph.find_root(dim) not in roots}
+
+
+def get_operand_shapes(equation: JaxprEqn) -> tuple[tuple[int, ...], ...]:
+    """Returns the shapes by which an equation is recognized in another trace of its step."""
+    return tuple(map(get_shape, equation.invars))
 
 
 def _locate_differentiation(node: GraphNode) -> str:

@@ -90,7 +90,7 @@ class SiteBuilder:
         layers = [layer for layer in self.detection.contractions if is_inside(layer.node, call)]
         if not batch_dims and not layers:
             return None
-        dims = list(batch_dims.values()) or self._find_generated_batch_dims(layers)
+        dims = list(batch_dims.values()) or self.find_generated_batch_dims(layers)
         divided = self.select_divided(dims)
         sizes = [self.graph.sizes[dim] for dim in divided] or [1]
         if 0 in sizes:
@@ -111,7 +111,7 @@ class SiteBuilder:
             is_in_loop=is_in_loop,
         )
 
-    def _find_generated_batch_dims(self, layers: list[Contraction]) -> list[DimId]:
+    def find_generated_batch_dims(self, layers: list[Contraction]) -> list[DimId]:
         """Returns the batch dims of a loss that draws or computes its own examples."""
         find_dim = self.detection.find_traced_dim
         return [layer.dim for layer in layers if find_dim(layer.activation) is not None]

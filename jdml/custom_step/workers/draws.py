@@ -88,4 +88,5 @@ def _fold_in_worker(equation: JaxprEqn) -> list[JaxprEqn]:
         fold_in = jnp.vectorize(lambda key: jax.random.fold_in(key, worker))
         return equation.primitive.bind(fold_in(keys), *others, **equation.params)
 
-    return trace_replacement(draw, equation)
+    # As a single equation, the draw is merged into a loss like the one that the planner has seen.
+    return trace_replacement(jax.jit(draw), equation)

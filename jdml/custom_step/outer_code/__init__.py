@@ -1,0 +1,11 @@
+"""Gives the code around a loss, such as a teacher's forward pass, the passes of the loss itself.
+
+*Outer code* is everything in a step that ``jdml.value_and_grad`` does not differentiate.
+
+Reading order:
+
+1. ``examples`` finds the outer code that works on examples, unlike an optimizer.
+2. ``selection`` chooses the equations that can move into a loss, and ``merging`` moves them.
+3. ``sites`` decides while planning whether each loss gains from that.
+4. ``precision`` casts the layers that stay outside.
+"""
