@@ -82,9 +82,9 @@ def jit(
       memory: The bytes that a step may use on a device. ``math.inf`` turns planning off, and so
         needs ``mesh`` and excludes rematerialization.
       remat: ``"auto"`` recomputes as little as fits; or ``"none"``, ``"dots"`` or ``"full"``.
-      accumulate: The number of micro-batches of each loss. They give the whole batch's result.
-      precision: ``"bfloat16"`` for the matmuls and convolutions of the losses, or for all of those
-        in a step without a gradient.
+      accumulate: The number of micro-batches of each loss, or of a step without a gradient. They
+        give the whole batch's result.
+      precision: ``"bfloat16"`` for the matmuls and convolutions of all networks in the step.
       fuse_attention: Whether attention that provably stays the same is computed without its scores.
       codec: Compresses the all-reduce of gradients over ``data``, such as ``int8()``. The step
         still gets the whole batch's loss and ordinary gradients.

@@ -82,6 +82,8 @@ def _warn_of_unused_sample_dims(step: FlatStep) -> None:
 
 def _warn_of_options_in_evaluation(analysis: StepAnalysis) -> None:
     for name in analysis.step.options.loss_options:
+        if name == "accumulate" and analysis.batch_size > 1:
+            continue
         if name != "precision":
             warn_once_per_job(f"{CALLER}: {name}= is unused in a call without a gradient.")
             continue

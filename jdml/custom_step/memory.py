@@ -2,16 +2,23 @@
 
 The compiler's search proposes policies (micro-batches, remat and chunking) from the cost model of
 one loss: that with the most activations, and then the others if none fits. Each policy applies to
-all losses, and is measured by compiling the user's whole step.
+all losses, and is measured by compiling the user's whole step. A step without gradients gets the
+search of ``jdml.compiler.forward`` instead.
 """
 
 import dataclasses
+import functools
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 import jax
 from jax.sharding import Mesh
 
+from jdml.compiler.forward import (
+    InexactSplitError,
+    choose_forward_policy,
+    list_micro_batch_counts,
+)
 from jdml.compiler.messages import describe_memory
 from jdml.compiler.planned_step import PlannedStep
 from jdml.compiler.planning.costs import TaskCosts
@@ -22,14 +29,19 @@ from jdml.compiler.planning.mesh import format_mesh, plan_to_layout
 from jdml.custom_step.layout import PlannedLoss, with_donation_advice, with_outer_advice
 from jdml.custom_step.options import CALLER
 from jdml.custom_step.program import CustomProgram, ProgramSignature
+from jdml.custom_step.specs import count_batch_shards
 from jdml.custom_step.tasks import list_resident_leaves
 from jdml.partition.accumulation.split import CutReport
 from jdml.plan.chips.device_memory import MemoryBudget
 from jdml.plan.compiler.program import count_device_bytes, measure_memory
+from jdml.plan.memory import MeasuredMemory
 from jdml.plan.step_plan import MemoryPolicy, StepPlan
+from jdml.runtime.warn import warn_once_per_job
 from jdml.runtime.wording import format_bytes
 from jdml.sharding.divisibility import count_shards
 from jdml.sharding.host_arrays import spans_all_processes
+
+_SMALLER_STEP = "Use a smaller batch, or a mesh that shards the weights further"
 
 
 class FittedProgram(NamedTuple):
@@ -105,18 +117,44 @@ def fit_in_memory(
     """
     layout = signature.layout
     options = layout.analysis.step.options
-    policy = layout.losses[0].plan.policy if layout.losses else MemoryPolicy()
-    program = CustomProgram(signature, policy)
+    program = _build_baseline(signature)
     if not options.limits_memory:
         program.check_hosts()
-        return FittedProgram(program, policy, ["the memory is not checked"])
+        return FittedProgram(program, program.policy, ["the memory is not checked"])
     budget = compute_available_budget(options, list(program.mesh.devices.flat), leaves, log)
     try:
+        if not layout.analysis.is_training:
+            return _search_without_gradients(program, budget, log)
         if not layout.losses:
-            return _measure(program, budget)
+            return _check_fits(program, budget)
         return _search_each_loss(program, budget, log)
     except StepTooLargeError as error:
         raise with_donation_advice(error, layout.analysis) from None
+
+
+def _build_baseline(signature: ProgramSignature) -> CustomProgram:
+    """Returns the program with only those memory savings that the user has asked for."""
+    layout = signature.layout
+    if layout.losses:
+        return CustomProgram(signature, layout.losses[0].plan.policy)
+    requested = layout.analysis.step.options.accumulate
+    if layout.analysis.is_training or requested == "auto" or requested == 1:
+        return CustomProgram(signature, MemoryPolicy())
+    count = _list_counts(signature, requested)[0]
+    program = CustomProgram(signature, MemoryPolicy(count))
+    try:
+        _ = program.traced
+    except InexactSplitError as error:
+        warn_once_per_job(f"{CALLER}: accumulate= is unused in this call, because {error}.")
+        return CustomProgram(signature, MemoryPolicy())
+    return program
+
+
+def _list_counts(signature: ProgramSignature, min_count: int) -> list[int]:
+    """Returns the possible numbers of micro-batches of a step without gradients."""
+    layout = signature.layout
+    num_shards = count_batch_shards(layout.mesh.value)
+    return list_micro_batch_counts(layout.analysis.batch_size, num_shards, min_count)
 
 
 def _search_each_loss(
@@ -148,19 +186,54 @@ def _search(
     return FittedProgram(built.program, built.plan.policy, describe_memory(built.plan))
 
 
-def _measure(program: CustomProgram, budget: MemoryBudget) -> FittedProgram:
-    """Checks the memory of a step that has no loss to rewrite."""
-    mesh = program.mesh
-    program.check_hosts()
-    measured = measure_memory(program.lower, mesh, budget.limit, spans_all_processes(mesh))
-    size = format_bytes(measured.size)
+def _search_without_gradients(
+    baseline: CustomProgram, budget: MemoryBudget, log: Callable[[str], None]
+) -> FittedProgram:
+    signature = baseline.signature
+    analysis = signature.layout.analysis
+
+    @functools.cache
+    def build(policy: MemoryPolicy) -> CustomProgram:
+        if policy == baseline.policy:
+            return baseline
+        log(f"compiling {analysis.step.name} again, to make it fit")
+        return CustomProgram(signature, policy)
+
+    counts = [baseline.policy.accumulate]
+    if analysis.step.options.accumulate == "auto":
+        counts = _list_counts(signature, 1)
+    choice = choose_forward_policy(counts, budget, lambda policy: _measure(build(policy), budget))
+    if not choice.fits:
+        space = f"the {format_bytes(budget.limit)} of a device"
+        remedy = _SMALLER_STEP
+        if analysis.step.options.accumulate != "auto":
+            remedy = "Leave out accumulate=, so that jdml chooses the micro-batches"
+        failure = choice.describe_failure(analysis.batch_size, space)
+        raise StepTooLargeError(f"{CALLER}: in {analysis.step.name}, {failure}. {remedy}.")
+    lines = [_describe_size(choice.memory, budget)]
+    return FittedProgram(build(choice.policy), choice.policy, lines)
+
+
+def _check_fits(program: CustomProgram, budget: MemoryBudget) -> FittedProgram:
+    """Checks the memory of a step that has gradients, but no loss to rewrite."""
+    measured = _measure(program, budget)
     if measured.size > budget.limit:
-        remedy = "Use a smaller batch, or a mesh that shards the weights further"
+        remedy = _SMALLER_STEP
         if program.signature.layout.analysis.plain_gradient_lines:
             remedy = "Differentiate with jdml.value_and_grad, so that jdml can make it fit"
         raise StepTooLargeError(
-            f"{CALLER}: a step needs {size} on a device, which may use "
+            f"{CALLER}: a step needs {format_bytes(measured.size)} on a device, which may use "
             f"{format_bytes(budget.limit)}. {remedy}."
         )
-    line = f"a step needs {size} of the {format_bytes(budget.usable)} on a device"
-    return FittedProgram(program, MemoryPolicy(), [line])
+    return FittedProgram(program, MemoryPolicy(), [_describe_size(measured, budget)])
+
+
+def _measure(program: CustomProgram, budget: MemoryBudget) -> MeasuredMemory:
+    mesh = program.mesh
+    program.check_hosts()
+    return measure_memory(program.lower, mesh, budget.limit, spans_all_processes(mesh))
+
+
+def _describe_size(memory: MeasuredMemory, budget: MemoryBudget) -> str:
+    size = format_bytes(memory.size)
+    return f"a step needs {size} of the {format_bytes(budget.usable)} on a device"

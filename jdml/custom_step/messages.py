@@ -131,10 +131,26 @@ def describe_program(fitted: FittedProgram) -> list[str]:
     lines = []
     for gradient in program.gradients:
         lines += describe_rewrites(gradient.plan)
+    lines += describe_outer_code(program)
     lines += fitted.lines
     for gradient in program.gradients:
         lines += _describe_gradient_stage(gradient)
     return list(dict.fromkeys(lines))
+
+
+def describe_outer_code(program: CustomProgram) -> list[str]:
+    """Returns the messages on the code outside of any loss, which is all of an evaluation."""
+    analysis = program.signature.layout.analysis
+    policy = program.policy
+    lines = []
+    if not analysis.is_training and policy.accumulate > 1:
+        lines.append(
+            f"{analysis.step.name} takes {analysis.batch_size} examples in {policy.accumulate} "
+            "micro-batches, with the result of the whole batch"
+        )
+    if not analysis.is_training and policy.pieces > 1:
+        lines.append(f"{analysis.step.name} computes huge arrays in up to {policy.pieces} chunks")
+    return lines
 
 
 def _describe_gradient_stage(gradient: PlannedGradient) -> Iterator[str]:

@@ -136,8 +136,9 @@ class StepPlans:
                 checks.warn_of_unused_donation(runner.signature)
                 if not self._logged_policies:
                     checks.warn_of_unused_axes(fitted.program)
-                is_training = runner.signature.layout.analysis.is_training
-                if is_training and fitted.policy not in self._logged_policies:
+                if not runner.signature.layout.analysis.is_training:
+                    self._log(*messages.describe_outer_code(fitted.program))
+                elif fitted.policy not in self._logged_policies:
                     self._log(*messages.describe_program(fitted))
                     self._logged_policies.add(fitted.policy)
             runner.fitted = fitted

@@ -20,10 +20,14 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 import jax
+import jax.numpy as jnp
 from jax.extend.core import ClosedJaxpr
 from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
+from jdml.compiler.forward import (
+    run_in_micro_batches,
+)
 from jdml.compiler.passes import apply_forward_passes
 from jdml.compiler.planned_step import get_compile_context, get_compiler_options
 from jdml.compiler.planning.attention import MIN_LENGTH
@@ -51,6 +55,7 @@ from jdml.custom_step.workers.draws import with_independent_draws
 from jdml.custom_step.workers.mapping import WorkerMapping
 from jdml.custom_step.workers.method_wires import connect_methods
 from jdml.plan.step_plan import Decision, FusedAttention, MemoryPolicy
+from jdml.rewrite import in_pieces
 from jdml.rewrite.attention.report import AttentionReport
 from jdml.sharding.auto.step import ActivationPass
 from jdml.sharding.mesh import SEQ
@@ -228,7 +233,8 @@ class CustomProgram:
             log_heavy_loss_traffic(compile(), compressed[0].stage, f"workers={WORKERS!r}")
         # The least possible traffic is known only if a single pass has seen all matmuls once.
         if not self.gradients:
-            self._outer_activations.check(compile)
+            if self.policy.accumulate == 1:  # Otherwise the last pass has seen only the epilogue.
+                self._outer_activations.check(compile)
         elif len(self._analysis.calls) == 1 and not self._analysis.outer_contractions:
             (gradient,) = self.gradients
             if not gradient.task.site.is_in_loop:
@@ -311,22 +317,28 @@ class CustomProgram:
 
         def step(weights: dict[int, Any], batch: dict[int, Any], others: dict[int, Any]) -> Any:
             by_index = weights | batch | others
-            return evaluate(jaxpr, [by_index[index] for index in sorted(by_index)])
+            return evaluate(jaxpr, [by_index[index] for index in range(len(leaves))])
 
         rewritten = step
         if analysis.outer_contractions and not analysis.plain_gradient_lines:
-            # A training step has matmuls that must keep their precision, such as Muon's.
+            # In a training step, `cast_outer_layers` has cast all that it should.
             precision = None if analysis.is_training else self._options.precision
             rewritten = apply_forward_passes(
                 step, precision, self._choose_outer_fusion(), self.mesh
             )
-        return self._outer_activations.call(
+        policy = MemoryPolicy() if analysis.is_training else self.policy
+        if policy.pieces > 1:
+            rewritten = in_pieces(rewritten, policy.pieces)
+        if policy.accumulate > 1 and not batch:
+            # For a step that draws its examples, this unused array tells their number.
+            batch = {len(leaves): jnp.zeros(analysis.batch_size, bool)}
+        return run_in_micro_batches(
             rewritten,
-            weights,
-            batch,
-            others,
+            (weights, batch, others),
+            policy.accumulate,
+            self._outer_activations,
             specs=[self.signature.layout.specs[index] for index in weights],
-            sample_dims=[analysis.batch_dims[index] for index in batch],
+            sample_dims=[analysis.batch_dims.get(index, 0) for index in batch],
         )
 
     def _choose_outer_fusion(self) -> FusedAttention:

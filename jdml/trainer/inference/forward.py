@@ -1,8 +1,8 @@
 """Compiles a forward-only function of the model, for evaluation and prediction.
 
 The function gets the same treatment as the training step: mixed precision, fused attention and
-sharding constraints on activations. If a batch does not fit in the memory that training leaves
-free, it is split into micro-batches (only if that is exact), and huge arrays are then chunked.
+sharding constraints on activations. ``jdml.compiler.forward`` makes it fit in the memory that
+training leaves free.
 """
 
 import dataclasses
@@ -15,13 +15,15 @@ import jax
 from jax.sharding import PartitionSpec
 
 from jdml._typing import PyTree
+from jdml.compiler.forward import (
+    choose_forward_policy,
+    list_micro_batch_counts,
+    run_in_micro_batches,
+)
 from jdml.compiler.passes import apply_forward_passes
-from jdml.partition.accumulation.loops import run_split_loss
-from jdml.partition.accumulation.search import trace_and_split
 from jdml.plan.chips.device_memory import MemoryBudget
 from jdml.plan.compiler.program import count_device_bytes, measure_memory
 from jdml.plan.memory import MeasuredMemory
-from jdml.plan.search.extrapolated import search_by_extrapolation
 from jdml.plan.step_plan import MemoryPolicy, StepPlan
 from jdml.rewrite import in_pieces
 from jdml.runtime.wording import format_bytes
@@ -34,9 +36,6 @@ from jdml.trainer.inference.streams import ModelFunction, RandomStreams, call_wi
 from jdml.trainer.planning.planner import StepPlanner
 from jdml.trainer.task.loss import Weights
 from jdml.trainer.task.task import Task
-
-_CHUNK_COUNTS = (16, 256)
-"""The numbers of chunks to try if micro-batches do not save enough memory."""
 
 
 @dataclasses.dataclass(frozen=True)
@@ -82,10 +81,6 @@ class ForwardContext:
             held = jax.tree.leaves(state if has_copy else state.opt_state)
             reserved = count_device_bytes([x for x in held if x.sharding.memory_kind != HOST])
         return MemoryBudget(*(max(x - reserved, 0) for x in total))
-
-
-class _InexactSplitError(Exception):
-    """Micro-batches would change the result; the message says why."""
 
 
 class ForwardProgram(BatchProgram):
@@ -149,21 +144,9 @@ class ForwardProgram(BatchProgram):
                 final_params, batch, state, streams, context.task.model_loss.get_step(model_state)
             )
 
-        def call_sharded(function: Any, weights: PyTree, samples: PyTree, dims: Any) -> Any:
-            return self._activations.call(function, weights, samples, specs=specs, sample_dims=dims)
-
-        if variant.accumulate == 1:
-            return call_sharded(function, params, batch, dims)
-        traced, split = trace_and_split(
-            lambda rewrite: rewrite(function),
-            (params, batch),
-            dims,
-            variant.accumulate,
-            has_gradients=False,
+        return run_in_micro_batches(
+            function, (params, batch), variant.accumulate, self._activations, specs, dims
         )
-        if not split.report.is_exact:
-            raise _InexactSplitError(split.report.reason)
-        return traced.rebuild(run_split_loss(split, traced.inputs, call_sharded, call_sharded))
 
     # Choosing the memory policy
 
@@ -179,58 +162,28 @@ class ForwardProgram(BatchProgram):
         return self._policies[key]
 
     def _choose_policy(self, params: PyTree, placed: HeldOutBatch) -> MemoryPolicy:
-        """Compiles with more micro-batches, and then more chunks, until the program fits.
-
-        The actual call reuses the last compiled program.
-        """
+        """Searches for a policy that fits. The actual call reuses its compiled program."""
         context = self._context
         batch_size = math.gcd(*(x.size for x in placed.samples if x)) or 1
         budget = context.budget()
-        obstacle = ""
-        chunk_counts = _CHUNK_COUNTS if context.plan.pieces.value > 1 else (1, *_CHUNK_COUNTS)
 
-        @functools.cache
         def measure(policy: MemoryPolicy) -> MeasuredMemory:
             lower = functools.partial(
                 self._check_and_call, self._jitted.lower, params, placed, policy
             )
             return measure_memory(lower, self._mesh, budget.limit, across_processes=True)
 
-        try:
-            result = search_by_extrapolation(
-                self._micro_batch_counts(batch_size), chunk_counts, budget, measure
-            )
-        except _InexactSplitError as error:
-            obstacle = f"; micro-batches would change the result, because {error}"
-            result = search_by_extrapolation([1], chunk_counts, budget, measure)
-        count = result.policy.accumulate
-        if result.verdict == "too large":
-            details = f" in {count} micro-batches" if count > 1 else ""
-            raise ValueError(
-                f"{self._caller}: a batch of {batch_size} examples{details} does not fit into "
-                f"the {format_bytes(budget.limit)} that training leaves on a device: "
-                f"{_describe_memory_need(measure(result.policy))}{obstacle}. Pass smaller batches "
-                "or shorter samples; if the devices have more memory, give it as memory=."
-            )
-        if count > 1:
-            context.log(f"{self._caller} takes {batch_size} examples in {count} micro-batches")
-        return result.policy
-
-    def _micro_batch_counts(self, batch_size: int) -> list[int]:
-        """Returns the counts to try, with micro-batches no larger than the training step's."""
+        # The micro-batches are no larger than those of the training step.
+        min_count = batch_size / (context.micro_batch_size or batch_size)
         num_shards = count_shards(self._batch_axes, self._mesh)
-        # If the batch can be sharded, every device gets at least one example per micro-batch.
-        local_size = batch_size if batch_size % num_shards else batch_size // num_shards
-        min_count = min(batch_size / (self._context.micro_batch_size or batch_size), local_size)
-        return [
-            count
-            for count in range(1, local_size + 1)
-            if local_size % count == 0 and count >= min_count
-        ]
-
-
-def _describe_memory_need(memory: MeasuredMemory) -> str:
-    if memory.compiler_error:
-        return f"the compiler rejects it: {memory.compiler_error}"
-    size, fixed = format_bytes(memory.size), format_bytes(memory.fixed)
-    return f"it needs {size}, {fixed} of it for weights, batch and results"
+        counts = list_micro_batch_counts(batch_size, num_shards, min_count)
+        choice = choose_forward_policy(counts, budget, measure, context.plan.pieces.value > 1)
+        if not choice.fits:
+            space = f"the {format_bytes(budget.limit)} that training leaves on a device"
+            raise ValueError(
+                f"{self._caller}: {choice.describe_failure(batch_size, space)}. Pass smaller "
+                "batches or shorter samples; if the devices have more memory, give it as memory=."
+            )
+        if (count := choice.policy.accumulate) > 1:
+            context.log(f"{self._caller} takes {batch_size} examples in {count} micro-batches")
+        return choice.policy

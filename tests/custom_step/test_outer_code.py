@@ -1,0 +1,74 @@
+"""Code around a loss, and a step without one, fit in memory and keep one device's results."""
+
+import functools
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import pytest
+
+import jdml
+from tests.custom_step import outer_programs as programs
+from tests.custom_step.outer_programs import LOGITS_BYTES, STUDENT, TEACHER, TOKENS
+from tests.custom_step.programs import assert_close
+
+pytestmark = pytest.mark.slow
+
+
+def check(program, tokens=TOKENS, **options):
+    step = jdml.jit(functools.partial(program, jdml.grad), **options)
+    plain = jax.jit(functools.partial(program, jax.grad))
+    assert_close(step(STUDENT, TEACHER, tokens), plain(STUDENT, TEACHER, tokens))
+    return step
+
+
+@pytest.mark.parametrize("shape", [(32, 16), (2, 256)], ids=["micro-batches", "chunks"])
+@pytest.mark.parametrize("program", programs.FITTING)
+def test_a_step_needs_less_memory_than_its_logits(program, shape):
+    check(program, TOKENS.reshape(shape), mesh={"data": 2}, memory=0.99 * LOGITS_BYTES / 2)
+
+
+@pytest.mark.parametrize("program", programs.STAYING)
+def test_a_teacher_that_cannot_move_leaves_the_loss_its_micro_batches(program):
+    step = check(program, mesh={"data": 2}, accumulate=2)
+    assert "gets no micro-batches or chunks, because" in str(step.explain())
+
+
+@pytest.mark.parametrize("is_in_loop", [False, True])
+def test_a_policy_equals_its_reference_in_bfloat16(is_in_loop):
+    def step(policy, reference, tokens):
+        baseline = programs.logits(reference, tokens)
+
+        def loss_fn(policy):
+            return jnp.abs(programs.logits(policy, tokens) - baseline).max()
+
+        def differentiate(_):
+            return jdml.value_and_grad(loss_fn)(policy)[0]
+
+        return jax.lax.map(differentiate, jnp.zeros(2)) if is_in_loop else differentiate(None)
+
+    assert not jdml.jit(step, {"data": 1}, precision="bfloat16")(STUDENT, STUDENT, TOKENS).any()
+
+
+@pytest.mark.parametrize("prints_in_loss", [False, True])
+def test_side_effects_run_once_and_in_order(prints_in_loss):
+    seen = []
+
+    def report(value):
+        jax.debug.callback(seen.append, jnp.float32(value), ordered=True)
+
+    def loss_fn(student, tokens, targets):
+        if prints_in_loss:
+            report(2)
+        return programs.imitate(student, tokens, targets)
+
+    def program(grad, student, teacher, tokens):
+        targets = programs.logits(teacher, tokens)
+        report(targets.max())
+        report(1)
+        return grad(loss_fn)(student, tokens, targets)
+
+    check(program, mesh={"data": 1}, accumulate=2)
+    jax.effects_barrier()
+    assert len(seen) == (6 if prints_in_loss else 4)
+    np.testing.assert_allclose(*np.reshape(seen, (2, -1)), rtol=1e-5)
