@@ -4,6 +4,7 @@ The planner logs these messages. The mixed-precision rewrite itself is ``jdml.re
 """
 
 import jax
+import numpy as np
 from jax.extend.core import JaxprEqn
 
 from jdml import plan
@@ -12,7 +13,7 @@ from jdml.compiler.task import LossTask
 from jdml.rewrite.precision import Float32Reason, plan_precision
 from jdml.runtime.warn import warn_once_per_job
 from jdml.tracing.primitives import OpKind, get_op_kind
-from jdml.tracing.walk import get_dtype, source_line, walk_equations
+from jdml.tracing.walk import describe_location, get_dtype, source_line, walk_equations
 
 _MIN_REPORTED_SHARE = 0.25
 """A costly dtype is reported if it accounts for at least this fraction of the matmul FLOPs."""
@@ -48,7 +49,7 @@ def describe_precision(task: LossTask) -> list[str]:
         summary = f"matmuls and convolutions with weights are in {precision}"
         if precision == "float16":
             summary += "; a dynamic loss scale skips the steps that overflow"
-        return [summary, *float32_messages]
+        return [summary, *float32_messages, *_describe_constant_layers(task)]
 
     if any(reason is not Float32Reason.USER_DEFINED for reason in float32_sites):
         # jdml itself keeps the matmuls in float32. Only warn, even for float16: an existing run of
@@ -64,6 +65,17 @@ def describe_precision(task: LossTask) -> list[str]:
         raise ValueError(message)
     warn_once_per_job(message)
     return []
+
+
+def _describe_constant_layers(task: LossTask) -> list[str]:
+    """Names the matmuls of a network that the loss closes over, which the pass does not cast."""
+    if not any(np.ndim(constant) > 1 for constant in task.jaxpr.consts):
+        return []
+    left_over = plan_precision(task.jaxpr, [True] * len(task.jaxpr.in_avals)).to_cast
+    if not left_over:
+        return []
+    lines = abridged(dict.fromkeys(map(describe_location, left_over)), 3)
+    return [f"float32 stays at {lines}, because closed-over arrays do not count as weights"]
 
 
 def _warn_of_unscaled_float16(task: LossTask) -> None:
