@@ -7,6 +7,10 @@ from jax.sharding import Mesh
 
 from jdml.compiler.planning.mesh import format_mesh
 from jdml.plan.step_plan import NO_REMAT, Decision, StepPlan
+from jdml.rewrite.attention.report import AttentionReport, FusionObstacle, Site
+
+_LARGE_SCORES = 64e6
+"""Unfused attention is logged if its scores take this many bytes per device, over all layers."""
 
 
 def describe_mesh(decision: Decision[Mesh]) -> str:
@@ -21,13 +25,20 @@ def describe_mesh(decision: Decision[Mesh]) -> str:
 
 
 def describe_rewrites(plan: StepPlan) -> list[str]:
-    """Returns the messages on sequence sharding and fused attention."""
+    """Returns the messages on sequence sharding, and on attention that is fused or large.
+
+    The memory search may leave attention unfused, so ``plan`` must be its result.
+    """
     lines = [*plan.attention.effects, *plan.sequence.effects]
-    num_fused = len(plan.attention.value.report.replaced)
+    report = _get_final_report(plan)
     # A sharded sequence needs fused attention, so the user cannot turn it off.
     hint = "" if plan.sequence.value else "; fuse_attention=False turns this off"
-    for line in describe_attention(plan)[:num_fused]:
-        lines.append(line + hint)
+    for site in report.replaced:
+        lines.append(_describe_site(site, plan) + hint)
+    for site in report.kept:
+        is_large = site.calls * site.scores_bytes >= _LARGE_SCORES * _count_parts(plan)
+        if is_large or site.reason == FusionObstacle.SLOW_TILES.value:
+            lines.append(_describe_site(site, plan))
     return lines
 
 
@@ -46,8 +57,30 @@ def describe_memory(plan: StepPlan) -> list[str]:
 
 def describe_attention(plan: StepPlan) -> list[str]:
     """Returns one message per attention site, starting with those that are fused."""
-    # The messages give sizes per device, and per micro-batch if the user has asked for those.
+    report = _get_final_report(plan)
+    return [_describe_site(site, plan) for site in (*report.replaced, *report.kept)]
+
+
+def describe_unfused_attention(plan: StepPlan) -> list[str]:
+    """Returns one message per attention site that is not fused, however small."""
+    return [_describe_site(site, plan) for site in _get_final_report(plan).kept]
+
+
+def _get_final_report(plan: StepPlan) -> AttentionReport:
+    attention = plan.attention.value
+    return attention.report.with_stored_scores() if attention.stores_scores else attention.report
+
+
+def _describe_site(site: Site, plan: StepPlan) -> str:
+    line = site.describe(_count_parts(plan))
+    if site.reason is None and site.has_slow_tiles and not plan.sequence.value:
+        line += "; unfused attention is faster, but its scores may not fit"
+    return line
+
+
+def _count_parts(plan: StepPlan) -> int:
+    """Sizes are given per device, and per micro-batch if the user has asked for those."""
     num_parts = plan.mesh.value.size
     if plan.accumulate.chosen_by == "user":
         num_parts *= plan.accumulate.value
-    return plan.attention.value.report.lines(num_parts)
+    return num_parts

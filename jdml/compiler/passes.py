@@ -26,6 +26,7 @@ from jdml.partition.pipeline import Pipeline
 from jdml.plan.step_plan import NO_REMAT, FusedAttention, StepPlan
 from jdml.rewrite import fuse_attention, group_ragged_dots, in_pieces, remat_blocks
 from jdml.rewrite.attention.fuse import replace_cudnn_calls
+from jdml.rewrite.attention.report import AttentionReport
 from jdml.rewrite.calls import Function
 from jdml.rewrite.precision import Precision, mixed_precision
 from jdml.rewrite.quantize import with_quantization_marks
@@ -35,7 +36,12 @@ from jdml.sharding.platforms import first_device
 
 
 def apply_forward_passes(
-    function: Function, precision: Precision | None, attention: FusedAttention, mesh: Mesh
+    function: Function,
+    precision: Precision | None,
+    attention: FusedAttention,
+    mesh: Mesh,
+    *,
+    on_report: Callable[[AttentionReport], Any] | None = None,
 ) -> Function:
     """Applies passes 1 to 3 to a loss, or to any other function that takes the weights first."""
     device = first_device(mesh)
@@ -45,8 +51,14 @@ def apply_forward_passes(
     function = group_ragged_dots(function, device=device)
     # 3. Attention fusion
     if attention.min_length is not None:
-        function = fuse_attention(function, min_length=attention.min_length, device=device)
-    if attention.has_query_blocks:
+        function = fuse_attention(
+            function,
+            min_length=attention.min_length,
+            device=device,
+            on_report=on_report,
+            store_scores=attention.stores_scores,
+        )
+    if attention.replaces_biased_cudnn:
         function = replace_cudnn_calls(function, True)
     return function
 
@@ -89,7 +101,12 @@ def apply_attention_fusion(task: LossTask, attention: FusedAttention, device: ob
     """Applies pass 3 to the task's loss, which has had passes 1 and 2 during planning."""
     if attention.min_length is None or not attention.report.replaced:
         return task.loss
-    return fuse_attention(task.loss, min_length=attention.min_length, device=device)
+    return fuse_attention(
+        task.loss,
+        min_length=attention.min_length,
+        device=device,
+        store_scores=attention.stores_scores,
+    )
 
 
 def has_pipeline(task: LossTask, plan: StepPlan) -> bool:

@@ -9,7 +9,7 @@ from jax.sharding import Mesh
 
 from jdml._checks import abridged
 from jdml._typing import PyTree
-from jdml.compiler.messages import describe_attention, describe_mesh, describe_rewrites
+from jdml.compiler.messages import describe_mesh, describe_rewrites, describe_unfused_attention
 from jdml.compiler.report import Report, describe_compiler_options
 from jdml.compiler.unrolled_layers import describe_unrolled_layers
 from jdml.custom_step.analysis.roles import StepAnalysis
@@ -202,9 +202,7 @@ def _explain_loss(gradient: PlannedGradient) -> list[str]:
         f"{_count_elements(task.params):,} weights, on {task.site.batch_size:,} examples in "
         f"{shards}"
     )
-    # The fused sites come first, and `describe_program` lists them.
-    num_fused = len(plan.attention.value.report.replaced)
-    return [sizes, *describe_attention(plan)[num_fused:], *plan.fsdp_exchange.effects]
+    return [sizes, *describe_unfused_attention(plan), *plan.fsdp_exchange.effects]
 
 
 def _count_elements(weights: PyTree) -> int:

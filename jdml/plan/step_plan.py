@@ -67,18 +67,20 @@ NO_REMAT = RematLevel()
 
 
 class MemoryPolicy(NamedTuple):
-    """The three ways to save memory on a given mesh.
+    """The ways to trade time for memory on a given mesh.
 
     Attributes:
       accumulate: The number of micro-batches.
       remat: The amount of rematerialization.
       pieces: The number of chunks in which ``in_pieces`` computes large intermediate arrays; 1
         disables chunking.
+      stores_scores: Whether attention without a kernel stays unfused where tiles are slower.
     """
 
     accumulate: int = 1
     remat: RematLevel = NO_REMAT
     pieces: int = 1
+    stores_scores: bool = False
 
 
 class StepMemory(NamedTuple):
@@ -106,13 +108,16 @@ class FusedAttention(NamedTuple):
 
     Attributes:
       min_length: The argument of ``fuse_attention``; None disables fusion.
-      report: The effect of the fusion on the loss.
-      has_query_blocks: Whether cuDNN calls with a bias run in query blocks, which can be sharded.
+      report: The effect of the fusion on the loss, without ``stores_scores``.
+      replaces_biased_cudnn: Whether cuDNN calls with a bias become jdml's, which can be sharded.
+      stores_scores: See :class:`MemoryPolicy`. Like the rest of the policy, it holds only for the
+        program and the shapes whose memory was checked.
     """
 
     min_length: int | None
     report: AttentionReport
-    has_query_blocks: bool = False
+    replaces_biased_cudnn: bool = False
+    stores_scores: bool = False
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True, eq=False)
@@ -149,7 +154,12 @@ class StepPlan:
     @property
     def policy(self) -> MemoryPolicy:
         """The plan's memory-saving settings."""
-        return MemoryPolicy(self.accumulate.value, self.remat.value, self.pieces.value)
+        return MemoryPolicy(
+            self.accumulate.value,
+            self.remat.value,
+            self.pieces.value,
+            self.attention.value.stores_scores,
+        )
 
     @property
     def has_chosen_micro_batches(self) -> bool:
@@ -158,8 +168,10 @@ class StepPlan:
 
     def with_policy(self, policy: MemoryPolicy) -> "StepPlan":
         """Returns the plan with a new policy, clearing its reasons and the memory check."""
+        attention = self.attention.value._replace(stores_scores=policy.stores_scores)
         return dataclasses.replace(
             self,
+            attention=dataclasses.replace(self.attention, value=attention),
             accumulate=Decision(policy.accumulate, self.accumulate.chosen_by),
             remat=Decision(policy.remat, self.remat.chosen_by),
             pieces=Decision(policy.pieces, self.pieces.chosen_by),

@@ -51,9 +51,9 @@ def test_long_padded_sequences_take_several_calls():
     assert not repeated_waits(compiled)
 
 
-def test_a_call_with_a_bias_runs_in_strips_if_it_has_to_be_split():
+def test_a_call_with_a_bias_becomes_jdmls_if_it_has_to_be_split():
     trainer = trainer_of("seq", lambda *x: with_cudnn(*x, bias=jnp.tri(256, dtype="bfloat16")))
-    assert "opaque_cudnn" not in trainer.lower().as_text()
+    assert heads_and_queries(compile_quickly(trainer.lower())) == {(4, 256)}
 
 
 def test_a_pipeline_refuses_a_call_that_has_to_stay():

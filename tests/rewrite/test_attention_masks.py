@@ -97,6 +97,38 @@ def by_sample(ids):
     return jax.lax.broadcasted_iota("int32", (4, 2, 2, LENGTH, LENGTH), 0) > ids.mT
 
 
+def biased(logits):
+    """``logits`` also gets a bias for each head and pair, whose gradient reaches the queries."""
+
+    def attend(arrays, ids):
+        distances = abs(np.arange(LENGTH)[:, None] - np.arange(LENGTH))
+        bias = arrays[0][0, :, :, 0].T[:, distances].reshape(1, 2, 2, LENGTH, LENGTH)
+        return textbook(lambda x, ids: logits(x, bias, ids))(arrays, ids)
+
+    return attend
+
+
+def as_floats(mask, filler):
+    """An additive mask whose values jdml cannot know, like one from the batch."""
+    return jnp.flip(jnp.where(jnp.flip(mask), 0, filler))
+
+
+def with_alibi(x, ids):
+    slopes = 0.5 ** jnp.arange(4.0).reshape(2, 2, 1, 1)
+    return jnp.where(padded(ids), x + slopes * jnp.arange(float(LENGTH)), -1e9)
+
+
+def with_values(attend, change):
+    return lambda arrays, ids: attend([*arrays[:2], change(arrays[2])], ids)
+
+
+def with_a_float32_softmax(arrays, ids):
+    q, k, v = arrays
+    bias = jnp.where(padded(ids[:, None, None]), 0, -1e4)
+    weights = linen.dot_product_attention_weights(q[:, :, :2], k, bias, dtype="float32")
+    return jnp.einsum("bhqk,bkhd->bqhd", weights.astype(v.dtype), v)
+
+
 # The attention, and what its kernel gets.
 CASES = {
     "packed": (selecting(packed, LOWEST), "causal keys segments"),
@@ -128,6 +160,28 @@ CASES = {
         "own causal keys",
     ),
     "floats": (of_floats, "own keys"),
+    "float32-softmax": (with_a_float32_softmax, "own causal keys"),
+    "capped": (
+        textbook(lambda x, ids: jnp.where(padded(ids), 2 * jnp.tanh(x / 3), -1e9)),
+        "causal keys",
+    ),
+    "narrow-values": (with_values(adding(padded, LOWEST), lambda v: v[..., :3]), "own causal keys"),
+    "wide-values": (with_values(selecting(padded), lambda v: v.repeat(2, -1)), "causal keys"),
+    "alibi": (textbook(with_alibi), "own causal keys"),
+    "bias-plus-mask": (
+        biased(lambda x, bias, ids: x + (bias + jnp.where(padded(ids), 0, LOWEST))),
+        "own causal keys",
+    ),
+    "capped-two-biases": (
+        biased(lambda x, bias, ids: (jnp.tanh(x) - bias) * 2 + as_floats(packed(ids), -1e9)),
+        "own",
+    ),
+    "bias-by-query": (biased(lambda x, bias, ids: x + bias[..., :1] + 1), "own"),
+    "bias-ties-with-filler": (
+        textbook(lambda x, ids: jnp.where(causal(), x + as_floats(ids != 0, LOWEST), LOWEST)),
+        "own causal",
+    ),
+    "infinite-bias": (textbook(lambda x, ids: x + as_floats(padded(ids), -np.inf)), "own"),
 }
 
 
@@ -210,7 +264,17 @@ def test_logits_below_a_weak_filler_lose_against_it():
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("kernel", "name"), [("cudnn", "linen"), ("cudnn", "added-lowest"), ("splash", "added-lowest")]
+    ("kernel", "name"),
+    [
+        ("cudnn", "linen"),
+        ("cudnn", "added-lowest"),
+        ("cudnn", "float32-softmax"),
+        ("cudnn", "bias-plus-mask"),
+        ("cudnn", "bias-ties-with-filler"),
+        ("splash", "added-lowest"),
+        ("splash", "capped"),
+        ("splash", "prefix"),
+    ],
 )
 def test_with_the_kernels_of_accelerators(kernel, name):
     # With one key head, the samples are the only dim that queries and keys share.
@@ -272,7 +336,7 @@ def test_a_call_of_cudnn_becomes_jdmls(masks):
 
 
 @pytest.mark.slow
-def test_a_call_of_cudnn_with_a_bias_can_run_in_strips():
+def test_a_call_of_cudnn_with_a_bias_can_become_jdmls():
     def loss(implementation, arrays):
         output = jax.nn.dot_product_attention(
             *arrays, is_causal=True, implementation=implementation
@@ -283,6 +347,6 @@ def test_a_call_of_cudnn_with_a_bias_can_run_in_strips():
     own, plain = (functools.partial(loss, x) for x in ("cudnn", "xla"))
     with cudnn_on_cpu() as calls:
         results = [jax.jit(jax.grad(f))(arrays) for f in (replace_cudnn_calls(own, True), plain)]
-    assert not calls
+    assert len(calls) == 2
     for got, wanted in zip(*results, strict=True):  # some roundings of bfloat16
         np.testing.assert_allclose(np.float32(got), np.float32(wanted), atol=4e-2, rtol=4e-2)

@@ -194,7 +194,10 @@ NEAR_MISSES = {
         with_options(weights=lambda x: jnp.where(KEEP, x / 0.8, 0)),
         FusionObstacle.DROPOUT,
     ),
-    "soft-cap": (with_options(logits=lambda x: 5 * jnp.tanh(x / 5)), FusionObstacle.SOFT_CAP),
+    "soft-cap": (
+        with_options(logits=lambda x: 5 * jnp.tanh(jnp.where(TRIL, x, -1e9) / 5)),
+        FusionObstacle.SOFT_CAP,
+    ),
     "no-gradient": (with_options(logits=jax.lax.stop_gradient), FusionObstacle.OTHER),
     "own-derivative": (with_options(softmax=_softmax), FusionObstacle.CUSTOM_DERIVATIVE),
     "negative-scale": (
@@ -205,11 +208,14 @@ NEAR_MISSES = {
         with_options(logits=lambda x: x * np.float32([[[1]], [[2]]])),
         FusionObstacle.OTHER,
     ),
-    "bias": (with_options(logits=lambda x: x + X[0, 0, :, 0]), FusionObstacle.BIAS),
+    "shift-before-cap": (
+        with_options(logits=lambda x: jnp.tanh(x - x.max(-1, keepdims=True))),
+        FusionObstacle.SOFT_CAP,
+    ),
     "weak-mask": (hiding(TRIL, -20.0), FusionObstacle.WEAK_MASK),
-    "trained-mask": (
-        lambda q, k, v: textbook(q, k, v, logits=lambda x: x - 1e9 * q[0, :, 0]),
-        FusionObstacle.BIAS,
+    "two-matmuls": (
+        lambda q, k, v: textbook(q, k, v, lambda x: x + jnp.einsum("bqhd,bkhd->bhqk", q, v)),
+        FusionObstacle.SECOND_SCORES,
     ),
     "mask-of-scores": (
         with_options(logits=lambda x: jnp.where(x > 0, x, -1e9)),
@@ -225,14 +231,10 @@ NEAR_MISSES = {
     ),
     "precision": (with_options(precision="F32_F32_F32"), FusionObstacle.PRECISION),
     "narrow-values": (lambda q, k, v: textbook(q, k, v[..., :1]) + q, FusionObstacle.OTHER),
-    "wide-values": (
-        lambda q, k, v: textbook(q, k, v.repeat(2, -1))[..., ::2],
-        FusionObstacle.VALUE_WIDTH,
-    ),
 }
 
 
-@pytest.mark.quick("returned", "over-queries", "dropout", "soft-cap", "trained-mask")
+@pytest.mark.quick("returned", "over-queries", "dropout", "soft-cap")
 @pytest.mark.parametrize("name", NEAR_MISSES)
 def test_near_misses_stay_and_are_named(name):
     attend, obstacle = NEAR_MISSES[name]
@@ -246,11 +248,14 @@ def test_near_misses_stay_and_are_named(name):
 )
 def test_no_operand_loses_precision(weights, wanted):
     def attend(q, k, v):
-        return textbook(q.astype("f4"), k.astype("f4"), v, weights=lambda x: x.astype(weights))
+        q, k = q.astype("f4") / jnp.sqrt(7), 0.3 * k.astype("f4")
+        return textbook(q, k, v, weights=lambda x: x.astype(weights))
 
     jaxpr = jax.make_jaxpr(fuse_attention(loss_of(attend)))(X.astype(jnp.bfloat16))
     (kernel,) = (x for x in walk_equations(jaxpr) if get_primitive_name(x) == "jdml_kernel")
     assert {x.aval.dtype.name for x in kernel.invars} == {wanted}
+    folded = 0.3 / 7**0.5 if wanted == "bfloat16" else 1
+    assert kernel.params["kernel"].scale == pytest.approx(folded / 8**0.5)
 
 
 def test_a_scale_that_can_change_is_no_constant():
@@ -275,9 +280,9 @@ def test_the_report_names_line_bytes_and_change():
 
     shapes = jax.ShapeDtypeStruct((8, 4096, 32), "f4"), jax.ShapeDtypeStruct((4096, 4096), bool)
     assert str(explain_attention(loss, layer, *shapes)) == (
-        f"the attention at {__file__}:{inspect.getsourcelines(loss)[1] + 2} keeps 3 × 2.15 GB of "
-        "scores: its weights are changed after the softmax, as by dropout; to store none, give "
-        "the layer attention_fn=jdml.models.attention.flax_attention"
+        f"the attention at {__file__}:{inspect.getsourcelines(loss)[1] + 2} is unfused and keeps "
+        "3 × 2.15 GB of scores: its weights are changed after the softmax, as by dropout; to store "
+        "none, give the layer attention_fn=jdml.models.attention.flax_attention"
     )
 
 

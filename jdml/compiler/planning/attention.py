@@ -4,6 +4,8 @@ Fused attention does not store the score matrix, and jdml can shard it over head
 positions. ``choose_sharding`` records these decisions in the step's plan, and
 ``jdml.rewrite.attention`` implements the rewrite. A decision's report lists the attention sites
 that are ``replaced``, and those that are ``kept`` unfused, with the reason.
+
+These decisions assume tiles wherever there is no kernel. :mod:`.stored_scores` may undo that later.
 """
 
 from typing import Any
@@ -18,7 +20,7 @@ from jdml.rewrite.attention.report import AttentionReport, FusionObstacle
 from jdml.sharding.platforms import first_device
 
 MIN_LENGTH = 512
-"""The shortest sequence that is fused on devices without an attention kernel.
+"""The shortest sequence that is fused without an attention kernel, or with a bias.
 
 For shorter sequences, storing the scores is no slower than recomputing them in tiles.
 """
@@ -42,8 +44,8 @@ def with_shardable_cudnn(
     """Replaces the model's cuDNN attention calls with jdml's, which can be sharded.
 
     This must precede the inference of specs and pipeline stages, because JAX's call hides the head
-    dimension. If the mesh has a ``stage``, ``seq`` or ``model`` axis, attention with a bias is
-    computed in query blocks instead of with cuDNN.
+    dimension. A call with a bias is replaced only if the mesh has a ``stage``, ``seq`` or ``model``
+    axis.
 
     Returns:
       The updated task and fusion decision.
@@ -56,17 +58,14 @@ def with_shardable_cudnn(
     axes = set()
     if mesh is not None:
         axes = {axis for axis, size in mesh.shape.items() if size > 1}
-    allows_blocks = min_length is not None and bool(axes & {"stage", "seq", "model"})
+    includes_biased = min_length is not None and bool(axes & {"stage", "seq", "model"})
     has_sharded_stages = "stage" in axes and bool(axes & {"fsdp", "model"})
 
     kept = []
-    block_messages = []
+    biased = []
     for site in report.kept:
-        if site.calls_cudnn and allows_blocks and site.reason == FusionObstacle.BIAS.value:
-            block_messages.append(
-                f"the attention at {site.line} has a bias, so it runs in query blocks instead of "
-                "cuDNN, whose call this mesh cannot split"
-            )
+        if site.calls_cudnn and includes_biased and site.reason == FusionObstacle.BIAS.value:
+            biased.append(site._replace(reason=None, change=None))
         elif site.calls_cudnn and has_sharded_stages:
             raise ValueError(
                 f"{task.caller}: JAX cannot partition the call of cuDNN at {site.line} in a "
@@ -75,14 +74,13 @@ def with_shardable_cudnn(
             )
         else:
             kept.append(site)
-    has_query_blocks = bool(block_messages)
-    if not has_query_blocks and not any(site.calls_cudnn for site in report.replaced):
+    if not biased and not any(site.calls_cudnn for site in report.replaced):
         return task, fusion
 
-    report = AttentionReport(report.replaced, tuple(kept))
-    value = FusedAttention(min_length, report, has_query_blocks)
-    fusion = Decision(value, fusion.chosen_by, fusion.reason, tuple(block_messages))
-    return task.replace(loss=replace_cudnn_calls(task.loss, allows_blocks)), fusion
+    report = AttentionReport((*report.replaced, *biased), tuple(kept))
+    value = FusedAttention(min_length, report, replaces_biased_cudnn=bool(biased))
+    fusion = Decision(value, fusion.chosen_by, fusion.reason)
+    return task.replace(loss=replace_cudnn_calls(task.loss, includes_biased)), fusion
 
 
 def fuse_for_sequence_sharding(
@@ -90,7 +88,11 @@ def fuse_for_sequence_sharding(
 ) -> Decision[FusedAttention]:
     """Extends fusion to short sequences, because ``seq`` can shard only fused attention."""
     report = explain_traced_attention(task.jaxpr, task.params, 0, first_device(mesh))
-    value = fusion.value._replace(report=report)
+    # The task's loss no longer has the cuDNN calls that were replaced.
+    cudnn_calls = [site for site in fusion.value.report.replaced if site.calls_cudnn]
+    value = fusion.value._replace(
+        report=AttentionReport((*report.replaced, *cudnn_calls), report.kept)
+    )
     is_fusion_on = value.min_length is not None
     if is_fusion_on:
         value = value._replace(min_length=0)

@@ -134,9 +134,10 @@ def choose_memory(
     trusted_share = 0 if unestimated_op else _trusted_share(task, is_user_policy)
     exceeds_trusted_size = unchunked.estimate(default).size > trusted_share * budget.usable
     # If the user has set remat, a measurement could only lead to chunking. Skip it if nothing can
-    # be chunked.
+    # be chunked, and no stored scores can give way to tiles.
     skips_measuring = (
         is_user_policy
+        and not baseline.plan.policy.stores_scores
         and not unestimated_op
         and exceeds_trusted_size
         and not any(_usable_chunk_counts(costs, layout))

@@ -2,7 +2,8 @@
 
 It starts from the *baseline* step, which has its mesh and specs but no automatic memory savings.
 The search in :mod:`.memory` chooses the memory policy (micro-batches, remat, chunking). This module
-builds the candidates, and adds the explanations to the plan of the chosen one.
+builds the candidates, and adds the explanations to the plan of the chosen one. It first tries
+to do without slow attention tiles, if :mod:`.stored_scores` expects that to pay.
 """
 
 import dataclasses
@@ -13,6 +14,7 @@ from jdml.compiler.planned_step import PlannedStep, PlannedStepT
 from jdml.compiler.planning import attention
 from jdml.compiler.planning.costs import TaskCosts
 from jdml.compiler.planning.memory import MemoryChoice, choose_memory
+from jdml.compiler.planning.stored_scores import propose_stored_scores
 from jdml.plan.chips.device_memory import MemoryBudget
 from jdml.plan.layout import Layout
 from jdml.plan.step_plan import MemoryPolicy
@@ -39,9 +41,32 @@ def build_within_budget(
       log: Logs a message.
       must_fit: Whether to raise ``ValueError`` if no step fits.
     """
+    unfused_costs = propose_stored_scores(baseline, costs, layout, budget)
+    if unfused_costs is not None:
+        policy = baseline.plan.policy._replace(stores_scores=True)
+        unfused = baseline.rebuild(baseline.plan.with_policy(policy))
+        built = _search(unfused, unfused_costs, layout, budget, log, must_fit=False)
+        memory = built.plan.memory
+        assert memory is not None
+        if memory.basis != "too large" and memory.size <= budget.usable:
+            return built
+        log("the scores of unfused attention do not fit; trying tiles")
+    return _search(baseline, costs, layout, budget, log, must_fit)
+
+
+def _search(
+    baseline: PlannedStepT,
+    costs: TaskCosts,
+    layout: Layout,
+    budget: MemoryBudget,
+    log: Callable[[str], None],
+    must_fit: bool,
+) -> PlannedStepT:
+    """Chooses micro-batches, remat and chunking, for the baseline's form of attention."""
 
     @functools.cache
     def build(policy: MemoryPolicy) -> PlannedStepT:
+        policy = policy._replace(stores_scores=baseline.plan.policy.stores_scores)
         if policy == baseline.plan.policy:
             return baseline
         return baseline.rebuild(baseline.plan.with_policy(policy))

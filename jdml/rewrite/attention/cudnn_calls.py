@@ -17,7 +17,7 @@ from jax.extend.core import JaxprEqn
 from jdml.models.attention.visible import Band
 from jdml.rewrite.attention.bands import intersect_bands
 from jdml.rewrite.attention.constants import ConstantEvaluator
-from jdml.rewrite.attention.dim_labels import HEAD_DIM, AttentionLayout, DimLabels
+from jdml.rewrite.attention.dim_labels import HEAD_DIM, VALUE_DIM, AttentionLayout, DimLabels
 from jdml.rewrite.attention.logits import LogitsAnalysis
 from jdml.rewrite.attention.mask_expressions import (
     MaskExpression,
@@ -98,11 +98,16 @@ def match_cudnn_call(
     order = (0, 1, 2, 3) if params["layout"] == _POSITIONS_FIRST else (0, 2, 1, 3)
     batch_size, num_queries, heads, head_dim = (get_shape(query)[i] for i in order)
     _, num_keys, kv_heads, _ = (get_shape(key)[i] for i in order)
-    sizes = (batch_size, kv_heads, heads // kv_heads, num_queries, num_keys, head_dim)
+    sizes = (batch_size, kv_heads, heads // kv_heads, num_queries, num_keys, head_dim, head_dim)
     layout = AttentionLayout(sizes, ((_BATCH,),), (_KV_HEADS,), (_GROUP,), _QUERIES, _KEYS)
-    query_dims: DimLabels = ((_BATCH,), (_QUERIES,), (_KV_HEADS, _GROUP), (HEAD_DIM,))
-    key_dims: DimLabels = ((_BATCH,), (_KEYS,), (_KV_HEADS,), (HEAD_DIM,))
-    query_dims, key_dims = (tuple(dims[i] for i in order) for dims in (query_dims, key_dims))
+    query_dims = tuple(((_BATCH,), (_QUERIES,), (_KV_HEADS, _GROUP))[i] for i in order[:3])
+    key_dims = tuple(((_BATCH,), (_KEYS,), (_KV_HEADS,))[i] for i in order[:3])
+    dims = (
+        (*query_dims, (HEAD_DIM,)),
+        (*key_dims, (HEAD_DIM,)),
+        (*key_dims, (VALUE_DIM,)),
+        (*query_dims, (VALUE_DIM,)),
+    )
 
     # Build the mask from the bias, the causal or window band, and the sequence lengths.
     views, expressions = MaskViewFactory(sizes, constants), MaskExpressionBuilder(layout)
@@ -120,10 +125,9 @@ def match_cudnn_call(
     if "PADDING" in mask_type:
         output_mask = length_mask(operands[4], for_queries=True)
         mask = mask._replace(keys=and_masks(mask.keys, length_mask(operands[5], for_queries=False)))
-    dims = (query_dims, key_dims, key_dims, query_dims)  # query, key, value, output
     scale = float(params["scale"])
     attention = FusedAttentionSpec(
-        layout, dims, scale, mask, 1.0, get_dtype(query), output_mask=output_mask, bias=bias
+        layout, dims, scale, mask, 1.0, get_dtype(query), output_mask=output_mask, cudnn_bias=bias
     )
     return AttentionMatch(attention, [query, key, value], expressions.sources)
 
@@ -143,6 +147,6 @@ def _classify_bias(
         logits = LogitsAnalysis(
             [ScoreOp("add", dtype, (bias,), dims), ScoreOp("softmax", dtype)], views
         )
-        if logits.has_strong_fill:
+        if logits.has_strong_fill and not logits.has_bias:
             return classify_conditions(logits.conditions, expressions), None
     return StructuredMask(), expressions.from_view(views.get_view(bias, dims))

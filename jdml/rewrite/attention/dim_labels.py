@@ -19,7 +19,10 @@ DimLabels = tuple[tuple[int, ...], ...]
 """The labels in each dim of an array, from major to minor."""
 
 HEAD_DIM = -1
-"""The label of the feature dim of queries, keys, values and output, which the scores lack."""
+"""The label of the feature dim of queries and keys, which the scores lack."""
+
+VALUE_DIM = -2
+"""The label of the feature dim of the values and the output."""
 
 
 def flatten_labels(dims: Sequence[Sequence[int]]) -> list[int]:
@@ -47,7 +50,7 @@ class AttentionLayout(NamedTuple):
     """The role of each label in the kernels' layout, [*batch, kv_heads, group, queries, keys].
 
     Attributes:
-      sizes: The size of each label. The last entry is the size of ``HEAD_DIM``.
+      sizes: The size of each label. The last two are those of ``VALUE_DIM`` and ``HEAD_DIM``.
       batch: The labels of each batch dim.
       kv_heads: The labels of the key/value heads.
       group: The labels of the query heads that share one key/value head.
@@ -69,8 +72,14 @@ class AttentionLayout(NamedTuple):
     @property
     def qkv_dims(self) -> tuple[DimLabels, DimLabels, DimLabels]:
         """The dims of the queries, the keys and the values."""
-        key_dims = (*self.batch, self.kv_heads, (), (self.keys,), (HEAD_DIM,))
-        return (*self.score_dims[:-1], (HEAD_DIM,)), key_dims, key_dims
+        key_dims = (*self.batch, self.kv_heads, (), (self.keys,))
+        query_dims = (*self.score_dims[:-1], (HEAD_DIM,))
+        return query_dims, (*key_dims, (HEAD_DIM,)), (*key_dims, (VALUE_DIM,))
+
+    @property
+    def output_dims(self) -> DimLabels:
+        """The dims of the output."""
+        return (*self.score_dims[:-1], (VALUE_DIM,))
 
     def shape(self, dims: DimLabels) -> list[int]:
         """Returns the shape of an array whose dims have these labels."""

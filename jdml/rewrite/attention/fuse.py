@@ -29,29 +29,32 @@ def fuse_attention(
     min_length: int = 0,
     device: Any = None,
     on_report: Callable[[AttentionReport], Any] | None = None,
+    store_scores: bool = False,
 ) -> Function:
     """Returns ``loss_fn`` with fused attention wherever that is provably equivalent.
 
-    It replaces ``softmax(scale · q kᵀ) v`` with any mask, constant or from the batch, whether Flax,
-    JAX, cuDNN or the model's own einsums compute it, including inside ``jit``, ``scan``, ``cond``
-    and ``jax.checkpoint``. The replacement uses the kernels of
+    It replaces ``softmax(scale · q kᵀ) v`` with any soft cap, bias and mask, whether Flax, JAX,
+    cuDNN or the model's own einsums compute it, including inside ``jit``, ``scan``, ``cond`` and
+    ``jax.checkpoint``. The replacement uses the kernels of
     :func:`jdml.models.attention.dot_product_attention`, which do not store the scores. Loss and
     gradients change only by rounding, and the result supports first derivatives in reverse mode.
     All other attention is left unchanged, and :func:`explain_attention` reports why.
 
     Operands are never downcast, so float32 attention gets no GPU kernel. A mask's fill value of
     -1e6, or half of the lowest float16, is assumed to dominate any score. With a fill value closer
-    to 0 or an additive mask, each step detects the queries that may give weight to masked keys, and
-    recomputes them with the model's original operations.
+    to 0, an additive mask or a bias, each step detects the queries that may give weight to masked
+    keys, and recomputes them with the model's original operations.
 
     Args:
       loss_fn: Any function of arrays, pytrees and NNX modules. Floats outside its first argument
         are treated as data if they form an additive mask, and get no gradient through the mask.
-      min_length: On devices without a kernel, attention over fewer positions is left unchanged. For
-        short sequences, a loop over tiles saves little memory and is slower.
+      min_length: Attention over fewer positions is left unchanged if it has a bias or gets no
+        kernel, because fusion would save little memory and be slower.
       device: A device that will run the loss. Defaults to a device of the current mesh, or JAX's
         first device.
       on_report: A callback that receives the report each time the returned function is traced.
+      store_scores: Whether attention without a kernel is left unchanged where that is faster than
+        the loop over tiles. It then needs more memory.
 
     Raises:
       ValueError: ``loss_fn`` is a pipeline, or scans over layers in a step with ``in_backward``. In
@@ -67,8 +70,9 @@ def fuse_attention(
     check_int("fuse_attention", "min_length", min_length, least=0)
 
     def rewrite(jaxpr: ClosedJaxpr, is_weight: list[bool]) -> ClosedJaxpr:
-        check = _make_benefit_check(min_length, device or first_device())
-        result = fuse_jaxpr(jaxpr, is_weight, check)
+        target = device or first_device()
+        check = _make_benefit_check(min_length, target, store_scores)
+        result = fuse_jaxpr(jaxpr, is_weight, check, target)
         if on_report is not None:
             on_report(AttentionReport.of(result.sites))
         return result.jaxpr
@@ -118,31 +122,35 @@ def explain_traced_attention(
     num_weights = len(jax.tree.leaves(weights))
     is_weight = [i < num_weights for i in range(len(jaxpr.in_avals))]
     check = _make_benefit_check(min_length, device)
-    return AttentionReport.of(fuse_jaxpr(jaxpr, is_weight, check).sites)
+    return AttentionReport.of(fuse_jaxpr(jaxpr, is_weight, check, device).sites)
 
 
 def replace_cudnn_calls(loss_fn: Function, include_biased: bool) -> Function:
     """Returns ``loss_fn`` with only its direct cuDNN calls replaced by jdml's attention.
 
-    Calls with a bias are replaced only if ``include_biased`` is set, because jdml computes them in
-    a slower loop over query blocks.
+    Calls with a bias are replaced only if ``include_biased`` is set, because jdml's call may
+    be slower.
     """
 
     def check(attention: FusedAttentionSpec, calls_cudnn: bool) -> None:
-        require(calls_cudnn and (include_biased or attention.bias is None), FusionObstacle.OTHER)
+        require(calls_cudnn and (include_biased or not attention.has_bias), FusionObstacle.OTHER)
 
     return with_rewritten_jaxpr(
-        loss_fn, lambda jaxpr, is_weight: fuse_jaxpr(jaxpr, is_weight, check).jaxpr
+        loss_fn, lambda jaxpr, is_weight: fuse_jaxpr(jaxpr, is_weight, check, first_device()).jaxpr
     )
 
 
-def _make_benefit_check(min_length: int, device: Any) -> FusionCheck:
+def _make_benefit_check(min_length: int, device: Any, store_scores: bool = False) -> FusionCheck:
     """Returns a check that rejects valid replacements that would bring no benefit."""
 
     def check(attention: FusedAttentionSpec, calls_cudnn: bool) -> None:
-        # A bias needs a loop over query blocks, which is slower than cuDNN.
-        require(attention.bias is None, FusionObstacle.BIAS)
-        is_long = attention.length >= min_length
-        require(calls_cudnn or is_long or attention.has_kernel(device), FusionObstacle.SHORT)
+        if calls_cudnn:
+            require(not attention.has_bias, FusionObstacle.BIAS)
+            return
+        if attention.length < min_length:
+            has_kernel = attention.choose_implementation(device).name != "tiled"
+            # The search for masks in a bias has a fixed cost, which short sequences do not repay.
+            require(has_kernel and not attention.has_bias, FusionObstacle.SHORT)
+        require(not (store_scores and attention.has_slow_tiles(device)), FusionObstacle.SLOW_TILES)
 
     return check

@@ -11,6 +11,7 @@ matmul is replaced, and dead code elimination removes the scores. Otherwise the 
 unchanged and the reason is recorded. Results of unknown primitives are treated as opaque arrays.
 """
 
+import functools
 from collections.abc import Callable, Hashable, Sequence
 from typing import Any, Generic, NamedTuple
 
@@ -95,16 +96,22 @@ class _FusionCandidate(NamedTuple):
     Attributes:
       last: The equation to replace: the second matmul, or a cuDNN call.
       weights: The softmax output, or None for a cuDNN call.
+      attention: What was matched, even if it is not replaced.
     """
 
     last: JaxprEqn
     weights: TrackedScores | None
+    attention: FusedAttentionSpec | None
     replacement: JaxprEqn | None = None
     obstacle: FusionObstacle | None = None
 
-    @property
-    def site(self) -> Site:
+    def make_site(self, device: Any) -> Site:
         site = Site(source_line(self.last), self.weights.num_bytes if self.weights else 0)
+        if self.attention is not None:
+            # A cuDNN call has no unfused form.
+            is_slow = self.weights is not None and self.attention.has_slow_tiles(device)
+            choice = self.attention.choose_implementation(device)
+            site = site._replace(choice=choice, has_slow_tiles=is_slow)
         if self.obstacle is None:
             return site
         change = suggest_change(self.last, self.obstacle)
@@ -112,18 +119,19 @@ class _FusionCandidate(NamedTuple):
 
 
 def fuse_jaxpr(
-    jaxpr: JaxprT, is_weight: Sequence[bool], check: FusionCheck
+    jaxpr: JaxprT, is_weight: Sequence[bool], check: FusionCheck, device: Any
 ) -> FusionResult[JaxprT]:
     """Fuses the attention in a traced loss. ``is_weight`` has one flag per input of the jaxpr."""
     pairs = zip(open_jaxpr(jaxpr).invars, is_weight, strict=True)
     arguments = [make_opaque_array(x.aval, 0, is_data=not is_trained) for x, is_trained in pairs]
-    return _FusionPass(check).run(jaxpr, arguments, RewriteFrame())
+    return _FusionPass(check, device).run(jaxpr, arguments, RewriteFrame())
 
 
 class _FusionPass:
     """An abstract interpreter whose caches are shared by a jaxpr and its nested bodies."""
 
-    def __init__(self, check: FusionCheck) -> None:
+    def __init__(self, check: FusionCheck, device: Any) -> None:
+        self._device = device
         self._check = check
         self._arrays, self._constants = SymbolicArrayFactory(), ConstantEvaluator()
         self._bodies: dict[Hashable, AnyJaxpr] = {}
@@ -175,7 +183,7 @@ class _FusionPass:
             elif is_cudnn_attention(equation) or (
                 is_matmul and any(map(_is_softmax_output, operands))
             ):
-                candidates.append(self._try_to_fuse(equation, operands, frame, producers))
+                candidates.append(self._try_to_fuse(equation, read, frame, producers))
             elif is_matmul:
                 results = [scores.start_tracking(equation)]
             elif any(isinstance(x, TrackedScores) for x in operands):
@@ -186,7 +194,7 @@ class _FusionPass:
             write(equation.outvars, results)
         outputs = open_jaxpr(jaxpr).outvars
         candidates = _reject_reused_scores(frame.equations, outputs, candidates)
-        sites += [candidate.site for candidate in candidates]
+        sites += [candidate.make_site(self._device) for candidate in candidates]
         if any(site.reason is None for site in sites):  # Some attention was fused.
             jaxpr = replace_equations(
                 jaxpr, _apply_replacements(frame.equations, outputs, candidates)
@@ -194,23 +202,33 @@ class _FusionPass:
         return FusionResult(jaxpr, list(map(read, outputs)), sites, frame.captured)
 
     def _try_to_fuse(
-        self, last: JaxprEqn, operands: list[Any], frame: RewriteFrame, producers: Any
+        self, last: JaxprEqn, read: Callable[[Atom], Any], frame: RewriteFrame, producers: Any
     ) -> _FusionCandidate:
         """Builds the replacement for the attention that ends at ``last``, or records why not."""
+        operands = list(map(read, last.invars))
+        attention = None
         weights = None if is_cudnn_attention(last) else next(filter(_is_softmax_output, operands))
         try:
             if weights is None:
                 match = match_cudnn_call(last, operands, self._constants)
             else:
+                find_scalar = functools.partial(self._find_scalar, read)
                 match = match_attention(
-                    last, operands.index(weights), weights, self._constants, producers
+                    last, operands.index(weights), weights, self._constants, producers, find_scalar
                 )
-            require(match.attention.length >= MIN_LENGTH, FusionObstacle.SHORT)
-            self._check(match.attention, weights is None)
+            attention = match.attention
+            require(attention.length >= MIN_LENGTH, FusionObstacle.SHORT)
+            self._check(attention, weights is None)
             sources = [frame.materialize(view.array) for view in match.sources]
         except CannotFuseError as error:
-            return _FusionCandidate(last, weights, obstacle=error.args[0])
-        return _FusionCandidate(last, weights, match.make_equation(last, sources))
+            return _FusionCandidate(last, weights, attention, obstacle=error.args[0])
+        return _FusionCandidate(last, weights, attention, match.make_equation(last, sources))
+
+    def _find_scalar(self, read: Callable[[Atom], VariableInfo], variable: Atom) -> float | None:
+        array = read(variable)
+        if not isinstance(array, SymbolicArray) or not array.is_constant or array.aval.size != 1:
+            return None
+        return min(self._constants.find_distinct_values(array) or (), default=None)
 
     def _rewrite_call(
         self, call: JaxprEqn, operands: Sequence[VariableInfo], frame: RewriteFrame

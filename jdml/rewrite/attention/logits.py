@@ -1,8 +1,9 @@
-"""Verifies that the operations between attention's two matmuls amount to a scale and a mask.
+"""Verifies that the operations between attention's two matmuls are those that the kernels have.
 
-For example, ``softmax(where(m, scores / 8, -1e9))`` yields the scale 1/8 and the condition ``m``.
-The result must hold for any batch. Anything else, such as a bias or dropout, raises
-``CannotFuseError``, and the fusion pass leaves that attention unchanged.
+These are a scale and a soft cap, followed by biases and masks. For example, ``softmax(where(m,
+scores / 8, -1e9))`` yields the scale 1/8 and the condition ``m``. The result must hold for any
+batch. Anything else, such as dropout, raises ``CannotFuseError``, and the fusion pass leaves that
+attention unchanged.
 
 The *fill value* is the large negative number that masks a logit. Its exact value is irrelevant if a
 query has at least one visible key. For a *fully masked* query, the output depends on the details:
@@ -12,7 +13,8 @@ query has at least one visible key. For a *fully masked* query, the output depen
 - With several different fill values, the highest one dominates the softmax.
 
 The last two cases have no simple formula, so ``unfused_fallback`` replays the model's operations
-for such queries. It also does so when the logits could outweigh a fill value such as -10,000.
+for such queries. It also does so when the logits could outweigh a fill value such as -10,000, and
+when a bias turns out to contain a mask that hides all keys of a query.
 
 Besides arithmetic, casts and the softmax, an op can be ``"keep"`` (``where(m, scores, fill)``),
 ``"hide"`` (``where(m, fill, scores)``), ``"peak"`` (subtracts the maximum of the row and the op's
@@ -28,7 +30,11 @@ from typing import Any
 import jax.numpy as jnp
 import numpy as np
 
-from jdml.rewrite.attention.mask_expressions import MaskExpressionBuilder
+from jdml.rewrite.attention.mask_expressions import (
+    MaskExpression,
+    MaskExpressionBuilder,
+    apply_operation,
+)
 from jdml.rewrite.attention.mask_views import (
     ZERO,
     MaskCondition,
@@ -38,7 +44,7 @@ from jdml.rewrite.attention.mask_views import (
 )
 from jdml.rewrite.attention.report import FusionObstacle, require
 from jdml.rewrite.attention.scores import ScoreOp
-from jdml.rewrite.attention.unfused_fallback import FallbackOp, UnfusedFallback
+from jdml.rewrite.attention.unfused_fallback import BiasTerm, FallbackOp, UnfusedFallback
 
 _STRONG_FILL = 1e6
 """A fill value this far below 0 is assumed to mask any logit. In float16, half the range does."""
@@ -48,21 +54,25 @@ _ONE = frozenset({1})
 
 
 class LogitsAnalysis:
-    """The scale and mask that are equivalent to a sequence of operations on attention scores.
+    """The scale, soft cap, bias and mask that equal a sequence of operations on attention scores.
 
     Attributes:
       scale: The overall multiplier of the scores.
+      softcap: The scaled scores become ``softcap * tanh(scores / softcap)``, unless it is None.
       conditions: The conditions that must all hold for a query to attend to a key.
       has_strong_fill: Whether the fill values are low enough to mask any logit.
 
     Raises:
-      CannotFuseError: The operations do more than scale, mask and softmax.
+      CannotFuseError: The operations do more than that and a softmax.
     """
 
     def __init__(self, ops: Sequence[ScoreOp], views: MaskViewFactory) -> None:
         self._ops, self._views = ops, views
         self.scale, self.has_strong_fill = 1.0, True
+        self.softcap: float | None = None
         self.conditions: list[MaskCondition] = []
+        self._biases: dict[MaskView, float] = {}  # Each has its factor in the final logits.
+        self._split_addends: set[MaskView] = set()  # The sums and casts of biases and masks.
         self._max_fill = -_STRONG_FILL  # The highest fill value, after scaling.
         # Additive masks whose values must be checked at run time, each with its threshold.
         self._unverified_masks: list[tuple[MaskView, float]] = []
@@ -80,6 +90,11 @@ class LogitsAnalysis:
         # After the softmax, the model may only zero the weights of keys that it masked before.
         # These weights are already 0 unless the query is fully masked.
         require(self._post_softmax_conditions <= {*self.conditions}, FusionObstacle.DROPOUT)
+
+    @property
+    def has_bias(self) -> bool:
+        """Whether an array that is not known to be a mask is added to the scores."""
+        return bool(self._biases)
 
     def find_fully_masked_weight(self) -> float | None:
         """Returns ``c`` such that a fully masked query outputs ``c * mean(values)``.
@@ -100,59 +115,100 @@ class LogitsAnalysis:
     def make_fallback(self, dtype: Any, expressions: MaskExpressionBuilder) -> UnfusedFallback:
         """Returns a fallback that replays the ops. ``dtype`` is the dtype of ``q @ k.T``."""
         self._require_stable_softmax()
+
+        def replay(view: MaskView) -> MaskExpression:
+            # The replay must read a bias from the same source as the kernel, for its gradient.
+            if view in self._biases:
+                return expressions.from_source(view)
+            if self.has_bias and view in self._split_addends:
+                return apply_operation(view, map(replay, view.operands))
+            return expressions.from_view(view)
+
         ops = [FallbackOp("convert", dtype)]
         for op in self._ops:
-            operands = tuple(map(expressions.from_view, self._get_operands(op)))
+            operands = tuple(map(replay, self._get_operands(op)))
             ops.append(FallbackOp(op.name, op.dtype, operands))
         unverified = tuple(
             (expressions.from_view(view), limit) for view, limit in self._unverified_masks
         )
-        return UnfusedFallback(tuple(ops), self._max_fill, unverified)
+        biases = tuple(
+            BiasTerm(expressions.sources.index(view), replay(view), factor)
+            for view, factor in self._biases.items()
+        )
+        return UnfusedFallback(tuple(ops), self._max_fill, unverified, biases)
 
     def _get_operands(self, op: ScoreOp) -> list[MaskView]:
         return [self._views.get_view(x, op.dims) for x in op.operands]
 
     def _analyze_op(self, op: ScoreOp) -> None:
-        """Folds one pre-softmax op into the scale or the mask conditions."""
+        """Folds one pre-softmax op into the scale, the soft cap, the bias or the conditions."""
         operands = self._get_operands(op)
+        if self.softcap is not None:  # This op precedes the cap.
+            require(op.name in ("mul", "div", "convert"), FusionObstacle.SOFT_CAP)
         if op.name in ("mul", "div"):
             factor = operands[0].uniform_value or 0.0
             require(0 < factor < math.inf, FusionObstacle.OTHER)
             self.scale *= factor if op.name == "mul" else 1 / factor
+        elif op.name == "tanh":
+            self.softcap = self.scale
         elif op.name in ("add", "sub"):
-            self._analyze_additive_mask(operands[0], 1 if op.name == "add" else -1)
+            self._analyze_addend(operands[0], 1 if op.name == "add" else -1)
         elif op.name in ("keep", "hide") and (
             conditions := _split_where_condition(op, operands[0])
         ):
-            self._record_fill(operands[1].uniform_value or 0.0, op.dtype, FusionObstacle.WEAK_MASK)
+            self._record_fill(operands[1].uniform_value or 0.0, op.dtype)
             self.conditions += conditions
 
-    def _analyze_additive_mask(self, view: MaskView, sign: int) -> None:
-        """Interprets ``scores + sign * view`` as a mask that allows keys where ``view`` is 0."""
-        require(not view.array.has_gradient, FusionObstacle.BIAS)
-        if view.possible_values is not None:
-            for value in view.possible_values - ZERO:
-                self._record_fill(sign * value, view.dtype, FusionObstacle.BIAS)
+    def _analyze_addend(self, view: MaskView, sign: int) -> None:
+        """Splits ``scores + sign * view`` into biases, and masks that allow keys where 0."""
+        if (fills := self._find_fills(view, sign)) is not None:
+            for fill in fills:
+                self._record_fill(fill, view.dtype)
             self.conditions += split_condition(view, ZERO)
-        elif view.name == "add" or _is_cast_from_float(view):
-            for operand in view.operands:
-                self._analyze_additive_mask(operand, sign)
-        else:
-            # In ``(1 - mask) * -1e9``, a mask from the batch could hold values other than 0 and 1.
-            # Each step therefore checks that the product is either 0 or at most -1e9 / 2.
-            factors = [
-                x.uniform_value for x in view.operands if view.name == "mul" and x.uniform_value
-            ]
-            limit = -abs(factors[0]) / 2 if factors else 0.0
-            self._record_fill(limit, view.dtype, FusionObstacle.BIAS)
+        elif (limit := self._find_fill_limit(view)) is not None:
+            self._record_fill(limit, view.dtype)
             self._unverified_masks.append((view, sign * limit))
             self.conditions.append(MaskCondition(view, ZERO))
             self.has_strong_fill = False
+        elif _is_upcast(view) or self._contains_mask(view, sign):
+            self._split_addends.add(view)
+            for operand in view.operands:
+                self._analyze_addend(operand, sign)
+        else:
+            self._biases[view] = self._biases.get(view, 0.0) + sign * self.scale
 
-    def _record_fill(self, fill: float, dtype: Any, obstacle: FusionObstacle) -> None:
-        """Records a fill value, or raises with ``obstacle`` if it is too high to mask a logit."""
+    def _find_fills(self, view: MaskView, sign: int) -> list[float] | None:
+        """Returns the addend's nonzero values if all are known, and low enough for a mask."""
+        if view.possible_values is None:
+            return None
+        fills = [sign * value for value in view.possible_values - ZERO]
+        return fills if all(map(self._is_fill, fills)) else None
+
+    def _find_fill_limit(self, view: MaskView) -> float | None:
+        """Returns -1e9 / 2 for an addend like ``(1 - mask) * -1e9``, and None for others.
+
+        A mask from the batch could hold values other than 0 and 1. Each step therefore checks that
+        the product is either 0 or at most this limit.
+        """
+        if view.name != "mul" or view.possible_values is not None:
+            return None
+        limits = (-abs(operand.uniform_value or 0.0) / 2 for operand in view.operands)
+        return next(filter(self._is_fill, limits), None)
+
+    def _contains_mask(self, view: MaskView, sign: int) -> bool:
+        """Checks whether the addend is a mask, or a sum in which one term is."""
+        if self._find_fills(view, sign) is not None or self._find_fill_limit(view) is not None:
+            return True
+        has_terms = view.name == "add" or _is_cast_from_float(view)
+        return has_terms and any(self._contains_mask(term, sign) for term in view.operands)
+
+    def _is_fill(self, value: float) -> bool:
+        return value * self.scale <= -_WEAKEST_FILL
+
+    def _record_fill(self, fill: float, dtype: Any) -> None:
+        """Records a fill value, or raises if it is too high to mask a logit."""
+        require(self._is_fill(fill), FusionObstacle.WEAK_MASK)
         fill *= self.scale
-        require(fill <= -_WEAKEST_FILL, obstacle)
         self._max_fill = max(self._max_fill, fill)
         self.has_strong_fill &= fill <= -min(_STRONG_FILL, float(jnp.finfo(dtype).max) / 2)
 
@@ -199,6 +255,10 @@ def _split_where_condition(op: ScoreOp, condition: MaskView) -> list[MaskConditi
     """Returns the conditions under which a ``where`` selects the score over the fill value."""
     value_that_keeps_score = op.name == "keep"
     return split_condition(condition, frozenset({value_that_keeps_score}))
+
+
+def _is_upcast(view: MaskView) -> bool:
+    return _is_cast_from_float(view) and 2 <= view.operands[0].dtype.itemsize < view.dtype.itemsize
 
 
 def _is_cast_from_float(view: MaskView) -> bool:

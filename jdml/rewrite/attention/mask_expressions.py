@@ -10,7 +10,7 @@ equal expressions, and share one traced and compiled function.
 """
 
 import functools
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any, NamedTuple
 
 import jax
@@ -82,11 +82,11 @@ class MaskExpressionBuilder:
         if is_iota and view.varying_labels in ({self.layout.queries}, {self.layout.keys}):
             return make_positions(self.layout.queries in view.varying_labels, view.dtype)
         if view.operands and not _has_full_size_source(view, frozenset(flatten_labels(view.dims))):
-            equation = view.array.equation
-            assert equation is not None
-            params = tuple((k, None if "sharding" in k else x) for k, x in equation.params.items())
-            operands = tuple(map(self.from_view, view.operands))
-            return MaskExpression(_bind_primitive, operands, (equation.primitive, params))
+            return apply_operation(view, map(self.from_view, view.operands))
+        return self.from_source(view)
+
+    def from_source(self, view: MaskView) -> MaskExpression:
+        """Returns an expression that reads the view from ``sources``, without recomputing it."""
         if view not in self.sources:
             self.sources.append(view)
         varies = tuple(not view.varying_labels.isdisjoint(dim) for dim in self.layout.score_dims)
@@ -97,6 +97,14 @@ class MaskExpressionBuilder:
         return MaskExpression(
             is_among, (self.from_view(condition.view),), (condition.values, condition.is_negated)
         )
+
+
+def apply_operation(view: MaskView, operands: Iterable[MaskExpression]) -> MaskExpression:
+    """Returns an expression that applies the view's elementwise operation to ``operands``."""
+    equation = view.array.equation
+    assert equation is not None
+    params = tuple((k, None if "sharding" in k else x) for k, x in equation.params.items())
+    return MaskExpression(_bind_primitive, tuple(operands), (equation.primitive, params))
 
 
 def make_positions(for_queries: bool, dtype: Any) -> MaskExpression:

@@ -93,9 +93,12 @@ class MaskView:
 
     @functools.cached_property
     def operands(self) -> tuple["MaskView", ...]:
-        """The operands of an elementwise op; empty for other ops and for arrays with a gradient."""
+        """The operands of an elementwise op, or else nothing."""
         array, equation = self.array, self.array.equation
-        if equation is None or array.has_gradient or equation.primitive.multiple_results:
+        if equation is None or equation.primitive.multiple_results:
+            return ()
+        # An array with a gradient is no mask, but it may be the sum of a learned bias and a mask.
+        if array.has_gradient and self.name not in ("add", "convert_element_type"):
             return ()
         if get_op_kind(equation) is not OpKind.ELEMENTWISE:
             return ()

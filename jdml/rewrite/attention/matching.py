@@ -3,7 +3,7 @@
 ``fusion_pass`` calls :func:`match_attention` when a softmax output reaches a matmul. For
 ``softmax(q @ k.T / 8) @ v`` in any dim order, it identifies q, k and v, the role of each dim, the
 scale, the mask and the dtype. Dims are identified by integer *labels*: a label is the index of a
-dim in the first matmul's result, and ``HEAD_DIM`` labels the feature dim.
+dim in the first matmul's result, and ``HEAD_DIM`` and ``VALUE_DIM`` label the feature dims.
 
 ``DimLabels`` has a tuple of labels for each dim of an array: none for a dim of size 1, and several
 for merged dims. *Weights* are the output of the softmax, not parameters of the model.
@@ -19,7 +19,13 @@ from jax.lax import Precision
 
 from jdml.models.attention.whole import MIN_LENGTH, may_be_blind
 from jdml.rewrite.attention.constants import ConstantEvaluator
-from jdml.rewrite.attention.dim_labels import HEAD_DIM, AttentionLayout, DimLabels, flatten_labels
+from jdml.rewrite.attention.dim_labels import (
+    HEAD_DIM,
+    VALUE_DIM,
+    AttentionLayout,
+    DimLabels,
+    flatten_labels,
+)
 from jdml.rewrite.attention.logits import LogitsAnalysis
 from jdml.rewrite.attention.mask_expressions import MaskExpressionBuilder
 from jdml.rewrite.attention.mask_views import MaskViewFactory
@@ -28,7 +34,7 @@ from jdml.rewrite.attention.replacement import AttentionMatch, FusedAttentionSpe
 from jdml.rewrite.attention.report import CannotFuseError, FusionObstacle, require
 from jdml.rewrite.attention.scores import TrackedScores
 from jdml.rewrite.attention.unfused_fallback import UnfusedFallback
-from jdml.tracing.primitives import OpKind, get_op_kind, get_primitive_name
+from jdml.rewrite.attention.upcasts import ScalarFinder, find_upcast
 from jdml.tracing.walk import Atom, get_aval, get_dtype, get_shape, get_size
 
 
@@ -38,6 +44,7 @@ def match_attention(
     weights: TrackedScores,
     constants: ConstantEvaluator,
     producers: Mapping[Atom, JaxprEqn],
+    find_scalar: ScalarFinder,
 ) -> AttentionMatch:
     """Returns a description of the attention that ends with ``matmul``.
 
@@ -47,6 +54,7 @@ def match_attention(
       weights: The record of how the attention weights were computed from the first matmul.
       constants: The evaluator for constant masks.
       producers: The equation that computes each variable in the matmul's jaxpr.
+      find_scalar: Returns the value of a variable if it is a constant scalar.
 
     Raises:
       CannotFuseError: The computation cannot be proved equal to fused attention.
@@ -80,13 +88,13 @@ def match_attention(
     require(bool(query_only) and key_label not in shared, FusionObstacle.OTHER)
 
     value_dims, result_dims = _label_value_and_result(matmul, side, weights.dims)
-    require(
-        sorted(flatten_labels(value_dims)) == sorted(flatten_labels(key_dims)), FusionObstacle.OTHER
-    )
-    require(get_size(value) == get_size(key), FusionObstacle.VALUE_WIDTH)
+    value_labels = sorted(flatten_labels(value_dims))
+    require(value_labels == sorted([*shared, key_label, VALUE_DIM]), FusionObstacle.OTHER)
+    key_width = get_shape(key)[key_dims.index((HEAD_DIM,))]
+    value_width = get_shape(value)[value_dims.index((VALUE_DIM,))]
 
     # Derive the scale and the mask from the operations between the first matmul and the softmax.
-    sizes = (*weights.sizes, get_shape(key)[key_dims.index((HEAD_DIM,))])
+    sizes = (*weights.sizes, value_width, key_width)
     logits = LogitsAnalysis(weights.ops, MaskViewFactory(sizes, constants))
     masked = {label for condition in logits.conditions for label in condition.view.varying_labels}
     layout = _choose_layout(sizes, shared, query_only, key_label, masked)
@@ -96,11 +104,25 @@ def match_attention(
         logits, mask, expressions, get_dtype(qk_matmul.outvars[0])
     )
 
-    dtypes = [_find_lossless_dtype(x, producers) for x in (query, key)]
-    dtype = jnp.result_type(*dtypes, *(get_dtype(x) for x in (*matmul.invars, *matmul.outvars)))
-    precision = _choose_precision(dtype, qk_matmul, matmul)
-    dims = (query_dims, key_dims, value_dims, result_dims)
-    attention = FusedAttentionSpec(layout, dims, logits.scale, mask, fully_masked, dtype, precision)
+    query_upcast = find_upcast(query, producers, find_scalar)
+    key_upcast = find_upcast(key, producers, find_scalar)
+    value_dtypes = map(get_dtype, (*matmul.invars, *matmul.outvars))
+    dtype = jnp.result_type(query_upcast.dtype, key_upcast.dtype, *value_dtypes)
+    # In float32, the scaled query and key need no rounding, so their factors can stay in place.
+    factors = (query_upcast.factor, key_upcast.factor) if dtype.itemsize == 2 else (1.0, 1.0)
+    if isinstance(fully_masked, UnfusedFallback):
+        fully_masked = fully_masked._replace(folded_factor=math.prod(factors))
+    attention = FusedAttentionSpec(
+        layout,
+        (query_dims, key_dims, value_dims, result_dims),
+        logits.scale * math.prod(factors),
+        mask,
+        fully_masked,
+        dtype,
+        _choose_precision(dtype, qk_matmul, matmul),
+        softcap=logits.softcap,
+        folded_factors=factors,
+    )
     return AttentionMatch(attention, [query, key, value], expressions.sources)
 
 
@@ -144,7 +166,7 @@ def _choose_fully_masked_output(
       or a fallback that replays the model's operations.
     """
     lengths = expressions.layout.shape(expressions.layout.score_dims[-2:])
-    if logits.has_strong_fill:
+    if logits.has_strong_fill and not logits.has_bias:
         if mask.queries is None and not may_be_blind(mask.band, mask.placeholders, *lengths):
             return 1.0
         if (weight := logits.find_fully_masked_weight()) is not None:
@@ -179,7 +201,7 @@ def _label_value_and_result(
     known = dict(zip(value_paired, (weight_dims[i] for i in paired), strict=True))
     shape = get_shape(matmul.invars[1 - side])
     value_dims = tuple(
-        known.get(i, (HEAD_DIM,) if size > 1 else ()) for i, size in enumerate(shape)
+        known.get(i, (VALUE_DIM,) if size > 1 else ()) for i, size in enumerate(shape)
     )
     free_dims = [
         [dim for i, dim in enumerate(weight_dims) if i not in paired],
@@ -190,18 +212,6 @@ def _label_value_and_result(
         *free_dims[side],
         *free_dims[1 - side],
     )
-
-
-def _find_lossless_dtype(variable: Atom, producers: Mapping[Atom, JaxprEqn]) -> Any:
-    """Returns the 16-bit dtype that the variable was upcast from, or else its current dtype."""
-    dtype, equation = get_dtype(variable), producers.get(variable)
-    while equation is not None and len(equation.invars) == 1:
-        name, (source,) = get_primitive_name(equation), equation.invars
-        only_rearranges = get_op_kind(equation) is OpKind.REARRANGE and get_dtype(source) == dtype
-        if name == "convert_element_type" and get_dtype(source) in (jnp.bfloat16, jnp.float16):
-            return get_dtype(source) if dtype.itemsize > 2 else dtype
-        equation = producers.get(source) if only_rearranges and get_shape(source) else None
-    return dtype
 
 
 def _choose_precision(dtype: Any, *matmuls: JaxprEqn) -> str | None:

@@ -8,6 +8,7 @@ kernel, and restores the model's layout and dtype. Integer *labels* identify the
 
 import dataclasses
 import functools
+import math
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
@@ -16,7 +17,8 @@ import jax.numpy as jnp
 from jax.extend.core import JaxprEqn
 
 from jdml._internals.equations import traced_equations
-from jdml.models.attention.strips import attend_in_strips
+from jdml.models.attention.choice import Choice
+from jdml.models.attention.implementations import loop_tile, touched_blocks
 from jdml.models.attention.whole import Pass, attend, with_auto_axes
 from jdml.rewrite.attention.dim_labels import AttentionLayout, DimLabels
 from jdml.rewrite.attention.mask_expressions import MaskExpression, MaskInputs
@@ -24,6 +26,10 @@ from jdml.rewrite.attention.mask_views import MaskView
 from jdml.rewrite.attention.masks import StructuredMask
 from jdml.rewrite.attention.unfused_fallback import UnfusedFallback
 from jdml.tracing.walk import Atom
+
+_TILE_COST = {2: 4.0, 4: 2.0}
+"""The time of a score in the tiled loop on an accelerator, relative to unfused attention, by the
+bytes per element. These are the ratios of roofline bounds on an H100, rounded up."""
 
 
 @dataclasses.dataclass(frozen=True)
@@ -40,7 +46,10 @@ class FusedAttentionSpec:
       dtype: The compute dtype, which holds the model's operands without loss.
       precision: The matmul precision, if the model requests more than the default.
       output_mask: False for the queries whose output is set to 0.
-      bias: An array added to the scores. With a bias, attention runs in a loop over query blocks.
+      cudnn_bias: The bias of a direct cuDNN call. Any other bias belongs to the fallback.
+      softcap: The soft cap of the scaled scores.
+      folded_factors: The constants that move from the query and the key into ``scale``; see
+        ``upcasts``.
     """
 
     layout: AttentionLayout
@@ -51,18 +60,36 @@ class FusedAttentionSpec:
     dtype: Any
     precision: str | None = None
     output_mask: MaskExpression | None = None
-    bias: MaskExpression | None = None
+    cudnn_bias: MaskExpression | None = None
+    softcap: float | None = None
+    folded_factors: tuple[float, float] = (1.0, 1.0)
 
     @property
     def length(self) -> int:
         """The number of queries or of keys, whichever is smaller."""
         return min(self.layout.shape(self.layout.score_dims[-2:]))
 
-    def has_kernel(self, device: Any) -> bool:
-        """Checks whether the device has a custom kernel for these shapes, dtype and masks."""
-        shapes = map(self.layout.shape, self.layout.qkv_dims)
-        arrays: Any = [jax.ShapeDtypeStruct(shape, self.dtype) for shape in shapes]
-        return self._kernel.is_custom_call(device, arrays, self.mask.placeholders, None)
+    @property
+    def has_bias(self) -> bool:
+        """Whether the kernel gets a bias."""
+        if isinstance(self.fully_masked, UnfusedFallback):
+            return bool(self.fully_masked.biases)
+        return self.cudnn_bias is not None
+
+    def choose_implementation(self, device: Any) -> Choice:
+        """Returns what runs on the device for these shapes, dtype and masks."""
+        return self._kernel.choose(device, self._qkv_types, self.mask.placeholders, self.has_bias)
+
+    def has_slow_tiles(self, device: Any) -> bool:
+        """Checks whether the device has no kernel, and would be faster without fusion."""
+        # A CPU keeps a tile in its cache, whereas an accelerator writes it to memory.
+        if device.platform == "cpu" or self.choose_implementation(device).name != "tiled":
+            return False
+        num_queries, num_keys = self.layout.shape(self.layout.score_dims[-2:])
+        tile = loop_tile(device.platform, self._qkv_types)
+        num_tiles = len(touched_blocks(self.mask.band, (num_queries, num_keys), tile))
+        cost = _TILE_COST[self.dtype.itemsize] * num_tiles * math.prod(tile)
+        return cost > num_queries * num_keys
 
     def compute(
         self, out_aval: Any, source_dims: Sequence[DimLabels], *operands: jax.Array
@@ -75,26 +102,34 @@ class FusedAttentionSpec:
           *operands: The query, key and value, followed by the mask sources.
         """
         layout, mask = self.layout, self.mask
-        arrays: Any = map(layout.rearrange, operands, self.dims, layout.qkv_dims)
+        qkv = list(operands[:3])
+        for index, factor in enumerate(self.folded_factors):
+            if factor != 1:
+                qkv[index] /= factor
+        arrays: Any = map(layout.rearrange, qkv, self.dims, layout.qkv_dims)
         arrays = tuple(x.astype(self.dtype) for x in arrays)
         pairs = zip(operands[3:], source_dims, strict=True)
         sources = [layout.rearrange(x, dims, layout.score_dims) for x, dims in pairs]
         inputs = MaskInputs.for_all_queries(sources, *arrays[:2])
         if isinstance(self.fully_masked, UnfusedFallback):
             output = self.fully_masked.attend(self._kernel, mask, arrays, sources)
-        elif self.bias is not None:
-            masks, bias = mask.evaluate(inputs), self.bias(inputs)
-            output, _ = attend_in_strips(arrays, masks, mask.band, self.scale, bias=bias)
         else:
             queries = None if mask.queries is None else mask.queries(inputs)
-            output = attend(self._kernel, arrays, mask.evaluate(inputs), queries, self.fully_masked)
+            bias = None if self.cudnn_bias is None else self.cudnn_bias(inputs)
+            masks = mask.evaluate(inputs)
+            output = attend(self._kernel, arrays, masks, queries, self.fully_masked, bias=bias)
         if self.output_mask is not None:
             output = jnp.where(self.output_mask(inputs), output, 0)
-        return layout.rearrange(output, layout.qkv_dims[0], self.dims[3]).astype(out_aval.dtype)
+        return layout.rearrange(output, layout.output_dims, self.dims[3]).astype(out_aval.dtype)
 
     @property
     def _kernel(self) -> Pass:
-        return Pass(self.mask.band, self.scale, self.precision)
+        return Pass(self.mask.band, self.scale, self.precision, self.softcap)
+
+    @property
+    def _qkv_types(self) -> Any:
+        shapes = map(self.layout.shape, self.layout.qkv_dims)
+        return [jax.ShapeDtypeStruct(shape, self.dtype) for shape in shapes]
 
 
 class AttentionMatch(NamedTuple):

@@ -1,4 +1,4 @@
-"""The report of ``fuse_attention``: which attention was fused, and why the rest was not.
+"""The report of ``fuse_attention``: what runs each attention, and why that is no kernel.
 
 Unfused attention stores its [queries, keys] scores for the backward pass. For each such source
 line, the report gives their size, the obstacle to fusion, and a suggested code change.
@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 from jax.extend.core import JaxprEqn
 
+from jdml.models.attention.choice import Choice
 from jdml.runtime.wording import format_bytes
 from jdml.tracing.walk import get_frames, is_in_package
 
@@ -21,16 +22,18 @@ class FusionObstacle(enum.Enum):
 
     WEAK_MASK = "its mask does not make the logits low enough to hide them"
     BIAS = "a bias is added to its scores"
+    SECOND_SCORES = "the result of another batched matmul is added to its scores"
     DROPOUT = "its weights are changed after the softmax, as by dropout"
     VALUE_WIDTH = "its values are not as wide as its keys"
     PRECISION = "it needs a dtype or an algorithm that the kernels lack"
     SPLIT_ACROSS_CALLS = "its parts are in different functions under jax.jit or jax.checkpoint"
-    SOFT_CAP = "its scores are capped"
+    SOFT_CAP = "its scores are masked, shifted or capped before their soft cap"
     USED_ELSEWHERE = "its scores are also used elsewhere"
     SOFTMAX_DIM = "its softmax is not over the keys"
     CUSTOM_DERIVATIVE = "its scores pass through a custom derivative"
-    OTHER = "it does more to its scores than scale, mask and softmax"
+    OTHER = "it does more to its scores than scale, soft cap, bias, mask and softmax"
     SHORT = "its sequences are too short to gain from fusion on these devices"
+    SLOW_TILES = "that is faster than tiles"
 
 
 class CannotFuseError(Exception):
@@ -56,6 +59,7 @@ _UNSUPPORTED_BY_JDML_ATTENTION = (
 _SUGGESTED_ARGUMENTS = {
     FusionObstacle.WEAK_MASK: ", mask=mask",
     FusionObstacle.BIAS: ", bias=bias",
+    FusionObstacle.SECOND_SCORES: ", bias=bias",
     FusionObstacle.DROPOUT: ", dropout_rng=key, dropout_rate=rate",
     FusionObstacle.PRECISION: ", precision=precision",
 }
@@ -70,6 +74,8 @@ class Site(NamedTuple):
       reason: The reason why the attention was not fused, or None if it was.
       change: A suggested code change that avoids storing the scores, if there is one.
       calls: The number of times the loss runs this line.
+      choice: The implementation that fusion uses or would use, if the attention was matched.
+      has_slow_tiles: Whether that is the loop over tiles, and slower than storing the scores.
     """
 
     line: str
@@ -77,11 +83,43 @@ class Site(NamedTuple):
     reason: str | None = None
     change: str | None = None
     calls: int = 1
+    choice: Choice | None = None
+    has_slow_tiles: bool = False
 
     @property
     def calls_cudnn(self) -> bool:
         """Whether this line calls cuDNN directly."""
         return not self.scores_bytes
+
+    @property
+    def implementation(self) -> str:
+        """What runs: ``"cuDNN"``, ``"splash"``, ``"tiled"`` or ``"unfused"``."""
+        if self.reason is not None or self.choice is None:
+            return "cuDNN" if self.calls_cudnn else "unfused"
+        return "cuDNN" if self.choice.name == "cudnn" else self.choice.name
+
+    def describe(self, num_devices: int = 1) -> str:
+        """Names the implementation, and unless that is a kernel, the reason and the remedy."""
+        size = f"{self.calls} × {format_bytes(self.scores_bytes // num_devices)} of scores"
+        if num_devices > 1:
+            size += " on each device"
+        if self.calls_cudnn and self.reason:
+            return f"the attention at {self.line} calls cuDNN by itself: {self.reason}"
+        if self.reason:
+            outcome = f"is unfused and keeps {size}: {self.reason}"
+        elif not self.calls_cudnn:
+            outcome = f"is fused ({self.implementation}), saving {size}"
+        elif self.implementation == "cuDNN":
+            outcome = "calls cuDNN through jdml"
+        else:
+            outcome = f"is fused ({self.implementation}) in place of its own call"
+        if self.change:
+            outcome += f"; to store none, {self.change}"
+        elif self.choice and self.choice.reason:
+            outcome += f"{', and' if self.reason else ':'} {self.choice.reason}"
+            if self.choice.remedy:
+                outcome += f"; for a kernel, {self.choice.remedy}"
+        return f"the attention at {self.line} {outcome}"
 
 
 @dataclasses.dataclass(frozen=True)
@@ -89,7 +127,8 @@ class AttentionReport:
     """A printable summary of the attention in a loss.
 
     Attributes:
-      replaced: The sites that were fused, each with ``line``, ``scores_bytes`` and ``calls``.
+      replaced: The sites that were fused, each with ``line``, ``scores_bytes``, ``calls`` and
+        ``implementation``.
       kept: The sites that were left unchanged, which also have a ``reason`` and a ``change``.
     """
 
@@ -107,26 +146,20 @@ class AttentionReport:
         replaced = tuple(site for site in merged if site.reason is None)
         return cls(replaced, tuple(site for site in merged if site.reason is not None))
 
+    @property
+    def has_slow_tiles(self) -> bool:
+        """Whether some fused attention would be faster if it stored its scores."""
+        return any(site.has_slow_tiles for site in self.replaced)
+
+    def with_stored_scores(self) -> "AttentionReport":
+        """Returns the report that ``fuse_attention`` gives with ``store_scores=True``."""
+        reason = FusionObstacle.SLOW_TILES.value
+        sites = [x._replace(reason=reason) if x.has_slow_tiles else x for x in self.replaced]
+        return AttentionReport.of([*sites, *self.kept])
+
     def lines(self, num_devices: int = 1) -> list[str]:
         """Returns one message per site, fused sites first, with sizes per device."""
-
-        def format_size(site: Site) -> str:
-            per_device = " on each device" if num_devices > 1 else ""
-            scores = format_bytes(site.scores_bytes // num_devices)
-            return f"{site.calls} × {scores} of scores{per_device}"
-
-        def format_outcome(site: Site) -> str:
-            if site.calls_cudnn:
-                how = f"by itself: {site.reason}" if site.reason else "through jdml"
-                return f"calls cuDNN {how}"
-            if site.reason is None:
-                return f"is fused, saving {format_size(site)}"
-            change = f"; to store none, {site.change}" if site.change else ""
-            return f"keeps {format_size(site)}: {site.reason}{change}"
-
-        return [
-            f"the attention at {x.line} {format_outcome(x)}" for x in (*self.replaced, *self.kept)
-        ]
+        return [site.describe(num_devices) for site in (*self.replaced, *self.kept)]
 
     def __str__(self) -> str:
         return "\n".join(self.lines()) or "the loss has no attention that stores its scores"
@@ -134,7 +167,7 @@ class AttentionReport:
 
 def suggest_change(matmul: JaxprEqn, obstacle: FusionObstacle) -> str | None:
     """Suggests a one-line change that avoids storing the scores, given the second matmul."""
-    if obstacle is FusionObstacle.SHORT:
+    if obstacle in (FusionObstacle.SHORT, FusionObstacle.SLOW_TILES):
         return None
     if obstacle in _UNSUPPORTED_BY_JDML_ATTENTION:
         return REMAT_ADVICE

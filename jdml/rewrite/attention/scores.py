@@ -8,9 +8,9 @@ A jaxpr has no softmax primitive, so the attention fusion pass recognizes the ar
     e = exp(s - m)         # EXPONENTIALS, records "peak"
     w = e / sum(e, -1)     # WEIGHTS, records "softmax"
 
-Operations that could be a scale or a mask are recorded for ``logits`` to verify. Any other
-elementwise or rearranging operation is an *obstacle* to fusion. Tracking continues past an obstacle
-so that the report can name it, and ends at an unknown primitive.
+Operations that could be a scale, a soft cap, a bias or a mask are recorded for ``logits`` to
+verify. Any other elementwise or rearranging operation is an *obstacle* to fusion. Tracking
+continues past an obstacle so that the report can name it, and ends at an unknown primitive.
 """
 
 import dataclasses
@@ -44,7 +44,7 @@ class ScoreOp(NamedTuple):
 
     ``name`` is one of:
 
-    - ``"mul"``, ``"div"``, ``"add"``, ``"sub"``, ``"convert"`` or ``"softmax"``;
+    - ``"mul"``, ``"div"``, ``"add"``, ``"sub"``, ``"tanh"``, ``"convert"`` or ``"softmax"``;
     - ``"keep"``: ``where(operands[0], scores, operands[1])``;
     - ``"hide"``: ``where(operands[0], operands[1], scores)``;
     - ``"peak"``: subtracts from each row the maximum of that row and the operands;
@@ -170,7 +170,7 @@ def _propagate_elementwise(
 
     ``scores`` is the tracked operand with the highest stage. The first matching case applies: a
     cast, an operation on the row maximum, the exponential, ``logits - max`` or ``exp / sum``, and a
-    mask, scale or offset. Anything else is an obstacle.
+    mask, scale, soft cap or bias. Anything else is an obstacle.
     """
     name, stage, result = get_primitive_name(equation), scores.stage, get_aval(equation.outvars[0])
     if len(scores.dims) != result.ndim:  # The tracked operand is a scalar that is being broadcast.
@@ -223,8 +223,8 @@ def _propagate_elementwise(
             # The operands of select_n are (condition, if_false, if_true).
             where_true = "keep" if operands[2] is scores else "hide"
             return scores.with_op(where_true, result.dtype, *others)
-        is_affine = name == "add" or (name in ("div", "sub") and is_first)
-        if name == "mul" or (is_affine and stage is SoftmaxStage.LOGITS):
+        is_logit_op = name in ("add", "tanh") or (name in ("div", "sub") and is_first)
+        if name == "mul" or (is_logit_op and stage is SoftmaxStage.LOGITS):
             return scores.with_op(name, result.dtype, *others)
     return scores.with_obstacle(_classify_obstacle(name, stage))
 
@@ -246,9 +246,6 @@ def _classify_obstacle(name: str, stage: SoftmaxStage) -> FusionObstacle:
     """Guesses the purpose of an unsupported elementwise primitive, for the report."""
     if stage is SoftmaxStage.WEIGHTS and name in ("mul", "div", "select_n"):
         return FusionObstacle.DROPOUT
-    by_primitive = {"add": FusionObstacle.BIAS, "tanh": FusionObstacle.SOFT_CAP}
-    return (
-        by_primitive.get(name, FusionObstacle.OTHER)
-        if stage is SoftmaxStage.LOGITS
-        else FusionObstacle.OTHER
-    )
+    if stage is SoftmaxStage.LOGITS and name == "add":
+        return FusionObstacle.SECOND_SCORES
+    return FusionObstacle.OTHER

@@ -10,6 +10,8 @@ a model, the attention fusion pass uses this fallback. At run time, each device:
 3. recomputes the flagged queries with the model's original, unfused operations. It does so one
    block of queries at a time, and skips blocks without a flagged query.
 
+A bias may contain such a fill value too, so attention with a bias always runs this way.
+
 A custom VJP corrects the gradients in the same way. All steps run inside one ``call_kernel``
 primitive, so jdml's analyses of the loss still see that the examples are independent.
 """
@@ -23,9 +25,10 @@ import jax
 import jax.numpy as jnp
 from jax.ad_checkpoint import checkpoint_name
 
+from jdml.models.attention.bias import Bias, from_operand, to_operand
 from jdml.models.attention.form import KEPT, Arrays
 from jdml.models.attention.implementations import HUGE, Saved
-from jdml.models.attention.visible import Span
+from jdml.models.attention.visible import Masks, Span
 from jdml.models.attention.whole import Pass
 from jdml.rewrite.attention.mask_expressions import MaskExpression, MaskInputs
 from jdml.rewrite.attention.masks import StructuredMask
@@ -36,6 +39,8 @@ _QUERY_BLOCK_SIZE = 64
 """The number of queries whose scores are materialized at a time."""
 _MARGIN = 50.0
 """A logit that is this far below the log-sum-exp of its row has a weight below 1e-21."""
+_MAX_PEAK = 8192.0
+"""A query whose largest bias is this far from 0 is flagged, since its scores are rounded away."""
 
 _OPERATIONS: dict[str, Callable[..., Any]] = {
     "convert": lambda x: x,
@@ -43,6 +48,7 @@ _OPERATIONS: dict[str, Callable[..., Any]] = {
     "div": jnp.divide,
     "add": jnp.add,
     "sub": jnp.subtract,
+    "tanh": jnp.tanh,
     "keep": lambda x, mask, fill: jnp.where(mask, x, fill),
     "hide": lambda x, mask, fill: jnp.where(mask, fill, x),
     "peak": lambda x, *_: x - jax.lax.stop_gradient(x.max(axis=-1, keepdims=True)),
@@ -59,6 +65,14 @@ class FallbackOp(NamedTuple):
     operands: tuple[MaskExpression, ...] = ()
 
 
+class BiasTerm(NamedTuple):
+    """Adds ``factor`` times the source with the index ``source``, which ``read`` returns."""
+
+    source: int
+    read: MaskExpression
+    factor: float
+
+
 class UnfusedFallback(NamedTuple):
     """The model's unfused computation, and the thresholds that decide which queries need it.
 
@@ -67,11 +81,15 @@ class UnfusedFallback(NamedTuple):
       max_fill: The highest fill value of a masked logit, after scaling.
       unverified_masks: ``(additive mask, limit)`` pairs whose values are only known at run time. A
         query is flagged unless each of its mask entries is 0 or reaches the limit.
+      biases: The terms of the kernel's bias. Only their sources get a gradient.
+      folded_factor: The constant that was moved from the query and key into the kernel's scale.
     """
 
     ops: tuple[FallbackOp, ...]
     max_fill: float
     unverified_masks: tuple[tuple[MaskExpression, float], ...]
+    biases: tuple[BiasTerm, ...]
+    folded_factor: float = 1.0
 
     def attend(
         self, fused: Pass, mask: StructuredMask, qkv: Arrays, sources: Sequence[jax.Array]
@@ -81,8 +99,14 @@ class UnfusedFallback(NamedTuple):
         ``sources`` are the arrays, such as padding, from which the mask expressions are evaluated.
         """
         kernel = _KernelWithFallback(fused, mask, self, tuple(x.dtype for x in sources))
-        query, key, value, *source_bits = unify_varying_axes(*qkv, *map(_bitcast_to_int, sources))
-        return _attend(kernel, (query, key, value), source_bits)
+        inputs = MaskInputs.for_all_queries(sources, *qkv[:2])
+        source_bits: list[Any] = list(map(_bitcast_to_int, sources))
+        floats = list(qkv)
+        for term in self.biases:
+            floats.append(to_operand(term.read(inputs), inputs.num_keys))
+            source_bits[term.source] = None
+        leaves, tree = jax.tree.flatten((floats, source_bits))
+        return _attend(kernel, *tree.unflatten(unify_varying_axes(*leaves)))
 
 
 def _bitcast_to_int(x: jax.Array) -> jax.Array:
@@ -99,7 +123,8 @@ class _KernelWithFallback:
     """A kernel for ``call_kernel`` that wraps ``fused`` and corrects the flagged queries.
 
     The forward pass communicates the flags to the backward pass by setting the saved log-sum-exp of
-    flagged queries to the sentinel ``HUGE``.
+    flagged queries to the sentinel ``HUGE``. ``floats`` are the operands with a gradient: query,
+    key, value and the bias terms. ``source_bits`` has None in place of those terms.
     """
 
     fused: Pass
@@ -107,33 +132,61 @@ class _KernelWithFallback:
     fallback: UnfusedFallback
     source_dtypes: tuple[Any, ...]
 
-    def results(self, qkv: Arrays, _: Any, saved: Saved | None) -> list[Any]:
-        return self.fused.results(qkv, self.mask.placeholders, saved)
+    def results(self, floats: Any, _: Any, saved: Saved | None) -> list[Any]:
+        if saved is not None:
+            return list(floats)
+        return self.fused.results(floats[:3], self.mask.placeholders, None)
 
-    def is_custom_call(self, device: Any, qkv: Arrays, _: Any, saved: Any) -> bool:
-        return self.fused.is_custom_call(device, qkv, self.mask.placeholders, saved)
+    def is_custom_call(self, device: Any, floats: Any, _: Any, saved: Any) -> bool:
+        masks = self.mask.placeholders
+        return self.fused.is_custom_call(device, floats[:3], masks, saved, *floats[3:4])
 
     def run(
-        self, device: Any, on_shards: bool, qkv: Arrays, source_bits: Any, saved: Saved | None
+        self, device: Any, on_shards: bool, floats: Any, source_bits: Any, saved: Saved | None
     ) -> list[jax.Array]:
-        """Returns ``[output, log_sum]`` if ``saved`` is None, or else the q, k and v gradients."""
-        pairs = zip(source_bits, self.source_dtypes, strict=True)
-        sources = [x if x.dtype == dtype else x.view(dtype) for x, dtype in pairs]
-        inputs = MaskInputs.for_all_queries(sources, *qkv[:2])
+        """Returns ``[output, log_sum]`` if ``saved`` is None, or else the floats' gradients."""
+        qkv: Any = tuple(floats[:3])
+        terms = list(map(from_operand, floats[3:]))
+        sources = []
+        for bits, dtype in zip(source_bits, self.source_dtypes, strict=True):
+            sources.append(bits if bits is None or bits.dtype == dtype else bits.view(dtype))
+        inputs = self._with_terms(MaskInputs.for_all_queries(sources, *qkv[:2]), terms)
         masks = self.mask.evaluate(inputs)
-        run = functools.partial(self.fused.run, device, on_shards, qkv, masks)
+        bias, pull_back_bias = jax.vjp(self._sum_terms, terms)
+        run = functools.partial(self.fused.run, device, on_shards, qkv, masks, bias=bias)
         if saved is None:
-            return self._correct_output(qkv, inputs, *run(None))
+            output, log_sum = run(None)
+            flagged = ~self._is_kernel_exact(qkv, inputs, masks, bias, log_sum[..., None])
+            output = self._correct_output(qkv, inputs, flagged, output)
+            return [output, jnp.where(flagged[..., 0], HUGE, log_sum)]
         flagged = saved.log_sum[..., None] == HUGE
         # The kernel gives flagged queries zero weights, but 0 * NaN is NaN, so zero them here.
         output, gradient = (jnp.where(flagged, 0, x) for x in (saved.output, saved.gradient))
-        kernel_grads = run(Saved(output, saved.log_sum, gradient))
-        return self._correct_gradients(qkv, inputs, flagged, saved.gradient, kernel_grads)
+        grads = run(Saved(output, saved.log_sum, gradient))
+        if bias is not None:
+            (grads[3:],) = pull_back_bias(grads[3])
+        grads = self._correct_gradients([*qkv, *terms], inputs, flagged, saved.gradient, grads)
+        return [*grads[:3], *(to_operand(grad, inputs.num_keys) for grad in grads[3:])]
+
+    def _with_terms(self, inputs: MaskInputs, terms: Sequence[jax.Array]) -> MaskInputs:
+        """Returns the inputs with these arrays as the sources of the bias terms."""
+        sources = list(inputs.arrays)
+        for term, array in zip(self.fallback.biases, terms, strict=True):
+            sources[term.source] = array
+        return inputs._replace(arrays=sources)
+
+    def _sum_terms(self, terms: Sequence[jax.Array]) -> jax.Array | None:
+        """Returns the bias in the layout that ``fused`` takes, or None without terms."""
+        total = None
+        for term, array in zip(self.fallback.biases, terms, strict=True):
+            scaled = array if term.factor == 1 else jnp.float32(array) * term.factor
+            total = scaled if total is None else jnp.float32(total) + jnp.float32(scaled)
+        return None if total is None else to_operand(total, total.shape[-1])
 
     def _correct_output(
-        self, qkv: Arrays, inputs: MaskInputs, output: jax.Array, log_sum: jax.Array
-    ) -> list[jax.Array]:
-        """Overwrites the kernel's output and log-sum-exp for the queries that need the fallback."""
+        self, qkv: Arrays, inputs: MaskInputs, flagged: jax.Array, output: jax.Array
+    ) -> jax.Array:
+        """Overwrites the kernel's output for the flagged queries."""
         query, key, value = qkv
 
         def replace(block: Span, flagged: jax.Array, output: jax.Array) -> jax.Array:
@@ -142,42 +195,49 @@ class _KernelWithFallback:
             )
             return _update_flagged_queries(output, block, flagged, new)
 
-        flagged = ~self._is_kernel_exact(qkv, inputs, log_sum[..., None])
-        return [
-            _loop_over_flagged_blocks(flagged, replace, output),
-            jnp.where(flagged[..., 0], HUGE, log_sum),
-        ]
+        return _loop_over_flagged_blocks(flagged, replace, output)
 
     def _correct_gradients(
         self,
-        qkv: Arrays,
+        floats: Sequence[jax.Array],
         inputs: MaskInputs,
         flagged: jax.Array,
         gradient: jax.Array,
         kernel_grads: Any,
     ) -> list[jax.Array]:
-        """Adds the contribution of the flagged queries to the kernel's q, k and v gradients."""
-        query, key, value = qkv
+        """Adds the contribution of the flagged queries to the kernel's gradients."""
+        query, *others = floats
 
         def add(block: Span, flagged: jax.Array, grads: Any) -> list[jax.Array]:
-            attend_block = functools.partial(self._attend_unfused, inputs._replace(queries=block))
-            _, pull_back = jax.vjp(attend_block, block.of(query, -2), key, value)
-            query_grad, *kv_grads = pull_back(jnp.where(flagged, block.of(gradient, -2), 0))
-            kv_grads = [x + jnp.float32(new) for x, new in zip(grads[1:], kv_grads, strict=True)]
-            return [_update_flagged_queries(grads[0], block, flagged, query_grad), *kv_grads]
+            def attend_block(*floats: jax.Array) -> jax.Array:
+                block_inputs = self._with_terms(inputs._replace(queries=block), floats[3:])
+                return self._attend_unfused(block_inputs, *floats[:3])
+
+            _, pull_back = jax.vjp(attend_block, block.of(query, -2), *others)
+            query_grad, *new_grads = pull_back(jnp.where(flagged, block.of(gradient, -2), 0))
+            sums = [x + jnp.float32(new) for x, new in zip(grads[1:], new_grads, strict=True)]
+            return [_update_flagged_queries(grads[0], block, flagged, query_grad), *sums]
 
         grads = _loop_over_flagged_blocks(
             flagged, add, [kernel_grads[0], *map(jnp.float32, kernel_grads[1:])]
         )
-        return [x.astype(query.dtype) for x in grads]
+        return [grad.astype(x.dtype) for grad, x in zip(grads, floats, strict=True)]
 
-    def _is_kernel_exact(self, qkv: Arrays, inputs: MaskInputs, log_sum: jax.Array) -> jax.Array:
+    def _is_kernel_exact(
+        self, qkv: Arrays, inputs: MaskInputs, masks: Masks, bias: Any, log_sum: jax.Array
+    ) -> jax.Array:
         """Returns True for each query whose masked keys provably get a negligible weight."""
         query_norm, key_norm = (
             jnp.linalg.norm(jnp.float32(x), axis=-1, keepdims=True) for x in qkv[:2]
         )
         # By the Cauchy-Schwarz inequality, no score of a query exceeds this bound.
         max_score = self.fused.scale * query_norm * key_norm.max(axis=-2, keepdims=True)
+        if bias is not None:
+            bias = from_operand(bias)
+            # The kernel's log-sum-exp is relative to the largest bias of a visible key.
+            peak = Bias.of(bias, self.fused.band, masks, inputs.queries.size).peak
+            log_sum = jnp.where(abs(peak) < _MAX_PEAK, log_sum + peak, -jnp.inf)
+            max_score += jnp.float32(bias).max(axis=-1, keepdims=True, initial=0)
         # The factor 0.98 allows for the rounding of the fill value to 16 bits.
         is_exact = log_sum > max_score + 0.98 * self.fallback.max_fill + _MARGIN
         if self.mask.queries is not None:
@@ -196,6 +256,7 @@ class _KernelWithFallback:
         key, value = key[..., 0, :, :], value[..., 0, :, :]
         with jax.default_matmul_precision(self.fused.precision):
             x = jnp.einsum("...gtd,...sd->...gts", query, key, preferred_element_type=jnp.float32)
+            x *= self.fallback.folded_factor
             for name, dtype, operands in self.fallback.ops:
                 x = _OPERATIONS[name](x.astype(dtype), *(y(inputs) for y in operands))
             return jnp.einsum("...gts,...sd->...gtd", x.astype(value.dtype), value)
@@ -234,21 +295,21 @@ def _update_flagged_queries(
     return jax.lax.dynamic_update_slice_in_dim(x, new, block.start, x.ndim - 2)
 
 
-def _attend_fwd(kernel: _KernelWithFallback, qkv: Arrays, source_bits: Any) -> Any:
-    results = call_kernel(kernel, qkv[0].ndim - 2, qkv, source_bits, None)
+def _attend_fwd(kernel: _KernelWithFallback, floats: list[jax.Array], source_bits: Any) -> Any:
+    results = call_kernel(kernel, floats[0].ndim - 2, floats, source_bits, None)
     output, log_sum = checkpoint_name(results, KEPT)
-    return output, (qkv, source_bits, output, log_sum)
+    return output, (floats, source_bits, output, log_sum)
 
 
 def _attend_bwd(kernel: _KernelWithFallback, residuals: Any, gradient: jax.Array) -> Any:
-    qkv, source_bits, output, log_sum = residuals
+    floats, source_bits, output, log_sum = residuals
     saved = Saved(output, log_sum, gradient)
-    return tuple(call_kernel(kernel, output.ndim - 2, qkv, source_bits, saved)), None
+    return list(call_kernel(kernel, output.ndim - 2, floats, source_bits, saved)), None
 
 
 @functools.partial(jax.custom_vjp, nondiff_argnums=(0,))
-def _attend(kernel: _KernelWithFallback, qkv: Arrays, source_bits: Any) -> jax.Array:
-    return _attend_fwd(kernel, qkv, source_bits)[0]
+def _attend(kernel: _KernelWithFallback, floats: list[jax.Array], source_bits: Any) -> jax.Array:
+    return _attend_fwd(kernel, floats, source_bits)[0]
 
 
 _attend.defvjp(_attend_fwd, _attend_bwd)

@@ -104,9 +104,8 @@ class ForwardProgram(BatchProgram):
         rules = None if options.rules is None else options.rules.with_fsdp_codec(None)
         task, mesh = context.task, context.plan.mesh.value
         forward = functools.partial(call_with_streams, function, task.model_loss)
-        forward = apply_forward_passes(
-            forward, task.options.precision, context.plan.attention.value, context.plan.mesh.value
-        )
+        attention = context.plan.attention.value._replace(stores_scores=False)
+        forward = apply_forward_passes(forward, task.options.precision, attention, mesh)
         super().__init__(caller, forward, mesh, rules, context.batch_axes, host_batch, sample_dims)
         self._caller, self._context = caller, context
         # The cache logs each message only once.

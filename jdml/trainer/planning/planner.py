@@ -88,13 +88,15 @@ class StepPlanner:
             self.task.model_loss.renew_trace()
             # A resumed run already logged this when it was started.
             exchange_lines = [] if self.record else describe_one_message(built)
-            for line in (*exchange_lines, *describe_rewrites(built.plan)):
+            for line in exchange_lines:
                 self._log(line)
             if self.task.checks_memory:
                 program = saved_plan.fingerprint(built)
                 built = self._plan_memory(trainer_arrays, program)
                 record = saved_plan.as_json(built.plan, program)
             built = codec.with_codec_report(built)
+            for line in describe_rewrites(built.plan):
+                self._log(line)
             for line in describe_memory_search(built.plan, self._budget):
                 self._log(line)
             self.current, self.record, self.is_final = built, record, True

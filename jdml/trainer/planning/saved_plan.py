@@ -79,6 +79,7 @@ def as_json(plan: StepPlan, program: str) -> Json:
         "format": FORMAT,
         "program": program,
         "memory": plan.memory._asdict(),
+        "stores_scores": plan.policy.stores_scores,
         **{name: vars(decision) for name, decision in decisions.items()},
     }
 
@@ -96,8 +97,9 @@ def read_plan(record: Json, program: str, baseline: StepPlan) -> StepPlan | None
         saved = record[name]
         return Decision(value, saved["chosen_by"], saved["reason"], tuple(saved["effects"]))
 
+    policy = baseline.policy._replace(stores_scores=record.get("stores_scores", False))
     return dataclasses.replace(
-        baseline,
+        baseline.with_policy(policy),
         accumulate=decision("accumulate", record["accumulate"]["value"]),
         remat=decision("remat", RematLevel(*record["remat"]["value"])),
         pieces=decision("pieces", record["pieces"]["value"]),

@@ -1,12 +1,11 @@
 """The Trainer fuses attention, says so, and keeps the untouched model's result."""
 
-import functools
 import io
 
 import numpy as np
 import optax
 import pytest
-from flax import nnx
+from flax import linen, nnx
 from rich.console import Console
 
 import jdml
@@ -18,17 +17,22 @@ from tests.support.sharded import verify_split
 BATCH = np.asarray(normal(0, (8, 17, 16)))
 
 
+def with_algorithm(query, key, value, mask, **_):
+    return linen.dot_product_attention(query, key, value, mask=mask, precision="F32_F32_F32")
+
+
 class Model(nnx.Module):
     def __init__(self):
         rngs = nnx.Rngs(0)
         self.causal = nnx.MultiHeadAttention(2, 16, decode=False, rngs=rngs)
-        biased = functools.partial(nnx.dot_product_attention, bias=BATCH[0, :, 0])
-        self.biased = nnx.MultiHeadAttention(2, 16, attention_fn=biased, decode=False, rngs=rngs)
+        self.exact = nnx.MultiHeadAttention(
+            2, 16, attention_fn=with_algorithm, decode=False, rngs=rngs
+        )
 
 
 def loss_fn(model, x):
     hidden = model.causal(x, mask=nnx.make_causal_mask(x[..., 0]))
-    return ((model.biased(hidden, mask=x[:, None, None, :, 0] > -1) - x) ** 2).mean()
+    return ((model.exact(hidden, mask=x[:, None, None, :, 0] > -1) - x) ** 2).mean()
 
 
 def make(optimizer=None, **options):

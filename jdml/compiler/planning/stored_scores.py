@@ -1,0 +1,60 @@
+"""Predicts whether a step has room for the scores of attention that gets no kernel.
+
+On an accelerator, the loop over tiles is usually slower than unfused attention. It pays only if the
+scores do not fit, or if making room for them needs recomputation or micro-batches that slow the
+whole step down. This module decides from the cost models alone, so that the memory search usually
+compiles only one of the two forms.
+"""
+
+import itertools
+
+from jdml.compiler.passes import apply_attention_fusion
+from jdml.compiler.planned_step import PlannedStep
+from jdml.compiler.planning.costs import TaskCosts
+from jdml.plan.chips.device_memory import MemoryBudget
+from jdml.plan.layout import Layout
+from jdml.plan.step_plan import MemoryPolicy
+from jdml.plan.traced.costs import TIME_TOLERANCE, TracedCostModel
+from jdml.plan.traced.memory_costs import TracedMemoryCosts
+from jdml.sharding.mesh import SEQ
+from jdml.sharding.platforms import first_device
+
+_AMPLE_MEMORY = 1e15
+"""A budget in bytes at which no step needs to save memory."""
+
+
+def propose_stored_scores(
+    baseline: PlannedStep, costs: TaskCosts, layout: Layout, budget: MemoryBudget
+) -> TaskCosts | None:
+    """Returns the cost models of the loss without slow tiles, or None if the tiles should stay."""
+    task = baseline.task
+    attention = baseline.plan.attention.value
+    # The axis `seq` can shard only fused attention.
+    if not attention.report.has_slow_tiles or baseline.mesh.shape.get(SEQ, 1) > 1:
+        return None
+    attention = attention._replace(stores_scores=True)
+    loss = apply_attention_fusion(task, attention, first_device(baseline.mesh))
+    unfused = TaskCosts(costs.task.replace(loss=loss), costs.devices, task.options.remat)
+
+    memory = TracedMemoryCosts(unfused.model, layout, budget.usable, *baseline.count_known_bytes())
+    without_savings = MemoryPolicy(task.accumulate, memory.remat_levels[0])
+    if memory.estimate(without_savings).size <= budget.usable:
+        return unfused
+    if memory.case().refusal(layout):  # The cost model predicts no times for this mesh.
+        return None
+    # Compare the two forms at the fewest chunks with which the tiled one fits.
+    for num_chunks in itertools.chain([1], costs.chunk_counts()):
+        with_tiles = _predict_slowdown(costs.chunked_model(num_chunks), layout, budget)
+        if with_tiles is not None:
+            with_scores = _predict_slowdown(unfused.chunked_model(num_chunks), layout, budget)
+            is_cheap = with_scores is not None and with_scores <= TIME_TOLERANCE * with_tiles
+            return unfused if is_cheap else None
+    return None
+
+
+def _predict_slowdown(model: TracedCostModel, layout: Layout, budget: MemoryBudget) -> float | None:
+    """Returns the factor by which fitting the budget slows the step, or None if it cannot fit."""
+    best = model.find_best_accumulation(layout, budget.usable)
+    if best is None:
+        return None
+    return best.prediction.seconds / model.case(layout, _AMPLE_MEMORY).predict(layout).seconds
