@@ -175,14 +175,21 @@ def test_the_trainer_gives_a_model_without_annotations_the_kernel(has_workers):
     assert not repeated_waits(compiled)
 
 
-def test_plain_jit_runs_the_kernel_on_each_devices_samples_and_heads():
+@pytest.mark.parametrize("form", ["plain", slow("narrow"), slow("bias")])
+def test_plain_jit_runs_the_kernel_on_each_devices_samples_and_heads(form):
     mesh = gpu_mesh({"data": 4, "model": 2})
     where = NamedSharding(mesh, P("data", None, "model"))
     arrays = [
         jax.ShapeDtypeStruct((8, 1024, heads, HEAD_DIM), "bfloat16", sharding=where)
         for heads in (HEADS, KV_HEADS, KV_HEADS, HEADS)
     ]
-    attend = functools.partial(dot_product_attention, is_causal=True)
+
+    def attend(query, key, value):
+        if form == "narrow":
+            return dot_product_attention(query, key, value[..., ::2]).repeat(2, axis=-1)
+        bias = query[..., :1].transpose(0, 2, 3, 1) if form == "bias" else None
+        return dot_product_attention(query, key, value, bias, is_causal=True)
+
     compiled = compile_quickly(jax.jit(with_gradients(attend)).lower(*arrays))
     assert passes(compiled) == (1, 1)
     assert queries_of(compiled) == {"2,2,1024,64"}

@@ -12,6 +12,8 @@ from rich.console import Console
 import jdml
 from jdml.aggregate import mean_gradients
 from jdml.models.attention import dot_product_attention
+from jdml.models.attention.visible import Band, Masks
+from jdml.models.attention.whole import Pass, attend
 from jdml.sharding import make_mesh
 from tests.tpu.lowering import SPLASH, kernels
 
@@ -41,6 +43,18 @@ def test_a_window_under_plain_jit(tpus):
     attend = functools.partial(dot_product_attention, is_causal=True, local_window_size=200)
     x = jax.ShapeDtypeStruct((2, 1024, 4, 128), "bfloat16")
     assert kernels(jax.jit(jax.grad(lambda x: attend(x, x, x).sum())).lower(x)) == SPLASH
+
+
+@pytest.mark.parametrize(("length", "has_bias"), [(867, False), (32_768, False), (867, True)])
+def test_a_mask_array_a_soft_cap_and_narrow_values(tpus, length, has_bias):
+    def loss(x, blocks):
+        kernel = Pass(Band(), 0.1, None, softcap=50.0)
+        bias = x[..., :1].mT if has_bias else None
+        return attend(kernel, (x, x, x[..., :128]), Masks(blocks >= blocks.mT), bias=bias).sum()
+
+    x = jax.ShapeDtypeStruct((2, 4, 1, length, 192), "bfloat16")
+    blocks = jax.ShapeDtypeStruct((2, 1, 1, length, 1), "int32")
+    assert kernels(jax.jit(jax.grad(loss)).lower(x, blocks)) == ({} if has_bias else SPLASH)
 
 
 def test_plain_jit_on_several_tpus_needs_no_custom_partitioning(tpus):

@@ -279,7 +279,9 @@ class _Call:
         if is_fused and (bias is not None or key.shape != value.shape):
             # Query blocks also have higher derivatives, so only a kernel replaces them here.
             by_head: Any = [x.swapaxes(-3, -2) for x in self.arrays]
-            is_fused = kernel.is_custom_call(first_device(), by_head, masks, None, bias)
+            mesh = jax.typeof(query).sharding.mesh
+            device = first_device(None if mesh.empty else mesh)
+            is_fused = kernel.is_custom_call(device, by_head, masks, None, bias)
 
         def compute(arrays: Any, masks: Masks, bias: Any, keep: Any) -> Any:
             arrays = tuple(self._grouped(x.swapaxes(-3, -2)) for x in arrays)

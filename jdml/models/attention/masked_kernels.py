@@ -26,7 +26,6 @@ from jdml.models.attention.implementations import (
     Saved,
     by_group,
     by_head,
-    loop_tile,
     tile_size,
     touched_blocks,
 )
@@ -35,6 +34,8 @@ from jdml.models.attention.visible import Span, visible
 _MAX_ELEMENTS = 2**28
 """Largest size of one call's array if it has a dim for the heads; 537 MB in 16 bits."""
 _MIN_TILE = 512
+_FALLBACK_TILE = 256
+"""Small enough that the loop over tiles needs no more memory than cuDNN's calls with a bias."""
 _MIN_BIAS = -(2.0**14)
 """cuDNN mishandles huge values. This one gives a weight of 0, and fits float16 with a mask."""
 _MAX_PEAK = 2.0**16
@@ -196,9 +197,15 @@ class BiasedCudnn(MaskedCudnn):
     def run(self, inputs: Inputs, saved: Saved | None) -> list[jax.Array]:
         """See ``Implementation``."""
         assert inputs.bias is not None
-        tiled = Blocks(self.band, self.scale, None, loop_tile("gpu", inputs.arrays))
+        size = tile_size(min(inputs.lengths), _FALLBACK_TILE)
+        tiled = Blocks(self.band, self.scale, None, (size, size))
         is_huge = jnp.abs(inputs.bias.peak).max() > _MAX_PEAK
         return jax.lax.cond(is_huge, tiled.run, super().run, inputs, saved)
+
+    def _call_backward(self, call: _Call, inputs: Inputs, saved: Arrays) -> Sequence[jax.Array]:
+        *gradients, bias_gradient = super()._call_backward(call, inputs, saved)
+        # cuDNN does not promise to write the gradient of the scores that it skips.
+        return *gradients, jnp.where(self._mask(call, inputs), bias_gradient, 0)
 
     def _operands(self, call: _Call, inputs: Inputs) -> Sequence[jax.Array]:
         assert inputs.bias is not None

@@ -67,7 +67,7 @@ def attend(
     if bias is not None:
         bias = to_operand(bias, arrays[1].shape[-2])
     leaves, tree = jax.tree.flatten((arrays, bias, masks))
-    (query, key, value), bias, _ = tree.unflatten(unify_varying_axes(*leaves))
+    (query, key, value), bias, _ = jax.tree.unflatten(tree, unify_varying_axes(*leaves))
     output, is_blind = _attend(kernel, (query, key, value), masks, bias)
     if queries is None and not may_be_blind(kernel.band, masks, query.shape[-2], key.shape[-2]):
         return output

@@ -112,7 +112,7 @@ def test_cudnn_takes_long_packed_sequences_in_several_calls(monkeypatch):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["cross", "window", "padded-segments"])
+@pytest.mark.parametrize("name", ["cross", "window", "padded-segments", "mask", "past-the-keys"])
 def test_splash_equals_jax(name):
     with splash_on_cpu() as calls:
         assert_case(name)
@@ -120,11 +120,14 @@ def test_splash_equals_jax(name):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
 @pytest.mark.parametrize("shape", [(HEADS, LENGTH, LENGTH), (BATCH, 1, 1, LENGTH)])
-def test_a_bias_has_its_gradient(shape):
+def test_a_bias_has_its_gradient(shape, dtype):
     options = {"segment_ids": SEGMENTS, "is_causal": True, **LENGTHS}
     ours, theirs = (functools.partial(f, **options) for f in (dot_product_attention, of_jax))
-    assert_same(ours, theirs, [*inputs(), normal(5, shape)])
+    with cudnn_on_cpu() as calls:
+        assert_same(ours, theirs, [*inputs(dtype=dtype), normal(5, shape)])
+    assert bool(calls) == (dtype == "bfloat16")
 
 
 @pytest.mark.slow
