@@ -97,9 +97,3 @@ def rejected_option(error: BaseException, names: Container[str]) -> tuple[str, s
     # A name that a user has mistyped may have any characters.
     words = re.findall(r"option: '(.*)'", reason) + re.findall(r"\w+", reason)
     return next(((word, reason) for word in words if word in names), None)
-
-
-def missing_bytes(error: BaseException) -> int | None:
-    """Returns the number of bytes by which a program exceeds TPU memory; None if not reported."""
-    found = re.search(r"Exceeded hbm capacity by ([\d.]+)([KMGT]?)", str(error))
-    return int(float(found[1]) * 1024 ** ["", *"KMGT"].index(found[2])) if found else None

@@ -4,8 +4,26 @@ import contextlib
 from collections.abc import Iterator
 
 from jdml._internals.errors import Failure
+from jdml._internals.exhaustion import Resource, read_exhaustion, summarize_exhaustion
 
 _LONGEST = 200
+
+_ON_CHIP = (
+    "A kernel exceeds the on-chip memory, which memory= and remat= do not affect. Give your own "
+    "Pallas kernel smaller blocks, or pass fuse_attention=False if it is jdml's attention."
+)
+_EXPLANATIONS = {
+    Resource.GPU_ON_CHIP: _ON_CHIP,
+    Resource.TPU_ON_CHIP: (
+        f"{_ON_CHIP} For scoped VMEM, you can also raise the limit, as in "
+        "LIBTPU_INIT_ARGS=--xla_tpu_scoped_vmem_limit_kib=65536."
+    ),
+    Resource.HOST: (
+        "The host ran out of memory. Free some, offload less, or pass large arrays as arguments "
+        "instead of closing over them."
+    ),
+    Resource.OTHER: "XLA ran out of a resource other than device memory, so memory= cannot help.",
+}
 
 
 class OutOfMemoryError(MemoryError):
@@ -27,6 +45,14 @@ def failed_allocation(error: BaseException | None) -> str | None:
     return None
 
 
+def explain_exhaustion(resource: Resource, error: BaseException) -> str:
+    """Returns one line with the remedy for a lack of anything but device memory."""
+    words = summarize_exhaustion(error)
+    if len(words) > 3 * _LONGEST:  # A kernel's operands stand between its name and the sizes.
+        words = f"{words[:_LONGEST]} … {words[-2 * _LONGEST :]}"
+    return f"{_EXPLANATIONS[resource]} XLA says: {words}"
+
+
 @contextlib.contextmanager
 def needing_memory(what: str, remedy: str) -> Iterator[None]:
     """Converts a failed allocation inside the block to an :class:`OutOfMemoryError`.
@@ -44,4 +70,12 @@ def needing_memory(what: str, remedy: str) -> Iterator[None]:
     except Exception as error:
         if (words := failed_allocation(error)) is None:
             raise
+        cause = _find_root_cause(error)
+        found = read_exhaustion(cause)
+        if found and found.resource in (Resource.TPU_ON_CHIP, Resource.GPU_ON_CHIP):
+            raise OutOfMemoryError(explain_exhaustion(found.resource, cause)) from error
         raise OutOfMemoryError(f"{what} ran out of memory; {remedy}. ({words})") from error
+
+
+def _find_root_cause(error: BaseException) -> BaseException:
+    return error if error.__cause__ is None else _find_root_cause(error.__cause__)

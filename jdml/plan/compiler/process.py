@@ -13,7 +13,7 @@ from pathlib import Path
 
 import jax
 
-from jdml.plan.compiler.program import Compiled, DoesNotFit
+from jdml.plan.compiler.program import Compiled, DoesNotFit, ResourceLimitError
 from jdml.plan.layout import Layout
 from jdml.plan.planned_run import PlannedRun
 
@@ -36,10 +36,7 @@ def try_compiling(case: PlannedRun, layout: Layout) -> CompileResult:
     """
     # Attached devices and unpicklable runs cannot be passed to a subprocess.
     if case.topology.devices or not case.is_picklable:
-        try:
-            return case.compile(layout)
-        except DoesNotFit as error:
-            return error
+        return _compile_here(case, layout)
     # The other process needs the same import path.
     env = {**os.environ, "PYTHONPATH": os.pathsep.join(path or "." for path in sys.path)}
     with tempfile.TemporaryDirectory() as folder:
@@ -53,6 +50,15 @@ def try_compiling(case: PlannedRun, layout: Layout) -> CompileResult:
     if isinstance(result, ValueError) and not isinstance(result, DoesNotFit):
         raise result
     return result
+
+
+def _compile_here(case: PlannedRun, layout: Layout) -> CompileResult:
+    try:
+        return case.compile(layout)
+    except DoesNotFit as error:
+        return error
+    except ResourceLimitError as error:  # Another mesh may give the kernel smaller blocks.
+        return CompilerFailed(str(error))
 
 
 def _describe_failure(code: int, errors: str) -> str:
@@ -69,7 +75,7 @@ def main(file: Path) -> None:
     jax.config.update("jax_platforms", "cpu")
     case, layout = pickle.loads(file.read_bytes())
     try:
-        result = case.compile(layout)
+        result = _compile_here(case, layout)
     except ValueError as error:
         result = error
     file.write_bytes(pickle.dumps(result))

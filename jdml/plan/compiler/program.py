@@ -18,13 +18,15 @@ import jax.numpy as jnp
 from jax.experimental import topologies
 from jax.sharding import Mesh
 
-from jdml._internals.errors import Failure, missing_bytes
+from jdml._internals.errors import Failure
+from jdml._internals.exhaustion import Resource, read_exhaustion, summarize_exhaustion
 from jdml._typing import PyTree
 from jdml.plan.chips.topology import Topology
 from jdml.plan.layout import Layout
 from jdml.plan.memory import MeasuredMemory, Memory
 from jdml.runtime.extras import install_command
 from jdml.runtime.messages import all_gather
+from jdml.runtime.out_of_memory import explain_exhaustion
 from jdml.sharding import Collective, collectives, make_mesh, overlap_options
 from jdml.sharding.platforms import platform
 from jdml.sharding.programs import gpus
@@ -79,6 +81,10 @@ class DoesNotFit(ValueError):
 
     def __reduce__(self) -> Any:
         return DoesNotFit, (str(self), self.missing)
+
+
+class ResourceLimitError(ValueError):
+    """The compiler lacks something other than device memory, so no memory policy can help."""
 
 
 def has_libtpu() -> bool:
@@ -162,6 +168,7 @@ def compile_for_mesh(
 
     Raises:
       DoesNotFit: the compiler reports that the program exceeds the chip's memory.
+      ResourceLimitError: it exceeds something else, such as the on-chip memory of a kernel.
     """
     if platform(mesh) == "gpu" and not is_attached:
         options = gpus.WITHOUT_GPUS | gpus.FAST_COMPILE_OPTIONS | (options or {})
@@ -169,9 +176,13 @@ def compile_for_mesh(
         try:
             return lower().compile(options or None)
         except jax.errors.JaxRuntimeError as error:
-            if not Failure.EXHAUSTED.matches(error):
+            found = read_exhaustion(error)
+            # A library's failed allocation, such as NCCL's, says nothing about the program's size.
+            if found is None or not Failure.EXHAUSTED.matches(error):
                 raise
-            raise DoesNotFit(str(error).split("\n")[0], missing_bytes(error)) from error
+            if found.resource is not Resource.DEVICE:
+                raise ResourceLimitError(explain_exhaustion(found.resource, error)) from error
+            raise DoesNotFit(summarize_exhaustion(error), found.missing) from error
 
 
 def measure_memory(

@@ -84,7 +84,11 @@ def test_the_error_begins_with_what_is_enough_and_names_what_stays_whole():
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("refusal", "figures"),
-    [("Exceeded hbm capacity by 1.00M.", ["4.05 MB or more"]), ("No room in vmem.", [])],
+    [
+        ("Exceeded hbm capacity by 1.00M.", ["4.05 MB or more"]),
+        ("No room in vmem.", []),
+        ("No room in hbm.", []),
+    ],
 )
 def test_the_compiler_is_quoted_and_no_figure_is_invented(refusal, figures):
     trainer = make(TABLE, head, SGD, ROWS, mesh={}, memory=3e6)
