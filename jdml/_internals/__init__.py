@@ -4,6 +4,7 @@
 - ``calls``: the pytree structures of a compiled program's arguments and results;
 - ``stages``: subclasses of lowered and compiled programs;
 - ``kernels``: the separate passes of cuDNN's attention and of splash attention;
+- ``pallas``: the grid and the block specs of a Pallas kernel;
 - ``equations``: private parameters of jaxpr equations, and equations that are built by hand;
 - ``tracing``: the state of the current trace;
 - ``debugging``: the names and frames in JAX's errors and in its debugger;
@@ -13,6 +14,7 @@
 - ``axes``: binding the name of an axis without a map;
 - ``meshes``: the mesh of a trace, of an array, and of the types that equations store;
 - ``checkpoints``: Orbax's writer of chunks, its array metadata and its TensorStore specs;
+- ``exhaustion``: the memory space and the sizes in an out-of-memory error;
 - ``errors``: errors that can only be recognized by their text.
 
 Private names are imported inside functions. A release that renames one then breaks one feature, and

@@ -8,6 +8,7 @@ Nothing here depends on the choice of a mesh. The modules, in reading order:
 - ``origins`` relates results to arguments, and ``signature`` compares equations.
 - ``symbolic_arrays`` records arrays as expression graphs, in which equal expressions are one node.
 - ``custom_derivatives`` traces the rules of a ``custom_jvp`` or ``custom_vjp``.
+- ``pallas_grids`` finds the axes of a Pallas kernel's grid that can be split.
 - ``graph`` defines a dataflow graph that groups the dims that must be sharded together.
   ``graph_rules`` builds that graph, and ``batch_dims`` marks the dims that index examples.
   ``drawn_samples`` finds random arrays that are sharded like the batch.

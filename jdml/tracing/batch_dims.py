@@ -20,6 +20,7 @@ import math
 from collections.abc import Iterable
 
 from jdml.tracing.graph import DataflowGraph, DimId, ExampleLayout, GraphArray, GraphNode
+from jdml.tracing.pallas_grids import PALLAS_CALL
 from jdml.tracing.primitives import OpKind
 
 
@@ -68,6 +69,8 @@ class BatchDimMarker:
             self._visit_scatter(node)
         elif node.name in ("slice", "split", "dynamic_slice", "pad", "tile", "rev", "top_k"):
             self.visit_same_position(node, may_resize=True)
+        elif node.name == PALLAS_CALL and all(map(self._get_layouts, node.results)):
+            pass  # The block specs have shown where the batch goes, so no guess is needed.
         elif node.kind in (OpKind.ALONG_DIM, OpKind.SHARD_MAP, OpKind.OPAQUE, OpKind.UNKNOWN):
             self.visit_same_position(node, may_resize=False)
 

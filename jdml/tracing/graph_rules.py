@@ -35,6 +35,7 @@ from jdml.tracing.graph import (
     ScanOp,
     SliceOp,
 )
+from jdml.tracing.pallas_grids import PALLAS_CALL, analyze_grid
 from jdml.tracing.primitives import (
     OpKind,
     get_equation_params,
@@ -301,6 +302,21 @@ def _kernel_rule(op: RuleContext) -> None:
     op.add_matmul("dot", op.operands[1].shape[num_leading])
 
 
+def _pallas_rule(op: RuleContext) -> None:
+    """Joins the dims that an independent axis of a Pallas kernel's grid steps through."""
+    arrays = (*op.operands, *op.results)
+    axes = analyze_grid(op.equation).axes
+    for axis in axes:
+        ends = [op.make_all_gather(arrays[i], arrays[i].dims[x.dim]) for i, x in axis.dims.items()]
+        for end in ends[1:]:
+            op.graph.join([ends[0].dim], [end.dim])
+            op.graph.join_reshaped(ends[0], end)  # for arrays with different block sizes
+    for position, array in enumerate(arrays):
+        # A single block cannot be sharded.
+        split = [x.dims[position].dim for x in axes if position in x.dims and x.size > 1]
+        op.gather_if_sharded(array, _dims_except(array, split))
+
+
 def _linear_algebra_rule(op: RuleContext) -> None:
     """Handles a factorization or solve, which can only be sharded along its leading batch dims."""
     first = op.operands[0]
@@ -533,6 +549,7 @@ _RULES_BY_NAME: dict[str, GraphRule] = {
     "dynamic_slice": _same_rank_rule,
     "dynamic_update_slice": _same_rank_rule,
     "pad": _slice_rule,
+    PALLAS_CALL: _pallas_rule,
     "reshape": _reshape_rule,
     "rev": _along_dim_rule,
     "sharding_constraint": _constraint_rule,

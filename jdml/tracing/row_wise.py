@@ -58,7 +58,8 @@ def find_row_use(equation: JaxprEqn, position: int) -> RowUse | None:
     if get_primitive_name(equation) == "iota":
         return RowUse(()) if equation.params["dimension"] else None
     # Random bits depend on a row's position, and other devices may order their rows differently.
-    if kind in (OpKind.RANDOM, OpKind.COLLECTIVE):
+    # A Pallas kernel is tied to the mesh of its trace.
+    if kind in (OpKind.RANDOM, OpKind.COLLECTIVE, OpKind.OPAQUE):
         return None
     if (split := _split_into_rows(equation, position)) is None:
         return None

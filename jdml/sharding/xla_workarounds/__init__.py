@@ -32,5 +32,6 @@ searches for shardings that give wrong results.
 
 The same pass lets the ``vmap`` over workers handle a ``ragged_dot``, a convolution with one output
 channel, a collective with ``axis_index_groups``, and a callback without ``vmap_method``. It also
-calls ``jdml.sharding.grouped_matmuls``, which partitions the matmuls of a mixture of experts.
+calls ``jdml.sharding.grouped_matmuls``, which partitions the matmuls of a mixture of experts, and
+``pallas_kernels``, which runs a model's own kernels on each device's shards.
 """

@@ -2,9 +2,9 @@
 
 Training and evaluation steps run this pass after differentiation, so it also covers the backward
 pass. It predicts each array's *layout* (the mesh axes that shard each dim). It then wraps affected
-matmuls, convolutions, FFTs and ``top_k`` calls in a ``shard_map``, and adds sharding constraints to
-batched gathers and scatters. Other equations are left unchanged. The package docstring lists the
-XLA bugs.
+matmuls, convolutions, FFTs, Pallas kernels and ``top_k`` calls in a ``shard_map``, and adds
+sharding constraints to batched gathers and scatters. Other equations are left unchanged. The
+package docstring lists the XLA bugs.
 
 A step may also run under a ``vmap`` over *workers*, which are model replicas along a mesh axis.
 Operations without a usable batching rule are then wrapped to run separately on each worker.
@@ -43,10 +43,12 @@ from jdml.sharding.xla_workarounds.manual_ops import (
     on_each_worker,
     top_k_on_shards,
 )
+from jdml.sharding.xla_workarounds.pallas_kernels import replace_pallas_call
 from jdml.sharding.xla_workarounds.sharding_estimate import Axes, AxesPerDim, ShardingEstimate
 from jdml.tracing.expert_regions import is_routed_matmul
 from jdml.tracing.graph import DataflowGraph, GraphNode
 from jdml.tracing.interpret import trace_replacement
+from jdml.tracing.pallas_grids import PALLAS_CALL
 from jdml.tracing.primitives import OpKind, get_named_axes, get_op_kind, get_primitive_name
 from jdml.tracing.ragged import GROUPED_DOT, RAGGED_DOT
 from jdml.tracing.trace import rebuild_graph, trace_graph
@@ -103,8 +105,7 @@ def apply_workarounds(
       mesh: The mesh that the jaxpr will run on.
       batch_axes: The axes that shard the batch, excluding the axes of an enclosing map.
     """
-    is_enabled = _WORKAROUNDS_ENABLED and _get_partitioned_axes(mesh)
-    names = _find_affected_primitives(jaxpr, mesh) if is_enabled else None
+    names = _find_affected_primitives(jaxpr, mesh) if _WORKAROUNDS_ENABLED else None
     if names:
         sizes = get_sharding_axis_sizes(mesh)
         estimate = ShardingEstimate(rebuild_graph(graph, jaxpr), weight_specs, sizes, batch_axes)
@@ -117,15 +118,20 @@ def apply_workarounds(
 
 def _find_affected_primitives(jaxpr: ClosedJaxpr, mesh: Mesh) -> set[str]:
     """Returns the names of the jaxpr's primitives that XLA may partition badly on this mesh."""
+    present = set(map(get_primitive_name, walk_equations(jaxpr)))
+    if not _get_partitioned_axes(mesh):
+        # Inside a shard_map, a TPU kernel needs even the axes of size 1 to be manual.
+        is_partly_manual = 0 < len(manual_axes()) < len(mesh.axis_names)
+        return present & {PALLAS_CALL} if is_partly_manual else set()
     # On one or two axes, test sweeps found wrong results only for convolutions and FFTs.
-    names = {_CONVOLUTION, _FFT, GROUPED_DOT}
+    names = {_CONVOLUTION, _FFT, GROUPED_DOT, PALLAS_CALL}
     if len(_get_partitioned_axes(mesh)) > 2:
         names |= {_MATMUL, _GATHER}
     if platform(mesh) == "cpu":
         names.add(_TOP_K)
     if _has_multi_device_workers(mesh):
         names |= {get_primitive_name(x) for x in walk_equations(jaxpr) if is_batched_indexing(x)}
-    return names.intersection(map(get_primitive_name, walk_equations(jaxpr)))
+    return names & present
 
 
 class _WorkaroundPass:
@@ -145,6 +151,7 @@ class _WorkaroundPass:
             _FFT: self._replace_fft,
             _TOP_K: self._replace_top_k,
             _GATHER: self._replace_indexing,
+            PALLAS_CALL: self._replace_pallas_call,
         }
         # An equation of a function that is called several times has a node for each call.
         nodes: dict[int, collections.deque[GraphNode]] = collections.defaultdict(collections.deque)
@@ -226,6 +233,9 @@ class _WorkaroundPass:
         """Runs ``top_k`` on each device's local rows. On CPUs, XLA would gather all rows."""
         layout = self._unshard_dims(node, [node.params["axis"]])
         return top_k_on_shards(node.equations[-1], layout, self._mesh)
+
+    def _replace_pallas_call(self, node: GraphNode) -> Replacement | None:
+        return replace_pallas_call(node, self._estimate, self._mesh)
 
     def _unshard_dims(self, node: GraphNode, dims: Sequence[int]) -> AxesPerDim:
         """Returns the operand's layout with ``dims`` and any unevenly sharded dim replicated."""

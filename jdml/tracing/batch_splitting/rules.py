@@ -34,6 +34,7 @@ from jdml.tracing.batch_splitting.forms import (
     other_dims,
 )
 from jdml.tracing.batch_splitting.index_evaluator import IndexEvaluator
+from jdml.tracing.pallas_grids import PALLAS_CALL, analyze_grid, shrink_grid
 from jdml.tracing.primitives import OpKind, get_op_kind, get_primitive_name
 from jdml.tracing.ragged import GROUP, GROUPED_DOT
 from jdml.tracing.walk import Atom, get_aval, get_shape
@@ -68,6 +69,8 @@ def find_splits(
     name, kind = get_primitive_name(equation), get_op_kind(equation)
     if name == "reshape":
         yield from _find_reshape_splits(equation, position, split_dim, num_chunks)
+    elif name == PALLAS_CALL:
+        yield from _find_pallas_splits(equation, position, split_dim, num_chunks)
     elif kind in (OpKind.GATHER, OpKind.SCATTER):
         yield from indexing.find_splits(equation, position, split_dim, num_chunks, index_evaluator)
     elif kind is OpKind.RANDOM or name == "iota":
@@ -142,6 +145,24 @@ def _find_reshape_splits(
                 else (SplitDim(dim, stride), split_dim)
             )
             yield make_split(equation, forms, new_sizes=forms[1].chunk_shape(new, num_chunks))
+
+
+def _find_pallas_splits(
+    equation: JaxprEqn, position: int, split_dim: SplitDim, num_chunks: int
+) -> Iterator[EquationSplit]:
+    """Yields the split along an independent grid axis, if every chunk gets whole blocks."""
+    shapes = list(map(get_shape, get_atoms(equation)))
+    for axis in analyze_grid(equation).axes:
+        if position not in axis.dims or axis.dims[position].dim != split_dim.dim:
+            continue
+        num_blocks, remainder = divmod(split_dim.stride, axis.dims[position].block_size)
+        has_short_block = any(shapes[i][x.dim] % x.block_size for i, x in axis.dims.items())
+        if remainder or has_short_block or axis.size % (num_blocks * num_chunks):
+            continue
+        forms: list[SplitDim | None] = [None] * len(shapes)
+        for index, (dim, block_size) in axis.dims.items():
+            forms[index] = SplitDim(dim, num_blocks * block_size)
+        yield make_split(equation, forms, **shrink_grid(equation, [(axis, num_chunks)]))
 
 
 def _rank(atom: Atom) -> int:
