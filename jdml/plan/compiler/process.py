@@ -74,6 +74,7 @@ def main(file: Path) -> None:
     jax.config.update("jax_enable_compilation_cache", False)
     jax.config.update("jax_platforms", "cpu")
     case, layout = pickle.loads(file.read_bytes())
+    result: CompileResult | ValueError
     try:
         result = _compile_here(case, layout)
     except ValueError as error:
