@@ -18,7 +18,6 @@ from jdml._checks import check_int, refuse
 from jdml.models.attention.strips import attend_in_strips
 from jdml.models.attention.visible import Band, Masks
 from jdml.models.attention.whole import MIN_LENGTH, Pass, attend, with_auto_axes
-from jdml.sharding.platforms import first_device
 
 Window = int | tuple[int, int]
 
@@ -269,19 +268,15 @@ class _Call:
         bias, keep = self._like_scores("bias", bias), self._like_scores("dropout", keep)
         if bias is not None and not jnp.issubdtype(bias.dtype, jnp.floating):
             bias = bias.astype(float)
+        # cuDNN has no float32, so query blocks keep the rarer forms and their higher derivatives.
+        is_plain = bias is None and key.shape == value.shape and precision is None
         is_fused = (
             keep is None
             and not needs_log_sum
             and min(self.num_queries, self.num_keys) >= MIN_LENGTH
-            and (is_half or (query.dtype == jnp.float32 and precision is None))
+            and (is_half or (query.dtype == jnp.float32 and is_plain))
         )
         kernel = Pass(band, float(scale), default_precision)
-        if is_fused and (bias is not None or key.shape != value.shape):
-            # Query blocks also have higher derivatives, so only a kernel replaces them here.
-            by_head: Any = [x.swapaxes(-3, -2) for x in self.arrays]
-            mesh = jax.typeof(query).sharding.mesh
-            device = first_device(None if mesh.empty else mesh)
-            is_fused = kernel.is_custom_call(device, by_head, masks, None, bias)
 
         def compute(arrays: Any, masks: Masks, bias: Any, keep: Any) -> Any:
             arrays = tuple(self._grouped(x.swapaxes(-3, -2)) for x in arrays)

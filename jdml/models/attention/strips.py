@@ -1,8 +1,8 @@
 """Fallback attention for options that no fused kernel supports.
 
-These options are dropout, an explicit precision, and returning the log-sum-exp. A loop computes the
-scores of one block of queries (a *strip*) at a time, and the backward pass recomputes them. The
-loop is plain JAX, so it needs no custom gradient or partitioning rule.
+These options are dropout and returning the log-sum-exp, and for float32 also a precision, a bias or
+values of another width. A loop computes the scores of one block of queries (a *strip*) at a time,
+and the backward pass recomputes them. It is plain JAX, and needs no gradient or partitioning rule.
 
 Queries are [*batch, kv_heads, group, queries, head_dim], and keys and values are
 [*batch, kv_heads, 1, keys, head_dim].
