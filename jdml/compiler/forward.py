@@ -1,25 +1,31 @@
 """Makes a function without gradients fit in memory, for ``Trainer.evaluate`` and ``jdml.jit``.
 
 If a batch does not fit, it is split into micro-batches, but only if that gives the results of the
-whole batch. If that is not enough, huge arrays such as logits are computed in chunks. A
-``MemoryPolicy`` holds the two numbers, as ``accumulate`` and ``pieces``.
+whole batch. If that is not enough, attention without a kernel runs in tiles, and then huge arrays
+such as logits are computed in chunks. A ``MemoryPolicy`` holds these three settings.
 """
 
 import functools
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
-from jax.sharding import PartitionSpec
+from jax.sharding import Mesh, PartitionSpec
 
 from jdml._typing import PyTree
+from jdml.compiler.passes import apply_forward_passes
 from jdml.partition.accumulation.loops import run_split_loss
 from jdml.partition.accumulation.search import trace_and_split
 from jdml.plan.chips.device_memory import MemoryBudget
 from jdml.plan.memory import MeasuredMemory
 from jdml.plan.search.extrapolated import search_by_extrapolation
-from jdml.plan.step_plan import MemoryPolicy
+from jdml.plan.step_plan import FusedAttention, MemoryPolicy
+from jdml.rewrite import in_pieces
+from jdml.rewrite.attention.report import AttentionReport, FusionObstacle
+from jdml.rewrite.calls import Function
+from jdml.rewrite.precision import Precision
 from jdml.runtime.wording import format_bytes
 from jdml.sharding.auto.step import ActivationPass
+from jdml.sharding.mesh import SEQ
 
 _CHUNK_COUNTS = (16, 256)
 """The numbers of chunks to try if micro-batches do not save enough memory."""
@@ -27,6 +33,37 @@ _CHUNK_COUNTS = (16, 256)
 
 class InexactSplitError(Exception):
     """Micro-batches would change the result; the message says why."""
+
+
+class ForwardPasses:
+    """Applies passes 1 to 4 to code that is not differentiated.
+
+    Attributes:
+      report: The attention in the last trace of a rewritten function.
+    """
+
+    def __init__(self, precision: Precision | None, attention: FusedAttention, mesh: Mesh) -> None:
+        self._precision = precision
+        self._attention = attention
+        self._mesh = mesh
+        self.report = AttentionReport()
+
+    def apply(self, function: Function, policy: MemoryPolicy) -> Function:
+        """Rewrites a function whose first argument holds the weights."""
+        # The axis `seq` can shard only fused attention.
+        stores_scores = policy.stores_scores and self._mesh.shape.get(SEQ, 1) == 1
+        attention = self._attention._replace(stores_scores=stores_scores)
+        function = apply_forward_passes(
+            function, self._precision, attention, self._mesh, on_report=self._keep_report
+        )
+        return in_pieces(function, policy.pieces) if policy.pieces > 1 else function
+
+    def could_use_tiles(self) -> bool:
+        """Checks whether the last trace has stored scores only because tiles are slower."""
+        return any(site.reason == FusionObstacle.SLOW_TILES.value for site in self.report.kept)
+
+    def _keep_report(self, report: AttentionReport) -> None:
+        self.report = report
 
 
 def run_in_micro_batches(
@@ -99,23 +136,39 @@ def choose_forward_policy(
     micro_batch_counts: Sequence[int],
     budget: MemoryBudget,
     measure: Callable[[MemoryPolicy], MeasuredMemory],
+    could_use_tiles: Callable[[], bool],
     starts_chunked: bool = False,
 ) -> ForwardChoice:
-    """Compiles with more micro-batches, and then more chunks, until the program fits.
+    """Compiles with more and more memory savings, until the program fits.
 
     Args:
       micro_batch_counts: The allowed counts, in ascending order.
       budget: The memory of a device.
       measure: Compiles the program with a policy, or raises ``InexactSplitError``.
+      could_use_tiles: Tells after the first measurement whether ``stores_scores`` has any effect.
       starts_chunked: Whether to skip the policies without chunks, as training had to.
     """
     measure = functools.cache(measure)
     chunk_counts = _CHUNK_COUNTS if starts_chunked else (1, *_CHUNK_COUNTS)
-    obstacle = ""
+
+    def search(counts: Sequence[int], chunks: Sequence[int], stores_scores: bool) -> MemoryPolicy:
+        def complete(policy: MemoryPolicy) -> MemoryPolicy:
+            return policy._replace(stores_scores=stores_scores)
+
+        result = search_by_extrapolation(counts, chunks, budget, lambda x: measure(complete(x)))
+        return complete(result.policy)
+
+    def choose(counts: Sequence[int], obstacle: str = "") -> ForwardChoice:
+        policy = search(counts, chunk_counts[:1], stores_scores=True)
+        memory = measure(policy)
+        if memory.compiler_error or memory.size > budget.usable:
+            # If tiles would change nothing, the same flag lets the search reuse its measurements.
+            policy = search(counts, chunk_counts, stores_scores=not could_use_tiles())
+            memory = measure(policy)
+        fits = not memory.compiler_error and memory.size <= budget.limit
+        return ForwardChoice(policy, memory, fits, obstacle)
+
     try:
-        result = search_by_extrapolation(micro_batch_counts, chunk_counts, budget, measure)
+        return choose(micro_batch_counts)
     except InexactSplitError as error:
-        obstacle = str(error)
-        result = search_by_extrapolation([1], chunk_counts, budget, measure)
-    fits = result.verdict != "too large"
-    return ForwardChoice(result.policy, measure(result.policy), fits, obstacle)
+        return choose([1], str(error))

@@ -36,10 +36,15 @@ def describe_rewrites(plan: StepPlan) -> list[str]:
     for site in report.replaced:
         lines.append(_describe_site(site, plan) + hint)
     for site in report.kept:
-        is_large = site.calls * site.scores_bytes >= _LARGE_SCORES * _count_parts(plan)
+        is_large = is_large_attention(site, _count_parts(plan))
         if is_large or site.reason == FusionObstacle.SLOW_TILES.value:
             lines.append(_describe_site(site, plan))
     return lines
+
+
+def is_large_attention(site: Site, num_parts: int) -> bool:
+    """Checks whether one part of the batch has enough scores to mention them in the log."""
+    return site.calls * site.scores_bytes >= _LARGE_SCORES * num_parts
 
 
 def describe_memory(plan: StepPlan) -> list[str]:

@@ -137,16 +137,20 @@ def _build_baseline(signature: ProgramSignature) -> CustomProgram:
     layout = signature.layout
     if layout.losses:
         return CustomProgram(signature, layout.losses[0].plan.policy)
-    requested = layout.analysis.step.options.accumulate
-    if layout.analysis.is_training or requested == "auto" or requested == 1:
+    if layout.analysis.is_training:
         return CustomProgram(signature, MemoryPolicy())
-    count = _list_counts(signature, requested)[0]
-    program = CustomProgram(signature, MemoryPolicy(count))
+    options = layout.analysis.step.options
+    # Only a measurement can show that there is room for attention scores.
+    whole_batch = MemoryPolicy(stores_scores=options.limits_memory)
+    if options.accumulate == "auto" or options.accumulate == 1:
+        return CustomProgram(signature, whole_batch)
+    count = _list_counts(signature, options.accumulate)[0]
+    program = CustomProgram(signature, whole_batch._replace(accumulate=count))
     try:
         _ = program.traced
     except InexactSplitError as error:
         warn_once_per_job(f"{CALLER}: accumulate= is unused in this call, because {error}.")
-        return CustomProgram(signature, MemoryPolicy())
+        return CustomProgram(signature, whole_batch)
     return program
 
 
@@ -202,7 +206,12 @@ def _search_without_gradients(
     counts = [baseline.policy.accumulate]
     if analysis.step.options.accumulate == "auto":
         counts = _list_counts(signature, 1)
-    choice = choose_forward_policy(counts, budget, lambda policy: _measure(build(policy), budget))
+    choice = choose_forward_policy(
+        counts,
+        budget,
+        lambda policy: _measure(build(policy), budget),
+        baseline.outer_passes.could_use_tiles,
+    )
     if not choice.fits:
         space = f"the {format_bytes(budget.limit)} of a device"
         remedy = _SMALLER_STEP

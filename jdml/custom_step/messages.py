@@ -9,7 +9,12 @@ from jax.sharding import Mesh
 
 from jdml._checks import abridged
 from jdml._typing import PyTree
-from jdml.compiler.messages import describe_mesh, describe_rewrites, describe_unfused_attention
+from jdml.compiler.messages import (
+    describe_mesh,
+    describe_rewrites,
+    describe_unfused_attention,
+    is_large_attention,
+)
 from jdml.compiler.report import Report, describe_compiler_options
 from jdml.compiler.unrolled_layers import describe_unrolled_layers
 from jdml.custom_step.analysis.roles import StepAnalysis
@@ -131,24 +136,39 @@ def describe_program(fitted: FittedProgram) -> list[str]:
     lines = []
     for gradient in program.gradients:
         lines += describe_rewrites(gradient.plan)
-    lines += describe_outer_code(program)
+    lines += describe_outer_attention(program)
+    lines += describe_forward_policy(program)
     lines += fitted.lines
     for gradient in program.gradients:
         lines += _describe_gradient_stage(gradient)
     return list(dict.fromkeys(lines))
 
 
-def describe_outer_code(program: CustomProgram) -> list[str]:
-    """Returns the messages on the code outside of any loss, which is all of an evaluation."""
+def describe_outer_attention(program: CustomProgram) -> list[str]:
+    """Describes the large attention outside of the losses, as in an evaluation or a rollout."""
+    _ = program.traced  # Tracing fills in the report.
+    report = program.outer_passes.report
+    num_devices = program.signature.layout.mesh.value.size
+    lines = []
+    for site in (*report.replaced, *report.kept):
+        if is_large_attention(site, num_devices):
+            lines.append(site.describe(num_devices))
+    return lines
+
+
+def describe_forward_policy(program: CustomProgram) -> list[str]:
+    """Describes how a step without gradients saves memory."""
     analysis = program.signature.layout.analysis
+    if analysis.is_training:
+        return []
     policy = program.policy
     lines = []
-    if not analysis.is_training and policy.accumulate > 1:
+    if policy.accumulate > 1:
         lines.append(
             f"{analysis.step.name} takes {analysis.batch_size} examples in {policy.accumulate} "
-            "micro-batches, with the result of the whole batch"
+            "micro-batches, with the same result"
         )
-    if not analysis.is_training and policy.pieces > 1:
+    if policy.pieces > 1:
         lines.append(f"{analysis.step.name} computes huge arrays in up to {policy.pieces} chunks")
     return lines
 

@@ -36,7 +36,7 @@ from jdml.custom_step.meshes import check_worker_axis, find_given_mesh, get_plan
 from jdml.custom_step.options import CALLER, JitOptions
 from jdml.custom_step.passed_batch import IndivisibleBatchError
 from jdml.custom_step.planner import plan_step, plan_workers
-from jdml.custom_step.program import ProgramSignature
+from jdml.custom_step.program import CustomProgram, ProgramSignature
 from jdml.custom_step.runner import StepRunner
 from jdml.custom_step.runner_cache import RunnerCache, RunnerMatch
 from jdml.custom_step.step_log import StepLog
@@ -79,6 +79,7 @@ class StepPlans:
         # `train=False`, for example, may get a mesh on which the gradients would not fit.
         self._newest_training_mesh: Decision[Mesh] | None = None
         self._logged_policies: set[MemoryPolicy] = set()
+        self._has_logged_attention = False
         # With workers, the arrays of the state that `plan_state` has traced.
         self._state_array_by_path: dict[str, StateArray] = {}
         # Later plans are checked together with these. The state refers to them only weakly.
@@ -137,7 +138,7 @@ class StepPlans:
                 if not self._logged_policies:
                     checks.warn_of_unused_axes(fitted.program)
                 if not runner.signature.layout.analysis.is_training:
-                    self._log(*messages.describe_outer_code(fitted.program))
+                    self._log_evaluation(fitted.program)
                 elif fitted.policy not in self._logged_policies:
                     self._log(*messages.describe_program(fitted))
                     self._logged_policies.add(fitted.policy)
@@ -248,6 +249,14 @@ class StepPlans:
         if options.workers:
             return FlatWorkerStep(self._function, options, call)
         return FlatStep(self._function, options, call)
+
+    def _log_evaluation(self, program: CustomProgram) -> None:
+        # A sampler may be planned for many lengths, each of which would give another message.
+        if not self._has_logged_attention:
+            lines = messages.describe_outer_attention(program)
+            self._log(*lines)
+            self._has_logged_attention = bool(lines)
+        self._log(*messages.describe_forward_policy(program))
 
     def _log_plan_and_keep_mesh(self, signature: ProgramSignature) -> None:
         checks.check_model_meshes(signature)

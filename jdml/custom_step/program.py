@@ -26,9 +26,9 @@ from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
 from jdml.compiler.forward import (
+    ForwardPasses,
     run_in_micro_batches,
 )
-from jdml.compiler.passes import apply_forward_passes
 from jdml.compiler.planned_step import get_compile_context, get_compiler_options
 from jdml.compiler.planning.attention import MIN_LENGTH
 from jdml.compiler.planning.fsdp_exchange import choose_exact_exchange
@@ -55,7 +55,6 @@ from jdml.custom_step.workers.draws import with_independent_draws
 from jdml.custom_step.workers.mapping import WorkerMapping
 from jdml.custom_step.workers.method_wires import connect_methods
 from jdml.plan.step_plan import Decision, FusedAttention, MemoryPolicy
-from jdml.rewrite import in_pieces
 from jdml.rewrite.attention.report import AttentionReport
 from jdml.sharding.auto.step import ActivationPass
 from jdml.sharding.mesh import SEQ
@@ -169,6 +168,7 @@ class CustomProgram:
 
     Attributes:
       gradients: The planned gradient of each loss, in the order of the layout.
+      outer_passes: Rewrites the code outside of these losses.
     """
 
     def __init__(self, signature: ProgramSignature, policy: MemoryPolicy) -> None:
@@ -184,6 +184,9 @@ class CustomProgram:
             self.gradients.append(PlannedGradient(loss.task, plan, self.mesh))
         _, self._batch_axes = get_step_axes(self.mesh, bool(signature.workers))
         self._outer_activations = ActivationPass(self.mesh, self._batch_axes, self._options.rules)
+        # In a training step, `cast_outer_layers` casts the layers, but not the optimizer.
+        precision = None if self._analysis.is_training else self._options.precision
+        self.outer_passes = ForwardPasses(precision, self._choose_outer_fusion(), self.mesh)
         xla_options = get_compiler_options(self._options, self.mesh, policy.remat)
         self.compiler_options = CompilerOptions(xla_options, self.mesh)
 
@@ -319,16 +322,12 @@ class CustomProgram:
             by_index = weights | batch | others
             return evaluate(jaxpr, [by_index[index] for index in range(len(leaves))])
 
+        policy = self.policy
+        if analysis.is_training:  # The micro-batches and the chunks are for the losses.
+            policy = MemoryPolicy(stores_scores=policy.stores_scores)
         rewritten = step
         if analysis.outer_contractions and not analysis.plain_gradient_lines:
-            # In a training step, `cast_outer_layers` has cast all that it should.
-            precision = None if analysis.is_training else self._options.precision
-            rewritten = apply_forward_passes(
-                step, precision, self._choose_outer_fusion(), self.mesh
-            )
-        policy = MemoryPolicy() if analysis.is_training else self.policy
-        if policy.pieces > 1:
-            rewritten = in_pieces(rewritten, policy.pieces)
+            rewritten = self.outer_passes.apply(step, policy)
         if policy.accumulate > 1 and not batch:
             # For a step that draws its examples, this unused array tells their number.
             batch = {len(leaves): jnp.zeros(analysis.batch_size, bool)}

@@ -2,9 +2,11 @@
 
 import functools
 import math
+import re
 from unittest import mock
 
 import jax
+import jax.numpy as jnp
 import optax
 import pytest
 from flax import nnx
@@ -116,3 +118,34 @@ def test_jit_step_lowers_shapes():
     sizes = compiled.memory_analysis()
     assert sizes.argument_size_in_bytes == 4 * (KERNEL.size + ROWS.size) / 8
     assert sizes.alias_size_in_bytes == 4 * KERNEL.size / 8
+
+
+def test_a_teacher_before_the_loss_needs_the_memory_of_one_inside():
+    def distill(student, teacher, tokens, is_inside):
+        early = None if is_inside else teacher(tokens)
+
+        def loss_fn(student):
+            targets = jax.nn.softmax(teacher(tokens) if is_inside else early)
+            return optax.softmax_cross_entropy(student(tokens), targets).mean()
+
+        return jdml.grad(loss_fn)(student)
+
+    step = jdml.jit(distill, gpu_mesh({"fsdp": 8}), accumulate=8, static_argnums=3, **OPTIONS)
+    models = nnx.eval_shape(lambda: (create_model(), create_model()))
+    tokens = jax.ShapeDtypeStruct((128, 1024), "int32")
+    before, inside = (step.lower(*models, tokens, flag).compile() for flag in (False, True))
+    assert peak_bytes(before) == pytest.approx(peak_bytes(inside), rel=0.05)
+
+
+@pytest.mark.parametrize(
+    ("memory", "expected"),
+    [(8e9, "is unfused"), (8e8, "(?s)is unfused.*micro-batches"), (1e8, r"is fused \(tiled\)")],
+)
+def test_an_evaluation_uses_tiles_only_if_the_scores_do_not_fit(memory, expected):
+    def attend(w, x):
+        return jax.nn.dot_product_attention(*jnp.einsum("bte,cehd->cbthd", x, w)).mean()
+
+    shapes = [jax.ShapeDtypeStruct(x, "float32") for x in ((3, 64, 8, 64), (64, 2048, 64))]
+    step = jdml.jit(attend, gpu_mesh({"data": 8}), memory=memory, **OPTIONS)
+    assert re.search(expected, str(step.explain(*shapes)))
+    assert peak_bytes(step.lower(*shapes).compile()) <= memory

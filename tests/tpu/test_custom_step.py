@@ -1,5 +1,7 @@
 """A step under ``jdml.jit`` lowers for TPUs with fused attention, a codec and workers."""
 
+import jax
+import jax.numpy as jnp
 import optax
 import pytest
 from flax import nnx
@@ -54,3 +56,19 @@ def test_workers_with_admm_muon_and_fsdp(tpus):
     assert_rewritten(lowered, SPLASH)
     assert "stablehlo.all_reduce" in lowered.as_text()
     assert "stablehlo.all_to_all" in lowered.as_text()
+
+
+def test_a_mask_and_a_teacher_before_the_loss_reach_splash_without_a_dense_mask(tpus):
+    def attend(w, x, mask):
+        return jax.nn.dot_product_attention(*jnp.einsum("bte,cehd->cbthd", x, w), mask=mask)
+
+    @jdml.jit(mesh={"data": 8}, accumulate=2)
+    def step(student, teacher, x, is_real):
+        mask = is_real[:, None, None] & jnp.tri(640, dtype=bool)
+        targets = attend(teacher, x, mask)
+        return jdml.grad(lambda w: (attend(w, x, mask) * targets).mean())(student)
+
+    w = jax.ShapeDtypeStruct((3, 256, 2, 128), "bfloat16")
+    x = jax.ShapeDtypeStruct((16, 640, 256), "bfloat16")
+    text = step.lower(w, w, x, jax.ShapeDtypeStruct((16, 640), bool)).as_text()
+    assert "splash_mha" in text and "640x640" not in text

@@ -16,16 +16,15 @@ from jax.sharding import PartitionSpec
 
 from jdml._typing import PyTree
 from jdml.compiler.forward import (
+    ForwardPasses,
     choose_forward_policy,
     list_micro_batch_counts,
     run_in_micro_batches,
 )
-from jdml.compiler.passes import apply_forward_passes
 from jdml.plan.chips.device_memory import MemoryBudget
 from jdml.plan.compiler.program import count_device_bytes, measure_memory
 from jdml.plan.memory import MeasuredMemory
 from jdml.plan.step_plan import MemoryPolicy, StepPlan
-from jdml.rewrite import in_pieces
 from jdml.runtime.wording import format_bytes
 from jdml.sharding.auto.step import ActivationPass
 from jdml.sharding.divisibility import count_shards
@@ -104,8 +103,7 @@ class ForwardProgram(BatchProgram):
         rules = None if options.rules is None else options.rules.with_fsdp_codec(None)
         task, mesh = context.task, context.plan.mesh.value
         forward = functools.partial(call_with_streams, function, task.model_loss)
-        attention = context.plan.attention.value._replace(stores_scores=False)
-        forward = apply_forward_passes(forward, task.options.precision, attention, mesh)
+        self._passes = ForwardPasses(options.precision, context.plan.attention.value, mesh)
         super().__init__(caller, forward, mesh, rules, context.batch_axes, host_batch, sample_dims)
         self._caller, self._context = caller, context
         # The cache logs each message only once.
@@ -132,9 +130,7 @@ class ForwardProgram(BatchProgram):
         self, params: PyTree, batch: PyTree, specs: Sequence[PartitionSpec], variant: Any
     ) -> PyTree:
         context, dims = self._context, self._placer.get_sample_dims(batch)
-        forward: Callable[..., Any] = self._function
-        if variant.pieces > 1:
-            forward = in_pieces(forward, variant.pieces)
+        forward: Callable[..., Any] = self._passes.apply(self._function, variant)
 
         def function(arrays: tuple[Weights, RandomStreams], batch: PyTree) -> PyTree:
             (trained, model_state), streams = arrays
@@ -176,7 +172,9 @@ class ForwardProgram(BatchProgram):
         min_count = batch_size / (context.micro_batch_size or batch_size)
         num_shards = count_shards(self._batch_axes, self._mesh)
         counts = list_micro_batch_counts(batch_size, num_shards, min_count)
-        choice = choose_forward_policy(counts, budget, measure, context.plan.pieces.value > 1)
+        choice = choose_forward_policy(
+            counts, budget, measure, self._passes.could_use_tiles, context.plan.pieces.value > 1
+        )
         if not choice.fits:
             space = f"the {format_bytes(budget.limit)} that training leaves on a device"
             raise ValueError(
