@@ -71,4 +71,5 @@ def test_a_mask_and_a_teacher_before_the_loss_reach_splash_without_a_dense_mask(
     w = jax.ShapeDtypeStruct((3, 256, 2, 128), "bfloat16")
     x = jax.ShapeDtypeStruct((16, 640, 256), "bfloat16")
     text = step.lower(w, w, x, jax.ShapeDtypeStruct((16, 640), bool)).as_text()
-    assert "splash_mha" in text and "640x640" not in text
+    assert "splash_mha" in text
+    assert "640x640" not in text

@@ -202,7 +202,7 @@ class Selector:
         if equation in self._flow.readers:
             # The loss keeps its batch, even if that is sampled from a buffer or concatenated.
             examples = self._flow.arrays.intersection(filter_variables(equation.invars))
-            return all(get_shape(array)[:1] == get_shape(result)[:1] for array in examples)
+            return all(_keeps_examples(equation, array) for array in examples)
         # What is left prepares weights, as a cast does, or draws noise.
         shrinks = any(get_size(operand) > get_size(result) for operand in equation.invars)
         return not is_shared and (not shrinks or get_primitive_name(equation) == "slice")
@@ -253,6 +253,17 @@ def _contains(equation: JaxprEqn, *kinds: OpKind) -> bool:
 
 def _draws(equation: JaxprEqn) -> bool:
     return _contains(equation, OpKind.RANDOM) or get_primitive_name(equation).startswith("rng_")
+
+
+def _keeps_examples(equation: JaxprEqn, operand: Var) -> bool:
+    """Checks that a result has as many examples as an operand, as far as the shapes show it."""
+    if get_primitive_name(equation) in ("transpose", "broadcast_in_dim"):
+        return True
+    operand_sizes = [size for size in get_shape(operand) if size > 1]
+    result_sizes = [size for size in get_shape(equation.outvars[0]) if size > 1]
+    has_same_rows = get_shape(operand)[:1] == get_shape(equation.outvars[0])[:1]
+    is_elementwise = get_op_kind(equation) is OpKind.ELEMENTWISE
+    return has_same_rows or is_elementwise or operand_sizes == result_sizes
 
 
 def _expands(equation: JaxprEqn) -> bool:

@@ -35,6 +35,7 @@ from jdml.sharding.auto.step import is_annotated
 from jdml.sharding.constrain import automatic_axes, manual_axes, remove_spec_axes
 from jdml.sharding.kernel import assign_kernel_axes
 from jdml.sharding.partial_gradients.passes import StepLayout, expose_partial_gradients
+from jdml.sharding.platforms import platform
 from jdml.sharding.programs.collectives import collectives
 from jdml.sharding.programs.hlo import get_text
 from jdml.sharding.programs.resharding import find_source_locations
@@ -83,13 +84,17 @@ def call_constrained(
     ``function`` already contains its backward pass. ``batches`` has leaves ``[micro_batches,
     examples, ...]``, and ``within.specs`` are the specs of ``weights``.
     """
-    if not automatic_axes():
+    # On TPUs, a model's kernels need a shard_map even over axes of size 1.
+    if not automatic_axes() and platform(mesh) != "tpu":
         return function(weights, batches)
     traced = trace_graph(function, weights, batches, sample_dims=1)
     jaxpr, graph = traced.jaxpr, traced.graph
     graph.has_gradients = True
     specs = [remove_spec_axes(spec, manual_axes()) for spec in jax.tree.leaves(within.specs)]
     batch_axes = [axis for axis in within.batch_axes if axis in automatic_axes()]
+    if not automatic_axes():
+        jaxpr = apply_workarounds(jaxpr, graph, specs, mesh, batch_axes)
+        return traced.rebuild(core.jaxpr_as_fun(jaxpr)(*traced.inputs))
     is_user_annotated = within.has_rules and is_annotated(graph)
     if within.constrains and not is_user_annotated:
         placement = ArrayPlacement(graph, specs, mesh.shape, batch_axes)
