@@ -48,12 +48,14 @@ def call_tile(inputs: Inputs, multiple: int) -> tuple[int, int]:
     shapes = [x.shape[:3] for x in jax.tree.leaves((inputs.masks, inputs.bias))]
     batch, *heads = jnp.broadcast_shapes((1, 1, 1), *shapes)
     limit = MAX_MASKED
-    while True:
-        rows, columns = (tile_size(length, limit, multiple) for length in inputs.lengths)
-        num_elements = batch * math.prod(query.shape[1:3]) * rows * columns
-        if heads == [1, 1] or num_elements <= _MAX_ELEMENTS or limit <= _MIN_TILE:
-            return rows, columns
-        limit //= 2
+    if heads != [1, 1]:
+        num_matrices = batch * math.prod(query.shape[1:3])
+        while num_matrices * limit**2 > _MAX_ELEMENTS and limit > _MIN_TILE:
+            limit //= 2
+    if math.prod(inputs.lengths) <= limit**2:  # such as many queries for a few keys
+        limit = max(inputs.lengths)
+    rows, columns = (tile_size(length, limit, multiple) for length in inputs.lengths)
+    return rows, columns
 
 
 class _Call(NamedTuple):
