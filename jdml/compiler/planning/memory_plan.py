@@ -14,7 +14,8 @@ from jdml.compiler.planned_step import PlannedStep, PlannedStepT
 from jdml.compiler.planning import attention
 from jdml.compiler.planning.costs import TaskCosts
 from jdml.compiler.planning.memory import MemoryChoice, choose_memory
-from jdml.compiler.planning.stored_scores import propose_stored_scores
+from jdml.compiler.planning.memory_errors import StepTooLargeError
+from jdml.compiler.planning.stored_scores import has_room_for_scores, make_unfused_costs
 from jdml.plan.chips.device_memory import MemoryBudget
 from jdml.plan.layout import Layout
 from jdml.plan.step_plan import MemoryPolicy
@@ -41,17 +42,32 @@ def build_within_budget(
       log: Logs a message.
       must_fit: Whether to raise ``ValueError`` if no step fits.
     """
-    unfused_costs = propose_stored_scores(baseline, costs, layout, budget)
-    if unfused_costs is not None:
+    unfused_costs = make_unfused_costs(baseline, costs)
+    if unfused_costs is None:
+        return _search(baseline, costs, layout, budget, log, must_fit)
+
+    @functools.cache
+    def search_unfused() -> PlannedStepT:
         policy = baseline.plan.policy._replace(stores_scores=True)
         unfused = baseline.rebuild(baseline.plan.with_policy(policy))
-        built = _search(unfused, unfused_costs, layout, budget, log, must_fit=False)
-        memory = built.plan.memory
-        assert memory is not None
-        if memory.basis != "too large" and memory.size <= budget.usable:
-            return built
+        return _search(unfused, unfused_costs, layout, budget, log, must_fit=False)
+
+    if has_room_for_scores(baseline, costs, unfused_costs, layout, budget):
+        if _fits(search_unfused(), budget.usable):
+            return search_unfused()
         log("the scores of unfused attention do not fit; trying tiles")
-    return _search(baseline, costs, layout, budget, log, must_fit)
+    try:
+        return _search(baseline, costs, layout, budget, log, must_fit)
+    except StepTooLargeError:
+        # For a short sequence, a float32 tile can be larger than all 16-bit scores of a layer.
+        if _fits(search_unfused(), budget.limit):
+            return search_unfused()
+        raise
+
+
+def _fits(built: PlannedStep, num_bytes: float) -> bool:
+    memory = built.plan.memory
+    return memory is not None and memory.basis != "too large" and memory.size <= num_bytes
 
 
 def _search(

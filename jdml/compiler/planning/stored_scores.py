@@ -23,10 +23,8 @@ _AMPLE_MEMORY = 1e15
 """A budget in bytes at which no step needs to save memory."""
 
 
-def propose_stored_scores(
-    baseline: PlannedStep, costs: TaskCosts, layout: Layout, budget: MemoryBudget
-) -> TaskCosts | None:
-    """Returns the cost models of the loss without slow tiles, or None if the tiles should stay."""
+def make_unfused_costs(baseline: PlannedStep, costs: TaskCosts) -> TaskCosts | None:
+    """Returns the cost models of the loss without slow tiles, or None if there is no such form."""
     task = baseline.task
     attention = baseline.plan.attention.value
     # The axis `seq` can shard only fused attention.
@@ -34,22 +32,30 @@ def propose_stored_scores(
         return None
     attention = attention._replace(stores_scores=True)
     loss = apply_attention_fusion(task, attention, first_device(baseline.mesh))
-    unfused = TaskCosts(costs.task.replace(loss=loss), costs.devices, task.options.remat)
+    return TaskCosts(costs.task.replace(loss=loss), costs.devices, task.options.remat)
 
+
+def has_room_for_scores(
+    baseline: PlannedStep,
+    tiled: TaskCosts,
+    unfused: TaskCosts,
+    layout: Layout,
+    budget: MemoryBudget,
+) -> bool:
+    """Predicts whether the unfused loss fits, at no higher price in time than the tiled one."""
     memory = TracedMemoryCosts(unfused.model, layout, budget.usable, *baseline.count_known_bytes())
-    without_savings = MemoryPolicy(task.accumulate, memory.remat_levels[0])
+    without_savings = MemoryPolicy(baseline.task.accumulate, memory.remat_levels[0])
     if memory.estimate(without_savings).size <= budget.usable:
-        return unfused
+        return True
     if memory.case().refusal(layout):  # The cost model predicts no times for this mesh.
-        return None
+        return False
     # Compare the two forms at the fewest chunks with which the tiled one fits.
-    for num_chunks in itertools.chain([1], costs.chunk_counts()):
-        with_tiles = _predict_slowdown(costs.chunked_model(num_chunks), layout, budget)
+    for num_chunks in itertools.chain([1], tiled.chunk_counts()):
+        with_tiles = _predict_slowdown(tiled.chunked_model(num_chunks), layout, budget)
         if with_tiles is not None:
             with_scores = _predict_slowdown(unfused.chunked_model(num_chunks), layout, budget)
-            is_cheap = with_scores is not None and with_scores <= TIME_TOLERANCE * with_tiles
-            return unfused if is_cheap else None
-    return None
+            return with_scores is not None and with_scores <= TIME_TOLERANCE * with_tiles
+    return False
 
 
 def _predict_slowdown(model: TracedCostModel, layout: Layout, budget: MemoryBudget) -> float | None:

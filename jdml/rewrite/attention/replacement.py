@@ -27,7 +27,7 @@ from jdml.rewrite.attention.masks import StructuredMask
 from jdml.rewrite.attention.unfused_fallback import UnfusedFallback
 from jdml.tracing.walk import Atom
 
-_TILE_COST = {2: 4.0, 4: 2.0}
+_TILE_COST = {2: 3.5, 4: 1.8}
 """The time of a score in the tiled loop on an accelerator, relative to unfused attention, by the
 bytes per element. These are the ratios of roofline bounds on an H100, rounded up."""
 

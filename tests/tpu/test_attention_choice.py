@@ -1,0 +1,36 @@
+"""Each form of attention gets splash if that supports it, and the plan names what runs."""
+
+import pytest
+
+from jdml.plan.memory import MeasuredMemory
+from jdml.trainer.planning import saved_plan
+from tests.support.attention_forms import find_implementation, lower_and_describe
+
+pytestmark = [pytest.mark.slow, pytest.mark.parametrize("tpus", ["v6e"], indirect=True)]
+
+CASES = {
+    "scaled-query": ("jit", "scaled-query", {}, "(splash)"),
+    "soft-cap": ("Trainer", "soft-cap", {}, "(splash)"),
+    "narrow-values": ("jit", "narrow-values", {}, "(splash)"),
+    "computed-mask": ("Trainer", "computed-mask", {"mesh": {"fsdp": 4, "model": 2}}, "(splash)"),
+    "fits": ("Trainer", "learned-bias", {}, "faster than tiles, and splash takes no bias"),
+    "underestimated": ("jit", "float-mask", {"memory": 5e9}, "its scores may not fit"),
+    "seq": ("Trainer", "alibi", {"mesh": {"data": 4, "seq": 2}}, "(tiled)"),
+}
+
+
+def measure_without_libtpu(lower, *_):
+    return MeasuredMemory(6e9 if find_implementation(lower()) == "is unfused" else 1e6)
+
+
+@pytest.mark.parametrize("name", CASES)
+def test_the_plan_names_what_runs(tpus, name, monkeypatch):
+    monkeypatch.setattr("jdml.compiler.planning.memory.measure_memory", measure_without_libtpu)
+    entry_point, form, options, words = CASES[name]
+    options = {"mesh": {"data": 8}, "memory": 1e10, **options}
+    step, _, line = lower_and_describe(entry_point, form, 1024, **options)
+    assert words in line
+    if name == "fits":  # A restart reuses the choice.
+        plan = step._state.planner.current.plan
+        baseline = plan.with_policy(plan.policy._replace(stores_scores=False))
+        assert saved_plan.read_plan(saved_plan.as_json(plan, ""), "", baseline).policy.stores_scores
