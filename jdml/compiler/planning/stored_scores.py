@@ -1,6 +1,6 @@
 """Predicts whether a step has room for the scores of attention that gets no kernel.
 
-On an accelerator, the loop over tiles is usually slower than unfused attention. It pays only if the
+The loop over tiles is often slower than unfused attention. In that case it pays only if the
 scores do not fit, or if making room for them needs recomputation or micro-batches that slow the
 whole step down. This module decides from the cost models alone, so that the memory search usually
 compiles only one of the two forms.
@@ -18,6 +18,9 @@ from jdml.plan.traced.costs import TIME_TOLERANCE, TracedCostModel
 from jdml.plan.traced.memory_costs import TracedMemoryCosts
 from jdml.sharding.mesh import SEQ
 from jdml.sharding.platforms import first_device
+
+_OPTIMISTIC_FACTOR = 0.55
+"""The share of the estimated activations that remains if XLA stores only one copy of the scores."""
 
 _AMPLE_MEMORY = 1e15
 """A budget in bytes at which no step needs to save memory."""
@@ -45,7 +48,8 @@ def has_room_for_scores(
     """Predicts whether the unfused loss fits, at no higher price in time than the tiled one."""
     memory = TracedMemoryCosts(unfused.model, layout, budget.usable, *baseline.count_known_bytes())
     without_savings = MemoryPolicy(baseline.task.accumulate, memory.remat_levels[0])
-    if memory.estimate(without_savings).size <= budget.usable:
+    estimate = memory.estimate(without_savings)
+    if estimate.fixed + _OPTIMISTIC_FACTOR * estimate.variable <= budget.usable:
         return True
     if memory.case().refusal(layout):  # The cost model predicts no times for this mesh.
         return False

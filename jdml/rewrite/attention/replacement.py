@@ -31,6 +31,9 @@ _TILE_COST = {2: 3.5, 4: 1.8}
 """The time of a score in the tiled loop on an accelerator, relative to unfused attention, by the
 bytes per element. These are the ratios of roofline bounds on an H100, rounded up."""
 
+_CPU_UNMASKED_LENGTH = 2048
+"""On a CPU, tiles take up to 1.4 times as long with a bias, or without a mask below this length."""
+
 
 @dataclasses.dataclass(frozen=True)
 class FusedAttentionSpec:
@@ -82,9 +85,12 @@ class FusedAttentionSpec:
 
     def has_slow_tiles(self, device: Any) -> bool:
         """Checks whether the device has no kernel, and would be faster without fusion."""
-        # A CPU keeps a tile in its cache, whereas an accelerator writes it to memory.
-        if device.platform == "cpu" or self.choose_implementation(device).name != "tiled":
+        if self.choose_implementation(device).name != "tiled":
             return False
+        # A CPU keeps a tile in its cache, whereas an accelerator writes it to memory.
+        if device.platform == "cpu":
+            is_unmasked = self.mask == StructuredMask()
+            return self.has_bias or (is_unmasked and self.length < _CPU_UNMASKED_LENGTH)
         num_queries, num_keys = self.layout.shape(self.layout.score_dims[-2:])
         tile = loop_tile(device.platform, self._qkv_types)
         num_tiles = len(touched_blocks(self.mask.band, (num_queries, num_keys), tile))

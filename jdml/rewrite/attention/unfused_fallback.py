@@ -106,7 +106,7 @@ class UnfusedFallback(NamedTuple):
             floats.append(to_operand(term.read(inputs), inputs.num_keys))
             source_bits[term.source] = None
         leaves, tree = jax.tree.flatten((floats, source_bits))
-        return _attend(kernel, *tree.unflatten(unify_varying_axes(*leaves)))
+        return _attend(kernel, *jax.tree.unflatten(tree, unify_varying_axes(*leaves)))
 
 
 def _bitcast_to_int(x: jax.Array) -> jax.Array:

@@ -1,5 +1,7 @@
 """A model with masks from the batch has fused attention in every kind of step."""
 
+import math
+
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -26,9 +28,10 @@ def loss_with(hide):
     def loss_fn(layers, batch):
         x, ids = batch["x"], batch["ids"][:, None, None]
         mask = jnp.tri(12, dtype=bool) & (ids != 0) & (ids.mT == ids)
+        bias = layers[0][0][abs(np.arange(12)[:, None] - np.arange(12)), :, 0].T
         for *inward, outward in layers:
             q, k, v = (jnp.einsum("btw,whd->bthd", x, w) for w in inward)
-            weights = jax.nn.softmax(hide(jnp.einsum("bthd,bshd->bhts", q, k), mask))
+            weights = jax.nn.softmax(hide(jnp.einsum("bthd,bshd->bhts", q, k), mask, bias))
             x += jnp.einsum("bthd,whd->btw", jnp.einsum("bhts,bshd->bthd", weights, v), outward)
         return jnp.mean(x**2)
 
@@ -36,17 +39,22 @@ def loss_with(hide):
 
 
 LOSSES = {
-    "selected": loss_with(lambda x, mask: jnp.where(mask, x, -1e9)),
-    "added": loss_with(lambda x, mask: x + (1 - mask) * -1e30),
+    "selected": loss_with(lambda x, mask, _: jnp.where(mask, x, -1e9)),
+    "added": loss_with(lambda x, mask, _: x + (1 - mask) * -1e30),
+    "biased": loss_with(lambda x, mask, bias: jnp.tanh(x) + (bias + (1 - mask) * -1e30)),
 }
 STEPS = {
     "seq": {"mesh": {"data": 2, "seq": 2, "model": 2}, "remat": "full", "accumulate": 2},
     "stages": {"mesh": {"stage": 2, "fsdp": 2}},
+    "weights": {"mesh": {"fsdp": 2, "model": 2}, "accumulate": 2, "memory": math.inf},
 }
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("name", "step"), [("added", "seq"), ("selected", "stages")])
+@pytest.mark.parametrize(
+    ("name", "step"),
+    [("added", "seq"), ("selected", "stages"), ("biased", "seq"), ("biased", "weights")],
+)
 def test_a_step_is_that_of_one_device(name, step, monkeypatch, small_weights_sharded):
     monkeypatch.setattr("jdml.compiler.planning.attention.MIN_LENGTH", 0)
     workers = [mean_gradients("data")] if step == "seq" else []
