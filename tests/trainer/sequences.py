@@ -38,8 +38,8 @@ def in_strips(q, k, v, tokens):
     return flax_attention(q, k, v, bias, dropout_rng=jax.random.key(0), dropout_rate=0.2)
 
 
-def biased_by_flax(q, k, v, tokens):
-    return nnx.dot_product_attention(q, k, v, bias=0.1 * tokens[:, None, None, :])
+def dropped_by_flax(q, k, v, tokens):
+    return nnx.dot_product_attention(q, k, v, dropout_rate=0.1, dropout_rng=jax.random.key(0))
 
 
 def language_model(length, heads=4, kv_heads=4, layers=1):

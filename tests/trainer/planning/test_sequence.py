@@ -164,20 +164,20 @@ def test_the_planner_names_a_length_that_seq_would_divide():
 
 
 def beside_ours(q, k, v, tokens):
-    return sequences.called(q, k, v, tokens) + sequences.biased_by_flax(q, k, v, tokens)
+    return sequences.called(q, k, v, tokens) + sequences.dropped_by_flax(q, k, v, tokens)
 
 
-def capped(q, k, v, tokens):
-    scores = jnp.tanh(jnp.einsum("bthd,bshd->bhts", q, k))
+def squared(q, k, v, tokens):
+    scores = jnp.square(jnp.einsum("bthd,bshd->bhts", q, k))
     return jnp.einsum("bhts,bshd->bthd", jax.nn.softmax(scores), v)
 
 
 @pytest.mark.parametrize(
     ("attend", "length", "options", "words"),
     [
-        (sequences.biased_by_flax, 32, {}, r"sequences.py:\d+ is not .*flax_attention\(q, k, v"),
-        (beside_ours, 32, {}, r"sequences.py:\d+ .* a bias is added to its scores. To split it"),
-        (capped, 32, {}, "its scores are capped. Change that, or give"),
+        (sequences.dropped_by_flax, 32, {}, r"sequences.py:\d+ is not .*flax_attention\(q, k, v"),
+        (beside_ours, 32, {}, r"sequences.py:\d+ .* as by dropout. To split it"),
+        (squared, 32, {}, "mask and softmax. Change that, or give"),
         (lambda q, k, v, tokens: q * k * v, 32, {}, "no attention was found"),
         (sequences.called, 31, {}, "does not divide the length 31 of .* use 32"),
         (sequences.recognized, 32, {"fuse_attention": False}, "leave out fuse_attention=False"),
