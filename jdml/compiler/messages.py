@@ -29,7 +29,7 @@ def describe_rewrites(plan: StepPlan) -> list[str]:
 
     The memory search may leave attention unfused, so ``plan`` must be its result.
     """
-    lines = [*plan.attention.effects, *plan.sequence.effects]
+    lines = list(plan.sequence.effects)
     report = _get_final_report(plan)
     # A sharded sequence needs fused attention, so the user cannot turn it off.
     hint = "" if plan.sequence.value else "; fuse_attention=False turns this off"

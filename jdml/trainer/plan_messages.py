@@ -79,7 +79,6 @@ def describe_step(plan: StepPlan) -> list[str]:
     unknown = plan.memory and plan.memory.unknown
     return [
         *plan.sequence.effects,
-        *plan.attention.effects,
         *describe_attention(plan),
         *describe_memory(plan),
         *([f"only the compiler knows the memory of the {unknown}"] if unknown else []),

@@ -101,7 +101,7 @@ def fuse_for_sequence_sharding(
         raise_sequence_error(
             task, mesh, f"the attention at {line} is not jdml's; leave out fuse_attention=False"
         )
-    return Decision(value, fusion.chosen_by, "'seq' splits only fused attention", fusion.effects)
+    return Decision(value, fusion.chosen_by, "'seq' splits only fused attention")
 
 
 def memory_advice(attention: FusedAttention) -> str:
