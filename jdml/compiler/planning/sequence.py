@@ -60,6 +60,10 @@ def choose_sequence(task: LossTask, mesh: Mesh, specs: PyTree) -> Decision[bool]
         unfused = explain_traced_attention(task.jaxpr, task.params, 0, device).kept
         raise_sequence_error(task, mesh, _describe_unshardable_attention(positions, unfused))
     if length % num_shards:
+        # A kernel pads its sequence, so it is enough that the axis divides another attention's.
+        lengths = (output.shape[-2] for output in positions.kernels)
+        length = max((other for other in lengths if other % num_shards == 0), default=length)
+    if length % num_shards:
         padded_length = length + -length % num_shards
         raise_sequence_error(
             task,
