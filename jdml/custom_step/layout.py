@@ -43,6 +43,8 @@ from jdml.train.step.assembly import WORKERS
 _MAX_REPLICATED_SHARE = 1 / 3
 """A step without a planned loss replicates its state up to this share of a device's memory."""
 
+_TOO_LARGE_IN_LOSS = "the loss does not fit together with it"
+
 
 class PlannedLoss(NamedTuple):
     """A loss with its cost models, and its plan without memory savings."""
@@ -98,31 +100,53 @@ def choose_step_layout(
     merged.merge(options, get_first_device(options, mesh))
     try:
         losses, notes = _plan_losses(analysis, merged, options, mesh, leaves)
-    except UnshardableSequenceError:
-        if not merged.has_changed:
+    except (UnshardableSequenceError, StepTooLargeError) as error:
+        if isinstance(error, UnshardableSequenceError) and merged.has_changed:
+            merged = MergedSites(analysis, "'seq' cannot split its positions")
+        elif merged.has_smaller_batch:
+            merged = MergedSites(analysis, _TOO_LARGE_IN_LOSS)
+        else:
             raise
-        merged.undo("'seq' cannot split its positions")
         losses, notes = _plan_losses(analysis, merged, options, mesh, leaves)
     notes += describe_outer_precision(merged.step, analysis)
-    spec_by_key: dict[DimsKey, P] = {}  # A weight has the same key in every loss that reads it.
-    for loss in reversed(losses):  # The spec from a larger loss wins.
-        mesh = loss.plan.mesh
-        spec_by_key.update(zip(loss.task.site.weights.values(), loss.plan.specs.value, strict=True))
-    mesh = mesh or _choose_mesh_by_size(analysis, options)
-    specs, argument_notes = choose_specs(analysis, mesh.value, shardings, spec_by_key)
-    for index in sorted(analysis.weights):
-        spec_by_key[analysis.get_dims_key(analysis.leaves[index])] = specs[index]
-
-    def with_final_specs(loss: PlannedLoss) -> PlannedLoss:
-        """Updates a plan, since annotations or existing shardings may override its specs."""
-        final = [spec_by_key[key] for key in loss.task.site.weights.values()]
-        decision = dataclasses.replace(loss.plan.specs, value=final)
-        return loss._replace(plan=dataclasses.replace(loss.plan, specs=decision))
-
-    losses = list(map(with_final_specs, losses))
+    mesh = losses[0].plan.mesh if losses else mesh or _choose_mesh_by_size(analysis, options)
+    specs, argument_notes = choose_specs(analysis, mesh.value, shardings, _collect_specs(losses))
+    losses = _with_final_specs(losses, analysis, specs)
     result_specs, result_notes = choose_result_specs(analysis, mesh.value)
     notes += argument_notes or result_notes
     return CustomStepLayout(analysis, mesh, specs, result_specs, losses, merged, notes)
+
+
+def with_written_losses(layout: CustomStepLayout) -> CustomStepLayout:
+    """Returns a layout with the same mesh and specs, in which no code moves into a loss."""
+    analysis = layout.analysis
+    written = MergedSites(analysis, _TOO_LARGE_IN_LOSS)
+    losses, _ = _plan_losses(analysis, written, layout.losses[0].task.options, layout.mesh, ())
+    losses = _with_final_specs(losses, analysis, layout.specs)
+    return dataclasses.replace(layout, losses=losses, merged=written)
+
+
+def _collect_specs(losses: Sequence[PlannedLoss]) -> dict[DimsKey, P]:
+    """Returns the planned spec of each weight, which has the same key in every loss."""
+    spec_by_key: dict[DimsKey, P] = {}
+    for loss in reversed(losses):  # The spec from a larger loss wins.
+        spec_by_key.update(zip(loss.task.site.weights.values(), loss.plan.specs.value, strict=True))
+    return spec_by_key
+
+
+def _with_final_specs(
+    losses: Sequence[PlannedLoss], analysis: StepAnalysis, specs: Sequence[P]
+) -> list[PlannedLoss]:
+    """Updates the plans, since annotations or existing shardings may override their specs."""
+    spec_by_key = _collect_specs(losses)
+    for index in sorted(analysis.weights):
+        spec_by_key[analysis.get_dims_key(analysis.leaves[index])] = specs[index]
+    updated = []
+    for loss in losses:
+        final = [spec_by_key[key] for key in loss.task.site.weights.values()]
+        decision = dataclasses.replace(loss.plan.specs, value=final)
+        updated.append(loss._replace(plan=dataclasses.replace(loss.plan, specs=decision)))
+    return updated
 
 
 def get_first_device(options: JitOptions, mesh: Decision[Mesh] | None) -> Any:
@@ -197,8 +221,7 @@ def with_outer_advice(error: StepTooLargeError, merged: MergedSites) -> StepTooL
     if not problem:
         return error
     return StepTooLargeError(
-        f"{str(error).rstrip('.')}. Also, {problem}; call it inside the loss, or in a step of its "
-        "own."
+        f"{str(error).rstrip('.')}. Also, {problem}; call it in a step of its own."
     )
 
 

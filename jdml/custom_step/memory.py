@@ -6,6 +6,7 @@ all losses, and is measured by compiling the user's whole step. A step without g
 search of ``jdml.compiler.forward`` instead.
 """
 
+import contextlib
 import dataclasses
 import functools
 from collections.abc import Callable, Sequence
@@ -26,7 +27,12 @@ from jdml.compiler.planning.memory import compute_available_budget
 from jdml.compiler.planning.memory_errors import StepTooLargeError
 from jdml.compiler.planning.memory_plan import build_within_budget
 from jdml.compiler.planning.mesh import format_mesh, plan_to_layout
-from jdml.custom_step.layout import PlannedLoss, with_donation_advice, with_outer_advice
+from jdml.custom_step.layout import (
+    PlannedLoss,
+    with_donation_advice,
+    with_outer_advice,
+    with_written_losses,
+)
 from jdml.custom_step.options import CALLER
 from jdml.custom_step.program import CustomProgram, ProgramSignature
 from jdml.custom_step.specs import count_batch_shards
@@ -123,13 +129,33 @@ def fit_in_memory(
         return FittedProgram(program, program.policy, ["the memory is not checked"])
     budget = compute_available_budget(options, list(program.mesh.devices.flat), leaves, log)
     try:
-        if not layout.analysis.is_training:
-            return _search_without_gradients(program, budget, log)
-        if not layout.losses:
-            return _check_fits(program, budget)
-        return _search_each_loss(program, budget, log)
+        return _search_policy(program, budget, log)
     except StepTooLargeError as error:
+        with contextlib.suppress(StepTooLargeError):
+            if alternative := _find_alternative(signature):
+                return _search_policy(_build_baseline(alternative), budget, log)
         raise with_donation_advice(error, layout.analysis) from None
+
+
+def _search_policy(
+    baseline: CustomProgram, budget: MemoryBudget, log: Callable[[str], None]
+) -> FittedProgram:
+    layout = baseline.signature.layout
+    if not layout.analysis.is_training:
+        return _search_without_gradients(baseline, budget, log)
+    if not layout.losses:
+        return _check_fits(baseline, budget)
+    return _search_each_loss(baseline, budget, log)
+
+
+def _find_alternative(signature: ProgramSignature) -> ProgramSignature | None:
+    """Returns the step with micro-batches that start later, where they can be smaller."""
+    analysis = signature.layout.analysis
+    if signature.layout.merged.has_changed:
+        return dataclasses.replace(signature, layout=with_written_losses(signature.layout))
+    if not analysis.is_training and analysis.inner_batch_size != analysis.batch_size:
+        return dataclasses.replace(signature, splits_inner_batch=True)
+    return None
 
 
 def _build_baseline(signature: ProgramSignature) -> CustomProgram:
@@ -158,7 +184,7 @@ def _list_counts(signature: ProgramSignature, min_count: int) -> list[int]:
     """Returns the possible numbers of micro-batches of a step without gradients."""
     layout = signature.layout
     num_shards = count_batch_shards(layout.mesh.value)
-    return list_micro_batch_counts(layout.analysis.batch_size, num_shards, min_count)
+    return list_micro_batch_counts(signature.forward_batch_size, num_shards, min_count)
 
 
 def _search_each_loss(

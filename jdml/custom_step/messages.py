@@ -164,8 +164,9 @@ def describe_forward_policy(program: CustomProgram) -> list[str]:
     policy = program.policy
     lines = []
     if policy.accumulate > 1:
+        batch_size = program.signature.forward_batch_size
         lines.append(
-            f"{analysis.step.name} takes {analysis.batch_size} examples in {policy.accumulate} "
+            f"{analysis.step.name} takes {batch_size} examples in {policy.accumulate} "
             "micro-batches, with the same result"
         )
     if policy.pieces > 1:

@@ -48,6 +48,7 @@ from jdml.custom_step.gradient_call import (
 from jdml.custom_step.layout import CustomStepLayout, find_retyped_weight
 from jdml.custom_step.optimizer_matrices import distribute_optimizer
 from jdml.custom_step.options import CALLER
+from jdml.custom_step.outer_code.inner_batch import cut_at_inner_batch
 from jdml.custom_step.outer_code.precision import cast_outer_layers
 from jdml.custom_step.planned_gradient import PlannedGradient
 from jdml.custom_step.tasks import list_updated_leaves
@@ -78,12 +79,21 @@ class ProgramSignature:
       types: The global type of each leaf.
       workers: The map over the workers, if there are any.
       sets_mesh: Whether the model is traced with a current mesh, for its own constraints.
+      splits_inner_batch: Whether the micro-batches of a step without gradients divide the input of
+        its first layer, instead of its arguments.
     """
 
     layout: CustomStepLayout
     types: Sequence[jax.ShapeDtypeStruct]
     workers: WorkerMapping | None
     sets_mesh: bool
+    splits_inner_batch: bool = False
+
+    @property
+    def forward_batch_size(self) -> int:
+        """The number of examples that the micro-batches of a step without gradients divide."""
+        analysis = self.layout.analysis
+        return analysis.inner_batch_size if self.splits_inner_batch else analysis.batch_size
 
     @property
     def mesh(self) -> Decision[Mesh]:
@@ -317,26 +327,30 @@ class CustomProgram:
         others = dict(enumerate(leaves))
         weights = {index: others.pop(index) for index in sorted(analysis.weights)}
         batch = {index: others.pop(index) for index in sorted(analysis.batch_dims)}
-
-        def step(weights: dict[int, Any], batch: dict[int, Any], others: dict[int, Any]) -> Any:
-            by_index = weights | batch | others
-            return evaluate(jaxpr, [by_index[index] for index in range(len(leaves))])
-
+        specs = [self.signature.layout.specs[index] for index in weights]
+        if self.signature.splits_inner_batch:
+            preparation, jaxpr = cut_at_inner_batch(jaxpr, analysis)
+            dims = [analysis.batch_dims[index] for index in batch]
+            inner_batch = self._outer_activations.call(
+                _take_groups(preparation), weights, batch, others, specs=specs, sample_dims=dims
+            )
+            others |= batch
+            batch = dict(enumerate(inner_batch, start=len(leaves)))
         policy = self.policy
         if analysis.is_training:  # The micro-batches and the chunks are for the losses.
             policy = MemoryPolicy(stores_scores=policy.stores_scores)
-        rewritten = step
+        step = _take_groups(jaxpr)
         if analysis.outer_contractions and not analysis.plain_gradient_lines:
-            rewritten = self.outer_passes.apply(step, policy)
+            step = self.outer_passes.apply(step, policy)
         if policy.accumulate > 1 and not batch:
             # For a step that draws its examples, this unused array tells their number.
-            batch = {len(leaves): jnp.zeros(analysis.batch_size, bool)}
+            batch = {len(leaves): jnp.zeros(self.signature.forward_batch_size, bool)}
         return run_in_micro_batches(
-            rewritten,
+            step,
             (weights, batch, others),
             policy.accumulate,
             self._outer_activations,
-            specs=[self.signature.layout.specs[index] for index in weights],
+            specs,
             sample_dims=[analysis.batch_dims.get(index, 0) for index in batch],
         )
 
@@ -346,6 +360,16 @@ class CustomProgram:
         # The axis `seq` can shard only fused attention, however short.
         min_length = 0 if self.mesh.shape.get(SEQ, 1) > 1 else MIN_LENGTH
         return FusedAttention(min_length, AttentionReport())
+
+
+def _take_groups(jaxpr: ClosedJaxpr) -> FlatFunction:
+    """Returns a function that takes the jaxpr's arguments in three dicts, by their index."""
+
+    def step(weights: dict[int, Any], batch: dict[int, Any], others: dict[int, Any]) -> list[Any]:
+        by_index = weights | batch | others
+        return evaluate(jaxpr, [by_index[index] for index in range(len(jaxpr.in_avals))])
+
+    return step
 
 
 def _list_planned_shapes(step: ClosedJaxpr) -> list[list[tuple[int, ...]]]:

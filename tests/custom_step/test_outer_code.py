@@ -1,6 +1,7 @@
 """Code around a loss, and a step without one, fit in memory and keep one device's results."""
 
 import functools
+import re
 
 import jax
 import jax.numpy as jnp
@@ -10,7 +11,7 @@ import pytest
 import jdml
 from tests.custom_step import outer_programs as programs
 from tests.custom_step.outer_programs import LOGITS_BYTES, STUDENT, TEACHER, TOKENS
-from tests.custom_step.programs import assert_close
+from tests.custom_step.programs import assert_close, normal
 
 pytestmark = pytest.mark.slow
 
@@ -72,3 +73,29 @@ def test_side_effects_run_once_and_in_order(prints_in_loss):
     jax.effects_barrier()
     assert len(seen) == (6 if prints_in_loss else 4)
     np.testing.assert_allclose(*np.reshape(seen, (2, -1)), rtol=1e-5)
+
+
+def encoded_frames(grad, student, teacher, videos):
+    frames = (videos @ teacher).reshape(-1, 8, 8, 1)
+    return grad(convolve)(student, frames)
+
+
+def evaluated_frames(grad, student, teacher, videos):
+    return convolve(student, videos.reshape(-1, 8, 8, 1))
+
+
+def convolve(kernel, frames):
+    dims = ("NHWC", "HWIO", "NHWC")
+    features = jax.lax.conv_general_dilated(frames, kernel, (1, 1), "SAME", dimension_numbers=dims)
+    return jnp.cos(features).mean()
+
+
+@pytest.mark.parametrize("mesh", [None, {"data": 2}], ids=["planned", "given"])
+@pytest.mark.parametrize("program", [encoded_frames, evaluated_frames])
+def test_micro_batches_can_divide_the_frames_of_a_video(program, mesh):
+    arguments = normal(1, 1, 1, 64), normal(64, 64) / 8, normal(2, 128, 64)
+    step = jdml.jit(
+        functools.partial(program, jdml.grad), mesh, devices=jax.devices()[:2], memory=7e5
+    )
+    assert_close([step(*arguments)], [program(jax.grad, *arguments)])
+    assert re.search(r"\d micro-batches", str(step.explain()))

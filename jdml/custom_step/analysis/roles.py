@@ -164,6 +164,12 @@ class StepAnalysis:
         dims = dims or self.site_builder.find_generated_batch_dims(self._detection.contractions)
         return math.gcd(*(self.graph.sizes[dim] for dim in dims)) or 1
 
+    @property
+    def inner_batch_size(self) -> int:
+        """The number of examples in the first layer, after any reshaping or sampling."""
+        dims = self.site_builder.find_generated_batch_dims(self._detection.contractions)
+        return self.graph.sizes[dims[0]] if dims else self.batch_size
+
     @functools.cached_property
     def plain_gradient_lines(self) -> list[str]:
         """The source lines that differentiate a model with ``jax.grad``, not ``jdml.grad``."""

@@ -8,4 +8,5 @@ Reading order:
 2. ``selection`` chooses the equations that can move into a loss, and ``merging`` moves them.
 3. ``sites`` decides while planning whether each loss gains from that.
 4. ``precision`` casts the layers that stay outside.
+5. ``inner_batch`` finds where the micro-batches of a step without any loss can start.
 """

@@ -1,7 +1,7 @@
 """Applies ``precision=`` to the layers of a training step that stay outside of its losses.
 
-A policy must round in a rollout as it does in its loss. The other matmuls out there keep float32:
-they belong to an optimizer such as Muon, a simulator or a metric.
+A policy must round in a rollout as it does in its loss. A *layer* is any product of examples and a
+weight. The other matmuls out there keep float32, such as Muon's or that of a confusion matrix.
 """
 
 from collections.abc import Callable
@@ -28,9 +28,29 @@ def cast_outer_layers(step: ClosedJaxpr, analysis: StepAnalysis) -> ClosedJaxpr:
 
 
 def describe_outer_precision(step: ClosedJaxpr, analysis: StepAnalysis) -> list[str]:
-    """Returns a message on the matmuls with examples that :func:`cast_outer_layers` leaves."""
+    """Returns the messages on matmuls outside of the losses, given the step after merging."""
     if analysis.step.options.precision is None or not analysis.sites:
         return []
+    return [*_describe_cast_layers(analysis), *_describe_float32_matmuls(step, analysis)]
+
+
+def _describe_cast_layers(analysis: StepAnalysis) -> list[str]:
+    """Names these layers, because a linear simulator, say, looks like a frozen network."""
+    if not _can_find_layers(analysis):
+        return []
+    written = analysis.trace.jaxpr
+    layers = ExampleFlow(written, analysis).layers
+    cast = filter(layers.__contains__, plan_precision(written, analysis.weight_flags).to_cast)
+    lines = dict.fromkeys(map(describe_location, cast))
+    if not lines:
+        return []
+    return [
+        f"precision= also applies outside of the losses, at {abridged(lines, 3)}; "
+        "jax.default_matmul_precision('float32') exempts a block of code"
+    ]
+
+
+def _describe_float32_matmuls(step: ClosedJaxpr, analysis: StepAnalysis) -> list[str]:
     step = cast_outer_layers(step, analysis)
     examples = ExampleFlow(step, analysis).arrays
     lines = []

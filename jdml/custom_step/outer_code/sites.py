@@ -31,20 +31,27 @@ _DEFAULT_REASON = (
 class MergedSites:
     """The losses of a step as they are planned. Until :meth:`merge`, they are as written.
 
+    ``obstacle`` is the reason that messages give for layers outside of the losses.
+
     Attributes:
       step: The analyzed trace, with these losses.
     """
 
-    def __init__(self, analysis: StepAnalysis) -> None:
+    def __init__(self, analysis: StepAnalysis, obstacle: str = _DEFAULT_REASON) -> None:
         self.step = analysis.trace.jaxpr
         self._analysis = analysis
         self._merged: dict[LossSite, LossSite] = {}
-        self._obstacle = _DEFAULT_REASON
+        self._obstacle = obstacle
 
     @property
     def has_changed(self) -> bool:
         """Whether any loss differs from the one that the user wrote."""
         return bool(self._merged)
+
+    @property
+    def has_smaller_batch(self) -> bool:
+        """Whether a loss allows fewer micro-batches now, as for 2 videos instead of 256 frames."""
+        return any(new.batch_size < old.batch_size for old, new in self._merged.items())
 
     @property
     def sites(self) -> list[LossSite]:
@@ -77,12 +84,6 @@ class MergedSites:
             return True
 
         self.step = merge_into_losses(self.step, flow, accept)
-
-    def undo(self, reason: str) -> None:
-        """Returns to the losses as they were written."""
-        self.step = self._analysis.trace.jaxpr
-        self._merged.clear()
-        self._obstacle = reason
 
     def apply(self, step: ClosedJaxpr) -> tuple[ClosedJaxpr, dict[TracedLoss, LossSite]]:
         """Merges the same losses in a new trace. Returns it, and the site of each planned loss."""
