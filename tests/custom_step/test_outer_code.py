@@ -93,7 +93,7 @@ def convolve(kernel, frames):
 @pytest.mark.parametrize("mesh", [None, {"data": 2}], ids=["planned", "given"])
 @pytest.mark.parametrize("program", [encoded_frames, evaluated_frames])
 def test_micro_batches_can_divide_the_frames_of_a_video(program, mesh):
-    arguments = normal(1, 1, 1, 64), normal(64, 64) / 8, normal(2, 128, 64)
+    arguments = normal(3, 3, 1, 64) / 3, normal(64, 64) / 8, normal(2, 128, 64)
     step = jdml.jit(
         functools.partial(program, jdml.grad), mesh, devices=jax.devices()[:2], memory=7e5
     )
