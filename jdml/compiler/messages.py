@@ -37,7 +37,9 @@ def describe_rewrites(plan: StepPlan) -> list[str]:
         lines.append(_describe_site(site, plan) + hint)
     for site in report.kept:
         is_large = is_large_attention(site, _count_parts(plan))
-        if is_large or site.reason == FusionObstacle.SLOW_TILES.value:
+        # The log must not call a line fused if it runs unfused attention too.
+        is_partly_fused = any(fused.line == site.line for fused in report.replaced)
+        if is_large or is_partly_fused or site.reason == FusionObstacle.SLOW_TILES.value:
             lines.append(_describe_site(site, plan))
     return lines
 

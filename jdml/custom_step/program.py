@@ -58,6 +58,7 @@ from jdml.custom_step.workers.method_wires import connect_methods
 from jdml.plan.step_plan import Decision, FusedAttention, MemoryPolicy
 from jdml.rewrite.attention.report import AttentionReport
 from jdml.sharding.auto.step import ActivationPass
+from jdml.sharding.divisibility import count_shards
 from jdml.sharding.mesh import SEQ
 from jdml.sharding.user_mesh.caller import choose_result_mesh
 from jdml.sharding.user_mesh.roles import UserMesh, rename_spec
@@ -246,7 +247,10 @@ class CustomProgram:
             log_heavy_loss_traffic(compile(), compressed[0].stage, f"workers={WORKERS!r}")
         # The least possible traffic is known only if a single pass has seen all matmuls once.
         if not self.gradients:
-            if self.policy.accumulate == 1:  # Otherwise the last pass has seen only the epilogue.
+            # A short last batch is not sharded, and after a loop the pass has seen only the end.
+            num_shards = count_shards(self._batch_axes, self.mesh)
+            is_short = self._analysis.batch_dims and self._analysis.batch_size % num_shards
+            if self.policy.accumulate == 1 and not is_short:
                 self._outer_activations.check(compile)
         elif len(self._analysis.calls) == 1 and not self._analysis.outer_contractions:
             (gradient,) = self.gradients

@@ -87,7 +87,7 @@ def evaluated_frames(grad, student, teacher, videos):
 def convolve(kernel, frames):
     dims = ("NHWC", "HWIO", "NHWC")
     features = jax.lax.conv_general_dilated(frames, kernel, (1, 1), "SAME", dimension_numbers=dims)
-    return jnp.cos(features).mean()
+    return jnp.cos(features.cumsum(1)).mean()  # XLA cannot fuse this into the convolution.
 
 
 @pytest.mark.parametrize("mesh", [None, {"data": 2}], ids=["planned", "given"])

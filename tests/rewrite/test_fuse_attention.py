@@ -68,6 +68,9 @@ LIBRARIES = {
     "linen-causal": lambda q, k, v: linen.dot_product_attention(
         q, k, v, mask=linen.make_causal_mask(q[:, :, 0, 0])
     ),
+    "head-mask": lambda *x: textbook(
+        *x, weights=lambda p: jnp.einsum("bhqk,h->bhqk", p, jnp.ones(p.shape[1], p.dtype))
+    ),
     "scan": in_scan,
     "cond": lambda *x: jax.lax.cond(x[0].sum() > 0, textbook, lambda q, k, v: q, *x),
 }
@@ -84,7 +87,9 @@ def test_the_libraries_attention_is_replaced(name):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["jax-causal-grouped", "jax-vmap", "nnx-grouped", "scan"])
+@pytest.mark.parametrize(
+    "name", ["jax-causal-grouped", "jax-vmap", "nnx-grouped", "head-mask", "scan"]
+)
 def test_the_libraries_attention_keeps_its_numbers(name):
     assert_same(loss_of(LIBRARIES[name]), X)
 
@@ -182,6 +187,10 @@ NEAR_MISSES = {
     "printed": (
         with_options(weights=lambda x: jax.debug.print("{}", x) or x),
         FusionObstacle.USED_ELSEWHERE,
+    ),
+    "masked-head": (
+        with_options(weights=lambda p: jnp.einsum("bhqk,h->bhqk", p, jnp.eye(p.shape[1])[0])),
+        FusionObstacle.DROPOUT,
     ),
     "over-queries": (
         with_options(softmax=lambda x: jax.nn.softmax(x, -2)),

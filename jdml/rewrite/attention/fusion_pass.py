@@ -175,14 +175,15 @@ class _FusionPass:
             operands = list(map(read, equation.invars))
             results: Sequence[VariableInfo] = ()
             is_matmul = get_primitive_name(equation) == "dot_general"
+            multiplies_weights = is_matmul and any(map(_is_softmax_output, operands))
             if QUERY_BLOCKS_SCOPE in get_name_stack(equation):
                 pass  # This is jdml's blockwise attention, which already stores no scores.
             elif get_op_kind(equation) in (OpKind.CALL, OpKind.SCAN, OpKind.COND):
                 equation, results, inner_sites = self._rewrite_call(equation, operands, frame)
                 sites += inner_sites
-            elif is_cudnn_attention(equation) or (
-                is_matmul and any(map(_is_softmax_output, operands))
-            ):
+            elif multiplies_weights and not _has_summed_dims(equation):
+                results = [scores.propagate(equation, operands)]
+            elif multiplies_weights or is_cudnn_attention(equation):
                 candidates.append(self._try_to_fuse(equation, read, frame, producers))
             elif is_matmul:
                 results = [scores.start_tracking(equation)]
@@ -335,6 +336,11 @@ class _FusionPass:
 
 def _is_softmax_output(operand: VariableInfo) -> bool:
     return isinstance(operand, TrackedScores) and operand.stage is SoftmaxStage.WEIGHTS
+
+
+def _has_summed_dims(matmul: JaxprEqn) -> bool:
+    (summed, _), _ = matmul.params["dimension_numbers"]
+    return bool(summed)
 
 
 def _is_transparent(call: JaxprEqn) -> bool:

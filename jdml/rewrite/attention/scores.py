@@ -129,6 +129,8 @@ def propagate(equation: JaxprEqn, operands: Sequence[Any]) -> TrackedScores | No
         return scores
     if kind is OpKind.ELEMENTWISE:
         return _propagate_elementwise(equation, operands, scores)
+    if name == "dot_general":
+        return _propagate_product(equation, operands, scores)
     dims: DimLabels | None = None
     if name in ("reduce_max", "reduce_sum"):
         return _propagate_reduction(equation, scores)
@@ -144,6 +146,25 @@ def propagate(equation: JaxprEqn, operands: Sequence[Any]) -> TrackedScores | No
     if dims is None:
         return scores.replace(dims=((),) * len(shape)).with_obstacle(FusionObstacle.OTHER)
     return scores.replace(dims=dims)
+
+
+def _propagate_product(
+    equation: JaxprEqn, operands: Sequence[Any], scores: TrackedScores
+) -> TrackedScores | None:
+    """Handles an einsum that sums over nothing, such as ``"bhqk,h->bhqk"`` with a head mask."""
+    side = operands.index(scores)
+    factor = operands[1 - side]
+    _, batched = equation.params["dimension_numbers"]
+    if len(batched[side]) != len(get_shape(equation.invars[1 - side])):
+        return None  # an outer product
+    paired = [scores.dims[dim] for dim in batched[side]]
+    free = [labels for dim, labels in enumerate(scores.dims) if dim not in batched[side]]
+    product = scores.replace(dims=(*paired, *free))
+    if not isinstance(factor, SymbolicArray):
+        return product.with_obstacle(FusionObstacle.DROPOUT)
+    factor_dims = tuple(labels for _, labels in sorted(zip(batched[1 - side], paired, strict=True)))
+    op = ScoreOp("mul", get_dtype(equation.outvars[0]), (factor,), factor_dims)
+    return product.replace(ops=(*scores.ops, op))
 
 
 def _propagate_reduction(equation: JaxprEqn, scores: TrackedScores) -> TrackedScores:

@@ -43,6 +43,7 @@ from jdml.sharding.auto.traffic import UPDATE_SCOPE as UPDATE_SCOPE
 from jdml.sharding.divisibility import count_shards, entry_to_axes
 from jdml.sharding.explicit import is_explicit_mesh_set
 from jdml.sharding.mesh import SEQ
+from jdml.sharding.partial_gradients.kernels import expose_kernel_sums
 from jdml.sharding.partial_gradients.passes import (
     StepLayout,
     defer_gradient_reductions,
@@ -144,7 +145,12 @@ class ActivationPass:
         self, traced: TracedCall, specs: Sequence[P], sample_dims: Sequence[int | None]
     ) -> PyTree:
         """Rewrites and evaluates an already traced function; see :meth:`call`."""
-        jaxpr, graph = traced.jaxpr, build_graph_from_call(traced, len(specs), sample_dims)
+        graph = build_graph_from_call(traced, len(specs), sample_dims)
+        jaxpr = traced.jaxpr
+        if self._constrains and not self._has_rules and not self._only_if_needed:
+            jaxpr = expose_kernel_sums(jaxpr, graph, count_shards(self._batch_axes, self._mesh))
+        if jaxpr is not traced.jaxpr:
+            graph = build_graph_from_call(traced._replace(jaxpr=jaxpr), len(specs), sample_dims)
         graph.has_gradients = True
         axes = {*self._batch_axes, *(a for spec in specs for e in spec for a in entry_to_axes(e))}
         sequence_dims = None if SEQ in self._batch_axes else self._find_sequence_dims(graph)

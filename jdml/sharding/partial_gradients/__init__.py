@@ -25,7 +25,8 @@ Reading order:
 
 1. ``arrays`` stores, creates and sums partials.
 2. ``linear`` decides which operations can be applied to partials.
-3. ``sources`` finds the sums over the batch, and computes their partials.
+3. ``sources`` finds the sums over the batch, and computes their partials. ``kernels`` first
+   exposes those inside fused attention.
 4. ``flow`` decides where partials are reduced.
 5. ``rewrite`` retraces a jaxpr with partials in it.
 6. ``passes`` has the entry points for the training step.

@@ -12,6 +12,8 @@ from rich.console import Console
 import jdml
 from jdml.aggregate import mean_gradients
 from jdml.rewrite import fuse_attention
+from jdml.sharding import collectives
+from jdml.sharding.auto.traffic import total_bytes
 from jdml.train.step.loss.exact_accumulation import plan_accumulation
 from tests.support.random_weights import normal
 from tests.support.sharded import assert_trainer_split
@@ -76,3 +78,15 @@ def test_accumulation_stays_exact_in_one_pass(name):
     )
     cut = plan_accumulation(fused, LAYERS, {}, BATCH, 0, 2)
     assert (cut.is_exact, cut.passes) == (True, 1)
+
+
+@pytest.mark.slow
+def test_devices_reduce_the_table_of_a_bias_and_not_the_bias():
+    def loss_fn(table, x):
+        bias = table[:, (jnp.arange(512)[:, None] - jnp.arange(512)) % 8]
+        return jax.nn.dot_product_attention(x, x, x, bias).mean()
+
+    step = jdml.jit(jdml.grad(loss_fn), {"data": 2}, memory=math.inf, sample_dims={"x": 0})
+    lowered = step.lower(jnp.ones((2, 8)), jnp.ones((4, 512, 2, 8)))
+    assert "jdml_kernel" in lowered.as_text(debug_info=True)
+    assert 0 < total_bytes(collectives(lowered.compile(), step.mesh)) <= 2 * 8 * 4
