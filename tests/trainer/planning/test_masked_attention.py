@@ -86,7 +86,9 @@ def test_devices_reduce_the_table_of_a_bias_and_not_the_bias():
         bias = table[:, (jnp.arange(512)[:, None] - jnp.arange(512)) % 8]
         return jax.nn.dot_product_attention(x, x, x, bias).mean()
 
-    step = jdml.jit(jdml.grad(loss_fn), {"data": 2}, memory=math.inf, sample_dims={"x": 0})
+    step = jdml.jit(
+        jdml.grad(loss_fn), {"data": 2}, memory=math.inf, accumulate=2, sample_dims={"x": 0}
+    )
     lowered = step.lower(jnp.ones((2, 8)), jnp.ones((4, 512, 2, 8)))
     assert "jdml_kernel" in lowered.as_text(debug_info=True)
     assert 0 < total_bytes(collectives(lowered.compile(), step.mesh)) <= 2 * 8 * 4
