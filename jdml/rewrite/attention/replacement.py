@@ -27,9 +27,9 @@ from jdml.rewrite.attention.masks import StructuredMask
 from jdml.rewrite.attention.unfused_fallback import UnfusedFallback
 from jdml.tracing.walk import Atom
 
-_TILE_COST = {2: 3.5, 4: 1.8}
+_TILE_COST = {2: 3.4, 4: 1.7}
 """The time of a score in the tiled loop on an accelerator, relative to unfused attention, by the
-bytes per element. These are the ratios of roofline bounds on an H100, rounded up."""
+bytes per element. These are the ratios of roofline bounds on an H100."""
 
 _CPU_UNMASKED_LENGTH = 2048
 """On a CPU, tiles take up to 1.4 times as long with a bias, or without a mask below this length."""
