@@ -117,10 +117,12 @@ def choose_step_layout(
     return CustomStepLayout(analysis, mesh, specs, result_specs, losses, merged, notes)
 
 
-def with_written_losses(layout: CustomStepLayout) -> CustomStepLayout:
+def with_written_losses(
+    layout: CustomStepLayout, reason: str = _TOO_LARGE_IN_LOSS
+) -> CustomStepLayout:
     """Returns a layout with the same mesh and specs, in which no code moves into a loss."""
     analysis = layout.analysis
-    written = MergedSites(analysis, _TOO_LARGE_IN_LOSS)
+    written = MergedSites(analysis, reason)
     losses, _ = _plan_losses(analysis, written, layout.losses[0].task.options, layout.mesh, ())
     losses = _with_final_specs(losses, analysis, layout.specs)
     return dataclasses.replace(layout, losses=losses, merged=written)

@@ -34,6 +34,7 @@ from jdml.custom_step.layout import (
     with_written_losses,
 )
 from jdml.custom_step.options import CALLER
+from jdml.custom_step.outer_code.sites import MergeMismatchError
 from jdml.custom_step.program import CustomProgram, ProgramSignature
 from jdml.custom_step.specs import count_batch_shards
 from jdml.custom_step.tasks import list_resident_leaves
@@ -130,6 +131,9 @@ def fit_in_memory(
     budget = compute_available_budget(options, list(program.mesh.devices.flat), leaves, log)
     try:
         return _search_policy(program, budget, log)
+    except MergeMismatchError:
+        written = with_written_losses(layout, "its code depends on a mesh that is not in mesh=")
+        return fit_in_memory(dataclasses.replace(signature, layout=written), leaves, log)
     except StepTooLargeError as error:
         with contextlib.suppress(StepTooLargeError):
             if alternative := _find_alternative(signature):

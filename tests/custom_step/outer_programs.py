@@ -39,6 +39,20 @@ def distillation(grad, student, teacher, tokens):
     return grad(imitate)(student, tokens, logits(teacher, tokens))
 
 
+def constrained_teacher(grad, student, teacher, tokens):
+    """The planner's trace has no mesh, and so lacks a constraint that the program's has."""
+    if not jax.sharding.get_abstract_mesh().empty:
+        tokens = jax.lax.with_sharding_constraint(tokens, jax.P("data"))
+    return grad(imitate)(student, tokens, jnp.take(teacher[0], tokens, 0) @ teacher[2])
+
+
+def constrained_student(grad, student, teacher, tokens):
+    targets = 2 * logits(student, tokens)
+    if not jax.sharding.get_abstract_mesh().empty:
+        student = jax.lax.with_sharding_constraint(student, jax.P())
+    return grad(imitate)(student, tokens, targets)
+
+
 def own_teacher(grad, student, teacher, tokens):
     """No gradient may flow through the first call of the student."""
     return grad(imitate)(student, tokens, 2 * logits(student, tokens))

@@ -29,6 +29,15 @@ def test_a_step_needs_less_memory_than_its_logits(program, shape):
     check(program, TOKENS.reshape(shape), mesh={"data": 2}, memory=0.99 * LOGITS_BYTES / 2)
 
 
+@pytest.mark.parametrize(
+    ("program", "moves"),
+    [(programs.constrained_teacher, True), (programs.constrained_student, False)],
+)
+def test_a_step_may_have_constraints_for_a_planned_mesh(program, moves):
+    step = check(program, rules=jdml.sharding.Rules(), devices=jax.devices()[:2])
+    assert ("gets no micro-batches" not in str(step.explain())) == moves
+
+
 @pytest.mark.parametrize("program", programs.STAYING)
 def test_a_teacher_that_cannot_move_leaves_the_loss_its_micro_batches(program):
     step = check(program, mesh={"data": 2}, accumulate=2)

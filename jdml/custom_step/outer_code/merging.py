@@ -82,11 +82,10 @@ def _merge(
         return None
     results = open_jaxpr(scope).outvars
     live = remove_dead_code(equations, results, _must_stay)
-    constants = get_constants(scope)
-    selection = Selector(live, results, constants, call, flow).select()
+    selection = Selector(live, results, get_constants(scope), call, flow).select()
     if selection is None:
         return None
-    merged = _make_call(call, selection, results, constants)
+    merged = _make_call(scope, call, selection)
     if not accept(call, merged, selection):
         return None
     return _insert(merged, selection.outside, earlier=set(live[: live.index(call)]))
@@ -96,16 +95,18 @@ def _must_stay(equation: JaxprEqn) -> bool:
     return has_effects(equation) or equation.primitive is gradient_p
 
 
-def _make_call(
-    call: JaxprEqn, selection: Selection, results: Sequence[Atom], constants: Environment
-) -> JaxprEqn:
+def _make_call(scope: AnyJaxpr, call: JaxprEqn, selection: Selection) -> JaxprEqn:
     """Returns a gradient call whose loss runs all of ``selection.inside``."""
     loss = call.params["loss"]
     params = call.invars[: loss.num_params]
     gradients_and_value = call.outvars[: loss.num_params + 1]
     # The loss closes over constants, so that attention fusion can read the values of a mask.
-    provided = {*filter_variables(params), *constants}
-    others = [array for array in collect_inputs(selection.inside) if array not in provided]
+    constants = get_constants(scope)
+    read = set(collect_inputs(selection.inside)).difference(filter_variables(params))
+    # Unlike the order of first use, this order is the same with and without sharding constraints.
+    defined = [*open_jaxpr(scope).invars, *collect_outputs(selection.outside)]
+    others = [array for array in defined if array in read]
+    results = open_jaxpr(scope).outvars
     wanted = set(collect_inputs(selection.outside, results)).difference(gradients_and_value)
     returned = [array for array in collect_outputs(selection.inside) if array in wanted]
     position = selection.inside.index(call)
