@@ -18,6 +18,7 @@ from jax.sharding import PartitionSpec as P
 from jdml.aggregate.description import MethodInit, locate_methods, recording_inits
 from jdml.custom_step.arguments import to_abstract
 from jdml.custom_step.eager_sharding import keeping_eager_sharding
+from jdml.custom_step.memory import check_state_fits
 from jdml.custom_step.options import CALLER
 from jdml.custom_step.program import ProgramSignature
 from jdml.runtime.warn import warn_once_per_job
@@ -30,7 +31,7 @@ from jdml.sharding.place import check_no_tracers
 from jdml.sharding.user_mesh.created_specs import read_created_specs
 from jdml.sharding.user_mesh.roles import UserMesh
 from jdml.sharding.user_mesh.tracer import UserMeshTracer
-from jdml.train.saving.worker_states import WorkerMethod, WorkerState
+from jdml.train.saving.worker_states import WorkerMethod, WorkerState, register_worker_state
 from jdml.train.state import strip_weak_type
 from jdml.train.step.assembly import WORKERS
 
@@ -177,7 +178,12 @@ class PlannedState(NamedTuple):
             return shardings
         return [sharding.update(spec=P(*sharding.spec[1:])) for sharding in shardings]
 
-    def create(self) -> list[Any]:
+    def create(self) -> Any:
+        """Returns the result of the user's function, on the mesh."""
+        check_state_fits(self.signature)
+        return self.hand_over(self.create_leaves())
+
+    def create_leaves(self) -> list[Any]:
         """Creates the arrays; each device computes or receives only its shards."""
         mesh = self.signature.mesh.value
         infos = self.signature.layout.analysis.step.infos
@@ -217,6 +223,15 @@ class PlannedState(NamedTuple):
             sharding = sharding_by_shape.get(np.shape(constant), replicated)
             placed_constants.append(put_local_shards(constant, sharding))
         return placed_existing, placed_constants
+
+    def hand_over(self, leaves: Sequence[Any]) -> Any:
+        """Returns the state on the user's mesh. With workers, it describes it for checkpoints."""
+        leaves = self.signature.user_mesh.to_user(leaves)
+        if self.signature.workers:
+            description, indices = self.describe_workers()
+            named = {path: leaves[index] for path, index in indices.items()}
+            register_worker_state(description, named)
+        return self.assemble(leaves)
 
     def assemble(self, leaves: Sequence[Any]) -> Any:
         """Returns what the user's function returns, with these arrays."""

@@ -22,11 +22,12 @@ from jdml.custom_step import checks, messages
 from jdml.custom_step.arguments import flatten_call
 from jdml.custom_step.creation import PlannedState
 from jdml.custom_step.gradient_call import is_in_step
-from jdml.custom_step.memory import FittedProgram, check_state_fits
+from jdml.custom_step.memory import FittedProgram
 from jdml.custom_step.meshes import hiding_callers_mesh
 from jdml.custom_step.options import CALLER, JitOptions
 from jdml.custom_step.plans import StepPlans
 from jdml.custom_step.program import ProgramSignature
+from jdml.custom_step.restoring import restore_state
 from jdml.custom_step.runner import StepRunner
 from jdml.custom_step.runner_cache import RunnerCache
 from jdml.custom_step.stages import CompiledStep, LoweredStep
@@ -42,7 +43,7 @@ from jdml.sharding.jit_function import evaluate_shapes
 from jdml.sharding.jit_leaves import release_flax_cache, with_copied_objects
 from jdml.sharding.jit_parameters import check_donated
 from jdml.train.saving.checkpointer import Checkpointer, Restored
-from jdml.train.saving.worker_states import follow_worker_state, register_worker_state
+from jdml.train.saving.worker_states import follow_worker_state
 
 
 class CustomStep:
@@ -167,12 +168,12 @@ class CustomStep:
           The result of ``create`` on the mesh. With ``workers``, each array has a leading worker
             dim.
         """
-        return self._create(self._plan_state(create, rest, kwargs))
+        return self._plan_state(create, rest, kwargs).create()
 
     def abstract_state(self, create: Callable[[], Any], *rest: Any, **kwargs: Any) -> Any:
         """Returns the result of :meth:`init` as shapes with shardings, such as for ``lower``."""
         planned = self._plan_state(create, rest, kwargs)
-        return self._assemble(planned, planned.abstract_leaves)
+        return planned.hand_over(planned.abstract_leaves)
 
     def restore(
         self, checkpointer: Checkpointer, create: Callable[[], Any], *rest: Any, **kwargs: Any
@@ -184,14 +185,8 @@ class CustomStep:
         Returns:
           ``(state, data, step)``, as ``Checkpointer.restore`` does; the step is 0 for a new state.
         """
-        if not isinstance(checkpointer, Checkpointer):
-            refuse("restore", "checkpointer", checkpointer, "a jdml.train.Checkpointer(folder)")
-        planned = self._plan_state(create, rest, kwargs)
-        checkpointer.wait()  # Otherwise only some processes might see a save that is just ending.
-        if checkpointer.latest_step() is None:
-            return checkpointer.restore(self._create(planned), missing_ok=True)
-        target = self._assemble(planned, planned.abstract_leaves)
-        return checkpointer.restore(target, say=self._log)
+        plan_state = functools.partial(self._plan_state, create, rest)
+        return restore_state(checkpointer, self._function, plan_state, kwargs, self._log)
 
     def consensus(self, state: Any) -> Any:
         """Returns a state from :meth:`init` without its worker dim, for evaluation or export.
@@ -224,19 +219,6 @@ class CustomStep:
             planned = self._plans.plan_state(create, rest, kwargs)
         self._consensus = WorkerConsensus(planned) if self._options.workers else None
         return planned
-
-    def _create(self, planned: PlannedState) -> Any:
-        check_state_fits(planned.signature)
-        return self._assemble(planned, planned.create())
-
-    def _assemble(self, planned: PlannedState, leaves: Sequence[Any]) -> Any:
-        """Returns the state with these arrays. With workers, it describes it for checkpoints."""
-        leaves = planned.signature.user_mesh.to_user(leaves)
-        if self._options.workers:
-            description, indices = planned.describe_workers()
-            named = {path: leaves[index] for path, index in indices.items()}
-            register_worker_state(description, named)
-        return planned.assemble(leaves)
 
     def _report_progress(self, runner: StepRunner, leaves: Sequence[Any]) -> None:
         """Names the call for the watchdog's messages, if the processes wait for each other."""

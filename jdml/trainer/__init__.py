@@ -11,13 +11,12 @@ Create a :class:`Trainer` from a model, a loss, an optimizer and a batch, and ca
 # - compilation: builds the training step from the task and its plan;
 # - state: owns the weights and the optimizer state;
 # - fit, inference: training runs; evaluation and prediction;
-# - weights: initialization, export and loading;
 # - debug: verify and find_nan.
 
 from jdml.compiler.report import Report
 from jdml.trainer.debug.nans import NanReport
 from jdml.trainer.debug.verification import Verification
 from jdml.trainer.trainer import Trainer
-from jdml.trainer.weights.loading.model import load
+from jdml.weights.loading.model import load
 
 __all__ = ["Trainer", "load", "Verification", "Report", "NanReport"]

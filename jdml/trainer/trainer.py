@@ -70,11 +70,11 @@ from jdml.trainer.task.batches import unwrap_batch
 from jdml.trainer.task.make import retrace_task
 from jdml.trainer.user_mesh.boundary import MeshBoundary, hiding_user_mesh
 from jdml.trainer.user_mesh.choice import MeshChooser
-from jdml.trainer.weights.exporting.options import ExportOptions
-from jdml.trainer.weights.loading.loader import LoadOptions
-from jdml.trainer.weights.loading.opening import SourceLocation
-from jdml.trainer.weights.loading.runs import StepChoice
-from jdml.trainer.weights.translation import NameSelector, Rename, TensorTranslation, Transpose
+from jdml.weights.exporting.options import ExportOptions
+from jdml.weights.loading.loader import LoadOptions
+from jdml.weights.loading.opening import SourceLocation
+from jdml.weights.loading.runs import StepChoice
+from jdml.weights.translation import NameSelector, Rename, TensorTranslation, Transpose
 
 if TYPE_CHECKING:
     from jdml import islands
@@ -642,7 +642,7 @@ class Trainer:
           The file.
         """
         # Imported lazily, so that importing the Trainer does not load the export code.
-        from jdml.trainer.weights.exporting.export import export_weights
+        from jdml.weights.exporting.export import export_weights
 
         target = arguments.as_folder("export", path)
         check_choice("export", "missing_ok", missing_ok, (True, False))

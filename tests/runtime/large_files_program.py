@@ -45,7 +45,7 @@ def check_log(root):
 
 def check_export(root):
     from jdml.weight_files import write_arrays
-    from tests.trainer.weights.tensors import drawn, trainer_of
+    from tests.weights.tensors import drawn, trainer_of
 
     def interrupted():
         yield -x

@@ -33,9 +33,9 @@ from jdml.train.step.loss.fp8_scales import get_fp8_scales
 from jdml.train.step.loss.gradients import mix_into_keys
 from jdml.trainer.debug.verification import StepOutcome
 from jdml.trainer.task.loss_call import LossExtras, LossResults
-from jdml.trainer.task.model_structure import ModelStructure
 from jdml.trainer.task.optimizer import OptimizerCall
 from jdml.trainer.user_mesh.model_tracer import ModelTracer
+from jdml.weights.model_structure import ModelStructure
 
 
 class ReferenceInputs(NamedTuple):

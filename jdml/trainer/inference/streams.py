@@ -18,7 +18,7 @@ from jdml.sharding.host_arrays import is_key
 from jdml.sharding.paths import as_pytree
 from jdml.trainer.task.loss import ModelLoss
 from jdml.trainer.task.loss_call import LossExtras
-from jdml.trainer.task.model_structure import ModelStructure
+from jdml.weights.model_structure import ModelStructure
 
 ModelFunction = Callable[[Any, PyTree, jax.Array, LossExtras], tuple[PyTree, Any]]
 """Maps ``(model, batch, key, extras)`` to ``(outputs, updated model or None)``."""

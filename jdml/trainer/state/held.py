@@ -33,8 +33,8 @@ from jdml.trainer.state.lineage import CheckpointLineage
 from jdml.trainer.state.overflow import SkippedStepMonitor
 from jdml.trainer.task.loss import Weights
 from jdml.trainer.task.task import Task
-from jdml.trainer.weights.initial import InitialWeights
-from jdml.trainer.weights.loading.frozen import Digests
+from jdml.weights.initial import InitialWeights
+from jdml.weights.loading.frozen import Digests
 
 
 class HeldWeights:

@@ -41,8 +41,8 @@ from jdml.trainer.state.old_runs import RunPlanners
 from jdml.trainer.task.batches import BatchReader
 from jdml.trainer.task.loss import Weights
 from jdml.trainer.task.task import Task
-from jdml.trainer.weights.loading import frozen
-from jdml.trainer.weights.loading.loader import LoadOptions
+from jdml.weights.loading import frozen
+from jdml.weights.loading.loader import LoadOptions
 
 
 class TrainerState:

@@ -31,8 +31,8 @@ from jdml.trainer.state import rewinding
 from jdml.trainer.state.held import HeldTrainState, HeldWeights
 from jdml.trainer.state.lineage import CheckpointLineage
 from jdml.trainer.task.loss import Weights
-from jdml.trainer.weights.loading import frozen
-from jdml.trainer.weights.loading.loader import LoadOptions, WeightLoader
+from jdml.weights.loading import frozen
+from jdml.weights.loading.loader import LoadOptions, WeightLoader
 
 HeldState = HeldWeights | HeldTrainState
 

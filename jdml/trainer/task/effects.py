@@ -31,7 +31,7 @@ from jdml.sharding.paths import as_pytree, holds_modules, leaves_with_paths, pat
 from jdml.tracing.origins import find_dependent_results, find_forwarded_arguments
 from jdml.tracing.trace_cache import CachedTrace
 from jdml.trainer.task.loss_call import LossCall, LossExtras, LossResults, allow_missing_rules
-from jdml.trainer.task.model_structure import ModelStructure
+from jdml.weights.model_structure import ModelStructure
 
 
 class TracedConstantError(ValueError):

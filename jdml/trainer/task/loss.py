@@ -23,9 +23,9 @@ from jdml.tracing.trace_cache import CachedTrace
 from jdml.tracing.walk import walk_equations
 from jdml.train.step.loss.param_writes import with_writes
 from jdml.train.step.loss.step_number import STEP
+from jdml.train.step.moving_average import MovingAverage
 from jdml.trainer.task.effects import get_updated_arrays, with_new_arrays
 from jdml.trainer.task.loss_call import LossCall, LossExtras, LossResults, allow_missing_rules
-from jdml.trainer.task.moving_average import MovingAverage
 
 Weights = tuple[PyTree, PyTree]
 """``(params, model_state)`` on the mesh, with the frozen parameters and without a worker dim."""

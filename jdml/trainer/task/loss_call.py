@@ -17,8 +17,8 @@ from jdml._typing import PyTree
 from jdml.sharding.constrain import current_param_rules, no_mesh
 from jdml.train.step.loss.gradients import fold_into_keys
 from jdml.train.step.validate import check_loss
-from jdml.trainer.task.model_structure import ModelStructure
 from jdml.trainer.user_mesh.model_tracer import ModelTracer
+from jdml.weights.model_structure import ModelStructure
 
 _MODES = {"training": True, "is_training": True, "train": True, "deterministic": False}
 """The recognized names of the train/eval flag, each with its value during training."""

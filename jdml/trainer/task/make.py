@@ -31,6 +31,7 @@ from jdml.train.loss_scale import has_loss_scale
 from jdml.train.step.assembly import WORKERS
 from jdml.train.step.frozen import FrozenSelector, FrozenSplit, filter_trainable, split_frozen
 from jdml.train.step.loss.fp8_scales import get_fp8_scales
+from jdml.train.step.moving_average import MovingAverage
 from jdml.train.step.validate import explain_axis_errors
 from jdml.trainer.arguments import check_weights, warn_of_tied_weights
 from jdml.trainer.options import TrainerOptions
@@ -39,12 +40,11 @@ from jdml.trainer.task.effects import LossEffects, TracedConstantError, find_eff
 from jdml.trainer.task.loss import ModelLoss
 from jdml.trainer.task.loss_call import LossCall
 from jdml.trainer.task.masks import MaskChoice, choose_paths
-from jdml.trainer.task.moving_average import MovingAverage
 from jdml.trainer.task.optimizer import OptimizerCall, PathStyle, find_optimizer_call
 from jdml.trainer.task.per_worker_loss import PerWorkerLossReason, find_per_worker_reason
 from jdml.trainer.task.task import Task
 from jdml.trainer.user_mesh.model_tracer import ModelTracer
-from jdml.trainer.weights.initial import InitialWeights
+from jdml.weights.initial import InitialWeights
 
 
 def make_task(

@@ -29,8 +29,8 @@ from jdml.tracing.pytree_key_usage import ignores_pytree_keys, keyless_trees_to_
 from jdml.train.loss_scale import dynamic_loss_scale, has_loss_scale
 from jdml.train.state import UnstableStateError, WorkerRegion, check_stable, strip_weak_type
 from jdml.train.step.assembly import WORKERS
-from jdml.trainer.task.model_structure import ModelStructure
 from jdml.trainer.task.variable_view import VariableView, find_distinct_views
+from jdml.weights.model_structure import ModelStructure
 
 PathStyle = Literal["short", "full"]
 

@@ -26,12 +26,12 @@ from jdml.train.state import WorkerRegion
 from jdml.train.step.assembly import WORKERS
 from jdml.train.step.frozen import filter_trainable
 from jdml.train.step.loss.fp8_scales import get_fp8_scales
+from jdml.train.step.moving_average import MovingAverage
 from jdml.train.step.offload import HOST
 from jdml.trainer.options import TrainerOptions
 from jdml.trainer.task.effects import LossEffects
 from jdml.trainer.task.loss import ModelLoss
 from jdml.trainer.task.masks import MaskChoice
-from jdml.trainer.task.moving_average import MovingAverage
 from jdml.trainer.task.per_worker_loss import PerWorkerLossReason
 from jdml.trainer.task.sync_reason import SyncReason
 from jdml.trainer.user_mesh.model_tracer import ModelTracer

@@ -31,7 +31,7 @@ from jdml.trainer.task.make import make_task
 from jdml.trainer.task.task import Task
 from jdml.trainer.user_mesh.boundary import hiding_user_mesh
 from jdml.trainer.user_mesh.model_tracer import ModelTracer
-from jdml.trainer.weights.initial import InitialWeights
+from jdml.weights.initial import InitialWeights
 
 
 class MeshChoice(NamedTuple):

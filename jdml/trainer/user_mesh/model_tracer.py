@@ -21,7 +21,7 @@ from jdml.sharding.user_mesh.tracer import UserMeshTracer
 from jdml.train.step.assembly import get_batch_axes
 from jdml.trainer.options import TrainerOptions
 from jdml.trainer.task.batches import BatchReader
-from jdml.trainer.weights.own_layout import OwnLayout, has_axes_of
+from jdml.weights.own_layout import OwnLayout, has_axes_of
 
 
 class ModelTracer(UserMeshTracer):

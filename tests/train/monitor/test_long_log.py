@@ -17,7 +17,7 @@ from jdml.train.monitor.log_rows import find_row, summarize
 from jdml.train.monitor.metrics_log import copy_metrics, open_metrics
 from jdml.train.running.result import RunResult, get_stored_fields, make_result
 from jdml.trainer.fit.stopped import StoppedResult
-from tests.trainer.weights.tensors import ONES, trainer_of
+from tests.weights.tensors import ONES, trainer_of
 
 ROWS = [
     {"step": step, "loss": x, "skipped": int(x > 0.9), "seconds": 1, "bytes_sent": 0}

@@ -14,7 +14,7 @@ import jdml
 from jdml.sharding import Rules
 from jdml.train.saving.reading import newest_record
 from jdml.trainer.state.lineage import checkpoint_folder
-from jdml.trainer.weights import initial
+from jdml.weights import initial
 from tests.trainer.small_models import X, linear, squares, trainer_of
 
 FSDP = {"mesh": {"fsdp": 2}}

@@ -1,0 +1,59 @@
+"""The arguments of ``Trainer.export``."""
+
+import dataclasses
+import json
+from collections.abc import Mapping
+from typing import Any
+
+from jdml._checks import refuse
+from jdml.weights.loading.opening import SourceLocation
+from jdml.weights.translation import (
+    NameSelector,
+    Rename,
+    TensorTranslation,
+    check_names,
+    check_rename,
+)
+
+
+@dataclasses.dataclass(frozen=True)
+class ExportOptions:
+    """The validated options for exporting a model in the format of a pretrained source.
+
+    Attributes:
+      like: The source whose names, layouts and dtypes to use. If None, the model's names are used,
+        and the options below must not be set.
+      translation: The arguments with which the source is loaded, which the export inverts.
+      new_names: Renames the model's weights that the source lacks.
+      drop: Selects tensors to leave out of the file.
+      config: Fields to override in the copy of the source's ``config.json``.
+    """
+
+    like: SourceLocation | None
+    translation: TensorTranslation
+    new_names: Rename | None
+    drop: NameSelector | None
+    config: Mapping[str, Any] | None
+
+    def __post_init__(self) -> None:
+        check_rename("export", "new_names", self.new_names)
+        check_names("export", "drop", self.drop)
+        if self.config is not None and not _is_json_object(self.config):
+            refuse("export", "config", self.config, "a dict of fields for config.json")
+        given = {
+            x: getattr(self.translation, x)
+            for x in ("rename", "skip", "transpose", "reshape", "grow")
+        }
+        given |= {"new_names": self.new_names, "drop": self.drop, "config": self.config}
+        if self.like is None and (options := [x for x in given if given[x] is not None]):
+            raise ValueError(
+                f"export: {options[0]}= relates the model to a source; give like=, with the source "
+                "that load has read."
+            )
+
+
+def _is_json_object(x: Any) -> bool:
+    try:
+        return isinstance(x, Mapping) and bool(json.dumps(dict(x)))
+    except TypeError:
+        return False

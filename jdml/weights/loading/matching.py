@@ -1,0 +1,204 @@
+"""Matches the tensors of a weight source to the arrays of a model, without reading any values.
+
+A *source* is a checkpoint, a set of ``safetensors`` files, or a tree. Loading and exporting both
+use ``TensorMatch`` to apply the user's ``rename``, ``skip``, ``transpose`` and ``reshape`` options.
+All mismatches are reported in one error, which also proposes arguments that would fix them. In this
+module, ``old`` is a tensor's name in the source, and ``name`` is its name after renaming.
+"""
+
+import math
+from collections.abc import Collection, Sequence
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+
+from jdml._checks import abridged
+from jdml.weights.loading.source import TensorInfo, TensorRequest, WeightSource
+from jdml.weights.loading.transpose_checks import find_layout_warnings
+from jdml.weights.names import NamedLeaf
+from jdml.weights.translation import TensorTranslation, selects
+
+_NUM_SHOWN = 3
+_REMEDIES = {
+    "missing": "see rename=; with skip= or missing_ok=True they keep their values",
+    "unused": "rename= or skip= them",
+    "misshapen": "see transpose=, reshape=, grow= and skip=",
+    "of another kind": "convert or skip= them",
+    "named twice": "let rename= keep them apart",
+}
+
+
+class TensorMatch:
+    """An assignment of a source's tensors to a model's arrays, which are identified by leaf index.
+
+    Args:
+      source, translation: The tensors, and the user's options for their names and layouts.
+      leaves, targets: The names of the model's arrays, and their shapes, dtypes and shardings.
+      widens_state: Whether non-parameter state may be promoted to the source's dtype, such as from
+        int to float, as can happen in a training step.
+      abstract: The indices of the arrays without values. Only such random streams are loaded.
+
+    Attributes:
+      matches: For each leaf, ``{name in the source: name in the model}`` of its tensors.
+      requests: ``(leaf index, request)`` for each tensor to read. A tied weight has a request for
+        each of its names in the source.
+      digests: The expected digest, by leaf index, of each frozen weight that a checkpoint omits.
+      grown: The shape of the part that is loaded, by leaf index, of each array that has grown.
+      left_out: The subtrees of the source's training state that are not read.
+      skipped: The names of the arrays that keep their values.
+
+    Raises:
+      ValueError: weights are missing, unused or misshapen.
+    """
+
+    def __init__(
+        self,
+        source: WeightSource,
+        translation: TensorTranslation,
+        leaves: Sequence[NamedLeaf],
+        targets: Sequence[jax.ShapeDtypeStruct],
+        widens_state: bool,
+        abstract: Collection[int] = (),
+    ) -> None:
+        self._source, self._translation, self._widens_state = source, translation, widens_state
+        self._mismatches: dict[str, list[str]] = {kind: [] for kind in _REMEDIES}
+        self.requests: list[tuple[int, TensorRequest]] = []
+        self.matches: list[dict[str, str]] = []
+        self.digests: dict[int, int] = {}
+        self.skipped: list[str] = []
+        self.grown: dict[int, tuple[int, ...]] = {}
+        model_names = [name for leaf in leaves for name in leaf.names]
+        source_names = self._rename_source_tensors(set(model_names))
+        translation.check_used([*model_names, *source_names])
+        used: set[str] = set()
+        for index, (leaf, target) in enumerate(zip(leaves, targets, strict=True)):
+            # If several of the leaf's names refer to the same tensor, the first name wins.
+            matches = {
+                source_names[name]: name for name in reversed(leaf.names) if name in source_names
+            }
+            used |= matches.keys()
+            self.matches.append(matches)
+            if leaf.is_random and not (matches and index in abstract):
+                continue
+            if translation.skips(leaf.names) or (translation.missing_ok and not matches):
+                self.skipped.append(leaf.name)
+            elif not matches:
+                self._mismatches["missing"].append(leaf.name)
+            else:
+                for old, name in matches.items():
+                    self._add(index, leaf, target, old, name)
+        used |= {old for name, old in source_names.items() if translation.skips([name])}
+        self.left_out = sorted({x for old, x in source.training_state.items() if old not in used})
+        used |= source.training_state.keys()
+        self._mismatches["unused"] = [
+            _format_name(old, x) for x, old in source_names.items() if old not in used
+        ]
+        self._raise_on_mismatches(leaves, targets)
+
+    def get_layout_warnings(self, model: Any) -> list[str]:
+        """Returns warnings about kernels whose layout looks wrong; ``model`` may be abstract."""
+        requests = {self.matches[index][x.stored.name]: x for index, x in self.requests}
+        return find_layout_warnings(requests, self._translation, model)
+
+    def _rename_source_tensors(self, model_names: set[str]) -> dict[str, str]:
+        """Maps each tensor's name after ``rename`` to its name in the source."""
+        source_names: dict[str, str] = {}
+        optional = self._source.training_state
+        for old in sorted(self._source.tensors, key=lambda x: x in optional):
+            name = self._translation.translate_name(old)
+            if name is None or source_names.setdefault(name, old) == old:
+                continue
+            # A collision is harmless if the tensor is not read, as for `step` and `model/step`.
+            if name in model_names or old not in optional:
+                self._mismatches["named twice"].append(
+                    f"{name} (from {source_names[name]} and {old})"
+                )
+        for alias, old in self._source.aliases.items():
+            if (name := self._translation.translate_name(alias)) is not None:
+                source_names.setdefault(name, old)
+        return source_names
+
+    def _add(
+        self, number: int, leaf: NamedLeaf, like: jax.ShapeDtypeStruct, old: str, name: str
+    ) -> None:
+        """Records a request, an expected digest or a mismatch for the leaf at index ``number``."""
+        tensor = self._source.tensors[old]
+        order = self._translation.get_order(name, len(tensor.shape))
+        if part := self._translation.find_grown_part(tensor.shape, (name, *leaf.names), like.shape):
+            self.grown[number] = part
+        stored = self._translation.find_layout(old, tensor.shape, name, part or like.shape)
+        if stored is None:
+            transpose_note = (
+                ""
+                if order == tuple(range(len(tensor.shape)))
+                else f" before transposing by {order}"
+            )
+            is_smaller = math.prod(like.shape) < math.prod(tensor.shape)
+            would_shrink = is_smaller and selects(self._translation.grow, leaf.names)
+            self._mismatches["misshapen"].append(
+                f"{_format_name(old, name)} is {list(tensor.shape)}{transpose_note}, and "
+                f"{list(like.shape)} in the model"
+                + (" (grow= cannot shrink it: cut it, and pass a dict)" if would_shrink else "")
+            )
+        elif tensor.digest is not None:
+            if part:
+                raise ValueError(
+                    f"load: {name} cannot grow, because {self._source.description} does not hold "
+                    "this frozen weight. Load it with grow= from the weights with which that run "
+                    "was started, and skip= it here."
+                )
+            self.digests[number] = tensor.digest
+        elif (dtype := self._choose_dtype(tensor, leaf, like.dtype)) is None:
+            source_dtype = "of an unknown dtype" if tensor.dtype is None else tensor.dtype
+            self._mismatches["of another kind"].append(
+                f"{_format_name(old, name)} is {source_dtype}, and {like.dtype} in the model"
+            )
+        else:
+            self.requests.append((number, TensorRequest(stored, like.update(dtype=dtype))))
+
+    def _choose_dtype(
+        self, tensor: TensorInfo, leaf: NamedLeaf, model_dtype: np.dtype
+    ) -> np.dtype | None:
+        """Returns the dtype in which to load a tensor, or None if it cannot be converted."""
+        if tensor.dtype is None:
+            return None
+        if get_dtype_category(tensor.dtype) == get_dtype_category(model_dtype):
+            return model_dtype
+        if leaf.is_param:  # integers in place of floats are quantized, and need their scales
+            return None
+        if get_dtype_category(tensor.dtype) < get_dtype_category(model_dtype):
+            return model_dtype
+        return jax.dtypes.canonicalize_dtype(tensor.dtype) if self._widens_state else None
+
+    def _raise_on_mismatches(
+        self, leaves: Sequence[NamedLeaf], targets: Sequence[jax.ShapeDtypeStruct]
+    ) -> None:
+        mismatches = {kind: names for kind, names in self._mismatches.items() if names}
+        lines = [
+            f"  {len(names)} {kind} ({_REMEDIES[kind]}): {abridged(names, _NUM_SHOWN, '; ')}"
+            for kind, names in mismatches.items()
+        ]
+        if mismatches.keys() & {"missing", "unused", "misshapen"}:
+            # Imported lazily, because it imports SciPy's solvers.
+            from jdml.weights.proposal.advice import format_advice
+
+            # Do not list all tensors if only a few are unmatched on one side, as for a new head.
+            counts = [len(self._mismatches[kind]) for kind in ("missing", "unused")]
+            list_tensors = all(counts) or max(counts) > _NUM_SHOWN
+            lines += format_advice(self._source, self._translation, leaves, targets, list_tensors)
+        caller, where = self._translation.caller, self._source.description
+        if lines:
+            raise ValueError("\n".join([f"{caller}: {where} does not fit the model:", *lines]))
+        if not self.requests:
+            raise ValueError(f"{caller}: rename= or skip= leaves no weight to read from {where}.")
+
+
+def get_dtype_category(dtype: np.dtype) -> int:
+    """Returns 0 for booleans, 1 for integers, 2 for floats and 3 for complex numbers."""
+    return sum(jnp.issubdtype(dtype, x) for x in (jnp.number, jnp.inexact, jnp.complexfloating))
+
+
+def _format_name(old: str, new: str) -> str:
+    return new if old == new else f"{new} (from {old})"

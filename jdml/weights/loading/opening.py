@@ -1,0 +1,133 @@
+"""Turns the user's ``source`` argument of ``load`` or ``export`` into a ``WeightSource``.
+
+The argument may be a training run's folder, an Orbax checkpoint, ``safetensors`` files, the name of
+a model on the Hugging Face Hub, or a tree of arrays.
+"""
+
+import contextlib
+import os
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any, TypeAlias
+
+import jax
+
+from jdml._typing import PyTree
+from jdml.runtime import storage
+from jdml.weights.loading.orbax_folders import find_orbax_checkpoint
+from jdml.weights.loading.runs import CheckpointSource, StepChoice, find_checkpoint
+from jdml.weights.loading.source import WeightSource
+from jdml.weights.names import NamedLeaf
+
+SourceLocation: TypeAlias = str | os.PathLike[str] | Sequence[str | os.PathLike[str]] | PyTree
+
+_RUNS = "runs"  # the conventional folder of runs
+
+
+def open_source(
+    caller: str,
+    given: SourceLocation,
+    leaves: Sequence[NamedLeaf],
+    step: StepChoice = None,
+    ema: bool | None = None,
+) -> WeightSource:
+    """Opens a source without reading any tensor values.
+
+    Args:
+      caller: The prefix of error messages.
+      given: The location that the user passed.
+      leaves: The model's leaves, which translate checkpoint paths to weight names.
+      step, ema: Select a checkpoint, and a run's moving average.
+    """
+    # These imports are lazy, so that importing the Trainer does not import the pretrained models.
+    from jdml.weights.loading.files import SafetensorsSource
+    from jdml.weights.loading.orbax_source import OrbaxSource
+    from jdml.weights.loading.trees import TreeSource
+
+    expects_run = step is not None or ema is not None
+    if _is_tree(given):
+        source: WeightSource = TreeSource(caller, given, leaves)
+    else:
+        if isinstance(given, list | tuple) and given:
+            paths = [_resolve_existing_path(caller, x) for x in given]
+        elif not expects_run and _is_hub_name(given):
+            paths = [_download(caller, str(given))]
+        else:
+            paths = [_resolve_existing_path(caller, given)]
+        if len(paths) == 1 and (saved := find_checkpoint(paths[0], step)):
+            return CheckpointSource(saved, ema, {leaf.path: leaf.name for leaf in leaves})
+        if len(paths) == 1 and (found := find_orbax_checkpoint(caller, paths[0], step)):
+            if ema is not None:
+                raise ValueError(
+                    f"{caller}: ema= is for runs of jdml, but {found.folder} is a plain Orbax "
+                    "checkpoint; leave it out, and select a moving average with rename=."
+                )
+            return OrbaxSource(caller, found, leaves)
+        source = SafetensorsSource(caller, paths)
+        if isinstance(given, str) and _is_hub_name(given):
+            source.description = given
+    if expects_run:
+        raise ValueError(
+            f"{caller}: step= and ema= choose among the weights of a run, but "
+            f"{source.description} is not a run; leave them out."
+        )
+    return source
+
+
+def _is_tree(given: Any) -> bool:
+    """Tells a container of arrays from a path, a list of paths, and a single array."""
+    return isinstance(given, Mapping) or any(
+        x is not given and hasattr(x, "shape") for x in jax.tree.leaves(given)
+    )
+
+
+def _is_hub_name(given: Any) -> bool:
+    """Checks whether ``given`` looks like ``owner/name``, and not like a mistyped path."""
+    from jdml.weight_files.hub import hub_name
+
+    if not isinstance(given, str) or given.endswith(".safetensors") or hub_name(given) is None:
+        return False
+    # The name of a run that does not exist yet is not sent to the hub.
+    owner = given.partition("/")[0]
+    return owner != _RUNS and not Path(owner).exists()
+
+
+def _download(caller: str, name: str) -> Path:
+    from jdml.weight_files.hub import local_path
+
+    try:
+        return local_path(name, weights=True)
+    except (ValueError, ConnectionError, ImportError) as error:
+        raise FileNotFoundError(
+            f"{caller}: there is no file or folder {name} in {Path.cwd()}. It could not be "
+            f"downloaded from the Hugging Face Hub either ({error})."
+        ) from None
+
+
+def _resolve_existing_path(caller: str, given: Any) -> Path:
+    if not isinstance(given, str | os.PathLike):
+        raise ValueError(
+            f"{caller}: the source is a {type(given).__name__}; expected the path of a checkpoint "
+            "or of safetensors, a list of such files, a name on the hub, or a tree of arrays."
+        )
+    path = storage.as_path(given).expanduser()
+    with storage.explained(path) if storage.scheme_of(path) else contextlib.nullcontext():
+        storage.refresh(path)
+        exists = path.exists()
+    if not exists:
+        owner = Path(path.parts[0])
+        is_ambiguous = len(path.parts) == 2 and not path.is_absolute() and owner.exists()
+        hint = (
+            f" Because {owner} exists here, this is not taken for a name on the hub; for such a "
+            "model, pass the result of huggingface_hub.snapshot_download(name)."
+        )
+        if owner.name == _RUNS:
+            hint = f" Check that the run has started, and that it was started in {Path.cwd()}."
+        elif not is_ambiguous:
+            hint = (
+                " A name on the hub begins with its owner: owner/name."
+                if len(path.parts) == 1
+                else ""
+            )
+        raise FileNotFoundError(f"{caller}: there is no file or folder {path}.{hint}")
+    return path

@@ -1,0 +1,160 @@
+"""Formats the advice in the error that ``load`` raises if the weights do not match the model.
+
+The advice lists the tensors of the source (the file or checkpoint being loaded) and of the model.
+It then shows ``rename``, ``transpose``, ``reshape`` and ``skip`` arguments as Python code that is
+ready to paste, with a comment on each uncertain line.
+"""
+
+import json
+from collections.abc import Iterable, Iterator, Sequence
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+
+from jdml._checks import abridged
+from jdml.weights.loading.source import WeightSource
+from jdml.weights.names import NamedLeaf
+from jdml.weights.proposal.arguments import LoadProposal, TensorCatalog, propose_arguments
+from jdml.weights.proposal.listing import format_listing
+from jdml.weights.proposal.modules import TensorType
+from jdml.weights.proposal.pairing import TensorPair
+from jdml.weights.translation import TensorTranslation, selects
+
+
+def format_advice(
+    source: WeightSource,
+    given: TensorTranslation,
+    leaves: Sequence[NamedLeaf],
+    targets: Sequence[jax.ShapeDtypeStruct],
+    list_tensors: bool,
+) -> list[str]:
+    """Returns the lines to append to the error message.
+
+    Args:
+      source: The weights being loaded.
+      given: The arguments that the user has already passed.
+      leaves, targets: The names of the model's arrays, and their shapes and dtypes.
+      list_tensors: Whether to list all tensors of the source and the model before the proposal.
+    """
+    arrays = [(leaf, x) for leaf, x in zip(leaves, targets, strict=True) if not leaf.is_random]
+    model = TensorCatalog(
+        {name: _make_tensor_type(x.shape, x.dtype) for leaf, x in arrays for name in leaf.names},
+        [leaf.names for leaf, _ in arrays],
+    )
+    # Maps each tensor of the source to all its names; a tied weight has several.
+    weights = {name: [name] for name in _find_weight_names(source, given, leaves)}
+    for alias, name in source.aliases.items():
+        weights.get(name, []).append(alias)
+    types = {
+        x: _make_tensor_type(*source.tensors[name][:2])
+        for name, names in weights.items()
+        for x in names
+    }
+    stored = TensorCatalog(types, list(weights.values()))
+
+    lines = []
+    if list_tensors:
+        lines += ["The source has:", *_indent(format_listing(stored.types))]
+        lines += ["The model has:", *_indent(format_listing(model.types))]
+    if proposal := propose_arguments(stored, model, given):
+        if resized := _find_resized(stored, model, given, proposal):
+            lines.append(
+                f"The source has {abridged(resized, 3)} in other shapes. Before you skip them, "
+                "check the model's sizes, such as its heads, width and vocabulary."
+            )
+        keeps_rename = given.rename is not None and proposal.rules == []
+        lines.append(
+            "These arguments fit the shapes"
+            + (", with your rename=" if keeps_rename else "")
+            + ". They are a guess: check each line with a comment, and compare the outputs once."
+        )
+        lines += _indent(_format_arguments(proposal))
+    return lines
+
+
+def _find_resized(
+    source: TensorCatalog, model: TensorCatalog, given: TensorTranslation, proposal: LoadProposal
+) -> list[str]:
+    """Returns the names that both sides have in different shapes, and that the proposal skips."""
+    shapes = {given.translate_name(old): x.shape for old, x in source.types.items()}
+    differing = (name for name, x in model.types.items() if shapes.get(name, x.shape) != x.shape)
+    return [x for x in differing if selects(proposal.missing, [x]) and not given.skips([x])]
+
+
+def _find_weight_names(
+    source: WeightSource, given: TensorTranslation, leaves: Sequence[NamedLeaf]
+) -> Iterator[str]:
+    """Yields the source's names, except those of random streams and of an optimizer's state."""
+    is_random = {name: leaf.is_random for leaf in leaves for name in leaf.names}
+    has_own_step = any(leaf.keys[-1:] == ("step",) for leaf in leaves)
+    for name in source.tensors:
+        if (new := given.translate_name(name)) is not None and new in is_random:
+            if not is_random[new]:
+                yield name
+        elif name not in source.training_state or (has_own_step and name.endswith("step")):
+            yield name
+
+
+def _make_tensor_type(shape: tuple[int, ...], dtype: np.dtype | None) -> TensorType:
+    return TensorType(shape, dtype is None or jnp.issubdtype(dtype, jnp.inexact))
+
+
+def _format_arguments(proposal: LoadProposal) -> Iterator[str]:
+    """Yields the proposal as lines of Python keyword arguments."""
+    # None means that no patterns were found, so every name is listed. An empty list means that no
+    # new rename= is needed.
+    if proposal.rules is None:
+        entries = (
+            f"{_format_literal(x.source_name)}: "
+            f"{_format_literal(x.model_name)},{_format_comment([x])}"
+            for x in proposal.pairs
+        )
+        yield from ("rename={", *_indent(entries), "}.get,")
+    elif proposal.rules:
+        entries = (
+            f"{_format_literal(pattern)}: {_format_literal(replacement)},{_format_comment(pairs)}"
+            for pattern, replacement, pairs in proposal.rules
+        )
+        yield from ("rename={", *_indent(entries), "},")
+    comment = (
+        f"  # check the order of {abridged(proposal.uncertain, 3)}" if proposal.uncertain else ""
+    )
+    if isinstance(proposal.transpose, dict):
+        orders = ", ".join(
+            f"{_format_literal(x)}: {order}" for x, order in proposal.transpose.items()
+        )
+        yield f"transpose={{{orders}}},{comment}"
+    elif proposal.transpose:
+        yield f"transpose={_format_literal('|'.join(proposal.transpose))},{comment}"
+    elif comment:
+        yield f"transpose=None,{comment}"
+    if proposal.reshape:
+        yield f"reshape={_format_literal('|'.join(proposal.reshape))},"
+    if proposal.grow:
+        patterns = _format_literal("|".join(proposal.grow))
+        yield f"grow={patterns},  # larger in the model: the trained values come first"
+    skipped = [f"{_format_literal(x)},  # only in the source: not read" for x in proposal.unused]
+    skipped += [
+        f"{_format_literal(x)},  # not filled: keeps its initial values" for x in proposal.missing
+    ]
+    if skipped:
+        yield from ("skip=[", *_indent(skipped), "],")
+
+
+def _format_comment(pairs: Sequence[TensorPair]) -> str:
+    """Returns a trailing comment if any pair is ambiguous or based only on shapes."""
+    if alternatives := [pair.alternative for pair in pairs if pair.alternative is not None]:
+        return f"  # tie with {alternatives[0]}"
+    return "  # by size alone" if any(pair.is_by_size for pair in pairs) else ""
+
+
+def _format_literal(text: str) -> str:
+    """Returns a Python string literal for ``text``, preferring a raw string for backslashes."""
+    if "\\" in text and '"' not in text and text.isprintable() and not text.endswith("\\"):
+        return f'r"{text}"'
+    return json.dumps(text, ensure_ascii=False)
+
+
+def _indent(lines: Iterable[str]) -> list[str]:
+    return [f"    {line}" for line in lines]

@@ -1,0 +1,204 @@
+"""Infers ``rename``, ``transpose``, ``reshape``, ``grow`` and ``skip`` for a failed ``load``.
+
+``propose_arguments`` pairs the tensors of the source (the file or checkpoint being loaded) with the
+model's arrays, infers their layouts, and condenses the result into regular expressions.
+``advice.py`` formats it for the error message. In this module, ``old`` is a name in the source, and
+``new`` a name in the model.
+"""
+
+import collections
+from collections.abc import Iterator, Mapping, Sequence
+from typing import NamedTuple
+
+from jdml.weights.proposal.growth import infer_types_before_growth
+from jdml.weights.proposal.layouts import DimOrder, TensorLayout, infer_layouts
+from jdml.weights.proposal.modules import TensorTypes, split_name
+from jdml.weights.proposal.pairing import TensorPair, pair_tensors
+from jdml.weights.proposal.patterns import (
+    RenameRule,
+    make_rename_rules,
+    make_selection_patterns,
+)
+from jdml.weights.proposal.subtrees import find_prefix_rules
+from jdml.weights.translation import (
+    TensorTranslation,
+    apply_substitutions,
+    is_square,
+    order_from_pytorch,
+)
+
+
+class TensorCatalog(NamedTuple):
+    """The tensors of a source or a model.
+
+    Attributes:
+      types: The type of each tensor, under each of its names.
+      weights: The names of each distinct weight; a tied weight has several.
+    """
+
+    types: TensorTypes
+    weights: Sequence[Sequence[str]]
+
+
+class LoadProposal(NamedTuple):
+    """Proposed arguments for ``load``. Except in ``rules``, patterns match the renamed names.
+
+    Attributes:
+      pairs: The tensors that would be loaded, with their names in the model.
+      rules: The entries of ``rename``. Empty if the user's ``rename`` already works, and None if no
+        patterns were found, so that every name must be listed.
+      transpose: Patterns for kernels in PyTorch's layout, or a permutation for each pattern.
+      uncertain: The names of the arrays for which it is unclear whether to transpose them.
+      reshape: Patterns for the tensors whose dims are split.
+      grow: Patterns for the arrays that are larger than their tensors.
+      unused: Patterns for the tensors that only the source has.
+      missing: Patterns for the arrays that only the model has.
+    """
+
+    pairs: Sequence[TensorPair]
+    rules: Sequence[RenameRule] | None
+    transpose: list[str] | dict[str, DimOrder]
+    uncertain: list[str]
+    reshape: list[str]
+    grow: list[str]
+    unused: list[str]
+    missing: list[str]
+
+
+def propose_arguments(
+    source: TensorCatalog, model: TensorCatalog, given: TensorTranslation
+) -> LoadProposal | None:
+    """Completes the user's ``given`` arguments; returns None if no tensor matches any array."""
+    # 1. Apply the user's renaming and skips, and pair the remaining tensors.
+    names = {old: given.translate_name(old) for old in source.types}
+    source_types = {
+        x: source.types[x] for x, new in names.items() if new and not given.skips([new])
+    }
+    model_types = {
+        x: model.types[x] for weight in model.weights if not given.skips(weight) for x in weight
+    }
+    # If several tensors are renamed to the same name, the first one wins.
+    already_matched = {
+        new: old for old in reversed(source_types) if (new := names[old]) in model_types
+    }
+    known = {old: new for new, old in already_matched.items() if new}
+    prefix_rules = find_prefix_rules(source_types, model_types, known)
+    moved = {pair.source_name: pair for rule in prefix_rules for pair in rule.pairs}
+    known |= {old: pair.model_name for old, pair in moved.items()}
+    # A tree has a tied weight once. Its other names must not attract the tensors of another copy.
+    found = {pair.model_name for pair in moved.values()}
+    tied = {x for weight in model.weights if not found.isdisjoint(weight) for x in weight}
+    for alias in tied - set(known.values()):
+        del model_types[alias]
+    pairs, layouts = _pair_with_layouts(source_types, model_types, known, given)
+
+    # 2. If some of the remaining arrays have grown, pair again with their former shapes.
+    fitted = {pair.model_name for pair in pairs}
+    grown = infer_types_before_growth(
+        {old: x for old, x in source_types.items() if old not in layouts},
+        {new: x for new, x in model_types.items() if new not in fitted},
+        known,
+    )
+    for old, new in known.items():
+        if part := given.find_grown_part(source_types[old].shape, [new], model_types[new].shape):
+            grown[new] = model_types[new]._replace(shape=part)
+    if grown:
+        model_types |= grown
+        pairs, layouts = _pair_with_layouts(source_types, model_types, known, given)
+    pairs = [moved.get(pair.source_name, pair) for pair in pairs]  # these record their ties
+    if not pairs:
+        return None
+
+    # 3. Choose the first renaming that works: the user's, generated patterns, or a list of all
+    # names. `filled` has the model's names that get a value, including all names of tied weights.
+    targets = {pair.source_name: pair.model_name for pair in pairs}
+    paired = set(targets.values())
+    filled = {x for weight in model.weights if not paired.isdisjoint(weight) for x in weight}
+    rules: list[RenameRule] | None = []
+    if not _is_valid_renaming(names, targets, filled):
+        for rules in _generate_rules(pairs, prefix_rules):
+            names = {old: _apply_rules(rules, old) for old in names}
+            if _is_valid_renaming(names, targets, filled):
+                break
+        else:
+            rules, names = None, {old: targets.get(old) for old in names}
+
+    # 4. Describe the unpaired, reshaped and transposed tensors with patterns.
+    unused = [names[x[0]] for x in source.weights if targets.keys().isdisjoint(x)]
+    missing = [weight[0] for weight in model.weights if weight[0] not in filled]
+    reshaped = {
+        new
+        for old, new in targets.items()
+        if tuple(source_types[old].shape[dim] for dim in layouts[old].order)
+        != model_types[new].shape
+    }
+    return LoadProposal(
+        pairs,
+        rules,
+        _propose_transpose(targets, layouts, source_types),
+        [new for old, new in targets.items() if layouts[old].is_uncertain],
+        make_selection_patterns(reshaped, filled - reshaped),
+        make_selection_patterns(paired & grown.keys(), filled - grown.keys(), with_prefixes=True),
+        make_selection_patterns(
+            {x for x in unused if x and x not in missing}, filled, with_prefixes=True
+        ),
+        make_selection_patterns(missing, filled, with_prefixes=True),
+    )
+
+
+def _pair_with_layouts(
+    source: TensorTypes, model: TensorTypes, known: Mapping[str, str], given: TensorTranslation
+) -> tuple[list[TensorPair], dict[str, TensorLayout]]:
+    """Returns the pairs whose shapes fit, and their layouts. The user's order wins if it fits."""
+    pairs = pair_tensors(source, model, known)
+    layouts = infer_layouts({pair.source_name: pair.model_name for pair in pairs}, source, model)
+    for old, new, *_ in pairs:
+        shape = source[old].shape
+        if given.specifies_order(new) and given.find_layout(old, shape, new, model[new].shape):
+            layouts[old] = TensorLayout(given.get_order(new, len(shape)))
+    return [pair for pair in pairs if pair.source_name in layouts], layouts
+
+
+def _generate_rules(
+    pairs: Sequence[TensorPair], prefix_rules: list[RenameRule]
+) -> Iterator[list[RenameRule]]:
+    """Yields candidates for ``rename``, the shortest first."""
+    if prefix_rules:
+        yield prefix_rules
+        moved = [x._replace(source_name=_apply_rules(prefix_rules, x.source_name)) for x in pairs]
+        yield prefix_rules + make_rename_rules(moved)
+    yield make_rename_rules(pairs)
+
+
+def _apply_rules(rules: Sequence[RenameRule], name: str) -> str:
+    return apply_substitutions({rule.pattern: rule.replacement for rule in rules}, name)
+
+
+def _propose_transpose(
+    targets: Mapping[str, str], layouts: Mapping[str, TensorLayout], source: TensorTypes
+) -> list[str] | dict[str, DimOrder]:
+    """Returns patterns for the transposed tensors, with permutations unless all are PyTorch's."""
+    orders = {new: layouts[old].order for old, new in targets.items()}
+    transposed = {name for name, order in orders.items() if list(order) != sorted(order)}
+    endings = {split_name(name).ending for name in transposed}
+    # ``load`` warns of a square kernel among transposed ones, unless its order is specified.
+    square = {new for old, new in targets.items() if is_square(source[old].shape)}
+    chosen = transposed | {name for name in square if split_name(name).ending in endings}
+    if all(orders[name] == order_from_pytorch(len(orders[name])) for name in chosen):
+        return make_selection_patterns(chosen, orders.keys() - chosen)
+    groups = collections.defaultdict(set)
+    for name in sorted(chosen):
+        groups[orders[name]].add(name)
+    return {
+        "|".join(make_selection_patterns(x, orders.keys() - x)): order
+        for order, x in groups.items()
+    }
+
+
+def _is_valid_renaming(
+    names: Mapping[str, str | None], targets: Mapping[str, str], filled: set[str]
+) -> bool:
+    """Checks that ``names`` maps paired tensors to their targets, and that no others collide."""
+    others = [name for old, name in names.items() if old not in targets and name is not None]
+    are_distinct = len(set(others)) == len(others) and filled.isdisjoint(others)
+    return are_distinct and all(names[old] == new for old, new in targets.items())

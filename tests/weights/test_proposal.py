@@ -1,0 +1,181 @@
+"""The error of a load shows both sides, and proposes arguments that are right or marked."""
+
+import re
+import zlib
+
+import numpy as np
+import pytest
+from flax import nnx
+from flax.traverse_util import flatten_dict, unflatten_dict
+
+import jdml
+from tests.weights.tensors import error_of, pasted
+
+
+def linear(inputs, outputs, bias=True):
+    """For each tensor of PyTorch's layer: its shape, Flax's name, and the conversion to that."""
+    tensors = {"weight": ((outputs, inputs), "kernel", np.transpose)}
+    return tensors | ({"bias": ((outputs,), "bias", np.copy)} if bias else {})
+
+
+def norm(width):
+    return {"weight": ((width,), "scale", np.copy), "bias": ((width,), "bias", np.copy)}
+
+
+def batch_norm(width):
+    return norm(width) | {f"running_{x}": ((width,), x, np.copy) for x in ("mean", "var")}
+
+
+def conv(inputs, outputs):
+    return {"weight": ((outputs, inputs, 3, 3), "kernel", lambda x: x.transpose(2, 3, 1, 0))}
+
+
+TO_HEADS = {
+    "weight": ((8, 8), "kernel", lambda x: x.T.reshape(8, 2, 4)),
+    "bias": ((8,), "bias", lambda x: x.reshape(2, 4)),
+}
+FROM_HEADS = linear(8, 8) | {"weight": ((8, 8), "kernel", lambda x: x.T.reshape(2, 4, 8))}
+SQUARE_TABLE = {"weight": ((8, 8), "embedding", np.copy)}
+
+
+def both_sides(layers):
+    """A source and the right model, from the source's path, the model's path and the layer."""
+    source, model = {}, {}
+    for old, new, layer in layers:
+        for ending, (shape, own, convert) in layer.items():
+            name = f"{old}.{ending}"
+            random = np.random.default_rng(zlib.crc32(name.encode()))
+            source[name] = random.normal(size=shape).astype(np.float32)
+            model[f"{new}/{own}"] = convert(source[name])
+    return source, model
+
+
+def repeated(count, block):
+    return [(old.format(n), new.format(n), x) for n in range(count) for old, new, x in block]
+
+
+def bert(num_layers, norms=("attn_ln", "ffn_ln")):
+    block = [
+        ("layer.{}.attention.self.query", "blocks/{}/attn/wq", TO_HEADS),
+        ("layer.{}.attention.self.key", "blocks/{}/attn/wk", TO_HEADS),
+        ("layer.{}.attention.self.value", "blocks/{}/attn/wv", TO_HEADS),
+        ("layer.{}.attention.output.dense", "blocks/{}/attn/wo", FROM_HEADS),
+        ("layer.{}.attention.output.LayerNorm", f"blocks/{{}}/{norms[0]}", norm(8)),
+        ("layer.{}.intermediate.dense", "blocks/{}/fc1", linear(8, 16)),
+        ("layer.{}.output.dense", "blocks/{}/fc2", linear(16, 8)),
+        ("layer.{}.output.LayerNorm", f"blocks/{{}}/{norms[1]}", norm(8)),
+    ]
+    return [("embeddings.position_embeddings", "pos", SQUARE_TABLE), *repeated(num_layers, block)]
+
+
+def marks_in(message):
+    """The replacements of the rules that have a comment."""
+    return set(re.findall(r'": r?"(.*)",  # ', message))
+
+
+def check(source, expected, **given):
+    """Asserts that the proposed arguments give the expected model; returns the error."""
+    model = {name: np.zeros_like(x) for name, x in expected.items()}
+    message = error_of(model, source, **given)
+    np.testing.assert_equal(jdml.load(model, source, **given | pasted(message)), expected)
+    return message
+
+
+def test_the_error_shows_all_names_with_shapes_and_a_table_that_is_right():
+    message = check(*both_sides(bert(3)))
+    assert "    layer.{0-2}.intermediate.dense.weight [16, 8], bias [16]\n" in message
+    assert "    blocks/{0-2}/fc1/kernel [8, 16], bias [16]\n" in message
+    for part in ("self.query", "self.key", "self.value", "output.dense", "output.LayerNorm"):
+        assert f"layer.{{0-2}}.attention.{part}." in message
+    assert r'r"^layer\.(\d+)\.attention\.self\.key\.": r"blocks/\1/attn/wk/",' in message
+    assert not marks_in(message)
+
+
+def test_ties_are_marked_also_where_a_word_misleads():
+    message = check(*both_sides(bert(2, norms=("norm1", "norm2"))))
+    assert marks_in(message) == {r"blocks/\1/norm1/", r"blocks/\1/norm2/"}
+    assert "# tie with layer.#.output.LayerNorm" in message
+    llama = [
+        ("layers.{}.input_layernorm", "h/{}/attention_norm", norm(8)),
+        ("layers.{}.post_attention_layernorm", "h/{}/ffn_norm", norm(8)),
+        ("layers.{}.mlp.gate_proj", "h/{}/w1", linear(8, 16, bias=False)),
+        ("layers.{}.mlp.down_proj", "h/{}/w2", linear(16, 8, bias=False)),
+        ("layers.{}.mlp.up_proj", "h/{}/w3", linear(8, 16, bias=False)),
+    ]
+    marks = marks_in(check(*both_sides(repeated(2, llama))))
+    assert marks == {rf"h/\1/{x}/" for x in ("attention_norm", "ffn_norm", "w1", "w3")}
+
+
+def test_stages_that_count_from_1_fill_a_flat_list_of_blocks_in_linen():
+    layers = [
+        (f"layer{1 + n // 2}.{n % 2}.{old}{k + 1}", f"params/Block_{n}/{new}_{k}", layer)
+        for n, width in enumerate((2, 2, 4, 4))
+        for old, new, layer in (
+            ("conv", "Conv", conv(width, width)),
+            ("bn", "Norm", batch_norm(width)),
+        )
+        for k in range(2)
+    ]
+    source, flat = both_sides(layers)
+    source["layer1.0.bn1.num_batches_tracked"] = np.array(7)
+    expected = {re.sub("^params(.*(mean|var))", r"batch_stats\1", x): y for x, y in flat.items()}
+    model = unflatten_dict({name: 0 * x for name, x in expected.items()}, sep="/")
+    message = error_of(model, source)
+    loaded = jdml.load(model, source, **pasted(message))
+    np.testing.assert_equal(flatten_dict(loaded, sep="/"), expected)
+    assert not marks_in(message)
+
+
+def test_a_model_with_half_of_the_layers_gets_the_first_ones():
+    norms = ("norm1", "norm2")
+    message = check(both_sides(bert(4, norms))[0], both_sides(bert(2, norms))[1])
+    assert pasted(message)["skip"] == ["^blocks/2/", "^blocks/3/"]
+
+
+def test_weights_without_a_partner_are_skipped_in_plain_sight():
+    source, expected = both_sides(bert(2))
+    source |= both_sides([("qkv", "", linear(8, 24))])[0]
+    expected |= {"head/kernel": np.zeros((8, 3), np.float32)}
+    message = check(source, expected)
+    assert '"^head/kernel$",  # not filled: keeps its initial values' in message
+    assert r'r"^qkv\.",  # only in the source: not read' in message
+    source |= both_sides([("nsp", "", linear(8, 3, bias=False))])[0]
+    assert '"head/",  # by size alone' in error_of(expected, source)
+
+
+def test_square_kernels_follow_the_others_and_are_marked_if_these_disagree():
+    def kept(inputs, outputs):
+        return linear(inputs, outputs) | {"weight": ((inputs, outputs), "kernel", np.copy)}
+
+    gpt2 = repeated(2, [("h.{}.c_fc", "{}/up", kept(8, 16)), ("h.{}.c_proj", "{}/o", kept(8, 8))])
+    assert "transpose" not in pasted(check(*both_sides(gpt2)))
+    message = check(*both_sides([*gpt2, ("lm_head", "head", linear(8, 5))]))
+    assert "# check the order of" in message
+
+
+def test_what_the_user_has_decided_stays():
+    source, expected = both_sides(bert(2, norms=("norm2", "norm1")))
+    table = pasted(error_of(expected, source))["rename"]
+    swapped = {
+        x: re.sub("norm(.)/$", lambda n: f"norm{3 - int(n[1])}/", y) for x, y in table.items()
+    }
+    message = check(source, expected, rename=swapped)
+    assert "with your rename=" in message
+    assert pasted(message).keys() == {"transpose", "reshape"}
+
+
+def test_names_that_no_ordered_rules_can_translate_get_a_lookup():
+    source = {"a/b/weight": np.float32([1, 2]), "b/weight": np.float32([3, 4, 5])}
+    expected = {"b/scale": source["a/b/weight"], "c/scale": source["b/weight"]}
+    assert "}.get," in check(source, expected)
+
+
+@pytest.mark.parametrize("source", [{"x": np.ones(3, np.float32)}, {"x": np.ones(2, np.int32)}])
+def test_nothing_is_proposed_if_no_tensor_fits(source):
+    assert "guess" not in error_of({"w": np.ones(2, np.float32)}, source)
+
+
+def test_a_tied_weight_is_not_also_filled_from_another_copy_of_the_model():
+    weight, saved = nnx.Param(np.zeros(2, np.float32)), {"embed": np.ones(2, np.float32)}
+    message = error_of(nnx.Dict(embed=weight, head=weight), {"ema": saved, "params": saved})
+    assert pasted(message)["rename"] == {"^params/": ""}
