@@ -39,6 +39,7 @@ from jdml.sharding.mesh import Sizes
 from jdml.train.saving import arguments, leaves, method_records, reading, record, residuals
 from jdml.train.saving import file_lock as claims
 from jdml.train.saving import folder as folders
+from jdml.train.saving.best_step import describe_rule
 from jdml.train.saving.inputs import PreparedStep, ScriptInputs, get_train_step
 from jdml.train.saving.repeated import find_unsaved_changes
 from jdml.train.saving.residuals import ResidualPolicy as ResidualPolicy
@@ -154,6 +155,7 @@ class Checkpointer:
         self._may_change = may_change
         self._keep = arguments.to_json(keep)
         self._best_metric = best_metric
+        self._best_mode = best_mode
         self._best = best_metric, best_mode, keep_best
         # `save` opens the writer on demand. `close` and a failed save discard it.
         self._writer: CheckpointWriter | None = None
@@ -342,6 +344,9 @@ class Checkpointer:
         }
         if self.keep_every:
             metadata["keep_every"] = int(self.keep_every)
+        if self._best_metric is not None:
+            previous = reading.newest_record(self.folder)
+            metadata["best"] = describe_rule(self._best_metric, self._best_mode, previous)
         if self._inputs is not None:
             metadata["inputs"] = self._inputs.as_json()
             metadata["methods"] = method_records.as_json(self._inputs)

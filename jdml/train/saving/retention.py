@@ -6,11 +6,11 @@ that it removes.
 
 import dataclasses
 import logging
-import math
 from pathlib import Path
 
 from jdml.runtime.storage import scheme_of
 from jdml.train.saving import folder as folders
+from jdml.train.saving.best_step import to_score
 from jdml.train.saving.reading import CheckpointRemoved, read_record
 
 _log = logging.getLogger(__name__)
@@ -75,4 +75,4 @@ class RetentionPolicy:
         except (FileNotFoundError, NotADirectoryError, ValueError):
             self._protect(step, "its record cannot be read, and it may be the best")
             return None
-        return -math.inf if math.isnan(value) else value if self.best_mode == "max" else -value
+        return to_score(value, self.best_mode)
