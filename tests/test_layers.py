@@ -28,7 +28,7 @@ ALLOWED: dict[str, set[str]] = {
     "_moved": set(),
     "_on_demand": set(),
     "_typing": set(),
-    "": _JOBS | {"custom_step", "estimators", "testing"},
+    "": _JOBS | {"custom_step", "estimators", "testing", "weights"},
     "runtime": set(),
     "tracing": set(),
     "sharding": {"runtime", "tracing"},
