@@ -48,7 +48,7 @@ def initialize(
     the process gets a scheduling policy that suits Gloo (:mod:`jdml.runtime.scheduling`), and
     compiled programs omit their source lines, which may differ between the processes.
     After this call, a process that fails exits without waiting for the others. SIGTERM ends a
-    process, except in ``fit`` and in a loop that calls
+    process, except in ``fit`` and in a loop that calls ``Checkpointer.reached_preemption`` or
     ``multihost_utils.reached_preemption_sync_point``.
 
     Args:

@@ -1,6 +1,7 @@
 """Stops a run on a signal, after the same step in every process, so that it can be saved.
 
-jdml's loops handle the signals themselves, and find that step with a ``StopAgreement``.
+jdml's loops and ``Checkpointer.reached_preemption`` handle the signals with a ``StopListener``,
+which finds that step with a ``StopAgreement``.
 
 A user's loop may call JAX's ``multihost_utils.reached_preemption_sync_point`` instead. JAX catches
 SIGTERM even if no loop makes this call, and the process would then neither save nor end. This
@@ -10,6 +11,7 @@ module keeps the previous effect of the signal until a loop makes the first call
 import contextlib
 import ctypes
 import itertools
+import os
 import signal
 import sys
 import threading
@@ -44,34 +46,71 @@ def stop_on_signals(processes: Collection[int] | None = None) -> Iterator[Callab
     Args:
       processes: The ranks of the processes that run the loop; by default, all.
     """
-    processes = processes or range(jax.process_count())
-    received: list[int] = []
-    agreement = StopAgreement(processes) if len(processes) > 1 else None
-    is_open = True
-    agreed = False
-
-    def stop_signal() -> int:
-        nonlocal agreed
-        if is_open and _has_jax_notice():
-            received.append(signal.SIGTERM)
-        if agreement is None:
-            return received[0] if received else 0
-        if is_open:
-            agreed = agreement.should_stop(bool(received))
-        return signal.SIGTERM if agreed else 0
-
-    with _recording_signals(received):
-        try:
-            yield stop_signal
-            if len(processes) == jax.process_count() > 1:
-                agreed = any(all_gather(bool(received), "the end of a loop"))
-        finally:
-            is_open = False
-            if agreement is not None:
-                agreement.close()
+    with contextlib.closing(StopListener(processes)) as listener:
+        yield listener.check
+        listener.share_late_signals()
     # It is too late to tell the other processes, so this counts as a signal after the loop.
-    if received and not stop_signal():
-        signal.raise_signal(received[0])
+    if listener.received and not listener.check():
+        signal.raise_signal(listener.received[0])
+
+
+class StopListener:
+    """Records signals until it is closed, and agrees with the other processes on when to stop.
+
+    Args:
+      processes: The ranks of the processes that run the loop; by default, all.
+      signals: The signals whose handlers are replaced.
+      notice: A text for standard error, written when a signal arrives.
+
+    Attributes:
+      received: The signals that this process has received.
+    """
+
+    def __init__(
+        self,
+        processes: Collection[int] | None = None,
+        signals: Collection[int] = (signal.SIGINT, signal.SIGTERM),
+        notice: str = "",
+    ) -> None:
+        self.received: list[int] = []
+        self._processes = processes or range(jax.process_count())
+        self._is_open = True
+        self._has_agreed = False
+        self._cleanup = contextlib.ExitStack()
+        self._cleanup.enter_context(_recording_signals(self.received, signals, notice))
+        self._agreement = None
+        if len(self._processes) > 1:
+            self._agreement = StopAgreement(self._processes)
+            self._cleanup.callback(self._agreement.close)
+
+    def check(self) -> int:
+        """Returns the signal for which all processes stop after this step, or 0."""
+        if self._is_open and _has_jax_notice():
+            self.received.append(signal.SIGTERM)
+        if self._agreement is None:
+            return self.received[0] if self.received else 0
+        if self._is_open:
+            self._has_agreed = self._agreement.should_stop(bool(self.received))
+        return signal.SIGTERM if self._has_agreed else 0
+
+    def share_late_signals(self) -> None:
+        """Waits for all processes, so that a check after closing reports a signal to any."""
+        if len(self._processes) == jax.process_count() > 1:
+            self._has_agreed = any(all_gather(bool(self.received), "the end of a loop"))
+
+    def close(self) -> None:
+        """Ends the agreement, and restores the handlers."""
+        self._is_open = False
+        self._cleanup.close()
+
+
+def can_catch_sigterm() -> bool:
+    """Checks whether a ``StopListener`` that this thread creates would notice SIGTERM."""
+    return _is_main_thread() or connection().preemption_sync_manager is not None
+
+
+def _is_main_thread() -> bool:
+    return threading.current_thread() is threading.main_thread()
 
 
 def _has_jax_notice() -> bool:
@@ -81,27 +120,46 @@ def _has_jax_notice() -> bool:
 
 
 @contextlib.contextmanager
-def _recording_signals(received: list[int]) -> Iterator[None]:
-    """Appends Ctrl-C and SIGTERM to ``received``, instead of calling their handlers."""
-    on_ctrl_c = signal.getsignal(signal.SIGINT)
+def _recording_signals(
+    received: list[int], signals: Collection[int], notice: str
+) -> Iterator[None]:
+    """Appends these signals to ``received``, instead of calling their handlers."""
+    old_handlers = {number: signal.getsignal(number) or signal.SIG_DFL for number in signals}
+    recording_process: int | None = os.getpid()
 
     def record(number: int, frame: Any) -> None:
+        # The handler remains in forked children, and if another thread has ended the block.
+        if os.getpid() != recording_process:
+            signal.signal(number, old_handlers[number])
+            signal.raise_signal(number)
+            return
         received.append(number)
-        signal.signal(signal.SIGINT, on_ctrl_c)
+        if signal.SIGINT in old_handlers:
+            signal.signal(signal.SIGINT, old_handlers[signal.SIGINT])
+        with contextlib.suppress(OSError):
+            os.write(2, notice.encode())  # `print` fails if the signal has interrupted another
+
+    def restore_handlers() -> None:
+        nonlocal recording_process
+        recording_process = None
+        for number, handler in old_handlers.items():
+            # A handler that the program has installed meanwhile stays.
+            if _is_main_thread() and signal.getsignal(number) is record:
+                signal.signal(number, handler)
 
     manager = connection().preemption_sync_manager
     with contextlib.ExitStack() as stack:
         if isinstance(manager, _Notices):
             stack.callback(manager.stop_listening)
         # In other threads, only JAX's handler can be installed.
-        if threading.current_thread() is threading.main_thread():
+        if _is_main_thread():
             if isinstance(manager, _Notices):
                 stack.enter_context(manager.paused())
             elif manager is not None and sys.platform != "win32":
                 stack.callback(_set_sigterm, _get_sigterm())  # Python cannot restore JAX's handler
-            for number in (signal.SIGINT, signal.SIGTERM):
-                old_handler = signal.signal(number, record)
-                stack.callback(signal.signal, number, old_handler)
+            stack.callback(restore_handlers)
+            for number in signals:
+                signal.signal(number, record)
         yield
 
 
@@ -137,9 +195,10 @@ class _Notices:
     def __init__(self, manager: Any, noticing: Any, before: Any) -> None:
         self._manager, self._noticing, self._before = manager, noticing, before
         self._listening = False
+        self._num_pauses = 0
 
     def reached_sync_point(self, step: int) -> bool:
-        if not self._listening:
+        if not self._listening and not self._num_pauses:
             self._listening = True
             _set_sigterm(self._noticing)
         return bool(self._manager.reached_sync_point(step))
@@ -147,11 +206,12 @@ class _Notices:
     @contextlib.contextmanager
     def paused(self) -> Iterator[None]:
         """Keeps calls in this block from installing JAX's handler, as the caller sets its own."""
-        self._listening = True
+        self._listening = False
+        self._num_pauses += 1
         try:
             yield
         finally:
-            self._listening = False
+            self._num_pauses -= 1
 
     def stop_listening(self) -> None:
         """Restores the effect that SIGTERM had before the loop began to check for preemption."""

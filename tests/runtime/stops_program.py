@@ -4,6 +4,7 @@ import itertools
 import os
 import signal
 import sys
+import time
 from pathlib import Path
 
 import jax
@@ -74,6 +75,32 @@ if ME == 1:  # a loop of one process needs no other
     batches = signaling_batches(1)
     assert not fit(step, init(np.float32(0), 0), lambda _: next(batches), 9, mesh=mesh).finished
 
+
+def stops_custom_loop(name, rank, seconds_per_step):
+    """Runs a loop whose processes never wait for each other, with a `fit` after its first check."""
+    with Checkpointer(FOLDER / name) as saver, Checkpointer(FOLDER / f"{name} 2") as second:
+        saver.reached_preemption(0)
+        assert finishes(f"inside {name}", signaling_batches(None), 1)
+        for step in itertools.count(1):
+            time.sleep(seconds_per_step)
+            if step == 3:
+                send(rank)
+            stop = saver.reached_preemption(step)
+            assert second.reached_preemption(step) == stop
+            if stop:
+                return all_gather(step) == [step, step]
+
+
+delivered.clear()
+assert stops_custom_loop("slow host", 1, 0.001 + 0.01 * ME)
+assert stops_custom_loop("fast host", 0, 0.001 + 0.01 * ME)
+with Checkpointer(FOLDER / "too late") as saver:
+    assert not saver.reached_preemption(1)
+    saver.save(1, np.ones(1))
+    send(1)
+    assert not delivered
+assert (len(delivered), saver.steps()) == (1, [1])
+
 if sys.argv[2] == "custom loop":
     for step in itertools.count():
         if reached_preemption_sync_point(step):
@@ -86,6 +113,7 @@ else:  # jax.distributed.initialize leaves its own handler, whose signal must st
     connection().preemption_sync_manager = notices._manager
     stopping._set_sigterm(notices._noticing)
     assert not finishes("during", signaling_batches(0))
+    assert stops_custom_loop("with JAX's handler", 1, 0.001)
     send(1)
     assert not finishes("before", signaling_batches(None))
 assert not finishes("last", signaling_batches(1))

@@ -4,8 +4,11 @@ import os
 import signal
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+import jax
+import numpy as np
 import pytest
 
 from jdml.runtime import launcher
@@ -206,3 +209,52 @@ def test_a_second_sigterm_lets_the_run_save_and_ctrl_c_does_not():
             assert signal.getsignal(signal.SIGINT) is on_ctrl_c
     finally:
         signal.signal(signal.SIGTERM, before)
+
+
+@pytest.fixture
+def delivered():
+    """The signals that reach the program's own SIGTERM handler."""
+    signals = []
+    before = signal.signal(signal.SIGTERM, lambda number, frame: signals.append(number))
+    yield signals
+    signal.signal(signal.SIGTERM, before)
+
+
+@pytest.mark.parametrize("convert", [int, np.int64, jax.device_put])
+def test_checkpointers_share_sigterm_from_the_first_check_until_closing(
+    tmp_path, delivered, convert
+):
+    handler = signal.getsignal(signal.SIGTERM)
+    with Checkpointer(tmp_path / "a") as first, Checkpointer(tmp_path / "b") as second:
+        assert signal.getsignal(signal.SIGTERM) is handler
+        assert not first.reached_preemption(convert(1))
+        signal.raise_signal(signal.SIGTERM)
+        assert not second.reached_preemption(convert(1))
+        first.close()
+        assert second.reached_preemption(convert(2))
+        assert second.reached_preemption(convert(3))
+        with pytest.raises(ValueError, match="an integer"):
+            second.reached_preemption(0.5)
+    assert signal.getsignal(signal.SIGTERM) is handler
+    assert not delivered
+
+
+def test_closing_passes_on_a_late_sigterm(tmp_path, delivered, capfd):
+    with Checkpointer(tmp_path) as saver:
+        assert not saver.reached_preemption(1)
+        signal.raise_signal(signal.SIGTERM)
+        assert "got SIGTERM" in capfd.readouterr().err
+        assert not delivered
+    assert delivered == [signal.SIGTERM]
+
+
+def test_a_loop_in_another_thread(tmp_path, delivered):
+    with Checkpointer(tmp_path) as saver, ThreadPoolExecutor(1) as thread:
+        with pytest.warns(UserWarning, match="main thread"):
+            assert not thread.submit(saver.reached_preemption, 0).result()
+        saver.reached_preemption(0)
+        signal.raise_signal(signal.SIGTERM)
+        assert thread.submit(saver.reached_preemption, 1).result()
+        thread.submit(saver.close).result()
+        signal.raise_signal(signal.SIGTERM)
+        assert delivered == [signal.SIGTERM]

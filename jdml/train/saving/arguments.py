@@ -41,6 +41,19 @@ def to_step_number(caller: str, step: Any) -> int:
     return int(values[0])
 
 
+def to_step_number_without_waiting(caller: str, step: Any) -> int | None:
+    """Like :func:`to_step_number`, but returns None for a counter that is on the devices."""
+    if isinstance(step, int):
+        return step
+    if isinstance(step, nnx.Variable):
+        step = step.get_value()
+    if isinstance(step, jax.core.Tracer):
+        raise ValueError(f"{caller} cannot be traced; call it in the loop, after the step.")
+    if not isinstance(step, np.generic | np.ndarray | jax.Array) or step.dtype.kind not in "iu":
+        refuse(caller, "step", step, "an integer, or a counter such as optimizer.step")
+    return None if isinstance(step, jax.Array) else to_step_number(caller, step)
+
+
 def to_arrays(state: PyTree) -> dict[str, jax.Array]:
     """Returns the arrays to save by their paths; those of a host become arrays of all processes."""
     named = leaves.by_path(leaves.remove_leaves(state, leaves.find_static_paths(state)))

@@ -31,6 +31,7 @@ from jdml._checks import abridged, check_choice, check_int, quoted
 from jdml._internals.processes import call_before_threads_end
 from jdml._typing import PyTree
 from jdml.runtime.messages import all_gather, run_on_rank0
+from jdml.runtime.preemption import PreemptionChecks
 from jdml.runtime.storage import scheme_of
 from jdml.runtime.warn import warn, warn_once_per_job
 from jdml.runtime.watchdog import set_status
@@ -367,6 +368,22 @@ class Checkpointer:
         if wait:
             self.wait()
 
+    def reached_preemption(self, step: int | np.integer | jax.Array | nnx.Variable) -> bool:
+        """Returns True, from the same step on in all processes, after a SIGTERM to any of them.
+
+        The loop should then save, and exit with ``jdml.train.STOPPED``. All processes must call
+        this after the same steps. Until a signal arrives, it neither communicates nor waits for
+        the devices.
+
+        The first call replaces the handler of SIGTERM, so make it in the main thread.
+        :meth:`close` restores the handler, and passes it a signal that came too late for the loop.
+
+        Args:
+          step: The step that has just been taken, as for :meth:`save`.
+        """
+        number = arguments.to_step_number_without_waiting("reached_preemption", step)
+        return _preemption.is_reached(self, number)
+
     def check(self) -> None:
         """Raises the error of a save that failed in the background; call it after every step.
 
@@ -400,7 +417,10 @@ class Checkpointer:
             )
 
     def close(self) -> None:
-        """Waits for the last save, ends the background threads, and releases the folder's lock."""
+        """Waits for the last save, ends the background threads, and releases the folder's lock.
+
+        After :meth:`reached_preemption`, it also restores the handler of SIGTERM.
+        """
         try:
             self.wait()
         finally:
@@ -410,6 +430,7 @@ class Checkpointer:
             if self._claimed:
                 self._claimed = False
                 claims.release(self.folder / folders.LOCK)
+            _preemption.release(self)
 
     def __enter__(self) -> Self:
         return self
@@ -660,6 +681,7 @@ class Checkpointer:
 
 # This process's checkpointers that have started a save and not yet waited for it.
 _still_saving: set[Checkpointer] = set()
+_preemption = PreemptionChecks()
 
 
 def _finish_saves() -> None:
