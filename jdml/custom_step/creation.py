@@ -5,35 +5,37 @@ planned for their types, ``PlannedState`` runs that trace with the planned shard
 a distributed algorithm in the optimizer, such as ADMM.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import jax
-import jax.numpy as jnp
-import numpy as np
 from flax import nnx
+from jax.extend.core import Var
 from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
 
 from jdml.aggregate.description import MethodInit, locate_methods, recording_inits
 from jdml.custom_step.arguments import to_abstract
+from jdml.custom_step.creation_program import CreationProgram
 from jdml.custom_step.eager_sharding import keeping_eager_sharding
+from jdml.custom_step.loads import check_loads_are_used, find_loaded_shardings, warn_of_other_meshes
 from jdml.custom_step.memory import check_state_fits
 from jdml.custom_step.options import CALLER
 from jdml.custom_step.program import ProgramSignature
 from jdml.runtime.warn import warn_once_per_job
 from jdml.sharding.constrain import no_mesh, remove_spec_axes
-from jdml.sharding.host_arrays import put_local_shards
-from jdml.sharding.host_weights import check_same_types, local_autotuning_options, sync_across_hosts
+from jdml.sharding.host_weights import check_same_types, sync_across_hosts
 from jdml.sharding.jit_arguments import CallArguments, join_arguments
 from jdml.sharding.paths import leaves_with_paths
 from jdml.sharding.place import check_no_tracers
 from jdml.sharding.user_mesh.created_specs import read_created_specs
 from jdml.sharding.user_mesh.roles import UserMesh
 from jdml.sharding.user_mesh.tracer import UserMeshTracer
+from jdml.tracing.walk import Atom, open_jaxpr
 from jdml.train.saving.worker_states import WorkerMethod, WorkerState, register_worker_state
-from jdml.train.state import strip_weak_type
 from jdml.train.step.assembly import WORKERS
+from jdml.weights.loading.primitive import inline_loads
+from jdml.weights.own_layout import find_named_shardings
 
 
 def flatten_state(state: Sequence[Any]) -> tuple[list[Any], Callable[[Sequence[Any]], Any]]:
@@ -66,8 +68,8 @@ class TracedState:
     Attributes:
       types: The type of each array of the state, with the worker dim.
       existing: Index → array, for the arrays that existed before, such as pretrained weights.
-      constants: The other arrays that ``create`` reads.
-      jaxpr: Computes the arrays that are not in ``existing``, from ``constants``.
+      jaxpr: Computes the arrays that are not in ``existing``.
+      atoms: For each array, the jaxpr's result, or a new variable if it is in ``existing``.
       rebuild: Builds the tuple of arguments from its arrays.
       is_tuple: Whether ``create`` has returned a tuple.
       methods: The methods in its optimizers, with the paths of their states in that tuple.
@@ -79,7 +81,7 @@ class TracedState:
     def __init__(
         self, create: Callable[[], Any], num_workers: int | None, user: UserMesh | None
     ) -> None:
-        self._num_workers = num_workers
+        self.num_workers = num_workers
         self.types: list[jax.ShapeDtypeStruct] = []
         self.existing: dict[int, Any] = {}
         worker_shape = (num_workers,) if num_workers else ()
@@ -111,8 +113,13 @@ class TracedState:
         tracer = UserMeshTracer(CALLER, user)
         with jax.set_mesh(None):
             closed = jax.make_jaxpr(lambda: tracer.call(create_leaves), axis_env=axes)()
-        self.jaxpr = closed.jaxpr
-        self.constants = list(closed.consts)
+            self.jaxpr = inline_loads(closed, axes)
+        results = iter(open_jaxpr(self.jaxpr).outvars)
+        self.atoms: list[Atom] = []
+        for index in range(len(self.types)):
+            is_new = index not in self.existing
+            self.atoms.append(next(results) if is_new else Var(jax.typeof(self.existing[index])))
+        check_loads_are_used(self.jaxpr)
         if user is not None:
             self._add_shardings(user, read_created_specs(tracer, closed))
 
@@ -120,35 +127,17 @@ class TracedState:
         """Records in the types how ``create`` has sharded arrays on the user's mesh."""
         computed = [index for index in range(len(self.types)) if index not in self.existing]
         specs = {computed[position]: spec for position, spec in computed_specs.items()}
-        for index, array in self.existing.items():
-            sharding = getattr(array, "sharding", None)
-            if isinstance(sharding, NamedSharding) and sharding.mesh.shape == user.mesh.shape:
+        given = find_named_shardings(self.existing) | find_loaded_shardings(self.jaxpr, self.atoms)
+        for index, sharding in given.items():
+            if sharding.mesh.shape == user.mesh.shape:
                 specs[index] = sharding.spec
         for index, spec in specs.items():
             if not any(spec):
                 continue
-            if self._num_workers:
+            if self.num_workers:
                 axis = user.user_names.get(WORKERS)
                 spec = P(axis, *remove_spec_axes(spec, frozenset({str(axis)})))
             self.types[index] = self.types[index].update(sharding=NamedSharding(user.mesh, spec))
-
-    def evaluate(self, existing: dict[int, Any], constants: list[Any]) -> list[Any]:
-        """Computes the state's arrays from placed copies of ``existing`` and ``constants``."""
-
-        def on_worker() -> list[Any]:
-            computed = iter(jax.core.eval_jaxpr(self.jaxpr, constants))
-            leaves = []
-            for index in range(len(self.types)):
-                if index in existing:
-                    # The copy keeps a step that donates its state from deleting the caller's array.
-                    leaves.append(jnp.copy(existing[index]))
-                else:
-                    leaves.append(next(computed))
-            return strip_weak_type(leaves)
-
-        if self._num_workers is None:
-            return on_worker()
-        return jax.vmap(on_worker, axis_name=WORKERS, axis_size=self._num_workers)()
 
 
 class PlannedState(NamedTuple):
@@ -181,48 +170,52 @@ class PlannedState(NamedTuple):
     def create(self) -> Any:
         """Returns the result of the user's function, on the mesh."""
         check_state_fits(self.signature)
+        warn_of_other_meshes(self.traced.jaxpr, self.signature)
         return self.hand_over(self.create_leaves())
 
-    def create_leaves(self) -> list[Any]:
-        """Creates the arrays; each device computes or receives only its shards."""
+    def create_leaves(
+        self, wanted: Sequence[int] | None = None, known: Mapping[int, jax.Array] | None = None
+    ) -> list[Any]:
+        """Creates arrays of the state; each device computes or receives only its shards.
+
+        Args:
+          wanted: The indices of the arrays to create; by default all.
+          known: Index → array, for restored arrays. Their weights replace the initial ones.
+        """
+        traced = self.traced
+        wanted = range(len(traced.types)) if wanted is None else wanted
         mesh = self.signature.mesh.value
         infos = self.signature.layout.analysis.step.infos
         paths = [infos[index].path for index in self.indices]
-        check_same_types(CALLER, dict(zip(paths, self.traced.types, strict=True)), mesh)
-        existing, constants = self._place_inputs()
-        jitted = jax.jit(
-            self.traced.evaluate,
-            out_shardings=[leaf.sharding for leaf in self.abstract_leaves],
-            compiler_options=local_autotuning_options(mesh),
+        check_same_types(CALLER, dict(zip(paths, traced.types, strict=True)), mesh)
+        program = CreationProgram(
+            traced.jaxpr,
+            {traced.atoms[index]: array for index, array in traced.existing.items()},
+            list(zip(traced.atoms, self.get_unstacked_shardings(), strict=True)),
+            mesh,
+            traced.num_workers,
+            self._select_weights(known or {}),
         )
+        types = self.abstract_leaves
         with jax.set_mesh(None):
-            leaves = jax.block_until_ready(jitted(existing, constants))
+            results = [traced.atoms[index] for index in wanted]
+            leaves = program.run(results, [types[index].sharding for index in wanted])
+            named = {paths[index]: leaf for index, leaf in zip(wanted, leaves, strict=True)}
             # A seed in the function itself can differ between processes too.
-            named = sync_across_hosts(CALLER, dict(zip(paths, leaves, strict=True)), mesh)
-        return [named[path] for path in paths]
+            named = sync_across_hosts(CALLER, named, mesh)
+        return [named[paths[index]] for index in wanted]
 
-    def _place_inputs(self) -> tuple[dict[int, Any], list[Any]]:
-        """Shards the trace's existing arrays and constants, with the values of process 0."""
-        traced = self.traced
-        mesh = self.signature.mesh.value
-        existing, constants = sync_across_hosts(CALLER, (traced.existing, traced.constants), mesh)
-        shardings = self.get_unstacked_shardings()
-        placed_existing = {}
-        for index, array in existing.items():
-            placed_existing[index] = put_local_shards(array, shardings[index])
-
-        # A large constant is usually a pretrained weight that the function casts or copies, so it
-        # is sharded like an array of the state with its shape.
-        sharding_by_shape = {}
-        for leaf, sharding in zip(traced.types, shardings, strict=True):
-            shape = leaf.shape[1:] if self.signature.workers else leaf.shape
-            sharding_by_shape[shape] = sharding
-        replicated = NamedSharding(mesh, P())
-        placed_constants = []
-        for constant in constants:
-            sharding = sharding_by_shape.get(np.shape(constant), replicated)
-            placed_constants.append(put_local_shards(constant, sharding))
-        return placed_existing, placed_constants
+    def _select_weights(self, known: Mapping[int, jax.Array]) -> dict[Var, jax.Array]:
+        """Returns the weights among these arrays, by the variables of their initial values."""
+        analysis = self.signature.layout.analysis
+        weights = {}
+        # A teacher may have started as the same array, so the trained copy comes last, and wins.
+        for group in (analysis.weights, analysis.params):
+            for index, array in known.items():
+                atom = self.traced.atoms[index]
+                if isinstance(atom, Var) and self.indices[index] in group:
+                    weights[atom] = self.signature.user_mesh.to_planner(array)
+        return weights
 
     def hand_over(self, leaves: Sequence[Any]) -> Any:
         """Returns the state on the user's mesh. With workers, it describes it for checkpoints."""

@@ -35,8 +35,9 @@ from jdml.tracing.signature import fingerprint
 from jdml.tracing.walk import open_jaxpr
 from jdml.train.running.batch_arrays import warn_of_wide_integers
 from jdml.weights.creation import create_arrays
-from jdml.weights.model_structure import is_array, split_model
-from jdml.weights.own_layout import OwnLayout
+from jdml.weights.loading.primitive import has_loads
+from jdml.weights.model_structure import ModelStructure, is_array, split_model
+from jdml.weights.own_layout import OwnLayout, find_named_shardings
 
 
 class InitialWeights:
@@ -69,7 +70,7 @@ class InitialWeights:
         self._jaxpr: ClosedJaxpr | None = None
         self._log, self._caller = log, caller
         self._created_specs: dict[int, PartitionSpec] = {}
-        self._create = model if _is_model_factory(model, caller) else None
+        self._create = model if is_model_factory(model, caller) else None
         if self._create is None:
             self._record_model(model)
             return
@@ -89,6 +90,9 @@ class InitialWeights:
             # the eager call raises the error again.
             self.create_unsharded(f"cannot be traced ({type(error).__name__})")
             return
+        if has_loads(self._jaxpr):
+            self.create_unsharded("calls jdml.load")
+            return
         traced = sorted(set(range(len(jax.tree.leaves(self.shapes)))) - self.given.keys())
         specs = read_created_specs(tracer, self._jaxpr)
         self._created_specs = {traced[index]: spec for index, spec in specs.items()}
@@ -106,17 +110,9 @@ class InitialWeights:
 
     def _record_model(self, model: Any) -> list[jax.Array]:
         """Records the model's structure, shapes and concrete arrays; returns its tracers."""
-        _reject_keras(model, self._caller)
-        self.form, params, state = split_model(model)
-        leaves = jax.tree.leaves((params, state))
-        if not jax.tree.leaves(params):
-            raise ValueError(
-                f"{self._caller}: the model, a {type(model).__name__}, has no parameters; expected "
-                "an NNX or Equinox module, Linen's variables, or a pytree of arrays."
-            )
-        for path, x in (*leaves_with_paths(params), *leaves_with_paths(state)):
-            warn_of_wide_integers(f"the model's {path!r}", x)
-        self.shapes: tuple[PyTree, PyTree] = jax.tree.map(_to_abstract, (params, state))
+        self.form, weights = split_checked_model(model, self._caller)
+        leaves = jax.tree.leaves(weights)
+        self.shapes: tuple[PyTree, PyTree] = jax.tree.map(to_abstract, weights)
         self.given = {i: x for i, x in enumerate(leaves) if not isinstance(x, jax.core.Tracer)}
         return [x for i, x in enumerate(leaves) if i not in self.given]
 
@@ -145,12 +141,8 @@ class InitialWeights:
             paths = [f"{path} ({index})" for index, path in enumerate(paths)]
         spec_by_path = dict(zip(paths, flatten_specs(self.shapes, specs, mesh), strict=True))
         given = {paths[i]: self.given[i] for i in indices if i in self.given}
-        if abstract := [paths[i].partition("/")[2] for i in sorted(self.abstract & set(indices))]:
-            raise ValueError(
-                f"{self._caller}: the model has only shapes for {abridged(abstract, 3)}, and no "
-                "values are loaded for them. Pass the function that creates the model, in place of "
-                "the result of eval_shape."
-            )
+        abstract = sorted(self.abstract.intersection(indices))
+        check_has_values(self._caller, [paths[i].partition("/")[2] for i in abstract])
         shapes = dict(zip(paths, jax.tree.leaves(self.shapes), strict=True))
         check_same_types(self._caller, shapes, mesh)  # before their initializer is compiled
         placed = {
@@ -185,23 +177,48 @@ class InitialWeights:
     @property
     def layout(self) -> OwnLayout:
         """The layout that the model brings with it."""
-        shardings = {}
-        for index, leaf in self.given.items():
-            if isinstance(sharding := getattr(leaf, "sharding", None), NamedSharding):
-                shardings[index] = sharding
-        return OwnLayout(self.shapes, shardings, self._created_specs)
+        return OwnLayout(self.shapes, find_named_shardings(self.given), self._created_specs)
 
     def release(self) -> None:
         """Releases the concrete arrays; :meth:`place` cannot be called afterwards."""
         self.given, self._jaxpr, self._create = {}, None, None
 
 
+def split_checked_model(model: Any, caller: str) -> tuple[ModelStructure, tuple[PyTree, PyTree]]:
+    """Returns the structure and ``(parameters, state)`` of what the user has passed as a model."""
+    _reject_keras(model, caller)
+    form, params, state = split_model(model)
+    if not jax.tree.leaves(params):
+        raise ValueError(
+            f"{caller}: the model, a {type(model).__name__}, has no parameters; expected an NNX or "
+            "Equinox module, Linen's variables, or a pytree of arrays."
+        )
+    for path, leaf in (*leaves_with_paths(params), *leaves_with_paths(state)):
+        warn_of_wide_integers(f"the model's {path!r}", leaf)
+    return form, (params, state)
+
+
+def check_has_values(caller: str, abstract_names: Sequence[str]) -> None:
+    """Refuses arrays that were given as shapes, and whose initial values are needed."""
+    if abstract_names:
+        raise ValueError(
+            f"{caller}: the model has only shapes for {abridged(abstract_names, 3)}, and no values "
+            "are loaded for them. Pass the function that creates the model, in place of the result "
+            "of eval_shape or abstract_state."
+        )
+
+
 def flatten_specs(shapes: tuple[PyTree, PyTree], specs: PyTree, mesh: Mesh) -> list[PartitionSpec]:
-    """Returns a validated spec for each leaf of ``(parameters, state)``; state is replicated."""
-    params, state = shapes
-    pairs = zip(leaves_with_paths(params), jax.tree.leaves(specs), strict=True)
-    param_specs = [fit_spec(path, x.shape, spec, mesh, "error", []) for (path, x), spec in pairs]
-    return param_specs + [PartitionSpec()] * len(jax.tree.leaves(state))
+    """Returns a validated spec for each leaf of ``(parameters, state)``.
+
+    ``specs`` has one for each parameter. The state is replicated, unless its specs follow.
+    """
+    params, state = map(leaves_with_paths, shapes)
+    given = jax.tree.leaves(specs)
+    if len(given) == len(params):
+        given += [PartitionSpec()] * len(state)
+    pairs = zip([*params, *state], given, strict=True)
+    return [fit_spec(path, leaf.shape, spec, mesh, "error", []) for (path, leaf), spec in pairs]
 
 
 def _prune_outputs(jaxpr: ClosedJaxpr, wanted: Sequence[bool]) -> ClosedJaxpr:
@@ -216,13 +233,13 @@ def _prune_outputs(jaxpr: ClosedJaxpr, wanted: Sequence[bool]) -> ClosedJaxpr:
         )()
 
 
-def _to_abstract(x: Any) -> jax.ShapeDtypeStruct:
+def to_abstract(x: Any) -> jax.ShapeDtypeStruct:
     """Returns the shape and dtype that the array has in JAX; float64 usually becomes float32."""
     dtype = jax.dtypes.canonicalize_dtype(x.dtype, allow_extended_dtype=True)
     return jax.ShapeDtypeStruct(x.shape, dtype)
 
 
-def _is_model_factory(model: Any, caller: str) -> bool:
+def is_model_factory(model: Any, caller: str) -> bool:
     """Checks whether ``model`` is a function that creates a model, and not a callable module."""
     if isinstance(model, flax.linen.Module):
         raise ValueError(

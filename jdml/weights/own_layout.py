@@ -1,7 +1,9 @@
 """The layout that a model brings with it: its arrays' shardings and its Flax annotations."""
 
+from collections.abc import Mapping
 from typing import Any, NamedTuple
 
+import jax
 from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
@@ -44,3 +46,14 @@ def has_axes_of(mesh: Mesh, sharding: Any) -> bool:
     if not isinstance(sharding, NamedSharding):
         return False
     return sharding.mesh.shape.items() <= mesh.shape.items()
+
+
+def find_named_shardings(leaves: Mapping[int, Any]) -> dict[int, NamedSharding]:
+    """Returns the shardings of those arrays and shapes that are on a mesh."""
+    shardings = {}
+    for index, leaf in leaves.items():
+        if isinstance(leaf, jax.core.Tracer):
+            continue
+        if isinstance(sharding := getattr(leaf, "sharding", None), NamedSharding):
+            shardings[index] = sharding
+    return shardings

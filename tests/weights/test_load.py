@@ -203,7 +203,7 @@ def test_a_model_is_sharded_only_if_it_was_or_fits_no_device(monkeypatch):
     assert not jdml.load(create, source)["w"].committed
     with monkeypatch.context() as patch:
         small = MemoryBudget(1e5, 1e5)
-        patch.setattr("jdml.weights.loading.model.get_memory_budget", lambda _: small)
+        patch.setattr("jdml.weights.loading.layout.get_memory_budget", lambda _: small)
         sharded = jdml.load(create, source)
     assert sharded["w"].addressable_data(0).size == 256 * 256 // 8
     assert jdml.load(sharded, source)["w"].sharding == sharded["w"].sharding

@@ -40,7 +40,7 @@ def _find_shardings(jaxpr: AnyJaxpr, arguments: list[Any]) -> list[Any]:
                 return [params["sharding"]]
             case "device_put":
                 return list(params["devices"])
-            case "convert_element_type" | "copy":
+            case "convert_element_type" | "copy" | "jdml_load":
                 return operands
             case "jit":
                 shardings = _find_shardings(params["jaxpr"], operands)

@@ -8,7 +8,6 @@ shapes, and ``WeightLoader.read`` then reads the values.
 import dataclasses
 import math
 from collections.abc import Callable, Collection, Mapping
-from typing import Any
 
 import jax
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
@@ -19,17 +18,19 @@ from jdml.runtime.messages import agree, all_gather, raising_in_all
 from jdml.runtime.warn import warn_once_per_job
 from jdml.runtime.watchdog import set_status
 from jdml.sharding.explicit import restore_axis_types, with_auto_axes
+from jdml.train.privacy.guarantee import inherit_guarantee
 from jdml.train.saving.digest import digest_inputs
 from jdml.weight_files.tensor_layout import Stored
 from jdml.weights.conversion import warn_of_overflow
-from jdml.weights.initial import flatten_specs
+from jdml.weights.initial import check_has_values, flatten_specs
 from jdml.weights.loading.matching import TensorMatch
 from jdml.weights.loading.on_devices import fill_padding
 from jdml.weights.loading.opening import SourceLocation, open_source
 from jdml.weights.loading.runs import StepChoice
 from jdml.weights.loading.source import TensorRequest, WeightSource
+from jdml.weights.loading.step_counters import name_step_counters
 from jdml.weights.model_structure import ModelStructure
-from jdml.weights.names import NamedLeaf, get_unboxed_keys, join_keys, name_leaves
+from jdml.weights.names import NamedLeaf, name_leaves
 from jdml.weights.translation import TensorTranslation
 
 
@@ -54,7 +55,7 @@ class WeightLoader:
     Args:
       options: The source, and the translation of its names and layouts.
       form, shapes: The model's structure, and the shapes of its ``(parameters, state)``.
-      mesh, specs: The sharding of the parameters; the state is replicated.
+      mesh, specs: The arrays' sharding, as for :func:`flatten_specs`.
       widens_state, abstract: As for :class:`TensorMatch`.
 
     Attributes:
@@ -107,6 +108,7 @@ class WeightLoader:
         self.loaded_params = {f"params/{leaves[i].path}" for i, _ in requests if leaves[i].is_param}
         replaced = {i for i, _ in requests} - self._match.grown.keys()
         self._kept = [i for i in range(len(leaves)) if i not in replaced]
+        check_has_values("load", [leaves[i].name for i in self._kept if i in abstract])
         self.keeps_some_params = any(leaves[i].is_param for i in self._kept)
         for warning in self._match.get_layout_warnings(form.merge(*shapes)):
             warn_once_per_job(f"load: {warning}")
@@ -117,51 +119,58 @@ class WeightLoader:
         ``get_existing`` receives the indices of the leaves that are not loaded in full, and returns
         their arrays.
         """
-        indices, requests = zip(*self._match.requests, strict=True)
         arrays = dict(zip(self._kept, get_existing(self._kept), strict=True))
-        self._check_frozen(arrays)
+        arrays |= self.read_changed(lambda indices: [arrays[i] for i in indices])
+        return jax.tree.unflatten(self._structure, [arrays[i] for i in sorted(arrays)])
+
+    def read_changed(
+        self, get_existing: Callable[[list[int]], list[jax.Array]]
+    ) -> dict[int, jax.Array]:
+        """Like :meth:`read`, but returns only the arrays that change, by their leaf indices.
+
+        ``get_existing`` is asked only for the arrays that grow, or whose digests must match.
+        """
+        indices, requests = zip(*self._match.requests, strict=True)
+        needed = sorted({*self._match.grown, *self._match.digests})
+        existing = dict(zip(needed, get_existing(needed), strict=True))
+        self._check_frozen(existing)
         set_status("loading weights", rare=True)
         with jax.set_mesh(None):
             loaded = self.source.read(requests)
             for n, index in enumerate(indices):
                 if part := self._match.grown.get(index):
-                    loaded[n] = fill_padding(loaded[n], part, arrays[index])
+                    loaded[n] = fill_padding(loaded[n], part, existing[index])
                 if index in self._key_dtypes:
                     loaded[n] = jax.random.wrap_key_data(loaded[n], dtype=self._key_dtypes[index])
-        arrays = {index: x for index, x in arrays.items() if index not in self._match.grown}
         overflowed = {x for names in all_gather(sorted(self.source.overflowed)) for x in names}
         warn_of_overflow("load", overflowed, "Give the model a wider dtype.")
+        arrays: dict[int, jax.Array] = {}
         for index, x in zip(indices, restore_axis_types(loaded, self._mesh), strict=True):
             if index in arrays:  # a tied weight that the source stores under several names
                 self._check_tied(self._leaves[index], arrays[index], x)
             arrays[index] = x
-        return jax.tree.unflatten(self._structure, [arrays[i] for i in sorted(arrays)])
+        return arrays
 
-    def read_steps(self, model: Any) -> Any:
-        """Returns the model with the source's ``step`` beside each ``opt_state`` that is loaded.
-
-        The step of a new ``TrainState`` is a Python int, and so not among the model's arrays.
-        """
-        loaded = (self._leaves[i].keys for i, _ in self._match.requests)
-        names = {
-            join_keys((*x[: x.index("opt_state")], "step")) for x in loaded if "opt_state" in x
-        }
-        steps = {
-            name: old
-            for old in self._match.left_out
-            if (name := self._translation.translate_name(old)) in names
-        }
+    def read_step_counters(self, names: Collection[str]) -> dict[str, int]:
+        """Returns the source's values for those of the counters whose ``opt_state`` is loaded."""
+        loaded = name_step_counters(self._leaves[i].keys for i, _ in self._match.requests)
         sharding = NamedSharding(with_auto_axes(self._mesh), PartitionSpec())
         target = jax.ShapeDtypeStruct((), "int32", sharding=sharding)
+        counters = {}
+        for old in list(self._match.left_out):
+            name = self._translation.translate_name(old)
+            if name in loaded and name in names:
+                self._match.left_out.remove(old)
+                with jax.set_mesh(None):
+                    [count] = self.source.read([TensorRequest(Stored(old, (), ()), target)])
+                counters[name] = int(count)
+        return counters
 
-        def read_step(path: jax.tree_util.KeyPath, x: Any) -> Any:
-            if not (isinstance(x, int) and (old := steps.get(join_keys(get_unboxed_keys(path))))):
-                return x
-            self._match.left_out.remove(old)
-            with jax.set_mesh(None):
-                return int(self.source.read([TensorRequest(Stored(old, (), ()), target)])[0])
-
-        return jax.tree.map_with_path(read_step, model) if steps else model
+    def report(self, log: Callable[[str], None]) -> None:
+        """Logs what was loaded, and warns if the weights have lost a privacy guarantee."""
+        for message in self.get_messages():
+            log(message)
+        inherit_guarantee(self.source.is_privacy_void).warn_if_void("load", 0)
 
     def _check_frozen(self, arrays: Mapping[int, jax.Array]) -> None:
         """Checks the model's frozen weights against the digests that the checkpoint recorded."""

@@ -1,35 +1,32 @@
 """Implements ``jdml.load``, which loads a model without needing a loss, optimizer or batch."""
 
 import functools
-import math
 import os
 from collections.abc import Callable, Mapping
 from typing import Any
 
 import jax
 import numpy as np
-from jax.sharding import AbstractMesh, Mesh, NamedSharding, PartitionSpec
+from jax.sharding import Mesh
 from rich.console import Console
 
-from jdml import sharding
 from jdml._checks import refuse
+from jdml._internals.tracing import is_outside_of_traces
 from jdml._typing import PyTree
 from jdml.compiler.planning.user_mesh import pair_with_planner_mesh
-from jdml.plan.chips.device_memory import get_memory_budget
 from jdml.runtime.hosts import initialize
-from jdml.sharding.auto.weight_sharding import FSDP_AXES
 from jdml.sharding.explicit import convert_axis_types
-from jdml.sharding.host_arrays import is_key, is_on_mesh
-from jdml.sharding.paths import broadcast_specs
-from jdml.sharding.rules import axes_to_entry
-from jdml.sharding.user_mesh.roles import UserMesh, rename_spec
-from jdml.train.privacy.guarantee import inherit_guarantee
+from jdml.sharding.host_arrays import is_key
+from jdml.sharding.user_mesh.roles import AxisRoles, check_axis_roles
 from jdml.train.running.settings import MonitorSettings, default_console
 from jdml.train.saving.reading import retry_if_removed
 from jdml.weights.initial import InitialWeights
+from jdml.weights.loading.deferred import trace_load
+from jdml.weights.loading.layout import LoadLayout, RequestedLayout, choose_layout
 from jdml.weights.loading.loader import LoadOptions, WeightLoader
 from jdml.weights.loading.opening import SourceLocation
 from jdml.weights.loading.runs import StepChoice
+from jdml.weights.loading.step_counters import find_step_counters, with_step_counters
 from jdml.weights.translation import NameSelector, Rename, TensorTranslation, Transpose
 
 
@@ -48,6 +45,7 @@ def load(
     mesh: Mapping[str, int] | Mesh | None = None,
     specs: PyTree = None,
     console: Console | None = None,
+    axis_roles: AxisRoles | None = None,
 ) -> Any:
     """Returns your model with the weights of a run, an Orbax checkpoint, or ``safetensors``.
 
@@ -56,8 +54,11 @@ def load(
     its mode, so call an NNX model's ``eval()`` before you predict. Every process of a job makes the
     same call, and reads only its own shards.
 
+    Inside the function that you pass to ``step.init`` or ``step.restore`` of a :func:`jdml.jit`
+    step, the weights are read into the planned shards, and only if there is no checkpoint.
+
     If the names do not match, the error lists them all, and proposes ``rename``, ``transpose``,
-    ``reshape`` and ``skip``. :meth:`Trainer.export` takes the same arguments to convert back.
+    ``reshape`` and ``skip``. :func:`jdml.export` takes the same arguments to convert back.
 
     Examples:
       >>> import numpy as np, jdml
@@ -74,6 +75,7 @@ def load(
       create: As the first argument of :class:`Trainer`: a function that creates the model, of which
         only the arrays that are not loaded are computed; or a model, which stays unchanged. The
         result of ``eval_shape`` takes all its arrays from the source, also its random streams.
+        So does a model from ``step.abstract_state``, which keeps its shardings.
       source: A run's folder, or its ``best``; an Orbax checkpoint, or a folder of its steps; a
         ``safetensors`` file, or a folder or a list of them; each on a disk or in a bucket. Or
         ``"owner/name"`` on the Hugging Face Hub, or a tree of arrays, such as a dict.
@@ -99,6 +101,7 @@ def load(
         together shard the large ones. On a mesh with other axes than these and ``data``, a model's
         own annotations or shardings come first.
       console: Where to print; by default the standard output of process 0.
+      axis_roles: What the axes of ``mesh`` are for, as in :func:`jdml.jit`.
 
     Raises:
       ValueError: weights are missing, unused or misshapen, or a run was trained with other frozen
@@ -116,123 +119,47 @@ def load(
     )
     if isinstance(create, str | os.PathLike):
         refuse("load", "create", create, "the function that creates the model, and then the source")
-    if mesh is None and specs is not None:
-        raise ValueError("load: specs= name the axes of a mesh; give mesh= too.")
+    if mesh is None and (specs is not None or axis_roles is not None):
+        option = "axis_roles" if specs is None else "specs"
+        raise ValueError(f"load: {option}= name the axes of a mesh; give mesh= too.")
+    check_axis_roles("load", axis_roles)
     initialize()
     log = MonitorSettings(name="jdml", console=console or default_console()).log
-    user = None if mesh is None else pair_with_planner_mesh("load", mesh)
+    requested = None
+    if mesh is not None:
+        requested = RequestedLayout(pair_with_planner_mesh("load", mesh, roles=axis_roles), specs)
+    if not is_outside_of_traces():
+        return trace_load(create, options, requested, log)
     # A function that is called with a current mesh needs no other.
-    initial = InitialWeights(create, log, "load", user if jax.sharding.get_mesh().empty else None)
-    keeps_types = False
-    if user is None:
-        target_mesh, specs = _choose_default_layout(initial, log)
-    else:
-        target_mesh = user.mesh
-        if specs is None:
-            specs = _find_own_specs(user, initial)
-            keeps_types = specs is not None
-        specs = _resolve_specs(user, initial.shapes[0], specs)
-
-    def read() -> tuple[WeightLoader, tuple[list[jax.Array], Any]]:
-        loader = WeightLoader(
-            options,
-            initial.form,
-            initial.shapes,
-            target_mesh,
-            specs,
-            widens_state=True,
-            abstract=initial.abstract,
-        )
-        weights = loader.read(functools.partial(initial.place_leaves, target_mesh, specs))
-        return loader, jax.tree.flatten(weights)
-
-    loader, (leaves, structure) = retry_if_removed(read)
-    if mesh is None and target_mesh.size == 1:
-        for index, x in enumerate(leaves):  # in place, so the model is never in memory twice
-            leaves[index] = _to_uncommitted(x)
-    if keeps_types:
-        leaves = convert_axis_types(leaves, target_mesh)
-    model = loader.read_steps(initial.form.merge(*jax.tree.unflatten(structure, leaves)))
-    for message in loader.get_messages():
-        log(message)
-    inherit_guarantee(loader.source.is_privacy_void).warn_if_void("load", 0)
-    return model
+    user = requested.user if requested and jax.sharding.get_mesh().empty else None
+    initial = InitialWeights(create, log, "load", user)
+    layout = choose_layout(initial, requested, log)
+    return retry_if_removed(lambda: _read_model(initial, options, layout, log))
 
 
-def _choose_default_layout(
-    initial: InitialWeights, log: Callable[[str], None]
-) -> tuple[Mesh, PyTree]:
-    """Returns the mesh and one spec per parameter for a load without ``mesh=``.
-
-    The first that applies wins: the layout of an already sharded model, FSDP on the active mesh,
-    one device if there is a single process and the model fits, or FSDP over all devices.
-    """
-    params, devices = initial.shapes[0], jax.devices()
-    for x in initial.on_devices:
-        if isinstance(x.sharding, NamedSharding) and x.sharding.num_devices > 1:
-            mesh: Any = x.sharding.mesh
-            given: list[Any] = [initial.given.get(i) for i in range(len(jax.tree.leaves(params)))]
-            return mesh, [
-                y.sharding.spec if is_on_mesh(y, mesh) else PartitionSpec() for y in given
-            ]
-    if not (active_mesh := jax.sharding.get_mesh()).empty:
-        own_specs = _find_own_specs(UserMesh.from_roles("load", active_mesh, None), initial)
-        return active_mesh, jax.tree.leaves(own_specs) or _make_fsdp_specs(active_mesh, params)
-    size = sum(x.size * x.dtype.itemsize for x in jax.tree.leaves(initial.shapes))
-    if jax.process_count() == 1 and size <= get_memory_budget(devices[:1]).usable:
-        devices = devices[:1]
-    elif len(devices) > 1:
-        log(f"the model's large weights are sharded over all {len(devices)} devices")
-    mesh = Mesh(np.array(devices), ("fsdp",))
-    return mesh, _make_fsdp_specs(mesh, params)
-
-
-def _find_own_specs(user: UserMesh, initial: InitialWeights) -> PyTree:
-    """Returns the parameters' specs as the model gives them, or None to use the default."""
-    # On a mesh for FSDP with jdml's own names, all large weights are sharded.
-    if not user.is_renamed and not _find_other_axes(user):
-        return None
-    specs = initial.layout.read_specs(user.mesh)
-    if not specs:
-        return None
-    structure: Any = jax.tree.structure(initial.shapes[0])
-    return structure.unflatten(
-        specs.get(index, PartitionSpec()) for index in range(structure.num_leaves)
+def _read_model(
+    initial: InitialWeights, options: LoadOptions, layout: LoadLayout, log: Callable[[str], None]
+) -> Any:
+    loader = WeightLoader(
+        options,
+        initial.form,
+        initial.shapes,
+        layout.mesh,
+        layout.specs,
+        widens_state=True,
+        abstract=initial.abstract,
     )
-
-
-def _find_other_axes(user: UserMesh) -> list[str]:
-    """Returns the axes of several devices that serve neither data parallelism nor FSDP."""
-    others = (axis for axis, role in user.planner_names.items() if role not in ("data", *FSDP_AXES))
-    return [axis for axis in others if user.mesh.shape[axis] > 1]
-
-
-def _resolve_specs(user: UserMesh, params: PyTree, specs: PyTree) -> list[PartitionSpec]:
-    """Converts the user's ``specs`` (a pytree, ``Rules`` or None) to one spec per parameter."""
-    if isinstance(specs, sharding.Rules):
-        specs = sharding.specs(params, user.mesh, specs)
-    elif specs is None:
-        if others := _find_other_axes(user):
-            raise ValueError(
-                f"load: without a loss, jdml cannot tell what the axis {others[0]!r} shards; give "
-                "specs=, or use Trainer.load."
-            )
-        fsdp_specs = _make_fsdp_specs(user.planner_mesh, params)
-        return [rename_spec(spec, user.user_names) for spec in fsdp_specs]
-    return [x or PartitionSpec() for x in broadcast_specs(specs, params)]
-
-
-def _make_fsdp_specs(mesh: Mesh, params: PyTree) -> list[PartitionSpec]:
-    shapes = jax.tree.leaves(params)  # without annotations, which may name other axes
-    # Only a loss shows which dim holds experts, so `expert` acts as a part of `fsdp`.
-    if not (axes := [axis for axis in FSDP_AXES if mesh.shape.get(axis, 1) > 1]):
-        return [PartitionSpec()] * len(shapes)
-    name = " × ".join(axes)
-    merged = AbstractMesh((math.prod(mesh.shape[axis] for axis in axes),), (name,))
-    return [
-        PartitionSpec(*(entry and axes_to_entry(axes) for entry in spec))
-        for spec in sharding.specs(shapes, merged, sharding.infer_fsdp(axis=name))
-    ]
+    create_leaves = functools.partial(initial.place_leaves, layout.mesh, layout.specs)
+    leaves, structure = jax.tree.flatten(loader.read(create_leaves))
+    if not layout.is_committed:
+        for index, leaf in enumerate(leaves):  # in place, so the model is never in memory twice
+            leaves[index] = _to_uncommitted(leaf)
+    if layout.keeps_types:
+        leaves = convert_axis_types(leaves, layout.mesh)
+    model = initial.form.merge(*jax.tree.unflatten(structure, leaves))
+    counters = loader.read_step_counters(find_step_counters(model))
+    loader.report(log)
+    return with_step_counters(model, counters)
 
 
 def _to_uncommitted(x: jax.Array) -> jax.Array:
