@@ -7,7 +7,7 @@ worker), ``communicate`` (communication) and ``aggregate`` (aggregation). ``shar
 on devices and does not depend on these four. ``models`` contains Flax models that use it. ``train``
 has the compiled step, the loop and the checkpoints, ``rewrite`` transforms a loss, and ``plan``
 predicts time and memory. ``compiler`` chooses among these parts and combines them, for the two
-entry points ``trainer`` and ``custom_step``.
+entry points ``trainer`` and ``custom_step``. ``weights`` loads and exports models for both.
 
 Each name is imported when it is first used, so that ``import jdml`` does not import JAX, and a
 program can still set JAX's environment after it.
@@ -36,10 +36,12 @@ if TYPE_CHECKING:
     from jdml import text as text
     from jdml import train as train
     from jdml import trainer as trainer
+    from jdml import weights as weights
     from jdml.custom_step import grad, jit, value_and_grad
     from jdml.sharding import initialize, make_mesh
     from jdml.train import with_count
-    from jdml.trainer import Trainer, load
+    from jdml.trainer import Trainer
+    from jdml.weights import export, load
 
 _old_paths.install()
 _compilation_cache.keep_bucket_from_xla()  # a script may compile before it uses any other name
@@ -48,6 +50,7 @@ __version__ = "0.7.0"
 __all__ = [
     "Trainer",
     "load",
+    "export",
     "jit",
     "value_and_grad",
     "grad",
@@ -58,7 +61,8 @@ __all__ = [
 
 _PACKAGE_OF = {
     "Trainer": "trainer",
-    "load": "trainer",
+    "load": "weights",
+    "export": "weights",
     "jit": "custom_step",
     "value_and_grad": "custom_step",
     "grad": "custom_step",
@@ -69,7 +73,7 @@ _PACKAGE_OF = {
 _PACKAGES = (
     *("aggregate", "choose", "communicate", "custom_step", "estimators", "islands", "models"),
     *("optimize", "partition", "plan", "rewrite", "sharding", "testing", "text", "train"),
-    "trainer",
+    *("trainer", "weights"),
 )
 
 if not TYPE_CHECKING:  # a type checker would otherwise accept any name

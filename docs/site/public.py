@@ -15,8 +15,8 @@ from typing import NamedTuple
 ROOT = Path(__file__).parents[2]
 # The order of the reference; a package follows its parent, and other packages come last.
 FIRST = (
-    *("trainer", "custom_step", "train", "aggregate", "communicate", "sharding", "models"),
-    *("islands", "recipes"),
+    *("trainer", "custom_step", "weights", "train", "aggregate", "communicate", "sharding"),
+    *("models", "islands", "recipes"),
 )
 UNLISTED = "Not in the reference"
 # Methods of TrainStep that only jdml's loop and checkpoints call; the reference leaves them out.

@@ -14,7 +14,7 @@ RETURNED = {"TrainStep", "Init", "Pipeline", "DistillEnsemble", "CustomStep"}
 # The table that begins the reference.
 FIRST_CALLS = {
     "train a model on all devices": "Trainer",
-    "load weights into a model": "load",
+    "load and export a model's weights": "load export",
     "compress the gradients": "aggregate.mean_gradients communicate.codecs.int8",
     "exchange less often": "aggregate.average_params aggregate.consensus_admm",
     "run your own training step on all devices": "jit value_and_grad grad",

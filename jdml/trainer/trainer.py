@@ -16,7 +16,7 @@ import optax
 from jax.sharding import Mesh
 from rich.console import Console
 
-from jdml._checks import abridged, check_choice, check_int, check_keywords, check_number
+from jdml._checks import check_int, check_keywords, check_number
 from jdml._typing import PyTree
 from jdml.communicate.codecs import Codec
 from jdml.compiler.options import MeshSizes, get_dtype_name
@@ -38,7 +38,6 @@ from jdml.train import Privacy, RunResult, TrainState
 from jdml.train.monitor.log_rows import summarize
 from jdml.train.running.batch_arrays import copy_buffers
 from jdml.train.running.loaders import ResumableLoader
-from jdml.train.running.recovery import find_non_finite_paths
 from jdml.train.running.result import get_lazy_rows, replace_fields
 from jdml.train.running.settings import MonitorSettings, RunKeywords, default_console
 from jdml.train.running.sources import is_list
@@ -70,7 +69,7 @@ from jdml.trainer.task.batches import unwrap_batch
 from jdml.trainer.task.make import retrace_task
 from jdml.trainer.user_mesh.boundary import MeshBoundary, hiding_user_mesh
 from jdml.trainer.user_mesh.choice import MeshChooser
-from jdml.weights.exporting.options import ExportOptions
+from jdml.weights.exporting.options import ExportOptions, as_destination
 from jdml.weights.loading.loader import LoadOptions
 from jdml.weights.loading.opening import SourceLocation
 from jdml.weights.loading.runs import StepChoice
@@ -620,33 +619,16 @@ class Trainer:
     ) -> Path:
         """Writes all parameters and statistics as ``safetensors``, named like ``head/kernel``.
 
-        With ``like`` it is the inverse of :meth:`load`: the file has the source's names, layouts
-        and dtypes, and a folder also gets its configuration and tokenizer. Tensors that the model
-        lacks are copied, and printed lines name them and the weights that the source lacks.
-
-        Args:
-          path: A file that ends in ``.safetensors``, or a folder for ``model.safetensors``.
-          like: The source that ``load`` has read, unless that is a run.
-          rename: As it was given to ``load``.
-          skip: As it was given to ``load``. A skipped weight of the model is written all the same.
-          missing_ok: As it was given to ``load``. An export always allows missing weights.
-          transpose: As it was given to ``load``; it also applies to new weights.
-          reshape: As it was given to ``load``.
-          grow: As it was given to ``load``. A grown weight is written in its new size.
-          new_names: Like ``rename``, but from the model's names to the file's, for the weights
-            that the source lacks. By default they keep the model's names.
-          drop: Patterns, or a function, for names in the file that are to be left out.
-          config: Fields that replace those of the source's ``config.json``.
-
-        Returns:
-          The file.
+        It takes the options of :func:`jdml.export`, and returns the file. With ``like`` it is the
+        inverse of :meth:`load`.
         """
         # Imported lazily, so that importing the Trainer does not load the export code.
         from jdml.weights.exporting.export import export_weights
 
-        target = arguments.as_folder("export", path)
-        check_choice("export", "missing_ok", missing_ok, (True, False))
-        translation = TensorTranslation(rename, skip, transpose, reshape, True, "export", grow)
+        target = as_destination(path)
+        translation = TensorTranslation(
+            rename, skip, transpose, reshape, missing_ok, "export", grow
+        )
         options = ExportOptions(like, translation, new_names, drop, config)
         if (stop := self._stop) and stop.is_unacknowledged and stop.step == self.step_number:
             warn_once_per_job(
@@ -655,9 +637,6 @@ class Trainer:
             )
         task = self._state.task
         params, state = task.model_loss.evaluation_weights(*self._state.weights())
-        if paths := find_non_finite_paths({"params": params}):
-            names = abridged([repr(path.removeprefix("params/")) for path in paths], 3)
-            warn_once_per_job(f"export: some weights are not finite ({names}).")
         self._warn_of_weights("export")
         return export_weights(
             task.model_loss.structure,

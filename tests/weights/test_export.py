@@ -4,10 +4,15 @@ import json
 from pathlib import Path
 from unittest import mock
 
+import equinox as eqx
+import jax
 import jax.numpy as jnp
 import numpy as np
+import optax
 import pytest
-from flax import nnx
+from flax import linen, nnx
+from flax.training.train_state import TrainState
+from jax.sharding import AxisType, NamedSharding
 from jax.sharding import PartitionSpec as P
 from safetensors import safe_open
 from safetensors.numpy import load_file, save_file
@@ -145,10 +150,10 @@ def test_tied_weights_stay_as_the_source_has_them(tmp_path, capsys):
         assert safe_open(file, "numpy").metadata()["embed"] == "head"
 
     apart = {"embed": x, "head": -x}
-    file = trainer_of(apart, **ONE_DEVICE).export(out, like=alias)
+    file = jdml.export(apart, out, like=alias)
     assert bits(load_file(file)) == bits(apart)
     assert "embed" not in safe_open(file, "numpy").metadata()
-    trainer_of({"embed": -x}, **ONE_DEVICE).export(out, like=both, skip="head")
+    jdml.export({"embed": -x}, out, like=both, skip="head")
     assert "head begins like embed in the source" in capsys.readouterr().out
 
 
@@ -200,6 +205,9 @@ def test_adapters_are_merged_for_a_source_without_them(tmp_path):
     outputs = drawn(5, 4) @ found["layers/0/kernel"].T + found["layers/0/bias"]
     # The products are summed in another order.
     np.testing.assert_allclose(outputs, trainer.model(drawn(5, 4)), atol=1e-5)
+    model = jax.tree.map(on_explicit_mesh, trainer.model)
+    for name, array in load_file(jdml.export(model, tmp_path, like=source, **table)).items():
+        np.testing.assert_allclose(array, found[name], atol=1e-6)
 
 
 def test_an_export_that_overflows_warns(tmp_path):
@@ -224,9 +232,65 @@ def test_an_export_that_overflows_warns(tmp_path):
     ],
 )
 def test_bad_arguments_are_refused_before_anything_is_written(options, words, tmp_path):
-    trainer = trainer_of({"w": drawn(2, 3), "b": drawn(3)}, **ONE_DEVICE)
+    model = {"w": drawn(2, 3), "b": drawn(3)}
     with pytest.raises(ValueError, match=words):
-        trainer.export(tmp_path, **{"like": {"w": drawn(2, 3)}} | options)
+        jdml.export(model, tmp_path, **{"like": {"w": drawn(2, 3)}} | options)
+    assert not list(tmp_path.iterdir())
+
+
+def on_explicit_mesh(x):
+    mesh = jax.make_mesh((2,), ("x",), axis_types=(AxisType.Explicit,))
+    return jax.device_put(x, NamedSharding(mesh, P() if len(x) % 2 else P("x")))
+
+
+class Layer(eqx.Module):
+    w: jax.Array
+    activation: object = jax.nn.relu
+
+
+def train_state(w):
+    return TrainState(np.int32(3), None, {"w": w}, None, optax.TraceState({"w": w}))
+
+
+@pytest.mark.parametrize("place", [np.asarray, jax.device_put, on_explicit_mesh])
+@pytest.mark.parametrize(
+    ("create", "name"),
+    [
+        (lambda w: nnx.Dict(w=nnx.Param(w)), "w"),
+        (lambda w: {"params": {"w": linen.Partitioned(w, ("x", None))}}, "params/w"),
+        (train_state, "params/w"),
+        (Layer, "w"),
+        (lambda w: w, "weights"),
+    ],
+)
+def test_any_model_is_exported_without_a_trainer(create, name, place, tmp_path):
+    rounded = np.float16(drawn(4, 2))
+    model = create(place(rounded))
+    assert bits(load_file(jdml.export(model, tmp_path))) == bits({name: rounded})
+    source = {"theirs": drawn(4, 2).T}
+    file = jdml.export(model, tmp_path, like=source, rename={"theirs": name}, transpose=name)
+    assert bits(load_file(file)) == bits(source)
+    with pytest.warns(UserWarning, match=f"not finite ..{name}"):
+        jdml.export(create(place(rounded * np.inf)), tmp_path)
+
+
+def test_anything_but_one_model_with_values_is_refused(tmp_path):
+    params = {"w": drawn(2)}
+    deleted = jax.device_put(drawn(2))
+    deleted.delete()
+    for model, words in [
+        (tmp_path, r"call jdml.export\(model, path\)"),
+        (Tied, "has no arrays"),
+        (linen.Dense(2), "Linen's variables"),
+        ((Tied(), nnx.Optimizer(Tied(), optax.sgd(1), wrt=nnx.Param)), "pass only the model"),
+        ((params, optax.sgd(1).init(params)), "pass only the model"),
+        ({"w": deleted}, "'w' was deleted, or donated"),
+        (nnx.eval_shape(Tied), "only a shape for 'embed'"),
+    ]:
+        with pytest.raises(ValueError, match=words):
+            jdml.export(model, tmp_path)
+    with pytest.raises(ValueError, match="inside jit"):
+        jax.jit(lambda: jdml.export(params, tmp_path))()
     assert not list(tmp_path.iterdir())
 
 
@@ -234,7 +298,7 @@ def test_a_configuration_of_something_else_is_not_replaced(tmp_path):
     source = save_in_shards({"w": drawn(2)}, tmp_path / "source")
     (tmp_path / "config.json").write_text("{}")
     with pytest.raises(ValueError, match="belongs to no earlier export"):
-        trainer_of({"w": drawn(2)}, **ONE_DEVICE).export(tmp_path, like=source)
+        jdml.export({"w": drawn(2)}, tmp_path, like=source)
 
 
 def test_published_weights_are_not_overwritten(tmp_path):
@@ -259,7 +323,7 @@ def test_a_new_head_that_lies_the_other_way_gets_a_warning(tmp_path):
 
 def test_an_older_index_does_not_hide_an_export(tmp_path):
     old, new = zeros({"a": 2, "b": 2}), {"a": drawn(2), "b": -drawn(2)}
-    trainer_of(new, **ONE_DEVICE).export(save_in_shards(old, tmp_path))
+    jdml.export(new, save_in_shards(old, tmp_path))
     np.testing.assert_equal(jdml.load(old, tmp_path), new)
     (tmp_path / f"{INDEX}.old").rename(tmp_path / INDEX)  # as 0.5 left it
     with pytest.raises(ValueError, match="holds two models"):

@@ -2,7 +2,8 @@
 
 Reading order:
 
-- ``export``: the entry point, whose arguments are in ``options``;
+- ``model``: ``jdml.export``, whose arguments are validated in ``options`` and ``checks``;
+- ``export``: performs an export, also for ``Trainer.export``;
 - ``source_format``: writes the weights with the names, layouts and dtypes of a pretrained source,
   which is the inverse of loading it;
 - ``folder``: the other files of the folder, such as the source's configuration.

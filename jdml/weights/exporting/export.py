@@ -1,10 +1,11 @@
-"""Implements ``Trainer.export``, which writes a model's weights to a ``safetensors`` file.
+"""Writes a model's weights to a ``safetensors`` file, for ``jdml.export`` and ``Trainer.export``.
 
 By default, tensors are named after their paths in the model. With ``like=``, the file instead gets
 the names, layouts and dtypes of a *source*, usually the pretrained weights that were loaded, so
 that the source's library can read it. Every process must make the same calls.
 """
 
+import dataclasses
 import json
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
@@ -19,6 +20,7 @@ from jdml.train.privacy import guarantee
 from jdml.weight_files.folder import CONFIG, ONE_FILE
 from jdml.weight_files.write_arrays import tensor_of, write_safetensors
 from jdml.weights.conversion import warn_of_overflow
+from jdml.weights.exporting.checks import compare_between_processes, warn_of_non_finite
 from jdml.weights.exporting.folder import (
     check_keeps_originals,
     read_config_files,
@@ -41,9 +43,10 @@ def export_weights(
     path: Path,
     options: ExportOptions,
     *,
-    stage_layers: Sequence[int],
-    is_privacy_void: bool,
     log: Callable[[str], None],
+    omitted_fields: Sequence[str] = (),
+    stage_layers: Sequence[int] = (),
+    is_privacy_void: bool = False,
 ) -> Path:
     """Writes all weights except the random number state, and returns the path of the file.
 
@@ -52,21 +55,24 @@ def export_weights(
       weights: ``(parameters, state)``.
       path: A ``.safetensors`` file, or a folder.
       options: The user's arguments.
+      log: Receives messages for the user.
+      omitted_fields: The model's top-level fields that are not written.
       stage_layers: The layer counts for which a user-defined pipeline has arranged the weights, if
         any. They are stored in the metadata as ``jdml.stages.1``.
       is_privacy_void: Whether the weights have lost their differential privacy guarantee.
         This is marked in the metadata as ``jdml.guarantee.1``.
-      log: Receives messages for the user.
     """
     file = path if path.suffix == ".safetensors" else path / ONE_FILE
     leaves = name_leaves("export", *weights, form.shared)
+    arrays = _get_arrays_by_name(leaves, weights, omitted_fields)
+    compare_between_processes(arrays)
+    warn_of_non_finite({x.name: arrays[x.name] for x in leaves if x.is_param and x.name in arrays})
     metadata = {STAGE_LAYERS: json.dumps(stage_layers)} if stage_layers else {}
     if is_privacy_void:
         metadata[guarantee.FORMAT] = guarantee.VOID_MESSAGE
     is_replaced = run_on_rank0(file.exists)
     if options.like is None:
         run_on_rank0(lambda: check_keeps_originals(path, file, None))
-        arrays = _get_arrays_by_name(leaves, weights)
         tensors = {name: tensor_of(name, x) for name, x in arrays.items()}
         write_safetensors(file, tensors, _make_model_metadata(form, leaves) | metadata)
         if message := run_on_rank0(lambda: set_index_aside(file)):
@@ -77,16 +83,21 @@ def export_weights(
                 "names; pass like= for a folder that transformers reads"
             )
     else:
-        for message in _export_like(form, weights, leaves, path, file, options, metadata):
+        for message in _export_like(form, weights, leaves, arrays, path, file, options, metadata):
             log(message)
     if is_replaced:
         log(f"the export has replaced {file}")
     return file
 
 
-def _get_arrays_by_name(leaves: Sequence[NamedLeaf], weights: PyTree) -> dict[str, jax.Array]:
-    pairs = zip(leaves, jax.tree.leaves(weights), strict=True)
-    return {leaf.name: x for leaf, x in pairs if not leaf.is_random}
+def _get_arrays_by_name(
+    leaves: Sequence[NamedLeaf], weights: PyTree, omitted_fields: Sequence[str] = ()
+) -> dict[str, jax.Array]:
+    arrays = {}
+    for leaf, array in zip(leaves, jax.tree.leaves(weights), strict=True):
+        if not leaf.is_random and leaf.name.partition("/")[0] not in omitted_fields:
+            arrays[leaf.name] = array
+    return arrays
 
 
 def _make_model_metadata(form: ModelStructure, leaves: Sequence[NamedLeaf]) -> dict[str, str]:
@@ -108,6 +119,7 @@ def _export_like(
     form: ModelStructure,
     weights: tuple[PyTree, PyTree],
     leaves: Sequence[NamedLeaf],
+    arrays: Mapping[str, jax.Array],
     path: Path,
     file: Path,
     options: ExportOptions,
@@ -125,12 +137,12 @@ def _export_like(
                 "out like=."
             )
         targets = [jax.ShapeDtypeStruct(x.shape, x.dtype) for x in jax.tree.leaves(weights)]
-        return source, TensorMatch(source, options.translation, leaves, targets, widens_state=False)
+        translation = dataclasses.replace(options.translation, missing_ok=True)
+        return source, TensorMatch(source, translation, leaves, targets, widens_state=False)
 
     source, match = raising_in_all(open_and_match, "opening weights")
     run_on_rank0(lambda: check_keeps_originals(path, file, source))
     agree("export", "sources", {"tensors": {x: str(info) for x, info in source.tensors.items()}})
-    arrays = _get_arrays_by_name(leaves, weights)
     merges = bool(form.adapters) and not source.adapters
     if merges:
         arrays = _merge_adapters(form, weights, arrays)
@@ -172,7 +184,7 @@ def _merge_adapters(
     )
     if untied := sorted(merged_arrays.keys() - arrays.keys()):
         raise ValueError(
-            f"export: merging the adapters unties {untied[0]}. Create a Trainer for "
-            "merge_lora(trainer.model), and export that."
+            f"export: merging the adapters unties {untied[0]}. Pass merge_lora(model) to "
+            "jdml.export."
         )
     return merged_arrays

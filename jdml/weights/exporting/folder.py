@@ -1,6 +1,6 @@
 """Manages the files next to exported weights: configuration, tokenizer and shard index.
 
-The *source* is the pretrained model given to ``Trainer.export(like=...)``, whose configuration and
+The *source* is the pretrained model given to ``export(like=...)``, whose configuration and
 tokenizer are copied into the export. Only process 0 calls these functions.
 """
 

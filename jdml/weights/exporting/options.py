@@ -1,11 +1,14 @@
-"""The arguments of ``Trainer.export``."""
+"""The arguments that ``jdml.export`` and ``Trainer.export`` share."""
 
 import dataclasses
 import json
+import os
 from collections.abc import Mapping
+from pathlib import Path
 from typing import Any
 
 from jdml._checks import refuse
+from jdml.runtime import storage
 from jdml.weights.loading.opening import SourceLocation
 from jdml.weights.translation import (
     NameSelector,
@@ -50,6 +53,16 @@ class ExportOptions:
                 f"export: {options[0]}= relates the model to a source; give like=, with the source "
                 "that load has read."
             )
+
+
+def as_destination(path: Any) -> Path:
+    """Converts the ``path`` of an export to a path on a disk or in a bucket."""
+    if not isinstance(path, str | os.PathLike):
+        raise ValueError(
+            f"export: the path is a {type(path).__name__}; expected a folder, or a file such as "
+            "'model.safetensors'."
+        )
+    return storage.as_path(path).expanduser()
 
 
 def _is_json_object(x: Any) -> bool:

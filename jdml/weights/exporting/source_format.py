@@ -1,6 +1,6 @@
 """Converts a model's arrays back to the names, layouts and dtypes of a pretrained checkpoint.
 
-This implements ``Trainer.export(like=source)``, the inverse of loading that *source*. Below, a
+This implements ``export(like=source)``, the inverse of loading that *source*. Below, a
 *tensor* is an entry of the source or of the exported file, and an *array* is a leaf of the model.
 
 | the weight is | the export has |
@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 import jax
 import numpy as np
-from jax.sharding import NamedSharding
+from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from jdml._checks import abridged
 from jdml.sharding.explicit import with_auto_axes
@@ -185,9 +185,11 @@ class SourceFormatExport:
             return False
         if self._options.translation.skips([entry.name]):
             return False
-        sharding = x.sharding
+        sharding = getattr(x, "sharding", None)
         if isinstance(sharding, NamedSharding):  # on the devices, even if x is offloaded
             sharding = NamedSharding(with_auto_axes(sharding.mesh), sharding.spec)
+        else:
+            sharding = NamedSharding(Mesh(jax.local_devices()[:1], "device"), PartitionSpec())
         target = jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=sharding)
         with jax.set_mesh(None):
             [loaded] = self._source.read([TensorRequest(entry.stored, target)])

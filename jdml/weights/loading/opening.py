@@ -18,6 +18,7 @@ from jdml.weights.loading.orbax_folders import find_orbax_checkpoint
 from jdml.weights.loading.runs import CheckpointSource, StepChoice, find_checkpoint
 from jdml.weights.loading.source import WeightSource
 from jdml.weights.names import NamedLeaf
+from jdml.weights.translation import TensorTranslation
 
 SourceLocation: TypeAlias = str | os.PathLike[str] | Sequence[str | os.PathLike[str]] | PyTree
 
@@ -30,6 +31,7 @@ def open_source(
     leaves: Sequence[NamedLeaf],
     step: StepChoice = None,
     ema: bool | None = None,
+    translation: TensorTranslation | None = None,
 ) -> WeightSource:
     """Opens a source without reading any tensor values.
 
@@ -38,6 +40,7 @@ def open_source(
       given: The location that the user passed.
       leaves: The model's leaves, which translate checkpoint paths to weight names.
       step, ema: Select a checkpoint, and a run's moving average.
+      translation: The user's options, which show how they name a checkpoint's arrays.
     """
     # These imports are lazy, so that importing the Trainer does not import the pretrained models.
     from jdml.weights.loading.files import SafetensorsSource

@@ -1,0 +1,120 @@
+"""Checks a model and its values before an export writes anything."""
+
+import collections
+import os
+from collections.abc import Mapping
+from typing import Any
+
+import jax
+import numpy as np
+from flax import nnx
+
+from jdml._checks import quoted
+from jdml._internals.tracing import is_outside_of_traces
+from jdml.runtime.messages import agree, all_gather
+from jdml.runtime.warn import warn_once_per_job
+from jdml.sharding.host_arrays import compute_checksum, format_array_type, is_global
+from jdml.sharding.paths import as_pytree, leaves_with_paths
+from jdml.train.running.recovery import find_non_finite_paths
+from jdml.train.saving.worker_states import find_worker_state
+from jdml.train.state import TrainState
+from jdml.weights.model_structure import is_array
+
+
+def check_model(model: Any) -> None:
+    """Raises ``ValueError`` unless the argument of ``jdml.export`` is one model with values."""
+    if isinstance(model, str | os.PathLike):
+        raise ValueError(
+            f"export: the first argument is the path {str(model)!r}; call jdml.export(model, path)."
+        )
+    if not is_outside_of_traces():
+        raise ValueError(
+            "export: a file cannot be written inside jit or another transformation; call "
+            "jdml.export between steps."
+        )
+    if isinstance(model, TrainState):
+        raise ValueError(
+            "export: got the whole state of make_step; pass the model, with the parameters from "
+            "step.consensus(state)."
+        )
+    tree = as_pytree(model)
+    _check_has_values(type(model).__name__, tree)
+    if workers := find_worker_state(tree, None):
+        raise ValueError(
+            f"export: the arrays have a leading dim of {workers.num_workers} workers; pass the "
+            "model from step.consensus(state)."
+        )
+    _check_has_no_optimizer(model)
+
+
+def _check_has_values(type_name: str, tree: Any) -> None:
+    leaves = leaves_with_paths(tree)
+    for path, leaf in leaves:
+        if isinstance(leaf, jax.ShapeDtypeStruct):
+            raise ValueError(
+                f"export: the model has only a shape for {path!r}; pass the trained model, in "
+                "place of the result of eval_shape or abstract_state."
+            )
+        if isinstance(leaf, jax.Array) and leaf.is_deleted():
+            raise ValueError(
+                f"export: the model's {path!r} was deleted, or donated to a step; pass the model "
+                "that the last step has returned or updated."
+            )
+    if not any(is_array(leaf) or isinstance(leaf, float) for _, leaf in leaves):
+        raise ValueError(
+            f"export: the model, a {type_name}, has no arrays; expected an NNX or Equinox module, "
+            "Linen's variables, a TrainState, or a pytree of arrays."
+        )
+
+
+def find_optimizer_fields(model: Any) -> tuple[str, ...]:
+    """Returns the fields of a ``TrainState``, or of a dict like it, that hold no weights."""
+    fields = model if isinstance(model, Mapping) else dir(model)
+    return ("opt_state", "step") if "params" in fields and "opt_state" in fields else ()
+
+
+def _check_has_no_optimizer(model: Any) -> None:
+    def is_optimizer(node: Any) -> bool:
+        return isinstance(node, nnx.Optimizer) or type(node).__module__.startswith("optax.")
+
+    def is_leaf(node: Any) -> bool:  # a module may refer to its parent, so it is not entered
+        return is_optimizer(node) or isinstance(node, nnx.Module)
+
+    omitted_fields = find_optimizer_fields(model)
+    for path, node in leaves_with_paths(model, is_leaf):
+        if is_optimizer(node) and path.partition("/")[0] not in omitted_fields:
+            raise ValueError(
+                f"export: the {type(model).__name__} has an optimizer's state at {path!r}; pass "
+                "only the model, such as state[0]. A Checkpointer saves the whole state."
+            )
+
+
+def compare_between_processes(arrays: Mapping[str, Any]) -> None:
+    """Raises if the processes have different models, and warns if only their own copies differ."""
+    if jax.process_count() == 1:
+        return
+    agree("export", "weights", {name: format_array_type(x) for name, x in arrays.items()})
+    checksums = {name: compute_checksum(x) for name, x in arrays.items() if not is_global(x)}
+    by_process = all_gather(checksums, "its weights")
+    if differing := [name for name in checksums if len({x[name] for x in by_process}) > 1]:
+        warn_once_per_job(
+            f"export: the processes have different values of {quoted(differing)}; the file gets "
+            "those of process 0."
+        )
+
+
+def warn_of_non_finite(params: Mapping[str, Any]) -> None:
+    """Warns if any of these parameters has an infinity or a NaN."""
+    names = []
+    # One program can check only arrays that are on the same devices.
+    by_placement: dict[Any, dict[str, jax.Array]] = collections.defaultdict(dict)
+    for name, array in params.items():
+        if isinstance(array, jax.Array):
+            by_placement[getattr(array.sharding, "mesh", array.sharding)][name] = array
+        elif not np.isfinite(array).all():
+            names.append(name)
+    for arrays in by_placement.values():
+        paths = find_non_finite_paths({"params": arrays})
+        names += [path.removeprefix("params/") for path in paths]
+    if names:
+        warn_once_per_job(f"export: some weights are not finite ({quoted(names)}).")
