@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 
 import jax
 from flax import nnx
+from flax.errors import TraceContextError
 from jax.extend.core import Var
 from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
@@ -90,7 +91,7 @@ class TracedState:
             """Sets the attributes, and returns the arrays that ``create`` computes."""
             # Flax must not shard annotated variables, because methods are found by their arrays.
             with keeping_eager_sharding(), no_mesh(), recording_inits() as inits:
-                created = create()
+                created = _call_create(create)
             self.is_tuple = type(created) is tuple
             state = created if self.is_tuple else (created,)
             leaves, self.rebuild = flatten_state(state)
@@ -279,6 +280,17 @@ class PlannedState(NamedTuple):
         return methods
 
 
+def _call_create(create: Callable[[], Any]) -> Any:
+    try:
+        return create()
+    except TraceContextError as error:
+        error.add_note(
+            f"{CALLER}: the function that creates the state is traced, so it cannot change an NNX "
+            "object from outside, such as nnx.Rngs. Create such objects inside it."
+        )
+        raise
+
+
 def _without_arrays(init: MethodInit) -> MethodInit:
     params, state = jax.tree.map(to_abstract, (init.params, init.state))
     return init._replace(params=params, state=state)
@@ -295,6 +307,6 @@ def _find_params(init: MethodInit, leaves: list[Any]) -> list[list[int]]:
         warn_once_per_job(
             f"{CALLER}: the state does not contain the arrays with which {init.description.name} "
             "was initialized, so consensus() returns the workers' plain mean, and not the method's "
-            "result. Pass the same parameters to the optimizer's init."
+            "result. Pass the same parameters to the optimizer's init, after any jdml.load."
         )
     return found

@@ -103,7 +103,7 @@ class CreationProgram:
             return self._compute(before, operands, wanted, worker_dim=None)
 
         specs = [sharding.spec for sharding in shardings]
-        arrays = equation.params["load"].read(self._mesh, specs, compute_operands)
+        arrays = equation.params["load"](self._mesh, specs, compute_operands)
         skipped = {}
         for position, result in enumerate(equation.outvars):
             if position in arrays:

@@ -23,7 +23,7 @@ from jdml.sharding.paths import holds_modules, path_str
 class ModelStructure(abc.ABC):
     """The static part of a model (everything but its arrays), like NNX's ``GraphDef``.
 
-    It lets the rest of the Trainer work on pytrees of arrays, whatever the user's framework.
+    It lets the rest of jdml work on pytrees of arrays, whatever the user's framework.
 
     Attributes:
       shared: All paths of each tied module or variable. Its arrays are stored under the first.
@@ -143,7 +143,7 @@ def _split_tree(model: Any) -> tuple[ModelStructure, PyTree, PyTree]:
             return ["state"] * len(jax.tree.leaves(node))
         if not is_array(node) and hasattr(node, "shape"):
             raise ValueError(
-                f"Trainer: the model's leaf {path_str(path)!r} is a {type(node).__name__}; convert "
+                f"the model's leaf {path_str(path)!r} is a {type(node).__name__}; convert "
                 "it to an array of NumPy or JAX."
             )
         return ["params" if is_array(node) else "constant"]

@@ -10,6 +10,7 @@ import optax
 import orbax.checkpoint as ocp
 import pytest
 from flax import nnx
+from flax.errors import TraceContextError
 from flax.training.train_state import TrainState
 from jax.sharding import PartitionSpec as P
 from safetensors.numpy import save_file
@@ -26,6 +27,7 @@ KERNEL = normal(WIDTH, WIDTH, seed=1) / 16
 MEAN = normal(WIDTH, seed=2)
 TENSORS = {"body/kernel": KERNEL, "mean": MEAN}
 MESH = {"data": 2, "fsdp": 4}
+OUTER_RNGS = nnx.Rngs(0)
 
 
 class Net(nnx.Module):
@@ -165,6 +167,9 @@ def test_a_resume_reads_only_the_checkpoint(workers, tmp_path):
         saver.save(1, state)
         (tmp_path / "model.safetensors").unlink()
         assert_close(step.restore(saver, create, BATCH).state, state, 0)
+    if workers:
+        with pytest.raises(ValueError, match="has a leading dim of 2 workers"):
+            load(step.abstract_state(create, BATCH)[0])
 
 
 def test_a_train_state_gets_its_step_and_the_source_is_released():
@@ -177,8 +182,7 @@ def test_a_train_state_gets_its_step_and_the_source_is_released():
 
     sources = [create().apply_gradients(grads={"w": KERNEL})]
     state = step.init(lambda: jdml.load(create, sources[0]), BATCH)
-    assert state.step == 1
-    assert_close([state], sources, 0)
+    assert_close([state], [sources[0].replace(step=jnp.int32(1))], 0)
     weights = weakref.ref(sources.pop().params["w"])
     gc.collect()
     assert weights() is None
@@ -215,11 +219,12 @@ def drops_the_result():
         (drops_the_result, "does not use the result of jdml.load at .*test_loading.py"),
         (lambda: nnx.cond(True, load, load), "cannot be read inside a JAX transformation"),
         (lambda: jdml.load(Net, TENSORS), "1 missing .* head/kernel"),
+        (lambda: nnx.Linear(2, 2, rngs=OUTER_RNGS), "Create such objects inside it"),
         (lambda: load(nnx.eval_shape(Net)), "only shapes for head/kernel"),
     ],
 )
 def test_mistakes_are_refused(load_model, message):
-    with pytest.raises(ValueError, match=message):
+    with pytest.raises((ValueError, TraceContextError), match=message):
         jdml.jit(train_step, mesh=MESH).init(lambda: make_state(load_model()), BATCH)
 
 

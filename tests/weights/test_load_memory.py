@@ -23,6 +23,11 @@ def used(field):
     return int(re.search(rf"{field}:\\s*(\\d+)", Path("/proc/self/status").read_text())[1]) * 1024
 
 
+def train_step(params, x):
+    grads = jdml.grad(lambda params: sum((x @ w).mean() for w in params.values()))(params)
+    return optax.apply_updates(params, grads)
+
+
 def round_trip(out, rows, share):
     def create():
         return {f"w{n}": jnp.zeros((rows, 4096)) for n in range(16)}
@@ -58,11 +63,18 @@ def round_trip(out, rows, share):
     gc.collect()
     assert digest_inputs(jdml.load(create, file)) == digests
     assert digest_inputs(jdml.load(create, turned, **table)) == digests
-    return (used("VmHWM") - before) / size
+    trainer_peak = used("VmHWM")
+
+    Path("/proc/self/clear_refs").write_text("5")
+    step = jdml.jit(train_step, mesh={"fsdp": 2}, donate_argnums=0)
+    params = step.init(lambda: jdml.load(create, turned, **table), np.ones((2, rows)))
+    assert digest_inputs(params) == digests
+    jdml.export(params, out / "custom")
+    return (trainer_peak - before) / size, (used("VmHWM") - before) / size
 
 
 round_trip(Path(sys.argv[1], "small"), 32, None)  # starts the threads, whose stacks count too
-print("peak, in models:", round_trip(Path(sys.argv[1], "large"), 4096, 0.9))
+print("peaks, in models:", round_trip(Path(sys.argv[1], "large"), 4096, 0.9))
 """
 
 

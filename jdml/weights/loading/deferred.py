@@ -6,7 +6,7 @@ model's initial arrays to the loaded ones, and does not touch its source::
     kernel, bias = jdml_load[load=DeferredLoad] normal(key), zeros
 
 Only the source tells which arrays it replaces. So the initializers are operands, of which the
-caller of ``DeferredLoad.read`` computes only those that remain in use.
+caller of the ``DeferredLoad`` computes only those that remain in use.
 """
 
 import collections
@@ -66,10 +66,12 @@ class DeferredLoad:
     shardings: dict[int, NamedSharding]
     log: Callable[[str], None]
 
-    def read(
+    # JAX caches an equation's parameters, and refers only to callable ones weakly. With another
+    # name for this method, a source in memory would never be freed.
+    def __call__(
         self, mesh: Mesh, specs: Sequence[PartitionSpec], compute: ComputeOperands
     ) -> dict[int, Any]:
-        """Returns position → array for the results that differ from their operands."""
+        """Reads the source; returns position → array for the results that it changes."""
         options = dataclasses.replace(self.options, source=self._compute_source(compute))
         num_arrays = len(jax.tree.leaves(self.shapes))
 

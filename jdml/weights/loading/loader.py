@@ -92,7 +92,9 @@ class WeightLoader:
         ]
 
         def open_and_match() -> tuple[WeightSource, TensorMatch]:
-            source = open_source("load", options.source, leaves, options.step, options.ema)
+            source = open_source(
+                "load", options.source, leaves, options.step, options.ema, options.translation
+            )
             _check_adapters(source, form, options.translation)
             return source, TensorMatch(
                 source, options.translation, leaves, targets, widens_state, abstract

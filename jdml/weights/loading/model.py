@@ -17,9 +17,11 @@ from jdml.compiler.planning.user_mesh import pair_with_planner_mesh
 from jdml.runtime.hosts import initialize
 from jdml.sharding.explicit import convert_axis_types
 from jdml.sharding.host_arrays import is_key
+from jdml.sharding.paths import as_pytree
 from jdml.sharding.user_mesh.roles import AxisRoles, check_axis_roles
 from jdml.train.running.settings import MonitorSettings, default_console
 from jdml.train.saving.reading import retry_if_removed
+from jdml.train.saving.worker_states import find_worker_state
 from jdml.weights.initial import InitialWeights
 from jdml.weights.loading.deferred import trace_load
 from jdml.weights.loading.layout import LoadLayout, RequestedLayout, choose_layout
@@ -134,7 +136,15 @@ def load(
     user = requested.user if requested and jax.sharding.get_mesh().empty else None
     initial = InitialWeights(create, log, "load", user)
     layout = choose_layout(initial, requested, log)
-    return retry_if_removed(lambda: _read_model(initial, options, layout, log))
+    try:
+        return retry_if_removed(lambda: _read_model(initial, options, layout, log))
+    except ValueError as error:
+        if workers := find_worker_state(as_pytree(create), None):
+            error.add_note(
+                f"The model has a leading dim of {workers.num_workers} workers; call jdml.load "
+                "inside the function that you pass to step.init."
+            )
+        raise
 
 
 def _read_model(
