@@ -214,7 +214,7 @@ def drops_the_result():
 
 
 @pytest.mark.parametrize(
-    "load_model, message",
+    ("load_model", "message"),
     [
         (drops_the_result, "does not use the result of jdml.load at .*test_loading.py"),
         (lambda: nnx.cond(True, load, load), "cannot be read inside a JAX transformation"),
