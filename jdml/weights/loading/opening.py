@@ -15,7 +15,8 @@ import jax
 from jdml._typing import PyTree
 from jdml.runtime import storage
 from jdml.weights.loading.orbax_folders import find_orbax_checkpoint
-from jdml.weights.loading.runs import CheckpointSource, StepChoice, find_checkpoint
+from jdml.weights.loading.run_steps import find_checkpoint
+from jdml.weights.loading.runs import CheckpointSource, StepChoice
 from jdml.weights.loading.source import WeightSource
 from jdml.weights.names import NamedLeaf
 from jdml.weights.translation import TensorTranslation
@@ -58,7 +59,7 @@ def open_source(
         else:
             paths = [_resolve_existing_path(caller, given)]
         if len(paths) == 1 and (saved := find_checkpoint(paths[0], step)):
-            return CheckpointSource(saved, ema, {leaf.path: leaf.name for leaf in leaves})
+            return CheckpointSource(saved, ema, leaves, translation)
         if len(paths) == 1 and (found := find_orbax_checkpoint(caller, paths[0], step)):
             if ema is not None:
                 raise ValueError(

@@ -25,7 +25,8 @@ from jdml.weight_files.read_shards import Bounds, get_local_shards, to_tensor_in
 from jdml.weights.loading.files import SliceableSource, make_msgpack_error
 from jdml.weights.loading.orbax_folders import TREE_METADATA, OrbaxCheckpoint
 from jdml.weights.loading.source import TensorInfo, TensorRequest, group_requests
-from jdml.weights.loading.trees import Keys, find_training_state, name_paths
+from jdml.weights.loading.training_state import find_training_state
+from jdml.weights.loading.trees import Keys, name_paths
 from jdml.weights.names import NamedLeaf
 
 _ARRAY_TYPES = ("jax.Array", "np.ndarray", "scalar")

@@ -4,24 +4,29 @@ The result is what ``Trainer.export`` would have written at that step. A checkpo
 training state, so this module averages the copies of different workers (data-parallel replicas),
 substitutes the exponential moving average (EMA) if there is one, and adds the separately saved
 frozen weights. A checkpoint's *record* is its JSON metadata.
+
+A custom loop saves a tree of any structure, whose arrays are offered under their paths.
 """
 
-from collections.abc import Mapping, Sequence
-from pathlib import Path
+import contextlib
+import functools
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Literal, NamedTuple
 
 import jax
 import jax.numpy as jnp
 from jax.sharding import NamedSharding, PartitionSpec
 
-from jdml.runtime.messages import all_gather
 from jdml.train.privacy.guarantee import is_privacy_void
 from jdml.train.saving import folder as folders
 from jdml.train.saving import orbax
+from jdml.train.saving.conversion import apply_worker_weights
 from jdml.train.saving.inputs import get_per_worker_paths
-from jdml.train.saving.reading import agreed_steps, newest_record
+from jdml.train.saving.method_records import read_saved_methods
+from jdml.train.saving.reading import newest_record
+from jdml.train.saving.record import Json
 from jdml.train.step.assembly import WORKERS
-from jdml.train.step.consensus import mean_keeping_equal_values, mean_over_dim_0
+from jdml.train.step.consensus import mean_keeping_equal_values, mean_over_dim_0, rounded_mean
 from jdml.train.step.frozen import FrozenSplit
 from jdml.train.step.loss.step_number import STEP
 from jdml.train.step.method_results import find_saved_result_paths
@@ -35,38 +40,13 @@ from jdml.weights.loading.source import (
     WeightSource,
     group_requests,
 )
+from jdml.weights.loading.training_state import find_training_state
+from jdml.weights.names import NamedLeaf
+from jdml.weights.translation import TensorTranslation
 
 StepChoice = int | Literal["best", "last"] | None
 
 _EMA_STEPS_PATH = "model_state/steps"  # the step counter of an EMA with warmup
-
-
-def find_checkpoint(path: Path, step: StepChoice) -> SavedStep | None:
-    """Returns the requested checkpoint, or None if ``path`` contains no checkpoints.
-
-    ``path`` may be a run's folder, its ``best`` or ``checkpoints`` subfolder, or a step's folder.
-
-    Raises:
-      FileNotFoundError: the path has checkpoints, but not this one.
-    """
-    # The hosts' paths may have different names, and all hosts must list equally many folders.
-    is_step = path.name.isdecimal() and folders.is_complete(path.parent, int(path.name))
-    if all(all_gather(is_step, "listing checkpoints")):
-        available = [(path.parent, int(path.name))]
-    else:
-        candidates = (path / "best", path / "checkpoints", path)
-        available = [(x, n) for x in candidates for n in agreed_steps(x)]
-    if not available:
-        return None
-    if step == "best":
-        matching = [(folder, n) for folder, n in available if folder.name == "best"]
-    else:
-        matching = [(folder, n) for folder, n in available if step in (None, "last", n)]
-    if not matching:
-        what = "best model, which fit(best=) keeps" if step == "best" else f"step {step}"
-        steps = sorted({n for _, n in available})
-        raise FileNotFoundError(f"load: {path} has no {what}; its steps are {steps}.")
-    return SavedStep.open(*matching[-1])
 
 
 class _WeightPaths(NamedTuple):
@@ -82,10 +62,18 @@ class CheckpointSource(WeightSource):
     Args:
       saved: The checkpoint.
       ema: Whether to take the moving average; by default if there is one.
-      names: Maps paths in a checkpoint to the weight names that exports use.
+      model_leaves: The model's arrays, which translate paths in a checkpoint to weight names.
+      translation: The user's options for names, if any.
     """
 
-    def __init__(self, saved: SavedStep, ema: bool | None, names: Mapping[str, str]) -> None:
+    def __init__(
+        self,
+        saved: SavedStep,
+        ema: bool | None,
+        model_leaves: Sequence[NamedLeaf],
+        translation: TensorTranslation | None,
+    ) -> None:
+        names = {leaf.path: leaf.name for leaf in model_leaves}
         run, record = folders.absolute(saved.folder).parent, saved.record
         leaves = record["leaves"]
         self.description = self.chosen_step = f"step {record['step']} in {saved.folder}"
@@ -102,7 +90,8 @@ class CheckpointSource(WeightSource):
         self.stage_layers = record.get("stage_layers", ())
         # `values` and `averages` map weight names to checkpoint paths. If a distributed method
         # keeps the trained model in its optimizer state, that copy replaces the parameters.
-        results = find_saved_result_paths(record)
+        results = _find_results(record)
+        self._worker_weights = _find_worker_weights(saved)
         # All workers hold the same result, and the same frozen weights, which must keep their bits.
         self._exact = {*results.values(), *record.get("inputs", {}).get("overridden", ())}
         values = {
@@ -118,9 +107,18 @@ class CheckpointSource(WeightSource):
             # If the loss takes `step`, the model's state is nested next to the step number.
             state = "model_state/model" if f"model_state/{STEP}" in leaves else "model_state"
             values, averages = values | self._get_paths_under(state), {}
-        # A tree that the user has saved with a Checkpointer may have no "params". Use all of it.
-        if not self._get_paths_under("params"):
-            values = {names.get(path, path): path for path in self._get_weight_paths()}
+        inputs = run_record.get("inputs", {})
+        whole_tree = {names.get(x, x): results.get(x, x) for x in self._get_weight_paths()}
+        training_state = find_training_state(self._describe(whole_tree))
+        # A custom loop's tree may have no "params", or further weights beside them.
+        is_whole_tree = not self._get_paths_under("params")
+        is_run = inputs.get("frozen") or self._get_paths_under("model_state")
+        if translation and not (is_whole_tree or is_run):
+            weights = whole_tree.keys() - training_state.keys()
+            is_whole_tree = _needs_whole_tree(weights, values, model_leaves, translation)
+        if is_whole_tree:
+            values = whole_tree
+            self.training_state = training_state
         if ema is False:
             averages = {}
         if averages:
@@ -130,26 +128,27 @@ class CheckpointSource(WeightSource):
             self.notes = [
                 f"these are the moving averages{lag}; ema=False gives the trained weights"
             ]
-        if (best := folders.complete_steps(run / "best")) and record["step"] not in best:
-            self.notes = [
-                *self.notes,
-                f"step='best' gives the run's best model, of step {best[-1]}",
-            ]
+        self.notes = [*self.notes, *_get_notes(saved)]
         self._paths = {
             name: _WeightPaths(path, averages.get(name)) for name, path in values.items()
         }
 
         # List frozen weights by digest first; those with stored values are overwritten below.
-        inputs = run_record.get("inputs", {})
         self.tensors = {}
         for path, (shape, _) in inputs.get("frozen_sums", {}).items():
             digest = inputs["frozen"][path]
             self.tensors[self._get_name(path, "params")] = TensorInfo(tuple(shape), None, digest)
-        for name, path in values.items():
+        self.tensors |= self._describe(values)
+
+    def _describe(self, paths: Mapping[str, str]) -> dict[str, TensorInfo]:
+        """Returns the types, without a worker dim, for ``{weight name: checkpoint path}``."""
+        tensors = {}
+        for name, path in paths.items():
             shape = self._leaf_types[path]["shape"]
             dtype = jnp.dtype(self._leaf_types[path]["dtype"])
             num_worker_dims = 1 if path in self._per_worker else 0
-            self.tensors[name] = TensorInfo(tuple(shape[num_worker_dims:]), dtype)
+            tensors[name] = TensorInfo(tuple(shape[num_worker_dims:]), dtype)
+        return tensors
 
     def _get_weight_paths(self) -> list[str]:
         """Returns the paths of all arrays except random keys."""
@@ -178,10 +177,11 @@ class CheckpointSource(WeightSource):
         for request in requests:
             paths, sharding = self._paths[request.stored.name], get_stored_sharding(request)
             wanted |= {path: self._make_abstract_leaf(path, sharding) for path in paths if path}
+            replicated = sharding.update(spec=PartitionSpec())
             if paths.average and _EMA_STEPS_PATH in self._leaf_types:
-                wanted[_EMA_STEPS_PATH] = self._make_abstract_leaf(
-                    _EMA_STEPS_PATH, sharding.update(spec=PartitionSpec())
-                )
+                wanted[_EMA_STEPS_PATH] = self._make_abstract_leaf(_EMA_STEPS_PATH, replicated)
+            if weight_path := self._worker_weights.get(paths.value):
+                wanted[weight_path] = self._make_abstract_leaf(weight_path, replicated)
         for saved in filter(None, (self._saved, self._frozen)):
             if available := {
                 path: x for path, x in wanted.items() if path in saved.record["leaves"]
@@ -197,11 +197,21 @@ class CheckpointSource(WeightSource):
         info = self._leaf_types[path]
         return jax.ShapeDtypeStruct(info["shape"], jnp.dtype(info["dtype"]), sharding=sharding)
 
-    def _compute_weight(self, arrays: Mapping[str, jax.Array], name: str) -> jax.Array:
-        def get(path: str) -> jax.Array:
-            mean = mean_keeping_equal_values if path in self._exact else mean_over_dim_0
-            return mean(arrays[path]) if path in self._per_worker else arrays[path]
+    def _combine_workers(self, arrays: Mapping[str, jax.Array], path: str) -> jax.Array:
+        values = arrays[path]
+        if path not in self._per_worker:
+            return values
+        is_count = values.ndim == 1 and jnp.issubdtype(values.dtype, jnp.signedinteger)
+        if is_count and _has_custom_workers(self._saved.record):
+            return rounded_mean(values)
+        if weight_path := self._worker_weights.get(path):
+            values = apply_worker_weights(values, arrays[weight_path])
+        if path in self._exact:
+            return mean_keeping_equal_values(values)
+        return mean_over_dim_0(values)
 
+    def _compute_weight(self, arrays: Mapping[str, jax.Array], name: str) -> jax.Array:
+        get = functools.partial(self._combine_workers, arrays)
         value, average = self._paths[name]
         if average and self._decay:
             steps = get(_EMA_STEPS_PATH) if _EMA_STEPS_PATH in arrays else None
@@ -209,10 +219,85 @@ class CheckpointSource(WeightSource):
         return get(average or value)
 
 
+def _needs_whole_tree(
+    tree_names: Collection[str],
+    param_names: Collection[str],
+    model_leaves: Sequence[NamedLeaf],
+    translation: TensorTranslation,
+) -> bool:
+    """Checks whether a model asks for a tree's full paths, and not for those inside ``params``.
+
+    For a ``TrainState``, Linen's variables ask for ``params/w`` and ``batch_stats/mean``, whereas
+    the parameters alone ask for ``w``.
+    """
+    wanted = {name for x in model_leaves if not translation.skips(x.names) for name in x.names}
+
+    def find_filled(names: Iterable[str]) -> set[str]:
+        renamed = set()
+        for name in names:
+            with contextlib.suppress(LookupError):  # rename= may know only the names that it needs
+                renamed.add(translation.translate_name(name))
+        return wanted & renamed
+
+    from_tree = find_filled(tree_names)
+    from_params = find_filled(param_names)
+    if not from_params:
+        return bool(from_tree)
+    from_other_fields = find_filled(x for x in tree_names if not x.startswith("params/"))
+    return bool(from_other_fields) and from_tree >= from_params
+
+
+def _get_notes(saved: SavedStep) -> list[str]:
+    """Returns messages for a user who may expect other weights than this checkpoint gives."""
+    notes = []
+    folder = folders.absolute(saved.folder)
+    if folder.name == "checkpoints" and "best" not in saved.record:
+        best = folders.complete_steps(folder.parent / "best")
+        if len(best) == 1 and saved.record["step"] not in best:
+            notes.append(f"step='best' gives the run's best model, of step {best[0]}")
+    if _has_custom_workers(saved.record):
+        for method in read_saved_methods(saved.record):
+            if method.path is None and method.exchanges != "gradients":
+                notes.append(
+                    f"the checkpoint lacks the state of {method.name}, so these weights are the "
+                    "workers' plain mean, which may differ from step.consensus"
+                )
+    return notes
+
+
+def _has_custom_workers(record: Json) -> bool:
+    """Checks whether a checkpoint holds a state of ``jdml.jit(workers=)``."""
+    return "params" in record.get("methods", {})
+
+
+def _find_results(record: Json) -> dict[str, str]:
+    """Maps each parameter's path to that of its trained value, if a method stores one."""
+    if not _has_custom_workers(record):
+        return find_saved_result_paths(record)
+    return {path: result for path, result in record["methods"]["params"].items() if path != result}
+
+
+def _find_worker_weights(saved: SavedStep) -> dict[str, str]:
+    """Maps each parameter's path to that of the workers' weights in its mean, as for push-sum."""
+    if not _has_custom_workers(saved.record):
+        return {}
+    methods = read_saved_methods(saved.record)
+    weight_paths = [path for x in methods for path in x.field_paths(x.model_weight)]
+    if not weight_paths:
+        return {}
+    if len(methods) > 1:  # the record does not say which parameters belong to which method
+        raise ValueError(
+            f"load: {saved.folder} has several methods, of which one weights its workers; use "
+            "step.restore and step.consensus to get the model."
+        )
+    return dict.fromkeys(saved.record["methods"]["params"].values(), weight_paths[0])
+
+
 def _find_per_worker_paths(saved: SavedStep) -> frozenset[str]:
     """Returns the paths of the leaves with a leading dim of workers; a best model has none."""
     record = saved.record
-    paths = get_per_worker_paths(record) if "step" in record["leaves"] else frozenset()
+    may_have_workers = "step" in record["leaves"] or _has_custom_workers(record)
+    paths = get_per_worker_paths(record) if may_have_workers else frozenset()
     if not paths or "per_worker" in record.get("inputs", {}):
         return paths
     # For checkpoints of jdml 0.4 and earlier, infer this from the saved shardings.

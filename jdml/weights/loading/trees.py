@@ -7,7 +7,6 @@ belongs to a *box*: an NNX variable, or Linen's ``Partitioned``. So the path
 
 import collections
 import operator
-import re
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
@@ -20,6 +19,7 @@ from jdml.sharding.paths import as_pytree
 from jdml.weights.loading.files import SliceableSource
 from jdml.weights.loading.on_devices import convert_on_devices, get_stored_sharding
 from jdml.weights.loading.source import TensorInfo, TensorRequest, group_requests
+from jdml.weights.loading.training_state import find_training_state
 from jdml.weights.names import NamedLeaf, get_unboxed_keys, join_keys
 
 Keys = tuple[str, ...]
@@ -47,23 +47,6 @@ def name_paths(caller: str, paths: Collection[Keys], leaves: Sequence[NamedLeaf]
                 "one of them."
             )
     return names
-
-
-def find_training_state(tensors: Mapping[str, TensorInfo]) -> dict[str, str]:
-    """Returns ``{name: its subtree}`` for the optimizer's state, its step, and random streams."""
-    found = {}
-    for name, tensor in tensors.items():
-        # TrainState and nnx.Optimizer have these two fields.
-        if match := re.match(r"(|.*?/)opt_state(?=/|$)", name):
-            found[name] = match[0]
-        elif re.search(r"(^|/)step$", name) and not tensor.shape:
-            found[name] = name
-        # Adam's state may be saved under any name. Its counter tells it from a layer called "mu".
-        elif (match := re.match(r"(.*?)/(mu|nu)/", name)) and f"{match[1]}/count" in tensors:
-            found[name] = found[f"{match[1]}/count"] = match[1]
-        elif tensor.dtype == np.uint32 and (match := re.match(r".*?(rng[^/]*|keys?$)", name)):
-            found[name] = match[0]
-    return found
 
 
 class TreeSource(SliceableSource):

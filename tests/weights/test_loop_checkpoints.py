@@ -1,0 +1,106 @@
+"""``load`` reads the model from the checkpoints of a custom loop."""
+
+import jax
+import numpy as np
+import optax
+import pytest
+from flax import nnx
+
+import jdml
+from jdml import aggregate
+from jdml.train import Checkpointer
+from tests.aggregate.methods import one_way
+from tests.weights.tensors import drawn, error_of, pasted
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.mark.parametrize("name", ["loop", "best", "checkpoints"])
+@pytest.mark.parametrize("best_metric", ["loss", None])  # None gives the records of jdml 0.7
+def test_the_best_step_is_never_another_one(name, best_metric, tmp_path):
+    def load_best(path):
+        return jdml.load({"w": 0.0}, path, step="best")["w"]
+
+    with Checkpointer(tmp_path / name, best_metric=best_metric) as saver:
+        for number, loss in enumerate([3.0, 1.0, 9.0]):
+            saver.save(number, {"w": loss}, metrics={"loss": loss})
+    path = saver.folder if name == "loop" else tmp_path
+    if best_metric:
+        assert load_best(path) == load_best(saver.folder / "1") == 1
+        path = saver.folder / "2"
+    with pytest.raises(FileNotFoundError, match="recorded as the best"):
+        load_best(path)
+
+
+def create_model(seed=0):
+    rngs = nnx.Rngs(seed)
+    layers = nnx.Linear(4, 4, rngs=rngs), nnx.BatchNorm(4, rngs=rngs), nnx.Dropout(0.1, rngs=rngs)
+    return nnx.Sequential(*layers)
+
+
+def get_weights(model):
+    return jax.tree.leaves(jax.device_get(nnx.state(model, nnx.Not(nnx.RngState))))
+
+
+METHODS = {
+    "none": lambda tx: tx,
+    "admm": lambda tx: aggregate.consensus_admm(tx, "data", every=2),
+    "push_sum": lambda tx: optax.chain(tx, aggregate.push_sum("data", one_way)),
+}
+
+
+@pytest.mark.parametrize("method", METHODS)
+def test_the_proposed_rename_gives_the_trained_model(method, tmp_path):
+    def create():
+        model = create_model(1)
+        return model, nnx.Optimizer(model, METHODS[method](optax.adam(0.1)), wrt=nnx.Param)
+
+    options = {} if method == "none" else {"workers": "data", "loss_per_part": True}
+
+    @jdml.jit(mesh={"data": 3}, **options)
+    def step(model, optimizer, x):
+        optimizer.update(model, jdml.grad(lambda model: (model(x) * x).mean())(model))
+
+    state = step.init(create, drawn(12, 4))
+    for _ in range(3):
+        step(*state, drawn(12, 4))
+    with Checkpointer(tmp_path) as saver:
+        saver.save(3, state)
+    if options:
+        with pytest.raises(ValueError, match=r"step\.consensus"):
+            jdml.export(state[0], tmp_path / "out")
+        state = step.consensus(state)
+    table = pasted(error_of(create_model, tmp_path))
+    assert table == {"rename": {"^0/": ""}}
+    expected = get_weights(state[0])
+    # The workers are summed in another order.
+    for found, weight in zip(
+        get_weights(jdml.load(create_model, tmp_path, **table)), expected, strict=True
+    ):
+        np.testing.assert_allclose(found, weight, atol=1e-6)
+    file = jdml.export(state[0], tmp_path / "out")
+    np.testing.assert_equal(get_weights(jdml.load(create_model, file)), expected)
+
+
+PARAMS = {"w": drawn(2)}
+AVERAGE = {"w": -drawn(2)}
+VARIABLES = {"params": PARAMS, "batch_stats": {"mean": drawn(3)}}
+STATE = VARIABLES | {"ema": AVERAGE, "step": 7, "opt_state": {"w": 2 * drawn(2)}}
+
+
+@pytest.mark.parametrize(
+    ("expected", "table"),
+    [
+        (PARAMS, {}),
+        (VARIABLES, {"skip": "^ema/"}),
+        (STATE, {}),
+        (AVERAGE, {"rename": {"^ema/": ""}, "skip": "^params/|^batch_stats/"}),
+        ({"params": PARAMS}, {"rename": {"^": "params/"}}),
+        ({"v": drawn(2)}, {"rename": {"w": "v"}.__getitem__}),
+    ],
+)
+def test_any_part_of_a_train_state_is_read(expected, table, tmp_path):
+    with Checkpointer(tmp_path) as saver:
+        saver.save(7, STATE)
+    zeros = jax.tree.map(lambda x: x * 0, expected)
+    np.testing.assert_equal(jax.device_get(jdml.load(zeros, tmp_path, **table)), expected)
