@@ -1,12 +1,20 @@
 """Implements ``step.restore``, which reads a checkpoint into the shards of a step's plan."""
 
-from collections.abc import Callable
+import functools
+import inspect
+from collections.abc import Callable, Mapping
 from typing import Any
+
+import jax
 
 from jdml._checks import refuse
 from jdml.custom_step.creation import PlannedState
 from jdml.custom_step.step_log import StepLog
+from jdml.runtime.warn import warn_once_per_job
+from jdml.sharding.paths import leaves_with_paths
 from jdml.train.saving.checkpointer import Checkpointer, Restored
+from jdml.train.saving.rewinding import find_chosen_step
+from jdml.train.saving.target import RestoreTarget
 
 
 def restore_state(
@@ -19,8 +27,59 @@ def restore_state(
     """Restores or creates the state that ``plan_state`` plans for these keyword arguments."""
     if not isinstance(checkpointer, Checkpointer):
         refuse("restore", "checkpointer", checkpointer, "a jdml.train.Checkpointer(folder)")
-    planned = plan_state(kwargs)
     checkpointer.wait()  # Otherwise only some processes might see a save that is just ending.
-    if checkpointer.latest_step() is None:
+    choices = _find_choice_keywords(function, kwargs)
+    examples = {name: value for name, value in kwargs.items() if name not in choices}
+    if "step" in examples and not choices:
+        _report_step_example(examples["step"], checkpointer.steps(), log)
+    step = find_chosen_step(checkpointer.folder, kwargs[choices[0]] if choices else None)
+    planned = plan_state(examples)
+    if step is None and checkpointer.latest_step() is None:
         return checkpointer.restore(planned.create(), missing_ok=True)
-    return checkpointer.restore(planned.hand_over(planned.abstract_leaves), say=log)
+    shapes = planned.hand_over(planned.abstract_leaves)
+    target = RestoreTarget(shapes, None, None, functools.partial(_create_leaves, planned))
+    return checkpointer.restore(target, step, say=log)
+
+
+def _find_choice_keywords(function: Callable[..., Any], kwargs: dict[str, Any]) -> list[str]:
+    """Returns the keyword that chooses the checkpoint, if any. The function's own never does."""
+    if not kwargs:
+        return []
+    own = set()
+    for parameter in inspect.signature(function).parameters.values():
+        if parameter.kind == parameter.VAR_KEYWORD:
+            own.add("step")
+        elif parameter.kind != parameter.POSITIONAL_ONLY:
+            own.add(parameter.name)
+    choices = [name for name in ("step", "checkpoint_step") if name in kwargs and name not in own]
+    if len(choices) > 1:
+        raise ValueError("restore: step= and checkpoint_step= both choose a checkpoint; pass one.")
+    return choices
+
+
+def _report_step_example(example: Any, steps: list[int], log: StepLog) -> None:
+    """Says that ``step=`` chooses no checkpoint; it is a warning if it names an earlier one."""
+    message = (
+        "restore: step= is an example of the function's own argument; to choose a checkpoint, pass "
+        "checkpoint_step=, or checkpoint_step=None for the newest"
+    )
+    if isinstance(example, int | str) and example in ("best", *steps[:-1]):
+        warn_once_per_job(f"{message}.")
+    elif steps:
+        log(message)
+
+
+def _create_leaves(
+    planned: PlannedState, wanted: Mapping[str, Any], restored: Mapping[str, jax.Array]
+) -> dict[str, jax.Array]:
+    """Creates only the arrays at these paths, from the restored ones where they depend on them."""
+    types = planned.traced.types
+    index_by_id = {id(leaf): index for index, leaf in enumerate(types)}
+    indices = {}
+    for path, leaf in leaves_with_paths(planned.assemble(types)):
+        if id(leaf) in index_by_id:  # Other leaves are static.
+            indices[path] = index_by_id[id(leaf)]
+    user_mesh = planned.signature.user_mesh
+    known = {index: restored[path] for path, index in indices.items() if path in restored}
+    created = planned.create_leaves([indices[path] for path in wanted], user_mesh.to_planner(known))
+    return dict(zip(wanted, user_mesh.to_user(created), strict=True))

@@ -30,12 +30,14 @@ class ChainEntry(NamedTuple):
       name: The name of its class.
       fields: The paths of its leaves below ``path``, such as ``"/count"`` and ``"/mu/kernel"``.
       counts_steps: Whether it is a schedule whose count is the run's step number.
+      is_jdml: Whether jdml defines its class, as for a distributed training method.
     """
 
     path: str
     name: str
     fields: frozenset[str]
     counts_steps: bool
+    is_jdml: bool
 
     @property
     def leaves(self) -> list[str]:
@@ -65,9 +67,9 @@ def in_opt_state(path: str) -> bool:
     return path.split("/")[0] == ROOT
 
 
-def list_entries(opt_state: PyTree, params: PyTree) -> list[ChainEntry]:
+def list_entries(opt_state: PyTree, params: PyTree, root: str = ROOT) -> list[ChainEntry]:
     """Returns the entries of an optimizer state in order, each wrapper after its contents."""
-    return list(_iter_entries(ROOT, opt_state, _container_types(params)))
+    return list(_iter_entries(root, opt_state, _container_types(params)))
 
 
 def match_entries(
@@ -120,7 +122,7 @@ def _iter_entries(
 ) -> Iterator[ChainEntry]:
     def is_inner_state(x: Any) -> bool:
         # Moments mirror the parameter tree, which may contain NamedTuples too.
-        return x is not node and _is_named_tuple(x) and type(x) not in param_types
+        return x is not node and is_named_tuple(x) and type(x) not in param_types
 
     # Inside MultiSteps, a schedule advances only once per accumulated update.
     counts_steps &= not isinstance(node, optax.MultiStepsState)
@@ -134,9 +136,9 @@ def _iter_entries(
             )
         else:
             fields.add(field)
-    yield ChainEntry(
-        path, type(node).__name__, frozenset(fields), counts_steps and is_schedule(node)
-    )
+    counts_steps &= is_schedule(node)
+    is_jdml = get_package(node) == "jdml"
+    yield ChainEntry(path, type(node).__name__, frozenset(fields), counts_steps, is_jdml)
 
 
 def _find_paths_with_fields(
@@ -166,7 +168,13 @@ def _is_outer(path: str) -> bool:
     return any(name.startswith("outer") for name in path.split("/"))
 
 
-def _is_named_tuple(x: Any) -> bool:
+def get_package(node: Any) -> str:
+    """Returns the name of the package that defines the class of a state."""
+    return type(node).__module__.partition(".")[0]
+
+
+def is_named_tuple(x: Any) -> bool:
+    """Checks for a NamedTuple, the usual class of a transformation's state."""
     return isinstance(x, tuple) and hasattr(x, "_fields")
 
 

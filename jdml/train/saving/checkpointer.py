@@ -19,7 +19,7 @@ import logging
 import os
 import shutil
 from collections.abc import Callable, Collection, Mapping, Sequence
-from typing import Any, NamedTuple, Self, get_args
+from typing import Any, Literal, NamedTuple, Self, get_args
 
 import jax
 import numpy as np
@@ -37,7 +37,15 @@ from jdml.runtime.warn import warn, warn_once_per_job
 from jdml.runtime.watchdog import set_status
 from jdml.runtime.wording import format_bytes
 from jdml.sharding.mesh import Sizes
-from jdml.train.saving import arguments, leaves, method_records, reading, record, residuals
+from jdml.train.saving import (
+    arguments,
+    leaves,
+    method_records,
+    reading,
+    record,
+    residuals,
+    rewinding,
+)
 from jdml.train.saving import file_lock as claims
 from jdml.train.saving import folder as folders
 from jdml.train.saving.best_step import describe_rule
@@ -116,6 +124,8 @@ class Checkpointer:
       restored_record: The record of the checkpoint that ``restore`` has read last, or ``{}``.
       has_failed: Whether this process has seen its last save fail.
       damaged: The steps that ``restore`` has skipped. The next save renames their folders.
+      rewound_to: The earlier step from which the run has last continued, or ``None``. Checkpoints
+        record it, so a restarted script can tell that it has already rewound.
       restored_with: For each step that ``restore`` has read, its argument ``residual``.
       about_model: Extra metadata for each record: ``ema``, the decay of
         a moving average; ``adapters``, the rank and alpha of each; a Trainer's ``plan``;
@@ -179,6 +189,9 @@ class Checkpointer:
         if newest := reading.newest_record(self.folder):
             self._check_config(newest["step"], newest)
         self.keep_every: int = newest.get("keep_every", 0) if keep_every is None else keep_every
+        self.rewound_to: int | None = newest.get("rewound_to")
+        # The step that `restore` has read although later ones exist, until the next save.
+        self._earlier_step: int | None = None
         if not read_only:
             folders.probe(self.folder)
 
@@ -272,6 +285,8 @@ class Checkpointer:
           step: An integer, or a counter such as ``state.step`` or ``optimizer.step``. It must be
             greater than that of every saved checkpoint. The newest step may be repeated if this
             object has saved or restored it: nothing is written, and a warning names any new values.
+            After ``restore(state, step=N)``, any step from N on is allowed. Unless it is greater
+            than all saved steps, those after N are moved to a subfolder such as ``abandoned-1``.
           state: Any pytree of arrays, random keys and numbers, on devices or on the host. Host
             values get JAX's dtypes, so 32 bits by default. It may hold NNX objects, as
             ``(model, optimizer)`` does. Functions and the other static leaves of Equinox modules
@@ -301,6 +316,7 @@ class Checkpointer:
         arrays = arguments.to_arrays(state)
         metric_values = arguments.to_metrics(metrics)
         data = self._gather_data(step, arguments.to_json(data), per_process_data)
+        self._rewind_if_needed(step, arrays)
         if saved := self._find_own_record(step):
             if changes := find_unsaved_changes(saved, arrays, data, metric_values):
                 warn_once_per_job(
@@ -343,6 +359,8 @@ class Checkpointer:
             "jax": jax.__version__,
             "jdml": __version__,
         }
+        if self.rewound_to is not None:
+            metadata["rewound_to"] = self.rewound_to
         if self.keep_every:
             metadata["keep_every"] = int(self.keep_every)
         if self._best_metric is not None:
@@ -441,7 +459,7 @@ class Checkpointer:
     def restore(
         self,
         abstract_state: PyTree | Callable[[], PyTree] | None,
-        step: int | None = None,
+        step: int | Literal["best"] | None = None,
         residual: ResidualPolicy = "mean",
         *,
         only: str | Sequence[str] | None = None,
@@ -474,8 +492,9 @@ class Checkpointer:
         of a distributed training method is matched field by field, so its codec and other settings
         may change.
 
-        A state from ``jdml.jit(workers="data")`` is also converted to another number of workers and
-        to new settings of its methods, but it must have the saved leaves.
+        In any other state, Optax chains may gain or lose transformations, such as clipping or a
+        schedule, as long as they keep their moments. A state from ``jdml.jit(workers="data")`` is
+        also converted to another number of workers and to new settings of its methods.
 
         A constant of ``optax.inject_hyperparams`` takes the script's value if that has changed, and
         otherwise keeps one that a hook has set. Checkpoints of jdml 0.3 do not record the script's
@@ -486,7 +505,7 @@ class Checkpointer:
             which is only traced. NNX objects come back as new objects. Without ``mesh`` the arrays
             get the shardings of this state, or this process's first device if it has none.
             ``None`` reads everything that was saved, as ``{path: array}`` on that device.
-          step: The step to read; by default the newest.
+          step: The step to read, or ``"best"`` for that of ``best_metric``; by default the newest.
           residual: How the residuals of K workers are restored on K': ``"mean"`` keeps their mean;
             ``"sum"`` keeps their total, which then weighs ``K / K'`` times as much; ``"reset"``
             sets them to zero and reads none, even on the same number of workers, and even if only
@@ -515,15 +534,16 @@ class Checkpointer:
             raise ValueError(
                 "restore: `only` can be used only if the state is None; leave out one of the two."
             )
-        target = RestoreTarget(abstract_state, mesh, specs)
+        if isinstance(abstract_state, RestoreTarget):
+            target = abstract_state
+        else:
+            target = RestoreTarget(abstract_state, mesh, specs)
         if missing_ok:
             target.check_has_values()
         if step is None:
             self._find_broken()
-        else:
-            step = arguments.to_step_number("restore", step)
-        steps = reading.agreed_steps(self.folder, limit=1 if step is None else None)
-        inputs: ScriptInputs | WorkerState | None = self._find_worker_state(abstract_state)
+        steps = reading.agreed_steps(self.folder, limit=1)
+        inputs: ScriptInputs | WorkerState | None = self._find_worker_state(target.given)
         if missing_ok and not steps:
             return Restored(target.initial_state(), None, 0)
         shapes = target.shapes()
@@ -533,11 +553,10 @@ class Checkpointer:
         abstract_state = with_shardings(leaves.remove_leaves(shapes, static))
         if abstract_state is not None:
             leaves.check_shardings(leaves.by_path(abstract_state))
-        if not steps or (step is not None and step not in steps):
+        if not steps:
             message = "no checkpoint; pass missing_ok=True if this may be the first start"
-            if steps:
-                message = f"no checkpoint of step {step}; there are {steps}"
             raise FileNotFoundError(errno.ENOENT, message, str(self.folder))
+        chosen = rewinding.find_chosen_step(self.folder, step)
         if (train_step := get_train_step(abstract_state)) is not None:
             self.track(train_step)
             inputs = self._inputs
@@ -548,6 +567,7 @@ class Checkpointer:
             frozenset(per_worker),
             inputs,
             say or _warn_of_change,
+            target.initial_leaves,
         )
 
         def read(number: int) -> Restored:
@@ -556,11 +576,13 @@ class Checkpointer:
             state = reading.read_step(self.folder, number, metadata, *read_args)
             state = leaves.replace_leaves(shapes, leaves.by_path(state)) if static else state
             self.restored_with[number], self.restored_record = residual, metadata
+            if abstract_state is not None:
+                self._earlier_step = None if chosen in steps else chosen
             if isinstance(inputs, WorkerState):
                 follow_worker_state(jax.tree.leaves(target.given), jax.tree.leaves(state))
             return Restored(with_shared_variables(state, shapes), metadata["data"], number)
 
-        return reading.retry_if_removed(lambda: self._read_first_intact(read, step))
+        return reading.retry_if_removed(lambda: self._read_first_intact(read, chosen))
 
     def _read_first_intact(self, read: Callable[[int], Restored], step: int | None) -> Restored:
         """Reads the given step, or else tries the checkpoints from newest to oldest."""
@@ -587,6 +609,22 @@ class Checkpointer:
           OSError, ValueError: the record cannot be read, or is damaged.
         """
         return reading.read_record(self.folder, step)
+
+    def _rewind_if_needed(self, step: int, arrays: Mapping[str, jax.Array]) -> None:
+        """Makes room for ``step`` if the loop continues from an earlier checkpoint."""
+        earlier = self._earlier_step
+        if earlier is None or step < earlier:
+            return
+        own = self._find_own_record(step)
+        if own and not find_unsaved_changes(own, arrays, None, {}):
+            return  # The loop has only looked at the earlier step, and repeats its last save.
+        if any(step <= newest for newest in reading.agreed_steps(self.folder, limit=1)):
+            self.claim()
+            self._set_damaged_aside()
+            rewinding.set_later_steps_aside(self.folder, earlier)
+            self.last_record = {}
+        self.rewound_to = earlier
+        self._earlier_step = None
 
     def _find_own_record(self, step: int) -> record.Json | None:
         """Returns the record of ``step`` if it is the newest, and this object saved or read it."""

@@ -139,10 +139,12 @@ def plan_tree_restore(
     residuals: Collection[str],
     policy: ResidualPolicy,
     per_worker: Collection[str] = (),
+    optimizers: Collection[str] = (),
 ) -> RestorePlan:
     """Returns the plan for an arbitrary pytree, whose leaves are matched by path.
 
     Only the leaves in ``residuals`` and ``per_worker`` may have a different number of workers.
+    ``optimizers`` has the paths of the tree's Optax states, for the error message.
 
     Raises:
       CheckpointMismatch: other leaves differ.
@@ -155,7 +157,9 @@ def plan_tree_restore(
         and (not source.is_redistributed or path in residuals or path in per_worker)
     }
     handled = {*sources, *reset}
-    check_no_mismatch(drop_paths(saved, handled), drop_paths(wanted, handled), residuals)
+    check_no_mismatch(
+        drop_paths(saved, handled), drop_paths(wanted, handled), residuals, optimizers
+    )
     return RestorePlan(saved, wanted, sources, residuals, policy)
 
 
@@ -172,7 +176,10 @@ def is_branch_metric(path: str) -> bool:
 
 
 def check_no_mismatch(
-    saved: record.Json, wanted: Mapping[str, Any], residuals: Collection[str]
+    saved: record.Json,
+    wanted: Mapping[str, Any],
+    residuals: Collection[str],
+    optimizers: Collection[str] = (),
 ) -> None:
     """Raises ``CheckpointMismatch`` if the unmatched leaves differ, ignoring branch metrics."""
     branch_metrics = set(filter(is_branch_metric, saved.keys() ^ wanted.keys()))
@@ -196,6 +203,17 @@ def check_no_mismatch(
             f"belongs to another model or codec:{record.format_list(differences)}\nIf only the "
             "codec "
             'has changed, pass residual="reset", which discards the error that was not sent.'
+        )
+    saved_shapes = {path: tuple(info["shape"]) for path, info in saved.items()}
+    if saved_shapes == {path: tuple(leaf.shape) for path, leaf in wanted.items()}:
+        raise CheckpointMismatch(
+            f"has other dtypes:{record.format_list(differences)}\nCreate the state with the saved "
+            "dtypes, and cast it after restoring."
+        )
+    if all(is_below(path, optimizers) for path in {*saved, *wanted}):
+        raise CheckpointMismatch(
+            f"belongs to another optimizer:{record.format_list(differences)}\nResume with the "
+            "optimizer that was saved, or read only the weights with jdml.load."
         )
     raise CheckpointMismatch(
         f"belongs to another model:{record.format_list(differences)}\nResume with the model that "

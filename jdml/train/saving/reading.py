@@ -7,6 +7,7 @@ arrays, verifies their checksums (digests), and converts them to the requested s
 import contextlib
 import dataclasses
 import fnmatch
+import functools
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
@@ -30,10 +31,14 @@ from jdml.train.saving.changes import ScriptChanges
 from jdml.train.saving.digest import digest_checkpoint
 from jdml.train.saving.host_shards import copy_to_host
 from jdml.train.saving.inputs import ScriptInputs
+from jdml.train.saving.optimizer_changes import OptimizerChanges
+from jdml.train.saving.optimizer_match import find_optimizer_paths
+from jdml.train.saving.target import CreateLeaves
 from jdml.train.saving.worker_changes import WorkerChanges, has_worker_state
 from jdml.train.saving.worker_states import WorkerState
 
 T = TypeVar("T")
+_Changes = ScriptChanges | WorkerChanges
 
 _READ_ATTEMPTS = 5
 
@@ -140,6 +145,7 @@ def read_step(
     per_worker: frozenset[str],
     inputs: ScriptInputs | WorkerState | None,
     log: Callable[[str], None],
+    create_leaves: CreateLeaves,
 ) -> PyTree:
     """Returns the state saved at ``step``; see ``Checkpointer.restore`` for the arguments.
 
@@ -160,17 +166,32 @@ def read_step(
     def plan_tree(metadata: record.Json) -> conversion.RestorePlan:
         return _plan_plain_tree(metadata, abstract_state, wanted, policy, per_worker, name)
 
-    changes: ScriptChanges | WorkerChanges | None = None
-    try:
+    def plan_changes(metadata: record.Json) -> tuple[conversion.RestorePlan, _Changes | None]:
+        changes: _Changes | None = None
         if isinstance(inputs, ScriptInputs):
             changes = ScriptChanges(metadata, wanted, inputs, policy)
         elif inputs or (has_worker_state(metadata) and not is_flat):
             residual_paths = residuals.residual_paths(abstract_state)
             changes = WorkerChanges(metadata, wanted, inputs, residual_paths, plan_tree)
-        plan = changes.conversion if changes else plan_tree(metadata)
+        return changes.conversion if changes else plan_tree(metadata), changes
+
+    optimizers = None
+    try:
+        try:
+            plan, changes = plan_changes(metadata)
+        except conversion.CheckpointMismatch:
+            if isinstance(inputs, ScriptInputs):  # ScriptChanges has matched the chain already.
+                raise
+            optimizers = OptimizerChanges(metadata, abstract_state, inputs)
+            plan, changes = plan_changes(optimizers.metadata)
     except conversion.CheckpointMismatch as reason:
         raise ValueError(f"the {name} {reason}") from None
-    arrays = plan.convert(read_saved_arrays(folder, step, metadata, plan.leaves_to_read()))
+    read = functools.partial(read_saved_arrays, folder, step, metadata)
+    if optimizers is None:
+        arrays = plan.convert(read(plan.leaves_to_read()))
+    else:
+        arrays = optimizers.restore(plan, read, create_leaves)
+        optimizers.report(log)
     if is_flat:
         return arrays
     if changes is not None:
@@ -207,8 +228,9 @@ def _plan_plain_tree(
         _warn_of_empty_lists(tree, saved)
         saved = {path: x for path, x in saved.items() if path in to_read}
     residual_paths = residuals.residual_paths(tree)
+    optimizers = find_optimizer_paths(tree)
     plan = conversion.plan_tree_restore(
-        metadata | {"leaves": saved}, to_read, residual_paths, policy, per_worker
+        metadata | {"leaves": saved}, to_read, residual_paths, policy, per_worker, optimizers
     )
     if unsaved:  # Only now is it known that the checkpoint has the rest of ADMM's state.
         warn_once_per_job(f"The {name} has a fixed rho of consensus_admm, which is kept.")

@@ -5,28 +5,37 @@ The caller passes arrays, their shapes, or a function that creates them. Each ma
 
 import dataclasses
 import functools
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any
 
 import jax
+import jax.numpy as jnp
 import numpy as np
 from flax import nnx
-from jax.sharding import Mesh, NamedSharding, Sharding, SingleDeviceSharding
+from jax.sharding import Mesh, NamedSharding, Sharding, make_single_device_sharding
 from jax.sharding import PartitionSpec as P
 
 from jdml._typing import PyTree
+from jdml.sharding.host_arrays import put_local_shards
 from jdml.sharding.mesh import Sizes, as_mesh
 from jdml.sharding.paths import holds_modules, leaves_with_paths
 from jdml.sharding.place import init, init_shapes
 
+CreateLeaves = Callable[[Mapping[str, Any], Mapping[str, jax.Array]], dict[str, jax.Array]]
+"""Returns the initial values of some leaves, given their shapes and the restored ones, by path."""
+
 
 @dataclasses.dataclass(frozen=True)
 class RestoreTarget:
-    """The arguments of ``Checkpointer.restore`` that define the arrays and their shardings."""
+    """The arguments of ``Checkpointer.restore`` that define the arrays and their shardings.
+
+    A custom step passes this object itself, with a function that initializes single leaves.
+    """
 
     given: PyTree | Callable[[], PyTree]
     mesh: Mesh | Sizes | None
     specs: PyTree
+    create_leaves: CreateLeaves | None = None
 
     def __post_init__(self) -> None:
         if (self.mesh is None) != (self.specs is None):
@@ -54,6 +63,26 @@ class RestoreTarget:
             return self._on_mesh(init, self.mesh)
         return self.given() if self.is_function else self.given
 
+    def initial_leaves(
+        self, wanted: Mapping[str, Any], restored: Mapping[str, jax.Array]
+    ) -> dict[str, jax.Array]:
+        """Returns the initial values of an optimizer's new leaves; see ``CreateLeaves``."""
+        if self.create_leaves is not None:
+            return self.create_leaves(wanted, restored)
+
+        def select() -> dict[str, Any]:
+            named = dict(leaves_with_paths(self.given() if self.is_function else self.given))
+            return {path: named[path] for path in wanted}
+
+        shardings = {path: like.sharding for path, like in wanted.items()}
+        with nnx.use_eager_sharding(False):
+            # The compiler leaves out the rest of the state.
+            values = jax.jit(select, out_shardings=shardings)() if self.is_function else select()
+        with jax.set_mesh(None):
+            for path, value in values.items():
+                _check_initial_value(path, value)
+            return {x: put_local_shards(jnp.copy(values[x]), shardings[x]) for x in wanted}
+
     def shapes(self) -> PyTree:
         """Returns a tree with the shapes and dtypes of the state; nothing is allocated."""
         if self.mesh is not None:
@@ -71,6 +100,22 @@ class RestoreTarget:
         return place(lambda tree: tree, mesh, self.specs, self.given)
 
 
+def _check_initial_value(path: str, value: Any) -> None:
+    if isinstance(value, jax.ShapeDtypeStruct):
+        raise ValueError(
+            f"restore: the optimizer's {path!r} is not in the checkpoint, and is given only as a "
+            "shape. Pass the state, or the function that creates it."
+        )
+    # An array that is not constant may be a copy of the initial weights, and not of the saved ones.
+    is_float = jnp.issubdtype(jax.typeof(value).dtype, jnp.floating)
+    if is_float and np.size(value) > 1 and jnp.min(value) != jnp.max(value):
+        raise ValueError(
+            f"restore: the optimizer's {path!r} is not in the checkpoint, and may depend on the "
+            "weights. Use the restore method of a jdml.jit step, which computes it from the saved "
+            "ones."
+        )
+
+
 def with_shardings(tree: PyTree) -> PyTree:
     """Returns the tree with a default sharding for leaves that are not committed to devices.
 
@@ -80,7 +125,7 @@ def with_shardings(tree: PyTree) -> PyTree:
     leaves, treedef = jax.tree.flatten(tree)
     leaves = list(map(_on_real_devices, leaves))
     placed = [x.sharding for x in leaves if _is_placed(x)]
-    sharding = placed[0] if placed else SingleDeviceSharding(jax.local_devices()[0])
+    sharding = placed[0] if placed else make_single_device_sharding(jax.local_devices()[0])
     if isinstance(sharding, NamedSharding):
         sharding = NamedSharding(sharding.mesh, P())
 
@@ -113,10 +158,9 @@ def _on_real_devices(x: Any) -> Any:
 def _is_placed(x: Any) -> bool:
     """Returns whether a leaf has a sharding, and is not an uncommitted single-device array."""
     sharding = getattr(x, "sharding", None)
-    is_uncommitted = isinstance(sharding, SingleDeviceSharding) and not getattr(
-        x, "committed", True
-    )
-    return isinstance(sharding, Sharding) and not is_uncommitted
+    if not isinstance(sharding, Sharding):
+        return False
+    return getattr(x, "committed", True) or sharding.num_devices > 1
 
 
 def with_shared_variables(restored: PyTree, like: PyTree) -> PyTree:

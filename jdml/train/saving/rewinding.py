@@ -1,0 +1,62 @@
+"""Chooses an earlier checkpoint, and lets a custom loop continue from it in the same folder.
+
+Restoring changes nothing. If the loop then saves a step that the run has already passed, the
+checkpoints after the restored one move to a subfolder, which can be read like any other.
+"""
+
+import errno
+import itertools
+import logging
+from pathlib import Path
+from typing import Any
+
+from jdml._checks import abridged, refuse
+from jdml.runtime import storage
+from jdml.runtime.messages import all_gather, run_on_rank0
+from jdml.train.saving import arguments, reading
+from jdml.train.saving import folder as folders
+from jdml.train.saving.best_step import find_best_step
+
+_log = logging.getLogger(__name__)
+
+
+def find_chosen_step(folder: Path, step: Any) -> int | None:
+    """Converts the ``step=`` of a restore to an existing step, or to None for the newest."""
+    if step is None:
+        return None
+    if isinstance(step, str) and step == "best":
+        return find_best_step(folder)
+    if isinstance(step, str):
+        refuse("restore", "step", step, "a step's number, 'best', or None for the newest")
+    number = arguments.to_step_number("restore", step)
+    steps = reading.agreed_steps(folder)
+    if number not in steps:
+        message = f"no checkpoint of step {number}; there are {steps or 'none'}"
+        raise FileNotFoundError(errno.ENOENT, message, str(folder))
+    return number
+
+
+def set_later_steps_aside(folder: Path, step: int) -> None:
+    """Moves the checkpoints after ``step`` to ``abandoned-N``. Every process must call this."""
+
+    def move() -> None:
+        later = [number for number in folders.complete_steps(folder) if number > step]
+        if not later:  # they were damaged, and have been renamed
+            return
+        candidates = (folder / f"abandoned-{number}" for number in itertools.count(1))
+        target = next(path for path in candidates if not path.exists())
+        if not storage.scheme_of(folder):
+            target.mkdir()
+        # The newest moves last, so that a run that is killed meanwhile resumes from either end.
+        for number in later:
+            storage.rename(folder / str(number), target / str(number))
+        _log.warning(
+            "The run continues from step %d, and its later checkpoints (%s) were moved to %s. To "
+            "resume it, restore without step=.",
+            step,
+            abridged(later, 8),
+            target,
+        )
+
+    all_gather(None)  # all have listed the folder before a step is renamed
+    run_on_rank0(move)
