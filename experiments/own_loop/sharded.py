@@ -36,8 +36,11 @@ def main(num_steps: int, folder: str, mesh: dict[str, int] | None = None) -> Non
     for step in range(done + 1, num_steps + 1):
         loss = train(model, optimizer, get_batch(step))
         print(f"step {step} loss {loss:.7f}", flush=True)
-        if step % 10 == 0:
+        stop = saver.reached_preemption(step)
+        if stop or step % 10 == 0:
             saver.save(step, (model, optimizer))
+        if stop:
+            raise SystemExit(jdml.train.STOPPED)
 
 
 if __name__ == "__main__":

@@ -51,7 +51,7 @@ def _find_choice_keywords(function: Callable[..., Any], kwargs: dict[str, Any]) 
             own.add("step")
         elif parameter.kind != parameter.POSITIONAL_ONLY:
             own.add(parameter.name)
-    choices = [name for name in ("step", "checkpoint_step") if name in kwargs and name not in own]
+    choices = list(kwargs.keys() & ({"step", "checkpoint_step"} - own))
     if len(choices) > 1:
         raise ValueError("restore: step= and checkpoint_step= both choose a checkpoint; pass one.")
     return choices
@@ -81,5 +81,5 @@ def _create_leaves(
             indices[path] = index_by_id[id(leaf)]
     user_mesh = planned.signature.user_mesh
     known = {index: restored[path] for path, index in indices.items() if path in restored}
-    created = planned.create_leaves([indices[path] for path in wanted], user_mesh.to_planner(known))
+    created = planned.create_leaves([indices[path] for path in wanted], known)
     return dict(zip(wanted, user_mesh.to_user(created), strict=True))

@@ -223,6 +223,49 @@ def test_tied_weights_and_an_automatic_rho_on_an_explicit_mesh(saver):
         step(model, optimizer, make_batch(3))
 
 
+@pytest.mark.parametrize(
+    ("name", "method"),
+    [
+        *((name, None) for name in FRAMEWORKS),
+        ("nnx", lambda tx: aggregate.parameter_server(tx, "data")),
+        ("linen", lambda tx: optax.chain(aggregate.mean_gradients("data"), tx)),
+    ],
+)
+def test_a_rewound_run_adds_transformations_on_another_mesh(name, method, saver):
+    def rate(count):
+        return 0.5**count
+
+    workers = "data" if method else None
+    method = method or (lambda tx: tx)
+    saved = save_after_three_steps(
+        saver, method(SGD), {"data": 4}, FRAMEWORKS[name], workers=workers
+    )
+    saver.save(9, saved)
+    tx = method(optax.chain(optax.clip(100.0), SGD, optax.scale_by_schedule(rate)))
+    create, function = FRAMEWORKS[name](optax.chain(optax.zero_nans(), tx))
+    step = programs.jit(function, {"data": 2, "fsdp": 2}, workers, donate_argnums=(0, 1))
+    state, _, done = step.restore(saver, create, make_batch(0), step=3)
+    state = train(step, state, [done])
+    expected = [x + rate(3) * (y - x) for x, y in zip(one_device(3), one_device(4), strict=True)]
+    assert_weights(state, stack([expected] * 2) if workers else expected)
+    saver.save(4, state, wait=True)
+    assert saver.steps() == [3, 4]
+
+
+def test_a_steps_own_argument_does_not_choose_the_checkpoint(saver):
+    def create():
+        return np.ones(2, "f")
+
+    step = programs.jit(lambda w, step: w + step, {"data": 1}, workers=None)
+    with pytest.raises(FileNotFoundError, match="no checkpoint of step 1"):
+        step.restore(saver, create, 0, checkpoint_step=1)
+    for number in 1, 2:
+        saver.save(number, create())
+    with pytest.warns(UserWarning, match="checkpoint_step="):
+        assert step.restore(saver, create, step=1).step == 2
+    assert step.restore(saver, create, step=0, checkpoint_step=1).step == 1
+
+
 def test_another_optimizer_is_refused(saver):
     _, state = start(make_admm(), {"data": 2})
     saver.save(0, state)

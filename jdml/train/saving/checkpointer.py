@@ -623,7 +623,9 @@ class Checkpointer:
             self._set_damaged_aside()
             rewinding.set_later_steps_aside(self.folder, earlier)
             self.last_record = {}
-        self.rewound_to = earlier
+        # A loop that goes on after its own last save has only looked at the earlier step.
+        if not self.last_record:
+            self.rewound_to = earlier
         self._earlier_step = None
 
     def _find_own_record(self, step: int) -> record.Json | None:

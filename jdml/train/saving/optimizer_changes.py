@@ -20,7 +20,11 @@ from jdml.sharding.paths import drop_paths
 from jdml.train.saving import chain, change_messages, leaves
 from jdml.train.saving.conversion import RestorePlan, is_branch_metric
 from jdml.train.saving.method_records import read_saved_methods
-from jdml.train.saving.optimizer_match import OptimizerMatch, find_optimizers, match_optimizer
+from jdml.train.saving.optimizer_match import (
+    OptimizerMatch,
+    list_entries_by_optimizer,
+    match_optimizer,
+)
 from jdml.train.saving.record import Json
 from jdml.train.saving.target import CreateLeaves
 from jdml.train.saving.worker_layouts import Shape, is_below
@@ -56,7 +60,7 @@ class OptimizerChanges:
         self._moves: dict[str, str] = {}
         self._new_paths: list[str] = []
         unused: list[str] = []
-        for root, entries in find_optimizers(tree).items():
+        for root, entries in list_entries_by_optimizer(tree).items():
             if match := self._match(root, entries):
                 self._matches[root] = match
                 self._moves |= {saved: path for path, saved in match.sources.items()}

@@ -34,25 +34,21 @@ class OptimizerMatch:
     unused: list[str]
 
 
-def find_optimizer_paths(tree: PyTree) -> list[str]:
-    """Returns the paths of the outermost Optax states."""
-    nodes = leaves_with_paths(tree, _is_optimizer_state)
-    return [path for path, node in nodes if _is_optimizer_state(node)]
+def find_optimizers(tree: PyTree) -> dict[str, PyTree]:
+    """Returns the outermost Optax states inside the tree by path, also those without leaves."""
+    nodes = leaves_with_paths(tree, lambda node: node is not tree and _is_optimizer_state(node))
+    return {path: node for path, node in nodes if _is_optimizer_state(node)}
 
 
-def find_optimizers(tree: PyTree) -> dict[str, list[chain.ChainEntry]]:
-    """Maps the path of each outermost Optax state inside the tree to its entries with leaves."""
-
-    def is_optimizer(node: Any) -> bool:
-        return node is not tree and _is_optimizer_state(node)
-
-    without_optimizers = jax.tree.map(lambda _: 0, tree, is_leaf=is_optimizer)
-    optimizers = {}
-    for path, node in leaves_with_paths(tree, is_optimizer):
-        if is_optimizer(node):
-            entries = chain.list_entries(node, without_optimizers, path)
-            optimizers[path] = [entry for entry in entries if entry.fields]
-    return optimizers
+def list_entries_by_optimizer(tree: PyTree) -> dict[str, list[chain.ChainEntry]]:
+    """Maps the path of each Optax state to those of its entries that have leaves."""
+    optimizers = find_optimizers(tree)
+    ids = set(map(id, optimizers.values()))
+    rest = jax.tree.map(lambda x: None if id(x) in ids else x, tree, is_leaf=lambda x: id(x) in ids)
+    entries = {}
+    for path, state in optimizers.items():
+        entries[path] = [entry for entry in chain.list_entries(state, rest, path) if entry.fields]
+    return entries
 
 
 def _is_optimizer_state(node: Any) -> bool:

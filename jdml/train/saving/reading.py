@@ -32,7 +32,7 @@ from jdml.train.saving.digest import digest_checkpoint
 from jdml.train.saving.host_shards import copy_to_host
 from jdml.train.saving.inputs import ScriptInputs
 from jdml.train.saving.optimizer_changes import OptimizerChanges
-from jdml.train.saving.optimizer_match import find_optimizer_paths
+from jdml.train.saving.optimizer_match import find_optimizers
 from jdml.train.saving.target import CreateLeaves
 from jdml.train.saving.worker_changes import WorkerChanges, has_worker_state
 from jdml.train.saving.worker_states import WorkerState
@@ -228,7 +228,7 @@ def _plan_plain_tree(
         _warn_of_empty_lists(tree, saved)
         saved = {path: x for path, x in saved.items() if path in to_read}
     residual_paths = residuals.residual_paths(tree)
-    optimizers = find_optimizer_paths(tree)
+    optimizers = find_optimizers(tree)
     plan = conversion.plan_tree_restore(
         metadata | {"leaves": saved}, to_read, residual_paths, policy, per_worker, optimizers
     )

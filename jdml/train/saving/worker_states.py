@@ -20,6 +20,7 @@ from jax.sharding import Mesh, NamedSharding
 
 from jdml._typing import PyTree
 from jdml.aggregate.description import MethodInit, PlacedMethod, result_trees
+from jdml.sharding.divisibility import entry_to_axes
 from jdml.sharding.explicit import with_auto_axes
 from jdml.sharding.paths import leaves_with_paths
 from jdml.sharding.user_mesh.roles import UserMesh
@@ -195,6 +196,22 @@ def find_worker_state(tree: PyTree, previous: WorkerState | None) -> WorkerState
     if previous and not sources and all(previous.accepts(x, named.get(x)) for x in previous.types):
         found.insert(0, previous)
     return max((x for x in found if x.types), key=lambda x: len(x.types), default=None)
+
+
+def has_worker_dim(x: Any) -> bool:
+    """Checks whether an array of any dtype has the shape and the worker dim of a registered one."""
+    sharding = getattr(x, "sharding", None)
+    if not isinstance(sharding, NamedSharding) or not isinstance(sharding.mesh, Mesh):
+        return False
+    first_axes = entry_to_axes(sharding.spec[0]) if sharding.spec else ()
+    for state, _, _ in _registry:
+        if with_auto_axes(sharding.mesh) != with_auto_axes(state.user_mesh.mesh):
+            continue
+        # JAX may leave an axis of size 1 out of a spec.
+        is_split = state.num_workers == 1 or state.user_mesh.user_names[state.axis] in first_axes
+        if is_split and any(like.shape == x.shape for like in state.types.values()):
+            return True
+    return False
 
 
 def join_paths(*paths: str) -> str:
