@@ -35,7 +35,9 @@ def test_the_best_step_is_never_another_one(name, best_metric, tmp_path):
 def create_model(seed=0):
     rngs = nnx.Rngs(seed)
     layers = nnx.Linear(4, 4, rngs=rngs), nnx.BatchNorm(4, rngs=rngs), nnx.Dropout(0.1, rngs=rngs)
-    return nnx.Sequential(*layers)
+    model = nnx.Sequential(*layers)
+    model.value = nnx.Linear(4, 1, rngs=rngs)  # a checkpoint's paths omit this name
+    return model
 
 
 def get_weights(model):
@@ -68,7 +70,7 @@ def test_the_proposed_rename_gives_the_trained_model(method, tmp_path):
         saver.save(3, state)
     if options:
         with pytest.raises(ValueError, match=r"step\.consensus"):
-            jdml.export(state[0], tmp_path / "out")
+            jdml.export(state[0].layers[0], tmp_path / "out")
         state = step.consensus(state)
     table = pasted(error_of(create_model, tmp_path))
     assert table == {"rename": {"^0/": ""}}

@@ -16,7 +16,7 @@ from jdml.runtime.warn import warn_once_per_job
 from jdml.sharding.host_arrays import compute_checksum, format_array_type, is_global
 from jdml.sharding.paths import as_pytree, leaves_with_paths
 from jdml.train.running.recovery import find_non_finite_paths
-from jdml.train.saving.worker_states import find_worker_state
+from jdml.train.saving.worker_states import has_worker_dim
 from jdml.train.state import TrainState
 from jdml.weights.model_structure import is_array
 
@@ -37,18 +37,13 @@ def check_model(model: Any) -> None:
             "export: got the whole state of make_step; pass the model, with the parameters from "
             "step.consensus(state)."
         )
-    tree = as_pytree(model)
-    _check_has_values(type(model).__name__, tree)
-    if workers := find_worker_state(tree, None):
-        raise ValueError(
-            f"export: the arrays have a leading dim of {workers.num_workers} workers; pass the "
-            "model from step.consensus(state)."
-        )
+    _check_arrays(model)
+    _check_has_no_worker_dim(model)
     _check_has_no_optimizer(model)
 
 
-def _check_has_values(type_name: str, tree: Any) -> None:
-    leaves = leaves_with_paths(tree)
+def _check_arrays(model: Any) -> None:
+    leaves = leaves_with_paths(as_pytree(model))
     for path, leaf in leaves:
         if isinstance(leaf, jax.ShapeDtypeStruct):
             raise ValueError(
@@ -62,8 +57,19 @@ def _check_has_values(type_name: str, tree: Any) -> None:
             )
     if not any(is_array(leaf) or isinstance(leaf, float) for _, leaf in leaves):
         raise ValueError(
-            f"export: the model, a {type_name}, has no arrays; expected an NNX or Equinox module, "
-            "Linen's variables, a TrainState, or a pytree of arrays."
+            f"export: the model, a {type(model).__name__}, has no arrays; expected an NNX or "
+            "Equinox module, Linen's variables, a TrainState, or a pytree of arrays."
+        )
+
+
+def _check_has_no_worker_dim(model: Any) -> None:
+    arrays = list(filter(is_array, jax.tree.leaves(as_pytree(model))))
+    stacked = list(filter(has_worker_dim, arrays))
+    # With a single worker, a bias of shape [1] looks like a counter with a worker dim.
+    if stacked and (len(stacked[0]) > 1 or len(stacked) == len(arrays)):
+        raise ValueError(
+            "export: the arrays still have the leading dim of jdml.jit(workers=); pass the model "
+            "from step.consensus(state)."
         )
 
 

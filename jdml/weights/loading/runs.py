@@ -8,9 +8,8 @@ frozen weights. A checkpoint's *record* is its JSON metadata.
 A custom loop saves a tree of any structure, whose arrays are offered under their paths.
 """
 
-import contextlib
 import functools
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Literal, NamedTuple
 
 import jax
@@ -33,6 +32,7 @@ from jdml.train.step.method_results import find_saved_result_paths
 from jdml.train.step.moving_average import MovingAverage
 from jdml.weights.loading import frozen
 from jdml.weights.loading.frozen import SavedStep
+from jdml.weights.loading.loop_names import LoopNames
 from jdml.weights.loading.on_devices import convert_on_devices, get_stored_sharding
 from jdml.weights.loading.source import (
     TensorInfo,
@@ -108,17 +108,10 @@ class CheckpointSource(WeightSource):
             state = "model_state/model" if f"model_state/{STEP}" in leaves else "model_state"
             values, averages = values | self._get_paths_under(state), {}
         inputs = run_record.get("inputs", {})
-        whole_tree = {names.get(x, x): results.get(x, x) for x in self._get_weight_paths()}
-        training_state = find_training_state(self._describe(whole_tree))
-        # A custom loop's tree may have no "params", or further weights beside them.
-        is_whole_tree = not self._get_paths_under("params")
-        is_run = inputs.get("frozen") or self._get_paths_under("model_state")
-        if translation and not (is_whole_tree or is_run):
-            weights = whole_tree.keys() - training_state.keys()
-            is_whole_tree = _needs_whole_tree(weights, values, model_leaves, translation)
-        if is_whole_tree:
-            values = whole_tree
-            self.training_state = training_state
+        # Only these parts tell a run's checkpoint from a tree that a custom loop has saved.
+        has_run_parts = "frozen" in inputs or self._get_paths_under("model_state")
+        if translation and not (has_run_parts and self._get_paths_under("params")):
+            values = self._choose_loop_paths(LoopNames(model_leaves, translation), values, results)
         if ema is False:
             averages = {}
         if averages:
@@ -139,6 +132,22 @@ class CheckpointSource(WeightSource):
             digest = inputs["frozen"][path]
             self.tensors[self._get_name(path, "params")] = TensorInfo(tuple(shape), None, digest)
         self.tensors |= self._describe(values)
+
+    def _choose_loop_paths(
+        self, names: LoopNames, params: dict[str, str], results: Mapping[str, str]
+    ) -> dict[str, str]:
+        """Returns ``{weight name: checkpoint path}`` for the whole tree, or else ``params``."""
+        paths = self._get_weight_paths()
+        whole_tree = {path: results.get(path, path) for path in paths}
+        for path in paths:
+            if (name := names.get_name(path)) not in whole_tree:
+                whole_tree[name] = whole_tree.pop(path)
+        training_state = find_training_state(self._describe(whole_tree))
+        weights = whole_tree.keys() - training_state.keys()
+        if self._get_paths_under("params") and not names.needs_whole_tree(weights, params):
+            return params
+        self.training_state = training_state
+        return whole_tree
 
     def _describe(self, paths: Mapping[str, str]) -> dict[str, TensorInfo]:
         """Returns the types, without a worker dim, for ``{weight name: checkpoint path}``."""
@@ -217,34 +226,6 @@ class CheckpointSource(WeightSource):
             steps = get(_EMA_STEPS_PATH) if _EMA_STEPS_PATH in arrays else None
             return _update_average(get(average), get(value), self._decay, steps)
         return get(average or value)
-
-
-def _needs_whole_tree(
-    tree_names: Collection[str],
-    param_names: Collection[str],
-    model_leaves: Sequence[NamedLeaf],
-    translation: TensorTranslation,
-) -> bool:
-    """Checks whether a model asks for a tree's full paths, and not for those inside ``params``.
-
-    For a ``TrainState``, Linen's variables ask for ``params/w`` and ``batch_stats/mean``, whereas
-    the parameters alone ask for ``w``.
-    """
-    wanted = {name for x in model_leaves if not translation.skips(x.names) for name in x.names}
-
-    def find_filled(names: Iterable[str]) -> set[str]:
-        renamed = set()
-        for name in names:
-            with contextlib.suppress(LookupError):  # rename= may know only the names that it needs
-                renamed.add(translation.translate_name(name))
-        return wanted & renamed
-
-    from_tree = find_filled(tree_names)
-    from_params = find_filled(param_names)
-    if not from_params:
-        return bool(from_tree)
-    from_other_fields = find_filled(x for x in tree_names if not x.startswith("params/"))
-    return bool(from_other_fields) and from_tree >= from_params
 
 
 def _get_notes(saved: SavedStep) -> list[str]:
