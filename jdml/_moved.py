@@ -36,7 +36,8 @@ MOVED: dict[str, str | tuple[str, ...]] = {
     "train.runs": "train.running.runs",
     "train.settings": "train.running.settings",
     "train.trackers": "train.monitor.trackers",
-    "trainer.verification": "trainer.debug.verification",
+    "trainer.debug.verification": ("verification.result", "verification.outcome"),
+    "trainer.verification": ("verification.result", "verification.outcome"),
 }
 # Packages that have moved with all their modules.
 MOVED_PACKAGES = {"train.data": "text", "train.estimators": "estimators"}

@@ -12,7 +12,7 @@ from typing import Any
 import jax
 
 from jdml import __version__
-from jdml.check import attention, codecs, parallelism, speed, trainer
+from jdml.check import attention, codecs, custom_step, parallelism, speed, trainer
 from jdml.check.result import Check, CheckResult
 from jdml.runtime.cluster import nvidia_gpus
 from jdml.runtime.extras import install_command, installed_version, pip_command
@@ -34,6 +34,7 @@ def all_checks(devices: Sequence[Any], dtype: str, folder: Path) -> list[Check]:
         *codecs.checks(devices),
         *parallelism.checks(devices, dtype, folder),
         *trainer.checks(devices),
+        *custom_step.checks(devices),
         *speed.checks(devices, dtype),
     ]
 

@@ -3,11 +3,8 @@
 This part of ``jdml check`` reports the errors that ``Trainer.verify`` finds in the sharded step.
 """
 
-import contextlib
-import logging
 import math
-import warnings
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 import jax
@@ -18,8 +15,8 @@ from flax import nnx
 from rich.console import Console
 
 from jdml.check.result import Check, CheckResult, compared, skipped
+from jdml.check.verified import list_errors, quietly
 from jdml.trainer import Trainer
-from jdml.trainer.debug.rounding import min_tolerance
 
 NAME = "trainer: convolutions"
 WIDTH = 128
@@ -57,7 +54,7 @@ def checks(devices: Sequence[Any]) -> list[Check]:
     def run() -> CheckResult:
         images = np.random.default_rng(0).standard_normal((2 * len(devices), 4, 4, 4), np.float32)
         # GPUs and TPUs would round the operands of matmuls, which hides small errors.
-        with _quietly(), jax.default_matmul_precision("highest"):
+        with quietly(), jax.default_matmul_precision("highest"):
             trainer = Trainer(
                 lambda: Denoiser(nnx.Rngs(0)),
                 loss_fn,
@@ -68,29 +65,7 @@ def checks(devices: Sequence[Any]) -> list[Check]:
                 console=Console(quiet=True),
             )
             verification = trainer.verify(images)
-        names = {path: f"the gradient of {path}" for path in verification.errors}
-        errors = (verification.other_errors | verification.errors).items()
-        # Where rounding could hide an error, the comparison is inconclusive, so the strictest
-        # tolerance applies.
-        limits = verification.tolerances | dict.fromkeys(verification.undecided, min_tolerance(0))
-        return compared({names.get(x, x): (error, limits[x]) for x, error in errors})
+        return compared(list_errors(verification))
 
     remedy = "Give Trainer mesh={'data': -1}, and call its verify() with your own model."
     return [Check(NAME, run, remedy)]
-
-
-@contextlib.contextmanager
-def _quietly() -> Iterator[None]:
-    """Suppresses warnings and sharding logs.
-
-    The report already names any mismatch, and performance advice on this model would not help the
-    user.
-    """
-    logger = logging.getLogger("jdml.sharding")
-    was_disabled = logger.disabled
-    logger.disabled = True
-    try:
-        with warnings.catch_warnings(action="ignore", category=UserWarning):
-            yield
-    finally:
-        logger.disabled = was_disabled

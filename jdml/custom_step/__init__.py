@@ -20,7 +20,8 @@ Reading order:
    missing one. ``creation`` creates the state, and ``processes`` supports several processes.
 8. ``api``, ``step`` and ``stages`` are the public interface. ``options`` and ``checks`` validate
    its arguments, and ``messages`` describes the plan for ``step_log`` to print.
-9. ``debugging`` and ``nans`` support JAX's debugging tools.
+9. ``debugging`` and ``nans`` support JAX's debugging tools, and ``verify`` compares a step with
+   one device.
 """
 
 from jdml.custom_step.api import jit

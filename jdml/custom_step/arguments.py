@@ -140,7 +140,7 @@ class FlatStep:
                     self.given_dims[leaf_index] = dim
             named_leaves = leaves_with_paths({name: tree})
             for (path, _), is_nnx_param in zip(named_leaves, _flag_nnx_params(tree), strict=True):
-                unique_path = _make_unique(path, taken_paths)
+                unique_path = make_unique(path, taken_paths)
                 self.infos.append(
                     LeafInfo(argument, unique_path, is_nnx_param, argument in donated)
                 )
@@ -244,7 +244,7 @@ def _flag_nnx_params(tree: PyTree) -> list[bool]:
     return flags
 
 
-def _make_unique(path: str, taken: set[str]) -> str:
+def make_unique(path: str, taken: set[str]) -> str:
     """Marks a repeated path, which arises because paths omit attributes named ``value``."""
     while path in taken:
         path += "'"

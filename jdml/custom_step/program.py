@@ -263,7 +263,7 @@ class CustomProgram:
         num_replicas = self.mesh.shape.get(WORKERS, 1)
         return can_overlap(num_replicas, self.policy.accumulate, self.compiler_options.passed)
 
-    def _trace(self, leaves: list[Any]) -> ClosedJaxpr:
+    def trace_step(self, leaves: list[Any]) -> ClosedJaxpr:
         """Traces the user's step again, and checks that the plan still describes it."""
         mesh = self.mesh if self.signature.sets_mesh else None
         jaxpr = self._analysis.step.trace(leaves, mesh).jaxpr
@@ -279,9 +279,9 @@ class CustomProgram:
     def _compute_results(self, leaves: list[Any]) -> dict[int, Any]:
         """Traces and evaluates the step, or that of one worker, whose methods do the exchange."""
         if not self.signature.workers:
-            return self._run(self._trace(leaves), leaves)
+            return self._run(self.trace_step(leaves), leaves)
         with connect_methods(self.signature.workers, leaves):
-            jaxpr = self._trace(leaves)
+            jaxpr = self.trace_step(leaves)
         jaxpr = with_independent_draws(jaxpr, self._analysis)
         run: Callable[..., dict[int, Any]] = functools.partial(self._run, jaxpr)
         if self._can_overlap and find_exchanged_paths(jaxpr):

@@ -7,7 +7,7 @@ for their shapes. If there is none, the step is planned first.
 import functools
 import inspect
 import types
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Hashable, Sequence
 from typing import Any, Never
 
 import jax
@@ -32,7 +32,9 @@ from jdml.custom_step.runner import StepRunner
 from jdml.custom_step.runner_cache import RunnerCache
 from jdml.custom_step.stages import CompiledStep, LoweredStep
 from jdml.custom_step.step_log import StepLog
+from jdml.custom_step.verify.verifier import verify_program
 from jdml.custom_step.workers.consensus import WorkerConsensus
+from jdml.runtime.warn import warn_once_per_job
 from jdml.runtime.watchdog import set_status
 from jdml.sharding.jit_arguments import (
     CallArguments,
@@ -44,6 +46,7 @@ from jdml.sharding.jit_leaves import release_flax_cache, with_copied_objects
 from jdml.sharding.jit_parameters import check_donated
 from jdml.train.saving.checkpointer import Checkpointer, Restored
 from jdml.train.saving.worker_states import follow_worker_state
+from jdml.verification.result import Verification
 
 
 class CustomStep:
@@ -99,14 +102,7 @@ class CustomStep:
             replicates_scalars = self._may_replicate_scalars(runner, leaves)
             if runner.spans_processes:
                 self._report_progress(runner, leaves)
-                # Join the processes' batches before syncing the state. A process that is planning
-                # also starts with the batch, and all must communicate in the same order.
-                leaves = runner.processes.join_batches(leaves)
-                if not runner.takes_batch(leaves):  # The global batch has another size.
-                    cached = compiled.match(call, leaves, is_joined=True) if compiled else None
-                    cached = cached or self._runners.find_after_join(call, leaves, structure)
-                    runner, _ = cached or self._plans.plan_call(call, leaves, structure)
-                leaves = runner.sync_state(leaves)
+                runner, leaves = self._join_processes(runner, call, leaves, structure, compiled)
                 misplaced = runner.find_misplaced(leaves)
             self._plans.fit(runner, leaves)
             variables, outputs = runner.run(runner.place(leaves, misplaced), replicates_scalars)
@@ -156,6 +152,51 @@ class CustomStep:
             _, fitted = self._fit(self._plans.parse(args, kwargs))
             return messages.explain(fitted)
 
+    def verify(self, /, *args: Any, **kwargs: Any) -> Verification:
+        """Compares one call with your own function on one device; it changes and donates nothing.
+
+        It compares the losses and gradients of :func:`jdml.value_and_grad`, the results, and the
+        changes of the state. Your function continues with the step's gradients, because Adam turns
+        the rounding of a gradient near zero into a whole update. With ``workers``, it runs once
+        per worker with whole weights, and with the same methods and collectives.
+
+        Args:
+          *args, **kwargs: The arguments of the step. ``verify`` has none of its own.
+
+        Returns:
+          A result that is true if the step equals your function. It is false if something differs,
+          if rounding hides the answer (``undecided`` names the arrays), or if ``codec=`` or the
+          codec of ``mean_gradients`` harms gradients (``harmed`` names the weights).
+
+        Raises:
+          ValueError: the comparison does not fit on one device; the message says what to reduce.
+
+        Warns:
+          UserWarning: the result is false; the message says why.
+        """
+        release_flax_cache()
+        call = self._plans.parse(args, kwargs)
+        leaves, structure = flatten_call(call)
+        if not is_outside_of_traces() or any(isinstance(x, jax.ShapeDtypeStruct) for x in leaves):
+            raise ValueError(
+                f"{CALLER}: verify runs the step, so it needs arrays, not shapes or tracers. Call "
+                "it outside of JAX's transformations, with a real state and batch."
+            )
+        call.check_not_deleted(CALLER)
+        with hiding_callers_mesh(self._options), jax.disable_jit(False):
+            cached = self._runners.find_before_join(call, leaves, structure)
+            runner, _ = cached or self._plans.plan_call(call, leaves, structure)
+            if runner.spans_processes:
+                runner, leaves = self._join_processes(runner, call, leaves, structure)
+            program = self._plans.fit(runner, leaves).program
+            placed = runner.place(leaves, runner.find_misplaced(leaves))
+            result = verify_program(program, runner.signature.user_mesh.to_planner(placed))
+        if result:
+            self._log.repeat(str(result))
+        else:
+            warn_once_per_job(f"verify: {result}")
+        return result
+
     def init(self, create: Callable[[], Any], *rest: Any, **kwargs: Any) -> Any:
         """Creates the state already sharded, so that no device or host holds all of it.
 
@@ -178,9 +219,17 @@ class CustomStep:
     def restore(
         self, checkpointer: Checkpointer, create: Callable[[], Any], *rest: Any, **kwargs: Any
     ) -> Restored:
-        """Reads the newest checkpoint directly into shards, or calls :meth:`init` if there is none.
+        """Reads a checkpoint directly into shards, or calls :meth:`init` if there is none.
 
-        The checkpoint may come from another mesh, and from another number of workers.
+        The checkpoint may come from another mesh, and from another number of workers. An Optax
+        chain may gain or lose transformations, such as clipping, and keeps its moments.
+
+        Args:
+          checkpointer: The run's checkpoints.
+          create, *rest, **kwargs: As for :meth:`init`. In addition, ``step=200`` or ``step="best"``
+            chooses an existing checkpoint instead of the newest, and the loop can save on from
+            there. If the step's function takes ``step`` or ``**kwargs``, then ``step=`` is an
+            example of its argument; choose with ``checkpoint_step=`` instead.
 
         Returns:
           ``(state, data, step)``, as ``Checkpointer.restore`` does; the step is 0 for a new state.
@@ -204,6 +253,24 @@ class CustomStep:
             raise ValueError(f"{CALLER}: consensus takes a state from init, so call that first.")
         with hiding_callers_mesh(self._options):
             return self._consensus(state)
+
+    def _join_processes(
+        self,
+        runner: StepRunner,
+        call: CallArguments,
+        leaves: list[Any],
+        structure: Hashable,
+        compiled: CompiledStep | None = None,
+    ) -> tuple[StepRunner, list[Any]]:
+        """Returns the runner for the batch of all processes, and its leaves."""
+        # Join the processes' batches before syncing the state. A process that is planning
+        # also starts with the batch, and all must communicate in the same order.
+        leaves = runner.processes.join_batches(leaves)
+        if not runner.takes_batch(leaves):  # The global batch has another size.
+            cached = compiled.match(call, leaves, is_joined=True) if compiled else None
+            cached = cached or self._runners.find_after_join(call, leaves, structure)
+            runner, _ = cached or self._plans.plan_call(call, leaves, structure)
+        return runner, runner.sync_state(leaves)
 
     def _fit(self, call: CallArguments) -> tuple[StepRunner, FittedProgram]:
         leaves, structure = flatten_call(call)

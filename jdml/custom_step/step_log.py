@@ -18,3 +18,8 @@ class StepLog:
             if line not in self._logged:
                 self._logged.add(line)
                 monitor.log(line)
+
+    def repeat(self, line: str) -> None:
+        """Prints a line, even if it has been printed before."""
+        self._logged.discard(line)
+        self(line)

@@ -15,8 +15,8 @@ Create a :class:`Trainer` from a model, a loss, an optimizer and a batch, and ca
 
 from jdml.compiler.report import Report
 from jdml.trainer.debug.nans import NanReport
-from jdml.trainer.debug.verification import Verification
 from jdml.trainer.trainer import Trainer
+from jdml.verification.result import Verification
 from jdml.weights.loading.model import load
 
 __all__ = ["Trainer", "load", "Verification", "Report", "NanReport"]

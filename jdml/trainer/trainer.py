@@ -49,7 +49,6 @@ from jdml.train.step.offload import OptimizerMemory
 from jdml.trainer import arguments
 from jdml.trainer.compilation.persistent_cache import use_default_cache
 from jdml.trainer.debug.nans import NanReport, find_nan
-from jdml.trainer.debug.verification import Verification
 from jdml.trainer.debug.verify import verify
 from jdml.trainer.explain import explain, plot_losses
 from jdml.trainer.fit import stopped
@@ -69,6 +68,7 @@ from jdml.trainer.task.batches import unwrap_batch
 from jdml.trainer.task.make import retrace_task
 from jdml.trainer.user_mesh.boundary import MeshBoundary, hiding_user_mesh
 from jdml.trainer.user_mesh.choice import MeshChooser
+from jdml.verification.result import Verification
 from jdml.weights.exporting.options import ExportOptions, as_destination
 from jdml.weights.loading.loader import LoadOptions
 from jdml.weights.loading.opening import SourceLocation

@@ -8,7 +8,7 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 
-from jdml.check import attention, codecs, parallelism, report, speed, trainer
+from jdml.check import attention, codecs, custom_step, parallelism, report, speed, trainer
 from jdml.check.result import Check, CheckResult, compared
 from jdml.cli import check as cli
 from jdml.communicate import all_reduce_mean
@@ -109,6 +109,18 @@ def test_a_resume_that_loses_the_optimisers_state_fails(monkeypatch, tmp_path):
     monkeypatch.setattr(Checkpointer, "restore", forgetting)
     assert status(checks, "resume") == "FAILED"
     assert not list(tmp_path.iterdir())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["fsdp", "int8", "admm"])
+def test_a_custom_step_with_a_wrong_gradient_fails(kind, monkeypatch):
+    assert status(custom_step.checks(TWO[:1]), kind) == "skipped"
+    assert status(custom_step.checks(TWO), kind) == "ok"
+    monkeypatch.setattr(
+        "jdml.custom_step.planned_gradient.PlannedGradient._constrain_like_weights",
+        lambda _, gradients: jax.tree.map(lambda x: 2 * x, gradients),
+    )
+    assert status(custom_step.checks(TWO), kind) == "FAILED"
 
 
 @pytest.mark.slow

@@ -32,6 +32,7 @@ program, expected = actor_critic(jdml.value_and_grad), run_on_one_device(actor_c
 step = jdml.jit(program.step, {"fsdp": 4}, donate_argnums=(0, 1, 2))
 with Checkpointer(sys.argv[1]) as saver:
     state = step.restore(saver, program.create, *own(program.data)).state
+    assert step.verify(*state, *own(program.data))
     results = run(step, state, own(program.data))
     assert_close(to_host(results), expected)
     saver.save(2, results[:-1])

@@ -77,7 +77,7 @@ class WorkerMapping:
           ValueError: the workers update an NNX object that has no worker dim.
         """
         analysis = self.layout.analysis
-        leaf_varies = [dim is not None for dim in self._mapped_dims]
+        leaf_varies = [dim is not None for dim in self.mapped_dims]
         result_varies = find_dependent_results(analysis.trace.jaxpr, leaf_varies)
         # Per-example random numbers differ too, even if they come from a shared key.
         draws = find_per_example_draws(analysis.trace.jaxpr, analysis)
@@ -104,6 +104,9 @@ class WorkerMapping:
         shared = self.shared_results
         region = WorkerRegion(mesh, WORKERS)
 
+        def add_worker_dim(result: Any) -> jax.Array:
+            return region.prevent_fusion(jnp.asarray(result))[None]
+
         def on_worker(*leaves: Any) -> dict[int, Any]:
             unstacked = list(leaves)
             for index in sorted(self.stacked):
@@ -112,22 +115,27 @@ class WorkerMapping:
             outputs = step(unstacked)
             for index in results:
                 if index not in shared:
-                    outputs[index] = region.prevent_fusion(jnp.asarray(outputs[index]))[None]
+                    outputs[index] = jax.tree.map(add_worker_dim, outputs[index])
             return outputs
 
-        manual_axes = {WORKERS}
-        # Callbacks and kernels need every axis to be manual, and sharding constraints the opposite.
-        has_one_device_per_worker = mesh.size == mesh.shape[WORKERS]
-        if has_one_device_per_worker and not self.layout.analysis.graph.constraints:
-            manual_axes = set(mesh.axis_names)
         return jax.shard_map(
             on_worker,
             mesh=mesh,
-            in_specs=tuple(sample_spec(dim, WORKERS) for dim in self._mapped_dims),
+            in_specs=tuple(sample_spec(dim, WORKERS) for dim in self.mapped_dims),
             out_specs={index: P() if index in shared else P(WORKERS) for index in results},
-            axis_names=manual_axes,
+            axis_names=self.manual_axes,
             check_vma=False,  # Otherwise every loop of the model would have to declare what varies.
         )(*leaves)
+
+    @property
+    def manual_axes(self) -> set[str]:
+        """The axes of the workers' ``shard_map``."""
+        mesh = self.mesh.value
+        # Callbacks and kernels need every axis to be manual, and sharding constraints the opposite.
+        has_one_device_per_worker = mesh.size == mesh.shape[WORKERS]
+        if has_one_device_per_worker and not self.layout.analysis.graph.constraints:
+            return set(mesh.axis_names)
+        return {WORKERS}
 
     def find_weight_spec(self, path: str, shapes: Collection[tuple[int, ...]]) -> P:
         """Returns the spec of the weight with one of these shapes and the most similar path.
@@ -153,7 +161,7 @@ class WorkerMapping:
         return jax.lax.with_sharding_constraint(own, P(*self.get_sharding(index).spec[1:]))
 
     @property
-    def _mapped_dims(self) -> list[int | None]:
+    def mapped_dims(self) -> list[int | None]:
         """The dim of each leaf that the workers divide; None if each gets the whole leaf."""
         dims = {**self.split_dims, **dict.fromkeys(self.stacked, 0)}
         return [dims.get(index) for index in range(len(self.layout.specs))]

@@ -31,10 +31,10 @@ from jdml.train.step.assembly import WORKERS
 from jdml.train.step.consensus import mean_over_dim_0
 from jdml.train.step.loss.fp8_scales import get_fp8_scales
 from jdml.train.step.loss.gradients import mix_into_keys
-from jdml.trainer.debug.verification import StepOutcome
 from jdml.trainer.task.loss_call import LossExtras, LossResults
 from jdml.trainer.task.optimizer import OptimizerCall
 from jdml.trainer.user_mesh.model_tracer import ModelTracer
+from jdml.verification.outcome import StepOutcome
 from jdml.weights.model_structure import ModelStructure
 
 

@@ -12,7 +12,6 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import jax
-from jax.extend.core import ClosedJaxpr, JaxprEqn
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from jdml import plan
@@ -28,12 +27,13 @@ from jdml.sharding.host_arrays import put_local_shards
 from jdml.sharding.host_copy import HostCopy
 from jdml.sharding.programs.memory import peak_bytes
 from jdml.sharding.samples import resolve_sample_dims, sample_spec
-from jdml.tracing.primitives import OpKind, get_op_kind, get_primitive_name
-from jdml.tracing.walk import rewrite_jaxpr, walk_equations
+from jdml.tracing.primitives import OpKind, get_op_kind
+from jdml.tracing.walk import walk_equations
 from jdml.train.step.assembly import get_batch_axes
 from jdml.train.step.offload import HOST
 from jdml.trainer.compilation.step import BuiltStep
 from jdml.trainer.task.task import Task
+from jdml.verification.constraints import is_constraint, without_constraints
 
 
 class ReferenceLayout(NamedTuple):
@@ -85,8 +85,8 @@ class ReferenceLayout(NamedTuple):
         self, function: Callable[[PyTree], PyTree], arrays: PyTree
     ) -> tuple[Callable[[PyTree], PyTree], int]:
         """Compiles ``function(arrays)``, and returns it with its peak bytes per device."""
-        if any(map(_is_constraint, walk_equations(self.task.jaxpr))):
-            function = with_rewritten_jaxpr(function, _without_constraints)
+        if any(map(is_constraint, walk_equations(self.task.jaxpr))):
+            function = with_rewritten_jaxpr(function, lambda jaxpr, _: without_constraints(jaxpr))
         jitted = jax.jit(function, compiler_options=remat_options(self.mesh))
         size = self._call_on_mesh(lambda x: peak_bytes(jitted.lower(x).compile()), arrays)
         return functools.partial(self._call_on_mesh, jitted), max(all_gather(size))
@@ -148,18 +148,3 @@ def _fits(task: Task, devices: list[Any], layout: plan.Layout, free: float, copi
         _make_loss_case(task, devices[: math.prod(layout.sizes.values())]).predict(layout).memory
     )
     return memory.total + copies * memory.parameters <= free
-
-
-def _is_constraint(equation: JaxprEqn) -> bool:
-    return get_primitive_name(equation) == "sharding_constraint"
-
-
-def _without_constraints(jaxpr: ClosedJaxpr, _: list[bool]) -> ClosedJaxpr:
-    """Replaces the model's sharding constraints, which refer to the training mesh, with copies."""
-
-    def replace(equation: JaxprEqn) -> list[JaxprEqn]:
-        if _is_constraint(equation):
-            equation = equation.replace(primitive=jax.lax.copy_p, params={})
-        return [equation]
-
-    return rewrite_jaxpr(jaxpr, replace)

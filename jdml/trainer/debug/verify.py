@@ -5,19 +5,16 @@
    The step is modified only to return its gradients as well.
 3. Run the reference (:mod:`.reference`) from the same inputs, and compute relative errors.
 4. If an error is large, *probe* whether rounding explains it, by rerunning the reference with
-   slightly perturbed weights (:mod:`.rounding`).
+   slightly perturbed weights (:mod:`jdml.verification.rounding`).
 5. If the workers compress their gradients, check that the codec's error is of its usual size
-   (:mod:`.exchange_errors` and :mod:`.harmful_errors`).
+   (:mod:`jdml.verification.exchange_errors`).
 
 A ``Task`` holds the loss, the optimizer, the batch shapes and the options from which a step is
 built. *Workers* are data-parallel replicas, and a *codec* compresses what devices send.
 """
 
-import contextlib
 import dataclasses
 import functools
-import logging
-import warnings
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
@@ -34,21 +31,20 @@ from jdml.rewrite import fuse_attention, in_pieces, remat_blocks
 from jdml.runtime.wording import format_bytes
 from jdml.sharding import describe
 from jdml.sharding.divisibility import count_shards
-from jdml.sharding.host_arrays import is_key, put_local_shards, to_host
-from jdml.sharding.paths import leaves_with_paths
+from jdml.sharding.host_arrays import is_key
+from jdml.sharding.paths import leaves_with_paths, path_str
 from jdml.sharding.platforms import first_device, platform
 from jdml.sharding.samples import resolve_sample_dims
 from jdml.tracing.primitives import get_named_axes, get_primitive_name
 from jdml.tracing.walk import walk_equations
 from jdml.train import TrainState, TrainStep
-from jdml.train.loss_scale import DynamicLossScaleState, all_finite, dynamic_loss_scale
+from jdml.train.loss_scale import DynamicLossScaleState, dynamic_loss_scale
 from jdml.train.step.assembly import WORKERS, get_batch_axes
 from jdml.train.step.compiled import make_gradient_reporting_step
 from jdml.train.step.consensus import mean_over_dim_0
 from jdml.train.step.program import GradientReportingProgram, make_step_keys
 from jdml.trainer.compilation.step import BuiltStep, build_step
-from jdml.trainer.debug.exchange_errors import ExchangeCheck, WorkerGradientsProgram
-from jdml.trainer.debug.harmful_errors import HarmFilter
+from jdml.trainer.debug.exchange_errors import WorkerGradientsProgram, find_compressed_means
 from jdml.trainer.debug.reference import (
     MeanGradientsCall,
     ReferenceInputs,
@@ -56,34 +52,26 @@ from jdml.trainer.debug.reference import (
     find_mean_gradients,
 )
 from jdml.trainer.debug.reference_layout import ReferenceLayout, find_reference_layout
-from jdml.trainer.debug.rounding import (
-    RoundingTolerances,
+from jdml.trainer.state.held import HeldTrainState, copy_with_sharding
+from jdml.trainer.state.trainer_state import TrainerState
+from jdml.trainer.task.loss_call import LossExtras
+from jdml.trainer.task.task import Task
+from jdml.verification.comparison import Comparison, rebase_updates, without_warnings
+from jdml.verification.exchange_errors import ExchangeCheck, Gradients
+from jdml.verification.harmful_errors import GradientProbes, drop_harmless_errors
+from jdml.verification.outcome import StepOutcome
+from jdml.verification.result import (
+    Verification,
+)
+from jdml.verification.rounding import (
     find_angle_weights,
     find_coarsest_epsilon,
     min_tolerance,
     perturb,
     suggest_higher_precision,
 )
-from jdml.trainer.debug.verification import (
-    ArrayDistance,
-    StepOutcome,
-    Verification,
-    compute_distances,
-    find_undecided,
-    relative_errors,
-)
-from jdml.trainer.state.held import HeldTrainState, copy_with_sharding
-from jdml.trainer.state.trainer_state import TrainerState
-from jdml.trainer.task.loss_call import LossExtras
-from jdml.trainer.task.task import Task
 
 Rewrite = Callable[[Any], Any]
-
-_MAX_PROBES = 12
-"""The number of probes after which an unexplained error counts as a difference.
-
-Discontinuous results, such as an accuracy or a ReLU near zero, change in only some probes.
-"""
 
 
 class _ComparisonScope(NamedTuple):
@@ -126,132 +114,100 @@ def _compare(
     """Runs one comparison; returns None if the reference needs more than ``free`` bytes."""
     layout, reference, not_compared, batch, has_exact_update = scope
     planned = state.planner.step_for(batch)
-    exchange = ExchangeCheck(planned, tolerance)
+    means = find_compressed_means(planned)
+    chain = planned.step.program.chain
+    exchange = ExchangeCheck(planned.mesh, chain.one_message, tolerance)
+
+    def measure_exchange(gradients: PyTree, key: jax.Array) -> None:
+        for mean in means:
+            exchange.measure(mean, _leaves_by_path(gradients), key, chain.wire_specs)
+
     if reference.optimizer is None:
         planned = build_step(_without_update(planned.task), planned.plan)
     # The verdict uses a step without FSDP or pipeline codecs. If the real step has one, it runs
     # too, and its gradient errors are reported separately.
     exact = _without_codecs(planned)
     run = functools.partial(_run_step, state, batch, layout, reference.optimizer is not None)
-    start, actual = run(exact, exchange)
+    start, actual = run(exact, measure_exchange if means else None)
     compressed = None if exact is planned else run(planned)[1]
     with jax.set_mesh(None):
         compiled, size = layout.compile(reference, start)
         if size > free:
             return None
-        comparison = _ReferenceComparison(compiled, start, actual)
+        expected = compiled(start)
+        expected = expected._replace(state={path: expected.state[path] for path in actual.state})
+        before = StepOutcome(None, {}, {}, *map(_leaves_by_path, (start.state, start.params)))
+        comparison = Comparison(actual, expected, before)
         update_errors = {} if has_exact_update else comparison.pop_update_errors()
-        errors = comparison.errors(actual)
-        if not _all_finite(comparison.expected.gradients):
-            not_compared.append("gradients that are not finite in your own program either")
         task, backend = state.task, platform(planned.mesh)
         epsilon = find_coarsest_epsilon(task.jaxpr, backend)
-        measured = RoundingTolerances(errors.by_name(), tolerance or min_tolerance(epsilon))
-        undecided: tuple[str, ...] = ()
-        if tolerance is None and measured.are_exceeded:
-            undecided = comparison.widen_tolerances(measured, epsilon, find_angle_weights(task))
-        if exchange.suspects:
-            comparison.drop_harmless_errors(exchange, reference.sample_dims, epsilon, task)
+        probes = _ReferenceProbes(compiled, start, task, epsilon)
         num_workers = reference.num_workers or 1
-        return Verification(
+        result = comparison.judge(
             f"{num_workers} workers of one device each" if num_workers > 1 else layout.name,
-            float(actual.loss),
-            float(comparison.expected.loss),
-            errors={path: measured.errors[path] for path in errors.gradients},
-            tolerance=max(measured.limits[path] for path in errors.gradients),
-            other_errors={name: measured.errors[name] for name in errors.non_gradients()},
-            tolerances=measured.limits,
-            not_compared=tuple(not_compared),
+            tolerance or min_tolerance(epsilon),
+            probes.run_perturbed if tolerance is None else None,
+        )
+        if exchange.suspects:
+            drop_harmless_errors(exchange, probes.for_gradients(expected, reference.sample_dims))
+        remedy = "verify a Trainer without precision="
+        if task.options.precision is None:
+            remedy = suggest_higher_precision(task.jaxpr, backend)
+        return dataclasses.replace(
+            result,
+            not_compared=(*not_compared, *result.not_compared),
             codec_errors={} if compressed is None else comparison.errors(compressed).gradients,
-            update_errors={
-                path: x for path, x in update_errors.items() if path in errors.gradients
-            },
-            num_zeros=int(_count_zeros(comparison.expected.gradients)),
-            undecided=undecided,
-            remedy=suggest_higher_precision(task, backend),
+            update_errors={path: x for path, x in update_errors.items() if path in result.errors},
+            remedy=remedy,
             exchange_errors=exchange.errors,
-            uncompressed=tuple(path for x in exchange.means for path in x.uncompressed),
+            uncompressed=tuple(path for x in means for path in x.uncompressed),
         )
 
 
-class _ReferenceComparison:
-    """Runs the reference, and measures errors against its outcome, ``expected``."""
+@dataclasses.dataclass(frozen=True)
+class _ReferenceProbes:
+    """Runs the reference with other inputs than ``start``; ``epsilon`` is the size of rounding."""
 
-    def __init__(
-        self,
-        reference: Callable[[ReferenceInputs], StepOutcome],
-        start: ReferenceInputs,
-        actual: StepOutcome,
-    ) -> None:
-        self._reference, self._start, self._actual = reference, start, actual
-        self._before = StepOutcome(
-            None, {}, {}, _leaves_by_path(start.state), _leaves_by_path(start.params)
+    reference: Callable[[ReferenceInputs], StepOutcome]
+    start: ReferenceInputs
+    task: Task
+    epsilon: float
+
+    @functools.cached_property
+    def _angle_weights(self) -> set[str]:
+        return find_angle_weights(self.task.params, self.task.jaxpr)
+
+    def run_perturbed(self, seed: int) -> StepOutcome:
+        """Returns the outcome for weights and gradients with other last bits."""
+        start = self.start
+        params = perturb(start.params, self.epsilon, seed, self._angle_weights)
+        gradients = perturb(start.gradients, self.epsilon, seed)
+        probe = self.reference(start._replace(params=params, gradients=gradients))
+        weights = rebase_updates(probe.weights, *map(_leaves_by_path, (params, start.params)))
+        return probe._replace(weights=weights)
+
+    def for_gradients(self, expected: StepOutcome, sample_dims: PyTree) -> GradientProbes:
+        """Returns what is needed to rule out a codec's harmless errors."""
+        start = self.start
+        return GradientProbes(
+            expected.gradients,
+            float(expected.loss) * float(start.scale),
+            start.batch,
+            sample_dims,
+            with_rounding=lambda seed: self.run_perturbed(seed).gradients,
+            with_batch=lambda batch: self.reference(start._replace(batch=batch)).gradients,
+            with_offset=self._differentiate_with_offset,
         )
-        expected = reference(start)
-        self.expected = expected._replace(state={x: expected.state[x] for x in actual.state})
 
-    def errors(self, actual: StepOutcome) -> StepOutcome:
-        """Returns the relative errors of an outcome, as Python floats."""
-        return jax.tree.map(float, to_host(relative_errors(actual, self.expected, self._before)))
+    def _differentiate_with_offset(self, path: str, offset: jax.Array) -> Gradients:
+        def move(keys: jax.tree_util.KeyPath, weight: jax.Array) -> jax.Array:
+            if path_str(keys) != path:
+                return weight
+            moved = weight.astype(jnp.float32) + offset
+            return jax.device_put(moved.astype(weight.dtype), weight.sharding)
 
-    def pop_update_errors(self) -> dict[str, float]:
-        """Returns the errors of the updated weights, and excludes them from later comparisons."""
-        errors = self.errors(self._actual).weights
-        self.expected = self.expected._replace(weights={})
-        return errors
-
-    def widen_tolerances(
-        self, tolerances: RoundingTolerances, epsilon: float, unrounded: set[str]
-    ) -> tuple[str, ...]:
-        """Widens ``tolerances`` in place, by probing until rounding explains the step's errors.
-
-        Args:
-          tolerances: The step's error and its limit, for each array.
-          epsilon: The relative size of the perturbations.
-          unrounded: The paths of weights that are perturbed only by float32's rounding error.
-
-        Returns:
-          The names of the *undecided* arrays, whose errors are tolerated but too large to trust.
-        """
-        start, step_distances = self._start, self._distances(self._actual)
-        for seed in range(1, _MAX_PROBES + 1):
-            params = perturb(start.params, epsilon, seed, unrounded)
-            gradients = perturb(start.gradients, epsilon, seed)
-            probe = self._reference(start._replace(params=params, gradients=gradients))
-            weights = _rebase_updates(probe.weights, _leaves_by_path(params), self._before.weights)
-            changes = self.errors(probe._replace(weights=weights)).by_name()
-            tolerances.widen(changes, self._distances(probe), step_distances)
-            undecided = find_undecided(tolerances.errors, tolerances.limits)
-            # Another probe may still show that an undecided array is zero except for rounding.
-            if not tolerances.are_exceeded and not undecided:
-                break
-        return undecided
-
-    def drop_harmless_errors(
-        self, exchange: ExchangeCheck, sample_dims: PyTree, epsilon: float, task: Task
-    ) -> None:
-        """Sets those of a codec's large errors to zero, in place, that do not harm training."""
-        start, expected = self._start, self.expected
-        probe = functools.partial(
-            perturb, start.params, epsilon, unrounded=find_angle_weights(task)
-        )
-        harm = HarmFilter(self._reference, start, expected, sample_dims, probe, exchange.suspects)
-        for path, entries in exchange.suspects.items():
-            place = functools.partial(put_local_shards, sharding=expected.gradients[path].sharding)
-            placed = jax.tree.map(place, entries)
-            exchange.errors[path] = harm.apply(path, exchange.errors[path], placed)
-
-    def _distances(self, actual: StepOutcome) -> dict[str, ArrayDistance]:
-        return jax.tree.map(float, to_host(compute_distances(actual, self.expected)))
-
-
-@jax.jit
-def _rebase_updates(
-    new: dict[str, Any], start: dict[str, Any], old: dict[str, Any]
-) -> dict[str, Any]:
-    """Returns ``old + (new - start)``: a probe's updates, applied to the unperturbed weights."""
-    floats = {path: x for path, x in new.items() if jnp.issubdtype(x.dtype, jnp.floating)}
-    return new | {path: old[path] + (x - start[path]) for path, x in floats.items()}
+        params = jax.tree.map_with_path(move, self.start.params)
+        return self.reference(self.start._replace(params=params)).gradients
 
 
 def _iter_scopes(
@@ -412,17 +368,17 @@ def _run_step(
     layout: ReferenceLayout,
     updates: bool,
     planned: BuiltStep,
-    exchange: ExchangeCheck | None = None,
+    measure_exchange: Callable[[PyTree, jax.Array], None] | None = None,
 ) -> tuple[ReferenceInputs, StepOutcome]:
     """Runs one step on a copy of the state; ``updates`` selects whether weights are compared.
 
     Returns the inputs for the reference and the step's outcome, both on the reference's devices.
-    ``exchange`` is given the workers' gradients to measure.
+    ``measure_exchange`` is given the workers' gradients, and the optimizer's random key.
     """
     loss, (params, model_state) = state.task.model_loss, state.weights()
-    exchange = exchange if exchange is not None and exchange.means else None
     init_state, step = make_gradient_reporting_step(
-        planned.step, GradientReportingProgram if exchange is None else WorkerGradientsProgram
+        planned.step,
+        GradientReportingProgram if measure_exchange is None else WorkerGradientsProgram,
     )
     # Reuse the current optimizer state only if there is one and the updates are compared.
     live = state.held.live().read() if isinstance(state.held, HeldTrainState) else None
@@ -444,8 +400,8 @@ def _run_step(
     # Recreate the random keys that the step used, so that the reference draws the same numbers.
     keys, update_key = _step_keys(TrainState(new.step - 1, (), (), (), new.key), num_workers)
     new_params, new_state = step.consensus(new)
-    if exchange is not None:
-        exchange.measure(metrics.pop(WorkerGradientsProgram.WORKERS_KEY), update_key)
+    if measure_exchange is not None:
+        measure_exchange(metrics.pop(WorkerGradientsProgram.WORKERS_KEY), update_key)
 
     def place(tree: PyTree) -> PyTree:
         with jax.set_mesh(None):
@@ -494,40 +450,15 @@ def _take_step(
             if reduced_scale is not None:
                 state = state._replace(opt_state=state.opt_state._replace(loss_scale=reduced_scale))
             scale = float(state.opt_state.loss_scale)
-        with _without_warnings():
+        with without_warnings():
             state, metrics = jax.block_until_ready(step(step.stacked(state), batch))
         # The step lowers the scale after an overflow. The next attempt starts from that scale.
         if not has_scale or float(reduced_scale := state.opt_state.loss_scale) >= scale:
             return step.unstacked(state), metrics, scale
 
 
-@contextlib.contextmanager
-def _without_warnings() -> Iterator[None]:
-    """Silences the step that ``verify`` runs.
-
-    The real step gives its own warnings. This one would also report the traffic of the gradients
-    that it returns.
-    """
-
-    def drop(_: logging.LogRecord) -> bool:
-        return False
-
-    (log := logging.getLogger("jdml.train")).addFilter(drop)
-    try:
-        with warnings.catch_warnings(action="ignore", category=UserWarning):
-            yield
-    finally:
-        log.removeFilter(drop)
-
-
-_all_finite = jax.jit(all_finite)
 _step_keys = jax.jit(make_step_keys, static_argnums=1)
 
 
 def _leaves_by_path(tree: PyTree) -> dict[str, jax.Array]:
     return dict(leaves_with_paths(tree))
-
-
-@jax.jit
-def _count_zeros(gradients: PyTree) -> jax.Array:
-    return jnp.stack([jnp.all(x == 0) for x in jax.tree.leaves(gradients)]).sum()

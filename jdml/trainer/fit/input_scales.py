@@ -27,13 +27,9 @@ from jdml.tracing.interpret import run_equations
 from jdml.tracing.primitives import OpKind, get_op_kind, get_primitive_name
 from jdml.tracing.walk import get_dtype, get_shape, get_size
 from jdml.trainer.compilation.step import BuiltStep
-from jdml.trainer.debug.exchange_errors import (
-    compute_limits,
-    find_compressed_means,
-    find_lost,
-    has_compressed_mean,
-)
-from jdml.trainer.debug.verification import advise_on_harm
+from jdml.trainer.debug.exchange_errors import find_compressed_means, has_compressed_mean
+from jdml.verification.exchange_errors import compute_limits, find_lost
+from jdml.verification.result import advise_on_harm
 
 _MAX_SIZE = 2**22
 """Weights and inputs with more elements are not checked, to bound the check's time and memory."""

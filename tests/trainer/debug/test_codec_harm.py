@@ -146,7 +146,7 @@ def test_a_gradient_that_is_small_by_chance_is_no_harm(monkeypatch):
     loss_fn = lambda bias, x: jnp.mean(((x + bias) @ head) ** 2)  # noqa: E731
     trainer = make(np.zeros(64, np.float32), loss_fn, x, int8(rounding="stochastic"))
     assert trainer.verify(x)
-    monkeypatch.setattr("jdml.trainer.debug.harmful_errors._resample", lambda batch, *_: batch)
+    monkeypatch.setattr("jdml.verification.harmful_errors._resample", lambda batch, *_: batch)
     with pytest.warns(UserWarning, match="is off by"):
         trainer.verify(x)
 
@@ -197,7 +197,7 @@ def test_improbable_classes_of_a_softmax_are_no_harm(classes, used, steps, monke
         trainer.fit(batches, tmp_path, steps, plot=False)
     assert trainer.verify(last)
     # The codec does lose their entries; only the loss's curvature shows that they do not matter.
-    monkeypatch.setattr("jdml.trainer.debug.harmful_errors._NEGLIGIBLE", 0)
+    monkeypatch.setattr("jdml.verification.harmful_errors._NEGLIGIBLE", 0)
     with pytest.warns(UserWarning, match="loses"):
         trainer.verify(last)
 

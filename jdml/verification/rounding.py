@@ -1,4 +1,4 @@
-"""Measures a program's sensitivity to rounding, to set the tolerances of ``Trainer.verify``.
+"""Measures a program's sensitivity to rounding, to set the tolerances of ``verify``.
 
 A distributed step sums in a different order than the single-device reference, and a deep or badly
 conditioned model amplifies the difference. To estimate by how much, the reference is run again with
@@ -12,6 +12,7 @@ from collections.abc import Collection
 import jax
 import jax.numpy as jnp
 import numpy as np
+from jax.extend.core import ClosedJaxpr
 
 from jdml._typing import PyTree
 from jdml.communicate.codecs.block_codes import mix_bits
@@ -19,8 +20,7 @@ from jdml.sharding.paths import leaves_with_paths, path_str
 from jdml.tracing.precision_sensitivity import find_precision_sensitivity
 from jdml.tracing.primitives import OpKind, get_op_kind
 from jdml.tracing.walk import AnyJaxpr, walk_equations
-from jdml.trainer.debug.verification import ABSOLUTE_TOLERANCE, LOSS, ArrayDistance
-from jdml.trainer.task.task import Task
+from jdml.verification.outcome import ABSOLUTE_TOLERANCE, LOSS, ArrayDistance
 
 _SUM_EPSILON = 2.0**-20
 """The relative error of a long float32 sum, which accumulates several roundings."""
@@ -50,13 +50,11 @@ def min_tolerance(epsilon: float) -> float:
     return max(1e-3, 4 * epsilon)
 
 
-def suggest_higher_precision(task: Task, platform: str) -> str:
+def suggest_higher_precision(jaxpr: AnyJaxpr, platform: str) -> str:
     """Returns advice for the user when rounding makes the verification inconclusive."""
-    if task.options.precision is not None:
-        return "verify a Trainer without precision="
-    if find_coarsest_epsilon(task.jaxpr, "cpu") > _SUM_EPSILON:
+    if find_coarsest_epsilon(jaxpr, "cpu") > _SUM_EPSILON:
         return "verify the model in float32"
-    if find_coarsest_epsilon(task.jaxpr, platform) > _SUM_EPSILON:
+    if find_coarsest_epsilon(jaxpr, platform) > _SUM_EPSILON:
         return "verify with JAX_DEFAULT_MATMUL_PRECISION=highest"
     return "verify a model that amplifies rounding less, as with fewer layers or shorter samples"
 
@@ -94,7 +92,7 @@ class RoundingTolerances:
         Args:
           changes: The probe's relative errors against the reference.
           probe_distances: The probe's absolute distances from the reference.
-          step_distances: The absolute distances of the Trainer's step from the reference.
+          step_distances: The absolute distances of the step from the reference.
         """
         for name in step_distances.keys() & (probe_distances.keys() - self._zeros):
             size, noise = probe_distances[name]
@@ -109,14 +107,15 @@ class RoundingTolerances:
                 self.limits[name] = max(self.limits[name], _MARGIN * change)
 
 
-def find_angle_weights(task: Task) -> set[str]:
+def find_angle_weights(params: PyTree, jaxpr: ClosedJaxpr) -> set[str]:
     """Returns the paths of parameters that feed angles, such as rotary frequencies.
 
-    The step computes these angles without rounding them to 16 bits.
+    The step computes these angles without rounding them to 16 bits. The parameters are the
+    leading arguments of ``jaxpr``.
     """
     pairs = zip(
-        leaves_with_paths(task.params),
-        find_precision_sensitivity(task.jaxpr).arguments,
+        leaves_with_paths(params),
+        find_precision_sensitivity(jaxpr).arguments,
         strict=False,
     )
     return {path for (path, _), is_source in pairs if is_source}

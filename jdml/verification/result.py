@@ -1,6 +1,6 @@
-"""The result of ``Trainer.verify``, and the error measures behind it.
+"""The result of ``verify``, and its message.
 
-``verify`` compares the Trainer's step with a single-device reference. Each array is *equal* if its
+``verify`` compares a step with a single-device reference. Each array is *equal* if its
 error is within the tolerance for rounding, *differing* if it is not, and *undecided* if the error
 is large but the tolerance is even larger.
 """
@@ -9,24 +9,12 @@ import dataclasses
 import math
 import statistics
 from collections.abc import Sequence
-from typing import Any, NamedTuple
-
-import jax
-import jax.numpy as jnp
+from typing import NamedTuple
 
 from jdml._checks import abridged
 from jdml.communicate.uncompressed import format_argument
 from jdml.runtime.printable import for_print
-from jdml.sharding.host_arrays import is_key
-
-_MIN_GRADIENT_SCALE = 0.01
-"""The floor on a gradient's norm in relative errors, as a fraction of a typical gradient.
-
-Some gradients are zero except for rounding, such as that of a bias before a normalization.
-"""
-
-ABSOLUTE_TOLERANCE = 1e-6
-"""The allowed absolute error of a loss, metric or statistic, such as the mean of centered data."""
+from jdml.verification.outcome import ABSOLUTE_TOLERANCE, LOSS
 
 _COARSE_TOLERANCE = 0.1
 """A tolerance above this value is reported, because it may hide a bug."""
@@ -37,27 +25,12 @@ _LARGEST_ERROR = 1 / 3
 _SMALL_ERROR = 0.05
 """Up to this relative error, an array counts as equal even if its tolerance reaches 100 %."""
 
-LOSS = "the loss"
-
-
-class StepOutcome(NamedTuple):
-    """The results of one step, or their errors. The dicts are keyed by path."""
-
-    loss: Any
-    metrics: dict[str, Any]
-    gradients: dict[str, Any]
-    state: dict[str, Any]
-    weights: dict[str, Any]
-
-    def non_gradients(self) -> dict[str, Any]:
-        """Returns all entries but the gradients, under names such as "the metric accuracy"."""
-        kinds = {"the metric": self.metrics, "the state": self.state, "the update of": self.weights}
-        named = {f"{kind} {path}": x for kind, tree in kinds.items() for path, x in tree.items()}
-        return {LOSS: self.loss, **named}
-
-    def by_name(self) -> dict[str, Any]:
-        """Returns the gradients by path, merged with :meth:`non_gradients`."""
-        return self.gradients | self.non_gradients()
+_KINDS = {
+    "metric": "the metrics",
+    "result": "the results",
+    "state": "the new state",
+    "update": "the updated weights",
+}
 
 
 class ExchangeError(NamedTuple):
@@ -87,14 +60,15 @@ class ExchangeError(NamedTuple):
 
 @dataclasses.dataclass(frozen=True)
 class Verification:
-    """The result of :meth:`jdml.Trainer.verify`; it is true if the step is shown to be equal.
+    """The result of ``verify``, for a Trainer or ``jdml.jit``; true if the step is shown equal.
 
     It is false if something differs, if rounding hides the answer (see ``undecided``), and if the
-    codec of ``mean_gradients`` harms a gradient (see ``harmed``).
+    codec of ``mean_gradients`` or ``jdml.jit`` harms a gradient (see ``harmed``).
 
     Attributes:
       reference: Where the user's program has run.
-      loss, reference_loss: The losses of the step and of that program.
+      loss, reference_loss: The losses of the step and of that program. For ``jdml.jit``, this is
+        the mean of the first loss whose gradients are compared, or NaN if there is none.
       errors: For each trained weight, the norm of its gradient's error over the gradient's norm.
         A gradient that is zero except for rounding may be measured against a typical one instead.
       tolerance: The largest error of a gradient that counts as rounding.
@@ -114,6 +88,7 @@ class Verification:
         mean gradient and the share of its entries that are ``lost``. A value above its limit,
         ``max_error`` or ``max_lost``, is set to zero if it proves harmless.
       uncompressed: The weights that ``uncompressed=`` already exempts from that codec.
+      codec_remedy: How to exempt the harmed weights, if that differs from the Trainer's way.
     """
 
     reference: str
@@ -132,6 +107,7 @@ class Verification:
     update_errors: dict[str, float] = dataclasses.field(default_factory=dict)
     exchange_errors: dict[str, ExchangeError] = dataclasses.field(default_factory=dict)
     uncompressed: tuple[str, ...] = ()
+    codec_remedy: str = ""
 
     @property
     def harmed(self) -> list[str]:
@@ -155,7 +131,13 @@ class Verification:
         wrong = [x for x in errors if not errors[x] <= self.tolerances.get(x, self.tolerance)]
         return sorted(wrong, key=lambda name: -errors[name])
 
+    @property
+    def _has_loss(self) -> bool:
+        return bool(self.errors) or not math.isnan(self.reference_loss)
+
     def _differs(self) -> bool:
+        if not self._has_loss:
+            return bool(self.others_differing)
         margin = ABSOLUTE_TOLERANCE + self.tolerances.get(LOSS, self.tolerance) * abs(
             self.reference_loss
         )
@@ -183,26 +165,32 @@ class Verification:
         named = abridged([f"{path} {errors[path]}" for path in harmed], 8)
         return [
             f"the workers' codec harms {len(harmed)} of {len(self.errors)} gradients: {named}",
-            advise_on_harm([*self.uncompressed, *harmed]),
+            self.codec_remedy or advise_on_harm([*self.uncompressed, *harmed]),
         ]
 
     def _describe_undecided(self) -> list[str]:
         errors = self.errors | self.other_errors
         named = abridged([_format_error(name, errors[name]) for name in self.undecided], 4)
         return [
-            f"cannot tell whether the step equals {self.reference}: the loss is {self.loss:.6g} "
-            f"against {self.reference_loss:.6g}",
+            f"cannot tell whether the step equals {self.reference}{self._describe_losses()}",
             f"rounding alone may explain these large differences: {named}",
             f"to decide, {self.remedy}",
         ]
 
+    def _describe_losses(self) -> str:
+        if not self._has_loss:
+            return ""
+        return f": the loss is {self.loss:.6g} against {self.reference_loss:.6g}"
+
     def _describe_equal(self) -> list[str]:
-        parts = [f"the loss and all {len(self.errors)} gradients equal those of {self.reference}"]
-        kinds = {"metric": "the metrics", "state": "the new state", "update": "the updated weights"}
         # The second word of a name is its kind, as in "the metric accuracy".
         present = {name.split()[1] for name in self.other_errors}
-        if others := [name for kind, name in kinds.items() if kind in present]:
-            parts.append(f"also equal: {', '.join(others)}")
+        others = ", ".join(name for kind, name in _KINDS.items() if kind in present)
+        if not self._has_loss:
+            return [f"the step equals {self.reference}", f"compared: {others or 'nothing'}"]
+        parts = [f"the loss and all {len(self.errors)} gradients equal those of {self.reference}"]
+        if others:
+            parts.append(f"also equal: {others}")
         if self.codec_errors:
             path, error = max(self.codec_errors.items(), key=lambda pair: pair[1])
             parts.append(f"the codec then changes a gradient by up to {error:.2%} ({path})")
@@ -211,6 +199,9 @@ class Verification:
             # scales up. `harmed` names the weights whose errors matter.
             median = statistics.median(self.update_errors.values())
             parts.append(f"the workers' codec changes the median update by {median:.2%}")
+        elif self.exchange_errors:
+            median = statistics.median(x.error for x in self.exchange_errors.values())
+            parts.append(f"the codec changes the median gradient by {median:.2%}")
         if self.num_zeros > len(self.errors) / 4:  # Typical of a zero-initialized head.
             parts.append(f"but {self.num_zeros} gradients are zero, so verify again after a step")
         if self.tolerance > _COARSE_TOLERANCE:
@@ -221,8 +212,7 @@ class Verification:
         return parts
 
     def _describe_differences(self) -> list[str]:
-        line = f"the step differs from {self.reference}: the loss is {self.loss:.6g}"
-        line += f" against {self.reference_loss:.6g}"
+        line = f"the step differs from {self.reference}{self._describe_losses()}"
         if named := [_format_error(path, self.errors[path]) for path in self.differing]:
             line += f", and {len(named)} of {len(self.errors)} gradients differ: "
         others = [
@@ -234,9 +224,9 @@ class Verification:
         ]
 
 
-def advise_on_harm(paths: Sequence[str]) -> str:
+def advise_on_harm(paths: Sequence[str], owner: str = "mean_gradients") -> str:
     """Returns the remedies for a harmful codec; ``paths`` are all the weights to exempt."""
-    return f"standardize the inputs, or pass {format_argument(paths)} to mean_gradients"
+    return f"standardize the inputs, or pass {format_argument(paths)} to {owner}"
 
 
 def find_undecided(errors: dict[str, float], tolerances: dict[str, float]) -> tuple[str, ...]:
@@ -254,92 +244,3 @@ def _format_error(name: str, error: float) -> str:
     if math.isnan(error):
         return f"{name} (not finite)"
     return name if math.isinf(error) else f"{name} by {error:.2%}"
-
-
-@jax.jit
-def relative_errors(actual: StepOutcome, expected: StepOutcome, before: StepOutcome) -> StepOutcome:
-    """Returns the norm of each array's error, relative to the norm of its expected value.
-
-    For state and weights, the error is relative to the expected change from ``before``.
-    """
-    gradients = expected.gradients
-    typical = _mean_square(*gradients.values())
-
-    def gradient_error(x: jax.Array, y: jax.Array) -> jax.Array:
-        size = jnp.maximum(_squared_norm(y), _MIN_GRADIENT_SCALE**2 * typical * float(y.size))
-        return jnp.sqrt(_squared_norm(_upcast(x) - _upcast(y)) / jnp.where(size == 0, 1, size))
-
-    def field_errors(name: str, slack: float) -> dict[str, jax.Array]:
-        xs, ys, olds = (getattr(outcome, name) for outcome in (actual, expected, before))
-        return {
-            path: _relative_error(xs.get(path), y, olds.get(path), slack) for path, y in ys.items()
-        }
-
-    return StepOutcome(
-        _relative_error(actual.loss, expected.loss, None, ABSOLUTE_TOLERANCE),
-        field_errors("metrics", ABSOLUTE_TOLERANCE),
-        {path: gradient_error(actual.gradients[path], y) for path, y in gradients.items()},
-        field_errors("state", ABSOLUTE_TOLERANCE),
-        field_errors("weights", 0.0),
-    )
-
-
-class ArrayDistance(NamedTuple):
-    """The root mean squares of an expected array and of its error."""
-
-    size: Any
-    error: Any
-
-
-@jax.jit
-def compute_distances(actual: StepOutcome, expected: StepOutcome) -> dict[str, ArrayDistance]:
-    """Returns the distance of each float array except the weights, by name.
-
-    Gradients are measured in units of a typical gradient.
-    """
-    typical, xs = _mean_square(*expected.gradients.values()), actual.by_name()
-
-    def distance(name: str, y: jax.Array) -> ArrayDistance:
-        unit = typical if name in expected.gradients else 1
-        return ArrayDistance(
-            *(jnp.sqrt(_mean_square(z) / unit) for z in (y, _upcast(xs[name]) - y))
-        )
-
-    return {
-        name: distance(name, y)
-        for name, y in expected._replace(weights={}).by_name().items()
-        if jnp.issubdtype(y.dtype, jnp.inexact) and name in xs and xs[name].shape == y.shape
-    }
-
-
-def _relative_error(
-    x: jax.Array | None, y: jax.Array, old: jax.Array | None, slack: float
-) -> jax.Array:
-    """Returns the error of ``x`` beyond ``slack``, relative to ``y`` or to ``y - old``."""
-    if x is None or x.shape != y.shape:
-        return jnp.float32(jnp.inf)
-    if is_key(y):
-        return jnp.where(jnp.all(jax.random.key_data(x) == jax.random.key_data(y)), 0.0, jnp.inf)
-    # A small change of a large value is known only up to that value's last bit.
-    epsilon = float(jnp.finfo(y.dtype).eps) if jnp.issubdtype(y.dtype, jnp.inexact) else 0.0
-    x, y = _upcast(x), _upcast(y)
-    excess = jnp.maximum(jnp.abs(x - y) - slack - epsilon * jnp.abs(y), 0)
-    error = _squared_norm(jnp.where((x == y) | (jnp.isnan(x) & jnp.isnan(y)), 0, excess))
-    change = y if old is None else y - _zero_non_finite(_upcast(old))
-    return jnp.where(error == 0, 0, jnp.sqrt(error / _squared_norm(_zero_non_finite(change))))
-
-
-def _zero_non_finite(x: jax.Array) -> jax.Array:
-    return jnp.where(jnp.isfinite(x), x, 0)
-
-
-def _upcast(x: jax.Array) -> jax.Array:
-    return x if jnp.iscomplexobj(x) else x.astype(jnp.result_type(float))
-
-
-def _squared_norm(x: jax.Array) -> jax.Array:
-    return jnp.sum(jnp.square(jnp.abs(_upcast(x))))
-
-
-def _mean_square(*arrays: jax.Array) -> jax.Array:
-    return jnp.asarray(sum(map(_squared_norm, arrays))) / float(sum(x.size for x in arrays))

@@ -14,6 +14,7 @@ kinds are harmless, and are recognized by running the single-device reference wi
   units, even a Newton step would not change the loss.
 """
 
+import functools
 from collections.abc import Callable, Collection
 from typing import Any, NamedTuple
 
@@ -22,14 +23,10 @@ import jax.numpy as jnp
 import numpy as np
 
 from jdml._typing import PyTree
-from jdml.sharding.host_arrays import to_host
-from jdml.sharding.paths import leaves_with_paths, path_str
+from jdml.sharding.host_arrays import put_local_shards, to_host
 from jdml.sharding.samples import resolve_sample_dims
-from jdml.trainer.debug.exchange_errors import Entries
-from jdml.trainer.debug.reference import ReferenceInputs
-from jdml.trainer.debug.verification import ExchangeError, StepOutcome
-
-Gradients = dict[str, jax.Array]
+from jdml.verification.exchange_errors import Entries, ExchangeCheck, Gradients
+from jdml.verification.result import ExchangeError
 
 _ROUNDING_MARGIN = 4
 """A value counts as zero up to this multiple of its largest change in a probe of rounding."""
@@ -54,40 +51,52 @@ class _PerCurvature(NamedTuple):
     square: float
 
 
-class HarmFilter:
-    """Sets the harmless parts of a codec's errors to zero.
+class GradientProbes(NamedTuple):
+    """The reference's gradients, and functions that compute them for other inputs.
 
-    Args:
-      reference: The compiled reference step.
-      start, expected: Its inputs, and its outcome for them.
-      sample_dims: The batch dimension of each leaf of the batch.
-      perturb: Returns the parameters with other last bits, for a seed.
-      paths: The weights to which the filter will be applied.
+    Attributes:
+      gradients, loss: The gradients by path, and the value that they are the derivatives of.
+      batch, sample_dims: The batch, and the batch dimension of each of its leaves.
+      with_rounding: Takes a seed, and gives the weights other last bits.
+      with_batch: Takes another batch.
+      with_offset: Takes the path of a weight, and a float32 array to add to it.
     """
 
-    def __init__(
-        self,
-        reference: Callable[[ReferenceInputs], StepOutcome],
-        start: ReferenceInputs,
-        expected: StepOutcome,
-        sample_dims: PyTree,
-        perturb: Callable[[int], PyTree],
-        paths: Collection[str],
-    ) -> None:
-        self._reference, self._start, self._gradients = reference, start, expected.gradients
-        self._last_bit = abs(float(expected.loss)) * float(start.scale) * 2.0**-24
+    gradients: Gradients
+    loss: float
+    batch: PyTree
+    sample_dims: PyTree
+    with_rounding: Callable[[int], Gradients]
+    with_batch: Callable[[PyTree], Gradients]
+    with_offset: Callable[[str, jax.Array], Gradients]
 
-        def differentiate(**changes: PyTree) -> Gradients:
-            new = reference(start._replace(**changes)).gradients
-            return {path: new[path] for path in paths}
 
+def drop_harmless_errors(exchange: ExchangeCheck, probes: GradientProbes) -> None:
+    """Sets those of a codec's large errors to zero, in place, that do not harm training."""
+    harm = _HarmFilter(probes, exchange.suspects)
+    for path, entries in exchange.suspects.items():
+        place = functools.partial(put_local_shards, sharding=probes.gradients[path].sharding)
+        placed = jax.tree.map(place, entries)
+        exchange.errors[path] = harm.apply(path, exchange.errors[path], placed)
+
+
+class _HarmFilter:
+    """Sets the harmless parts of a codec's errors to zero, for the weights at ``paths``."""
+
+    def __init__(self, probes: GradientProbes, paths: Collection[str]) -> None:
+        def select(gradients: Gradients) -> Gradients:
+            return {path: gradients[path] for path in paths}
+
+        self._with_offset = probes.with_offset
+        self._gradients = gradients = select(probes.gradients)
+        self._last_bit = abs(probes.loss) * 2.0**-24
         # For each entry, its largest change in a probe of rounding.
         self._rounding: dict[str, Any] = dict.fromkeys(paths, np.float32(0))
-        gradients = {path: expected.gradients[path] for path in paths}
+        norms = [to_host(_norms(gradients))]
         for seed in _SEEDS:
-            self._rounding = _widen(self._rounding, gradients, differentiate(params=perturb(seed)))
-        batches = (_resample(start.batch, sample_dims, seed) for seed in _SEEDS)
-        norms = to_host([_norms(gradients), *(_norms(differentiate(batch=x)) for x in batches)])
+            self._rounding = _widen(self._rounding, gradients, select(probes.with_rounding(seed)))
+            batch = _resample(probes.batch, probes.sample_dims, seed)
+            norms.append(to_host(_norms(select(probes.with_batch(batch)))))
         # The norm of each gradient, followed by its norms for the resampled batches.
         self._norms = {path: [float(x[path]) for x in norms] for path in paths}
 
@@ -117,23 +126,16 @@ class HarmFilter:
         (Hutchinson's estimator). The step must change their gradient by about its own size: less
         could be rounding, and more would leave the range in which the loss is quadratic.
         """
-        start, size = self._start, 1e-3
-        weight = dict(leaves_with_paths(start.params))[path]
+        size = 1e-3
         direction = _with_random_signs(mask)
         for _ in range(_MAX_CURVATURE_PROBES):
-            moved = jax.device_put(_move(weight, direction, size), weight.sharding)
-            params = _replace_leaf(start.params, path, moved)
-            new = self._reference(start._replace(params=params)).gradients[path]
+            new = self._with_offset(path, size * direction)[path]
             change, *ratios = to_host(_respond(direction, self._gradients[path], new, variance))
             if 0.1 < change < 1:
                 return _PerCurvature(*(size * float(x) for x in ratios))
             # A change that is not finite means that the step was too large.
             size *= 0.3 / float(np.clip(np.nan_to_num(change, nan=np.inf), 0.01, 30))
         return _PerCurvature(np.nan, np.nan)
-
-
-def _replace_leaf(tree: PyTree, path: str, leaf: jax.Array) -> PyTree:
-    return jax.tree.map_with_path(lambda p, x: leaf if path_str(p) == path else x, tree)
 
 
 def _resample(batch: PyTree, sample_dims: PyTree, seed: int) -> PyTree:
@@ -143,7 +145,7 @@ def _resample(batch: PyTree, sample_dims: PyTree, seed: int) -> PyTree:
         if dim is None:
             return x
         rows = np.random.default_rng(seed).integers(x.shape[dim], size=x.shape[dim], dtype=np.int32)
-        return jax.device_put(_take(x, rows, axis=dim), x.sharding)
+        return jax.block_until_ready(jax.device_put(_take(x, rows, axis=dim), x.sharding))
 
     leaves, structure = jax.tree.flatten(batch)
     dims = resolve_sample_dims("verify", batch, sample_dims)
@@ -181,11 +183,6 @@ def _without_rounding(
 @jax.jit
 def _with_random_signs(mask: jax.Array) -> jax.Array:
     return jnp.where(mask, jax.random.rademacher(jax.random.key(0), mask.shape, jnp.float32), 0)
-
-
-@jax.jit
-def _move(weight: jax.Array, direction: jax.Array, size: float) -> jax.Array:
-    return (weight.astype(jnp.float32) + size * direction).astype(weight.dtype)
 
 
 @jax.jit

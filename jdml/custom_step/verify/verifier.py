@@ -1,0 +1,253 @@
+"""Runs a step and its reference from the same arguments, and judges their differences.
+
+A *probe* runs the reference with weights that differ in their last bits, to show how much of a
+difference rounding explains. A *tap* is a gradient or a loss inside the step.
+"""
+
+import dataclasses
+import functools
+import math
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+
+from jdml._checks import abridged
+from jdml.aggregate.description import METHOD_SCOPE
+from jdml.custom_step.arguments import to_abstract
+from jdml.custom_step.debugging import without_nan_checks
+from jdml.custom_step.program import CustomProgram
+from jdml.custom_step.verify.compression import CompressionCheck
+from jdml.custom_step.verify.outcomes import OutcomeNames
+from jdml.custom_step.verify.reference import Reference
+from jdml.custom_step.verify.tapped_program import TappedProgram
+from jdml.custom_step.verify.taps import Taps, select
+from jdml.plan.compiler.program import count_device_bytes
+from jdml.runtime.messages import all_gather
+from jdml.runtime.wording import format_bytes
+from jdml.sharding.platforms import platform
+from jdml.sharding.programs.memory import peak_bytes
+from jdml.tracing.walk import get_name_stack, is_float, rewrite_jaxpr
+from jdml.verification.comparison import Comparison, rebase_updates, without_warnings
+from jdml.verification.exchange_errors import Gradients
+from jdml.verification.harmful_errors import GradientProbes, drop_harmless_errors
+from jdml.verification.outcome import LOSS, StepOutcome
+from jdml.verification.result import Verification
+from jdml.verification.rounding import (
+    find_angle_weights,
+    find_coarsest_epsilon,
+    min_tolerance,
+    perturb,
+    suggest_higher_precision,
+)
+
+
+def verify_program(program: CustomProgram, leaves: list[Any]) -> Verification:
+    """Verifies a program for placed leaves, and leaves them valid. All processes must call this.
+
+    Raises:
+      ValueError: the comparison does not fit in the memory of a device.
+    """
+    _ = program.traced  # The step gives its own warnings, which the traces below would repeat.
+    with without_warnings(), without_nan_checks(), jax.set_mesh(None):
+        tapped = TappedProgram(program)
+        reference = Reference(tapped)
+        _check_memory(tapped, reference, leaves)
+        return _Verifier(tapped, reference, leaves).judge()
+
+
+def _check_memory(program: TappedProgram, reference: Reference, leaves: list[Any]) -> None:
+    """Compiles both sides, and raises ``ValueError`` before anything too large is allocated."""
+    signature = program.signature
+    options = signature.layout.analysis.step.options
+    if not options.limits_memory:
+        return
+    traced = program.with_taps.trace(leaves)
+    results, taps = traced.out_info
+    arguments = reference.place_leaves(list(map(to_abstract, leaves)))
+    gradients = reference.place_taps(select(taps, "gradient"))
+    # Beside a probe, a device holds its shards of the state, the reference's own arguments, the
+    # outcomes of both sides, and the probe's rebased outcome.
+    outcome_bytes = count_device_bytes([reference.place_results(results), gradients])
+    size = count_device_bytes([signature.abstract_leaves, arguments]) + 3 * outcome_bytes
+    limit = options.budget(list(program.mesh.devices.flat)).limit
+    remedy = "Verify a smaller model, such as one with fewer layers"
+    if size <= limit:
+        remedy = "Pass fewer or shorter examples, or verify a model with fewer layers"
+        size += peak_bytes(reference.jitted.lower(arguments, gradients).compile())
+        size = max(size, peak_bytes(traced.lower().compile()))
+    if program.mesh.is_multi_process:
+        size = max(all_gather(size, "verify"))
+    if size > limit:
+        sizes = {axis: count for axis, count in program.mesh.shape.items() if count > 1}
+        raise ValueError(
+            f"verify: the comparison needs at least {format_bytes(size)} on one device, which may "
+            f"use {format_bytes(limit)}. {remedy}; keep the plan with mesh={sizes} and the "
+            "accumulate= and remat= that explain() shows."
+        )
+
+
+class _Verifier:
+    """Runs the step once, and then the reference as often as the verdict needs."""
+
+    def __init__(self, program: TappedProgram, reference: Reference, leaves: list[Any]) -> None:
+        self._program = program
+        self._reference = reference
+        self._analysis = program.signature.layout.analysis
+        results, taps = jax.block_until_ready(program.with_taps(leaves))
+        self._names = OutcomeNames(program.signature, taps)
+        self._compression = CompressionCheck(program, self._names, taps)
+        self._leaves = reference.place_leaves(leaves)
+        self._before = self._names.name_old_values(self._leaves)
+        self._step_gradients = reference.place_taps(select(taps, "gradient"))
+        compared = select(taps, "loss")
+        # With `codec=`, the reference must match the exact mean of what the workers have sent.
+        for tap, exact in _average_workers(select(taps, "sent")).items():
+            compared[tap._replace(kind="gradient")] = exact
+        self._actual = self._names.make_outcome(
+            reference.place_results(results), self._step_gradients | reference.place_taps(compared)
+        )
+
+    def judge(self) -> Verification:
+        """Returns the verdict, which is the same in all processes."""
+        expected = self._run_reference(self._leaves, self._step_gradients)
+        comparison = Comparison(self._actual, expected, self._before)
+        result = comparison.judge(self._reference.name, min_tolerance(self._epsilon), self._probe)
+        compression = self._compression
+        if compression.exchange.suspects:
+            probes = self._make_gradient_probes(expected, result.reference_loss)
+            drop_harmless_errors(compression.exchange, probes)
+        if not result:
+            result = self._set_unstable_aside(result)
+        notes = [*result.not_compared, *self._describe_hidden_gradients()]
+        remedy = "verify a step without precision="
+        if self._analysis.step.options.precision is None:
+            backend = platform(self._program.mesh)
+            remedy = suggest_higher_precision(self._analysis.graph.jaxpr, backend)
+        return dataclasses.replace(
+            result,
+            not_compared=(*notes, *compression.not_compared),
+            remedy=remedy,
+            exchange_errors=compression.exchange.errors,
+            uncompressed=tuple(compression.uncompressed),
+            codec_remedy=compression.advise(),
+        )
+
+    def _run_reference(self, leaves: list[Any], replacements: Taps) -> StepOutcome:
+        computed = jax.block_until_ready(self._reference.jitted(leaves, replacements))
+        return self._names.make_outcome(*computed)
+
+    @functools.cached_property
+    def _epsilon(self) -> float:
+        """The relative size of the step's rounding, without that of its methods' codecs."""
+        precision = self._analysis.step.options.precision
+        if precision is not None:
+            return float(jnp.finfo(precision).eps)
+        outside_methods = rewrite_jaxpr(
+            self._analysis.graph.jaxpr,
+            lambda equation: [] if METHOD_SCOPE in get_name_stack(equation) else [equation],
+        )
+        return find_coarsest_epsilon(outside_methods, platform(self._program.mesh))
+
+    @functools.cached_property
+    def _angle_weights(self) -> set[str]:
+        return find_angle_weights(self._leaves, self._analysis.graph.jaxpr)
+
+    def _probe(self, seed: int) -> StepOutcome:
+        weights = {}
+        for index, leaf in enumerate(self._leaves):
+            # In a step without weights, the data must show the effect of rounding.
+            if is_float(leaf) and (index in self._analysis.weights or not self._analysis.weights):
+                weights[index] = leaf
+        leaves = self._replace_leaves(perturb(weights, self._epsilon, seed, self._angle_weights))
+        probe = self._run_reference(leaves, perturb(self._step_gradients, self._epsilon, seed))
+        start = self._names.name_old_values(leaves)
+        return probe._replace(
+            weights=rebase_updates(probe.weights, start.weights, self._before.weights)
+        )
+
+    def _replace_leaves(self, changed: dict[int, Any]) -> list[Any]:
+        return [changed.get(index, leaf) for index, leaf in enumerate(self._leaves)]
+
+    def _make_gradient_probes(self, expected: StepOutcome, loss: float) -> GradientProbes:
+        signature = self._program.signature
+        taps = {name: tap for tap, name in self._names.gradients.items()}
+        # With an offset for every suspect, all of them share one compiled program.
+        no_offsets = {}
+        for name in self._compression.exchange.suspects:
+            no_offsets[taps[name]._replace(kind="offset")] = jnp.zeros_like(
+                expected.gradients[name]
+            )
+
+        def read(outcome: StepOutcome) -> Gradients:
+            return _average_workers(outcome.gradients) if signature.workers else outcome.gradients
+
+        def with_batch(batch: dict[int, Any]) -> Gradients:
+            return read(self._run_reference(self._replace_leaves(batch), self._step_gradients))
+
+        def with_offset(name: str, offset: jax.Array) -> Gradients:
+            tap = taps[name]._replace(kind="offset")
+            zeros = no_offsets[tap]  # They have the worker dim, if there is one.
+            offsets = no_offsets | {tap: jnp.broadcast_to(offset.astype(zeros.dtype), zeros.shape)}
+            replacements = self._step_gradients | self._reference.place_taps(offsets)
+            return read(self._run_reference(self._leaves, replacements))
+
+        return GradientProbes(
+            read(expected),
+            loss,
+            batch={index: self._leaves[index] for index in signature.batch_dims},
+            sample_dims=signature.batch_dims,
+            with_rounding=lambda seed: read(self._probe(seed)),
+            with_batch=with_batch,
+            with_offset=with_offset,
+        )
+
+    def _describe_hidden_gradients(self) -> list[str]:
+        """Returns notes on the gradients that are compared only through their effects."""
+        analysis = self._analysis
+        lines = [*analysis.plain_gradient_lines, *analysis.unplanned_lines]
+        lines += [analysis.sites[site].line for site in sorted(self._program.untappable)]
+        notes = []
+        if lines:
+            notes.append(f"the gradients at {abridged(lines, 3)}, except through their effects")
+        if any(self._program.gradients[site].uses_codec for site in self._program.untappable):
+            notes.append("what codec= does to these")
+        return notes
+
+    def _set_unstable_aside(self, result: Verification) -> Verification:
+        """Leaves out the arrays that rounding decides, if others can decide the verdict.
+
+        An accuracy jumps if rounding changes an argmax. So does Adam's update of a gradient near
+        zero, unless the reference has continued with the step's gradient.
+        """
+        smooth, discrete = self._names.split_by_smoothness()
+        undecided = list(result.undecided)
+        tolerances = dict(result.tolerances)
+        # `precision=` rounds logits to exact ties, which no probe of the reference reproduces.
+        if self._analysis.step.options.precision is not None:
+            for name in filter(discrete.__contains__, result.others_differing):
+                undecided.append(name)
+                tolerances[name] = math.inf
+        result = dataclasses.replace(result, undecided=tuple(undecided), tolerances=tolerances)
+        may_jump = set(discrete)
+        if self._describe_hidden_gradients():
+            may_jump |= self._before._replace(state={}).by_name().keys() - {LOSS}
+        unstable = [name for name in undecided if name in may_jump]
+        has_other_evidence = result.errors or smooth - may_jump
+        if not (unstable and has_other_evidence):
+            return result
+        note = f"{abridged(unstable, 4)}, which rounding can change abruptly"
+        return dataclasses.replace(
+            result,
+            undecided=tuple(name for name in undecided if name not in unstable),
+            not_compared=(*result.not_compared, note),
+        )
+
+
+def _average_workers(arrays: dict[Any, jax.Array]) -> dict[Any, jax.Array]:
+    return jax.block_until_ready(_mean_over_dim_0(arrays))
+
+
+@jax.jit
+def _mean_over_dim_0(arrays: dict[Any, jax.Array]) -> dict[Any, jax.Array]:
+    return {key: array.mean(0) for key, array in arrays.items()}
