@@ -275,6 +275,18 @@ def region(root: str) -> None:
     assert (os.environ["AWS_REGION"], store["aws_region"]) == ("us-east-1", "eu-west-1")
 
 
+def rewind(root: str) -> None:
+    """A loop that continues from an earlier step keeps the later ones."""
+    from jdml.train import Checkpointer
+
+    with Checkpointer(root) as checkpointer:
+        for step in (1, 2):
+            checkpointer.save(step, [step])
+        checkpointer.save(2, checkpointer.restore([0], 1).state)
+        assert checkpointer.restore([0]) == ([1], None, 2)
+    assert Checkpointer(f"{root}/abandoned-1", read_only=True).restore([0]).state == [2]
+
+
 def no_bucket(root: str) -> None:
     """Options refuse a bucket that does not exist."""
     _refused(root.replace("bucket", "missing", 1))

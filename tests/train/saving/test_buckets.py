@@ -30,7 +30,7 @@ def run(*checks: str) -> str:
 
 @pytest.mark.parametrize(
     ("scheme", "more"),
-    [("gs", ["conditions", "requests"]), ("s3", ["data", "region", "plain_orbax"])],
+    [("gs", ["conditions", "requests", "rewind"]), ("s3", ["data", "region", "plain_orbax"])],
 )
 def test_checkpoints_other_files_and_locks_in_a_bucket(scheme, more):
     names = *more, "checkpoints", "other_files", "folder_objects", "one_run"
