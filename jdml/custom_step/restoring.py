@@ -15,6 +15,7 @@ from jdml.sharding.paths import leaves_with_paths
 from jdml.train.saving.checkpointer import Checkpointer, Restored
 from jdml.train.saving.rewinding import find_chosen_step
 from jdml.train.saving.target import RestoreTarget
+from jdml.weights.loading.primitive import has_loads
 
 
 def restore_state(
@@ -33,12 +34,20 @@ def restore_state(
     if "step" in examples and not choices:
         _report_step_example(examples["step"], checkpointer.steps(), log)
     step = find_chosen_step(checkpointer.folder, kwargs[choices[0]] if choices else None)
+    if step is not None and step == checkpointer.rewound_to:
+        log(
+            f"the run has already continued from step {step}, and has reached step "
+            f"{checkpointer.latest_step()}; to resume there, restore without choosing a step"
+        )
     planned = plan_state(examples)
     if step is None and checkpointer.latest_step() is None:
         return checkpointer.restore(planned.create(), missing_ok=True)
     shapes = planned.hand_over(planned.abstract_leaves)
     target = RestoreTarget(shapes, None, None, functools.partial(_create_leaves, planned))
-    return checkpointer.restore(target, step, say=log)
+    restored = checkpointer.restore(target, step, say=log)
+    if has_loads(planned.traced.jaxpr):
+        log(f"the weights come from step {restored.step} of the run, and not from jdml.load")
+    return restored
 
 
 def _find_choice_keywords(function: Callable[..., Any], kwargs: dict[str, Any]) -> list[str]:

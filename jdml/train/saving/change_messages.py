@@ -129,16 +129,16 @@ def _format_setting(setting: object, other: object) -> str:
 def describe_new_entries(match: StateMatch, step: int) -> list[str]:
     """Describes how each new Optax transformation outside the methods is initialized."""
     methods = [x.current.path for x in match.pairs if x.current.path]
-    return describe_starts([x for x in match.new_entries if not is_below(x.path, methods)], step)
+    return describe_starts({x: step for x in match.new_entries if not is_below(x.path, methods)})
 
 
-def describe_starts(new_entries: list[chain.ChainEntry], step: int) -> list[str]:
-    """Describes how these transformations are initialized, once for each kind."""
+def describe_starts(steps: dict[chain.ChainEntry, int]) -> list[str]:
+    """Describes how transformations that are added at these steps start, once for each kind."""
     starts = (
         f"a new schedule starts at step {step}"
         if entry.counts_steps
         else f"{entry.name} starts from its initial state"
-        for entry in new_entries
+        for entry, step in steps.items()
     )
     return list(dict.fromkeys(starts))
 

@@ -6,6 +6,7 @@ checks and conversions, such as to another number of workers, then work on that 
 """
 
 import dataclasses
+import os
 from collections.abc import Callable, Collection, Mapping
 from typing import Any
 
@@ -15,7 +16,7 @@ import numpy as np
 from jdml._checks import quoted
 from jdml._typing import PyTree
 from jdml.runtime.warn import warn_once_per_job
-from jdml.sharding.host_arrays import put_local_shards
+from jdml.sharding.host_arrays import put_local_shards, to_host
 from jdml.sharding.paths import drop_paths
 from jdml.train.saving import chain, change_messages, leaves
 from jdml.train.saving.conversion import RestorePlan, is_branch_metric
@@ -59,6 +60,7 @@ class OptimizerChanges:
         self._matches: dict[str, OptimizerMatch] = {}
         self._moves: dict[str, str] = {}
         self._new_paths: list[str] = []
+        self._num_updates: dict[chain.ChainEntry, int] = {}
         unused: list[str] = []
         for root, entries in list_entries_by_optimizer(tree).items():
             if match := self._match(root, entries):
@@ -89,22 +91,41 @@ class OptimizerChanges:
     def _initialize(
         self, restored: dict[str, jax.Array], create_leaves: CreateLeaves
     ) -> dict[str, jax.Array]:
-        """Returns the new leaves. New schedules start at the saved step."""
+        """Returns the new leaves. New schedules start at their optimizer's number of updates."""
         new = {}
-        for match in self._matches.values():
+        for root, match in self._matches.items():
             for entry in match.new_entries:
+                self._num_updates[entry] = self._count_updates(root, entry, restored)
                 for path in entry.leaves if entry.counts_steps else ():
                     like = self._wanted[path]
-                    count = np.full(like.shape, self._saved["step"], like.dtype)
+                    count = np.full(like.shape, self._num_updates[entry], like.dtype)
                     new[path] = put_local_shards(count, like.sharding)
         if others := {path: self._wanted[path] for path in self._new_paths if path not in new}:
             new |= create_leaves(others, restored)
         return new
 
+    def _count_updates(
+        self, root: str, entry: chain.ChainEntry, restored: dict[str, jax.Array]
+    ) -> int:
+        """Reads an optimizer's own counter if possible, as a loop may number its saves by epoch."""
+        counters = []
+        for path in self._matches[root].sources:
+            if path.endswith("/count") and not is_below(path, self._method_moves.values()):
+                counters.append(path)
+        # A tuple of two optimizers looks like one chain, so the nearest counter comes first.
+        counters.sort(key=lambda path: -len(os.path.commonprefix([path, entry.path])))
+        if root.rpartition("/")[2] == chain.ROOT:  # as in TrainState and nnx.Optimizer
+            counters.insert(0, root.removesuffix(chain.ROOT) + "step")
+        for path in counters:
+            if path in restored and restored[path].dtype.kind in "iu":
+                return int(np.max(to_host(restored[path])))
+        return int(self._saved["step"])
+
     def report(self, log: Callable[[str], None]) -> None:
         """Describes each changed optimizer; it is a warning if more than scalars are discarded."""
         for root, match in self._matches.items():
-            effects = change_messages.describe_starts(match.new_entries, self._saved["step"])
+            starts = {entry: self._num_updates[entry] for entry in match.new_entries}
+            effects = change_messages.describe_starts(starts)
             if match.unused:
                 effects.append(f"the saved {quoted(match.unused)} cannot be used")
             if not effects and all(path == saved for path, saved in match.sources.items()):

@@ -58,7 +58,8 @@ def test_a_changed_chain_keeps_the_moments(tmp_path, before, after, as_function)
         target = (lambda: create(after)) if as_function else create(after)
         state = saver.restore(target, say=lines.append).state
     np.testing.assert_equal(*(find(x, optax.ScaleByAdamState) for x in (state, saved)))
-    assert all(x.count == 7 for x in find(state, optax.ScaleByScheduleState))
+    num_updates = find(saved, optax.ScaleByAdamState)[0].count  # it is not the checkpoint's step
+    assert all(x.count == num_updates for x in find(state, optax.ScaleByScheduleState))
     assert all(x.last_finite for x in find(state, optax.ApplyIfFiniteState))
     for injected in find(state, optax.InjectStatefulHyperparamsState):
         assert injected.hyperparams["learning_rate"] == 0.5
