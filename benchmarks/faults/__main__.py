@@ -20,14 +20,15 @@ from typing import Annotated, Any, Literal
 
 import tyro
 
-from benchmarks.faults import files, hangs, lines, table
+from benchmarks.faults import files, hangs, lines, loop, table
 from benchmarks.faults.kills import PLACES, Processes, campaign, undisturbed
+from benchmarks.faults.loop_kills import LoopRun
 from benchmarks.faults.tiny import outcome
 from benchmarks.harness.emulator import emulators, stay_alone
 from jdml.recipes.options import Count, CountOrNone, Folder, Options, Positive, run
 from jdml.runtime.storage import as_path, remove, replace_text
 
-Part = Literal["kills", "files", "lines", "hangs", "cost"]
+Part = Literal["kills", "loops", "files", "lines", "hangs", "cost"]
 Place = Literal["disk", "gs", "s3"]
 Result = dict[str, Any]
 
@@ -46,6 +47,8 @@ class Config(Options):
     """Number of processes of the killed runs; by default one and two."""
     kills: CountOrNone = 20
     """Number of killed processes for each place, with one process and with two."""
+    loops: Count = 3
+    """Number of killed custom loops for each method; each is killed up to six times."""
     grace: Positive = 60.0
     """Seconds that a killed run has to save and end; a busy machine needs more."""
     files: Count = 500
@@ -70,6 +73,7 @@ def main(config: Config) -> None:
     parts: dict[str, Callable[..., Iterator[Result]]] = {
         "lines": _lines,
         "kills": _kills,
+        "loops": _loops,
         "files": _files,
         "hangs": _hangs,
         "cost": _cost,
@@ -116,6 +120,18 @@ def _kills(config: Config, scratch: Path, known: list[Result]) -> Iterator[Resul
                     yield mine[-1]
                     if same:
                         remove(as_path(folder))
+
+
+def _loops(config: Config, scratch: Path, known: list[Result]) -> Iterator[Result]:
+    processes = Processes(scratch, loop.train)
+    for method in loop.METHODS:
+        done = sum(result["method"] == method for result in known)
+        if done >= config.loops:
+            continue
+        reference = LoopRun(processes, scratch / method, method).run_undisturbed()
+        for seed in range(done, config.loops):
+            killed = LoopRun(processes, scratch / f"{method}-{seed}", method)
+            yield {"method": method, **killed.run_with_kills(reference, seed, config.grace)}
 
 
 def _files(config: Config, scratch: Path, known: list[Result]) -> Iterator[Result]:

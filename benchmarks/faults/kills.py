@@ -6,7 +6,7 @@ import random
 import signal
 import socket
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -15,16 +15,17 @@ from jdml.train import STOPPED
 
 PLACES = ("disk", "gs", "s3")
 SIGNALS = (signal.SIGKILL, signal.SIGTERM)
-_LIMIT = 600.0  # maximum seconds of a run, on a busy machine
+LIMIT = 600.0  # maximum seconds of a run, on a busy machine
 
 
 class Processes:
     """Starts runs as forks of a process that has already imported all packages."""
 
-    def __init__(self, scratch: Path) -> None:
+    def __init__(self, scratch: Path, program: Callable[[str], bool] = tiny.train) -> None:
         self._context = multiprocessing.get_context("forkserver")
-        self._context.set_forkserver_preload(["benchmarks.faults.tiny"])
+        self._context.set_forkserver_preload(["benchmarks.faults.tiny", "jdml.custom_step"])
         self._scratch = scratch
+        self._program = program
 
     def start(
         self,
@@ -58,7 +59,9 @@ class Processes:
                 }
             log = str(self._scratch / f"log-{rank}.txt")
             Path(log).unlink(missing_ok=True)
-            process = self._context.Process(target=tiny.main, args=(folders[rank], log, found))
+            process = self._context.Process(
+                target=tiny.main, args=(self._program, folders[rank], log, found)
+            )
             process.start()
             started.append(process)
         return started
@@ -85,7 +88,7 @@ def end(processes: list[Any], grace: float) -> list[int | None]:
 def undisturbed(processes: Processes, folder: str, count: int) -> tuple[Any, float]:
     """The result of a run that is not killed, and its duration in seconds."""
     began = time.monotonic()
-    codes = end(processes.start(folder, count), _LIMIT)
+    codes = end(processes.start(folder, count), LIMIT)
     if any(codes):
         raise RuntimeError(f"the undisturbed run in {folder} ended with {codes}")
     return tiny.outcome(folder), time.monotonic() - began
@@ -109,7 +112,7 @@ def campaign(
     while True:
         started = processes.start(folder, count)
         # Killed runs finish after about three starts. After eight kills a run is no longer killed.
-        moment = draw.uniform(0, seconds) if len(kills) < 8 else _LIMIT
+        moment = draw.uniform(0, seconds) if len(kills) < 8 else LIMIT
         deadline = time.monotonic() + moment
         while time.monotonic() < deadline and any(p.is_alive() for p in started):
             time.sleep(0.002)

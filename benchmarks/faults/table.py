@@ -10,7 +10,8 @@ Result = dict[str, Any]
 def table(results: Sequence[Result]) -> str:
     """One row for each part of the campaign, with its failures."""
     rows = ["| what was done | how often | result |", "|---|---|---|"]
-    rows += [*_kills(results), *_files(results), *_lines(results), *_hangs(results)]
+    rows += [*_kills(results), *_loops(results)]
+    rows += [*_files(results), *_lines(results), *_hangs(results)]
     for result in _of(results, "cost"):
         rows.append(
             f"| a checkpoint every 100 steps of the main job | {result['save']:.2f} processor "
@@ -25,7 +26,7 @@ def faults(results: Sequence[Result]) -> list[Result]:
 
 
 def _good(result: Result) -> bool:
-    if result["part"] == "kills":
+    if result["part"] in ("kills", "loops"):
         return bool(result["same"]) and not result["strange"]
     if result["part"] == "files":
         return (
@@ -58,6 +59,21 @@ def _kills(results: Sequence[Result]) -> list[str]:
             "bits as an undisturbed one, with every step logged once |"
         )
     return rows
+
+
+def _loops(results: Sequence[Result]) -> list[str]:
+    runs = _of(results, "loops")
+    if not runs:
+        return []
+    kills = [kill for run in runs for kill in run["kills"]]
+    signals = Counter(name for name, _, _ in kills)
+    phases = Counter(f"in {phase}" for _, phase, _ in kills)
+    counts = ", ".join(f"{count} {name}" for name, count in (signals + phases).items())
+    same = sum(run["same"] for run in runs)
+    return [
+        f"| a custom loop of two processes killed | {counts} | {same} of {len(runs)} runs export "
+        "the same bytes as an undisturbed one |"
+    ]
 
 
 def _files(results: Sequence[Result]) -> list[str]:

@@ -7,6 +7,7 @@ import sys
 import threading
 import time
 import traceback
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -31,15 +32,17 @@ SUSPENDED = "suspended in "
 """Start of the line that a process prints before it suspends itself, with the operation."""
 
 
-def main(folder: str, log: str, environment: dict[str, str]) -> None:
-    """Runs as a separate process, with the exit status of a script."""
+def main(
+    program: Callable[[str], bool], folder: str, log: str, environment: dict[str, str]
+) -> None:
+    """Runs a program such as :func:`train` as a process, with the exit status of a script."""
     os.setsid()
     os.environ.update(environment)
     written = os.open(log, os.O_WRONLY | os.O_CREAT | os.O_APPEND)
     os.dup2(written, 1)
     os.dup2(written, 2)
     try:
-        finished = train(folder)
+        finished = program(folder)
         status = 0 if finished else STOPPED
     except BaseException:
         traceback.print_exc()
