@@ -75,8 +75,8 @@ def drop_harmless_errors(exchange: ExchangeCheck, probes: GradientProbes) -> Non
     """Sets those of a codec's large errors to zero, in place, that do not harm training."""
     harm = _HarmFilter(probes, exchange.suspects)
     for path, entries in exchange.suspects.items():
-        place = functools.partial(put_local_shards, sharding=probes.gradients[path].sharding)
-        placed = jax.tree.map(place, entries)
+        sharding: Any = probes.gradients[path].sharding
+        placed = jax.tree.map(functools.partial(put_local_shards, sharding=sharding), entries)
         exchange.errors[path] = harm.apply(path, exchange.errors[path], placed)
 
 

@@ -164,6 +164,11 @@ FAULTS = {
         {"tx": optax.adam(1e-6)},
         "different: the update of",
     ),
+    "returned-gradients": (
+        (program, "cast_outer_layers", replacing(jax.lax.tanh_p, jax.lax.sin_p)),
+        {"function": lambda state, x: jax.grad(lambda w: 1e-3 * loss_fn(w, x))(state[0])},
+        "differs from one device",
+    ),
     "evaluation": (
         (program, "cast_outer_layers", replacing(jax.lax.tanh_p, jax.lax.sin_p)),
         {"function": lambda state, x: mlp(state[0], x)},

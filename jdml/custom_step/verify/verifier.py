@@ -25,6 +25,7 @@ from jdml.custom_step.verify.taps import Taps, select
 from jdml.plan.compiler.program import count_device_bytes
 from jdml.runtime.messages import all_gather
 from jdml.runtime.wording import format_bytes
+from jdml.sharding.host_arrays import to_host
 from jdml.sharding.platforms import platform
 from jdml.sharding.programs.memory import peak_bytes
 from jdml.tracing.walk import get_name_stack, is_float, rewrite_jaxpr
@@ -67,23 +68,20 @@ def _check_memory(program: TappedProgram, reference: Reference, leaves: list[Any
     arguments = reference.place_leaves(list(map(to_abstract, leaves)))
     gradients = reference.place_taps(select(taps, "gradient"))
     # Beside a probe, a device holds its shards of the state, the reference's own arguments, the
-    # outcomes of both sides, and the probe's rebased outcome.
+    # outcomes of both sides, and at most one more for rebased weights and perturbed gradients.
     outcome_bytes = count_device_bytes([reference.place_results(results), gradients])
     size = count_device_bytes([signature.abstract_leaves, arguments]) + 3 * outcome_bytes
     limit = options.budget(list(program.mesh.devices.flat)).limit
-    remedy = "Verify a smaller model, such as one with fewer layers"
-    if size <= limit:
-        remedy = "Pass fewer or shorter examples, or verify a model with fewer layers"
+    if size <= limit:  # Otherwise there is no need to compile.
         size += peak_bytes(reference.jitted.lower(arguments, gradients).compile())
         size = max(size, peak_bytes(traced.lower().compile()))
     if program.mesh.is_multi_process:
         size = max(all_gather(size, "verify"))
     if size > limit:
-        sizes = {axis: count for axis, count in program.mesh.shape.items() if count > 1}
         raise ValueError(
             f"verify: the comparison needs at least {format_bytes(size)} on one device, which may "
-            f"use {format_bytes(limit)}. {remedy}; keep the plan with mesh={sizes} and the "
-            "accumulate= and remat= that explain() shows."
+            f"use {format_bytes(limit)}. Pass fewer or shorter examples, or verify a model with "
+            "fewer layers, with mesh=step.mesh and the accumulate= and remat= of step.explain()."
         )
 
 
@@ -111,6 +109,9 @@ class _Verifier:
     def judge(self) -> Verification:
         """Returns the verdict, which is the same in all processes."""
         expected = self._run_reference(self._leaves, self._step_gradients)
+        is_updated = to_host(_flag_updated(self._before.weights, expected.weights))
+        updated = {path: old for path, old in self._before.weights.items() if is_updated[path]}
+        self._before = self._before._replace(weights=updated)
         comparison = Comparison(self._actual, expected, self._before)
         result = comparison.judge(self._reference.name, min_tolerance(self._epsilon), self._probe)
         compression = self._compression
@@ -162,9 +163,9 @@ class _Verifier:
         leaves = self._replace_leaves(perturb(weights, self._epsilon, seed, self._angle_weights))
         probe = self._run_reference(leaves, perturb(self._step_gradients, self._epsilon, seed))
         start = self._names.name_old_values(leaves)
-        return probe._replace(
-            weights=rebase_updates(probe.weights, start.weights, self._before.weights)
-        )
+        updated = {path: probe.weights[path] for path in self._before.weights}
+        rebased = rebase_updates(updated, start.weights, self._before.weights)
+        return probe._replace(weights=probe.weights | rebased)
 
     def _replace_leaves(self, changed: dict[int, Any]) -> list[Any]:
         return [changed.get(index, leaf) for index, leaf in enumerate(self._leaves)]
@@ -231,7 +232,9 @@ class _Verifier:
         result = dataclasses.replace(result, undecided=tuple(undecided), tolerances=tolerances)
         may_jump = set(discrete)
         if self._describe_hidden_gradients():
-            may_jump |= self._before._replace(state={}).by_name().keys() - {LOSS}
+            may_jump |= StepOutcome(None, {}, {}, {}, self._actual.weights).by_name().keys() - {
+                LOSS
+            }
         unstable = [name for name in undecided if name in may_jump]
         has_other_evidence = result.errors or smooth - may_jump
         if not (unstable and has_other_evidence):
@@ -242,6 +245,21 @@ class _Verifier:
             undecided=tuple(name for name in undecided if name not in unstable),
             not_compared=(*result.not_compared, note),
         )
+
+
+@jax.jit
+def _flag_updated(old: dict[str, Any], new: dict[str, Any]) -> dict[str, Any]:
+    """Checks for each weight that its new value is no closer to zero than to the old one.
+
+    Errors count relative to the change. A step that returns its gradients seems to return new
+    weights, and that large change would hide their errors.
+    """
+    flags: dict[str, Any] = dict.fromkeys(old, True)
+    for path, weight in old.items():
+        if is_float(weight):
+            value = new[path].astype(weight.dtype)
+            flags[path] = jnp.abs(value - weight).mean() <= jnp.abs(value).mean()
+    return flags
 
 
 def _average_workers(arrays: dict[Any, jax.Array]) -> dict[Any, jax.Array]:
