@@ -105,7 +105,8 @@ class OutcomeNames:
                 outcome.results[make_unique(self._paths[index], taken)] = array
                 continue
             info = analysis.step.infos[leaf]
-            is_weight = leaf in analysis.params or info.is_nnx_param
+            # With only plain gradients, the analysis does not know which weights are trained.
+            is_weight = leaf in (analysis.params or analysis.weights) or info.is_nnx_param
             (outcome.weights if is_weight else outcome.state)[info.path] = array
         return outcome
 
