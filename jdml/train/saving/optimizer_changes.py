@@ -6,7 +6,7 @@ checks and conversions, such as to another number of workers, then work on that 
 """
 
 import dataclasses
-import os
+import posixpath
 from collections.abc import Callable, Collection, Mapping
 from typing import Any
 
@@ -113,7 +113,7 @@ class OptimizerChanges:
             if path.endswith("/count") and not is_below(path, self._method_moves.values()):
                 counters.append(path)
         # A tuple of two optimizers looks like one chain, so the nearest counter comes first.
-        counters.sort(key=lambda path: -len(os.path.commonprefix([path, entry.path])))
+        counters.sort(key=lambda path: -len(posixpath.commonpath([path, entry.path])))
         if root.rpartition("/")[2] == chain.ROOT:  # as in TrainState and nnx.Optimizer
             counters.insert(0, root.removesuffix(chain.ROOT) + "step")
         for path in counters:
