@@ -5,6 +5,8 @@ Reading order:
 - ``source``: the interface of a weight source. ``files``, ``trees``, ``orbax_source`` and ``runs``
   implement it, and ``opening`` chooses the implementation.
 - ``orbax_folders``: finds the steps and items of a checkpoint that Orbax has saved.
+- ``run_steps``, ``loop_names``: choose a step of a run; name the arrays that a custom loop saved.
+- ``training_state``: recognizes the arrays that belong to an optimizer.
 - ``on_devices``: converts and grows arrays that are already sharded.
 - ``frozen``: saves loaded frozen weights next to a run's checkpoints.
 - ``matching``: assigns the source's tensors to the model's arrays, and reports mismatches.

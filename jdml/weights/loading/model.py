@@ -81,7 +81,8 @@ def load(
       source: A run's folder, or its ``best``; an Orbax checkpoint, or a folder of its steps; a
         ``safetensors`` file, or a folder or a list of them; each on a disk or in a bucket. Or
         ``"owner/name"`` on the Hugging Face Hub, or a tree of arrays, such as a dict.
-      step: ``"last"``, which is the default, the number of a saved step, or a run's ``"best"``.
+      step: ``"last"``, which is the default, the number of a saved step, or ``"best"``, for
+        the one that ``fit(best=)`` or ``Checkpointer(best_metric=)`` keeps.
       rename: A function from a tensor's name to the model's, or to None to leave the tensor out;
         or ``{pattern: replacement}``, applied in order by ``re.sub``. The following arguments see
         the new names.

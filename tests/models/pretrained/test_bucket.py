@@ -178,7 +178,7 @@ def load_run_and_export(root):
         loaded = jdml.load(model, source)
         assert (loaded["w"].tolist(), loaded["b"].tolist()) == ([1, 1], [2, 2])
     (epath.Path(root) / "export/config.json").write_text("{}")
-    trainer.export(f"{root}/like", like=f"{root}/export")
+    jdml.export(loaded, f"{root}/like", like=f"{root}/export")
     assert (epath.Path(root) / "like/config.json").read_text() == "{}"
     assert jdml.load(model, f"{root}/like")["b"].tolist() == [2, 2]
 
