@@ -11,7 +11,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 from jax.extend.core import ClosedJaxpr, JaxprEqn
-from jax.sharding import NamedSharding, SingleDeviceSharding
+from jax.sharding import NamedSharding, make_single_device_sharding
 from jax.sharding import PartitionSpec as P
 
 from jdml.custom_step.equation_paths import walk_paths
@@ -75,7 +75,7 @@ class Reference:
             return NamedSharding(mesh, sample_spec(worker_dim, WORKERS))
         if self._needs_mesh:  # Every device repeats the same work.
             return NamedSharding(mesh, P())
-        return SingleDeviceSharding(mesh.devices.flat[0])
+        return make_single_device_sharding(mesh.devices.flat[0])
 
     @functools.cached_property
     def _needs_mesh(self) -> bool:
