@@ -34,7 +34,7 @@ def restore_state(
     if "step" in examples and not choices:
         _report_step_example(examples["step"], checkpointer.steps(), log)
     step = find_chosen_step(checkpointer.folder, kwargs[choices[0]] if choices else None)
-    if step is not None and step == checkpointer.rewound_to:
+    if step is not None and step == checkpointer.rewound_to != checkpointer.latest_step():
         log(
             f"the run has already continued from step {step}, and has reached step "
             f"{checkpointer.latest_step()}; to resume there, restore without choosing a step"

@@ -12,6 +12,7 @@ the result is compared with their exact mean. Two kinds of harm exceed a codec's
 """
 
 import functools
+import math
 from typing import Any, NamedTuple
 
 import jax
@@ -114,7 +115,10 @@ class ExchangeCheck:
         usual, numbers = jax.tree.map(float, to_host((usual, numbers)))
         limits = [max(x, self._tolerance) for x in compute_limits(mean.codec, usual)]
         self.errors |= {path: ExchangeError(*numbers[path], *limits) for path in sent}
-        self.suspects |= {path: entries[path] for path in sent if self.errors[path].is_harmful}
+        for path in sent:
+            # Nothing can excuse an infinite error.
+            if self.errors[path].is_harmful and math.isfinite(self.errors[path].error):
+                self.suspects[path] = entries[path]
 
 
 def _exchange(
@@ -157,6 +161,7 @@ def _compare(own: jax.Array, received: jax.Array) -> tuple[tuple[jax.Array, jax.
     variance = jax.lax.pmean(jnp.square(own - exact), WORKERS)
     is_lost = find_lost(exact, received, jnp.sqrt(variance / (jax.lax.axis_size(WORKERS) - 1)))
     error, size = (jnp.sqrt(jnp.sum(jnp.square(x))) for x in (received - exact, exact))
+    error = jnp.where(jnp.isnan(error), jnp.inf, error)  # A NaN would exceed no limit.
     share = jnp.sum(is_lost, dtype=float) / jnp.maximum(jnp.sum(exact != 0, dtype=float), 1)
     return (jnp.where(size > 0, error / size, 0), share), Entries(is_lost, variance)
 

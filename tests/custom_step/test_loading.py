@@ -110,7 +110,13 @@ def concatenated(_):
     halves = dict(zip("ab", np.split(KERNEL, 2), strict=True))
 
     def create():
-        loaded = jdml.load(lambda: jax.tree.map(jnp.zeros_like, halves), halves)
+        def rename(old):
+            return "half" if old == name else None
+
+        loaded = {}
+        for name in halves:  # Each load must see its own value of `name`.
+            shapes = {"half": jnp.zeros_like(halves[name])}
+            loaded[name] = jdml.load(shapes, halves, rename=rename)["half"]
         model = jdml.load(Net, {"mean": MEAN}, missing_ok=True)
         model.body.kernel[...] = jnp.concatenate([loaded["a"], loaded["b"]])
         return model

@@ -149,6 +149,11 @@ FAULTS = {
     "bfloat16": (DOUBLED, {"precision": "bfloat16"}, "2 of 2 gradients differ"),
     "workers": (DOUBLED, {"tx": ADMM, "workers": "data"}, "2 of 2 gradients differ"),
     "exchange": ((PlannedGradient, "_exchange", double), {"codec": int8()}, "harms 2 of 2"),
+    "nan": (
+        (PlannedGradient, "_exchange", lambda tree: jax.tree.map(lambda x: x * jnp.nan, tree)),
+        {"codec": int8()},
+        "harms 2 of 2",
+    ),
     "examples": (
         (planned_gradient, "apply_training_passes", on_half_the_batch),
         {"codec": int8()},

@@ -47,9 +47,9 @@ class ChainEntry(NamedTuple):
 
 def is_schedule(node: Any) -> bool:
     """Returns whether ``node`` is a schedule's state, in a chain or in ``inject_hyperparams``."""
-    # Optax does not export WrappedScheduleState.
-    name = type(node).__name__
-    return isinstance(node, optax.ScaleByScheduleState) or name == "WrappedScheduleState"
+    # Optax does not export the other two.
+    is_other = type(node).__name__ in ("WrappedScheduleState", "WeightDecaySchedule")
+    return isinstance(node, optax.ScaleByScheduleState) or is_other
 
 
 def find_schedule_counts(opt_state: PyTree, params: PyTree) -> list[str]:

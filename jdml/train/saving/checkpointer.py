@@ -124,8 +124,8 @@ class Checkpointer:
       restored_record: The record of the checkpoint that ``restore`` has read last, or ``{}``.
       has_failed: Whether this process has seen its last save fail.
       damaged: The steps that ``restore`` has skipped. The next save renames their folders.
-      rewound_to: The earlier step from which the run has last continued, or ``None``. Checkpoints
-        record it, so a restarted script can tell that it has already rewound.
+      rewound_to: The number of the last chosen step from which the run has continued, or ``None``.
+        Checkpoints record it, so a restarted script can tell that it has already rewound.
       restored_with: For each step that ``restore`` has read, its argument ``residual``.
       about_model: Extra metadata for each record: ``ema``, the decay of
         a moving average; ``adapters``, the rank and alpha of each; a Trainer's ``plan``;
@@ -190,8 +190,10 @@ class Checkpointer:
             self._check_config(newest["step"], newest)
         self.keep_every: int = newest.get("keep_every", 0) if keep_every is None else keep_every
         self.rewound_to: int | None = newest.get("rewound_to")
-        # The step that `restore` has read although later ones exist, until the next save.
-        self._earlier_step: int | None = None
+        # The record that `restore` has read as the newest, unless the run has been rewound since.
+        self._resumed_record: record.Json = {}
+        # The step that `restore` was asked for, until the next save.
+        self._chosen_step: int | None = None
         if not read_only:
             folders.probe(self.folder)
 
@@ -316,7 +318,7 @@ class Checkpointer:
         arrays = arguments.to_arrays(state)
         metric_values = arguments.to_metrics(metrics)
         data = self._gather_data(step, arguments.to_json(data), per_process_data)
-        self._rewind_if_needed(step, arrays)
+        self._rewind_if_needed(step, arrays, metric_values)
         if saved := self._find_own_record(step):
             if changes := find_unsaved_changes(saved, arrays, data, metric_values):
                 warn_once_per_job(
@@ -325,11 +327,7 @@ class Checkpointer:
                     CheckpointWarning,
                 )
             return
-        if self._best_metric is not None and self._best_metric not in metric_values:
-            raise ValueError(
-                f"save() needs metrics with {self._best_metric!r}, which selects the best "
-                f"checkpoints; got {sorted(metric_values)}."
-            )
+        self._check_has_best_metric(metric_values)
         # Lock the folder, and clean up after interrupted saves and damaged checkpoints.
         self.claim()
         if self._writer is None:
@@ -577,7 +575,9 @@ class Checkpointer:
             state = leaves.replace_leaves(shapes, leaves.by_path(state)) if static else state
             self.restored_with[number], self.restored_record = residual, metadata
             if abstract_state is not None:
-                self._earlier_step = None if chosen in steps else chosen
+                self._chosen_step = chosen
+                if chosen is None:
+                    self._resumed_record = metadata
             if isinstance(inputs, WorkerState):
                 follow_worker_state(jax.tree.leaves(target.given), jax.tree.leaves(state))
             return Restored(with_shared_variables(state, shapes), metadata["data"], number)
@@ -610,27 +610,38 @@ class Checkpointer:
         """
         return reading.read_record(self.folder, step)
 
-    def _rewind_if_needed(self, step: int, arrays: Mapping[str, jax.Array]) -> None:
+    def _check_has_best_metric(self, metrics: Mapping[str, float]) -> None:
+        if self._best_metric is not None and self._best_metric not in metrics:
+            raise ValueError(
+                f"save() needs metrics with {self._best_metric!r}, which selects the best "
+                f"checkpoints; got {sorted(metrics)}."
+            )
+
+    def _rewind_if_needed(
+        self, step: int, arrays: Mapping[str, jax.Array], metrics: Mapping[str, float]
+    ) -> None:
         """Makes room for ``step`` if the loop continues from an earlier checkpoint."""
-        earlier = self._earlier_step
-        if earlier is None or step < earlier:
+        chosen = self._chosen_step
+        if chosen is None or step < chosen:
             return
         own = self._find_own_record(step)
-        if own and not find_unsaved_changes(own, arrays, None, {}):
-            return  # The loop has only looked at the earlier step, and repeats its last save.
+        if own and (step == chosen or not find_unsaved_changes(own, arrays, None, {})):
+            return  # The loop only repeats the newest save.
+        self._check_has_best_metric(metrics)
         if any(step <= newest for newest in reading.agreed_steps(self.folder, limit=1)):
             self.claim()
             self._set_damaged_aside()
-            rewinding.set_later_steps_aside(self.folder, earlier)
+            rewinding.set_later_steps_aside(self.folder, chosen)
             self.last_record = {}
-        # A loop that goes on after its own last save has only looked at the earlier step.
-        if not self.last_record:
-            self.rewound_to = earlier
-        self._earlier_step = None
+            self._resumed_record = {}
+        # A loop that goes on after the newest step, which it holds, has only looked at the other.
+        if not (self.last_record or self._resumed_record):
+            self.rewound_to = chosen
+        self._chosen_step = None
 
     def _find_own_record(self, step: int) -> record.Json | None:
         """Returns the record of ``step`` if it is the newest, and this object saved or read it."""
-        own = self.last_record or self.restored_record
+        own = self.last_record or self._resumed_record or self.restored_record
         if own.get("step") != step or step in self.damaged:
             return None
         intact = set(reading.agreed_steps(self.folder)) - self.damaged

@@ -13,5 +13,5 @@ Reading order:
 - ``transpose_checks``: warns of kernels that have the right shape, but probably the wrong layout.
 - ``loader``: performs a load, for ``Trainer.load`` or for ``jdml.load``, which is in ``model``.
 - ``layout``, ``step_counters``: where ``jdml.load`` puts the arrays; a ``TrainState``'s step.
-- ``deferred``, ``primitive``: a load inside a trace, which ``jdml.jit`` runs after planning.
+- ``deferred``, ``primitive``, ``snapshots``: a load inside a trace, which runs after planning.
 """

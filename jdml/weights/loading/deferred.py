@@ -26,6 +26,7 @@ from jdml.weights.initial import is_model_factory, split_checked_model, to_abstr
 from jdml.weights.loading.layout import RequestedLayout
 from jdml.weights.loading.loader import LoadOptions, WeightLoader
 from jdml.weights.loading.primitive import load_p
+from jdml.weights.loading.snapshots import snapshot_translation
 from jdml.weights.loading.step_counters import find_step_counters, with_step_counters
 from jdml.weights.model_structure import ModelStructure
 from jdml.weights.own_layout import find_named_shardings
@@ -116,7 +117,11 @@ def trace_load(
 
     counters = find_step_counters(model)
     operands = [*map(_as_operand, leaves), *map(jnp.asarray, counters.values())]
-    options = dataclasses.replace(options, source=_take_tracers(options.source, operands))
+    options = dataclasses.replace(
+        options,
+        source=_take_tracers(options.source, operands),
+        translation=snapshot_translation(options.translation),
+    )
     load = DeferredLoad(options, form, shapes, abstract, list(counters), layout, shardings, log)
     results = load_p.bind(*operands, load=load)
 

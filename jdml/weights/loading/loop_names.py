@@ -31,7 +31,11 @@ class LoopNames:
         keys = path.split("/")
         for start in range(len(keys)):
             if name := self._name_by_path.get(join_keys(keys[start:])):
-                return join_keys([*keys[:start], name])
+                restored = join_keys([*keys[:start], name])
+                # A skipped module that the model lacks may merely end like one of its weights.
+                if self._translation.skips([path]) and not self._find_filled([restored]):
+                    return path
+                return restored
         return path
 
     def needs_whole_tree(self, tree_names: Collection[str], param_names: Collection[str]) -> bool:
@@ -45,7 +49,9 @@ class LoopNames:
         if not from_params:
             return bool(from_tree)
         from_other_fields = self._find_filled(x for x in tree_names if not x.startswith("params/"))
-        return bool(from_other_fields) and from_tree >= from_params
+        # A rename= that strips all prefixes would give a weight and its average the same name.
+        inside_params = self._find_filled(x for x in tree_names if x.startswith("params/"))
+        return bool(from_other_fields - inside_params) and from_tree >= from_params
 
     def _find_filled(self, names: Iterable[str]) -> set[str]:
         renamed = set()

@@ -111,3 +111,21 @@ def test_an_unknown_best_step_is_refused(tmp_path, metrics, message):
             saver.save(step, [0], metrics={"a": 1, "b": 1, "nan": math.nan})
     with pytest.raises(ValueError, match=message):
         saver.restore([0], "best")
+
+
+def test_only_continuing_from_a_chosen_step_is_a_rewind(tmp_path):
+    with Checkpointer(tmp_path, keep=9) as saver:
+        for step in 1, 2, 3:
+            saver.save(step, [step])
+    with Checkpointer(tmp_path, keep=9, best_metric="loss") as saver:
+        state = saver.restore([0]).state
+        saver.restore([0], 1)
+        saver.save(3, state)
+        with pytest.raises(ValueError, match="needs metrics"):
+            saver.save(2, [0])
+        saver.save(4, [4], metrics={"loss": 0}, wait=True)
+        assert (saver.steps(), saver.rewound_to) == ([1, 2, 3, 4], None)
+    with Checkpointer(tmp_path) as saver:
+        saver.restore([0], 4)
+        saver.save(5, [5])
+        assert saver.rewound_to == 4
