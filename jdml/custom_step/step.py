@@ -190,7 +190,8 @@ class CustomStep:
                 runner, leaves = self._join_processes(runner, call, leaves, structure)
             program = self._plans.fit(runner, leaves).program
             placed = runner.place(leaves, runner.find_misplaced(leaves))
-            result = verify_program(program, runner.signature.user_mesh.to_planner(placed))
+            placed = runner.signature.user_mesh.to_planner(placed)
+            result = verify_program(program, placed, self._log.repeat)
         if result:
             self._log.repeat(str(result))
         else:

@@ -157,7 +157,11 @@ class Verification:
             parts = self._describe_undecided()
         else:
             parts = [] if self.harmed else self._describe_equal()
-        parts += self._describe_harm() if self.harmed else []
+        if self.harmed:
+            is_otherwise_equal = not parts
+            parts += self._describe_harm()
+            if is_otherwise_equal:
+                parts.append(f"the exact gradients equal those of {self.reference}")
         return for_print("; ".join([*parts, *(f"not compared: {x}" for x in self.not_compared)]))
 
     def _describe_harm(self) -> list[str]:
@@ -226,7 +230,7 @@ class Verification:
 
 def advise_on_harm(paths: Sequence[str], owner: str = "mean_gradients") -> str:
     """Returns the remedies for a harmful codec; ``paths`` are all the weights to exempt."""
-    return f"standardize the inputs, or pass {format_argument(paths)} to {owner}"
+    return f"pass {format_argument(paths)} to {owner}, or standardize any numeric features"
 
 
 def find_undecided(errors: dict[str, float], tolerances: dict[str, float]) -> tuple[str, ...]:

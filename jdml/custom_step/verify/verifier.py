@@ -7,6 +7,7 @@ difference rounding explains. A *tap* is a gradient or a loss inside the step.
 import dataclasses
 import functools
 import math
+from collections.abc import Callable
 from typing import Any
 
 import jax
@@ -43,7 +44,9 @@ from jdml.verification.rounding import (
 )
 
 
-def verify_program(program: CustomProgram, leaves: list[Any]) -> Verification:
+def verify_program(
+    program: CustomProgram, leaves: list[Any], log: Callable[[str], None]
+) -> Verification:
     """Verifies a program for placed leaves, and leaves them valid. All processes must call this.
 
     Raises:
@@ -53,8 +56,9 @@ def verify_program(program: CustomProgram, leaves: list[Any]) -> Verification:
     with without_warnings(), without_nan_checks(), jax.set_mesh(None):
         tapped = TappedProgram(program)
         reference = Reference(tapped)
+        log(f"verify: compiling and running the step, and your function on {reference.name}")
         _check_memory(tapped, reference, leaves)
-        return _Verifier(tapped, reference, leaves).judge()
+        return _Verifier(tapped, reference, leaves).judge(log)
 
 
 def _check_memory(program: TappedProgram, reference: Reference, leaves: list[Any]) -> None:
@@ -106,7 +110,7 @@ class _Verifier:
             reference.place_results(results), self._step_gradients | reference.place_taps(compared)
         )
 
-    def judge(self) -> Verification:
+    def judge(self, log: Callable[[str], None]) -> Verification:
         """Returns the verdict, which is the same in all processes."""
         expected = self._run_reference(self._leaves, self._step_gradients)
         is_updated = to_host(_flag_updated(self._before.weights, expected.weights))
@@ -116,6 +120,8 @@ class _Verifier:
         result = comparison.judge(self._reference.name, min_tolerance(self._epsilon), self._probe)
         compression = self._compression
         if compression.exchange.suspects:
+            suspects = abridged(list(compression.exchange.suspects), 3)
+            log(f"verify: running more steps, to see whether the codec harms {suspects}")
             probes = self._make_gradient_probes(expected, result.reference_loss)
             drop_harmless_errors(compression.exchange, probes)
         if not result:
@@ -232,9 +238,8 @@ class _Verifier:
         result = dataclasses.replace(result, undecided=tuple(undecided), tolerances=tolerances)
         may_jump = set(discrete)
         if self._describe_hidden_gradients():
-            may_jump |= StepOutcome(None, {}, {}, {}, self._actual.weights).by_name().keys() - {
-                LOSS
-            }
+            updates = StepOutcome(None, {}, {}, {}, self._actual.weights).by_name()
+            may_jump |= updates.keys() - {LOSS}
         unstable = [name for name in undecided if name in may_jump]
         has_other_evidence = result.errors or smooth - may_jump
         if not (unstable and has_other_evidence):
