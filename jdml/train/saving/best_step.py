@@ -75,7 +75,7 @@ def _find_best_step(folder: Path) -> int:
     for step, record in records.items():
         if metric in record["metrics"]:
             ranking.append((to_score(record["metrics"][metric], rule["mode"]), step))
-    score, best = max(ranking)
+    score, best = max(ranking, default=(-math.inf, 0))
     if score == -math.inf:
         raise make_error(f"no checkpoint has a finite {metric!r}")
     if "changed_after" in rule:

@@ -112,7 +112,8 @@ class Checkpointer:
         complete, unless other files were put into its folder.
       keep_every: Checkpoints whose step is a multiple of this number are kept too; 0 keeps none.
         By default it is the value with which the folder's newest checkpoint was saved.
-      best_metric: Name of a metric by which the best checkpoints are kept as well.
+      best_metric: Name of a metric by which the best checkpoints are kept as well. By default it
+        is the one that the run has used so far, with its mode, and ``save`` may then omit it.
       best_mode: Whether the smallest (``"min"``) or largest (``"max"``) value of the metric is
         best.
       keep_best: Number of best checkpoints to keep.
@@ -165,9 +166,7 @@ class Checkpointer:
         self._defaults_of = config_defaults if defaults_of is None else defaults_of
         self._may_change = may_change
         self._keep = arguments.to_json(keep)
-        self._best_metric = best_metric
-        self._best_mode = best_mode
-        self._best = best_metric, best_mode, keep_best
+        self._required_metric = best_metric
         # `save` opens the writer on demand. `close` and a failed save discard it.
         self._writer: CheckpointWriter | None = None
         # The step of the background save, from `save` until `wait` has seen its outcome.
@@ -189,6 +188,10 @@ class Checkpointer:
         if newest := reading.newest_record(self.folder):
             self._check_config(newest["step"], newest)
         self.keep_every: int = newest.get("keep_every", 0) if keep_every is None else keep_every
+        if best_metric is None and "best" in newest:  # Otherwise the best step would be removed.
+            best_metric = newest["best"]["metric"]
+            best_mode = newest["best"]["mode"]
+        self._best = best_metric, best_mode, keep_best
         self.rewound_to: int | None = newest.get("rewound_to")
         # The record that `restore` has read as the newest, unless the run has been rewound since.
         self._resumed_record: record.Json = {}
@@ -361,9 +364,10 @@ class Checkpointer:
             metadata["rewound_to"] = self.rewound_to
         if self.keep_every:
             metadata["keep_every"] = int(self.keep_every)
-        if self._best_metric is not None:
+        best_metric, best_mode, _ = self._best
+        if best_metric is not None:
             previous = reading.newest_record(self.folder)
-            metadata["best"] = describe_rule(self._best_metric, self._best_mode, previous)
+            metadata["best"] = describe_rule(best_metric, best_mode, previous)
         if self._inputs is not None:
             metadata["inputs"] = self._inputs.as_json()
             metadata["methods"] = method_records.as_json(self._inputs)
@@ -457,7 +461,7 @@ class Checkpointer:
     def restore(
         self,
         abstract_state: PyTree | Callable[[], PyTree] | None,
-        step: int | Literal["best"] | None = None,
+        step: int | Literal["best", "last"] | None = None,
         residual: ResidualPolicy = "mean",
         *,
         only: str | Sequence[str] | None = None,
@@ -538,7 +542,7 @@ class Checkpointer:
             target = RestoreTarget(abstract_state, mesh, specs)
         if missing_ok:
             target.check_has_values()
-        if step is None:
+        if rewinding.means_newest(step):
             self._find_broken()
         steps = reading.agreed_steps(self.folder, limit=1)
         inputs: ScriptInputs | WorkerState | None = self._find_worker_state(target.given)
@@ -611,9 +615,9 @@ class Checkpointer:
         return reading.read_record(self.folder, step)
 
     def _check_has_best_metric(self, metrics: Mapping[str, float]) -> None:
-        if self._best_metric is not None and self._best_metric not in metrics:
+        if self._required_metric is not None and self._required_metric not in metrics:
             raise ValueError(
-                f"save() needs metrics with {self._best_metric!r}, which selects the best "
+                f"save() needs metrics with {self._required_metric!r}, which selects the best "
                 f"checkpoints; got {sorted(metrics)}."
             )
 

@@ -20,14 +20,19 @@ from jdml.train.saving.best_step import find_best_step
 _log = logging.getLogger(__name__)
 
 
+def means_newest(step: Any) -> bool:
+    """Checks whether the ``step=`` of a restore, which may be an array, is None or ``"last"``."""
+    return step is None or (isinstance(step, str) and step == "last")
+
+
 def find_chosen_step(folder: Path, step: Any) -> int | None:
     """Converts the ``step=`` of a restore to an existing step, or to None for the newest."""
-    if step is None:
+    if means_newest(step):
         return None
     if isinstance(step, str) and step == "best":
         return find_best_step(folder)
     if isinstance(step, str):
-        refuse("restore", "step", step, "a step's number, 'best', or None for the newest")
+        refuse("restore", "step", step, "a step's number, 'best' or 'last'")
     number = arguments.to_step_number("restore", step)
     steps = reading.agreed_steps(folder)
     if number not in steps:

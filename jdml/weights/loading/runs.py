@@ -102,7 +102,10 @@ class CheckpointSource(WeightSource):
             values |= self._get_paths_under("model_state/model")
             averages |= self._get_paths_under("model_state/statistics")
         elif ema:
-            raise ValueError(f"load: {self.description} has no moving average; leave out ema=.")
+            raise ValueError(
+                f"load: {self.description} has no moving average of a Trainer; leave out ema=, "
+                "and select your own with rename=."
+            )
         else:
             # If the loss takes `step`, the model's state is nested next to the step number.
             state = "model_state/model" if f"model_state/{STEP}" in leaves else "model_state"

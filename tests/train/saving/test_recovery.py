@@ -103,7 +103,7 @@ def test_a_loop_continues_from_an_earlier_step(tmp_path, next_step):
 
 @pytest.mark.parametrize(
     ("metrics", "message"),
-    [(["a", None], "without"), (["a", "b", "b"], "until step 0"), (["nan"], "finite")],
+    [([None], "without"), (["a", "b", "b"], "until step 0"), (["nan"], "finite")],
 )
 def test_an_unknown_best_step_is_refused(tmp_path, metrics, message):
     for step, metric in enumerate(metrics):
@@ -125,7 +125,10 @@ def test_only_continuing_from_a_chosen_step_is_a_rewind(tmp_path):
             saver.save(2, [0])
         saver.save(4, [4], metrics={"loss": 0}, wait=True)
         assert (saver.steps(), saver.rewound_to) == ([1, 2, 3, 4], None)
-    with Checkpointer(tmp_path) as saver:
+    with Checkpointer(tmp_path, keep=1) as saver:
         saver.restore([0], 4)
         saver.save(5, [5])
         assert saver.rewound_to == 4
+        assert saver.restore([0], "last").step == 5
+    # The run remembers its best_metric.
+    assert saver.steps() == [4, 5]
