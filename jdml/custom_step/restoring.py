@@ -33,10 +33,12 @@ def restore_state(
     examples = {name: value for name, value in kwargs.items() if name not in choices}
     if "step" in examples and not choices:
         _report_step_example(examples["step"], checkpointer.steps(), log)
-    step = find_chosen_step(checkpointer.folder, kwargs[choices[0]] if choices else None)
-    if step is not None and step == checkpointer.rewound_to != checkpointer.latest_step():
+    choice = kwargs[choices[0]] if choices else None
+    step = find_chosen_step(checkpointer.folder, choice)  # A wrong one fails before planning.
+    choice = choice if isinstance(choice, str) else step
+    if step not in (None, checkpointer.latest_step()) and choice == checkpointer.rewound_to:
         log(
-            f"the run has already continued from step {step}, and has reached step "
+            f"the run has already continued from step={choice!r}, and has reached step "
             f"{checkpointer.latest_step()}; to resume there, restore without choosing a step"
         )
     planned = plan_state(examples)
@@ -44,7 +46,7 @@ def restore_state(
         return checkpointer.restore(planned.create(), missing_ok=True)
     shapes = planned.hand_over(planned.abstract_leaves)
     target = RestoreTarget(shapes, None, None, functools.partial(_create_leaves, planned))
-    restored = checkpointer.restore(target, step, say=log)
+    restored = checkpointer.restore(target, choice, say=log)
     if has_loads(planned.traced.jaxpr):
         log(f"the weights come from step {restored.step} of the run, and not from jdml.load")
     return restored

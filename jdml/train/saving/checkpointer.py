@@ -125,7 +125,7 @@ class Checkpointer:
       restored_record: The record of the checkpoint that ``restore`` has read last, or ``{}``.
       has_failed: Whether this process has seen its last save fail.
       damaged: The steps that ``restore`` has skipped. The next save renames their folders.
-      rewound_to: The number of the last chosen step from which the run has continued, or ``None``.
+      rewound_to: The last ``step=`` of a restore from which the run has continued, or ``None``.
         Checkpoints record it, so a restarted script can tell that it has already rewound.
       restored_with: For each step that ``restore`` has read, its argument ``residual``.
       about_model: Extra metadata for each record: ``ema``, the decay of
@@ -192,11 +192,12 @@ class Checkpointer:
             best_metric = newest["best"]["metric"]
             best_mode = newest["best"]["mode"]
         self._best = best_metric, best_mode, keep_best
-        self.rewound_to: int | None = newest.get("rewound_to")
+        self.rewound_to: int | str | None = newest.get("rewound_to")
         # The record that `restore` has read as the newest, unless the run has been rewound since.
         self._resumed_record: record.Json = {}
         # The step that `restore` was asked for, until the next save.
         self._chosen_step: int | None = None
+        self._has_chosen_best = False
         if not read_only:
             folders.probe(self.folder)
 
@@ -580,6 +581,7 @@ class Checkpointer:
             self.restored_with[number], self.restored_record = residual, metadata
             if abstract_state is not None:
                 self._chosen_step = chosen
+                self._has_chosen_best = isinstance(step, str) and step == "best"
                 if chosen is None:
                     self._resumed_record = metadata
             if isinstance(inputs, WorkerState):
@@ -640,7 +642,7 @@ class Checkpointer:
             self._resumed_record = {}
         # A loop that goes on after the newest step, which it holds, has only looked at the other.
         if not (self.last_record or self._resumed_record):
-            self.rewound_to = chosen
+            self.rewound_to = "best" if self._has_chosen_best else chosen
         self._chosen_step = None
 
     def _find_own_record(self, step: int) -> record.Json | None:

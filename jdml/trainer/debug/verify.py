@@ -60,9 +60,7 @@ from jdml.verification.comparison import Comparison, rebase_updates, without_war
 from jdml.verification.exchange_errors import ExchangeCheck, Gradients
 from jdml.verification.harmful_errors import GradientProbes, drop_harmless_errors
 from jdml.verification.outcome import StepOutcome
-from jdml.verification.result import (
-    Verification,
-)
+from jdml.verification.result import Verification
 from jdml.verification.rounding import (
     find_angle_weights,
     find_coarsest_epsilon,

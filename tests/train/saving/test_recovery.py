@@ -94,7 +94,7 @@ def test_a_loop_continues_from_an_earlier_step(tmp_path, next_step):
         saver.save(next_step, [10], metrics={"loss": 1.0})
         saver.save(next_step + 1, [-1], metrics={"loss": 2.0})
     with Checkpointer(tmp_path) as restarted:
-        assert restarted.rewound_to == 10
+        assert restarted.rewound_to == "best"
         assert restarted.restore([0]) == ([-1], None, next_step + 1)
         with pytest.raises(ValueError, match="steps must increase"):
             restarted.save(next_step, [0])
