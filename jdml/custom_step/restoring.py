@@ -3,7 +3,7 @@
 import functools
 import inspect
 from collections.abc import Callable, Mapping
-from typing import Any
+from typing import Any, Literal
 
 import jax
 
@@ -33,9 +33,10 @@ def restore_state(
     examples = {name: value for name, value in kwargs.items() if name not in choices}
     if "step" in examples and not choices:
         _report_step_example(examples["step"], checkpointer.steps(), log)
-    choice = kwargs[choices[0]] if choices else None
-    step = find_chosen_step(checkpointer.folder, choice)  # A wrong one fails before planning.
-    choice = choice if isinstance(choice, str) else step
+    given = kwargs[choices[0]] if choices else None
+    step = find_chosen_step(checkpointer.folder, given)  # A wrong one fails before planning.
+    is_best = isinstance(given, str) and given == "best"
+    choice: int | Literal["best"] | None = "best" if is_best else step
     if step not in (None, checkpointer.latest_step()) and choice == checkpointer.rewound_to:
         log(
             f"the run has already continued from step={choice!r}, and has reached step "
