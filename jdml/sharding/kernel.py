@@ -36,6 +36,7 @@ from jdml._typing import PyTree
 from jdml.sharding.constrain import manual_axes
 from jdml.sharding.divisibility import count_shards, entry_to_axes
 from jdml.sharding.kernel_exchange import (
+    RepeatedKeys,
     is_sequence_sharded,
     pad_dim_to_multiple,
     with_sequence_exchange,
@@ -54,6 +55,10 @@ class Kernel(Protocol):
     The first operand has every such dim in full. Another operand may have size 1 in one, and is
     then broadcast; a result with size 1 is a sum over the dim.
     """
+
+    @property
+    def repeated_keys(self) -> RepeatedKeys:
+        """The copies of heads in the second and third operand, for ``kernel_exchange``."""
 
     def results(self, *operands: PyTree) -> Sequence[jax.ShapeDtypeStruct]:
         """Returns the shapes of the results."""
@@ -161,7 +166,9 @@ def _lower(
         num_devices = getattr(context.module_context.axis_context, "num_devices", 1)
         function = functools.partial(run, num_devices == 1)
     elif positions_axis is not None:
-        sharding = _SequenceKernelSharding(active_mesh, axes, operands, results, positions_axis)
+        sharding = _SequenceKernelSharding(
+            active_mesh, axes, operands, results, positions_axis, kernel
+        )
         function = sharding.in_shard_map(function)
     elif mesh is not None or all(
         active_mesh.shape[axis] == 1 for axis in auto_axes.difference(*axes)
@@ -243,8 +250,15 @@ class _SequenceKernelSharding(_KernelSharding):
     """A kernel sharding that also shards the sequence over ``axis``, padding it if necessary."""
 
     def __init__(
-        self, mesh: Any, axes: AxesByDim, operands: Sequence[Any], results: Sequence[Any], axis: str
+        self,
+        mesh: Any,
+        axes: AxesByDim,
+        operands: Sequence[Any],
+        results: Sequence[Any],
+        axis: str,
+        kernel: Kernel,
     ) -> None:
+        self.repeated_keys = kernel.repeated_keys
         self.operands, self.axis = operands, axis
         super().__init__(mesh, axes, operands, results)
 
@@ -254,7 +268,9 @@ class _SequenceKernelSharding(_KernelSharding):
 
     def in_shard_map(self, function: Callable[..., Any]) -> Callable[..., Any]:
         dim, axis_size = len(self.axes), self.mesh.shape[self.axis]
-        exchanging = with_sequence_exchange(function, self.axis, dim, self.operands, self.results)
+        exchanging = with_sequence_exchange(
+            function, self.axis, dim, self.operands, self.results, self.repeated_keys
+        )
         mapped = super().in_shard_map(exchanging)
 
         def call(*arrays: jax.Array) -> list[jax.Array]:

@@ -15,6 +15,17 @@ def recognized(q, k, v, tokens):
     return jax.nn.dot_product_attention(q, k, v, is_causal=True)
 
 
+def repeated(q, k, v, tokens):
+    k, v = (x.repeat(q.shape[2] // x.shape[2], 2) for x in (k, v))
+    return recognized(q, jnp.tanh(k), v, tokens)
+
+
+def tiled_and_biased(q, k, v, tokens):
+    k, v = (jnp.tile(x, (q.shape[2] // x.shape[2], 1)) for x in (k, v))
+    bias = q.mean((2, 3))[:, None, None]
+    return nnx.dot_product_attention(q, k, v, bias, mask=tokens[:, None, None] > 9)
+
+
 def called(q, k, v, tokens):
     return dot_product_attention(q, k, v, is_causal=True)
 

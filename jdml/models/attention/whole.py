@@ -34,7 +34,12 @@ from jdml.models.attention.implementations import (
 from jdml.models.attention.masked_kernels import BiasedCudnn, MaskedCudnn, MaskedSplash, call_tile
 from jdml.models.attention.visible import Band, Masks
 from jdml.sharding.kernel import call_kernel
-from jdml.sharding.kernel_exchange import flatten_batch_dims, transpose_rearrangement
+from jdml.sharding.kernel_exchange import (
+    DISTINCT_KEYS,
+    RepeatedKeys,
+    flatten_batch_dims,
+    transpose_rearrangement,
+)
 from jdml.sharding.region import unify_varying_axes
 
 MIN_LENGTH = 8
@@ -105,12 +110,14 @@ class Pass:
       scale: the factor of the scores.
       precision: as in ``jax.default_matmul_precision``; it rules out cuDNN and splash.
       softcap: scaled scores become ``softcap · tanh(score / softcap)``, before bias and masks.
+      repeated_keys: the heads of keys and values that are known to be copies.
     """
 
     band: Band
     scale: float
     precision: str | None
     softcap: float | None = None
+    repeated_keys: RepeatedKeys = DISTINCT_KEYS
 
     def choose(self, device: Any, arrays: Arrays, masks: Masks, has_bias: bool = False) -> Choice:
         """Returns the implementation that runs on ``device``; the arrays may be abstract."""

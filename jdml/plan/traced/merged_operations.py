@@ -123,8 +123,9 @@ def merge_operations(
         return x.shape, x.dtype, choice.get_dim_roles(x), sequence_dims, x in in_stages
 
     def matmul_key(x: MatmulOp) -> Hashable:
+        kernel = positions.kernels.get(x.result) if positions else None
         sequence_key = positions and (
-            x.result in positions.kernels,
+            kernel and kernel.params["kernel"].repeated_keys,
             positions.find_sharded_dim(x.result, x),
         )
         return bool(x.unshardable_dims), x.ragged, sequence_key, *map(array_key, x.arrays)

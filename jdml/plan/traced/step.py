@@ -180,8 +180,9 @@ class StepCosts:
                 query, num_leading = kernel.operands[0], len(kernel.params["axes"])
                 dims = zip(query.shape, self.choice.get_dim_roles(query), strict=True)
                 shape = [n if n % divisors[role] else n // divisors[role] for n, role in dims]
+                repeated_keys = kernel.params["kernel"].repeated_keys
                 splits[matmul.result] = HeadPartition.from_shape(
-                    shape[:num_leading], self.layout.seq
+                    shape[:num_leading], self.layout.seq, query, repeated_keys
                 )
         return splits
 
@@ -296,25 +297,26 @@ class StepCosts:
         """Predicts the all-to-alls around attention and the all-reduces over ``seq``.
 
         Attention exchanges its four arrays (queries, keys, values, output), their gradients, and
-        the output a second time, which gives the factor 9/4. The backward pass also requests the
-        other three arrays again, but XLA merges those exchanges.
+        the output a second time. The backward pass also requests the other three arrays again, but
+        XLA merges those exchanges.
         """
         if self.positions is None:
             return []
         num_shards, exchanged, summed, calls = self.layout.seq, 0.0, 0.0, 0
+        passes = self.accumulate * (2 + self._remat_flops_fraction(fraction))
         for matmul in filter(self.positions.is_sharded, self.merged.matmuls):
             if split := self._head_splits.get(matmul.result):
                 query, key = map(self._count_sent_bytes, matmul.operands.values())
-                exchanged += (
-                    matmul.repeats * split.padding_factor * 2 * (query + split.copies * key)
-                )
+                query *= split.get_sent_factor(is_key=False)
+                key *= split.get_sent_factor(is_key=True)
+                exchanged += matmul.repeats * (2 * passes * (query + key) + self.accumulate * query)
                 calls += matmul.repeats
             elif self.positions.find_sharded_dim(matmul.result, matmul) is None:
                 # The matmul sums over the sharded sequence dim, as for a query block.
                 unshard_factor = num_shards if self.positions.find_dims(matmul.result) else 1
                 summed += matmul.repeats * unshard_factor * self._count_sent_bytes(matmul.result)
-        passes = self.accumulate * (9 / 4 + self._remat_flops_fraction(fraction))
-        exchanged *= passes * (1 - 1 / num_shards)
+        passes += self.accumulate / 4  # The second output is one of a pass's four arrays.
+        exchanged *= 1 - 1 / num_shards
         summed = all_reduce_bytes(num_shards, passes * summed)
         return [
             Transfer(

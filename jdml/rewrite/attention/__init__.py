@@ -19,6 +19,7 @@ Reading order:
    ``diagonals`` proves that these determine the others.
 4. ``matching`` checks the two matmuls, and ``logits`` the operations between them.
    ``upcasts`` finds their dtype. ``cudnn_calls`` matches a direct call of cuDNN instead.
+   ``repeated_keys`` finds key and value heads that are copies of each other.
 5. ``mask_views`` splits a mask into conditions, which ``masks`` and ``bands`` classify.
 6. ``replacement`` builds the new equation. ``mask_expressions`` recomputes the mask from the arrays
    that ``mask_operands`` passes in. ``unfused_fallback`` corrects queries where a kernel differs.

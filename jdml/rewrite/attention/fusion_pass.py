@@ -34,6 +34,7 @@ from jdml.rewrite.attention.mask_operands import (
     replace_call_operands,
 )
 from jdml.rewrite.attention.matching import match_attention
+from jdml.rewrite.attention.repeated_keys import mark_repeated_keys
 from jdml.rewrite.attention.replacement import FusedAttentionSpec
 from jdml.rewrite.attention.report import (
     CannotFuseError,
@@ -217,6 +218,7 @@ class _FusionPass:
                 match = match_attention(
                     last, operands.index(weights), weights, self._constants, producers, find_scalar
                 )
+            match = mark_repeated_keys(match, read)
             attention = match.attention
             require(attention.length >= MIN_LENGTH, FusionObstacle.SHORT)
             self._check(attention, weights is None)

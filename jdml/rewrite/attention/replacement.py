@@ -25,6 +25,7 @@ from jdml.rewrite.attention.mask_expressions import MaskExpression, MaskInputs
 from jdml.rewrite.attention.mask_views import MaskView
 from jdml.rewrite.attention.masks import StructuredMask
 from jdml.rewrite.attention.unfused_fallback import UnfusedFallback
+from jdml.sharding.kernel_exchange import DISTINCT_KEYS, RepeatedKeys
 from jdml.tracing.walk import Atom
 
 _TILE_COST = {2: 3.4, 4: 1.7}
@@ -53,6 +54,7 @@ class FusedAttentionSpec:
       softcap: The soft cap of the scaled scores.
       folded_factors: The constants that move from the query and the key into ``scale``; see
         ``upcasts``.
+      repeated_keys: The heads of the key and value that are proved to be copies.
     """
 
     layout: AttentionLayout
@@ -66,6 +68,7 @@ class FusedAttentionSpec:
     cudnn_bias: MaskExpression | None = None
     softcap: float | None = None
     folded_factors: tuple[float, float] = (1.0, 1.0)
+    repeated_keys: RepeatedKeys = DISTINCT_KEYS
 
     @property
     def length(self) -> int:
@@ -130,7 +133,7 @@ class FusedAttentionSpec:
 
     @property
     def _kernel(self) -> Pass:
-        return Pass(self.mask.band, self.scale, self.precision, self.softcap)
+        return Pass(self.mask.band, self.scale, self.precision, self.softcap, self.repeated_keys)
 
     @property
     def _qkv_types(self) -> Any:

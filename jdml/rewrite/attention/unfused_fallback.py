@@ -33,6 +33,7 @@ from jdml.models.attention.whole import Pass
 from jdml.rewrite.attention.mask_expressions import MaskExpression, MaskInputs
 from jdml.rewrite.attention.masks import StructuredMask
 from jdml.sharding.kernel import call_kernel
+from jdml.sharding.kernel_exchange import RepeatedKeys
 from jdml.sharding.region import unify_varying_axes
 
 _QUERY_BLOCK_SIZE = 64
@@ -131,6 +132,10 @@ class _KernelWithFallback:
     mask: StructuredMask
     fallback: UnfusedFallback
     source_dtypes: tuple[Any, ...]
+
+    @property
+    def repeated_keys(self) -> RepeatedKeys:
+        return self.fused.repeated_keys
 
     def results(self, floats: Any, _: Any, saved: Saved | None) -> list[Any]:
         if saved is not None:

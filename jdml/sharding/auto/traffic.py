@@ -19,7 +19,7 @@ from jdml.sharding.auto.partitioning import ContractionPartitioning
 from jdml.sharding.auto.placement import ArrayPlacement
 from jdml.sharding.auto.weight_sharding import find_model_exchanges
 from jdml.sharding.divisibility import AnyMesh
-from jdml.sharding.kernel_exchange import HeadPartition, is_sequence_sharded
+from jdml.sharding.kernel_exchange import HeadPartition, flag_keys, is_sequence_sharded
 from jdml.sharding.mesh import SEQ
 from jdml.sharding.programs.collectives import Collective, bytes_per_axis, collectives
 from jdml.sharding.programs.resharding import find_source_locations
@@ -130,9 +130,11 @@ def min_bytes_over_seq_axis(partitioning: ContractionPartitioning) -> int:
     total = 2 * sum(size(weight) for weight in placement.graph.weights if weight.dims)
     for op in filter(sequence_dims.is_sharded, placement.graph.matmuls):
         if node := sequence_dims.kernels.get(op.result):
-            arrays = list(filter(is_sequence_sharded, (*node.operands, *node.results)))
-            padding = get_head_partition(node, placement).padding_factor
-            total += op.repeats * padding * sum(map(size, arrays))
+            partition = get_head_partition(node, placement)
+            for arrays in (node.operands, node.results):
+                for array, is_key in zip(arrays, flag_keys(arrays), strict=True):
+                    if is_sequence_sharded(array):
+                        total += op.repeats * partition.get_sent_factor(is_key) * size(array)
         elif sequence_dims.find_sharded_dim(op.result, op) is None:
             # The result is a partial sum. It is all-reduced at full length even if it is otherwise
             # sharded by sequence, as the output of a query block is.
@@ -159,7 +161,8 @@ def get_head_partition(
         num_shards = placement.count_shards(placement.get_default_axes(group))
         num_shards *= micro_batches if group in dim_groups.batch else 1
         shape.append(size if size % num_shards else size // num_shards)
-    return HeadPartition.from_shape(shape, placement.sizes[SEQ])
+    repeated_keys = kernel.params["kernel"].repeated_keys
+    return HeadPartition.from_shape(shape, placement.sizes[SEQ], query, repeated_keys)
 
 
 def _count_sent_bytes(

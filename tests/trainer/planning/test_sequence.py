@@ -67,6 +67,21 @@ CASES = {
         {"mesh": {"seq": 8}},
         0.0,
     ),
+    "repeated keys, more devices than key heads": (
+        lambda: decoder(sequences.repeated, rows=1, heads=24, kv_heads=3),
+        {"mesh": {"seq": 4}},
+        0.0,
+    ),
+    "repeated keys, model": (
+        lambda: decoder(sequences.repeated, heads=8, kv_heads=2),
+        {"mesh": {"seq": 4, "model": 2}},
+        0.0,
+    ),
+    "tiled keys, workers": (
+        lambda: decoder(sequences.tiled_and_biased, rows=4, heads=6, kv_heads=2),
+        {"mesh": {"seq": 4, "data": 2}, "has_workers": True},
+        1.0,  # The loop for fully masked queries counts as if it ran.
+    ),
     "packed, fsdp, model, remat": (
         lambda: decoder(sequences.packed, rows=4, layers=2),
         {"mesh": {"seq": 2, "fsdp": 2, "model": 2}, "remat": "full"},
