@@ -25,9 +25,11 @@ import functools
 
 from jax.sharding import PartitionSpec as P
 
+from jdml.sharding.auto.model_gathers import ModelGathers
 from jdml.sharding.auto.partitioning import ContractionPartitioning
 from jdml.sharding.auto.placement import BatchAxisLayout
-from jdml.tracing.graph import GraphArray, GraphScope, MatmulOp, ScanOp, SliceOp
+from jdml.sharding.constrain import remove_spec_axes
+from jdml.tracing.graph import DimId, GraphArray, GraphScope, MatmulOp, ScanOp, SliceOp
 
 ArrayConstraints = dict[GraphArray, list[P]]
 """A chain of specs for each array of an operation.
@@ -47,9 +49,21 @@ class ActivationConstraints:
         self.partitioning = partitioning
         self.placement = partitioning.placement
         self.dim_groups = partitioning.dim_groups
+        self._model_gathers = ModelGathers(partitioning)
 
     def for_contraction(self, contraction: MatmulOp) -> ArrayConstraints:
-        """Returns the constraints on the operands and the result of a contraction.
+        """Returns the constraints on the operands and the result of a contraction."""
+        constraints = self._reshard_over_batch_axes(contraction)
+        if self.placement.batch_axes and self._is_left_to_xla(contraction):
+            return constraints  # Without a layout, a spec could gather the batch too.
+        for array, group in self._model_gathers.for_contraction(contraction).items():
+            compute_layout = self.partitioning.get_array_layout(array, contraction)
+            specs = constraints.get(array) or self._make_specs(array, compute_layout)
+            constraints[array] = self._append_model_gather(specs, group)
+        return constraints
+
+    def _reshard_over_batch_axes(self, contraction: MatmulOp) -> ArrayConstraints:
+        """Returns the constraints that bring a contraction's arrays into their compute layouts.
 
         Activations are resharded between their default and compute layouts. Weights are only
         constrained where XLA would not choose the compute layout by itself.
@@ -69,12 +83,12 @@ class ActivationConstraints:
                 elif self._is_reduce_scattered(array, contraction):
                     layouts = [default_layout]
                 constraints[array] = self._make_specs(array, *layouts)
-            elif (
-                (compute_layout and not self._is_partly_gathered(array, contraction))
-                or contraction.kind == "lookup"
-                or self.partitioning.has_hoisted_weights(contraction)
-            ):
+            elif self.partitioning.has_hoisted_weights(contraction):
                 constraints[array] = self._make_specs(array, compute_layout)
+            elif contraction.kind == "lookup" or (
+                compute_layout and not self._is_partly_gathered(array, contraction)
+            ):
+                constraints[array] = self._make_weight_specs(array, compute_layout)
         return constraints
 
     def get_kernel_spec(self, contraction: MatmulOp) -> P | None:
@@ -99,6 +113,12 @@ class ActivationConstraints:
         *slices, full = sorted(
             (*slice_op.operands, *slice_op.results), key=lambda array: array.size
         )
+        if gathered := self._model_gathers.for_split(full, slices):
+            constraints = {}
+            for array, group in gathered.items():
+                specs = self._make_specs(array, self.get_default_layout(array))
+                constraints[array] = self._append_model_gather(specs, group)
+            return constraints
         sharded_groups = set(
             filter(self.placement.get_model_axes, self.dim_groups.get_groups(full))
         )
@@ -130,7 +150,7 @@ class ActivationConstraints:
             stored = self.placement.get_default_layout(weight)
             kept = dict(pair for pair in stored.items() if pair in expert_axes)
             layout = compute_layouts.get(partitioning.get_weight_key(weight), kept)
-            constraints[weight] = self._make_specs(weight, layout)
+            constraints[weight] = self._make_weight_specs(weight, layout)
         return constraints
 
     def for_reshape(self, operand: GraphArray, result: GraphArray) -> ArrayConstraints:
@@ -145,6 +165,11 @@ class ActivationConstraints:
         """
         region_layout = self.partitioning.get_region_layout(activation)
         return region_layout or self.placement.get_default_layout(activation)
+
+    def _append_model_gather(self, specs: list[P], group: DimId) -> list[P]:
+        """Extends a chain of specs by an all-gather over the model axes that shard ``group``."""
+        axes = frozenset(self.placement.get_model_axes(group))
+        return [*specs, remove_spec_axes(specs[-1], axes)] if specs and axes else specs
 
     def _is_reduce_scattered(self, array: GraphArray, op: MatmulOp) -> bool:
         """Checks whether ``array`` is a partial sum to reduce-scatter into its default layout.
@@ -180,6 +205,12 @@ class ActivationConstraints:
             for array in filter(self.placement.is_weight_like, op.arrays)
             if op.kind != "lookup"
         )
+
+    def _make_weight_specs(self, weight: GraphArray, layout: BatchAxisLayout) -> list[P]:
+        """Returns the spec of ``layout``, after the steps to it if XLA cannot go there directly."""
+        stored = self.placement.get_default_layout(weight)
+        steps = self.placement.list_reshard_steps(weight, stored, layout)
+        return self._make_specs(weight, *(steps if len(steps) > 2 else [layout]))
 
     def _make_specs(self, array: GraphArray, *layouts: BatchAxisLayout) -> list[P]:
         """Converts layouts to specs, dropping duplicates and layouts without a valid spec."""

@@ -55,6 +55,7 @@ class ContractionPartitioning:
 
     Attributes:
       contractions: The contractions that have a batch dimension.
+      expert_groups: The dimension groups of the experts.
     """
 
     def __init__(self, costs: ReshardCosts) -> None:
@@ -66,7 +67,7 @@ class ContractionPartitioning:
             x for x in graph.matmuls if any(map(dim_groups.has_batch_dim, x.arrays))
         ]
         self._unsplittable = {dim_groups.group_by_dim[dim] for dim in graph.unshardable_dims}
-        self._expert_groups = {x.group for x in find_experts(graph)}
+        self.expert_groups = {x.group for x in find_experts(graph)}
         # The result of the search: the layout of each contraction, and that of each region, keyed
         # by the dimension group that its activations share.
         self._layouts: dict[GraphArray, BatchAxisLayout] = {}
@@ -119,13 +120,13 @@ class ContractionPartitioning:
     def get_expert_axes(self, op: MatmulOp) -> BatchAxisLayout:
         """Returns the axes over which the experts of ``op`` stay sharded, whatever that costs."""
         placement = self.placement
-        if op.kind != "dot" or not self._expert_groups or (op.ragged and not is_grouped_dot(op)):
+        if op.kind != "dot" or not self.expert_groups or (op.ragged and not is_grouped_dot(op)):
             return {}
         return {
             axis: group
             for kernel in filter(placement.is_weight_like, op.arrays)
             for axis, group in placement.get_default_layout(kernel).items()
-            if group in self._expert_groups and (op.ragged or (axis == EXPERT and kernel.dims[2:]))
+            if group in self.expert_groups and (op.ragged or (axis == EXPERT and kernel.dims[2:]))
         }
 
     def get_expert_copies(self, op: MatmulOp) -> ExpertCopies | None:
@@ -310,7 +311,7 @@ class ContractionPartitioning:
         ]
 
     def _find_expert_copies(self, op: MatmulOp, layout: BatchAxisLayout) -> ExpertCopies | None:
-        return find_expert_copies(self.placement, op, layout, self._expert_groups)
+        return find_expert_copies(self.placement, op, layout, self.expert_groups)
 
     def _restrict_layout(
         self, array: GraphArray, op: MatmulOp, layout: BatchAxisLayout

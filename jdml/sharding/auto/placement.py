@@ -61,6 +61,7 @@ class ArrayPlacement:
       batch_axes: The batch axes of size greater than 1.
       fsdp_axes: The batch axes that also shard a weight.
       model_axes: The axes that shard weights, but not the batch.
+      model_sharded_dims: The dims of ``graph.weights`` that a model axis shards.
     """
 
     def __init__(
@@ -98,6 +99,12 @@ class ArrayPlacement:
                 self._weights_by_group[group].append(weight)
         self.fsdp_axes = tuple(axis for axis in self.batch_axes if axis in used)
         self.model_axes = used.difference(self.batch_axes)
+        self.model_sharded_dims = {
+            dim
+            for weight, spec in zip(graph.weights, weight_specs, strict=True)
+            for dim, entry in zip(weight.dims, spec, strict=False)
+            if not self.model_axes.isdisjoint(entry_to_axes(entry))
+        }
         # () means that no model axis shards the group, and None that its weights disagree.
         self._model_axes_by_group = {
             group: self._find_common_model_axes(group) for group in self._weights_by_group
@@ -122,6 +129,10 @@ class ArrayPlacement:
     def get_model_axes(self, group: DimId) -> tuple[str, ...]:
         """Returns the model axes that shard ``group``; empty unless all its weights agree."""
         return self._model_axes_by_group.get(group) or ()
+
+    def is_replicated_over_model(self, group: DimId) -> bool:
+        """Checks whether weights have ``group``, and none of them shards it over a model axis."""
+        return self._model_axes_by_group.get(group) == ()
 
     def get_default_axes(self, group: DimId) -> tuple[str, ...]:
         """Returns the batch or model axes that shard ``group`` in an activation by default."""
@@ -196,13 +207,22 @@ class ArrayPlacement:
     def list_reshard_steps(
         self, array: GraphArray, source: BatchAxisLayout, target: BatchAxisLayout
     ) -> list[BatchAxisLayout]:
-        """Returns the layouts that an activation passes through, including the first and the last.
+        """Returns the layouts that an array passes through, including the first and the last.
 
-        XLA gathers an entire array to move the axes of one dim to two others. So the columns of a
-        shared buffer give up their last axes first.
+        XLA gathers an entire array ("involuntary full rematerialization") in two cases:
+
+        - One axis moves to another dim while another axis is added or dropped. So the steps add,
+          move and drop in this order, which keeps the all-to-all smallest: ``P("fsdp", None)``
+          reaches ``P(None, ("data", "fsdp"))`` through ``P("fsdp", "data")``.
+        - The axes of one dim move to two others. So the columns of a shared buffer give up their
+          last axes first.
         """
         groups = [target.get(axis) for axis in self.batch_axes]
         if not self.is_shared_buffer(array) or len(set(groups)) < 2:
+            before_move = target | source
+            after_move = source | target
+            if before_move != after_move and source.keys() != target.keys():
+                return [source, before_move, after_move, target]
             return [source, target]
         waiting = {axis for axis in self.batch_axes if target.get(axis) != groups[-1]}
         between = {axis: group for axis, group in source.items() if axis in waiting}
@@ -261,7 +281,7 @@ class ArrayPlacement:
             return axes_to_entry(next((x for x in stored if set(x) == set(axes)), axes))
         # XLA may have propagated a model axis to a dim in a way that the groups do not show. Only
         # force a dim to be unsharded where that cannot happen.
-        is_known = group in self.dim_groups.batch or self._model_axes_by_group.get(group) == ()
+        is_known = group in self.dim_groups.batch or self.is_replicated_over_model(group)
         is_fsdp_weight = not self.model_axes and not self.dim_groups.has_batch_dim(array)
         return None if is_known or is_fsdp_weight else P.UNCONSTRAINED
 
