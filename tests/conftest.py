@@ -17,7 +17,7 @@ import pytest
 from jax.experimental.compilation_cache import compilation_cache
 
 from tests.support.clouds import NOWHERE
-from tests.support.compiling import compiling_lightly
+from tests.support.compiling import assert_no_full_rematerialization, compiling_lightly
 from tests.support.marks import (
     cover_each_value,
     default_seed,
@@ -41,6 +41,14 @@ with warnings.catch_warnings():
     import orbax.checkpoint  # noqa: F401
 
 NUM_DEVICES = 8
+TESTS_OF_EXAMPLES = (
+    "tests/experiments/",
+    "tests/test_docs.py",
+    "tests/test_examples.py",
+    "tests/test_method_pages.py",
+    "tests/test_readme.py",
+    "tests/test_tutorials.py",
+)
 
 os.environ.update(NOWHERE)  # no test can reach a cloud, whatever path it uses
 
@@ -179,6 +187,19 @@ def pytest_collection_modifyitems(config, items):
         if item.get_closest_marker("tpu_compile") or item.get_closest_marker("gpu_compile"):
             item.add_marker(expects_idle_axis)
             item.add_marker(expects_separate_models)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport(item):
+    """Fails an example that makes XLA warn, which it does outside of Python's warnings."""
+    report = yield
+    if report.when == "call" and report.passed and item.nodeid.startswith(TESTS_OF_EXAMPLES):
+        try:
+            assert_no_full_rematerialization(report.capstdout + report.capstderr)
+        except AssertionError as error:
+            report.outcome = "failed"
+            report.longrepr = str(error)
+    return report
 
 
 @pytest.hookimpl(wrapper=True)

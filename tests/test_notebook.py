@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.compiling import child_environment
+from tests.support.compiling import assert_no_full_rematerialization, child_environment
 from tests.support.pretrained_folder import write_model
 
 ROOT = Path(__file__).resolve().parent.parent
@@ -39,6 +39,9 @@ def execute(notebook, parameters, tmp_path):
     }
     client = nbclient.NotebookClient(notebook, timeout=None, startup_timeout=600)
     client.execute(cwd=tmp_path, env=child_environment() | variables)
+    for cell in notebook.cells:
+        for output in cell.get("outputs", ()):
+            assert_no_full_rematerialization(output.get("text", ""))
 
 
 @pytest.mark.slow

@@ -10,7 +10,7 @@ import pytest
 
 from jdml.train import read_metrics
 from tests.support import shell_blocks
-from tests.support.compiling import child_environment
+from tests.support.compiling import assert_no_full_rematerialization, child_environment
 from tests.support.shown_output import is_excerpt
 
 ROOT = Path(__file__).parent.parent
@@ -60,6 +60,7 @@ def test_its_program_has_the_same_losses_in_two_processes(tmp_path, monkeypatch)
     command = [sys.executable, "-m", "jdml", "launch", "-n", "2", "--", "program.py"]
     done = subprocess.run(command, cwd=two, env=child_environment(), capture_output=True, text=True)
     assert done.returncode == 0, done.stdout + done.stderr
+    assert_no_full_rematerialization(done.stdout + done.stderr)
     assert done.stdout.count(COUNTED) == 2
     losses = [row["loss"] for row in read_metrics(two / "runs/count/metrics.jsonl")]
     # Sums in another order differ by 1e-7, which the steps of Adam magnify. The last losses are

@@ -21,6 +21,12 @@ def compiling_lightly(lightly: bool) -> Iterator[None]:
         jax.config.update("jax_disable_most_optimizations", before)
 
 
+def assert_no_full_rematerialization(output: str) -> None:
+    """XLA logs this warning when it compiles, so a program from the cache always passes."""
+    warned = [line for line in output.splitlines() if "[SPMD] Involuntary full" in line]
+    assert not warned, "\n".join(["Reproduce with an empty JAX_COMPILATION_CACHE_DIR:", *warned])
+
+
 def child_environment() -> dict[str, str]:
     """The variables with which another process compiles lightly, and shares the tests' cache."""
     return os.environ | {

@@ -25,7 +25,7 @@ import tyro
 from jdml.cli import launch
 from jdml.cli.main import main
 from jdml.recipes import options
-from tests.support.compiling import child_environment
+from tests.support.compiling import assert_no_full_rematerialization, child_environment
 from tests.support.pretrained_folder import write_model
 
 ROOT = Path(__file__).parents[2]
@@ -173,7 +173,9 @@ def _end_and_print(process: subprocess.Popen, output) -> None:
     process.kill()
     process.wait()
     output.seek(0)
-    print(output.read(), end="")
+    printed = output.read()
+    print(printed, end="")
+    assert_no_full_rematerialization(printed)
 
 
 def _words(line: str) -> list[str]:

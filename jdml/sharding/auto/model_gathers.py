@@ -7,8 +7,8 @@ collectives. It sends too much in three cases:
   XLA would move the parts between devices, and then gather them too.
 - The gradient of a router's input, ``[tokens, experts] @ [experts, width]``. Its operands are
   small, but XLA would all-reduce its result, which is as large as the layer's output.
-- A kernel whose inputs and outputs are in the same group, as in ``x + x @ kernel``. If the dtypes
-  differ, XLA would gather the activation again for the kernel's gradient.
+- A kernel whose inputs and outputs are in the same group, as in ``x + x @ kernel``. XLA would
+  gather an activation for the matmul, and then once more for the kernel's gradient.
 
 ``activations`` turns the result into sharding constraints.
 """
@@ -62,12 +62,26 @@ class ModelGathers:
         if group in self._expert_groups and left.size + right.size < op.result.size:
             return {left: group, right: group}
         for kernel, activation in ((left, right), (right, left)):
-            is_square = self._dim_groups.get_groups(kernel).count(group) == 2
-            sharded_dims = placement.model_sharded_dims.intersection(kernel.dims)
+            if self._dim_groups.get_groups(kernel).count(group) != 2:
+                continue
+            sharded_dims = self._sharded_kernel_dims.intersection(kernel.dims)
             # With the kernel's other dim sharded, each device needs all terms of the sum.
-            if is_square and sharded_dims and sharded_dims.isdisjoint(summed_dims):
+            if sharded_dims and sharded_dims.isdisjoint(summed_dims):
                 return {activation: group}
         return {}
+
+    @functools.cached_property
+    def _sharded_kernel_dims(self) -> set[DimId]:
+        """The dims that model axes shard in the weights, and in their casts and transposes."""
+        sharded = set(self._placement.model_sharded_dims)
+        for node in self._placement.graph.nodes:
+            if node.name in ("convert_element_type", "link", "transpose"):
+                source, target = node.operands[0].dims, node.results[0].dims
+                order = node.params.get("permutation", range(len(source)))
+                for position, dim in zip(order, target, strict=False):
+                    if source[position] in sharded:
+                        sharded.add(dim)
+        return sharded
 
     @functools.cached_property
     def _dots(self) -> dict[GraphArray, GraphNode]:

@@ -12,11 +12,13 @@ from flax import nnx
 from jax.sharding import PartitionSpec as P
 
 from benchmarks.zoo import ZOO, Model
+from benchmarks.zoo.measure import lower
 from jdml import sharding
 from jdml.aggregate import mean_gradients
 from jdml.models import Transformer, TransformerConfig, training_loss
 from jdml.sharding import bytes_per_axis, collectives, infer_fsdp, infer_specs, make_mesh, presets
 from jdml.train import make_step
+from tests.support.compiling import assert_no_full_rematerialization
 
 TX = optax.chain(mean_gradients("data"), optax.sgd(0.1))
 
@@ -119,6 +121,14 @@ def test_a_recurrent_cell_exchanges_nothing_in_its_loops(spec):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("name", ["gru", "one_hot_experts", "fourier", "recommender"])
+def test_tensor_parallelism_sends_what_a_layout_by_hand_does(name):
+    model, mesh = ZOO[name](large=True), mesh_of(2, 4)
+    own, by_hand = (sent(lower(model, mesh, x).compile(), mesh) for x in ("jdml", "by-hand"))
+    assert own <= 1.05 * by_hand
+
+
+@pytest.mark.slow
 def test_split_scales_of_a_conditioned_layer_do_not_shard_the_width():
     model, mesh = ZOO["dit"](large=True), mesh_of(2, 4)
     listed = gathers(model, mesh, model.specs_by_hand)
@@ -128,7 +138,7 @@ def test_split_scales_of_a_conditioned_layer_do_not_shard_the_width():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("spec", [P("fsdp"), P(None, "fsdp"), P()], ids=str)
-def test_a_table_stays_where_it_is_and_its_gradient_is_not_summed(spec):
+def test_a_table_stays_where_it_is_and_its_gradient_is_not_summed(spec, capfd):
     def loss_fn(w, ids, key):
         return jnp.mean(jnp.tanh(w["table"][ids] @ w["kernel"])), {}
 
@@ -139,6 +149,7 @@ def test_a_table_stays_where_it_is_and_its_gradient_is_not_summed(spec):
     init_state, step = make_step(loss_fn, optax.sgd(0.1), mesh, None, specs, **options)
     program = step.lower(init_state.abstract(params), model.batch).compile()
     assert sent(program, mesh) < 4 * (4 * 1024 * 64)  # a few times the rows, and not 256 MiB
+    assert_no_full_rematerialization(capfd.readouterr().err)
 
 
 @pytest.mark.slow
