@@ -1,8 +1,8 @@
 """Finds the numbers of chunks that are worth trying for a task's loss.
 
 Chunking (``jdml.rewrite.chunking``) computes a huge intermediate array, such as the logits of a
-large vocabulary, one slice at a time. The planner uses it as a last resort, when rematerialization
-and micro-batches do not save enough memory.
+large vocabulary, one slice at a time. The planner uses it if rematerialization and micro-batches
+are slower, or do not save enough memory.
 """
 
 import functools
@@ -10,9 +10,13 @@ from collections.abc import Iterator
 
 from jdml.compiler.task import LossTask
 from jdml.rewrite.chunking.transform import ChunkingSite, chunk_and_report
+from jdml.sharding.auto.partitioning import MIN_HOISTED_ITERATIONS
 
 CHUNK_COUNTS = (4, 16, 64, 256)
 """The numbers of chunks to try for the largest array. Each costs one trace of the loss."""
+
+FASTEST_CHUNK_COUNT = MIN_HOISTED_ITERATIONS
+"""The count that competes on time. With fewer chunks, FSDP gathers the weight for each one."""
 
 
 class ChunkChoices:

@@ -7,7 +7,6 @@ compiled and measured. The search aims for ``budget.usable``, and fails only abo
 
 import dataclasses
 import functools
-import itertools
 import math
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Literal, NamedTuple
@@ -17,6 +16,7 @@ import jax
 from jdml._typing import PyTree
 from jdml.compiler.options import PlanOptions
 from jdml.compiler.planned_step import PlannedStep
+from jdml.compiler.planning.chunking import FASTEST_CHUNK_COUNT
 from jdml.compiler.planning.costs import TaskCosts
 from jdml.compiler.planning.memory_errors import make_step_too_large_error
 from jdml.compiler.task import LossTask
@@ -27,6 +27,7 @@ from jdml.plan.memory import MeasuredMemory
 from jdml.plan.search.memory import MemoryResult, MemorySearchOptions, search_memory
 from jdml.plan.step_plan import MemoryPolicy, StepMemory
 from jdml.plan.traced.memory_costs import TracedMemoryCosts
+from jdml.plan.traced.tradeoffs import do_chunks_pay
 from jdml.plan.traced.unknown_memory import find_unknown_operation
 from jdml.runtime.wording import format_bytes
 from jdml.sharding.host_arrays import spans_all_processes
@@ -43,6 +44,11 @@ _TRUSTED_SHARE_WITH_USER_REMAT = 1 / 2
 
 _SEARCH_OPTIONS = MemorySearchOptions(safety_factor=1.25, max_guesses=2)
 """A conservative first guess, and at most three compilations per number of micro-batches."""
+
+_GPU_SEARCH_OPTIONS = MemorySearchOptions(
+    safety_factor=1.15, starts_tight=True, min_recompile_gain=0.05, max_guesses=2
+)
+"""Less caution for GPUs, whose compiled programs the estimates follow most closely."""
 
 _BASIS_BY_VERDICT: dict[str, Literal["estimate", "compiler", "too large"]] = {
     "trusted": "estimate",
@@ -142,8 +148,9 @@ def choose_memory(
         and exceeds_trusted_size
         and not any(_usable_chunk_counts(costs, layout))
     )
+    has_close_estimate = unchunked.case().topology.is_gpu and not unestimated_op
     search_options = dataclasses.replace(
-        _SEARCH_OPTIONS,
+        _GPU_SEARCH_OPTIONS if has_close_estimate else _SEARCH_OPTIONS,
         trusted_fraction=math.inf if skips_measuring else trusted_share,
         checks_default=not task.has_complete_estimate,
     )
@@ -162,7 +169,10 @@ def choose_memory(
         )
 
     # The search gets one cost model per number of chunks (`policy.pieces`), built on demand.
-    cost_models = map(get_memory_costs, itertools.chain([1], _usable_chunk_counts(costs, layout)))
+    first_count = 1
+    if exceeds_trusted_size or default.accumulate > task.accumulate:
+        first_count = _choose_chunk_count(costs, layout, budget)
+    cost_models = map(get_memory_costs, _order_chunk_counts(first_count, costs, layout))
     result = search_memory(cost_models, budget, measure, search_options)
     final_costs = get_memory_costs(result.policy.pieces)
     if result.verdict == "too large" and must_fit:
@@ -200,14 +210,34 @@ def _summarize_memory(
     return StepMemory(float(size), basis, float(least_budget), num_blocks, unestimated_op)
 
 
+def _choose_chunk_count(costs: TaskCosts, layout: Layout, budget: MemoryBudget) -> int:
+    """Returns the number of chunks to begin with, which is 1 unless chunks should save time."""
+    if costs.task.options.remat == "none":
+        return 1
+    chunked = costs.chunked_model(FASTEST_CHUNK_COUNT)
+    if not do_chunks_pay(costs.model, chunked, layout, budget.usable):
+        return 1
+    return FASTEST_CHUNK_COUNT if _preserves_result(costs, layout, FASTEST_CHUNK_COUNT) else 1
+
+
+def _order_chunk_counts(first: int, costs: TaskCosts, layout: Layout) -> Iterator[int]:
+    """Yields ``first``, and then the chunk counts to fall back on if no step fits."""
+    yield first
+    yield from (count for count in _usable_chunk_counts(costs, layout) if count > first)
+    if first > 1:  # Chunks can rule out micro-batches, which may save more.
+        yield 1
+
+
 def _usable_chunk_counts(costs: TaskCosts, layout: Layout) -> Iterator[int]:
-    """Yields the chunk counts that preserve the result of the already fixed micro-batches."""
+    return (count for count in costs.chunk_counts() if _preserves_result(costs, layout, count))
+
+
+def _preserves_result(costs: TaskCosts, layout: Layout, num_chunks: int) -> bool:
+    """Checks whether chunks preserve the result of the already fixed micro-batches."""
     num_micro_batches = costs.task.accumulate * layout.micro_batches
-    for num_chunks in costs.chunk_counts():
-        # Chunks along the batch dimension may straddle those micro-batches, and make them inexact.
-        is_exact_in_chunks = costs.chunked_model(num_chunks).is_exact(layout, num_micro_batches)
-        if is_exact_in_chunks == costs.model.is_exact(layout, num_micro_batches):
-            yield num_chunks
+    # Chunks along the batch dimension may straddle those micro-batches, and make them inexact.
+    is_exact_in_chunks = costs.chunked_model(num_chunks).is_exact(layout, num_micro_batches)
+    return is_exact_in_chunks == costs.model.is_exact(layout, num_micro_batches)
 
 
 def _trusted_share(task: LossTask, is_user_policy: bool) -> float:

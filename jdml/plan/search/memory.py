@@ -31,7 +31,7 @@ _SKIP_SIZE_RATIO = 0.9
 """A model that seems too large is skipped only if the next needs at most this fraction of it."""
 
 _MIN_TIME_GAIN = 0.02
-"""Once a policy fits, a faster one is compiled only if it saves this fraction of the step time."""
+"""A policy that may not fit must save this fraction of the step time, to be worth the risk."""
 
 _OPTIMISTIC_FACTOR, _PESSIMISTIC_FACTOR = 0.9, 1.05
 """Factors on the estimated extra memory of a faster policy, without and with rematerialization."""
@@ -106,6 +106,10 @@ class MemorySearchOptions:
         this fraction of the usable memory.
       checks_default: Whether such a default is measured anyway, and searched past if too large.
       safety_factor: A guess must still fit after its variable bytes are multiplied by this factor.
+      starts_tight: Whether the first guess gives up that factor for a much faster policy, which
+        would otherwise be compiled second. This suits accurate estimates.
+      min_recompile_gain: Once a policy fits, another is compiled only if it saves this fraction of
+        the step time.
       min_shrink_factor: After a failure, the next guess must reduce the variable bytes by at least
         this factor.
       max_guesses: After this many failures in one list, the search jumps to its smallest policy.
@@ -116,6 +120,8 @@ class MemorySearchOptions:
     trusted_fraction: float = 0
     checks_default: bool = False
     safety_factor: float = 1
+    starts_tight: bool = False
+    min_recompile_gain: float = _MIN_TIME_GAIN
     min_shrink_factor: float = 1
     max_guesses: float = math.inf
     try_in_order: bool = False
@@ -235,9 +241,12 @@ class _MemorySearch(Generic[Policy]):
         """
         options, policies = self.options, self.model.policies(self.budget.usable)
         while policies:
-            result = self.attempt(policies[0] if options.try_in_order else self.guess(policies))
+            result = self.attempt(self._choose_first_policy(policies))
             if result.verdict == "fits":
-                result = self._try_faster_policy(result, policies)
+                policy = self._find_faster_policy(result, policies, options.min_recompile_gain)
+                faster = self.attempt(policy)  # For the same policy, the measurement is cached.
+                if faster.verdict == "fits":
+                    result = faster
             for failures in itertools.count(1):
                 yield result
                 if result.verdict == "fits":
@@ -280,10 +289,19 @@ class _MemorySearch(Generic[Policy]):
                 return policy
         return self._smallest(policies)
 
-    def _try_faster_policy(
-        self, fitting: MemoryResult[Policy], policies: Sequence[Policy]
-    ) -> MemoryResult[Policy]:
-        """Tries one faster policy after a cautious guess fits; returns ``fitting`` on failure."""
+    def _choose_first_policy(self, policies: Sequence[Policy]) -> Policy:
+        if self.options.try_in_order:
+            return policies[0]
+        cautious = self.guess(policies)
+        if not self.options.starts_tight:
+            return cautious
+        as_estimated = dataclasses.replace(self, measure=None).attempt(cautious)
+        return self._find_faster_policy(as_estimated, policies, _MIN_TIME_GAIN)
+
+    def _find_faster_policy(
+        self, fitting: MemoryResult[Policy], policies: Sequence[Policy], min_gain: float
+    ) -> Policy:
+        """Returns a much faster policy that should fit too, or else the policy of ``fitting``."""
         baseline = self.model.estimate(fitting.policy)
         # Only scale down. An overestimate counts arrays that XLA fuses away in every block, so it
         # is proportional. An underestimate more likely misses a constant, such as a kernel's
@@ -294,10 +312,9 @@ class _MemorySearch(Generic[Policy]):
             factor = _OPTIMISTIC_FACTOR if estimate.recomputes == "none" else _PESSIMISTIC_FACTOR
             expected = fitting.size + factor * scale * (estimate.size - baseline.size)
             gain = self.model.slowdown(fitting.policy) - self.model.slowdown(policy)
-            if expected <= self.budget.usable and gain >= _MIN_TIME_GAIN:
-                faster = self.attempt(policy)
-                return faster if faster.verdict == "fits" else fitting
-        return fitting
+            if expected <= self.budget.usable and gain >= min_gain:
+                return policy
+        return fitting.policy
 
     def _get_next_policies(self, failed: MemoryResult[Policy]) -> Sequence[Policy]:
         """Returns the next list of policies after ``failed``, or nothing if none saves memory.

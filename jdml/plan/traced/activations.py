@@ -26,6 +26,7 @@ from typing import Any, Literal, NamedTuple
 from jax.extend.core import JaxprEqn
 
 from jdml.plan.layout import Layout
+from jdml.plan.traced.logits import find_logits
 from jdml.plan.traced.mixtures import LossMixtures
 from jdml.rewrite.remat import RematGroup, choose_remat_groups, dots_policy, find_remat_groups
 from jdml.sharding.auto.residual_stream import ResidualStreams
@@ -72,6 +73,7 @@ class RecomputableBlocks:
       dots_of: The subset of ``kept_by`` that the policy ``"dots"`` saves, for each group.
       work: The FLOPs of each group.
       matmul_inputs: The operands of all matmuls, except for the inputs of the blocks.
+      logits: The logits, or None.
       others: The policy of the blocks that are not fully recomputed.
     """
 
@@ -89,6 +91,7 @@ class RecomputableBlocks:
         inputs = {x.variable for g in self.groups for block in g.blocks for x in block.inputs}
         self.matmul_inputs = {x for matmul in graph.matmuls for x in matmul.operands.values()}
         self.matmul_inputs.difference_update(map(graph.array_by_var.get, inputs))
+        self.logits = find_logits(graph)
         self.others: Literal["none", "dots"] = "none"
         self.dots_of: dict[RematGroup, list[Residual]] = {}
         self.work: dict[RematGroup, GroupFlops] = {}
@@ -223,9 +226,19 @@ class ActivationMemory:
                     x.variable: checkpointed * block.num_runs * self._count_bytes([x])
                     for x in block.inputs
                 }
-            if 0 < full < 1:
-                stored += self._sliced_bytes(group)
+        stored += self.count_split_scan_bytes(fraction)
         return ActivationBytes(stored + sum(inputs.values()), recomputed)
+
+    def count_split_scan_bytes(self, fraction: float) -> float:
+        """Returns the bytes of the weights that a partly recomputed scan copies."""
+        split = (group for group, full, _ in self.blocks.shares(fraction) if 0 < full < 1)
+        return sum(map(self._sliced_bytes, split))
+
+    @functools.cached_property
+    def head_bytes(self) -> float:
+        """The temporary bytes at the start of the backward pass, before weights have gradients."""
+        logits = self.blocks.logits
+        return logits.temporary_copies * self.shard_bytes(logits.matmul.result) if logits else 0
 
     def slowdown(self, fraction: float, flops_per_byte: float) -> float:
         """Returns the time that rematerialization adds, relative to a step's matmul time.

@@ -39,7 +39,7 @@ from jdml.plan.layout import (
 from jdml.plan.memory import Memory
 from jdml.plan.planned_run import PlannedRun, RunSummary
 from jdml.plan.roofline import Prediction, roofline
-from jdml.plan.traced.activations import RecomputableBlocks
+from jdml.plan.traced.activations import ActivationMemory, RecomputableBlocks
 from jdml.plan.traced.analysis import BASIC_AXES, LossAnalysis, get_loss_analysis
 from jdml.plan.traced.mixtures import LossMixtures
 from jdml.plan.traced.stages import PipelineStepCosts
@@ -290,9 +290,13 @@ class LossCase(PlannedRun):
         step = self._make_step_costs(layout)
         return {x: step.memory(self._optimizer_copies, x) for x in self.blocks.fractions}
 
+    def activations(self, layout: Layout) -> ActivationMemory:
+        """Returns the model of the activation memory on a layout."""
+        return self._analysis.activations(self.blocks, layout, self.accumulate)
+
     def slowdown_by_fraction(self, layout: Layout) -> dict[float, float]:
         """Returns the time that each remat fraction adds, relative to the matmul time."""
-        chip, activations = self.topology.chip, self._make_step_costs(layout).activations
+        chip, activations = self.topology.chip, self.activations(layout)
         chip_intensity = chip.flops / (self._dtype_slowdown or 1) / chip.memory_bandwidth
         flops_per_byte = _CPU_FLOPS_PER_BYTE if self.topology.is_cpu else chip_intensity
         return {x: activations.slowdown(x, flops_per_byte) for x in self.blocks.fractions}
@@ -410,7 +414,7 @@ class LossCase(PlannedRun):
         )
         common_args = *analyses, layout, self.accumulate, self._is_trained
         options: dict[str, Any] = {
-            "activations": analysis.activations(self.blocks, layout, self.accumulate),
+            "activations": self.activations(layout),
             "topology": self.topology,
             "has_workers": self._has_workers(layout),
         }

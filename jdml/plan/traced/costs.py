@@ -27,8 +27,8 @@ from jdml.train.step.loss.exact_accumulation import plan_accumulation
 TIME_TOLERANCE = 1.05
 """Predicted times within this factor count as equal, and the simpler step wins."""
 
-_MEMORY_FRACTIONS = (0.8, 1.0)
-"""The fractions of memory to target, in order. The first leaves headroom for estimation errors."""
+MEMORY_WITH_HEADROOM = 0.8
+"""The fraction of the memory that leaves headroom for estimation errors."""
 
 _MIN_COUNT_RATIO = 1.4
 """The minimum ratio between consecutive micro-batch counts that are tried."""
@@ -141,12 +141,12 @@ class TracedCostModel:
         if there are none is all of ``memory`` used. Among about equally fast candidates, the user's
         count wins, and otherwise the one that recomputes least.
         """
-        base = self._predict(self.case(layout, memory), layout)
+        base = self.predict(self.case(layout, memory), layout)
         fitting = [base] if base.prediction.fits and base.num_micro_batches > above else []
         # Only predicted times can show that micro-batches are cheaper than rematerialization.
         if fitting and not (self.knows_speed and self._could_recompute_less(base)):
             return base
-        for fraction in _MEMORY_FRACTIONS if keeps_headroom else (1.0,):
+        for fraction in (MEMORY_WITH_HEADROOM, 1.0) if keeps_headroom else (1.0,):
             fitting += self._fitting_counts(split, layout, fraction * memory, above)
             if fitting:
                 fastest = min(x.prediction.seconds for x in fitting)
@@ -163,13 +163,13 @@ class TracedCostModel:
         if not split.is_exact or state.parameters + 2 * state.gradients + state.optimiser > memory:
             return
         for count in (x for x in self._list_candidate_counts(layout) if x > above):
-            candidate = self._predict(self._case_for_split(split, layout, memory, count), layout)
+            candidate = self.predict(self._case_for_split(split, layout, memory, count), layout)
             if candidate.prediction.fits:
                 yield candidate
                 if not self._could_recompute_less(candidate):
                     return
 
-    def _predict(self, case: LossCase, layout: Layout) -> PredictedAccumulation:
+    def predict(self, case: LossCase, layout: Layout) -> PredictedAccumulation:
         """Predicts a run with the policy that the memory search would prefer."""
         best = PredictedAccumulation(
             case.accumulate, plain := case.predict(layout), plain.recomputed

@@ -17,6 +17,7 @@ from jdml.plan.search.memory import PolicyEstimate
 from jdml.plan.step_plan import NO_REMAT, MemoryPolicy, RematLevel
 from jdml.plan.traced.case import LossCase, Remat
 from jdml.plan.traced.costs import TracedCostModel
+from jdml.plan.traced.tradeoffs import choose_accumulation
 
 
 class TracedMemoryCosts:
@@ -78,18 +79,21 @@ class TracedMemoryCosts:
         return [*worthwhile, last]
 
     def estimate(self, policy: MemoryPolicy) -> PolicyEstimate:
-        """Estimates the peak memory, which occurs either early or late in the backward pass."""
+        """Estimates the peak memory, which occurs at the logits, or early or late after them."""
         level, gradients = policy.remat, self._gradient_bytes
         memories = self._memories(policy.accumulate, level.others)
         no_remat = memories[0]
         memory = memories[level.fraction]
         full_remat = memories[max(memories)]
+        activations = self._case(policy.accumulate, level.others).activations(self.layout)
+        head_peak = memory.activations + activations.head_bytes
         # Among identical blocks, the first ones are recomputed. The backward pass reaches them, and
         # allocates their gradients, only after it has freed the residuals of the later blocks.
         early_peak = memory.activations + no_remat.temporaries + (1 - level.fraction) * gradients
         late_peak = full_remat.activations + memory.temporaries + gradients
+        late_peak += activations.count_split_scan_bytes(level.fraction)
         accumulator = gradients if policy.accumulate > 1 else 0
-        size = self.state_bytes + accumulator + max(early_peak, late_peak)
+        size = self.state_bytes + accumulator + max(head_peak, early_peak, late_peak)
         if level == self.remat_levels[-1]:
             return PolicyEstimate(size, self.state_bytes, "all")
         return PolicyEstimate(size, self.state_bytes, "none" if level == NO_REMAT else "some")
@@ -131,7 +135,7 @@ class TracedMemoryCosts:
         model, layout = self.model, self.layout
         if not model.may_accumulate or self.case().refusal(layout):
             return 0
-        while best := model.find_best_accumulation(layout, capacity, above):
+        while best := choose_accumulation(model, layout, capacity, above):
             if model.is_exact(layout, best.num_micro_batches):
                 return best.num_micro_batches
             above = best.num_micro_batches

@@ -117,10 +117,12 @@ class StepCosts:
     def memory(self, optimizer_copies: float, fraction: float) -> Memory:
         """Returns the memory; the optimizer state is ``optimizer_copies`` × the trained weights."""
         stored, recomputed = self.activations.estimate_bytes(fraction)
+        # The gradient of the logits is freed before the weights' gradients are allocated.
+        in_head = self.activations.head_bytes - self._trained_bytes
         return dataclasses.replace(
             self.state_memory(optimizer_copies),
             activations=int(stored),
-            temporaries=int(recomputed + self._temporary_bytes),
+            temporaries=int(max(recomputed + self._temporary_bytes, in_head)),
         )
 
     def state_memory(self, optimizer_copies: float) -> Memory:

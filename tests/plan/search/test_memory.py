@@ -15,6 +15,7 @@ from jdml.plan.search.memory import (
 )
 
 CAUTIOUS = MemorySearchOptions(safety_factor=1.25, max_guesses=2)
+TIGHT = dataclasses.replace(CAUTIOUS, starts_tight=True, min_recompile_gain=0.05)
 
 
 def search(models, sizes, usable, rules=CAUTIOUS, limit=None):
@@ -32,7 +33,7 @@ def listed(**sizes):
     return ListedPolicies(list(sizes), lambda name: PolicyEstimate(sizes[name]))
 
 
-def blocks(sizes, room, slowdown=0.1):
+def blocks(sizes, room, slowdown=0.1, rules=CAUTIOUS):
     """The recomputed blocks of 32, each estimated at one byte; and the number of measurements."""
 
     class Blocks(ListedPolicies):
@@ -42,7 +43,7 @@ def blocks(sizes, room, slowdown=0.1):
     def estimate(count):
         return PolicyEstimate(36 - count, recomputes={0: "none", 32: "all"}.get(count, "some"))
 
-    found, measured = search([Blocks(range(33), estimate)], sizes, room)
+    found, measured = search([Blocks(range(33), estimate)], sizes, room, rules)
     assert found.policy in measured
     return found.policy, len(measured)
 
@@ -53,12 +54,20 @@ def test_a_small_gain_gets_no_second_program_and_a_failure_does_not_recompute_al
     assert blocks(2 * sizes, 40) == (20, 2)
 
 
-def test_three_programs_find_one_that_fits_however_wrong_the_estimate_is():
+def test_a_tight_start_compiles_once_if_the_estimate_is_right():
+    sizes = 36 - np.arange(33)
+    assert blocks(sizes, 20.5) == (16, 2)
+    assert blocks(sizes, 20.5, rules=TIGHT) == (16, 1)
+    assert blocks(sizes, 20.5, slowdown=0.0001, rules=TIGHT) == (20, 1)
+
+
+@pytest.mark.parametrize("rules", [CAUTIOUS, TIGHT])
+def test_three_programs_find_one_that_fits_however_wrong_the_estimate_is(rules):
     rng = np.random.default_rng(0)
     for _ in range(500):
         sizes = np.sort(rng.uniform(0, rng.uniform(5, 200), 33))[::-1]
         room = rng.uniform(sizes[-1], 1.2 * sizes[0])
-        count, num_measured = blocks(sizes, room)
+        count, num_measured = blocks(sizes, room, rules=rules)
         assert num_measured <= 3
         assert sizes[count] <= room
 

@@ -179,6 +179,7 @@ def test_without_recomputation_the_estimate_has_activations_and_gradients_at_onc
         }
 
     monkeypatch.setattr(LossCase, "memory_by_fraction", memory_by_fraction)
+    monkeypatch.setattr("jdml.plan.traced.activations.ActivationMemory.head_bytes", 0)
     shapes = [jax.ShapeDtypeStruct(x, "float32") for x in [(WIDTH, 7812), (7812, WIDTH)]]  # 1 MB
     trainer = jdml.Trainer(
         [shapes] * LAYERS, loss_fn, optax.sgd(0.1), BATCH, mesh={}, memory=1e9, accumulate=1
