@@ -14,12 +14,12 @@ from typing import Any, Self
 
 import jax
 import jax.numpy as jnp
-from jax.extend.core import ClosedJaxpr, JaxprEqn, Primitive, jaxpr_as_fun
+from jax.extend.core import ClosedJaxpr, JaxprEqn, Primitive
 from jax.interpreters import ad, batching, mlir
 
 from jdml.sharding.constrain import manual_axes
 from jdml.sharding.user_mesh.replay import HiddenJaxpr
-from jdml.tracing.interpret import trace_replacement
+from jdml.tracing.interpret import evaluate, trace_replacement
 from jdml.tracing.walk import rewrite_jaxpr, walk_equations
 
 FlatFunction = Callable[..., list[Any]]
@@ -74,7 +74,7 @@ class TracedLoss(HiddenJaxpr):
 
     def evaluate(self, *operands: Any) -> list[Any]:
         """Returns ``[loss, *aux]``."""
-        return [jnp.asarray(output) for output in jaxpr_as_fun(self.jaxpr)(*operands)]
+        return [jnp.asarray(output) for output in evaluate(self.jaxpr, operands)]
 
     def differentiate(self, *operands: Any) -> list[Any]:
         """Returns ``[*grads, loss, *aux]``, without any rewrite."""

@@ -20,7 +20,7 @@ from jdml.custom_step.analysis.roles import StepAnalysis
 from jdml.custom_step.analysis.sites import LossSite
 from jdml.custom_step.gradient_call import TracedLoss
 from jdml.custom_step.options import JitOptions
-from jdml.train.step.loss.exact_accumulation import plan_accumulation
+from jdml.train.step.loss.exact_accumulation import AccumulationPlanner
 
 Arrays = list[Any]
 
@@ -89,7 +89,7 @@ def find_accumulation_obstacle(task: SiteTask, count: int, device: Any) -> str:
     """Returns the reason why micro-batches would change a loss, or ``""``."""
     task, _ = apply_grouped_matmuls(task, device, 1)  # A sort by expert would mix the examples.
     arguments = task.loss, task.params, task.model_state, task.batch, task.sample_dims
-    report = plan_accumulation(*arguments, count, task.loss_axes, task.options.frozen)
+    report = AccumulationPlanner(*arguments, task.loss_axes, task.options.frozen).report(count)
     return "" if report.is_exact else str(report.reason)
 
 

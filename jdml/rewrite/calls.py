@@ -12,11 +12,11 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 from flax import nnx
-from jax.extend import core
 from jax.extend.core import ClosedJaxpr, Var
 
 from jdml._typing import PyTree
 from jdml.tracing.call import trace_call
+from jdml.tracing.interpret import evaluate
 
 Function = TypeVar("Function", bound=Callable[..., Any])
 
@@ -59,7 +59,7 @@ def with_rewritten_jaxpr(
             for position in sorted(by_position)
             for _ in jax.tree.leaves(by_position[position])
         ]
-        outputs = core.jaxpr_as_fun(rewrite(call.jaxpr, is_weight))(*call.inputs)
+        outputs = evaluate(rewrite(call.jaxpr, is_weight), call.inputs)
         # A jaxpr returns its literals as Python numbers.
         outputs = [x if isinstance(x, jax.Array) else jnp.asarray(x) for x in outputs]
         result, changed = call.rebuild(outputs)

@@ -17,6 +17,7 @@ from jax.extend.core import ClosedJaxpr, JaxprEqn, Literal, Var
 from jdml.tracing.dataflow import remove_dead_code
 from jdml.tracing.interpret import Environment, get_constants
 from jdml.tracing.primitives import OpKind, get_op_kind, has_effects
+from jdml.tracing.shared_segments import SEGMENT_NAME
 from jdml.tracing.walk import (
     AnyJaxpr,
     Atom,
@@ -105,6 +106,8 @@ class InlinedJaxpr:
         var_map = dict(zip(inner.invars, arguments, strict=True))
         var_map |= {x: self._add_constant(x, value) for x, value in get_constants(jaxpr).items()}
         is_user_code = is_user_file(inner.debug_info.func_filename or "")
+        if calls and calls[-1].params.get("name") == SEGMENT_NAME:
+            is_user_code = True
 
         def substitute(atoms: Sequence[Atom]) -> list[Atom]:
             return [x if isinstance(x, Literal) else var_map[x] for x in atoms]

@@ -19,7 +19,9 @@ import jax
 from jax.extend import source_info_util
 from jax.extend.core import JaxprEqn, Literal
 
+from jdml._internals.staging import is_staging, stage_or_bind
 from jdml.tracing.primitives import (
+    PRIMITIVE_KINDS,
     OpKind,
     get_equation_params,
     get_op_kind,
@@ -41,6 +43,19 @@ Environment = dict[Any, Any]
 EvalRule = Callable[[JaxprEqn, list[Any]], Sequence[Any] | None]
 """A function ``(equation, operands) -> results``. Returning None binds the equation unchanged."""
 
+_ARRAY_KINDS = (
+    OpKind.ELEMENTWISE,
+    OpKind.REARRANGE,
+    OpKind.REDUCTION,
+    OpKind.MATMUL,
+    OpKind.CONVOLUTION,
+    OpKind.GATHER,
+    OpKind.SCATTER,
+)
+_ARRAY_PRIMITIVES = {"iota", "jit", "sharding_constraint"}.union(
+    name for name, kind in PRIMITIVE_KINDS.items() if kind in _ARRAY_KINDS
+)
+
 
 def use_source_info(equation: JaxprEqn) -> contextlib.AbstractContextManager[None]:
     """Returns a context in which new equations get the traceback and scopes of ``equation``."""
@@ -56,6 +71,19 @@ def bind(
 
     The source line and named scopes are preserved. ``params`` replaces the equation's parameters.
     """
+    if params is None and is_pure_operation(equation) and equation.source_info.traceback:
+        return stage_or_bind(equation, operands, _bind_primitive)
+    return _bind_primitive(equation, operands, params)
+
+
+def is_pure_operation(equation: JaxprEqn) -> bool:
+    """Checks for a known operation on arrays, or a ``jit``, without effects or named axes."""
+    return equation.primitive.name in _ARRAY_PRIMITIVES and not equation.effects
+
+
+def _bind_primitive(
+    equation: JaxprEqn, operands: Sequence[Any], params: dict[str, Any] | None = None
+) -> list[Any]:
     primitive = equation.primitive
     with use_source_info(equation):
         if params is None:
@@ -135,6 +163,8 @@ def run_equations(
 
 def evaluate(jaxpr: AnyJaxpr, arguments: Sequence[Any], rule: EvalRule | None = None) -> list[Any]:
     """Evaluates a jaxpr. ``rule`` is applied to top-level equations only, not to nested ones."""
+    if rule is None and not is_staging():  # Arrays may be real, and JAX frees them early.
+        return jax.core.eval_jaxpr(open_jaxpr(jaxpr), getattr(jaxpr, "consts", ()), *arguments)
     values = get_constants(jaxpr) | dict(zip(open_jaxpr(jaxpr).invars, arguments, strict=True))
     return read_values(run_equations(jaxpr.eqns, values, rule), open_jaxpr(jaxpr).outvars)
 

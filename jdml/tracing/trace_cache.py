@@ -15,12 +15,13 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 from flax.core.spmd import get_logical_axis_rules
-from jax.extend.core import ClosedJaxpr, JaxprEqn, jaxpr_as_fun
+from jax.extend.core import ClosedJaxpr, JaxprEqn
 
 from jdml._internals.equations import is_jaxs_own_derivative
 from jdml._internals.tracing import is_only_staged, tracing_context
 from jdml._typing import PyTree
 from jdml.tracing.custom_derivatives import trace_custom_derivative
+from jdml.tracing.interpret import evaluate
 from jdml.tracing.primitives import CUSTOM_DERIVATIVES, get_primitive_name
 from jdml.tracing.signature import digest_constant, fingerprint
 from jdml.tracing.walk import walk_equations
@@ -105,7 +106,7 @@ class CachedTrace:
 
     def replay(self, arguments: PyTree) -> PyTree:
         """Evaluates the cached jaxpr, preserving source lines, named scopes and parameters."""
-        outputs = jaxpr_as_fun(self.jaxpr)(*jax.tree.leaves(arguments))
+        outputs = evaluate(self.jaxpr, jax.tree.leaves(arguments))
         # A jaxpr returns its literals as Python numbers.
         arrays = {
             i: x if isinstance(x, jax.Array) else jnp.asarray(x) for i, x in enumerate(outputs)

@@ -110,7 +110,12 @@ def get_dtype(variable: Atom) -> Any:
 
 def is_float(x: Any) -> bool:
     """Checks whether an array or an abstract value has a floating-point or complex dtype."""
-    return getattr(x, "dtype", None) is not None and jnp.issubdtype(x.dtype, jnp.inexact)
+    return getattr(x, "dtype", None) is not None and _is_inexact(x.dtype)
+
+
+@functools.cache
+def _is_inexact(dtype: Any) -> bool:
+    return jnp.issubdtype(dtype, jnp.inexact)
 
 
 def get_name_stack(equation: JaxprEqn) -> str:

@@ -74,7 +74,7 @@ def choose_sharding(
     # 2. Choose the mesh.
     if mesh is None:
         mesh = _choose_mesh(task, costs, step_arrays, attention.memory_advice(fusion.value))
-    notes = [*precision_notes, *_describe_dtype_costs(costs, mesh.value), *ragged_notes]
+    notes = [*precision_notes, *_describe_dtype_costs(task, costs, mesh.value), *ragged_notes]
     if has_ragged_dots:
         notes += recommend_expert_axis(costs, mesh_to_layout(mesh.value))
 
@@ -126,8 +126,7 @@ def _choose_mesh(
     return fsdp_exchange.mesh_for_codec(task, planned)
 
 
-def _describe_dtype_costs(costs: TaskCosts, mesh: Mesh) -> Sequence[str]:
-    task = costs.task
+def _describe_dtype_costs(task: LossTask, costs: TaskCosts, mesh: Mesh) -> Sequence[str]:
     # The cost model does not know the speed of CPUs.
     if not task.checks_memory or costs.devices[0].platform == "cpu":
         return []

@@ -33,6 +33,7 @@ def trace_and_split(
     axis_names: Sequence[str] = (),
     *,
     has_gradients: bool = True,
+    unrewritten: TracedCall | None = None,
 ) -> tuple[TracedCall, LossSplit]:
     """Traces a function of ``(weights, batch, *others)``, and splits it into micro-batches.
 
@@ -43,10 +44,13 @@ def trace_and_split(
       count: The number of micro-batches.
       axis_names: Axes that the function may use in collectives.
       has_gradients: Whether the function returns a sequence that begins with the gradients.
+      unrewritten: The function's trace without a rewrite, if the caller has it.
     """
 
-    def split_with(rewrite: LossRewrite) -> tuple[TracedCall, LossSplit]:
-        traced = trace_call(make_function(rewrite), *arguments, axis_names=axis_names)
+    def trace(rewrite: LossRewrite) -> TracedCall:
+        return trace_call(make_function(rewrite), *arguments, axis_names=axis_names)
+
+    def with_split(traced: TracedCall) -> tuple[TracedCall, LossSplit]:
         num_weights = len(jax.tree.leaves(arguments[0]))
         num_gradients = _count_gradients(traced) if has_gradients else 0
         flow = BatchFlow(traced.jaxpr, num_weights, sample_dims, count, num_gradients)
@@ -63,11 +67,11 @@ def trace_and_split(
 
         return hoisted
 
-    plain = split_with(lambda function: function)
+    plain = with_split(unrewritten or trace(lambda function: function))
     if not _may_profit_from_hoisting(plain[1]):
         return plain
     try:
-        traced, split = split_with(hoist)
+        traced, split = with_split(trace(hoist))
     except _NothingToHoistError:
         return plain
     # If neither is exact, the hoisted split names the operation that really stands in the way.

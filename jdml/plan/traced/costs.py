@@ -22,7 +22,7 @@ from jdml.plan.roofline import Prediction
 from jdml.plan.traced.case import LossCase
 from jdml.sharding.samples import batch_size_gcd, split_batch_shapes
 from jdml.train.step.assembly import WORKERS
-from jdml.train.step.loss.exact_accumulation import plan_accumulation
+from jdml.train.step.loss.exact_accumulation import AccumulationPlanner
 
 TIME_TOLERANCE = 1.05
 """Predicted times within this factor count as equal, and the simpler step wins."""
@@ -69,6 +69,7 @@ class TracedCostModel:
     ) -> None:
         self.base_case, self.may_accumulate = base_case, may_accumulate
         self._loss_per_worker, self._optimizer_bytes = loss_per_worker, optimizer_bytes
+        self._split_planner = functools.cache(self._make_split_planner)
         self._split_report = functools.cache(self._analyze_split)
         self._with_dots = functools.cache(lambda case: dataclasses.replace(case, remat="dots"))
         self._case = functools.cache(self._make_case)
@@ -206,11 +207,14 @@ class TracedCostModel:
         return self._split_report(self._num_workers(layout), self._list_candidate_counts(layout)[0])
 
     def _analyze_split(self, num_workers: int, count: int) -> CutReport:
+        return self._split_planner(num_workers).report(count)
+
+    def _make_split_planner(self, num_workers: int) -> AccumulationPlanner:
         run = self.base_case
         batch = split_batch_shapes(run.batch, run.sample_dims, num_workers)
         arguments = run.loss_fn, run.params, run.model_state, batch, run.sample_dims
-        return plan_accumulation(
-            *arguments, count, [WORKERS] if self._loss_per_worker else [], run.frozen
+        return AccumulationPlanner(
+            *arguments, [WORKERS] if self._loss_per_worker else [], run.frozen
         )
 
     def _case_for_split(

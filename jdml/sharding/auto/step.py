@@ -56,6 +56,7 @@ from jdml.sharding.rules import Rules
 from jdml.sharding.xla_workarounds.rewrite import apply_workarounds, needs_workarounds
 from jdml.tracing.call import TracedCall, trace_call
 from jdml.tracing.graph import DataflowGraph
+from jdml.tracing.interpret import evaluate
 from jdml.tracing.trace import build_graph_from_call
 
 MAX_FACTOR, MIN_EXCESS = 3, 2**20
@@ -175,7 +176,7 @@ class ActivationPass:
             layout = StepLayout(specs, self._mesh, self._batch_axes)
             jaxpr = self._rewrite_reductions(jaxpr, graph, layout)
         jaxpr = apply_workarounds(jaxpr, graph, specs, self._mesh, self._batch_axes)
-        return traced.rebuild(core.jaxpr_as_fun(jaxpr)(*traced.inputs))
+        return traced.rebuild(evaluate(jaxpr, traced.inputs))
 
     def _make_costs(self, placement: ArrayPlacement) -> ReshardCosts:
         return ReshardCosts(

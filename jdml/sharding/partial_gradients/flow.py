@@ -19,9 +19,9 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import NamedTuple
 
 from jdml.sharding.partial_gradients.linear import (
+    filter_rewritable,
     find_device_varying_arrays,
     find_partial_operands,
-    is_rewritable,
 )
 from jdml.sharding.xla_workarounds.sharding_estimate import Axes
 from jdml.tracing.graph import DataflowGraph, GraphArray, GraphNode
@@ -84,7 +84,7 @@ class LinearFlow:
         # An array that differs between the devices of a shard_map is not a function of the sum
         # alone, so the reduction cannot move past it.
         varying = find_device_varying_arrays(graph, axes)
-        nodes = [x for x in self._nodes if varying.isdisjoint(x.results) and is_rewritable(x, axes)]
+        nodes = filter_rewritable((x for x in self._nodes if varying.isdisjoint(x.results)), axes)
         self.sources = {array for x in nodes for array in x.results}.intersection(sources)
         self.reached = set(self.sources)
         nodes = [x for x in nodes if x.results[0] not in self.sources and is_allowed(x)]

@@ -13,9 +13,11 @@ A node's ``equations`` are its enclosing calls and loops, outermost first, follo
 own equation, ``node.equations[-1]``.
 """
 
-from collections.abc import Sequence
+import functools
+from collections.abc import Callable, Iterable, Sequence
 
 import numpy as np
+from jax.extend.core import JaxprEqn
 from jax.sharding import PartitionSpec as P
 
 from jdml.sharding.divisibility import entry_to_axes
@@ -130,23 +132,32 @@ def _collect_spec_axes(spec: P) -> set[str]:
     return {axis for entry in spec for axis in entry_to_axes(entry)}
 
 
-def is_rewritable(node: GraphNode, axes: Axes) -> bool:
-    """Checks whether the node and its enclosing equations can be retraced with partial sums."""
-    floats = (get_aval(x) for x in node.equations[-1].outvars if is_float(x.aval))
+def filter_rewritable(nodes: Iterable[GraphNode], axes: Axes) -> list[GraphNode]:
+    """Returns the nodes that, with their enclosing equations, can be retraced with partial sums."""
+    # A call has a node for each result, so without caches the time would grow quadratically.
+    is_plain = functools.cache(is_plain_call)
+    is_rewritable = functools.cache(lambda path: _is_rewritable(path, axes, is_plain))
+    return [node for node in nodes if is_rewritable(node.equations)]
+
+
+def _is_rewritable(
+    path: Sequence[JaxprEqn], axes: Axes, is_plain: Callable[[JaxprEqn], bool]
+) -> bool:
+    floats = (get_aval(x) for x in path[-1].outvars if is_float(x.aval))
     # With Explicit mesh axes, the types dictate where reductions happen.
     if any(x.sharding.mesh.explicit_axes for x in floats):
         return False
     manual: set[str] = set()
-    for equation in node.equations:
+    for equation in path:
         kind = get_op_kind(equation)
         if kind is OpKind.SHARD_MAP:
             manual.update(set(axes).intersection(equation.params["newly_manual_axes"]))
-        is_innermost = equation is node.equations[-1]
+        is_innermost = equation is path[-1]
         if not is_innermost and kind not in CONTROL_FLOW:  # For example, a linear solve.
             return False
         # The devices of a shard_map may take different branches, and a jit may have shardings.
         may_diverge = bool(manual) and kind in (OpKind.COND, OpKind.WHILE)
-        if may_diverge or (get_primitive_name(equation) == "jit" and not is_plain_call(equation)):
+        if may_diverge or (get_primitive_name(equation) == "jit" and not is_plain(equation)):
             return False
     # Either all axes of the reduction must be manual, or none.
     return len(manual) in (0, len(axes))
@@ -160,9 +171,10 @@ def find_device_varying_arrays(graph: DataflowGraph, axes: Axes) -> set[GraphArr
         # Start from the arguments that a shard_map shards over the axes.
         if node.params.get("is_argument") and _uses_any_axis(node, axes):
             varying.update(node.results)
+    rewritable = set(map(id, filter_rewritable(nodes, axes)))
 
     def differs(node: GraphNode) -> bool:
-        if not is_rewritable(node, axes):
+        if id(node) not in rewritable:
             return True
         # Among operations on these axes, only a psum over all of them counts as replicated.
         if _uses_any_axis(node, axes):

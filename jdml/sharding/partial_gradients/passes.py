@@ -274,6 +274,8 @@ def _find_repeated_reductions(
 ) -> list[GraphNode]:
     """Returns the sums over the batch that are accumulated in a loop or added to each other."""
     nodes = find_batch_reductions(graph)
+    if not nodes:
+        return []
     flow = _make_gradient_flow(
         graph, axes, [x.results[0] for x in nodes], allow_stacking=not only_in_loops
     )

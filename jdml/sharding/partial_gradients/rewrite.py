@@ -178,6 +178,14 @@ class PartialGradientRewriter:
             if name == "dynamic_slice":
                 params = {**params, "slice_sizes": (len(operands[0]), *params["slice_sizes"])}
             return bind(equation, operands, params)
+        # An elementwise operation on equal shapes needs no vmap, which is slow to trace.
+        is_elementwise = name in ("add", "add_any", "convert_element_type")
+        if (
+            is_elementwise
+            and len(set(map(jnp.shape, operands))) == 1
+            and not params.get("sharding")
+        ):
+            return bind(equation, operands)
         spmd_axes = None if are_axes_manual(axes) else axes
         return jax.vmap(lambda *xs: bind(equation, xs), dims, spmd_axis_name=spmd_axes)(*operands)
 

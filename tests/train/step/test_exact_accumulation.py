@@ -13,7 +13,7 @@ from jdml.communicate.codecs import int8
 from jdml.rewrite import fuse_attention, quantize_fsdp, remat_blocks
 from jdml.sharding import bytes_per_axis, collectives, infer_specs
 from jdml.train import make_step, with_count
-from jdml.train.step.loss.exact_accumulation import plan_accumulation
+from jdml.train.step.loss.exact_accumulation import AccumulationPlanner
 from tests.partition.accumulation import losses
 from tests.partition.accumulation.losses import BATCH, PARAMS, assert_close, mean, net
 from tests.rewrite.layered import MODELS
@@ -125,7 +125,7 @@ def test_the_verdict_without_a_step():
         def loss(params, state, batch, key):
             return loss_fn(params, batch, key), ({}, state)
 
-        return plan_accumulation(loss, PARAMS, (), BATCH, 0, count, **options)
+        return AccumulationPlanner(loss, PARAMS, (), BATCH, 0, **options).report(count)
 
     assert report(losses.TWO_PASSES["root"], frozen="heat").passes == 2
     assert not report(losses.TWO_PASSES["root"], 3).is_exact

@@ -118,7 +118,9 @@ def test_a_bucket_for_which_the_micro_batches_are_not_exact_gets_none():
 
 @pytest.mark.slow
 def test_a_later_batch_is_not_refused_if_the_cost_model_errs_about_its_micro_batches(monkeypatch):
-    monkeypatch.setattr("jdml.plan.traced.costs.plan_accumulation", lambda *_: CutReport(True))
+    monkeypatch.setattr(
+        "jdml.plan.traced.costs.AccumulationPlanner.report", lambda *_: CutReport(True)
+    )
     trainer = jdml.Trainer(WEIGHTS, normalizing, SGD, X[:2], mesh={}, memory=MEMORY, remat="none")
     with pytest.warns(UserWarning, match="Give the largest batch as the example"):
         np.testing.assert_allclose(trainer.step(X)["loss"], normalizing(WEIGHTS, X), rtol=1e-4)

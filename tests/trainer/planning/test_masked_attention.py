@@ -14,7 +14,7 @@ from jdml.aggregate import mean_gradients
 from jdml.rewrite import fuse_attention
 from jdml.sharding import collectives
 from jdml.sharding.auto.traffic import total_bytes
-from jdml.train.step.loss.exact_accumulation import plan_accumulation
+from jdml.train.step.loss.exact_accumulation import AccumulationPlanner
 from tests.support.random_weights import normal
 from tests.support.sharded import assert_trainer_split
 
@@ -76,7 +76,7 @@ def test_accumulation_stays_exact_in_one_pass(name):
     fused = fuse_attention(
         lambda layers, state, batch, key: (LOSSES[name](layers, batch), ({}, state))
     )
-    cut = plan_accumulation(fused, LAYERS, {}, BATCH, 0, 2)
+    cut = AccumulationPlanner(fused, LAYERS, {}, BATCH, 0).report(2)
     assert (cut.is_exact, cut.passes) == (True, 1)
 
 

@@ -76,7 +76,7 @@ def test_work_grows_neither_with_the_layouts_nor_with_the_layers():
         spy(loss_analysis.PipelineLossCall, "trace") as traces,
         spy(loss_analysis, "choose_weight_sharding") as choices,
         spy(weight_sharding, "_find_preferred_fsdp_dims") as divisions,
-        spy(costs_module, "plan_accumulation") as gradients,
+        spy(costs_module, "AccumulationPlanner") as gradients,
         spy(LossCase, "estimate") as estimates,
     ):
         case = costs.case(Layout(), 60e9)
