@@ -72,6 +72,7 @@ jax.config.update("jax_num_cpu_devices", NUM_DEVICES)
 os.environ.setdefault("JAX_COMPILATION_CACHE_DIR", str(Path(__file__).parent.parent / ".cache/jax"))
 jax.config.update("jax_compilation_cache_dir", os.environ["JAX_COMPILATION_CACHE_DIR"])
 jax.config.update("jax_persistent_cache_min_compile_time_secs", 0.0)
+os.environ["JDML_STORE_PLANS"] = "0"  # A plan from an earlier test would skip the search.
 # Skips most of LLVM's optimizations, but not XLA's passes, because most tests compile many programs
 # that run for milliseconds.
 jax.config.update("jax_disable_most_optimizations", True)

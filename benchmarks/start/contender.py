@@ -3,6 +3,7 @@
 It prints the seconds and processor seconds from after the imports to the first loss, and that loss.
 """
 
+import functools
 import signal
 import sys
 import time
@@ -15,7 +16,7 @@ import optax
 from flax import nnx
 
 from benchmarks.start.model import VOCABULARY, Decoder, loss_fn
-from jdml import Trainer
+from jdml import Trainer, jit, value_and_grad
 from jdml.sharding.auto.weight_sharding import MIN_SIZE
 
 WIDTH = 128
@@ -36,10 +37,32 @@ def with_trainer(depth: int, tokens: np.ndarray, report: Report) -> None:
     assert not trainer.fit([tokens], "run", 100, between=preempt, plot=False).finished
 
 
-def with_flax(depth: int, tokens: np.ndarray, report: Report) -> None:
-    """Creates the model eagerly, and shards the same weights. It has no checkpoint to read."""
+def enable_cache() -> None:
     jax.config.update("jax_compilation_cache_dir", "compiled")
     jax.config.update("jax_persistent_cache_min_compile_time_secs", 0.0)
+
+
+def with_custom_step(depth: int, tokens: np.ndarray, report: Report, uses_init: bool) -> None:
+    """Creates the state eagerly, or with ``step.init``. It has no checkpoint to read."""
+    enable_cache()
+
+    @jit(donate_argnums=(0, 1), mesh={"fsdp": "auto"})
+    def step(model: Decoder, optimizer: nnx.Optimizer, tokens: jax.Array) -> jax.Array:
+        loss, gradients = value_and_grad(loss_fn)(model, tokens)
+        optimizer.update(model, gradients)
+        return loss
+
+    def create() -> tuple[Decoder, nnx.Optimizer]:
+        model = Decoder(WIDTH, depth)
+        return model, nnx.Optimizer(model, optax.adamw(1e-3), wrt=nnx.Param)
+
+    state = step.init(create, tokens) if uses_init else create()
+    report(step(*state, tokens))
+
+
+def with_flax(depth: int, tokens: np.ndarray, report: Report) -> None:
+    """Creates the model eagerly, and shards the same weights. It has no checkpoint to read."""
+    enable_cache()
     mesh = jax.sharding.Mesh(jax.devices(), "fsdp")
     split, whole = jax.NamedSharding(mesh, jax.P("fsdp")), jax.NamedSharding(mesh, jax.P())
 
@@ -67,7 +90,13 @@ def main(name: str, depth: int, devices: int) -> None:
         value = float(loss)  # waits for the step
         figures.extend((time.perf_counter() - clock, time.process_time() - processor, value))
 
-    {"Trainer": with_trainer, "nnx.jit": with_flax}[name](depth, tokens, report)
+    contenders = {
+        "Trainer": with_trainer,
+        "jdml.jit": functools.partial(with_custom_step, uses_init=False),
+        "step.init": functools.partial(with_custom_step, uses_init=True),
+        "nnx.jit": with_flax,
+    }
+    contenders[name](depth, tokens, report)
     print(*figures)
 
 

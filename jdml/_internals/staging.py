@@ -9,10 +9,9 @@ from collections.abc import Callable, Hashable, Sequence
 from typing import Any
 
 import jax
-from jax._src import core
-from jax._src.interpreters import partial_eval as pe
 from jax.extend import source_info_util
-from jax.extend.core import JaxprEqn
+from jax.extend.core import JaxprEqn, Literal, no_effects
+from jax.interpreters.partial_eval import DynamicJaxprTracer
 
 # For each trace: the operation and operand types → the result types and the equation's context.
 _staged: weakref.WeakKeyDictionary[Any, dict[Hashable, Any]] = weakref.WeakKeyDictionary()
@@ -20,22 +19,31 @@ _staged: weakref.WeakKeyDictionary[Any, dict[Hashable, Any]] = weakref.WeakKeyDi
 
 def is_staging() -> bool:
     """Whether operations go straight into a jaxpr, without ``grad`` or ``vmap`` in between."""
-    return type(core.trace_ctx.trace) is pe.DynamicJaxprTrace
+    from jax._src import core
+
+    return type(core.trace_ctx.trace).__name__ == "DynamicJaxprTrace"
 
 
 def stage_or_bind(
-    equation: JaxprEqn, operands: Sequence[Any], bind: Callable[..., list[Any]]
+    equation: JaxprEqn,
+    operands: Sequence[Any],
+    params: dict[str, Any] | None,
+    bind: Callable[..., list[Any]],
 ) -> list[Any]:
-    """Returns the same as ``bind(equation, operands)``, for an equation without effects."""
+    """Returns the same as ``bind(equation, operands, params)``, which has no effects."""
+    from jax._src import core
+
     trace: Any = core.trace_ctx.trace
     if not is_staging() or not _are_staged(trace, equation, operands):
-        return bind(equation, operands)
-    contexts = core.current_jaxpr_eqn_context(), equation.ctx
-    key = equation.primitive, *contexts, *equation.params.items(), *map(jax.typeof, operands)
+        return bind(equation, operands, params)
+    contexts = core.current_jaxpr_eqn_context(), equation.ctx if params is None else None
+    used_params = equation.params if params is None else params
+    key = equation.primitive, *contexts, *used_params.items(), *map(jax.typeof, operands)
     known = _staged.setdefault(trace, {})
     if (outcome := known.get(key)) is None:
-        results = bind(equation, operands)
-        if emitted := _find_unchanged_equation(equation, operands, results):
+        results = bind(equation, operands, params)
+        emitted = _find_only_equation(operands, results)
+        if emitted and emitted.primitive is equation.primitive and emitted.params == used_params:
             known[key] = [x.aval for x in results], emitted.ctx
         return results
     types, context = outcome
@@ -43,7 +51,7 @@ def stage_or_bind(
     source = equation.source_info.replace(name_stack=name_stack)
     tracers = [trace.to_jaxpr_tracer(x, source) for x in operands]
     return trace.emit_eqn(
-        tracers, types, equation.primitive, equation.params, core.no_effects, source, context
+        tracers, types, equation.primitive, used_params, no_effects, source, context
     )
 
 
@@ -51,25 +59,21 @@ def _are_staged(trace: Any, equation: JaxprEqn, operands: Sequence[Any]) -> bool
     """Checks that the operands are literals or belong to the trace, and are not all constants."""
     has_variable = False
     for atom, operand in zip(equation.invars, operands, strict=False):
-        if type(operand) is pe.DynamicJaxprTracer and operand._trace is trace:
+        if type(operand) is DynamicJaxprTracer and operand._trace is trace:
             # JAX folds some operations on constants, which depends on more than their types.
             has_variable = has_variable or trace.get_const(operand) is None
-        elif type(atom) is not core.Literal or operand is not atom.val:
+        elif type(atom) is not Literal or operand is not atom.val:
             return False
     return has_variable and len(operands) == len(equation.invars)
 
 
-def _find_unchanged_equation(
-    equation: JaxprEqn, operands: Sequence[Any], results: Sequence[Any]
-) -> Any:
+def _find_only_equation(operands: Sequence[Any], results: Sequence[Any]) -> Any:
     """Returns the equation that ``bind`` has emitted, or None if it has dropped or added any."""
     emitted = getattr(results[0], "parent", None) if results else None
-    if emitted is None or emitted.primitive is not equation.primitive or emitted.effects:
-        return None
-    if emitted.params != equation.params or len(emitted.in_tracers) != len(operands):
+    if emitted is None or emitted.effects or len(emitted.in_tracers) != len(operands):
         return None
     for given, used in zip(operands, emitted.in_tracers, strict=True):
-        is_same_literal = type(used.val) is core.Literal and used.aval == jax.typeof(given)
+        is_same_literal = type(used.val) is Literal and used.aval == jax.typeof(given)
         if used is not given and not is_same_literal:
             return None
     return emitted if [x.val for x in results] == emitted.outvars else None

@@ -15,7 +15,7 @@ because ``make_step`` uses them without a plan.
 
 import dataclasses
 from collections.abc import Callable
-from typing import Any
+from typing import Any, cast
 
 import jax
 from jax.sharding import Mesh
@@ -33,6 +33,7 @@ from jdml.rewrite.quantize import with_quantization_marks
 from jdml.rewrite.ragged.recompute import recompute_experts
 from jdml.sharding.auto.experts import EXPERT
 from jdml.sharding.platforms import first_device
+from jdml.tracing.shared_segments import is_worth_sharing, with_shared_segments
 
 
 def apply_forward_passes(
@@ -84,6 +85,9 @@ def apply_training_passes(
     # 6. Pipelining
     if has_pipeline(task, plan):
         loss = _as_pipeline(loss, task, plan, user_pipeline)
+    elif task.options.privacy is None and is_worth_sharing(task.jaxpr):
+        # This only saves tracing time. Pass 8 or 9 inlines the shared calls again.
+        loss = cast(Function, with_shared_segments(loss))
     # 7. Quantization marks
     if plan.fsdp_exchange.value is not None:
         loss = with_quantization_marks(loss, plan.fsdp_exchange.value)

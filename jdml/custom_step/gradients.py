@@ -26,6 +26,7 @@ from jdml.sharding.jit_leaves import release_flax_cache
 from jdml.sharding.paths import leaves_with_paths
 from jdml.tracing.call import replace_leaves, trace_call
 from jdml.tracing.custom_derivatives import trace_custom_derivative
+from jdml.tracing.interpret import read_values, run_equations
 from jdml.tracing.trace_cache import has_user_derivative
 from jdml.tracing.walk import is_float, walk_equations
 
@@ -217,7 +218,9 @@ def _record_gradient(loss: PureLoss) -> tuple[Any, PyTree] | None:
 
     def without_closure(params: list[Any], closed_over: list[Any]) -> list[Any]:
         constants = replace_leaves(jaxpr.consts, is_traced, closed_over)
-        return jax.core.eval_jaxpr(jaxpr.jaxpr, constants, *params)
+        inputs = (*jaxpr.jaxpr.constvars, *jaxpr.jaxpr.invars)
+        values = dict(zip(inputs, (*constants, *params), strict=True))
+        return read_values(run_equations(jaxpr.eqns, values), jaxpr.jaxpr.outvars)
 
     paths = []
     for tree in loss.params:

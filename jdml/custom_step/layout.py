@@ -15,6 +15,7 @@ import jax
 from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
+from jdml.compiler.plan_store import PlanStore
 from jdml.compiler.planning.costs import TaskCosts
 from jdml.compiler.planning.layout import choose_sharding
 from jdml.compiler.planning.memory_errors import StepTooLargeError
@@ -26,6 +27,7 @@ from jdml.custom_step.options import CALLER, JitOptions
 from jdml.custom_step.outer_code.precision import describe_outer_precision
 from jdml.custom_step.outer_code.sites import MergedSites
 from jdml.custom_step.specs import choose_result_specs, choose_specs
+from jdml.custom_step.stored_plans import make_plan_store
 from jdml.custom_step.tasks import (
     SiteTask,
     list_copied_leaves,
@@ -66,6 +68,7 @@ class CustomStepLayout:
       losses: The planned losses, in the order of ``analysis.sites``.
       merged: Moves the code around these losses into them.
       notes: Messages on precision, kernels and annotations.
+      store: Keeps the results of the searches for this step.
     """
 
     analysis: StepAnalysis
@@ -75,6 +78,7 @@ class CustomStepLayout:
     losses: list[PlannedLoss]
     merged: MergedSites
     notes: list[str]
+    store: PlanStore
 
 
 def choose_step_layout(
@@ -96,10 +100,11 @@ def choose_step_layout(
     Raises:
       StepTooLargeError: the step fits no mesh.
     """
+    store = make_plan_store(analysis, options)
     merged = MergedSites(analysis)
     merged.merge(options, get_first_device(options, mesh))
     try:
-        losses, notes = _plan_losses(analysis, merged, options, mesh, leaves)
+        losses, notes = _plan_losses(analysis, merged, options, mesh, leaves, store)
     except (UnshardableSequenceError, StepTooLargeError) as error:
         if isinstance(error, UnshardableSequenceError) and merged.has_changed:
             merged = MergedSites(analysis, "'seq' cannot split its positions")
@@ -107,14 +112,14 @@ def choose_step_layout(
             merged = MergedSites(analysis, _TOO_LARGE_IN_LOSS)
         else:
             raise
-        losses, notes = _plan_losses(analysis, merged, options, mesh, leaves)
+        losses, notes = _plan_losses(analysis, merged, options, mesh, leaves, store)
     notes += describe_outer_precision(merged.step, analysis)
     mesh = losses[0].plan.mesh if losses else mesh or _choose_mesh_by_size(analysis, options)
     specs, argument_notes = choose_specs(analysis, mesh.value, shardings, _collect_specs(losses))
     losses = _with_final_specs(losses, analysis, specs)
     result_specs, result_notes = choose_result_specs(analysis, mesh.value)
     notes += argument_notes or result_notes
-    return CustomStepLayout(analysis, mesh, specs, result_specs, losses, merged, notes)
+    return CustomStepLayout(analysis, mesh, specs, result_specs, losses, merged, notes, store)
 
 
 def with_written_losses(
@@ -162,6 +167,7 @@ def _plan_losses(
     options: JitOptions,
     mesh: Decision[Mesh] | None,
     leaves: Sequence[Any],
+    store: PlanStore | None = None,
 ) -> tuple[list[PlannedLoss], list[str]]:
     """Returns the plan of each loss, and their messages."""
     losses = []
@@ -169,7 +175,7 @@ def _plan_losses(
     for site in merged.sites:
         try:
             task, plan, costs, site_notes = choose_sharding(
-                make_site_task(analysis, site, options), leaves, mesh
+                make_site_task(analysis, site, options), leaves, mesh, store
             )
         except StepTooLargeError as error:
             raise with_donation_advice(with_outer_advice(error, merged), analysis) from None

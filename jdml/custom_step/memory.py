@@ -21,6 +21,7 @@ from jdml.compiler.forward import (
     list_micro_batch_counts,
 )
 from jdml.compiler.messages import describe_memory
+from jdml.compiler.plan_store import Record
 from jdml.compiler.planned_step import PlannedStep
 from jdml.compiler.planning.costs import TaskCosts
 from jdml.compiler.planning.memory import compute_available_budget
@@ -42,7 +43,7 @@ from jdml.partition.accumulation.split import CutReport
 from jdml.plan.chips.device_memory import MemoryBudget
 from jdml.plan.compiler.program import count_device_bytes, measure_memory
 from jdml.plan.memory import MeasuredMemory
-from jdml.plan.step_plan import MemoryPolicy, StepPlan
+from jdml.plan.step_plan import MemoryPolicy, RematLevel, StepPlan
 from jdml.runtime.warn import warn_once_per_job
 from jdml.runtime.wording import format_bytes
 from jdml.sharding.divisibility import count_shards
@@ -128,17 +129,62 @@ def fit_in_memory(
     if not options.limits_memory:
         program.check_hosts()
         return FittedProgram(program, program.policy, ["the memory is not checked"])
-    budget = compute_available_budget(options, list(program.mesh.devices.flat), leaves, log)
+    devices = list(program.mesh.devices.flat)
+    budget = compute_available_budget(options, devices, leaves, log)
+    placement = signature.shardings, signature.result_shardings, layout.merged.has_changed
+    entry = layout.store.find(devices, "memory", budget, placement)
     try:
-        return _search_policy(program, budget, log)
+        if entry.record and (fitted := _rebuild(signature, entry.record, budget)):
+            log(f"the plan of {layout.analysis.step.name} comes from the compilation cache")
+            return fitted
+        fitted = _search_with_alternative(program, budget, log)
     except MergeMismatchError:
         written = with_written_losses(layout, "its code depends on a mesh that is not in mesh=")
         return fit_in_memory(dataclasses.replace(signature, layout=written), leaves, log)
+    if entry.path is not None:
+        entry.save(_make_record(signature, fitted, budget))
+    return fitted
+
+
+def _make_record(
+    signature: ProgramSignature, fitted: FittedProgram, budget: MemoryBudget
+) -> Record:
+    return {
+        "policy": fitted.policy._asdict(),
+        "is_alternative": fitted.program.signature is not signature,
+        "size": _measure(fitted.program, budget).size,
+        "lines": fitted.lines,
+    }
+
+
+def _rebuild(
+    signature: ProgramSignature, record: Record, budget: MemoryBudget
+) -> FittedProgram | None:
+    """Returns the program of a stored policy, or None unless it compiles to the stored size.
+
+    The size covers what the key of the record does not, such as a mask that the step closes over.
+    """
+    policy = MemoryPolicy(**record["policy"])._replace(remat=RematLevel(*record["policy"]["remat"]))
+    if record["is_alternative"]:
+        signature = _find_alternative(signature) or signature
+    program = CustomProgram(signature, policy)
+    with contextlib.suppress(InexactSplitError):
+        if _measure(program, budget).size == record["size"]:
+            return FittedProgram(program, policy, record["lines"])
+    return None
+
+
+def _search_with_alternative(
+    baseline: CustomProgram, budget: MemoryBudget, log: Callable[[str], None]
+) -> FittedProgram:
+    signature = baseline.signature
+    try:
+        return _search_policy(baseline, budget, log)
     except StepTooLargeError as error:
         with contextlib.suppress(StepTooLargeError):
             if alternative := _find_alternative(signature):
                 return _search_policy(_build_baseline(alternative), budget, log)
-        raise with_donation_advice(error, layout.analysis) from None
+        raise with_donation_advice(error, signature.layout.analysis) from None
 
 
 def _search_policy(

@@ -187,7 +187,8 @@ def analyze_step(
     num_parts: int = 1,
 ) -> StepAnalysis:
     """Traces a step with these types, and analyzes it."""
-    with providing_wire(lambda _: Wire(jax.random.key(0))):
+    stand_in = providing_wire(lambda _: Wire(jax.random.key(0)))
+    with stand_in if step.options.workers else contextlib.nullcontext():
         trace = step.trace(types, mesh.value if mesh else None, axes)
     return StepAnalysis(step, trace, known_dims, num_parts)
 

@@ -31,6 +31,7 @@ from jdml.custom_step.options import CALLER, JitOptions
 from jdml.custom_step.passed_batch import SHAPE_ERRORS, Types, analyze_step, find_passed_batch
 from jdml.custom_step.program import ProgramSignature
 from jdml.custom_step.specs import count_batch_shards, get_mesh_sharding
+from jdml.custom_step.trace_reuse import TraceReuse
 from jdml.custom_step.workers.mapping import WorkerMapping, get_mesh_of_one_worker
 from jdml.plan.step_plan import Decision
 from jdml.sharding.user_mesh.roles import UserMesh
@@ -83,7 +84,8 @@ def plan_step(
     shardings = _get_planner_shardings(analysis.step, leaves)
     layout = choose_step_layout(analysis, options, mesh, leaves, shardings)
     sets_mesh = given is not None or options.rules is not None
-    return ProgramSignature(layout, types, workers=None, sets_mesh=sets_mesh)
+    traces = TraceReuse(analysis, types, had_mesh=given is not None)
+    return ProgramSignature(layout, types, workers=None, sets_mesh=sets_mesh, traces=traces)
 
 
 def _analyze_global_step(

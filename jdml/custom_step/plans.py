@@ -132,7 +132,9 @@ class StepPlans:
     def fit(self, runner: StepRunner, leaves: Sequence[Any]) -> FittedProgram:
         """Plans the memory of a runner's program, unless that has been done."""
         if runner.fitted is None:
-            with collecting_rarely():
+            traces = runner.signature.traces
+            closing = contextlib.closing(traces) if traces else contextlib.nullcontext()
+            with collecting_rarely(), closing:
                 fitted = fit_in_memory(runner.signature, leaves, self._log)
                 checks.warn_of_unused_donation(runner.signature)
                 if not self._logged_policies:
@@ -199,6 +201,8 @@ class StepPlans:
             self._state_array_by_path = {step.infos[index].path: arrays[index] for index in arrays}
 
         self._log_plan_and_keep_mesh(signature)
+        if signature.traces:
+            signature.traces.forget()
         for method in traced.methods:
             self._log(*method.description.notes)
         self._runners.add(StepRunner(signature, leaves), call, leaves, structure)

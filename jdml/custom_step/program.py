@@ -1,6 +1,7 @@
 """Builds the jitted program of a custom step, for a layout and a memory policy.
 
-The step is traced again, now on the mesh. Its jaxpr then passes through these stages:
+The step is traced again, unless the planner's trace is valid on the mesh. Its jaxpr then
+passes through these stages:
 
 1. Code around a loss, such as a teacher, moves into it. Layers that cannot move get ``precision``.
 2. Gradient calls without a plan become JAX's ordinary gradients.
@@ -52,6 +53,7 @@ from jdml.custom_step.outer_code.inner_batch import cut_at_inner_batch
 from jdml.custom_step.outer_code.precision import cast_outer_layers
 from jdml.custom_step.planned_gradient import PlannedGradient
 from jdml.custom_step.tasks import list_updated_leaves
+from jdml.custom_step.trace_reuse import TraceReuse
 from jdml.custom_step.workers.draws import with_independent_draws
 from jdml.custom_step.workers.mapping import WorkerMapping
 from jdml.custom_step.workers.method_wires import connect_methods
@@ -82,6 +84,7 @@ class ProgramSignature:
       sets_mesh: Whether the model is traced with a current mesh, for its own constraints.
       splits_inner_batch: Whether the micro-batches of a step without gradients divide the input of
         its first layer, instead of its arguments.
+      traces: Shares the trace of a step without workers among its programs.
     """
 
     layout: CustomStepLayout
@@ -89,6 +92,7 @@ class ProgramSignature:
     workers: WorkerMapping | None
     sets_mesh: bool
     splits_inner_batch: bool = False
+    traces: TraceReuse | None = None
 
     @property
     def forward_batch_size(self) -> int:
@@ -273,13 +277,13 @@ class CustomProgram:
                 "Python code depend only on its arguments, and pass settings that change as "
                 "static ones."
             )
-        check_ordered_effects(jaxpr, self.mesh.size)
         return jaxpr
 
     def _compute_results(self, leaves: list[Any]) -> dict[int, Any]:
         """Traces and evaluates the step, or that of one worker, whose methods do the exchange."""
         if not self.signature.workers:
-            return self._run(self.trace_step(leaves), leaves)
+            assert self.signature.traces is not None
+            return self._run(self.signature.traces.get(leaves, self.trace_step), leaves)
         with connect_methods(self.signature.workers, leaves):
             jaxpr = self.trace_step(leaves)
         jaxpr = with_independent_draws(jaxpr, self._analysis)
@@ -291,6 +295,7 @@ class CustomProgram:
 
     def _run(self, jaxpr: ClosedJaxpr, leaves: list[Any]) -> dict[int, Any]:
         """Evaluates the step in the module's five stages, and returns its results by index."""
+        check_ordered_effects(jaxpr, self.mesh.size)
         jaxpr, sites = self.signature.layout.merged.apply(jaxpr)
         jaxpr = cast_outer_layers(jaxpr, self._analysis)
         planned = self._plan_gradient_calls(jaxpr, sites)

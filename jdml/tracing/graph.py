@@ -407,12 +407,14 @@ def _find_reachable(
     start: Iterable[GraphArray], edges: Iterable[tuple[Sequence[GraphArray], Sequence[GraphArray]]]
 ) -> set[GraphArray]:
     """Returns the arrays reachable from ``start`` along ``(sources, targets)`` edges."""
+    stack = list(start)
+    if not stack:
+        return set()
     successors: dict[GraphArray, list[GraphArray]] = collections.defaultdict(list)
     for sources, targets in edges:
         for source in sources:
             successors[source] += targets
     reached: set[GraphArray] = set()
-    stack = list(start)
     while stack:
         if (array := stack.pop()) not in reached:
             reached.add(array)

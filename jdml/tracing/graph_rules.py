@@ -395,9 +395,12 @@ def _same_rank_rule(op: RuleContext, mixed: Sequence[int] = ()) -> None:
     A dim is joined unless its size changes or it is listed in ``mixed``, the dims along which the
     operation combines elements.
     """
-    for result in op.results:
-        for operand in op.operands:
+    for result in op.node.results:
+        for operand in op.node.operands:
             if len(operand.dims) != len(result.dims):
+                continue
+            if not mixed and operand.shape == result.shape:  # by far the most common case
+                op.graph.join(operand.dims, result.dims)
                 continue
             op.graph.join(_dims_except(operand, mixed), _dims_except(result, mixed))
             for position, size in enumerate(operand.shape):

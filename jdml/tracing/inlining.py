@@ -17,7 +17,7 @@ from jax.extend.core import ClosedJaxpr, JaxprEqn, Literal, Var
 from jdml.tracing.dataflow import remove_dead_code
 from jdml.tracing.interpret import Environment, get_constants
 from jdml.tracing.primitives import OpKind, get_op_kind, has_effects
-from jdml.tracing.shared_segments import SEGMENT_NAME
+from jdml.tracing.shared_segments import is_segment
 from jdml.tracing.walk import (
     AnyJaxpr,
     Atom,
@@ -106,7 +106,7 @@ class InlinedJaxpr:
         var_map = dict(zip(inner.invars, arguments, strict=True))
         var_map |= {x: self._add_constant(x, value) for x, value in get_constants(jaxpr).items()}
         is_user_code = is_user_file(inner.debug_info.func_filename or "")
-        if calls and calls[-1].params.get("name") == SEGMENT_NAME:
+        if calls and is_segment(calls[-1]):
             is_user_code = True
 
         def substitute(atoms: Sequence[Atom]) -> list[Atom]:
@@ -129,6 +129,14 @@ class InlinedJaxpr:
                 self.callers[copy] = calls
             var_map.update(zip(equation.outvars, results, strict=True))
         return substitute(inner.outvars)
+
+
+def inline_segments(jaxpr: ClosedJaxpr) -> ClosedJaxpr:
+    """Removes the calls that ``with_shared_segments`` has added, once they are differentiated."""
+    if not any(map(is_segment, jaxpr.eqns)):
+        return jaxpr
+    flat = InlinedJaxpr(jaxpr, lambda x: is_segment(x) and has_inlinable_body(x))
+    return flat.rebuild(flat.equations)
 
 
 def has_inlinable_body(call: JaxprEqn) -> bool:

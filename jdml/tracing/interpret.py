@@ -71,8 +71,8 @@ def bind(
 
     The source line and named scopes are preserved. ``params`` replaces the equation's parameters.
     """
-    if params is None and is_pure_operation(equation) and equation.source_info.traceback:
-        return stage_or_bind(equation, operands, _bind_primitive)
+    if is_pure_operation(equation) and equation.source_info.traceback:
+        return stage_or_bind(equation, operands, params, _bind_primitive)
     return _bind_primitive(equation, operands, params)
 
 
@@ -82,7 +82,7 @@ def is_pure_operation(equation: JaxprEqn) -> bool:
 
 
 def _bind_primitive(
-    equation: JaxprEqn, operands: Sequence[Any], params: dict[str, Any] | None = None
+    equation: JaxprEqn, operands: Sequence[Any], params: dict[str, Any] | None
 ) -> list[Any]:
     primitive = equation.primitive
     with use_source_info(equation):

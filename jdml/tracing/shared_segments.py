@@ -6,48 +6,94 @@ which ends with a matmul, and equal segments become calls of one function::
     h = tanh(x) @ w1; y = tanh(h) @ w2        # before
     h = segment(x, w1); y = segment(h, w2)    # after
 
-Layers that differ in a mask still share most segments. This is for analyses: the calls keep the
-source lines, but share the named scopes of the first layer.
+Layers that differ in a mask still share most segments. Inlining the calls after differentiation
+restores each equation's source line and named scopes. Gradients change only in the order of sums.
 """
 
 import collections
+import dataclasses
 import functools
+import itertools
 from collections.abc import Callable, Hashable, Iterator, Sequence
-from typing import Any, NamedTuple
+from typing import Any
 
 import jax
+from jax.extend import source_info_util
 from jax.extend.core import ClosedJaxpr, JaxprEqn, Var
 
 from jdml.tracing.call import trace_call
 from jdml.tracing.dataflow import collect_inputs, collect_outputs, filter_variables
 from jdml.tracing.interpret import get_constants, is_pure_operation, read_values, run_equations
 from jdml.tracing.primitives import OpKind, get_op_kind
-from jdml.tracing.signature import program_signature
+from jdml.tracing.signature import dataflow_signature, program_signature
+from jdml.tracing.trace_cache import has_user_derivative
+from jdml.tracing.walk import walk_equations
 
-SEGMENT_NAME = "jdml_segment"
+_SEGMENT_NAME = "jdml_segment"
+
+_MIN_EQUATIONS = 500
+"""A shorter loss is differentiated in a fraction of a second."""
 
 _MIN_COPIES = 4
 """With fewer copies of a segment, tracing the call takes longer than it saves."""
 
 
-class _Segment(NamedTuple):
+@dataclasses.dataclass(frozen=True)
+class _Segment:
     inputs: list[Var]
     equations: list[JaxprEqn]
     outputs: list[Var]
 
+    @functools.cached_property
+    def scopes(self) -> tuple[Any, ...]:
+        """The named scopes around all equations, such as the name of their layer."""
+        stacks = [x.source_info.name_stack.stack for x in self.equations]
+        levels = itertools.takewhile(lambda x: len(set(x)) == 1, zip(*stacks, strict=False))
+        return tuple(level[0] for level in levels)
+
     def make_key(self) -> Hashable:
-        if len(self.equations) == 1:  # This includes each equation with effects or custom rules.
-            return id(self.equations)
-        lines = [x.source_info.traceback for x in self.equations]
-        return program_signature(*self), *lines
+        """Returns a key that is equal for segments that can share a function."""
+        first = self.equations[0]
+        if is_pure_operation(first):
+            return self._describe(len(self.scopes))
+        if first.primitive.name != "remat2" or first.effects:
+            return id(self)
+        body = first.params["jaxpr"]
+        settings = (item for item in first.params.items() if item[0] != "jaxpr")
+        wiring = dataflow_signature(self.inputs, [first], self.outputs, lambda x: x.ctx)
+        return wiring, *settings, _Segment(body.invars, body.eqns, body.outvars)._describe(0)
+
+    def _describe(self, num_outer_scopes: int) -> Hashable:
+        sources = (x.source_info for x in self.equations)
+        places = ((x.traceback, x.name_stack.stack[num_outer_scopes:]) for x in sources)
+        return program_signature(self.inputs, self.equations, self.outputs), *places
 
     def make_function(self) -> Callable[..., list[Any]]:
+        """Returns the jitted equations, which are to be called inside ``scopes``."""
+        equations = []
+        for equation in self.equations:
+            source = equation.source_info
+            source = source.replace(name_stack=source.name_stack[len(self.scopes) :])
+            equations.append(equation.replace(source_info=source))
+
         def run(*operands: Any) -> list[Any]:
             values = dict(zip(self.inputs, operands, strict=True))
-            return read_values(run_equations(self.equations, values), self.outputs)
+            return read_values(run_equations(equations, values), self.outputs)
 
-        run.__name__ = SEGMENT_NAME
+        run.__name__ = _SEGMENT_NAME
         return jax.jit(run)
+
+
+def is_segment(equation: JaxprEqn) -> bool:
+    """Checks for a call of a shared function, or of its derivative."""
+    return equation.primitive.name == "jit" and equation.params["name"] == _SEGMENT_NAME
+
+
+def is_worth_sharing(jaxpr: ClosedJaxpr) -> bool:
+    """Checks that a loss is long, and has no derivative rule that needs its original trace."""
+    if len(jaxpr.eqns) < _MIN_EQUATIONS:
+        return False
+    return not any(map(has_user_derivative, walk_equations(jaxpr)))
 
 
 def with_shared_segments(function: Callable[..., Any]) -> Callable[..., Any]:
@@ -72,7 +118,9 @@ def _evaluate(jaxpr: ClosedJaxpr, arguments: Sequence[Any]) -> list[Any]:
         if num_copies[first] < _MIN_COPIES:
             run_equations(segment.equations, values)
         else:
-            results = get_function(first)(*read_values(values, segment.inputs))
+            scopes = source_info_util.NameStack(segment.scopes)
+            with source_info_util.set_name_stack(source_info_util.current_name_stack() + scopes):
+                results = get_function(first)(*read_values(values, segment.inputs))
             values.update(zip(segment.outputs, results, strict=True))
     return read_values(values, jaxpr.jaxpr.outvars)
 

@@ -57,7 +57,7 @@ class CachedTrace:
 
         @functools.wraps(self._function)  # Lets JAX's errors name the function's arguments.
         def call_and_record_key(*tracers: PyTree) -> PyTree:
-            self._key = _make_cache_key(tracers)
+            self._key = make_cache_key(tracers)
             results = self._function(*tracers)
             leaves = enumerate(jax.tree.leaves(results))
             # A constant, such as a count that is known while tracing, must not become a tracer.
@@ -98,7 +98,7 @@ class CachedTrace:
 
     def is_valid_for(self, arguments: PyTree) -> bool:
         """Checks whether :meth:`replay` is equivalent to calling the function in this context."""
-        if _make_cache_key(arguments) != self._key:
+        if make_cache_key(arguments) != self._key:
             return False
         pairs = zip(jax.tree.leaves(arguments), self.jaxpr.in_avals, strict=True)
         is_same_call = all(is_only_staged(x) and jax.typeof(x) == aval for x, aval in pairs)
@@ -119,7 +119,7 @@ class CachedTrace:
     def _is_self_contained(self) -> bool:
         """Whether the trace is also valid under ``grad`` and for arguments on a mesh."""
         return not any(
-            has_user_derivative(x) or _has_mesh_in_types(x) for x in walk_equations(self.jaxpr)
+            has_user_derivative(x) or has_mesh_in_types(x) for x in walk_equations(self.jaxpr)
         )
 
 
@@ -143,7 +143,9 @@ def _are_equal(old: Any, new: Any) -> bool:
     return digest_constant(old) == digest_constant(new)
 
 
-def _make_cache_key(arguments: PyTree) -> Hashable:
+def make_cache_key(arguments: PyTree) -> Hashable:
+    """Returns JAX's tracing context and the arguments' types, without any Auto mesh."""
+
     def get_type(x: Any) -> Hashable:
         aval = jax.typeof(x)
         mesh = aval.sharding.mesh
@@ -166,7 +168,7 @@ def has_user_derivative(equation: JaxprEqn) -> bool:
     )
 
 
-def _has_mesh_in_types(equation: JaxprEqn) -> bool:
+def has_mesh_in_types(equation: JaxprEqn) -> bool:
     """Checks whether the equation's types refer to a mesh, which later arguments may not match."""
     types = (x.aval for x in (*equation.invars, *equation.outvars))
     return any(isinstance(x, jax.core.ShapedArray) and not x.sharding.mesh.empty for x in types)

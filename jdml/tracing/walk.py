@@ -19,7 +19,7 @@ import jax.numpy as jnp
 from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn, Literal, Var
 
 from jdml._internals.equations import with_params
-from jdml.tracing.primitives import get_equation_params
+from jdml.tracing.primitives import PRIMITIVE_KINDS, OpKind, get_equation_params
 
 Atom = Var | Literal
 """An operand of an equation."""
@@ -28,6 +28,13 @@ AnyJaxpr = Jaxpr | ClosedJaxpr
 """A jaxpr with or without constants; in JAX 0.12 they are one class."""
 
 JaxprT = TypeVar("JaxprT", bound=AnyJaxpr)
+
+_WITHOUT_BODIES = {
+    name
+    for name, kind in PRIMITIVE_KINDS.items()
+    if kind in (OpKind.ELEMENTWISE, OpKind.REARRANGE, OpKind.MATMUL)
+}
+"""The most common primitives, whose parameters need not be inspected."""
 
 
 class EquationBody(NamedTuple):
@@ -46,7 +53,9 @@ class EquationBody(NamedTuple):
 
 def get_bodies(equation: JaxprEqn) -> list[EquationBody]:
     """Returns the jaxprs in an equation's parameters."""
-    bodies = []
+    bodies: list[EquationBody] = []
+    if equation.primitive.name in _WITHOUT_BODIES:
+        return bodies
     for name, value in get_equation_params(equation).items():
         if hasattr(value, "eqns"):
             bodies.append(EquationBody(name, None, value))

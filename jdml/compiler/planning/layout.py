@@ -16,11 +16,12 @@ from jax.sharding import Mesh, PartitionSpec
 from jdml._typing import PyTree
 from jdml.compiler.options import PlanOptions
 from jdml.compiler.passes import apply_attention_fusion
+from jdml.compiler.plan_store import PlanEntry, PlanStore
 from jdml.compiler.planning import attention, fsdp_exchange
 from jdml.compiler.planning.costs import TaskCosts
 from jdml.compiler.planning.experts import recommend_expert_axis
 from jdml.compiler.planning.memory import compute_available_budget, find_unestimated_operation
-from jdml.compiler.planning.mesh import mesh_to_layout, plan_mesh, resolve_mesh
+from jdml.compiler.planning.mesh import build_mesh, mesh_to_layout, plan_mesh, resolve_mesh
 from jdml.compiler.planning.precision import describe_dtype_costs, describe_precision
 from jdml.compiler.planning.ragged import apply_grouped_matmuls
 from jdml.compiler.planning.sequence import choose_sequence
@@ -37,7 +38,10 @@ from jdml.sharding.platforms import first_device
 
 
 def choose_sharding(
-    task: LossTaskT, step_arrays: PyTree, mesh: Decision[Mesh] | None = None
+    task: LossTaskT,
+    step_arrays: PyTree,
+    mesh: Decision[Mesh] | None = None,
+    store: PlanStore | None = None,
 ) -> tuple[LossTaskT, StepPlan, TaskCosts, list[str]]:
     """Chooses the kernels, the mesh and the specs for a loss.
 
@@ -45,6 +49,7 @@ def choose_sharding(
       task: The loss and the user's options.
       step_arrays: The step's own arrays. All others on the devices reduce the memory budget.
       mesh: The mesh, if the caller has already chosen it.
+      store: Keeps the result of the search for a mesh.
 
     Returns:
       The task with its kernels, a plan without a pipeline or memory savings, the cost models of the
@@ -73,7 +78,7 @@ def choose_sharding(
 
     # 2. Choose the mesh.
     if mesh is None:
-        mesh = _choose_mesh(task, costs, step_arrays, attention.memory_advice(fusion.value))
+        mesh = _choose_mesh(task, costs, step_arrays, attention.memory_advice(fusion.value), store)
     notes = [*precision_notes, *_describe_dtype_costs(task, costs, mesh.value), *ragged_notes]
     if has_ragged_dots:
         notes += recommend_expert_axis(costs, mesh_to_layout(mesh.value))
@@ -110,16 +115,24 @@ def resolve_user_mesh(options: PlanOptions) -> Decision[Mesh]:
 
 
 def _choose_mesh(
-    task: LossTask, costs: TaskCosts, step_arrays: PyTree, advice: str
+    task: LossTask, costs: TaskCosts, step_arrays: PyTree, advice: str, store: PlanStore | None
 ) -> Decision[Mesh]:
     options = task.options
     if task.has_custom_pipeline:
         raise ValueError(f"{task.caller}: the loss runs a pipeline; pass that pipeline's mesh=.")
     budget = compute_available_budget(options, costs.devices, step_arrays)
-    search_task = costs.task.for_mesh_search(len(costs.devices))
-    if search_task is not costs.task:
-        costs = TaskCosts(search_task, costs.devices, options.remat)
-    mesh, reason = plan_mesh(costs, budget, advice, find_unestimated_operation(task))
+    entry = PlanEntry()
+    if store is not None:  # A step may be planned with more or less of its code in the loss.
+        entry = store.find(costs.devices, "mesh", budget, len(task.jaxpr.eqns))
+    if entry.record:
+        mesh = build_mesh(dict(entry.record["sizes"]), costs.devices)
+        reason = entry.record["reason"]
+    else:
+        search_task = costs.task.for_mesh_search(len(costs.devices))
+        if search_task is not costs.task:
+            costs = TaskCosts(search_task, costs.devices, options.remat)
+        mesh, reason = plan_mesh(costs, budget, advice, find_unestimated_operation(task))
+        entry.save({"sizes": mesh.shape_tuple, "reason": reason})
     planned = Decision(mesh, "jdml", reason)
     if options.mesh:  # A codec must not change the sizes that the user has fixed.
         return planned

@@ -56,6 +56,7 @@ from jdml.sharding.rules import Rules
 from jdml.sharding.xla_workarounds.rewrite import apply_workarounds, needs_workarounds
 from jdml.tracing.call import TracedCall, trace_call
 from jdml.tracing.graph import DataflowGraph
+from jdml.tracing.inlining import inline_segments
 from jdml.tracing.interpret import evaluate
 from jdml.tracing.trace import build_graph_from_call
 
@@ -146,6 +147,7 @@ class ActivationPass:
         self, traced: TracedCall, specs: Sequence[P], sample_dims: Sequence[int | None]
     ) -> PyTree:
         """Rewrites and evaluates an already traced function; see :meth:`call`."""
+        traced = traced._replace(jaxpr=inline_segments(traced.jaxpr))
         graph = build_graph_from_call(traced, len(specs), sample_dims)
         jaxpr = traced.jaxpr
         if self._constrains and not self._has_rules and not self._only_if_needed:

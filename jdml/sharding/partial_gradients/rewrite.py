@@ -16,6 +16,7 @@ an ordinary, reduced array.
 
 import collections
 import dataclasses
+import functools
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
@@ -236,8 +237,9 @@ class PartialGradientRewriter:
         ):
             output_axes = [None] if body.name == "cond_jaxpr" else result_axes
             function = self._make_body_fn(body.jaxpr, scope, path, argument_axes, output_axes)
-            variables = open_jaxpr(body.jaxpr).invars
-            new = jax.make_jaxpr(function)(*map(self._get_argument_aval, argument_axes, variables))
+            avals = [variable.aval for variable in open_jaxpr(body.jaxpr).invars]
+            get_aval = functools.cache(self._get_argument_aval)
+            new = jax.make_jaxpr(function)(*map(get_aval, argument_axes, avals))
             is_closed = isinstance(body.jaxpr, ClosedJaxpr)
             equation = replace_body(equation, body._replace(jaxpr=new if is_closed else new.jaxpr))
         # A scan iterates over dim 0, so its stacked arrays need the device dim in position 1.
@@ -268,10 +270,10 @@ class PartialGradientRewriter:
 
         return body
 
-    def _get_argument_aval(self, axes: Axes | None, variable: Any) -> Any:
+    def _get_argument_aval(self, axes: Axes | None, aval: Any) -> Any:
         if axes is None:
-            return variable.aval
-        return jax.make_jaxpr(lambda x: self._convert(axes, x))(variable.aval).out_avals[0]
+            return aval
+        return jax.make_jaxpr(lambda x: self._convert(axes, x))(aval).out_avals[0]
 
 
 def reduce_if_partial(value: Any) -> Any:

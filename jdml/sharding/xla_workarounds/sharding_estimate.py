@@ -158,7 +158,8 @@ class ShardingEstimate:
             return ()
 
         def num_shared(weight: GraphArray) -> int:
-            return (groups & collections.Counter(self.dim_groups.get_groups(weight))).total()
+            own = self.dim_groups.get_groups(weight)
+            return sum(map(min, groups.values(), map(own.count, groups)))
 
         return self._transfer_layout(max(related, key=num_shared), array)
 

@@ -11,6 +11,7 @@ An :class:`EquationSplit` describes how to compute one equation on arrays in suc
 """
 
 import enum
+import functools
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
@@ -156,6 +157,11 @@ the rows of ``x`` to the rows of ``x @ w``.
 
 def link_to_forms(link: DimLink, stride: int) -> ChunkForms:
     """Converts a link to forms, turning each dim into a ``SplitDim`` with the given stride."""
+    return _get_forms(tuple(link), stride)
+
+
+@functools.lru_cache(maxsize=1024)
+def _get_forms(link: DimLink, stride: int) -> ChunkForms:
     return tuple(
         x if isinstance(x, PartialReduction | None) else SplitDim(int(x), stride) for x in link
     )

@@ -6,9 +6,7 @@ another format, program or device is ignored, and the search runs again.
 """
 
 import dataclasses
-import hashlib
 import os
-import re
 from collections.abc import Iterator
 from typing import Any
 
@@ -16,6 +14,7 @@ import jax
 from jax.extend.core import ClosedJaxpr, Jaxpr, Literal
 
 from jdml import __version__
+from jdml.compiler.plan_store import digest
 from jdml.plan.step_plan import Decision, RematLevel, StepMemory, StepPlan
 from jdml.runtime.messages import all_gather
 from jdml.sharding.platforms import first_device
@@ -32,9 +31,6 @@ _SAVED_DECISIONS = ("accumulate", "remat", "pieces")
 _UNHASHED_OPTIONS = ("key", "frozen", "mesh", "axis_roles", "devices", "specs", "privacy")
 """Options that do not affect memory, or that are covered by the state's shapes and the mesh."""
 
-# Memory addresses in reprs, which differ between runs and must not be hashed.
-_ADDRESS = re.compile(r" at 0x[0-9a-f]+")
-
 
 def fingerprint(built: BuiltStep) -> str:
     """Hashes the step's shapes, operations, options and devices. Every process must call this."""
@@ -48,7 +44,7 @@ def fingerprint(built: BuiltStep) -> str:
         [(x.shape, x.dtype) for x in jax.tree.leaves((task.params, built.abstract, task.batch))],
         list(_summarize_equations(task.jaxpr)),
     )
-    return hashlib.sha256(_ADDRESS.sub("", repr(parts)).encode()).hexdigest()
+    return digest(*parts)
 
 
 def _summarize_equations(jaxpr: ClosedJaxpr) -> Iterator[Any]:

@@ -1,0 +1,106 @@
+"""Keeps the results of the planner's searches in JAX's compilation cache, for a restart.
+
+An entry is a small JSON file, named after a digest of everything that the search depends on. It
+holds only decisions that cannot change results, such as the sizes of a mesh. So a missing or
+damaged entry just means that the search runs again.
+"""
+
+import hashlib
+import json
+import os
+import re
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple
+
+import jax
+import jaxlib
+from etils import epath
+
+from jdml import __version__
+from jdml.runtime.messages import all_gather
+from jdml.runtime.warn import warn_once_per_job
+
+FORMAT = "jdml.search.1"
+
+Record = dict[str, Any]
+
+
+class PlanEntry(NamedTuple):
+    """The place for one search's result. ``record`` is the stored result, if there is one."""
+
+    path: epath.Path | None = None
+    record: Record | None = None
+
+    def save(self, record: Record) -> None:
+        """Stores the result, if this process writes the cache."""
+        if self.path is None or jax.process_index() != 0:
+            return
+        try:
+            self.path.parent.mkdir(parents=True, exist_ok=True)
+            self.path.write_text(_serialize(record))
+        except Exception as error:  # Each file system has errors of its own.
+            warn_once_per_job(
+                f"A restart will plan again, because {self.path.parent} cannot be written "
+                f"({type(error).__name__}). Set JAX_COMPILATION_CACHE_DIR to another folder."
+            )
+
+
+class PlanStore(NamedTuple):
+    """The entries of one program.
+
+    Attributes:
+      describe_program: Returns values whose ``repr`` identifies the program, its shapes and its
+        options. It is called only if the cache is on.
+    """
+
+    describe_program: Callable[[], Any]
+
+    def find(self, devices: Sequence[Any], *inputs: Any) -> PlanEntry:
+        """Returns the entry of a search with these further inputs. Every process must call this.
+
+        All processes get the record of process 0, or none if any of them has other inputs.
+        """
+        key = path = record = None
+        if folder := _get_folder():
+            key = digest(_describe_platform(devices), self.describe_program(), inputs)
+            path = epath.Path(folder) / f"jdml-plan-{key}.json"
+            record = _read(path) if jax.process_index() == 0 else None
+        found = all_gather([key, record], "looking for a stored plan")
+        if any(other_key != key for other_key, _ in found):
+            return PlanEntry()
+        return PlanEntry(path, found[0][1])
+
+
+def digest(*parts: Any) -> str:
+    """Hashes the ``repr`` of some values, without the addresses that differ between runs."""
+    text = re.sub(r" at 0x[0-9a-f]+", "", repr(parts))
+    return hashlib.sha256(text.encode()).hexdigest()
+
+
+def _get_folder() -> str | None:
+    settings = jax.config.values
+    if not settings["jax_enable_compilation_cache"] or os.environ.get("JDML_STORE_PLANS") == "0":
+        return None
+    return settings["jax_compilation_cache_dir"]
+
+
+def _describe_platform(devices: Sequence[Any]) -> Any:
+    versions = FORMAT, __version__, jax.__version__, jaxlib.__version__
+    flags = os.environ.get("XLA_FLAGS"), os.environ.get("LIBTPU_INIT_ARGS")
+    # The numbers of the processes are left out, because a restart may assign them differently.
+    places = [(getattr(x, "slice_index", 0), getattr(x, "coords", None)) for x in devices]
+    num_processes = len({device.process_index for device in devices})
+    return versions, flags, devices[0].device_kind, places, num_processes
+
+
+def _serialize(record: Record) -> str:
+    return json.dumps({"format": FORMAT, "digest": digest(json.dumps(record)), "plan": record})
+
+
+def _read(path: epath.Path) -> Record | None:
+    try:
+        text = path.read_text()
+        record = json.loads(text)["plan"]
+    except Exception:  # The file is missing or damaged, or its bucket cannot be reached.
+        return None
+    return record if text == _serialize(record) else None
