@@ -90,8 +90,8 @@ class TracedMemoryCosts:
         # Among identical blocks, the first ones are recomputed. The backward pass reaches them, and
         # allocates their gradients, only after it has freed the residuals of the later blocks.
         early_peak = memory.activations + no_remat.temporaries + (1 - level.fraction) * gradients
-        late_peak = full_remat.activations + memory.temporaries + gradients
-        late_peak += activations.count_split_scan_bytes(level.fraction)
+        copied_weights = activations.count_split_scan_bytes(level.fraction)
+        late_peak = full_remat.activations + copied_weights + memory.temporaries + gradients
         accumulator = gradients if policy.accumulate > 1 else 0
         size = self.state_bytes + accumulator + max(head_peak, early_peak, late_peak)
         if level == self.remat_levels[-1]:
