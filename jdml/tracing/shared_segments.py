@@ -18,6 +18,7 @@ from collections.abc import Callable, Hashable, Iterator, Sequence
 from typing import Any
 
 import jax
+import jax.numpy as jnp
 from jax.extend import source_info_util
 from jax.extend.core import ClosedJaxpr, JaxprEqn, Var
 
@@ -101,7 +102,9 @@ def with_shared_segments(function: Callable[..., Any]) -> Callable[..., Any]:
 
     def shared(*arguments: Any) -> Any:
         traced = trace_call(function, *arguments)
-        return traced.rebuild(_evaluate(traced.jaxpr, traced.inputs))
+        outputs = _evaluate(traced.jaxpr, traced.inputs)
+        # A jaxpr returns its literals as Python numbers.
+        return traced.rebuild([x if isinstance(x, jax.Array) else jnp.asarray(x) for x in outputs])
 
     return shared
 

@@ -16,7 +16,7 @@ import functools
 from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
-from jdml.partition.accumulation.split import CutReport
+from jdml.partition.accumulation.split import LARGE_FIXED_BYTES, CutReport
 from jdml.plan.layout import Layout
 from jdml.plan.roofline import Prediction
 from jdml.plan.traced.case import LossCase
@@ -69,6 +69,7 @@ class TracedCostModel:
     ) -> None:
         self.base_case, self.may_accumulate = base_case, may_accumulate
         self._loss_per_worker, self._optimizer_bytes = loss_per_worker, optimizer_bytes
+        self._cheap_split_by_workers: dict[int, CutReport] = {}
         self._split_planner = functools.cache(self._make_split_planner)
         self._split_report = functools.cache(self._analyze_split)
         self._with_dots = functools.cache(lambda case: dataclasses.replace(case, remat="dots"))
@@ -97,7 +98,7 @@ class TracedCostModel:
         ideal = self.find_ideal_accumulation(layout, memory, above, keeps_headroom)
         if ideal is None or ideal.num_micro_batches == self.base_case.accumulate:
             return ideal
-        split = self._get_typical_split(layout)
+        split = self._get_typical_split(layout, ideal.num_micro_batches)
         return self._find_best_for_split(split, layout, memory, above, keeps_headroom)
 
     def find_ideal_accumulation(
@@ -202,9 +203,21 @@ class TracedCostModel:
     def _num_workers(self, layout: Layout) -> int:
         return layout.data if self._loss_per_worker else 1
 
-    def _get_typical_split(self, layout: Layout) -> CutReport:
-        """Returns the report for the fewest micro-batches; costs barely depend on the count."""
-        return self._split_report(self._num_workers(layout), self._list_candidate_counts(layout)[0])
+    def _get_typical_split(self, layout: Layout, likely_count: int | None = None) -> CutReport:
+        """Returns a report whose costs stand for all counts, since they barely depend on it.
+
+        That is the first cheap report for a ``likely_count``, which :meth:`is_exact` will probably
+        need anyway, or else the report for the fewest micro-batches.
+        """
+        num_workers = self._num_workers(layout)
+        known = self._cheap_split_by_workers
+        if likely_count and num_workers not in known:
+            report = self._split_report(num_workers, likely_count)
+            # Fewer micro-batches may keep groups of examples together, and so cost less.
+            if report.is_exact and report.passes == 1 and report.fixed_bytes <= LARGE_FIXED_BYTES:
+                known[num_workers] = report
+        fewest = self._list_candidate_counts(layout)[0]
+        return known.get(num_workers) or self._split_report(num_workers, fewest)
 
     def _analyze_split(self, num_workers: int, count: int) -> CutReport:
         return self._split_planner(num_workers).report(count)
