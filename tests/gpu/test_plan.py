@@ -5,7 +5,7 @@ import dataclasses
 import pytest
 
 from benchmarks.planning.plan import GPUS, listed_flops
-from benchmarks.planning.traffic import STEPS, compare_bytes, compile_step
+from benchmarks.planning.traffic import STEPS, compare_bytes, compile_step, measure_slow_overlap
 from benchmarks.planning.trainers import make_trainer
 from benchmarks.scaling.jobs import JOBS
 from jdml.models import TransformerConfig
@@ -38,8 +38,14 @@ def test_memory_bytes_and_products_are_as_predicted(name):
 @pytest.mark.parametrize("name", ["loop", "8B-seq", "70B-model", "moe-expert"])
 def test_the_bytes_of_an_unchanged_model_are_within_a_tenth(name):
     trainer = STEPS[name].make_trainer()
-    predicted, compiled = compare_bytes(trainer, compile_step(trainer))
+    hlo = compile_step(trainer)
+    predicted, compiled = compare_bytes(trainer, hlo)
     assert predicted == pytest.approx(compiled, rel=0.10)
+    if name == "8B-seq":  # The copies of keys and values would add 29 GB.
+        assert compiled < 100e9
+    if name == "moe-expert":
+        by_matmuls, _ = measure_slow_overlap(hlo, trainer.mesh)
+        assert by_matmuls > 0.2
 
 
 @pytest.mark.slow

@@ -10,7 +10,7 @@ Each row belongs to one of E groups (experts). A group index of E or more means 
 
 import dataclasses
 import functools
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any, NamedTuple
 
 import jax
@@ -84,10 +84,13 @@ BufferFn = Callable[[Buffer, Arrays], tuple[Arrays, Arrays]]
 
 
 class _Arrangement(NamedTuple):
-    """Buffers, with functions that move a matrix of rows into them and back."""
+    """Buffers, with functions that move a matrix of rows into them and back.
+
+    ``spread`` may be lazy, and then sends a buffer's rows only when they are requested.
+    """
 
     buffers: Sequence[Buffer]
-    spread: Callable[[jax.Array], Sequence[jax.Array]]
+    spread: Callable[[jax.Array], Iterable[jax.Array]]
     collect: Callable[[Sequence[jax.Array]], jax.Array]
 
 
@@ -101,6 +104,7 @@ def map_rows(
     platform: str,
     is_sorted: bool = False,
     axes: tuple[str, ...] = (),
+    delay_overflow: Callable[[Any], Any] = lambda offsets: offsets,
 ) -> tuple[Arrays, Arrays]:
     """Applies ``function`` to all rows, in one or several buffers.
 
@@ -114,6 +118,8 @@ def map_rows(
       is_sorted: Whether the groups ascend.
       axes: The manual mesh axes that shard the groups. The rows are sent to their devices and back,
         and ``function`` sees only the local groups.
+      delay_overflow: An identity that may contain a barrier. On GPUs, it gets the offsets with
+        which the first round's overflow blocks are sent, after ``function`` has run once.
 
     Returns:
       The new rows in the original order, with zeros for rows without a group; and the sums for the
@@ -134,7 +140,12 @@ def map_rows(
     plan: Any = rounds.plan(jnp.minimum(groups, num_groups)[:, None])
 
     def run(turn: jax.Array | int) -> tuple[Arrays, Arrays]:
-        return apply(_exchange(rounds.open(turn, plan), num_groups // layout.num_parts, platform))
+        current = rounds.open(turn, plan)
+        return apply(
+            _exchange(
+                current, num_groups // layout.num_parts, platform, delay_overflow, bool(sum_dtypes)
+            )
+        )
 
     first = run(0)
     if rounds.number == 1:
@@ -154,11 +165,10 @@ def _apply(function: BufferFn, rows: Arrays, arrangement: _Arrangement) -> tuple
     def restore(matrix: jax.Array, like: jax.Array) -> jax.Array:
         return matrix.reshape(len(matrix), *like.shape[1:]).astype(like.dtype)
 
-    spread_rows = [[restore(part, x) for part in arrangement.spread(to_matrix(x))] for x in rows]
-    results = [
-        function(buffer, [x[i] for x in spread_rows])
-        for i, buffer in enumerate(arrangement.buffers)
-    ]
+    spread_rows = [arrangement.spread(to_matrix(x)) for x in rows]
+    results = []
+    for buffer, *parts in zip(arrangement.buffers, *spread_rows, strict=True):
+        results.append(function(buffer, list(map(restore, parts, rows))))
     new_rows, sums = (zip(*parts, strict=True) for parts in zip(*results, strict=True))
     return (
         [restore(arrangement.collect(list(map(to_matrix, x))), x[0]) for x in new_rows],
@@ -194,7 +204,11 @@ def _arrange(groups: jax.Array, num_groups: int, platform: str, is_sorted: bool)
 
 
 def _exchange(
-    current: dropless.PairRound | placed.PlacedRound, num_local: int, platform: str
+    current: dropless.PairRound | placed.PlacedRound,
+    num_local: int,
+    platform: str,
+    delay_overflow: Callable[[Any], Any],
+    has_sums: bool,
 ) -> _Arrangement:
     """Arranges the rows of one round on the devices of their groups."""
     if isinstance(current, dropless.PairRound):
@@ -207,11 +221,16 @@ def _exchange(
 
     def send_back(parts: Sequence[jax.Array]) -> jax.Array:
         blocks = (x.reshape(*shape, -1) for x, shape in zip(parts, current.shapes, strict=True))
-        return current.send_back(tuple(blocks))[:, 0]
+        # XLA overlaps the matmuls of the sums with the last all-to-all, so that gets the most rows.
+        order = slice(None, None, -1 if has_sums else 1)
+        ordered = current._replace(slices=current.slices[order], shapes=current.shapes[order])
+        return ordered.send_back(tuple(blocks)[order])[:, 0]
 
     kinds = zip(current.find_experts(), current.shapes, current.owners, strict=True)
     return _Arrangement(
         [RowBlocks(groups.ravel(), num_local, size, owners) for groups, (_, size), owners in kinds],
-        lambda rows: [x.reshape(-1, x.shape[-1]) for x in current.send(rows)],
+        lambda rows: (
+            x.reshape(-1, x.shape[-1]) for x in current.send_lazily(rows, delay_overflow)
+        ),
         send_back,
     )

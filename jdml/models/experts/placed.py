@@ -18,7 +18,7 @@ that the receiver neither sorts nor copies the rows.
 import dataclasses
 import functools
 import math
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
 import jax
@@ -195,6 +195,13 @@ class PlacedRound(NamedTuple):
         """Sends [tokens, width] to the experts; returns [blocks, slots, width] for each kind."""
         blocks = _to_blocks(self._route, spread(tokens, self.places), self.slices)
         return checkpoint_name(blocks, "experts.exchanged")
+
+    def send_lazily(self, tokens: jax.Array, delay: Callable[[Any], Any]) -> Iterator[jax.Array]:
+        """Yields the results of :meth:`send`. The second kind's offsets pass through ``delay``."""
+        rows = spread(tokens, self.places)
+        for index, (slices, shape) in enumerate(zip(self.slices, self.shapes, strict=True)):
+            route = self._route._replace(shapes=(shape,))
+            yield from _to_blocks(route, rows, (delay(slices) if index else slices,))
 
     def send_back(self, blocks: tuple[jax.Array, ...]) -> jax.Array:
         """Returns [tokens, k, width], with zeros for the choices of other rounds."""

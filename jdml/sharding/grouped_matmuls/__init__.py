@@ -16,5 +16,6 @@ decoder. Otherwise they are only sorted on their device. Results are preserved u
 grouped matmul with batch dims, as under ``vmap``, is left to ``xla_workarounds``.
 
 ``layout`` assigns the mesh axes, ``interpreter`` evaluates a region on one device, ``region`` puts
-that into a ``shard_map``, and ``rewrite`` is the pass over a jaxpr.
+that into a ``shard_map``, ``gathers`` orders FSDP's collectives in it, and ``rewrite`` is the pass
+over a jaxpr.
 """

@@ -1,5 +1,6 @@
 """Builds the ``shard_map`` of one expert region: its specs, and the collectives of its kernels."""
 
+import functools
 from collections.abc import Callable
 from typing import Any
 
@@ -10,6 +11,7 @@ from jax.sharding import Mesh
 
 from jdml.sharding.constrain import manual_axes
 from jdml.sharding.divisibility import count_shards
+from jdml.sharding.grouped_matmuls.gathers import KernelGathers
 from jdml.sharding.grouped_matmuls.interpreter import RegionInterpreter
 from jdml.sharding.grouped_matmuls.layout import (
     RowLayout,
@@ -128,15 +130,20 @@ class ShardedRegion:
             self._region.matmuls[0].params,
             dict(zip(self._shared, others, strict=True)),
         )
-        gathered = {
-            key: _gather(kernel, self._kernels[matmul].fsdp)
+        shards = {
+            key: (kernel, self._kernels[matmul].fsdp)
             for (key, matmul), kernel in zip(self._distinct.items(), kernels, strict=True)
         }
-        by_matmul = {x: gathered[self._get_kernel_key(x)] for x in self._products}
+        # The effect of the barriers on TPUs is unknown.
+        may_defer = bool(self._layout.expert_axes) and platform(self._mesh) != "tpu"
+        gathers = KernelGathers(shards, may_defer)
         gradients = list(map(get_kernel, self._gradients))
 
-        def on_buffer(*arguments: Any) -> tuple[Arrays, Arrays]:
-            values = self._interpreter.run(shared, by_matmul, *arguments)
+        def on_buffer(matmul: Any, is_filled: jax.Array, rows: Arrays) -> tuple[Arrays, Arrays]:
+            rows = gathers.start_deferred(rows)
+            by_matmul = {x: gathers.kernels[self._get_kernel_key(x)] for x in self._products}
+            matmul = functools.partial(gathers.multiply, matmul)
+            values = self._interpreter.run(shared, by_matmul, matmul, is_filled, rows)
             return [values[x] for x in self._new_rows], [values[x] for x in gradients]
 
         rows, sums = params["backend"].map_rows(
@@ -147,6 +154,7 @@ class ShardedRegion:
             sum_dtypes=list(map(get_dtype, gradients)),
             is_sorted=params["is_sorted"],
             axes=self._layout.expert_axes,
+            delay_overflow=gathers.after_early_matmuls,
         )
         sums = map(_reduce_scatter, sums, (self._kernels[x].fsdp for x in self._gradients))
         return [x[None] for x in rows], [x[None] for x in sums]
@@ -162,12 +170,6 @@ class ShardedRegion:
         scattered = sum(self._kernels[matmul].fsdp, ())
         axes = dict.fromkeys((*get_unreduced_axes(matmul), *self._layout.partial_axes))
         return tuple(axis for axis in axes if axis not in scattered)
-
-
-def _gather(kernel: jax.Array, layout: AxesPerDim) -> jax.Array:
-    for dim, axes in enumerate(layout):
-        kernel = jax.lax.all_gather(kernel, axes, axis=dim, tiled=True) if axes else kernel
-    return kernel
 
 
 def _reduce_scatter(x: jax.Array, layout: AxesPerDim) -> jax.Array:
