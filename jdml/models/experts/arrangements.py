@@ -105,6 +105,7 @@ def map_rows(
     is_sorted: bool = False,
     axes: tuple[str, ...] = (),
     delay_overflow: Callable[[Any], Any] = lambda offsets: offsets,
+    overlaps_sums: bool = False,
 ) -> tuple[Arrays, Arrays]:
     """Applies ``function`` to all rows, in one or several buffers.
 
@@ -120,6 +121,8 @@ def map_rows(
         and ``function`` sees only the local groups.
       delay_overflow: An identity that may contain a barrier. On GPUs, it gets the offsets with
         which the first round's overflow blocks are sent, after ``function`` has run once.
+      overlaps_sums: Whether GPUs return the bulk of the rows last, while they compute the sums.
+        That keeps one more buffer in memory.
 
     Returns:
       The new rows in the original order, with zeros for rows without a group; and the sums for the
@@ -143,7 +146,7 @@ def map_rows(
         current = rounds.open(turn, plan)
         return apply(
             _exchange(
-                current, num_groups // layout.num_parts, platform, delay_overflow, bool(sum_dtypes)
+                current, num_groups // layout.num_parts, platform, delay_overflow, overlaps_sums
             )
         )
 
@@ -208,7 +211,7 @@ def _exchange(
     num_local: int,
     platform: str,
     delay_overflow: Callable[[Any], Any],
-    has_sums: bool,
+    overlaps_sums: bool,
 ) -> _Arrangement:
     """Arranges the rows of one round on the devices of their groups."""
     if isinstance(current, dropless.PairRound):
@@ -222,7 +225,7 @@ def _exchange(
     def send_back(parts: Sequence[jax.Array]) -> jax.Array:
         blocks = (x.reshape(*shape, -1) for x, shape in zip(parts, current.shapes, strict=True))
         # XLA overlaps the matmuls of the sums with the last all-to-all, so that gets the most rows.
-        order = slice(None, None, -1 if has_sums else 1)
+        order = slice(None, None, -1 if overlaps_sums else 1)
         ordered = current._replace(slices=current.slices[order], shapes=current.shapes[order])
         return ordered.send_back(tuple(blocks)[order])[:, 0]
 

@@ -42,9 +42,13 @@ class KernelGathers:
         self._zero = jnp.zeros((), jnp.int32)
         self.kernels = {key: _gather(*shards[key]) for key in shards if key != self._deferred}
 
+    @property
+    def has_deferred(self) -> bool:
+        return self._deferred is not None
+
     def start_deferred(self, rows: list[jax.Array]) -> list[jax.Array]:
         """Starts the deferred gather once the rows and the other kernels have arrived."""
-        if self._deferred is None or self._deferred in self.kernels:
+        if not self.has_deferred or self._deferred in self.kernels:
             return rows
         shard, layout = self._shards[self._deferred]
         others = list(self.kernels.values())

@@ -155,6 +155,8 @@ class ShardedRegion:
             is_sorted=params["is_sorted"],
             axes=self._layout.expert_axes,
             delay_overflow=gathers.after_early_matmuls,
+            # The deferred gather takes the matmuls that would hide an incoming all-to-all.
+            overlaps_sums=gathers.has_deferred and bool(gradients),
         )
         sums = map(_reduce_scatter, sums, (self._kernels[x].fsdp for x in self._gradients))
         return [x[None] for x in rows], [x[None] for x in sums]
