@@ -8,7 +8,8 @@ overlap, so only the slowest of them counts. Other exchanges do not overlap and 
 between stages; and the workers' exchange after the backward pass. The bubble is the time that a
 stage waits for others, derived from the ticks of the schedule and the stage's share of the time
 above. The slow network connects TPU slices or GPU nodes. On GPUs, an overlapped exchange uses both
-networks at once, and ``GPU_OVERLAP`` of its time can hide behind the matmuls.
+networks at once, and ``GPU_OVERLAP`` of its time can hide behind the matmuls, or
+``GPU_OVERLAP_WITH_EXPERTS`` on a mesh with the axis ``expert``.
 
 Real runs take longer, because no program reaches all peaks. The bounds serve to rank meshes
 and to find the bottleneck; they are not forecasts of the time.
@@ -30,6 +31,12 @@ GPU_OVERLAP = 0.75
 
 XLA overlaps nothing across the iterations of a scan, so a layer waits for its first weights and its
 last gradient. ``benchmarks.planning.traffic`` reads the share from compiled schedules.
+"""
+
+GPU_OVERLAP_WITH_EXPERTS = 0.4
+"""The same share with expert parallelism, whose all-to-alls occupy the stream of collectives.
+
+Memory traffic bounds such a step, so the share counts all kernels. Matmuls cover about half of it.
 """
 
 
@@ -115,13 +122,14 @@ def roofline(
 ) -> Prediction:
     """Converts one chip's FLOPs, memory traffic and collectives to times, without a bubble."""
     chip = topology.chip
+    overlap = GPU_OVERLAP_WITH_EXPERTS if layout.expert > 1 else GPU_OVERLAP
     hidden_seconds = exposed_seconds = slow_seconds = 0.0
     for transfer in exchanges:
         fast, slow = _estimate_transfer_seconds(transfer, topology, layout)
         if transfer.hidden and topology.is_gpu:
-            hidden_seconds += GPU_OVERLAP * max(fast, slow)
-            exposed_seconds += (1 - GPU_OVERLAP) * max(fast - slow, 0)
-            slow_seconds += (1 - GPU_OVERLAP) * slow
+            hidden_seconds += overlap * max(fast, slow)
+            exposed_seconds += (1 - overlap) * max(fast - slow, 0)
+            slow_seconds += (1 - overlap) * slow
         else:
             hidden_seconds += fast if transfer.hidden else 0
             exposed_seconds += 0 if transfer.hidden else fast
