@@ -86,7 +86,7 @@ def apply_training_passes(
     if has_pipeline(task, plan):
         loss = _as_pipeline(loss, task, plan, user_pipeline)
     elif task.options.privacy is None and is_worth_sharing(task.jaxpr):
-        # This only saves tracing time. Pass 8 or 9 inlines the shared calls again.
+        # This only saves tracing time. Pass 8 or 9 inlines the shared calls, or on one device XLA.
         loss = cast(Function, with_shared_segments(loss))
     # 7. Quantization marks
     if plan.fsdp_exchange.value is not None:

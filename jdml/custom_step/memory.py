@@ -162,7 +162,7 @@ def _rebuild(
 ) -> FittedProgram | None:
     """Returns the program of a stored policy, or None unless it compiles to the stored size.
 
-    The size covers what the key of the record does not, such as a mask that the step closes over.
+    The size covers what the key of the record does not, such as a huge constant mask.
     """
     policy = MemoryPolicy(**record["policy"])._replace(remat=RematLevel(*record["policy"]["remat"]))
     if record["is_alternative"]:

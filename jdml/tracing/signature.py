@@ -102,7 +102,9 @@ def fingerprint(jaxpr: AnyJaxpr, with_consts: bool = True) -> str:
     def describe(equation: JaxprEqn) -> Hashable:
         inner = {x.name for x in get_bodies(equation)}
         params = [
-            (name, x) for name, x in get_equation_params(equation).items() if name not in inner
+            (name, _in_fixed_order(x))
+            for name, x in get_equation_params(equation).items()
+            if name not in inner
         ]
         body_digests = [digest_jaxpr(x.jaxpr) for x in get_bodies(equation)]
         return get_primitive_name(equation), _get_threefry_setting(equation), *params, *body_digests
@@ -120,6 +122,13 @@ def fingerprint(jaxpr: AnyJaxpr, with_consts: bool = True) -> str:
         return cache[id(jaxpr)]
 
     return digest_jaxpr(jaxpr)
+
+
+def _in_fixed_order(value: Any) -> Any:
+    """Sorts a set, such as the axes of a ``shard_map``, whose order depends on the hash seed."""
+    if isinstance(value, frozenset) and len(value) > 1:
+        return sorted(value, key=repr)
+    return value
 
 
 def get_shape_and_dtype(atom: Atom) -> tuple[tuple[int, ...], Any]:

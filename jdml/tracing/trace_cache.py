@@ -79,7 +79,7 @@ class CachedTrace:
         """
         if self.jaxpr.consts:
             self._trace()
-        self._derivative_digests = _digest_custom_derivatives(self.jaxpr)
+        self._derivative_digests = digest_custom_derivatives(self.jaxpr)
 
     def is_outdated(self) -> bool:
         """Retraces the function, and checks whether its operations or constants have changed."""
@@ -88,7 +88,7 @@ class CachedTrace:
             return True
         if (
             self._derivative_digests is not None
-            and self._derivative_digests != _digest_custom_derivatives(new.jaxpr)
+            and self._derivative_digests != digest_custom_derivatives(new.jaxpr)
         ):
             return True
         if fingerprint(self.jaxpr, with_consts=False) != fingerprint(new.jaxpr, with_consts=False):
@@ -123,7 +123,7 @@ class CachedTrace:
         )
 
 
-def _digest_custom_derivatives(jaxpr: ClosedJaxpr) -> list[str]:
+def digest_custom_derivatives(jaxpr: ClosedJaxpr) -> list[str]:
     """Returns digests of user-defined derivative rules, which may read values outside the jaxpr."""
     rules = (trace_custom_derivative(x) for x in walk_equations(jaxpr) if has_user_derivative(x))
     return [fingerprint(x) for rule in rules if rule for x in (rule.forward, rule.backward)]

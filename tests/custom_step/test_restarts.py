@@ -46,11 +46,11 @@ def test_processes_with_different_programs_all_search(folder, monkeypatch):
     assert store.find(DEVICES).record is None
 
 
-def start(rows=4096, activation=jnp.tanh, **options):
+def start(rows=4096, activation=jnp.tanh, shift=0, **options):
     """Runs a new step that needs micro-batches; returns its searches and its report."""
 
     def loss_fn(w, x):
-        return activation(activation(x @ w[0]) @ w[1]).mean()
+        return activation(activation(x @ w[0] + np.full(256, shift, np.float32)) @ w[1]).mean()
 
     w, x = [normal(4, 256), normal(256, 4) / 16], normal(rows, 4)
     step = jdml.jit(jdml.grad(loss_fn), **{"devices": DEVICES, "memory": 1e6} | options)
@@ -66,7 +66,13 @@ def start(rows=4096, activation=jnp.tanh, **options):
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "change",
-    [{"rows": 2048}, {"activation": jnp.sin}, {"remat": "none"}, {"devices": jax.devices()[:4]}],
+    [
+        {"rows": 2048},
+        {"activation": jnp.sin},
+        {"shift": 1},
+        {"remat": "none"},
+        {"devices": jax.devices()[:4]},
+    ],
 )
 def test_a_restart_searches_only_after_a_change(folder, change):
     first, second = (start() for _ in range(2))
