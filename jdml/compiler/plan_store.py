@@ -17,6 +17,7 @@ import jaxlib
 from etils import epath
 
 from jdml import __version__
+from jdml._checks import check_choice
 from jdml.runtime.messages import all_gather
 from jdml.runtime.warn import warn_once_per_job
 
@@ -79,7 +80,9 @@ def digest(*parts: Any) -> str:
 
 def _get_folder() -> str | None:
     settings = jax.config.values
-    if not settings["jax_enable_compilation_cache"] or os.environ.get("JDML_STORE_PLANS") == "0":
+    switch = (os.environ.get("JDML_STORE_PLANS") or "1").lower()
+    check_choice("jdml", "JDML_STORE_PLANS", switch, ("0", "1", "false", "true"))
+    if not settings["jax_enable_compilation_cache"] or switch in ("0", "false"):
         return None
     return settings["jax_compilation_cache_dir"]
 

@@ -22,6 +22,16 @@ def folder(tmp_path, monkeypatch):
     return tmp_path / "cache"
 
 
+def test_the_store_can_be_turned_off(monkeypatch):
+    store = plan_store.PlanStore(lambda: "program")
+    for value, is_off in {"": False, "0": True, "False": True}.items():
+        monkeypatch.setenv("JDML_STORE_PLANS", value)
+        assert (store.find(DEVICES).path is None) == is_off
+    monkeypatch.setenv("JDML_STORE_PLANS", "never")
+    with pytest.raises(ValueError, match="JDML_STORE_PLANS"):
+        store.find(DEVICES)
+
+
 def test_a_damaged_entry_is_a_miss(folder):
     store = plan_store.PlanStore(lambda: "program")
     entry = store.find(DEVICES)

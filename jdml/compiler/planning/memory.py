@@ -159,9 +159,11 @@ def choose_memory(
 
     # 2. Search, and compile the candidates whose estimate is not conclusive.
     log_once = functools.cache(log)
+    tried_counts = set()
 
     def measure(policy: MemoryPolicy) -> MeasuredMemory:
         log_once(_describe_compilation(policy, may_recompute=len(unchunked.remat_levels) > 1))
+        tried_counts.add(policy.accumulate)
         built = build(policy)
         built.check_hosts()
         return measure_memory(
@@ -176,6 +178,8 @@ def choose_memory(
     result = search_memory(cost_models, budget, measure, search_options)
     final_costs = get_memory_costs(result.policy.pieces)
     if result.verdict == "too large" and must_fit:
+        if (most := max(tried_counts, default=1)) > result.policy.accumulate:
+            advice = f". A step with {most} micro-batches was compiled, and does not fit{advice}"
         error = make_step_too_large_error(costs, final_costs, result, budget, advice)
         if not is_user_policy:
             raise error
@@ -223,7 +227,12 @@ def _choose_chunk_count(costs: TaskCosts, layout: Layout, budget: MemoryBudget) 
 def _order_chunk_counts(first: int, costs: TaskCosts, layout: Layout) -> Iterator[int]:
     """Yields ``first``, and then the chunk counts to fall back on if no step fits."""
     yield first
-    yield from (count for count in _usable_chunk_counts(costs, layout) if count > first)
+    for count in _usable_chunk_counts(costs, layout):
+        is_slow = first < count < FASTEST_CHUNK_COUNT and costs.model.knows_speed
+        if is_slow and _preserves_result(costs, layout, FASTEST_CHUNK_COUNT):
+            yield FASTEST_CHUNK_COUNT
+        elif count > first:
+            yield count
     if first > 1:  # Chunks can rule out micro-batches, which may save more.
         yield 1
 
