@@ -227,12 +227,8 @@ def _choose_chunk_count(costs: TaskCosts, layout: Layout, budget: MemoryBudget) 
 def _order_chunk_counts(first: int, costs: TaskCosts, layout: Layout) -> Iterator[int]:
     """Yields ``first``, and then the chunk counts to fall back on if no step fits."""
     yield first
-    for count in _usable_chunk_counts(costs, layout):
-        is_slow = first < count < FASTEST_CHUNK_COUNT and costs.model.knows_speed
-        if is_slow and _preserves_result(costs, layout, FASTEST_CHUNK_COUNT):
-            yield FASTEST_CHUNK_COUNT
-        elif count > first:
-            yield count
+    # Fewer chunks can need less memory, because their loop does not keep a gathered weight.
+    yield from (count for count in _usable_chunk_counts(costs, layout) if count != first)
     if first > 1:  # Chunks can rule out micro-batches, which may save more.
         yield 1
 
