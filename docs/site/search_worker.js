@@ -6,7 +6,7 @@ const MARKUP = /<[^>]*>|&\w+;/g;
 // Users often write these terms as one word, but the manual does not.
 const JOINED_PREFIX = /\b(all(?=reduce|gather)|hugging(?=face)|multi(?=gpu|host|node)|micro(?=batch))/gi;
 // These pages mention most terms, but the guides explain them.
-const SECONDARY = /^(reference|benchmarks|experiments|docs\/internals)\/|upgrading|CONTRIBUTING/;
+const SECONDARY = /^(reference|benchmarks|experiments|docs\/internals)\/|CHANGELOG|CONTRIBUTING/;
 
 lunr.tokenizer.separator = /[^\p{L}\p{N}]+/u;
 
