@@ -18,6 +18,17 @@ from typing import TYPE_CHECKING, Any
 
 from jdml._deprecation import paths as _old_paths
 from jdml.runtime import compilation_cache as _compilation_cache
+from jdml.runtime.warning_categories import (
+    CheckpointWarning,
+    DataWarning,
+    JdmlWarning,
+    NoEffectWarning,
+    NumericalWarning,
+    PerformanceWarning,
+    PrivacyWarning,
+    ResultWarning,
+    WeightsWarning,
+)
 
 if TYPE_CHECKING:
     from jdml import aggregate as aggregate
@@ -57,6 +68,15 @@ __all__ = [
     "with_count",
     "make_mesh",
     "initialize",
+    "JdmlWarning",
+    "ResultWarning",
+    "NumericalWarning",
+    "PerformanceWarning",
+    "NoEffectWarning",
+    "PrivacyWarning",
+    "CheckpointWarning",
+    "WeightsWarning",
+    "DataWarning",
 ]
 
 _PACKAGE_OF = {

@@ -23,6 +23,7 @@ import optax
 
 from jdml._typing import PyTree
 from jdml.runtime.warn import warn_once_per_job
+from jdml.runtime.warning_categories import ResultWarning
 
 _decay: ContextVar[float] = ContextVar("decay", default=0.0)
 
@@ -66,7 +67,8 @@ def with_look_ahead(
     warn_once_per_job(
         f"elastic_average follows an optimizer with Nesterov's momentum {decay}, which is treated "
         "as EAMSGD's momentum. Pass it explicitly instead: optax.sgd(lr), elastic_average(..., "
-        f"momentum={decay})."
+        f"momentum={decay}).",
+        ResultWarning,
     )
 
     def with_decay(function: Callable[..., Any], *args: Any, **extra: Any) -> Any:

@@ -20,6 +20,7 @@ from jdml.communicate.uncompressed import (
 )
 from jdml.communicate.wire import varies
 from jdml.runtime.warn import warn_once_per_job
+from jdml.runtime.warning_categories import NoEffectWarning
 from jdml.sharding.paths import leaves_with_paths
 from jdml.sharding.user_mesh.methods import accepts_user_axis
 
@@ -120,7 +121,8 @@ def mean_gradients(
                 return updates, state
             warn_once_per_job(
                 "mean_gradients: the codec saves nothing, because a private step has summed the "
-                "gradients exactly. Leave it out, or pass Privacy(..., per_worker=True)."
+                "gradients exactly. Leave it out, or pass Privacy(..., per_worker=True).",
+                NoEffectWarning,
             )
         exact = _find_uncompressed(uncompressed, updates, wire)
         mean, residual = exchange_used(updates, state.residual, axis, codec, topology, wire, exact)

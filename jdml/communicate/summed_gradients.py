@@ -15,6 +15,7 @@ import jax
 from jdml._typing import PyTree
 from jdml.communicate.transport import Axis
 from jdml.runtime.warn import warn_once_per_job
+from jdml.runtime.warning_categories import ResultWarning
 from jdml.sharding.divisibility import entry_to_axes
 from jdml.sharding.region import varying_axes
 
@@ -53,7 +54,8 @@ def warn_if_summed(name: str, tree: PyTree, axis: Axis) -> None:
         "shard_map, JAX sums the gradients of replicated parameters without compression, which "
         f"gives {jax.lax.axis_size(summed)} times their mean. Call params = jax.lax.pcast(params, "
         f'{shown!r}, to="varying") before differentiating, and do not pmean the gradients or the '
-        "differentiated loss."
+        "differentiated loss.",
+        ResultWarning,
     )
 
 

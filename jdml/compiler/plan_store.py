@@ -20,6 +20,7 @@ from jdml import __version__
 from jdml._checks import check_choice
 from jdml.runtime.messages import all_gather
 from jdml.runtime.warn import warn_once_per_job
+from jdml.runtime.warning_categories import PerformanceWarning
 
 FORMAT = "jdml.search.1"
 
@@ -42,7 +43,8 @@ class PlanEntry(NamedTuple):
         except Exception as error:  # Each file system has errors of its own.
             warn_once_per_job(
                 f"A restart will plan again, because {self.path.parent} cannot be written "
-                f"({type(error).__name__}). Set JAX_COMPILATION_CACHE_DIR to another folder."
+                f"({type(error).__name__}). Set JAX_COMPILATION_CACHE_DIR to another folder.",
+                PerformanceWarning,
             )
 
 

@@ -27,6 +27,12 @@ from jdml.custom_step.tasks import SiteTask, find_accumulation_obstacle, make_si
 from jdml.plan.step_plan import Decision
 from jdml.rewrite.precision import plan_precision
 from jdml.runtime.warn import warn_once_per_job
+from jdml.runtime.warning_categories import (
+    JdmlWarning,
+    NoEffectWarning,
+    PerformanceWarning,
+    ResultWarning,
+)
 from jdml.sharding.auto.unused_axes import find_non_sharding_axes, find_unreferenced_axes
 from jdml.sharding.jit_parameters import find_unknown_selectors, read_parameters
 from jdml.tracing.primitives import OpKind, get_named_axes
@@ -53,7 +59,8 @@ def check_loss_options(analysis: StepAnalysis, is_first_plan: bool) -> None:
         if lines := analysis.unplanned_lines:
             warn_once_per_job(
                 f"{CALLER}: {name}= does not apply to the loss at {abridged(lines, 2)}, which has "
-                "no batch, or is differentiated with respect to its examples."
+                "no batch, or is differentiated with respect to its examples.",
+                NoEffectWarning,
             )
         elif not analysis.sites:
             raise ValueError(
@@ -64,7 +71,8 @@ def check_loss_options(analysis: StepAnalysis, is_first_plan: bool) -> None:
         if lines := analysis.plain_gradient_lines:
             warn_once_per_job(
                 f"{CALLER}: {name}= does not apply to the gradient at {abridged(lines, 2)}, which "
-                "JAX computes directly."
+                "JAX computes directly.",
+                NoEffectWarning,
             )
 
 
@@ -76,7 +84,9 @@ def _warn_of_unused_sample_dims(step: FlatStep) -> None:
     for name, dims in step.options.argument_dims.items():
         if jax.tree.leaves(dims) and name not in with_batch:
             warn_once_per_job(
-                f"{CALLER}: sample_dims is unused for {name!r}, which is static, empty or a scalar."
+                f"{CALLER}: sample_dims is unused for {name!r}, which is static, empty "
+                "or a scalar.",
+                NoEffectWarning,
             )
 
 
@@ -85,12 +95,15 @@ def _warn_of_options_in_evaluation(analysis: StepAnalysis) -> None:
         if name == "accumulate" and analysis.batch_size > 1:
             continue
         if name != "precision":
-            warn_once_per_job(f"{CALLER}: {name}= is unused in a call without a gradient.")
+            warn_once_per_job(
+                f"{CALLER}: {name}= is unused in a call without a gradient.", NoEffectWarning
+            )
             continue
         if not plan_precision(analysis.trace.jaxpr, analysis.weight_flags).to_cast:
             warn_once_per_job(
                 f"{CALLER}: precision= is unused, because it finds no float32 matmul with a weight "
-                "to cast. If the step closes over its weights, pass them as an argument."
+                "to cast. If the step closes over its weights, pass them as an argument.",
+                NoEffectWarning,
             )
 
 
@@ -136,7 +149,8 @@ def _warn_unless_accumulated(task: SiteTask, count: int, num_shards: int, device
     if reason:
         warn_once_per_job(
             f"{CALLER}: accumulate={count} does not apply to the loss at {task.site.line}, because "
-            f"{reason}."
+            f"{reason}.",
+            NoEffectWarning,
         )
 
 
@@ -169,17 +183,20 @@ def warn_about_layout(signature: ProgramSignature) -> None:
     if analysis.step.options.codec is not None and mesh.shape.get(WORKERS, 1) == 1:
         warn_once_per_job(
             f"{CALLER}: codec= is unused, because it compresses the all-reduce over {WORKERS!r}, "
-            f"and the mesh is {dict(mesh.shape)}. Add that axis, or name one in axis_roles=."
+            f"and the mesh is {dict(mesh.shape)}. Add that axis, or name one in axis_roles=.",
+            NoEffectWarning,
         )
     if repeated := describe_repeated_work(signature):
-        warn_once_per_job(f"{CALLER}: {repeated}.")
+        warn_once_per_job(f"{CALLER}: {repeated}.", PerformanceWarning)
     user = signature.user_mesh
     batch_axes = jax.tree.leaves([tuple(signature.shardings[i].spec) for i in signature.batch_dims])
     for axis in user.axes_without_role:
         if user.planner_names[axis] in batch_axes:
             warn_once_per_job(
                 f"{CALLER}: the batch is sharded over {axis!r}, which has no role, so its devices "
-                f"may repeat each other's work. Give it one, as in axis_roles={{{axis!r}: 'data'}}."
+                f"may repeat each other's work. Give it one, as in "
+                f"axis_roles={{{axis!r}: 'data'}}.",
+                PerformanceWarning,
             )
     collectives = (node for node in analysis.graph.nodes if node.kind is OpKind.COLLECTIVE)
     never_communicates = not any(
@@ -188,7 +205,8 @@ def warn_about_layout(signature: ProgramSignature) -> None:
     if signature.workers and mesh.shape[WORKERS] > 1 and never_communicates:
         warn_once_per_job(
             f"{CALLER}: the workers never communicate, so each trains a separate model. Put a "
-            "method of jdml.aggregate in the Optax chain, or leave out workers=."
+            "method of jdml.aggregate in the Optax chain, or leave out workers=.",
+            ResultWarning,
         )
 
 
@@ -213,7 +231,8 @@ def warn_of_worker_state(step: FlatStep, leaves: Sequence[Any]) -> None:
         warn_once_per_job(
             f"{CALLER}: {step.infos[min(first)].path} seems to have a worker dim, but this step "
             "has no workers=. To evaluate, pass the result of the training step's "
-            "consensus(state)."
+            "consensus(state).",
+            ResultWarning,
         )
 
 
@@ -249,7 +268,8 @@ def warn_of_unused_donation(signature: ProgramSignature) -> None:
     if paths := [infos[index].path for index in unused if infos[index].is_donated]:
         warn_once_per_job(
             f"{CALLER}: the memory of {abridged(paths, 3)} is donated but not reused, because the "
-            "step returns no new value for it. To accept that, write 'all' for 'warn' in donate=."
+            "step returns no new value for it. To accept that, write 'all' for 'warn' in donate=.",
+            PerformanceWarning,
         )
 
 
@@ -272,7 +292,8 @@ def warn_of_unused_axes(program: CustomProgram) -> None:
                 advice = f"Give it a role, as in axis_roles={{{name!r}: 'fsdp'}}"
             warn_once_per_job(
                 f"{CALLER}: nothing is sharded over the mesh axis {name!r}, so its "
-                f"{mesh.shape[axis]} devices do the same work. {advice}."
+                f"{mesh.shape[axis]} devices do the same work. {advice}.",
+                PerformanceWarning,
             )
 
 
@@ -287,7 +308,7 @@ def check_model_meshes(signature: ProgramSignature) -> None:
 def warn_of_new_types(signature: ProgramSignature) -> None:
     """Warns if a step returns weights with Explicit shardings that the user has not chosen."""
     if path := find_retyped_weight(signature.layout, signature.user_mesh):
-        warn_once_per_job(describe_new_types(CALLER, path))
+        warn_once_per_job(describe_new_types(CALLER, path), JdmlWarning)
 
 
 def check_create(create: Any) -> None:
@@ -333,12 +354,14 @@ def warn_of_unused_selectors(function: Callable[..., Any], options: JitOptions) 
     for selector in find_unknown_selectors(function, options.static):
         warn_once_per_job(
             f"{CALLER}: the argument {selector!r} is declared static, but the step takes "
-            f"({', '.join(read_parameters(function))}). Correct static_argnums or static_argnames."
+            f"({', '.join(read_parameters(function))}). Correct static_argnums or static_argnames.",
+            NoEffectWarning,
         )
     for selector in options.static & options.donated:
         warn_once_per_job(
             f"{CALLER}: the argument {selector!r} is static, so it cannot be donated. Remove it "
-            "from one of the two options."
+            "from one of the two options.",
+            NoEffectWarning,
         )
 
 

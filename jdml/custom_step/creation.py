@@ -24,6 +24,7 @@ from jdml.custom_step.memory import check_state_fits
 from jdml.custom_step.options import CALLER
 from jdml.custom_step.program import ProgramSignature
 from jdml.runtime.warn import warn_once_per_job
+from jdml.runtime.warning_categories import ResultWarning
 from jdml.sharding.constrain import no_mesh, remove_spec_axes
 from jdml.sharding.host_weights import check_same_types, sync_across_hosts
 from jdml.sharding.jit_arguments import CallArguments, join_arguments
@@ -307,6 +308,7 @@ def _find_params(init: MethodInit, leaves: list[Any]) -> list[list[int]]:
         warn_once_per_job(
             f"{CALLER}: the state does not contain the arrays with which {init.description.name} "
             "was initialized, so consensus() returns the workers' plain mean, and not the method's "
-            "result. Pass the same parameters to the optimizer's init, after any jdml.load."
+            "result. Pass the same parameters to the optimizer's init, after any jdml.load.",
+            ResultWarning,
         )
     return found

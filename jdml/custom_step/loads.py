@@ -8,6 +8,7 @@ from jax.sharding import NamedSharding
 from jdml.custom_step.options import CALLER
 from jdml.custom_step.program import ProgramSignature
 from jdml.runtime.warn import warn_once_per_job
+from jdml.runtime.warning_categories import NoEffectWarning
 from jdml.tracing.dataflow import find_needed_equations
 from jdml.tracing.walk import Atom, open_jaxpr, source_line
 from jdml.weights.loading.primitive import load_p
@@ -52,5 +53,6 @@ def warn_of_other_meshes(jaxpr: ClosedJaxpr, signature: ProgramSignature) -> Non
         if not is_given or layout.user.mesh.shape != signature.user_mesh.mesh.shape:
             warn_once_per_job(
                 f"{CALLER}: the load at {source_line(equation)} reads into the step's layout, so "
-                f"its mesh= and specs= have no effect. Remove them, or pass that mesh to {CALLER}."
+                f"its mesh= and specs= have no effect. Remove them, or pass that mesh to {CALLER}.",
+                NoEffectWarning,
             )

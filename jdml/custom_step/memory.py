@@ -45,6 +45,7 @@ from jdml.plan.compiler.program import count_device_bytes, measure_memory
 from jdml.plan.memory import MeasuredMemory
 from jdml.plan.step_plan import MemoryPolicy, RematLevel, StepPlan
 from jdml.runtime.warn import warn_once_per_job
+from jdml.runtime.warning_categories import NoEffectWarning
 from jdml.runtime.wording import format_bytes
 from jdml.sharding.divisibility import count_shards
 from jdml.sharding.host_arrays import spans_all_processes
@@ -225,7 +226,9 @@ def _build_baseline(signature: ProgramSignature) -> CustomProgram:
     try:
         _ = program.traced
     except InexactSplitError as error:
-        warn_once_per_job(f"{CALLER}: accumulate= is unused in this call, because {error}.")
+        warn_once_per_job(
+            f"{CALLER}: accumulate= is unused in this call, because {error}.", NoEffectWarning
+        )
         return CustomProgram(signature, whole_batch)
     return program
 

@@ -26,6 +26,7 @@ from jdml.custom_step.mixed_batches import propose_batch_sizes
 from jdml.custom_step.options import CALLER
 from jdml.plan.step_plan import Decision
 from jdml.runtime.warn import warn_once_per_job
+from jdml.runtime.warning_categories import ResultWarning
 from jdml.sharding.host_arrays import is_abstract, is_global
 from jdml.sharding.host_batches import global_shapes
 from jdml.sharding.jit_arguments import is_unbatched
@@ -140,14 +141,16 @@ class PassedBatch:
             paths = abridged(list(map(self._get_path, implied)), 3)
             warn_once_per_job(
                 f"{CALLER}: the batch {purpose} also includes {paths}, which sample_dims= does not "
-                f"name. {self._advise(implied)}"
+                f"name. {self._advise(implied)}",
+                ResultWarning,
             )
         mapped = [index for index in self.mapped_leaves if index in self.dims]
         if mapped:
             warn_once_per_job(
                 f"{CALLER}: the batch {purpose} is dim {self.dims[mapped[0]]} of "
                 f"{self._get_path(mapped[0])}, because lax.map runs over dim 0. If dim 0 holds the "
-                "examples, the result is wrong. Name the right dim in sample_dims=."
+                "examples, the result is wrong. Name the right dim in sample_dims=.",
+                ResultWarning,
             )
 
     def _advise(self, leaves: Sequence[int]) -> str:

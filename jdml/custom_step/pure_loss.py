@@ -17,6 +17,7 @@ from jdml._typing import PyTree
 from jdml.custom_step.graph_mode import GraphMode
 from jdml.rewrite.calls import find_changed_variables
 from jdml.runtime.warn import warn_once_per_job
+from jdml.runtime.warning_categories import ResultWarning
 from jdml.sharding.jit_arguments import parameter_positions
 from jdml.sharding.jit_leaves import (
     NodeTracker,
@@ -137,14 +138,16 @@ class PureLoss:
                 warn_once_per_job(
                     f"{CALLER}: argument {position} is not differentiated, but shares parameters "
                     "with one that is, so the gradient flows through both. To hold it constant, "
-                    "pass an nnx.clone; otherwise pass these parameters once."
+                    "pass an nnx.clone; otherwise pass these parameters once.",
+                    ResultWarning,
                 )
         for position in self._with_bare_variables.keys() & self._param_positions:
             variables = list_variables(self._arguments[position])
             if len(set(map(id, variables))) < len(variables):
                 warn_once_per_job(
                     f"{CALLER}: argument {position} holds a variable twice, and each place gets "
-                    "its own gradient, as under jax.grad. For their sum, pass graph=True."
+                    "its own gradient, as under jax.grad. For their sum, pass graph=True.",
+                    ResultWarning,
                 )
 
     def _as_modules(self, grads: list[PyTree]) -> list[PyTree]:

@@ -11,6 +11,7 @@ from jdml._checks import refuse
 from jdml.custom_step.creation import PlannedState
 from jdml.custom_step.step_log import StepLog
 from jdml.runtime.warn import warn_once_per_job
+from jdml.runtime.warning_categories import CheckpointWarning
 from jdml.sharding.paths import leaves_with_paths
 from jdml.train.saving.checkpointer import Checkpointer, Restored
 from jdml.train.saving.rewinding import find_chosen_step
@@ -76,7 +77,7 @@ def _report_step_example(example: Any, steps: list[int], log: StepLog) -> None:
         "checkpoint_step=, or checkpoint_step=None for the newest"
     )
     if isinstance(example, int | str) and example in ("best", *steps[:-1]):
-        warn_once_per_job(f"{message}.")
+        warn_once_per_job(f"{message}.", CheckpointWarning)
     elif steps:
         log(message)
 

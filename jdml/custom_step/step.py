@@ -35,6 +35,7 @@ from jdml.custom_step.step_log import StepLog
 from jdml.custom_step.verify.verifier import verify_program
 from jdml.custom_step.workers.consensus import WorkerConsensus
 from jdml.runtime.warn import warn_once_per_job
+from jdml.runtime.warning_categories import ResultWarning
 from jdml.runtime.watchdog import set_status
 from jdml.sharding.jit_arguments import (
     CallArguments,
@@ -172,7 +173,7 @@ class CustomStep:
           ValueError: the comparison does not fit on one device; the message says what to reduce.
 
         Warns:
-          UserWarning: the result is false; the message says why.
+          ResultWarning: the result is false; the message says why.
         """
         release_flax_cache()
         call = self._plans.parse(args, kwargs)
@@ -195,7 +196,7 @@ class CustomStep:
         if result:
             self._log.repeat(str(result))
         else:
-            warn_once_per_job(f"verify: {result}")
+            warn_once_per_job(f"verify: {result}", ResultWarning)
         return result
 
     def init(self, create: Callable[[], Any], *rest: Any, **kwargs: Any) -> Any:

@@ -49,7 +49,7 @@ def quantize_fsdp(
         pipeline; or, when it is traced, the step has ``in_backward``.
 
     Warns:
-      UserWarning: when a step is compiled that sends nothing through the codec.
+      NoEffectWarning: when a step is compiled that sends nothing through the codec.
     """
     gradients = codec if gradients is None else gradients
     for codec_to_check in (codec, gradients):

@@ -4,11 +4,34 @@ import importlib
 from typing import TYPE_CHECKING, Any
 
 from jdml.runtime.storage import replacing
+from jdml.runtime.warning_categories import (
+    CheckpointWarning,
+    JdmlWarning,
+    NoEffectWarning,
+    NumericalWarning,
+    PerformanceWarning,
+    PrivacyWarning,
+    ResultWarning,
+    WeightsWarning,
+)
 
 if TYPE_CHECKING:
     from jdml.runtime.hosts import barrier, initialize
 
-__all__ = ["initialize", "barrier", "replacing"]
+__all__ = [
+    "initialize",
+    "barrier",
+    "replacing",
+    # Warning categories
+    "JdmlWarning",
+    "ResultWarning",
+    "NumericalWarning",
+    "PerformanceWarning",
+    "NoEffectWarning",
+    "PrivacyWarning",
+    "CheckpointWarning",
+    "WeightsWarning",
+]
 
 
 def __getattr__(name: str) -> Any:

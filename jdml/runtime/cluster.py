@@ -15,6 +15,7 @@ from typing import Any
 import jax
 
 from jdml._internals.processes import detect_cluster
+from jdml.runtime.warning_categories import ResultWarning
 
 Found = tuple[str | None, int | None, int | None, Sequence[int] | None]
 """``(coordinator address, num_processes, process_id, local_device_ids)``; None where unknown."""
@@ -57,6 +58,7 @@ def detect(
             f"This pod does not belong to an indexed job, so its process runs alone ({error}). To "
             "run several processes, set completionMode: Indexed, or pass the arguments of "
             "initialize().",
+            ResultWarning,
             stacklevel=3,
         )
         settings = known

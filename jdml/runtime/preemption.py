@@ -11,6 +11,7 @@ import sys
 
 from jdml.runtime.stopping import StopListener, can_catch_sigterm
 from jdml.runtime.warn import warn
+from jdml.runtime.warning_categories import NoEffectWarning
 
 _log = logging.getLogger(__name__)
 _NOTICE = "jdml: got SIGTERM; waiting for the loop's reached_preemption() or Checkpointer.close()\n"
@@ -33,7 +34,8 @@ class PreemptionChecks:
             if not can_catch_sigterm():
                 warn(
                     "reached_preemption: only the main thread can install a handler, so SIGTERM "
-                    "will not stop this loop. Call it once there before you start this thread."
+                    "will not stop this loop. Call it once there before you start this thread.",
+                    NoEffectWarning,
                 )
                 return False
             self._listener = StopListener(signals=[signal.SIGTERM], notice=_NOTICE)

@@ -9,12 +9,13 @@ from types import FrameType
 import jax
 
 from jdml._internals.processes import has_opened_devices
+from jdml.runtime.warning_categories import JdmlWarning
 
 _LIBRARIES = {"jdml", "jax", "jaxlib", "flax", "optax", "equinox", *sys.stdlib_module_names}
 """Packages whose frames may lie between the user's call and a warning."""
 
 
-def warn(message: str, category: type[Warning] = UserWarning) -> None:
+def warn(message: str, category: type[JdmlWarning]) -> None:
     """Warns at the user's line, however deep in a trace the cause was found."""
     # A step may be traced in a second thread, while the user's call waits in the main one.
     main = sys._current_frames().get(threading.main_thread().ident or 0)
@@ -30,7 +31,7 @@ def warn(message: str, category: type[Warning] = UserWarning) -> None:
     )
 
 
-def warn_once_per_job(message: str, category: type[Warning] = UserWarning) -> None:
+def warn_once_per_job(message: str, category: type[JdmlWarning]) -> None:
     """Like :func:`warn`, for a cause that every process finds: only process 0 warns."""
     if _is_first_process():
         warn(message, category)

@@ -30,6 +30,7 @@ from jax.sharding import PartitionSpec as P
 
 from jdml._typing import PyTree
 from jdml.runtime.warn import warn_once_per_job
+from jdml.runtime.warning_categories import NoEffectWarning
 from jdml.sharding.constrain import (
     current_context,
     current_param_rules,
@@ -179,13 +180,15 @@ def warn_of_unused_codec(caller: str, codec: FsdpCodec, mesh: Mesh, jaxpr: AnyJa
     if mesh.shape.get(codec.axis, 1) == 1:
         warn_once_per_job(
             f"{caller}: the rules have a codec for FSDP, but the mesh has no axis {codec.axis!r} "
-            "of several devices. Add one, or leave out compress_fsdp."
+            "of several devices. Add one, or leave out compress_fsdp.",
+            NoEffectWarning,
         )
     elif not any(GATHER_SCOPE in get_name_stack(equation) for equation in walk_equations(jaxpr)):
         warn_once_per_job(
             f"{caller}: the rules have a codec for FSDP, but the loss gathers no weight through "
             "it, so weights and gradients are sent uncompressed. Call each layer through "
-            "jdml.sharding.call_gathered, or use jdml.rewrite.quantize_fsdp(loss_fn, codec)."
+            "jdml.sharding.call_gathered, or use jdml.rewrite.quantize_fsdp(loss_fn, codec).",
+            NoEffectWarning,
         )
 
 

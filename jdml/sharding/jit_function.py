@@ -13,6 +13,7 @@ from jdml._internals.errors import Failure, unbound_axis
 from jdml._internals.graphs import apply_structure, update_objects
 from jdml._typing import PyTree
 from jdml.runtime.warn import warn_once_per_job
+from jdml.runtime.warning_categories import ResultWarning
 from jdml.sharding.jit_arguments import CallArguments, join_arguments
 from jdml.sharding.jit_leaves import (
     NodeTracker,
@@ -215,7 +216,8 @@ class PureStep:
                 warn_once_per_job(
                     f"{self._caller}: the function puts a new NNX object into its copy of "
                     f"{self._names[index]!r}, so the change is lost, as under nnx.jit. Return that "
-                    "argument, or pass an nnx.Dict or nnx.List."
+                    "argument, or pass an nnx.Dict or nnx.List.",
+                    ResultWarning,
                 )
 
 

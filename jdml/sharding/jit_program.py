@@ -21,6 +21,7 @@ from jax.sharding import PartitionSpec as P
 from jdml._typing import PyTree
 from jdml.runtime import order
 from jdml.runtime.warn import log_once_per_job, warn_once_per_job
+from jdml.runtime.warning_categories import PerformanceWarning
 from jdml.sharding import explicit
 from jdml.sharding.annotations import AnnotationReader
 from jdml.sharding.auto.step import ActivationPass
@@ -238,7 +239,8 @@ class JitProgram:
             explanation = explain_unused_axis(mesh, axis, f"batch={(*batch_axes, axis)}")
             warn_once_per_job(
                 f"jit_step: nothing is sharded over mesh axis {axis!r} of size {mesh.shape[axis]}: "
-                f"no argument, no constraint in the function. {explanation}"
+                f"no argument, no constraint in the function. {explanation}",
+                PerformanceWarning,
             )
 
     def _batch_flags(self, data: PyTree, weights: Sequence[int], mesh: Mesh) -> list[PyTree]:

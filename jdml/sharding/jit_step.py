@@ -98,7 +98,7 @@ def jit_step(
       other results.
 
     Warns:
-      UserWarning: at the first call, if nothing is sharded over a mesh axis longer than 1.
+      PerformanceWarning: at the first call, if nothing is sharded over a mesh axis longer than 1.
     """
     mesh = as_mesh("jit_step", mesh)
     rules, param_specs = (rules, None) if isinstance(rules, Rules) else (Rules(), rules)

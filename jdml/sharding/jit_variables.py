@@ -15,6 +15,7 @@ from flax import nnx
 
 from jdml._typing import PyTree
 from jdml.runtime.warn import warn_once_per_job
+from jdml.runtime.warning_categories import ResultWarning
 from jdml.sharding.paths import leaves_with_paths
 
 VariablePlaces = dict[int, list[int]]
@@ -134,6 +135,7 @@ class RepeatedVariables:
                 warn_once_per_job(
                     f"{caller}: the function changes the variable {path!r} of argument {argument}, "
                     "which is passed twice, and its other copy does not see that change. Pass it "
-                    "once, or pass an nnx.clone."
+                    "once, or pass an nnx.clone.",
+                    ResultWarning,
                 )
                 return

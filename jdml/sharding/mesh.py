@@ -21,6 +21,7 @@ from jax.sharding import AbstractMesh, AxisType, Mesh
 
 from jdml._checks import refuse
 from jdml.runtime.warn import warn
+from jdml.runtime.warning_categories import ResultWarning
 
 Sizes = Mapping[str, int]
 """Axis name → size, which stands for ``make_mesh(sizes)``."""
@@ -51,7 +52,7 @@ def make_mesh(
       devices: the devices to use; all by default.
 
     Warns:
-      UserWarning: the launcher has started several processes, and this one is not connected to
+      ResultWarning: the launcher has started several processes, and this one is not connected to
         them.
 
     Raises:
@@ -62,7 +63,8 @@ def make_mesh(
         warn(
             f"jdml launch has started {os.environ['JDML_NUM_PROCESSES']} processes, but "
             "they are not connected, so each would train its own copy of the model. Call "
-            "jdml.sharding.initialize() first."
+            "jdml.sharding.initialize() first.",
+            ResultWarning,
         )
     sizes = _resolve_sizes(shape, len(devices))
     names = tuple(sizes)

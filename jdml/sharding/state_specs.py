@@ -24,6 +24,7 @@ from jax.sharding import PartitionSpec as P
 from jdml._checks import abridged
 from jdml._typing import PyTree
 from jdml.runtime.warn import warn_once_per_job
+from jdml.runtime.warning_categories import PerformanceWarning
 from jdml.sharding.divisibility import get_leaf_shape
 from jdml.sharding.optimizer import specs_like
 from jdml.sharding.paths import as_pytree, leaves_with_paths, leaves_with_specs
@@ -54,7 +55,8 @@ def extend_specs_to_state(state: PyTree, param_specs: PyTree) -> PyTree:
       ValueError: the tree lacks a parameter, or its networks cannot be told apart.
 
     Warns:
-      UserWarning: a large array stays replicated, because it matches parameters whose specs differ.
+      PerformanceWarning: a large array stays replicated, because it matches parameters whose
+        specs differ.
     """
     if isinstance(param_specs, P):
         return jax.tree.map(lambda _: param_specs, state)
@@ -289,7 +291,8 @@ def _warn_of_ambiguous_copies(originals_by_path: Mapping[str, Collection[str]]) 
     warn_once_per_job(
         f"Every device holds all of {abridged(list(originals_by_path), 3)}, because {path} matches "
         f"several parameters whose specs differ: {abridged(list(originals), 3)}. Name a copy after "
-        "its network, as in 'critic' and 'target_critic', or give it its own entry in the specs."
+        "its network, as in 'critic' and 'target_critic', or give it its own entry in the specs.",
+        PerformanceWarning,
     )
 
 

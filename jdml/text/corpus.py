@@ -24,6 +24,7 @@ from jdml.partition.tokens import (
 from jdml.runtime.data_files import without_compression
 from jdml.runtime.decoding import SUFFIXES, opened_utf8, text_start
 from jdml.runtime.storage import as_path, fetched, scheme_of
+from jdml.runtime.warning_categories import JdmlWarning
 from jdml.text.folders import list_files
 from jdml.text.summary import Summary
 
@@ -275,6 +276,7 @@ def _load_text_file(path: Path, encoding: str | None) -> Bytes:
         warnings.warn(
             f"{path} is not valid UTF-8 from byte {error.start} on, so its bytes are used "
             'unchanged. Pass its encoding, such as encoding="cp1252", to train on UTF-8.',
+            JdmlWarning,
             stacklevel=3,
         )
     return data

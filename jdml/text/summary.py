@@ -9,15 +9,12 @@ import warnings
 from typing import Any
 
 from jdml.runtime.printable import printable
+from jdml.runtime.warning_categories import DataWarning as DataWarning
 
 _EXAMPLES = 3
 _MAX_KINDS = 200
 # The prefix of findings that record a change in tokenization; see `Summary.note_new_rule`.
 _NEW_RULE = "read by a rule of version "
-
-
-class DataWarning(UserWarning):
-    """Part of the data is not used, although no argument asked for that."""
 
 
 @dataclasses.dataclass

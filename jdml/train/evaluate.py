@@ -19,6 +19,7 @@ from jax.sharding import Mesh, NamedSharding
 
 from jdml._typing import PyTree
 from jdml.runtime.warn import warn_once_per_job
+from jdml.runtime.warning_categories import NumericalWarning, ResultWarning
 from jdml.runtime.wording import counted
 from jdml.sharding import Rules, use_rules
 from jdml.sharding.counts import split_count
@@ -178,13 +179,15 @@ class Evaluator:
             batches = counted(len(counts), "batch", "batches")
             warn_once_per_job(
                 f"evaluate: the loss counted nothing in {batches}, so the results are NaN. "
-                "Hold out data with a weight above 0."
+                "Hold out data with a weight above 0.",
+                NumericalWarning,
             )
         if unweighted_sizes and (len(unweighted_sizes) > 1 or set(counts) != {1.0}):
             warn_once_per_job(
                 "evaluate: the batches differ in size, but their leaves have different numbers "
                 "of examples, so each such batch gets a weight of 1. Return with_count(metrics, "
-                "count) from the loss, or mark the leaves without samples in sample_dims."
+                "count) from the loss, or mark the leaves without samples in sample_dims.",
+                ResultWarning,
             )
         count = sum(counts) or math.nan
         return {self._prefix + name: (total / count).tolist() for name, total in totals.items()}

@@ -16,6 +16,7 @@ from jdml._checks import abridged, can_take, check_int, refuse
 from jdml._typing import PyTree
 from jdml.runtime import storage
 from jdml.runtime.warn import warn_once_per_job
+from jdml.runtime.warning_categories import NoEffectWarning
 from jdml.sharding.paths import leaves_with_paths
 from jdml.train.step.frozen import FrozenSelector
 
@@ -40,7 +41,8 @@ def warn_of_tied_weights(
             for alias in filter(is_frozen, (x + path.removeprefix(first) for x in others)):
                 warn_once_per_job(
                     f"Trainer: frozen= names {alias}, but that weight is matched by its first "
-                    f"path, {path}, and is trained. To freeze it, name that path too."
+                    f"path, {path}, and is trained. To freeze it, name that path too.",
+                    NoEffectWarning,
                 )
 
 

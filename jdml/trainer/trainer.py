@@ -28,6 +28,7 @@ from jdml.runtime.garbage import collecting_rarely
 from jdml.runtime.hosts import initialize
 from jdml.runtime.messages import run_on_rank0
 from jdml.runtime.warn import warn_once_per_job
+from jdml.runtime.warning_categories import ResultWarning, WeightsWarning
 from jdml.sharding import Rules
 from jdml.sharding.explicit import get_array_spec
 from jdml.sharding.host_batches import HostBatch
@@ -391,7 +392,7 @@ class Trainer:
           The run's result: ``rows`` is its log, and ``finished`` is False after a signal.
 
         Warns:
-          UserWarning: the first batch's columns differ so much in scale that the codec of
+          NumericalWarning: the first batch's columns differ so much in scale that the codec of
             ``mean_gradients`` loses gradients. :meth:`verify` finds other harm by a codec too.
         """
         self._state.check_not_fitting("fit")
@@ -633,7 +634,8 @@ class Trainer:
         if (stop := self._stop) and stop.is_unacknowledged and stop.step == self.step_number:
             warn_once_per_job(
                 f"export: {stop}, so {target} gets a model that is not fully trained. Check the "
-                "result's `finished` first."
+                "result's `finished` first.",
+                WeightsWarning,
             )
         task = self._state.task
         params, state = task.model_loss.evaluation_weights(*self._state.weights())
@@ -710,7 +712,7 @@ class Trainer:
           gradients (``harmed`` names the weights).
 
         Warns:
-          UserWarning: the result is false; the message says why.
+          ResultWarning: the result is false; the message says why.
         """
         check_number("verify", "tolerance", tolerance, above=0, optional=True)
         if self._state.task.has_custom_pipeline:
@@ -723,7 +725,7 @@ class Trainer:
         if result:
             self._log(str(result))
         else:
-            warn_once_per_job(f"verify: {result}")
+            warn_once_per_job(f"verify: {result}", ResultWarning)
         return result
 
     @_on_planner_mesh

@@ -8,6 +8,7 @@ import numpy as np
 
 from jdml._checks import abridged
 from jdml.runtime.warn import warn
+from jdml.runtime.warning_categories import NumericalWarning
 
 
 def convert_dtype(values: np.ndarray, dtype: np.dtype) -> tuple[np.ndarray, bool]:
@@ -44,5 +45,6 @@ def warn_of_overflow(caller: str, names: Collection[str], remedy: str) -> None:
     if names:
         warn(
             f"{caller}: the conversion overflows for {abridged(sorted(names), 3)}, so some values "
-            f"are not finite or wrong. {remedy}"
+            f"are not finite or wrong. {remedy}",
+            NumericalWarning,
         )

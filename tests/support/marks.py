@@ -14,12 +14,12 @@ from fnmatch import fnmatchcase
 import pytest
 
 expects_idle_axis = pytest.mark.filterwarnings(
-    "ignore:(make_step|jit_step|Trainer). nothing is sharded over mesh axis:UserWarning"
+    "ignore:(make_step|jit_step|Trainer). nothing is sharded over mesh axis:jdml.PerformanceWarning"
 )
 """For a test that leaves a mesh axis without work on purpose."""
 
 expects_separate_models = pytest.mark.filterwarnings(
-    "ignore:The optimizer exchanges nothing:UserWarning"
+    "ignore:The optimizer exchanges nothing:jdml.ResultWarning"
 )
 """For a test whose workers exchange nothing on purpose."""
 

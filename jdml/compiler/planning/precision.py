@@ -12,6 +12,7 @@ from jdml._checks import abridged
 from jdml.compiler.task import LossTask
 from jdml.rewrite.precision import Float32Reason, plan_precision
 from jdml.runtime.warn import warn_once_per_job
+from jdml.runtime.warning_categories import NoEffectWarning, NumericalWarning
 from jdml.tracing.primitives import OpKind, get_op_kind
 from jdml.tracing.walk import describe_location, get_dtype, source_line, walk_equations
 
@@ -55,7 +56,9 @@ def describe_precision(task: LossTask) -> list[str]:
         # jdml itself keeps the matmuls in float32. Only warn, even for float16: an existing run of
         # such a model must be able to resume with its loss scale.
         reasons = "; ".join(float32_messages)
-        warn_once_per_job(f"{task.caller}: precision={precision!r} changes no matmul: {reasons}.")
+        warn_once_per_job(
+            f"{task.caller}: precision={precision!r} changes no matmul: {reasons}.", NoEffectWarning
+        )
         return []
     message = (
         f"{task.caller}: precision={precision!r} changes nothing, because no matmul or "
@@ -63,7 +66,7 @@ def describe_precision(task: LossTask) -> list[str]:
     )
     if precision == "float16":
         raise ValueError(message)
-    warn_once_per_job(message)
+    warn_once_per_job(message, NoEffectWarning)
     return []
 
 
@@ -83,7 +86,8 @@ def _warn_of_unscaled_float16(task: LossTask) -> None:
     if matmul is not None and not task.scales_loss:
         warn_once_per_job(
             f"{task.caller}: the matmul at {source_line(matmul)} is in float16, in which small "
-            "gradients become 0. Pass precision='float16', which adds a dynamic_loss_scale."
+            "gradients become 0. Pass precision='float16', which adds a dynamic_loss_scale.",
+            NumericalWarning,
         )
 
 

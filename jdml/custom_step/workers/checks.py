@@ -19,6 +19,7 @@ from jdml.custom_step.workers.state_variation import (
 )
 from jdml.custom_step.workers.variation import DivergentBranch, Source, get_main_source
 from jdml.runtime.warn import warn_once_per_job
+from jdml.runtime.warning_categories import ResultWarning
 from jdml.tracing.dataflow import Labels
 from jdml.tracing.walk import (
     describe_location,
@@ -76,7 +77,8 @@ def _warn_of_drift(steps: list[WorkerStep], variation: StateVariation) -> None:
             warn_once_per_job(
                 f"{CALLER}: the workers exchange their gradients, but {path} also depends on each "
                 f"worker's own {source.value}, so their weights can drift apart. "
-                f"{_advise_on_agreement(source)}"
+                f"{_advise_on_agreement(source)}",
+                ResultWarning,
             )
             return
 

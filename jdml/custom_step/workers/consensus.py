@@ -22,6 +22,7 @@ from jdml._checks import quoted
 from jdml.custom_step.creation import PlannedState, flatten_state
 from jdml.custom_step.options import CALLER
 from jdml.runtime.warn import warn_once_per_job
+from jdml.runtime.warning_categories import ResultWarning
 from jdml.sharding.jit_leaves import list_nodes
 from jdml.train.saving.conversion import apply_worker_weights
 from jdml.train.saving.worker_layouts import is_below
@@ -127,7 +128,8 @@ class WorkerConsensus:
         if from_first_worker:
             warn_once_per_job(
                 f"{CALLER}: the integer arrays {quoted(from_first_worker)} differ between workers, "
-                "and consensus returns those of worker 0. To average counts, store them as floats."
+                "and consensus returns those of worker 0. To average counts, store them as floats.",
+                ResultWarning,
             )
         return rebuild(self._user_mesh.to_user(combined))
 

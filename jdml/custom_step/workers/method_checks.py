@@ -22,6 +22,7 @@ from jdml.custom_step.gradient_call import gradient_p
 from jdml.custom_step.options import CALLER
 from jdml.custom_step.program import ProgramSignature
 from jdml.runtime.warn import warn_once_per_job
+from jdml.runtime.warning_categories import ResultWarning
 from jdml.tracing.interpret import bind_with_bodies, evaluate
 from jdml.tracing.primitives import OpKind, get_op_kind, get_primitive_name
 from jdml.tracing.walk import AnyJaxpr, get_bodies, walk_equations
@@ -48,7 +49,8 @@ def check_methods(signature: ProgramSignature, initialized: Sequence[PlacedMetho
             warn_once_per_job(
                 f"{CALLER}: the state of {method.name} was not found, so consensus() returns the "
                 "workers' plain mean, and a resumed run cannot adapt that state to new settings. "
-                "Initialize the optimizer in the function that you pass to init, outside of jit."
+                "Initialize the optimizer in the function that you pass to init, outside of jit.",
+                ResultWarning,
             )
         _check_look_ahead(signature.layout.analysis, method)
     return overridden
@@ -124,7 +126,8 @@ def _check_look_ahead(analysis: StepAnalysis, method: MethodDescription) -> None
         warn_once_per_job(
             f"{CALLER}: elastic_average follows an optimizer with Nesterov momentum, so it "
             "averages the look-ahead points. For EAMSGD, use optax.sgd(lr) and "
-            f"elastic_average(..., momentum={momentum:g})."
+            f"elastic_average(..., momentum={momentum:g}).",
+            ResultWarning,
         )
 
 

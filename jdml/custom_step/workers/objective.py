@@ -28,6 +28,7 @@ from jdml.custom_step.workers.method_checks import trace_with_stubs
 from jdml.custom_step.workers.variation import is_worker_collective
 from jdml.partition.accumulation.averaging_differences import AveragingDifference
 from jdml.runtime.warn import warn_once_per_job
+from jdml.runtime.warning_categories import ResultWarning
 from jdml.tracing.batch_size_dependence import DependenceCause
 from jdml.tracing.dataflow import (
     collect_inputs,
@@ -83,7 +84,7 @@ def warn_of_changed_objective(signature: ProgramSignature, is_lockstep: bool) ->
         if not is_lockstep:
             remedy += " The workers then wait for each other in every step."
         message = describe_differences(differences, f"{num_workers} workers", remedy)
-        warn_once_per_job(f"{CALLER}: {message}")
+        warn_once_per_job(f"{CALLER}: {message}", ResultWarning)
 
     with jax.set_mesh(None), binding_axes({WORKERS: num_workers}):
         for site in signature.layout.analysis.sites:

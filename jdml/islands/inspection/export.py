@@ -19,6 +19,7 @@ from jdml.islands.job import GlobalModel, Job
 from jdml.islands.job.records import Record
 from jdml.islands.store import DamagedError
 from jdml.runtime.warn import warn
+from jdml.runtime.warning_categories import WeightsWarning
 from jdml.sharding.paths import leaves_with_paths
 
 
@@ -37,7 +38,8 @@ def with_weights(params: PyTree, job: Job, anchor: GlobalModel | None = None) ->
     if job.spec.get("model_state"):
         warn(
             f"The model in {job.store.name} also has a state ({job.spec['model_state'][0]}, …), "
-            "such as BatchNorm's statistics; get it with jdml.islands.with_state."
+            "such as BatchNorm's statistics; get it with jdml.islands.with_state.",
+            WeightsWarning,
         )
     leaves = dict(leaves_with_paths(params))
     for path, shape, _ in job.spec["leaves"]:

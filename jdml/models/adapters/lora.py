@@ -37,6 +37,7 @@ from jdml.models.transformer.layers import Dense, param
 from jdml.models.transformer.quantised import Quantised
 from jdml.models.transformer.shapes import worker_dim_error
 from jdml.runtime.warn import warn_once_per_job
+from jdml.runtime.warning_categories import WeightsWarning
 from jdml.sharding.host_arrays import put_local_shards
 
 Model = TypeVar("Model", bound=nnx.Module)
@@ -102,7 +103,7 @@ def add_lora(
       ValueError: the rank is below 1, no linear layer matches, or the model already has adapters.
 
     Warns:
-      UserWarning: ``targets`` matches weights that get no adapter, such as a convolution's.
+      NoEffectWarning: ``targets`` matches weights that get no adapter, such as a convolution's.
     """
     if isinstance(rank, bool) or not isinstance(rank, int) or rank < 1:
         raise ValueError(f"add_lora: rank must be a positive integer, got {rank!r}")
@@ -191,7 +192,7 @@ def merge_lora(model: Model) -> Model:
       ValueError: the adapters have a dim for the workers, which the kernels do not have.
 
     Warns:
-      UserWarning: an adapted layer shares its kernel with another layer, and now gets its own.
+      WeightsWarning: an adapted layer shares its kernel with another layer, and now gets its own.
     """
     check_factors(model, "merge_lora")
     model = nnx.merge(*nnx.split(model, graph=True), copy=True)
@@ -217,7 +218,8 @@ def _warn_of_tied_kernels(model: nnx.Module) -> None:
     if untied := [path for path, _ in adapted_layers(model) if f"{path}/kernel" in tied]:
         warn_once_per_job(
             f"merge_lora: the kernels of {abridged(untied, 5)} are no longer tied, because an "
-            "adapter changes only its own layer; load the merged weights into an untied model"
+            "adapter changes only its own layer; load the merged weights into an untied model",
+            WeightsWarning,
         )
 
 

@@ -12,6 +12,7 @@ from jdml.models.pretrained.families import FAMILIES
 from jdml.models.transformer.decoder import Transformer
 from jdml.models.transformer.layers import Dense
 from jdml.runtime.warn import warn_once_per_job
+from jdml.runtime.warning_categories import NoEffectWarning
 
 ALL_BUT_HEAD = "^(?!head)"
 
@@ -41,13 +42,15 @@ def targeted_layers(model: nnx.Module, targets: str, only_linear: bool) -> dict[
         if model.head is None and "head" in targets and re.search(targets, "head"):
             warn_once_per_job(
                 f"add_lora: targets={targets!r} matches the head, which gets no adapter because it "
-                "is tied to the embedding"
+                "is tied to the embedding",
+                NoEffectWarning,
             )
     elif not only_linear and (skipped := _skipped(model, patterns)):
         warn_once_per_job(
             f"add_lora: no adapter for {abridged(skipped, 5)}; only the matrices of nnx.Linear, "
             "LinearGeneral and Einsum get one, stacked along leading dims at most. To train these "
-            "weights, leave them out of frozen=; a narrower targets= silences this warning"
+            "weights, leave them out of frozen=; a narrower targets= silences this warning",
+            NoEffectWarning,
         )
     return {path: layer for path, layer in layers.items() if _matches(path, patterns)}
 

@@ -21,6 +21,7 @@ from etils import epath
 from jdml.models.pretrained.gguf_file import read_tokenizer
 from jdml.models.transformer.decoder import Origin
 from jdml.runtime.warn import warn
+from jdml.runtime.warning_categories import WeightsWarning
 from jdml.weight_files import safetensors
 from jdml.weight_files.folder import (
     ABOUT,
@@ -129,7 +130,7 @@ def read_companions(source: epath.Path) -> dict[str, bytes]:
     try:
         parts = read_tokenizer(source)
     except ValueError as error:
-        warn(f"save_pretrained: no tokenizer is written. {error}")
+        warn(f"save_pretrained: no tokenizer is written. {error}", WeightsWarning)
         return {}
     config = {"tokenizer_class": "PreTrainedTokenizerFast", **parts["tokens"]}
     if parts["template"] is not None:
@@ -179,7 +180,7 @@ def replaceable(
       are unmodified, and may therefore be removed.
 
     Warns:
-      UserWarning: a file is kept, because someone else wrote or changed it.
+      WeightsWarning: a file is kept, because someone else wrote or changed it.
     """
     listed = safetensors.read_metadata(folder / weights[0]).get(_DIGESTS) if weights else "{}"
     if listed is None:  # a model without digests is replaced with its tokenizer
@@ -199,7 +200,8 @@ def replaceable(
     if kept:
         warn(
             f"save_pretrained: {folder} keeps its {', '.join(kept)}, which jdml did not write; to "
-            "get those of the model, remove them and save again"
+            "get those of the model, remove them and save again",
+            WeightsWarning,
         )
     return {name: data for name, data in files.items() if name not in kept}, unchanged
 

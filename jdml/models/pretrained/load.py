@@ -22,6 +22,7 @@ from jdml.models.transformer.decoder import Origin, Transformer
 from jdml.models.transformer.quantised import Quantised
 from jdml.models.transformer.shapes import check_padding
 from jdml.runtime.warn import warn_once_per_job
+from jdml.runtime.warning_categories import WeightsWarning
 from jdml.sharding import Rules
 from jdml.weight_files.blocks import covering_blocks
 from jdml.weight_files.folder import CONFIG, read_json
@@ -88,7 +89,7 @@ def load_pretrained(
       ConnectionError: the hub cannot be reached.
 
     Warns:
-      UserWarning: the files hold parts for other modalities; names them.
+      WeightsWarning: the files hold parts for other modalities; names them.
     """
     if frozen_dtype not in (dtypes := get_args(FrozenDtype)):
         raise ValueError(f"frozen_dtype must be one of {', '.join(dtypes)}, got {frozen_dtype!r}")
@@ -103,7 +104,8 @@ def load_pretrained(
     if media := _check_tensors(checkpoint, stored, FAMILIES[family].unused(config)):
         warn_once_per_job(
             f"load_pretrained: only the text part of {path} is loaded, without {', '.join(media)}. "
-            "An export copies the other parts unchanged"
+            "An export copies the other parts unchanged",
+            WeightsWarning,
         )
     model = abstract_decoder(config, mesh, rules, frozen_dtype)
     check_padding(model, "load_pretrained")

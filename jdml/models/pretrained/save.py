@@ -36,6 +36,7 @@ from jdml.models.transformer.decoder import Transformer
 from jdml.models.transformer.quantised import Quantised
 from jdml.models.transformer.shapes import check_no_worker_dim, check_padding
 from jdml.runtime.warn import warn
+from jdml.runtime.warning_categories import WeightsWarning
 from jdml.runtime.wording import format_bytes
 from jdml.weight_files.folder import CONFIG, INDEX, ONE_FILE, Place, weight_files
 from jdml.weight_files.safetensors import DTYPES
@@ -94,7 +95,7 @@ def save_pretrained(
         a file, the dtype is unknown, or the parameters have a dim for the workers.
 
     Warns:
-      UserWarning: the source can no longer be read, or other programs need an option.
+      WeightsWarning: the source can no longer be read, or other programs need an option.
     """
     contents = model_contents(model, path, dtype, files, metadata, merge_adapters, max_file_bytes)
     write_folders(contents)
@@ -226,7 +227,7 @@ def _as_published(
     if FAMILIES[family].needs:
         notes.append(FAMILIES[family].needs)
     if notes:
-        warn(f"save_pretrained: {' '.join(notes)}")
+        warn(f"save_pretrained: {' '.join(notes)}", WeightsWarning)
     return config | dict(origin.tokens if origin else ()), tensors
 
 

@@ -32,6 +32,7 @@ from jdml.models.transformer.places import forms_of_layers, places_in_texts, tab
 from jdml.models.transformer.remat import remat
 from jdml.models.transformer.stacks import Stack
 from jdml.runtime.warn import warn_once_per_job
+from jdml.runtime.warning_categories import NoEffectWarning
 from jdml.sharding import AxesExcept, constrain
 from jdml.sharding.region import count_activation_shards
 
@@ -138,7 +139,8 @@ def pipeline_parts(model: Transformer) -> PipelineParts:
         if unused := sorted(set(batch) - set(FIELDS)):
             warn_once_per_job(
                 f"pipeline_parts: the batch has entries {unused}, which have no effect. The "
-                f"decoder reads {', '.join(FIELDS)}; rename them, or leave them out."
+                f"decoder reads {', '.join(FIELDS)}; rename them, or leave them out.",
+                NoEffectWarning,
             )
         hidden, targets, weights = decoder.leave(hidden), batch["targets"], batch.get("weights")
         if c.vocab_size > SMALL_VOCABULARY and targets.shape[1] % CHUNK_SIZE:  # chunks are padded

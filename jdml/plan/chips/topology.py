@@ -16,6 +16,7 @@ import jax
 
 from jdml.plan.chips.hardware import CHIPS, JAX_MEMORY_FRACTION, Chip, find_chip
 from jdml.runtime.warn import warn_once_per_job
+from jdml.runtime.warning_categories import PerformanceWarning
 
 HOP_SECONDS = 1e-6
 """Latency from a chip to its neighbor; Austin et al., "How to Scale Your Model", 2025."""
@@ -159,7 +160,8 @@ def topology_of(
         warn_once_per_job(
             f"jdml has no figures for the chip {kind!r}, and plans with the speeds of an H100 on "
             "PCIe: predicted times are wrong, and a planned mesh may not be the fastest. The known "
-            f"chips are {', '.join(CHIPS)}."
+            f"chips are {', '.join(CHIPS)}.",
+            PerformanceWarning,
         )
     chip = known or replace(CHIPS["h100_pcie"], name=kind, source="speeds of an H100 on PCIe")
     chip = replace(chip, memory=int(memory))

@@ -41,6 +41,7 @@ from jdml.rewrite.stages.segmented_model import PipelineLossCall, SegmentedModel
 from jdml.rewrite.stages.stage_functions import StageFunctions
 from jdml.rewrite.stages.weights import StageWeightLayout
 from jdml.runtime.warn import warn_once_per_job
+from jdml.runtime.warning_categories import PerformanceWarning, ResultWarning
 from jdml.sharding import infer_specs
 from jdml.sharding.constrain import no_mesh, remove_spec_axes
 from jdml.sharding.counts import split_count
@@ -121,7 +122,7 @@ def pipeline_layers(
         or the loss cannot be computed on a micro-batch.
 
     Warns:
-      UserWarning: the stages would hold most of the parameters, averaging changes a result, or
+      JdmlWarning: the stages would hold most of the parameters, averaging changes a result, or
         each micro-batch applies a custom derivative that needs the whole batch.
     """
     if mesh.shape.get(AXIS, 1) < 2:
@@ -472,7 +473,8 @@ def _warn_of_little_gain(model: SegmentedModel, assignment: LayerAssignment) -> 
         warn_once_per_job(
             f"pipeline: this model gains little. Each of {stages} stages holds {100 * share:.0f} % "
             "of its parameters, because only repeated layers can be split among stages. "
-            f"With FSDP, mesh={{'fsdp': {stages}}}, a device holds about {100 / stages:.0f} %."
+            f"With FSDP, mesh={{'fsdp': {stages}}}, a device holds about {100 / stages:.0f} %.",
+            PerformanceWarning,
         )
 
 
@@ -482,7 +484,8 @@ def _warn_of_differences(call: PipelineLossCall, micro_batches: int) -> None:
             f"pipeline: {'; '.join(map(str, differences))}, but {micro_batches} micro-batches "
             "each compute it on their own part of the batch, so the results differ from a "
             "single-device run. To match it, use FSDP instead of the pipeline. If a separate loss "
-            "per micro-batch is intended, give the Trainer loss_per_part=True."
+            "per micro-batch is intended, give the Trainer loss_per_part=True.",
+            ResultWarning,
         )
 
 
@@ -495,7 +498,8 @@ def _warn_of_custom_derivatives(
             f"pipeline: the custom derivative at {abridged(lines, 3)} may need the gradient of the "
             f"whole batch, but {micro_batches} micro-batches each apply it to a partial gradient, "
             "so the gradients can differ from a single-device run. Apply the rule to the weights "
-            "alone, outside of loops over time and branches, or use FSDP instead of the pipeline."
+            "alone, outside of loops over time and branches, or use FSDP instead of the pipeline.",
+            ResultWarning,
         )
 
 
@@ -506,5 +510,6 @@ def _warn_of_sums(call: PipelineLossCall, micro_batches: int) -> None:
         warn_once_per_job(
             f"pipeline: the loss returns sums over its samples ({abridged(names, 3)}), but "
             f"micro-batches are averaged, which gives 1/{micro_batches} of one device's value. "
-            "Return means over the samples."
+            "Return means over the samples.",
+            ResultWarning,
         )

@@ -29,6 +29,7 @@ from jax.sharding import PartitionSpec as P
 
 from jdml._typing import PyTree
 from jdml.runtime.warn import log_once_per_job, warn_once_per_job
+from jdml.runtime.warning_categories import PerformanceWarning
 from jdml.runtime.wording import format_bytes
 from jdml.sharding.auto import traffic
 from jdml.sharding.auto.activations import ActivationConstraints
@@ -227,9 +228,9 @@ class ActivationPass:
             return
         placement = partitioning.placement
         if self._constrains and (buffer := describe_replicated_buffer(partitioning)):
-            warn_once_per_job(buffer)
+            warn_once_per_job(buffer, PerformanceWarning)
         elif excess := self._describe_excess_traffic(compile(), partitioning, steps, micro_batches):
-            warn_once_per_job(f"{excess} {self._suggest_remedy(placement)}")
+            warn_once_per_job(f"{excess} {self._suggest_remedy(placement)}", PerformanceWarning)
         elif "fsdp" in placement.model_axes:
             # A small model stays below the traffic threshold, but a larger one would not.
             remedy = self._suggest_remedy(placement)

@@ -13,6 +13,7 @@ from jax.extend import core
 from jax.interpreters import ad, batching, mlir
 
 from jdml.runtime.warn import warn_once_per_job
+from jdml.runtime.warning_categories import NoEffectWarning
 from jdml.sharding.rules import FsdpCodec
 from jdml.tracing.graph import DataflowGraph, GraphNode
 
@@ -39,7 +40,7 @@ class QuantizationRequest:
     def warn_unused(self, reason: str) -> None:
         """Warns that a step sends nothing through the codec, unless the codec is optional."""
         if not self.is_optional:
-            warn_once_per_job(f"The codec of FSDP is unused: {reason}")
+            warn_once_per_job(f"The codec of FSDP is unused: {reason}", NoEffectWarning)
 
 
 @dataclasses.dataclass(frozen=True, eq=False)

@@ -34,6 +34,7 @@ from jdml._internals.meshes import (
     convert_stored_types,
 )
 from jdml.runtime.warn import warn_once_per_job
+from jdml.runtime.warning_categories import ResultWarning
 from jdml.sharding.constrain import manual_axes, remove_spec_axes, renaming_rules
 from jdml.sharding.region import varying_axes
 from jdml.sharding.user_mesh.methods import planner_call_p
@@ -251,7 +252,9 @@ class Replay:
             warn_once_per_job(
                 f"{self.caller}: the shard_map at {describe_location(equation)} splits each "
                 f"worker's batch into {num_pieces} shards again, which changes any per-shard "
-                "statistics. To avoid that, use the current mesh and bare specs, not a Mesh object."
+                "statistics. To avoid that, use the current mesh and bare specs, not a "
+                "Mesh object.",
+                ResultWarning,
             )
 
     def _refuse(self, equation: JaxprEqn, problem: str) -> NoReturn:

@@ -22,6 +22,7 @@ import numpy as np
 
 from jdml.runtime import sent_bytes
 from jdml.runtime.warn import warn_once_per_job
+from jdml.runtime.warning_categories import JdmlWarning
 from jdml.sharding.counts import split_count
 from jdml.sharding.paths import leaves_with_paths
 from jdml.train.monitor.metrics_log import MetricsLog, Row
@@ -266,7 +267,7 @@ class StepLogger:
             values = _flatten_metrics(metrics)
             for name in sorted(values.keys() & _RESERVED_KEYS):
                 message = f"the log has its own {name!r}, so your metric is 'metric_{name}' there"
-                warn_once_per_job(f"{self._name}: {message}.")
+                warn_once_per_job(f"{self._name}: {message}.", JdmlWarning)
                 values[f"metric_{name}"] = values.pop(name)
             self._seconds += elapsed
             row = {"step": call.number - steps_left, **values, "seconds": self._seconds}

@@ -22,6 +22,7 @@ import numpy as np
 
 from jdml.runtime.storage import as_path, list_folder, refresh, remove_file, replace_text, scheme_of
 from jdml.runtime.warn import warn
+from jdml.runtime.warning_categories import NoEffectWarning
 from jdml.train.monitor.log_files import LogFile, open_log_file
 from jdml.train.monitor.log_reader import Row as Row
 from jdml.train.monitor.log_rows import accepts_lazy_rows, rows_from
@@ -149,7 +150,7 @@ def _get_numbers(row: Row) -> dict[str, float]:
     found = {}
     for name, value in _flatten_scalars(row):
         if not isinstance(value, numbers.Real):
-            warn(f"TensorBoard leaves out {name!r}: it is not a number.")
+            warn(f"TensorBoard leaves out {name!r}: it is not a number.", NoEffectWarning)
         elif name != "step":
             found[name] = float(value)
     return found

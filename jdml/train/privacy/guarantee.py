@@ -8,6 +8,7 @@ import dataclasses
 from pathlib import Path
 
 from jdml.runtime.warn import warn_once_per_job
+from jdml.runtime.warning_categories import PrivacyWarning
 from jdml.train.privacy.settings import Privacy
 from jdml.train.saving.record import Json
 
@@ -65,7 +66,7 @@ class PrivacyGuarantee:
     def warn_if_void(self, caller: str, step: int) -> None:
         """Warns if the weights of this step have lost the guarantee."""
         if self.is_void(step):
-            warn_once_per_job(f"{caller}: {VOID_MESSAGE}.")
+            warn_once_per_job(f"{caller}: {VOID_MESSAGE}.", PrivacyWarning)
 
     def warn_on_resume(self, caller: str, folder: Path, step: int, privacy: Privacy | None) -> None:
         """Warns if a run that resumes at ``step`` has lost its guarantee, or is about to."""
@@ -76,7 +77,8 @@ class PrivacyGuarantee:
                 f"{caller}: {folder} holds a private run, but this "
                 f"{'Trainer' if caller == 'fit' else 'step'} has no privacy=. Any further step on "
                 "the private data voids the guarantee; to keep it, pass the sampler and the "
-                "privacy= with which the run began."
+                "privacy= with which the run began.",
+                PrivacyWarning,
             )
 
 

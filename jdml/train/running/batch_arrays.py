@@ -10,6 +10,7 @@ import numpy as np
 
 from jdml._typing import PyTree
 from jdml.runtime.warn import warn
+from jdml.runtime.warning_categories import NoEffectWarning, NumericalWarning
 from jdml.sharding.paths import path_str
 
 _ALIGNMENT = 64
@@ -33,7 +34,11 @@ def _aligned_copy(x: np.ndarray) -> np.ndarray:
     return copy
 
 
-def as_arrays(batch: Any, log: Callable[[str], object] = warn) -> PyTree:
+def _warn_of_unused_entry(message: str) -> None:
+    warn(message, NoEffectWarning)
+
+
+def as_arrays(batch: Any, log: Callable[[str], object] = _warn_of_unused_entry) -> PyTree:
     """Returns the batch with PyTorch tensors and lists of numbers converted to arrays.
 
     Text cannot be passed to a jitted step. A text column is dropped from a dict and replaced by
@@ -132,5 +137,6 @@ def warn_of_wide_integers(name: str, x: Any) -> None:
         warn(
             f"{name} has integers beyond {limits.dtype}, which wrap around in JAX. Number them "
             "from 0, keep them on the host, or call jax.config.update('jax_enable_x64', True) "
-            "first."
+            "first.",
+            NumericalWarning,
         )

@@ -23,6 +23,7 @@ from jdml._typing import PyTree
 from jdml.runtime import fingerprint
 from jdml.runtime.messages import all_gather
 from jdml.runtime.warn import warn
+from jdml.runtime.warning_categories import CheckpointWarning
 from jdml.sharding.host_arrays import compute_checksum, is_global
 from jdml.sharding.user_mesh.caller import call_in_callers_mesh
 from jdml.train.running.batch_arrays import as_arrays, copy_buffers
@@ -494,7 +495,7 @@ def _gather_positions(
         outline, data = pack(position)
     except ValueError as error:  # the weights are still worth saving without the position
         message = f"A resumed run will start the {name} again: {error}"
-        warn(message)
+        warn(message, CheckpointWarning)
         outline, data = pack(None)
     entry = counts | {"position": outline, "arrays": base64.b64encode(data.tobytes()).decode()}
     processes = all_gather(entry, "the position of its data")

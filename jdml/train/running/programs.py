@@ -18,6 +18,7 @@ from jdml.runtime import order
 from jdml.runtime.garbage import collecting_rarely
 from jdml.runtime.messages import barrier
 from jdml.runtime.warn import warn_once_per_job
+from jdml.runtime.warning_categories import PerformanceWarning
 from jdml.runtime.watchdog import set_status
 from jdml.runtime.wording import format_bytes
 from jdml.sharding import full_gathers
@@ -117,7 +118,8 @@ class CompiledSteps:
             warn_once_per_job(
                 f"{name}: the step was compiled for {MANY_SHAPES} shapes of batches, and this one "
                 f"is new again ({shapes}). Each shape costs compile time and memory; pad the "
-                "batches to a few lengths, such as powers of two."
+                "batches to a few lengths, such as powers of two.",
+                PerformanceWarning,
             )
         # The first reported time includes the wait for the compiler before this loop.
         started = time.perf_counter() - self._seconds_waited

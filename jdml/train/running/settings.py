@@ -16,6 +16,7 @@ from jdml._checks import check_choice, check_int
 from jdml._typing import PyTree
 from jdml.runtime.console import PortableConsole
 from jdml.runtime.warn import warn_once_per_job
+from jdml.runtime.warning_categories import ResultWarning
 from jdml.train.monitor.metrics_log import Row
 from jdml.train.monitor.trackers import Tracker
 from jdml.train.running.loaders import IfResharded
@@ -260,6 +261,7 @@ def group_options(caller: str, options: RunKeywords) -> dict[str, Any]:
     if (best := options.get("best")) and "loss" not in best and "best_mode" not in options:
         warn_once_per_job(
             f"{caller}: best={best!r} keeps the model with the lowest value. Pass best_mode='max' "
-            "if higher is better, as for an accuracy, or best_mode='min' to confirm this."
+            "if higher is better, as for an accuracy, or best_mode='min' to confirm this.",
+            ResultWarning,
         )
     return groups | rest

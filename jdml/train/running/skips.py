@@ -11,6 +11,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from jdml.runtime.warn import warn_once_per_job
+from jdml.runtime.warning_categories import NumericalWarning
 from jdml.train.step.make import TrainStep
 
 MAX_SKIPPED = 100
@@ -78,11 +79,14 @@ class SkipCounter:
                 return f"{message}, and those of the skipped steps {earlier} were not finite either"
             if not self._has_warned:
                 self._has_warned = True
-                warn_once_per_job(f"{message}, so the step is skipped. {self.advice}")
+                warn_once_per_job(
+                    f"{message}, so the step is skipped. {self.advice}", NumericalWarning
+                )
         elif self._consecutive_skips == _MANY_SKIPPED and "branch.finite" in row:
             warn_once_per_job(
                 f"{self._name}: {_MANY_SKIPPED} steps in a row {self._describe_skips()}. "
-                f"{self.advice}"
+                f"{self.advice}",
+                NumericalWarning,
             )
         return None
 

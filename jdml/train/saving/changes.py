@@ -16,6 +16,7 @@ from jdml._checks import quoted
 from jdml._typing import PyTree
 from jdml.aggregate.description import MethodDescription, Resume
 from jdml.runtime.warn import warn_once_per_job
+from jdml.runtime.warning_categories import CheckpointWarning
 from jdml.sharding.explicit import call_on_auto_axes
 from jdml.sharding.paths import drop_paths, leaves_with_paths
 from jdml.train.saving import change_messages
@@ -113,7 +114,8 @@ class ScriptChanges:
         if unused := change_messages.find_unused_optimizer_leaves(match):
             warn_once_per_job(
                 f"The {name} belongs to another optimizer: {quoted(unused)} of its state cannot be "
-                f"used; {', '.join([*new_entries, _RESTORED])}."
+                f"used; {', '.join([*new_entries, _RESTORED])}.",
+                CheckpointWarning,
             )
         elif new_entries:
             messages.append(
@@ -123,7 +125,8 @@ class ScriptChanges:
         if frozen := inputs.describe_changed_frozen(metadata):
             warn_once_per_job(
                 f"The {name} was trained with other values of the frozen weights {frozen}. The run "
-                "continues with the given ones; if that is not intended, pass the former weights."
+                "continues with the given ones; if that is not intended, pass the former weights.",
+                CheckpointWarning,
             )
         for message in (*messages, *inputs.describe_overridden_inputs(metadata)):
             log(message)

@@ -34,6 +34,7 @@ from jdml.runtime.messages import all_gather, run_on_rank0
 from jdml.runtime.preemption import PreemptionChecks
 from jdml.runtime.storage import scheme_of
 from jdml.runtime.warn import warn, warn_once_per_job
+from jdml.runtime.warning_categories import CheckpointWarning as CheckpointWarning
 from jdml.runtime.watchdog import set_status
 from jdml.runtime.wording import format_bytes
 from jdml.sharding.mesh import Sizes
@@ -58,10 +59,6 @@ from jdml.train.saving.worker_states import WorkerState, find_worker_state, foll
 from jdml.train.saving.writing import CheckpointWriter
 
 _log = logging.getLogger(__name__)
-
-
-class CheckpointWarning(UserWarning):
-    """A checkpoint was skipped as damaged, or lacks some values that were passed to ``save``."""
 
 
 class Restored(NamedTuple):
@@ -759,4 +756,4 @@ def _warn(message: str) -> None:
 
 
 def _warn_of_change(message: str) -> None:
-    warn_once_per_job(f"restore: {message}.")
+    warn_once_per_job(f"restore: {message}.", CheckpointWarning)

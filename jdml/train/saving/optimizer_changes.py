@@ -16,6 +16,7 @@ import numpy as np
 from jdml._checks import quoted
 from jdml._typing import PyTree
 from jdml.runtime.warn import warn_once_per_job
+from jdml.runtime.warning_categories import CheckpointWarning
 from jdml.sharding.host_arrays import put_local_shards, to_host
 from jdml.sharding.paths import drop_paths
 from jdml.train.saving import chain, change_messages, leaves
@@ -133,7 +134,7 @@ class OptimizerChanges:
             effects.append("the rest of its state is kept" if effects else "its state is kept")
             message = f"the optimizer at {root!r} has changed: {'; '.join(effects)}"
             if any(self._saved_shapes[path] for path in match.unused):
-                warn_once_per_job(f"restore: {message}.")
+                warn_once_per_job(f"restore: {message}.", CheckpointWarning)
             else:
                 log(message)
 

@@ -24,6 +24,7 @@ from jdml.runtime.garbage import collecting_rarely
 from jdml.runtime.messages import all_gather
 from jdml.runtime.out_of_memory import failed_allocation
 from jdml.runtime.warn import warn_once_per_job
+from jdml.runtime.warning_categories import CheckpointWarning
 from jdml.sharding.paths import drop_paths, leaves_with_paths
 from jdml.train.saving import conversion, leaves, orbax, record, residuals
 from jdml.train.saving import folder as folders
@@ -215,7 +216,8 @@ def _plan_plain_tree(
         saved = drop_paths(saved, dropped)
         warn_once_per_job(
             f"The {name} has a velocity of elastic averaging, which is left out; pass "
-            "elastic_average(..., momentum=) to keep it."
+            "elastic_average(..., momentum=) to keep it.",
+            CheckpointWarning,
         )
     to_read = drop_paths(
         wanted, _find_velocity_paths(tree, wanted.keys() - saved.keys(), in_tree=True)
@@ -233,7 +235,9 @@ def _plan_plain_tree(
         metadata | {"leaves": saved}, to_read, residual_paths, policy, per_worker, optimizers
     )
     if unsaved:  # Only now is it known that the checkpoint has the rest of ADMM's state.
-        warn_once_per_job(f"The {name} has a fixed rho of consensus_admm, which is kept.")
+        warn_once_per_job(
+            f"The {name} has a fixed rho of consensus_admm, which is kept.", CheckpointWarning
+        )
     return dataclasses.replace(plan, wanted=wanted)
 
 
@@ -243,7 +247,8 @@ def _warn_of_empty_lists(tree: PyTree, saved: record.Json) -> None:
         if isinstance(node, list) and any(name.startswith(f"{path}/") for name in saved):
             warn_once_per_job(
                 f"restore: {path!r} is an empty list, so its saved entries are not read. Save a "
-                "list that grows as `data`; restore(None) reads everything."
+                "list that grows as `data`; restore(None) reads everything.",
+                CheckpointWarning,
             )
 
 

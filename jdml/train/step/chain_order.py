@@ -25,6 +25,7 @@ from jax.extend.core import JaxprEqn, Literal
 from jdml._typing import PyTree
 from jdml.aggregate.description import MethodDescription, standing_in
 from jdml.runtime.warn import warn_once_per_job
+from jdml.runtime.warning_categories import ResultWarning
 from jdml.tracing.dataflow import NO_LABELS, Labels, propagate_labels
 from jdml.tracing.primitives import CONTROL_FLOW, get_op_kind, get_primitive_name
 from jdml.tracing.walk import Atom
@@ -113,7 +114,7 @@ def warn_of_wrong_order(
         results = trace_results(jaxpr, len(jax.tree.leaves(gradients)), find_marked)
     # A wrong order is the more basic mistake, and may be what overrides the result.
     for problem in dict.fromkeys(filter(None, problems)) or results.warnings:
-        warn_once_per_job(f"{caller}: {problem}")
+        warn_once_per_job(f"{caller}: {problem}", ResultWarning)
     return results.overridden
 
 

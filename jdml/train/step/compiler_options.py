@@ -17,6 +17,7 @@ from jdml._checks import refuse
 from jdml._internals.errors import rejected_option
 from jdml.runtime.messages import agree, all_gather
 from jdml.runtime.warn import warn_once_per_job
+from jdml.runtime.warning_categories import NoEffectWarning
 from jdml.sharding.host_arrays import spans_all_processes
 from jdml.sharding.host_programs import check_same_program
 from jdml.sharding.platforms import first_device
@@ -116,4 +117,4 @@ def _identity(x: jax.Array) -> jax.Array:
 
 @functools.cache  # a Trainer may try many steps
 def _warn_once(message: str) -> None:
-    warn_once_per_job(f"compiler_options: {message}")
+    warn_once_per_job(f"compiler_options: {message}", NoEffectWarning)

@@ -206,7 +206,7 @@ def make_step(
         batch cannot be split among the workers or does not hold ``steps_per_call`` batches.
 
     Warns:
-      UserWarning: at the first step, if workers or micro-batches split a loss that mixes samples
+      JdmlWarning: at the first step, if workers or micro-batches split a loss that mixes samples
         (BatchNorm, a contrastive loss, a flat graph, a masked mean without a count), if several
         workers exchange nothing, if nothing is sharded over a mesh axis larger than 1, or if the
         loss communicates several times more than the sharding of its weights requires.

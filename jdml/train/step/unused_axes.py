@@ -17,6 +17,7 @@ from jax.extend.core import ClosedJaxpr, JaxprEqn
 from jax.sharding import Mesh
 
 from jdml.runtime.warn import warn_once_per_job
+from jdml.runtime.warning_categories import PerformanceWarning
 from jdml.sharding.auto.step import UPDATE_SCOPE
 from jdml.sharding.auto.unused_axes import explain_unused_axis, find_unreferenced_axes
 from jdml.sharding.auto.unused_axes import find_non_sharding_axes as find_non_sharding_axes
@@ -40,5 +41,6 @@ def warn_unless_named(caller: str, mesh: Mesh, axes: tuple[str, ...], jaxpr: Clo
             advice = explain_unused_axis(mesh, axis, f"batch_axes=({axis!r},)")
         warn_once_per_job(
             f"{caller}: nothing is sharded over mesh axis {axis!r} of size {mesh.shape[axis]}: "
-            f"no samples, no parameter, no constraint in the loss. {advice}"
+            f"no samples, no parameter, no constraint in the loss. {advice}",
+            PerformanceWarning,
         )

@@ -21,6 +21,7 @@ from jdml._internals.errors import Failure, is_of_unbound_axis, place_of_branch,
 from jdml._typing import PyTree
 from jdml.aggregate.mean_gradients import MeanGradientsState
 from jdml.runtime.warn import warn_once_per_job
+from jdml.runtime.warning_categories import ResultWarning
 from jdml.sharding.divisibility import count_shards, entry_to_axes, fit_spec
 from jdml.sharding.paths import broadcast_specs, holds_modules, leaves_with_paths
 from jdml.train.step.frozen import filter_trainable
@@ -140,7 +141,8 @@ def check_params(params: PyTree) -> None:
             warn_once_per_job(
                 f"init: params has {path!r}, but the step drops what the model writes there: "
                 "batch statistics are never updated, and dropout repeats its mask. Split them "
-                "off with nnx.split(model, nnx.Param, ...), and pass them as model_state."
+                "off with nnx.split(model, nnx.Param, ...), and pass them as model_state.",
+                ResultWarning,
             )
             return
 

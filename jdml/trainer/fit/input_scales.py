@@ -18,6 +18,7 @@ from jax.extend.core import JaxprEqn, Var
 from jdml._typing import PyTree
 from jdml.communicate.codecs import Codec
 from jdml.runtime.warn import warn_once_per_job
+from jdml.runtime.warning_categories import NumericalWarning
 from jdml.sharding.divisibility import count_shards
 from jdml.sharding.paths import leaves_with_paths
 from jdml.sharding.samples import resolve_sample_dims
@@ -92,7 +93,7 @@ def warn_about_input_scales(planned: BuiltStep, batch: PyTree) -> None:
             )
     if findings:
         advice = advise_on_harm([*(path for x in means for path in x.uncompressed), *findings])
-        warn_once_per_job(f"fit: {'; '.join(findings.values())}; {advice}")
+        warn_once_per_job(f"fit: {'; '.join(findings.values())}; {advice}", NumericalWarning)
 
 
 def _find_input_layers(

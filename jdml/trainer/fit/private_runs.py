@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from jdml.runtime.warn import warn_once_per_job
+from jdml.runtime.warning_categories import PrivacyWarning
 from jdml.train import PoissonSampler, Privacy
 from jdml.train.privacy.budget import PrivacyBudget, read_ledger
 from jdml.train.privacy.guarantee import VOID_MESSAGE, PrivacyGuarantee
@@ -44,7 +45,8 @@ def make_run_budget(
             warn_once_per_job(
                 f"fit: {num_steps} steps spend ε = {spent:.3g}, but the noise was chosen for ε = "
                 f"{config.epsilon:g}. Give sampler.privacy this num_steps, or end the run in time "
-                "with enforce_budget=True."
+                "with enforce_budget=True.",
+                PrivacyWarning,
             )
         return None
     if ledger.config is not None:

@@ -17,6 +17,7 @@ import jax
 
 from jdml.runtime.exit_on_failure import is_interactive, set_exit_status
 from jdml.runtime.warn import warn_once_per_job
+from jdml.runtime.warning_categories import WeightsWarning
 from jdml.train import STOPPED, RunResult
 from jdml.train.running.result import LazyResult, get_stored_fields
 
@@ -86,7 +87,8 @@ def exit_if_other_run_stopped(folder: Path, log: Callable[[str], None]) -> None:
         acknowledge(stop.folder)
         warn_once_per_job(
             f"fit: {stop}. If the run in {folder} begins with its weights, finish that run first, "
-            "and then give this one a new folder."
+            "and then give this one a new folder.",
+            WeightsWarning,
         )
 
 

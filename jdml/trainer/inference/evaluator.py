@@ -18,6 +18,7 @@ from jax.sharding import NamedSharding
 
 from jdml._typing import PyTree
 from jdml.runtime.warn import warn_once_per_job
+from jdml.runtime.warning_categories import PerformanceWarning
 from jdml.sharding import optimizer_specs, shard, to_host
 from jdml.sharding.paths import leaves_with_paths
 from jdml.sharding.samples import num_elements, resolve_sample_dims
@@ -192,7 +193,8 @@ class InferencePrograms:
         if source is not None and self._compilations[source] == 3:
             warn_once_per_job(
                 "predict: the function is a new object in each call, so it is compiled each time. "
-                "Define it once, outside the loop."
+                "Define it once, outside the loop.",
+                PerformanceWarning,
             )
         outputs = functools.partial(_call_model, function)
         return ForwardProgram("predict", outputs, self._context, structure.unflatten(dims))

@@ -11,6 +11,7 @@ import jax
 from jdml._typing import PyTree
 from jdml.plan.chips.device_memory import host_memory
 from jdml.runtime.warn import warn
+from jdml.runtime.warning_categories import PerformanceWarning
 from jdml.runtime.wording import format_bytes
 from jdml.sharding.user_mesh.caller import call_in_callers_mesh
 from jdml.train.running.loaders import get_epoch_length
@@ -46,7 +47,7 @@ def iterate_with_limit(
             )
             if number == limit:
                 raise ValueError(message)
-            warn(message)
+            warn(message, PerformanceWarning)
         yield batch
 
 

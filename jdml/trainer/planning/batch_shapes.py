@@ -17,6 +17,7 @@ from jdml.compiler.planning.mesh import plan_to_layout
 from jdml.plan.chips.device_memory import MemoryBudget
 from jdml.plan.step_plan import MemoryPolicy, StepPlan
 from jdml.runtime.warn import warn_once_per_job
+from jdml.runtime.warning_categories import PerformanceWarning
 from jdml.runtime.wording import format_bytes
 from jdml.sharding.divisibility import count_shards
 from jdml.sharding.samples import num_elements, split_batch_shapes
@@ -151,7 +152,8 @@ def _report(
     if plan.memory.size > budget.limit:
         warn_once_per_job(
             f"Trainer: {subject} needs about {format_bytes(plan.memory.size)} on a device, which "
-            f"may use {format_bytes(budget.limit)}. Give the largest batch as the example."
+            f"may use {format_bytes(budget.limit)}. Give the largest batch as the example.",
+            PerformanceWarning,
         )
     elif plan.policy != before.policy:
         log(f"{subject} has a plan of its own: {'; '.join(describe_memory(plan))}")

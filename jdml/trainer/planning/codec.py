@@ -12,6 +12,7 @@ from jdml.compiler.planning.fsdp_exchange import (
 from jdml.compiler.planning.mesh import format_mesh
 from jdml.plan.step_plan import Decision, StepPlan
 from jdml.runtime.warn import warn_once_per_job
+from jdml.runtime.warning_categories import NoEffectWarning
 from jdml.runtime.wording import without_defaults
 from jdml.sharding.divisibility import entry_to_axes
 from jdml.sharding.explicit import get_array_spec
@@ -40,7 +41,7 @@ def choose_exchange(task: Task, plan: StepPlan) -> Decision[QuantizationRequest 
         )
     if mesh.size == 1:  # the same program should also run on a laptop
         line = "fsdp_codec is unused, because one device sends nothing"
-        warn_once_per_job(f"Trainer: {line}.")
+        warn_once_per_job(f"Trainer: {line}.", NoEffectWarning)
         return Decision(None, "user", effects=(line,))
     if mesh.shape.get("fsdp", 1) == 1:
         sizes = {WORKERS: 2, "fsdp": -1} if task.has_workers else {"fsdp": -1}

@@ -16,6 +16,7 @@ from jdml.partition.pipeline.activation_codec import check_codec
 from jdml.plan.step_plan import Decision, StepPlan
 from jdml.rewrite import LayerPipeline, pipeline_layers
 from jdml.runtime.warn import warn_once_per_job
+from jdml.runtime.warning_categories import NoEffectWarning
 from jdml.runtime.wording import format_bytes, without_defaults
 from jdml.sharding.divisibility import entry_to_axes
 from jdml.sharding.paths import leaves_with_specs
@@ -74,7 +75,7 @@ def _check_no_pipeline_options(task: Task, mesh: Mesh) -> None:
     hint = " Without stages, accumulate= gives micro-batches." if "micro_batches" in given else ""
     if given and mesh.size == 1:  # the same program should also run on a laptop
         line = f"one device has no pipeline, and so does not use {', '.join(given)}"
-        warn_once_per_job(f"Trainer: {line}.{hint}")
+        warn_once_per_job(f"Trainer: {line}.{hint}", NoEffectWarning)
     elif given:
         raise ValueError(
             f"Trainer: {given[0]}= needs a pipeline, but the mesh is {format_mesh(mesh)}. "

@@ -11,6 +11,7 @@ import numpy as np
 
 from jdml._typing import PyTree
 from jdml.runtime.warn import warn, warn_once_per_job
+from jdml.runtime.warning_categories import NumericalWarning
 from jdml.tracing.walk import get_dtype, walk_equations
 from jdml.train import NotFiniteError, TrainStep
 from jdml.train.monitor.metrics_log import Row
@@ -41,7 +42,7 @@ class SkippedStepMonitor:
         """Warns if all ``number`` steps of the state were skipped."""
         self._read({})
         if problem := self._skips.nothing_trained(caller, number):
-            warn_once_per_job(f"{problem}. {self._skips.advice}")
+            warn_once_per_job(f"{problem}. {self._skips.advice}", NumericalWarning)
 
     def _read(self, following: Row) -> str | None:
         """Processes the pending record, queues ``following``, and returns any error message."""
@@ -60,4 +61,4 @@ def warn_of_overflow(caller: str, what: str, results: PyTree, task: Task) -> Non
     arrays = [np.asarray(x) for x in jax.tree.leaves(results)]
     floats = [x for x in arrays if x.dtype.kind == "f" and x.size]
     if not all(x.max() < np.inf for x in floats) and has_float16(task):
-        warn(f"{caller}: {what} is not finite. {FLOAT16_ADVICE}")
+        warn(f"{caller}: {what} is not finite. {FLOAT16_ADVICE}", NumericalWarning)

@@ -20,6 +20,7 @@ from jdml._typing import PyTree
 from jdml.runtime.garbage import collecting_rarely
 from jdml.runtime.messages import all_gather
 from jdml.runtime.warn import warn_once_per_job
+from jdml.runtime.warning_categories import PrivacyWarning
 from jdml.train import Checkpointer
 from jdml.train.monitor.progress import log_if_slow
 from jdml.train.running import recovery
@@ -264,7 +265,8 @@ class TrainerState:
         if training.step_number == training.guarantee.last_step:
             warn_once_per_job(
                 "step: this is the state of a private run, but this Trainer has no privacy=, so "
-                "the step voids the guarantee. To keep it, restore the run with its privacy=."
+                "the step voids the guarantee. To keep it, restore the run with its privacy=.",
+                PrivacyWarning,
             )
         return training.take_step(batch, self.history)
 

@@ -26,6 +26,7 @@ from jdml._checks import abridged
 from jdml._internals.errors import Failure
 from jdml._typing import PyTree
 from jdml.runtime.warn import warn_once_per_job
+from jdml.runtime.warning_categories import ResultWarning
 from jdml.sharding.counts import split_count
 from jdml.sharding.paths import as_pytree, holds_modules, leaves_with_paths, path_str
 from jdml.tracing.origins import find_dependent_results, find_forwarded_arguments
@@ -73,12 +74,13 @@ class LossEffects:
     def warn(self) -> None:
         """Warns of the changes that are lost, and of a loss that trains nothing."""
         for sentence in self.lost_changes:
-            warn_once_per_job(f"Trainer: {sentence}")
+            warn_once_per_job(f"Trainer: {sentence}", ResultWarning)
         if not self.has_gradient:
             warn_once_per_job(
                 "Trainer: no trained weight has a gradient, so nothing is learned. loss_fn must "
                 "call the model in its first argument, not another one; also check frozen=, and "
-                "that no stop_gradient or argmax blocks every path to the loss."
+                "that no stop_gradient or argmax blocks every path to the loss.",
+                ResultWarning,
             )
 
 

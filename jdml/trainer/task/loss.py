@@ -17,6 +17,7 @@ from jdml._checks import abridged
 from jdml._typing import PyTree
 from jdml.compiler.task import PureLoss
 from jdml.runtime.warn import warn_once_per_job
+from jdml.runtime.warning_categories import ResultWarning
 from jdml.sharding.paths import leaves_with_paths
 from jdml.tracing.primitives import get_primitive_name
 from jdml.tracing.trace_cache import CachedTrace
@@ -147,7 +148,8 @@ class ModelLoss:
             warn_once_per_job(
                 "Trainer: a Python value that loss_fn reads has changed since it was traced. Steps "
                 f"on batches like the example keep the old value, but {reader} may get the new "
-                "one. Set it before you create the Trainer or call fit, or pass it in the batch."
+                "one. Set it before you create the Trainer or call fit, or pass it in the batch.",
+                ResultWarning,
             )
 
     def apply_rewrite(self, rewrite: Callable[[Any], Any]) -> PureLoss:

@@ -26,6 +26,7 @@ from jdml._typing import PyTree
 from jdml.compiler.passes import apply_precision
 from jdml.partition.pipeline import Pipeline
 from jdml.runtime.warn import warn_once_per_job
+from jdml.runtime.warning_categories import ResultWarning
 from jdml.sharding.paths import leaves_with_paths
 from jdml.train.loss_scale import has_loss_scale
 from jdml.train.step.assembly import WORKERS
@@ -301,7 +302,8 @@ def _warn_of_dropped_writes(paths: Collection[str], reason: str) -> None:
     if paths:
         warn_once_per_job(
             f"Trainer: what loss_fn writes to {abridged(paths, 3)} is not kept as written, because "
-            f"{reason}."
+            f"{reason}.",
+            ResultWarning,
         )
 
 

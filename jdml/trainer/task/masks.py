@@ -18,6 +18,7 @@ from flax import nnx
 from jdml._checks import abridged
 from jdml._typing import PyTree
 from jdml.runtime.warn import warn_once_per_job
+from jdml.runtime.warning_categories import ResultWarning
 from jdml.sharding.paths import leaves_with_paths
 from jdml.tracing.origins import ValueNumbering
 from jdml.train.step.assembly import WORKERS
@@ -66,7 +67,8 @@ class MaskChoice(NamedTuple):
                 f"Trainer: the optimizer sees full paths, such as {self.examples[1]}. With "
                 f"the short paths of a plain loop, such as {self.examples[0]}, it would treat "
                 f"{abridged(self.differing, 4)} otherwise. Pass optimizer_paths='short' for that "
-                "result, or 'full' to keep this one."
+                "result, or 'full' to keep this one.",
+                ResultWarning,
             )
 
 

@@ -11,6 +11,7 @@ from jax.sharding import PartitionSpec as P
 from jdml._typing import PyTree
 from jdml.compiler.planning.user_mesh import describe_new_types
 from jdml.runtime.warn import warn_once_per_job
+from jdml.runtime.warning_categories import JdmlWarning
 from jdml.sharding import specs as specs_by_rules
 from jdml.sharding.divisibility import count_shards
 from jdml.sharding.explicit import get_array_spec
@@ -102,7 +103,7 @@ class ModelTracer(UserMeshTracer):
         for (path, array), own_spec in zip(leaves_with_paths(weights[0]), specs, strict=False):
             axes = set(jax.tree.leaves(tuple(get_array_spec(array))))
             if count_shards(axes.intersection(mesh.explicit_axes), mesh) > 1 and not any(own_spec):
-                warn_once_per_job(describe_new_types(self._caller, path))
+                warn_once_per_job(describe_new_types(self._caller, path), JdmlWarning)
                 break
         return weights
 

@@ -13,6 +13,7 @@ from jdml._checks import quoted
 from jdml._internals.tracing import is_outside_of_traces
 from jdml.runtime.messages import agree, all_gather
 from jdml.runtime.warn import warn_once_per_job
+from jdml.runtime.warning_categories import NumericalWarning, WeightsWarning
 from jdml.sharding.host_arrays import compute_checksum, format_array_type, is_global
 from jdml.sharding.paths import as_pytree, leaves_with_paths
 from jdml.train.running.recovery import find_non_finite_paths
@@ -105,7 +106,8 @@ def compare_between_processes(arrays: Mapping[str, Any]) -> None:
     if differing := [name for name in checksums if len({x[name] for x in by_process}) > 1]:
         warn_once_per_job(
             f"export: the processes have different values of {quoted(differing)}; the file gets "
-            "those of process 0."
+            "those of process 0.",
+            WeightsWarning,
         )
 
 
@@ -123,4 +125,6 @@ def warn_of_non_finite(params: Mapping[str, Any]) -> None:
         paths = find_non_finite_paths({"params": arrays})
         names += [path.removeprefix("params/") for path in paths]
     if names:
-        warn_once_per_job(f"export: some weights are not finite ({quoted(names)}).")
+        warn_once_per_job(
+            f"export: some weights are not finite ({quoted(names)}).", NumericalWarning
+        )

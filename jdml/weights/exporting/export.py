@@ -16,6 +16,7 @@ from jdml._typing import PyTree
 from jdml.models.adapters import merge_lora, own_model
 from jdml.runtime.messages import agree, raising_in_all, run_on_rank0
 from jdml.runtime.warn import warn_once_per_job
+from jdml.runtime.warning_categories import WeightsWarning
 from jdml.train.privacy import guarantee
 from jdml.weight_files.folder import CONFIG, ONE_FILE
 from jdml.weight_files.write_arrays import tensor_of, write_safetensors
@@ -156,7 +157,7 @@ def _export_like(
         *match.get_layout_warnings(form.merge(*weights)),
         *export.get_layout_warnings(),
     ):
-        warn_once_per_job(f"export: {warning}")
+        warn_once_per_job(f"export: {warning}", WeightsWarning)
     messages = export.get_messages() + run_on_rank0(export.get_duplicate_messages)
     metadata = export.metadata() | dict(metadata)
     write_safetensors(file, export.tensors(), metadata, lambda: setting_config_aside(file, files))

@@ -76,7 +76,7 @@ def export(
       OSError: the source cannot be read, or the file cannot be written.
 
     Warns:
-      UserWarning: a parameter is not finite, a conversion overflows, or the processes have
+      JdmlWarning: a parameter is not finite, a conversion overflows, or the processes have
         different copies of an array.
     """
     # Imported lazily, because it imports the code for pretrained models.

@@ -16,6 +16,7 @@ from jdml._checks import abridged, check_choice, is_int, refuse
 from jdml._typing import PyTree
 from jdml.runtime.messages import agree, all_gather, raising_in_all
 from jdml.runtime.warn import warn_once_per_job
+from jdml.runtime.warning_categories import WeightsWarning
 from jdml.runtime.watchdog import set_status
 from jdml.sharding.explicit import restore_axis_types, with_auto_axes
 from jdml.train.privacy.guarantee import inherit_guarantee
@@ -113,7 +114,7 @@ class WeightLoader:
         check_has_values("load", [leaves[i].name for i in self._kept if i in abstract])
         self.keeps_some_params = any(leaves[i].is_param for i in self._kept)
         for warning in self._match.get_layout_warnings(form.merge(*shapes)):
-            warn_once_per_job(f"load: {warning}")
+            warn_once_per_job(f"load: {warning}", WeightsWarning)
 
     def read(self, get_existing: Callable[[list[int]], list[jax.Array]]) -> tuple[PyTree, PyTree]:
         """Reads and returns ``(parameters, state)``.

@@ -112,7 +112,7 @@ def load(
       OSError: there is no such source or step, or it is damaged.
 
     Warns:
-      UserWarning: a kernel fits in a layout that is probably wrong, or a conversion overflows.
+      JdmlWarning: a kernel fits in a layout that is probably wrong, or a conversion overflows.
     """
     options = LoadOptions(
         source,

@@ -27,4 +27,4 @@ def warnings_of(loss_fn, tx=SYNCHRONOUS, mesh=None, params=PARAMS, batch=BATCH, 
         warnings.simplefilter("always", UserWarning)
         for _ in range(2):
             step.lower(init_state.abstract(params), batch)
-    return [str(x.message) for x in caught if x.category is UserWarning]
+    return [str(x.message) for x in caught if issubclass(x.category, UserWarning)]

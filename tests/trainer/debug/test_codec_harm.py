@@ -241,7 +241,7 @@ def test_two_processes_get_each_warning_once(tmp_path):
     )
     output = done.stdout + done.stderr
     assert done.returncode == 0, output
-    assert re.findall(r"UserWarning: (\w+): .*uncompressed=", output) == ["verify", "fit"]
+    assert re.findall(r"Warning: (\w+): .*uncompressed=", output) == ["verify", "fit"]
 
 
 @pytest.mark.parametrize("name", ZOO)

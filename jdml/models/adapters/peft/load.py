@@ -36,6 +36,7 @@ from jdml.models.pretrained.fields import Fields
 from jdml.models.pretrained.folder import OTHER_MEDIA, Folder
 from jdml.models.transformer.decoder import Transformer
 from jdml.runtime.warn import warn_once_per_job
+from jdml.runtime.warning_categories import WeightsWarning
 from jdml.weight_files import safetensors
 from jdml.weight_files.folder import Place, read_json
 from jdml.weight_files.read_shards import read_parameter
@@ -71,7 +72,7 @@ def load_adapters(model: Model, path: Any, *, dropout: float = 0.0) -> Model:
         file.
 
     Warns:
-      UserWarning: there are adapters for a vision or audio part, which the decoder does not have.
+      WeightsWarning: there are adapters for a vision or audio part, which the decoder lacks.
     """
     load: Any = _load_peft if isinstance(model, Transformer) else own_model.load
     return with_dropout(load(model, path), dropout)
@@ -198,7 +199,8 @@ class _File:
         if self._left:
             warn_once_per_job(
                 f"load_adapters: {len(self._left)} tensors of {self.where} are not used, because "
-                "they belong to a vision or audio part, which does not affect text"
+                "they belong to a vision or audio part, which does not affect text",
+                WeightsWarning,
             )
 
 

@@ -35,6 +35,7 @@ from jdml._typing import PyTree
 from jdml.aggregate.mean_gradients import MeanGradientsState
 from jdml.communicate import Wire
 from jdml.runtime.warn import warn_once_per_job
+from jdml.runtime.warning_categories import PerformanceWarning
 from jdml.sharding.auto.step import UPDATE_SCOPE
 from jdml.sharding.divisibility import entry_to_axes
 from jdml.sharding.layer_scan import LayerFn, override_scan, plain_scan
@@ -320,7 +321,8 @@ class _BackwardPass:
             warn_once_per_job(
                 "make_step(in_backward=...): the loss uses the parameters of scanned layers more "
                 "than once, so their gradients are exchanged after the backward pass. Call the "
-                "model once, and use weight decay instead of a penalty."
+                "model once, and use weight decay instead of a penalty.",
+                PerformanceWarning,
             )
         return stacks
 

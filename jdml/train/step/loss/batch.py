@@ -10,6 +10,7 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from jdml._typing import PyTree
 from jdml.runtime.warn import warn_once_per_job
+from jdml.runtime.warning_categories import PerformanceWarning
 from jdml.sharding.divisibility import count_shards
 from jdml.sharding.samples import batch_size_gcd, resolve_sample_dims, sample_spec
 from jdml.tracing.batch_splitting.forms import SplitDim
@@ -88,7 +89,8 @@ def _shard_global_batch(
         warn_once_per_job(
             f"step: the {num_shards} devices on axes {axes} divide dim {dims[0] or 0} of no leaf "
             f"of the batch, whose first has shape {leaves[0].shape}. The result is right, but "
-            f"devices repeat each other's work; use a multiple of {num_shards} samples."
+            f"devices repeat each other's work; use a multiple of {num_shards} samples.",
+            PerformanceWarning,
         )
     return [
         _constrain(x, mesh, sample_spec(dim, axes or None)) if is_divisible(x, dim) else x

@@ -25,6 +25,7 @@ from jdml.partition.accumulation.averaging_differences import (
 )
 from jdml.partition.pipeline.staged_loss import StagedLoss
 from jdml.runtime.warn import warn_once_per_job
+from jdml.runtime.warning_categories import ResultWarning
 from jdml.sharding.auto.step import UPDATE_SCOPE
 from jdml.sharding.counts import split_count
 from jdml.sharding.divisibility import entry_to_axes
@@ -189,7 +190,8 @@ def _trace_doubled_batch(
         warn_once_per_job(
             f"{caller}: the loss fails on twice as many samples ({reason}), so it was not checked "
             "whether splitting the batch preserves the objective of one device. Take sizes from "
-            "the batch's shape, or pass loss_per_part=True."
+            "the batch's shape, or pass loss_per_part=True.",
+            ResultWarning,
         )
         return None
 
@@ -250,7 +252,7 @@ def _warn(
     splits = {"workers": config.num_workers, "micro-batches": micro_batches}
     parts = " × ".join(f"{number} {name}" for name, number in splits.items() if number > 1)
     remedy = _describe_remedy(config, differences[0], micro_batches)
-    warn_once_per_job(describe_differences(differences, parts, remedy))
+    warn_once_per_job(describe_differences(differences, parts, remedy), ResultWarning)
 
 
 def describe_differences(
@@ -314,5 +316,6 @@ def warn_of_separate_models(config: StepConfig, step_jaxpr: ClosedJaxpr) -> None
             f"{config.mesh.shape[idle_axes[0]]} workers train separate models, and their mean is "
             "not a trained model. Use "
             f"optax.chain(jdml.aggregate.mean_gradients({config.workers!r}), optimizer). If "
-            "separate models are intended, as in an ensemble, pass separate_models=True."
+            "separate models are intended, as in an ensemble, pass separate_models=True.",
+            ResultWarning,
         )
