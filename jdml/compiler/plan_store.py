@@ -17,8 +17,8 @@ import jaxlib
 from etils import epath
 
 from jdml import __version__
-from jdml._checks import check_choice
 from jdml.runtime.messages import all_gather
+from jdml.runtime.switches import is_switched_on
 from jdml.runtime.warn import warn_once_per_job
 from jdml.runtime.warning_categories import PerformanceWarning
 
@@ -82,9 +82,7 @@ def digest(*parts: Any) -> str:
 
 def _get_folder() -> str | None:
     settings = jax.config.values
-    switch = (os.environ.get("JDML_STORE_PLANS") or "1").lower()
-    check_choice("jdml", "JDML_STORE_PLANS", switch, ("0", "1", "false", "true"))
-    if not settings["jax_enable_compilation_cache"] or switch in ("0", "false"):
+    if not is_switched_on("JDML_STORE_PLANS") or not settings["jax_enable_compilation_cache"]:
         return None
     return settings["jax_compilation_cache_dir"]
 

@@ -11,15 +11,18 @@ import functools
 import os
 import sys
 
+from jdml.runtime.switches import is_switched_on
+
 
 @functools.cache  # run once, so that a policy that the user sets later is preserved
 def prefer_batch_scheduling() -> None:
     """Moves this process's threads from Linux's default scheduling policy to ``SCHED_BATCH``.
 
     Threads and processes that start later inherit it. A thread with any other policy, as from
-    ``chrt``, is unchanged. Nothing happens on other systems, or if a sandbox rejects the change.
+    ``chrt``, is unchanged. Nothing happens on other systems, with ``JDML_BATCH_SCHEDULING=0``, or
+    if a sandbox rejects the change.
     """
-    if sys.platform != "linux":
+    if sys.platform != "linux" or not is_switched_on("JDML_BATCH_SCHEDULING"):
         return
     with contextlib.suppress(OSError):  # /proc may be missing
         for thread in map(int, os.listdir("/proc/self/task")):

@@ -23,6 +23,7 @@ import jax
 from jdml._internals.processes import connection
 from jdml.runtime.messages import all_gather
 from jdml.runtime.stop_agreement import StopAgreement
+from jdml.runtime.switches import is_switched_on
 
 STOPPED = 75
 """Exit status of a run that a signal stopped after it was saved; the same command resumes it.
@@ -42,11 +43,14 @@ def stop_on_signals(processes: Collection[int] | None = None) -> Iterator[Callab
     SIGTERM does not, because SLURM sends two when it preempts a job. If one of several processes
     gets a signal, the function returns SIGTERM in all of them after the same step. Later calls
     return it too. A call after the block also returns a signal that arrived after the last step.
+    With ``JDML_HANDLE_SIGNALS=0``, the program's own handlers stay in place.
 
     Args:
       processes: The ranks of the processes that run the loop; by default, all.
     """
-    with contextlib.closing(StopListener(processes)) as listener:
+    # Without signals, this process still takes part in the agreement, which the others wait for.
+    signals = (signal.SIGINT, signal.SIGTERM) if is_switched_on("JDML_HANDLE_SIGNALS") else ()
+    with contextlib.closing(StopListener(processes, signals=signals)) as listener:
         yield listener.check
         listener.share_late_signals()
     # It is too late to tell the other processes, so this counts as a signal after the loop.
@@ -69,7 +73,8 @@ class StopListener:
     def __init__(
         self,
         processes: Collection[int] | None = None,
-        signals: Collection[int] = (signal.SIGINT, signal.SIGTERM),
+        *,
+        signals: Collection[int],
         notice: str = "",
     ) -> None:
         self.received: list[int] = []
@@ -151,8 +156,8 @@ def _recording_signals(
     with contextlib.ExitStack() as stack:
         if isinstance(manager, _Notices):
             stack.callback(manager.stop_listening)
-        # In other threads, only JAX's handler can be installed.
-        if _is_main_thread():
+        # In other threads, only JAX's handler can be installed. Without signals, it must not be.
+        if _is_main_thread() or not signals:
             if isinstance(manager, _Notices):
                 stack.enter_context(manager.paused())
             elif manager is not None and sys.platform != "win32":

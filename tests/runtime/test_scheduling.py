@@ -23,9 +23,12 @@ print(*(os.sched_getscheduler(x.native_id) for x in (usual, idle, later)), os.sc
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux has the policy")
-def test_threads_get_the_batch_policy_unless_the_user_has_set_one():
+@pytest.mark.parametrize("switch", ["", "0"])
+def test_threads_get_the_batch_policy_unless_the_user_has_chosen(switch, monkeypatch):
     if os.sched_getscheduler(0) != os.SCHED_OTHER:
         pytest.skip("the tests run under another policy")
+    monkeypatch.setenv("JDML_BATCH_SCHEDULING", switch)
+    policy = os.SCHED_OTHER if switch == "0" else os.SCHED_BATCH
     printed = subprocess.check_output([sys.executable, "-c", PROGRAM], text=True)
-    expected = [os.SCHED_BATCH, os.SCHED_IDLE, os.SCHED_BATCH, os.SCHED_OTHER]
+    expected = [policy, os.SCHED_IDLE, policy, os.SCHED_OTHER]
     assert list(map(int, printed.split())) == expected

@@ -220,6 +220,14 @@ def delivered():
     signal.signal(signal.SIGTERM, before)
 
 
+def test_a_switch_leaves_signals_to_the_program(delivered, monkeypatch):
+    monkeypatch.setenv("JDML_HANDLE_SIGNALS", "0")
+    with stop_on_signals() as told:
+        signal.raise_signal(signal.SIGTERM)
+        assert delivered == [signal.SIGTERM]
+        assert told() == 0
+
+
 @pytest.mark.parametrize("convert", [int, np.int64, jax.device_put])
 def test_checkpointers_share_sigterm_from_the_first_check_until_closing(
     tmp_path, delivered, convert
