@@ -7,6 +7,7 @@ import re
 
 import pytest
 
+import jdml
 from docs.site.public import ROOT, anchors, docstring_of, file_of, origin, packages, source_of
 
 ENTRIES = [entry for page in packages().values() for entry in page]
@@ -69,3 +70,21 @@ topology.ring(4), topology.Permutation
 ```"""
     names = ["predict", "topology.Permutation", "varies"]
     assert list(not_public(page)) == [f"jdml.communicate.{name}" for name in names]
+
+
+def test_calls_on_the_page_of_the_core_api_fit_their_signatures():
+    page = (ROOT / "docs/reference/api.md").read_text("utf-8")
+    classes = {
+        "step": jdml.custom_step.CustomStep,
+        "saver": jdml.train.Checkpointer,
+        "trainer": jdml.Trainer,
+    }
+    calls = re.findall(r"((jdml|step|saver|trainer)\.[\w.]+\([^`]*\))`", page)
+    assert len(calls) > 20
+    for code, owner in calls:
+        call = ast.parse(code, mode="eval").body
+        signature = inspect.signature(eval(ast.unparse(call.func), {"jdml": jdml, **classes}))
+        keywords = dict.fromkeys(keyword.arg for keyword in call.keywords)
+        arguments = ["self", *call.args] if owner in classes else call.args
+        signature.bind(*arguments, **keywords)
+        assert keywords.keys() <= signature.parameters.keys(), code

@@ -17,9 +17,11 @@ from public import ROOT
 
 SOURCES = (
     "README.md",
+    "CHANGELOG.md",
     "CONTRIBUTING.md",
     "docs/**/*.md",
     "benchmarks/**/*.md",
+    "examples/*.md",
     "experiments/**/*.md",
     "notebooks/*.ipynb",
 )
