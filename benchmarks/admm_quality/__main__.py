@@ -6,6 +6,9 @@ Both methods get the same first weights, batches, inner optimizer and period. Th
 simulated by ``jax.vmap`` on one device. Seed 0 has served to choose the constants of the penalty.
 The classifiers need Debian's package ``dataset-fashion-mnist``. The model ``noise-free`` learns the
 outputs of a smaller network, so its loss falls towards 0, and any delay shows as a large ratio.
+
+Local SGD's learning rate is not tuned for the workers with non-IID data, so ADMM's lower losses
+there prove nothing.
 """
 
 import dataclasses

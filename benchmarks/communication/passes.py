@@ -6,6 +6,9 @@
 Two workers update a stack of float32 matrices. The gradient is the batch itself, so the step has
 no forward or backward pass. The count is of the operands and results of all kernels, without the
 collectives. Each row changes one feature of the row before it.
+
+XLA's CPU kernels have a single result, so Adam takes three passes there, and the quotient of
+``optax.clip_by_global_norm`` is stored. The commands therefore clip by a multiplication.
 """
 
 import contextlib

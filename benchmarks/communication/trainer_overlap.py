@@ -5,6 +5,10 @@
 It compiles a plain Flax decoder without annotations, with JAX's CUDA plugin but without a GPU, and
 reads the schedule. ``--unordered`` leaves out the barriers, and lets XLA combine the all-reduces.
 It compares the Trainer with ``jdml.jit``, unless ``--entries`` selects one.
+
+*Overlapped* bytes are scheduled during a matmul. *Covered* counts only what the link carries while
+those matmuls run at their peak. With ``data=16`` that is cautious, because it charges the network
+for bytes that stay within a node.
 """
 
 import argparse

@@ -4,6 +4,8 @@
 
 Each process has one core. The contenders take turns. A run's first round is not timed, so every
 timed round also pays for whatever the round before it has left to do.
+
+TCP's windows are kept open between rounds; otherwise they can add a second to any contender.
 """
 
 import contextlib

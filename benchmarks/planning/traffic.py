@@ -4,6 +4,9 @@
 
 The steps are compiled for H100s, which needs no GPU, and takes about 20 seconds each. All have
 bfloat16 matmuls. They use SGD, which sends the same bytes as AdamW, and compiles faster.
+
+*Covered* is the share of FSDP's time between nodes during which the schedule runs matmuls, both at
+their peaks. The steps use cuBLAS for all matmuls; Triton's can cover less.
 """
 
 import functools

@@ -7,6 +7,12 @@ Two processes, each with one core and a link of its own, train an MLP on images 
 text. All methods of a seed have the same initial weights and batches, and take turns. A short run
 compiles each method. Every later run goes over the limited link until it reaches the goal. Its
 clock runs between validations; the steps before the first one count at the later ones' pace.
+
+The clock waits for all pending work, and the slower process counts. Both libraries run under
+``SCHED_BATCH``. PyTorch's int8 hooks are left out, because they do not run over Gloo unmodified. On
+text, a method that lags continues at the final learning rate for up to 128 more steps.
+
+``--do tune`` repeats the tuning, and ``--comparisons unlike`` uses non-IID data.
 """
 
 import dataclasses

@@ -1,4 +1,4 @@
-"""The comparisons, with the settings that ``--tune`` tries and those that are timed."""
+"""The comparisons, with the settings that ``--do tune`` tries and those that are timed."""
 
 import dataclasses
 from typing import Any, NamedTuple
