@@ -4,7 +4,7 @@
 
 Both meshes get the same cost model, and their best micro-batches and recomputation. So a time is
 jdml's lower bound on that mesh, and not the speed of the other library.
-``docs/parallelism/auto-sharding.md`` has the sources. A sharded optimizer counts as ``fsdp``, and
+``benchmarks/planning/recipes.md`` has the sources. A sharded optimizer counts as ``fsdp``, and
 so does context parallelism in a pipeline, because jdml's pipelines have no ``seq``.
 """
 
