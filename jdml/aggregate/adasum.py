@@ -15,6 +15,7 @@ from jdml.communicate import Wire, on_shards
 from jdml.communicate.buckets import BUCKET_ELEMENTS, group_into_buckets
 from jdml.communicate.codecs import Codec
 from jdml.communicate.codecs.lifting import over
+from jdml.communicate.codecs.names import format_codec
 from jdml.communicate.codecs.reductions import bits_of, float_of
 from jdml.communicate.collectives.all_reduce import Axis, check_exchange
 from jdml.communicate.collectives.payloads import Uncompressed, gather, in_chunks, key_of, scatter
@@ -58,8 +59,8 @@ def adasum(axis: Axis, codec: Codec | None = None) -> optax.GradientTransformati
     check_exchange("adasum", axis, codec, "two_phase")
     if codec is not None and not isinstance(codec, Codec):
         raise ValueError(
-            f"adasum(codec={codec!r}): error feedback is not supported, because the adaptive sum "
-            "is not linear. Use the codec alone, such as int8()."
+            f"adasum(codec={format_codec(codec)}): error feedback is not supported, because the "
+            "adaptive sum is not linear. Use the codec alone, such as int8()."
         )
     wire_format = Uncompressed() if codec is None else codec
 

@@ -13,6 +13,7 @@ from jdml.aggregate.transformation import transformation
 from jdml.communicate import Wire, exchange_mean, init_exchange, mark_varying
 from jdml.communicate.arrivals import Arrivals
 from jdml.communicate.codecs.base import Reducer
+from jdml.communicate.codecs.names import format_codec
 from jdml.communicate.collectives.all_reduce import Axis, check_exchange
 from jdml.communicate.compression import Compression, keeps_errors
 from jdml.sharding.user_mesh.methods import accepts_user_axis
@@ -73,8 +74,8 @@ def backup_workers(
     check_exchange("backup_workers", axis, codec, topology)
     if isinstance(codec, Reducer):
         raise ValueError(
-            f"backup_workers: {codec} cannot leave out single workers, because it computes the "
-            "mean itself. Use a codec such as int8(), or error_feedback(int8())."
+            f"backup_workers: {format_codec(codec)} cannot leave out single workers, because it "
+            "computes the mean itself. Use a codec such as int8(), or error_feedback(int8())."
         )
 
     def init(params: PyTree) -> BackupWorkersState:

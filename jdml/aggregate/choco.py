@@ -14,6 +14,7 @@ from jdml.aggregate.gossip import GraphOf, check_graph, graph_for
 from jdml.aggregate.transformation import transformation, updates_to
 from jdml.communicate import Wire, mark_varying, note_new_params, on_shards
 from jdml.communicate.codecs import Codec
+from jdml.communicate.codecs.names import format_codec
 from jdml.communicate.collectives.all_reduce import Axis
 from jdml.communicate.topology import Graph, neighbour_sum
 from jdml.sharding.user_mesh.methods import accepts_user_axis
@@ -72,8 +73,9 @@ def choco(
     check_number("choco", "gamma", gamma, above=0, most=1)
     if not (codec is None or isinstance(codec, Codec)):
         raise ValueError(
-            f"choco: codec={codec!r}; expected None or a codec without error_feedback, such as "
-            "top_k(0.01), because choco itself feeds back the compression error."
+            f"choco: codec={format_codec(codec)}; expected None or a codec without "
+            "error_feedback, such as top_k(0.01), because choco itself feeds back the "
+            "compression error."
         )
     check_graph("choco", graph)
 

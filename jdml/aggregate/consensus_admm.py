@@ -41,8 +41,8 @@ from jdml.communicate.wire import note_new_params, typed_barrier
 from jdml.sharding.user_mesh.methods import accepts_user_axis
 
 NOTE_ON_DEFAULTS = (
-    "consensus_admm chooses rho from the optimizer's updates (the metric admm_rho), and starts "
-    "each round from the consensus"
+    "consensus_admm chooses rho from the optimizer's updates, and starts each round from the "
+    "consensus"
 )
 
 

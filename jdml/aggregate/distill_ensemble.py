@@ -16,6 +16,7 @@ from jdml._typing import PyTree
 from jdml.aggregate.ensemble import Of
 from jdml.aggregate.relabel import AutoRoute, Relabel, RelabelTraffic, Share
 from jdml.communicate.codecs import Codec
+from jdml.communicate.codecs.names import format_codec
 from jdml.communicate.collectives.payloads import key_of
 from jdml.sharding import Rules
 from jdml.sharding.divisibility import entry_to_axes
@@ -140,9 +141,9 @@ def distill_ensemble(
         check_choice("distill_ensemble", name, choice, get_args(known))
     if codec is not None and not isinstance(codec, Codec):
         raise ValueError(
-            f"distill_ensemble(codec={codec!r}): expected None or a codec such as int8(). Error "
-            "feedback and reducers are not supported, because each round encodes the outputs of "
-            "other samples."
+            f"distill_ensemble(codec={format_codec(codec)}): expected None or a codec such as "
+            "int8(). Error feedback and reducers are not supported, because each round encodes "
+            "the outputs of other samples."
         )
     missing = [axis for axis in entry_to_axes(workers) if axis not in mesh.axis_names]
     if missing or not entry_to_axes(workers):
@@ -242,7 +243,9 @@ class DistillEnsemble:
             check_batch(batch)
         codec = self.asks.codec
         if codec is not None and codec.needs_key and key is None:
-            raise ValueError(f"distill_ensemble: {codec} draws random numbers; pass key=.")
+            raise ValueError(
+                f"distill_ensemble: {format_codec(codec)} draws random numbers; pass key=."
+            )
         inputs, asked, answers = self.asks(params, [batch["inputs"] for batch in batches], key)
         return RelabeledBatches(
             inputs, self._stack([batch["targets"] for batch in batches]), asked, answers

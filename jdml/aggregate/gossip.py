@@ -16,6 +16,7 @@ from jdml.aggregate.transformation import if_due, transformation, updates_to
 from jdml.communicate import Wire, mark_varying, note_new_params, on_shards
 from jdml.communicate.branch import first_branch
 from jdml.communicate.codecs import Codec
+from jdml.communicate.codecs.names import format_codec
 from jdml.communicate.collectives.all_reduce import Axis
 from jdml.communicate.frequency import Every, check_every, is_due, period_of
 from jdml.communicate.topology import Graph, mix
@@ -221,11 +222,12 @@ def check_keeps_elements(name: str, codec: Codec | None) -> None:
         return
     if not isinstance(codec, Codec):
         raise ValueError(
-            f"{name}: codec={codec!r}; expected None or a quantizer such as int8(). For error "
-            "feedback between neighbors, use choco(...)."
+            f"{name}: codec={format_codec(codec)}; expected None or a quantizer such as int8(). "
+            "For error feedback between neighbors, use choco(...)."
         )
     if codec.is_sparse:
         raise ValueError(
-            f"{name}: {codec} does not send all elements, so the workers would never agree on the "
-            "others. Use choco(...), which sends compressed differences with error feedback."
+            f"{name}: {format_codec(codec)} does not send all elements, so the workers would "
+            "never agree on the others. Use choco(...), which sends compressed differences with "
+            "error feedback."
         )

@@ -15,6 +15,7 @@ from jdml.aggregate.transformation import f32_zeros, if_due, in_dtypes, transfor
 from jdml.communicate import Wire, note_new_params
 from jdml.communicate.branch import choose, first_branch
 from jdml.communicate.codecs.base import Reducer
+from jdml.communicate.codecs.names import format_codec
 from jdml.communicate.collectives.all_reduce import Axis, check_exchange
 from jdml.communicate.collectives.payloads import key_of
 from jdml.communicate.compression import Compression, keeps_errors
@@ -145,10 +146,10 @@ def parameter_server(
     for way, codec, every in (("push", push, push_every), ("pull", pull, pull_every)):
         if isinstance(codec, Reducer):
             raise ValueError(
-                f"parameter_server({way}={codec}): a reducer is not supported, because it computes "
-                "the mean itself and sends no payload to the owner of a slice. Use a codec such as "
-                "int8() or top_k with error_feedback, or replace parameter_server by "
-                "optax.chain(mean_gradients(axis, codec), inner)."
+                f"parameter_server({way}={format_codec(codec)}): a reducer is not supported, "
+                "because it computes the mean itself and sends no payload to the owner of a "
+                "slice. Use a codec such as int8() or top_k with error_feedback, or replace "
+                "parameter_server by optax.chain(mean_gradients(axis, codec), inner)."
             )
         check_exchange(f"parameter_server({way}=...)", axis, codec, "two_phase")
         hint = "it counts the steps between exchanges"

@@ -17,6 +17,7 @@ from jdml.check.result import Check, CheckResult
 from jdml.runtime.cluster import nvidia_gpus
 from jdml.runtime.extras import install_command, installed_version, pip_command
 from jdml.runtime.printable import printable
+from jdml.runtime.switches import wants_traceback
 from jdml.runtime.watchdog import set_status
 from jdml.runtime.wording import format_bytes
 
@@ -72,7 +73,7 @@ def _run_check(check: Check) -> CheckResult:
     try:
         return check.run()
     except Exception as error:  # whatever a compiler or a driver raises belongs in the report
-        if os.environ.get("JDML_TRACEBACK"):
+        if wants_traceback():
             raise
         message = printable(" ".join(str(error).split()))[:_LONGEST_ERROR]
         return CheckResult("FAILED", f"{type(error).__name__}: {message}")

@@ -14,7 +14,7 @@ from jdml.recipes.job.job import first_console
 from jdml.recipes.layout import LayoutOptions
 from jdml.recipes.layout.devices import start_devices, usual_dtype
 from jdml.recipes.options import Count, Folder, Options, run
-from jdml.recipes.parse.unset import auto_default
+from jdml.recipes.parse.unset import auto_default, is_unset
 from jdml.runtime.hosts import check_fingerprint
 from jdml.runtime.plugins import plugin_faults
 from jdml.runtime.storage import replace_text
@@ -33,7 +33,8 @@ class Config(Options):
     dtype: Literal["float32", "bfloat16", "float16"] | None = None
     """Dtype of the models; by default the one that training takes on these devices."""
     simulate: Count = auto_default(2)
-    """Number of devices to simulate without an accelerator."""
+    """Number of devices to simulate without an accelerator. JAX_NUM_CPU_DEVICES changes the
+    default."""
 
 
 def main(config: Config) -> None:
@@ -41,7 +42,10 @@ def main(config: Config) -> None:
     # Report plugin problems before JAX loads the plugins, because loading may crash the process.
     for fault in (faults := plugin_faults()):
         print(f"FAILED  {fault}", flush=True)
-    start_devices(LayoutOptions(simulate=config.simulate))
+    simulate = config.simulate
+    if is_unset(simulate) and (configured := jax.config.values["jax_num_cpu_devices"]) > 0:
+        simulate = configured
+    start_devices(LayoutOptions(simulate=simulate))
     if jax.process_count() > 1:
         # Ctrl-C ends all processes at once; one that still compiles would report the others dead.
         signal.signal(signal.SIGINT, signal.SIG_DFL)

@@ -8,6 +8,7 @@ from types import MappingProxyType
 from jdml._checks import check_number
 from jdml.communicate.codecs import Codec
 from jdml.communicate.codecs.base import Reducer
+from jdml.communicate.codecs.names import format_codec
 from jdml.communicate.collectives.checks import check_codec
 from jdml.communicate.collectives.gather_scatter import num_pieces
 from jdml.communicate.collectives.payloads import Uncompressed
@@ -123,8 +124,8 @@ def collective_cost(
     check_codec("collective_cost", codec, reducers=True)
     if isinstance(codec, Reducer):
         raise ValueError(
-            f"collective_cost: the bytes that {codec} sends depend on the shapes of the leaves. "
-            "Use a codec such as int8(), or read the compiled program with "
+            f"collective_cost: the bytes that {format_codec(codec)} sends depend on the shapes of "
+            "the leaves. Use a codec such as int8(), or read the compiled program with "
             "jdml.sharding.collectives."
         )
     pattern = pattern or default_topology(codec)

@@ -4,6 +4,7 @@ import dataclasses
 
 from jdml.communicate.codecs import Codec
 from jdml.communicate.codecs.base import Reducer
+from jdml.communicate.codecs.names import format_codec
 
 
 @dataclasses.dataclass(frozen=True)
@@ -16,13 +17,13 @@ class ErrorFeedback:
     def __post_init__(self) -> None:
         if isinstance(self.codec, Reducer):
             raise ValueError(
-                f"error_feedback expected a codec such as int8(), got {self.codec!r}, which feeds "
-                "back its error itself. Pass it without error_feedback."
+                f"error_feedback expected a codec such as int8(), got {format_codec(self.codec)}, "
+                "which feeds back its error itself. Pass it without error_feedback."
             )
         if not isinstance(self.codec, Codec):
             raise ValueError(
-                f"error_feedback expected a codec such as int8(), got {self.codec!r}. Without a "
-                "codec the exchange is exact and leaves no error to feed back."
+                f"error_feedback expected a codec such as int8(), got {format_codec(self.codec)}. "
+                "Without a codec the exchange is exact and leaves no error to feed back."
             )
 
 

@@ -12,6 +12,7 @@ import jax
 import jax.numpy as jnp
 
 from jdml.communicate.codecs import Codec
+from jdml.communicate.codecs.names import format_codec
 from jdml.communicate.collectives import all_gather, all_to_all, reduce_scatter_mean
 from jdml.communicate.wire import mark_varying
 from jdml.sharding import Rules
@@ -77,7 +78,7 @@ def check_fsdp_codec(caller: str, codec: object) -> None:
     if not isinstance(codec, Codec) or codec.needs_key or codec.is_sparse:
         raise ValueError(
             f"{caller}: expected a dense codec without state and random numbers, such as "
-            f"int8(), got {codec!r}."
+            f"int8(), got {format_codec(codec)}."
         )
 
 

@@ -5,6 +5,7 @@ from collections.abc import Callable, Sequence
 
 from jdml._checks import abridged, refuse
 from jdml.communicate.codecs.base import Reducer
+from jdml.communicate.codecs.names import format_codec
 from jdml.communicate.compression import Compression
 from jdml.sharding.unmatched_patterns import suggest_nearest_names, warn_of_unmatched
 
@@ -33,7 +34,7 @@ def check_uncompressed(caller: str, selector: PathSelector | None, codec: Compre
         )
     if isinstance(codec, Reducer):
         raise ValueError(
-            f"{caller}: uncompressed= does not work with {type(codec).__name__}, which chooses the "
+            f"{caller}: uncompressed= does not work with {format_codec(codec)}, which chooses the "
             "weights that it compresses itself. Use a codec such as int8(), or leave it out."
         )
 

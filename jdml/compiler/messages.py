@@ -3,8 +3,11 @@
 Each decision carries ready-made sentences in its ``effects``, which this module selects and orders.
 """
 
+import jax
 from jax.sharding import Mesh
 
+from jdml._typing import PyTree
+from jdml.compiler.planning.fsdp_exchange import MIN_SIZE
 from jdml.compiler.planning.mesh import format_mesh
 from jdml.plan.step_plan import NO_REMAT, Decision, StepPlan
 from jdml.rewrite.attention.report import AttentionReport, FusionObstacle, Site
@@ -22,6 +25,19 @@ def describe_mesh(decision: Decision[Mesh]) -> str:
     if decision.reason:
         line += f": {decision.reason}"
     return line
+
+
+def describe_unused_fsdp(mesh: Decision[Mesh], weight_specs: PyTree) -> list[str]:
+    """Returns a message if the user has asked for an ``fsdp`` axis that shards no weight."""
+    size = mesh.value.shape.get("fsdp", 1)
+    specs = jax.tree.leaves(weight_specs)
+    axes = jax.tree.leaves([tuple(spec) for spec in specs])
+    if mesh.chosen_by != "user" or size == 1 or not specs or "fsdp" in axes:
+        return []
+    return [
+        "'fsdp' shards only the batch, and no weight; by default a weight needs at least "
+        f"{MIN_SIZE:,} elements, and a dim that {size} divides"
+    ]
 
 
 def describe_rewrites(plan: StepPlan) -> list[str]:
@@ -56,7 +72,7 @@ def describe_memory(plan: StepPlan) -> list[str]:
     remat = plan.remat.value
     memory_use = plan.remat.reason
     if remat == NO_REMAT:
-        recomputed = f"{memory_use}, without recomputation"
+        recomputed = f"{memory_use}, and jdml adds no gradient checkpointing"
     else:
         recomputed = f"{remat.describe(plan.memory.num_blocks)}, and {memory_use}"
     return [*plan.pieces.effects, recomputed, *plan.accumulate.effects]
@@ -79,14 +95,14 @@ def _get_final_report(plan: StepPlan) -> AttentionReport:
 
 
 def _describe_site(site: Site, plan: StepPlan) -> str:
-    line = site.describe(_count_parts(plan))
+    line = site.describe(plan.mesh.value.size * plan.accumulate.value)
     if site.reason is None and site.has_slow_tiles and not plan.sequence.value:
         line += "; unfused attention is faster, but its scores may not fit"
     return line
 
 
 def _count_parts(plan: StepPlan) -> int:
-    """Sizes are given per device, and per micro-batch if the user has asked for those."""
+    """Counts devices and the user's micro-batches; large scores may have caused planned ones."""
     num_parts = plan.mesh.value.size
     if plan.accumulate.chosen_by == "user":
         num_parts *= plan.accumulate.value

@@ -40,8 +40,9 @@ def describe_unrolled_layers(jaxpr: AnyJaxpr, mesh: Mesh, *, is_loss: bool) -> l
         return []
     repeats = max(loops).repeats  # of the loop with the most matmuls
     return [
-        f"compiling can take minutes, because a Python loop repeats the same layers {repeats} "
-        "times; to compile them once, use nnx.scan (nn.scan in Linen, otherwise jax.lax.scan)"
+        "compiling can take minutes, because a Python loop repeats a layer or a group of layers "
+        f"{repeats} times; to compile it once, use nnx.scan (nn.scan in Linen, otherwise "
+        "jax.lax.scan)"
     ]
 
 

@@ -125,8 +125,9 @@ def check_accumulation(
             return dataclasses.replace(options, accumulate="auto")
         devices = f" on each of {num_shards} devices" if num_shards > 1 else ""
         raise ValueError(
-            f"{CALLER}: the loss at {task.site.line} has {task.batch_size} examples, which do not "
-            f"form {count} equal micro-batches{devices}. Change the batch size or accumulate=."
+            f"{CALLER}: the loss at {task.site.line} has {task.site.format_batch_sizes()} "
+            f"examples, which do not form {count} equal micro-batches{devices}. Change the batch "
+            "size or accumulate=."
         )
     device = get_first_device(options, mesh)
     if reason := find_accumulation_obstacle(task, count, device):
@@ -143,7 +144,8 @@ def check_accumulation(
 
 def _warn_unless_accumulated(task: SiteTask, count: int, num_shards: int, device: Any) -> None:
     if task.batch_size % (count * num_shards):
-        reason = f"its {task.batch_size} examples do not form {count * num_shards} equal parts"
+        sizes = task.site.format_batch_sizes()
+        reason = f"its {sizes} examples do not form {count * num_shards} equal parts"
     else:
         reason = find_accumulation_obstacle(task, count, device)
     if reason:
@@ -168,7 +170,7 @@ def describe_repeated_work(signature: ProgramSignature) -> str:
         lines = abridged([site.line for site in unshared], 2)
         return (
             f"codec= is unused for the loss at {lines}, because {num_shards} devices cannot share "
-            f"a batch of {unshared[0].batch_size}. {advice}"
+            f"a batch of {unshared[0].format_batch_sizes()}. {advice}"
         )
     sizes = [signature.types[index].shape[dim] for index, dim in signature.batch_dims.items()]
     if sizes and all(size % num_shards for size in sizes):

@@ -20,7 +20,7 @@ from jax.interpreters import ad, batching, mlir
 from jdml.sharding.constrain import manual_axes
 from jdml.sharding.user_mesh.replay import HiddenJaxpr
 from jdml.tracing.interpret import evaluate, trace_replacement
-from jdml.tracing.walk import rewrite_jaxpr, walk_equations
+from jdml.tracing.walk import describe_location, rewrite_jaxpr, walk_equations
 
 FlatFunction = Callable[..., list[Any]]
 """A function from arrays to a list of arrays."""
@@ -92,6 +92,11 @@ class TracedLoss(HiddenJaxpr):
 def find_gradient_calls(jaxpr: ClosedJaxpr) -> list[JaxprEqn]:
     """Returns the gradient calls in program order, including those in loops and nested calls."""
     return [equation for equation in walk_equations(jaxpr) if equation.primitive is gradient_p]
+
+
+def locate_gradient_call(call: JaxprEqn) -> str:
+    """Returns the call's ``file:line``. ``jit(grad(f))`` has none, so it gets the end of ``f``."""
+    return describe_location(*call.params["loss"].jaxpr.eqns, call)
 
 
 def replace_gradient_calls(

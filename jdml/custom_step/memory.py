@@ -324,4 +324,4 @@ def _measure(program: CustomProgram, budget: MemoryBudget) -> MeasuredMemory:
 
 def _describe_size(memory: MeasuredMemory, budget: MemoryBudget) -> str:
     size = format_bytes(memory.size)
-    return f"a step needs {size} of the {format_bytes(budget.usable)} on a device"
+    return f"a step needs {size} of the {format_bytes(budget.usable)} of memory on a device"

@@ -9,22 +9,25 @@ from jax.sharding import Mesh
 
 from jdml._checks import abridged
 from jdml._typing import PyTree
+from jdml.communicate.codecs.names import format_codec
 from jdml.compiler.messages import (
     describe_mesh,
     describe_rewrites,
     describe_unfused_attention,
+    describe_unused_fsdp,
     is_large_attention,
 )
 from jdml.compiler.report import Report, describe_compiler_options
 from jdml.compiler.unrolled_layers import describe_unrolled_layers
 from jdml.custom_step.analysis.roles import StepAnalysis
+from jdml.custom_step.analysis.used_gradients import find_used_gradients
 from jdml.custom_step.layout import describe_donation
 from jdml.custom_step.memory import FittedProgram
 from jdml.custom_step.planned_gradient import PlannedGradient
 from jdml.custom_step.program import CustomProgram, ProgramSignature
 from jdml.custom_step.tasks import list_copied_leaves
 from jdml.plan.compiler.program import count_device_bytes
-from jdml.runtime.wording import counted, format_bytes, without_defaults
+from jdml.runtime.wording import counted, format_bytes
 from jdml.sharding import Explanation
 from jdml.sharding import collectives as find_collectives
 from jdml.sharding.auto.explain import explain_graph
@@ -48,6 +51,8 @@ def describe_layout(signature: ProgramSignature) -> list[str]:
         workers = counted(signature.mesh.value.shape[WORKERS], "worker")
         lines.append(f"the step runs on each of {workers}; {_describe_batch(signature)}")
     lines += signature.layout.notes
+    weight_specs = [loss.plan.specs.value for loss in signature.layout.losses]
+    lines += describe_unused_fsdp(signature.mesh, weight_specs)
     lines += _describe_unplanned_gradients(signature.layout.analysis)
     lines += _describe_avoidable_copies(signature)
     lines += _describe_unused_donation(signature)
@@ -180,9 +185,7 @@ def _describe_gradient_stage(gradient: PlannedGradient) -> Iterator[str]:
     if report and not report.is_exact:
         yield f"{loss} runs on the whole batch, because {report.reason}"
     if gradient.uses_codec:
-        line = (
-            f"the all-reduce over {WORKERS!r} uses {without_defaults(gradient.task.options.codec)}"
-        )
+        line = f"the all-reduce over {WORKERS!r} uses {format_codec(gradient.task.options.codec)}"
         if gradient.uncompressed:
             line += f", except for {abridged(gradient.uncompressed.values(), 4)}"
         yield line
@@ -200,8 +203,11 @@ def explain(fitted: FittedProgram) -> Report:
     lines = describe_step_mesh(signature) + describe_layout(signature)
     if not signature.workers:  # The line on the workers already names the batch.
         lines.append(_describe_batch(signature))
-    for gradient in program.gradients:
-        lines += _explain_loss(gradient)
+    analysis = signature.layout.analysis
+    used = find_used_gradients(analysis.trace.jaxpr)
+    for site, gradient in zip(analysis.sites, program.gradients, strict=True):
+        trained = [site.loss.jaxpr.in_avals[position] for position in used[site.loss]]
+        lines += _explain_loss(gradient, trained)
     if program.gradients and (outer_layers := signature.layout.merged.describe_outer_layers()):
         lines.append(outer_layers)
     if program.gradients and signature.layout.analysis.params:
@@ -214,14 +220,14 @@ def explain(fitted: FittedProgram) -> Report:
     return Report(tuple(dict.fromkeys(lines)), _explain_weights(signature))
 
 
-def _explain_loss(gradient: PlannedGradient) -> list[str]:
+def _explain_loss(gradient: PlannedGradient, trained: PyTree) -> list[str]:
     task = gradient.task
     plan = gradient.plan
     shards = counted(_count_batch_shards(task.batch_size, plan.mesh.value), "shard")
     sizes = (
-        f"the loss at {task.site.line} trains {_count_elements(task.trained):,} of its "
-        f"{_count_elements(task.params):,} weights, on {task.site.batch_size:,} examples in "
-        f"{shards}"
+        f"the loss at {task.site.line} trains {_count_elements(trained):,} of its "
+        f"{_count_elements(task.params):,} weights, on {task.site.format_batch_sizes()} examples "
+        f"in {shards}"
     )
     return [sizes, *describe_unfused_attention(plan), *plan.fsdp_exchange.effects]
 

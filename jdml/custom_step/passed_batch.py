@@ -17,6 +17,7 @@ import jax
 from jax.sharding import Mesh
 
 from jdml._checks import abridged
+from jdml._internals.errors import unbound_axis
 from jdml.aggregate.description import providing_wire
 from jdml.communicate import Wire
 from jdml.custom_step.analysis.roles import StepAnalysis
@@ -212,6 +213,8 @@ def find_passed_batch(
     try:
         analysis = _analyze_as_passed(step, types, leaves, mesh, axes)
     except SHAPE_ERRORS as error:
+        if unbound_axis(error) is not None and not step.given_dims:
+            raise  # The notes on shapes would mislead.
         # The step may hard-code its final batch size, as in x.reshape(32, -1). Then `sample_dims`
         # alone must identify the batch. An unrelated error is raised again by the next trace.
         if not step.given_dims:

@@ -1,7 +1,6 @@
 """Predicts and ranks every possible mesh of a run, and checks the best by compiling them."""
 
 import dataclasses
-import math
 from collections.abc import Callable, Sequence
 
 from jdml.plan.compiler.process import CompileResult, try_compiling
@@ -106,12 +105,18 @@ def _explain_no_fit(case: PlannedRun, best: Prediction) -> str:
     )
 
 
-def suggest_remedies(case: PlannedRun, current: Prediction, needed: float | None = None) -> str:
+def suggest_remedies(
+    case: PlannedRun,
+    current: Prediction,
+    needed: float | None = None,
+    failed_counts: Sequence[int] = (),
+) -> str:
     """Returns text that lists ways to save memory, starting with those that make the run fit.
 
     ``needed`` is the bytes on a chip, if the compiler has measured them. Savings are scaled up
     if it exceeds the prediction ``current``. Command-line options are suggested only for a model
-    that jdml's commands can train (``case.has_commands``).
+    that jdml's commands can train (``case.has_commands``). ``failed_counts`` are numbers of
+    micro-batches that the compiler has shown to be too few, whatever the estimate says.
     """
     memory, layout = current.memory, current.layout
     sufficient: list[str] = []
@@ -120,7 +125,9 @@ def suggest_remedies(case: PlannedRun, current: Prediction, needed: float | None
     if state_bytes > current.capacity and case.has_commands:
         partial.append("adapters in place of all weights (jdml finetune --dry-run counts them)")
     for change, run in case.smaller_runs(layout):
-        if run.refusal(layout) is None:
+        if getattr(run, "accumulate", 1) in failed_counts:
+            sufficient.append("a smaller batch")
+        elif run.refusal(layout) is None:
             changed = run.predict(layout)
             if (saved := memory.total - changed.memory.total) > 0:
                 enough = ", which is enough" if changed.fits and not current.fits else ""
@@ -133,8 +140,8 @@ def suggest_remedies(case: PlannedRun, current: Prediction, needed: float | None
     larger = None if current.fits else _find_larger_topology(case)
     (sufficient if larger else partial).append(
         f"more chips ({f'it fits on {larger}; ' if larger else ''}parameters, gradients and "
-        f"optimizer take {format_bytes(state_bytes)} here, and are sharded over "
-        f"{_describe_model_axes(layout)})"
+        f"optimizer take about {format_bytes(state_bytes)} per chip"
+        f"{_describe_model_axes(case, layout)})"
     )
     if case.topology.is_gpu and not case.topology.devices:
         option = "--memory-share (jdml train and finetune take 0.9 of a GPU)"
@@ -159,7 +166,10 @@ def _find_larger_topology(case: PlannedRun) -> str | None:
     return None
 
 
-def _describe_model_axes(layout: Layout) -> str:
-    """Formats the axes that shard the model, as in ``fsdp × model = 16``."""
-    names = [name for name in ("stage", "fsdp", "expert", "model") if name in layout.sizes]
-    return f"{' × '.join(names)} = {math.prod(layout.sizes[name] for name in names)}"
+def _describe_model_axes(case: PlannedRun, layout: Layout) -> str:
+    """Returns a clause such as ``, sharded over fsdp=8 × model=2``, if any axis shards weights."""
+    names = ["stage", "fsdp", "expert", "model"]
+    if not case.has_commands:  # The built-in decoder replicates its weights over `seq`.
+        names.append("seq")
+    axes = [f"{name}={size}" for name, size in layout.sizes.items() if name in names and size > 1]
+    return f", sharded over {' × '.join(axes)}" if axes else ""

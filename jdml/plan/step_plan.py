@@ -54,13 +54,22 @@ class RematLevel(NamedTuple):
     others: Literal["none", "dots"] = "none"
 
     def describe(self, num_blocks: int) -> str:
-        """Describes this level in words, for a model with ``num_blocks`` layers."""
-        summary = f"{round(self.fraction * num_blocks)} of {num_blocks} layers are recomputed"
-        if self.others == "none":
-            return summary if self.fraction else "no layer is recomputed"
-        if self.fraction:
-            return f"{summary}, the others except for their matmuls"
-        return "every layer is recomputed except for its matmuls"
+        """Describes this level in words, for a model with ``num_blocks`` recomputable blocks."""
+        if self.fraction == 0 and self.others == "dots":
+            return "the layers keep only their matmul results for the backward pass"
+        summary = f"the backward pass recomputes {describe_recomputed(self.fraction, num_blocks)}"
+        if self.others == "dots" and self.fraction < 1:
+            summary += " (the other segments keep only their matmul results)"
+        return summary
+
+
+def describe_recomputed(fraction: float, num_blocks: int) -> str:
+    """Names a fraction of the blocks. They are not counted as layers, which may have several."""
+    if fraction == 0:
+        return "no layer"
+    if fraction == 1:
+        return "all layers"
+    return f"{round(fraction * num_blocks)} of the model's {num_blocks} segments"
 
 
 NO_REMAT = RematLevel()
@@ -92,7 +101,7 @@ class StepMemory(NamedTuple):
         below the budget to skip measuring, and ``"too large"`` if no policy fits.
       least_budget: The smallest budget for which this result holds. With less usable memory, the
         policy must be chosen again.
-      num_blocks: The number of layers that can be recomputed.
+      num_blocks: The number of blocks, which are layers or parts of them, that can be recomputed.
       unknown: The name and location of an operation whose memory cannot be estimated, or ``""``.
     """
 

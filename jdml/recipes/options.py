@@ -32,6 +32,7 @@ from jdml.recipes.parse.overrides import Overrides, created, merged
 from jdml.runtime import storage
 from jdml.runtime.out_of_memory import needing_memory
 from jdml.runtime.printable import printable
+from jdml.runtime.switches import wants_traceback
 
 __all__ = ["run"]
 # Released too, but not shown in the reference.
@@ -316,7 +317,7 @@ def run(
         if getattr(error, "is_orderly", False):
             sys.exit(error.exit_status)  # type: ignore[attr-defined]
         can_be_corrected = isinstance(error, _CORRECTABLE) and _is_own(error, main)
-        with_traceback = os.environ.get("JDML_TRACEBACK")
+        with_traceback = wants_traceback()
         if not hasattr(error, "exit_status") and (with_traceback or not can_be_corrected):
             raise
         text = traceback.format_exc() if with_traceback else _error_message(error)

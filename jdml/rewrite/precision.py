@@ -91,7 +91,7 @@ class Float32Reason(enum.Enum):
     """The reason why a weight-dependent contraction stays in float32, as worded in the log."""
 
     USER_DEFINED = "for a precision or a derivative of its own"
-    POSITIONS = "for angles or positions"
+    POSITIONS = "for angles, positions or other integer values"
     NO_CONTRACTION = "for a product without a sum"
 
 

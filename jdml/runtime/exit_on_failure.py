@@ -17,6 +17,8 @@ import sys
 from collections.abc import Callable
 from types import TracebackType
 
+from jdml.runtime.switches import wants_traceback
+
 DIVERGED = 76
 """Exit status of a run whose loss was not finite; starting it again would give the same result."""
 
@@ -60,7 +62,7 @@ def leave_at_once_on_failure(farewell: Callable[[], object]) -> None:
     def hook(
         kind: type[BaseException], error: BaseException, traceback: TracebackType | None
     ) -> None:
-        if isinstance(error, JobError) and not os.environ.get("JDML_TRACEBACK"):
+        if isinstance(error, JobError) and not wants_traceback():
             print(error, *getattr(error, "__notes__", ()), file=sys.stderr)
         else:
             previous_hook(kind, error, traceback)

@@ -21,6 +21,7 @@ from typing import IO, Any
 from jdml.runtime.exit_on_failure import DIVERGED, note_failure
 from jdml.runtime.full_disk import TolerantStream
 from jdml.runtime.log_filter import without_noise
+from jdml.runtime.switches import wants_traceback
 from jdml.runtime.wording import counted
 
 _GRACE_SECONDS = 3.0  # from asking a process to end until killing it, after another has failed
@@ -62,7 +63,7 @@ def child() -> None:
         note_failure(leaving.code & 0xFF if isinstance(leaving.code, int) else default_code)
         raise
     except KeyboardInterrupt:  # the launcher has forwarded the signal and printed a message
-        if os.environ.get("JDML_TRACEBACK"):
+        if wants_traceback():
             raise
         note_failure(130)
         sys.exit(130)

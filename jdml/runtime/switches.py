@@ -14,3 +14,8 @@ def is_switched_on(variable: str, default: bool = True) -> bool:
     if value.lower() not in _ON + _OFF:
         raise ValueError(f"{variable}={value}: expected 1 (on) or 0 (off).")
     return value.lower() in _ON
+
+
+def wants_traceback() -> bool:
+    """Reads ``JDML_TRACEBACK``. It accepts any value, because another error is being reported."""
+    return os.environ.get("JDML_TRACEBACK", "").lower() not in ("", *_OFF)

@@ -58,6 +58,10 @@ def make_mesh(
     Raises:
       ValueError: the sizes do not multiply to the number of devices, or ``dcn`` does not fit.
     """
+    if not isinstance(shape, Mapping):
+        refuse("make_mesh", "shape", shape, "a dict of axis sizes, such as {'data': 2, 'model': 2}")
+    if dcn is not None and not isinstance(dcn, Mapping):
+        refuse("make_mesh", "dcn", dcn, "a dict of slices per axis; pass devices as devices=")
     devices = list(jax.devices() if devices is None else devices)
     if int(os.environ.get("JDML_NUM_PROCESSES", "1")) > jax.process_count():
         warn(

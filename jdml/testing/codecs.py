@@ -12,6 +12,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from jdml.communicate.codecs import Codec
+from jdml.communicate.codecs.names import format_codec
 from jdml.communicate.codecs.packing import pack, unpack
 
 # XLA sends these dtypes at their native width. It widens 4-bit integers, 8-bit floats and, on CPUs,
@@ -44,8 +45,9 @@ def check_codec(codec: Codec, *, unbiased: bool = False) -> None:
     """
     if not isinstance(codec, Codec):
         raise ValueError(
-            f"check_codec: expected an instance of Codec, such as int8(); got {codec!r}. For a "
-            "Reducer or error_feedback(codec), use check_method with mean_gradients."
+            "check_codec: expected an instance of Codec, such as int8(); got "
+            f"{format_codec(codec)}. For a Reducer or error_feedback(codec), use check_method "
+            "with mean_gradients."
         )
     trial = _Trial(codec)
     trial.is_a_value()

@@ -9,6 +9,7 @@ from pathlib import Path
 import jax
 
 from jdml._checks import abridged
+from jdml.communicate.exchange import has_masks
 from jdml.compiler.report import Report, describe_compiler_options
 from jdml.runtime.wording import format_bytes
 from jdml.sharding import explain_specs
@@ -37,6 +38,8 @@ def explain(planned: BuiltStep) -> Report:
     total = sum(x.size for x in jax.tree.leaves(task.params))
     trained = sum(x.size for x in jax.tree.leaves(task.trained))
     details.append(f"{trained:,} of {total:,} parameters are trained")
+    if has_masks(planned.abstract.opt_state):
+        details[-1] += ", minus any that the optimizer's masks freeze"
     details += describe_compiler_options(planned.step.compiler_options, planned.mesh)
     specs = plan.specs.value
     if plan.stages.value is not None:

@@ -12,6 +12,7 @@ from jdml.compiler.messages import (
     describe_attention,
     describe_memory,
     describe_mesh,
+    describe_unused_fsdp,
 )
 from jdml.compiler.unrolled_layers import describe_unrolled_layers
 from jdml.plan.chips.device_memory import MemoryBudget
@@ -31,6 +32,8 @@ def describe_layout(built: BuiltStep) -> list[str]:
     mesh_line = describe_mesh(plan.mesh)
     lines = [mesh_line, *task.tracer.describe(), *worker_lines]
     lines += [*describe_rounds(task), *task.notes, *plan.stages.effects]
+    if not task.options.zero:  # ZeRO shards the state further than the plan's specs do.
+        lines += describe_unused_fsdp(plan.mesh, plan.specs.value)
     if plan.stages.value is None:  # A pipeline stacks the layers itself.
         lines += describe_unrolled_layers(task.jaxpr, mesh, is_loss=True)
     return lines

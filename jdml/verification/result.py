@@ -151,6 +151,13 @@ class Verification:
         return not self._differs() and not self.undecided and not self.harmed
 
     def __str__(self) -> str:
+        losses = self.loss, self.reference_loss
+        if self._has_loss and not any(map(math.isfinite, losses)):
+            return for_print(
+                f"cannot compare the step with {self.reference}, because the loss is not finite "
+                f"on either ({self.loss} and {self.reference_loss}); check the batch, the weights "
+                "and the loss function"
+            )
         if self._differs():
             parts = self._describe_differences()
         elif self.undecided:
@@ -168,7 +175,7 @@ class Verification:
         errors, harmed = self.exchange_errors, self.harmed
         named = abridged([f"{path} {errors[path]}" for path in harmed], 8)
         return [
-            f"the workers' codec harms {len(harmed)} of {len(self.errors)} gradients: {named}",
+            f"the codec harms {len(harmed)} of {len(self.errors)} gradients: {named}",
             self.codec_remedy or advise_on_harm([*self.uncompressed, *harmed]),
         ]
 
@@ -202,7 +209,7 @@ class Verification:
             # The largest error would mislead: it is often that of a gradient near zero, which Adam
             # scales up. `harmed` names the weights whose errors matter.
             median = statistics.median(self.update_errors.values())
-            parts.append(f"the workers' codec changes the median update by {median:.2%}")
+            parts.append(f"the codec changes the median update by {median:.2%}")
         elif self.exchange_errors:
             median = statistics.median(x.error for x in self.exchange_errors.values())
             parts.append(f"the codec changes the median gradient by {median:.2%}")

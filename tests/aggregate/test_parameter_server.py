@@ -305,7 +305,7 @@ def test_a_lone_worker_may_use_any_optimiser():
 def test_refuses_what_cannot_work():
     sgd = optax.sgd(0.1)
     for way in ("push", "pull"):
-        with pytest.raises(ValueError, match=rf"{way}=PowerSgd.* a reducer is not supported"):
+        with pytest.raises(ValueError, match=rf"{way}=power_sgd.* a reducer is not supported"):
             parameter_server(sgd, "data", **{way: power_sgd(2)})
         with pytest.raises(ValueError, match="forget to call the factory"):
             parameter_server(sgd, "data", **{way: int8})

@@ -44,7 +44,7 @@ def find_exact(new, old=PARAMS):
     ("codec", "selector", "message"),
     [
         (None, "first", "there is none"),
-        (power_sgd(2), "first", "does not work with PowerSgd"),
+        (power_sgd(2), "first", "does not work with power_sgd"),
         (int8(), "(", "'\\(' is invalid"),
         (int8(), {"first": True}, "expected a pattern string"),
         (int8(), [], "expected a pattern string"),

@@ -118,3 +118,8 @@ def test_describe_mesh_names_slices_and_processes():
     text = describe_mesh(make_mesh({"data": 8}, dcn={"data": 2}, devices=devices))
     assert "2 slices, 4 processes" in text
     assert "5 s1 p2" in text
+
+
+def test_the_arguments_of_jax_make_mesh_get_the_right_form():
+    with pytest.raises(ValueError, match="a dict of axis sizes"):
+        make_mesh((2, 4), ("data", "model"))

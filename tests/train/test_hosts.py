@@ -55,7 +55,7 @@ def test_two_processes_use_every_row_once_and_never_hang(tmp_path):
 
 
 def test_different_options_end_a_script_with_one_line_and_status_2(monkeypatch, capsys):
-    monkeypatch.delenv("JDML_TRACEBACK", raising=False)
+    monkeypatch.setenv("JDML_TRACEBACK", "0")
     monkeypatch.setattr(sys, "excepthook", sys.__excepthook__)
     monkeypatch.setattr(exit_on_failure, "_codes", codes := [])
     monkeypatch.setattr(exit_on_failure, "atexit", mock.Mock())

@@ -110,6 +110,6 @@ with pytest.MonkeyPatch.context() as patch:
         loss = float(trainer.step(BATCH)["loss"])
 lines = trainer.explain().lines
 assert any("dropped: too new" in line for line in lines)
-assert "layers are recomputed" in lines[-1], lines
+assert "the backward pass recomputes" in lines[-1], lines
 assert all_gather([lines[-1], loss]) == [[lines[-1], loss]] * 2
 print("passed")

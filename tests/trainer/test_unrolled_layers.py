@@ -51,7 +51,7 @@ def scanned(weights, x):
 )
 def test_the_trainer_advises_only_for_a_deep_loop(console, loss, depth, axis, count):
     jdml.Trainer(WEIGHTS[:depth], loss, optax.sgd(0.1), X, mesh={axis: 2}, console=console)
-    assert console.file.getvalue().count(f"layers {depth} times; to compile them once") == count
+    assert console.file.getvalue().count(f"layers {depth} times; to compile it once") == count
 
 
 @pytest.mark.parametrize("library", [jdml, jax])

@@ -122,8 +122,8 @@ def test_trained_weights_and_new_heads_get_the_layouts_of_the_source(tmp_path, c
     config = json.loads((file.parent / "config.json").read_text())
     assert config == {"model_type": "net", "num_labels": 3}
     assert capsys.readouterr().out.splitlines()[-4:] == [
-        "jdml: copied from the source, because the model lacks them: count",
-        "jdml: skipped by load, and written with the model's values: pooler.weight [2, 8]",
+        "jdml: tensors that the model lacks are copied from the source: count",
+        "jdml: the model's own weights replace the tensors in skip=: pooler.weight [2, 8]",
         "jdml: new, under the model's names (see new_names= and drop=): head/bias [3]",
         "jdml: new, under the given names: classifier.weight [3, 8]",
     ]
@@ -280,7 +280,8 @@ def test_anything_but_one_model_with_values_is_refused(tmp_path):
     deleted.delete()
     for model, words in [
         (tmp_path, r"call jdml.export\(model, path\)"),
-        (Tied, "has no arrays"),
+        (Tied, "got the class Tied"),
+        (len, "has no arrays"),
         (linen.Dense(2), "Linen's variables"),
         ((Tied(), nnx.Optimizer(Tied(), optax.sgd(1), wrt=nnx.Param)), "pass only the model"),
         ((params, optax.sgd(1).init(params)), "pass only the model"),
@@ -340,3 +341,8 @@ def test_an_export_has_no_random_counters(tmp_path):
     assert tensors.keys() == {"layers/0/kernel", "layers/0/bias"}
     model = jdml.load(create, tensors | {"layers/1/rngs/count": np.uint32(7)})  # as 0.5 wrote it
     assert model.layers[1].rngs.count[...] == 0
+
+
+def test_the_suffix_of_another_format_gets_a_warning(tmp_path):
+    with pytest.warns(jdml.WeightsWarning, match="'x.pt' becomes a folder"):
+        jdml.export({"w": np.ones(2, np.float32)}, tmp_path / "x.pt")

@@ -9,6 +9,7 @@ from flax import nnx
 from flax.traverse_util import flatten_dict, unflatten_dict
 
 import jdml
+from jdml.weights.proposal.patterns import make_selection_patterns
 from tests.weights.tensors import error_of, pasted
 
 
@@ -179,3 +180,9 @@ def test_a_tied_weight_is_not_also_filled_from_another_copy_of_the_model():
     weight, saved = nnx.Param(np.zeros(2, np.float32)), {"embed": np.ones(2, np.float32)}
     message = error_of(nnx.Dict(embed=weight, head=weight), {"ema": saved, "params": saved})
     assert pasted(message)["rename"] == {"^params/": ""}
+
+
+def test_a_skip_of_one_tensor_per_layer_names_that_tensor():
+    masks = ["h.0.attn.bias", "h.1.attn.bias"]
+    patterns = make_selection_patterns(masks, ["layers/0/kernel"], with_prefixes=True)
+    assert patterns == [r"^h\.\d+\.attn\.bias$"]

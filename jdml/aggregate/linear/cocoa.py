@@ -21,6 +21,7 @@ from jax.sharding import PartitionSpec as P
 
 from jdml._checks import check_int, check_number
 from jdml.communicate import ErrorFeedback, all_reduce_mean
+from jdml.communicate.codecs.names import format_codec
 from jdml.communicate.compression import keeps_errors
 from jdml.optimize.base import Stochastic, divided_refusal, dot
 from jdml.optimize.dual import gap
@@ -363,22 +364,22 @@ def cocoa(
         check_number("cocoa", "gamma", gamma, above=0, most=1, optional=True, hint=hint)
     elif codec is not None:
         raise ValueError(
-            f'cocoa(gamma="search", codec={codec!r}): the search needs the exact sum of all '
-            "updates; expected gamma=1 with a codec."
+            f'cocoa(gamma="search", codec={format_codec(codec)}): the search needs the exact '
+            "sum of all updates; expected gamma=1 with a codec."
         )
     if sigma != "measured":
         hint = 'None is γ K, and "measured" measures it in each round'
         check_number("cocoa", "sigma", sigma, above=0, optional=True, hint=hint)
     elif gamma != 1 or codec is not None:
         raise ValueError(
-            f'cocoa(gamma={gamma}, sigma="measured", codec={codec!r}): a measured σ\' '
+            f'cocoa(gamma={gamma}, sigma="measured", codec={format_codec(codec)}): a measured σ\' '
             "determines γ after each exchange; expected gamma=1 and no codec."
         )
     if codec is not None and not keeps_errors(codec):
         raise ValueError(
-            f"cocoa(codec={codec!r}): expected error_feedback(codec) or None. Without error "
-            "feedback, compression errors accumulate in w, which then no longer matches the dual "
-            "variables α."
+            f"cocoa(codec={format_codec(codec)}): expected error_feedback(codec) or None. Without "
+            "error feedback, compression errors accumulate in w, which then no longer matches "
+            "the dual variables α."
         )
     local = LocalSDCA() if local is None else local
     check_int("cocoa", "seed", seed, 0, 2**32 - 1)

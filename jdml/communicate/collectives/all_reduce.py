@@ -14,6 +14,7 @@ from jdml.communicate import transport
 from jdml.communicate.buckets import BUCKET_ELEMENTS, joined_mean, map_in_buckets, widen
 from jdml.communicate.codecs.base import Codec, Payload, Reducer, sum_rows
 from jdml.communicate.codecs.block_codes import BlockCodes
+from jdml.communicate.codecs.names import format_codec
 from jdml.communicate.collectives.checks import check_call, check_codec, check_names
 from jdml.communicate.collectives.payloads import Axis as Axis
 from jdml.communicate.collectives.payloads import Uncompressed, gather, key_of
@@ -268,6 +269,6 @@ def check_exchange(name: str, axis: Axis, codec: Compression, topology: str | No
     check_codec(name, codec, reducers=True)
     if isinstance(codec, Reducer) and topology not in (None, "two_phase"):
         raise ValueError(
-            f"{name}: {codec} does not support topology={topology!r}, because it has its own "
-            "exchange. Leave topology out, or use a codec such as int8()."
+            f"{name}: {format_codec(codec)} does not support topology={topology!r}, because it "
+            "has its own exchange. Leave topology out, or use a codec such as int8()."
         )

@@ -6,6 +6,7 @@ import jax.numpy as jnp
 from jdml._typing import PyTree
 from jdml.communicate.codecs import Codec
 from jdml.communicate.codecs.base import Reducer
+from jdml.communicate.codecs.names import format_codec
 from jdml.communicate.collectives.payloads import Axis
 from jdml.communicate.compression import Compression, split_feedback
 from jdml.communicate.error_feedback import ErrorFeedback
@@ -39,13 +40,14 @@ def check_codec(name: str, codec: Compression, *, reducers: bool) -> None:
     """Raises ``ValueError`` unless this collective supports ``codec``."""
     if not (codec is None or isinstance(codec, (Codec, ErrorFeedback, Reducer))):
         raise ValueError(
-            f"{name}: codec={codec!r} is not a codec. Expected None, a codec such as int8(), or "
-            "error_feedback(int8()); did you forget to call the factory?"
+            f"{name}: codec={format_codec(codec)} is not a codec. Expected None, a codec such as "
+            "int8(), or error_feedback(int8()); did you forget to call the factory?"
         )
     if isinstance(codec, Reducer) and not reducers:
         raise ValueError(
-            f"{name}: the reducer {codec} is not supported, because it only computes means. Use a "
-            f"codec such as int8(); all_reduce_mean supports {codec}."
+            f"{name}: the reducer {format_codec(codec)} is not supported, because it only "
+            "computes means. Use a codec such as int8(); all_reduce_mean supports "
+            f"{format_codec(codec)}."
         )
 
 
@@ -70,8 +72,8 @@ def check_call(
     inner, feedback = split_feedback(codec)
     if inner is not None and inner.needs_key and key is None:
         raise ValueError(
-            f"{name}: {inner} draws random numbers; pass key=, the same on every worker and "
-            "different each step."
+            f"{name}: {format_codec(inner)} draws random numbers; pass key=, the same on every "
+            "worker and different each step."
         )
     if feedback:
         shapes = [jnp.shape(leaf) for leaf in jax.tree.leaves(x)]
@@ -93,8 +95,21 @@ def check_call(
 
 def advise_on_unbound_axis(axis: Axis) -> str:
     """Returns the part of an error message that says how to train with workers on ``axis``."""
-    return (
+    if _is_bound("data"):
+        return "Check the name: did you mean 'data'?"
+    advice = (
         "For a quantized all-reduce, use jdml.jit(step, codec=int8()) with a plain optimizer; for "
         f"a method in the Optax chain, use jdml.jit(step, workers={axis!r}) with the state from "
         "step.init, or jdml.Trainer."
     )
+    if axis != "data":
+        advice += " Unless you pass a mesh of your own, the workers' axis must be named 'data'."
+    return advice
+
+
+def _is_bound(axis: str) -> bool:
+    try:
+        jax.lax.axis_size(axis)
+    except NameError:
+        return False
+    return True

@@ -16,6 +16,7 @@ import numpy as np
 from jdml._typing import PyTree
 from jdml.communicate.codecs import Codec
 from jdml.communicate.codecs.base import Reducer
+from jdml.communicate.codecs.names import format_codec
 from jdml.communicate.compression import split_feedback
 from jdml.sharding.paths import leaves_with_paths
 
@@ -57,8 +58,8 @@ class Format:
             for path, dtype in zip(self.paths, self.dtypes, strict=True):
                 if not jnp.issubdtype(dtype, jnp.floating):
                     raise ValueError(
-                        f"leaf {path!r} has dtype {dtype}, but {codec} encodes only floats. Remove "
-                        "integers from the parameters, or use no codec."
+                        f"leaf {path!r} has dtype {dtype}, but {format_codec(codec)} encodes only "
+                        "floats. Remove integers from the parameters, or use no codec."
                     )
 
     def leaves(self, tree: PyTree, what: str) -> Leaves:
@@ -135,7 +136,7 @@ class Format:
             return update
         if self.codec is not None:
             raise ValueError(
-                f"push: updates are encoded with {self.codec}; push what "
+                f"push: updates are encoded with {format_codec(self.codec)}; push what "
                 "server.sender(worker)(update, seq) returns."
             )
         return self.encode(self.leaves(update, "push"))

@@ -16,6 +16,7 @@ import numpy as np
 from jdml._typing import PyTree
 from jdml.communicate.buckets import BUCKET_ELEMENTS, map_in_buckets, widen
 from jdml.communicate.codecs.base import Codec
+from jdml.communicate.codecs.names import format_codec
 from jdml.communicate.codecs.packing import pack, unpack
 from jdml.communicate.codecs.plain import Identity
 from jdml.communicate.collectives.checks import check_call
@@ -194,8 +195,8 @@ def _check(
         )
     if not (codec is None or isinstance(codec, Codec)):
         raise ValueError(
-            f"mix: codec={codec!r} is not a codec; expected None or a codec such as int8(). For "
-            "error feedback between neighbors, send differences, as choco does."
+            f"mix: codec={format_codec(codec)} is not a codec; expected None or a codec such as "
+            "int8(). For error feedback between neighbors, send differences, as choco does."
         )
     size = check_call("mix", x, axis, codec, key, None)
     if size != graph.num_workers:

@@ -33,6 +33,9 @@ from jdml.runtime.wording import format_bytes
 from jdml.sharding.host_arrays import spans_all_processes
 from jdml.train.step.frozen import filter_trainable
 
+_NOTABLE_SHARE = 0.1
+"""Other arrays are logged if they take at least this fraction of the budget."""
+
 _NEGLIGIBLE_SHARE = 0.01
 """Other arrays are not counted if they take less than this share of a device's memory."""
 
@@ -70,10 +73,10 @@ def compute_available_budget(
     budget = options.budget(devices)
     negligible = _NEGLIGIBLE_SHARE * budget.usable
     other_bytes = count_other_array_bytes(devices, jax.tree.leaves(step_arrays), negligible)
-    if other_bytes and log is not None:
+    if other_bytes >= _NOTABLE_SHARE * budget.usable and log is not None:
         log(
             f"other arrays of this program take {format_bytes(other_bytes)} of the "
-            f"{format_bytes(budget.usable)} on a device; the step gets the rest"
+            f"{format_bytes(budget.usable)} of memory on a device; the step gets the rest"
         )
     return budget._replace(usable=max(budget.usable - other_bytes, negligible))
 
@@ -162,7 +165,7 @@ def choose_memory(
     tried_counts = set()
 
     def measure(policy: MemoryPolicy) -> MeasuredMemory:
-        log_once(_describe_compilation(policy, may_recompute=len(unchunked.remat_levels) > 1))
+        log_once(_describe_compilation(policy))
         tried_counts.add(policy.accumulate)
         built = build(policy)
         built.check_hosts()
@@ -180,7 +183,7 @@ def choose_memory(
     if result.verdict == "too large" and must_fit:
         if (most := max(tried_counts, default=1)) > result.policy.accumulate:
             advice = f". A step with {most} micro-batches was compiled, and does not fit{advice}"
-        error = make_step_too_large_error(costs, final_costs, result, budget, advice)
+        error = make_step_too_large_error(costs, final_costs, result, budget, advice, most)
         if not is_user_policy:
             raise error
         log(str(error))  # A policy that the user chose is reported, but not rejected.
@@ -254,12 +257,10 @@ def _trusted_share(task: LossTask, is_user_policy: bool) -> float:
     return _TRUSTED_SHARE
 
 
-def _describe_compilation(policy: MemoryPolicy, may_recompute: bool) -> str:
+def _describe_compilation(policy: MemoryPolicy) -> str:
     action = "compiling the step"
     if policy.pieces > 1:
         action += " in chunks"
     if policy.accumulate > 1:
         action += f" with {policy.accumulate} micro-batches"
-    if may_recompute:
-        return f"{action}, to see what must be recomputed"
-    return f"{action}, to see whether it fits"
+    return f"{action}, to see whether it fits in memory"

@@ -14,7 +14,7 @@ from jdml.plan.chips.device_memory import MemoryBudget
 from jdml.plan.layout import Layout
 from jdml.plan.planner import make_plan, suggest_remedies
 from jdml.plan.search.memory import MemoryResult
-from jdml.plan.step_plan import NO_REMAT, MemoryPolicy
+from jdml.plan.step_plan import MemoryPolicy, describe_recomputed
 from jdml.plan.traced.costs import TracedCostModel
 from jdml.plan.traced.memory_costs import TracedMemoryCosts
 from jdml.runtime.wording import format_bytes
@@ -76,6 +76,7 @@ def make_step_too_large_error(
     result: MemoryResult[MemoryPolicy],
     budget: MemoryBudget,
     advice: str,
+    failed_accumulate: int,
 ) -> StepTooLargeError:
     """Returns the error for a step that exceeds the budget under every memory policy.
 
@@ -85,6 +86,7 @@ def make_step_too_large_error(
       result: The policy and the size of that step.
       budget: The memory per device.
       advice: Text to append to the message.
+      failed_accumulate: The most micro-batches with which a step was compiled.
     """
     layout = memory_costs.layout
     case = memory_costs.case(result.policy.accumulate)
@@ -114,26 +116,20 @@ def make_step_too_large_error(
     return StepTooLargeError(
         f"{start}, a step on {layout} needs {size} on a device, which may use "
         f"{format_bytes(budget.limit)}. What would help: "
-        f"{_suggest_remedies(memory_costs, result, budget.limit)}. "
-        f"{case.largest_arrays(layout)}Parameters and optimizer take "
-        f"{format_bytes(memory_costs.state_bytes)}{advice}.{quoted}"
+        f"{_suggest_remedies(memory_costs, result, budget.limit, failed_accumulate)}. "
+        f"{case.largest_arrays(layout)}Without gradients, the training state takes "
+        f"{format_bytes(memory_costs.state_bytes)} per device{advice}.{quoted}"
     )
 
 
-def _describe_policy(policy: MemoryPolicy, num_layers: int) -> str:
-    """Returns a phrase such as ``all 8 layers recomputed and 4 micro-batches``."""
+def _describe_policy(policy: MemoryPolicy, num_blocks: int) -> str:
+    """Returns a phrase such as ``all layers recomputed and 4 micro-batches``."""
     remat = policy.remat
-    if remat == NO_REMAT:
-        layers = "no layer"
-    elif remat.others == "none" and remat.fraction < 1:
-        layers = f"{round(remat.fraction * num_layers)} of {num_layers} layers"
-    elif num_layers > 1:
-        layers = f"all {num_layers} layers"
-    else:
-        layers = "its layer"
-    phrase = f"{layers} recomputed"
-    if remat.others == "dots":
-        phrase += " except for matmuls"
+    phrase = f"{describe_recomputed(remat.fraction, num_blocks)} recomputed"
+    if remat.others == "dots" and remat.fraction == 0:
+        phrase = "only matmul results kept"
+    elif remat.others == "dots" and remat.fraction < 1:
+        phrase += " (the others keep only their matmul results)"
     if policy.accumulate > 1:
         phrase += f" and {policy.accumulate} micro-batches"
     if policy.pieces > 1:
@@ -142,7 +138,10 @@ def _describe_policy(policy: MemoryPolicy, num_layers: int) -> str:
 
 
 def _suggest_remedies(
-    memory_costs: TracedMemoryCosts, result: MemoryResult[MemoryPolicy], limit: float
+    memory_costs: TracedMemoryCosts,
+    result: MemoryResult[MemoryPolicy],
+    limit: float,
+    failed_accumulate: int,
 ) -> str:
     """Returns the planner's advice, scaling the limit down by as much as it underestimated."""
     case = memory_costs.case(result.policy.accumulate)
@@ -157,7 +156,8 @@ def _suggest_remedies(
     scaled_limit = limit * min(predicted / result.size, 1)
     case = dataclasses.replace(case, topology=case.topology.with_memory(scaled_limit))
     measured_size = result.size if result.is_measured else None
-    return suggest_remedies(case, case.predict(layout), measured_size)
+    failed_counts = range(result.policy.accumulate + 1, failed_accumulate + 1)
+    return suggest_remedies(case, case.predict(layout), measured_size, failed_counts)
 
 
 def _why_not_accumulated(task: LossTask, model: TracedCostModel, layout: Layout) -> str:

@@ -103,7 +103,7 @@ def _describe_memory_use(choice: MemoryChoice, budget: MemoryBudget) -> str:
     size = format_bytes(choice.memory.size)
     if choice.memory.basis != "compiler":
         size = f"about {size}"
-    return f"a step needs {size} of the {format_bytes(budget.usable)} on a device"
+    return f"a step needs {size} of the {format_bytes(budget.usable)} of memory on a device"
 
 
 def _describe_accumulation(built: PlannedStep) -> tuple[str, ...]:

@@ -187,7 +187,7 @@ def plan_mesh(
     if task.batch_size % len(devices):  # Such a batch size rules out the usual meshes.
         reason += f" for the example's batch size of {task.batch_size}"
     reason += f", with an estimated {format_bytes(best.memory.total)}"
-    reason += f" of the {format_bytes(best.capacity)} on a device"
+    reason += f" of the {format_bytes(best.capacity)} of memory on a device"
     if unestimated_op:
         reason += f", unless the {unestimated_op} needs more"
     return build_mesh(best.layout.sizes, devices), reason

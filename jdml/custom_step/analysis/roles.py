@@ -38,13 +38,13 @@ from jdml.custom_step.gradient_call import (
     FlatFunction,
     TracedLoss,
     find_gradient_calls,
+    locate_gradient_call,
     replace_gradient_calls,
 )
 from jdml.tracing.graph import DataflowGraph, GraphArray, GraphNode
 from jdml.tracing.primitives import OpKind, get_op_kind
 from jdml.tracing.trace import build_graph, mark_arguments
 from jdml.tracing.walk import (
-    describe_location,
     get_frames,
     get_scan_counts,
     get_shape,
@@ -183,7 +183,7 @@ class StepAnalysis:
         lines = []
         for call, site in zip(self._call_equations, self.calls, strict=True):
             if site is None and any(is_inside(node, call) for node in contractions):
-                lines.append(describe_location(call))
+                lines.append(locate_gradient_call(call))
         return lines
 
     @property

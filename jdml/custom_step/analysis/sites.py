@@ -14,9 +14,9 @@ from jax.extend.core import JaxprEqn, Literal
 from jdml.custom_step.analysis.batch_detection import BatchDetection, is_key_like
 from jdml.custom_step.analysis.contractions import Contraction
 from jdml.custom_step.analysis.dim_sources import DimsKey, get_dims_key
-from jdml.custom_step.gradient_call import TracedLoss
+from jdml.custom_step.gradient_call import TracedLoss, locate_gradient_call
 from jdml.tracing.graph import DataflowGraph, DimId, GraphArray, GraphNode
-from jdml.tracing.walk import describe_location
+from jdml.tracing.walk import get_shape
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
@@ -49,6 +49,12 @@ class LossSite:
         """The positions of all other operands, such as side inputs and PRNG keys."""
         positions = range(len(self.loss.jaxpr.in_avals))
         return sorted(set(positions) - self.weights.keys() - self.batch.keys())
+
+    def format_batch_sizes(self) -> str:
+        """Returns the number of examples for a message; for two batches, as in ``24 and 16``."""
+        operands = self.loss.jaxpr.jaxpr.invars
+        sizes = [get_shape(operands[position])[dim] for position, dim in self.batch.items()]
+        return " and ".join(f"{size:,}" for size in dict.fromkeys(sizes or [self.batch_size]))
 
 
 @dataclasses.dataclass(frozen=True)
@@ -102,7 +108,7 @@ class SiteBuilder:
         loop_iterations = max((layer.op.repeats for layer in layers), default=1)
         return LossSite(
             loss=loss,
-            line=describe_location(call),
+            line=locate_gradient_call(call),
             weights=weights,
             batch=batch,
             batch_size=math.gcd(*sizes),

@@ -49,7 +49,8 @@ def check_methods(signature: ProgramSignature, initialized: Sequence[PlacedMetho
             warn_once_per_job(
                 f"{CALLER}: the state of {method.name} was not found, so consensus() returns the "
                 "workers' plain mean, and a resumed run cannot adapt that state to new settings. "
-                "Initialize the optimizer in the function that you pass to init, outside of jit.",
+                "Initialize the optimizer in the function that you pass to init, outside of jit. "
+                "Return an nnx.Optimizer itself, and not its nnx.state or nnx.split.",
                 ResultWarning,
             )
         _check_look_ahead(signature.layout.analysis, method)

@@ -41,7 +41,11 @@ from jdml.tracing.mixing import SampleMixingKind
 from jdml.tracing.primitives import get_primitive_name
 from jdml.tracing.walk import get_bodies, get_dtype, get_shape, walk_equations
 from jdml.train.step.assembly import WORKERS
-from jdml.train.step.loss.objective import describe_differences, find_worker_differences
+from jdml.train.step.loss.objective import (
+    USUAL_FOR_LOCAL_WEIGHTS,
+    describe_differences,
+    find_worker_differences,
+)
 
 _REMEDIES = {
     SampleMixingKind.COUNT.value: (
@@ -83,6 +87,8 @@ def warn_of_changed_objective(signature: ProgramSignature, is_lockstep: bool) ->
         remedy = _REMEDIES.get(differences[0].description, _GENERAL_REMEDY)
         if not is_lockstep:
             remedy += " The workers then wait for each other in every step."
+            if differences[0].description == SampleMixingKind.STATISTIC.value:
+                remedy = f"{USUAL_FOR_LOCAL_WEIGHTS} They can also share the statistic. {remedy}"
         message = describe_differences(differences, f"{num_workers} workers", remedy)
         warn_once_per_job(f"{CALLER}: {message}", ResultWarning)
 

@@ -20,6 +20,7 @@ from jdml._typing import PyTree
 from jdml.communicate.codecs import Codec, Payload
 from jdml.communicate.codecs.base import fill_up
 from jdml.communicate.codecs.block_codes import BlockCodes
+from jdml.communicate.codecs.names import format_codec
 from jdml.communicate.codecs.packing import pack, unpack
 
 MIN_CODEC_BITS = 4
@@ -41,8 +42,8 @@ def check_codec(name: str, codec: Any, num_stages: int) -> None:
     else:
         return
     raise ValueError(
-        f"pipeline: {name}={codec!r} {reason}. Use a dense codec of at least {MIN_CODEC_BITS} "
-        "bits: int8(), int4(), fp8() or bf16()."
+        f"pipeline: {name}={format_codec(codec)} {reason}. Use a dense codec of at least "
+        f"{MIN_CODEC_BITS} bits: int8(), int4(), fp8() or bf16()."
     )
 
 

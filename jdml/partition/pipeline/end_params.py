@@ -31,6 +31,7 @@ from jax.sharding import PartitionSpec as P
 
 from jdml._typing import PyTree
 from jdml.communicate.codecs import Codec, Payload
+from jdml.communicate.codecs.names import format_codec
 from jdml.communicate.transport import permute
 from jdml.partition.pipeline.activation_codec import decode_tokens, encode_tokens
 from jdml.sharding.constrain import manual_axes, remove_spec_axes
@@ -182,8 +183,9 @@ def check_tables(codec: Codec, others: PyTree, width: int) -> None:
     """Raises ``ValueError`` unless some end parameter is a matrix with a dim of size ``width``."""
     if not any(_is_table(x, width) for x in jax.tree.leaves(others)):
         raise ValueError(
-            f"pipeline: ends_codec={codec!r} has no effect, because no parameter outside the stack "
-            f"is a matrix with a dim of the activations' width, {width}. Leave it out."
+            f"pipeline: ends_codec={format_codec(codec)} has no effect, because no parameter "
+            f"outside the stack is a matrix with a dim of the activations' width, {width}. Leave "
+            "it out."
         )
 
 

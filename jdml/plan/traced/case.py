@@ -18,6 +18,7 @@ import dataclasses
 import functools
 import math
 from collections.abc import Callable, Iterator, Sequence
+from fractions import Fraction
 from typing import Any, ClassVar, Literal, get_args
 
 import jax
@@ -39,6 +40,7 @@ from jdml.plan.layout import (
 from jdml.plan.memory import Memory
 from jdml.plan.planned_run import PlannedRun, RunSummary
 from jdml.plan.roofline import Prediction, roofline
+from jdml.plan.step_plan import describe_recomputed
 from jdml.plan.traced.activations import ActivationMemory, RecomputableBlocks
 from jdml.plan.traced.analysis import BASIC_AXES, LossAnalysis, get_loss_analysis
 from jdml.plan.traced.mixtures import LossMixtures
@@ -344,8 +346,8 @@ class LossCase(PlannedRun):
         """Yields ``(description, run)`` for ways to save memory: remat, then more accumulation."""
         if self.remat in ("none", "dots") and self.blocks.count:
             run = dataclasses.replace(self, remat="auto")
-            count = round(run.predict(layout).recomputed * self.blocks.count)
-            yield f"remat='auto', which recomputes {count} of {self.blocks.count} layers", run
+            recomputed = describe_recomputed(run.predict(layout).recomputed, self.blocks.count)
+            yield f"remat='auto', which recomputes {recomputed}", run
         local_batch = self.summary.batch_shape[0] // (layout.samples * layout.micro_batches)
         divisors = [n for n in range(self.accumulate + 1, local_batch + 1) if local_batch % n == 0]
         for divisor in divisors:
@@ -355,7 +357,8 @@ class LossCase(PlannedRun):
                 divisor == local_batch
                 or prediction.memory.total <= _SUGGESTED_MEMORY_FRACTION * prediction.capacity
             ):
-                yield f"accumulate={divisor} or as many times fewer samples", run
+                share = Fraction(self.accumulate, divisor)
+                yield f"accumulate={divisor}, or {share} of the batch size", run
                 return
 
     def lower(self, layout: Layout, mesh: Mesh) -> tuple[Any, Any]:

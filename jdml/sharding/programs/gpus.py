@@ -85,7 +85,7 @@ def gpu_devices(chip: str = "h100", num_gpus: int = GPUS_PER_NODE) -> list[jax.D
       num_gpus: Up to eight in one node, or whole nodes of eight.
 
     Raises:
-      ValueError: the chip or the number is not available, or the plugin is not installed.
+      ValueError: the chip or the number is not available, or the plugin is missing or fails.
     """
     if chip not in _GPUS:
         raise ValueError(f"cannot compile for {chip!r}: expected one of {', '.join(_GPUS)}")
@@ -100,9 +100,15 @@ def gpu_devices(chip: str = "h100", num_gpus: int = GPUS_PER_NODE) -> list[jax.D
         )
     # NVLink domains × hosts in each × GPUs in each host
     shape = f"{-(-num_gpus // GPUS_PER_NODE)}x1x{min(num_gpus, GPUS_PER_NODE)}"
-    topology = topologies.get_topology_desc(
-        platform="cuda", target_config=_target_config(_GPUS[chip]), topology=shape
-    )
+    try:
+        topology = topologies.get_topology_desc(
+            platform="cuda", target_config=_target_config(_GPUS[chip]), topology=shape
+        )
+    except NotImplementedError as error:
+        raise ValueError(
+            "cannot compile for GPUs: JAX's CUDA plugin did not start. On a machine without a "
+            "GPU, set JAX_PLATFORMS=cpu before you start Python."
+        ) from error
     return list(topology.devices)
 
 

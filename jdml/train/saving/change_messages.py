@@ -9,6 +9,7 @@ import re
 from collections.abc import Iterator
 
 from jdml._checks import quoted
+from jdml.communicate.codecs.names import translate_codec_repr
 from jdml.train.saving import chain
 from jdml.train.saving.conversion import RestorePlan
 from jdml.train.saving.methods import MethodPair, fields_below
@@ -114,13 +115,16 @@ def _describe_pair(pair: MethodPair, match: StateMatch) -> Iterator[str]:
 def _format_setting(setting: object, other: object) -> str:
     """Formats a setting. A repr like ``Codec(a=1, b=2)`` shows only fields that ``other`` lacks.
 
-    If ``other`` has a different class, only the first field is shown.
+    If ``other`` has a different class, only the first field is shown. One of jdml's codecs is
+    shown as the call that creates it.
     """
+    if (codec := translate_codec_repr(str(setting))) != str(setting):
+        return codec
     calls = [_CALL.fullmatch(str(x)) for x in (setting, other)]
     if not calls[0]:
         return str(setting)
     kind, fields = calls[0][1], _FIELD.findall(calls[0][2])
-    if not calls[1] or calls[1][1] != kind:  # the first field, such as bits, matters most
+    if not calls[1] or calls[1][1] != kind:  # the first field usually matters most
         return f"{kind}({', '.join(fields[:1])})"
     others = _FIELD.findall(calls[1][2])
     return f"{kind}({', '.join(x for x in fields if x not in others)})"

@@ -50,7 +50,12 @@ from jdml.train.saving import (
 from jdml.train.saving import file_lock as claims
 from jdml.train.saving import folder as folders
 from jdml.train.saving.best_step import describe_rule
-from jdml.train.saving.inputs import PreparedStep, ScriptInputs, get_train_step
+from jdml.train.saving.inputs import (
+    PreparedStep,
+    ScriptInputs,
+    describe_kept_hyperparameters,
+    get_train_step,
+)
 from jdml.train.saving.repeated import find_unsaved_changes
 from jdml.train.saving.residuals import ResidualPolicy as ResidualPolicy
 from jdml.train.saving.retention import RetentionPolicy
@@ -498,7 +503,7 @@ class Checkpointer:
 
         A constant of ``optax.inject_hyperparams`` takes the script's value if that has changed, and
         otherwise keeps one that a hook has set. Checkpoints of jdml 0.3 do not record the script's
-        values, so the saved values are used.
+        values, and neither do those of a custom loop, so the saved values are used and reported.
 
         Args:
           abstract_state: The state, its shapes, or a function without arguments that creates it,
@@ -560,13 +565,14 @@ class Checkpointer:
         if (train_step := get_train_step(abstract_state)) is not None:
             self.track(train_step)
             inputs = self._inputs
+        say = say or _warn_of_change
         read_args = (
             abstract_state,
             residual,
             only,
             frozenset(per_worker),
             inputs,
-            say or _warn_of_change,
+            say,
             target.initial_leaves,
         )
 
@@ -581,6 +587,9 @@ class Checkpointer:
                 self._has_chosen_best = isinstance(step, str) and step == "best"
                 if chosen is None:
                     self._resumed_record = metadata
+            if abstract_state is not None and train_step is None:
+                for message in describe_kept_hyperparameters(state, target.initial_leaves):
+                    say(message)
             if isinstance(inputs, WorkerState):
                 follow_worker_state(jax.tree.leaves(target.given), jax.tree.leaves(state))
             return Restored(with_shared_variables(state, shapes), metadata["data"], number)

@@ -32,6 +32,7 @@ from jdml.sharding.divisibility import count_shards
 from jdml.sharding.paths import leaves_with_paths
 from jdml.train.saving.digest import digest_inputs
 from jdml.train.saving.record import Json
+from jdml.train.saving.target import CreateLeaves
 
 _HYPERPARAMETER = "/hyperparams/"  # the field of optax.inject_hyperparams
 _SCHEDULE = "/hyperparams_states/"
@@ -226,11 +227,46 @@ class ScriptInputs:
                     f"{path!r} changes from {_format_floats(saved)} to {_format_floats(given)}"
                 )
             else:
-                messages.append(
-                    f"the checkpoint's {_format_floats(saved)} overrides the initial value "
-                    f"{_format_floats(given)} of {path!r}"
-                )
+                messages.append(_describe_override(path, saved, given))
         return updated, messages
+
+
+def describe_kept_hyperparameters(state: PyTree, create_leaves: CreateLeaves) -> list[str]:
+    """Reports constants of ``inject_hyperparams`` in a restored tree that are not the script's."""
+    restored = dict(leaves_with_paths(state))
+    constants = {}
+    for path, leaf in restored.items():
+        if _is_constant_hyperparameter(path, restored) and isinstance(leaf, jax.Array):
+            constants[path] = leaf
+    if not constants:
+        return []
+    try:
+        initial = create_leaves(constants, restored)
+    except (ValueError, RuntimeError):  # The script has passed only shapes, or donated arrays.
+        return []
+    messages = []
+    for path, leaf in constants.items():
+        saved = _to_floats(leaf)
+        given = _to_floats(initial[path])
+        if not _are_close(saved, given):
+            override = _describe_override(path, saved, given)
+            messages.append(f"{override}; to change it, set it in the restored state")
+    return messages
+
+
+def _describe_override(path: str, saved: list[float], given: list[float]) -> str:
+    return (
+        f"the checkpoint's {_format_floats(saved)} overrides the initial value "
+        f"{_format_floats(given)} of {path!r}"
+    )
+
+
+def _is_constant_hyperparameter(path: str, state: Mapping[str, object]) -> bool:
+    """Checks for a hyperparameter without a schedule, which would compute it anew in each step."""
+    if _HYPERPARAMETER not in path:
+        return False
+    schedule = path.replace(_HYPERPARAMETER, _SCHEDULE) + "/"
+    return not any(f"{other}/".startswith(schedule) for other in state)
 
 
 def get_per_worker_paths(metadata: Json) -> frozenset[str]:
@@ -271,9 +307,8 @@ def _setting_paths(opt_state: PyTree) -> list[str]:
     state = dict(leaves_with_paths({"opt_state": opt_state}))
 
     def is_setting(path: str) -> bool:
-        if _HYPERPARAMETER in path:  # a schedule computes its value anew in each step
-            schedule = path.replace(_HYPERPARAMETER, _SCHEDULE) + "/"
-            return not any(f"{other}/".startswith(schedule) for other in state)
+        if _HYPERPARAMETER in path:
+            return _is_constant_hyperparameter(path, state)
         is_float = jnp.issubdtype(state[path].dtype, jnp.floating)
         return is_float and not state[path].shape and "/metrics/" not in path
 

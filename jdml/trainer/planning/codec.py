@@ -3,6 +3,7 @@
 import dataclasses
 
 from jdml._checks import abridged
+from jdml.communicate.codecs.names import format_codec
 from jdml.communicate.fsdp import fsdp_request
 from jdml.compiler.planning.fsdp_exchange import (
     MIN_SIZE,
@@ -13,7 +14,6 @@ from jdml.compiler.planning.mesh import format_mesh
 from jdml.plan.step_plan import Decision, StepPlan
 from jdml.runtime.warn import warn_once_per_job
 from jdml.runtime.warning_categories import NoEffectWarning
-from jdml.runtime.wording import without_defaults
 from jdml.sharding.divisibility import entry_to_axes
 from jdml.sharding.explicit import get_array_spec
 from jdml.sharding.paths import leaves_with_paths
@@ -69,7 +69,7 @@ def with_codec_report(built: BuiltStep) -> BuiltStep:
     share = sum(weights[i][1].size for i in gathered) / sum(x.size for _, x in weights)
     line = (
         f"FSDP sends {len(gathered)} of {len(weights)} weights through "
-        f"{without_defaults(codec)}, which hold {share:.1%} of the parameters"
+        f"{format_codec(codec)}; they hold {share:.1%} of the parameters"
     )
     if exact := [
         weights[i][0] for i in _find_sharded_weights(task, built.plan) if i not in gathered

@@ -11,13 +11,14 @@ from collections.abc import Sequence
 import jax
 from jax.sharding import Mesh
 
+from jdml.communicate.codecs.names import format_codec
 from jdml.compiler.planning.mesh import format_mesh
 from jdml.partition.pipeline.activation_codec import check_codec
 from jdml.plan.step_plan import Decision, StepPlan
 from jdml.rewrite import LayerPipeline, pipeline_layers
 from jdml.runtime.warn import warn_once_per_job
 from jdml.runtime.warning_categories import NoEffectWarning
-from jdml.runtime.wording import format_bytes, without_defaults
+from jdml.runtime.wording import format_bytes
 from jdml.sharding.divisibility import entry_to_axes
 from jdml.sharding.paths import leaves_with_specs
 from jdml.sharding.samples import split_batch_shapes
@@ -140,7 +141,7 @@ def describe_pipeline(built: BuiltStep) -> tuple[str, ...]:
     if pipeline.obstacle:
         lines.append(f"the results of the micro-batches are averaged, because {pipeline.obstacle}")
     lines += [
-        f"the stages send {what} through {without_defaults(codec)}"
+        f"the stages send {what} through {format_codec(codec)}"
         for what, codec in codecs.items()
         if codec
     ]

@@ -33,6 +33,8 @@ def check_model(model: Any) -> None:
             "export: a file cannot be written inside jit or another transformation; call "
             "jdml.export between steps."
         )
+    if isinstance(model, type):
+        raise ValueError(f"export: got the class {model.__name__}; pass the trained model.")
     if isinstance(model, TrainState):
         raise ValueError(
             "export: got the whole state of make_step; pass the model, with the parameters from "

@@ -9,6 +9,8 @@ from typing import Any
 
 from jdml._checks import refuse
 from jdml.runtime import storage
+from jdml.runtime.warn import warn_once_per_job
+from jdml.runtime.warning_categories import WeightsWarning
 from jdml.weights.loading.opening import SourceLocation
 from jdml.weights.translation import (
     NameSelector,
@@ -17,6 +19,8 @@ from jdml.weights.translation import (
     check_names,
     check_rename,
 )
+
+_OTHER_FORMATS = (".pt", ".pth", ".bin", ".npz", ".pkl", ".msgpack", ".h5", ".gguf", ".onnx")
 
 
 @dataclasses.dataclass(frozen=True)
@@ -62,7 +66,14 @@ def as_destination(path: Any) -> Path:
             f"export: the path is a {type(path).__name__}; expected a folder, or a file such as "
             "'model.safetensors'."
         )
-    return storage.as_path(path).expanduser()
+    destination = storage.as_path(path).expanduser()
+    if destination.suffix in _OTHER_FORMATS:
+        warn_once_per_job(
+            f"export: only safetensors can be written, so {destination.name!r} becomes a folder "
+            f"with such a file. For a single file, name it '{destination.stem}.safetensors'.",
+            WeightsWarning,
+        )
+    return destination
 
 
 def _is_json_object(x: Any) -> bool:

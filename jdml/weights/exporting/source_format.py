@@ -241,8 +241,8 @@ class SourceFormatExport:
         """Returns messages that list the copied, replaced, new, untied and resized tensors."""
         not_renamed = [name for name in self._new if name == self._get_model_name(name)]
         groups = {
-            "copied from the source, because the model lacks them": self._copied,
-            "skipped by load, and written with the model's values": self._replaced,
+            "tensors that the model lacks are copied from the source": self._copied,
+            "the model's own weights replace the tensors in skip=": self._replaced,
             "new, under the model's names (see new_names= and drop=)": not_renamed,
             "new, under the given names": [name for name in self._new if name not in not_renamed],
             "tied in the source, but no longer equal and written apart": self._untied,

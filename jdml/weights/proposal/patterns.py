@@ -188,7 +188,13 @@ def _generate_patterns(name: str, with_prefixes: bool) -> Iterator[str]:
     prefixes = [f"^{escape_pattern(name[:offset])}" for offset in reversed(offsets)]
     suffixes = [f"{escape_pattern(name[offset:])}$" for offset in (*reversed(offsets), 0)]
     exact = f"^{escape_pattern(name)}$"
-    patterns = [exact, *prefixes, *reversed(suffixes)] if with_prefixes else [*suffixes, exact]
+    if with_prefixes:
+        # The most specific comes first, so that one tensor per layer does not read as all layers.
+        for pattern in (exact, *prefixes, *reversed(suffixes)):
+            yield pattern
+            yield NUMBER.sub(r"\\d+", pattern)
+        return
+    patterns = [*suffixes, exact]
     yield from patterns
     yield from (NUMBER.sub(r"\\d+", pattern) for pattern in patterns)
 

@@ -20,6 +20,7 @@ from jdml.plan import (
     topology_of,
 )
 from jdml.plan.algorithm import parse_algorithm
+from jdml.plan.planner import suggest_remedies
 from jdml.plan.report.tables import compiled_bytes_by_axis, predicted_bytes_by_axis, to_json
 from tests.support.planned_mlp import HIDDEN, LAYERS, WIDTH, case_of, floats, layer, loss_fn
 
@@ -65,7 +66,7 @@ def test_what_the_message_says_would_fit_does():
     case = case_of("h100:8", (512, 4096), 4096)
     with pytest.raises(ValueError, match="fit on no mesh of h100:8 with a batch of 512") as info:
         make_plan(case)
-    assert "accumulate=4 or as many times fewer samples" in str(info.value)
+    assert "accumulate=4, or 1/4 of the batch size" in str(info.value)
     assert "it fits on h100:32 with" in str(info.value)
     assert make_plan(dataclasses.replace(case, accumulate=4)).ranked[0].fits
     assert make_plan(dataclasses.replace(case, topology=parse_topology("h100:32"))).ranked[0].fits
@@ -76,7 +77,7 @@ def test_what_the_message_says_would_fit_does():
 
 def test_recomputation_is_advised_and_weighed_beside_the_mesh():
     case = case_of("h100:8", (256, 4096), 4096)
-    advice = r"at planned_mlp.py:\d+ .* help: remat='auto', which recomputes \d of 4 .* enough"
+    advice = r"at planned_mlp.py:\d+ .* help: remat='auto', which recomputes \d of .* 4 .* enough"
     with pytest.raises(ValueError, match=advice):
         make_plan(case)
     some, everything = (
@@ -184,3 +185,13 @@ def test_a_mesh_whose_program_is_too_large_is_not_the_best(monkeypatch):
     assert make_plan(case, num_compiled=2).best == second
     with pytest.raises(ValueError, match=r"no room\. What would help: a larger num_compiled; acc"):
         _ = make_plan(case, num_compiled=1).best
+
+
+@pytest.mark.slow
+def test_micro_batches_that_have_failed_are_not_advised():
+    case = case_of("h100:8")
+    prediction = case.predict(Layout(fsdp=8))
+    advice = suggest_remedies(case, prediction, failed_counts=range(2, 5))
+    assert "accumulate=" not in advice
+    assert "a smaller batch" in advice
+    assert "per chip, sharded over fsdp=8)" in advice

@@ -78,7 +78,7 @@ def test_the_update_of_workers_is_compared_and_a_codecs_error_is_no_difference(c
     assert ("the updated weights" in str(result)) == (codec is None)
     if codec is not None:
         assert 1e-4 < result.update_errors["head/kernel"] < 0.02  # about that of two roundings
-        assert "the workers' codec changes the median update by" in str(result)
+        assert "the codec changes the median update by" in str(result)
 
 
 @pytest.mark.slow

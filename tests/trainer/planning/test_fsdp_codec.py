@@ -54,7 +54,7 @@ def test_a_planned_step_is_quantized_verified_and_explained():
     trainer = make(devices=jax.devices()[:4], frozen="head")
     assert trainer.mesh.shape["fsdp"] == 4
     line = trainer.explain().lines[-1]
-    assert line.startswith("FSDP sends 2 of 5 weights through BlockInt(bits=8, block=256),")
+    assert line.startswith("FSDP sends 2 of 5 weights through int8();")
     assert line.endswith("positions")
     sent = [x.kind for x in collectives(trainer.lower().compile(), trainer.mesh) if x.dtype == "u8"]
     assert sorted(sent) == ["all-gather", "all-gather", "all-to-all"]  # the head has no gradient

@@ -132,7 +132,9 @@ def test_full_recomputes_every_layer():
 
 
 def test_the_mesh_is_planned_with_recomputation():
-    with pytest.raises(ValueError, match=r"remat='auto', which recomputes \d of 8 layers"):
+    with pytest.raises(
+        ValueError, match=r"remat='auto', which recomputes \d of the model's 8 segments"
+    ):
         # Without constraints no pipeline is planned, whose micro-batches would fit.
         make(mesh=None, memory=1e6, remat="none", constrain_activations=False)
     assert make(mesh=None, memory=1e6).mesh.size == 8
@@ -140,7 +142,7 @@ def test_the_mesh_is_planned_with_recomputation():
 
 @pytest.mark.slow
 def test_if_nothing_fits_the_message_names_arrays_lines_and_remedies():
-    with pytest.raises(ValueError, match="with all 8 layers recomputed") as info:
+    with pytest.raises(ValueError, match="with all layers recomputed") as info:
         make(memory=1e6).step(BATCH)
     line = loss_fn.__code__.co_firstlineno + 2
     assert f"float32[{ROWS}, {8 * WIDTH}] at test_remat.py:{line}" in str(info.value)

@@ -169,14 +169,14 @@ def test_the_devices_hold_one_state(kind, tmp_path, monkeypatch):
 
 
 def test_the_budget_counts_a_model_that_the_user_keeps(capsys):
-    options = {"mesh": {"fsdp": 2}, "specs": jax.P("fsdp"), "memory": 1e8}
+    options = {"mesh": {"fsdp": 2}, "specs": jax.P("fsdp"), "memory": 1.8e7}
     make(model={"w": jnp.zeros(500_000)}, **options).step(rows(1))
     assert "other arrays" not in capsys.readouterr().out
     kept = {"w": jnp.zeros(500_000)}
     trainer = make(model=kept, **options)
     trainer.step(rows(1))
     assert "other arrays of this program take 2.00 MB" in capsys.readouterr().out
-    assert "of the 98.00 MB" in trainer.explain().lines[-1]
+    assert "of the 16.00 MB" in trainer.explain().lines[-1]
 
 
 def test_validation_and_predictions_may_reuse_a_buffer(tmp_path):

@@ -146,7 +146,7 @@ def test_a_model_and_its_teacher_keep_their_angles_in_every_program(kind):
     options = {"frozen": "frequencies"} if kind == "frozen" else {}
     options |= {"mesh": {}, "ema": 0.9, "precision": "bfloat16", "console": QUIET}
     trainer = jdml.Trainer(Model(), loss_fn, SGD, positions, **options)
-    assert "for angles or positions" in "\n".join(trainer.explain().lines)
+    assert "for angles, positions or other" in "\n".join(trainer.explain().lines)
     for call in (trainer.predict, trainer.evaluate, trainer.step):
         found = call(positions)
         # The last bit of such an angle is 5e-4.

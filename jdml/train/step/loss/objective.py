@@ -41,6 +41,10 @@ from jdml.train.step.config import StepConfig
 from jdml.train.step.layout import StateLayout
 from jdml.train.step.loss.gradients import DifferentiatedLoss, LossWeights
 
+USUAL_FOR_LOCAL_WEIGHTS = (
+    "That is usual if each worker has its own weights, as in ADMM or local SGD."
+)
+
 
 def check_objective(
     config: StepConfig,
@@ -214,7 +218,7 @@ def _warn_if_mixed(
         micro_batches=micro_batches,
     )
     if differences:
-        _warn(config, differences, micro_batches)
+        _warn(config, differences, micro_batches, is_lockstep=bool(layout.traced.lockstep.axes))
 
 
 def _find_loss_mixing(
@@ -247,11 +251,20 @@ def _find_loss_mixing(
 
 
 def _warn(
-    config: StepConfig, differences: Sequence[AveragingDifference], micro_batches: int
+    config: StepConfig,
+    differences: Sequence[AveragingDifference],
+    micro_batches: int,
+    is_lockstep: bool = True,
 ) -> None:
     splits = {"workers": config.num_workers, "micro-batches": micro_batches}
     parts = " × ".join(f"{number} {name}" for name, number in splits.items() if number > 1)
     remedy = _describe_remedy(config, differences[0], micro_batches)
+    is_statistic = differences[0].description == SampleMixingKind.STATISTIC.value
+    if is_statistic and not is_lockstep and micro_batches == 1:
+        remedy = (
+            f"{USUAL_FOR_LOCAL_WEIGHTS} With axis_name={config.workers!r}, BatchNorm shares its "
+            "statistics, but the workers then wait for each other in every step."
+        )
     warn_once_per_job(describe_differences(differences, parts, remedy), ResultWarning)
 
 
