@@ -3,6 +3,8 @@
 Long sequences take one kernel call for each pair of tiles that the band touches, so that this array
 stays small. The calls' results are merged by their log-sum-exp. Shapes and the treatment of queries
 that see no key are described in ``implementations.py``.
+
+With cuDNN, JAX 0.10.2 also allocates an unused gradient for the mask.
 """
 
 import abc

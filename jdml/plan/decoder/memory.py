@@ -14,6 +14,9 @@ and moments. Generation needs the weights, the cache, and one layer's arrays for
 
 ``layout.data``, ``.model``, ``.seq``, ``.expert`` and ``.stage`` are the sizes of mesh axes.
 *Delta* layers use the delta rule (linear attention) in place of softmax attention.
+
+The constants were fitted to the compiled programs in ``tests/plan/compiled.json``. They
+underestimate with ``remat="none"``, and when embedding tables dominate a small model.
 """
 
 import math

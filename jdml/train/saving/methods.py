@@ -5,6 +5,9 @@ paired with the saved method of the same name or, if the checkpoint has no descr
 saved state that has its fields. Each field is then restored if the saved one is compatible, and
 initialized otherwise. If an optimizer nested in a method has a new state structure, it is left to
 :mod:`jdml.train.saving.chain`.
+
+Two changes cannot be detected: a constant in a nested optimizer, such as ``outer=``, and a function
+that keeps its name.
 """
 
 import collections

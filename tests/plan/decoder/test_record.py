@@ -1,7 +1,11 @@
 """The formulas compared with programs that the TPU compiler has compiled for the same steps.
 
-``python -m benchmarks.plan`` writes the compiler's figures to ``compiled.json``;
+``python -m benchmarks.planning.plan`` writes the compiler's figures to ``compiled.json``;
 ``test_tpu_compile.py`` compiles some of them again.
+
+Memory depends on the compiler's version. The record comes from an earlier jdml, with libtpu 0.0.50
+and 0.0.51. It omits v4, TPU7x, experts on TPUs, pipelines with tensor parallelism, schedules other
+than 1F1B, and the workspace and FLOPs of cuDNN's attention.
 """
 
 import pytest

@@ -6,6 +6,9 @@ loop. Every step must then stack these arrays and send each layer to its pipelin
 a ``StackedState`` once, and converts it back only for checkpoints, evaluation, or the user.
 
 A *stack* is one array that holds the same weight of all layers; a ``StackedWeight`` describes it.
+
+The layers of a Python loop do not stay on their stages if some are frozen, share weights or have
+different optimizers, or if the run uses workers, ``accumulate``, offloading or islands.
 """
 
 import collections
