@@ -40,7 +40,8 @@ def export(
     copied, and printed lines name them and the weights that the source lacks.
 
     Every process of a job makes the same call. Process 0 writes the file in blocks, so the model
-    need not fit on one host. An earlier file stays until the new one is complete.
+    need not fit on one host. An earlier file stays until the new one is complete. An existing
+    ``model.safetensors.index.json`` gets the suffix ``.old``, so that readers load no stale shards.
 
     Examples:
       >>> import tempfile, jdml
@@ -65,7 +66,8 @@ def export(
       new_names: Like ``rename``, but from the model's names to the file's, for the weights that
         the source lacks. By default they keep the model's names.
       drop: Patterns, or a function, for names in the file that are to be left out.
-      config: Fields that replace those of the source's ``config.json``.
+      config: Fields that replace those of the source's ``config.json``. A new ``num_labels`` or
+        ``id2label`` removes the label fields that conflict with it.
       console: Where to print; by default the standard output of process 0.
 
     Returns:
