@@ -211,7 +211,7 @@ def explain(fitted: FittedProgram) -> Report:
     if program.gradients and (outer_layers := signature.layout.merged.describe_outer_layers()):
         lines.append(outer_layers)
     if program.gradients and signature.layout.analysis.params:
-        lines.append("moments, averages and targets are sharded like their weights, and not listed")
+        lines.append("the table omits optimizer state and EMAs, which are sharded like the weights")
     elif program.gradients:
         lines.append("the step creates its own weights, so only its losses are planned and sharded")
     lines += describe_program(fitted)

@@ -100,7 +100,9 @@ class Site(NamedTuple):
 
     def describe(self, num_devices: int = 1) -> str:
         """Names the implementation, and unless that is a kernel, the reason and the remedy."""
-        size = f"{self.calls} × {format_bytes(self.scores_bytes // num_devices)} of scores"
+        size = f"{format_bytes(self.scores_bytes // num_devices)} of scores"
+        if self.calls > 1:
+            size = f"{self.calls} × {size}"
         if num_devices > 1:
             size += " on each device"
         if self.calls_cudnn and self.reason:
