@@ -86,7 +86,7 @@ MASKS = {
     "padded": (of_positions(lambda q, k: (k <= q) & (k < 9000)), (*CAUSAL, "pairs")),
     "prefix": (of_positions(lambda q, k: (k <= q) | (k < 64)), (None, None, "pairs")),
     "rounded": (of_positions(lambda q, k: k <= q, "bfloat16"), (None, None, "pairs")),
-    "alibi": (of_positions(lambda q, k: abs(q - k) * -0.5, "float32", "bias"), None),
+    "alibi": (of_positions(lambda q, k: abs(q - k) * -0.5, "float32", "bias"), (None, None)),
 }
 
 
