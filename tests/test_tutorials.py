@@ -29,6 +29,28 @@ def without_figures(line):
     return " ".join(re.sub(r"\d[\d.,:]*(e-\d+)?( [kMG]?i?B\b)?", "#", line).split())
 
 
+def apply_diff(diff: str, file: Path) -> None:
+    """Edits a file. A line with "…" separates the hunks, each of which must match exactly once."""
+    text = file.read_text("utf-8")
+    for hunk in diff.split(" …\n"):
+        lines = hunk.splitlines(keepends=True)
+        old = "\n" + "".join(line[1:] for line in lines if line[0] != "+")
+        new = "\n" + "".join(line[1:] for line in lines if line[0] != "-")
+        assert text.count(old) == 1, hunk
+        text = text.replace(old, new)
+    file.write_text(text, encoding="utf-8")
+
+
+def assert_printed(shown: str, output: str) -> None:
+    """The output has this line, apart from its figures. A final "…" stands for the rest of it."""
+    printed = [without_figures(line) for line in output.splitlines()]
+    shown = without_figures(shown)
+    if shown.endswith("…"):
+        assert any(line.startswith(shown[:-1]) for line in printed), (shown, output)
+    else:
+        assert shown in printed, output
+
+
 @pytest.fixture
 def follow(tmp_path, monkeypatch, capsys):
     """Follows a page in an empty folder, in which a subfolder stands for the bucket."""
@@ -38,37 +60,45 @@ def follow(tmp_path, monkeypatch, capsys):
     monkeypatch.setenv("MPLBACKEND", "agg")
 
     def follow(page, varying="^$"):
-        """``varying`` matches the shown lines whose words depend on the model or on timing."""
+        """Returns the output of each block of commands. A diff edits the last file shown.
+
+        ``varying`` matches the shown lines whose words depend on the model or on timing.
+        """
         text = shell_blocks.with_folders((PAGES / page).read_text(encoding="utf-8"))
-        printed = []
+        outputs = []
+        name = None
         for kind, body in re.findall(r"```(\w*)\n(.*?)```\n", text, re.DOTALL):
             if kind == "sh":
                 shell_blocks.follow(body, SHORTER)
-                printed = [without_figures(x) for x in "".join(capsys.readouterr()).splitlines()]
+                outputs.append("".join(capsys.readouterr()))
             elif kind == "text":
                 for line in body.splitlines():
                     if line != "…" and not re.search(varying, line):
-                        assert without_figures(line) in printed
+                        assert_printed(line, outputs[-1])
+            elif kind == "diff":
+                apply_diff(body, Path(name))
             else:
                 # The tests already have eight devices, and the number can be set only once.
                 name = re.match(r"# (\S+)\n", body)[1]
                 Path(name).write_text(re.sub(r"jax\.config\.update.*", "", body), encoding="utf-8")
+        return outputs
 
     return follow
 
 
 def test_sharded_compressed_and_resumed_runs_follow_the_one_on_a_single_device(follow, monkeypatch):
     monkeypatch.delitem(sys.modules, "model", raising=False)  # the page's own file is meant
-    follow("flax.md")
-    rows = {x: read_metrics(f"runs/{x}/metrics.jsonl") for x in ("one", "sharded", "int8")}
-    one, sharded, int8 = ([row["loss"] for row in run] for run in rows.values())
-    assert one[-1] < 0.6 * one[0]
-    # Sums in another order differ by 1e-7, which sixty steps of Adam magnify.
-    np.testing.assert_allclose(sharded, one, rtol=1e-3)
-    # int8 changes a loss by about 0.2 %; the losses of neighboring batches differ by 5 % and more.
-    np.testing.assert_allclose(int8, one, rtol=1e-2)
-    # The page gives 395 kB for a device's weights, which two workers would exchange in float32.
-    assert rows["int8"][0]["bytes_sent"] == pytest.approx(395e3 / 4, rel=0.03)
+    *outputs, _ = follow("flax.md")
+    losses = [np.array(re.findall(r"step \d+  loss (\S+)", output), float) for output in outputs]
+    plain, two_lines, _, fsdp, int8, first_half, resumed = losses
+    trainer = [row["loss"] for row in read_metrics("runs/trainer/metrics.jsonl")]
+    assert plain[-1] < 0.6 * trainer[0]
+    for found in (two_lines, fsdp, trainer[19::20]):
+        # Sums in another order differ by 1e-7, which forty steps of Adam magnify.
+        np.testing.assert_allclose(found, plain, rtol=1e-3)
+    for found in (int8, [*first_half, *resumed]):
+        # int8 changes a loss by about 0.2 %; those of neighboring batches differ by 5 % and more.
+        np.testing.assert_allclose(found, plain, rtol=1e-2)
 
 
 def test_conversations_become_a_model_that_can_be_converted(follow):
