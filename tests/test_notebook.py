@@ -46,7 +46,7 @@ def execute(notebook, parameters, tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.never_sampled
-def test_the_trainers_notebook_ends_with_a_report(tmp_path):
+def test_plain_flax_jit_and_the_trainer_report_the_same_losses(tmp_path):
     notebook = read("trainer")
     install, tested = cell_with("%pip", notebook), cell_with("%pip", read("finetune"))
     assert install.source == tested.source.replace("[pretrained,text]", "")
@@ -54,13 +54,15 @@ def test_the_trainers_notebook_ends_with_a_report(tmp_path):
     notebook.cells[-1].source += "\nassert 'jax' not in sys.modules"
     execute(notebook, "CHECK_OPTIONS = '--only causal'", tmp_path)
     report = (tmp_path / "report.md").read_text("utf-8")
-    assert report.count(": ok**") == 3, report
+    assert report.count(": ok**") == 5, report
     for part in ("mesh data=2", "equal those of one device", "1 ok"):
         assert part in report
     assert "\x1b" not in report
     assert "samples/s" not in report
-    plain, trainers = map(float, re.findall(r"last loss (.*)", report))
-    assert trainers == pytest.approx(plain, abs=2e-4)
+    plain, *others = map(float, re.findall(r"at first, (\S+)", report))
+    assert others == pytest.approx([plain, plain], abs=2e-3)  # the last printed digit
+    plain, *others = map(float, re.findall(r"last loss (.*)", report))
+    assert others == pytest.approx([plain, plain], abs=2e-4)
 
 
 @pytest.mark.slow
