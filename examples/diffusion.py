@@ -76,7 +76,7 @@ def create() -> tuple[Denoiser, Denoiser, nnx.Optimizer, nnx.Rngs]:
     """Returns everything that a step changes, and that a checkpoint must therefore hold."""
     rngs = nnx.Rngs(0)
     model = Denoiser(rngs)
-    ema = nnx.clone(model)
+    ema = jax.tree.map(jnp.copy, model)
     optimizer = nnx.Optimizer(model, optax.adamw(1e-3), wrt=nnx.Param)
     return model, ema, optimizer, rngs
 
@@ -149,6 +149,7 @@ def main(out: str = "runs/diffusion", steps: int = 3000, batch_size: int = 128) 
                 if rank == 0:
                     print(f"step {step}  loss {loss:.3f}")
             if stop:
+                print(f"preempted at step {step}; the same command resumes the run")
                 sys.exit(jdml.train.STOPPED)  # leaving the block waits for the save
 
     labels = np.arange(NUM_CLASSES).repeat(16)

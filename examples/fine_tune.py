@@ -156,6 +156,7 @@ def main(
                 if rank == 0:
                     print(f"step {step}  loss {loss:.3f}  validation accuracy {accuracy:.1%}")
             if stop:
+                print(f"preempted at step {step}; the same command resumes the run")
                 sys.exit(jdml.train.STOPPED)  # leaving the block waits for the save
 
     config = {"num_classes": NUM_CLASSES}

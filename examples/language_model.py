@@ -149,6 +149,7 @@ def main(
                 if rank == 0:
                     print(f"step {step}  loss {loss:.3f}  validation loss {validation_loss:.3f}")
             if stop:
+                print(f"preempted at step {step}; the same command resumes the run")
                 sys.exit(jdml.train.STOPPED)  # leaving the block waits for the save
 
     sample = generate(eval_model, validation[:LENGTH])  # all processes compute, and one prints

@@ -57,7 +57,7 @@ ALLOWED: dict[str, set[str]] = {
     "__main__": {"cli"},
 }
 OLD_PATHS = MOVED | MOVED_PACKAGES
-NOT_INSTALLED = {"experiments", "tests", "benchmarks"}
+NOT_INSTALLED = {"examples", "experiments", "tests", "benchmarks"}
 # The links in the root are for readers. If they were imported, modules would be loaded twice.
 LINKS = {"sharding", "models"}
 # The code that benchmarks and tests both need. It is in benchmarks/, which imports no tests.

@@ -6,11 +6,11 @@ import tyro
 from flax import nnx
 
 import jdml
-from experiments.own_loop.model import Decoder, get_batch
+from experiments.own_loop.model import Decoder, create_model, get_batch
 
 
 def create() -> tuple[Decoder, nnx.Optimizer]:
-    model = Decoder(nnx.Rngs(0))
+    model = create_model()
     schedule = optax.warmup_constant_schedule(0.0, 1e-3, warmup_steps=20)
     tx = optax.chain(optax.clip_by_global_norm(1.0), optax.adamw(schedule))
     return model, nnx.Optimizer(model, tx, wrt=nnx.Param)

@@ -16,8 +16,8 @@ import torch
 from sklearn.datasets import load_sample_images
 
 import jdml
+from examples.fine_tune import FROM_TORCH, ResNet
 from experiments.pretrained.data import MODEL, download_weights
-from experiments.pretrained.resnet import FROM_TORCH, ResNet
 
 
 def command() -> None:

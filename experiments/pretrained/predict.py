@@ -11,8 +11,8 @@ if __name__ == "__main__":
     runpy.run_path(str(Path(__file__).parents[1] / "start.py"), {"script": __file__}, "__main__")
 
 import jdml
+from examples.fine_tune import ResNet
 from experiments.pretrained.data import read_data
-from experiments.pretrained.resnet import ResNet
 from jdml.recipes.options import Options
 
 

@@ -14,9 +14,9 @@ import numpy as np
 import optax
 
 import jdml
+from examples.fine_tune import FROM_TORCH, ResNet
 from experiments.pretrained.config import Config
 from experiments.pretrained.data import Batch, download_weights, read_data
-from experiments.pretrained.resnet import FROM_TORCH, ResNet
 from jdml.aggregate import mean_gradients
 from jdml.communicate.codecs import int8
 
