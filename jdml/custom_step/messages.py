@@ -261,7 +261,7 @@ def _describe_batch(signature: ProgramSignature) -> str:
     names = []
     for index, dim in sorted(signature.batch_dims.items()):
         path = signature.layout.analysis.step.infos[index].path
-        names.append(f"dim {dim} of {path}" if dim else path)
+        names.append(f"dim {dim} of {path!r}" if dim else repr(path))
     return f"the examples are in {abridged(names, 8)}"
 
 

@@ -282,4 +282,4 @@ def test_muon_does_not_make_a_square_kernel_the_batch():
 
     w = normal(8, 8)
     report = jdml.jit(train_step, {"data": 4}).explain(w, tx.init(w), normal(12, 8))
-    assert "the examples are in x" in report.lines
+    assert "the examples are in 'x'" in report.lines

@@ -123,9 +123,7 @@ def test_a_model_too_large_for_any_device_is_lowered_without_an_array(compiled):
 
 def test_the_planned_mesh_is_printed_and_shards_what_does_not_fit(monkeypatch, capsys):
     make(LINEAR, console=None)
-    assert (
-        "data=8 on 8 devices (cpu): the most data parallelism that fits" in capsys.readouterr().out
-    )
+    assert "data=8 on 8 devices (cpu): as many model replicas as fit" in capsys.readouterr().out
     monkeypatch.setattr(jdml.plan.chips.device_memory, "_get_device_memory", lambda _: 1.4e6)
     assert make(programs.CONTRASTIVE).mesh.shape["data"] < 8
 

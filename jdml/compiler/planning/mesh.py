@@ -37,7 +37,7 @@ _MAX_WORK_RATIO = 1.25
 
 _REASONS: dict[MeshGoal, str] = {
     "time": "the fastest mesh that fits",
-    "data parallelism": "the most data parallelism that fits",
+    "data parallelism": "as many model replicas as fit",
     "least recomputation": "the mesh that recomputes the least",
 }
 

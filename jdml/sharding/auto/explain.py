@@ -155,8 +155,7 @@ def explain_specs(
     """Returns a report of each weight's spec and its reason, the memory, and the bytes sent.
 
     For most weights, the bytes count one all-gather (two inside a scan) and one reduce-scatter of
-    the gradient. A weight marked "FSDP sends activations to it" is never gathered; the activations
-    sent to its shards are counted instead.
+    the gradient. Where FSDP moves the activations to a weight's shards, those are counted instead.
 
     See :func:`infer_specs` for the other arguments; ``batch`` is the global batch.
 
@@ -312,7 +311,9 @@ def _explain_spec(
         reasons.append("tokens are sent to its experts")
         fsdp_axes.remove(EXPERT)
     if dim_by_axis.keys() & fsdp_axes:
-        reasons.append("FSDP sends activations to it" if is_stationary else "FSDP gathers it")
+        reasons.append(
+            "FSDP moves the activations, not the weight" if is_stationary else "FSDP gathers it"
+        )
     if weight.size >= min_size:
         reasons += [
             f"no dim is divisible by {x}={sizes[x]}" for x in fsdp_axes if x not in dim_by_axis

@@ -78,7 +78,7 @@ def test_tables_and_experts_are_stored_so_that_they_can_stay():
     assert inferred(ZOO["tied_vocabulary"](large=True), mesh)["embed"] == P("fsdp", None)
     assert inferred(ZOO["one_hot_experts"](large=True), mesh)["up"] == P("fsdp", None, None)
     table = explain_specs(*ZOO["recommender"](large=True)[:3], mesh)
-    assert table.rows[-1].reason == "FSDP sends activations to it"
+    assert table.rows[-1].reason == "FSDP moves the activations, not the weight"
     assert table.floor_bytes["fsdp"] < 20e6 < table.rows[-1].bytes_per_device
 
 
