@@ -380,3 +380,21 @@ def check_init_arguments(
             f"{len(state)} of them, and {len(rest) + len(kwargs)} more were passed: {error}. "
             "Return a tuple of the leading arguments, and pass an example of each other one."
         ) from None
+
+
+def check_has_instance(
+    function: Callable[..., Any], method: str, args: Sequence[Any], kwargs: Mapping[str, Any]
+) -> None:
+    """Explains ``agent.update.verify(batch)``, in which Python does not pass on ``agent``."""
+    if not inspect.isfunction(function):
+        return
+    signature = inspect.signature(function, follow_wrapped=False)
+    if next(iter(signature.parameters), None) != "self":
+        return
+    try:
+        signature.bind(*args, **kwargs)
+    except TypeError as error:
+        raise TypeError(
+            f"{CALLER}: {error}. As under jax.jit, only a call of the step binds self; write "
+            f"obj.{function.__name__}.{method}(obj, ...)."
+        ) from None

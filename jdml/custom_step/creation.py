@@ -290,6 +290,12 @@ def _call_create(create: Callable[[], Any]) -> Any:
             "object from outside, such as nnx.Rngs. Create such objects inside it."
         )
         raise
+    except jax.errors.JAXTypeError as error:
+        error.add_note(
+            f"{CALLER}: the function that creates the state is traced, so it cannot read an "
+            "array's value. Compute that value outside it, or under jax.ensure_compile_time_eval()."
+        )
+        raise
 
 
 def _without_arrays(init: MethodInit) -> MethodInit:

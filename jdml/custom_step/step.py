@@ -135,6 +135,7 @@ class CustomStep:
         Any array may be a ``jax.ShapeDtypeStruct``. Checking the memory compiles the step.
         The result of ``compile()`` is called like the step, with or without its static arguments.
         """
+        checks.check_has_instance(self._function, "lower", args, kwargs)
         call = self._plans.parse(args, kwargs)
         static = call.select_indices(self._options.static, parameter_positions(self._function))
         with hiding_callers_mesh(self._options):
@@ -150,6 +151,7 @@ class CustomStep:
         with hiding_callers_mesh(self._options):
             if not (args or kwargs):
                 return messages.explain(self._plans.fit_newest())
+            checks.check_has_instance(self._function, "explain", args, kwargs)
             _, fitted = self._fit(self._plans.parse(args, kwargs))
             return messages.explain(fitted)
 
@@ -175,6 +177,7 @@ class CustomStep:
         Warns:
           ResultWarning: the result is false; the message says why.
         """
+        checks.check_has_instance(self._function, "verify", args, kwargs)
         release_flax_cache()
         call = self._plans.parse(args, kwargs)
         leaves, structure = flatten_call(call)

@@ -214,7 +214,10 @@ class Verification:
             median = statistics.median(x.error for x in self.exchange_errors.values())
             parts.append(f"the codec changes the median gradient by {median:.2%}")
         if self.num_zeros > len(self.errors) / 4:  # Typical of a zero-initialized head.
-            parts.append(f"but {self.num_zeros} gradients are zero, so verify again after a step")
+            parts.append(
+                f"but {self.num_zeros} gradients are zero; if those weights are to be trained, "
+                "verify again after a step"
+            )
         if self.tolerance > _COARSE_TOLERANCE:
             parts.append(
                 f"but up to {self.tolerance:.0%} of a gradient counts as rounding, so verify the "

@@ -226,11 +226,12 @@ def drops_the_result():
         (lambda: nnx.cond(True, load, load), "cannot be read inside a JAX transformation"),
         (lambda: jdml.load(Net, TENSORS), "1 missing .* head/kernel"),
         (lambda: nnx.Linear(2, 2, rngs=OUTER_RNGS), "Create such objects inside it"),
+        (lambda: nnx.Rngs(int(jax.random.bits(jax.random.key(0)))), "Compute that value outside"),
         (lambda: load(nnx.eval_shape(Net)), "only shapes for head/kernel"),
     ],
 )
 def test_mistakes_are_refused(load_model, message):
-    with pytest.raises((ValueError, TraceContextError), match=message):
+    with pytest.raises((ValueError, TypeError, TraceContextError), match=message):
         jdml.jit(train_step, mesh=MESH).init(lambda: make_state(load_model()), BATCH)
 
 

@@ -1,5 +1,6 @@
 """What a step of ``jdml.jit`` reports is true of the user's program."""
 
+import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
@@ -7,6 +8,7 @@ import pytest
 
 import jdml
 from jdml.aggregate import mean_gradients
+from jdml.communicate.codecs import int8
 from jdml.train import Checkpointer
 
 pytestmark = pytest.mark.slow
@@ -72,3 +74,26 @@ def test_a_restore_reports_that_it_keeps_an_injected_rate(workers, tmp_path, cap
         with pytest.warns(jdml.CheckpointWarning, match=message):
             saver.restore(step.init(create, BATCH) if workers else create)
         saver.restore(step.abstract_state(create, BATCH))
+
+
+@pytest.mark.parametrize("method", ["lower", "explain", "verify"])
+def test_a_missing_self_is_explained(method):
+    class Agent:
+        @jdml.jit
+        def update(self, batch):
+            return batch
+
+    with pytest.raises(TypeError, match=rf"obj\.update\.{method}\(obj"):
+        getattr(Agent().update, method)(1.0)
+
+
+@pytest.mark.slow
+def test_weights_that_are_gathered_without_the_codec_are_reported(caplog):
+    sharding = jax.NamedSharding(jdml.make_mesh({"data": 8}), jax.P("data"))
+    weight = jax.ShapeDtypeStruct((1024, 1024), "float32", sharding=sharding)
+
+    def step(weight, x):
+        return weight - jdml.grad(lambda weight: ((x @ weight) ** 2).mean())(weight)
+
+    jdml.jit(step, codec=int8()).lower(weight, jax.ShapeDtypeStruct((2048, 1024), "float32"))
+    assert "The weights are sharded over 'data'" in caplog.text

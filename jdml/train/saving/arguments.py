@@ -115,7 +115,8 @@ def to_json(data: Any) -> Any:
     except (TypeError, ValueError) as error:
         raise ValueError(
             f"data must be JSON (numbers, strings, lists, dicts): {error}. Pass all parts of the "
-            "state in one tuple, as in save(step, (model, optimizer))."
+            "state in one tuple, as in save(step, (model, optimizer)), and convert an array of "
+            "the data position with tolist()."
         ) from error
 
 

@@ -68,10 +68,22 @@ def log_heavy_loss_traffic(
 ) -> None:
     """Logs a message if the loss sends more than half as many bytes as the optimizer."""
     chain_bytes, loss_bytes, largest = measure_worker_traffic(compiled, stage)
-    if loss_bytes > max(chain_bytes / 2, MIN_REPORTED_BYTES):
-        log_once_per_job(
-            _log,
-            f"In each step the loss sends {format_bytes(loss_bytes)} between the workers, with no "
-            f"codec, and the optimizer {format_bytes(chain_bytes)}. The largest part is at "
-            f"{largest}. {per_worker_option} avoids that, but gives each worker a separate loss.",
+    if loss_bytes <= max(chain_bytes / 2, MIN_REPORTED_BYTES):
+        return
+    weight_axes = jax.tree.leaves([tuple(spec) for spec in stage.specs])
+    shared_axes = [axis for axis in stage.deferred.axes if axis in weight_axes]
+    if shared_axes:
+        cause = (
+            f"The weights are sharded over {shared_axes[0]!r}, so each step gathers them. Shard "
+            "them over an axis 'fsdp' on the fast network instead."
         )
+    else:
+        cause = (
+            f"The largest part is at {largest}. {per_worker_option} avoids that, but gives each "
+            "worker a separate loss."
+        )
+    log_once_per_job(
+        _log,
+        f"In each step the loss sends {format_bytes(loss_bytes)} between the workers, with no "
+        f"codec, and the optimizer {format_bytes(chain_bytes)}. {cause}",
+    )

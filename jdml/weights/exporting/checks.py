@@ -94,7 +94,7 @@ def _check_has_no_optimizer(model: Any) -> None:
         if is_optimizer(node) and path.partition("/")[0] not in omitted_fields:
             raise ValueError(
                 f"export: the {type(model).__name__} has an optimizer's state at {path!r}; pass "
-                "only the model, such as state[0]. A Checkpointer saves the whole state."
+                "only the model or its parameters. A Checkpointer saves the whole state."
             )
 
 
