@@ -90,10 +90,10 @@ def test_a_missing_self_is_explained(method):
 @pytest.mark.slow
 def test_weights_that_are_gathered_without_the_codec_are_reported(caplog):
     sharding = jax.NamedSharding(jdml.make_mesh({"data": 8}), jax.P("data"))
-    weight = jax.ShapeDtypeStruct((1024, 1024), "float32", sharding=sharding)
+    weight = jnp.ones((1024, 1024), device=sharding)
 
     def step(weight, x):
         return weight - jdml.grad(lambda weight: ((x @ weight) ** 2).mean())(weight)
 
-    jdml.jit(step, codec=int8()).lower(weight, jax.ShapeDtypeStruct((2048, 1024), "float32"))
+    jdml.jit(step, codec=int8())(weight, jnp.ones((2048, 1024)))
     assert "The weights are sharded over 'data'" in caplog.text
