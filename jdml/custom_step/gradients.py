@@ -15,6 +15,7 @@ import jax
 import jax.numpy as jnp
 from flax import nnx
 from jax.extend.core import ClosedJaxpr
+from jax.interpreters.partial_eval import dce_jaxpr
 
 from jdml._checks import refuse
 from jdml._internals.tracing import is_only_staged
@@ -226,11 +227,30 @@ def _record_gradient(loss: PureLoss) -> tuple[Any, PyTree] | None:
     for tree in loss.params:
         paths += [path for path, _ in leaves_with_paths(tree)]
     loss_jaxpr = jax.make_jaxpr(without_closure)(params, closed_over)
+    loss_jaxpr, closed_over = _drop_unread_arrays(loss_jaxpr, closed_over)
     recorded = TracedLoss(loss_jaxpr, len(params), tuple(paths))
     results = gradient_p.bind(*params, *closed_over, loss=recorded)
     grads = results[: len(params)]
     outputs = results[len(params) :]
     return traced.rebuild(outputs), jax.tree.unflatten(structure, grads)
+
+
+def _drop_unread_arrays(loss: ClosedJaxpr, closed_over: list[Any]) -> tuple[ClosedJaxpr, list[Any]]:
+    """Removes the closed-over arrays that a loss only passes to a call which ignores them.
+
+    A jitted method takes its whole ``TrainState``. The planner would take Adam's moments for frozen
+    weights of the loss.
+    """
+    if any(map(has_user_derivative, walk_equations(loss))):  # JAX would rewrite such a rule.
+        return loss, closed_over
+    num_params = len(loss.in_avals) - len(closed_over)
+    is_required = [True] * num_params + [False] * len(closed_over)
+    jaxpr, is_read = dce_jaxpr(loss.jaxpr, [True] * len(loss.out_avals), instantiate=is_required)
+    unread = [aval for aval, read in zip(loss.in_avals, is_read, strict=True) if not read]
+    if not any(map(is_float, unread)):
+        return loss, closed_over
+    read_arrays = itertools.compress(closed_over, is_read[num_params:])
+    return ClosedJaxpr(jaxpr, loss.consts), list(read_arrays)
 
 
 def _can_differentiate_later(jaxpr: ClosedJaxpr) -> bool:

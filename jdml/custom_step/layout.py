@@ -137,8 +137,14 @@ def _collect_specs(losses: Sequence[PlannedLoss]) -> dict[DimsKey, P]:
     """Returns the planned spec of each weight, which has the same key in every loss."""
     spec_by_key: dict[DimsKey, P] = {}
     for loss in reversed(losses):  # The spec from a larger loss wins.
-        spec_by_key.update(zip(loss.task.site.weights.values(), loss.plan.specs.value, strict=True))
+        pairs = zip(loss.task.site.weights.values(), loss.plan.specs.value, strict=True)
+        # Among copies of a weight, the most sharded wins; the others may be in no matmul.
+        spec_by_key.update(sorted(pairs, key=lambda pair: _count_axes(pair[1])))
     return spec_by_key
+
+
+def _count_axes(spec: P) -> int:
+    return len(jax.tree.leaves(tuple(spec)))
 
 
 def _with_final_specs(

@@ -12,7 +12,7 @@ from jdml.communicate import error_feedback
 from jdml.communicate.codecs import int8
 from jdml.sharding import collectives
 from jdml.sharding.auto.traffic import total_bytes
-from tests.custom_step.programs import mlp, normal
+from tests.custom_step.programs import assert_close, mlp, normal
 
 pytestmark = pytest.mark.slow
 
@@ -78,3 +78,25 @@ def test_a_mean_is_sent_if_only_its_derivative_is_used():
     _, head = step(step.init(lambda: WEIGHTS, BATCH), BATCH)
     _, expected = hessian_product(WEIGHTS, BATCH, lambda grads: grads)
     np.testing.assert_allclose(np.asarray(head)[0], expected, atol=1e-6)
+
+
+@pytest.mark.parametrize("logs_norm", [False, True])
+def test_state_that_no_matmul_reads_does_not_undo_tensor_parallelism(logs_norm):
+    weights = [normal(256, 512) / 16, normal(512, 256, seed=1) / 16]
+    batch = normal(8, 256, seed=2)
+    offset = normal(256, seed=3)
+
+    @jax.jit
+    def method(weights, moments, batch):
+        return loss_fn(weights, batch), optax.tree.norm(moments) if logs_norm else 0.0
+
+    def step(weights, moments, batch):
+        grads, norm = jdml.grad(lambda w: method(w, moments, batch + offset), has_aux=True)(weights)
+        moments = optax.tree.add(moments, grads)
+        return optax.tree.sub(weights, moments), moments, norm
+
+    sharded = jdml.jit(step, {"model": 2})
+    results = sharded(weights, weights, batch)
+    assert_close(results, step(weights, weights, batch))
+    assert all("model" in weight.sharding.spec for weight in results[0])
+    assert f"of its {2**19 if logs_norm else 2**18:,} weights" in str(sharded.explain())
