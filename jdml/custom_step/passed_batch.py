@@ -20,6 +20,7 @@ from jdml._checks import abridged
 from jdml._internals.errors import unbound_axis
 from jdml.aggregate.description import providing_wire
 from jdml.communicate import Wire
+from jdml.compiler.joined_batches import find_pairing_line, warn_of_pairing
 from jdml.custom_step.analysis.roles import StepAnalysis
 from jdml.custom_step.arguments import FlatStep
 from jdml.custom_step.checks import find_worker_results
@@ -63,6 +64,7 @@ class PassedBatch:
       implied_leaves: Leaves that are assumed to be examples, such as those texts if ``sample_dims``
         names only the images.
       mapped_leaves: Leaves whose first dim is passed over, because ``lax.map`` runs over it.
+      pairing_line: A line that pairs one part of the batch with another, if any.
     """
 
     step: FlatStep
@@ -71,6 +73,7 @@ class PassedBatch:
     per_example_state: Sequence[PerExampleState] = ()
     implied_leaves: Sequence[int] = ()
     mapped_leaves: Sequence[int] = ()
+    pairing_line: str | None = None
 
     def join_across_processes(self, types: Types, leaves: Sequence[Any]) -> Types:
         """Returns the types of the leaves after the batches of all processes have been joined."""
@@ -86,6 +89,8 @@ class PassedBatch:
         for index in concrete:
             joined[index] = shapes[self._get_path(index)]
         if any(joined[index].shape != types[index].shape for index in concrete):
+            if not self.step.options.workers:  # Workers divide the joined batch again.
+                warn_of_pairing(CALLER, self.pairing_line)
             self._check_unambiguous(joined, "that the processes join")
         return joined
 
@@ -227,6 +232,7 @@ def find_passed_batch(
             raise
         return PassedBatch(step, without_state(step.given_dims))
     dims = without_state(analysis.batch_dims)
+    dim_ids = [analysis.leaves[index].dims[dim] for index, dim in dims.items()]
     return PassedBatch(
         step,
         dims,
@@ -234,6 +240,7 @@ def find_passed_batch(
         _find_per_example_state(analysis, dims),
         analysis.find_implied_batch_leaves(),
         analysis.find_mapped_leaves(),
+        find_pairing_line(analysis.graph, dim_ids),
     )
 
 

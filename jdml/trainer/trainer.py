@@ -19,6 +19,7 @@ from rich.console import Console
 from jdml._checks import check_int, check_keywords, check_number
 from jdml._typing import PyTree
 from jdml.communicate.codecs import Codec
+from jdml.compiler.joined_batches import find_pairing_line_in_loss, warn_of_pairing
 from jdml.compiler.options import MeshSizes, get_dtype_name
 from jdml.compiler.report import Report
 from jdml.partition.pipeline import Schedule
@@ -305,6 +306,8 @@ class Trainer:
             initial = chooser.initial
             # Choose the mesh, the specs and the pipeline. Memory is planned at the first step.
             with hiding_user_mesh(task.tracer.user):
+                if chooser.reader.is_joined and not task.loss_per_worker:
+                    warn_of_pairing("Trainer", find_pairing_line_in_loss(task))
                 planner = StepPlanner(task, initial.on_devices, self._log, own_mesh)
                 for line in describe_layout(planner.current):
                     self._log(line)

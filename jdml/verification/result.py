@@ -14,6 +14,7 @@ from typing import NamedTuple
 from jdml._checks import abridged
 from jdml.communicate.uncompressed import format_argument
 from jdml.runtime.printable import for_print
+from jdml.runtime.wording import counted
 from jdml.verification.outcome import ABSOLUTE_TOLERANCE, LOSS
 
 _COARSE_TOLERANCE = 0.1
@@ -199,7 +200,8 @@ class Verification:
         others = ", ".join(name for kind, name in _KINDS.items() if kind in present)
         if not self._has_loss:
             return [f"the step equals {self.reference}", f"compared: {others or 'nothing'}"]
-        parts = [f"the loss and all {len(self.errors)} gradients equal those of {self.reference}"]
+        gradients = "the gradient" if len(self.errors) == 1 else f"all {len(self.errors)} gradients"
+        parts = [f"the loss and {gradients} equal those of {self.reference}"]
         if others:
             parts.append(f"also equal: {others}")
         if self.codec_errors:
@@ -214,9 +216,9 @@ class Verification:
             median = statistics.median(x.error for x in self.exchange_errors.values())
             parts.append(f"the codec changes the median gradient by {median:.2%}")
         if self.num_zeros > len(self.errors) / 4:  # Typical of a zero-initialized head.
+            zeros = counted(self.num_zeros, "gradient is", "gradients are")
             parts.append(
-                f"but {self.num_zeros} gradients are zero; if those weights are to be trained, "
-                "verify again after a step"
+                f"but {zeros} zero; if those weights are to be trained, verify again after a step"
             )
         if self.tolerance > _COARSE_TOLERANCE:
             parts.append(

@@ -15,7 +15,7 @@ from tests.support.renumbered import RENUMBERED
 pytestmark = [pytest.mark.slow, pytest.mark.never_sampled]
 
 PROGRAM = """
-import sys
+import sys, warnings
 import jax
 jax.config.update("jax_num_cpu_devices", 2)
 import jdml, numpy as np, optax, pytest
@@ -55,6 +55,13 @@ total = jdml.jit(lambda w, scale, x, name="": scale * (x @ w).sum(), sample_dims
 w, x = np.ones((3, 3), "f4"), np.arange(24, dtype="f4").reshape(8, 3)
 for batch in (x, x[me::2], x):
     assert total(w, 1.0, batch) == 3 * x.sum()
+
+# Joining changes the pairs of a batch that stacks two halves.
+paired = lambda w, x: jax.numpy.subtract(*jax.numpy.split(x @ w["w"], 2)).mean()
+with warnings.catch_warnings(record=True, action="always") as caught:
+    jdml.jit(paired)({"w": w}, x[me::2])
+    jdml.Trainer({"w": w}, paired, SGD, x[me::2])
+assert sum("pairs rows of different" in str(x.message) for x in caught) == (0 if me else 2)
 
 # Only one process has to plan.
 for planner in range(2):

@@ -12,6 +12,7 @@ import jax.numpy as jnp
 
 from jdml._checks import abridged
 from jdml._typing import PyTree
+from jdml.sharding.divisibility import get_leaf_shape
 from jdml.sharding.host_batches import HostBatch, global_shapes
 from jdml.sharding.samples import resolve_sample_dims
 from jdml.train import PoissonSample
@@ -26,6 +27,7 @@ class BatchReader:
 
     Attributes:
       example: The global shapes of the example batch, across all processes.
+      is_joined: Whether that batch concatenates different examples from the processes.
       is_placed: Whether the example batch is already sharded over a mesh.
       shardings: The sharding of each leaf of the example batch, or None.
       to_planner: Converts arrays on the user's mesh. The Trainer sets it once it has a mesh.
@@ -52,6 +54,8 @@ class BatchReader:
         self.shardings: list[Any] = [getattr(x, "sharding", None) for x in jax.tree.leaves(example)]
         self.is_placed = all(isinstance(x, jax.NamedSharding) for x in self.shardings)
         self.example = global_shapes(example, host_batch, sample_dims)
+        pairs = zip(jax.tree.leaves(example), jax.tree.leaves(self.example), strict=True)
+        self.is_joined = any(get_leaf_shape(own) != joined.shape for own, joined in pairs)
 
     def __call__(self, batch: Any) -> PyTree:
         return self.to_planner(as_arrays(batch, self._log_once))
