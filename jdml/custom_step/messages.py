@@ -277,6 +277,10 @@ def _explain_weights(signature: ProgramSignature) -> Explanation:
         if index in analysis.params or not follows_param:
             listed.append(index)
             specs[analysis.step.infos[index].path] = layout.specs[index]
-    table = explain_graph(analysis.build_marked_graph(listed), specs, layout.mesh.value, specs)
+    # This graph is the whole step's, in which inference may differ from that in a loss.
+    graph = analysis.build_marked_graph(listed)
+    table = explain_graph(
+        graph, specs, layout.mesh.value, specs, origin="given, or planned for a loss"
+    )
     # Its lower bounds on the traffic assume one loss that trains all of these weights.
     return dataclasses.replace(table, floor_bytes={})

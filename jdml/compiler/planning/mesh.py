@@ -186,6 +186,7 @@ def plan_mesh(
     reason = "the most workers that fit" if task.has_workers else _REASONS[result.decided_by]
     if task.batch_size % len(devices):  # Such a batch size rules out the usual meshes.
         reason += f" for the example's batch size of {task.batch_size}"
+        reason += f" (a multiple of {len(devices)} suits these devices better)"
     reason += f", with an estimated {format_bytes(best.memory.total)}"
     reason += f" of the {format_bytes(best.capacity)} of memory on a device"
     if unestimated_op:

@@ -181,8 +181,12 @@ def explain_graph(
     specs: PyTree,
     compiled: Any = None,
     min_size: int = MIN_SIZE,
+    origin: str = "given",
 ) -> Explanation:
-    """Runs :func:`explain_specs` on a traced function whose weights are ``params``."""
+    """Runs :func:`explain_specs` on a traced function whose weights are ``params``.
+
+    ``origin`` is the reason that the table gives for a spec which differs from the inferred one.
+    """
     # Infer specs even if some are given, so that the table can point out differences.
     choice, params = choose_weight_sharding(graph, mesh.shape, min_size), as_pytree(params)
     given = choice.specs if specs is None else [s or P() for s in broadcast_specs(specs, params)]
@@ -207,7 +211,7 @@ def explain_graph(
             expert_dims.get(weight),
         )
         if _axes_by_dim(spec, mesh) != _axes_by_dim(inferred, mesh):
-            reason = f"given; inferred is {inferred}"
+            reason = f"{origin}; inferred is {inferred}"
         num_bytes = weight.num_bytes // count_shards(
             sum(_axes_by_dim(spec, mesh).values(), ()), mesh
         )
