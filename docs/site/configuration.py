@@ -110,7 +110,7 @@ def navigation(pages: list[str], references: list[str]) -> list[dict[str, Any]]:
 
 def manual_sections() -> dict[str, list[str]]:
     """Returns the pages in each row of the table of contents."""
-    contents = read_section("README.md", "Contents")
+    contents = read_section("README.md", "Contents").replace("/README.md)", "/index.md)")
     rows = re.findall(r"^\| ([^|]+) \| (\[.*) \|$", contents, re.MULTILINE)
     return {
         title: [posixpath.normpath(f"docs/{link}") for link in re.findall(r"\]\((.+?)\)", links)]
