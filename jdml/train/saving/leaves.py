@@ -22,7 +22,7 @@ def by_path(tree: PyTree) -> dict[str, Any]:
         if path in named:
             raise ValueError(
                 f"two leaves of the state have the path {path!r}; rename one, because a checkpoint "
-                "identifies leaves by their paths."
+                "identifies leaves by their paths, which omit any attribute called 'value'."
             )
         named[path] = leaf
     if not named:

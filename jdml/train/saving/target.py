@@ -175,8 +175,14 @@ def with_shared_variables(restored: PyTree, like: PyTree) -> PyTree:
     if len(jax.tree.leaves(variables)) == len(jax.tree.leaves(modules)):
         return restored
     nodes, treedef = jax.tree.flatten(restored, is_leaf=is_module)
-    arrays = dict(leaves_with_paths([x for x in nodes if is_module(x)]))
-    values = [arrays[path] for path, _ in leaves_with_paths(variables)]
+    arrays = _by_full_path([x for x in nodes if is_module(x)])
+    values = [arrays[path] for path in _by_full_path(variables)]
     merged = nnx.merge(graphdef, jax.tree.unflatten(jax.tree.structure(variables), values))
     tied = iter(merged)
     return jax.tree.unflatten(treedef, [next(tied) if is_module(x) else x for x in nodes])
+
+
+def _by_full_path(tree: PyTree) -> dict[str, Any]:
+    """Unlike ``leaves_with_paths``, this keeps a submodule called ``value``, as a State does."""
+    leaves = jax.tree.leaves_with_path(tree)
+    return {jax.tree_util.keystr(keys, simple=True, separator="/"): leaf for keys, leaf in leaves}

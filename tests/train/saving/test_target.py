@@ -107,3 +107,11 @@ def test_a_program_that_ends_without_close_finishes_its_last_save(tmp_path):
     )
     subprocess.run([sys.executable, "-c", program, tmp_path], env=child_environment(), check=True)
     assert Checkpointer(tmp_path, read_only=True).steps() == [1]
+
+
+def test_a_tied_model_may_have_a_submodule_called_value_as_attention_does(tmp_path):
+    with Checkpointer(tmp_path) as saver:
+        saver.save(1, nnx.Dict(value=Tied(VALUES)), wait=True)
+        model = saver.restore(nnx.Dict(value=Tied())).state
+    assert model.value.head is model.value.embed
+    np.testing.assert_array_equal(model.value.head[...], VALUES)
