@@ -140,7 +140,7 @@ def main(out: str = "runs/diffusion", steps: int = 3000, batch_size: int = 128) 
     with jdml.train.Checkpointer(f"{out}/checkpoints") as saver:
         (model, ema, optimizer, rngs), _, done = train_step.restore(saver, create, example_batch)
         if rank == 0 and done > 0:
-            print(f"resumed at step {done} of {steps}")
+            print(f"resumed at step {done}")
         for step in range(done + 1, steps + 1):
             loss = train_step(model, ema, optimizer, rngs, get_batch(data, batch_size, step))
             stop = saver.reached_preemption(step)  # true on all hosts after a SIGTERM

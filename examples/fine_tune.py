@@ -145,7 +145,7 @@ def main(
     with jdml.train.Checkpointer(f"{out}/checkpoints") as saver:
         (model, optimizer), _, done = train_step.restore(saver, create_state, example_batch)
         if rank == 0 and done > 0:
-            print(f"resumed at step {done} of {steps}")
+            print(f"resumed at step {done}")
         eval_model = nnx.view(model, use_running_average=True)  # shares the model's variables
         for step in range(done + 1, steps + 1):
             loss = train_step(model, optimizer, get_batch(training, batch_size, step))

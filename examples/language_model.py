@@ -61,8 +61,10 @@ def read_data(file: str | None) -> list[np.ndarray]:
     if file is None:
         paragraphs = "\n".join(topics.values()).split("\n\n")
         text = "\n\n".join(dict.fromkeys(paragraphs)).encode()  # without repeated paragraphs
-    else:
+    elif epath.Path(file).exists():
         text = epath.Path(file).read_bytes()
+    else:
+        sys.exit(f"--text: {file} does not exist; give the path of a text file.")
     num_held_out = len(text) // 20
     if num_held_out <= LENGTH:
         sys.exit(f"{file} has {len(text)} bytes; give a text of at least {20 * (LENGTH + 1)}.")
@@ -138,7 +140,7 @@ def main(
     with jdml.train.Checkpointer(f"{out}/checkpoints") as saver:
         (model, optimizer), _, done = train_step.restore(saver, create, example_batch)
         if rank == 0 and done > 0:
-            print(f"resumed at step {done} of {steps}")
+            print(f"resumed at step {done}")
         eval_model = nnx.view(model, deterministic=True)  # the same weights, without dropout
         for step in range(done + 1, steps + 1):
             loss = train_step(model, optimizer, get_batch(training, batch_size, step))

@@ -12,7 +12,7 @@ OF_AN_H100 = 80 * 2**30 / 1e9
 LABELS = {
     "scan-jit": "unmodified model, jax.jit with sharded weights",
     "scan-hand_dots": "edited by hand*, results of matmuls kept",
-    "scan-default": "unmodified model, jdml.Trainer with its defaults",
+    "scan-custom": "unmodified model, jdml.jit with donation",
     "scan-hand_full": "edited by hand*, all layers recomputed",
     "scan-full": 'unmodified model, jdml.Trainer(remat="full")',
 }
@@ -23,7 +23,7 @@ def draw(gigabytes: Mapping[str, float], path: Path) -> None:
     if missing := [row for row in LABELS if row not in gigabytes]:
         raise SystemExit(f"--picture: some results are missing; add --rows {' '.join(missing)}")
     sizes = [gigabytes[row] for row in LABELS]
-    colors = ["C0" if "Trainer" in label else "0.7" for label in LABELS.values()]
+    colors = ["C0" if "jdml" in label else "0.7" for label in LABELS.values()]
     figure = Figure(figsize=(8.5, 3.6), layout="constrained")
     figure.suptitle("Llama 3 8B with scanned layers on eight H100s, 4,096 tokens per GPU")
     edits = "* jax.jit with jax.checkpoint, cuDNN's attention and sharding constraints"
