@@ -1,6 +1,7 @@
 """``load`` reads the model from the checkpoints of a custom loop."""
 
 import jax
+import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
@@ -8,6 +9,7 @@ from flax import nnx
 
 import jdml
 from jdml import aggregate
+from jdml.aggregate import consensus_admm
 from jdml.train import Checkpointer
 from tests.aggregate.methods import one_way
 from tests.weights.tensors import drawn, error_of, pasted
@@ -106,3 +108,29 @@ def test_any_part_of_a_train_state_is_read(expected, table, tmp_path):
         saver.save(7, STATE)
     zeros = jax.tree.map(lambda x: x * 0, expected)
     np.testing.assert_equal(jax.device_get(jdml.load(zeros, tmp_path, **table)), expected)
+
+
+@pytest.mark.slow
+def test_all_paths_of_a_tied_weight_give_admms_consensus(tmp_path):
+    def create_model():
+        weight = nnx.Param(jnp.eye(2))
+        return nnx.Dict(embed=weight, head=weight)
+
+    def create():
+        model = create_model()
+        tx = consensus_admm(optax.sgd(0.1), "data", rho=1.0, every=2)
+        return model, nnx.Optimizer(model, tx, wrt=nnx.Param)
+
+    @jdml.jit(mesh={"data": 2}, workers="data")
+    def step(model, optimizer, x):
+        grads = jdml.grad(lambda model: (x @ model.embed @ model.head).mean())(model)
+        optimizer.update(model, grads)
+
+    x = np.arange(8, dtype=np.float32).reshape(4, 2)
+    state = step.init(create, x)
+    for _ in range(3):  # Within a round, the workers' mean is not the consensus.
+        step(*state, x)
+    with Checkpointer(tmp_path) as saver:
+        saver.save(3, state)
+    loaded = jdml.load(create_model, tmp_path, rename={"^0/": ""})
+    np.testing.assert_array_equal(loaded.head[...], step.consensus(state)[0].head[...])

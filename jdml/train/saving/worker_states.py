@@ -16,6 +16,7 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Any, NamedTuple
 
 import jax
+from flax import nnx
 from jax.sharding import Mesh, NamedSharding
 
 from jdml._typing import PyTree
@@ -80,12 +81,14 @@ class WorkerState:
       axis: The planner's name for the axis of the workers.
       types: The type of each array, by path.
       methods: The methods in its optimizers.
+      tied: The paths of each NNX variable that the tree holds several times.
     """
 
     user_mesh: UserMesh
     axis: str
     types: Mapping[str, jax.ShapeDtypeStruct]
     methods: list[WorkerMethod]
+    tied: tuple[list[str], ...] = ()
 
     @property
     def num_workers(self) -> int:
@@ -124,6 +127,9 @@ class WorkerState:
         params = {path: path for x in self.methods for path in x.params if path}
         for method in self.methods:
             params |= method.find_results()
+        for paths in self.tied:  # A method knows only one path of a tied variable.
+            for known in params.keys() & paths:
+                params |= dict.fromkeys(paths, params[known])
         overridden = [path for x in self.methods for path in x.find_overridden()]
         return {
             "inputs": {
@@ -195,7 +201,16 @@ def find_worker_state(tree: PyTree, previous: WorkerState | None) -> WorkerState
     found = [x.state.move(_locate_parts(x, named)) for x in sources or known]
     if previous and not sources and all(previous.accepts(x, named.get(x)) for x in previous.types):
         found.insert(0, previous)
-    return max((x for x in found if x.types), key=lambda x: len(x.types), default=None)
+    state = max((x for x in found if x.types), key=lambda x: len(x.types), default=None)
+    return state and dataclasses.replace(state, tied=_find_tied_paths(tree))
+
+
+def _find_tied_paths(tree: PyTree) -> tuple[list[str], ...]:
+    paths_by_id: dict[int, list[str]] = {}
+    for path, node in leaves_with_paths(tree, lambda node: isinstance(node, nnx.Variable)):
+        if isinstance(node, nnx.Variable):
+            paths_by_id.setdefault(id(node), []).append(path)
+    return tuple(paths for paths in paths_by_id.values() if len(paths) > 1)
 
 
 def has_worker_dim(x: Any) -> bool:
