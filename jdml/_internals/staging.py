@@ -31,7 +31,7 @@ def stage_or_bind(
     bind: Callable[..., list[Any]],
 ) -> list[Any]:
     """Returns the same as ``bind(equation, operands, params)``, which has no effects."""
-    from jax._src import core
+    from jax._src import core, dtypes
 
     trace: Any = core.trace_ctx.trace
     if not is_staging() or not _are_staged(trace, equation, operands):
@@ -49,6 +49,8 @@ def stage_or_bind(
     types, context = outcome
     name_stack = source_info_util.current_name_stack() + equation.source_info.name_stack
     source = equation.source_info.replace(name_stack=name_stack)
+    # A pass may have put a plain NumPy value into a literal, which `bind` would convert too.
+    operands = list(map(dtypes.canonicalize_value, operands))
     tracers = [trace.to_jaxpr_tracer(x, source) for x in operands]
     return trace.emit_eqn(
         tracers, types, equation.primitive, used_params, no_effects, source, context

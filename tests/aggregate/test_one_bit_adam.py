@@ -7,6 +7,7 @@ import optax
 import pytest
 
 from jdml.aggregate import mean_gradients, one_bit_adam
+from jdml.aggregate.one_bit_adam import SIGNS
 from jdml.communicate import error_feedback
 from jdml.communicate.codecs import int8
 from jdml.sharding import collectives, make_mesh
@@ -72,7 +73,7 @@ def quadratic(codec, dead):
 def test_an_element_without_variance_stays_where_it_is():
     """The codec decodes all elements to one magnitude, also those without momentum."""
     dead = np.arange(64) % 3 == 0
-    moved = quadratic(one_bit_adam.__defaults__[-2], dead)
+    moved = quadratic(SIGNS, dead)
     assert not moved[dead].any()
     assert np.isfinite(moved).all()
     assert moved[~dead].all()
