@@ -218,3 +218,12 @@ def remove_spec_axes(spec: P, hidden: frozenset[str]) -> P:
             for entry in spec
         )
     )
+
+
+def is_axis_bound(axis: str) -> bool:
+    """Checks whether a surrounding ``vmap`` or ``shard_map`` maps over ``axis``."""
+    try:
+        jax.lax.axis_size(axis)
+    except NameError:
+        return False
+    return True

@@ -10,6 +10,7 @@ from jdml.communicate.codecs.names import format_codec
 from jdml.communicate.collectives.payloads import Axis
 from jdml.communicate.compression import Compression, split_feedback
 from jdml.communicate.error_feedback import ErrorFeedback
+from jdml.sharding.constrain import is_axis_bound
 from jdml.sharding.paths import leaves_with_paths
 
 __all__ = [
@@ -95,7 +96,7 @@ def check_call(
 
 def advise_on_unbound_axis(axis: Axis) -> str:
     """Returns the part of an error message that says how to train with workers on ``axis``."""
-    if _is_bound("data"):
+    if is_axis_bound("data"):
         return "Check the name: did you mean 'data'?"
     advice = (
         "For a quantized all-reduce, use jdml.jit(step, codec=int8()) with a plain optimizer; for "
@@ -105,11 +106,3 @@ def advise_on_unbound_axis(axis: Axis) -> str:
     if axis != "data":
         advice += " Unless you pass a mesh of your own, the workers' axis must be named 'data'."
     return advice
-
-
-def _is_bound(axis: str) -> bool:
-    try:
-        jax.lax.axis_size(axis)
-    except NameError:
-        return False
-    return True

@@ -41,6 +41,7 @@ from jdml.sharding.auto.sequence import SequenceConstraints
 from jdml.sharding.auto.sequence_dims import SequenceDims
 from jdml.sharding.auto.shared_buffers import describe_replicated_buffer
 from jdml.sharding.auto.traffic import UPDATE_SCOPE as UPDATE_SCOPE
+from jdml.sharding.constrain import is_axis_bound
 from jdml.sharding.divisibility import count_shards, entry_to_axes
 from jdml.sharding.explicit import is_explicit_mesh_set
 from jdml.sharding.mesh import SEQ
@@ -208,7 +209,7 @@ class ActivationPass:
     def _find_sequence_dims(self, graph: DataflowGraph) -> SequenceDims | None:
         """Returns the sequence dims; None without a usable ``seq`` axis or jdml's attention."""
         axis_size = self._mesh.shape.get(SEQ, 1)
-        if axis_size == 1 or not self._constrains or _is_axis_bound(SEQ):
+        if axis_size == 1 or not self._constrains or is_axis_bound(SEQ):
             return None
         sequence_dims = SequenceDims(graph, axis_size)
         return sequence_dims if sequence_dims.max_length else None
@@ -277,15 +278,6 @@ class ActivationPass:
             "Give the arrays of that line a layout with jax.lax.with_sharding_constraint. If you "
             "wrote the specs, explain_specs shows how they differ from the inferred ones."
         )
-
-
-def _is_axis_bound(axis: str) -> bool:
-    """Checks whether a surrounding ``vmap`` or ``shard_map`` maps over ``axis``."""
-    try:
-        jax.lax.axis_size(axis)
-    except NameError:
-        return False
-    return True
 
 
 def is_annotated(graph: DataflowGraph) -> bool:
