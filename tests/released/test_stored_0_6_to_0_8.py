@@ -1,8 +1,10 @@
-"""The stopped runs of 0.6 and 0.7 resume by the same call, and end as they did without a stop."""
+"""The stopped runs of 0.6 to 0.8 resume by the same call, and end as they did without a stop."""
 
+import functools
 import json
 import shutil
 from pathlib import Path
+from unittest import mock
 
 import jax
 import numpy as np
@@ -10,8 +12,10 @@ import pytest
 from flax import nnx
 from safetensors.numpy import load_file
 
+import jdml
+from jdml.compiler.planning import layout
 from jdml.train import read_metrics
-from tests.released import runs_0_7
+from tests.released import runs_0_7, runs_0_8
 from tests.released import trainer_runs_0_6 as runs
 
 pytestmark = [pytest.mark.slow, pytest.mark.never_sampled]
@@ -30,11 +34,13 @@ def assert_matches_release(release, name, weights, losses, start=0):
         np.testing.assert_allclose(weights[path], expected[path], atol=1e-5, err_msg=path)
 
 
-@pytest.mark.parametrize(("release", "name"), [*(("0.6", x) for x in runs.RUNS), ("0.7", "loader")])
+@pytest.mark.parametrize(
+    ("release", "name"), [*(("0.6", x) for x in runs.RUNS), ("0.7", "loader"), ("0.8", "best")]
+)
 def test_fit_resumes(release, name, tmp_path):
     folder = shutil.copytree(STORED / release / name, tmp_path / name)
     before = read_metrics(folder / "metrics.jsonl")
-    fit = runs.fit if release == "0.6" else runs_0_7.fit
+    fit = {"0.6": runs.fit, "0.7": runs_0_7.fit, "0.8": runs_0_8.fit}[release]
     trainer, result = fit(name, folder, plot=False)
     assert result.rows[: runs.STOPPED_AT] == before  # equal times show that no step ran again
     weights = load_file(trainer.export(tmp_path))
@@ -55,6 +61,33 @@ def test_a_loop_with_jdml_jit_resumes(name, tmp_path):
     folder = shutil.copytree(STORED / "0.7" / name, tmp_path / name)
     weights, losses = runs_0_7.run_loop(name, folder, runs.NUM_STEPS)
     assert_matches_release("0.7", name, weights, losses, start=runs.STOPPED_AT)
+
+
+def test_a_rewound_loop_resumes_and_keeps_its_best_step(tmp_path):
+    folder = shutil.copytree(STORED / "0.8" / "rewound", tmp_path / "rewound")
+    weights, losses = runs_0_8.run_loop(folder, runs.NUM_STEPS, runs_0_8.REWOUND_TO)
+    assert_matches_release("0.8", "rewound", weights, losses, start=runs.STOPPED_AT)
+    assert_matches_release("0.6", "steps", weights, losses, start=runs.STOPPED_AT)  # no spike
+    assert [path.name for path in folder.glob("abandoned-*")] == ["abandoned-1"]
+
+    state = runs.init_state()
+    for number in range(runs_0_8.BEST_STEP):
+        state, _ = runs.train_step(state, runs.get_batch(number))
+    best = jdml.load(runs.init_params, folder, step="best", rename={"^0/params/": ""})
+    jax.tree.map(functools.partial(np.testing.assert_allclose, atol=1e-5), best, state[0])
+
+
+def test_a_stored_plan_is_read(tmp_path):
+    runs_0_8.run_planned_step(tmp_path)
+    entries = runs_0_8.find_plans(tmp_path)
+    assert entries.keys() == {"mesh", "memory"}
+    for search, file in entries.items():
+        shutil.copy(STORED / "0.8" / "plans" / f"{search}.json", file)
+    # The memory search runs again if today's compiler gives the step another size.
+    with mock.patch.object(layout, "plan_mesh", side_effect=AssertionError("searched again")):
+        grads = runs_0_8.run_planned_step(tmp_path)
+    expected = jax.grad(runs.mlp_loss)(runs.init_params(), runs.get_batch(0))
+    jax.tree.map(functools.partial(np.testing.assert_allclose, atol=1e-5), grads, expected)
 
 
 BATCHES_IN_ORDER = {
