@@ -3,6 +3,7 @@
 Nothing here depends on the choice of a mesh. The modules, in reading order:
 
 - ``primitives`` classifies JAX's primitives, and ``ragged`` describes ragged matmuls.
+- ``linearity`` lists the primitives that are linear.
 - ``walk``, ``dataflow`` and ``interpret`` traverse, analyze and evaluate a jaxpr.
 - ``inlining`` and ``flat_program`` flatten nested jaxprs into one list of equations.
 - ``origins`` relates results to arguments, and ``signature`` compares equations.

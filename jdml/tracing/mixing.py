@@ -24,6 +24,7 @@ from typing import NamedTuple
 
 from jdml.tracing.graph import DataflowGraph, DimId, GraphArray, GraphNode
 from jdml.tracing.graph_rules import get_mixed_dims
+from jdml.tracing.linearity import BILINEAR_PRIMITIVES, is_affine
 from jdml.tracing.primitives import OpKind, get_named_axes
 from jdml.tracing.ragged import RAGGED_MATMULS
 from jdml.tracing.walk import get_name_stack, is_float
@@ -93,17 +94,6 @@ class _MixingState(NamedTuple):
     kind: SampleMixingKind = SampleMixingKind.STATISTIC
 
 
-_ADDITIVE = frozenset({
-    "add", "add_any", "convert_element_type", "copy", "cumsum", "neg", "real", "reduce_precision",
-    "reduce_sum", "stop_gradient", "sub",
-})  # fmt: skip
-_DATA_MOVEMENT_KINDS = (
-    OpKind.ANNOTATION,
-    OpKind.REARRANGE,
-    OpKind.GATHER,
-    OpKind.SCATTER,
-    OpKind.COLLECTIVE,
-)
 _UNANALYZED_KINDS = (OpKind.SHARD_MAP, OpKind.OPAQUE, OpKind.UNKNOWN, OpKind.KERNEL)
 
 
@@ -361,12 +351,8 @@ class _MixingAnalysis:
 
 def _is_linear(node: GraphNode, position: int, others_are_constant: bool) -> bool:
     """Checks whether an operation is linear in the operand at ``position``."""
-    if node.name in ("mul", "dot_general", "conv_general_dilated"):
-        return others_are_constant
-    if node.name == "div":
-        return position == 0 and others_are_constant
-    if node.name == "select_n":
-        return position > 0
-    if node.name == "dynamic_slice":
-        return position == 0
-    return node.name in _ADDITIVE or node.kind in _DATA_MOVEMENT_KINDS
+    if node.kind is OpKind.ANNOTATION:  # It may be a synthetic node, which has no equation.
+        return True
+    if node.name in (*BILINEAR_PRIMITIVES, "div") and not others_are_constant:
+        return False
+    return is_affine(node.equations[-1], [position])

@@ -72,16 +72,21 @@ def _check_order(signature: ProgramSignature) -> set[int]:
     updated_params = [index for index in analysis.successors if index in analysis.params]
     overridden: set[int] = set()
 
-    def chain(gradient: jax.Array, params: dict[int, Any]) -> PyTree:
+    def chain(
+        gradient: jax.Array, params: dict[int, Any], state: dict[int, Any]
+    ) -> tuple[PyTree, PyTree]:
         leaves = _make_zeros(types)
-        for index, param in params.items():
-            leaves[index] = param
+        for index, leaf in (params | state).items():
+            leaves[index] = leaf
         results = _evaluate_with_gradient(trace_with_stubs(signature, types), gradient, *leaves)
-        return [results[analysis.successors[index]] for index in updated_params]
+        new_params = [results[analysis.successors[index]] for index in updated_params]
+        return new_params, {index: results[analysis.successors[index]] for index in state}
 
     def check() -> None:
         params = {index: types[index] for index in analysis.params}
-        is_overridden = warn_of_wrong_order(CALLER, chain, jnp.zeros(()), params, num_workers)
+        state = {index: types[index] for index in analysis.successors if index not in params}
+        gradient = jnp.zeros(())
+        is_overridden = warn_of_wrong_order(CALLER, chain, gradient, params, state, num_workers)
         overridden.update(itertools.compress(updated_params, is_overridden))
 
     with jax.set_mesh(None):  # The trace only binds the workers' axis.

@@ -7,7 +7,7 @@ every device, and does not itself use those axes::
     psum(g) ** 2    !=   psum(g ** 2)
 
 ``flow.LinearFlow`` uses these checks to postpone the reduction of gradients. They build on the
-table in ``jdml.tracing.batch_splitting.linear``. An unknown primitive counts as nonlinear.
+table in ``jdml.tracing.linearity``. An unknown primitive counts as nonlinear.
 
 A node's ``equations`` are its enclosing calls and loops, outermost first, followed by the node's
 own equation, ``node.equations[-1]``.
@@ -22,13 +22,13 @@ from jax.sharding import PartitionSpec as P
 
 from jdml.sharding.divisibility import entry_to_axes
 from jdml.sharding.xla_workarounds.sharding_estimate import Axes
-from jdml.tracing.batch_splitting.linear import (
+from jdml.tracing.graph import DataflowGraph, GraphArray, GraphNode
+from jdml.tracing.interpret import is_plain_call
+from jdml.tracing.linearity import (
     BILINEAR_PRIMITIVES,
     ZERO_PRESERVING_PRIMITIVES,
     find_linear_operands,
 )
-from jdml.tracing.graph import DataflowGraph, GraphArray, GraphNode
-from jdml.tracing.interpret import is_plain_call
 from jdml.tracing.primitives import (
     CONTROL_FLOW,
     OpKind,
@@ -93,8 +93,6 @@ def find_partial_operands(
             or get_primitive_name(equation) in _SUPPORTED_ANNOTATIONS
         )
         return (0,) if is_supported else ()
-    if node.name in ("fft", "jdml_unstack", "reduce_window_sum") or _is_linear_gather(node):
-        return (0,) if 0 in sum_positions else ()
     # Only one factor can stay unreduced, so the smaller one, such as a count, is reduced first.
     if node.name in BILINEAR_PRIMITIVES:
         sum_positions = [max(sum_positions, key=lambda i: node.operands[i].size)]
@@ -104,15 +102,6 @@ def find_partial_operands(
     if node.name == "convert_element_type" and node.results[0].dtype.itemsize >= 4:
         return positions  # The operand may be an integer count, whose value the cast preserves.
     return positions if all(is_float(node.operands[i]) for i in positions) else ()
-
-
-def _is_linear_gather(node: GraphNode) -> bool:
-    """Checks whether the node is a gather that fills out-of-bounds elements with 0 or NaN.
-
-    Any other fill value would be added once per device.
-    """
-    fill = node.params.get("fill_value")
-    return node.kind is OpKind.GATHER and (fill is None or fill == 0 or np.isnan(fill))
 
 
 def _uses_any_axis(node: GraphNode, axes: Axes) -> bool:

@@ -27,9 +27,9 @@ from jdml.tracing.batch_splitting.forms import (
     make_split,
 )
 from jdml.tracing.batch_splitting.index_evaluator import IndexEvaluator
-from jdml.tracing.batch_splitting.linear import split_over_partial_sums
 from jdml.tracing.batch_splitting.rules import find_splits
 from jdml.tracing.dataflow import find_dependents
+from jdml.tracing.linearity import find_linear_operands
 from jdml.tracing.primitives import (
     CONTROL_FLOW,
     OpKind,
@@ -132,7 +132,7 @@ class SplitAnalysis:
                 )
                 self._record(equation, self._split_compound_equation(equation, hints))
             elif current is None:
-                self._record(equation, split_over_partial_sums(equation, sum_positions))
+                self._record(equation, _split_over_partial_sums(equation, sum_positions))
 
     def _visit(self, equation: JaxprEqn) -> None:
         """Finds or extends the split of an equation, given the split dims known so far.
@@ -213,6 +213,16 @@ class SplitAnalysis:
         for x, form in zip(get_atoms(equation), (*split.operands, *split.results), strict=True):
             if isinstance(form, SplitDim) and not isinstance(x, Literal):
                 self.split_dims.setdefault(x, form)
+
+
+def _split_over_partial_sums(
+    equation: JaxprEqn, sum_positions: Sequence[int]
+) -> EquationSplit | None:
+    """Returns a split that applies the equation to each chunk's partial sums, or None."""
+    if not (linear := find_linear_operands(equation, sum_positions)):
+        return None
+    operands = [PartialReduction.SUM if i in linear else None for i in range(len(equation.invars))]
+    return make_split(equation, [*operands, *[PartialReduction.SUM] * len(equation.outvars)])
 
 
 def _is_compound(equation: JaxprEqn) -> bool:

@@ -19,10 +19,10 @@ import numpy as np
 from jax.extend.core import JaxprEqn
 
 from jdml.tracing.batch_splitting.forms import EquationSplit
-from jdml.tracing.batch_splitting.linear import ZERO_PRESERVING_PRIMITIVES, find_linear_operands
 from jdml.tracing.custom_derivatives import trace_custom_derivative
 from jdml.tracing.dataflow import NO_LABELS, Labels, propagate_through_equation
 from jdml.tracing.interpret import interpret
+from jdml.tracing.linearity import ZERO_PRESERVING_PRIMITIVES, find_linear_operands
 from jdml.tracing.primitives import CUSTOM_DERIVATIVES, OpKind, get_op_kind, get_primitive_name
 from jdml.tracing.signature import is_prng_key
 from jdml.tracing.walk import get_bodies, get_dtype, is_float

@@ -20,9 +20,9 @@ from jdml.tracing.batch_splitting.forms import (
     PartialReduction,
     SplitDim,
 )
-from jdml.tracing.batch_splitting.linear import ZERO_PRESERVING_PRIMITIVES
 from jdml.tracing.dataflow import collect_outputs
 from jdml.tracing.interpret import bind
+from jdml.tracing.linearity import ZERO_PRESERVING_PRIMITIVES
 from jdml.tracing.primitives import get_primitive_name
 
 AtomWithForm = tuple[Any, ChunkForm]

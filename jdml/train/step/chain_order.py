@@ -9,8 +9,9 @@ what happened to the gradients before and after each marker. For example::
 
 Here the input of ``mean_gradients`` is labeled as nonlinear in the gradients, which gives a
 warning: the mean of clipped gradients is not the clipped mean. A multiplication by a negative
-constant is taken to be the learning rate. An unknown primitive passes on the labels of its inputs
-and adds none.
+constant is taken to be the learning rate. A primitive counts as nonlinear unless it is in the table
+of ``jdml.tracing.linearity``. Checks for NaN and infinity are ignored, because they do not affect
+finite gradients.
 """
 
 import dataclasses
@@ -20,27 +21,27 @@ from typing import Any
 import jax
 import numpy as np
 from jax.ad_checkpoint import checkpoint_name
-from jax.extend.core import JaxprEqn, Literal
+from jax.extend.core import ClosedJaxpr, JaxprEqn, Literal
 
 from jdml._typing import PyTree
 from jdml.aggregate.description import MethodDescription, standing_in
 from jdml.runtime.warn import warn_once_per_job
 from jdml.runtime.warning_categories import ResultWarning
 from jdml.tracing.dataflow import NO_LABELS, Labels, propagate_labels
+from jdml.tracing.linearity import is_affine
 from jdml.tracing.primitives import CONTROL_FLOW, get_op_kind, get_primitive_name
 from jdml.tracing.walk import Atom
-from jdml.train.step.result_flow import ResultFlow, is_first_power, trace_results
+from jdml.train.step.result_flow import ResultFlow, is_finiteness_check, trace_results
 
 # The labels of jaxpr variables. Each string only documents what its label means.
 _GRADIENT = "computed from the gradients"
+_OWN = "computed from a worker's own gradient, without a method in between"
 _NOT_LINEAR = "nonlinear in the gradients, so it does not commute with their mean"
 _DESCENDS = "multiplied by a learning rate, which Optax negates"
 _NEGATIVE = "a negative factor"
 _USES_PARAMS = "combined with the parameters since the last method"
 
 _MARKER = "jdml.method."
-_NOT_LINEAR_NAMES = ("abs", "clamp", "integer_pow", "max", "min", "pow", "sign", "square", "tanh")
-_PRODUCTS = ("mul", "dot_general")
 _KEEP_SIGN = ("broadcast_in_dim", "convert_element_type", "copy", "pvary")
 
 
@@ -71,12 +72,16 @@ class _ClippedAfterMethod:
 
 def warn_of_wrong_order(
     caller: str,
-    chain: Callable[[PyTree, PyTree], PyTree],
+    chain: Callable[[PyTree, PyTree, PyTree], tuple[PyTree, PyTree]],
     gradients: PyTree,
     params: PyTree,
+    state: PyTree,
     num_workers: int,
 ) -> list[bool]:
-    """Warns of each method that ``chain(gradients, params) -> params`` runs out of order.
+    """Warns of each method that a chain runs out of order.
+
+    ``chain(gradients, params, state)`` returns the new parameters, and a new state with the same
+    structure as ``state``.
 
     Returns:
       For each leaf of the new parameters, whether the chain overrides a method's result for it; see
@@ -89,11 +94,13 @@ def warn_of_wrong_order(
         return jax.tree.map(lambda x: checkpoint_name(x, f"{_MARKER}{len(methods) - 1}"), updates)
 
     with standing_in(mark):
-        jaxpr = jax.make_jaxpr(chain)(gradients, params)
-    flow = _GradientFlow(methods)
-    arguments = [frozenset({_GRADIENT})] * len(jax.tree.leaves(gradients))
+        jaxpr = jax.make_jaxpr(chain)(gradients, params, state)
+    num_gradients = len(jax.tree.leaves(gradients))
+    num_params = len(jaxpr.out_avals) - len(jax.tree.leaves(state))
+    arguments = [frozenset({_GRADIENT, _OWN})] * num_gradients
     arguments += [frozenset({_USES_PARAMS})] * len(jax.tree.leaves(params))
-    output_labels = NO_LABELS.union(*propagate_labels(jaxpr, arguments, flow))
+    flow = _GradientFlow(methods)
+    output_labels = NO_LABELS.union(*flow.follow_steps(jaxpr, arguments, num_params))
     # With a single worker the mean is the identity, so nonlinear functions commute with it.
     harmless = {_NOT_LINEAR} if num_workers == 1 else set()
     problems = (
@@ -109,9 +116,9 @@ def warn_of_wrong_order(
     def find_marked(equation: JaxprEqn) -> MethodDescription | None:
         return None if (index := _get_marker(equation)) is None else methods[index]
 
-    results = ResultFlow([False] * len(jaxpr.out_avals), [])
+    results = ResultFlow([False] * num_params, [])
     if any(method.result for method in methods):
-        results = trace_results(jaxpr, len(jax.tree.leaves(gradients)), find_marked)
+        results = trace_results(jaxpr, num_gradients, num_params, find_marked)
     # A wrong order is the more basic mistake, and may be what overrides the result.
     for problem in dict.fromkeys(filter(None, problems)) or results.warnings:
         warn_once_per_job(f"{caller}: {problem}", ResultWarning)
@@ -157,8 +164,8 @@ def _describe_order_error(
     else:
         remedy = f"The right order is optax.chain({name}(...), clipping, optimizer)."
     return (
-        f"before {name}, the chain clips each worker's own gradient or normalizes it, as Adam "
-        f"does, so a step differs from one device's. {remedy}"
+        f"before {name}, the chain clips each worker's own gradient or applies another nonlinear "
+        f"function to it, as Adam does, so a step differs from one device's. {remedy}"
     )
 
 
@@ -172,6 +179,24 @@ class _GradientFlow:
     def __init__(self, methods: Sequence[MethodDescription]) -> None:
         self._methods = methods
         self.input_labels = [NO_LABELS] * len(methods)
+
+    def follow_steps(
+        self, jaxpr: ClosedJaxpr, arguments: list[Labels], num_params: int
+    ) -> list[Labels]:
+        """Returns the labels of the new parameters, given those of the gradients and parameters.
+
+        The state carries a worker's own gradient to later steps, where it may scale the next one.
+        """
+        state = [NO_LABELS] * (len(jaxpr.in_avals) - len(arguments))
+        while True:
+            outputs = propagate_labels(jaxpr, arguments + state, self)
+            new_state = [
+                old | (new & {_GRADIENT, _OWN, _NOT_LINEAR}) if _OWN in new else old
+                for old, new in zip(state, outputs[num_params:], strict=True)
+            ]
+            if new_state == state:
+                return outputs[:num_params]
+            state = new_state
 
     def __call__(self, equation: JaxprEqn, operands: list[Labels]) -> Sequence[Labels] | None:
         if get_op_kind(equation) in CONTROL_FLOW:
@@ -192,8 +217,7 @@ class _GradientFlow:
         name, labels = get_primitive_name(equation), NO_LABELS.union(*operands) - {_NEGATIVE}
         if (method := _get_marker(equation)) is not None:
             return self._label_method_outputs(method, labels)
-        # Ignore finiteness checks, as in loss scaling: they do not affect steps with finite values.
-        if name == "is_finite" or (name == "ne" and equation.invars[0] is equation.invars[1]):
+        if is_finiteness_check(equation):
             return NO_LABELS
         num_negative = sum(_NEGATIVE in x for x in operands) + (name == "neg")
         is_negated = name in ("mul", "div", "neg", *_KEEP_SIGN) and num_negative % 2 == 1
@@ -202,8 +226,7 @@ class _GradientFlow:
         earlier = [x.method for x in labels if isinstance(x, _AfterMethod)]
         if is_negated:
             labels |= {_DESCENDS, *map(_RateAfterMethod, earlier)}
-        is_square = name in _PRODUCTS and all(_GRADIENT in x for x in operands)
-        if is_first_power(equation) or not (is_square or name in _NOT_LINEAR_NAMES):
+        if is_affine(equation, [i for i, x in enumerate(operands) if _GRADIENT in x]):
             return labels
         return labels | {
             _NOT_LINEAR,
@@ -213,7 +236,7 @@ class _GradientFlow:
     def _label_method_outputs(self, number: int, labels: Labels) -> Labels:
         self.input_labels[number] |= labels
         descends: set[Any] = {_DESCENDS} if self._methods[number].is_optimizer else set()
-        return labels - {_NOT_LINEAR, _USES_PARAMS} | descends | {_AfterMethod(number)}
+        return labels - {_OWN, _NOT_LINEAR, _USES_PARAMS} | descends | {_AfterMethod(number)}
 
 
 def _is_negative(x: Atom) -> bool:

@@ -17,10 +17,12 @@ a loss scale do no more than that. Any other primitive counts as overriding.
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
-from jax.extend.core import JaxprEqn
+import numpy as np
+from jax.extend.core import JaxprEqn, Literal
 
 from jdml.aggregate.description import MethodDescription
 from jdml.tracing.dataflow import NO_LABELS, Labels, propagate_labels
+from jdml.tracing.linearity import find_affine_operands
 from jdml.tracing.primitives import CONTROL_FLOW, OpKind, get_op_kind, get_primitive_name
 from jdml.tracing.walk import AnyJaxpr, Atom, open_jaxpr
 
@@ -31,7 +33,6 @@ _PROX = "computed from the updates of a method that has a proximal operator"
 _ALTERED = "no longer a uniform, linear function of such updates"
 _UNIFORM = "a broadcast scalar, or a check for finite values, which normally passes everywhere"
 
-_ADDITIVE = ("add", "add_any", "sub", "neg", "convert_element_type", "copy", "stop_gradient")
 _RESHAPES = ("broadcast_in_dim", "reshape", "squeeze")
 
 
@@ -50,13 +51,15 @@ class ResultFlow(NamedTuple):
 def trace_results(
     jaxpr: AnyJaxpr,
     num_gradients: int,
+    num_params: int,
     find_marked: Callable[[JaxprEqn], MethodDescription | None],
 ) -> ResultFlow:
-    """Follows the methods' updates to the new weights, which are the results of ``jaxpr``.
+    """Follows the methods' updates to the new weights, the first results of ``jaxpr``.
 
     Args:
-      jaxpr: The chain, from the gradients and the weights to the new weights.
+      jaxpr: The chain, from the gradients, weights and state to the new weights and state.
       num_gradients: The number of its leading arguments that are gradients.
+      num_params: The number of its leading results that are weights.
       find_marked: Returns the method for which an equation is the marker, or None.
     """
     with_prox: list[str] = []
@@ -77,7 +80,7 @@ def trace_results(
 
     arguments = [NO_LABELS] * len(open_jaxpr(jaxpr).invars)
     arguments[:num_gradients] = [frozenset({_GRADIENT})] * num_gradients
-    outputs = propagate_labels(jaxpr, arguments, rule)
+    outputs = propagate_labels(jaxpr, arguments, rule)[:num_params]
     warnings = []
     if any(_PROX in x and _ALTERED in x for x in outputs):
         warnings.append(
@@ -100,26 +103,31 @@ def _label_outputs(equation: JaxprEqn, operands: list[Labels]) -> Labels:
     name, kind = get_primitive_name(equation), get_op_kind(equation)
     # Scalars need no label, which a conditional would pass from its predicate to all its results.
     uniform = frozenset({_UNIFORM}) if any(map(_has_dims, equation.outvars)) else NO_LABELS
-    if name == "is_finite" or (name == "ne" and equation.invars[0] is equation.invars[1]):
+    if is_finiteness_check(equation):
         return uniform
     labels = NO_LABELS.union(*operands) - {_UNIFORM}
     is_uniform = [
         _RESULT not in x and (_UNIFORM in x or not _has_dims(variable))
         for variable, x in zip(equation.invars, operands, strict=True)
     ]
+    keeps_positions = kind in (OpKind.ELEMENTWISE, OpKind.ANNOTATION) or name in _RESHAPES
     if _RESULT not in labels:
-        keeps_uniform = kind in (OpKind.ELEMENTWISE, OpKind.ANNOTATION) or name in _RESHAPES
-        return labels | uniform if keeps_uniform and all(is_uniform) else labels
-    if name in (*_ADDITIVE, *_RESHAPES) or kind is OpKind.ANNOTATION or is_first_power(equation):
+        return labels | uniform if keeps_positions and all(is_uniform) else labels
+    if kind is OpKind.ANNOTATION:
         return labels
-    # The operands of which one must be uniform: a factor, the divisor, or the condition.
-    positions = {"mul": (0, 1), "div": (1,), "select_n": (0,)}.get(name, ())
-    return labels if any(is_uniform[i] for i in positions) else labels | {_ALTERED}
+    affine = find_affine_operands(equation, [i for i, x in enumerate(operands) if _RESULT in x])
+    # Any other operand is a factor, a divisor or a condition, and must treat all elements alike.
+    are_others_uniform = all(x for i, x in enumerate(is_uniform) if i not in affine)
+    return labels if keeps_positions and are_others_uniform else labels | {_ALTERED}
 
 
-def is_first_power(equation: JaxprEqn) -> bool:
-    """Checks for ``x**1``, which Optax computes for the first moment of a moving average."""
-    return get_primitive_name(equation) == "integer_pow" and equation.params["y"] == 1
+def is_finiteness_check(equation: JaxprEqn) -> bool:
+    """Checks for the comparison in ``jnp.isfinite``, ``jnp.isnan`` or ``jnp.isinf``."""
+    name = get_primitive_name(equation)
+    if name not in ("eq", "ne"):
+        return name == "is_finite"
+    left, right = equation.invars
+    return left is right or (isinstance(right, Literal) and bool(np.isinf(right.val).all()))
 
 
 def _has_dims(x: Atom) -> bool:

@@ -10,6 +10,7 @@ the leaves that differ between workers.
 """
 
 import dataclasses
+import functools
 import itertools
 import weakref
 from collections.abc import Hashable
@@ -171,12 +172,10 @@ def _check_order(chain: WorkerChain, shapes: PyTree, caller: str) -> frozenset[s
         opt_state = chain.init_state(params)
         loss = jnp.zeros(())
         key = jax.random.key(0)
-
-        def update(gradients: PyTree, params: PyTree) -> PyTree:
-            new_params, _ = chain.update(gradients, params, opt_state, loss, key)
-            return new_params
-
-        is_overridden.extend(warn_of_wrong_order(caller, update, gradients, params, num_workers))
+        update = functools.partial(chain.update, loss=loss, key=key)
+        is_overridden.extend(
+            warn_of_wrong_order(caller, update, gradients, params, opt_state, num_workers)
+        )
 
     # The check replaces the methods by markers that do not average, so it must be traced with
     # inputs that are equal on all workers.

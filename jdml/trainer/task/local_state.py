@@ -16,6 +16,7 @@ import jax
 from jax.extend.core import JaxprEqn
 
 from jdml.tracing.dataflow import NO_LABELS, Labels, propagate_labels
+from jdml.tracing.linearity import is_affine
 from jdml.tracing.origins import find_forwarded_arguments
 from jdml.tracing.primitives import CONTROL_FLOW, OpKind, get_op_kind, get_primitive_name
 from jdml.tracing.signature import is_prng_key
@@ -29,11 +30,6 @@ from jdml.trainer.task.task import Task
 _PER_WORKER: Labels = frozenset({"differs between workers"})
 _AFFINE: Labels = frozenset({"is affine in the old state that differs"})
 _NON_AFFINE: Labels = frozenset({"is another function of that state"})
-
-_LINEAR = frozenset(
-    {"add", "add_any", "sub", "neg", "copy", "stop_gradient", "reduce_sum", "broadcast_in_dim"}
-    | {"concatenate", "reshape", "slice", "split", "squeeze", "stack", "transpose", "unstack"}
-)
 
 
 def find_state_sync_reason(task: Task) -> SyncReason | None:
@@ -89,15 +85,11 @@ def _affine_rule(equation: JaxprEqn, operands: list[Labels]) -> list[Labels] | N
 
 def _is_affine(equation: JaxprEqn, operands: list[Labels]) -> bool:
     """Checks whether the result is affine in the operands that differ between workers."""
-    match get_primitive_name(equation):
-        case "mul":
-            return not all(operands)
-        case "div":
-            return not operands[1] and is_float(equation.outvars[0].aval)
-        case "select_n":
-            return not operands[0]
-        # Integer state is not averaged; the step takes the first worker's value.
-        case "convert_element_type":
-            return is_float(equation.invars[0].aval) == is_float(equation.outvars[0].aval)
-        case name:
-            return name in _LINEAR or get_op_kind(equation) is OpKind.ANNOTATION
+    # A collective would combine the workers' own states instead of their mean.
+    if get_op_kind(equation) is OpKind.COLLECTIVE:
+        return False
+    # Integer state is not averaged; the step takes the first worker's value.
+    is_cast = get_primitive_name(equation) == "convert_element_type"
+    if is_cast and is_float(equation.invars[0].aval) != is_float(equation.outvars[0].aval):
+        return False
+    return is_affine(equation, [position for position, labels in enumerate(operands) if labels])

@@ -42,7 +42,22 @@ def project(updates, params):
     return jax.tree.map(lambda u, x: jnp.clip(x + u, -1, 1) - x, updates, params)
 
 
+def each(function):
+    return optax.stateless_with_tree_map(lambda gradient, _: function(gradient))
+
+
+def divide_by_last_gradient(updates, last, params=None):
+    return jax.tree.map(jnp.divide, updates, last), updates
+
+
 WRONG = {
+    "clipping by where": ((each(lambda g: jnp.where(g > 1, 1.0, g)), MEAN, SGD), MEAN_FIRST),
+    "any other function": ((each(jnp.arctan), MEAN, SGD), MEAN_FIRST),
+    "rounding by a cast": ((each(lambda g: g.astype(int).astype(g.dtype)), MEAN), MEAN_FIRST),
+    "an earlier gradient": (
+        (optax.GradientTransformation(optax.tree.ones_like, divide_by_last_gradient), MEAN),
+        MEAN_FIRST,
+    ),
     "clipping by norm": ((CLIP, MEAN, SGD), MEAN_FIRST),
     "clipping by value": ((optax.clip(1.0), INT8, ADAM), MEAN_FIRST),
     "Adam first": ((ADAM, MEAN), MEAN_FIRST),
@@ -63,6 +78,10 @@ RIGHT = {
     "momentum commutes with the mean": (optax.sgd(WARM_UP, 0.9), INT8),
     "weight decay too": (optax.add_decayed_weights(0.1), MEAN, ADAM),
     "NaNs are dropped": (optax.zero_nans(), MEAN, SGD),
+    "infinities too": (each(jnp.nan_to_num), MEAN, SGD),
+    "a fixed mask": (each(lambda g: jnp.where(jnp.arange(4) < 2, g, 0).at[0].set(0)), MEAN, SGD),
+    "a cast and a permutation": (each(lambda g: g.astype("bfloat16")[np.arange(4)[::-1]]), MEAN),
+    "an average over steps": (optax.ema(0.9), MEAN, ADAM),
     "in the step's units": (in_step_units(INT8, WARM_UP), optax.sgd(WARM_UP)),
     "delayed": (delayed(INT8), CLIP, ADAM),
     "local clipping": (CLIP, ADAM, AVERAGE),
