@@ -90,9 +90,9 @@ def command(arguments: Sequence[str] | None = None) -> None:
     start = functools.partial(
         run, prog=f"jdml data {name}", arguments=words, files_of=FinetuneOptions
     )
-    if name == "show":
+    if name.lower() == "show":
         start(show, Show)
-    elif name == "prepare":
+    elif name.lower() == "prepare":
         start(lambda options: prepare(options, words), Prepare)
     elif name in ("-h", "--help"):
         print(_HELP)

@@ -21,7 +21,7 @@ from jdml.plan.layout import PipelineCodec, parse_layout
 from jdml.plan.planner import Plan, make_plan
 from jdml.plan.report.plot import draw
 from jdml.plan.report.tables import describe_compile_result, show, to_json, wide_console
-from jdml.recipes.options import Count, CountOrNone, NewFile, check, run
+from jdml.recipes.options import Choice, Count, CountOrNone, NewFile, check, run
 from jdml.runtime.storage import replace_text
 from jdml.runtime.wording import format_bytes
 from jdml.weight_files.folder import CONFIG, read_json
@@ -35,7 +35,7 @@ class Options:
     """llama3-8b, llama3-70b, mixtral-8x7b, mixtral-8x22b, qwen3_5-9b, qwen3_5-27b, gpt2-small,
     -medium, -large, -xl; a folder in Hugging Face's format, of which only config.json is read; or a
     JSON file with fields of TransformerConfig."""
-    topology: str = "v5e:16x16"
+    topology: Choice = "v5e:16x16"
     """CHIP:SHAPE, as in v5e:16x16 (v4, v5e, v5p, v6e or tpu7x), 2*v5e:16x16 for two slices; or a
     number of GPUs, as in h100:64 (a100, a100_40gb, h100, h100_pcie, h200, b200, t4, l4, rtx3090 or
     rtx4090)."""
@@ -43,19 +43,19 @@ class Options:
     """Samples per step, on all chips together."""
     seq: Count = 4096
     """Tokens per sample."""
-    algorithm: str = "exact"
+    algorithm: Choice = "exact"
     """How workers exchange updates: exact, int8, int4, one_bit, local_sgd:EVERY, diloco:EVERY."""
-    remat: str | None = None
+    remat: Choice | None = None
     """Rematerialization: none, dots or full. By default full, or as in a file of fields."""
-    dtype: str | None = None
+    dtype: Choice | None = None
     """Dtype of activations and matmuls: bfloat16 or float32. By default bfloat16, or as in a file
     of fields."""
     attention: Attention | None = None
     """auto, full, ring, ulysses or gather. By default the model's own; ring if an axis shards the
     sequence."""
-    schedule: str = "1f1b"
+    schedule: Choice = "1f1b"
     """Pipeline schedule: gpipe, 1f1b, interleaved:CHUNKS, zero_bubble."""
-    mesh: tuple[str, ...] = field(default=())
+    mesh: tuple[Choice, ...] = field(default=())
     """Only these meshes: as data x fsdp x model, 1x64x4; or by name, of data, stage, fsdp, expert,
     seq, model and micro_batches: stage=4,fsdp=64,micro_batches=16."""
     compile: CountOrNone = 1
@@ -139,7 +139,7 @@ def model_of(options: Options) -> TransformerConfig:
     path = Path(options.model)
     file = path if path.suffix == ".json" else path / CONFIG
     with_defaults = {"remat": "full", "dtype": "bfloat16"} | overrides
-    family, _, size = options.model.partition("-")
+    family, _, size = options.model.lower().partition("-")
     if file.is_file():  # first, because its name may begin like a preset's
         fields = read_json(file)
         if "model_type" not in fields:

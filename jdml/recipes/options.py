@@ -140,6 +140,8 @@ Folder = Annotated[Path, _Folder()]
 NewFile = Annotated[Path, _NewFile()]
 NameOrPath = Annotated[str, fields.MAY_BE_PATH]
 """Text that names a file or folder if there is one, such as a model's folder or its hub name."""
+Choice = Annotated[str, fields.AnyCase()]
+"""A choice that may have a parameter, such as ``interleaved:2``. Any letter case is accepted."""
 
 
 @dataclasses.dataclass(frozen=True)
@@ -233,9 +235,10 @@ def _subcommand(kinds: list[Any], name: str | None, default: Any, prog: str) -> 
         raise SystemExit(0)
     if default is not None and (name or "-")[0] == "-":
         return type(default)
-    if name is None or fields.spelled(name) not in named:
+    choice = fields.spelled(name or "").lower()
+    if choice not in named:
         raise ValueError(f"{prog}: expected one of {', '.join(named)}, got {name or 'nothing'}.")
-    return named[fields.spelled(name)]
+    return named[choice]
 
 
 def _parsed(

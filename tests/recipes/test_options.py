@@ -3,10 +3,11 @@
 import dataclasses
 import signal
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Literal
 
 import pytest
 
+from jdml.cli import plan
 from jdml.recipes.options import (
     Among,
     Count,
@@ -19,6 +20,7 @@ from jdml.recipes.options import (
     parse,
     run,
 )
+from jdml.recipes.pretrain.options import PretrainOptions
 
 
 @dataclasses.dataclass(frozen=True)
@@ -123,3 +125,24 @@ def test_ctrl_c_raises_again_after_the_imports_of_a_command(monkeypatch):
         assert signal.getsignal(signal.SIGINT) is signal.default_int_handler
     finally:
         signal.signal(signal.SIGINT, before)
+
+
+@pytest.mark.parametrize(
+    ("kind", "line"),
+    [
+        (Config, "--kinds B a"),
+        (PretrainOptions, "--method LOCAL --model.norm Layer --data-dtype UInt16"),
+        (PretrainOptions, "--mesh.stage 2 --pipeline.schedule GPipe --dry-run --gpus H100:8"),
+        (plan.Options, "--algorithm DiLoCo:8 --remat NONE --dtype BFloat16 --mesh FSDP=2 1X2X1"),
+    ],
+)
+def test_a_choice_may_have_any_letter_case(kind, line):
+    assert parse(kind, line.split()) == parse(kind, line.lower().split())
+
+
+def test_letter_case_is_kept_where_it_matters():
+    kind = dataclasses.make_dataclass("Units", [("unit", Literal["mb", "Mb"])])
+    assert parse(kind, ["--unit", "Mb"]).unit == "Mb"
+    with pytest.raises(SystemExit):
+        parse(kind, ["--unit", "MB"])
+    assert parse(PretrainOptions, ["--data-dtype", "H"]).data_dtype == "H"  # "h" is signed

@@ -5,7 +5,7 @@ import re
 from typing import Annotated, ClassVar, Literal, TypeVar
 
 from jdml.plan.layout import AXES, SCHEDULES, PipelineCodec, parse_schedule
-from jdml.recipes.options import Count, Options, Positive, Within
+from jdml.recipes.options import Choice, Count, Options, Positive, Within
 from jdml.recipes.parse.unset import auto_default, is_unset
 from jdml.sharding.programs.gpus import KNOWN_GPUS
 
@@ -56,7 +56,7 @@ class MeshConfig:
 class PipelineConfig:
     """How a step runs through the stages of --mesh.stage."""
 
-    schedule: str = "1f1b"
+    schedule: Choice = "1f1b"
     """Order of the forward and backward passes: gpipe, 1f1b, zero_bubble, or interleaved:2 with
     that many parts of the layers on each stage."""
     micro_batches: Count | None = None
@@ -81,7 +81,7 @@ class LayoutOptions(Options):
     simulate: Count = auto_default(8)
     """Number of devices to simulate without an accelerator; 1 uses the CPU as a single device, as
     finetune does by default with --data, unless it gets options of distribution or privacy."""
-    gpus: str | None = None
+    gpus: Choice | None = None
     """With --dry-run: GPUs to compile for instead of the attached devices, such as t4 or h100:8.
     Known are t4, l4, rtx3090, rtx4090, a100, h100 and b200."""
     accumulate: Count = auto_default(1)

@@ -15,6 +15,14 @@ MAY_BE_PATH = object()
 POSITIONAL = "Positional"
 """Annotates an option that is given without its name, as ``tyro.conf.Positional`` does."""
 
+
+@dataclasses.dataclass(frozen=True)
+class AnyCase:
+    """Annotates text that is converted to lower case, if it then matches ``pattern``."""
+
+    pattern: str = ".*"
+
+
 Key = tuple[str, ...]
 """An option's groups and its name: ``("schedule", "warmup_steps")``."""
 

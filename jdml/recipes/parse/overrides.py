@@ -9,8 +9,10 @@ and a ``Key`` is an option's path, such as ``("schedule", "peak")``.
 
 import contextlib
 import decimal
+import re
+from collections.abc import Collection
 from pathlib import Path
-from typing import Any, Literal, NamedTuple, get_args, get_origin
+from typing import Annotated, Any, Literal, NamedTuple, get_args, get_origin
 
 import yaml
 
@@ -89,12 +91,15 @@ def value_of(node: Any, hint: Any) -> Any:
         raise ValueError(f"has no value; expected {_expected(kinds)}, or remove the line.")
     for kind in kinds:
         if get_origin(kind) in (tuple, list) and not (optional and word == "none"):
-            return _sequence(node, kind)
+            return _sequence(node, kind, fields.rules(hint))
         if not isinstance(node, yaml.ScalarNode):
             continue
         if kind in (str, Path):
             is_ambiguous = (word or "").lower() in TRUTH or (word == "none" and kind is str)
-            if optional and is_ambiguous and word not in fields.names_among(hint):
+            choice = _find_choice(node.value, hint)
+            if choice is not None:
+                return kind(choice)
+            if optional and is_ambiguous:
                 raise ValueError(
                     f"{word} could be a name or a switch; write null for no value, or '{word}' "
                     "in quotes for this text."
@@ -103,13 +108,16 @@ def value_of(node: Any, hint: Any) -> Any:
             return kind(yaml_nodes.text_of(node, is_path=is_path))
         with contextlib.suppress(LookupError, ValueError, ArithmeticError):
             return _scalar(node.value, kind)
-    if optional and word == "none":
+    if optional and (word or "").lower() == "none":
         return None
     raise ValueError(f"expected {_expected(kinds)}, got {yaml_nodes.shown(node)}.")
 
 
-def _sequence(node: Any, kind: Any) -> Any:
-    """Converts a node to the list or tuple type ``kind``; a scalar counts as one item."""
+def _sequence(node: Any, kind: Any, rules: tuple[Any, ...]) -> Any:
+    """Converts a node to the list or tuple type ``kind``; a scalar counts as one item.
+
+    ``rules`` hold for every item, and may list its choices.
+    """
     items = node.value if isinstance(node, yaml.SequenceNode) else [node]
     hints = get_args(kind)
     if fields.num_words(kind) is None:
@@ -119,12 +127,15 @@ def _sequence(node: Any, kind: Any) -> Any:
         hints = hints[:1] * len(items)
     if len(hints) != len(items):
         raise ValueError(f"expected {len(hints)} values, got {len(items)}.")
+    if rules:
+        hints = tuple(Annotated[hint, *rules] for hint in hints)
     return get_origin(kind)(map(value_of, items, hints))
 
 
 def _scalar(text: str, kind: Any) -> Any:
     if get_origin(kind) is Literal:
-        return {str(choice): choice for choice in get_args(kind)}[text]
+        choices = {str(choice): choice for choice in get_args(kind)}
+        return choices[_spell_like(text, choices)]
     if kind is bool:
         return TRUTH[text.lower()]
     if kind is float:
@@ -133,6 +144,22 @@ def _scalar(text: str, kind: Any) -> Any:
     if kind is int and (x := decimal.Decimal(text)).adjusted() < 100 and x == x.to_integral_value():
         return int(x)
     raise LookupError(kind)
+
+
+def _find_choice(text: str, hint: Any) -> str | None:
+    """Returns the choice that ``text`` names, if any, in the spelling that a run stores."""
+    for annotation in fields.annotations(hint):
+        if isinstance(annotation, fields.AnyCase) and re.fullmatch(annotation.pattern, text, re.I):
+            return text.lower()
+    names = fields.names_among(hint)
+    name = _spell_like(text, names)
+    return name if name in names else None
+
+
+def _spell_like(text: str, choices: Collection[str]) -> str:
+    """Returns the only choice that equals ``text`` in any letter case, or else ``text``."""
+    matches = {choice for choice in choices if choice.lower() == text.lower()}
+    return matches.pop() if len(matches) == 1 else text
 
 
 def _expected(kinds: list[Any]) -> str:

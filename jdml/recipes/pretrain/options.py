@@ -6,7 +6,7 @@ An ``auto_default`` value suits the built-in dataset, and ``defaults.py`` may re
 import dataclasses
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any, ClassVar, Literal
+from typing import Annotated, Any, ClassVar, Literal
 
 from jdml.models import TransformerConfig
 from jdml.models.pretrained.load import pretrained_config
@@ -15,7 +15,7 @@ from jdml.recipes.data.documents import HOLDOUT
 from jdml.recipes.job.options import JobOptions
 from jdml.recipes.methods import method_identity
 from jdml.recipes.options import Count, CountOrNone, Folder, NameOrPath
-from jdml.recipes.parse.fields import spelled
+from jdml.recipes.parse.fields import AnyCase, spelled
 from jdml.recipes.parse.unset import auto_default
 from jdml.runtime.decoding import as_typed
 
@@ -60,7 +60,7 @@ class PretrainOptions(JobOptions):
     """Column of a table with the text; common names are found automatically."""
     prepared: Folder | None = None
     """Folder for the tokenized text, which runs can share; by default prepared/ in --out."""
-    data_dtype: str | None = None
+    data_dtype: Annotated[str, AnyCase(r"u?int\d+")] | None = None
     """Integer type of the ids in a .bin file, such as uint16; >u2 if they are big-endian."""
     data_encoding: str | None = None
     """Encoding of text that is not UTF-8 and has no byte-order mark, such as cp1252."""
