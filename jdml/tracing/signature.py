@@ -86,9 +86,23 @@ def program_signature(
     """
 
     def describe(x: JaxprEqn) -> Hashable:
-        return x.primitive, x.ctx, *x.params.items(), *(atom.aval for atom in x.invars)
+        return x.primitive, x.ctx, *hashable_params(x), *(atom.aval for atom in x.invars)
 
     return *(x.aval for x in inputs), dataflow_signature(inputs, equations, outputs, describe)
+
+
+def hashable_params(equation: JaxprEqn) -> list[tuple[str, Hashable]]:
+    """Returns an equation's parameters and their names, for use in a key."""
+    return [(name, _as_hashable(value)) for name, value in equation.params.items()]
+
+
+def _as_hashable(value: Any) -> Hashable:
+    # The type does not tell. The rule of a custom_vjp has a hash only without nondiff_argnums.
+    try:
+        hash(value)
+    except TypeError:
+        return _Same(value)
+    return value
 
 
 def fingerprint(jaxpr: AnyJaxpr, with_consts: bool = True) -> str:
@@ -191,7 +205,7 @@ def _parameter_signature(value: Any, with_gradient: bool) -> Hashable:
     # Compare floats by their bits, because 0.0 == -0.0 and nan != nan.
     if isinstance(value, float | complex | np.inexact):
         return digest_constant(value)
-    return value if isinstance(value, Hashable) else _Same(value)
+    return _as_hashable(value)
 
 
 def _jaxpr_signature(jaxpr: AnyJaxpr, with_gradient: bool) -> Hashable:

@@ -7,7 +7,7 @@ import pytest
 from jax.extend.core import Primitive
 
 from jdml.tracing.origins import ValueNumbering
-from jdml.tracing.signature import equation_signature
+from jdml.tracing.signature import equation_signature, program_signature
 
 
 def with_vjp(backward, forward=lambda x: (jnp.exp(x),) * 2):
@@ -80,3 +80,11 @@ def test_callbacks_of_two_traces_are_equal_only_at_one_line():
     first = expressions.number_results(jax.make_jaxpr(function)(x))
     assert first == expressions.number_results(jax.make_jaxpr(lambda x: function(x))(x))
     assert first[0] != first[1]
+
+
+def test_a_rule_with_static_arguments_is_compared_by_identity():
+    scale_gradient = jax.custom_vjp(lambda factor, x: x, nondiff_argnums=(0,))
+    scale_gradient.defvjp(lambda factor, x: (x, None), lambda factor, _, g: (factor * g,))
+    twice, thrice = (jax.make_jaxpr(scale_gradient, 0)(n, 1.0).jaxpr for n in (2, 3))
+    keys = {program_signature(x.invars, x.eqns, x.outvars) for x in (twice, twice, thrice)}
+    assert len(keys) == 2

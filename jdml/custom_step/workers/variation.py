@@ -33,6 +33,7 @@ from jdml.tracing.primitives import (
     get_op_kind,
     get_primitive_name,
 )
+from jdml.tracing.signature import hashable_params
 from jdml.tracing.walk import AnyJaxpr, Atom, get_name_stack, get_size
 from jdml.train.step.assembly import WORKERS
 
@@ -182,7 +183,7 @@ def _find_branch_dependent_results(cond: JaxprEqn) -> list[int]:
         for inner, outer in zip(branch.jaxpr.invars, cond.invars[1:], strict=True):
             expressions[inner] = number_of(outer)
         for equation in branch.eqns:
-            operation = equation.primitive, *equation.params.items()
+            operation = equation.primitive, *hashable_params(equation)
             operands = tuple(map(number_of, equation.invars))
             for position, result in enumerate(equation.outvars):
                 expressions[result] = operation, operands, position
