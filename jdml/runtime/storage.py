@@ -18,6 +18,8 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any, Literal, TypeVar
 
+from jdml.runtime.drafts import lock_draft, name_draft, remove_abandoned_drafts
+
 if TYPE_CHECKING:
     from etils import epath
 
@@ -302,9 +304,10 @@ def replacing(
             yield file
         return
     target = target.resolve()
-    draft = target.with_name(f".jdml-{uuid.uuid4().hex[:12]}.draft")
+    draft = name_draft(target)
     try:
         with draft.open(mode, encoding=encoding) as file:
+            lock_draft(file)
             if exists:
                 with contextlib.suppress(OSError):  # some file systems have no permissions
                     shutil.copymode(target, draft)
@@ -320,6 +323,24 @@ def replacing(
     finally:
         with contextlib.suppress(OSError):
             draft.unlink()
+
+
+def remove_drafts(paths: Sequence[Path]) -> None:
+    """Removes what killed calls of :func:`replacing` have left.
+
+    On a disk, these are the drafts in the folders of ``paths``. On S3 they are the unfinished
+    uploads of ``paths``, which are billed until they are aborted.
+    """
+    for folder in {path.resolve().parent for path in paths if scheme_of(path) is None}:
+        remove_abandoned_drafts(folder)
+    for path in (path for path in paths if scheme_of(path) == "s3"):
+        with contextlib.suppress(OSError), explained(path):  # listing needs its own permission
+            files, name = file_system(path)
+            bucket, _, key = name.partition("/")
+            listing = files.call_s3("list_multipart_uploads", Bucket=bucket, Prefix=key)
+            for upload in (x for x in listing.get("Uploads", ()) if x["Key"] == key):
+                abort = {"Bucket": bucket, "Key": key, "UploadId": upload["UploadId"]}
+                files.call_s3("abort_multipart_upload", **abort)
 
 
 def replace_text(path: str | os.PathLike[str], text: str) -> None:
