@@ -1,13 +1,20 @@
-"""A folder in Hugging Face's format: ``config.json``, and tensors in one or several files."""
+"""A folder in Hugging Face's format: ``config.json``, and tensors in one or several files.
+
+Readers begin at a model's *entry file*: its only ``.safetensors`` file, or the index of its shards.
+A folder may hold *variants* of a model, such as ``model.fp16.safetensors``.
+"""
 
 import json
 import math
+import re
+from collections.abc import Collection, Iterable
 from typing import Any, NamedTuple
 
 import numpy as np
 
 from jdml.runtime.storage import list_folder, scheme_of
-from jdml.weight_files.safetensors import Entry, fetch_slice, read_slice
+from jdml.weight_files.safetensors import DTYPES, Entry, fetch_slice, read_header, read_slice
+from jdml.weight_files.sub_byte import is_sub_byte
 
 CONFIG, ONE_FILE, INDEX = "config.json", "model.safetensors", "model.safetensors.index.json"
 PYTORCH_SUFFIXES = (".bin", ".pt", ".pth")
@@ -15,15 +22,33 @@ PYTORCH_SUFFIXES = (".bin", ".pt", ".pth")
 MODEL, ABOUT, SPECIAL = "tokenizer.json", "tokenizer_config.json", "special_tokens_map.json"
 TEMPLATE, GENERATION = "chat_template.jinja", "generation_config.json"
 CHAT_FILES = (MODEL, ABOUT, SPECIAL, TEMPLATE, GENERATION)
-# Only an export needs these. llama.cpp converts Gemma and Mistral from the first; the others belong
-# to a vision or audio part.
-EXPORTED_FILES = (
-    "tokenizer.model",
-    "chat_template.json",
-    "preprocessor_config.json",
-    "processor_config.json",
-    "video_preprocessor_config.json",
-)
+
+LIBRARY_STEMS = {
+    "model": CONFIG,  # transformers and timm
+    "diffusion_pytorch_model": CONFIG,  # diffusers
+    "open_clip_model": "open_clip_config.json",
+    "consolidated": "params.json",  # Mistral
+    "adapter_model": "adapter_config.json",  # PEFT
+}
+"""The stems of the entry files that libraries look for, each with the library's configuration."""
+
+_SHARD_NUMBER = re.compile(r"-\d+-of-\d+")
+# diffusers has put the variant of an index both before and after the word "index".
+_INDEX_NAME = re.compile(r"(.+)\.safetensors(?:\.(\w+))?\.index(?:\.(\w+))?\.json")
+_FILE_NAME = re.compile(r"(.+?)(?:\.(\w+))?\.safetensors")
+
+
+class WeightsName(NamedTuple):
+    """The meaning of a file name such as ``model.fp16.safetensors``, or that of a shard of it."""
+
+    stem: str
+    variant: str | None
+    is_index: bool = False
+
+    @property
+    def single_file(self) -> str:
+        """The name under which these weights are stored without shards."""
+        return ".".join(filter(None, (self.stem, self.variant, "safetensors")))
 
 
 class Place(NamedTuple):
@@ -39,7 +64,7 @@ class Place(NamedTuple):
 
     def read_part(self, shape: tuple[int, ...], index: tuple[slice, ...]) -> np.ndarray:
         """Reads ``tensor.reshape(shape)[index]``; from a bucket, in one request."""
-        if scheme_of(self.path):
+        if scheme_of(self.path) or is_sub_byte(DTYPES[self.entry.dtype]):
             return fetch_slice(self.path, self.entry, shape, index)
         with self.path.open("rb") as file:
             return read_slice(file, self.entry, shape, index)
@@ -83,6 +108,12 @@ def weight_files(folder: Any) -> list[Any]:
             else ""
         )
         raise ValueError(f"{folder}: there is neither {ONE_FILE} nor {INDEX}{hint}")
+    return shards_of(index)
+
+
+def shards_of(index: Any) -> list[Any]:
+    """The files that an index names; raises ``ValueError`` if one is missing."""
+    folder = index.parent
     names = sorted(set(read_json(index).get("weight_map", {}).values()))
     if not names:
         raise ValueError(f"{index}: its weight_map names no files")
@@ -92,3 +123,58 @@ def weight_files(folder: Any) -> list[Any]:
         if not (folder / name).exists():
             raise ValueError(f"{index}: it names {name}, which is not in the folder; copy it too")
     return [folder / name for name in names]
+
+
+def list_tensors(files: Iterable[Any], index: Any = None) -> list[tuple[str, Place]]:
+    """Lists the tensors in these files by name.
+
+    Of the copies of a tensor in several files, only the one that ``index`` assigns is listed.
+    """
+    headers = {file: read_header(file) for file in files}
+    weight_map = {} if index is None else read_json(index).get("weight_map", {})
+    assigned = {
+        name
+        for file, header in headers.items()
+        for name in header
+        if weight_map.get(name) == file.name
+    }
+    return [
+        (name, Place(file, entry))
+        for file, header in headers.items()
+        for name, entry in header.items()
+        if name not in assigned or weight_map[name] == file.name
+    ]
+
+
+def parse_weights_name(name: str) -> WeightsName | None:
+    """Parses the name of a ``safetensors`` file or of an index; returns None for other files."""
+    if found := _INDEX_NAME.fullmatch(name):
+        return WeightsName(found[1], found[2] or found[3], is_index=True)
+    if found := _FILE_NAME.fullmatch(_SHARD_NUMBER.sub("", name)):
+        return WeightsName(found[1], found[2])
+    return None
+
+
+def list_entry_files(names: Iterable[str]) -> dict[str, WeightsName]:
+    """Returns the entry files among the names in a folder, with their meanings."""
+    parsed = {x: parse_weights_name(x) for x in names if not _SHARD_NUMBER.search(x)}
+    return {name: meaning for name, meaning in parsed.items() if meaning is not None}
+
+
+def choose_entry_file(names: Collection[str]) -> str | None:
+    """Returns the entry file that a library would read, or None if there is no clear choice.
+
+    Weights without a variant are preferred to their variants, and an index to a single file.
+    """
+    entries = list_entry_files(names)
+    stems = {x.stem for x in entries.values()}
+    candidates = [stem for stem in LIBRARY_STEMS if stem in stems] or list(stems)
+    if not candidates or (len(stems) > 1 and candidates[0] not in LIBRARY_STEMS):
+        return None
+    entries = {name: x for name, x in entries.items() if x.stem == candidates[0]}
+    variants = {x.variant for x in entries.values()}
+    if None in variants:
+        entries = {name: x for name, x in entries.items() if x.variant is None}
+    elif len(variants) > 1:
+        return None
+    return max(sorted(entries), key=lambda name: entries[name].is_index)

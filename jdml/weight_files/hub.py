@@ -4,21 +4,33 @@ The package ``huggingface_hub`` stores files in a cache that all processes of a 
 process downloads a file, and the others wait for it.
 """
 
+import contextlib
 import functools
 import re
+from collections.abc import Collection
 from pathlib import Path
 from typing import Any, NamedTuple
 from urllib.parse import urlsplit
 
 from etils import epath
 
+from jdml._checks import abridged
 from jdml.runtime.extras import import_optional
-from jdml.weight_files.folder import CHAT_FILES, CONFIG, EXPORTED_FILES, INDEX, ONE_FILE, read_json
+from jdml.weight_files.folder import (
+    CHAT_FILES,
+    CONFIG,
+    INDEX,
+    ONE_FILE,
+    PYTORCH_SUFFIXES,
+    choose_entry_file,
+    list_entry_files,
+    parse_weights_name,
+    read_json,
+)
+from jdml.weight_files.small_files import PROCESSING_FILES, select_small_files
 
-# Captures owner/name, and the optional revision after "@".
-_NAME = re.compile(r"(\w[\w.-]*/\w[\w.-]*)(?:@([^\s@]+))?", re.ASCII)
-# Configuration, tokenizer, and the index of models with several weight files.
-_SMALL_FILES = (INDEX, *CHAT_FILES)
+# Captures owner/name, a path in that repository, and the revision after "@".
+_NAME = re.compile(r"(\w[\w.-]*/\w[\w.-]*)((?:/\w[\w.-]*)*)(?:@([^\s@]+))?", re.ASCII)
 
 
 class HubName(NamedTuple):
@@ -28,19 +40,62 @@ class HubName(NamedTuple):
     revision: str | None
 
 
+class _Repository(NamedTuple):
+    """One commit of a model.
+
+    Attributes:
+      model: The model's name and revision, as the user gave them.
+      folder: Its folder in the cache, which is named after the commit.
+      files: The paths of its files.
+      is_cache_only: Whether the hub could not be reached, so that only cached files are known.
+    """
+
+    model: HubName
+    folder: Path
+    files: Collection[str]
+    is_cache_only: bool
+
+    def download(self, file: str) -> Path:
+        """Downloads a file unless it is in the cache, and returns its path."""
+        return _download(self.model, file, self.folder.name)
+
+    def download_weights(self, entry: str) -> Path:
+        """Downloads an entry file, and its shards if it is an index."""
+        file = self.download(entry)
+        if file.suffix == ".json":
+            for shard in sorted(set(read_json(file).get("weight_map", {}).values())):
+                self.download(entry.removesuffix(file.name) + shard)
+        return file
+
+
+class DownloadedWeights(NamedTuple):
+    """The entry file of a model in the cache, and whether only the cache could be consulted."""
+
+    file: Path
+    is_cache_only: bool
+
+
 def hub_name(path: Any) -> HubName | None:
     """Parses ``owner/name`` or ``owner/name@revision``.
 
     Returns None for any other text, a ``.gguf`` file, or an existing local path.
     """
+    match parse_hub_path(path):
+        case (model, ""):
+            return model
+    return None
+
+
+def parse_hub_path(path: Any) -> tuple[HubName, str] | None:
+    """Like :func:`hub_name`, but also parses and returns the ``vae`` of ``owner/name/vae``."""
     found = _NAME.fullmatch(str(path))
     if found is None or found[1].endswith(".gguf") or epath.Path(path).exists():
         return None
-    return HubName(found[1], found[2])
+    return HubName(found[1], found[3]), found[2].removeprefix("/")
 
 
 def local_path(path: Any, *, weights: bool = False) -> Any:
-    """The local path of a model's files; downloads them if ``path`` is a name on the hub.
+    """The local path of a decoder's files; downloads them if ``path`` is a name on the hub.
 
     Args:
       path: a folder or file, or ``owner/name``.
@@ -54,44 +109,100 @@ def local_path(path: Any, *, weights: bool = False) -> Any:
     model = hub_name(path)
     if model is None:
         return path
-    # The cache names the folder after its commit, so ``folder.name`` pins the revision.
-    folder, hub_files = _small_files(model)
+    repository = _open_repository(model)
+    repository.download(CONFIG)
+    for file in (INDEX, *(PROCESSING_FILES if weights else CHAT_FILES)):
+        if file in repository.files:
+            repository.download(file)
     if weights:
-        for file in hub_files.intersection(EXPORTED_FILES):
-            _download(model, file, folder.name)
-        index = folder / INDEX
-        named = read_json(index).get("weight_map", {}).values() if index.exists() else ()
-        for file in sorted(set(named)) or [ONE_FILE]:
-            _download(model, file, folder.name)
-    return folder
+        repository.download_weights(INDEX if INDEX in repository.files else ONE_FILE)
+    return repository.folder
+
+
+def download_model(model: HubName, path: str) -> DownloadedWeights:
+    """Downloads the weights and small files of any library's model; raises as :func:`local_path`.
+
+    Args:
+      model: The repository.
+      path: A subfolder or an entry file in it; empty for its root.
+    """
+    repository = _open_repository(model)
+    entry = path if parse_weights_name(path) else _choose_weights(repository, path)
+    name = entry.rpartition("/")[2]
+    prefix = entry.removesuffix(name)
+    meaning = parse_weights_name(name)
+    assert meaning is not None
+
+    def read(name: str) -> bytes:
+        return repository.download(prefix + name).read_bytes()
+
+    for small_file in select_small_files(_list_below(repository, prefix), meaning.stem, read):
+        repository.download(prefix + small_file)
+    return DownloadedWeights(repository.download_weights(entry), repository.is_cache_only)
+
+
+def _list_below(repository: _Repository, prefix: str) -> list[str]:
+    return sorted(x.removeprefix(prefix) for x in repository.files if x.startswith(prefix))
+
+
+def _choose_weights(repository: _Repository, subfolder: str) -> str:
+    """Returns the path of a subfolder's entry file; raises ``ValueError`` with the choices."""
+    prefix = f"{subfolder}/" if subfolder else ""
+    paths = _list_below(repository, prefix)
+    if entry := choose_entry_file([path for path in paths if "/" not in path]):
+        return prefix + entry
+    where = f"{repository.model.name}/{prefix}".removesuffix("/")
+    if pickles := [
+        x for x in paths if x.endswith(PYTORCH_SUFFIXES) and not list_entry_files(paths)
+    ]:
+        raise ValueError(
+            f"{where} has no safetensors, and {pickles[0]} is a pickle of PyTorch, which can run "
+            "code when it is opened; load it with its library and save it again"
+        )
+    if not list_entry_files(paths):  # the subfolder may be misspelled
+        prefix, paths = "", list(repository.files)
+    # A subfolder stands for all its files.
+    choices = sorted({x.rpartition("/")[0] or x for x in list_entry_files(paths)})
+    if not choices:
+        return f"{subfolder}/{ONE_FILE}".removeprefix("/")  # its download tells what is wrong
+    choices = [f"{repository.model.name}/{prefix}{choice}" for choice in choices]
+    raise ValueError(f"{where} is not a single model; give one of {abridged(choices, 8)}")
 
 
 @functools.cache  # weights and tokenizer must come from the same commit
-def _small_files(model: HubName) -> tuple[Path, set[str]]:
-    """Downloads the configuration and tokenizer files.
-
-    Returns:
-      The local folder, and the names of all the model's files on the hub (empty when offline).
-    """
-    folder = Path(_download(model, CONFIG, model.revision)).parent
-    try:
-        info = _package(model).HfApi().model_info(model.name, revision=model.revision)
-        hub_files = {file.rfilename for file in info.siblings or ()}
-    except Exception as error:  # the type depends on the package's HTTP client
-        if len(list(folder.iterdir())) == 1:  # only the configuration is cached
-            raise _refusal(model, CONFIG, error) from None
-        return folder, set()  # the cached version, because the hub cannot be reached
-    for file in _SMALL_FILES:
-        if file in hub_files:
-            _download(model, file, folder.name)
-    return folder, hub_files
-
-
-def _download(model: HubName, file: str, revision: str | None) -> str:
-    """Downloads a file unless it is in the cache, and returns its path."""
+def _open_repository(model: HubName) -> _Repository:
+    """Lists a model's files on the hub, or else those in the cache."""
     hub = _package(model)
     try:
-        return hub.hf_hub_download(model.name, file, revision=revision)
+        info = hub.HfApi().model_info(model.name, revision=model.revision)
+    except Exception as error:  # the type depends on the package's HTTP client
+        return _open_cached(model, error)
+    files = [file.rfilename for file in info.siblings or ()]
+    # A download by the revision's name records its commit in the cache, for use without the hub.
+    first = min(
+        files, key=lambda x: (x != CONFIG, not x.endswith((".json", ".md"))), default=CONFIG
+    )
+    folder = _download(model, first, model.revision).parents[first.count("/")]
+    return _Repository(model, folder, files, is_cache_only=False)
+
+
+def _open_cached(model: HubName, reason: Exception) -> _Repository:
+    """Opens the cached files of a model that the hub has not listed for this reason."""
+    hub = _package(model)
+    with contextlib.suppress(hub.errors.LocalEntryNotFoundError):
+        # Without the patterns, this fails unless all files of the repository are cached.
+        options = {"revision": model.revision, "local_files_only": True, "allow_patterns": []}
+        folder = Path(hub.snapshot_download(model.name, **options))
+        files = [x.relative_to(folder).as_posix() for x in folder.rglob("*") if x.is_file()]
+        if set(files) - {CONFIG}:
+            return _Repository(model, folder, files, is_cache_only=True)
+    raise _refusal(model, CONFIG, reason) from None
+
+
+def _download(model: HubName, file: str, revision: str | None) -> Path:
+    hub = _package(model)
+    try:
+        return Path(hub.hf_hub_download(model.name, file, revision=revision))
     except Exception as error:  # the type depends on the package's HTTP client
         raise _refusal(model, file, error) from None
 
@@ -112,7 +223,7 @@ def _refusal(model: HubName, file: str, error: Exception) -> Exception:
         return ValueError(f"{name}: {host} has no revision {model.revision!r} of this model")
     if isinstance(error, errors.RepositoryNotFoundError) or status in (401, 404):
         if file != CONFIG or isinstance(error, errors.RemoteEntryNotFoundError):
-            hint = "; load it with transformers and save it again" if file == ONE_FILE else ""
+            hint = "; load it with its library and save it again" if file == ONE_FILE else ""
             return ValueError(f"{name}: {host} has no {file} of this model, which is needed{hint}")
         return ValueError(
             f"{name}: there is no such folder here, and {host} has no public model of this name "

@@ -13,12 +13,13 @@ import json
 import math
 from collections.abc import Iterable, Mapping
 from contextlib import AbstractContextManager
-from typing import IO, Any, BinaryIO, NamedTuple
+from typing import IO, Any, BinaryIO, NamedTuple, TypeVar
 
 import jax.numpy as jnp
 import numpy as np
 
 from jdml.runtime import storage
+from jdml.weight_files import sub_byte
 
 DTYPES: dict[str, Any] = {
     "F64": np.float64,
@@ -32,10 +33,21 @@ DTYPES |= {f"I{n}": f"int{n}" for n in (8, 16, 32, 64)}
 DTYPES |= {f"U{n}": f"uint{n}" for n in (8, 16, 32, 64)}
 DTYPES |= {"BOOL": np.bool_, "F8_E4M3": jnp.float8_e4m3fn, "F8_E5M2": jnp.float8_e5m2}
 DTYPES["C64"] = np.complex64
+RARE_DTYPES = {
+    "F8_E4M3FNUZ": jnp.float8_e4m3fnuz,
+    "F8_E5M2FNUZ": jnp.float8_e5m2fnuz,
+    "F8_E8M0": jnp.float8_e8m0fnu,
+    "F6_E2M3": jnp.float6_e2m3fn,
+    "F6_E3M2": jnp.float6_e3m2fn,
+    "F4": jnp.float4_e2m1fn,
+}
+"""The dtypes that many readers of the format do not know."""
+DTYPES |= RARE_DTYPES
 _NAMES = {np.dtype(dtype): name for name, dtype in DTYPES.items()}
 _MAX_HEADER = 10**8  # bytes
 _RUN = 4096  # bytes; for shorter runs it is faster to read the data in between as well
 _BLOCK = 16 * 2**20  # bytes that are read at a time for short runs, and written at a time
+_Tensor = TypeVar("_Tensor", bound=Any)
 
 
 class Entry(NamedTuple):
@@ -66,7 +78,7 @@ def read_header(path: Any) -> dict[str, Entry]:
             )
         begin, stop = entry["data_offsets"]
         dtype = DTYPES.get(entry["dtype"])
-        if dtype and stop - begin != math.prod(entry["shape"]) * np.dtype(dtype).itemsize:
+        if dtype and stop - begin != sub_byte.count_bytes(math.prod(entry["shape"]), dtype):
             raise ValueError(
                 f"{path}: its header gives {name} {stop - begin:,} bytes, which does not match "
                 f"{entry['dtype']} {entry['shape']}: the file is damaged; copy it again"
@@ -131,19 +143,26 @@ def fetch_slice(
 ) -> np.ndarray:
     """Reads a slice like :func:`read_slice`, but in a single range request.
 
-    The request spans from the slice's first element to its last. The result is read-only.
+    The request spans from the slice's first element to its last. The result is read-only. Only
+    this function reads the dtypes of less than a byte.
     """
     dtype = np.dtype(DTYPES[entry.dtype])
     sizes = [part.stop - part.start for part in index]
     if not all(sizes):
         return np.empty(sizes, dtype)
-    strides = [math.prod(shape[dim + 1 :]) * dtype.itemsize for dim in range(len(shape))]
-    start = entry.start + sum(part.start * x for part, x in zip(index, strides, strict=True))
-    length = dtype.itemsize + sum((size - 1) * x for size, x in zip(sizes, strides, strict=True))
-    data = storage.read_between(path, start, start + length)
-    if len(data) < length:
+    strides = [math.prod(shape[dim + 1 :]) for dim in range(len(shape))]  # in elements
+    first = sum(part.start * x for part, x in zip(index, strides, strict=True))
+    last = sum((part.stop - 1) * x for part, x in zip(index, strides, strict=True))
+    # A packed element may begin inside a byte.
+    num_before = first % sub_byte.GROUP if sub_byte.is_sub_byte(dtype) else 0
+    start = entry.start + sub_byte.count_bytes(first - num_before, dtype)
+    stop = entry.start + sub_byte.count_bytes(last + 1, dtype)
+    data: Any = storage.read_between(path, start, stop)
+    if len(data) < stop - start:
         raise ValueError(f"{path}: the file became shorter while it was read")
-    return np.ndarray(sizes, dtype, data, strides=strides)
+    if sub_byte.is_sub_byte(dtype):
+        data = sub_byte.unpack(data, dtype)[num_before:].tobytes()
+    return np.ndarray(sizes, dtype, data, strides=[x * dtype.itemsize for x in strides])
 
 
 def read_slice(
@@ -206,6 +225,11 @@ def _fill(file: BinaryIO, start: int, into: np.ndarray) -> None:
         done += count
 
 
+def in_aligned_order(tensors: Mapping[str, _Tensor]) -> dict[str, _Tensor]:
+    """Puts the tensors with wide dtypes first, so that each is aligned for readers that mmap."""
+    return dict(sorted(tensors.items(), key=lambda item: -np.dtype(item[1].dtype).itemsize))
+
+
 def header_of(
     shapes: Mapping[str, tuple[int, ...]], dtypes: Mapping[str, Any], metadata: Mapping[str, str]
 ) -> bytes:
@@ -214,7 +238,7 @@ def header_of(
     at = 0
     for name, shape in shapes.items():
         dtype = np.dtype(dtypes[name])
-        end = at + math.prod(shape) * dtype.itemsize
+        end = at + sub_byte.count_bytes(math.prod(shape), dtype)
         header[name] = {"dtype": _NAMES[dtype], "shape": list(shape), "data_offsets": [at, end]}
         at = end
     text = json.dumps(header, separators=(",", ":")).encode()
@@ -247,9 +271,9 @@ def write(
                 continue
             tensor = np.atleast_1d(tensor)
             rows = max(1, _BLOCK * len(tensor) // max(tensor.nbytes, 1))
-            for at in range(0, len(tensor), rows):
-                block = np.ascontiguousarray(tensor[at : at + rows], dtypes[name])
-                file.write(block.reshape(-1).view(np.uint8).data)
+            blocks = (tensor[at : at + rows] for at in range(0, len(tensor), rows))
+            for data in sub_byte.to_file_bytes(blocks, dtypes[name]):
+                file.write(data.data)
 
 
 def _create(path: Any) -> AbstractContextManager[IO[bytes]]:

@@ -102,7 +102,8 @@ def write_folders(*folders: Contents, before_moving: Callable[[], object] = lamb
 
 def _write(contents: Contents, partial: epath.Path | None) -> None:
     """Writes the files to the staging folder ``partial``; with None, only joins the gathers."""
-    for file, tensors in contents.weights.items():
+    for file, unordered in contents.weights.items():
+        tensors = safetensors.in_aligned_order(unordered)
         shapes = {name: x.shape for name, x in tensors.items()}
         dtypes = {name: x.dtype for name, x in tensors.items()}
         values = (x.fetch() for x in with_progress_bar(tensors.values(), f"saving {file}"))

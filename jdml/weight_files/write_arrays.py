@@ -22,6 +22,7 @@ from jdml.runtime import storage
 from jdml.runtime.messages import run_on_rank0
 from jdml.sharding.host_arrays import is_global, to_host
 from jdml.weight_files import safetensors
+from jdml.weight_files.sub_byte import to_file_bytes
 
 Array = jax.Array | np.ndarray
 
@@ -38,8 +39,10 @@ class Tensor(NamedTuple):
 
 
 def tensor_of(name: str, x: Array) -> Tensor:
-    """Wraps an array for writing; raises ``ValueError`` as :func:`storable` does."""
-    return Tensor(x.shape, storable(name, x.dtype), blocks_of(x, range(x.ndim)))
+    """Wraps an array for writing, in a dtype that all readers know; see :func:`storable`."""
+    is_rare = x.dtype in map(np.dtype, safetensors.RARE_DTYPES.values())
+    dtype = _wider(name, x.dtype) if is_rare else storable(name, x.dtype)
+    return Tensor(x.shape, dtype, blocks_of(x, range(x.ndim)))
 
 
 def storable(name: str, dtype: np.dtype) -> np.dtype:
@@ -54,6 +57,7 @@ def write_safetensors(
     around_commit: storage.CommitHook = contextlib.nullcontext,
 ) -> None:
     """Writes a ``safetensors`` file; process 0 passes ``around_commit`` to ``replacing``."""
+    tensors = safetensors.in_aligned_order(tensors)
     shapes = {name: x.shape for name, x in tensors.items()}
     dtypes = {name: x.dtype for name, x in tensors.items()}
     header = safetensors.header_of(shapes, dtypes, metadata)
@@ -124,10 +128,9 @@ def _write_on_rank0(
                 stream = attempt(next, streams)
                 # All processes gather on this line: on CPUs, JAX 0.12 can hang in a collective
                 # whose source locations differ between them.
-                for block in x.blocks:
-                    if stream is not None:
-                        values = np.ascontiguousarray(block, x.dtype).reshape(-1)
-                        attempt(stream.write, values.view(np.uint8).data)
+                wanted = (block for block in x.blocks if stream is not None)
+                for data in to_file_bytes(wanted, x.dtype):
+                    attempt(stream.write, data.data)
         run_on_rank0(commit)
     finally:
         with contextlib.suppress(OSError):  # closing an incomplete file may fail again

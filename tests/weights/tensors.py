@@ -1,16 +1,27 @@
 """Tensors, and a trainer for any model that holds them."""
 
+import json
+
 import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
+from safetensors.numpy import save_file
 
 import jdml
 
 
 def drawn(*shape):
     return np.random.default_rng(shape).normal(size=shape).astype(np.float32)
+
+
+def save_folder(folder, tensors, config=None, name="model.safetensors"):
+    folder.mkdir(parents=True, exist_ok=True)
+    save_file(tensors, folder / name)
+    if config is not None:
+        (folder / "config.json").write_text(json.dumps(config))
+    return folder
 
 
 def trainer_of(model, **options):

@@ -113,7 +113,8 @@ def test_trained_weights_and_new_heads_get_the_layouts_of_the_source(tmp_path, c
     trainer.load(source, **table)
     trainer.step(ONES)
     options = {"new_names": {"^head/kernel": "classifier.weight"}, "config": {"num_labels": 3}}
-    file = trainer.export(tmp_path / "out", like=source, **table, **options)
+    with pytest.warns(jdml.WeightsWarning, match="will ignore head/bias, which"):
+        file = trainer.export(tmp_path / "out", like=source, **table, **options)
     expected = {name: np.float64(np.float32(x) + 1) for name, x in tensors.items()}
     expected["count"] = tensors["count"]
     expected["pooler.weight"] = np.float64(drawn(8, 2).T + 1)
@@ -138,7 +139,7 @@ class Tied(nnx.Module):
         self.embed = self.head = nnx.Param(drawn(4, 2))
 
 
-def test_tied_weights_stay_as_the_source_has_them(tmp_path, capsys):
+def test_tied_weights_stay_as_the_source_has_them(tmp_path):
     x, alias, out = drawn(4, 2), tmp_path / "alias.safetensors", tmp_path / "out"
     both = {"embed": x, "head": x}
     save_file({"head": x}, alias, {"embed": "head"})
@@ -153,8 +154,6 @@ def test_tied_weights_stay_as_the_source_has_them(tmp_path, capsys):
     file = jdml.export(apart, out, like=alias)
     assert bits(load_file(file)) == bits(apart)
     assert "embed" not in safe_open(file, "numpy").metadata()
-    jdml.export({"embed": -x}, out, like=both, skip="head")
-    assert "head begins like embed in the source" in capsys.readouterr().out
 
 
 @pytest.mark.slow

@@ -24,6 +24,7 @@ from jdml.aggregate import average_params
 from jdml.models import add_lora, save_adapters
 from jdml.plan.chips.device_memory import MemoryBudget
 from jdml.train import all_but
+from jdml.weight_files.hub import DownloadedWeights
 from tests.trainer.programs import EQUINOX, LINEAR, NNX, WIDTH, arrays_of, batch_at, make
 from tests.weights.tensors import drawn, error_of, pasted, trainer_of
 
@@ -96,7 +97,7 @@ def test_tensors_of_pytorch_are_renamed_transposed_and_split_into_shards(kind, t
         (BASE, {"grow": "table"}, "matches no weight"),
         (BASE | {"b": drawn(9)}, {"grow": "b"}, r"b is \[9\], and \[8\].*cannot shrink"),
         (BASE | {"b": drawn(9)}, {}, "has b in other shapes.*check the model's sizes"),
-        ("no/such/run", {}, "no file or folder"),
+        ("./no/such/run", {}, "no file or folder"),
     ],
 )
 def test_what_does_not_fit_is_named(source, options, words):
@@ -165,12 +166,12 @@ def test_a_file_of_pytorch_is_named_for_what_it_is(tmp_path):
 
 
 def test_a_name_on_the_hub_is_a_source_but_a_missing_run_is_not_asked_for(tmp_path, monkeypatch):
-    def download(name, weights):
-        if name != "owner/model":
-            raise ValueError(f"{name}: no such model")
-        return tmp_path
+    def download(model, path):
+        if model.name != "owner/model":
+            raise ValueError(f"{model.name}: no such model")
+        return DownloadedWeights(tmp_path / "model.safetensors", is_cache_only=False)
 
-    monkeypatch.setattr("jdml.weight_files.hub.local_path", download)
+    monkeypatch.setattr("jdml.weight_files.hub.download_model", download)
     monkeypatch.chdir(tmp_path)
     save_file(BASE, "model.safetensors")
     assert_same(jdml.load(LINEAR.create, "owner/model"), BASE)

@@ -17,12 +17,13 @@ from tests.weights.tensors import drawn, error_of, pasted
 pytestmark = pytest.mark.slow
 
 
+def load_best(path):
+    return jdml.load({"w": 0.0}, path, step="best")["w"]
+
+
 @pytest.mark.parametrize("name", ["loop", "best", "checkpoints"])
 @pytest.mark.parametrize("best_metric", ["loss", None])  # None gives the records of jdml 0.7
 def test_the_best_step_is_never_another_one(name, best_metric, tmp_path):
-    def load_best(path):
-        return jdml.load({"w": 0.0}, path, step="best")["w"]
-
     with Checkpointer(tmp_path / name, best_metric=best_metric) as saver:
         for number, loss in enumerate([3.0, 1.0, 9.0]):
             saver.save(number, {"w": loss}, metrics={"loss": loss})
@@ -32,6 +33,38 @@ def test_the_best_step_is_never_another_one(name, best_metric, tmp_path):
         path = saver.folder / "2"
     with pytest.raises(FileNotFoundError, match="recorded as the best"):
         load_best(path)
+
+
+def save_to_best(run, metrics, **options):
+    with Checkpointer(run / "best", **options) as saver:
+        for number, values in enumerate(zip(*metrics.values(), strict=True)):
+            saver.save(
+                number, {"w": float(number)}, metrics=dict(zip(metrics, values, strict=True))
+            )
+
+
+@pytest.mark.parametrize("metrics", [{"loss": [3, 2, 1], "lr": [1] * 3}, {"accuracy": [1, 2, 2]}])
+def test_a_loop_may_save_only_when_it_improves(metrics, tmp_path):
+    save_to_best(tmp_path, metrics)
+    assert load_best(tmp_path) == 2
+
+
+def test_metrics_that_contradict_the_newest_step_are_not_ignored(tmp_path):
+    save_to_best(tmp_path / "mixed", {"loss": [3, 1, 9], "epoch": [1, 2, 3]})
+    with pytest.warns(jdml.WeightsWarning, match="'loss' did not improve"):
+        assert load_best(tmp_path / "mixed") == 2
+    save_to_best(tmp_path / "rising", {"val_loss": [1, 2]})
+    with pytest.raises(FileNotFoundError, match="recorded as the best"):
+        load_best(tmp_path / "rising")
+
+
+def test_an_unrecorded_best_metric_is_known_by_the_step_that_it_has_kept(tmp_path, monkeypatch):
+    with monkeypatch.context() as as_in_0_7:
+        as_in_0_7.setattr("jdml.train.saving.checkpointer.__version__", "0.7.0")
+        as_in_0_7.setattr("jdml.train.saving.retention.RetentionPolicy._find_best", lambda *_: {0})
+        save_to_best(tmp_path, {"accuracy": [3, 2, 1]}, keep=1)
+    with pytest.raises(FileNotFoundError, match=r"its steps are \[0, 2\]"):
+        load_best(tmp_path)
 
 
 def create_model(seed=0):

@@ -23,18 +23,9 @@ from jdml.models.transformer.decoder import Origin
 from jdml.runtime.warn import warn
 from jdml.runtime.warning_categories import WeightsWarning
 from jdml.weight_files import safetensors
-from jdml.weight_files.folder import (
-    ABOUT,
-    CHAT_FILES,
-    EXPORTED_FILES,
-    GENERATION,
-    MODEL,
-    SPECIAL,
-    TEMPLATE,
-    parse_json,
-)
+from jdml.weight_files.folder import ABOUT, GENERATION, MODEL, SPECIAL, TEMPLATE, parse_json
+from jdml.weight_files.small_files import PROCESSING_FILES
 
-_NAMES = (*CHAT_FILES, *EXPORTED_FILES, "added_tokens.json", "vocab.json", "merges.txt")
 _DIGESTS = "jdml.companions.1"
 
 
@@ -126,7 +117,8 @@ def as_json(fields: Mapping[str, Any]) -> bytes:
 def read_companions(source: epath.Path) -> dict[str, bytes]:
     """The small files of a model's folder, or those that hold the tokenizer of a GGUF file."""
     if not source.name.endswith(".gguf"):
-        return {name: (source / name).read_bytes() for name in _NAMES if (source / name).exists()}
+        files = (source / name for name in PROCESSING_FILES)
+        return {file.name: file.read_bytes() for file in files if file.exists()}
     try:
         parts = read_tokenizer(source)
     except ValueError as error:
@@ -188,7 +180,7 @@ def replaceable(
     digests = json.loads(listed)
     existing = {
         name: _digest((folder / name).read_bytes())
-        for name in {*_NAMES, *files}
+        for name in {*PROCESSING_FILES, *files}
         if (folder / name).exists()
     }
     unchanged = [name for name, digest in existing.items() if digests.get(name) == digest]

@@ -13,8 +13,8 @@ import numpy as np
 from etils import epath
 
 from jdml.runtime.storage import scheme_of
-from jdml.weight_files.folder import CONFIG, Place, read_json, weight_files
-from jdml.weight_files.safetensors import FLOATS, read_header
+from jdml.weight_files.folder import CONFIG, INDEX, Place, list_tensors, read_json, weight_files
+from jdml.weight_files.safetensors import FLOATS
 
 HEAD = "lm_head.weight"
 
@@ -99,10 +99,8 @@ def open_folder(path: Any) -> Folder:
     if not (folder / CONFIG).exists():
         raise ValueError(f"{folder}: there is no {CONFIG}, which describes the model")
     config = read_json(folder / CONFIG)
-    places: dict[str, Place] = {}
-    for file in weight_files(folder):
-        for name, entry in read_header(file).items():
-            places[name] = Place(file, entry)
+    index = folder / INDEX if (folder / INDEX).exists() else None
+    places = dict(list_tensors(weight_files(folder), index))
     return Folder(config, str(folder / CONFIG), places, _make_name_mapping(places))
 
 

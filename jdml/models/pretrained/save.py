@@ -35,6 +35,7 @@ from jdml.models.pretrained.to_hf_config import set_field, update_config, write_
 from jdml.models.transformer.decoder import Transformer
 from jdml.models.transformer.quantised import Quantised
 from jdml.models.transformer.shapes import check_no_worker_dim, check_padding
+from jdml.runtime.attendance import require_all_processes
 from jdml.runtime.warn import warn
 from jdml.runtime.warning_categories import WeightsWarning
 from jdml.runtime.wording import format_bytes
@@ -97,6 +98,7 @@ def save_pretrained(
     Warns:
       WeightsWarning: the source can no longer be read, or other programs need an option.
     """
+    require_all_processes("save_pretrained")
     contents = model_contents(model, path, dtype, files, metadata, merge_adapters, max_file_bytes)
     write_folders(contents)
 

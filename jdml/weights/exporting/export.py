@@ -12,20 +12,24 @@ from pathlib import Path
 
 import jax
 
+from jdml._checks import abridged
 from jdml._typing import PyTree
-from jdml.models.adapters import merge_lora, own_model
+from jdml.models.adapters import own_model
 from jdml.runtime.messages import agree, raising_in_all, run_on_rank0
 from jdml.runtime.warn import warn_once_per_job
 from jdml.runtime.warning_categories import WeightsWarning
 from jdml.train.privacy import guarantee
 from jdml.weight_files.folder import CONFIG, ONE_FILE
-from jdml.weight_files.write_arrays import tensor_of, write_safetensors
+from jdml.weight_files.write_arrays import Tensor, tensor_of, write_safetensors
 from jdml.weights.conversion import warn_of_overflow
+from jdml.weights.exporting.adapters import merge_adapters
 from jdml.weights.exporting.checks import compare_between_processes, warn_of_non_finite
 from jdml.weights.exporting.folder import (
     check_keeps_originals,
+    get_folder_warnings,
     read_config_files,
-    set_index_aside,
+    remove_leftovers,
+    set_hiding_files_aside,
     setting_config_aside,
     write_files,
 )
@@ -34,7 +38,7 @@ from jdml.weights.exporting.source_format import SourceFormatExport
 from jdml.weights.loading.files import STAGE_LAYERS, SliceableSource
 from jdml.weights.loading.matching import TensorMatch
 from jdml.weights.loading.opening import open_source
-from jdml.weights.model_structure import ModelStructure, split_model
+from jdml.weights.model_structure import ModelStructure
 from jdml.weights.names import NamedLeaf, name_leaves
 
 
@@ -63,7 +67,6 @@ def export_weights(
       is_privacy_void: Whether the weights have lost their differential privacy guarantee.
         This is marked in the metadata as ``jdml.guarantee.1``.
     """
-    file = path if path.suffix == ".safetensors" else path / ONE_FILE
     leaves = name_leaves("export", *weights, form.shared)
     arrays = _get_arrays_by_name(leaves, weights, omitted_fields)
     compare_between_processes(arrays)
@@ -71,28 +74,51 @@ def export_weights(
     metadata = {STAGE_LAYERS: json.dumps(stage_layers)} if stage_layers else {}
     if is_privacy_void:
         metadata[guarantee.FORMAT] = guarantee.VOID_MESSAGE
-    is_replaced = run_on_rank0(file.exists)
     if options.like is None:
-        run_on_rank0(lambda: check_keeps_originals(path, file, None))
-        tensors = {name: tensor_of(name, x) for name, x in arrays.items()}
-        write_safetensors(file, tensors, _make_model_metadata(form, leaves) | metadata)
-        if message := run_on_rank0(lambda: set_index_aside(file)):
-            log(message)
-        if is_replaced and file.name == ONE_FILE and run_on_rank0((file.parent / CONFIG).exists):
-            log(
-                f"{file.parent / CONFIG} is unchanged, but the weights now have your model's own "
-                "names; pass like= for a folder that transformers reads"
-            )
+        metadata = _make_model_metadata(form, leaves) | metadata
+        file, messages = _export_own_names(arrays, path, metadata)
     else:
-        for message in _export_like(form, weights, leaves, arrays, path, file, options, metadata):
-            log(message)
-    if is_replaced:
-        log(f"the export has replaced {file}")
+        file, messages = _export_like(form, weights, leaves, arrays, path, options, metadata)
+    for message in messages:
+        log(message)
     return file
 
 
+def _export_own_names(
+    arrays: Mapping[str, jax.Array], path: Path, metadata: Mapping[str, str]
+) -> tuple[Path, list[str]]:
+    """Writes the arrays under the model's names; returns the file, and messages for the user."""
+    file = path if path.suffix == ".safetensors" else path / ONE_FILE
+    run_on_rank0(lambda: check_keeps_originals(path, file, None))
+    config = file.parent / CONFIG
+    messages = []
+    if file.name == ONE_FILE and run_on_rank0(lambda: file.exists() and config.exists()):
+        messages.append(
+            f"{config} is unchanged, but the weights now have your model's own names; pass like= "
+            "for a folder that transformers reads"
+        )
+    tensors = {name: tensor_of(name, x) for name, x in arrays.items()}
+    return file, messages + _write(path, file, tensors, metadata, {})
+
+
+def _write(
+    path: Path,
+    file: Path,
+    tensors: Mapping[str, Tensor],
+    metadata: Mapping[str, str],
+    files: Mapping[str, bytes],
+) -> list[str]:
+    """Writes the weights and process 0's small files, and returns messages for the user."""
+    is_replaced = run_on_rank0(file.exists)
+    run_on_rank0(lambda: remove_leftovers(file, files))
+    write_safetensors(file, tensors, metadata, lambda: setting_config_aside(file, files))
+    messages = run_on_rank0(lambda: set_hiding_files_aside(file, path))
+    run_on_rank0(lambda: write_files(file.parent, files))
+    return messages + ([f"the export has replaced {file}"] if is_replaced else [])
+
+
 def _get_arrays_by_name(
-    leaves: Sequence[NamedLeaf], weights: PyTree, omitted_fields: Sequence[str] = ()
+    leaves: Sequence[NamedLeaf], weights: PyTree, omitted_fields: Sequence[str]
 ) -> dict[str, jax.Array]:
     arrays = {}
     for leaf, array in zip(leaves, jax.tree.leaves(weights), strict=True):
@@ -122,11 +148,10 @@ def _export_like(
     leaves: Sequence[NamedLeaf],
     arrays: Mapping[str, jax.Array],
     path: Path,
-    file: Path,
     options: ExportOptions,
     metadata: Mapping[str, str],
-) -> list[str]:
-    """Writes the weights in the format of ``options.like``, and returns messages for the user."""
+) -> tuple[Path, list[str]]:
+    """Writes the weights in the format of ``options.like``; returns the file, and messages."""
 
     def open_and_match() -> tuple[SliceableSource, TensorMatch]:
         assert options.like is not None
@@ -142,50 +167,36 @@ def _export_like(
         return source, TensorMatch(source, translation, leaves, targets, widens_state=False)
 
     source, match = raising_in_all(open_and_match, "opening weights")
+    file = path if path.suffix == ".safetensors" else path / source.file_name.single_file
     run_on_rank0(lambda: check_keeps_originals(path, file, source))
     agree("export", "sources", {"tensors": {x: str(info) for x, info in source.tensors.items()}})
-    merges = bool(form.adapters) and not source.adapters
-    if merges:
-        arrays = _merge_adapters(form, weights, arrays)
-    export = SourceFormatExport(source, match, leaves, arrays, options)
-    files: dict[str, bytes] = {}
-    is_untied = export.has_untied_head()
-    run_on_rank0(
-        lambda: files.update(read_config_files(path, source.folder, options.config, is_untied))
-    )
-    for warning in (
-        *match.get_layout_warnings(form.merge(*weights)),
-        *export.get_layout_warnings(),
-    ):
+    merged, warnings = merge_adapters(form, weights, leaves, arrays, source, match, options)
+    export = SourceFormatExport(source, match, leaves, merged, options)
+    untied = export.find_untied_tables()
+    files: dict[str, bytes] = {}  # only process 0 has them
+
+    def read_files() -> list[str]:
+        files.update(read_config_files(path, source, options.config, untied, export.is_dequantized))
+        return list(files)
+
+    copied = run_on_rank0(read_files)
+    warnings += match.get_warnings(form.merge(*weights)) + export.get_warnings()
+    warnings += run_on_rank0(lambda: get_folder_warnings(file, source, files, untied))
+    for warning in warnings:
         warn_once_per_job(f"export: {warning}", WeightsWarning)
-    messages = export.get_messages() + run_on_rank0(export.get_duplicate_messages)
-    metadata = export.metadata() | dict(metadata)
-    write_safetensors(file, export.tensors(), metadata, lambda: setting_config_aside(file, files))
-    if message := run_on_rank0(lambda: set_index_aside(file)):
-        messages.append(message)
-    copied = run_on_rank0(lambda: write_files(path, files))
+
+    messages = export.get_messages()
+    messages += _write(path, file, export.tensors(), export.metadata() | dict(metadata), files)
     remedy = "Load the source in a wider dtype, and export like that."
     warn_of_overflow("export", run_on_rank0(lambda: sorted(export.overflowed)), remedy)
-    summary = f"exported {export.formatted_count} to {file}, like {source.description}"
-    summary += ", with the adapters merged" if merges else ""
-    summary += f"; copied {', '.join(copied)}" if copied else ""
-    return [summary, *messages]
-
-
-def _merge_adapters(
-    form: ModelStructure, weights: tuple[PyTree, PyTree], arrays: Mapping[str, jax.Array]
-) -> dict[str, jax.Array]:
-    """Returns the arrays by name, with the LoRA adapters merged into their base weights.
-
-    This is needed if the source has no adapters, because its readers would ignore them.
-    """
-    merged_form, *merged = split_model(merge_lora(form.merge(*weights)))
-    merged_arrays = _get_arrays_by_name(
-        name_leaves("export", merged[0], merged[1], merged_form.shared), merged
-    )
-    if untied := sorted(merged_arrays.keys() - arrays.keys()):
-        raise ValueError(
-            f"export: merging the adapters unties {untied[0]}. Pass merge_lora(model) to "
-            "jdml.export."
+    if rounded := export.rounded - export.overflowed:
+        warn_once_per_job(
+            f"export: the source's dtype rounds away most changes of {abridged(sorted(rounded), 3)}"
+            f". {remedy}",
+            WeightsWarning,
         )
-    return merged_arrays
+    summary = f"exported {export.formatted_count} to {file}, like {source.description}"
+    summary += ", with the adapters merged" if len(merged) < len(arrays) else ""
+    summary += ", dequantized" if export.is_dequantized else ""
+    summary += f"; copied {', '.join(copied)}" if copied else ""
+    return file, [summary, *messages]

@@ -7,22 +7,34 @@ tokenizer are copied into the export. Only process 0 calls these functions.
 import contextlib
 import json
 import os
-from collections.abc import Iterator, Mapping
+import shutil
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 from etils import epath
 
-from jdml._checks import refuse
-from jdml.models.pretrained.companions import read_companions
+from jdml._checks import abridged, refuse
 from jdml.runtime import storage
-from jdml.weight_files.folder import CONFIG, INDEX, ONE_FILE, read_json
+from jdml.weight_files.folder import (
+    ABOUT,
+    CONFIG,
+    INDEX,
+    LIBRARY_STEMS,
+    ONE_FILE,
+    WeightsName,
+    list_entry_files,
+    parse_json,
+    parse_weights_name,
+    read_json,
+)
+from jdml.weight_files.small_files import QUANTIZATION_FILES, VOCABULARY_FILES, read_small_files
+from jdml.weights.exporting.tied import OUTPUT_HEAD
 from jdml.weights.loading.files import SliceableSource
+from jdml.weights.loading.quantization import CONFIG_FIELDS
 
 _EARLIER_CONFIG = f"{CONFIG}.before-export"
-
-_VOCABULARIES = ("vocab.txt", "spiece.model", "sentencepiece.bpe.model", "normalizer.json")
-"""Tokenizer files that ``read_companions`` omits, because decoder models do not use them."""
+_PRECISIONS = (None, "fp32", "bf16", "fp16")  # the variants that hold the same model
 
 
 def check_keeps_originals(path: Path, file: Path, source: SliceableSource | None) -> None:
@@ -47,33 +59,40 @@ def _resolve_path(path: Path | epath.Path) -> str:
 
 
 def read_config_files(
-    path: Path, source: epath.Path | None, changes: Mapping[str, Any] | None, is_untied: bool
+    path: Path,
+    source: SliceableSource,
+    changes: Mapping[str, Any] | None,
+    untied: Sequence[tuple[str, str]],
+    is_dequantized: bool,
 ) -> dict[str, bytes]:
-    """Returns the contents of the source's configuration and tokenizer files, by file name.
+    """Returns the contents of the source's configuration and tokenizer files, by relative path.
 
     Args:
       path: The export's destination. If it is a single file, nothing is returned.
-      source: The source's folder, if it has one.
+      source: The source.
       changes: Fields to override in ``config.json``.
-      is_untied: Whether the output head is no longer tied to the embedding table.
+      untied: The pairs of embedding tables and output heads that are no longer tied.
+      is_dequantized: Whether the source's quantization no longer applies.
 
     Raises:
       ValueError: ``changes`` is given but there is no configuration, or copying would overwrite a
         different file in a folder that holds no model.
     """
     files = {}
-    if source is not None and path.suffix != ".safetensors":
-        names = (x for x in (CONFIG, *_VOCABULARIES) if (source / x).exists())
-        files = {name: (source / name).read_bytes() for name in names} | read_companions(source)
+    if source.folder is not None and path.suffix != ".safetensors":
+        files = read_small_files(source.folder, source.file_name.stem)
     if changes is not None and CONFIG not in files:
         raise ValueError(
             f"export: config= changes the {CONFIG} that is copied from the source's folder to "
             "the export's, but there is none to copy. Give both as folders, or leave it out."
         )
-    if source is not None and CONFIG in files and (changes or is_untied):
-        fields = _update_config(read_json(source / CONFIG), changes or {}, is_untied)
-        files[CONFIG] = (json.dumps(fields, indent=2) + "\n").encode()
-    holds_model = (path / ONE_FILE).exists() or (path / INDEX).exists()
+    has_own_head = any(OUTPUT_HEAD.search(first) for first, _ in untied)
+    if source.folder is not None and CONFIG in files and (changes or has_own_head):
+        fields = _update_config(read_json(source.folder / CONFIG), changes or {}, has_own_head)
+        files[CONFIG] = _format_json(fields)
+    if is_dequantized:
+        files = _without_quantization(files)
+    holds_model = bool(files) and any(x.stem in LIBRARY_STEMS for x in _list_models(path).values())
     for name, data in files.items():
         if not holds_model and (path / name).exists() and (path / name).read_bytes() != data:
             raise ValueError(
@@ -81,6 +100,72 @@ def read_config_files(
                 "source's; move it, or choose another folder."
             )
     return files
+
+
+def _list_models(folder: Path) -> dict[str, WeightsName]:
+    """Returns the entry files in a folder, which need not exist."""
+    return list_entry_files(x.name for x in storage.list_folder(folder)) if folder.exists() else {}
+
+
+def _format_json(fields: Mapping[str, Any]) -> bytes:
+    return (json.dumps(fields, indent=2) + "\n").encode()
+
+
+def _without_quantization(files: Mapping[str, bytes]) -> dict[str, bytes]:
+    """Removes the files and fields by which readers would expect scales."""
+    kept = {name: data for name, data in files.items() if name not in QUANTIZATION_FILES}
+    for name in kept.keys() & LIBRARY_STEMS.values():
+        fields = parse_json(kept[name])
+        for level in (fields, fields.get("text_config") or {}):
+            for field in level.keys() & CONFIG_FIELDS:
+                del level[field]
+                kept[name] = _format_json(fields)
+    return kept
+
+
+def get_folder_warnings(
+    file: Path,
+    source: SliceableSource,
+    files: Mapping[str, bytes],
+    untied: Sequence[tuple[str, str]],
+) -> list[str]:
+    """Returns the reasons for which readers of the folder may not compute what the model does.
+
+    ``file`` gets the weights, and the other arguments are as for :func:`read_config_files`.
+    """
+    if not files:
+        return []
+    warnings = []
+    config = parse_json(files.get(CONFIG, b""))
+    # The field unties only the head, and in an encoder-decoder model it has further effects.
+    unties_head = config.get("tie_word_embeddings") is False
+    unties_head &= not ("d_kv" in config or config.get("is_encoder_decoder"))
+    if tied := [f"{a} and {b}" for a, b in untied if not (unties_head and OUTPUT_HEAD.search(a))]:
+        warnings.append(
+            f"{abridged(tied, 2, '; ')} differ in the model, but the source ties them, and its "
+            "readers may ignore one of the two. Tie them in the model."
+        )
+    if others := sorted({str(x.parent) for x in source.files if x.parent != source.folder}):
+        warnings.append(
+            f"the tensors of {abridged(others, 2)} are written to {file}, where readers of that "
+            "folder do not look. Export the part of the model in each folder separately."
+        )
+    if source.may_lack_files and ABOUT in files and files.keys().isdisjoint(VOCABULARY_FILES):
+        warnings.append(
+            f"the hub cannot be reached, and its cache has no vocabulary of {source.description}, "
+            "so the folder gets none. Export again with a connection."
+        )
+    own = source.file_name
+    if stale := [
+        name
+        for name, x in _list_models(file.parent).items()
+        if x.stem == own.stem and x.variant != own.variant and x.variant in _PRECISIONS
+    ]:
+        warnings.append(
+            f"{file.parent} also holds {abridged(stale, 3)}, which keeps its earlier weights. "
+            "Remove it, or readers of that variant will ignore the export."
+        )
+    return warnings
 
 
 def _update_config(
@@ -136,32 +221,49 @@ def _read_version(file: Path) -> object:
     return (file.stat().st_ino, file.stat().st_mtime_ns) if file.exists() else None
 
 
-def write_files(folder: Path, files: Mapping[str, bytes]) -> list[str]:
-    """Writes small files, and ``config.json`` last; returns their names."""
+def write_files(folder: Path, files: Mapping[str, bytes]) -> None:
+    """Writes small files, and ``config.json`` last."""
     for name in sorted(files, key=lambda name: name == CONFIG):
+        if "/" in name:
+            (folder / name).parent.mkdir(exist_ok=True)
         with storage.replacing(folder / name, "wb") as file:
             file.write(files[name])
     if CONFIG in files:
         storage.remove_file(folder / _EARLIER_CONFIG)
-    return list(files)
+
+
+def remove_leftovers(file: Path, files: Mapping[str, bytes]) -> None:
+    """Removes what a killed export has left where this one writes ``file`` and ``files``."""
+    storage.remove_drafts([file, *(file.parent / name for name in files)])
+    # Its config.json may belong to other weights than the folder's, so it is not moved back.
+    if (earlier := file.parent / _EARLIER_CONFIG).exists():
+        storage.remove_file(earlier)
 
 
 def _move(source: Path, target: Path) -> None:
     if storage.scheme_of(source) is None:
         source.replace(target)  # unlike a copy, this works on a full disk
         return
-    with storage.replacing(target, "wb") as file:
-        file.write(source.read_bytes())
+    with storage.replacing(target, "wb") as file, storage.open_file(source) as original:
+        shutil.copyfileobj(original, file)
     storage.remove_file(source)
 
 
-def set_index_aside(file: Path) -> str | None:
-    """Renames a stale shard index, which readers would prefer to ``file``.
+def set_hiding_files_aside(file: Path, path: Path) -> list[str]:
+    """Renames the files that readers would prefer to ``file``; returns messages for the user.
 
-    Returns a message for the user, or None if nothing was renamed.
+    These are a stale shard index, and an earlier export of another name in the folder ``path``.
     """
-    index = file.parent / INDEX
-    if file.name != ONE_FILE or not index.exists():
-        return None
-    _move(index, file.parent / f"{INDEX}.old")
-    return f"{index} would hide the export, and is now {INDEX}.old; its shards are unchanged"
+    own = parse_weights_name(file.name)
+    if own is None or own.stem not in LIBRARY_STEMS:
+        return []
+    # Adapters may lie beside their base model.
+    replaces_model = path != file and own.stem != "adapter_model"
+    messages = []
+    for name, other in _list_models(file.parent).items():
+        is_own_index = other == own._replace(is_index=True)
+        if is_own_index or (replaces_model and name in {ONE_FILE, INDEX} - {file.name}):
+            _move(file.parent / name, file.parent / f"{name}.old")
+            message = f"{file.parent / name} would hide the export, and is now {name}.old"
+            messages.append(message + ("; its shards are unchanged" if other.is_index else ""))
+    return messages

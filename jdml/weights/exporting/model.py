@@ -8,6 +8,7 @@ from typing import Any
 import jax
 from rich.console import Console
 
+from jdml.runtime.attendance import require_all_processes
 from jdml.runtime.hosts import initialize
 from jdml.train.running.settings import MonitorSettings, default_console
 from jdml.weights.exporting.checks import check_model, find_optimizer_fields
@@ -89,6 +90,7 @@ def export(
     translation = TensorTranslation(rename, skip, transpose, reshape, missing_ok, "export", grow)
     options = ExportOptions(like, translation, new_names, drop, config)
     initialize()
+    require_all_processes("export")
     log = MonitorSettings(name="jdml", console=console or default_console()).log
     form, params, state = split_model(model)
     omitted_fields = find_optimizer_fields(model)

@@ -3,7 +3,7 @@
 import dataclasses
 import json
 import os
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -16,8 +16,10 @@ from jdml.weights.translation import (
     NameSelector,
     Rename,
     TensorTranslation,
+    apply_substitutions,
     check_names,
     check_rename,
+    selects,
 )
 
 _OTHER_FORMATS = (".pt", ".pth", ".bin", ".npz", ".pkl", ".msgpack", ".h5", ".gguf", ".onnx")
@@ -57,6 +59,26 @@ class ExportOptions:
                 f"export: {options[0]}= relates the model to a source; give like=, with the source "
                 "that load has read."
             )
+
+    def gives_new_name(self, name: str) -> bool:
+        """Checks whether ``new_names`` changes a name, or confirms it by a pattern."""
+        if callable(self.new_names):
+            return self.new_names(name) != name
+        return selects(list(self.new_names or ()), [name])
+
+    def find_unused_new_name(self, names: Collection[str]) -> str | None:
+        """Returns the ``repr`` of the first pattern of ``new_names`` that matches none of these.
+
+        The result is None if all match, and empty for a function that changes no name.
+        """
+        if callable(self.new_names):
+            return None if any(map(self.gives_new_name, names)) else ""
+        current = list(names)
+        for pattern, replacement in (self.new_names or {}).items():
+            if not selects(pattern, current):
+                return repr(pattern)
+            current = [apply_substitutions({pattern: replacement}, name) for name in current]
+        return None
 
 
 def as_destination(path: Any) -> Path:

@@ -6,13 +6,17 @@ This implements ``export(like=source)``, the inverse of loading that *source*. B
 | the weight is | the export has |
 |---|---|
 | in the model and in the source | the model's values, even if loading skipped it |
+| only in the source, as a copy of such a weight | the model's values, because the two are tied |
 | only in the source | the source's values |
 | only in the model | the model's values and dtype, under the name that ``new_names`` gives |
+
+If the model has dequantized FP8 weights, the export has no scales, and no FP8 weight that needs
+one. Quantizing again would round most of the training away.
 """
 
+import dataclasses
 import math
-import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 import jax
@@ -20,28 +24,22 @@ import numpy as np
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from jdml._checks import abridged
+from jdml.runtime.messages import run_on_rank0
 from jdml.sharding.explicit import with_auto_axes
 from jdml.train.saving.digest import digest_inputs
 from jdml.weight_files.tensor_layout import Stored
 from jdml.weight_files.write_arrays import Tensor, block_bounds, blocks_of, storable
 from jdml.weights.conversion import convert_dtype, is_lossless
 from jdml.weights.exporting.options import ExportOptions
+from jdml.weights.exporting.tied import OUTPUT_HEAD, find_copies, find_tied_tables
 from jdml.weights.loading.files import SliceableSource
 from jdml.weights.loading.matching import TensorMatch, get_dtype_category
+from jdml.weights.loading.quantization import Quantization, is_narrow_float
 from jdml.weights.loading.source import TensorRequest
 from jdml.weights.names import NamedLeaf
-from jdml.weights.translation import (
-    Rename,
-    apply_rename,
-    apply_substitutions,
-    check_used,
-    selects,
-)
+from jdml.weights.translation import apply_rename, check_used, selects
 
-_NUM_COMPARED_VALUES = 4096  # values that are compared to find a duplicate
-# The names that transformers gives the tensors to which ``tie_word_embeddings`` applies.
-_OUTPUT_HEAD = re.compile(r"\b(lm_head|embed_out|proj_out)\.weight$")
-_EMBEDDING = re.compile(r"embed|\bwte\b|\bshared\b")
+_QUANTIZATION_METADATA = "_quantization_metadata"  # ComfyUI's key
 
 
 class _ModelTensor(NamedTuple):
@@ -57,7 +55,8 @@ class SourceFormatExport:
     """The contents of an export in a source's format. Every process must make the same calls.
 
     The constructor decides where each tensor comes from. It adds the arrays that match the source,
-    then the new arrays, and applies ``drop``. The remaining tensors are copied from the source.
+    then the new arrays, applies ``drop``, and adds the copies of tied weights. The remaining
+    tensors are copied from the source.
 
     Args:
       source, match, leaves: The source, the assignment of its tensors to leaves, and these leaves.
@@ -66,6 +65,8 @@ class SourceFormatExport:
 
     Attributes:
       overflowed: In process 0, the tensors whose conversion has overflowed while they were written.
+      rounded: In process 0, the tensors that have lost precision to a float of at most 8 bits.
+      is_dequantized: Whether the source has scales that the export does not.
 
     Raises:
       ValueError: two weights would get one name, or a tensor cannot be written.
@@ -83,9 +84,12 @@ class SourceFormatExport:
         self._from_model: dict[str, _ModelTensor] = {}  # by exported name
         self._untied: list[str] = []  # aliases in the source that become separate tensors
         self.overflowed: set[str] = set()
+        self.rounded: set[str] = set()
         present = {n: leaf for n, leaf in enumerate(leaves) if leaf.name in arrays}
         # Each entry is (leaf, name in the source, name in the model).
         matches = [(leaf, *x) for n, leaf in present.items() for x in match.matches[n].items()]
+        absorbed = self._choose_scales(match.quantization, {old for _, old, _ in matches})
+        self.is_dequantized = bool(absorbed)
         # Handle arrays that match a tensor's primary name before arrays that match an alias.
         matches.sort(key=lambda triple: options.translation.translate_name(triple[1]) != triple[2])
         for leaf, source_name, name in matches:
@@ -93,11 +97,12 @@ class SourceFormatExport:
         self._replaced = [x for x, y in self._from_model.items() if y.name in match.skipped]
         new_arrays = {x.name: arrays[x.name] for n, x in present.items() if not match.matches[n]}
         self._add_new(new_arrays)
+        self._params = {leaf.name for leaf in leaves if leaf.is_param}
 
         names = list(dict.fromkeys([*source.tensors, *self._from_model]))
         check_used("export", "drop", options.drop, names)
         # All exported names. ``get_messages`` describes _replaced, _new and _copied.
-        self._names = [name for name in names if not selects(options.drop, [name])]
+        self._names = [x for x in names if x not in absorbed and not selects(options.drop, [x])]
         self._new = [name for name, entry in self._from_model.items() if entry.name in new_arrays]
         self._copied = [name for name in self._names if name not in self._from_model]
         if unknown := [name for name in self._copied if source.tensors[name].dtype is None]:
@@ -105,6 +110,43 @@ class SourceFormatExport:
                 f"export: jdml cannot copy {abridged(unknown, 3)} from {source.description}, "
                 "because the dtype is unknown; leave that out with drop=."
             )
+        self._tied: dict[str, str] = {}  # a copy in the source → the tensor whose values it gets
+        self._maybe_tied: list[str] = []
+        self._add_tied_copies()
+
+    def _choose_scales(self, quantization: Quantization, matched: Collection[str]) -> set[str]:
+        """Dequantizes all FP8 weights, or none; returns the tensors to leave out."""
+        if not any(name in quantization.scales for name in matched):
+            self._source.scales = {}
+            return set()
+        if kept := [*(x for x in quantization.kept if x in matched), *quantization.unsupported]:
+            raise ValueError(
+                f"export: the model has dequantized some weights of {self._source.description}, "
+                f"but not {abridged(kept, 3)}, and no configuration describes such a mixture. "
+                "Dequantize all or none, or leave out like=."
+            )
+        self._source.scales = {**quantization.scales, **quantization.kept}
+        return quantization.absorbed | {scale.name for scale in quantization.kept.values()}
+
+    def _add_tied_copies(self) -> None:
+        """Gives the model's values to the source's further copies of its weights."""
+        tensors = self._source.tensors
+        loaded = [x for x in self._from_model if x in tensors and x not in self._new]
+        copies = run_on_rank0(lambda: find_copies(self._source, loaded, self._copied))
+        matrices = {name for name in loaded if len(tensors[name].shape) > 1}
+        # A copy of most of the model may as well be a teacher or a moving average.
+        num_repeated = len(matrices.intersection(names[0] for names in copies.values()))
+        is_second_model = num_repeated > max(1, len(matrices) // 2)
+        for name, originals in copies.items():
+            first, *others = (self._from_model[x] for x in originals)
+            if is_second_model or not all(_are_equal(first.array, x.array) for x in others):
+                self._maybe_tied.append(name)
+                continue
+            self._from_model[name] = first._replace(
+                stored=dataclasses.replace(first.stored, name=name)
+            )
+            self._tied[name] = originals[0]
+            self._copied.remove(name)
 
     def _get_model_name(self, name: str) -> str:
         return self._from_model[name].name
@@ -122,6 +164,8 @@ class SourceFormatExport:
         ) == get_dtype_category(x.dtype)
         is_loaded = not translation.skips([name])
         dtype = info.dtype if info.dtype is not None and (keeps_dtype or is_loaded) else x.dtype
+        if old in self._source.scales:
+            dtype = x.dtype
         if old in self._from_model:  # the source ties two weights that the model keeps apart
             if _are_equal(self._from_model[old].array, x):
                 return
@@ -133,7 +177,7 @@ class SourceFormatExport:
         """Adds the arrays that the source lacks. They may replace tensors that the model lacks."""
         new_names = self._options.new_names
         names = {name: apply_rename("export", new_names, name) for name in arrays}
-        if new_names and (unused := _find_unused_pattern(new_names, names)) is not None:
+        if (unused := self._options.find_unused_new_name(names)) is not None:
             raise ValueError(
                 f"export: new_names={unused} changes no name. It sees the weights that the source "
                 f"lacks, which are: {abridged(names, 6) or 'none'}."
@@ -166,12 +210,12 @@ class SourceFormatExport:
             if entry is None or self._is_only_rounded(name, entry):
                 shape, dtype, _ = self._source.tensors[name]
                 assert dtype is not None
+                dtype = np.dtype(np.float32) if name in self._source.scales else dtype
                 tensors[name] = Tensor(shape, storable(name, dtype), self._copy(name, dtype))
             else:
                 dtype = storable(name, entry.dtype)
                 tensors[name] = Tensor(entry.stored.shape, dtype, self._convert(name, entry))
-        # Wide dtypes come first, so that each tensor is aligned for readers that use mmap.
-        return dict(sorted(tensors.items(), key=lambda item: -item[1].dtype.itemsize))
+        return tensors
 
     def _is_only_rounded(self, name: str, entry: _ModelTensor) -> bool:
         """Checks whether the array equals the source's tensor rounded to a narrower dtype.
@@ -199,7 +243,7 @@ class SourceFormatExport:
         size = math.prod(self._source.tensors[name].shape)
         if jax.process_index() == 0:
             for start, stop in block_bounds(size, size * dtype.itemsize):
-                yield self._source.read_slice(name, (size,), (slice(start, stop),))
+                yield self._source.read_values(name, (size,), (slice(start, stop),))
 
     def _convert(self, name: str, entry: _ModelTensor) -> Iterator[np.ndarray]:
         # Merging dims does not move any value, so the blocks keep the model's dims.
@@ -207,28 +251,22 @@ class SourceFormatExport:
             values, overflows = convert_dtype(block, entry.dtype)
             if overflows:
                 self.overflowed.add(f"{name} ({entry.dtype})")
+            if is_narrow_float(entry.dtype) and (values.astype(block.dtype) != block).any():
+                self.rounded.add(f"{name} ({entry.dtype})")
             yield values
 
-    def has_untied_head(self) -> bool:
-        """Checks whether the output head differs from the embedding table, unlike in the source."""
+    def find_untied_tables(self) -> list[tuple[str, str]]:
+        """Returns the pairs of :func:`find_tied_tables` whose values differ in the model."""
         written = {x: self._from_model[x] for x in self._names if x in self._from_model}
-        in_source = self._source.tensors
-        for head in filter(_OUTPUT_HEAD.search, written):
-            for table in filter(_EMBEDDING.search, written):
-                first, second = written[head], written[table]
-                if table == head or first.stored.shape != second.stored.shape:
-                    continue
-                was_tied = not {head, table} <= in_source.keys() or (
-                    in_source[head] == in_source[table] and self._have_equal_prefix(head, table)
-                )
-                if was_tied and not _are_equal(first.array, second.array):
-                    return True
-        return False
+        shapes = {name: entry.stored.shape for name, entry in written.items()}
+        pairs = run_on_rank0(lambda: find_tied_tables(self._source, shapes))
+        return [(a, b) for a, b in pairs if not _are_equal(written[a].array, written[b].array)]
 
     def metadata(self) -> dict[str, str]:
         """Returns the source's metadata, without the aliases of weights that are no longer tied."""
         source, names = self._source, set(self._names)
         broken = {x for x, old in source.aliases.items() if x in names or old not in names}
+        broken |= {_QUANTIZATION_METADATA} if self.is_dequantized else set()
         kept = {key: text for key, text in source.metadata.items() if key not in broken}
         return {"format": "pt"} | kept  # transformers 4 rejects a file without a format
 
@@ -246,6 +284,7 @@ class SourceFormatExport:
             "new, under the model's names (see new_names= and drop=)": not_renamed,
             "new, under the given names": [name for name in self._new if name not in not_renamed],
             "tied in the source, but no longer equal and written apart": self._untied,
+            "copies of tied weights get the model's values too": list(self._tied),
         }
         messages, written = [], set(self._names)
         for heading, group in groups.items():
@@ -255,7 +294,35 @@ class SourceFormatExport:
             messages.append(f"the shape of {abridged(resized, 4)} has changed; see config=")
         return messages
 
-    def get_layout_warnings(self) -> list[str]:
+    def get_warnings(self) -> list[str]:
+        """Returns warnings for weights that readers would ignore or misread."""
+        warnings = self._get_layout_warnings()
+        if unread := self._find_unread():
+            warnings.append(
+                f"readers of {self._source.description} will ignore {abridged(unread, 4)}, which "
+                "it does not have. Give them the readers' names with new_names=, or leave them out "
+                "with drop=."
+            )
+        if self._maybe_tied:
+            warnings.append(
+                f"{abridged(self._maybe_tied, 3)} in the source equal weights of the model, but "
+                "keep the source's values, because it is unclear whether or to which they are "
+                "tied. If they are, give the model's weights these names too, or drop= them."
+            )
+        return warnings
+
+    def _find_unread(self) -> list[str]:
+        """Returns the new parameters whose names the source's library cannot know."""
+        has_slashes = any("/" in name for name in self._source.tensors)
+        unread = []
+        for name in filter(set(self._names).__contains__, self._new):
+            model_name = self._get_model_name(name)
+            is_named = self._options.gives_new_name(model_name) or OUTPUT_HEAD.search(name)
+            if model_name in self._params and (not is_named or ("/" in name and not has_slashes)):
+                unread.append(name)
+        return unread
+
+    def _get_layout_warnings(self) -> list[str]:
         """Returns warnings for resized matrices, such as a new head, that look transposed."""
         return [
             f"{name} is written as {list(new)}, but the source has {list(old)}. If only one of its "
@@ -275,46 +342,6 @@ class SourceFormatExport:
         """Appends the shape, so that users can see whether a new tensor was transposed."""
         entry = self._from_model.get(name)
         return name if entry is None else f"{name} {list(entry.stored.shape)}"
-
-    def get_duplicate_messages(self) -> list[str]:
-        """Returns messages about copied matrices that seem to be tied to a loaded matrix."""
-        tensors, messages = self._source.tensors, []
-        loaded = [name for name in self._from_model if name in tensors and name not in self._new]
-        for name in (x for x in self._copied if len(tensors[x].shape) == 2):
-            # Hardly any other tensor has the shape of a tied embedding table, whereas the kernels
-            # of skipped layers share their shapes with many.
-            same = [other for other in loaded if tensors[other] == tensors[name]]
-            if 0 < len(same) <= 2 and (
-                twins := [x for x in same if self._have_equal_prefix(x, name)]
-            ):
-                messages.append(
-                    f"{name} begins like {twins[0]} in the source, but is copied with its "
-                    "untrained values; if the two are tied, leave it out with drop="
-                )
-        return messages
-
-    def _have_equal_prefix(self, first: str, second: str) -> bool:
-        size = math.prod(self._source.tensors[first].shape)
-        index = (slice(0, min(size, _NUM_COMPARED_VALUES)),)
-        first_values, second_values = (
-            self._source.read_slice(x, (size,), index) for x in (first, second)
-        )
-        return np.array_equal(first_values, second_values)
-
-
-def _find_unused_pattern(new_names: Rename, names: Mapping[str, str | None]) -> str | None:
-    """Returns the ``repr`` of the first pattern that matches no name, or None if all match.
-
-    If ``new_names`` is a function that changes no name, the result is the empty string.
-    """
-    if callable(new_names):
-        return "" if all(name == new for name, new in names.items()) else None
-    current = list(names)
-    for pattern, replacement in new_names.items():
-        if not selects(pattern, current):
-            return repr(pattern)
-        current = [apply_substitutions({pattern: replacement}, name) for name in current]
-    return None
 
 
 def _are_equal(first: jax.Array, second: jax.Array) -> bool:

@@ -10,6 +10,7 @@ Reading order:
 - ``on_devices``: converts and grows arrays that are already sharded.
 - ``frozen``: saves loaded frozen weights next to a run's checkpoints.
 - ``matching``: assigns the source's tensors to the model's arrays, and reports mismatches.
+- ``quantization``: decides which FP8 weights are dequantized, and names other quantized formats.
 - ``transpose_checks``: warns of kernels that have the right shape, but probably the wrong layout.
 - ``loader``: performs a load, for ``Trainer.load`` or for ``jdml.load``, which is in ``model``.
 - ``layout``, ``step_counters``: where ``jdml.load`` puts the arrays; a ``TrainState``'s step.

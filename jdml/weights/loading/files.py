@@ -11,19 +11,35 @@ import re
 import types
 from collections.abc import Mapping, Sequence
 from pathlib import Path
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 from etils import epath
 
+from jdml._checks import abridged
 from jdml.models.adapters import own_model
 from jdml.runtime import storage
 from jdml.runtime.messages import raising_in_all
 from jdml.train.privacy import guarantee
 from jdml.train.saving.folder import LOCK
 from jdml.weight_files import safetensors
-from jdml.weight_files.folder import INDEX, ONE_FILE, PYTORCH_SUFFIXES, Place, weight_files
+from jdml.weight_files.folder import (
+    CONFIG,
+    INDEX,
+    LIBRARY_STEMS,
+    ONE_FILE,
+    PYTORCH_SUFFIXES,
+    Place,
+    WeightsName,
+    choose_entry_file,
+    list_tensors,
+    parse_json,
+    parse_weights_name,
+    shards_of,
+    weight_files,
+)
 from jdml.weight_files.read_shards import read_parameter
 from jdml.weights.conversion import convert_dtype
 from jdml.weights.loading.source import TensorInfo, TensorRequest, WeightSource
@@ -40,11 +56,16 @@ class SliceableSource(WeightSource):
       metadata: The merged metadata from the headers of its files.
       folder: The folder in which to look for its configuration, if any.
       files: The files that hold its tensors.
+      file_name: The name under which its library looks for the weights.
+      may_lack_files: Whether its folder is a download that may be incomplete.
     """
 
     metadata: Mapping[str, str] = {}
     folder: epath.Path | None = None
     files: Sequence[epath.Path] = ()
+    file_name = WeightsName("model", None)
+    may_lack_files = False
+    can_dequantize = True
     _is_in_bucket = False
 
     def __init__(self, caller: str) -> None:
@@ -53,6 +74,21 @@ class SliceableSource(WeightSource):
     @abc.abstractmethod
     def read_slice(self, name: str, shape: tuple[int, ...], index: tuple[slice, ...]) -> np.ndarray:
         """Returns ``tensor.reshape(shape)[index]`` for the tensor ``name``."""
+
+    def read_values(
+        self, name: str, shape: tuple[int, ...], index: tuple[slice, ...]
+    ) -> np.ndarray:
+        """Like :meth:`read_slice`, but dequantizes a weight in ``scales`` to float32."""
+        values = self.read_slice(name, shape, index)
+        if name not in self.scales:
+            return values
+        factors = self.scales[name].read_factors(self.read_slice, shape, index)
+        return values.astype(np.float32) * factors
+
+    def read_config(self) -> dict[str, Any]:
+        if self.folder is None or not (self.folder / CONFIG).exists():
+            return {}
+        return parse_json((self.folder / CONFIG).read_bytes())
 
     def read(self, requests: Sequence[TensorRequest]) -> list[jax.Array]:
         return raising_in_all(lambda: self._read_shards(requests), "reading weights")
@@ -68,7 +104,7 @@ class SliceableSource(WeightSource):
     def _read_and_convert(
         self, dtype: np.dtype, name: str, shape: tuple[int, ...], index: tuple[slice, ...]
     ) -> np.ndarray:
-        values, overflows = convert_dtype(self.read_slice(name, shape, index), dtype)
+        values, overflows = convert_dtype(self.read_values(name, shape, index), dtype)
         if overflows and not jnp.issubdtype(dtype, jnp.inexact):
             raise ValueError(
                 f"{self._caller}: {name!r} in {self.description} has values outside the model's "
@@ -88,20 +124,25 @@ class SafetensorsSource(SliceableSource):
         self._is_in_bucket = any(map(storage.scheme_of, paths))
         self._places: dict[str, Place] = {}
         self.tensors, metadata = {}, dict[str, str]()
-        files = [file for path in paths for file in _find_weight_files(caller, epath.Path(path))]
-        for file in files:
-            for name, entry in safetensors.read_header(file).items():
-                if name in self._places:
-                    raise ValueError(
-                        f"{caller}: both {self._places[name].path} and {file} have {name!r}; give "
-                        "one file, or a list of those that belong together."
-                    )
-                known = safetensors.DTYPES.get(entry.dtype)
-                dtype = None if known is None else np.dtype(known)
-                self._places[name] = Place(file, entry)
-                self.tensors[name] = TensorInfo(entry.shape, dtype)
+        groups = [_find_weight_files(caller, epath.Path(path)) for path in paths]
+        for name, place in (item for group in groups for item in list_tensors(*group)):
+            if name in self._places:
+                raise ValueError(
+                    f"{caller}: both {self._places[name].path} and {place.path} have {name!r}; "
+                    "give one file, or a list of those that belong together."
+                )
+            known = safetensors.DTYPES.get(place.entry.dtype)
+            dtype = None if known is None else np.dtype(known)
+            self._places[name] = place
+            self.tensors[name] = TensorInfo(place.entry.shape, dtype)
+        self.files = [file for group in groups for file in group.files]
+        for file in self.files:
             metadata |= safetensors.read_metadata(file)
-        self.metadata, self.folder, self.files = metadata, files[0].parent, files
+        self.metadata, self.folder = metadata, self.files[0].parent
+        meaning = parse_weights_name((groups[0].index or self.files[0]).name)
+        # Unlike diffusers, the readers of "model" are commonly called without a variant.
+        if meaning is not None and meaning.stem in LIBRARY_STEMS.keys() - {"model"}:
+            self.file_name = meaning
         # A metadata entry whose value names a tensor declares an alias, as for tied weights.
         self.aliases = {alias: name for alias, name in metadata.items() if name in self.tensors}
         self.is_privacy_void = guarantee.FORMAT in metadata
@@ -115,24 +156,36 @@ class SafetensorsSource(SliceableSource):
         return self._places[name].read_part(shape, index)
 
 
-def _find_weight_files(caller: str, path: epath.Path) -> list[epath.Path]:
+class _WeightFiles(NamedTuple):
+    """Files that belong together, and the index that names them, if any."""
+
+    files: list[epath.Path]
+    index: epath.Path | None = None
+
+
+def _find_weight_files(caller: str, path: epath.Path) -> _WeightFiles:
     """Returns the weight files for a path to a file, a shard index or a folder."""
     if not path.is_dir():
         _reject_other_formats(caller, [path])
-        return weight_files(path.parent) if path.name == INDEX else [path]
-    if (path / INDEX).exists() or (path / ONE_FILE).exists():
-        files, single = weight_files(path), path / ONE_FILE
-        # Exports by jdml 0.5 and earlier left a stale shard index in place, which hides them.
-        is_hidden = single not in files and single.exists()
-        if is_hidden and safetensors.read_metadata(single).get("format") == "flax":
-            raise ValueError(
-                f"{caller}: {path} holds two models, an export and the shards of an index; give "
-                f"{single} or {path / INDEX}."
-            )
-        return files
+        meaning = parse_weights_name(path.name)
+        is_index = meaning is not None and meaning.is_index
+        return _WeightFiles(shards_of(path), path) if is_index else _WeightFiles([path])
     entries = storage.list_folder(path)
-    if files := [file for file in entries if file.suffix == ".safetensors"]:
-        return files
+    files = [file for file in entries if file.suffix == ".safetensors"]
+    entry = choose_entry_file([file.name for file in entries])
+    if entry == INDEX:
+        _check_hides_no_export(caller, path)
+    # Other files beside a library's may hold further parts of the model, or another copy of it.
+    if entry and (entry == ONE_FILE or entry.endswith(".json") or _have_common_tensors(files)):
+        return _find_weight_files(caller, path / entry)
+    if files:
+        return _WeightFiles(files)
+    if (path / "model_index.json").exists():
+        parts = [x for x in entries if x.is_dir() and any(x.glob("*.safetensors"))]
+        raise FileNotFoundError(
+            f"{caller}: {path} is a pipeline of diffusers; give the subfolder of one model with "
+            f"safetensors: {abridged(list(map(str, parts)), 8) or 'there is none'}."
+        )
     _reject_other_formats(caller, entries, FileNotFoundError)
     if any((path / x).exists() for x in ("metrics.jsonl", f"checkpoints/{LOCK}", LOCK)):
         raise FileNotFoundError(
@@ -143,6 +196,22 @@ def _find_weight_files(caller: str, path: epath.Path) -> list[epath.Path]:
         f"{caller}: {path} holds no checkpoint and no .safetensors file. Give the folder of a run, "
         "of Orbax or of an export; read other formats yourself, and pass a tree of arrays."
     )
+
+
+def _have_common_tensors(files: Sequence[epath.Path]) -> bool:
+    names = [name for name, _ in list_tensors(files)]
+    return len(set(names)) < len(names)
+
+
+def _check_hides_no_export(caller: str, folder: epath.Path) -> None:
+    """Exports by jdml 0.5 and earlier left a stale shard index in place, which hides them."""
+    single = folder / ONE_FILE
+    is_hidden = single not in weight_files(folder) and single.exists()
+    if is_hidden and safetensors.read_metadata(single).get("format") == "flax":
+        raise ValueError(
+            f"{caller}: {folder} holds two models, an export and the shards of an index; give "
+            f"{single} or {folder / INDEX}."
+        )
 
 
 def _reject_other_formats(

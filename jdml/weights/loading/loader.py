@@ -113,7 +113,7 @@ class WeightLoader:
         self._kept = [i for i in range(len(leaves)) if i not in replaced]
         check_has_values("load", [leaves[i].name for i in self._kept if i in abstract])
         self.keeps_some_params = any(leaves[i].is_param for i in self._kept)
-        for warning in self._match.get_layout_warnings(form.merge(*shapes)):
+        for warning in self._match.get_warnings(form.merge(*shapes)):
             warn_once_per_job(f"load: {warning}", WeightsWarning)
 
     def read(self, get_existing: Callable[[list[int]], list[jax.Array]]) -> tuple[PyTree, PyTree]:
@@ -209,6 +209,8 @@ class WeightLoader:
             for x in requests.values()
         }
         summary += "".join(f", {old} as {new}" for old, new in sorted(dtypes) if old != new)
+        if num_scaled := sum(x.stored.name in source.scales for x in requests.values()):
+            summary += f"; dequantized {num_scaled} with the source's scales"
         if grown := [
             f"{self._leaves[i].name} from {list(part)} to {list(requests[i].target.shape)}"
             for i, part in self._match.grown.items()

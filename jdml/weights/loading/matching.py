@@ -15,6 +15,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from jdml._checks import abridged
+from jdml.weights.loading.quantization import find_quantization
 from jdml.weights.loading.source import TensorInfo, TensorRequest, WeightSource
 from jdml.weights.loading.transpose_checks import find_layout_warnings
 from jdml.weights.names import NamedLeaf
@@ -48,6 +49,7 @@ class TensorMatch:
       grown: The shape of the part that is loaded, by leaf index, of each array that has grown.
       left_out: The subtrees of the source's training state that are not read.
       skipped: The names of the arrays that keep their values.
+      quantization: Which of the source's weights are dequantized.
 
     Raises:
       ValueError: weights are missing, unused or misshapen.
@@ -69,9 +71,12 @@ class TensorMatch:
         self.digests: dict[int, int] = {}
         self.skipped: list[str] = []
         self.grown: dict[int, tuple[int, ...]] = {}
+        self.quantization = find_quantization(source, translation, leaves, targets)
+        source.scales = self.quantization.scales
         model_names = [name for leaf in leaves for name in leaf.names]
         source_names = self._rename_source_tensors(set(model_names))
-        translation.check_used([*model_names, *source_names])
+        absorbed_names = filter(None, map(translation.translate_name, self.quantization.absorbed))
+        translation.check_used([*model_names, *source_names, *absorbed_names])
         used: set[str] = set()
         for index, (leaf, target) in enumerate(zip(leaves, targets, strict=True)):
             # If several of the leaf's names refer to the same tensor, the first name wins.
@@ -97,16 +102,19 @@ class TensorMatch:
         ]
         self._raise_on_mismatches(leaves, targets)
 
-    def get_layout_warnings(self, model: Any) -> list[str]:
-        """Returns warnings about kernels whose layout looks wrong; ``model`` may be abstract."""
+    def get_warnings(self, model: Any) -> list[str]:
+        """Returns warnings about weights that fit, but look wrong; ``model`` may be abstract."""
         requests = {self.matches[index][x.stored.name]: x for index, x in self.requests}
-        return find_layout_warnings(requests, self._translation, model)
+        warnings = find_layout_warnings(requests, self._translation, model)
+        return warnings + self.quantization.get_warnings()
 
     def _rename_source_tensors(self, model_names: set[str]) -> dict[str, str]:
         """Maps each tensor's name after ``rename`` to its name in the source."""
         source_names: dict[str, str] = {}
         optional = self._source.training_state
-        for old in sorted(self._source.tensors, key=lambda x: x in optional):
+        absorbed = self.quantization.absorbed
+        tensors = (old for old in self._source.tensors if old not in absorbed)
+        for old in sorted(tensors, key=lambda x: x in optional):
             name = self._translation.translate_name(old)
             if name is None or source_names.setdefault(name, old) == old:
                 continue
@@ -180,6 +188,8 @@ class TensorMatch:
             f"  {len(names)} {kind} ({_REMEDIES[kind]}): {abridged(names, _NUM_SHOWN, '; ')}"
             for kind, names in mismatches.items()
         ]
+        if mismatches and self.quantization.unsupported:
+            self._refuse_format(lines, leaves, targets)
         if mismatches.keys() & {"missing", "unused", "misshapen"}:
             # Imported lazily, because it imports SciPy's solvers.
             from jdml.weights.proposal.advice import format_advice
@@ -187,12 +197,32 @@ class TensorMatch:
             # Do not list all tensors if only a few are unmatched on one side, as for a new head.
             counts = [len(self._mismatches[kind]) for kind in ("missing", "unused")]
             list_tensors = all(counts) or max(counts) > _NUM_SHOWN
-            lines += format_advice(self._source, self._translation, leaves, targets, list_tensors)
+            lines += format_advice(
+                self._source, self._translation, leaves, targets, list_tensors, self.quantization
+            )
         caller, where = self._translation.caller, self._source.description
         if lines:
             raise ValueError("\n".join([f"{caller}: {where} does not fit the model:", *lines]))
         if not self.requests:
             raise ValueError(f"{caller}: rename= or skip= leaves no weight to read from {where}.")
+
+    def _refuse_format(
+        self, lines: list[str], leaves: Sequence[NamedLeaf], targets: Sequence[jax.ShapeDtypeStruct]
+    ) -> None:
+        """Raises the error for weights that cannot be dequantized, without a proposal."""
+        translation, quantization = self._translation, self.quantization
+        refusal = (
+            f"{translation.caller}: {self._source.description} is quantized with "
+            f"{quantization.format_name} ({abridged(quantization.unsupported, 2)}), but jdml "
+            "dequantizes only FP8 weights with scales. Use the unquantized model, or dequantize it "
+            "with its library and save it again."
+        )
+        # The mismatches matter to a user who skips the format's tensors, or has arrays for them.
+        names = map(translation.translate_name, quantization.unsupported)
+        are_skipped = all(name is not None and translation.skips([name]) for name in names)
+        params = (x for leaf, x in zip(leaves, targets, strict=True) if leaf.is_param)
+        has_codes = any(x.dtype.itemsize == 1 or get_dtype_category(x.dtype) == 1 for x in params)
+        raise ValueError("\n".join([refusal, *lines]) if are_skipped or has_codes else refusal)
 
 
 def get_dtype_category(dtype: np.dtype) -> int:

@@ -8,7 +8,7 @@ import contextlib
 import os
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import TYPE_CHECKING, Any, TypeAlias
 
 import jax
 
@@ -20,6 +20,9 @@ from jdml.weights.loading.runs import CheckpointSource, StepChoice
 from jdml.weights.loading.source import WeightSource
 from jdml.weights.names import NamedLeaf
 from jdml.weights.translation import TensorTranslation
+
+if TYPE_CHECKING:
+    from jdml.weight_files.hub import HubName
 
 SourceLocation: TypeAlias = str | os.PathLike[str] | Sequence[str | os.PathLike[str]] | PyTree
 
@@ -51,13 +54,11 @@ def open_source(
     expects_run = step is not None or ema is not None
     if _is_tree(given):
         source: WeightSource = TreeSource(caller, given, leaves)
+    elif not expects_run and (on_hub := _parse_hub_path(given)):
+        return _download(caller, str(given), *on_hub)
     else:
-        if isinstance(given, list | tuple) and given:
-            paths = [_resolve_existing_path(caller, x) for x in given]
-        elif not expects_run and _is_hub_name(given):
-            paths = [_download(caller, str(given))]
-        else:
-            paths = [_resolve_existing_path(caller, given)]
+        locations = given if isinstance(given, list | tuple) and given else [given]
+        paths = [_resolve_existing_path(caller, x) for x in locations]
         if len(paths) == 1 and (saved := find_checkpoint(paths[0], step)):
             return CheckpointSource(saved, ema, leaves, translation)
         if len(paths) == 1 and (found := find_orbax_checkpoint(caller, paths[0], step)):
@@ -68,8 +69,6 @@ def open_source(
                 )
             return OrbaxSource(caller, found, leaves)
         source = SafetensorsSource(caller, paths)
-        if isinstance(given, str) and _is_hub_name(given):
-            source.description = given
     if expects_run:
         raise ValueError(
             f"{caller}: step= and ema= choose among the weights of a run, but "
@@ -85,27 +84,33 @@ def _is_tree(given: Any) -> bool:
     )
 
 
-def _is_hub_name(given: Any) -> bool:
-    """Checks whether ``given`` looks like ``owner/name``, and not like a mistyped path."""
-    from jdml.weight_files.hub import hub_name
+def _parse_hub_path(given: Any) -> "tuple[HubName, str] | None":
+    """Parses ``owner/name`` or ``owner/name/path``, unless it looks like a mistyped local path."""
+    from jdml.weight_files.hub import parse_hub_path
 
-    if not isinstance(given, str) or given.endswith(".safetensors") or hub_name(given) is None:
-        return False
+    found = parse_hub_path(given) if isinstance(given, str) else None
+    if found is None or found[0].name.endswith(".safetensors"):
+        return None
     # The name of a run that does not exist yet is not sent to the hub.
-    owner = given.partition("/")[0]
-    return owner != _RUNS and not Path(owner).exists()
+    owner = found[0].name.partition("/")[0]
+    return None if owner == _RUNS or Path(owner).exists() else found
 
 
-def _download(caller: str, name: str) -> Path:
-    from jdml.weight_files.hub import local_path
+def _download(caller: str, given: str, model: "HubName", path: str) -> WeightSource:
+    from jdml.weight_files.hub import download_model
+    from jdml.weights.loading.files import SafetensorsSource
 
     try:
-        return local_path(name, weights=True)
+        downloaded = download_model(model, path)
     except (ValueError, ConnectionError, ImportError) as error:
         raise FileNotFoundError(
-            f"{caller}: there is no file or folder {name} in {Path.cwd()}. It could not be "
+            f"{caller}: there is no file or folder {given} in {Path.cwd()}. It could not be "
             f"downloaded from the Hugging Face Hub either ({error})."
         ) from None
+    source = SafetensorsSource(caller, [downloaded.file])
+    source.description = given
+    source.may_lack_files = downloaded.is_cache_only
+    return source
 
 
 def _resolve_existing_path(caller: str, given: Any) -> Path:

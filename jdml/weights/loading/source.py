@@ -6,11 +6,12 @@
 import abc
 import math
 from collections.abc import Iterator, Mapping, Sequence
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import jax
 import numpy as np
 
+from jdml.weight_files.scales import Scale
 from jdml.weight_files.tensor_layout import Stored
 
 _MAX_READS, _MIN_READ_BYTES = 32, 64 * 2**20
@@ -59,6 +60,8 @@ class WeightSource(abc.ABC):
       is_privacy_void: Whether the weights have lost their differential privacy guarantee.
       notes: Messages for the user, such as that the weights are moving averages.
       overflowed: ``"name (dtype)"`` for each tensor whose conversion overflowed in this process.
+      scales: The scales by which FP8 weights are multiplied when they are read.
+      can_dequantize: Whether it applies ``scales``.
     """
 
     description: str
@@ -71,6 +74,12 @@ class WeightSource(abc.ABC):
     is_privacy_void = False
     notes: Sequence[str] = ()
     overflowed: set[str]
+    scales: Mapping[str, Scale] = {}
+    can_dequantize = False
+
+    def read_config(self) -> dict[str, Any]:
+        """Returns the fields of its ``config.json``; empty if there is none."""
+        return {}
 
     @abc.abstractmethod
     def read(self, requests: Sequence[TensorRequest]) -> list[jax.Array]:

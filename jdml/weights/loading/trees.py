@@ -74,10 +74,13 @@ class TreeSource(SliceableSource):
         self.training_state = find_training_state(self.tensors)
 
     def read(self, requests: Sequence[TensorRequest]) -> list[jax.Array]:
-        on_host = iter(super().read([x for x in requests if self._is_local(x.stored.name)]))
-        groups = group_requests([x for x in requests if not self._is_local(x.stored.name)])
+        def is_for_host(request: TensorRequest) -> bool:  # only the host applies scales
+            return self._is_local(request.stored.name) or request.stored.name in self.scales
+
+        on_host = iter(super().read([x for x in requests if is_for_host(x)]))
+        groups = group_requests([x for x in requests if not is_for_host(x)])
         resharded = (x for group in groups for x in self._reshard(group))
-        return [next(on_host if self._is_local(x.stored.name) else resharded) for x in requests]
+        return [next(on_host if is_for_host(x) else resharded) for x in requests]
 
     def read_slice(self, name: str, shape: tuple[int, ...], index: tuple[slice, ...]) -> np.ndarray:
         if not self._is_local(name):

@@ -13,6 +13,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from jdml._checks import abridged
+from jdml.weights.loading.quantization import Quantization
 from jdml.weights.loading.source import WeightSource
 from jdml.weights.names import NamedLeaf
 from jdml.weights.proposal.arguments import LoadProposal, TensorCatalog, propose_arguments
@@ -28,6 +29,7 @@ def format_advice(
     leaves: Sequence[NamedLeaf],
     targets: Sequence[jax.ShapeDtypeStruct],
     list_tensors: bool,
+    quantization: Quantization,
 ) -> list[str]:
     """Returns the lines to append to the error message.
 
@@ -36,6 +38,7 @@ def format_advice(
       given: The arguments that the user has already passed.
       leaves, targets: The names of the model's arrays, and their shapes and dtypes.
       list_tensors: Whether to list all tensors of the source and the model before the proposal.
+      quantization: The source's scales, which a proposal must not leave out.
     """
     arrays = [(leaf, x) for leaf, x in zip(leaves, targets, strict=True) if not leaf.is_random]
     model = TensorCatalog(
@@ -43,7 +46,8 @@ def format_advice(
         [leaf.names for leaf, _ in arrays],
     )
     # Maps each tensor of the source to all its names; a tied weight has several.
-    weights = {name: [name] for name in _find_weight_names(source, given, leaves)}
+    absorbed = quantization.absorbed
+    weights = {x: [x] for x in _find_weight_names(source, given, leaves) if x not in absorbed}
     for alias, name in source.aliases.items():
         weights.get(name, []).append(alias)
     types = {
@@ -57,7 +61,13 @@ def format_advice(
     if list_tensors:
         lines += ["The source has:", *_indent(format_listing(stored.types))]
         lines += ["The model has:", *_indent(format_listing(model.types))]
-    if proposal := propose_arguments(stored, model, given):
+    proposal = propose_arguments(stored, model, given)
+    if proposal and (dropped := _find_dropped_scales(proposal, given, quantization)):
+        lines.append(
+            f"The model has FP8 arrays, but none for the scales {abridged(dropped, 3)}. Add them, "
+            "or give the model a wider dtype, so that the weights are dequantized."
+        )
+    elif proposal:
         if resized := _find_resized(stored, model, given, proposal):
             lines.append(
                 f"The source has {abridged(resized, 3)} in other shapes. Before you skip them, "
@@ -71,6 +81,16 @@ def format_advice(
         )
         lines += _indent(_format_arguments(proposal))
     return lines
+
+
+def _find_dropped_scales(
+    proposal: LoadProposal, given: TensorTranslation, quantization: Quantization
+) -> list[str]:
+    """Returns the scales without which the proposal would load FP8 values, unless the user does."""
+    paired = {pair.source_name for pair in proposal.pairs}
+    scales = (scale.name for weight, scale in quantization.kept.items() if weight in paired)
+    unpaired = {old: given.translate_name(old) for old in scales if old not in paired}
+    return [old for old, name in unpaired.items() if name is not None and not given.skips([name])]
 
 
 def _find_resized(

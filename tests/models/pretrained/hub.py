@@ -8,6 +8,10 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+import pytest
+
+from jdml.weight_files.hub import _open_repository
+
 COMMIT = "0123456789abcdef0123456789abcdef01234567"
 MODEL = "somebody/small"
 REFUSED = {
@@ -44,10 +48,11 @@ class _Handler(http.server.BaseHTTPRequestHandler):
         elif rest and rest[1] not in ("main", COMMIT):
             self._answer(404, X_Error_Code="RevisionNotFound")
         elif self.path.startswith("/api/"):
-            files = [{"rfilename": file.name} for file in self.folder.iterdir()]
+            paths = (x.relative_to(self.folder) for x in self.folder.rglob("*") if x.is_file())
+            files = [{"rfilename": path.as_posix()} for path in paths]
             about = {"id": MODEL, "modelId": MODEL, "sha": COMMIT, "siblings": files}
             self._answer(200, json.dumps(about).encode(), Content_Type="application/json")
-        elif not (file := self.folder / rest[2]).exists():
+        elif not (file := self.folder.joinpath(*rest[2:])).exists():
             self._answer(404, X_Error_Code="EntryNotFound")
         else:
             body = file.read_bytes()
@@ -70,3 +75,20 @@ def serving(folder: Path) -> Iterator[tuple[str, list[str]]]:
         finally:
             server.shutdown()
             thread.join()
+
+
+@pytest.fixture
+def ask(tmp_path, monkeypatch):
+    """Redirects requests for the hub to an address of this machine, with an empty cache."""
+    constants = pytest.importorskip("huggingface_hub.constants")
+    _open_repository.cache_clear()
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(constants, "HF_HUB_CACHE", str(tmp_path / "cache"))
+
+    def to(address):
+        monkeypatch.setattr(constants, "ENDPOINT", address)
+        template = address + "/{repo_id}/resolve/{revision}/{filename}"
+        monkeypatch.setattr(constants, "HUGGINGFACE_CO_URL_TEMPLATE", template)
+
+    yield to
+    _open_repository.cache_clear()

@@ -10,28 +10,12 @@ import pytest
 from jdml.models import add_lora, load_pretrained, load_tokenizer, save_adapters, write_text
 from jdml.models.pretrained.load import pretrained_config
 from jdml.sharding import make_mesh, presets, use_rules
-from jdml.weight_files.hub import _small_files, local_path
+from jdml.weight_files.hub import _open_repository, local_path
 from tests.models.pretrained.hub import MODEL, serving
 from tests.models.pretrained.reference import HERE, write_folder
 from tests.support.pretrained_folder import write_tokenizer
 
 constants = pytest.importorskip("huggingface_hub.constants")
-
-
-@pytest.fixture
-def ask(tmp_path, monkeypatch):
-    """Redirects requests for the hub to an address of this machine."""
-    _small_files.cache_clear()
-    monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(constants, "HF_HUB_CACHE", str(tmp_path / "cache"))
-
-    def to(address):
-        monkeypatch.setattr(constants, "ENDPOINT", address)
-        template = address + "/{repo_id}/resolve/{revision}/{filename}"
-        monkeypatch.setattr(constants, "HUGGINGFACE_CO_URL_TEMPLATE", template)
-
-    yield to
-    _small_files.cache_clear()
 
 
 def test_a_model_by_its_name(tmp_path, ask, monkeypatch):
@@ -57,7 +41,7 @@ def test_a_model_by_its_name(tmp_path, ask, monkeypatch):
         assert len(asked) == number
         with pytest.raises(ValueError, match=r"^somebody/small: 127[^/]* has no revision 'v2' of"):
             local_path(f"{MODEL}@v2")
-        _small_files.cache_clear()
+        _open_repository.cache_clear()
         monkeypatch.setattr(constants, "HF_HUB_OFFLINE", True)
         assert local_path(MODEL, weights=True) == found
         with pytest.raises(ConnectionError, match=r"did not return config.json \(.*offline"):

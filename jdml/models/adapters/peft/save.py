@@ -37,6 +37,7 @@ from jdml.models.pretrained.save import host_copy
 from jdml.models.transformer.decoder import Transformer
 from jdml.models.transformer.layers import dropping
 from jdml.models.transformer.shapes import check_no_worker_dim
+from jdml.runtime.attendance import require_all_processes
 from jdml.weight_files.staging import Contents, Tensor, destination, write_folders
 from jdml.weight_files.tensor_layout import Tensors, at_path
 
@@ -72,6 +73,7 @@ def save_adapters(
       ValueError: there are no adapters, they have a dim for the workers, or no family of
         ``transformers`` supports the decoder.
     """
+    require_all_processes("save_adapters")
     if not isinstance(model, Transformer):
         write_folders(own_model.contents(model, path, files or {}, metadata or {}, include))
     elif include is None:

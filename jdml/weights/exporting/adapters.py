@@ -1,0 +1,124 @@
+"""Merges LoRA adapters into their kernels, for a source whose readers would ignore adapters.
+
+The adapters are those of ``add_lora``, and Flax's ``nnx.LoRALinear`` and ``nnx.LoRA``.
+"""
+
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from typing import Any, NamedTuple
+
+import jax
+from flax import nnx
+
+from jdml._checks import abridged
+from jdml._typing import PyTree
+from jdml.models.adapters import merge_lora
+from jdml.models.adapters.layers import KernelDims, merged_kernel
+from jdml.models.adapters.lora import placed
+from jdml.sharding.paths import holds_modules
+from jdml.weights.exporting.options import ExportOptions
+from jdml.weights.loading.matching import TensorMatch
+from jdml.weights.loading.source import WeightSource
+from jdml.weights.model_structure import ModelStructure, split_model
+from jdml.weights.names import NamedLeaf, name_leaves
+from jdml.weights.translation import selects
+
+
+class FlaxAdapter(NamedTuple):
+    """The names of the arrays of a layer that computes ``x @ kernel + x @ a @ b``."""
+
+    kernel: str
+    a: str
+    b: str
+
+
+def merge_adapters(
+    form: ModelStructure,
+    weights: tuple[PyTree, PyTree],
+    leaves: Sequence[NamedLeaf],
+    arrays: Mapping[str, jax.Array],
+    source: WeightSource,
+    match: TensorMatch,
+    options: ExportOptions,
+) -> tuple[Mapping[str, jax.Array], list[str]]:
+    """Merges the adapters that the source lacks; returns the model's arrays, and warnings."""
+    model = form.merge(*weights)
+    if form.adapters and not source.adapters:
+        arrays = _merge_own_adapters(model, arrays)
+    matches = zip(leaves, match.matches, strict=True)
+    new = {leaf.name for leaf, tensors in matches if leaf.name in arrays and not tensors}
+    adapters = [x for x in _find_flax_adapters(model, leaves) if {x.a, x.b} <= new]
+    factors = sorted(name for adapter in adapters for name in (adapter.a, adapter.b))
+    # Options that are meant for the factors need them to stay apart.
+    is_dropped = selects(options.drop, factors)
+    is_renamed = options.find_unused_new_name(new.difference(factors)) is not None
+    if factors and (is_dropped or is_renamed):
+        option = "drop" if is_dropped else "new_names"
+        return arrays, [
+            f"{option}= selects the adapters {abridged(factors, 2)}, so they are not merged, and "
+            f"the kernels lack what they have learned. Remove them from {option}= to merge them."
+        ]
+    return _merge_flax_adapters(arrays, adapters), []
+
+
+def _merge_own_adapters(model: Any, arrays: Mapping[str, jax.Array]) -> dict[str, jax.Array]:
+    form, params, state = split_model(merge_lora(model))
+    leaves = name_leaves("export", params, state, form.shared)
+    pairs = zip(leaves, jax.tree.leaves((params, state)), strict=True)
+    merged = {leaf.name: array for leaf, array in pairs if not leaf.is_random}
+    if untied := sorted(merged.keys() - arrays.keys()):
+        raise ValueError(
+            f"export: merging the adapters unties {untied[0]}. Pass merge_lora(model) to "
+            "jdml.export."
+        )
+    return merged
+
+
+def _find_flax_adapters(model: Any, leaves: Sequence[NamedLeaf]) -> Iterator[FlaxAdapter]:
+    """Yields the adapters of Flax whose merging preserves what the model computes."""
+    if not holds_modules(model):
+        return
+    by_name = {name: leaf for leaf in leaves for name in leaf.names}
+    for path, layer in nnx.iter_graph(model, graph=True):
+        if _calls_like(layer, nnx.LoRALinear) and _calls_like(layer.lora, nnx.LoRA):
+            adapter_path = (*path, "lora")
+        elif _calls_like(layer, nnx.LoRA):
+            adapter_path = path
+        else:
+            continue
+        if (kernel_path := _find_kernel(layer)) is None:
+            continue
+        paths = ((*path, *kernel_path), (*adapter_path, "lora_a"), (*adapter_path, "lora_b"))
+        kernel, a, b = (by_name["/".join(map(str, x))] for x in paths)
+        # With more names than its adapter, the kernel is also used without it.
+        if len(kernel.names) == len(a.names) == len(b.names):
+            yield FlaxAdapter(kernel.name, a.name, b.name)
+
+
+def _merge_flax_adapters(
+    arrays: Mapping[str, jax.Array], adapters: Collection[FlaxAdapter]
+) -> dict[str, jax.Array]:
+    """Returns the arrays without the adapters' factors, whose products the kernels have gained."""
+    merged = dict(arrays)
+    for adapter in adapters:
+        kernel = merged[adapter.kernel]
+        *stacked, inputs, outputs = range(kernel.ndim)
+        dims = KernelDims(tuple(stacked), (inputs,), (outputs,))
+        result = merged_kernel(kernel, merged.pop(adapter.a), merged.pop(adapter.b), 1.0, dims)
+        sharding = getattr(kernel, "sharding", None)
+        is_on_mesh = isinstance(sharding, jax.NamedSharding)
+        merged[adapter.kernel] = placed(result, sharding if is_on_mesh else None)
+    return merged
+
+
+def _find_kernel(layer: Any) -> tuple[str, ...] | None:
+    """Returns the path of the kernel of a linear layer or its wrapper; None for other layers."""
+    if _calls_like(layer, nnx.Linear) or _calls_like(layer, nnx.LoRALinear):
+        return ("kernel",)
+    if _calls_like(layer, nnx.LoRA) and (inner := _find_kernel(layer.base_module)):
+        return ("base_module", *inner)
+    return None
+
+
+def _calls_like(layer: Any, layer_class: type) -> bool:
+    """Checks for the class, or a subclass without its own ``__call__``, which may add a scale."""
+    return isinstance(layer, layer_class) and type(layer).__call__ is layer_class.__call__

@@ -1,0 +1,74 @@
+"""An export that only process 0 calls ends the job, and a killed one leaves nothing behind."""
+
+import os
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import numpy as np
+import pytest
+from safetensors.numpy import load_file
+
+import jdml
+from jdml.runtime import replacing
+from tests.support.compiling import child_environment
+from tests.support.renumbered import RENUMBERED
+from tests.support.waiting import PATIENCE
+from tests.weights.tensors import drawn, save_folder
+
+pytestmark = pytest.mark.slow
+
+PROGRAM = Path(__file__).with_name("rank_0_program.py")
+KILLED = """
+import os, pathlib, signal, sys, jdml, numpy
+replace = pathlib.Path.replace
+def replace_or_die(draft, target):
+    if target.stem == "model":
+        os.kill(os.getpid(), signal.SIGKILL)
+    return replace(draft, target)
+pathlib.Path.replace = replace_or_die
+jdml.export({"w": numpy.zeros(2)}, sys.argv[1], like=sys.argv[2], config={"size": 2})
+"""
+
+
+def run(*arguments):
+    return subprocess.run(
+        [sys.executable, *arguments],
+        cwd=PROGRAM.parents[2],
+        env=child_environment(),
+        capture_output=True,
+        text=True,
+        timeout=PATIENCE,
+    )
+
+
+def launch(then, folder):
+    return run("-m", "jdml", "launch", "-n", "2", "--", *RENUMBERED, PROGRAM, then, folder)
+
+
+@pytest.mark.parametrize("then", ["ends", "synchronizes", "computes", "trains"])
+def test_an_export_under_if_rank_0_ends_the_job_with_one_line(then, tmp_path):
+    done = launch(then, tmp_path)
+    output = done.stdout + done.stderr
+    assert done.returncode, output
+    assert output.count("Call it in every process, and not under `if rank == 0`") == 1, output
+    assert not list(tmp_path.iterdir())
+
+
+def test_a_late_process_is_waited_for(tmp_path):
+    done = launch("is late", tmp_path)
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert load_file(tmp_path / "model.safetensors")["x"].all()
+
+
+def test_the_next_export_removes_what_a_killed_one_has_left(tmp_path):
+    source, out = save_folder(tmp_path / "source", {"w": drawn(2)}, {"size": 1}), tmp_path / "out"
+    jdml.export({"w": drawn(2)}, out, like=source)
+    assert run("-c", KILLED, out, source).returncode == -signal.SIGKILL
+    assert {x.suffix for x in out.iterdir()} == {".safetensors", ".draft", ".before-export"}
+    np.testing.assert_array_equal(load_file(out / "model.safetensors")["w"], drawn(2))
+    with replacing(out / "notes.txt") as other_writer:
+        jdml.export({"w": drawn(2)}, out / "next.safetensors")
+        other_writer.write("still being written")
+    assert sorted(os.listdir(out)) == ["model.safetensors", "next.safetensors", "notes.txt"]
