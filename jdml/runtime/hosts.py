@@ -16,6 +16,7 @@ from jdml._checks import abridged
 from jdml._internals.processes import connection, has_opened_devices, use_gloo_on_loopback
 from jdml.runtime import compilation_cache, messages
 from jdml.runtime import fingerprint as prints
+from jdml.runtime.attendance import start_answering
 from jdml.runtime.cluster import detect, divide_gpus
 from jdml.runtime.exit_on_failure import leave_at_once_on_failure
 from jdml.runtime.messages import barrier as barrier
@@ -86,6 +87,7 @@ def initialize(
                     f"{state.num_processes}, got {name}={value}; initialize once per process"
                 )
         publish_number()  # the script may have connected through JAX
+        start_answering()
         _configure_cpu_job()
         return this_host()
 
@@ -157,6 +159,7 @@ def initialize(
             jax.config.update("jax_enable_compilation_cache", False)
         host = this_host()  # only now, because this may open the devices
         publish_number()
+        start_answering()
         watch(client, *host, stall_seconds)
         if stall_seconds:
             coordinator_rank = number_of_coordinator(timeout)
