@@ -19,9 +19,9 @@ import traceback
 import jax
 
 from jdml.runtime import messages, order
-from jdml.runtime.exit_on_failure import DisagreementError, has_failed
+from jdml.runtime.exit_on_failure import has_failed
 from jdml.runtime.numbering import this_host
-from jdml.runtime.watchdog import run_until_exit
+from jdml.runtime.watchdog import end_process, run_until_exit
 
 BLOCKED_SECONDS = 20.0
 """How long process 1 may be blocked. On CPUs, its first collective fails after 30 s."""
@@ -36,7 +36,7 @@ _WAITING_MODULES = re.compile(rf"{messages.__name__}|(jax|orbax)\..*(multihost.*
 
 
 def require_all_processes(caller: str) -> None:
-    """Waits in process 0 until process 1 makes the same call, and raises if it never will.
+    """Waits in process 0 until process 1 makes the same call, and exits if it never will.
 
     All processes must synchronize before the next call of this function.
     """
@@ -49,10 +49,8 @@ def require_all_processes(caller: str) -> None:
         return
     if messages.receive(client, _ARRIVAL, order.PAUSE) is None:
         client.key_value_set(_QUESTION, json.dumps(order.position()), True)
-        try:
-            _wait_for_arrival(caller)
-        finally:
-            client.key_value_delete(_QUESTION)
+        _wait_for_arrival(caller)
+        client.key_value_delete(_QUESTION)
     client.key_value_delete(_ARRIVAL)
 
 
@@ -71,7 +69,8 @@ def _wait_for_arrival(caller: str) -> None:
         last_answer = answer
         limit = BLOCKED_SECONDS if has_answered and state == _BLOCKED else SILENT_SECONDS
         if state == _ENDED or now - busy_at > limit:
-            raise DisagreementError(
+            # After an exception, JAX would wait for the other processes to exit.
+            end_process(
                 f"{caller}: process 0 has called it, but process 1 has not. Call it in every "
                 "process, and not under `if rank == 0`; only process 0 writes."
             )

@@ -96,6 +96,13 @@ def test_earlier_weights_do_not_hide_an_export(tmp_path):
     np.testing.assert_equal(jdml.load(NEW, out), OLD)
 
 
+def test_the_tokenizer_of_an_earlier_export_gets_a_warning(tmp_path):
+    source = write(tmp_path / "source", {"model.safetensors": OLD, "vocab.txt": ""})
+    out = write(tmp_path / "out", {"model.safetensors": NEW, "tokenizer.json": "{}"})
+    with pytest.warns(jdml.WeightsWarning, match="tokenizer.json to the source's vocabulary"):
+        jdml.export(OLD, out, like=source)
+
+
 def test_weights_from_two_folders_get_a_warning(tmp_path):
     files = {"model.safetensors": A, "config.json": "{}", "2_Dense/model.safetensors": B}
     source = write(tmp_path / "source", files)

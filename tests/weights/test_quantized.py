@@ -97,6 +97,15 @@ def test_the_proposal_dequantizes_and_the_export_has_no_scales(tmp_path):
     assert json.loads((file.parent / "config.json").read_text()) == {"size": 8}
 
 
+@pytest.mark.slow
+def test_a_proposal_that_lists_all_names_keeps_the_scales(tmp_path, monkeypatch):
+    monkeypatch.setattr("jdml.weights.proposal.arguments._generate_rules", lambda *_: [])
+    source = save_folder(tmp_path, SOURCE, CONFIG)
+    table = pasted(error_of(MODEL, source))
+    assert callable(table["rename"])
+    np.testing.assert_array_equal(jdml.load(MODEL, source, **table)["q/kernel"], WEIGHT.T)
+
+
 def test_a_model_with_fp8_arrays_gets_the_tensors_as_they_are(tmp_path):
     source = save_folder(tmp_path / "source", SOURCE, CONFIG)
     codes_only = {"q/kernel": np.zeros((8, 12), FP8)}
@@ -128,9 +137,10 @@ def test_an_export_does_not_mix_formats(tmp_path):
 
 
 @pytest.mark.parametrize("scales", [TILES, np.ones(5, np.float32)], ids=["known", "unknown"])
-def test_scales_that_are_skipped_get_a_warning(scales):
+@pytest.mark.parametrize("options", [{"skip": "scale"}, {"rename": {"q.weight": "q/kernel"}.get}])
+def test_scales_that_are_left_out_get_a_warning(scales, options):
     with pytest.warns(jdml.WeightsWarning, match="scales q.weight_scale_inv are left out"):
-        model = jdml.load(MODEL, SOURCE | {"q.weight_scale_inv": scales}, **TABLE, skip="scale")
+        model = jdml.load(MODEL, SOURCE | {"q.weight_scale_inv": scales}, **TABLE | options)
     np.testing.assert_array_equal(model["q/kernel"], CODES.T.astype(np.float32))
 
 

@@ -21,6 +21,7 @@ from jdml.weight_files.folder import (
     CONFIG,
     INDEX,
     LIBRARY_STEMS,
+    MODEL,
     ONE_FILE,
     WeightsName,
     list_entry_files,
@@ -150,10 +151,16 @@ def get_folder_warnings(
             f"the tensors of {abridged(others, 2)} are written to {file}, where readers of that "
             "folder do not look. Export the part of the model in each folder separately."
         )
-    if source.may_lack_files and ABOUT in files and files.keys().isdisjoint(VOCABULARY_FILES):
+    has_vocabulary = not files.keys().isdisjoint(VOCABULARY_FILES)
+    if source.may_lack_files and ABOUT in files and not has_vocabulary:
         warnings.append(
             f"the hub cannot be reached, and its cache has no vocabulary of {source.description}, "
             "so the folder gets none. Export again with a connection."
+        )
+    if has_vocabulary and MODEL not in files and (file.parent / MODEL).exists():
+        warnings.append(
+            f"readers prefer {file.parent / MODEL} to the source's vocabulary. Remove it, unless "
+            "it belongs to this model."
         )
     own = source.file_name
     if stale := [

@@ -38,11 +38,13 @@ def export(
 
     With ``like`` it is the inverse of :func:`load`: the file has the source's names, layouts and
     dtypes, and a folder also gets its configuration and tokenizer. Tensors that the model lacks are
-    copied, and printed lines name them and the weights that the source lacks.
+    copied, and printed lines name them and the weights that the source lacks. LoRA adapters are
+    merged, all copies of a tied weight get its values, and dequantized weights stay dequantized.
 
-    Every process of a job makes the same call. Process 0 writes the file in blocks, so the model
-    need not fit on one host. An earlier file stays until the new one is complete. An existing
-    ``model.safetensors.index.json`` gets the suffix ``.old``, so that readers load no stale shards.
+    Every process of a job makes the same call; if only process 0 does, the job ends with an error.
+    Process 0 writes the file in blocks, so the model need not fit on one host. An earlier file
+    stays until the new one is complete. An existing ``model.safetensors.index.json`` gets the
+    suffix ``.old``, so that readers load no stale shards.
 
     Examples:
       >>> import tempfile, jdml
@@ -55,8 +57,8 @@ def export(
       model: An NNX or Equinox module, Linen's variables, or a pytree of arrays, in any sharding. A
         Flax ``TrainState`` is written without its ``opt_state`` and ``step``. After
         ``jdml.jit(workers=)``, take the model from ``step.consensus(state)``.
-      path: A file that ends in ``.safetensors``, or a folder for ``model.safetensors``; on a disk
-        or in a bucket.
+      path: A file that ends in ``.safetensors``, or a folder; on a disk or in a bucket. In a folder
+        the file is ``model.safetensors``, unless the library of ``like`` looks for another name.
       like: The source that ``load`` has read, unless that is a run.
       rename: As it was given to ``load``.
       skip: As it was given to ``load``. A skipped weight of the model is written all the same.
@@ -79,8 +81,8 @@ def export(
       OSError: the source cannot be read, or the file cannot be written.
 
     Warns:
-      JdmlWarning: a parameter is not finite, a conversion overflows, or the processes have
-        different copies of an array.
+      JdmlWarning: a parameter is not finite, a conversion overflows, the processes have different
+        copies of an array, or the readers of ``like`` would ignore a weight.
     """
     # Imported lazily, because it imports the code for pretrained models.
     from jdml.weights.exporting.export import export_weights

@@ -4,7 +4,7 @@ A file may store a tied weight under each of its names, as ``wte.weight`` and ``
 Only their equal values show the tie. Only process 0 calls these functions.
 """
 
-import functools
+import collections
 import itertools
 import math
 import re
@@ -14,6 +14,7 @@ import numpy as np
 
 from jdml.weight_files.write_arrays import block_bounds
 from jdml.weights.loading.files import SliceableSource
+from jdml.weights.loading.source import TensorInfo
 
 # The names that transformers gives the tensors to which ``tie_word_embeddings`` applies.
 OUTPUT_HEAD = re.compile(
@@ -27,17 +28,20 @@ def find_copies(
     source: SliceableSource, loaded: Collection[str], others: Collection[str]
 ) -> dict[str, list[str]]:
     """Maps those of the tensors ``others`` that equal tensors in ``loaded`` to the latter."""
-    read_start = functools.cache(lambda name: _read(source, name, 0, _NUM_FIRST_VALUES))
+
+    def describe(name: str) -> tuple[TensorInfo, bytes]:
+        return source.tensors[name], _read(source, name, 0, _NUM_FIRST_VALUES).tobytes()
+
+    types = {source.tensors[name] for name in others}
+    similar = collections.defaultdict(list)
+    for name in loaded:
+        if source.tensors[name] in types:
+            similar[describe(name)].append(name)
     copies = {}
-    for name in others:
-        similar = (x for x in loaded if source.tensors[x] == source.tensors[name])
-        originals = [
-            other
-            for other in similar
-            if np.array_equal(read_start(name), read_start(other))
-            and _are_equal(source, name, other)
-        ]
-        if originals:
+    for name in others if similar else ():
+        candidates = similar.get(describe(name), [])
+        is_short = math.prod(source.tensors[name].shape) <= _NUM_FIRST_VALUES
+        if originals := [x for x in candidates if is_short or _are_equal(source, name, x)]:
             copies[name] = originals
     # Unrelated tensors may all be zeros or ones. Such a bias counts only if its matrix is tied.
     varied = {name for name in copies if not _is_constant(source, name)}
@@ -66,7 +70,7 @@ def find_tied_tables(
         if not {first, second} <= source.tensors.keys():
             return first in heads  # a source without a head has tied it
         is_similar = source.tensors[first] == source.tensors[second]
-        return is_similar and _are_equal(source, first, second)
+        return is_similar and _are_equal(source, first, second) and not _is_constant(source, first)
 
     pairs = [*itertools.product(heads, tables), *itertools.combinations(tables, 2)]
     return [(a, b) for a, b in pairs if shapes[a] == shapes[b] and is_tied(a, b)]

@@ -80,9 +80,12 @@ def load(
         So does a model from ``step.abstract_state``, which keeps its shardings.
       source: A run's folder, or its ``best``; an Orbax checkpoint, or a folder of its steps; a
         ``safetensors`` file, or a folder or a list of them; each on a disk or in a bucket. Or
-        ``"owner/name"`` on the Hugging Face Hub, or a tree of arrays, such as a dict.
+        ``"owner/name"`` or ``"owner/name/subfolder"`` on the Hugging Face Hub, or a tree of arrays,
+        such as a dict. FP8 weights are multiplied by their scales, unless the model has FP8 arrays
+        or arrays for the scales.
       step: ``"last"``, which is the default, the number of a saved step, or ``"best"``, for
-        the one that ``fit(best=)`` or ``Checkpointer(best_metric=)`` keeps.
+        the one that ``fit(best=)`` or ``Checkpointer(best_metric=)`` keeps, or the newest in a
+        folder ``best`` to which a loop saves when it improves.
       rename: A function from a tensor's name to the model's, or to None to leave the tensor out;
         or ``{pattern: replacement}``, applied in order by ``re.sub``. The following arguments see
         the new names.
@@ -108,11 +111,13 @@ def load(
 
     Raises:
       ValueError: weights are missing, unused or misshapen, or a run was trained with other frozen
-        weights than it holds or the model has. The message names them.
+        weights than it holds or the model has. The message names them. Or the source is quantized
+        in another format than FP8.
       OSError: there is no such source or step, or it is damaged.
 
     Warns:
-      JdmlWarning: a kernel fits in a layout that is probably wrong, or a conversion overflows.
+      JdmlWarning: a kernel fits in a layout that is probably wrong, a conversion overflows, or FP8
+        weights are read without their scales.
     """
     options = LoadOptions(
         source,

@@ -74,8 +74,8 @@ class Quantization(NamedTuple):
             return []
         return [
             f"the scales {abridged(self.ignored, 3)} are left out, so the model's arrays stand for "
-            "raw FP8 values, and not for weights. Remove the scales from skip=, or apply them "
-            "yourself."
+            "raw FP8 values, and not for weights. Let skip= and rename= keep the scales, or apply "
+            "them yourself."
         ]
 
 
@@ -100,8 +100,9 @@ def find_quantization(
         elif is_narrow_float(dtypes[name]) or scale_name in dtypes:
             is_kept = True
         else:
-            skips_scale = scale_name is not None and translation.skips([scale_name])
-            is_kept = skips_scale and not translation.skips([name])
+            # A program that leaves out a scale may apply it itself.
+            leaves_scale_out = scale_name is None or translation.skips([scale_name])
+            is_kept = leaves_scale_out and not translation.skips([name])
             ignored += [scale.name] if is_kept else []
         if is_kept:
             kept[weight] = scale

@@ -79,7 +79,7 @@ def format_advice(
             + (", with your rename=" if keeps_rename else "")
             + ". They are a guess: check each line with a comment, and compare the outputs once."
         )
-        lines += _indent(_format_arguments(proposal))
+        lines += _indent(_format_arguments(proposal, quantization))
     return lines
 
 
@@ -120,7 +120,7 @@ def _make_tensor_type(shape: tuple[int, ...], dtype: np.dtype | None) -> TensorT
     return TensorType(shape, dtype is None or jnp.issubdtype(dtype, jnp.inexact))
 
 
-def _format_arguments(proposal: LoadProposal) -> Iterator[str]:
+def _format_arguments(proposal: LoadProposal, quantization: Quantization) -> Iterator[str]:
     """Yields the proposal as lines of Python keyword arguments."""
     # None means that no patterns were found, so every name is listed. An empty list means that no
     # new rename= is needed.
@@ -130,7 +130,11 @@ def _format_arguments(proposal: LoadProposal) -> Iterator[str]:
             f"{_format_literal(x.model_name)},{_format_comment([x])}"
             for x in proposal.pairs
         )
-        yield from ("rename={", *_indent(entries), "}.get,")
+        # This function would leave out the scales that it does not list.
+        scaled = (x.source_name for x in proposal.pairs if x.source_name in quantization.scales)
+        names = (_format_literal(quantization.scales[name].name) for name in scaled)
+        scales = (f"{name}: {name}," for name in names)
+        yield from ("rename={", *_indent(entries), *_indent(scales), "}.get,")
     elif proposal.rules:
         entries = (
             f"{_format_literal(pattern)}: {_format_literal(replacement)},{_format_comment(pairs)}"

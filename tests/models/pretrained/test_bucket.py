@@ -166,6 +166,7 @@ def load_run_and_export(root):
     from etils import epath
 
     import jdml
+    from jdml.runtime import storage
 
     def loss_fn(model, x):
         return (model["w"] * x + model["b"]).sum()
@@ -178,7 +179,13 @@ def load_run_and_export(root):
         loaded = jdml.load(model, source)
         assert (loaded["w"].tolist(), loaded["b"].tolist()) == ([1, 1], [2, 2])
     (epath.Path(root) / "export/config.json").write_text("{}")
+    if root.startswith("s3"):  # an export that is killed leaves its upload unfinished
+        files, key = storage.file_system(f"{root}/like/model.safetensors")
+        bucket, _, key = key.partition("/")
+        files.call_s3("create_multipart_upload", Bucket=bucket, Key=key)
     jdml.export(loaded, f"{root}/like", like=f"{root}/export")
+    if root.startswith("s3"):
+        assert not files.list_multipart_uploads(bucket)
     assert (epath.Path(root) / "like/config.json").read_text() == "{}"
     assert jdml.load(model, f"{root}/like")["b"].tolist() == [2, 2]
 
