@@ -2,8 +2,11 @@
 
 Each record has the rule under ``"best"``: the ``metric`` and its ``mode``. If the run began with
 another rule or with none, ``changed_after`` is the last step saved that way.
+
+A loop may instead save only when it improves. Its metrics then show that the newest step is best.
 """
 
+import contextlib
 import math
 from pathlib import Path
 
@@ -85,3 +88,38 @@ def _find_best_step(folder: Path) -> int:
             "better one may have been removed"
         )
     return best
+
+
+def find_improved_metrics(folder: Path) -> dict[str, bool]:
+    """Tells for each metric whether the checkpoints can have been saved as it improved.
+
+    A metric that is named like a loss must fall, and any other may fall or rise. One that has the
+    same value in all checkpoints says nothing, and is left out.
+    """
+    records = []
+    for step in folders.complete_steps(folder):
+        with contextlib.suppress(ValueError):  # A damaged record is reported if it is loaded.
+            records.append(reading.read_record(folder, step))
+    # Beside the best step of such a rule are later, worse ones, which may look like a trend too.
+    possible_modes = [] if _has_unrecorded_rule(records) else ["min", "max"]
+    improved = {}
+    for name in records[-1]["metrics"] if records else ():
+        values = [record["metrics"][name] for record in records if name in record["metrics"]]
+        if len(set(values)) == 1:
+            continue
+        modes = ["min"] if "loss" in name.lower() else possible_modes
+        scores_by_mode = [[to_score(value, mode) for value in values] for mode in modes]
+        improved[name] = any(scores == sorted(scores) for scores in scores_by_mode)
+    return improved
+
+
+def _has_unrecorded_rule(records: list[Json]) -> bool:
+    """Checks for a step that only ``best_metric`` can have kept; jdml 0.7 did not record that."""
+    if not records or "keep" not in (newest := records[-1]):
+        return False
+    major, minor = map(int, newest["jdml"].split(".")[:2])
+    if (major, minor) >= (0, 8):
+        return False
+    keep_every = newest.get("keep_every")
+    older_steps = [record["step"] for record in records[: -newest["keep"]]]
+    return any(not keep_every or step % keep_every for step in older_steps)

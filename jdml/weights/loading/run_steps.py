@@ -3,10 +3,13 @@
 from collections.abc import Sequence
 from pathlib import Path
 
+from jdml._checks import quoted
 from jdml.runtime.messages import all_gather, run_on_rank0
+from jdml.runtime.warn import warn_once_per_job
+from jdml.runtime.warning_categories import WeightsWarning
 from jdml.train.saving import folder as folders
-from jdml.train.saving.best_step import find_best_step
-from jdml.train.saving.reading import agreed_steps, newest_record
+from jdml.train.saving.best_step import find_best_step, find_improved_metrics
+from jdml.train.saving.reading import agreed_steps, newest_record, retry_if_removed
 from jdml.weights.loading.frozen import SavedStep
 from jdml.weights.loading.runs import StepChoice
 
@@ -18,7 +21,7 @@ def find_checkpoint(path: Path, step: StepChoice) -> SavedStep | None:
 
     Raises:
       FileNotFoundError: the path has checkpoints, but not this one.
-      ValueError: the checkpoints leave open which of them is best.
+      ValueError: the records of ``best_metric`` leave open which step is best.
     """
     # The hosts' paths may have different names, and all hosts must list equally many folders.
     is_step = path.name.isdecimal() and folders.is_complete(path.parent, int(path.name))
@@ -44,30 +47,40 @@ def find_checkpoint(path: Path, step: StepChoice) -> SavedStep | None:
 
 
 def _select_best(available: Sequence[tuple[Path, int]]) -> list[tuple[Path, int]]:
-    """Returns those ``(folder, step)`` that are the best of their folder; all have one step."""
+    """Returns the first ``(folder, step)`` that is the best of its folder, if there is one."""
     best_steps = {folder: _find_best_in(folder) for folder in dict(available)}
     selected = [(folder, step) for folder, step in available if step == best_steps[folder]]
     if len({step for _, step in selected}) > 1:
         listed = " and ".join(f"step {step} in {folder}" for folder, step in selected)
-        raise ValueError(f"load: step='best' fits {listed}; give the folder of one of these steps.")
-    return selected
+        warn_once_per_job(
+            f"load: step='best' fits {listed}, and reads the first. To choose, give its folder.",
+            WeightsWarning,
+        )
+    return selected[:1]
 
 
 def _find_best_in(folder: Path) -> int | None:
+    """Returns the best step of a folder with checkpoints, or None if its records name none."""
     if run_on_rank0(lambda: "best" in newest_record(folder)):
         return find_best_step(folder)
-    if run_on_rank0(lambda: _is_newest_the_best(folder)):
-        return agreed_steps(folder)[-1]
-    return None
+    newest = agreed_steps(folder)[-1]
+    if run_on_rank0(lambda: _is_best_model_of_fit(folder)):
+        return newest
+    # Older runs, and loops that save when they improve, are known only by the folder's name.
+    if run_on_rank0(lambda: folder.name != "best"):
+        return None
+    improved = run_on_rank0(lambda: retry_if_removed(lambda: find_improved_metrics(folder)))
+    if improved and not any(improved.values()):
+        return None
+    if others := [name for name, has_improved in improved.items() if not has_improved]:
+        warn_once_per_job(
+            f"load: step='best' reads the newest step in {folder}, although {quoted(others)} did "
+            f"not improve with every save. Pass step={newest} to confirm it, or another step.",
+            WeightsWarning,
+        )
+    return newest
 
 
-def _is_newest_the_best(folder: Path) -> bool:
-    """Checks whether a folder without a recorded ``best_metric`` holds only a run's best model."""
-    record = newest_record(folder)
-    data = record.get("data")
-    if isinstance(data, dict) and data.keys() == {"position", "since"}:  # as fit(best=) saves it
-        return True
-    # Older runs, and loops that save when they improve, are known only by the folder's name. But up
-    # to jdml 0.7, best_metric= was not recorded, and it keeps the newest steps beside the best.
-    may_have_best_metric = bool(record.get("metrics")) and len(folders.complete_steps(folder)) > 1
-    return folder.name == "best" and not may_have_best_metric
+def _is_best_model_of_fit(folder: Path) -> bool:
+    data = newest_record(folder).get("data")
+    return isinstance(data, dict) and data.keys() == {"position", "since"}
