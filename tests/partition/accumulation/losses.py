@@ -102,7 +102,14 @@ def of_layer(layer):
     return lambda p, b, key: mean(p, b["x"], layer)
 
 
+def linear_in_mean(p, b, key):
+    features = net(p, b["x"]).mean(0)[np.array([2, 0, 2])].at[0].set(1.0) ** 1
+    solved = jax.scipy.linalg.solve_triangular(np.tri(3, dtype="float32").T, features)
+    return (solved * np.arange(N)).mean() + jnp.fft.fft(features[1]).real[1]
+
+
 ONE_PASS = {
+    "linear in a mean": linear_in_mean,
     "mean": of_layer(jnp.tanh),
     "sum": lambda p, b, key: net(p, b["x"]).sum(),
     "penalty": lambda p, b, key: mean(p, b["x"]) + jnp.sum(p["w"] ** 2) / len(b["x"]),
