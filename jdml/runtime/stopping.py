@@ -95,11 +95,11 @@ class StopListener:
         if self._agreement is None:
             return self.received[0] if self.received else 0
         if self._is_open:
-            self._has_agreed = self._agreement.should_stop(bool(self.received))
+            self._has_agreed |= self._agreement.should_stop(bool(self.received))
         return signal.SIGTERM if self._has_agreed else 0
 
     def share_late_signals(self) -> None:
-        """Waits for all processes, so that a check after closing reports a signal to any."""
+        """Waits for all processes, so that the next check reports a signal to any."""
         if len(self._processes) == jax.process_count() > 1:
             self._has_agreed = any(all_gather(bool(self.received), "the end of a loop"))
 
@@ -138,6 +138,8 @@ def _recording_signals(
             signal.signal(number, old_handlers[number])
             signal.raise_signal(number)
             return
+        if not received:
+            stack.enter_context(_tolerating_dead_children())
         received.append(number)
         if signal.SIGINT in old_handlers:
             signal.signal(signal.SIGINT, old_handlers[signal.SIGINT])
@@ -166,6 +168,30 @@ def _recording_signals(
             for number in signals:
                 signal.signal(number, record)
         yield
+
+
+@contextlib.contextmanager
+def _tolerating_dead_children() -> Iterator[None]:
+    """Keeps the handler of SIGCHLD from raising ``RuntimeError``.
+
+    A stop signal may kill a loader's workers too. PyTorch's handler then raises at any line of the
+    main thread, such as in the last step or save. The loader still fails when it is read.
+    """
+    handler = None if sys.platform == "win32" else signal.getsignal(signal.SIGCHLD)
+    if not callable(handler):
+        yield
+        return
+
+    def tolerate(number: int, frame: Any) -> None:
+        with contextlib.suppress(RuntimeError):
+            handler(number, frame)
+
+    signal.signal(signal.SIGCHLD, tolerate)
+    try:
+        yield
+    finally:
+        if _is_main_thread() and signal.getsignal(signal.SIGCHLD) is tolerate:
+            signal.signal(signal.SIGCHLD, handler)
 
 
 @contextlib.contextmanager

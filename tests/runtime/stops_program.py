@@ -10,6 +10,7 @@ from pathlib import Path
 import jax
 import numpy as np
 import optax
+import pytest
 from jax.experimental.multihost_utils import reached_preemption_sync_point
 
 from jdml._internals.processes import connection
@@ -61,6 +62,27 @@ assert not finishes("stopped", signaling_batches(1))
 assert not finishes("stopped", signaling_batches(0, signal.SIGINT))
 assert not finishes("asking", signaling_batches(1), between=ask_jax)
 assert finishes("after stops", signaling_batches(None), 5)
+assert not delivered
+
+
+def dying_batches(rank, is_signaled=True):
+    """One process loses its loader's workers, while the other still has batches."""
+    for step in itertools.count():
+        if step == 3 and rank == ME:
+            if is_signaled:
+                send(rank)
+            raise RuntimeError("a worker has died")
+        yield np.ones(8, np.float32)
+
+
+assert not finishes("dead loader", dying_batches(1))
+with Checkpointer(FOLDER / "dead loader of a loop") as saver:
+    assert len(list(saver.until_preemption(dying_batches(0)))) == 3
+    assert saver.reached_preemption(3)
+with pytest.raises((RuntimeError, ValueError), match="has died"):
+    finishes("failed loader", dying_batches(1, is_signaled=False))
+with pytest.raises((RuntimeError, ValueError), match="has died"), saver:
+    list(saver.until_preemption(dying_batches(0, is_signaled=False)))
 assert not delivered
 
 # A signal at the end of a run reaches every script, and one between runs only its own.

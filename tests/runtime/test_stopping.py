@@ -12,6 +12,7 @@ import numpy as np
 import pytest
 
 from jdml.runtime import launcher
+from jdml.runtime.deferred_signals import deferring_signals
 from jdml.runtime.stopping import stop_on_signals
 from jdml.train import DIVERGED, STOPPED, Checkpointer, read_metrics
 from tests.support.compiling import child_environment
@@ -254,6 +255,45 @@ def test_closing_passes_on_a_late_sigterm(tmp_path, delivered, capfd):
         assert "got SIGTERM" in capfd.readouterr().err
         assert not delivered
     assert delivered == [signal.SIGTERM]
+
+
+def dying_loader(is_signaled):
+    yield from (1, 2)
+    if is_signaled:
+        signal.raise_signal(signal.SIGTERM)
+    raise RuntimeError("a worker has died")
+
+
+def test_a_loader_that_sigterm_kills_ends_the_loop_without_an_error(tmp_path, delivered):
+    with Checkpointer(tmp_path) as saver:
+        assert list(saver.until_preemption(dying_loader(is_signaled=True))) == [1, 2]
+        assert saver.reached_preemption(2)
+    assert not delivered
+    with Checkpointer(tmp_path) as saver:  # A script that does not ask must not just continue.
+        list(saver.until_preemption(dying_loader(is_signaled=True)))
+    assert delivered == [signal.SIGTERM]
+
+
+def test_a_loader_that_fails_by_itself_raises(tmp_path, monkeypatch):
+    monkeypatch.setattr("jdml.runtime.preemption.SIGNAL_DELAY", 0)
+    with Checkpointer(tmp_path) as saver, pytest.raises(RuntimeError, match="has died"):
+        list(saver.until_preemption(dying_loader(is_signaled=False)))
+
+
+@pytest.mark.parametrize("is_deferred", [False, True])
+def test_after_a_signal_a_dead_worker_raises_only_in_the_loader(is_deferred):
+    def report_dead_worker(number, frame):  # as PyTorch does
+        raise RuntimeError("a worker has died")
+
+    before = signal.signal(signal.SIGCHLD, report_dead_worker)
+    try:
+        with stop_on_signals(), deferring_signals(unless=lambda: not is_deferred):
+            signal.raise_signal(signal.SIGTERM)
+            signal.raise_signal(signal.SIGCHLD)
+        with pytest.raises(RuntimeError, match="has died"):
+            signal.raise_signal(signal.SIGCHLD)
+    finally:
+        signal.signal(signal.SIGCHLD, before)
 
 
 def test_a_loop_in_another_thread(tmp_path, delivered):

@@ -2,7 +2,8 @@
 
 Each iteration reads batches, calls the compiled step and the user's hook, logs the metrics, and
 then evaluates, saves or stops if that is due. A non-finite loss stops the run or rolls it back to
-the last checkpoint. After any other error, the loop tries to save the completed steps.
+the last checkpoint. After any other error, the loop tries to save the completed steps. If a stop
+signal has arrived, which may have killed a loader's workers, it then returns instead of raising.
 
 A *call* runs ``steps_per_call`` steps. A *group* is the calls of one iteration: usually one, but
 more for short steps in multi-process CPU jobs. With methods such as local SGD, workers take *local
@@ -23,7 +24,13 @@ from jax.sharding import Mesh
 
 from jdml._typing import PyTree
 from jdml.runtime.garbage import collecting_only_new
-from jdml.runtime.messages import agree, all_gather, expect_all_gather, report_failure
+from jdml.runtime.messages import (
+    agree,
+    all_gather,
+    describe_error,
+    expect_all_gather,
+    report_failure,
+)
 from jdml.runtime.stopping import stop_on_signals
 from jdml.runtime.vote import MAX_ON_COORDINATOR
 from jdml.runtime.watchdog import set_status
@@ -57,6 +64,7 @@ from jdml.train.running.settings import (
 )
 from jdml.train.running.skips import SkipCounter
 from jdml.train.saving.checkpointer import Checkpointer
+from jdml.train.saving.reading import agreed_steps
 from jdml.train.step.make import TrainStep
 
 
@@ -146,15 +154,19 @@ class TrainingLoop:
         )
         self._programs = CompiledSteps(live, self.mesh, self.workers, self.monitoring)
         with self._feed.track_position():
-            stop_signal = self._take_steps(last_record)
+            stop_signal, error = self._take_steps(last_record)
+        if error is not None:
+            if not stop_signal or isinstance(error, SystemExit):
+                raise error
+            self.monitoring.log(f"the stop signal came with an error: {describe_error(error)}")
         set_status(f"the end of {name}")
         live.replace(self.step.for_caller(live.read()), live.number)
         if self.step.placer.is_active:
             self._times.gather_longest_wait()
         if summary := self._times.format_summary(live.number - first_step):
             self.monitoring.log(summary)
-        finished = live.number == self.num_steps or self._evaluator.stops_early()
-        if not finished:
+        has_ended = live.number == self.num_steps or self._evaluator.stops_early()
+        if error is not None or not has_ended:  # An error may have cost the last evaluation.
             live.stop_signal = stop_signal
             return False
         self._round_messages.after_run(live.number)
@@ -162,10 +174,12 @@ class TrainingLoop:
             signal.raise_signal(stop_signal)
         return True
 
-    def _take_steps(self, last_record: Row | None) -> int:
-        """Runs the main loop, and returns the number of a received stop signal, or 0.
+    def _take_steps(self, last_record: Row | None) -> tuple[int, BaseException | None]:
+        """Runs the main loop. ``last_record`` has the running totals of the metrics log.
 
-        ``last_record`` is the last entry of the metrics log, whose running totals are continued.
+        Returns:
+          The number of a received stop signal, or 0; and an error after which all processes have
+          saved, or None. Any other error is raised.
         """
         live, first_step, name = self.live, self.live.number, self.monitoring.name
         tuner = GroupSizeTuner(self.step.steps_per_call)
@@ -175,6 +189,7 @@ class TrainingLoop:
         self._prepare_local_steps()
         self._round_messages.before_run(first_step)
         self._save_clock = save_clock.SaveClock()
+        saved_error = None
         with (
             # On accelerators, older garbage may hold memory that an evaluation needs.
             collecting_only_new() if platform(self.mesh) == "cpu" else contextlib.nullcontext(),
@@ -195,13 +210,14 @@ class TrainingLoop:
             except (Exception, SystemExit) as error:
                 # After local steps, another process may have unsaved steps even if this one has
                 # none.
-                has_unsaved = (
-                    live.number > max(self._saved_step, first_step) or self._local_steps is not None
-                )
-                if has_unsaved and not isinstance(error, NotFiniteError):
-                    self._save_after_error(error)
-                raise
-        return self._stop_signal()  # it may also have arrived during the last evaluation or save
+                has_trained = live.number > first_step or self._local_steps is not None
+                if not has_trained or isinstance(error, NotFiniteError):
+                    raise
+                if not self._save_after_error(error):
+                    raise
+                saved_error = error
+        # The signal may also have arrived during the last evaluation or save.
+        return self._stop_signal(), saved_error
 
     def _loop(self, group: list[PlacedBatch], tuner: GroupSizeTuner) -> None:
         """Trains on ``group`` and those after it, until the run is finished or stopped."""
@@ -471,32 +487,37 @@ class TrainingLoop:
         if wait:
             self.checkpointer.wait()
 
-    def _save_after_error(self, cause: BaseException) -> None:
-        """Tries to save the completed steps. A failure is only logged, to not mask ``cause``."""
+    def _save_after_error(self, cause: BaseException) -> bool:
+        """Tries to save the completed steps, and returns whether they are on disk.
+
+        A failure is only logged, to not mask ``cause``.
+        """
         live, log, local_steps = self.live, self.monitoring.log, self._local_steps
         where = "an error" if local_steps else f"an error after step {live.number}"
         if self.checkpointer is None:
             if local_steps and report_failure(cause, where):
                 local_steps.realign()  # the caller may catch the error, and use the step again
-            return
+            return False
         # Saving needs all processes, so give up unless they all reach this point in time.
         if not report_failure(cause, where):
-            return
+            return False
         # After a save has failed in one process, Orbax waits for it in the others, for hours.
         if jax.process_count() > 1 and any(all_gather(self.checkpointer.has_failed, "a last save")):
-            return
+            return False
         try:
             if local_steps and self._replay:
                 if position := self._replay.return_to_common_step(local_steps, log):
                     self._feed.rewind_to(position)
                 self._step_logger.rewind_to(live.number)
             if live.number <= self._saved_step:
-                return
+                self.checkpointer.wait()
+                return agreed_steps(self.checkpointer.folder, limit=1) == [live.number]
             self._step_logger.finish(flush=True)
             self._feed.log_all_loader_messages()
             check_params(self.monitoring.name, live.number, live.read())
             self._save(wait=True)
         except Exception as error:
             log(f"step {live.number} could not be saved after the error: {error}")
-        else:
-            log(f"step {live.number} was saved after an error; the run can resume from there")
+            return False
+        log(f"step {live.number} was saved after an error; the run can resume from there")
+        return True

@@ -18,8 +18,8 @@ import json
 import logging
 import os
 import shutil
-from collections.abc import Callable, Collection, Mapping, Sequence
-from typing import Any, Literal, NamedTuple, Self, get_args
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from typing import Any, Literal, NamedTuple, Self, TypeVar, get_args
 
 import jax
 import numpy as np
@@ -62,6 +62,8 @@ from jdml.train.saving.retention import RetentionPolicy
 from jdml.train.saving.target import RestoreTarget, with_shardings, with_shared_variables
 from jdml.train.saving.worker_states import WorkerState, find_worker_state, follow_worker_state
 from jdml.train.saving.writing import CheckpointWriter
+
+T = TypeVar("T")
 
 _log = logging.getLogger(__name__)
 
@@ -200,6 +202,9 @@ class Checkpointer:
         # The step that `restore` was asked for, until the next save.
         self._chosen_step: int | None = None
         self._has_chosen_best = False
+        # The newest step that this object has saved or read, unless the loop has gone back since.
+        self._held_step = -1
+        self._has_explained_rewind = False
         if not read_only:
             folders.probe(self.folder)
 
@@ -293,8 +298,8 @@ class Checkpointer:
           step: An integer, or a counter such as ``state.step`` or ``optimizer.step``. It must be
             greater than that of every saved checkpoint. The newest step may be repeated if this
             object has saved or restored it: nothing is written, and a warning names any new values.
-            After ``restore(state, step=N)``, any step from N on is allowed. Unless it is greater
-            than all saved steps, those after N are moved to a subfolder such as ``abandoned-1``.
+            After ``restore(state, step=N)``, any step from N on is allowed, and those after N
+            are first moved to a subfolder such as ``abandoned-1``; see :meth:`rewind`.
           state: Any pytree of arrays, random keys and numbers, on devices or on the host. Host
             values get JAX's dtypes, so 32 bits by default. It may hold NNX objects, as
             ``(model, optimizer)`` does. Functions and the other static leaves of Equinox modules
@@ -312,11 +317,7 @@ class Checkpointer:
             is not a number, or JSON cannot represent ``data``.
           OSError: this save or the previous one failed. The error has the path and says what to do.
         """
-        if self.read_only:
-            raise ValueError(
-                f"{self.folder} was opened with read_only=True; open it without this option to "
-                "save."
-            )
+        self._check_writable()
         step = arguments.to_step_number("save", step)
         check_int("save", "step", step, 0)
         set_status(f"saving step {step}", rare=True)
@@ -387,9 +388,57 @@ class Checkpointer:
         except Exception as error:
             raise self._handle_save_failure(error) from None
         self.last_record = metadata
+        self._held_step = step
         _still_saving.add(self)
         if wait:
             self.wait()
+
+    def rewind(self, step: int | np.integer | jax.Array | nnx.Variable) -> None:
+        """Moves the checkpoints after ``step`` to a subfolder such as ``abandoned-1``.
+
+        The first :meth:`save` after ``restore(state, step=N)`` does this by itself, with one
+        exception: if this object has also saved or restored a later step, and is given a still
+        later one, the loop may have only evaluated step N. Call this method to rewind such a loop,
+        or a second folder of the run, such as its best models. Every process must call it.
+        """
+        self._check_writable()
+        step = arguments.to_step_number("rewind", step)
+        check_int("rewind", "step", step, 0)
+        self._wait_for_folder()
+        self.claim()
+        self._set_damaged_aside()
+        rewinding.set_later_steps_aside(self.folder, step)
+        if self.last_record.get("step", -1) > step:
+            self.last_record = {}
+        if self._resumed_record.get("step", -1) > step:
+            self._resumed_record = {}
+        self._held_step = min(self._held_step, step)
+        is_best = self._has_chosen_best and step == self._chosen_step
+        self.rewound_to = "best" if is_best else step
+        self._chosen_step = None
+
+    def until_preemption(self, batches: Iterable[T]) -> Iterator[T]:
+        """Yields the batches until a SIGTERM, and then ends after the same one in all processes.
+
+        Use it for a loader with worker processes, as in Grain and PyTorch. A scheduler's SIGTERM
+        also kills those, and the loader's error would end the loop before it has saved. Without a
+        signal, that error is raised, and the other processes raise one that quotes it.
+
+        After the loop, save and call :meth:`reached_preemption`, which describes the handler. With
+        several processes, each batch takes one small collective.
+
+        Examples:
+          >>> import sys, tempfile
+          >>> from jdml.train import STOPPED, Checkpointer
+          >>> state, number = 0.0, 0
+          >>> with tempfile.TemporaryDirectory() as folder, Checkpointer(folder) as saver:
+          ...     for batch in saver.until_preemption([1.0, 2.0]):
+          ...         state, number = state + batch, number + 1
+          ...     saver.save(number, state)
+          ...     if saver.reached_preemption(number):
+          ...         sys.exit(STOPPED)
+        """
+        return _preemption.read_until_reached(self, batches)
 
     def reached_preemption(self, step: int | np.integer | jax.Array | nnx.Variable) -> bool:
         """Returns True, from the same step on in all processes, after a SIGTERM to any of them.
@@ -405,6 +454,8 @@ class Checkpointer:
           step: The step that has just been taken, as for :meth:`save`.
         """
         number = arguments.to_step_number_without_waiting("reached_preemption", step)
+        if self._chosen_step is not None and number == self._chosen_step + 1 < self._held_step:
+            self._held_step = self._chosen_step  # The loop continues from the restored step.
         return _preemption.is_reached(self, number)
 
     def check(self) -> None:
@@ -587,6 +638,8 @@ class Checkpointer:
                 self._has_chosen_best = isinstance(step, str) and step == "best"
                 if chosen is None:
                     self._resumed_record = metadata
+                if chosen in (None, steps[-1]):
+                    self._held_step = number
             if abstract_state is not None and train_step is None:
                 for message in describe_kept_hyperparameters(state, target.initial_leaves):
                     say(message)
@@ -622,6 +675,13 @@ class Checkpointer:
         """
         return reading.read_record(self.folder, step)
 
+    def _check_writable(self) -> None:
+        if self.read_only:
+            raise ValueError(
+                f"{self.folder} was opened with read_only=True; open it without this option to "
+                "save."
+            )
+
     def _check_has_best_metric(self, metrics: Mapping[str, float]) -> None:
         if self._required_metric is not None and self._required_metric not in metrics:
             raise ValueError(
@@ -632,7 +692,7 @@ class Checkpointer:
     def _rewind_if_needed(
         self, step: int, arrays: Mapping[str, jax.Array], metrics: Mapping[str, float]
     ) -> None:
-        """Makes room for ``step`` if the loop continues from an earlier checkpoint."""
+        """Abandons the later checkpoints if the loop continues from an earlier one."""
         chosen = self._chosen_step
         if chosen is None or step < chosen:
             return
@@ -640,15 +700,14 @@ class Checkpointer:
         if own and (step == chosen or not find_unsaved_changes(own, arrays, None, {})):
             return  # The loop only repeats the newest save.
         self._check_has_best_metric(metrics)
-        if any(step <= newest for newest in reading.agreed_steps(self.folder, limit=1)):
-            self.claim()
-            self._set_damaged_aside()
-            rewinding.set_later_steps_aside(self.folder, chosen)
-            self.last_record = {}
-            self._resumed_record = {}
-        # A loop that goes on after the newest step, which it holds, has only looked at the other.
-        if not (self.last_record or self._resumed_record):
-            self.rewound_to = "best" if self._has_chosen_best else chosen
+        newest = max(reading.agreed_steps(self.folder, limit=1), default=-1)
+        if step > newest and self._held_step > chosen:
+            # The loop has had the newest state too, and may have only evaluated the other.
+            if not self._has_explained_rewind:
+                rewinding.log_kept_steps(chosen, self._held_step)
+            self._has_explained_rewind = True
+        elif newest > chosen or not (self.last_record or self._resumed_record):
+            self.rewind(chosen)
         self._chosen_step = None
 
     def _find_own_record(self, step: int) -> record.Json | None:

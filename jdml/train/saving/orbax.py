@@ -61,9 +61,10 @@ def hide_abandoned_requests() -> None:
     long trace.
     """
     previous_hook = sys.unraisablehook
+    prefixes = ABANDONED  # The hook still runs after Python has cleared this module's globals.
 
     def hook(unraisable: Any) -> None:
-        if not str(unraisable.exc_value).startswith(ABANDONED):
+        if not str(unraisable.exc_value).startswith(prefixes):
             previous_hook(unraisable)
 
     if getattr(previous_hook, "__module__", None) != __name__:

@@ -1,7 +1,7 @@
 """Chooses an earlier checkpoint, and lets a custom loop continue from it in the same folder.
 
-Restoring changes nothing. If the loop then saves a step that the run has already passed, the
-checkpoints after the restored one move to a subfolder, which can be read like any other.
+Restoring changes nothing. When the loop then saves, the checkpoints after the restored one move to
+a subfolder, which can be read like any other.
 """
 
 import errno
@@ -13,6 +13,7 @@ from typing import Any
 from jdml._checks import abridged, refuse
 from jdml.runtime import storage
 from jdml.runtime.messages import all_gather, run_on_rank0
+from jdml.runtime.warn import log_once_per_job
 from jdml.train.saving import arguments, reading
 from jdml.train.saving import folder as folders
 from jdml.train.saving.best_step import find_best_step
@@ -41,12 +42,24 @@ def find_chosen_step(folder: Path, step: Any) -> int | None:
     return number
 
 
+def log_kept_steps(restored: int, held: int) -> None:
+    """Says that a restore of an earlier step was not taken for a rewind."""
+    log_once_per_job(
+        _log,
+        "Step %d was restored after step %d, and the checkpoints after it are kept. If the loop "
+        "continues from it, call saver.rewind(%d) after restoring.",
+        restored,
+        held,
+        restored,
+    )
+
+
 def set_later_steps_aside(folder: Path, step: int) -> None:
     """Moves the checkpoints after ``step`` to ``abandoned-N``. Every process must call this."""
 
     def move() -> None:
         later = [number for number in folders.complete_steps(folder) if number > step]
-        if not later:  # they were damaged, and have been renamed
+        if not later:
             return
         candidates = (folder / f"abandoned-{number}" for number in itertools.count(1))
         target = next(path for path in candidates if not path.exists())

@@ -101,6 +101,35 @@ def test_a_loop_continues_from_an_earlier_step(tmp_path, next_step):
     assert Checkpointer(tmp_path / "abandoned-1", read_only=True).restore([0]).state == [30]
 
 
+@pytest.mark.parametrize("loop", ["restarts", "checks for preemption", "says so"])
+def test_a_step_beyond_the_abandoned_ones_moves_them_too(tmp_path, loop):
+    saver = Checkpointer(tmp_path, keep=9, best_metric="loss")
+    for step, loss in {10: 2.0, 20: 1.0, 30: 9.0}.items():
+        saver.save(step, [step], metrics={"loss": loss})
+    if loop == "restarts":
+        saver.close()
+        saver = Checkpointer(tmp_path, keep=9)
+    with saver:
+        saver.restore([0], 10)
+        if loop == "checks for preemption":
+            saver.reached_preemption(11)
+        elif loop == "says so":
+            saver.rewind(10)
+        saver.save(40, [40], metrics={"loss": 3.0}, wait=True)
+        assert (saver.steps(), saver.rewound_to) == ([10, 40], 10)
+        assert saver.restore([0], "best").step == 10
+    assert Checkpointer(tmp_path / "abandoned-1", read_only=True).steps() == [20, 30]
+
+
+def test_a_second_folder_rewinds_to_a_step_that_it_lacks(tmp_path):
+    with Checkpointer(tmp_path) as best:
+        for step in 1, 5:
+            best.save(step, [step])
+        best.rewind(3)
+        best.save(5, [-5], wait=True)
+        assert (best.steps(), best.restore([0]).state) == ([1, 5], [-5])
+
+
 @pytest.mark.parametrize(
     ("metrics", "message"),
     [([None], "without"), (["a", "b", "b"], "until step 0"), (["nan"], "finite")],
@@ -113,7 +142,7 @@ def test_an_unknown_best_step_is_refused(tmp_path, metrics, message):
         saver.restore([0], "best")
 
 
-def test_only_continuing_from_a_chosen_step_is_a_rewind(tmp_path):
+def test_only_continuing_from_a_chosen_step_is_a_rewind(tmp_path, caplog):
     with Checkpointer(tmp_path, keep=9) as saver:
         for step in 1, 2, 3:
             saver.save(step, [step])
@@ -125,6 +154,7 @@ def test_only_continuing_from_a_chosen_step_is_a_rewind(tmp_path):
             saver.save(2, [0])
         saver.save(4, [4], metrics={"loss": 0}, wait=True)
         assert (saver.steps(), saver.rewound_to) == ([1, 2, 3, 4], None)
+        assert "call saver.rewind(1)" in caplog.text
     with Checkpointer(tmp_path, keep=1) as saver:
         saver.restore([0], 4)
         saver.save(5, [5])
