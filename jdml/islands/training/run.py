@@ -253,6 +253,7 @@ def run_with(
             between=private.around(hook) if private else hook,
             donate=donate,
             begin=begin,
+            is_island=True,
         )
         if hook.error is not None:
             raise hook.error

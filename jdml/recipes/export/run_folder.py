@@ -28,8 +28,14 @@ from jdml.runtime.storage import list_folder, scheme_of
 from jdml.sharding.paths import leaves_with_paths
 from jdml.train import Checkpointer
 from jdml.train.privacy.guarantee import FORMAT, VOID_MESSAGE, is_privacy_void
+from jdml.train.saving.inputs import get_per_worker_paths
 from jdml.train.step.consensus import mean_over_dim_0
 from jdml.train.step.method_results import find_saved_result_paths
+from jdml.train.step.schedule_free import (
+    ScheduleFreePaths,
+    find_saved_weights,
+    to_evaluation_weight,
+)
 from jdml.weight_files.folder import GENERATION, TEMPLATE
 from jdml.weight_files.hub import local_path
 
@@ -75,7 +81,7 @@ class Checkpoint(NamedTuple):
         """Returns the model with this checkpoint's parameters, deleting the replaced arrays.
 
         As in ``step.consensus``, per-worker parameters are averaged, unless the training method
-        stores a separate final model.
+        stores a separate final model. A schedule-free optimizer gives its evaluation weights.
         """
         graphdef, state = nnx.split(model)
         leaves = dict(leaves_with_paths(state))
@@ -101,9 +107,28 @@ class Checkpoint(NamedTuple):
             for path in paths:
                 x = read.state[sources[path]]
                 leaves[path] = jax.jit(mean_over_dim_0)(x) if path in per_worker else x
+        for path, fields in find_saved_weights(self.about).paths.items():
+            path = path.removeprefix("params/")
+            leaves[path] = self._to_evaluation_weight(leaves[path], fields)
         state = jax.tree.unflatten(jax.tree.structure(state), leaves.values())
         with nnx.use_eager_sharding(False):
             return nnx.merge(graphdef, state)
+
+    def _to_evaluation_weight(self, weight: jax.Array, fields: ScheduleFreePaths) -> jax.Array:
+        """Reads a schedule-free optimizer's state for one training weight, and converts that."""
+        per_worker = get_per_worker_paths(self.about)
+        sharding: Any = weight.sharding
+        wanted = {}
+        for path in fields:
+            spec = sharding.spec if path == fields.z else P()
+            spec = P(None, *spec) if path in per_worker else spec
+            leaf = self.about["leaves"][path]
+            wanted[path] = jax.ShapeDtypeStruct(
+                leaf["shape"], leaf["dtype"], sharding=sharding.update(spec=spec)
+            )
+        arrays = self.saved.restore(wanted, self.step).state
+        means = [mean_over_dim_0(arrays[x]) if x in per_worker else arrays[x] for x in fields]
+        return jax.jit(to_evaluation_weight)(weight, *means)
 
     def __str__(self) -> str:
         planned = f" of {self.config['steps']}" if "steps" in self.config else ""

@@ -28,8 +28,7 @@ _METRIC_RTOL = 1e-3
 
 def get_model(live: LiveState) -> dict[str, PyTree]:
     """Returns the trainable parameters and the model state, merged across workers."""
-    state = live.step.for_caller(live.read())
-    return dict(zip(("params", "model_state"), live.step.consensus(state), strict=True))
+    return dict(zip(("params", "model_state"), live.model(), strict=True))
 
 
 class BestModelKeeper:

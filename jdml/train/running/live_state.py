@@ -40,6 +40,8 @@ class LiveState:
       stop_signal: The signal that interrupted the last training loop, or 0.
       history: The recent steps, if they are recorded for debugging NaNs.
       seconds_waited: Time spent waiting for compilation before the next loop, which reports it.
+      evaluates_training_weights: Whether :meth:`model` ignores a schedule-free optimizer, because
+        a moving average or a job of islands continues from the training weights.
     """
 
     def __init__(self, step: TrainStep, state: TrainState, position: Any = None) -> None:
@@ -50,6 +52,7 @@ class LiveState:
         self.stop_signal = 0
         self.history: StepHistory | None = None
         self.seconds_waited = 0.0
+        self.evaluates_training_weights = False
 
     @property
     def arrays(self) -> AnyState:
@@ -91,6 +94,14 @@ class LiveState:
     def read(self) -> TrainState:
         """Returns the state with layers unstacked, as in the model. The next step donates it."""
         return self._convert(self.step.unstacked)
+
+    def model(self) -> tuple[PyTree, PyTree]:
+        """Returns the trainable parameters and the model state to evaluate, without worker dims."""
+        state = self.read()
+        params, model_state = self.step.consensus(state)
+        if not self.evaluates_training_weights:
+            params = self.step.with_evaluation_weights(params, state)
+        return params, model_state
 
     def for_step(self) -> AnyState:
         """Returns the state with layers stacked, if the step runs faster in that form."""

@@ -20,6 +20,8 @@ from jdml._checks import can_take
 from jdml._typing import PyTree
 from jdml.runtime import storage
 from jdml.runtime.messages import agree, run_on_rank0
+from jdml.runtime.warn import warn_once_per_job
+from jdml.runtime.warning_categories import ResultWarning
 from jdml.runtime.wording import counted
 from jdml.sharding.host_weights import sync_across_hosts
 from jdml.sharding.paths import leaves_with_paths
@@ -46,6 +48,7 @@ from jdml.train.running.settings import (
 from jdml.train.saving.checkpointer import Checkpointer
 from jdml.train.state import TrainState
 from jdml.train.step.make import Step, TrainStep
+from jdml.train.step.schedule_free import ISLAND_OBSTACLE
 
 
 def run(
@@ -60,7 +63,8 @@ def run(
 
     The folder gets ``checkpoints/`` and ``metrics.jsonl`` (:func:`fit` describes its records).
     Every process of a job makes the same call. If the run resumes with a different number of
-    workers, each starts from the mean of the former workers' models and optimizer states.
+    workers, each starts from the mean of the former workers' models and optimizer states. With a
+    schedule-free optimizer, ``evaluate`` and the result get its evaluation weights.
 
     Examples:
       >>> import tempfile, jax.numpy as jnp, optax
@@ -161,6 +165,7 @@ def run_with_settings(
     between: StepHook | None = None,
     donate: bool = False,
     begin: StartFn | None = None,
+    is_island: bool = False,
 ) -> RunResult:
     """Implements :func:`run`, with the options grouped into settings objects.
 
@@ -193,6 +198,9 @@ def run_with_settings(
             live, messages = _restore_or_init(step_fns, checkpointer, saving, donate, **init_args)
         else:
             live, messages = begin(checkpointer, init_args["key"])
+        if is_island and step.schedule_free.paths:
+            live.evaluates_training_weights = True
+            warn_once_per_job(f"run: {ISLAND_OBSTACLE}.", ResultWarning)
         first_step, is_resumed = live.number, checkpointer.latest_step() is not None
         # 3. Move the data to its saved position, and report where the run resumes.
         position = (live.position() or {}) if is_resumed else None

@@ -26,6 +26,8 @@ from jdml.aggregate.description import PlacedMethod
 from jdml.partition.accumulation.split import CutReport
 from jdml.runtime import order
 from jdml.runtime.garbage import collecting_rarely
+from jdml.runtime.warn import warn_once_per_job
+from jdml.runtime.warning_categories import ResultWarning
 from jdml.runtime.watchdog import set_status
 from jdml.sharding.explicit import has_explicit_axes, on_auto_axes, restore_axis_types
 from jdml.sharding.host_arrays import put_local_shards, spans_all_processes
@@ -53,6 +55,7 @@ from jdml.train.step.local_metrics import LocalMetrics
 from jdml.train.step.loss.gradients import Metrics
 from jdml.train.step.method_results import find_result_paths, with_results
 from jdml.train.step.program import GradientReportingProgram, StepProgram
+from jdml.train.step.schedule_free import ScheduleFreeWeights, find_weights, with_evaluation_weights
 
 _State = TypeVar("_State", bound=AnyState)
 
@@ -261,6 +264,15 @@ class TrainStep:
         """The parameters that :attr:`results` omits because the chain projects or freezes them."""
         self._check_prepared("overridden_results")
         return self._program.layout.traced.overridden
+
+    @property
+    def schedule_free(self) -> ScheduleFreeWeights:
+        """The parameters that a schedule-free optimizer trains, with the paths of its state."""
+        flags = jax.tree.leaves(self.per_worker)
+        leaves = zip(leaves_with_paths(self.abstract_state), flags, strict=True)
+        shapes = {path: x.shape[int(flag) :] for (path, x), flag in leaves}
+        has_result = any(x.description.result for x in self.methods)
+        return find_weights(shapes, self.overridden_results, has_result)
 
     @property
     def program(self) -> StepProgram:
@@ -483,6 +495,25 @@ class TrainStep:
             return average_workers(self._config.region, per_worker, state, self.overridden_results)
 
         return self.for_caller(self._on_auto_axes(trained, state))
+
+    def with_evaluation_weights(self, params: PyTree, state: TrainState) -> PyTree:
+        """Converts the parameters of :meth:`consensus` to a schedule-free optimizer's result.
+
+        This is ``optax.contrib.schedule_free_eval_params``, wherever the optimizer is in the chain.
+        Other parameters are returned as they are.
+        """
+        weights = self.schedule_free
+        if weights.obstacle:
+            warn_once_per_job(f"{self._config.caller}: {weights.obstacle}.", ResultWarning)
+        if not weights.paths:
+            return params
+        if any(jax.tree.leaves(self.per_worker.opt_state)):  # a mean over the workers
+            self.placer.check_used_batches()
+
+        def convert(state: TrainState, params: PyTree) -> PyTree:
+            return with_evaluation_weights(weights, params, state, self.per_worker, self.mesh)
+
+        return self.for_caller(self._on_auto_axes(convert, state, params))
 
     def mean_metrics(self, calls: Sequence[Metrics]) -> list[dict[str, Any]]:
         """Copies the metrics of ``calls`` to the host; returns the workers' means for each step.

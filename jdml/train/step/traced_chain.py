@@ -25,7 +25,9 @@ from jdml.aggregate.look_ahead import may_look_ahead, with_look_ahead
 from jdml.communicate.wire import OneMessage
 from jdml.sharding.divisibility import count_shards, entry_to_axes
 from jdml.sharding.paths import leaves_with_paths
+from jdml.tracing.origins import find_dependent_results
 from jdml.train.state import find_per_worker_leaves
+from jdml.train.step import schedule_free
 from jdml.train.step.chain import WireSpecs, WorkerChain
 from jdml.train.step.chain_order import warn_of_wrong_order
 from jdml.train.step.config import StepConfig
@@ -50,7 +52,8 @@ class TracedChain:
       lockstep: The worker axes along which parameters stay equal.
       methods: The methods in the chain that have a ``MethodDescription``.
       overridden: The paths of the parameters that the chain changes after a method, such as by a
-        projection. The method's own result, such as ADMM's consensus, lacks that change.
+        projection. The method's own result, such as ADMM's consensus, lacks that change. Also
+        those that it freezes after a schedule-free optimizer.
     """
 
     chain: WorkerChain
@@ -99,6 +102,9 @@ def _trace_chain(config: StepConfig, shapes: PyTree, wire_specs: WireSpecs) -> T
     lockstep = _find_lockstep(chain, shapes, params_flags)
     methods = _list_methods(chain, shapes)
     overridden = _check_order(chain, shapes, config.caller) if methods else frozenset()
+    overridden |= _find_frozen_after_schedule_free(
+        chain, shapes, opt_state, params_flags, opt_flags
+    )
     return TracedChain(
         chain, config.tx, shapes, opt_state, params_flags, opt_flags, lockstep, methods, overridden
     )
@@ -183,6 +189,33 @@ def _check_order(chain: WorkerChain, shapes: PyTree, caller: str) -> frozenset[s
     chain.region.trace(on_worker, arguments, _flag_as_equal(arguments))
     paths = (path for path, _ in leaves_with_paths({"params": shapes}))
     return frozenset(itertools.compress(paths, is_overridden))
+
+
+def _find_frozen_after_schedule_free(
+    chain: WorkerChain, shapes: PyTree, opt_state: PyTree, params_flags: PyTree, opt_flags: PyTree
+) -> frozenset[str]:
+    """Returns the parameters that have a schedule-free ``z``, but whose updates read none."""
+    paths = [path for path, _ in leaves_with_paths({"opt_state": opt_state})]
+    param_by_z: dict[str, str] = {}
+    for state in schedule_free.find_state_paths(set(paths)):
+        param_by_z |= schedule_free.find_z_paths(paths, state)
+    if not param_by_z:
+        return frozenset()
+    reads_z: list[bool] = []
+
+    def on_worker(gradients: PyTree, params: PyTree, opt_state: PyTree) -> None:
+        def update(opt_state: PyTree) -> PyTree:
+            return chain.update(gradients, params, opt_state, jnp.zeros(()), jax.random.key(0))[0]
+
+        is_z = [path in param_by_z for path in paths]
+        reads_z.extend(find_dependent_results(jax.make_jaxpr(update)(opt_state), is_z))
+
+    gradients = _get_gradient_shapes(shapes)
+    flags = jax.tree.map(lambda _: True, gradients), params_flags, opt_flags
+    chain.region.trace(on_worker, (gradients, shapes, opt_state), flags)
+    params = (path for path, _ in leaves_with_paths({"params": shapes}))
+    unaffected = (path for path, reads in zip(params, reads_z, strict=True) if not reads)
+    return frozenset(param_by_z.values()).intersection(unaffected)
 
 
 def _get_gradient_shapes(shapes: PyTree) -> PyTree:

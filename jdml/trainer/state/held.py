@@ -16,6 +16,8 @@ import jax.numpy as jnp
 
 from jdml._typing import PyTree
 from jdml.runtime.garbage import collecting_rarely
+from jdml.runtime.warn import warn_once_per_job
+from jdml.runtime.warning_categories import ResultWarning
 from jdml.sharding.host_copy import HostCopy, offload_to_host, restore_to_devices
 from jdml.sharding.paths import leaves_with_paths, path_str
 from jdml.sharding.platforms import fast_compile_options
@@ -35,6 +37,12 @@ from jdml.trainer.task.loss import Weights
 from jdml.trainer.task.task import Task
 from jdml.weights.initial import InitialWeights
 from jdml.weights.loading.frozen import Digests
+
+_AVERAGE_WITH_SCHEDULE_FREE = (
+    "Trainer: ema= averages the training weights of the schedule-free optimizer. Evaluations and "
+    "exports use that average instead of its evaluation weights, which best= and donate= do not "
+    "keep. The optimizer averages by itself, so leave out ema=."
+)
 
 
 class HeldWeights:
@@ -148,6 +156,9 @@ class HeldTrainState:
         self.loaded_frozen = loaded_frozen
         self.guarantee = guarantee.continue_from(live.number, planner.task.options.privacy)
         self.skip_monitor = SkippedStepMonitor(live.step)
+        if planner.task.average is not None and live.step.schedule_free.paths:
+            live.evaluates_training_weights = True
+            warn_once_per_job(_AVERAGE_WITH_SCHEDULE_FREE, ResultWarning)
         self._is_on_host = False  # True from offload() until the next live()
         # True from share_weights() until for_training() copies the weights that the caller holds.
         self._is_shared = False
@@ -207,11 +218,16 @@ class HeldTrainState:
             )
 
     def weights(self) -> Weights:
-        """Returns ``(params, model_state)``. The next step donates the trained arrays."""
+        """Returns ``(params, model_state)`` to evaluate. The next step donates trained arrays."""
         self.check_not_lost()
-        live = self.live()
-        params, model_state = live.step.consensus(live.read())
-        return live.step.with_frozen(params), model_state
+        params, model_state = self.live().model()
+        return self.step.with_frozen(params), model_state
+
+    def training_weights(self) -> Weights:
+        """Like :meth:`weights`, but those at which a schedule-free optimizer takes gradients."""
+        self.check_not_lost()
+        params, model_state = self.step.consensus(self.live().read())
+        return self.step.with_frozen(params), model_state
 
     def leaves(self, indices: Sequence[int]) -> list[jax.Array]:
         """Returns the leaves of the model's ``(params, state)`` at these indices."""

@@ -115,6 +115,19 @@ class TrainerState:
         weights = self._weights_override or self._held.weights()
         return transitions.convert_weights(planner or self.planner, self._held, weights)
 
+    def training_weights(self) -> Weights:
+        """Returns the weights at which the next step takes its gradient."""
+        held = self._held
+        return held.training_weights() if isinstance(held, HeldTrainState) else held.weights()
+
+    def copy_model_weights(self) -> Weights:
+        """Like :meth:`copy_weights`, with a schedule-free optimizer's result despite ``ema=``."""
+        held = self._held
+        params, model_state = self.copy_weights()
+        if self.task.average is not None and isinstance(held, HeldTrainState):
+            params = held.step.with_evaluation_weights(params, held.live().read())
+        return params, model_state
+
     def copy_weights(self, planner: StepPlanner | None = None) -> Weights:
         """Returns the current weights, with copies of the arrays that a step would donate."""
         return map_unfrozen(jnp.copy, self.weights(planner), (planner or self.planner).task)

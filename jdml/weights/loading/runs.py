@@ -2,8 +2,8 @@
 
 The result is what ``Trainer.export`` would have written at that step. A checkpoint holds the raw
 training state, so this module averages the copies of different workers (data-parallel replicas),
-substitutes the exponential moving average (EMA) if there is one, and adds the separately saved
-frozen weights. A checkpoint's *record* is its JSON metadata.
+substitutes the exponential moving average (EMA) or a schedule-free optimizer's evaluation weights,
+and adds the separately saved frozen weights. A checkpoint's *record* is its JSON metadata.
 
 A custom loop saves a tree of any structure, whose arrays are offered under their paths.
 """
@@ -24,6 +24,7 @@ from jdml.train.saving.inputs import get_per_worker_paths
 from jdml.train.saving.method_records import read_saved_methods
 from jdml.train.saving.reading import newest_record
 from jdml.train.saving.record import Json
+from jdml.train.step import schedule_free
 from jdml.train.step.assembly import WORKERS
 from jdml.train.step.consensus import mean_keeping_equal_values, mean_over_dim_0, rounded_mean
 from jdml.train.step.frozen import FrozenSplit
@@ -124,7 +125,10 @@ class CheckpointSource(WeightSource):
             self.notes = [
                 f"these are the moving averages{lag}; ema=False gives the trained weights"
             ]
-        self.notes = [*self.notes, *_get_notes(saved)]
+        self._schedule_free, obstacle = schedule_free.find_saved_weights(record)
+        if averages:  # They continue from the training weights.
+            self._schedule_free = {}
+        self.notes = [*self.notes, *_get_notes(saved), *([obstacle] if obstacle else [])]
         self._paths = {
             name: _WeightPaths(path, averages.get(name)) for name, path in values.items()
         }
@@ -194,6 +198,10 @@ class CheckpointSource(WeightSource):
                 wanted[_EMA_STEPS_PATH] = self._make_abstract_leaf(_EMA_STEPS_PATH, replicated)
             if weight_path := self._worker_weights.get(paths.value):
                 wanted[weight_path] = self._make_abstract_leaf(weight_path, replicated)
+            if fields := self._schedule_free.get(paths.value):
+                wanted[fields.z] = self._make_abstract_leaf(fields.z, sharding)
+                for scalar in fields.b1, fields.weight_sum:
+                    wanted[scalar] = self._make_abstract_leaf(scalar, replicated)
         for saved in filter(None, (self._saved, self._frozen)):
             if available := {
                 path: x for path, x in wanted.items() if path in saved.record["leaves"]
@@ -228,6 +236,8 @@ class CheckpointSource(WeightSource):
         if average and self._decay:
             steps = get(_EMA_STEPS_PATH) if _EMA_STEPS_PATH in arrays else None
             return _update_average(get(average), get(value), self._decay, steps)
+        if fields := self._schedule_free.get(value):
+            return schedule_free.to_evaluation_weight(get(value), *map(get, fields))
         return get(average or value)
 
 
