@@ -47,7 +47,7 @@ ALLOWED: dict[str, set[str]] = {
     "plan": _TRAINING | {"models", "rewrite"},
     "compiler": _TRAINING | {"rewrite", "plan"},
     "weights": _FRONT | {"compiler"},
-    "verification": _TRAINING,
+    "verification": _TRAINING | {"plan", "compiler"},
     "trainer": _FRONT | {"compiler", "weights", "verification"},
     "custom_step": _FRONT | {"compiler", "weights", "verification"},
     "choose": {"communicate", "runtime", "train"},

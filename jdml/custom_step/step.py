@@ -161,7 +161,12 @@ class CustomStep:
         It compares the losses and gradients of :func:`jdml.value_and_grad`, the results, and the
         changes of the state. Your function continues with the step's gradients, because Adam turns
         the rounding of a gradient near zero into a whole update. With ``workers``, it runs once
-        per worker with whole weights, and with the same methods and collectives.
+        per worker, with the same methods and collectives.
+
+        If that fits no single device, plain ``jax.jit`` runs your function on sharded arrays, and
+        the result's ``reference`` says so. It stores all activations, so verify a large model
+        on short sequences. These get their own plan, which may lack the micro-batches and the
+        rematerialization of longer ones.
 
         Args:
           *args, **kwargs: The arguments of the step. ``verify`` has none of its own.
@@ -172,7 +177,8 @@ class CustomStep:
           codec of ``mean_gradients`` harms gradients (``harmed`` names the weights).
 
         Raises:
-          ValueError: the comparison does not fit on one device; the message says what to reduce.
+          ValueError: the comparison does not fit in memory; the message says what to reduce.
+          MemoryError: an allocation has failed nevertheless; the message gives the same remedy.
 
         Warns:
           ResultWarning: the result is false; the message says why.

@@ -2,8 +2,9 @@
 
 Each runs its step and a *reference*, the user's own program without jdml's passes. Reading order:
 
-1. ``outcome`` holds what both have computed, and measures the errors.
-2. ``comparison`` and ``rounding`` find out whether rounding explains these.
-3. ``exchange_errors`` and ``harmful_errors`` judge what a codec does to each gradient.
-4. ``result`` is the verdict and its message.
+1. ``layout`` shards a reference that fits no single device, and ``memory`` counts what is alive.
+2. ``outcome`` holds what both have computed, and measures the errors.
+3. ``comparison`` and ``rounding`` find out whether rounding explains these.
+4. ``exchange_errors`` and ``harmful_errors`` judge what a codec does to each gradient.
+5. ``result`` is the verdict and its message.
 """

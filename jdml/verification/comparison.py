@@ -2,20 +2,25 @@
 
 import contextlib
 import logging
+import math
 import warnings
 from collections.abc import Callable, Iterator
-from typing import Any
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
 
+from jdml.plan.compiler.program import count_device_bytes
 from jdml.sharding.host_arrays import to_host
-from jdml.verification.outcome import ArrayDistance, StepOutcome, compute_distances, relative_errors
+from jdml.verification.outcome import (
+    LOSS,
+    ArrayDistance,
+    StepOutcome,
+    compute_distances,
+    relative_errors,
+)
 from jdml.verification.result import Verification, find_undecided
 from jdml.verification.rounding import RoundingTolerances
-
-Probe = Callable[[int], StepOutcome]
-"""Runs the reference with weights whose last bits depend on a seed; see :func:`rebase_updates`."""
 
 _MAX_PROBES = 12
 """The number of probes after which an unexplained error counts as a difference.
@@ -24,37 +29,68 @@ Discontinuous results, such as an accuracy or a ReLU near zero, change in only s
 """
 
 
+class Probe(NamedTuple):
+    """The reference's ``outcome`` for weights with other last bits, and these ``weights``."""
+
+    outcome: StepOutcome
+    weights: dict[str, Any]
+
+
+class Reruns(NamedTuple):
+    """Runs the reference again, to find out whether rounding explains an error.
+
+    Attributes:
+      unchanged: Returns the expected outcome once more.
+      perturbed: Takes the seed of the weights' last bits.
+      room: The bytes per device that the expected outcome may keep meanwhile, beside its gradients.
+    """
+
+    unchanged: Callable[[], StepOutcome]
+    perturbed: Callable[[int], Probe]
+    room: float = math.inf
+
+
 class Comparison:
-    """The outcomes of a step and of its reference, with the state and weights ``before`` both."""
+    """The outcomes of a step and of its reference, with the state and weights ``before`` both.
+
+    :meth:`judge` frees the arrays whose errors are settled, so callers must not keep the outcomes.
+
+    Attributes:
+      expected: The reference's outcome. After :meth:`judge`, it has only the loss and gradients.
+    """
 
     def __init__(self, actual: StepOutcome, expected: StepOutcome, before: StepOutcome) -> None:
         self._actual = actual
-        self._expected = expected
+        self.expected = expected
         self._before = before
 
     def errors(self, outcome: StepOutcome) -> StepOutcome:
         """Returns the relative errors of an outcome, as Python floats."""
-        return jax.tree.map(float, to_host(relative_errors(outcome, self._expected, self._before)))
+        return jax.tree.map(float, to_host(relative_errors(outcome, self.expected, self._before)))
 
     def pop_update_errors(self) -> dict[str, float]:
         """Returns the errors of the updated weights, and excludes them from later comparisons."""
         errors = self.errors(self._actual).weights
-        self._expected = self._expected._replace(weights={})
+        self.expected = self.expected._replace(weights={})
         return errors
 
-    def judge(self, reference_name: str, tolerance: float, probe: Probe | None) -> Verification:
-        """Returns the verdict. With a ``probe``, the tolerance grows where rounding needs it."""
+    def judge(self, reference_name: str, tolerance: float, reruns: Reruns | None) -> Verification:
+        """Returns the verdict. With ``reruns``, the tolerance grows where rounding needs it."""
         errors = self.errors(self._actual)
         measured = RoundingTolerances(errors.by_name(), tolerance)
+        step_distances = self._distances(self._actual) if reruns and measured.exceeded else {}
+        self._actual = StepOutcome(self._actual.loss, {}, {}, {}, {})
         undecided: tuple[str, ...] = ()
-        if probe is not None and measured.are_exceeded:
-            undecided = self._widen_tolerances(measured, probe)
-        num_zeros, is_finite = to_host(_inspect_gradients(self._expected.gradients))
+        if reruns and measured.exceeded:
+            self._widen_tolerances(measured, step_distances, reruns)
+            undecided = find_undecided(measured.errors, measured.limits)
+        self.expected = self.expected.select(())
+        num_zeros, is_finite = to_host(_inspect_gradients(self.expected.gradients))
         not_finite = "gradients that are not finite in your own program either"
         return Verification(
             reference_name,
             float(to_host(self._actual.loss).mean()),
-            float(to_host(self._expected.loss).mean()),
+            float(to_host(self.expected.loss).mean()),
             errors={path: measured.errors[path] for path in errors.gradients},
             tolerance=max((measured.limits[path] for path in errors.gradients), default=tolerance),
             other_errors={name: measured.errors[name] for name in errors.non_gradients()},
@@ -64,25 +100,59 @@ class Comparison:
             undecided=undecided,
         )
 
-    def _widen_tolerances(self, tolerances: RoundingTolerances, probe: Probe) -> tuple[str, ...]:
+    def _widen_tolerances(
+        self,
+        tolerances: RoundingTolerances,
+        step_distances: dict[str, ArrayDistance],
+        reruns: Reruns,
+    ) -> None:
         """Widens ``tolerances`` in place, by probing until rounding explains the step's errors.
 
-        Returns:
-          The names of the *undecided* arrays, whose errors are tolerated but too large to trust.
+        Probes measure the loss, the gradients, and only those other arrays whose errors are too
+        large. If these do not fit beside a probe, they take turns.
         """
-        step_distances = self._distances(self._actual)
-        for seed in range(1, _MAX_PROBES + 1):
-            probed = probe(seed)
-            tolerances.widen(self.errors(probed).by_name(), self._distances(probed), step_distances)
-            del probed  # The next probe needs its memory.
-            undecided = find_undecided(tolerances.errors, tolerances.limits)
-            # Another probe may still show that an undecided array is zero except for rounding.
-            if not tolerances.are_exceeded and not undecided:
-                break
-        return undecided
+        for turn, names in enumerate(self._group_by_size(tolerances.exceeded, reruns.room)):
+            if turn > 0:
+                self.expected = StepOutcome(None, {}, {}, {}, {})  # The rerun needs its memory.
+                self.expected = reruns.unchanged()
+            self.expected = self.expected.select(names)
+            probed_names = self.expected.by_name().keys() if turn == 0 else set(names)
+            for seed in range(1, _MAX_PROBES + 1):
+                tolerances.widen(*self._measure_probe(reruns, seed, names), step_distances)
+                # Another probe may still show that an undecided array is zero except for rounding.
+                undecided = find_undecided(tolerances.errors, tolerances.limits)
+                if probed_names.isdisjoint([*tolerances.exceeded, *undecided]):
+                    break
+
+    def _group_by_size(self, names: list[str], room: float) -> list[list[str]]:
+        """Groups the named non-gradients, so that each group fits ``room`` or has one array."""
+        arrays = self.expected.non_gradients()
+        del arrays[LOSS]
+        groups: list[list[str]] = [[]]
+        used = 0
+        for name in filter(arrays.__contains__, names):
+            size = count_device_bytes(arrays[name])
+            if groups[-1] and used + size > room:
+                groups.append([])
+                used = 0
+            groups[-1].append(name)
+            used += size
+        return groups
+
+    def _measure_probe(
+        self, reruns: Reruns, seed: int, names: list[str]
+    ) -> tuple[dict[str, float], dict[str, ArrayDistance]]:
+        """Runs a probe, and returns its relative errors and its distances."""
+        outcome, start = reruns.perturbed(seed)
+        outcome = outcome.select(names)
+        old = self._before.weights
+        if updated := {path: new for path, new in outcome.weights.items() if path in old}:
+            rebased = _rebase_updates(updated, start, old)
+            outcome = outcome._replace(weights=outcome.weights | rebased)
+        return self.errors(outcome).by_name(), self._distances(outcome)
 
     def _distances(self, outcome: StepOutcome) -> dict[str, ArrayDistance]:
-        return jax.tree.map(float, to_host(compute_distances(outcome, self._expected)))
+        return jax.tree.map(float, to_host(compute_distances(outcome, self.expected)))
 
 
 @jax.jit
@@ -94,7 +164,7 @@ def _inspect_gradients(gradients: dict[str, jax.Array]) -> tuple[jax.Array, jax.
 
 
 @jax.jit
-def rebase_updates(
+def _rebase_updates(
     new: dict[str, Any], start: dict[str, Any], old: dict[str, Any]
 ) -> dict[str, Any]:
     """Returns ``old + (new - start)``: a probe's updates, applied to the unperturbed weights."""

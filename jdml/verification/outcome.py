@@ -1,5 +1,6 @@
 """The arrays that ``verify`` compares, and the measures of their errors."""
 
+from collections.abc import Collection
 from typing import Any, NamedTuple
 
 import jax
@@ -18,6 +19,13 @@ ABSOLUTE_TOLERANCE = 1e-6
 
 LOSS = "the loss"
 
+_PREFIX_BY_FIELD = {
+    "metrics": "the metric",
+    "state": "the state",
+    "weights": "the update of",
+    "results": "the result",
+}
+
 
 class StepOutcome(NamedTuple):
     """The results of one step, or their errors. The dicts are keyed by path.
@@ -34,14 +42,18 @@ class StepOutcome(NamedTuple):
 
     def non_gradients(self) -> dict[str, Any]:
         """Returns all entries but the gradients, under names such as "the metric accuracy"."""
-        kinds = {
-            "the metric": self.metrics,
-            "the state": self.state,
-            "the update of": self.weights,
-            "the result": self.results,
-        }
-        named = {f"{kind} {path}": x for kind, tree in kinds.items() for path, x in tree.items()}
-        return {LOSS: self.loss, **named}
+        named = {LOSS: self.loss}
+        for field, prefix in _PREFIX_BY_FIELD.items():
+            named |= {f"{prefix} {path}": array for path, array in getattr(self, field).items()}
+        return named
+
+    def select(self, names: Collection[str]) -> "StepOutcome":
+        """Returns the loss, the gradients, and the :meth:`non_gradients` with these names."""
+        kept = {}
+        for field, prefix in _PREFIX_BY_FIELD.items():
+            arrays = getattr(self, field)
+            kept[field] = {path: arrays[path] for path in arrays if f"{prefix} {path}" in names}
+        return self._replace(**kept)
 
     def by_name(self) -> dict[str, Any]:
         """Returns the gradients by path, merged with :meth:`non_gradients`."""

@@ -67,7 +67,7 @@ class Verification:
     codec of ``mean_gradients`` or ``jdml.jit`` harms a gradient (see ``harmed``).
 
     Attributes:
-      reference: Where the user's program has run.
+      reference: Where the user's program has run, and whether it was sharded for lack of memory.
       loss, reference_loss: The losses of the step and of that program. For ``jdml.jit``, this is
         the mean of the first loss whose gradients are compared, or NaN if there is none.
       errors: For each trained weight, the norm of its gradient's error over the gradient's norm.

@@ -77,9 +77,9 @@ class RoundingTolerances:
         self._zeros: set[str] = set()  # names of arrays that are zero except for rounding
 
     @property
-    def are_exceeded(self) -> bool:
-        """Whether any error is too large or not finite."""
-        return not all(error <= self.limits[name] for name, error in self.errors.items())
+    def exceeded(self) -> list[str]:
+        """The names of the arrays whose errors are too large or not finite."""
+        return [name for name, error in self.errors.items() if not error <= self.limits[name]]
 
     def widen(
         self,

@@ -231,5 +231,3 @@ def test_nothing_changes_and_bad_calls_are_refused(caplog):
 
     with pytest.raises(ValueError, match="needs arrays"):
         step.verify(*state, jax.ShapeDtypeStruct(X.shape, X.dtype), tolerance=3)
-    with pytest.raises(ValueError, match=r"on one device, which may use .* Pass fewer"):
-        verify(x=normal(4096, 8), mesh={"data": 8}, memory=8e5)

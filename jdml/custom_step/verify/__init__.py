@@ -12,6 +12,7 @@ Reading order:
 
 1. ``taps`` reads and replaces marked arrays inside a program.
 2. ``tapped_program`` and ``reference`` are the two sides.
-3. ``outcomes`` names their arrays, and ``compression`` measures what codecs do to the gradients.
-4. ``verifier`` runs it all, with the tolerances and the report of ``jdml.verification``.
+3. ``layout`` lists where the reference can run, and ``memory`` chooses where it fits.
+4. ``outcomes`` names their arrays, and ``compression`` measures what codecs do to the gradients.
+5. ``verifier`` runs it all, with the tolerances and the report of ``jdml.verification``.
 """

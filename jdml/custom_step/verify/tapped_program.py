@@ -21,6 +21,7 @@ from jdml.custom_step.verify.taps import (
     select,
 )
 from jdml.tracing.call import trace_call
+from jdml.tracing.walk import is_float
 
 _TAPS = -1  # The taps are returned under an index that no result of the step has.
 
@@ -40,6 +41,14 @@ class TappedProgram(CustomProgram):
                 self.gradients[site] = _ExactGradient(gradient.task, gradient.plan, self.mesh)
             else:
                 self.gradients[site] = _TappedGradient(gradient, self.mesh, site)
+
+    @property
+    def perturbed_leaves(self) -> list[int]:
+        """The indices of the leaves whose last bits a probe changes."""
+        types = self.signature.types
+        # In a step without weights, the data must show the effect of rounding.
+        indices = sorted(self._analysis.weights) or range(len(types))
+        return [index for index in indices if is_float(types[index])]
 
     @functools.cached_property
     def with_taps(self) -> Any:

@@ -53,6 +53,9 @@ class Tap(NamedTuple):
 
 Taps = dict[Tap, Any]
 
+Computed = tuple[dict[int, Any], Taps]
+"""The results of a step by their index, and its taps."""
+
 
 def mark(array: Any, kind: TapKind, site: int, position: int = 0) -> jax.Array:
     """Returns the array as a tap. A gradient call must mark its loss last."""

@@ -15,24 +15,20 @@ import jax.numpy as jnp
 
 from jdml._checks import abridged
 from jdml.aggregate.description import METHOD_SCOPE
-from jdml.custom_step.arguments import to_abstract
 from jdml.custom_step.debugging import without_nan_checks
 from jdml.custom_step.program import CustomProgram
 from jdml.custom_step.verify.compression import CompressionCheck
+from jdml.custom_step.verify.memory import FittedReference, fit_reference
 from jdml.custom_step.verify.outcomes import OutcomeNames
-from jdml.custom_step.verify.reference import Reference
 from jdml.custom_step.verify.tapped_program import TappedProgram
 from jdml.custom_step.verify.taps import Taps, select
-from jdml.plan.compiler.program import count_device_bytes
-from jdml.runtime.messages import all_gather
-from jdml.runtime.wording import format_bytes
 from jdml.sharding.host_arrays import to_host
 from jdml.sharding.platforms import platform
-from jdml.sharding.programs.memory import peak_bytes
 from jdml.tracing.walk import get_name_stack, is_float, rewrite_jaxpr
-from jdml.verification.comparison import Comparison, rebase_updates, without_warnings
+from jdml.verification.comparison import Comparison, Probe, Reruns, without_warnings
 from jdml.verification.exchange_errors import Gradients
 from jdml.verification.harmful_errors import GradientProbes, drop_harmless_errors
+from jdml.verification.memory import explaining_lack_of_memory
 from jdml.verification.outcome import LOSS, StepOutcome
 from jdml.verification.result import Verification
 from jdml.verification.rounding import (
@@ -50,83 +46,66 @@ def verify_program(
     """Verifies a program for placed leaves, and leaves them valid. All processes must call this.
 
     Raises:
-      ValueError: the comparison does not fit in the memory of a device.
+      ValueError: the comparison does not fit in the memory of the devices.
+      MemoryError: an allocation has failed nevertheless.
     """
     _ = program.traced  # The step gives its own warnings, which the traces below would repeat.
-    with without_warnings(), without_nan_checks(), jax.set_mesh(None):
+    with without_warnings(), without_nan_checks(), jax.set_mesh(None), explaining_lack_of_memory():
         tapped = TappedProgram(program)
-        reference = Reference(tapped)
-        log(f"verify: compiling and running the step, and your function on {reference.name}")
-        _check_memory(tapped, reference, leaves)
-        return _Verifier(tapped, reference, leaves).judge(log)
-
-
-def _check_memory(program: TappedProgram, reference: Reference, leaves: list[Any]) -> None:
-    """Compiles both sides, and raises ``ValueError`` before anything too large is allocated."""
-    signature = program.signature
-    options = signature.layout.analysis.step.options
-    if not options.limits_memory:
-        return
-    traced = program.with_taps.trace(leaves)
-    results, taps = traced.out_info
-    arguments = reference.place_leaves(list(map(to_abstract, leaves)))
-    gradients = reference.place_taps(select(taps, "gradient"))
-    # Beside a probe, a device holds its shards of the state, the reference's own arguments, the
-    # outcomes of both sides, and at most one more for rebased weights and perturbed gradients.
-    outcome_bytes = count_device_bytes([reference.place_results(results), gradients])
-    size = count_device_bytes([signature.abstract_leaves, arguments]) + 3 * outcome_bytes
-    limit = options.budget(list(program.mesh.devices.flat)).limit
-    if size <= limit:  # Otherwise there is no need to compile.
-        size += peak_bytes(reference.jitted.lower(arguments, gradients).compile())
-        size = max(size, peak_bytes(traced.lower().compile()))
-    if program.mesh.is_multi_process:
-        size = max(all_gather(size, "verify"))
-    if size > limit:
-        raise ValueError(
-            f"verify: the comparison needs at least {format_bytes(size)} on one device, which may "
-            f"use {format_bytes(limit)}. Pass fewer or shorter examples, or verify a model with "
-            "fewer layers, with mesh=step.mesh and the accumulate= and remat= of step.explain()."
-        )
+        log("verify: compiling and running the step and your function")
+        return _Verifier(tapped, fit_reference(tapped, leaves), leaves).judge(log)
 
 
 class _Verifier:
-    """Runs the step once, and then the reference as often as the verdict needs."""
+    """Runs the step once, and then the reference as often as the verdict needs.
 
-    def __init__(self, program: TappedProgram, reference: Reference, leaves: list[Any]) -> None:
+    Only the ``Comparison`` refers to the new states of both sides, so that it can free them.
+    """
+
+    def __init__(self, program: TappedProgram, fitted: FittedReference, leaves: list[Any]) -> None:
         self._program = program
-        self._reference = reference
+        self._reference = fitted.reference
+        self._layout = fitted.reference.layout
+        self._room = fitted.room
         self._analysis = program.signature.layout.analysis
+        actual = self._run_step(leaves)
+        self._leaves = self._layout.place_leaves(leaves)
+        expected = self._run_unchanged()
+        before = self._names.name_old_values(self._leaves)
+        is_updated = to_host(_flag_updated(before.weights, expected.weights))
+        updated = {path: old for path, old in before.weights.items() if is_updated[path]}
+        self._comparison = Comparison(actual, expected, before._replace(weights=updated))
+
+    def _run_step(self, leaves: list[Any]) -> StepOutcome:
+        """Returns the step's outcome in the reference's layout, and keeps what its taps show."""
+        program = self._program
+        layout = self._layout
         results, taps = jax.block_until_ready(program.with_taps(leaves))
         self._names = OutcomeNames(program.signature, taps)
         self._compression = CompressionCheck(program, self._names, taps)
-        self._leaves = reference.place_leaves(leaves)
-        self._before = self._names.name_old_values(self._leaves)
-        self._step_gradients = reference.place_taps(select(taps, "gradient"))
+        self._step_gradients = layout.place_taps(select(taps, "gradient"))
         compared = select(taps, "loss")
         # With `codec=`, the reference must match the exact mean of what the workers have sent.
         for tap, exact in _average_workers(select(taps, "sent")).items():
             compared[tap._replace(kind="gradient")] = exact
-        self._actual = self._names.make_outcome(
-            reference.place_results(results), self._step_gradients | reference.place_taps(compared)
+        return self._names.make_outcome(
+            layout.place_results(results), self._step_gradients | layout.place_taps(compared)
         )
 
     def judge(self, log: Callable[[str], None]) -> Verification:
         """Returns the verdict, which is the same in all processes."""
-        expected = self._run_reference(self._leaves, self._step_gradients)
-        is_updated = to_host(_flag_updated(self._before.weights, expected.weights))
-        updated = {path: old for path, old in self._before.weights.items() if is_updated[path]}
-        self._before = self._before._replace(weights=updated)
-        comparison = Comparison(self._actual, expected, self._before)
-        result = comparison.judge(self._reference.name, min_tolerance(self._epsilon), self._probe)
+        reruns = Reruns(self._run_unchanged, self._probe, self._room)
+        result = self._comparison.judge(self._layout.name, min_tolerance(self._epsilon), reruns)
         compression = self._compression
         if compression.exchange.suspects:
             suspects = abridged(list(compression.exchange.suspects), 3)
             log(f"verify: running more steps, to see whether the codec harms {suspects}")
-            probes = self._make_gradient_probes(expected, result.reference_loss)
+            probes = self._make_gradient_probes(self._comparison.expected, result.reference_loss)
             drop_harmless_errors(compression.exchange, probes)
         if not result:
             result = self._set_unstable_aside(result)
         notes = [*result.not_compared, *self._describe_hidden_gradients()]
+        notes += self._layout.not_compared
         remedy = "verify a step without precision="
         if self._analysis.step.options.precision is None:
             backend = platform(self._program.mesh)
@@ -139,6 +118,9 @@ class _Verifier:
             uncompressed=tuple(compression.uncompressed),
             codec_remedy=compression.advise(),
         )
+
+    def _run_unchanged(self) -> StepOutcome:
+        return self._run_reference(self._leaves, self._step_gradients)
 
     def _run_reference(self, leaves: list[Any], replacements: Taps) -> StepOutcome:
         computed = jax.block_until_ready(self._reference.jitted(leaves, replacements))
@@ -160,18 +142,11 @@ class _Verifier:
     def _angle_weights(self) -> set[str]:
         return find_angle_weights(self._leaves, self._analysis.graph.jaxpr)
 
-    def _probe(self, seed: int) -> StepOutcome:
-        weights = {}
-        for index, leaf in enumerate(self._leaves):
-            # In a step without weights, the data must show the effect of rounding.
-            if is_float(leaf) and (index in self._analysis.weights or not self._analysis.weights):
-                weights[index] = leaf
+    def _probe(self, seed: int) -> Probe:
+        weights = {index: self._leaves[index] for index in self._program.perturbed_leaves}
         leaves = self._replace_leaves(perturb(weights, self._epsilon, seed, self._angle_weights))
-        probe = self._run_reference(leaves, perturb(self._step_gradients, self._epsilon, seed))
-        start = self._names.name_old_values(leaves)
-        updated = {path: probe.weights[path] for path in self._before.weights}
-        rebased = rebase_updates(updated, start.weights, self._before.weights)
-        return probe._replace(weights=probe.weights | rebased)
+        outcome = self._run_reference(leaves, perturb(self._step_gradients, self._epsilon, seed))
+        return Probe(outcome, self._names.name_old_values(leaves).weights)
 
     def _replace_leaves(self, changed: dict[int, Any]) -> list[Any]:
         return [changed.get(index, leaf) for index, leaf in enumerate(self._leaves)]
@@ -196,7 +171,7 @@ class _Verifier:
             tap = taps[name]._replace(kind="offset")
             zeros = no_offsets[tap]  # They have the worker dim, if there is one.
             offsets = no_offsets | {tap: jnp.broadcast_to(offset.astype(zeros.dtype), zeros.shape)}
-            replacements = self._step_gradients | self._reference.place_taps(offsets)
+            replacements = self._step_gradients | self._layout.place_taps(offsets)
             return read(self._run_reference(self._leaves, replacements))
 
         return GradientProbes(
@@ -204,7 +179,7 @@ class _Verifier:
             loss,
             batch={index: self._leaves[index] for index in signature.batch_dims},
             sample_dims=signature.batch_dims,
-            with_rounding=lambda seed: read(self._probe(seed)),
+            with_rounding=lambda seed: read(self._probe(seed).outcome),
             with_batch=with_batch,
             with_offset=with_offset,
         )
@@ -238,7 +213,8 @@ class _Verifier:
         result = dataclasses.replace(result, undecided=tuple(undecided), tolerances=tolerances)
         may_jump = set(discrete)
         if self._describe_hidden_gradients():
-            updates = StepOutcome(None, {}, {}, {}, self._actual.weights).by_name()
+            weights = self._names.name_old_values(self._leaves).weights
+            updates = StepOutcome(None, {}, {}, {}, weights).by_name()
             may_jump |= updates.keys() - {LOSS}
         unstable = [name for name in undecided if name in may_jump]
         has_other_evidence = result.errors or smooth - may_jump

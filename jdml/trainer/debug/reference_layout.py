@@ -5,9 +5,7 @@ runs on one device if it fits. Otherwise its weights are sharded, preferably on 
 than the Trainer's.
 """
 
-import dataclasses
 import functools
-import math
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
@@ -16,24 +14,28 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from jdml import plan
 from jdml._typing import PyTree
-from jdml.compiler.planning.costs import TaskCosts
-from jdml.compiler.planning.mesh import build_mesh, format_mesh, mesh_to_layout
+from jdml.compiler.planning.mesh import mesh_to_layout
 from jdml.rewrite import remat_options
 from jdml.rewrite.calls import with_rewritten_jaxpr
 from jdml.runtime.messages import all_gather
-from jdml.sharding import infer_specs, optimizer_specs
+from jdml.sharding import optimizer_specs
 from jdml.sharding.divisibility import fit_spec
-from jdml.sharding.host_arrays import put_local_shards
-from jdml.sharding.host_copy import HostCopy
 from jdml.sharding.programs.memory import peak_bytes
 from jdml.sharding.samples import resolve_sample_dims, sample_spec
 from jdml.tracing.primitives import OpKind, get_op_kind
 from jdml.tracing.walk import walk_equations
 from jdml.train.step.assembly import get_batch_axes
-from jdml.train.step.offload import HOST
 from jdml.trainer.compilation.step import BuiltStep
 from jdml.trainer.task.task import Task
 from jdml.verification.constraints import is_constraint, without_constraints
+from jdml.verification.layout import (
+    ONE_DEVICE,
+    choose_reference_mesh,
+    describe_sharded_reference,
+    infer_reference_specs,
+    is_estimated_to_fit,
+    move,
+)
 
 
 class ReferenceLayout(NamedTuple):
@@ -54,7 +56,7 @@ class ReferenceLayout(NamedTuple):
     def fits(self, task: Task, free: float, num_copies: int) -> bool:
         """Checks whether another task fits this layout; see :func:`find_reference_layout`."""
         layout = plan.Layout() if self.specs is None else mesh_to_layout(self.mesh)
-        return _fits(task, list(self.mesh.devices.flat), layout, free, num_copies)
+        return is_estimated_to_fit(task, list(self.mesh.devices.flat), layout, free, num_copies)
 
     def place(self, tree: PyTree) -> PyTree:
         """Puts arrays on the mesh, sharding each like the parameter with the same path, if any."""
@@ -77,9 +79,7 @@ class ReferenceLayout(NamedTuple):
         return jax.tree.unflatten(structure, placed)
 
     def _put(self, x: Any, spec: PartitionSpec) -> jax.Array:
-        if isinstance(x, jax.Array) and x.sharding.memory_kind == HOST:
-            x = HostCopy(x).to_array("device")
-        return put_local_shards(x, NamedSharding(self.mesh, spec))
+        return move(x, NamedSharding(self.mesh, spec))
 
     def compile(
         self, function: Callable[[PyTree], PyTree], arrays: PyTree
@@ -111,40 +111,18 @@ def find_reference_layout(
     has_regions = any(
         get_op_kind(x) is OpKind.SHARD_MAP for x in walk_equations(planned.task.jaxpr)
     )
-    if _fits(task, devices, plan.Layout(), free, num_copies):
+    if is_estimated_to_fit(task, devices, plan.Layout(), free, num_copies):
         # Keep the full mesh if several processes must take part, or if the model has a shard_map
         # that refers to the mesh. Every device then repeats the same work.
         if jax.process_count() == 1 and not has_regions:
             # Take the first device, and keep every axis with size 1.
             mesh = Mesh(mesh.devices[(slice(1),) * mesh.devices.ndim], mesh.axis_names)
-        return ReferenceLayout("one device", planned.task, mesh)
+        return ReferenceLayout(ONE_DEVICE, planned.task, mesh)
     if has_regions:  # The compiler will show whether this fits.
         specs = planned.plan.specs.value
+    elif other_mesh := choose_reference_mesh(task, mesh, free, num_copies):
+        mesh = other_mesh
+        specs = infer_reference_specs(task, mesh)
     else:
-        case = _make_loss_case(task, devices)
-        possible = (x for x in case.layouts() if not case.refusal(x))
-        fitting = [x for x in possible if _fits(task, devices, x, free, num_copies)]
-        if not fitting:
-            return None
-        # Prefer a different layout than the step's, so that a compiler bug does not affect both.
-        layout = min(fitting, key=lambda x: (x == mesh_to_layout(mesh), x.model, x.data))
-        mesh = build_mesh(layout.sizes, devices)
-        specs = infer_specs(task.loss, task.params, task.batch, mesh, **task.loss_keywords)
-    name = f"{format_mesh(mesh)}, because with this batch the model fits no single device"
-    return ReferenceLayout(name, planned.task, mesh, specs)
-
-
-def _make_loss_case(task: Task, devices: list[Any]) -> plan.LossCase:
-    """Returns the cost model's input for the full batch, without micro-batches or remat.
-
-    Without remat, the estimate does not depend on the device's memory, so any value will do.
-    """
-    case = TaskCosts(task, devices, "none").model.case(plan.Layout(), 1e15)
-    return dataclasses.replace(case, accumulate=1, more_axes=())
-
-
-def _fits(task: Task, devices: list[Any], layout: plan.Layout, free: float, copies: int) -> bool:
-    memory = (
-        _make_loss_case(task, devices[: math.prod(layout.sizes.values())]).predict(layout).memory
-    )
-    return memory.total + copies * memory.parameters <= free
+        return None
+    return ReferenceLayout(describe_sharded_reference(mesh), planned.task, mesh, specs)

@@ -56,9 +56,10 @@ from jdml.trainer.state.held import HeldTrainState, copy_with_sharding
 from jdml.trainer.state.trainer_state import TrainerState
 from jdml.trainer.task.loss_call import LossExtras
 from jdml.trainer.task.task import Task
-from jdml.verification.comparison import Comparison, rebase_updates, without_warnings
+from jdml.verification.comparison import Comparison, Probe, Reruns, without_warnings
 from jdml.verification.exchange_errors import ExchangeCheck, Gradients
 from jdml.verification.harmful_errors import GradientProbes, drop_harmless_errors
+from jdml.verification.memory import REMEDY, explaining_lack_of_memory
 from jdml.verification.outcome import StepOutcome
 from jdml.verification.result import Verification
 from jdml.verification.rounding import (
@@ -96,13 +97,13 @@ def verify(state: TrainerState, batch: PyTree, tolerance: float | None) -> Verif
     batch = planned.step.place(batch) if jax.process_count() > 1 else batch
     memory = state.task.options.budget(list(planned.mesh.devices.flat)).limit
     state_bytes = describe(planned.abstract).bytes_per_device
-    for scope in _iter_scopes(state, batch, memory, state_bytes):
-        if (result := _compare(state, scope, tolerance, memory - state_bytes)) is not None:
-            return result
+    with explaining_lack_of_memory():
+        for scope in _iter_scopes(state, batch, memory, state_bytes):
+            if (result := _compare(state, scope, tolerance, memory - state_bytes)) is not None:
+                return result
     raise ValueError(
         f"verify: your own program does not fit into {format_bytes(memory)} on each device, beside "
-        f"the training state of {format_bytes(state_bytes)}. Pass shorter samples, or verify a "
-        "smaller model."
+        f"the training state of {format_bytes(state_bytes)}. Pass {REMEDY}."
     )
 
 
@@ -127,7 +128,7 @@ def _compare(
     exact = _without_codecs(planned)
     run = functools.partial(_run_step, state, batch, layout, reference.optimizer is not None)
     start, actual = run(exact, measure_exchange if means else None)
-    compressed = None if exact is planned else run(planned)[1]
+    compressed = None if exact is planned else run(planned)[1].select(())
     with jax.set_mesh(None):
         compiled, size = layout.compile(reference, start)
         if size > free:
@@ -136,6 +137,7 @@ def _compare(
         expected = expected._replace(state={path: expected.state[path] for path in actual.state})
         before = StepOutcome(None, {}, {}, *map(_leaves_by_path, (start.state, start.params)))
         comparison = Comparison(actual, expected, before)
+        del actual, expected  # The comparison frees what it no longer needs.
         update_errors = {} if has_exact_update else comparison.pop_update_errors()
         task, backend = state.task, platform(planned.mesh)
         epsilon = find_coarsest_epsilon(task.jaxpr, backend)
@@ -144,10 +146,11 @@ def _compare(
         result = comparison.judge(
             f"{num_workers} workers of one device each" if num_workers > 1 else layout.name,
             tolerance or min_tolerance(epsilon),
-            probes.run_perturbed if tolerance is None else None,
+            Reruns(lambda: compiled(start), probes.run_perturbed) if tolerance is None else None,
         )
         if exchange.suspects:
-            drop_harmless_errors(exchange, probes.for_gradients(expected, reference.sample_dims))
+            gradient_probes = probes.for_gradients(comparison.expected, reference.sample_dims)
+            drop_harmless_errors(exchange, gradient_probes)
         remedy = "verify a Trainer without precision="
         if task.options.precision is None:
             remedy = suggest_higher_precision(task.jaxpr, backend)
@@ -175,14 +178,13 @@ class _ReferenceProbes:
     def _angle_weights(self) -> set[str]:
         return find_angle_weights(self.task.params, self.task.jaxpr)
 
-    def run_perturbed(self, seed: int) -> StepOutcome:
+    def run_perturbed(self, seed: int) -> Probe:
         """Returns the outcome for weights and gradients with other last bits."""
         start = self.start
         params = perturb(start.params, self.epsilon, seed, self._angle_weights)
         gradients = perturb(start.gradients, self.epsilon, seed)
-        probe = self.reference(start._replace(params=params, gradients=gradients))
-        weights = rebase_updates(probe.weights, *map(_leaves_by_path, (params, start.params)))
-        return probe._replace(weights=weights)
+        outcome = self.reference(start._replace(params=params, gradients=gradients))
+        return Probe(outcome, _leaves_by_path(params))
 
     def for_gradients(self, expected: StepOutcome, sample_dims: PyTree) -> GradientProbes:
         """Returns what is needed to rule out a codec's harmless errors."""
@@ -192,7 +194,7 @@ class _ReferenceProbes:
             float(expected.loss) * float(start.scale),
             start.batch,
             sample_dims,
-            with_rounding=lambda seed: self.run_perturbed(seed).gradients,
+            with_rounding=lambda seed: self.run_perturbed(seed).outcome.gradients,
             with_batch=lambda batch: self.reference(start._replace(batch=batch)).gradients,
             with_offset=self._differentiate_with_offset,
         )
@@ -373,7 +375,7 @@ def _run_step(
     Returns the inputs for the reference and the step's outcome, both on the reference's devices.
     ``measure_exchange`` is given the workers' gradients, and the optimizer's random key.
     """
-    loss, (params, model_state) = state.task.model_loss, state.weights()
+    loss, (params, model_state) = state.task.model_loss, state.training_weights()
     init_state, step = make_gradient_reporting_step(
         planned.step,
         GradientReportingProgram if measure_exchange is None else WorkerGradientsProgram,
