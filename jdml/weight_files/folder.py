@@ -17,6 +17,7 @@ from jdml.weight_files.safetensors import DTYPES, Entry, fetch_slice, read_heade
 from jdml.weight_files.sub_byte import is_sub_byte
 
 CONFIG, ONE_FILE, INDEX = "config.json", "model.safetensors", "model.safetensors.index.json"
+PIPELINE = "model_index.json"  # lists the models of a pipeline of diffusers
 PYTORCH_SUFFIXES = (".bin", ".pt", ".pth")
 
 MODEL, ABOUT, SPECIAL = "tokenizer.json", "tokenizer_config.json", "special_tokens_map.json"

@@ -20,7 +20,9 @@ from jdml.weight_files.folder import (
     CHAT_FILES,
     CONFIG,
     INDEX,
+    LIBRARY_STEMS,
     ONE_FILE,
+    PIPELINE,
     PYTORCH_SUFFIXES,
     choose_entry_file,
     list_entry_files,
@@ -149,20 +151,22 @@ def _choose_weights(repository: _Repository, subfolder: str) -> str:
     """Returns the path of a subfolder's entry file; raises ``ValueError`` with the choices."""
     prefix = f"{subfolder}/" if subfolder else ""
     paths = _list_below(repository, prefix)
-    if entry := choose_entry_file([path for path in paths if "/" not in path]):
+    entries = list_entry_files(paths)
+    entry = choose_entry_file([path for path in paths if "/" not in path])
+    # Beside its subfolders, a pipeline may have a large file with all models in another format.
+    if entry and (entries[entry].stem in LIBRARY_STEMS or PIPELINE not in paths):
         return prefix + entry
     where = f"{repository.model.name}/{prefix}".removesuffix("/")
-    if pickles := [
-        x for x in paths if x.endswith(PYTORCH_SUFFIXES) and not list_entry_files(paths)
-    ]:
+    pickles = [path for path in paths if path.endswith(PYTORCH_SUFFIXES)]
+    if pickles and not entries:
         raise ValueError(
             f"{where} has no safetensors, and {pickles[0]} is a pickle of PyTorch, which can run "
             "code when it is opened; load it with its library and save it again"
         )
-    if not list_entry_files(paths):  # the subfolder may be misspelled
-        prefix, paths = "", list(repository.files)
+    if not entries:  # the subfolder may be misspelled
+        prefix, entries = "", list_entry_files(repository.files)
     # A subfolder stands for all its files.
-    choices = sorted({x.rpartition("/")[0] or x for x in list_entry_files(paths)})
+    choices = sorted({x.rpartition("/")[0] or x for x in entries})
     if not choices:
         return f"{subfolder}/{ONE_FILE}".removeprefix("/")  # its download tells what is wrong
     choices = [f"{repository.model.name}/{prefix}{choice}" for choice in choices]

@@ -8,7 +8,15 @@ from collections.abc import Callable, Collection, Iterator
 from typing import Any
 
 from jdml.runtime.storage import list_folder
-from jdml.weight_files.folder import ABOUT, CHAT_FILES, CONFIG, LIBRARY_STEMS, MODEL, parse_json
+from jdml.weight_files.folder import (
+    ABOUT,
+    CHAT_FILES,
+    CONFIG,
+    LIBRARY_STEMS,
+    MODEL,
+    PIPELINE,
+    parse_json,
+)
 
 VOCABULARY_FILES = (
     MODEL,
@@ -59,7 +67,7 @@ _SETTINGS = (
     CONFIG,
     *QUANTIZATION_FILES,
     # A pipeline of diffusers without subfolders
-    "model_index.json",
+    PIPELINE,
     "scheduler_config.json",
     # sentence-transformers
     "modules.json",

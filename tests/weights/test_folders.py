@@ -142,7 +142,7 @@ def test_the_subfolders_of_a_pipeline_load_by_name_and_then_without_the_hub(
 ):
     unet = in_shards(f"{FILE}.index.json", NAME + "{}.safetensors") | {"config.json": "{}"}
     files = {f"unet/{name}": x for name, x in (unet | {FP16: OLD}).items()}
-    files |= {"model_index.json": "{}", "text/model.safetensors": OLD}
+    files |= {"model_index.json": "{}", "text/model.safetensors": OLD, "whole.safetensors": OLD}
     files |= {"text/tokenizer_config.json": "{}", "text/vocab.txt": ""}
     with serving(write(tmp_path / "hub", files)) as (address, asked):
         ask(address)

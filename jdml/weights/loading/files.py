@@ -30,6 +30,7 @@ from jdml.weight_files.folder import (
     INDEX,
     LIBRARY_STEMS,
     ONE_FILE,
+    PIPELINE,
     PYTORCH_SUFFIXES,
     Place,
     WeightsName,
@@ -180,7 +181,7 @@ def _find_weight_files(caller: str, path: epath.Path) -> _WeightFiles:
         return _find_weight_files(caller, path / entry)
     if files:
         return _WeightFiles(files)
-    if (path / "model_index.json").exists():
+    if (path / PIPELINE).exists():
         parts = [x for x in entries if x.is_dir() and any(x.glob("*.safetensors"))]
         raise FileNotFoundError(
             f"{caller}: {path} is a pipeline of diffusers; give the subfolder of one model with "
