@@ -47,7 +47,7 @@ help:
 	@echo 'make lint          run ruff and mypy'
 	@echo 'make test-tpu      run the tests that compile for TPUs; needs x86 Linux, but no TPU'
 	@echo 'make test-gpu      run the tests that compile for GPUs; needs Linux and 5 GB, but no GPU'
-	@echo 'make test-peers    run the tests that compare with transformers, peft, TRL and llama.cpp'
+	@echo 'make test-peers    run the tests that compare with transformers, timm, diffusers, peft, TRL and llama.cpp'
 	@echo 'make test-install  install the wheel without pins; run the program of the README and jdml train'
 	@echo 'make test-newest   run the quick tests with the newest releases, also beyond the bounds'
 	@echo 'make pins          move the pins in constraints/ and the upper bounds, then run make test'
