@@ -19,10 +19,7 @@ from jdml._typing import PyTree
 from jdml.plan.compiler.program import count_device_bytes
 from jdml.runtime.out_of_memory import needing_memory
 
-REMEDY = (
-    "fewer or shorter examples, such as sequences of 512 tokens, or verify a model with fewer "
-    "layers on the same mesh"
-)
+REMEDY = "fewer or shorter examples, or verify a model with fewer layers on the same mesh"
 """What to pass instead, if a comparison does not fit."""
 
 
