@@ -149,9 +149,34 @@ def test_a_counter_that_starts_differently_is_refused():
         plan(ADMM._replace(init=init), make_step(ADMM))
 
 
-@pytest.mark.parametrize("method", [MEAN, ADMM], ids=["mean", "admm"])
-def test_apply_if_finite_around_a_method_is_refused(method):
-    tx = optax.apply_if_finite(method, 5)
+BAD_X = X.copy()
+BAD_X[0, 0] = np.nan  # in the shard of one worker
+
+
+@pytest.mark.parametrize("mesh", [DATA, {"data": 2, "fsdp": 2}], ids=["data", "fsdp"])
+def test_apply_if_finite_around_the_mean_skips_and_counts_like_one_device(mesh):
+    tx = optax.apply_if_finite(MEAN, 2)
+    step = jit(jax.jit(make_step(tx)), mesh)
+    state = step.init(make_create(tx), X)
+    plain_tx = optax.apply_if_finite(SGD, 2)
+    expected = make_create(plain_tx)()
+    # Optax gives up after the third error in a row, although these are of different workers.
+    for x in (X, BAD_X, X, BAD_X, BAD_X[::-1], BAD_X):
+        state = step(*state, x)
+        expected = make_step(plain_tx, library=jax)(*expected, x)
+        for actual, wanted in zip(jax.tree.leaves(state), jax.tree.leaves(expected), strict=True):
+            np.testing.assert_allclose(actual, np.broadcast_to(wanted, actual.shape), atol=1e-6)
+    assert np.isnan(expected[0]).any()
+
+
+def test_apply_if_finite_around_admm_skips_a_bad_batch_on_all_workers():
+    tx = optax.apply_if_finite(ADMM, 5)
+    actual = run(tx, make_step(tx), [X, BAD_X, X, X, BAD_X, X])
+    np.testing.assert_allclose(actual, run(ADMM, make_step(ADMM), [X] * 4), atol=1e-6)
+
+
+def test_another_optax_wrapper_with_a_local_condition_is_refused():
+    tx = optax.conditionally_transform(MEAN, lambda step, value: value < 9, forward_extra_args=True)
     with pytest.raises(ValueError, match=DEADLOCK + ".*Wrap only the optimizer"):
         plan(tx, make_step(tx))
 

@@ -11,6 +11,7 @@ from typing import NoReturn
 
 from jdml.aggregate.description import METHOD_SCOPE
 from jdml.custom_step.options import CALLER
+from jdml.custom_step.workers.finite_guards import is_from_optax
 from jdml.custom_step.workers.objective import warn_of_changed_objective
 from jdml.custom_step.workers.state_variation import (
     StateVariation,
@@ -21,13 +22,7 @@ from jdml.custom_step.workers.variation import DivergentBranch, Source, get_main
 from jdml.runtime.warn import warn_once_per_job
 from jdml.runtime.warning_categories import ResultWarning
 from jdml.tracing.dataflow import Labels
-from jdml.tracing.walk import (
-    describe_location,
-    get_frames,
-    get_name_stack,
-    is_in_package,
-    is_user_file,
-)
+from jdml.tracing.walk import describe_location, get_name_stack
 from jdml.train.step.assembly import WORKERS
 
 
@@ -89,26 +84,14 @@ def _refuse_branch(branch: DivergentBranch) -> NoReturn:
     advice = _advise_on_agreement(source)
     if any(METHOD_SCOPE in get_name_stack(equation) for equation in branch.path):
         subject = "the state that tells the method when to communicate"
-    elif _is_from_optax(branch):
+    elif is_from_optax(branch.path[-1]):
         subject = "the condition of an Optax wrapper"
-        advice = (
-            "Wrap only the optimizer, as in optax.apply_if_finite(optax.adam(...), 5), and put "
-            "that after mean_gradients or inside the method."
-        )
+        advice = "Wrap only the optimizer, and put that after mean_gradients or inside the method."
     raise ValueError(
         f"{CALLER}: at {describe_location(*branch.path)}, {subject} depends on each worker's own "
         f"{source.value}, so some workers could skip a collective over {WORKERS!r} while the "
         f"others wait forever. {advice}"
     )
-
-
-def _is_from_optax(branch: DivergentBranch) -> bool:
-    for frame in get_frames(branch.path[-1]):  # from the innermost
-        if is_user_file(frame.file_name):
-            return False
-        if is_in_package(frame.file_name, "optax"):
-            return True
-    return False
 
 
 def _advise_on_agreement(source: Source) -> str:

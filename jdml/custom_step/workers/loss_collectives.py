@@ -18,6 +18,7 @@ from jax.sharding import Mesh
 from jdml._internals.axes import binding_axes
 from jdml.custom_step.arguments import FlatStep, StepTrace
 from jdml.custom_step.gradient_call import TracedLoss, gradient_p
+from jdml.custom_step.workers.finite_guards import with_agreed_guards
 from jdml.tracing.interpret import trace_replacement
 from jdml.tracing.primitives import get_named_axes, get_primitive_name
 from jdml.tracing.walk import rewrite_jaxpr, walk_equations
@@ -25,12 +26,17 @@ from jdml.train.step.assembly import WORKERS
 
 
 class FlatWorkerStep(FlatStep):
-    """A step with workers, whose losses the planner can evaluate even if they communicate."""
+    """A step with workers, whose losses the planner can evaluate even if they communicate.
+
+    In each of its traces, the workers agree on Optax's tests for finite gradients.
+    """
 
     def trace(
         self, leaves: Sequence[Any], mesh: Mesh | None, axes: Mapping[str, int] | None = None
     ) -> StepTrace:
         trace = super().trace(leaves, mesh, axes)
+        with binding_axes(dict(axes or {})):
+            trace = trace._replace(jaxpr=with_agreed_guards(trace.jaxpr))
         if not axes:  # Only the planner passes them.
             return trace
 
