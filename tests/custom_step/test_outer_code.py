@@ -60,6 +60,52 @@ def test_a_policy_equals_its_reference_in_bfloat16(is_in_loop):
     assert not jdml.jit(step, {"data": 1}, precision="bfloat16")(STUDENT, STUDENT, TOKENS).any()
 
 
+def run_mlp(weights, x):
+    return jnp.tanh(x @ weights[0]) @ weights[1]
+
+
+def simulate(weights, x):
+    return jax.lax.scan(lambda x, _: (jnp.sin(x @ weights[0]), None), x, length=3)[0]
+
+
+def run_scanned(weights, x):
+    return jax.lax.scan(lambda x, w: (jnp.tanh(x @ w), None), x, weights)[0]
+
+
+def predict(w, x):
+    return x @ w
+
+
+# The targets from two arguments of weights, and the number of their products that are rounded.
+TARGETS = {
+    "lone": (lambda a, b, x: x @ a[0], 0),
+    "linear chain": (lambda a, b, x: x @ a[0] @ a[1] + x @ b[0], 0),
+    "repeated": (lambda a, b, x: simulate(a, x), 0),
+    "network": (lambda a, b, x: run_mlp(a, x), 2),
+    "two arguments": (lambda a, b, x: run_mlp((a[0], b[0]), x), 2),
+    "scanned network": (lambda a, b, x: run_scanned(b, x), 1),
+    "network with a head": (lambda a, b, x: run_mlp(a, x) @ a[2], 3),
+    "network between simulators": (lambda a, b, x: run_mlp(a, x @ b[0]) @ b[1], 2),
+    "copy of the model": (lambda a, b, x: predict(a[0], x), 1),
+}
+
+
+@pytest.mark.parametrize("name", TARGETS)
+def test_precision_rounds_networks_outside_of_the_loss_but_no_lone_product(name):
+    make_targets, num_rounded = TARGETS[name]
+
+    def step(w, a, b, x):
+        targets = make_targets(a, b, x)
+        return jdml.value_and_grad(lambda w: ((predict(w, x) - targets) ** 2).mean())(w)
+
+    w = normal(8, 8)
+    lowered = jdml.jit(step, {"data": 2}, precision="bfloat16").lower(
+        w, [w] * 3, np.stack([w] * 2), normal(6, 8)
+    )
+    products = re.findall(r"dot_general.*-> tensor<.*x(\w+)>", lowered.as_text())
+    assert products.count("bf16") == num_rounded + 2  # with the loss's product and its transpose
+
+
 @pytest.mark.parametrize("prints_in_loss", [False, True])
 def test_side_effects_run_once_and_in_order(prints_in_loss):
     seen = []

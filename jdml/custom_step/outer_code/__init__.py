@@ -5,6 +5,7 @@
 Reading order:
 
 1. ``examples`` finds the outer code that works on examples, unlike an optimizer.
+   ``lone_products`` tells a network's layers in it from a simulator's matmul.
 2. ``selection`` chooses the equations that can move into a loss, and ``merging`` moves them.
 3. ``sites`` decides while planning whether each loss gains from that.
 4. ``precision`` casts the layers that stay outside.

@@ -11,6 +11,7 @@ from jax.extend.core import ClosedJaxpr, JaxprEqn, Var
 from jdml.custom_step.analysis.roles import StepAnalysis, get_operand_shapes
 from jdml.custom_step.equation_paths import EquationPath, to_label_rule
 from jdml.custom_step.gradient_call import gradient_p
+from jdml.custom_step.outer_code.lone_products import find_lone_products
 from jdml.custom_step.workers.draws import find_per_example_draws
 from jdml.tracing.dataflow import NO_LABELS, Labels, propagate_labels
 from jdml.tracing.primitives import OpKind, get_op_kind
@@ -26,20 +27,28 @@ class ExampleFlow:
       arrays: The operands that hold examples, at any depth.
       readers: The equations with such an operand.
       layers: The equations that multiply examples by a weight, and those that enclose them.
+      lone_products: With ``precision=``, such equations that belong to no network. They are not
+        among the layers, and must stay as they are written.
       input_size: The number of elements in the largest array of the step's batch.
     """
 
     def __init__(self, jaxpr: ClosedJaxpr, analysis: StepAnalysis) -> None:
         self.arrays: set[Var] = set()
         self.readers: set[JaxprEqn] = set()
-        self.layers: set[JaxprEqn] = set()
         self.input_size = max((analysis.leaves[i].size for i in analysis.batch_dims), default=0)
         self._layer_shapes = analysis.outer_layer_shapes
         self._draws = find_per_example_draws(jaxpr, analysis)
+        self._weight_positions: dict[EquationPath, int] = {}
         labels = [NO_LABELS] * len(analysis.leaves)
         for index in analysis.batch_dims:
             labels[index] = _FROM_EXAMPLES
         propagate_labels(jaxpr, labels, to_label_rule(self._visit))
+
+        lone: set[EquationPath] = set()
+        if self._weight_positions and analysis.step.options.precision is not None:
+            lone = find_lone_products(jaxpr, analysis, self._weight_positions)
+        self.layers: set[JaxprEqn] = set().union(*(self._weight_positions.keys() - lone))
+        self.lone_products = {path[-1] for path in lone} - self.layers
 
     def _visit(self, path: EquationPath, operands: list[Labels]) -> list[Labels] | None:
         equation = path[-1]
@@ -48,7 +57,7 @@ class ExampleFlow:
                 self.arrays.add(operand)
                 self.readers.add(equation)
         if self._is_layer(equation, operands):
-            self.layers.update(path)
+            self._weight_positions[path] = operands.index(NO_LABELS)
         if path in self._draws:
             return [_FROM_EXAMPLES]
         shapes = list(map(get_shape, equation.outvars))

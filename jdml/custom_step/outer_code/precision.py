@@ -1,7 +1,7 @@
 """Applies ``precision=`` to the layers of a training step that stay outside of its losses.
 
-A policy must round in a rollout as it does in its loss. A *layer* is any product of examples and a
-weight. The other matmuls out there keep float32, such as Muon's or that of a confusion matrix.
+A policy must round in a rollout as it does in its loss. A *layer* is a product of examples and a
+network's weight. The other matmuls out there keep float32, such as Muon's or a simulator's.
 """
 
 from collections.abc import Callable
@@ -35,7 +35,7 @@ def describe_outer_precision(step: ClosedJaxpr, analysis: StepAnalysis) -> list[
 
 
 def _describe_cast_layers(analysis: StepAnalysis) -> list[str]:
-    """Names these layers, because a linear simulator, say, looks like a frozen network."""
+    """Names these layers, because a nonlinear simulator, say, may look like a frozen network."""
     if not _can_find_layers(analysis):
         return []
     written = analysis.trace.jaxpr
@@ -70,6 +70,7 @@ def _can_find_layers(analysis: StepAnalysis) -> bool:
 def _make_model_check(step: ClosedJaxpr, flow: ExampleFlow) -> Callable[[JaxprEqn], bool]:
     """Returns a check for layers, and for matmuls that a loss has too, such as attention's."""
     layer_results = set(collect_outputs(flow.layers))
+    lone_results = set(collect_outputs(flow.lone_products))
     lines_in_losses = set()
     for call in find_gradient_calls(step):
         for equation in walk_equations(call.params["loss"].jaxpr):
@@ -79,6 +80,8 @@ def _make_model_check(step: ClosedJaxpr, flow: ExampleFlow) -> Callable[[JaxprEq
     def is_in_model(equation: JaxprEqn) -> bool:
         if equation.outvars[0] in layer_results:
             return True
+        if equation.outvars[0] in lone_results:
+            return False
         reads_examples = not flow.arrays.isdisjoint(filter_variables(equation.invars))
         return reads_examples and describe_location(equation) in lines_in_losses
 

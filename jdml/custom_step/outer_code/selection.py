@@ -220,6 +220,8 @@ class Selector:
                 return False
             if get_op_kind(inner) is OpKind.COLLECTIVE:
                 return False
+            if inner in self._flow.lone_products:  # In the loss, `precision=` would round it.
+                return False
             if inner in self._flow.layers and _is_sampling_loop(inner):
                 return False
         return True
