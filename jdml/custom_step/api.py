@@ -109,7 +109,9 @@ def jit(
       graph, graph_updates: As for ``nnx.jit``, and by default Flax's current settings. If either is
         False, changes to the variables of NNX objects reach the caller, but not those to their
         attributes. An ``nnx.State`` that the step changes and returns is a copy, as under
-        ``jax.jit``, unless you pass one of these options and both are True.
+        ``jax.jit``, unless you pass one of these options and both are True. Without either option,
+        a step warns if it changes a ``State`` without returning it, or returns one that shares an
+        argument's variables.
       axis_roles: What the axes of your own mesh are for, as in ``{"x": "data", "y": "model"}``.
         Common names, such as ``batch`` and ``tp``, need no entry. An axis without a role, or with
         the role None, is left to the model's annotations.

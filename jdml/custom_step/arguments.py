@@ -11,7 +11,6 @@ from typing import Any, NamedTuple, Self
 
 import jax
 import numpy as np
-from flax import nnx
 from jax.extend.core import ClosedJaxpr
 from jax.sharding import Mesh
 from jax.sharding import PartitionSpec as P
@@ -29,6 +28,7 @@ from jdml.sharding.constrain import no_mesh, use_rules
 from jdml.sharding.jit_arguments import CallArguments, parameter_positions
 from jdml.sharding.jit_function import PureStep
 from jdml.sharding.jit_leaves import is_static
+from jdml.sharding.jit_variables import flag_nnx_params
 from jdml.sharding.paths import leaves_with_paths
 from jdml.sharding.samples import resolve_sample_dims
 from jdml.sharding.user_mesh.caller import get_callers_context
@@ -139,7 +139,7 @@ class FlatStep:
                 for leaf_index, dim in enumerate(dims, start=len(self.infos)):
                     self.given_dims[leaf_index] = dim
             named_leaves = leaves_with_paths({name: tree})
-            for (path, _), is_nnx_param in zip(named_leaves, _flag_nnx_params(tree), strict=True):
+            for (path, _), is_nnx_param in zip(named_leaves, flag_nnx_params(tree), strict=True):
                 unique_path = make_unique(path, taken_paths)
                 self.infos.append(
                     LeafInfo(argument, unique_path, is_nnx_param, argument in donated)
@@ -234,14 +234,6 @@ def _list_argument_trees(call: CallArguments) -> list[tuple[int, PyTree]]:
         trees.append((argument, call.variables.get(module_index)))
     trees.extend(enumerate(call.args))
     return trees
-
-
-def _flag_nnx_params(tree: PyTree) -> list[bool]:
-    """Returns for each leaf whether it is inside an ``nnx.Param``."""
-    flags = []
-    for node in jax.tree.leaves(tree, is_leaf=lambda node: isinstance(node, nnx.Param)):
-        flags += [isinstance(node, nnx.Param)] * len(jax.tree.leaves(node))
-    return flags
 
 
 def make_unique(path: str, taken: set[str]) -> str:

@@ -62,6 +62,12 @@ def check_loss_options(analysis: StepAnalysis, is_first_plan: bool) -> None:
                 "no batch, or is differentiated with respect to its examples.",
                 NoEffectWarning,
             )
+        elif not analysis.sites and (obstacle := analysis.recording_obstacle):
+            raise ValueError(
+                f"{CALLER}: {name}= cannot apply to the gradient at "
+                f"{abridged(analysis.plain_gradient_lines, 2)}, because {obstacle}. Change that, "
+                f"or leave out {name}=."
+            )
         elif not analysis.sites:
             raise ValueError(
                 f"{CALLER}: {name}= applies to a loss on a batch that jdml.value_and_grad or "
@@ -69,9 +75,12 @@ def check_loss_options(analysis: StepAnalysis, is_first_plan: bool) -> None:
                 f"step has none. Use one of these two functions, or leave out {name}=."
             )
         if lines := analysis.plain_gradient_lines:
+            reason = (
+                f", because {analysis.recording_obstacle}" if analysis.recording_obstacle else ""
+            )
             warn_once_per_job(
                 f"{CALLER}: {name}= does not apply to the gradient at {abridged(lines, 2)}, which "
-                "JAX computes directly.",
+                f"JAX computes directly{reason}.",
                 NoEffectWarning,
             )
 
@@ -133,8 +142,9 @@ def check_accumulation(
     if reason := find_accumulation_obstacle(task, count, device):
         raise ValueError(
             f"{CALLER}: accumulate={count} would change the result of the loss at "
-            f"{task.site.line}, because {reason}. Batch normalization is a common cause. "
-            "Leave accumulate= out, or use smaller batches with optax.MultiSteps."
+            f"{task.site.line}, as far as jdml can tell, because {reason}. Batch normalization and "
+            "ODE solvers are common causes. Leave accumulate= out, or use smaller batches with "
+            "optax.MultiSteps."
         )
     if is_first_plan:
         for other in others:
@@ -185,7 +195,8 @@ def warn_about_layout(signature: ProgramSignature) -> None:
     if analysis.step.options.codec is not None and mesh.shape.get(WORKERS, 1) == 1:
         warn_once_per_job(
             f"{CALLER}: codec= is unused, because it compresses the all-reduce over {WORKERS!r}, "
-            f"and the mesh is {dict(mesh.shape)}. Add that axis, or name one in axis_roles=.",
+            f"and the mesh is {dict(mesh.shape)}. Give that axis several devices, name one in "
+            "axis_roles=, or leave out codec=.",
             NoEffectWarning,
         )
     if repeated := describe_repeated_work(signature):

@@ -8,6 +8,7 @@ the call is transformed, as by ``vmap`` or a second ``grad``, it becomes JAX's o
 
 import contextlib
 import dataclasses
+import enum
 import functools
 from collections.abc import Callable, Sequence
 from typing import Any, Self
@@ -52,6 +53,22 @@ def is_in_step() -> bool:
     return _recording_state.value is not _OUTSIDE_STEP
 
 
+class RecordingObstacle(enum.Enum):
+    """Why ``jdml.value_and_grad`` leaves a loss to JAX. Each value is a clause for messages."""
+
+    NOT_REAL = "it is holomorphic, or with respect to integers or Python numbers"
+    READS_REF = "its loss closes over a jax.Ref"
+    RULE_WITH_CLOSURE = (
+        "a custom derivative in its loss closes over an array of the step, instead of taking it as "
+        "an argument"
+    )
+
+    @property
+    def scope(self) -> str:
+        """The name that marks the equations of such a gradient."""
+        return f"jdml_{self.name.lower()}"
+
+
 @dataclasses.dataclass(frozen=True, eq=False, repr=False)
 class TracedLoss(HiddenJaxpr):
     """A loss, with the arrays that it closes over turned into arguments.
@@ -60,11 +77,13 @@ class TracedLoss(HiddenJaxpr):
       jaxpr: Maps ``(*params, *closed_over)`` to ``(loss, *aux)``.
       num_params: The number of leading arguments that are differentiated.
       paths: The path of each of them within its argument of the user's loss.
+      non_params: The positions of those that only Flax's tree mode differentiates.
     """
 
     jaxpr: ClosedJaxpr
     num_params: int
     paths: tuple[str, ...] = ()
+    non_params: tuple[int, ...] = ()
 
     def __repr__(self) -> str:
         return f"TracedLoss(num_params={self.num_params})"

@@ -5,6 +5,7 @@ is recorded in a primitive (see ``gradient_call``), to be rewritten and differen
 Otherwise JAX differentiates it at once.
 """
 
+import contextlib
 import dataclasses
 import functools
 import itertools
@@ -20,8 +21,15 @@ from jax.interpreters.partial_eval import dce_jaxpr
 from jdml._checks import refuse
 from jdml._internals.tracing import is_only_staged
 from jdml._typing import PyTree
-from jdml.custom_step.gradient_call import TracedLoss, gradient_p, is_recording, recording
+from jdml.custom_step.gradient_call import (
+    RecordingObstacle,
+    TracedLoss,
+    gradient_p,
+    is_recording,
+    recording,
+)
 from jdml.custom_step.graph_mode import GraphMode, resolve_graph_mode
+from jdml.custom_step.nnx_warnings import warning_of_gradients
 from jdml.custom_step.pure_loss import CALLER, PureLoss
 from jdml.sharding.jit_leaves import release_flax_cache
 from jdml.sharding.paths import leaves_with_paths
@@ -67,7 +75,8 @@ def value_and_grad(
       allow_int, holomorphic, reduce_axes: As for ``jax.grad``, where the last must be empty.
       graph, graph_updates: As for ``nnx.grad``, and by default Flax's current settings. If either
         is False, the gradient of an NNX module has its type and covers all of its arrays, as under
-        ``jax.grad``.
+        ``jax.grad``. If only Flax's setting is False, and the module has variables without a
+        gradient, such as dropout's counter, the gradient is still that of its parameters.
 
     Returns:
       A function with the arguments of ``fun`` that returns ``(loss, grads)``, or with ``has_aux``
@@ -145,6 +154,9 @@ class _Gradient:
         def call(*args: Any, **kwargs: Any) -> tuple[Any, Any]:
             release_flax_cache()
             loss = PureLoss(fun, args, kwargs, selectors, self.has_aux, self.mode)
+            if not self.allow_int and _needs_filter(loss):
+                mode = self.mode._replace(is_graph=True, updates_graphs=True)
+                loss = PureLoss(fun, args, kwargs, selectors, self.has_aux, mode)
             (value, (aux, changes)), grads = self._differentiate(loss)
             aux, grads = loss.finish(aux, changes, grads)
             grads = tuple(grads) if isinstance(self.argnums, Sequence) else grads[0]
@@ -168,23 +180,47 @@ class _Gradient:
     def _differentiate(self, loss: PureLoss) -> tuple[Any, PyTree]:
         if not self.allow_int:
             _check_differentiable(loss.params)
-        if is_recording() and not self.holomorphic and (recorded := _record_gradient(loss)):
-            return recorded
+        scope: contextlib.AbstractContextManager[None] = contextlib.nullcontext()
+        if is_recording():
+            recorded = RecordingObstacle.NOT_REAL if self.holomorphic else _record_gradient(loss)
+            if isinstance(recorded, RecordingObstacle):
+                scope = jax.named_scope(recorded.scope)
+            elif recorded is not None:
+                return recorded
+        observed = warning_of_gradients(loss, _name_non_params(loss))
         differentiate = jax.value_and_grad(
-            loss, has_aux=True, holomorphic=self.holomorphic, allow_int=self.allow_int
+            observed, has_aux=True, holomorphic=self.holomorphic, allow_int=self.allow_int
         )
-        with recording(False):
+        with recording(False), scope:
             return differentiate(loss.params)
+
+
+def _needs_filter(loss: PureLoss) -> bool:
+    """Checks whether the tree mode has selected variables that cannot have a gradient."""
+    non_params = loss.find_non_params()
+    leaves = jax.tree.leaves(loss.params) if non_params else []
+    return any(_lacks_gradient(leaves[index]) for index in non_params)
+
+
+def _name_non_params(loss: PureLoss) -> dict[int, str]:
+    """Returns leaf index → path, for the floating-point leaves of ``find_non_params``."""
+    if not (non_params := loss.find_non_params()):
+        return {}
+    _, paths = loss.describe()
+    leaves = jax.tree.leaves(loss.params)
+    return {index: paths[index] for index in non_params if is_float(leaves[index])}
+
+
+def _lacks_gradient(leaf: Any) -> bool:
+    if hasattr(leaf, "dtype"):
+        return not jnp.issubdtype(leaf.dtype, jnp.inexact)
+    return isinstance(leaf, int | str) or callable(leaf)  # JAX decides about other types.
 
 
 def _check_differentiable(params: list[PyTree]) -> None:
     """Raises ``TypeError`` for a leaf without a gradient; unlike JAX's error, it names the leaf."""
     for path, leaf in itertools.chain(*map(leaves_with_paths, params)):
-        if hasattr(leaf, "dtype"):
-            is_invalid = not jnp.issubdtype(leaf.dtype, jnp.inexact)
-        else:  # JAX decides about other types.
-            is_invalid = isinstance(leaf, int | str) or callable(leaf)
-        if not is_invalid:
+        if not _lacks_gradient(leaf):
             continue
         kind = getattr(leaf, "dtype", type(leaf).__name__)
         raise TypeError(
@@ -194,15 +230,18 @@ def _check_differentiable(params: list[PyTree]) -> None:
         )
 
 
-def _record_gradient(loss: PureLoss) -> tuple[Any, PyTree] | None:
+def _record_gradient(loss: PureLoss) -> tuple[Any, PyTree] | RecordingObstacle | None:
     """Emits a gradient call, and returns what ``jax.value_and_grad(loss, has_aux=True)`` would.
 
-    Returns None if JAX must differentiate the loss immediately, or raise an error about it.
+    If JAX must differentiate the loss immediately, it returns the reason. It returns None under
+    another transformation, and for a loss about which JAX will raise an error.
     """
     params, structure = jax.tree.flatten(loss.params)
     # Under another transformation, such as vmap or an outer grad, the gradient is needed now.
-    if not params or not all(is_only_staged(param) and is_float(param) for param in params):
+    if not params or not all(map(is_only_staged, params)):
         return None
+    if not all(map(is_float, params)):
+        return RecordingObstacle.NOT_REAL
     with recording(False):  # A gradient inside the loss, as in a penalty, is part of that loss.
         traced = trace_call(loss, loss.params, reported_as=loss.describe())
     jaxpr = traced.jaxpr
@@ -210,8 +249,8 @@ def _record_gradient(loss: PureLoss) -> tuple[Any, PyTree] | None:
     is_scalar = isinstance(loss_type, jax.core.ShapedArray) and loss_type.shape == ()
     if not is_scalar or not jnp.issubdtype(loss_type.dtype, jnp.floating):
         return None
-    if not _can_differentiate_later(jaxpr):
-        return None
+    if obstacle := _find_obstacle(jaxpr):
+        return obstacle
 
     # The step's arrays that the loss closes over, such as the batch, become operands of the call.
     is_traced = [isinstance(constant, jax.core.Tracer) for constant in jaxpr.consts]
@@ -228,7 +267,7 @@ def _record_gradient(loss: PureLoss) -> tuple[Any, PyTree] | None:
         paths += [path for path, _ in leaves_with_paths(tree)]
     loss_jaxpr = jax.make_jaxpr(without_closure)(params, closed_over)
     loss_jaxpr, closed_over = _drop_unread_arrays(loss_jaxpr, closed_over)
-    recorded = TracedLoss(loss_jaxpr, len(params), tuple(paths))
+    recorded = TracedLoss(loss_jaxpr, len(params), tuple(paths), tuple(loss.find_non_params()))
     results = gradient_p.bind(*params, *closed_over, loss=recorded)
     grads = results[: len(params)]
     outputs = results[len(params) :]
@@ -253,18 +292,37 @@ def _drop_unread_arrays(loss: ClosedJaxpr, closed_over: list[Any]) -> tuple[Clos
     return ClosedJaxpr(jaxpr, loss.consts), list(read_arrays)
 
 
-def _can_differentiate_later(jaxpr: ClosedJaxpr) -> bool:
+def _find_obstacle(loss: ClosedJaxpr) -> RecordingObstacle | None:
     """Checks that a loss needs nothing from the current trace except its closed-over arrays.
 
     A custom derivative is Python code that runs only under ``grad``, and may close over a tracer.
     """
-    if any(isinstance(constant, jax.Ref) for constant in jaxpr.consts):
-        return False
-    for equation in filter(has_user_derivative, walk_equations(jaxpr)):
+    if any(isinstance(constant, jax.Ref) for constant in loss.consts):
+        return RecordingObstacle.READS_REF
+    for equation in filter(has_user_derivative, walk_equations(loss)):
         rule = trace_custom_derivative(equation)
-        if rule is None:  # It cannot be traced here.
-            return False
-        constants = (*rule.forward.consts, *rule.backward.consts)
-        if any(isinstance(constant, jax.core.Tracer) for constant in constants):
-            return False
-    return True
+        if rule is None:  # Only the whole gradient shows whether and how this rule is called.
+            return _find_obstacle_in_gradient(loss)
+        if _has_tracer([*rule.forward.consts, *rule.backward.consts]):
+            return RecordingObstacle.RULE_WITH_CLOSURE
+    return None
+
+
+def _find_obstacle_in_gradient(loss: ClosedJaxpr) -> RecordingObstacle | None:
+    num_params = len(loss.in_avals)
+    is_traced = [isinstance(constant, jax.core.Tracer) for constant in loss.consts]
+    closed_over = list(itertools.compress(loss.consts, is_traced))
+
+    def differentiate(params: list[Any], closed_over: list[Any]) -> list[Any]:
+        constants = replace_leaves(loss.consts, is_traced, closed_over)
+        return TracedLoss(ClosedJaxpr(loss.jaxpr, constants), num_params).differentiate(*params)
+
+    try:
+        gradient = jax.make_jaxpr(differentiate)(loss.in_avals, closed_over)
+    except Exception:  # JAX's own gradient then raises the error, unless the closure has caused it.
+        return RecordingObstacle.RULE_WITH_CLOSURE
+    return RecordingObstacle.RULE_WITH_CLOSURE if _has_tracer(gradient.consts) else None
+
+
+def _has_tracer(constants: Sequence[Any]) -> bool:
+    return any(isinstance(constant, jax.core.Tracer) for constant in constants)

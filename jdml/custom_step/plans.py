@@ -33,6 +33,7 @@ from jdml.custom_step.creation import PlannedState, TracedState
 from jdml.custom_step.debugging import with_short_tracebacks
 from jdml.custom_step.memory import FittedProgram, fit_in_memory
 from jdml.custom_step.meshes import check_worker_axis, find_given_mesh, get_planner_mesh
+from jdml.custom_step.nnx_warnings import warn_of_nnx_behavior
 from jdml.custom_step.options import CALLER, JitOptions
 from jdml.custom_step.passed_batch import IndivisibleBatchError
 from jdml.custom_step.planner import plan_step, plan_workers
@@ -275,6 +276,7 @@ class StepPlans:
             self._newest_training_mesh = mesh
 
         checks.warn_of_new_types(signature)
+        warn_of_nnx_behavior(signature.layout.analysis)
         user = signature.layout.analysis.step.tracer.user or signature.user_mesh
         if self.newest_mesh is None or self.newest_mesh.value != user:
             self.newest_mesh = Decision(user, mesh.chosen_by, mesh.reason)

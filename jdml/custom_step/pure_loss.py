@@ -34,8 +34,12 @@ from jdml.sharding.jit_variables import (
     VariableTracker,
     check_no_hijax,
     copy_variables,
+    find_shared_variable,
+    flag_nnx_params,
     identify_contents,
     list_variables,
+    warn_of_shared_result,
+    warn_of_write_back,
     write_back,
 )
 from jdml.sharding.paths import holds_modules, leaves_with_paths
@@ -83,6 +87,7 @@ class PureLoss:
         self._warn_of_repeated_params(selected_ids)
         self._new_structure: Any = None
         self._updated_places: VariablePlaces = {}
+        self._shared_param: str | None = None
 
     def __call__(self, params: list[PyTree]) -> tuple[Any, tuple[Any, PyTree]]:
         # NNX lets only the trace that created a variable change it, so the loss gets copies.
@@ -93,6 +98,10 @@ class PureLoss:
         bare = {index: VariableTracker(arguments[index]) for index in self._with_bare_variables}
         tracker = NodeTracker(CALLER, copies if self._mode.updates_graphs else ())
         value, aux = self._call_user_loss(arguments)
+        if self._mode.updates_graphs:
+            # The step updates the parameters after this call, but not the statistics.
+            own_params = nnx.filter_state(variables, nnx.Param)
+            self._shared_param = find_shared_variable({"aux": hide_nodes(aux, copies)}, own_params)
         self._new_structure, aux = tracker.finish(aux)
         after = nnx.state(copies, graph=True) if self._mode.updates_graphs else variables
         changed = self._find_changed_state(before, variables, after)
@@ -100,17 +109,35 @@ class PureLoss:
 
     def describe(self) -> tuple[Callable[..., Any], list[str]]:
         """Returns the user's loss and the paths of its parameters, for JAX's tracer errors."""
-        names = dict(enumerate(parameter_positions(self._fun)))
         paths = []
         for position, tree in zip(self._param_positions, self.params, strict=True):
-            name = names.get(position, f"args[{position}]")
-            paths += [path for path, _ in leaves_with_paths({name: tree})]
+            paths += [path for path, _ in leaves_with_paths({self._get_name(position): tree})]
         return self._fun, paths
+
+    def find_non_params(self) -> list[int]:
+        """Returns the leaves of ``params`` that are there only because Flax is in tree mode."""
+        if self._mode.updates_graphs or self._mode.is_explicit:
+            return []
+        is_non_param = []
+        for position, tree in zip(self._param_positions, self.params, strict=True):
+            parts, structure = jax.tree.flatten(self._arguments[position], is_leaf=_is_model)
+            for part, selected in zip(parts, structure.flatten_up_to(tree), strict=True):
+                # Beside a module, as in (model, temperature), every array is a parameter.
+                is_module = isinstance(part, nnx.Pytree)
+                for is_param in flag_nnx_params(selected):
+                    is_non_param.append(is_module and not is_param)
+        return [index for index, is_other in enumerate(is_non_param) if is_other]
+
+    def _get_name(self, position: int) -> str:
+        names = dict(enumerate(parameter_positions(self._fun)))
+        return names.get(position, f"args[{position}]")
 
     def finish(self, aux: PyTree, changes: PyTree, grads: list[PyTree]) -> tuple[Any, list[PyTree]]:
         """Applies the changes of the last call, and returns ``(aux, grads)`` for the user."""
         changed, bare_updates = changes
         self._update_nodes(changed)
+        if self._shared_param is not None and not self._mode.is_explicit:
+            warn_of_shared_result(CALLER, "the loss", self._shared_param, "pass graph=True")
         if self._updated_places:
             owned = nnx.state(self._nodes, graph=True)
             repeated = RepeatedVariables(self._with_bare_variables, owned)
@@ -129,6 +156,11 @@ class PureLoss:
                 # which discards the changes to a differentiated argument.
                 if position not in self._param_positions:
                     raise
+                continue
+            argument = self._arguments[position]
+            is_state = not is_node(argument) and not holds_modules(argument)
+            if is_state and position in self._param_positions and not self._mode.is_explicit:
+                warn_of_write_back(CALLER, "the loss", self._get_name(position), "pass graph=True")
 
     def _warn_of_repeated_params(self, selected_ids: set[int]) -> None:
         """Warns if a variable is passed twice in a way on which JAX and NNX disagree."""

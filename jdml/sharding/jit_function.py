@@ -17,6 +17,7 @@ from jdml.runtime.warning_categories import ResultWarning
 from jdml.sharding.jit_arguments import CallArguments, join_arguments
 from jdml.sharding.jit_leaves import (
     NodeTracker,
+    hide_nodes,
     is_static,
     list_nodes,
     restore_leaves,
@@ -27,7 +28,10 @@ from jdml.sharding.jit_variables import (
     RepeatedVariables,
     VariablePlaces,
     VariableTracker,
+    find_shared_variable,
     list_variables,
+    warn_of_shared_result,
+    warn_of_write_back,
     write_back,
 )
 from jdml.sharding.paths import leaves_with_paths
@@ -79,6 +83,7 @@ class PureStep:
         # The objects' graph definition, if the step changes more than arrays, as `eval()` does.
         self._new_structure: Any = None
         self._returned_modules: dict[int, int] = {}
+        self._shared_result: str | None = None
 
     def __call__(self, *arrays: PyTree) -> tuple[PyTree, Any]:
         # Unwrapping also copies the containers, which a trace that fails may have changed.
@@ -91,6 +96,8 @@ class PureStep:
         bare = {index: VariableTracker(args[index]) for index in self._plain_indices}
         tracker = NodeTracker(self._caller, modules if self._updates_graphs else before)
         outputs = self._call_function(args)
+        # A variable that is itself an argument is always returned as the caller's.
+        self._shared_result = find_shared_variable({"result": hide_nodes(outputs, modules)}, before)
         self._has_single_output = type(outputs) is not tuple
         outputs = (outputs,) if self._has_single_output else outputs
         if self._updates_graphs:
@@ -118,6 +125,13 @@ class PureStep:
         if updates:
             self._index_bare_variables(arrays, results)
         return results
+
+    def warn_of_shared_variables(self, way_to_keep: str) -> None:
+        """Warns where the last trace follows ``nnx.jit``, and ``jax.jit`` gives another result."""
+        for argument in self._updated_places:
+            warn_of_write_back(self._caller, "the step", self._names[argument], way_to_keep)
+        if self._shared_result is not None:
+            warn_of_shared_result(self._caller, "the step", self._shared_result, way_to_keep)
 
     def _hide_returned_modules(
         self, by_index: dict[int, Any], outputs: tuple[Any, ...]

@@ -126,6 +126,7 @@ class JitProgram:
         self.is_explicit = is_explicit
         self._specs = jax.tree.map(explicit.get_array_spec, (call.variables, call.args))
         variables, outputs = jax.eval_shape(self._trace, call.variables, call.args)
+        self._pure_step.warn_of_shared_variables("use the module itself instead of its State")
         self._new_variables: Any = jax.tree.structure(variables)
         is_first_state = 0 in find_returned_state(call.args, outputs)
         stacked = find_stacked_weights(call, settings.sample_dims, is_first_state)

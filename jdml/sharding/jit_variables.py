@@ -16,6 +16,7 @@ from flax import nnx
 from jdml._typing import PyTree
 from jdml.runtime.warn import warn_once_per_job
 from jdml.runtime.warning_categories import ResultWarning
+from jdml.sharding.jit_leaves import is_node
 from jdml.sharding.paths import leaves_with_paths
 
 VariablePlaces = dict[int, list[int]]
@@ -30,6 +31,14 @@ def is_variable(node: Any) -> bool:
 def list_variables(tree: PyTree) -> list[Any]:
     """Returns the NNX variables in a pytree."""
     return list(filter(is_variable, jax.tree.leaves(tree, is_leaf=is_variable)))
+
+
+def flag_nnx_params(tree: PyTree) -> list[bool]:
+    """Returns for each leaf whether it is inside an ``nnx.Param``."""
+    flags = []
+    for node in jax.tree.leaves(tree, is_leaf=lambda node: isinstance(node, nnx.Param)):
+        flags += [isinstance(node, nnx.Param)] * len(jax.tree.leaves(node))
+    return flags
 
 
 def copy_variables(tree: PyTree) -> PyTree:
@@ -108,6 +117,36 @@ def write_back(arguments: Sequence[Any], places: VariablePlaces, updates: Sequen
         originals = list_variables(arguments[argument])
         for index, variable in zip(indices, list_variables(update), strict=True):
             originals[index].update_from_state(variable)
+
+
+def find_shared_variable(results: PyTree, variables: PyTree) -> str | None:
+    """Returns the path in ``results`` of one of ``variables`` that is outside of any NNX object."""
+    ids = set(map(id, list_variables(variables)))
+    for path, node in leaves_with_paths(results, is_leaf=is_node):
+        if id(node) in ids:
+            return path
+    return None
+
+
+def warn_of_write_back(caller: str, function: str, name: str, way_to_keep: str) -> None:
+    """Warns that bare variables of the argument ``name`` change, which they did not up to 0.7."""
+    warn_once_per_job(
+        f"{caller}: {function} changes variables of {name!r} without returning them, so the "
+        "caller's variables change too, as in NNX. To leave those unchanged, as JAX and jdml 0.7 "
+        f"do, begin {function} with {name} = nnx.clone({name}). To keep the changes, "
+        f"{way_to_keep}.",
+        ResultWarning,
+    )
+
+
+def warn_of_shared_result(caller: str, function: str, path: str, way_to_keep: str) -> None:
+    """Warns that a returned variable follows its object, of which it was a snapshot up to 0.7."""
+    warn_once_per_job(
+        f"{caller}: {function} returns a variable of its arguments at {path!r}, so that result "
+        "changes with every later update, as in NNX. For a snapshot, as in JAX and jdml 0.7, "
+        f"return nnx.clone(...) of it. To keep sharing the variable, {way_to_keep}.",
+        ResultWarning,
+    )
 
 
 class RepeatedVariables:

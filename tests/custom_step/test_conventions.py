@@ -18,6 +18,7 @@ from jdml.sharding import collectives, jit_step
 from jdml.sharding.constrain import no_mesh
 from jdml.train import Checkpointer
 from tests.custom_step.programs import SGD, WIDTH, normal, update
+from tests.support.marks import expects_nnx_behavior
 
 pytestmark = pytest.mark.slow
 
@@ -125,6 +126,7 @@ OPTIONS = {
 }
 
 
+@expects_nnx_behavior
 @pytest.mark.parametrize("option", OPTIONS)
 @pytest.mark.parametrize("style", STYLES)
 def test_each_style_trains_and_resumes_like_plain_flax(style, option, tmp_path):
@@ -150,6 +152,7 @@ def test_each_style_trains_and_resumes_like_plain_flax(style, option, tmp_path):
     assert_same(actual[:3], jax.tree.leaves(expected)[:3], 1e-3 if option == "codec" else 1e-5)
 
 
+@expects_nnx_behavior
 @pytest.mark.parametrize("is_global", [False, True])
 @pytest.mark.parametrize("mode", MODES)
 def test_gradients_and_effects_are_those_of_the_mode(mode, is_global):
@@ -177,6 +180,7 @@ def test_gradients_and_effects_are_those_of_the_mode(mode, is_global):
         assert_same(run(jdml), run(nnx))
 
 
+@expects_nnx_behavior
 @pytest.mark.parametrize("mode", MODES)
 def test_a_module_may_hold_arrays_in_a_tuple(mode):
     def shifted_loss(model, x):
@@ -225,6 +229,7 @@ def count(state, other=None):
     state["calls"][...] += 1
 
 
+@expects_nnx_behavior
 @pytest.mark.parametrize("jit", [jdml.jit, jit_step])
 def test_a_state_changes_in_place_unless_it_is_returned(jit):
     old = nnx.state(Model())
@@ -237,6 +242,7 @@ def test_a_state_changes_in_place_unless_it_is_returned(jit):
         jit(count, {"data": 8})(old, old)
 
 
+@expects_nnx_behavior
 def test_a_step_that_changes_a_state_in_place_donates_only_what_it_changes():
     def update_average(params, average, x):
         average["kernel"][...] = (average["kernel"][...] + params["kernel"][...]) / 2
@@ -388,17 +394,6 @@ def test_a_step_can_add_a_variable_as_under_nnx_jit():
         nnx.jit(record)(expected, X)
         assert step(actual, X) is actual
         assert_same(actual, expected)
-
-
-def test_a_write_back_is_logged_with_advice_that_works(capsys):
-    def evaluate(state, copy):
-        nnx.merge(graphdef, state, copy=copy).calls[...] += 1
-
-    graphdef, state = nnx.split(Model())
-    for copy in (True, False):
-        jdml.jit(evaluate, static_argnums=1)(state, copy)
-        assert state["calls"][...] == (not copy)
-        assert ("changes state/calls in place" in capsys.readouterr().out) == (not copy)
 
 
 def test_a_state_that_is_returned_through_a_map_is_not_written_back(capsys):

@@ -1,5 +1,7 @@
 """``jdml.value_and_grad`` has the results of NNX's, inside and outside of ``jdml.jit``."""
 
+import equinox.internal
+import jax
 import jax.numpy as jnp
 import pytest
 from flax import nnx
@@ -70,3 +72,37 @@ def test_gradients_and_updates_are_those_of_nnx(name):
 def test_an_invalid_loss_is_explained(gradient, message):
     with pytest.raises(TypeError, match=message):
         jdml.jit(gradient)(normal(4))
+
+
+def solve(w, x):
+    """Marks its step size as adaptive solvers do, with a derivative rule that only raises."""
+    for _ in range(2):
+        slope = jnp.tanh(x @ w)
+        size = jax.lax.stop_gradient(0.2 / (1 + jnp.abs(slope).max()))
+        x += equinox.internal.nondifferentiable(size) * slope
+    return x
+
+
+@pytest.mark.slow
+def test_a_loss_with_an_unused_rule_that_raises_gets_micro_batches():
+    def loss_fn(w, x):
+        return jnp.mean(jax.vmap(solve, (None, 0))(w, x) ** 2)
+
+    w, x = normal(4, 4), normal(8, 4, seed=1)
+    step = jdml.jit(jdml.grad(loss_fn), {"data": 2}, accumulate=2)
+    assert_close(step(w, x), jax.grad(loss_fn)(w, x))
+    assert "2 micro-batches" in str(step.explain())
+
+
+@pytest.mark.slow
+def test_a_loss_that_cannot_be_planned_is_told_the_true_reason():
+    def step(w, scale, x):
+        rescale = jax.custom_vjp(lambda y: y)
+        rescale.defvjp(lambda y: (y, None), lambda _, cotangent: (scale * cotangent,))
+        return jdml.grad(lambda w: rescale(x @ w).mean())(w)
+
+    arguments = normal(4, 4), 2.0, normal(8, 4, seed=1)
+    reason = "because a custom derivative in its loss closes over an array of the step"
+    assert reason in " ".join(str(jdml.jit(step).explain(*arguments)).split())
+    with pytest.raises(ValueError, match=reason):
+        jdml.jit(step, accumulate=2)(*arguments)

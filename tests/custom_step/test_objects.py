@@ -10,6 +10,7 @@ from jax.sharding import PartitionSpec as P
 import jdml
 from jdml.sharding import Rules, jit_step
 from tests.custom_step.programs import SGD, normal
+from tests.support.marks import expects_nnx_behavior
 
 pytestmark = pytest.mark.slow
 
@@ -87,6 +88,7 @@ def run_twice(step):
 
 @pytest.mark.parametrize("jit", JITS)
 @pytest.mark.parametrize("name", EFFECTS)
+@expects_nnx_behavior
 def test_a_step_has_the_effects_that_it_has_without_jdml(name, jit):
     def step(model, x):
         model(x)

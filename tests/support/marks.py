@@ -23,6 +23,9 @@ expects_separate_models = pytest.mark.filterwarnings(
 )
 """For a test whose workers exchange nothing on purpose."""
 
+expects_nnx_behavior = pytest.mark.filterwarnings("ignore:.*jdml 0.7:jdml.ResultWarning")
+"""For a test that shares the variables of a ``State``, or differentiates statistics, on purpose."""
+
 with_emulators = [
     pytest.mark.slow,
     pytest.mark.skipif(

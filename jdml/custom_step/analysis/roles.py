@@ -36,6 +36,7 @@ from jdml.custom_step.analysis.weights import (
 from jdml.custom_step.arguments import FlatStep, StepTrace
 from jdml.custom_step.gradient_call import (
     FlatFunction,
+    RecordingObstacle,
     TracedLoss,
     find_gradient_calls,
     locate_gradient_call,
@@ -46,6 +47,7 @@ from jdml.tracing.primitives import OpKind, get_op_kind
 from jdml.tracing.trace import build_graph, mark_arguments
 from jdml.tracing.walk import (
     get_frames,
+    get_name_stack,
     get_scan_counts,
     get_shape,
     is_user_file,
@@ -175,6 +177,16 @@ class StepAnalysis:
         """The source lines that differentiate a model with ``jax.grad``, not ``jdml.grad``."""
         backward = filter(is_in_backward_pass, self.outer_contractions)
         return list(dict.fromkeys(map(_locate_differentiation, backward)))
+
+    @property
+    def recording_obstacle(self) -> str:
+        """Why ``jdml.grad`` has left one of those gradients to JAX, or ``""`` if it has not."""
+        for node in filter(is_in_backward_pass, self.outer_contractions):
+            names = "/".join(map(get_name_stack, node.equations))
+            for obstacle in RecordingObstacle:
+                if obstacle.scope in names:
+                    return obstacle.value
+        return ""
 
     @property
     def unplanned_lines(self) -> list[str]:

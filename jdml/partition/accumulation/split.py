@@ -278,6 +278,8 @@ class LossSplit:
         ordered = list(filter(set(preferred).__contains__, self._equations))
         ordered += [x for x in self._equations if not self._after_first_pass.isdisjoint(x.outvars)]
         path = find_first_mixing(flow.analysis, ordered, flow.from_batch) or ordered[:1]
+        if path and get_op_kind(path[-1]) is OpKind.UNKNOWN:
+            return f"{_describe_equation(path)}, which jdml does not know, may need the whole batch"
         return f"{_describe_equation(path) if path else 'the loss'} needs the whole batch"
 
 
