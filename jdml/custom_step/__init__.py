@@ -19,7 +19,8 @@ Reading order:
 7. ``runner`` calls a program, ``runner_cache`` finds the runner for a call, and ``plans`` makes a
    missing one. ``creation`` creates the state, and ``processes`` supports several processes.
 8. ``api``, ``step`` and ``stages`` are the public interface. ``options`` and ``checks`` validate
-   its arguments, and ``messages`` describes the plan for ``step_log`` to print.
+   its arguments, and ``messages`` describes the plan for ``step_log`` to print. ``donation`` and
+   ``nnx_warnings`` give further advice.
 9. ``debugging`` and ``nans`` support JAX's debugging tools, and ``verify`` compares a step with
    one device.
 """

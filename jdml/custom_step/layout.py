@@ -23,6 +23,7 @@ from jdml.compiler.planning.mesh import get_fixed_sizes, resolve_mesh
 from jdml.compiler.planning.sequence import UnshardableSequenceError
 from jdml.custom_step.analysis.dim_sources import DimsKey
 from jdml.custom_step.analysis.roles import StepAnalysis
+from jdml.custom_step.donation import with_donation_advice
 from jdml.custom_step.options import CALLER, JitOptions
 from jdml.custom_step.outer_code.precision import describe_outer_precision
 from jdml.custom_step.outer_code.sites import MergedSites
@@ -30,13 +31,11 @@ from jdml.custom_step.specs import choose_result_specs, choose_specs
 from jdml.custom_step.stored_plans import make_plan_store
 from jdml.custom_step.tasks import (
     SiteTask,
-    list_copied_leaves,
     list_resident_leaves,
     make_site_task,
 )
 from jdml.plan.layout import AXES as ALL_AXES
 from jdml.plan.step_plan import Decision, StepPlan
-from jdml.runtime.wording import format_bytes
 from jdml.sharding.divisibility import count_shards
 from jdml.sharding.platforms import first_device
 from jdml.sharding.user_mesh.roles import UserMesh, rename_spec
@@ -206,27 +205,6 @@ def find_retyped_weight(layout: CustomStepLayout, user: UserMesh) -> str | None:
         if count_shards(axes, user.mesh) > 1:
             return step.infos[index].path
     return None
-
-
-def describe_donation(analysis: StepAnalysis) -> str:
-    """Returns advice on the state that is not donated, or ``""`` if there is none."""
-    infos = analysis.step.infos
-    copied = [index for index in list_copied_leaves(analysis) if not analysis.is_small(index)]
-    if not copied:
-        return ""
-    positions = {infos[index].argument for index in copied}
-    positions |= {info.argument for info in infos if info.is_donated}
-    return f"donate_argnums={tuple(sorted(positions))} saves a second copy of the state"
-
-
-def with_donation_advice(error: StepTooLargeError, analysis: StepAnalysis) -> StepTooLargeError:
-    """Extends an out-of-memory error, if donating the state would help."""
-    advice = describe_donation(analysis)
-    if not advice:
-        return error
-    size = format_bytes(analysis.count_bytes(list_copied_leaves(analysis)))
-    message = f"{str(error).rstrip('.')}. {advice}, which has {size} before sharding."
-    return StepTooLargeError(message)
 
 
 def with_outer_advice(error: StepTooLargeError, merged: MergedSites) -> StepTooLargeError:

@@ -28,9 +28,9 @@ from jdml.compiler.planning.memory import compute_available_budget
 from jdml.compiler.planning.memory_errors import StepTooLargeError
 from jdml.compiler.planning.memory_plan import build_within_budget
 from jdml.compiler.planning.mesh import format_mesh, plan_to_layout
+from jdml.custom_step.donation import with_donation_advice
 from jdml.custom_step.layout import (
     PlannedLoss,
-    with_donation_advice,
     with_outer_advice,
     with_written_losses,
 )
@@ -103,9 +103,12 @@ def check_state_fits(signature: ProgramSignature) -> None:
     size = _count_state_bytes(signature)
     limit = analysis.step.options.budget(list(mesh.devices.flat)).limit
     if size > limit:
+        remedy = "Give more devices to 'fsdp', or leave out mesh="
+        if signature.mesh.chosen_by != "user" or mesh.shape.get("fsdp", 1) == len(jax.devices()):
+            remedy = "Use more devices, or a smaller state"
         error = StepTooLargeError(
             f"{CALLER}: on {format_mesh(mesh)}, the state takes {format_bytes(size)} of a device, "
-            f"which may use {format_bytes(limit)}. Give more devices to 'fsdp', or leave out mesh=."
+            f"which may use {format_bytes(limit)}. {remedy}."
         )
         raise with_donation_advice(error, analysis)
 

@@ -21,11 +21,11 @@ from jdml.compiler.report import Report, describe_compiler_options
 from jdml.compiler.unrolled_layers import describe_unrolled_layers
 from jdml.custom_step.analysis.roles import StepAnalysis
 from jdml.custom_step.analysis.used_gradients import find_used_gradients
-from jdml.custom_step.layout import describe_donation
+from jdml.custom_step.donation import describe_donation, list_leaves_to_donate
 from jdml.custom_step.memory import FittedProgram
 from jdml.custom_step.planned_gradient import PlannedGradient
 from jdml.custom_step.program import CustomProgram, ProgramSignature
-from jdml.custom_step.tasks import list_copied_leaves
+from jdml.custom_step.workers.finite_guards import has_agreed_guards
 from jdml.plan.compiler.program import count_device_bytes
 from jdml.runtime.wording import counted, format_bytes
 from jdml.sharding import Explanation
@@ -50,13 +50,18 @@ def describe_layout(signature: ProgramSignature) -> list[str]:
     if signature.workers:
         workers = counted(signature.mesh.value.shape[WORKERS], "worker")
         lines.append(f"the step runs on each of {workers}; {_describe_batch(signature)}")
+        if has_agreed_guards(signature.layout.analysis.trace.jaxpr):
+            lines.append(
+                "optax.apply_if_finite wraps a method, so the workers compare their tests in every "
+                "step, and all skip it if any has a gradient that is not finite"
+            )
     lines += signature.layout.notes
     weight_specs = [loss.plan.specs.value for loss in signature.layout.losses]
     lines += describe_unused_fsdp(signature.mesh, weight_specs)
     lines += _describe_unplanned_gradients(signature.layout.analysis)
     lines += _describe_avoidable_copies(signature)
     lines += _describe_unused_donation(signature)
-    lines += _describe_write_back(signature.layout.analysis)
+    lines += _describe_copied_arguments(signature.layout.analysis)
     lines += _describe_deep_loop(signature)
     return list(dict.fromkeys(lines))
 
@@ -69,20 +74,22 @@ def _describe_unplanned_gradients(analysis: StepAnalysis) -> Iterator[str]:
             "gradient accumulation, precision or codec"
         )
     if analysis.plain_gradient_lines:
+        reason = "; these need jdml.value_and_grad, outside of vmap and of other gradients"
+        if obstacle := analysis.recording_obstacle:
+            reason = f", because {obstacle}"
         yield (
             f"the gradient at {abridged(analysis.plain_gradient_lines, 2)} is sharded, but gets no "
-            "fused attention, rematerialization or gradient accumulation; these need "
-            "jdml.value_and_grad, outside of vmap and of other gradients"
+            f"fused attention, rematerialization or gradient accumulation{reason}"
         )
 
 
 def _describe_avoidable_copies(signature: ProgramSignature) -> Iterator[str]:
     """Yields advice on a large state that is not donated, and on large constants."""
     analysis = signature.layout.analysis
-    undonated = [signature.abstract_leaves[index] for index in list_copied_leaves(analysis)]
-    undonated_bytes = count_device_bytes(undonated)
+    undonated = list_leaves_to_donate(analysis)
+    undonated_bytes = count_device_bytes([signature.abstract_leaves[index] for index in undonated])
     if undonated_bytes >= _NOTABLE_BYTES:
-        yield f"{describe_donation(analysis)}, {format_bytes(undonated_bytes)} on a device"
+        yield describe_donation(analysis, undonated, f"{format_bytes(undonated_bytes)} on a device")
 
     constants = list(analysis.trace.jaxpr.consts)
     for site in analysis.sites:
@@ -110,16 +117,11 @@ def _describe_unused_donation(signature: ProgramSignature) -> Iterator[str]:
         )
 
 
-def _describe_write_back(analysis: StepAnalysis) -> Iterator[str]:
+def _describe_copied_arguments(analysis: StepAnalysis) -> Iterator[str]:
     if names := sorted(analysis.step.pure.copied_arguments):
         yield (
             f"the step returns a tree like {abridged(names, 2)}, so its changes do not reach the "
             "original, as under jax.jit; for nnx.jit's behavior, pass graph=True"
-        )
-    if paths := [analysis.step.infos[index].path for index in analysis.step.pure.written_back]:
-        yield (
-            f"the step changes {abridged(paths, 2)} in place, as under nnx.jit; to discard that, "
-            "as jax.jit does, use nnx.merge(..., copy=True)"
         )
 
 
