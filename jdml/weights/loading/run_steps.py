@@ -34,7 +34,10 @@ def find_checkpoint(path: Path, step: StepChoice) -> SavedStep | None:
         return None
     if step == "best":
         matching = _select_best(available)
-        wanted = "step that fit(best=) or Checkpointer(best_metric=) has recorded as the best"
+        wanted = (
+            "step that fit(best=) or Checkpointer(best_metric=) has recorded as the best, and no "
+            "folder 'best' whose metrics improve with every save"
+        )
     else:
         matching = [(folder, n) for folder, n in available if step in (None, "last", n)]
         wanted = f"step {step}"
