@@ -25,6 +25,7 @@ from jdml.compiler.report import Report
 from jdml.partition.pipeline import Schedule
 from jdml.plan.traced.case import Remat
 from jdml.rewrite.precision import Precision
+from jdml.runtime.attendance import require_all_processes
 from jdml.runtime.garbage import collecting_rarely
 from jdml.runtime.hosts import initialize
 from jdml.runtime.messages import run_on_rank0
@@ -549,9 +550,10 @@ class Trainer:
         """A copy of the model, as an instance of your own class, sharded over the mesh.
 
         If the workers' weights differ, this is their mean, unless the method keeps its own result:
-        ADMM gives its consensus and elastic averaging its center, as of the last round.
+        ADMM gives its consensus and elastic averaging its center, as of the last round. A
+        schedule-free optimizer gives its evaluation weights.
         """
-        params, model_state = self._copy_weights_for_user()
+        params, model_state = self._for_user(self._state.copy_model_weights())
         return self._build_model(params, self._state.task.model_loss.unwrap_state(model_state))
 
     @property
@@ -561,7 +563,8 @@ class Trainer:
         loss = self._state.task.model_loss
         if loss.average is None:
             raise ValueError("ema_model: there is no moving average; pass Trainer(..., ema=0.999).")
-        return self._build_model(*loss.evaluation_weights(*self._copy_weights_for_user()))
+        weights = self._for_user(self._state.copy_weights())
+        return self._build_model(*loss.evaluation_weights(*weights))
 
     def _build_model(self, params: PyTree, state: PyTree) -> Any:
         task = self._state.task
@@ -569,8 +572,8 @@ class Trainer:
         weights = task.tracer.with_own_types(user.to_user((params, state)), user.mesh)
         return task.model_loss.structure.merge(*weights)
 
-    def _copy_weights_for_user(self) -> tuple[PyTree, PyTree]:
-        weights = self._state.copy_weights()
+    def _for_user(self, weights: tuple[PyTree, PyTree]) -> tuple[PyTree, PyTree]:
+        """Returns the weights, after a warning if the user cannot evaluate them directly."""
         held = self._state.held
         if isinstance(held, HeldTrainState) and held.step.placer.is_local:
             specs = map(get_array_spec, jax.tree.leaves(weights))
@@ -629,6 +632,7 @@ class Trainer:
         # Imported lazily, so that importing the Trainer does not load the export code.
         from jdml.weights.exporting.export import export_weights
 
+        require_all_processes("export")
         target = as_destination(path)
         translation = TensorTranslation(
             rename, skip, transpose, reshape, missing_ok, "export", grow
