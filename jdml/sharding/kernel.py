@@ -20,7 +20,7 @@ The dim after the independent dims is the sequence. If the pass shards it too, o
 
 import dataclasses
 import functools
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Sequence
 from typing import Any, Protocol
 
 import jax
@@ -60,6 +60,10 @@ class Kernel(Protocol):
     def repeated_keys(self) -> RepeatedKeys:
         """The copies of heads in the second and third operand, for ``kernel_exchange``."""
 
+    @property
+    def shareable_operands(self) -> Container[int]:
+        """The positions of the float operands that ``vmap`` need not broadcast in full."""
+
     def results(self, *operands: PyTree) -> Sequence[jax.ShapeDtypeStruct]:
         """Returns the shapes of the results."""
 
@@ -69,15 +73,37 @@ class Kernel(Protocol):
     def run(self, device: Any, on_shards: bool, *operands: PyTree) -> Sequence[jax.Array]:
         """Computes the results. Unless ``on_shards`` is True, it may use only plain XLA ops."""
 
+    def run_differentiably(self, *operands: PyTree) -> Sequence[jax.Array]:
+        """Computes the results in plain JAX. A call of the kernel has the derivatives of this."""
+
+
+class LinearKernel(Kernel, Protocol):
+    """A kernel that computes a tangent, which reverse mode transposes."""
+
+    def transpose(
+        self,
+        call: Callable[..., list[jax.Array]],
+        cotangents: Sequence[jax.Array],
+        *operands: PyTree,
+    ) -> Sequence[jax.Array]:
+        """Returns the cotangents of those operands that are undefined primals.
+
+        ``call(kernel, *operands)`` calls another kernel with the same independent dims.
+        """
+
 
 def call_kernel(kernel: Kernel, num_dims: int, *operands: PyTree) -> list[jax.Array]:
     """Calls ``kernel`` on operands whose first ``num_dims`` dims are independent.
 
-    It has no derivative: call it in both passes of a ``jax.custom_vjp``.
+    Its derivatives do not use the kernel. For a faster gradient, call it in a custom rule.
     """
-    arrays, tree = jax.tree.flatten(operands)
     unassigned = {"axes": ((),) * num_dims, "mesh": None, "positions_axis": None}
-    return _kernel_p.bind(*unify_varying_axes(*arrays), kernel=kernel, tree=tree, **unassigned)
+    return _bind(kernel, *operands, **unassigned)
+
+
+def _bind(kernel: Kernel, *operands: PyTree, **sharding: Any) -> list[jax.Array]:
+    arrays, tree = jax.tree.flatten(operands)
+    return _kernel_p.bind(*unify_varying_axes(*arrays), kernel=kernel, tree=tree, **sharding)
 
 
 def assign_kernel_axes(
@@ -106,24 +132,44 @@ def _batching_rule(
         results = _kernel_p.bind(*arrays, **params)
         return results, [None] * len(results)
 
-    def move_to_front(x: jax.Array, dim: int | None) -> jax.Array:
+    def move_to_front(position: int, x: jax.Array, dim: int | None) -> jax.Array:
         if dim is not None:
             return jnp.moveaxis(x, dim, 0)
         # An unmapped float array is broadcast in full, because each mapped element has a separate
         # gradient for it. Masks have no gradient, so size 1 is enough.
-        size = mapped.size if jnp.issubdtype(x.dtype, jnp.floating) else 1
-        return jnp.broadcast_to(x, (size, *x.shape))
+        is_mask = not jnp.issubdtype(x.dtype, jnp.floating)
+        is_shared = is_mask or position in params["kernel"].shareable_operands
+        return jnp.broadcast_to(x, (1 if is_shared else mapped.size, *x.shape))
 
     params["axes"] = (entry_to_axes(mapped.spmd_name), *params["axes"])
-    results = _kernel_p.bind(*unify_varying_axes(*map(move_to_front, arrays, dims)), **params)
+    moved = map(move_to_front, range(len(arrays)), arrays, dims)
+    results = _kernel_p.bind(*unify_varying_axes(*moved), **params)
     return results, [0] * len(results)
 
 
-def _reject_jvp(*_: Any, **__: Any) -> None:
-    raise ValueError(
-        "fused attention has first derivatives in reverse mode only. For others use "
-        "jax.nn.dot_product_attention, without fuse_attention."
-    )
+def _jvp_rule(
+    arrays: Sequence[jax.Array], tangents: Sequence[Any], **params: Any
+) -> tuple[list[jax.Array], list[jax.Array]]:
+    """Takes the results from the kernel, and their tangents from ``run_differentiably``."""
+    nonzero = {i: tangent for i, tangent in enumerate(tangents) if type(tangent) is not ad.Zero}
+
+    def run(perturbed: dict[int, jax.Array]) -> list[jax.Array]:
+        operands = params["tree"].unflatten(perturbed.get(i, x) for i, x in enumerate(arrays))
+        return list(params["kernel"].run_differentiably(*operands))
+
+    _, result_tangents = jax.jvp(run, ({i: arrays[i] for i in nonzero},), (nonzero,))
+    return _kernel_p.bind(*arrays, **params), result_tangents
+
+
+def _transpose_rule(
+    cotangents: Sequence[Any], *arrays: Any, kernel: LinearKernel, tree: Any, **sharding: Any
+) -> list[jax.Array | None]:
+    if all(type(cotangent) is ad.Zero for cotangent in cotangents):
+        return [None] * len(arrays)
+    call = functools.partial(_bind, **sharding)
+    cotangents = list(map(ad.instantiate_zeros, cotangents))
+    gradients = iter(kernel.transpose(call, cotangents, *tree.unflatten(arrays)))
+    return [next(gradients) if ad.is_undefined_primal(x) else None for x in arrays]
 
 
 def _lower(
@@ -328,6 +374,7 @@ _kernel_p = core.Primitive("jdml_kernel")
 _kernel_p.multiple_results = True
 _kernel_p.def_impl(functools.partial(xla.apply_primitive, _kernel_p))
 _kernel_p.def_abstract_eval(_abstract_eval)
-ad.primitive_jvps[_kernel_p] = _reject_jvp
+ad.primitive_jvps[_kernel_p] = _jvp_rule
+ad.primitive_transposes[_kernel_p] = _transpose_rule
 batching.fancy_primitive_batchers[_kernel_p] = _batching_rule
 mlir.register_lowering(_kernel_p, _lower)

@@ -175,8 +175,15 @@ def find_pass_through_results(block: Sequence[JaxprEqn]) -> set[Var]:
 def _differentiates_bodies(equation: JaxprEqn) -> bool:
     """Checks whether JAX differentiates the nested jaxprs, which then determine the residuals."""
     kind = get_op_kind(equation)
-    is_custom = get_primitive_name(equation) == "custom_vjp_call"
-    return kind in CONTROL_FLOW and kind is not OpKind.WHILE and not is_custom
+    return kind in CONTROL_FLOW and kind is not OpKind.WHILE and not _has_backward_pass(equation)
+
+
+def _has_backward_pass(equation: JaxprEqn) -> bool:
+    """Checks for a ``custom_vjp``, or a ``custom_jvp`` around a kernel, as in fused attention."""
+    name = get_primitive_name(equation)
+    if name == "custom_jvp_call":
+        return any(get_op_kind(x) is OpKind.KERNEL for x in get_bodies(equation)[0].jaxpr.eqns)
+    return name == "custom_vjp_call"
 
 
 def _estimate_body_residuals(

@@ -8,7 +8,7 @@ ring attention, all-to-all attention (Ulysses), and gathered keys.
 # Reading order: blocks (scores in tiles), mask, order (the positions on each device), ring,
 # gathered, ulysses, context_parallel (the public functions). The kernels are in splash for TPUs,
 # and in cudnn and fused for GPUs. The replacements for JAX and Flax are in drop_in, which builds on
-# the modules whole, choice, implementations, masked_kernels, bias, strips and visible.
+# the modules whole, derivatives, choice, implementations, masked_kernels, bias, strips and visible.
 
 from jdml._deprecation.names import serve_deprecated
 from jdml.models.attention.context_parallel import attention_on_shards, divided_attention

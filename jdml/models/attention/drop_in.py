@@ -42,7 +42,8 @@ def dot_product_attention(
 
     It runs splash attention on TPUs, cuDNN's kernel on NVIDIA GPUs (for 16-bit floats), and a loop
     over tiles elsewhere. Each device computes its local examples and heads, without sharding rules.
-    It has first derivatives in reverse mode. For Flax's layers see :func:`flax_attention`.
+    Forward-mode and higher derivatives use no kernel, but a loop over blocks of queries. For Flax's
+    layers see :func:`flax_attention`.
 
     A kernel has to know which mesh axes shard the examples and the heads, and jdml's training steps
     infer them. If these axes are unknown, as under plain ``jax.jit``, the loop over tiles runs
@@ -268,7 +269,7 @@ class _Call:
         bias, keep = self._like_scores("bias", bias), self._like_scores("dropout", keep)
         if bias is not None and not jnp.issubdtype(bias.dtype, jnp.floating):
             bias = bias.astype(float)
-        # cuDNN has no float32, so query blocks keep the rarer forms and their higher derivatives.
+        # cuDNN has no float32, so the rarer forms of it stay in query blocks.
         is_plain = bias is None and key.shape == value.shape and precision is None
         is_fused = (
             keep is None

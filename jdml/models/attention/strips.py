@@ -3,6 +3,7 @@
 These options are dropout and returning the log-sum-exp, and for float32 also a precision, a bias or
 values of another width. A loop computes the scores of one block of queries (a *strip*) at a time,
 and the backward pass recomputes them. It is plain JAX, and needs no gradient or partitioning rule.
+It also provides the forward-mode and higher derivatives of the kernels (``derivatives.py``).
 
 Queries are [*batch, kv_heads, group, queries, head_dim], and keys and values are
 [*batch, kv_heads, 1, keys, head_dim].
@@ -33,11 +34,12 @@ def attend_in_strips(
     bias: jax.Array | None = None,
     keep: jax.Array | None = None,
     precision: Any = None,
+    softcap: float | None = None,
 ) -> tuple[jax.Array, jax.Array]:
     """``(softmax(scale · q kᵀ + bias) · keep) v``, and the log-sum-exp of each query's scores.
 
     ``bias`` and the boolean dropout mask ``keep`` broadcast to the scores, and ``precision``
-    applies to both matmuls.
+    applies to both matmuls. A ``softcap`` bounds the scaled scores, before the bias is added.
     """
     # The name lets automatic sharding identify the sequence dim of these arrays.
     query, key, value = checkpoint_name(arrays, QUERY_BLOCKS_SCOPE)
@@ -54,6 +56,8 @@ def attend_in_strips(
         scores = scale * jnp.einsum(
             "...gtd,...sd->...gts", query, key, precision=precision, preferred_element_type=wide
         )
+        if softcap is not None:
+            scores = softcap * jnp.tanh(scores / softcap)
         if bias is not None:
             scores += (bias if block_bias is None else block_bias).astype(wide)
         if (mask := visible(band, masks, rows, Span(0, num_keys))) is not None:

@@ -10,17 +10,17 @@ Queries are [*batch, kv_heads, group, queries, head_dim], and keys and values ar
 
 import dataclasses
 import functools
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import jax
 import jax.numpy as jnp
-from jax.ad_checkpoint import checkpoint_name
 
 from jdml.models.attention import cudnn
 from jdml.models.attention.bias import Bias, from_operand, to_operand
 from jdml.models.attention.choice import Choice, Needs, choose_implementation
-from jdml.models.attention.form import KEPT, Arrays
+from jdml.models.attention.derivatives import AttentionKernel, Floats, call_attention
+from jdml.models.attention.form import Arrays
 from jdml.models.attention.implementations import (
     HUGE,
     Blocks,
@@ -32,8 +32,8 @@ from jdml.models.attention.implementations import (
     loop_tile,
 )
 from jdml.models.attention.masked_kernels import BiasedCudnn, MaskedCudnn, MaskedSplash, call_tile
+from jdml.models.attention.strips import attend_in_strips
 from jdml.models.attention.visible import Band, Masks
-from jdml.sharding.kernel import call_kernel
 from jdml.sharding.kernel_exchange import (
     DISTINCT_KEYS,
     RepeatedKeys,
@@ -69,11 +69,13 @@ def attend(
         matches JAX's and Flax's attention.
       bias: floats that have the rank of the scores and broadcast to them.
     """
+    floats = list(arrays)
     if bias is not None:
-        bias = to_operand(bias, arrays[1].shape[-2])
-    leaves, tree = jax.tree.flatten((arrays, bias, masks))
-    (query, key, value), bias, _ = jax.tree.unflatten(tree, unify_varying_axes(*leaves))
-    output, is_blind = _attend(kernel, (query, key, value), masks, bias)
+        floats.append(to_operand(bias, arrays[1].shape[-2]))
+    leaves, tree = jax.tree.flatten((floats, masks))
+    floats, _ = jax.tree.unflatten(tree, unify_varying_axes(*leaves))
+    query, key, value = floats[:3]
+    output, is_blind = call_attention(kernel, floats, masks)
     if queries is None and not may_be_blind(kernel.band, masks, query.shape[-2], key.shape[-2]):
         return output
     is_blind = is_blind[..., None] if queries is None else is_blind[..., None] | ~queries
@@ -100,10 +102,10 @@ def may_be_blind(band: Band, masks: Masks, num_queries: int, num_keys: int) -> b
 
 
 @dataclasses.dataclass(frozen=True)
-class Pass:
-    """Attention as a ``jdml.sharding.kernel.Kernel``: backward if given ``saved``, else forward.
+class Pass(AttentionKernel):
+    """The forward and backward pass of attention with the device's kernel, or in tiles.
 
-    Its methods take a ``bias`` in the form of ``to_operand``.
+    Its ``floats`` have at most one bias, in the form of ``to_operand``.
 
     Attributes:
       band: the causal or sliding-window mask.
@@ -131,32 +133,39 @@ class Pass:
         )
         return choose_implementation(device, needs)
 
-    def results(
-        self, arrays: Arrays, masks: Masks, saved: Saved | None, bias: Any = None
-    ) -> list[Any]:
-        """Returns the shapes of the output and log-sum-exp, or of the gradients."""
-        if saved is not None:
-            return list(arrays) if bias is None else [*arrays, bias]
-        query, _, value = arrays
-        output = jax.ShapeDtypeStruct((*query.shape[:-1], value.shape[-1]), query.dtype)
-        return [output, jax.ShapeDtypeStruct(query.shape[:-1], jnp.float32)]
-
-    def is_custom_call(
-        self, device: Any, arrays: Arrays, masks: Masks, _: Any, bias: Any = None
-    ) -> bool:
+    def is_custom_call(self, device: Any, floats: Floats, masks: Masks, _: Any) -> bool:
         """Checks whether cuDNN or splash will run, which XLA cannot partition."""
+        arrays, bias = _split_off_bias(floats)
         return self.choose(device, arrays, masks, bias is not None).name != "tiled"
 
+    def forward(self, floats: Floats, masks: Masks) -> Sequence[jax.Array]:
+        """Calls the forward pass, and marks the blind queries."""
+        query, key = floats[:2]
+        output, log_sum = super().forward(floats, masks)
+        if may_be_blind(self.band, masks, query.shape[-2], key.shape[-2]):
+            # A blind query has a hugely negative log-sum-exp. Replacing it by +HUGE makes the
+            # backward pass's weights, exp(score - log_sum), zero, and also marks the query.
+            is_blind = log_sum < -HUGE
+            output = jnp.where(is_blind[..., None], 0, output)
+            log_sum = jnp.where(is_blind, HUGE, log_sum)
+        return output, log_sum
+
+    def attend_unfused(self, floats: Floats, masks: Masks) -> jax.Array:
+        """See ``AttentionKernel``. The caller discards the output of blind queries."""
+        arrays, bias = _split_off_bias(floats)
+        if bias is not None:
+            bias = from_operand(bias)
+        with jax.default_matmul_precision(self.precision):
+            output, _ = attend_in_strips(
+                arrays, masks, self.band, self.scale, bias=bias, softcap=self.softcap
+            )
+        return output
+
     def run(
-        self,
-        device: Any,
-        on_shards: bool,
-        arrays: Arrays,
-        masks: Masks,
-        saved: Saved | None,
-        bias: jax.Array | None = None,
+        self, device: Any, on_shards: bool, floats: Floats, masks: Masks, saved: Saved | None
     ) -> list[jax.Array]:
         """Runs the pass, with the device's fused kernel if possible and otherwise in tiles."""
+        arrays, bias = _split_off_bias(floats)
         shapes = [x.shape for x in self.results(arrays, masks, saved)]
         merge = functools.partial(flatten_batch_dims, arrays[0].shape[:-4])
         arrays, masks, saved = jax.tree.map(merge, (arrays, masks, saved))
@@ -204,32 +213,6 @@ class Pass:
         return self.band.after != 0 or num_queries != num_keys
 
 
-def _forward(kernel: Pass, arrays: Arrays, masks: Masks, bias: jax.Array | None) -> Any:
-    query, key, _ = arrays
-    output, log_sum = call_kernel(kernel, query.ndim - 2, arrays, masks, None, bias)
-    if may_be_blind(kernel.band, masks, query.shape[-2], key.shape[-2]):
-        # A blind query has a hugely negative log-sum-exp. Replacing it by +HUGE makes the backward
-        # pass's weights, exp(score - log_sum), zero, and also marks the query as blind.
-        is_blind = log_sum < -HUGE
-        output = jnp.where(is_blind[..., None], 0, output)
-        log_sum = jnp.where(is_blind, HUGE, log_sum)
-    output, log_sum = checkpoint_name((output, log_sum), KEPT)
-    return (output, log_sum == HUGE), (arrays, masks, bias, output, log_sum)
-
-
-def _backward(kernel: Pass, kept: Any, gradients: Any) -> Any:
-    arrays, masks, bias, output, log_sum = kept
-    saved = Saved(output, log_sum, gradients[0])
-    results = call_kernel(kernel, output.ndim - 2, arrays, masks, saved, bias)
-    return tuple(results[:3]), None, None if bias is None else results[3]
-
-
-@functools.partial(jax.custom_vjp, nondiff_argnums=(0,))
-def _attend(
-    kernel: Pass, arrays: Arrays, masks: Masks, bias: jax.Array | None
-) -> tuple[jax.Array, jax.Array]:
-    """The output, and for each query whether it sees no key."""
-    return _forward(kernel, arrays, masks, bias)[0]
-
-
-_attend.defvjp(_forward, _backward)
+def _split_off_bias(floats: Floats) -> tuple[Arrays, jax.Array | None]:
+    query, key, value, *biases = floats
+    return (query, key, value), biases[0] if biases else None

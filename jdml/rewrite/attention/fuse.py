@@ -37,7 +37,7 @@ def fuse_attention(
     cuDNN or the model's own einsums compute it, including inside ``jit``, ``scan``, ``cond`` and
     ``jax.checkpoint``. The replacement uses the kernels of
     :func:`jdml.models.attention.dot_product_attention`, which do not store the scores. Loss and
-    gradients change only by rounding, and the result supports first derivatives in reverse mode.
+    derivatives change only by rounding; forward-mode and higher ones run in blocks of queries.
     All other attention is left unchanged, and :func:`explain_attention` reports why.
 
     Operands are never downcast, so float32 attention gets no GPU kernel. A mask's fill value of

@@ -12,7 +12,7 @@ a model, the attention fusion pass uses this fallback. At run time, each device:
 
 A bias may contain such a fill value too, so attention with a bias always runs this way.
 
-A custom VJP corrects the gradients in the same way. All steps run inside one ``call_kernel``
+The backward pass corrects the gradients in the same way. All steps run inside one ``call_kernel``
 primitive, so jdml's analyses of the loss still see that the examples are independent.
 """
 
@@ -23,16 +23,16 @@ from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
-from jax.ad_checkpoint import checkpoint_name
 
 from jdml.models.attention.bias import Bias, from_operand, to_operand
-from jdml.models.attention.form import KEPT, Arrays
+from jdml.models.attention.derivatives import AttentionKernel, Floats, call_attention
+from jdml.models.attention.form import Arrays
 from jdml.models.attention.implementations import HUGE, Saved
 from jdml.models.attention.visible import Masks, Span
 from jdml.models.attention.whole import Pass
 from jdml.rewrite.attention.mask_expressions import MaskExpression, MaskInputs
 from jdml.rewrite.attention.masks import StructuredMask
-from jdml.sharding.kernel import call_kernel
+from jdml.sharding.auto.sequence_dims import QUERY_BLOCKS_SCOPE
 from jdml.sharding.kernel_exchange import RepeatedKeys
 from jdml.sharding.region import unify_varying_axes
 
@@ -107,7 +107,8 @@ class UnfusedFallback(NamedTuple):
             floats.append(to_operand(term.read(inputs), inputs.num_keys))
             source_bits[term.source] = None
         leaves, tree = jax.tree.flatten((floats, source_bits))
-        return _attend(kernel, *jax.tree.unflatten(tree, unify_varying_axes(*leaves)))
+        output, _ = call_attention(kernel, *jax.tree.unflatten(tree, unify_varying_axes(*leaves)))
+        return output
 
 
 def _bitcast_to_int(x: jax.Array) -> jax.Array:
@@ -120,7 +121,7 @@ def _bitcast_to_int(x: jax.Array) -> jax.Array:
 
 
 @dataclasses.dataclass(frozen=True)
-class _KernelWithFallback:
+class _KernelWithFallback(AttentionKernel):
     """A kernel for ``call_kernel`` that wraps ``fused`` and corrects the flagged queries.
 
     The forward pass communicates the flags to the backward pass by setting the saved log-sum-exp of
@@ -137,28 +138,40 @@ class _KernelWithFallback:
     def repeated_keys(self) -> RepeatedKeys:
         return self.fused.repeated_keys
 
-    def results(self, floats: Any, _: Any, saved: Saved | None) -> list[Any]:
-        if saved is not None:
-            return list(floats)
-        return self.fused.results(floats[:3], self.mask.placeholders, None)
+    def is_custom_call(self, device: Any, floats: Floats, _: Any, saved: Any) -> bool:
+        return self.fused.is_custom_call(device, floats[:4], self.mask.placeholders, saved)
 
-    def is_custom_call(self, device: Any, floats: Any, _: Any, saved: Any) -> bool:
-        masks = self.mask.placeholders
-        return self.fused.is_custom_call(device, floats[:3], masks, saved, *floats[3:4])
+    @jax.named_scope(QUERY_BLOCKS_SCOPE)
+    def attend_unfused(self, floats: Floats, masks: Any) -> jax.Array:
+        query, key, value = floats[:3]
+        inputs = self._make_inputs(floats, masks)
+        length = query.shape[-2]
+        size = min(_QUERY_BLOCK_SIZE, length)
+
+        def attend_from(start: jax.Array) -> jax.Array:
+            block = Span(start, size)
+            block_inputs = inputs._replace(queries=block)
+            return self._attend_block(block_inputs, block.of(query, -2), key, value)
+
+        # The last block may overlap the previous one.
+        starts = jnp.minimum(jnp.arange(0, length, size), length - size)
+        blocks = jax.lax.map(jax.checkpoint(attend_from, prevent_cse=False), starts)
+        rows = jnp.moveaxis(blocks, 0, -3).reshape(*query.shape[:-2], -1, value.shape[-1])
+        num_before_last = rows.shape[-2] - size
+        last_rows = rows[..., num_before_last - length :, :]
+        return jnp.concatenate([rows[..., :num_before_last, :], last_rows], axis=-2)
 
     def run(
         self, device: Any, on_shards: bool, floats: Any, source_bits: Any, saved: Saved | None
     ) -> list[jax.Array]:
         """Returns ``[output, log_sum]`` if ``saved`` is None, or else the floats' gradients."""
         qkv: Any = tuple(floats[:3])
+        inputs = self._make_inputs(floats, source_bits)
         terms = list(map(from_operand, floats[3:]))
-        sources = []
-        for bits, dtype in zip(source_bits, self.source_dtypes, strict=True):
-            sources.append(bits if bits is None or bits.dtype == dtype else bits.view(dtype))
-        inputs = self._with_terms(MaskInputs.for_all_queries(sources, *qkv[:2]), terms)
         masks = self.mask.evaluate(inputs)
         bias, pull_back_bias = jax.vjp(self._sum_terms, terms)
-        run = functools.partial(self.fused.run, device, on_shards, qkv, masks, bias=bias)
+        fused_floats = qkv if bias is None else (*qkv, bias)
+        run = functools.partial(self.fused.run, device, on_shards, fused_floats, masks)
         if saved is None:
             output, log_sum = run(None)
             flagged = ~self._is_kernel_exact(qkv, inputs, masks, bias, log_sum[..., None])
@@ -172,6 +185,14 @@ class _KernelWithFallback:
             (grads[3:],) = pull_back_bias(grads[3])
         grads = self._correct_gradients([*qkv, *terms], inputs, flagged, saved.gradient, grads)
         return [*grads[:3], *(to_operand(grad, inputs.num_keys) for grad in grads[3:])]
+
+    def _make_inputs(self, floats: Floats, source_bits: Any) -> MaskInputs:
+        """Restores the sources of the masks and biases from the kernel's operands."""
+        sources = []
+        for bits, dtype in zip(source_bits, self.source_dtypes, strict=True):
+            sources.append(bits if bits is None or bits.dtype == dtype else bits.view(dtype))
+        terms = list(map(from_operand, floats[3:]))
+        return self._with_terms(MaskInputs.for_all_queries(sources, *floats[:2]), terms)
 
     def _with_terms(self, inputs: MaskInputs, terms: Sequence[jax.Array]) -> MaskInputs:
         """Returns the inputs with these arrays as the sources of the bias terms."""
@@ -195,7 +216,7 @@ class _KernelWithFallback:
         query, key, value = qkv
 
         def replace(block: Span, flagged: jax.Array, output: jax.Array) -> jax.Array:
-            new = self._attend_unfused(
+            new = self._attend_block(
                 inputs._replace(queries=block), block.of(query, -2), key, value
             )
             return _update_flagged_queries(output, block, flagged, new)
@@ -216,7 +237,7 @@ class _KernelWithFallback:
         def add(block: Span, flagged: jax.Array, grads: Any) -> list[jax.Array]:
             def attend_block(*floats: jax.Array) -> jax.Array:
                 block_inputs = self._with_terms(inputs._replace(queries=block), floats[3:])
-                return self._attend_unfused(block_inputs, *floats[:3])
+                return self._attend_block(block_inputs, *floats[:3])
 
             _, pull_back = jax.vjp(attend_block, block.of(query, -2), *others)
             query_grad, *new_grads = pull_back(jnp.where(flagged, block.of(gradient, -2), 0))
@@ -253,7 +274,7 @@ class _KernelWithFallback:
             is_exact &= is_mask.all(axis=-1, keepdims=True)
         return is_exact
 
-    def _attend_unfused(
+    def _attend_block(
         self, inputs: MaskInputs, query: jax.Array, key: jax.Array, value: jax.Array
     ) -> jax.Array:
         """Computes attention for one block of queries with the model's original operations."""
@@ -298,23 +319,3 @@ def _update_flagged_queries(
     """Returns ``x`` with the flagged queries of one block replaced by ``new``."""
     new = jnp.where(flagged, new, block.of(x, -2))
     return jax.lax.dynamic_update_slice_in_dim(x, new, block.start, x.ndim - 2)
-
-
-def _attend_fwd(kernel: _KernelWithFallback, floats: list[jax.Array], source_bits: Any) -> Any:
-    results = call_kernel(kernel, floats[0].ndim - 2, floats, source_bits, None)
-    output, log_sum = checkpoint_name(results, KEPT)
-    return output, (floats, source_bits, output, log_sum)
-
-
-def _attend_bwd(kernel: _KernelWithFallback, residuals: Any, gradient: jax.Array) -> Any:
-    floats, source_bits, output, log_sum = residuals
-    saved = Saved(output, log_sum, gradient)
-    return list(call_kernel(kernel, output.ndim - 2, floats, source_bits, saved)), None
-
-
-@functools.partial(jax.custom_vjp, nondiff_argnums=(0,))
-def _attend(kernel: _KernelWithFallback, floats: list[jax.Array], source_bits: Any) -> jax.Array:
-    return _attend_fwd(kernel, floats, source_bits)[0]
-
-
-_attend.defvjp(_attend_fwd, _attend_bwd)

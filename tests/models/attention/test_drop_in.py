@@ -198,11 +198,37 @@ def test_refusals_name_the_argument(function, options, message):
         jax.eval_shape(functools.partial(function, **options), *inputs())
 
 
-def test_a_second_derivative_is_refused():
-    query, key, value = inputs()
-    slope = jax.grad(lambda query: dot_product_attention(query, key, value).sum())
-    with pytest.raises(ValueError, match="first derivatives"):
-        jax.eval_shape(jax.grad(lambda query: slope(query).sum()), query)
+@pytest.mark.slow
+def test_forward_mode_and_second_derivatives_equal_jax():
+    arrays = [*inputs(), np.asarray(normal(3, (HEADS, LENGTH, LENGTH)))]
+
+    def derivatives(attend):
+        def loss(factors):
+            scaled = [jnp.bfloat16(factor * x) for factor, x in zip(factors, arrays, strict=True)]
+            return jnp.square(jnp.float32(jax.checkpoint(attend)(*scaled, PAIRS))).mean()
+
+        ones = np.ones(4, np.float32)
+        of_gradient = jax.grad(lambda factors: jax.grad(loss)(factors).sum())(ones)
+        return jnp.vstack([jax.jacfwd(loss)(ones), of_gradient])
+
+    got = jax.jit(lambda: derivatives(dot_product_attention))()
+    wanted = jax.jit(lambda: derivatives(jax.nn.dot_product_attention))()
+    np.testing.assert_allclose(got, wanted, atol=0.01 * abs(wanted).max())  # bfloat16's rounding
+
+
+@pytest.mark.parametrize("trains_bias", [True, False])
+def test_a_gradient_under_vmap_stores_a_shared_bias_once(trains_bias):
+    query, key, value = inputs(dtype=jnp.bfloat16)
+    bias = np.ones((HEADS, LENGTH, LENGTH), jnp.bfloat16)
+
+    def attend(query, trained_bias):
+        mapped = jax.vmap(dot_product_attention, (0, 0, 0, None))
+        return mapped(query, key, value, trained_bias if trains_bias else bias)
+
+    pull_back = jax.eval_shape(lambda *x: jax.vjp(attend, *x)[1], query, bias)
+    pairs = [x for x in jax.tree.leaves(pull_back) if x.shape[-2:] == (LENGTH, LENGTH)]
+    assert [x.size for x in pairs] == [bias.size]
+    assert jax.eval_shape(lambda f, x: f(x), pull_back, query)[1].shape == bias.shape
 
 
 @pytest.mark.slow
