@@ -8,6 +8,7 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 from flax import linen, nnx
+from flax.linen import fp8_ops
 
 from jdml.rewrite import explain_attention, fuse_attention
 from jdml.rewrite.attention.report import FusionObstacle
@@ -92,6 +93,48 @@ def test_the_libraries_attention_is_replaced(name):
 )
 def test_the_libraries_attention_keeps_its_numbers(name):
     assert_same(loss_of(LIBRARIES[name]), X)
+
+
+def test_a_scanned_layer_may_have_a_rule_with_static_arguments():
+    def layer(q, _):
+        scale, history = jnp.ones(1), jnp.zeros(4)
+        return textbook(fp8_ops.in_qdq(q.dtype, jnp.float8_e4m3fn, q, scale, history), q, q), None
+
+    assert num_kernels(fuse_attention(lambda q: jax.lax.scan(layer, q, length=2)[0]), X[0]) == 1
+
+
+def differentiate_in_other_ways(loss):
+    """Differentiates by a factor for each of the queries, keys and values."""
+
+    def scaled(factors):
+        return loss(factors[:, None, None, None, None] * jnp.tile(X, (1, 1, 9, 1, 1)))
+
+    point = (np.ones(3, np.float32),)
+    direction = (np.float32([1, -2, 0.5]),)
+    _, (slope, curvature) = jax.jvp(lambda x: (scaled(x), jax.grad(scaled)(x)), point, direction)
+    return jnp.append(curvature, slope)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_bias", [True, False])
+def test_forward_mode_and_second_derivatives_keep_their_numbers(has_bias):
+    is_visible = np.tri(72, k=-1, dtype=bool)  # two blocks of queries, and the first sees no key
+
+    def loss(x):
+        bias = x[0, 0, :, 0, :1] * x[1, 0, :, 0, 0] if has_bias else 0
+
+        def logits(scores):
+            return jnp.where(is_visible, 2 * jnp.tanh(scores / 2) + bias, -1e9)
+
+        return jnp.sin(jax.jit(lambda x: textbook(*x, logits))(x)).mean()
+
+    assert num_kernels(fuse_attention(loss), np.tile(X, (1, 1, 9, 1, 1))) == 1
+    got, wanted = (
+        jax.jit(differentiate_in_other_ways, static_argnums=0)(f)
+        for f in (fuse_attention(loss), loss)
+    )
+    # Reordered float32 sums, in a mean of values of size 1.
+    np.testing.assert_allclose(got, wanted, atol=2e-6)
 
 
 def drawn_attention(seed):
@@ -182,6 +225,12 @@ def summing_other_logits(x):
 
 
 KEEP = np.random.default_rng(0).random((8, 8)) < 0.8
+
+
+def under_jvp(attend):
+    return lambda *x: sum(jax.jvp(attend, x, x))
+
+
 NEAR_MISSES = {
     "returned": (returning_weights, FusionObstacle.USED_ELSEWHERE),
     "printed": (
@@ -240,10 +289,17 @@ NEAR_MISSES = {
     ),
     "precision": (with_options(precision="F32_F32_F32"), FusionObstacle.PRECISION),
     "narrow-values": (lambda q, k, v: textbook(q, k, v[..., :1]) + q, FusionObstacle.OTHER),
+    "jvp": (under_jvp(textbook), FusionObstacle.DIFFERENTIATED),
+    "jvp-of-scan": (under_jvp(in_scan), FusionObstacle.DIFFERENTIATED),
+    "jvp-of-dropout": (
+        under_jvp(with_options(weights=lambda x: jnp.where(KEEP, x / 0.8, 0))),
+        FusionObstacle.DROPOUT,
+    ),
+    "grad": (lambda *x: jax.grad(loss_of(textbook))(x)[0], FusionObstacle.DIFFERENTIATED),
 }
 
 
-@pytest.mark.quick("returned", "over-queries", "dropout", "soft-cap")
+@pytest.mark.quick("returned", "over-queries", "dropout", "soft-cap", "jvp")
 @pytest.mark.parametrize("name", NEAR_MISSES)
 def test_near_misses_stay_and_are_named(name):
     attend, obstacle = NEAR_MISSES[name]
@@ -293,6 +349,14 @@ def test_the_report_names_line_bytes_and_change():
         "3 × 2.15 GB of scores: its weights are changed after the softmax, as by dropout; to store "
         "none, give the layer attention_fn=jdml.models.attention.flax_attention"
     )
+
+
+def test_the_advice_to_recompute_ends_when_it_is_followed():
+    attend = with_options(logits=jnp.sin)
+    assert "jax.checkpoint" in str(explain_attention(loss_of(attend), X))
+    report = str(explain_attention(loss_of(jax.checkpoint(attend)), X))
+    assert "is unfused and recomputes" in report
+    assert "jax.checkpoint" not in report
 
 
 def test_short_sequences_can_keep_their_scores():

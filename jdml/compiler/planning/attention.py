@@ -32,8 +32,12 @@ def choose_fusion(task: LossTask, device: Any) -> Decision[FusedAttention]:
     if task.options.fuse_attention:
         return Decision(FusedAttention(MIN_LENGTH, report), "jdml", "it is provably the same")
     reason = "fusing is turned off"
-    change = "leave out fuse_attention=False"
-    turned_off = (site._replace(reason=reason, change=change) for site in report.replaced)
+    turned_off = []
+    for site in report.replaced:
+        change = "leave out fuse_attention=False"
+        if site.has_slow_tiles:
+            change += ", so that jdml fuses it if they do not fit"
+        turned_off.append(site._replace(reason=reason, change=change))
     unfused = AttentionReport(kept=(*turned_off, *report.kept))
     return Decision(FusedAttention(None, unfused), "user", reason)
 

@@ -12,7 +12,8 @@ unchanged and the reason is recorded. Results of unknown primitives are treated 
 """
 
 import functools
-from collections.abc import Callable, Hashable, Sequence
+import re
+from collections.abc import Callable, Hashable, Iterator, Sequence
 from typing import Any, Generic, NamedTuple
 
 from jax.extend import core
@@ -47,7 +48,13 @@ from jdml.rewrite.attention.scores import SoftmaxStage, TrackedScores
 from jdml.sharding.auto.sequence_dims import QUERY_BLOCKS_SCOPE
 from jdml.tracing.dataflow import collect_inputs, remove_dead_code
 from jdml.tracing.interpret import get_constants, is_plain_call
-from jdml.tracing.primitives import OpKind, get_op_kind, get_primitive_name, is_checkpoint
+from jdml.tracing.primitives import (
+    OpKind,
+    get_op_kind,
+    get_primitive_name,
+    is_checkpoint,
+    is_full_remat,
+)
 from jdml.tracing.signature import program_signature
 from jdml.tracing.symbolic_arrays import (
     SymbolicArray,
@@ -115,7 +122,8 @@ class _FusionCandidate(NamedTuple):
             site = site._replace(choice=choice, has_slow_tiles=is_slow)
         if self.obstacle is None:
             return site
-        change = suggest_change(self.last, self.obstacle)
+        has_soft_cap = self.attention is not None and self.attention.softcap is not None
+        change = suggest_change(self.last, self.obstacle, has_soft_cap)
         return site._replace(reason=self.obstacle.value, change=change)
 
 
@@ -196,7 +204,7 @@ class _FusionPass:
             write(equation.outvars, results)
         outputs = open_jaxpr(jaxpr).outvars
         candidates = _reject_reused_scores(frame.equations, outputs, candidates)
-        sites += [candidate.make_site(self._device) for candidate in candidates]
+        sites += [x.make_site(self._device) for x in _merge_derivatives(candidates, frame)]
         if any(site.reason is None for site in sites):  # Some attention was fused.
             jaxpr = replace_equations(
                 jaxpr, _apply_replacements(frame.equations, outputs, candidates)
@@ -257,13 +265,16 @@ class _FusionPass:
             operands = [
                 x if not isinstance(x, SymbolicArray) or x.is_constant else None for x in operands
             ]
+        is_derivative = _is_derivative(call, frame)
         body_results = [
-            self.run(x.jaxpr, operands, RewriteFrame(frame.depth + 1, outer))
+            self.run(x.jaxpr, operands, RewriteFrame(frame.depth + 1, outer, is_derivative))
             for x in get_bodies(unwrapped)
         ]
         sites = [site for result in body_results for site in result.sites]
         if any(site.reason is None for site in sites):
             call = self._rebuild_call(unwrapped, body_results, len(operands), outer)
+        if is_full_remat(call):
+            sites = [site.inside_checkpoint() for site in sites]
         line = source_line(call) if sites else ""
         sites = [x._replace(line=x.line or line, calls=x.calls * repeats) for x in sites]
         return call, body_results[0].results if kind is OpKind.CALL else (), sites
@@ -365,6 +376,27 @@ def _reject_reused_scores(
         else x
         for x in candidates
     ]
+
+
+def _is_derivative(equation: JaxprEqn, frame: RewriteFrame) -> bool:
+    """Checks whether ``jax.jvp`` or ``jax.grad`` inside the function has emitted the equation."""
+    return frame.is_derivative or bool(re.search(r"\bjvp\(", get_name_stack(equation)))
+
+
+def _merge_derivatives(
+    candidates: Sequence[_FusionCandidate], frame: RewriteFrame
+) -> Iterator[_FusionCandidate]:
+    """Yields a differentiated attention once, although its derivative has similar matmuls."""
+    seen_logits = set()
+    for candidate in candidates:
+        if candidate.weights and candidate.obstacle and _is_derivative(candidate.last, frame):
+            # The attention's own matmul comes first.
+            if candidate.weights.logits in seen_logits:
+                continue
+            seen_logits.add(candidate.weights.logits)
+            if candidate.obstacle is FusionObstacle.USED_ELSEWHERE:
+                candidate = candidate._replace(obstacle=FusionObstacle.DIFFERENTIATED)
+        yield candidate
 
 
 def _apply_replacements(

@@ -39,10 +39,14 @@ class RewriteFrame:
       equations: The equations emitted so far.
       variables: The variable that holds each array computed so far.
       captured: The new arguments that the ``outer`` frame must pass in.
+      is_derivative: Whether the jaxpr is the body of a call that JAX has differentiated.
     """
 
-    def __init__(self, depth: int = 0, outer: "RewriteFrame | None" = None) -> None:
+    def __init__(
+        self, depth: int = 0, outer: "RewriteFrame | None" = None, is_derivative: bool = False
+    ) -> None:
         self.depth, self._outer = depth, outer
+        self.is_derivative = is_derivative
         self.equations: list[JaxprEqn] = []
         self.variables: dict[SymbolicArray, Atom] = {}
         self.captured: dict[SymbolicArray, Var] = {}

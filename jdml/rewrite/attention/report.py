@@ -29,6 +29,7 @@ class FusionObstacle(enum.Enum):
     SPLIT_ACROSS_CALLS = "its parts are in different functions under jax.jit or jax.checkpoint"
     SOFT_CAP = "its scores are masked, shifted or capped before their soft cap"
     USED_ELSEWHERE = "its scores are also used elsewhere"
+    DIFFERENTIATED = "it runs under jax.jvp (forward mode) or jax.grad, which also reads its scores"
     SOFTMAX_DIM = "its softmax is not over the keys"
     CUSTOM_DERIVATIVE = "its scores pass through a custom derivative"
     OTHER = "it does more to its scores than scale, soft cap, bias, mask and softmax"
@@ -76,6 +77,7 @@ class Site(NamedTuple):
       calls: The number of times the loss runs this line.
       choice: The implementation that fusion uses or would use, if the attention was matched.
       has_slow_tiles: Whether that is the loop over tiles, and slower than storing the scores.
+      is_recomputed: Whether the model has a ``jax.checkpoint`` around it that saves no scores.
     """
 
     line: str
@@ -85,6 +87,7 @@ class Site(NamedTuple):
     calls: int = 1
     choice: Choice | None = None
     has_slow_tiles: bool = False
+    is_recomputed: bool = False
 
     @property
     def calls_cudnn(self) -> bool:
@@ -98,6 +101,11 @@ class Site(NamedTuple):
             return "cuDNN" if self.calls_cudnn else "unfused"
         return "cuDNN" if self.choice.name == "cudnn" else self.choice.name
 
+    def inside_checkpoint(self) -> "Site":
+        """Returns the site as recomputed, and without the advice to recompute it."""
+        change = None if self.change == REMAT_ADVICE else self.change
+        return self._replace(is_recomputed=True, change=change)
+
     def describe(self, num_devices: int = 1) -> str:
         """Names the implementation, and unless that is a kernel, the reason and the remedy."""
         size = f"{format_bytes(self.scores_bytes // num_devices)} of scores"
@@ -108,7 +116,8 @@ class Site(NamedTuple):
         if self.calls_cudnn and self.reason:
             return f"the attention at {self.line} calls cuDNN by itself: {self.reason}"
         if self.reason:
-            outcome = f"is unfused and keeps {size}: {self.reason}"
+            verb = "recomputes" if self.is_recomputed else "keeps"
+            outcome = f"is unfused and {verb} {size}: {self.reason}"
         elif not self.calls_cudnn:
             outcome = f"is fused ({self.implementation}), saving {size}"
         elif self.implementation == "cuDNN":
@@ -167,11 +176,11 @@ class AttentionReport:
         return "\n".join(self.lines()) or "the loss has no attention that stores its scores"
 
 
-def suggest_change(matmul: JaxprEqn, obstacle: FusionObstacle) -> str | None:
+def suggest_change(matmul: JaxprEqn, obstacle: FusionObstacle, has_soft_cap: bool) -> str | None:
     """Suggests a one-line change that avoids storing the scores, given the second matmul."""
     if obstacle in (FusionObstacle.SHORT, FusionObstacle.SLOW_TILES):
         return None
-    if obstacle in _UNSUPPORTED_BY_JDML_ATTENTION:
+    if has_soft_cap or obstacle in _UNSUPPORTED_BY_JDML_ATTENTION:
         return REMAT_ADVICE
     flax_functions = [
         frame.function_name
