@@ -7,10 +7,10 @@ import jax
 from jax.sharding import Mesh
 
 from jdml._typing import PyTree
-from jdml.compiler.planning.fsdp_exchange import MIN_SIZE
 from jdml.compiler.planning.mesh import format_mesh
 from jdml.plan.step_plan import NO_REMAT, Decision, StepPlan
 from jdml.rewrite.attention.report import AttentionReport, FusionObstacle, Site
+from jdml.sharding.auto.weight_sharding import MIN_SIZE
 
 _LARGE_SCORES = 64e6
 """Unfused attention is logged if its scores take this many bytes per device, over all layers."""

@@ -99,6 +99,11 @@ class PlanOptions(abc.ABC):
         """Whether a given ``accumulate`` averages the micro-batches if no exact split exists."""
 
     @property
+    def offers_float16(self) -> bool:
+        """Whether ``precision`` may be ``"float16"``, for which the entry point scales the loss."""
+        return True
+
+    @property
     def limits_memory(self) -> bool:
         """Whether memory use is estimated or measured; ``memory=math.inf`` turns that off."""
         return self.memory != math.inf

@@ -142,6 +142,10 @@ class JitOptions(PlanOptions):
         return False
 
     @property
+    def offers_float16(self) -> bool:
+        return False
+
+    @property
     def has_plan_options(self) -> bool:
         """Whether any option is given, except for static and donated arguments."""
         given = (

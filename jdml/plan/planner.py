@@ -110,6 +110,7 @@ def suggest_remedies(
     current: Prediction,
     needed: float | None = None,
     failed_counts: Sequence[int] = (),
+    known_remedies: Sequence[str] = (),
 ) -> str:
     """Returns text that lists ways to save memory, starting with those that make the run fit.
 
@@ -117,9 +118,10 @@ def suggest_remedies(
     if it exceeds the prediction ``current``. Command-line options are suggested only for a model
     that jdml's commands can train (``case.has_commands``). ``failed_counts`` are numbers of
     micro-batches that the compiler has shown to be too few, whatever the estimate says.
+    ``known_remedies`` are changes that the caller has found to be enough.
     """
     memory, layout = current.memory, current.layout
-    sufficient: list[str] = []
+    sufficient = list(known_remedies)
     partial: list[str] = []
     state_bytes = memory.parameters + memory.gradients + memory.optimiser
     if state_bytes > current.capacity and case.has_commands:

@@ -35,6 +35,7 @@ def test_explain_names_the_loss_both_batches_and_an_idle_fsdp_axis():
     assert f"the loss at {__file__}:{loss_fn.__code__.co_firstlineno + 1} " in report
     assert "on 24 and 16 examples" in report
     assert "'fsdp' shards only the batch" in report
+    assert "at least 65,536 elements" in " ".join(report.split())
 
 
 def test_weights_that_optax_freezes_do_not_count_as_trained():

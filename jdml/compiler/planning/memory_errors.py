@@ -8,6 +8,8 @@ import dataclasses
 import math
 from collections.abc import Sequence
 
+from jax.sharding import Mesh
+
 from jdml.compiler.planning.costs import TaskCosts
 from jdml.compiler.task import LossTask
 from jdml.plan.chips.device_memory import MemoryBudget
@@ -15,6 +17,7 @@ from jdml.plan.layout import Layout
 from jdml.plan.planner import make_plan, suggest_remedies
 from jdml.plan.search.memory import MemoryResult
 from jdml.plan.step_plan import MemoryPolicy, describe_recomputed
+from jdml.plan.traced.case import LossCase
 from jdml.plan.traced.costs import TracedCostModel
 from jdml.plan.traced.memory_costs import TracedMemoryCosts
 from jdml.runtime.wording import format_bytes
@@ -45,6 +48,7 @@ def make_no_mesh_error(
     smallest = min(layouts, key=lambda layout: case.predict(layout).memory.total)
     max_micro_batches = max(model.list_micro_batch_counts(smallest), default=None)
     best_attempt = model.case(smallest, limit, max_micro_batches)
+    best_attempt = _without_refused_advice(costs.task, model, best_attempt, smallest)
     # By default make_plan lists its own layouts, which ignore the user's sizes and `expert`.
     only_layouts: Sequence[Layout] = ()
     if costs.task.options.mesh or any(layout.expert > 1 for layout in layouts):
@@ -52,9 +56,8 @@ def make_no_mesh_error(
     try:  # make_plan is called only for its error, which lists sizes and remedies.
         make_plan(best_attempt, only=only_layouts)
     except ValueError as error:
-        return StepTooLargeError(
-            f"{error}{_why_not_accumulated(costs.task, model, smallest)}{advice}"
-        )
+        accumulation = _advise_on_accumulation(costs.task, model, best_attempt, smallest)
+        return StepTooLargeError(f"{error}{accumulation}{advice}")
     return StepTooLargeError(
         f"{costs.task.caller}: the step fits no mesh with {format_bytes(limit)} per device{advice}."
     )
@@ -109,14 +112,13 @@ def make_step_too_large_error(
         advice += ". If the devices have more memory, give it as memory="
     if layout.stage > 1:
         advice += ". A larger micro_batches= saves as accumulate= does, and shortens the bubble"
-    advice = (
-        _why_not_accumulated(costs.task, costs.model, layout) + costs.chunk_choices.advice + advice
-    )
+    accumulation = _advise_on_accumulation(costs.task, costs.model, case, layout)
+    advice = accumulation + costs.chunk_choices.advice + advice
     quoted = f" The compiler says: {result.compiler_error}" if result.compiler_error else ""
     return StepTooLargeError(
         f"{start}, a step on {layout} needs {size} on a device, which may use "
         f"{format_bytes(budget.limit)}. What would help: "
-        f"{_suggest_remedies(memory_costs, result, budget.limit, failed_accumulate)}. "
+        f"{_suggest_remedies(costs, memory_costs, result, budget.limit, failed_accumulate)}. "
         f"{case.largest_arrays(layout)}Without gradients, the training state takes "
         f"{format_bytes(memory_costs.state_bytes)} per device{advice}.{quoted}"
     )
@@ -138,6 +140,7 @@ def _describe_policy(policy: MemoryPolicy, num_blocks: int) -> str:
 
 
 def _suggest_remedies(
+    costs: TaskCosts,
     memory_costs: TracedMemoryCosts,
     result: MemoryResult[MemoryPolicy],
     limit: float,
@@ -155,12 +158,61 @@ def _suggest_remedies(
     )
     scaled_limit = limit * min(predicted / result.size, 1)
     case = dataclasses.replace(case, topology=case.topology.with_memory(scaled_limit))
+    case = _without_refused_advice(costs.task, costs.model, case, layout)
     measured_size = result.size if result.is_measured else None
     failed_counts = range(result.policy.accumulate + 1, failed_accumulate + 1)
-    return suggest_remedies(case, case.predict(layout), measured_size, failed_counts)
+    other_mesh = _suggest_other_mesh(costs, layout, result.policy, scaled_limit)
+    return suggest_remedies(case, case.predict(layout), measured_size, failed_counts, other_mesh)
 
 
-def _why_not_accumulated(task: LossTask, model: TracedCostModel, layout: Layout) -> str:
+def _suggest_other_mesh(
+    costs: TaskCosts, layout: Layout, policy: MemoryPolicy, limit: float
+) -> list[str]:
+    """Names the mesh of the same devices that needs the least memory, if the step fits on it."""
+    task = costs.task
+    model = costs.chunked_model(policy.pieces)
+    # The user's annotations, specs or pipeline may depend on the axes of the current mesh.
+    has_own_axes = isinstance(task.options.mesh, Mesh) or task.options.axis_roles
+    if has_own_axes or model.base_case.has_given_specs or layout.stage > 1:
+        return []
+    predictions = []
+    for other in model.base_case.layouts():
+        # A method or a codec acts on one of these axes.
+        loses_workers = task.prefers_data_parallelism and other.data == 1 < layout.data
+        loses_fsdp = task.options.fsdp_codec is not None and other.fsdp == 1
+        case = model.case(other, limit, policy.accumulate)
+        if other != layout and not (loses_workers or loses_fsdp or case.refusal(other)):
+            predictions.append(case.predict(other))
+    best = min(predictions, key=lambda prediction: prediction.memory.total, default=None)
+    if best is None or not best.fits:
+        return []
+    mesh = {axis: size for axis, size in best.layout.sizes.items() if size > 1}
+    return [f"mesh={mesh}, which is enough by the estimate"]
+
+
+def _without_refused_advice(
+    task: LossTask, model: TracedCostModel, case: LossCase, layout: Layout
+) -> LossCase:
+    """Keeps ``accumulate=`` out of the remedies if the entry point would refuse it as inexact."""
+    if task.options.allows_inexact_accumulation or _has_exact_split(model, case, layout):
+        return case
+    return dataclasses.replace(case, suggests_accumulation=False)
+
+
+def _has_exact_split(model: TracedCostModel, case: LossCase, layout: Layout) -> bool:
+    """Checks that the case can take more micro-batches, and that they preserve the result."""
+    if case.refusal(layout):
+        return False
+    counts = [run.accumulate for _, run in case.smaller_runs(layout)]
+    return any(count > case.accumulate and model.is_exact(layout, count) for count in counts)
+
+
+def _advise_on_accumulation(
+    task: LossTask, model: TracedCostModel, case: LossCase, layout: Layout
+) -> str:
+    """Explains why jdml has not taken more micro-batches."""
+    if task.options.accumulate != "auto" and _has_exact_split(model, case, layout):
+        return ". Leave out accumulate=, so that jdml chooses the micro-batches"
     obstacle = model.explain_inexact_split(layout)
     if obstacle is None:
         return ""

@@ -9,6 +9,7 @@ from jax.extend.core import JaxprEqn
 
 from jdml import plan
 from jdml._checks import abridged
+from jdml.compiler.options import PlanOptions
 from jdml.compiler.task import LossTask
 from jdml.rewrite.precision import Float32Reason, plan_precision
 from jdml.runtime.warn import warn_once_per_job
@@ -100,7 +101,7 @@ def _find_matmul(task: LossTask, dtype: str) -> JaxprEqn | None:
     return None
 
 
-def describe_dtype_costs(case: plan.LossCase) -> list[str]:
+def describe_dtype_costs(case: plan.LossCase, options: PlanOptions) -> list[str]:
     """Returns a message for each heavily used dtype that wastes accelerator time or memory."""
     chip = case.topology.chip
     fast_dtype = "bfloat16" if chip.slowness("bfloat16") == 1 else "float16"
@@ -112,12 +113,22 @@ def describe_dtype_costs(case: plan.LossCase) -> list[str]:
             costs.append(f"{slowdown:g} times the time")
         if dtype == "float32":
             costs.append("twice the memory")
-            remedy = f"pass precision={fast_dtype!r}"
-        else:
-            remedy = f"use {fast_dtype}"
         if costs and share >= _MIN_REPORTED_SHARE:
             lines.append(
                 f"{share:.0%} of the matmuls' work is in {dtype}, for which these devices need "
-                f"{' and '.join(costs)} of {fast_dtype}; for mixed precision, {remedy}"
+                f"{' and '.join(costs)} of {fast_dtype}; for mixed precision, "
+                f"{_suggest_cast(dtype, fast_dtype, options)}"
             )
     return lines
+
+
+def _suggest_cast(dtype: str, fast_dtype: str, options: PlanOptions) -> str:
+    """Says how matmuls in ``dtype`` get ``fast_dtype``, with the options of this entry point."""
+    if fast_dtype == "float16" and not options.offers_float16:
+        return "use float16 in the model and scale the loss, or use jdml.Trainer's precision="
+    # The option casts only float32, and leaves some of that, such as a matmul with a precision.
+    if dtype == "float32" and options.precision != fast_dtype:
+        return f"pass precision={fast_dtype!r}"
+    if dtype == options.precision:
+        return f"pass precision={fast_dtype!r} instead"
+    return f"use {fast_dtype} in the model"

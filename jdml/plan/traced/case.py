@@ -102,6 +102,7 @@ class LossCase(PlannedRun):
         not, XLA sums the gradients in the dtype of the matmuls, as for a plain optimizer.
       has_given_specs: Whether the user's rules or specs give the axis ``expert`` its meaning. It is
         then allowed without known experts, and priced like ``fsdp``.
+      suggests_accumulation: Whether an error for lack of memory may recommend ``accumulate``.
     """
 
     loss_fn: Callable[..., Any]
@@ -123,6 +124,7 @@ class LossCase(PlannedRun):
     whole_batch_bytes: int = 0
     has_workers: bool = True
     has_given_specs: bool = False
+    suggests_accumulation: bool = True
     is_picklable: ClassVar[bool] = False
 
     def __post_init__(self) -> None:
@@ -357,8 +359,10 @@ class LossCase(PlannedRun):
                 divisor == local_batch
                 or prediction.memory.total <= _SUGGESTED_MEMORY_FRACTION * prediction.capacity
             ):
-                share = Fraction(self.accumulate, divisor)
-                yield f"accumulate={divisor}, or {share} of the batch size", run
+                change = f"{Fraction(self.accumulate, divisor)} of the batch size"
+                if self.suggests_accumulation:
+                    change = f"accumulate={divisor}, or {change}"
+                yield change, run
                 return
 
     def lower(self, layout: Layout, mesh: Mesh) -> tuple[Any, Any]:
