@@ -28,6 +28,9 @@ _MAX_PROBES = 12
 Discontinuous results, such as an accuracy or a ReLU near zero, change in only some probes.
 """
 
+_MIN_GROUP_BYTES = 50_000_000
+"""One program measures the errors of at least so many bytes per device."""
+
 
 class Probe(NamedTuple):
     """The reference's ``outcome`` for weights with other last bits, and these ``weights``."""
@@ -66,7 +69,14 @@ class Comparison:
 
     def errors(self, outcome: StepOutcome) -> StepOutcome:
         """Returns the relative errors of an outcome, as Python floats."""
-        return jax.tree.map(float, to_host(relative_errors(outcome, self.expected, self._before)))
+        # On CPUs, a program for all arrays would allocate two more copies of the state.
+        sizes = self._count_bytes()
+        first, *others = _group_by_size(sizes, max([_MIN_GROUP_BYTES, *sizes.values()]))
+        errors = to_host(relative_errors(outcome, self.expected.select(first), self._before))
+        for names in others:
+            part = self.expected.select(names)._replace(gradients={})
+            errors = errors.merge(to_host(relative_errors(outcome, part, self._before)))
+        return jax.tree.map(float, errors)
 
     def pop_update_errors(self) -> dict[str, float]:
         """Returns the errors of the updated weights, and excludes them from later comparisons."""
@@ -111,7 +121,9 @@ class Comparison:
         Probes measure the loss, the gradients, and only those other arrays whose errors are too
         large. If these do not fit beside a probe, they take turns.
         """
-        for turn, names in enumerate(self._group_by_size(tolerances.exceeded, reruns.room)):
+        exceeded = set(tolerances.exceeded)
+        sizes = {name: size for name, size in self._count_bytes().items() if name in exceeded}
+        for turn, names in enumerate(_group_by_size(sizes, reruns.room)):
             if turn > 0:
                 self.expected = StepOutcome(None, {}, {}, {}, {})  # The rerun needs its memory.
                 self.expected = reruns.unchanged()
@@ -124,20 +136,10 @@ class Comparison:
                 if probed_names.isdisjoint([*tolerances.exceeded, *undecided]):
                     break
 
-    def _group_by_size(self, names: list[str], room: float) -> list[list[str]]:
-        """Groups the named non-gradients, so that each group fits ``room`` or has one array."""
+    def _count_bytes(self) -> dict[str, int]:
+        """Returns the bytes per device of each expected array, except the loss and gradients."""
         arrays = self.expected.non_gradients()
-        del arrays[LOSS]
-        groups: list[list[str]] = [[]]
-        used = 0
-        for name in filter(arrays.__contains__, names):
-            size = count_device_bytes(arrays[name])
-            if groups[-1] and used + size > room:
-                groups.append([])
-                used = 0
-            groups[-1].append(name)
-            used += size
-        return groups
+        return {name: count_device_bytes(arrays[name]) for name in arrays if name != LOSS}
 
     def _measure_probe(
         self, reruns: Reruns, seed: int, names: list[str]
@@ -153,6 +155,19 @@ class Comparison:
 
     def _distances(self, outcome: StepOutcome) -> dict[str, ArrayDistance]:
         return jax.tree.map(float, to_host(compute_distances(outcome, self.expected)))
+
+
+def _group_by_size(sizes: dict[str, int], limit: float) -> list[list[str]]:
+    """Returns at least one group of names. Each is within the limit, or has a single name."""
+    groups: list[list[str]] = [[]]
+    used = 0
+    for name, size in sizes.items():
+        if groups[-1] and used + size > limit:
+            groups.append([])
+            used = 0
+        groups[-1].append(name)
+        used += size
+    return groups
 
 
 @jax.jit

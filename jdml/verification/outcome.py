@@ -55,6 +55,11 @@ class StepOutcome(NamedTuple):
             kept[field] = {path: arrays[path] for path in arrays if f"{prefix} {path}" in names}
         return self._replace(**kept)
 
+    def merge(self, other: "StepOutcome") -> "StepOutcome":
+        """Adds the arrays of another outcome, except its loss and its gradients."""
+        merged = {field: getattr(self, field) | getattr(other, field) for field in _PREFIX_BY_FIELD}
+        return self._replace(**merged)
+
     def by_name(self) -> dict[str, Any]:
         """Returns the gradients by path, merged with :meth:`non_gradients`."""
         return self.gradients | self.non_gradients()

@@ -15,6 +15,7 @@ from jdml.custom_step import program
 from jdml.custom_step.planned_gradient import PlannedGradient
 from jdml.custom_step.verify import memory, verifier
 from jdml.tracing.walk import rewrite_jaxpr
+from jdml.verification import comparison
 from tests.custom_step.programs import layers, mlp, normal, update
 
 pytestmark = pytest.mark.slow
@@ -125,10 +126,11 @@ def test_a_broken_update_is_found_within_the_counted_memory(monkeypatch):
         is_sum = equation.primitive is jax.lax.add_p and equation.outvars[0].aval.ndim
         return [equation.replace(primitive=jax.lax.sub_p) if is_sum else equation]
 
+    monkeypatch.setattr(comparison, "_MIN_GROUP_BYTES", 0)  # as for large arrays
     monkeypatch.setattr(program, "cast_outer_layers", lambda x, _: rewrite_jaxpr(x, replace))
     with pytest.warns(UserWarning, match="sharded because.*different: the "):
         result, share = verify_and_measure(*prepare(6, {"fsdp": 4}), monkeypatch)
-    assert len(result.others_differing) >= 3
+    assert len(result.others_differing) == 3
     assert 0.95 < share <= 1.01  # Probes also keep scalars.
 
 
