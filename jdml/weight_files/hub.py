@@ -195,8 +195,10 @@ def _open_cached(model: HubName, reason: Exception) -> _Repository:
     hub = _package(model)
     with contextlib.suppress(hub.errors.LocalEntryNotFoundError):
         # Without the patterns, this fails unless all files of the repository are cached.
-        options = {"revision": model.revision, "local_files_only": True, "allow_patterns": []}
-        folder = Path(hub.snapshot_download(model.name, **options))
+        snapshot = hub.snapshot_download(
+            model.name, revision=model.revision, local_files_only=True, allow_patterns=[]
+        )
+        folder = Path(snapshot)
         files = [x.relative_to(folder).as_posix() for x in folder.rglob("*") if x.is_file()]
         if set(files) - {CONFIG}:
             return _Repository(model, folder, files, is_cache_only=True)

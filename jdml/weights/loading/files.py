@@ -140,7 +140,7 @@ class SafetensorsSource(SliceableSource):
         for file in self.files:
             metadata |= safetensors.read_metadata(file)
         self.metadata, self.folder = metadata, self.files[0].parent
-        meaning = parse_weights_name((groups[0].index or self.files[0]).name)
+        meaning = parse_weights_name((groups[0].index_file or self.files[0]).name)
         # Unlike diffusers, the readers of "model" are commonly called without a variant.
         if meaning is not None and meaning.stem in LIBRARY_STEMS.keys() - {"model"}:
             self.file_name = meaning
@@ -161,7 +161,7 @@ class _WeightFiles(NamedTuple):
     """Files that belong together, and the index that names them, if any."""
 
     files: list[epath.Path]
-    index: epath.Path | None = None
+    index_file: epath.Path | None = None
 
 
 def _find_weight_files(caller: str, path: epath.Path) -> _WeightFiles:
