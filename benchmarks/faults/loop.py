@@ -86,7 +86,8 @@ def train(folder: str) -> bool:
             if stop:
                 return False
     model, _ = step.consensus(state)
-    jdml.export(model, f"{folder}/export", like=f"{folder}/source", **_TABLE)
+    new_names = {"^norm/": "norm."}
+    jdml.export(model, f"{folder}/export", like=f"{folder}/source", new_names=new_names, **_TABLE)
     return True
 
 
