@@ -57,6 +57,12 @@ def test_a_mask_array_a_soft_cap_and_narrow_values(tpus, length, has_bias):
     assert kernels(jax.jit(jax.grad(loss)).lower(x, blocks)) == ({} if has_bias else SPLASH)
 
 
+def test_a_second_derivative_lowers_beside_the_kernels(tpus):
+    gradient = jax.grad(lambda x: dot_product_attention(x, x, x).sum())
+    x = jax.ShapeDtypeStruct((2, 512, 4, 128), "bfloat16")
+    assert kernels(jax.jit(lambda x: jax.jvp(gradient, (x,), (x,))).lower(x)) == SPLASH
+
+
 def test_plain_jit_on_several_tpus_needs_no_custom_partitioning(tpus):
     rows = jax.NamedSharding(make_mesh({"data": 8}), jax.P("data"))
     x = jax.ShapeDtypeStruct((8, 512, 2, 128), "bfloat16", sharding=rows)
