@@ -79,8 +79,9 @@ def move(array: Any, sharding: Sharding) -> Any:
     """Places an array or its type, and leaves no copy of it on the host."""
     if isinstance(array, jax.Array) and array.sharding.memory_kind == HOST:
         array = HostCopy(array).to_array("device")
-    if _passes_through_host(array, sharding):
-        # JAX caches the host's copy for as long as the array lives, so move a temporary view.
+    # JAX caches the host's copy for as long as the array lives, so move a temporary view. Such a
+    # view cannot have a weak type.
+    if _passes_through_host(array, sharding) and not array.weak_type:
         shards = [shard.data for shard in array.addressable_shards]
         array = jax.make_array_from_single_device_arrays(array.shape, array.sharding, shards)
     # Simulated devices can deadlock if several programs with collectives are queued.
