@@ -75,7 +75,7 @@ def _make_loss_case(task: LossTask, devices: Sequence[Any]) -> plan.LossCase:
     return dataclasses.replace(case, accumulate=1, more_axes=())
 
 
-def move(array: Any, sharding: Sharding) -> Any:
+def move(array: Any, sharding: Any) -> Any:
     """Places an array or its type, and leaves no copy of it on the host."""
     if isinstance(array, jax.Array) and array.sharding.memory_kind == HOST:
         array = HostCopy(array).to_array("device")
