@@ -2,7 +2,8 @@
 
 import functools
 import inspect
-from collections.abc import Callable, Mapping
+import weakref
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Literal
 
 import jax
@@ -13,10 +14,31 @@ from jdml.custom_step.step_log import StepLog
 from jdml.runtime.warn import warn_once_per_job
 from jdml.runtime.warning_categories import CheckpointWarning
 from jdml.sharding.paths import leaves_with_paths
-from jdml.train.saving.checkpointer import Checkpointer, Restored
+from jdml.train.saving.checkpointer import Checkpointer, Restored, continue_from_restored
 from jdml.train.saving.rewinding import find_chosen_step
 from jdml.train.saving.target import RestoreTarget
 from jdml.weights.loading.primitive import has_loads
+
+
+class RestoredState:
+    """Recognizes the state from a checkpoint among a step's arguments, without keeping it alive.
+
+    A loop that trains an earlier state has rewound its run, unlike one that only evaluates it.
+    """
+
+    def __init__(self, checkpointer: Checkpointer, state: Any) -> None:
+        self._checkpointer = weakref.ref(checkpointer)
+        arrays = [leaf for leaf in jax.tree.leaves(state) if isinstance(leaf, jax.Array)]
+        self._first_array = weakref.ref(arrays[0]) if arrays else None
+
+    def report_training(self, leaves: Sequence[Any]) -> None:
+        """Tells the checkpointer if these arguments of a training step include the state."""
+        array = self._first_array and self._first_array()
+        if array is None or not any(leaf is array for leaf in leaves):
+            return
+        self._first_array = None
+        if (checkpointer := self._checkpointer()) is not None:
+            continue_from_restored(checkpointer)
 
 
 def restore_state(

@@ -27,7 +27,7 @@ from jdml.custom_step.meshes import hiding_callers_mesh
 from jdml.custom_step.options import CALLER, JitOptions
 from jdml.custom_step.plans import StepPlans
 from jdml.custom_step.program import ProgramSignature
-from jdml.custom_step.restoring import restore_state
+from jdml.custom_step.restoring import RestoredState, restore_state
 from jdml.custom_step.runner import StepRunner
 from jdml.custom_step.runner_cache import RunnerCache
 from jdml.custom_step.stages import CompiledStep, LoweredStep
@@ -74,6 +74,7 @@ class CustomStep:
         self._runners = RunnerCache(options, self._log)
         self._plans = StepPlans(fun, options, self._runners, self._log)
         self._consensus: WorkerConsensus | None = None
+        self._restored: RestoredState | None = None
         self._num_calls = 0
 
     def __get__(self, instance: Any, owner: type | None = None) -> Any:
@@ -100,6 +101,8 @@ class CustomStep:
             cached = compiled.match(call, leaves, is_joined=False) if compiled else None
             cached = cached or self._runners.find_before_join(call, leaves, structure)
             runner, misplaced = cached or self._plans.plan_call(call, leaves, structure)
+            if self._restored and runner.signature.layout.analysis.is_training:
+                self._restored.report_training(leaves)
             replicates_scalars = self._may_replicate_scalars(runner, leaves)
             if runner.spans_processes:
                 self._report_progress(runner, leaves)
@@ -246,7 +249,9 @@ class CustomStep:
           ``(state, data, step)``, as ``Checkpointer.restore`` does; the step is 0 for a new state.
         """
         plan_state = functools.partial(self._plan_state, create, rest)
-        return restore_state(checkpointer, self._function, plan_state, kwargs, self._log)
+        restored = restore_state(checkpointer, self._function, plan_state, kwargs, self._log)
+        self._restored = RestoredState(checkpointer, restored.state)
+        return restored
 
     def consensus(self, state: Any) -> Any:
         """Returns a state from :meth:`init` without its worker dim, for evaluation or export.

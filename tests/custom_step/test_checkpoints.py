@@ -272,3 +272,16 @@ def test_another_optimizer_is_refused(saver):
     _, other = start(METHODS["DiLoCo"].make(SGD), {"data": 4})
     with pytest.raises(ValueError, match="is not in the checkpoint"):
         saver.restore(other)
+
+
+@pytest.mark.parametrize("trains_earlier", [True, False], ids=["rewinds", "evaluates"])
+def test_a_running_loop_rewinds_only_if_it_trains_the_earlier_state(saver, trains_earlier):
+    step = jdml.jit(lambda w, x: w - jdml.grad(lambda w: (x @ w).mean())(w), {"data": 2})
+    x = np.ones((4, 2), np.float32)
+    w, _, _ = step.restore(saver, lambda: jax.numpy.zeros(2), x)
+    for number in (1, 2):
+        w = step(w, x)
+        saver.save(number, w)
+    earlier, _, _ = step.restore(saver, lambda: jax.numpy.zeros(2), x, step=1)
+    saver.save(5, step(earlier if trains_earlier else w, x), wait=True)
+    assert saver.steps() == ([1, 5] if trains_earlier else [1, 2, 5])

@@ -398,8 +398,9 @@ class Checkpointer:
 
         The first :meth:`save` after ``restore(state, step=N)`` does this by itself, with one
         exception: if this object has also saved or restored a later step, and is given a still
-        later one, the loop may have only evaluated step N. Call this method to rewind such a loop,
-        or a second folder of the run, such as its best models. Every process must call it.
+        later one, the loop may have only evaluated step N. Only a step of ``jdml.jit`` that has
+        restored the state reports that it trains it. Call this method to rewind any other such
+        loop, or a second folder of the run, such as its best models. Every process must call it.
         """
         self._check_writable()
         step = arguments.to_step_number("rewind", step)
@@ -455,7 +456,7 @@ class Checkpointer:
         """
         number = arguments.to_step_number_without_waiting("reached_preemption", step)
         if self._chosen_step is not None and number == self._chosen_step + 1 < self._held_step:
-            self._held_step = self._chosen_step  # The loop continues from the restored step.
+            continue_from_restored(self)
         return _preemption.is_reached(self, number)
 
     def check(self) -> None:
@@ -804,6 +805,12 @@ class Checkpointer:
 # This process's checkpointers that have started a save and not yet waited for it.
 _still_saving: set[Checkpointer] = set()
 _preemption = PreemptionChecks()
+
+
+def continue_from_restored(checkpointer: Checkpointer) -> None:
+    """Records that the loop trains the restored state, so that its next save rewinds the run."""
+    if checkpointer._chosen_step is not None:
+        checkpointer._held_step = min(checkpointer._held_step, checkpointer._chosen_step)
 
 
 def _finish_saves() -> None:
