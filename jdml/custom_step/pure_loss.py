@@ -120,7 +120,8 @@ class PureLoss:
             return []
         is_non_param = []
         for position, tree in zip(self._param_positions, self.params, strict=True):
-            parts, structure = jax.tree.flatten(self._arguments[position], is_leaf=_is_model)
+            parts = jax.tree.leaves(self._arguments[position], is_leaf=_is_model)
+            structure: Any = jax.tree.structure(self._arguments[position], is_leaf=_is_model)
             for part, selected in zip(parts, structure.flatten_up_to(tree), strict=True):
                 # Beside a module, as in (model, temperature), every array is a parameter.
                 is_module = isinstance(part, nnx.Pytree)

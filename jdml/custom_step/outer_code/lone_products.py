@@ -47,7 +47,7 @@ def find_lone_products(
     products = _ProductSequence(step, analysis, weight_positions)
     frozen = {path for path in products.leaves if products.leaves[path].isdisjoint(analysis.params)}
     links = [link for link in products.links if {link.first, link.second} <= frozen]
-    in_networks = set()
+    in_networks: set[EquationPath] = set()
     for link in links:
         if link.is_activated and products.has_different_weights(link):
             in_networks.update((link.first, link.second))
@@ -62,7 +62,7 @@ def _identify(product: JaxprEqn, weight_position: int) -> Hashable:
 
 def _identify_trained_products(step: ClosedJaxpr) -> set[Hashable]:
     """Describes the losses' products by each operand that depends on the parameters."""
-    found = set()
+    found: set[Hashable] = set()
 
     def record(equation: JaxprEqn, operands: list[Labels]) -> None:
         if get_op_kind(equation) in (OpKind.MATMUL, OpKind.CONVOLUTION):

@@ -97,7 +97,7 @@ def warn_of_wrong_order(
         jaxpr = jax.make_jaxpr(chain)(gradients, params, state)
     num_gradients = len(jax.tree.leaves(gradients))
     num_params = len(jaxpr.out_avals) - len(jax.tree.leaves(state))
-    arguments = [frozenset({_GRADIENT, _OWN})] * num_gradients
+    arguments: list[Labels] = [frozenset({_GRADIENT, _OWN})] * num_gradients
     arguments += [frozenset({_USES_PARAMS})] * len(jax.tree.leaves(params))
     flow = _GradientFlow(methods)
     output_labels = NO_LABELS.union(*flow.follow_steps(jaxpr, arguments, num_params))
