@@ -3,6 +3,9 @@
 import collections
 import functools
 import gc
+import subprocess
+import sys
+from pathlib import Path
 
 import jax
 import optax
@@ -17,6 +20,7 @@ from jdml.custom_step.verify import memory, verifier
 from jdml.tracing.walk import rewrite_jaxpr
 from jdml.verification import comparison
 from tests.custom_step.programs import layers, mlp, normal, update
+from tests.support.compiling import child_environment
 
 pytestmark = pytest.mark.slow
 
@@ -148,6 +152,31 @@ def test_options_work_with_a_sharded_reference(name):
     result = step.verify(state, X)
     assert result
     assert "sharded" in result.reference
+
+
+TWO_PROCESSES = """
+import jax
+jax.config.update("jax_num_cpu_devices", 2)
+import jdml
+from tests.custom_step.programs import SGD, layers, mlp, normal, update
+
+def descend(weights, x):
+    return update(weights, SGD.init(weights), jdml.grad(lambda w: mlp(w, x).var())(weights))[0]
+
+x = normal(4, 256, seed=jdml.initialize().process_id)
+step = jdml.jit(descend, {"model": 4}, memory=2.4e6)
+result = step.verify(step.init(lambda: (layers(256, 256, 256),), x)[0], x)
+assert result and result.reference.startswith("fsdp=4 on 4 devices (cpu), sharded"), result
+"""
+
+
+def test_two_processes_move_the_state_to_another_mesh(tmp_path):
+    script = tmp_path / "program.py"
+    script.write_text(TWO_PROCESSES, "utf-8")
+    command = [sys.executable, "-m", "jdml", "launch", "-n", "2", "--", str(script)]
+    environment = child_environment() | {"PYTHONPATH": str(Path(__file__).parents[2])}
+    done = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
 
 
 def test_a_lack_of_memory_gives_the_remedy(monkeypatch):
