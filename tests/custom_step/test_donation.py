@@ -41,7 +41,7 @@ STEPS = {
 @pytest.mark.parametrize("name", STEPS)
 def test_only_updated_arguments_are_advised(name):
     function, expected = STEPS[name]
-    with pytest.raises(ValueError, match="100.00 MB") as error:
+    with pytest.raises(ValueError, match=r"100\.00 MB") as error:
         jdml.jit(function, {"data": 1}, memory=1e8).lower(W, W, X)
     found = re.search(r"donate_argnums=(\(.*?\))", str(error.value))
     assert (found and found[1]) == expected

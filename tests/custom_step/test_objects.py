@@ -98,6 +98,7 @@ def test_a_step_has_the_effects_that_it_has_without_jdml(name, jit):
 
 
 @pytest.mark.parametrize("name", EFFECTS)
+@expects_nnx_behavior
 def test_a_loss_has_the_effects_that_it_has_under_nnx_grad(name):
     def loss_fn(model, x):
         return model(x), EFFECTS[name](model)
