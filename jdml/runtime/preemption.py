@@ -58,7 +58,8 @@ class PreemptionChecks:
         if (listener := self._listen(caller, "until_preemption")) is None:
             yield from batches
             return
-        iterator = iter(batches)
+        # A loader with persistent workers can fail in iter() too, so the first read calls that.
+        iterator = itertools.chain(batches)
         while not listener.check():
             next_batch: list[T] = []
             error = None

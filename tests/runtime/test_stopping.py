@@ -264,9 +264,15 @@ def dying_loader(is_signaled):
     raise RuntimeError("a worker has died")
 
 
+class DeadLoader:
+    def __iter__(self):
+        raise RuntimeError("a persistent worker has died")
+
+
 def test_a_loader_that_sigterm_kills_ends_the_loop_without_an_error(tmp_path, delivered):
     with Checkpointer(tmp_path) as saver:
         assert list(saver.until_preemption(dying_loader(is_signaled=True))) == [1, 2]
+        assert not list(saver.until_preemption(DeadLoader()))  # the next epoch
         assert saver.reached_preemption(2)
     assert not delivered
     with Checkpointer(tmp_path) as saver:  # A script that does not ask must not just continue.
