@@ -62,6 +62,7 @@ PROCESSING_FILES = (
 )
 """The files of the tokenizers and preprocessors of ``transformers``, and generation settings."""
 
+MODULES = "modules.json"  # lists the layers of a model of sentence-transformers
 QUANTIZATION_FILES = ("hf_quant_config.json", "quantize_config.json")
 _SETTINGS = (
     CONFIG,
@@ -70,7 +71,7 @@ _SETTINGS = (
     PIPELINE,
     "scheduler_config.json",
     # sentence-transformers
-    "modules.json",
+    MODULES,
     "config_sentence_transformers.json",
     "sentence_bert_config.json",
 )

@@ -89,6 +89,7 @@ def test_adapters_that_the_source_has_stay_apart(tmp_path):
     [
         ({}, True),
         ({"new_names": {"head": "classifier"}}, True),
+        ({"new_names": {"head/w": "classifier.kernel"}}, True),
         ({"new_names": {"head/w": "classifier.weight"}}, False),
         ({"drop": "head"}, False),
     ],
@@ -96,6 +97,14 @@ def test_adapters_that_the_source_has_stay_apart(tmp_path):
 def test_a_new_weight_needs_a_name_that_readers_know(options, is_ignored, tmp_path, recwarn):
     jdml.export(LINEAR | {"head/w": drawn(2)}, tmp_path, like=LINEAR, **options)
     assert ["will ignore" in str(x.message) for x in recwarn] == [True] * is_ignored
+
+
+def test_the_tokenizer_files_of_an_earlier_export_are_named(tmp_path):
+    source = save_folder(tmp_path / "source", LINEAR, {"model_type": "bert"})
+    jdml.export(LINEAR, tmp_path / "out", like=source)
+    (tmp_path / "out" / "special_tokens_map.json").write_text("{}", "utf-8")
+    with pytest.warns(jdml.WeightsWarning, match="also holds special_tokens_map.json"):
+        jdml.export(LINEAR, tmp_path / "out", like=source)
 
 
 def test_both_copies_of_a_tied_weight_get_the_trained_values(tmp_path):

@@ -21,7 +21,6 @@ from jdml.weight_files.folder import (
     CONFIG,
     INDEX,
     LIBRARY_STEMS,
-    MODEL,
     ONE_FILE,
     WeightsName,
     list_entry_files,
@@ -29,7 +28,13 @@ from jdml.weight_files.folder import (
     parse_weights_name,
     read_json,
 )
-from jdml.weight_files.small_files import QUANTIZATION_FILES, VOCABULARY_FILES, read_small_files
+from jdml.weight_files.small_files import (
+    MODULES,
+    PROCESSING_FILES,
+    QUANTIZATION_FILES,
+    VOCABULARY_FILES,
+    read_small_files,
+)
 from jdml.weights.exporting.tied import OUTPUT_HEAD
 from jdml.weights.loading.files import SliceableSource
 from jdml.weights.loading.quantization import CONFIG_FIELDS
@@ -157,10 +162,10 @@ def get_folder_warnings(
             f"the hub cannot be reached, and its cache has no vocabulary of {source.description}, "
             "so the folder gets none. Export again with a connection."
         )
-    if has_vocabulary and MODEL not in files and (file.parent / MODEL).exists():
+    if foreign := _list_foreign_files(file.parent, files):
         warnings.append(
-            f"readers prefer {file.parent / MODEL} to the source's vocabulary. Remove it, unless "
-            "it belongs to this model."
+            f"{file.parent} also holds {abridged(foreign, 4)}, which readers will use, but which "
+            "the source does not have. Remove what does not belong to this model."
         )
     own = source.file_name
     if stale := [
@@ -173,6 +178,12 @@ def get_folder_warnings(
             "Remove it, or readers of that variant will ignore the export."
         )
     return warnings
+
+
+def _list_foreign_files(folder: Path, files: Mapping[str, bytes]) -> list[str]:
+    """Returns the tokenizer's and other settings that may be left from another model's export."""
+    existing = {path.name for path in storage.list_folder(folder)} if folder.exists() else set()
+    return sorted(existing.intersection([*PROCESSING_FILES, MODULES]).difference(files))
 
 
 def _update_config(

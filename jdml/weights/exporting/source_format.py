@@ -16,6 +16,7 @@ one. Quantizing again would round most of the training away.
 
 import dataclasses
 import math
+import re
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
@@ -40,6 +41,7 @@ from jdml.weights.names import NamedLeaf
 from jdml.weights.translation import apply_rename, check_used, selects
 
 _QUANTIZATION_METADATA = "_quantization_metadata"  # ComfyUI's key
+_FLAX_ENDING = re.compile(r"\b(kernel|embedding|scale)$")  # PyTorch calls these "weight"
 
 
 class _ModelTensor(NamedTuple):
@@ -300,8 +302,9 @@ class SourceFormatExport:
         if unread := self._find_unread():
             warnings.append(
                 f"readers of {self._source.description} will ignore {abridged(unread, 4)}, which "
-                "it does not have. Give them the readers' names with new_names=, or leave them out "
-                "with drop=."
+                "it does not have. Give them the readers' whole names with new_names=, such as "
+                "classifier.weight, or leave them out with drop=. Adapters are merged only if you "
+                "pass the module."
             )
         if self._maybe_tied:
             warnings.append(
@@ -313,14 +316,21 @@ class SourceFormatExport:
 
     def _find_unread(self) -> list[str]:
         """Returns the new parameters whose names the source's library cannot know."""
-        has_slashes = any("/" in name for name in self._source.tensors)
         unread = []
         for name in filter(set(self._names).__contains__, self._new):
             model_name = self._get_model_name(name)
             is_named = self._options.gives_new_name(model_name) or OUTPUT_HEAD.search(name)
-            if model_name in self._params and (not is_named or ("/" in name and not has_slashes)):
+            if model_name in self._params and (not is_named or self._looks_like_flax(name)):
                 unread.append(name)
         return unread
+
+    def _looks_like_flax(self, name: str) -> bool:
+        """Checks for a slash, or an ending such as ``kernel``, that no name in the source has."""
+        names = self._source.tensors
+        if "/" in name and not any("/" in other for other in names):
+            return True
+        ending = _FLAX_ENDING.search(name)
+        return ending is not None and not any(other.endswith(ending[0]) for other in names)
 
     def _get_layout_warnings(self) -> list[str]:
         """Returns warnings for resized matrices, such as a new head, that look transposed."""
