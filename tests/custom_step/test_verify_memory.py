@@ -181,7 +181,10 @@ def test_two_processes_move_the_state_to_another_mesh(tmp_path):
 
 def test_a_lack_of_memory_gives_the_remedy(monkeypatch):
     step, state = prepare(2.5, {"fsdp": 4})
-    with pytest.raises(ValueError, match=r"needs at least .* may use .* Pass fewer or shorter"):
+    with pytest.raises(ValueError, match=r"needs at least .* may use .* verify fewer layers\.$"):
+        step.verify(state, X)
+    step, state = prepare(3.4, {"data": 2, "fsdp": 2})
+    with pytest.raises(ValueError, match="gives the devices of 'data' to 'fsdp'"):
         step.verify(state, X)
 
     def fail(*_):

@@ -7,6 +7,7 @@ from typing import Any, NamedTuple
 
 import jax
 
+from jdml.custom_step.program import ProgramSignature
 from jdml.custom_step.verify.layout import (
     ReferenceLayout,
     find_layout_on_other_mesh,
@@ -27,6 +28,9 @@ from jdml.runtime.messages import all_gather
 from jdml.runtime.wording import format_bytes
 from jdml.train.step.assembly import WORKERS
 from jdml.verification.memory import REMEDY, ComparisonMemory, count_copied_bytes
+
+_NUM_COPIES = 4
+"""Of a state with Adam's moments, including the user's own; see ``jdml.verification.memory``."""
 
 _NEGLIGIBLE_SHARE = 0.01
 """The program's other arrays are not counted if they take less than this share of a device."""
@@ -81,7 +85,7 @@ def fit_reference(program: TappedProgram, leaves: Sequence[Any]) -> FittedRefere
             last_resort = fitted
             smallest = memory.peak
     if last_resort is None or smallest > limit:
-        raise _make_too_large_error(smallest, limit)
+        raise _make_too_large_error(signature, smallest, limit)
     return last_resort
 
 
@@ -112,7 +116,8 @@ class _CompiledStep:
         try:
             compiled = compile_for_mesh(traced.lower, program.mesh, is_attached)
         except DoesNotFit as error:
-            raise _make_too_large_error(limit + (error.missing or 0), limit) from error
+            size = limit + (error.missing or 0)
+            raise _make_too_large_error(program.signature, size, limit) from error
         self._temporaries = compiled.memory_analysis().temp_size_in_bytes
         if program.mesh.is_multi_process:  # Each process autotunes its kernels separately.
             self._temporaries = max(all_gather(self._temporaries, "verify"))
@@ -165,10 +170,17 @@ def _with_sharding(array: Any, sharding: jax.sharding.Sharding) -> jax.ShapeDtyp
     return jax.ShapeDtypeStruct(array.shape, array.dtype, sharding=sharding)
 
 
-def _make_too_large_error(size: float, limit: float) -> ValueError:
+def _make_too_large_error(signature: ProgramSignature, size: float, limit: float) -> ValueError:
     # The TPU compiler may reject a program without giving its size.
     need = f"at least {format_bytes(size)}" if limit < size < math.inf else "more memory"
+    mesh = signature.mesh.value
+    remedy = f"Pass {REMEDY}"
+    state_bytes = count_device_bytes(signature.abstract_leaves)
+    if _NUM_COPIES * state_bytes > limit:  # Smaller batches would not help.
+        remedy = f"It keeps about {_NUM_COPIES} copies of the state, so verify fewer layers"
+        if mesh.shape.get(WORKERS, 1) > 1 and not signature.workers:
+            remedy += f", or a step whose mesh= gives the devices of {WORKERS!r} to 'fsdp'"
     return ValueError(
         f"verify: the comparison needs {need} on one device, which may use {format_bytes(limit)}. "
-        f"Pass {REMEDY}."
+        f"{remedy}."
     )
