@@ -43,7 +43,10 @@ def save_to_best(run, metrics, **options):
             )
 
 
-@pytest.mark.parametrize("metrics", [{"loss": [3, 2, 1], "lr": [1] * 3}, {"accuracy": [1, 2, 2]}])
+@pytest.mark.parametrize(
+    "metrics",
+    [{"loss": [3, 2, 1], "lr": [1] * 3}, {"accuracy": [1, 2, 2], "neg_loss": [-3, -2, -1]}],
+)
 def test_a_loop_may_save_only_when_it_improves(metrics, tmp_path):
     save_to_best(tmp_path, metrics)
     assert load_best(tmp_path) == 2

@@ -107,7 +107,8 @@ def find_improved_metrics(folder: Path) -> dict[str, bool]:
         values = [record["metrics"][name] for record in records if name in record["metrics"]]
         if len(set(values)) == 1:
             continue
-        modes = ["min"] if "loss" in name.lower() else possible_modes
+        is_loss = "loss" in name.lower() and "neg" not in name.lower()
+        modes = ["min"] if is_loss else possible_modes
         scores_by_mode = [[to_score(value, mode) for value in values] for mode in modes]
         improved[name] = any(scores == sorted(scores) for scores in scores_by_mode)
     return improved

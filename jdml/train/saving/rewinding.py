@@ -75,6 +75,14 @@ def set_later_steps_aside(folder: Path, step: int) -> None:
             abridged(later, 8),
             target,
         )
+        for best in {folder / "best", folder.parent / "best"} - {folder}:
+            if best.exists() and any(number > step for number in folders.complete_steps(best)):
+                _log.warning(
+                    "%s still has later steps. If they belong to this run, call rewind(%d) of its "
+                    "Checkpointer too.",
+                    best,
+                    step,
+                )
 
     all_gather(None)  # all have listed the folder before a step is renamed
     run_on_rank0(move)
