@@ -23,7 +23,7 @@ from jdml.sharding import (
     shard,
     specs,
 )
-from tests.support.marks import expects_idle_axis
+from tests.support.marks import expects_idle_axis, expects_nnx_behavior
 from tests.support.sharded import assert_split
 
 X = np.random.default_rng(0).normal(size=(16, 8)).astype(np.float32)
@@ -264,6 +264,7 @@ def test_modules_and_variables_may_be_keywords_and_come_back_as_themselves(mesh)
 
 
 @expects_idle_axis
+@expects_nnx_behavior
 @pytest.mark.parametrize("returns", [True, False])
 def test_a_change_of_a_state_that_is_not_returned_is_written_back(mesh, returns):
     def halve(average):
