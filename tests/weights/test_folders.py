@@ -99,7 +99,7 @@ def test_earlier_weights_do_not_hide_an_export(tmp_path):
 def test_the_tokenizer_of_an_earlier_export_gets_a_warning(tmp_path):
     source = write(tmp_path / "source", {"model.safetensors": OLD, "vocab.txt": ""})
     out = write(tmp_path / "out", {"model.safetensors": NEW, "tokenizer.json": "{}"})
-    with pytest.warns(jdml.WeightsWarning, match="tokenizer.json to the source's vocabulary"):
+    with pytest.warns(jdml.WeightsWarning, match="also holds tokenizer.json, which readers"):
         jdml.export(OLD, out, like=source)
 
 

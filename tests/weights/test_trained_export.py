@@ -99,14 +99,6 @@ def test_a_new_weight_needs_a_name_that_readers_know(options, is_ignored, tmp_pa
     assert ["will ignore" in str(x.message) for x in recwarn] == [True] * is_ignored
 
 
-def test_the_tokenizer_files_of_an_earlier_export_are_named(tmp_path):
-    source = save_folder(tmp_path / "source", LINEAR, {"model_type": "bert"})
-    jdml.export(LINEAR, tmp_path / "out", like=source)
-    (tmp_path / "out" / "special_tokens_map.json").write_text("{}", "utf-8")
-    with pytest.warns(jdml.WeightsWarning, match="also holds special_tokens_map.json"):
-        jdml.export(LINEAR, tmp_path / "out", like=source)
-
-
 def test_both_copies_of_a_tied_weight_get_the_trained_values(tmp_path):
     table, zeros = drawn(3000, 2), np.zeros(3000, np.float32)
     almost = np.concatenate([table[:-1], -table[-1:]])
