@@ -37,8 +37,8 @@ RARE_DTYPES = {
     "F8_E4M3FNUZ": jnp.float8_e4m3fnuz,
     "F8_E5M2FNUZ": jnp.float8_e5m2fnuz,
     "F8_E8M0": jnp.float8_e8m0fnu,
-    "F6_E2M3": jnp.float6_e2m3fn,
-    "F6_E3M2": jnp.float6_e3m2fn,
+    "F6_E2M3": np.dtype("float6_e2m3fn"),
+    "F6_E3M2": np.dtype("float6_e3m2fn"),
     "F4": jnp.float4_e2m1fn,
 }
 """The dtypes that many readers of the format do not know."""

@@ -12,8 +12,8 @@ import numpy as np
 
 _BITS = {
     np.dtype(jnp.float4_e2m1fn): 4,
-    np.dtype(jnp.float6_e2m3fn): 6,
-    np.dtype(jnp.float6_e3m2fn): 6,
+    np.dtype("float6_e2m3fn"): 6,
+    np.dtype("float6_e3m2fn"): 6,
 }
 GROUP = 4
 """So many elements of any dtype fill whole bytes."""
