@@ -33,7 +33,7 @@ DTYPES |= {f"I{n}": f"int{n}" for n in (8, 16, 32, 64)}
 DTYPES |= {f"U{n}": f"uint{n}" for n in (8, 16, 32, 64)}
 DTYPES |= {"BOOL": np.bool_, "F8_E4M3": jnp.float8_e4m3fn, "F8_E5M2": jnp.float8_e5m2}
 DTYPES["C64"] = np.complex64
-RARE_DTYPES = {
+RARE_DTYPES: dict[str, Any] = {
     "F8_E4M3FNUZ": jnp.float8_e4m3fnuz,
     "F8_E5M2FNUZ": jnp.float8_e5m2fnuz,
     "F8_E8M0": jnp.float8_e8m0fnu,
