@@ -13,6 +13,7 @@ from jdml._typing import PyTree
 from jdml.compiler.loss_passes.attention.report import AttentionReport
 from jdml.compiler.loss_passes.remat import FractionPolicy, OthersPolicy
 from jdml.compiler.pipeline.automatic.loss import LayerPipeline
+from jdml.compiler.plan_store import PlanEntry
 from jdml.sharding.operations.gathered import QuantizationRequest
 
 T_co = TypeVar("T_co", covariant=True)
@@ -43,9 +44,28 @@ class Decision(Generic[T_co]):
 
 @dataclasses.dataclass(frozen=True)
 class SearchedMesh(Decision[Mesh]):
-    """A mesh from the search. ``micro_batches`` is set if its pipeline needs more than usual."""
+    """A mesh from the search.
+
+    Attributes:
+      micro_batches: The number for its pipeline, if that needs more than usual.
+      is_revisable: Whether another mesh would give the same results.
+      is_in_doubt: Whether the mesh depends much on the estimate of the activations. The step must
+        then be compiled before any array is placed on the mesh.
+      entry: Where a restart looks for this mesh, or for the one that replaces it.
+    """
 
     micro_batches: int | None = None
+    is_revisable: bool = False
+    is_in_doubt: bool = False
+    entry: PlanEntry = PlanEntry()  # noqa: RUF009
+
+
+def is_revisable(mesh: Decision[Mesh]) -> bool:
+    return isinstance(mesh, SearchedMesh) and mesh.is_revisable
+
+
+def is_in_doubt(mesh: Decision[Mesh]) -> bool:
+    return isinstance(mesh, SearchedMesh) and mesh.is_in_doubt
 
 
 def get_decision_source(is_given: object) -> DecisionSource:

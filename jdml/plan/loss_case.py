@@ -54,6 +54,8 @@ class LossCase(TracedRun, CompilableRun):
         ``"attention"``.
       is_lower_bound: Whether the times are lower bounds at the chips' peaks. If not, they predict
         :func:`estimate_step_time`, as in the planner of ``jdml.jit``; this affects only GPUs.
+      activation_scale: A factor on the estimated activations and temporaries, such as the ratio
+        that a compiled step has shown.
     """
 
     is_picklable: ClassVar[bool] = False

@@ -25,7 +25,7 @@ def measure_without_libtpu(lower, *_):
 
 @pytest.mark.parametrize("name", CASES)
 def test_the_plan_names_what_runs(tpus, name, monkeypatch):
-    monkeypatch.setattr("jdml.compiler.planning.memory.measure_memory", measure_without_libtpu)
+    monkeypatch.setattr("jdml.compiler.planning.meter.measure_memory", measure_without_libtpu)
     entry_point, form, options, words = CASES[name]
     options = {"mesh": {"data": 8}, "memory": 1e10, **options}
     step, _, line = lower_and_describe(entry_point, form, 1024, **options)

@@ -20,7 +20,7 @@ SGD = optax.sgd(0.1)
 @pytest.fixture(autouse=True)
 def every_step_fits(monkeypatch):
     """``jdml.jit`` compiles a step to measure its memory, which would need libtpu."""
-    measure = "jdml.compiler.planning.memory.measure_memory"
+    measure = "jdml.compiler.planning.meter.measure_memory"
     monkeypatch.setattr(measure, lambda *_, **__: MeasuredMemory(1e6))
 
 

@@ -4,6 +4,7 @@ The searches for a mesh and for a memory policy rank their candidates with a ``T
 Computing large arrays in chunks changes the loss's jaxpr, so each number of chunks has its own.
 """
 
+import copy
 import functools
 from collections.abc import Iterator, Sequence
 from typing import Any
@@ -17,15 +18,32 @@ from jdml.compiler.task import LossTask
 
 
 class TaskCosts:
-    """The cost models of a task on given devices, traced on first use and cached."""
+    """The cost models of a task on given devices, traced on first use and cached.
+
+    Attributes:
+      activation_scale: The factor on the activations in all of their estimates.
+    """
 
     def __init__(self, task: LossTask, devices: Sequence[Any], remat: Remat) -> None:
         self.task = task
         self.devices = devices
+        self.activation_scale = 1.0
         self._remat = remat
         self.chunk_choices = ChunkChoices(task)
-        self._models = functools.cache(self._make_model)
+        self._unscaled_models = functools.cache(self._make_model)
+        self._models = self._unscaled_models
         self._count_optimizer_bytes = functools.cache(task.count_optimizer_bytes)
+
+    def with_activation_scale(self, scale: float) -> "TaskCosts":
+        """Returns the cost models with another :attr:`activation_scale`, and the same traces."""
+        if scale == self.activation_scale:
+            return self
+        costs = copy.copy(self)
+        costs.activation_scale = scale
+        costs._models = functools.cache(
+            lambda num_chunks: self._unscaled_models(num_chunks).with_activation_scale(scale)
+        )
+        return costs
 
     @property
     def model(self) -> TracedCostModel:

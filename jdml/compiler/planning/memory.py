@@ -16,23 +16,29 @@ import jax
 
 from jdml._typing import PyTree
 from jdml.compiler.costs.chips.device_memory import MemoryBudget, count_other_array_bytes
-from jdml.compiler.costs.compiled.program import measure_memory
 from jdml.compiler.costs.layout import Layout
 from jdml.compiler.costs.memory import MeasuredMemory
-from jdml.compiler.costs.search.memory import MemoryResult, MemorySearchOptions, search_memory
-from jdml.compiler.costs.traced.memory_costs import TracedMemoryCosts
+from jdml.compiler.costs.search.memory import (
+    MemoryResult,
+    MemorySearchOptions,
+    guess_first_policy,
+    search_memory,
+)
 from jdml.compiler.costs.traced.tradeoffs import do_chunks_pay
 from jdml.compiler.costs.traced.unknown_memory import find_unknown_operation
 from jdml.compiler.gradient_passes.frozen import filter_trainable
 from jdml.compiler.options import PlanOptions
+from jdml.compiler.planning.baseline import Baseline
 from jdml.compiler.planning.chunking import FASTEST_CHUNK_COUNT
 from jdml.compiler.planning.costs import TaskCosts
 from jdml.compiler.planning.memory_errors import make_step_too_large_error
-from jdml.compiler.planning.planned_step import PlannedStep
+from jdml.compiler.planning.meter import StepMeter
 from jdml.compiler.step_plan import MemoryPolicy, StepMemory
 from jdml.compiler.task import LossTask
 from jdml.runtime.wording import format_bytes
-from jdml.sharding.multihost.arrays import spans_all_processes
+
+REFUTED_SHARE = 0.7
+"""An estimate is refuted if the compiled step has less than this share of its activations."""
 
 _NOTABLE_SHARE = 0.1
 """Live arrays that are not the step's are logged if they take at least this share of the budget."""
@@ -101,77 +107,54 @@ class MemoryChoice(NamedTuple):
 
 
 def choose_memory(
-    baseline: PlannedStep,
-    build: Callable[[MemoryPolicy], PlannedStep],
-    costs: TaskCosts,
-    layout: Layout,
-    budget: MemoryBudget,
-    log: Callable[[str], None],
-    advice: str,
-    must_fit: bool,
+    baseline: Baseline[Any], meter: StepMeter, advice: str, must_fit: bool
 ) -> MemoryChoice:
     """Chooses a memory policy, from the estimate if that is conclusive, and else by compiling.
 
     Args:
-      baseline: The step without any automatic memory savings.
-      build: Returns the step for a policy. It must cache its results.
-      layout: The mesh and the pipeline, for the cost model. If the batch cannot be sharded evenly,
-        the layout has no batch axes.
       advice: Text to append to the error if nothing fits.
       must_fit: Whether to raise if nothing fits, instead of returning the smallest step.
 
     Raises:
       ValueError: the step does not fit under any policy that the user's options allow.
     """
-    task = baseline.task
+    task, costs, layout = baseline.step.task, baseline.costs, baseline.layout
+    budget = meter.budget
     unestimated_op = find_unestimated_operation(task)
-    state_bytes, gradient_bytes = baseline.count_state_and_gradient_bytes()
-
-    @functools.cache
-    def get_memory_costs(num_chunks: int) -> TracedMemoryCosts:
-        model = costs.chunked_model(num_chunks)
-        return TracedMemoryCosts(
-            model, layout, budget.usable, state_bytes, gradient_bytes, num_chunks
-        )
+    get_memory_costs = functools.cache(functools.partial(baseline.make_memory_costs, budget.usable))
 
     # 1. Decide up to which size an estimate is trusted without compiling.
     unchunked = get_memory_costs(1)
     default = unchunked.default()
     # The user has set remat, and the search's default policy adds no micro-batches to theirs.
     is_user_policy = task.options.remat != "auto" and default.accumulate == task.accumulate
-    trusted_share = 0 if unestimated_op else _trusted_share(task, is_user_policy)
+    is_untrusted = unestimated_op or costs.activation_scale != 1
+    trusted_share = 0 if is_untrusted else _trusted_share(task, is_user_policy)
     trusted_bytes = trusted_share * budget.usable
     exceeds_trusted_size = unchunked.estimate(default).peak_bytes > trusted_bytes
     # If the user has set remat, a measurement could only lead to chunks, or to attention in tiles
     # instead of with stored scores. Skip it if neither is possible.
     skips_measuring = (
         is_user_policy
-        and not baseline.plan.policy.stores_scores
-        and not unestimated_op
+        and not baseline.stores_scores
+        and not is_untrusted
         and exceeds_trusted_size
         and not any(_usable_chunk_counts(costs, layout))
     )
-    has_accurate_estimate = unchunked.get_run().topology.is_gpu and not unestimated_op
     search_options = dataclasses.replace(
-        _GPU_SEARCH_OPTIONS if has_accurate_estimate else _SEARCH_OPTIONS,
+        _get_search_options(baseline),
         trusted_fraction=math.inf if skips_measuring else trusted_share,
         measures_trusted_default=not task.has_complete_estimate,
     )
     if unestimated_op:
-        log(f"only the compiler knows the memory of the {unestimated_op}")
+        meter.log(f"only the compiler knows the memory of the {unestimated_op}")
 
     # 2. Search, and compile the candidates whose estimate is not conclusive.
-    log_once = functools.cache(log)
     tried_micro_batches = set()
 
     def measure(policy: MemoryPolicy) -> MeasuredMemory:
-        log_once(_describe_compilation(policy))
         tried_micro_batches.add(policy.accumulate)
-        built = build(policy)
-        built.check_hosts()
-        return measure_memory(
-            built.lower, built.mesh, budget.limit, spans_all_processes(built.mesh)
-        )
+        return meter.measure_memory(baseline.build(policy))
 
     # The search gets one cost model per number of chunks, built on demand.
     first_num_chunks = 1
@@ -179,42 +162,65 @@ def choose_memory(
         first_num_chunks = _choose_chunk_count(costs, layout, budget)
     cost_models = map(get_memory_costs, _order_chunk_counts(first_num_chunks, costs, layout))
     result = search_memory(cost_models, budget, measure, search_options)
-    final_costs = get_memory_costs(result.policy.pieces)
     if result.verdict == "too large" and must_fit:
         if (most := max(tried_micro_batches, default=1)) > result.policy.accumulate:
             advice = f". A step with {most} micro-batches was compiled, and does not fit{advice}"
+        final_costs = get_memory_costs(result.policy.pieces)
         error = make_step_too_large_error(costs, final_costs, result, budget, advice, most)
         if not is_user_policy:
+            error.policy = baseline.build(result.policy).plan.policy
             raise error
-        log(str(error))  # A policy that the user chose is reported, but not rejected.
-    # A process with a different program may be waiting in the check inside measure(). Joining that
-    # check here reports the mismatch instead of hanging.
-    build(result.policy).check_hosts()
-
-    memory = _summarize_memory(result, final_costs, budget, trusted_share, unestimated_op)
-    return MemoryChoice(result.policy, memory, costs.chunk_choices.describe(result.policy.pieces))
+        meter.log(str(error))  # A policy that the user chose is reported, but not rejected.
+    # A process with a different program may be waiting in the meter's check. Joining that check
+    # here reports the mismatch instead of hanging.
+    baseline.build(result.policy).check_hosts()
+    return summarize_choice(baseline, result, budget, trusted_share)
 
 
-def _summarize_memory(
+def guess_policy(baseline: Baseline[Any], budget: MemoryBudget) -> MemoryPolicy:
+    """Returns the fastest policy that should fit, by the estimates alone."""
+    num_chunks = _choose_chunk_count(baseline.costs, baseline.layout, budget)
+    memory_costs = baseline.make_memory_costs(budget.usable, num_chunks)
+    # The estimates have been corrected by a measurement, so they are as accurate as those for GPUs.
+    policy = guess_first_policy(memory_costs, budget, _GPU_SEARCH_OPTIONS)
+    return policy._replace(stores_scores=baseline.stores_scores)
+
+
+def summarize_choice(
+    baseline: Baseline[Any],
     result: MemoryResult[MemoryPolicy],
-    memory_costs: TracedMemoryCosts,
     budget: MemoryBudget,
-    trusted_share: float,
-    unestimated_op: str,
-) -> StepMemory:
-    """Returns the step's size, and the smallest budget for which a restart may reuse its plan."""
+    trusted_share: float = 0,
+) -> MemoryChoice:
+    """Adds the step's size, and the smallest budget for which a restart may reuse its plan."""
+    policy = result.policy
+    memory_costs = baseline.make_memory_costs(budget.usable, policy.pieces)
     step_bytes = result.peak_bytes
     if not math.isfinite(step_bytes):  # The compiler rejected the step without giving a size.
-        step_bytes = memory_costs.estimate(result.policy).peak_bytes
+        step_bytes = memory_costs.estimate(policy).peak_bytes
     min_budget_bytes = step_bytes
     if result.verdict == "trusted":
         # An estimate stays valid only for budgets of which it is at most the trusted share.
         min_budget_bytes = step_bytes / trusted_share
     # A step may exceed the current budget. Reuse it anyway, as a new search would find no better.
     min_budget_bytes = min(min_budget_bytes, budget.usable)
-    basis = _BASIS_BY_VERDICT.get(result.verdict, "compiler")
-    num_blocks = memory_costs.get_run().blocks.num_blocks
-    return StepMemory(float(step_bytes), basis, float(min_budget_bytes), num_blocks, unestimated_op)
+    memory = StepMemory(
+        size=float(step_bytes),
+        basis=_BASIS_BY_VERDICT.get(result.verdict, "compiler"),
+        least_budget=float(min_budget_bytes),
+        num_blocks=memory_costs.get_run().blocks.num_blocks,
+        unknown=find_unestimated_operation(baseline.step.task),
+    )
+    return MemoryChoice(policy, memory, baseline.costs.chunk_choices.describe(policy.pieces))
+
+
+def _get_search_options(baseline: Baseline[Any]) -> MemorySearchOptions:
+    is_gpu = baseline.costs.model.base_run.topology.is_gpu
+    has_accurate_estimate = is_gpu and not find_unestimated_operation(baseline.step.task)
+    options = _GPU_SEARCH_OPTIONS if has_accurate_estimate else _SEARCH_OPTIONS
+    if not baseline.has_predicted_times:  # Such a plan is not revised afterwards.
+        return options
+    return dataclasses.replace(options, refuted_share=REFUTED_SHARE)
 
 
 def _choose_chunk_count(costs: TaskCosts, layout: Layout, budget: MemoryBudget) -> int:
@@ -257,12 +263,3 @@ def _trusted_share(task: LossTask, is_user_policy: bool) -> float:
     if task.options.privacy is not None:  # The estimate omits DP-SGD's per-example gradients.
         return 0
     return _TRUSTED_SHARE
-
-
-def _describe_compilation(policy: MemoryPolicy) -> str:
-    action = "compiling the step"
-    if policy.pieces > 1:
-        action += " in chunks"
-    if policy.accumulate > 1:
-        action += f" with {policy.accumulate} micro-batches"
-    return f"{action}, to see whether it fits in memory"

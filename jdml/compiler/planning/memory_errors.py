@@ -24,7 +24,13 @@ from jdml.runtime.wording import format_bytes
 
 
 class StepTooLargeError(ValueError):
-    """No plan fits in the memory of the devices."""
+    """No plan fits in the memory of the devices.
+
+    Attributes:
+      policy: The policy of the smallest step, if a search on one mesh has failed.
+    """
+
+    policy: MemoryPolicy | None = None
 
 
 def make_no_mesh_error(

@@ -1,56 +1,44 @@
-"""The second phase of planning: builds a step that fits in device memory, for one batch shape.
+"""Builds a step that fits in device memory on a given mesh, by the first estimates.
 
-It starts from the *baseline* step, which has its mesh and specs but no automatic memory savings.
 The search in :mod:`.memory` chooses the memory policy (micro-batches, remat, chunking). This module
-builds the candidates, and adds the explanations to the plan of the chosen one. Where attention
-would loop over slow *tiles*, it first tries *unfused* attention, if the scores are expected to fit.
+adds the explanations to the plan of the chosen step. Where attention would loop over slow *tiles*,
+it first tries *unfused* attention, if the scores are expected to fit.
 """
 
 import dataclasses
 import functools
-from collections.abc import Callable
 
 from jdml.compiler.costs.chips.device_memory import MemoryBudget
-from jdml.compiler.costs.layout import Layout
 from jdml.compiler.planning import attention
-from jdml.compiler.planning.costs import TaskCosts
+from jdml.compiler.planning.baseline import Baseline
 from jdml.compiler.planning.memory import MemoryChoice, choose_memory
 from jdml.compiler.planning.memory_errors import StepTooLargeError
+from jdml.compiler.planning.meter import StepMeter
 from jdml.compiler.planning.planned_step import PlannedStep, PlannedStepT
-from jdml.compiler.planning.stored_scores import has_room_for_scores, make_unfused_costs
-from jdml.compiler.step_plan import MemoryPolicy
+from jdml.compiler.planning.stored_scores import has_room_for_scores
 from jdml.runtime.wording import format_bytes
 
 
-def build_within_budget(
-    baseline: PlannedStepT,
-    costs: TaskCosts,
-    layout: Layout,
-    budget: MemoryBudget,
-    log: Callable[[str], None],
-    must_fit: bool,
+def search_on_mesh(
+    baseline: Baseline[PlannedStepT], meter: StepMeter, must_fit: bool
 ) -> PlannedStepT:
-    """Returns the fastest step that fits. The search may compile a few, and training reuses one.
+    """Returns a fast step that fits, after a few compilations at most.
 
     If none fits, it raises ``StepTooLargeError``; without ``must_fit``, or if the user has fixed
-    the policy, it returns the smallest step. The arguments are as for ``choose_memory``.
+    the policy, it returns the smallest step.
     """
-    unfused_costs = make_unfused_costs(baseline, costs)
-    if unfused_costs is None:  # There is only one form of attention to consider.
-        return _search(baseline, costs, layout, budget, log, must_fit)
+    budget = meter.budget
+    unfused = baseline.unfused
+    if unfused is None:  # There is only one form of attention to consider.
+        return _search(baseline, meter, must_fit)
 
-    @functools.cache
-    def search_unfused() -> PlannedStepT:
-        policy = baseline.plan.policy._replace(stores_scores=True)
-        unfused = baseline.rebuild(baseline.plan.with_policy(policy))
-        return _search(unfused, unfused_costs, layout, budget, log, must_fit=False)
-
-    if has_room_for_scores(baseline, costs, unfused_costs, layout, budget):
+    search_unfused = functools.cache(lambda: _search(unfused, meter, must_fit=False))
+    if has_room_for_scores(baseline, budget):
         if _fits(search_unfused(), budget.usable):
             return search_unfused()
-        log("the scores of unfused attention do not fit; trying tiles")
+        meter.log("the scores of unfused attention do not fit; trying tiles")
     try:
-        return _search(baseline, costs, layout, budget, log, must_fit)
+        return _search(baseline, meter, must_fit)
     except StepTooLargeError:
         # For a short sequence, a float32 tile can be larger than all 16-bit scores of a layer.
         # As the last resort, unfused attention may now use the safety margin up to `budget.limit`.
@@ -66,26 +54,18 @@ def _fits(built: PlannedStep, max_bytes: float) -> bool:
     return memory.size <= max_bytes
 
 
-def _search(
-    baseline: PlannedStepT,
-    costs: TaskCosts,
-    layout: Layout,
-    budget: MemoryBudget,
-    log: Callable[[str], None],
-    must_fit: bool,
-) -> PlannedStepT:
+def _search(baseline: Baseline[PlannedStepT], meter: StepMeter, must_fit: bool) -> PlannedStepT:
     """Chooses micro-batches, remat and chunks (``pieces``) for the baseline's form of attention."""
+    advice = attention.memory_advice(baseline.step.plan.attention.value)
+    choice = choose_memory(baseline, meter, advice, must_fit)
+    return build_chosen_step(baseline, choice, meter.budget)
 
-    @functools.cache
-    def build(policy: MemoryPolicy) -> PlannedStepT:
-        policy = policy._replace(stores_scores=baseline.plan.policy.stores_scores)
-        if policy == baseline.plan.policy:
-            return baseline
-        return baseline.rebuild(baseline.plan.with_policy(policy))
 
-    advice = attention.memory_advice(baseline.plan.attention.value)
-    choice = choose_memory(baseline, build, costs, layout, budget, log, advice, must_fit)
-    built = build(choice.policy)
+def build_chosen_step(
+    baseline: Baseline[PlannedStepT], choice: MemoryChoice, budget: MemoryBudget
+) -> PlannedStepT:
+    """Returns the step for the chosen policy, with its size and its messages in the plan."""
+    built = baseline.build(choice.policy)
     plan = built.plan
     return built.with_explanations(
         memory=choice.memory,

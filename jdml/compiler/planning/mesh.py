@@ -33,6 +33,9 @@ from jdml.sharding import make_mesh
 _MAX_FLOPS_RATIO = 1.25
 """A layout is discarded if it computes more than this multiple of another layout's work."""
 
+_UNDERESTIMATE = 1.5
+"""A mesh is in doubt if the step would not fit on it with this multiple of its activations."""
+
 _REASONS: dict[MeshGoal, str] = {
     "time": "the fastest mesh that fits",
     "data parallelism": "as many model replicas as fit",
@@ -157,16 +160,7 @@ def plan_mesh(
     if len(devices) == 1 and math.prod(fixed_sizes.values()) == 1:
         return SearchedMesh(build_mesh(dict.fromkeys(BASIC_AXES, 1), devices), "jdml")
     goal = _choose_goal(costs)
-    baseline = TracedMeshCosts(
-        costs.model,
-        budget.limit,
-        is_allowed=lambda layout: layout.has_sizes(fixed_sizes),
-        accumulates=False,
-        allows_stages=task.allows_stages and fixed_sizes.get("stage") != 1,
-        expert_sizes=list_expert_sizes(costs, fixed_sizes),
-        # With another goal, new pipelines could change the number of workers of an existing run.
-        refines_pipelines=goal == "time" and task.plans_micro_batches,
-    )
+    baseline = _make_mesh_costs(costs, budget, goal)
     layouts = baseline.layouts()
     # If no layout without a pipeline is allowed, fall back to pipelines, provided they are exact.
     if not layouts:
@@ -194,7 +188,70 @@ def plan_mesh(
     is_refined = best.layout.stage > 1 and best.layout not in baseline.pipeline_layouts()
     micro_batches = best.layout.micro_batches if is_refined else None
     mesh = build_mesh(best.layout.sizes, devices)
-    return SearchedMesh(mesh, "jdml", reason, micro_batches=micro_batches)
+    # The number of workers is part of a method's result, and a codec rounds each shard by itself.
+    has_codec = task.options.fsdp_codec is not None
+    is_revisable = not (task.prefers_data_parallelism or task.loss_per_worker or has_codec)
+    is_first_search = costs.activation_scale == 1
+    is_in_doubt = is_revisable and is_first_search and _is_in_doubt(best.layout, costs, budget)
+    return SearchedMesh(
+        mesh,
+        "jdml",
+        reason,
+        micro_batches=micro_batches,
+        is_revisable=is_revisable,
+        is_in_doubt=is_in_doubt,
+    )
+
+
+def _make_mesh_costs(costs: TaskCosts, budget: MemoryBudget, goal: MeshGoal) -> TracedMeshCosts:
+    task = costs.task
+    fixed_sizes = get_fixed_sizes(task.options.mesh, task.caller)
+    return TracedMeshCosts(
+        costs.model,
+        budget.limit,
+        is_allowed=lambda layout: layout.has_sizes(fixed_sizes),
+        accumulates=False,
+        allows_stages=task.allows_stages and fixed_sizes.get("stage") != 1,
+        expert_sizes=list_expert_sizes(costs, fixed_sizes),
+        # With another goal, new pipelines could change the number of workers of an existing run.
+        refines_pipelines=goal == "time" and task.plans_micro_batches,
+    )
+
+
+def _is_in_doubt(layout: Layout, costs: TaskCosts, budget: MemoryBudget) -> bool:
+    """Checks whether smaller activations would allow a faster mesh, or larger ones need another."""
+    if costs.model.base_run.refusal(layout):
+        return False
+
+    def search_with_scale(scale: float) -> Prediction | None:
+        scaled = costs.with_activation_scale(scale)
+        goal = _choose_goal(costs)
+        baseline = _make_mesh_costs(scaled, budget, goal)
+        # Finding the layers of a pipeline takes further traces.
+        allows_stages = baseline.allows_stages and layout.stage > 1
+        baseline = dataclasses.replace(baseline, allows_stages=allows_stages)
+        return _search(baseline, scaled, budget, goal).best
+
+    is_data_parallel = layout.data == len(costs.devices)
+    if (
+        not is_data_parallel
+        and (ideal := search_with_scale(0))
+        and _is_slower(layout, ideal, costs)
+    ):
+        return True
+    pessimistic = costs.with_activation_scale(_UNDERESTIMATE).model
+    if pessimistic.find_best_accumulation(layout, budget.usable, keeps_headroom=False):
+        return False
+    roomier = search_with_scale(_UNDERESTIMATE)
+    return roomier is not None and roomier.layout.sizes != layout.sizes
+
+
+def _is_slower(layout: Layout, other: Prediction, costs: TaskCosts) -> bool:
+    """Checks whether a layout is slower than another, even if it needs no other memory savings."""
+    if not costs.model.knows_speed:  # On CPUs, the axes that split a layer's work cost the most.
+        return layout.num_batch_shards < other.layout.num_batch_shards
+    bound = costs.model.get_run(layout, other.capacity).lower_bound(layout)
+    return bound.seconds > TIME_TOLERANCE * other.seconds
 
 
 def find_fastest_with_pipelines(costs: TaskCosts, budget: MemoryBudget) -> Prediction | None:

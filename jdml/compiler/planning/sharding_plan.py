@@ -1,12 +1,13 @@
 """The first phase of planning: chooses the kernels, the mesh and the weights' specs for a loss.
 
 This phase determines how the training state is sharded. It only traces and uses cost models;
-nothing is compiled. The second phase (:mod:`.memory_plan`) chooses rematerialization, micro-batches
-and chunking when the step is first needed.
+nothing is compiled. The second phase (:mod:`.revision`) chooses rematerialization, micro-batches
+and chunking when the step is first needed. It may revise a mesh on which no array has been placed.
 
 Each choice is a ``Decision``: a ``value``, who chose it (the user or jdml), and the reason.
 """
 
+import dataclasses
 from collections.abc import Sequence
 from typing import Any
 
@@ -138,11 +139,18 @@ def _choose_mesh(
         search_task = costs.task.for_mesh_search(len(costs.devices))
         if search_task is not costs.task:
             costs = TaskCosts(search_task, costs.devices, options.remat)
-        planned = plan_mesh(costs, budget, advice, find_unestimated_operation(task))
-        entry.save({"sizes": planned.value.shape_tuple, "reason": planned.reason})
+        searched = plan_mesh(costs, budget, advice, find_unestimated_operation(task))
+        planned = dataclasses.replace(searched, entry=entry)
+        if not searched.is_in_doubt:
+            store_mesh(entry, searched)
     if options.mesh:  # A codec must not change the sizes that the user has fixed.
         return planned
     return fsdp_exchange.mesh_for_codec(task, planned)
+
+
+def store_mesh(entry: PlanEntry, mesh: Decision[Mesh]) -> None:
+    """Saves a final mesh, which a restart then takes without a search."""
+    entry.save({"sizes": mesh.value.shape_tuple, "reason": mesh.reason})
 
 
 def _describe_dtype_costs(task: LossTask, costs: TaskCosts, mesh: Mesh) -> Sequence[str]:

@@ -7,17 +7,13 @@ from the cost models alone, so that the memory search usually compiles only one 
 """
 
 import itertools
+from typing import Any
 
 from jdml.compiler.costs.chips.device_memory import MemoryBudget
 from jdml.compiler.costs.layout import Layout
 from jdml.compiler.costs.traced.costs import TIME_TOLERANCE, TracedCostModel
-from jdml.compiler.costs.traced.memory_costs import TracedMemoryCosts
-from jdml.compiler.drivers.loss import apply_attention_fusion
-from jdml.compiler.planning.costs import TaskCosts
-from jdml.compiler.planning.planned_step import PlannedStep
+from jdml.compiler.planning.baseline import Baseline
 from jdml.compiler.step_plan import MemoryPolicy
-from jdml.sharding.mesh import SEQ
-from jdml.sharding.platforms import first_device
 
 _OPTIMISTIC_SHARE = 0.55
 """The share of the estimate, without the state, that remains if XLA stores the scores only once."""
@@ -26,29 +22,14 @@ _AMPLE_BYTES = 1e15
 """A budget at which no step needs to save memory."""
 
 
-def make_unfused_costs(baseline: PlannedStep, costs: TaskCosts) -> TaskCosts | None:
-    """Returns the cost models of the loss without slow tiles, or None if there is no such form."""
-    task = baseline.task
-    attention = baseline.plan.attention.value
-    # The axis `seq` can shard only fused attention.
-    if not attention.report.has_slow_tiles or baseline.mesh.shape.get(SEQ, 1) > 1:
-        return None
-    attention = attention._replace(stores_scores=True)
-    loss = apply_attention_fusion(task, attention, first_device(baseline.mesh))
-    return TaskCosts(costs.task.replace(loss=loss), costs.devices, task.options.remat)
-
-
-def has_room_for_scores(
-    baseline: PlannedStep,
-    tiled: TaskCosts,
-    unfused: TaskCosts,
-    layout: Layout,
-    budget: MemoryBudget,
-) -> bool:
+def has_room_for_scores(baseline: Baseline[Any], budget: MemoryBudget) -> bool:
     """Predicts whether the unfused loss fits as it is, or slows down no more than the tiled one."""
-    state_bytes, gradient_bytes = baseline.count_state_and_gradient_bytes()
-    memory = TracedMemoryCosts(unfused.model, layout, budget.usable, state_bytes, gradient_bytes)
-    without_savings = MemoryPolicy(baseline.task.accumulate, memory.remat_levels[0])
+    unfused = baseline.unfused
+    if unfused is None:
+        return False
+    layout, tiled = baseline.layout, baseline.costs
+    memory = unfused.make_memory_costs(budget.usable)
+    without_savings = MemoryPolicy(baseline.step.task.accumulate, memory.remat_levels[0])
     estimate = memory.estimate(without_savings)
     optimistic_bytes = estimate.fixed_bytes + _OPTIMISTIC_SHARE * estimate.variable_bytes
     if optimistic_bytes <= budget.usable:
@@ -59,7 +40,7 @@ def has_room_for_scores(
     for num_chunks in itertools.chain([1], tiled.chunk_counts()):
         tiled_slowdown = _predict_slowdown(tiled.chunked_model(num_chunks), layout, budget)
         if tiled_slowdown is not None:
-            slowdown = _predict_slowdown(unfused.chunked_model(num_chunks), layout, budget)
+            slowdown = _predict_slowdown(unfused.costs.chunked_model(num_chunks), layout, budget)
             return slowdown is not None and slowdown <= TIME_TOLERANCE * tiled_slowdown
     return False
 

@@ -24,15 +24,16 @@ from jdml.compiler.drivers.forward import (
     list_micro_batch_counts,
 )
 from jdml.compiler.gradient_passes.accumulation.split import CutReport
-from jdml.compiler.plan_store import Record
+from jdml.compiler.plan_store import PlanEntry, Record
+from jdml.compiler.planning.baseline import Baseline
 from jdml.compiler.planning.costs import TaskCosts
 from jdml.compiler.planning.memory import compute_available_budget
 from jdml.compiler.planning.memory_errors import StepTooLargeError
-from jdml.compiler.planning.memory_plan import build_within_budget
 from jdml.compiler.planning.mesh import format_mesh, plan_to_layout
 from jdml.compiler.planning.planned_step import PlannedStep
+from jdml.compiler.planning.revision import build_within_budget
 from jdml.compiler.reports.messages import describe_memory
-from jdml.compiler.step_plan import MemoryPolicy, RematLevel, StepPlan
+from jdml.compiler.step_plan import Decision, MemoryPolicy, RematLevel, StepPlan
 from jdml.frontends.custom_step.donation import with_donation_advice
 from jdml.frontends.custom_step.layout import PlannedLoss, with_outer_advice, with_written_losses
 from jdml.frontends.custom_step.options import CALLER
@@ -48,13 +49,19 @@ from jdml.sharding.trees.divisibility import count_shards
 
 _SMALLER_STEP = "Use a smaller batch, or a mesh that shards the weights further"
 
+PlanOnMesh = Callable[[Decision[Mesh]], ProgramSignature]
+
 
 class FittedProgram(NamedTuple):
-    """A program that fits, with its memory policy and the messages that describe both."""
+    """A program that fits, with its memory policy and the messages that describe both.
+
+    ``record`` lets a later trace of the step skip the search. It may be empty.
+    """
 
     program: CustomProgram
     policy: MemoryPolicy
     lines: list[str]
+    record: Record = {}  # noqa: RUF012
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
@@ -116,9 +123,20 @@ def _count_state_bytes(signature: ProgramSignature) -> int:
 
 
 def fit_in_memory(
-    signature: ProgramSignature, leaves: Sequence[Any], log: Callable[[str], None]
+    signature: ProgramSignature,
+    leaves: Sequence[Any],
+    log: Callable[[str], None],
+    plan_on: PlanOnMesh | None = None,
+    checked: Record | None = None,
 ) -> FittedProgram:
-    """Returns the fastest program that fits. ``leaves`` are not deducted from the budget.
+    """Returns the fastest program that fits.
+
+    Args:
+      signature: The step's plan.
+      leaves: Its arrays, which are not deducted from the budget.
+      log: Logs a message.
+      plan_on: Plans the step for another mesh. With it, the result may have another signature.
+      checked: The ``record`` of an earlier result for this signature.
 
     Raises:
       StepTooLargeError: the step does not fit under any policy that the user's options allow.
@@ -131,19 +149,31 @@ def fit_in_memory(
         return FittedProgram(program, program.policy, ["the memory is not checked"])
     devices = list(program.mesh.devices.flat)
     budget = compute_available_budget(options, devices, leaves, log)
-    placement = signature.shardings, signature.result_shardings, layout.merged.has_changed
-    entry = layout.store.find(devices, "memory", budget, placement)
+    entry = _find_entry(signature, budget)
     try:
+        still_fits = checked and checked["size"] <= budget.usable
+        if checked and still_fits and (fitted := _rebuild(signature, checked, budget)):
+            return fitted
         if entry.record and (fitted := _rebuild(signature, entry.record, budget)):
             log(f"the plan of {layout.analysis.step.name} comes from the compilation cache")
             return fitted
-        fitted = _search_with_alternative(program, budget, log)
+        fitted = _search_with_alternative(program, budget, log, plan_on)
     except MergeMismatchError:
         written = with_written_losses(layout, "its code depends on a mesh that is not in mesh=")
         return fit_in_memory(dataclasses.replace(signature, layout=written), leaves, log)
-    if entry.path is not None:
-        entry.save(_make_record(signature, fitted, budget))
+    if fitted.program.mesh != program.mesh:
+        signature = fitted.program.signature
+        entry = _find_entry(signature, budget)
+    if entry.path is not None or plan_on is not None:
+        fitted = fitted._replace(record=_make_record(signature, fitted, budget))
+        entry.save(fitted.record)
     return fitted
+
+
+def _find_entry(signature: ProgramSignature, budget: MemoryBudget) -> PlanEntry:
+    layout = signature.layout
+    placement = signature.shardings, signature.result_shardings, layout.merged.has_changed
+    return layout.store.find(list(signature.mesh.value.devices.flat), "memory", budget, placement)
 
 
 def _make_record(
@@ -175,11 +205,14 @@ def _rebuild(
 
 
 def _search_with_alternative(
-    baseline: CustomProgram, budget: MemoryBudget, log: Callable[[str], None]
+    baseline: CustomProgram,
+    budget: MemoryBudget,
+    log: Callable[[str], None],
+    plan_on: PlanOnMesh | None,
 ) -> FittedProgram:
     signature = baseline.signature
     try:
-        return _search_policy(baseline, budget, log)
+        return _search_policy(baseline, budget, log, plan_on)
     except StepTooLargeError as error:
         with contextlib.suppress(StepTooLargeError):
             if alternative := _find_alternative(signature):
@@ -188,14 +221,17 @@ def _search_with_alternative(
 
 
 def _search_policy(
-    baseline: CustomProgram, budget: MemoryBudget, log: Callable[[str], None]
+    baseline: CustomProgram,
+    budget: MemoryBudget,
+    log: Callable[[str], None],
+    plan_on: PlanOnMesh | None = None,
 ) -> FittedProgram:
     layout = baseline.signature.layout
     if not layout.analysis.is_training:
         return _search_without_gradients(baseline, budget, log)
     if not layout.losses:
         return _check_fits(baseline, budget)
-    return _search_each_loss(baseline, budget, log)
+    return _search_each_loss(baseline, budget, log, plan_on)
 
 
 def _find_alternative(signature: ProgramSignature) -> ProgramSignature | None:
@@ -240,22 +276,37 @@ def _list_counts(signature: ProgramSignature, min_count: int) -> list[int]:
 
 
 def _search_each_loss(
-    baseline: CustomProgram, budget: MemoryBudget, log: Callable[[str], None]
+    baseline: CustomProgram,
+    budget: MemoryBudget,
+    log: Callable[[str], None],
+    plan_on: PlanOnMesh | None,
 ) -> FittedProgram:
     """Lets each loss guide the search in turn, starting with the one with the most activations."""
     layout = baseline.signature.layout
+
+    def move_to(mesh: Decision[Mesh]) -> Baseline[_Candidate]:
+        assert plan_on is not None
+        signature = plan_on(mesh)
+        return _as_baseline(_build_baseline(signature), signature.layout.losses[0])
+
     errors = []
     for loss in sorted(layout.losses, key=lambda loss: -loss.task.site.activation_bytes):
+        may_move = plan_on is not None and loss is layout.losses[0]  # That loss chose the mesh.
         try:
-            return _search(baseline, loss, budget, log)
+            built = build_within_budget(
+                _as_baseline(baseline, loss),
+                budget,
+                log,
+                must_fit=True,
+                move_to=move_to if may_move else None,
+            )
+            return FittedProgram(built.program, built.plan.policy, describe_memory(built.plan))
         except StepTooLargeError as error:
             errors.append(error)
     raise with_outer_advice(errors[0], layout.merged)
 
 
-def _search(
-    baseline: CustomProgram, loss: PlannedLoss, budget: MemoryBudget, log: Callable[[str], None]
-) -> FittedProgram:
+def _as_baseline(program: CustomProgram, loss: PlannedLoss) -> Baseline[_Candidate]:
     task, plan, costs = loss
     layout = plan_to_layout(plan)
     # `layout.samples` counts the shards of the batch. If it is replicated, they are left out.
@@ -263,9 +314,7 @@ def _search(
         devices = costs.devices[: len(costs.devices) // layout.samples]
         costs = TaskCosts(costs.task, devices, task.options.remat)
         layout = dataclasses.replace(layout, data=1, fsdp=1)
-    candidate = _Candidate(task, plan, baseline)
-    built = build_within_budget(candidate, costs, layout, budget, log, must_fit=True)
-    return FittedProgram(built.program, built.plan.policy, describe_memory(built.plan))
+    return Baseline(_Candidate(task, plan, program), costs, layout)
 
 
 def _search_without_gradients(

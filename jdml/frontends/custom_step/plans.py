@@ -7,7 +7,9 @@ decided, and logs what is new. Planning has two phases:
 1. ``plan_call`` plans for arguments that exist, and ``plan_state`` for a state that ``step.init``
    is about to create. Both cache a *runner*, the object that calls the planned program.
 2. ``fit`` chooses the program's *memory policy*, such as micro-batches and rematerialization. This
-   compiles the step, so it is deferred until the program is needed.
+   compiles the step, so it is deferred until the program is needed. It may revise a mesh that the
+   first phase has just chosen. A call therefore runs it before its arguments move to that mesh, and
+   so does ``plan_state`` if the mesh is in doubt.
 
 *Leaves* are the arrays of the flattened arguments. With ``workers=``, each data-parallel replica
 (*worker*) has its own copy of the state, and *methods* such as local SGD synchronize the copies.
@@ -25,7 +27,8 @@ from jax.sharding import Mesh
 from jdml.compiler.planning.memory_errors import StepTooLargeError
 from jdml.compiler.planning.mesh import get_fixed_sizes
 from jdml.compiler.planning.network import warn_without_network
-from jdml.compiler.step_plan import Decision, MemoryPolicy
+from jdml.compiler.planning.sharding_plan import store_mesh
+from jdml.compiler.step_plan import Decision, MemoryPolicy, SearchedMesh, is_in_doubt, is_revisable
 from jdml.frontends.calls.arguments import CallArguments, parameter_positions
 from jdml.frontends.calls.leaves import list_nodes
 from jdml.frontends.custom_step import checks, messages
@@ -104,7 +107,13 @@ class StepPlans:
         self, call: CallArguments, leaves: Sequence[Any], structure: Hashable
     ) -> RunnerMatch:
         """Plans a call for which the cache has no runner, and returns the new runner."""
+        has_trained = self._newest_training_mesh is not None
         runner = StepRunner(self._plan_arguments(call, leaves), leaves)
+        if not has_trained and _can_revise_mesh(runner.signature):
+            fitted = self._fit_on_any_mesh(runner.signature, call, leaves)
+            if fitted.program.mesh != runner.signature.mesh.value:
+                runner = StepRunner(fitted.program.signature, leaves)
+            self._accept(runner, fitted)
         self._runners.add(runner, call, leaves, structure)
         return runner, runner.find_misplaced(leaves)
 
@@ -130,21 +139,45 @@ class StepPlans:
 
     def fit(self, runner: StepRunner, leaves: Sequence[Any]) -> FittedProgram:
         """Plans the memory of a runner's program, unless that has been done."""
-        if runner.fitted is None:
-            traces = runner.signature.traces
-            closing = contextlib.closing(traces) if traces else contextlib.nullcontext()
-            with collecting_rarely(), closing:
-                fitted = fit_in_memory(runner.signature, leaves, self._log)
-                checks.warn_of_unused_donation(runner.signature)
-                if not self._logged_policies:
-                    checks.warn_of_unused_axes(fitted.program)
-                if not runner.signature.layout.analysis.is_training:
-                    self._log_evaluation(fitted.program)
-                elif fitted.policy not in self._logged_policies:
-                    self._log(*messages.describe_program(fitted))
-                    self._logged_policies.add(fitted.policy)
-            runner.fitted = fitted
-        return runner.fitted
+        if runner.fitted is not None:
+            return runner.fitted
+        with collecting_rarely(), _closing_traces(runner.signature):
+            fitted = fit_in_memory(runner.signature, leaves, self._log, checked=runner.checked)
+        self._accept(runner, fitted)
+        return fitted
+
+    def _accept(self, runner: StepRunner, fitted: FittedProgram) -> None:
+        """Gives a runner its program, and logs what is new about it."""
+        with collecting_rarely(), _closing_traces(runner.signature):
+            checks.warn_of_unused_donation(runner.signature)
+            if not self._logged_policies:
+                checks.warn_of_unused_axes(fitted.program)
+            if not runner.signature.layout.analysis.is_training:
+                self._log_evaluation(fitted.program)
+            elif fitted.policy not in self._logged_policies:
+                self._log(*messages.describe_program(fitted))
+                self._logged_policies.add(fitted.policy)
+        runner.fitted = fitted
+
+    @collecting_rarely()
+    def _fit_on_any_mesh(
+        self, signature: ProgramSignature, call: CallArguments, leaves: Sequence[Any]
+    ) -> FittedProgram:
+        """Plans the memory of the first training program, and keeps the mesh on which that ends."""
+        searched = signature.mesh
+        assert isinstance(searched, SearchedMesh)
+
+        def plan_on(mesh: Decision[Mesh]) -> ProgramSignature:
+            return plan_step(self._make_flat_step(call), leaves, given=None, previous=mesh)
+
+        fitted = fit_in_memory(signature, leaves, self._log, plan_on)
+        final = fitted.program.signature
+        is_revised = final.mesh.value != searched.value
+        if is_revised:
+            self._log_plan_and_keep_mesh(final)
+        if is_revised or searched.is_in_doubt:
+            store_mesh(searched.entry, final.mesh)
+        return fitted
 
     def fit_newest(self) -> FittedProgram:
         """Returns the program of the newest plan."""
@@ -192,6 +225,7 @@ class StepPlans:
         index_by_id = {id(leaf): index for index, leaf in enumerate(leaves)}
         state_indices = [index_by_id[id(leaf)] for leaf in traced.types]
 
+        has_trained = self._newest_training_mesh is not None
         if num_workers is None:
             signature = self._plan_without_workers(step, leaves)
         else:
@@ -200,11 +234,21 @@ class StepPlans:
             self._state_array_by_path = {step.infos[index].path: arrays[index] for index in arrays}
 
         self._log_plan_and_keep_mesh(signature)
+        checked = None
+        if not has_trained and _can_revise_mesh(signature) and is_in_doubt(signature.mesh):
+            # A step that is too large is rejected by its first call, as on any other mesh.
+            with contextlib.suppress(StepTooLargeError):
+                fitted = self._fit_on_any_mesh(signature, call, leaves)
+                checked = fitted.record
+                if fitted.program.mesh != signature.mesh.value:
+                    signature = fitted.program.signature
         if signature.traces:
             signature.traces.forget()
         for method in traced.methods:
             self._log(*method.description.notes)
-        self._runners.add(StepRunner(signature, leaves), call, leaves, structure)
+        runner = StepRunner(signature, leaves)
+        runner.checked = checked
+        self._runners.add(runner, call, leaves, structure)
         # These are the parameters that the step changes after a method, such as by a projection.
         overridden = check_methods(signature, traced.methods) if signature.workers else set()
         return PlannedState(traced, signature, state_indices, overridden)
@@ -284,6 +328,15 @@ class StepPlans:
             if not evaluates_on_existing_mesh or user.axes_without_role:
                 self._log(*messages.describe_step_mesh(signature))
         self._log(*messages.describe_layout(signature))
+
+
+def _can_revise_mesh(signature: ProgramSignature) -> bool:
+    return not signature.workers and is_revisable(signature.mesh)
+
+
+def _closing_traces(signature: ProgramSignature) -> contextlib.AbstractContextManager[Any]:
+    traces = signature.traces
+    return contextlib.closing(traces) if traces else contextlib.nullcontext()
 
 
 def _get_own_mesh(mesh: Decision[UserMesh] | None) -> UserMesh | None:

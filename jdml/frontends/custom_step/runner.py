@@ -6,6 +6,7 @@ from typing import Any, NamedTuple
 
 import jax
 
+from jdml.compiler.plan_store import Record
 from jdml.frontends.calls.arguments import copy_aliased_arrays
 from jdml.frontends.custom_step.arguments import LeafTypes, get_leaf_types
 from jdml.frontends.custom_step.memory import FittedProgram
@@ -35,6 +36,7 @@ class StepRunner:
 
     Attributes:
       fitted: The program, once its memory has been planned.
+      checked: The result of a memory search that ran before the state was created, if any.
       global_types: The types of the program's leaves.
       spans_processes: Whether the mesh has devices of other processes.
       processes: Joins the batches of those processes, and synchronizes their state.
@@ -46,6 +48,7 @@ class StepRunner:
         analysis = signature.layout.analysis
         self.signature = signature
         self.fitted: FittedProgram | None = None
+        self.checked: Record | None = None
         self.global_types = get_leaf_types(signature.types)
         self.spans_processes = spans_all_processes(mesh)
         self.processes = ProcessArguments(signature)

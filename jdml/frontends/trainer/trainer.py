@@ -95,6 +95,17 @@ def _on_planner_mesh(method: MethodT) -> MethodT:
     return cast(MethodT, call)
 
 
+def _on_final_mesh(method: MethodT) -> MethodT:
+    """Like ``_on_planner_mesh``, for a method that uses the mesh before the step is planned."""
+
+    @functools.wraps(method)
+    def call(self: "Trainer", *args: Any, **kwargs: Any) -> Any:
+        self._state.settle_mesh()
+        return method(self, *args, **kwargs)
+
+    return _on_planner_mesh(cast(MethodT, call))
+
+
 class Trainer:
     """Trains a single-device model on all devices, with the same result as on one device.
 
@@ -219,10 +230,6 @@ class Trainer:
         removes one of these. Options that the compiler rejects are dropped with a warning.
       console: Where to print; by default the standard output of process 0.
 
-    Attributes:
-      mesh: The mesh.
-      specs: The spec of each parameter.
-
     Raises:
       ValueError: an argument is wrong, or the model fits on no mesh of the devices.
     """
@@ -322,8 +329,7 @@ class Trainer:
         plan = planner.current.plan
         user = task.tracer.user or UserMesh(plan.mesh.value, plan.mesh.value)
         self._boundary = MeshBoundary(user, task.tracer.needs_explicit_axes)
-        self.mesh = user.mesh
-        self.specs = self._boundary.specs_to_user(plan.specs.value)
+        planner.on_new_mesh = self._boundary.move_to
         self._reader = chooser.reader
         self._reader.to_planner = self._boundary.to_planner
         with self._boundary.enter():
@@ -332,6 +338,18 @@ class Trainer:
         self._retrace = functools.partial(retrace_task, loss_fn, optimizer, self._reader, frozen)
         # Describes the last fit if a signal stopped it, so that export can warn about the model.
         self._stop: stopped.StoppedRun | None = None
+
+    @property
+    @_on_final_mesh
+    def mesh(self) -> Mesh:
+        """The mesh. If a planned one depends on uncertain estimates, the step is compiled first."""
+        return self._boundary.user.mesh
+
+    @property
+    @_on_final_mesh
+    def specs(self) -> PyTree:
+        """The spec of each parameter."""
+        return self._boundary.specs_to_user(self._state.planner.current.plan.specs.value)
 
     # Training
 
@@ -442,8 +460,6 @@ class Trainer:
         result = fitting.run(data)
         params, model_state = self._boundary.to_user((result.params, result.model_state))
         result = replace_fields(result, params=params, model_state=model_state)
-        # Retracing may have changed the specs.
-        self.specs = self._boundary.specs_to_user(planner.current.plan.specs.value)
         if fitting.stop_signal:
             self._stop = stopped.StoppedRun(
                 folder, result.step, length.last_step, fitting.stop_signal
@@ -525,7 +541,7 @@ class Trainer:
         self._warn_of_weights("restore")
         return self.step_number
 
-    @_on_planner_mesh
+    @_on_final_mesh
     def load(
         self,
         source: SourceLocation,
@@ -552,7 +568,7 @@ class Trainer:
     # The trained model
 
     @property
-    @_on_planner_mesh
+    @_on_final_mesh
     def model(self) -> Any:
         """A copy of the model, as an instance of your own class, sharded over the mesh.
 
@@ -564,7 +580,7 @@ class Trainer:
         return self._build_model(params, self._state.task.model_loss.unwrap_state(model_state))
 
     @property
-    @_on_planner_mesh
+    @_on_final_mesh
     def ema_model(self) -> Any:
         """Like :attr:`model`, with the moving average as its parameters and statistics."""
         loss = self._state.task.model_loss
@@ -587,7 +603,7 @@ class Trainer:
             warn_of_plain_evaluation("the Trainer's evaluate or predict", held.step.mesh, specs)
         return weights
 
-    @_on_planner_mesh
+    @_on_final_mesh
     def evaluate(self, batches: Any) -> dict[str, float]:
         """Returns the mean loss and metrics in evaluation mode; every example counts once.
 
@@ -598,7 +614,7 @@ class Trainer:
         warn_of_overflow("evaluate", "the loss", metrics["loss"], self._state.task)
         return metrics
 
-    @_on_planner_mesh
+    @_on_final_mesh
     def predict(
         self, batches: Any, function: Callable[[Any, PyTree], PyTree] | None = None
     ) -> PyTree:
@@ -615,7 +631,7 @@ class Trainer:
         warn_of_overflow("predict", "an output", outputs, self._state.task)
         return outputs
 
-    @_on_planner_mesh
+    @_on_final_mesh
     def export(
         self,
         path: str | os.PathLike[str],
@@ -678,7 +694,7 @@ class Trainer:
         """Lowers the step for the example batch like ``jax.jit(...).lower``; allocates nothing."""
         return self._state.planned_step.lower()
 
-    @_on_planner_mesh
+    @_on_final_mesh
     def lower_evaluation(self, batch: PyTree) -> jax.stages.Lowered:
         """Lowers the program of :meth:`evaluate` for a global batch or its shapes."""
         return self._state.inference().lower(self._boundary.to_planner(batch))
@@ -686,6 +702,8 @@ class Trainer:
     @property
     def abstract_state(self) -> TrainState:
         """The shapes and shardings of the training state; frozen parameters are None in it."""
+        with self._boundary.enter():
+            self._state.settle_mesh()
         return self._boundary.to_user(self._state.planner.current.abstract)
 
     @_on_planner_mesh
@@ -697,7 +715,7 @@ class Trainer:
         """
         return explain(self._state.planned_step, self._log)
 
-    @_on_planner_mesh
+    @_on_final_mesh
     def verify(self, batch: PyTree, *, tolerance: float | None = None) -> Verification:
         """Compares the next step with your own program on one device; no state changes.
 
@@ -743,7 +761,7 @@ class Trainer:
             warn_once_per_job(f"verify: {result}", ResultWarning)
         return result
 
-    @_on_planner_mesh
+    @_on_final_mesh
     def find_nan(self, batch: PyTree = None) -> NanReport:
         """Names the first line of the model or the loss that makes a NaN; no state changes.
 

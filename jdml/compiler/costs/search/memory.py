@@ -110,6 +110,8 @@ class MemorySearchOptions:
         would otherwise be compiled second. This suits accurate estimates.
       min_recompile_gain: Once a policy fits, another is compiled only if it saves this fraction of
         the step time.
+      refuted_share: No faster policy is tried if the first that fits has less than this share of
+        its estimated variable bytes, because the caller then plans again.
       min_shrink_factor: After a failure, the next guess must reduce the variable bytes by at least
         this factor.
       max_guesses: After this many failures in one list, the search jumps to its smallest policy.
@@ -122,6 +124,7 @@ class MemorySearchOptions:
     safety_factor: float = 1
     risks_first_guess: bool = False
     min_recompile_gain: float = _MIN_TIME_GAIN
+    refuted_share: float = -math.inf
     min_shrink_factor: float = 1
     max_guesses: float = math.inf
     try_in_order: bool = False
@@ -187,6 +190,14 @@ def search_memory(
     return min(reversed(results), key=lambda x: (x.verdict == "too large", x.peak_bytes))
 
 
+def guess_first_policy(
+    model: MemoryCostModel[Policy], budget: MemoryBudget, options: MemorySearchOptions
+) -> Policy:
+    """Returns the policy that a search among this model's policies would compile first."""
+    search = _MemorySearch(model, budget, None, options)
+    return search.choose_first_policy(model.policies(budget.usable))
+
+
 def _select_promising_models(
     first: MemoryCostModel[Policy],
     fallbacks: Iterator[MemoryCostModel[Policy]],
@@ -240,8 +251,9 @@ class _MemorySearch(Generic[Policy]):
         """
         options, policies = self.options, self.model.policies(self.budget.usable)
         while policies:
-            result = self.attempt(self._choose_first_policy(policies))
-            if result.verdict == "fits":
+            result = self.attempt(self.choose_first_policy(policies))
+            is_refuted = self._correction_factor(result) < options.refuted_share
+            if result.verdict == "fits" and not is_refuted:
                 policy = self._find_faster_policy(result, policies, options.min_recompile_gain)
                 faster = self.attempt(policy)  # For the same policy, the measurement is cached.
                 if faster.verdict == "fits":
@@ -289,7 +301,7 @@ class _MemorySearch(Generic[Policy]):
                 return policy
         return self._smallest(policies)
 
-    def _choose_first_policy(self, policies: Sequence[Policy]) -> Policy:
+    def choose_first_policy(self, policies: Sequence[Policy]) -> Policy:
         if self.options.try_in_order:
             return policies[0]
         cautious = self.guess(policies)

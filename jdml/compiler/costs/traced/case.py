@@ -94,6 +94,7 @@ class TracedRun(PlannedRun):
     suggests_accumulation: bool = True
     remat_policy: FractionPolicy = "full"
     is_lower_bound: bool = True
+    activation_scale: float = 1.0
 
     def __post_init__(self) -> None:
         check_int("LossCase", "accumulate", self.accumulate)
@@ -230,7 +231,7 @@ class TracedRun(PlannedRun):
     def estimate(self, layout: Layout) -> Prediction:
         step = self._make_step_costs(layout)
         fraction = self._choose_remat_fraction(step)
-        return self._make_prediction(step, fraction, step.memory(self._optimizer_copies, fraction))
+        return self._make_prediction(step, fraction, self._predict_memory(step, fraction))
 
     def lower_bound(self, layout: Layout) -> Prediction:
         """Predicts the step as if activations took no memory.
@@ -278,7 +279,15 @@ class TracedRun(PlannedRun):
     def memory_by_fraction(self, layout: Layout) -> dict[float, Memory]:
         """Returns the memory for each fraction of recomputed blocks, from none to all."""
         step = self._make_step_costs(layout)
-        return {x: step.memory(self._optimizer_copies, x) for x in self.blocks.remat_fractions}
+        return {x: self._predict_memory(step, x) for x in self.blocks.remat_fractions}
+
+    def _predict_memory(self, step: StepCosts, remat_fraction: float) -> Memory:
+        memory = step.memory(self._optimizer_copies, remat_fraction)
+        return dataclasses.replace(
+            memory,
+            activations=int(self.activation_scale * memory.activations),
+            temporaries=int(self.activation_scale * memory.temporaries),
+        )
 
     def activations(self, layout: Layout) -> ActivationMemory:
         return self._analysis.activations(self.blocks, layout, self.accumulate)
@@ -317,7 +326,7 @@ class TracedRun(PlannedRun):
             if step.layout.stage > 1:  # A pipeline saves nothing unless it recomputes all layers.
                 fractions = fractions[:1]
             for fraction in fractions:
-                if step.memory(self._optimizer_copies, fraction).total <= self.topology.chip.memory:
+                if self._predict_memory(step, fraction).total <= self.topology.chip.memory:
                     return fraction
         return self.blocks.remat_fractions[-1] if self.remat in ("auto", "full") else 0.0
 

@@ -9,6 +9,7 @@ for the whole batch that no split shrinks (``fixed_bytes``). A ``CutReport`` rec
 and takes an additional trace to compute. A *count* is a number of micro-batches.
 """
 
+import copy
 import dataclasses
 import functools
 from collections.abc import Callable, Iterator
@@ -72,6 +73,14 @@ class TracedCostModel:
         self._split_report = functools.cache(self._analyze_split)
         self._change_run = functools.cache(dataclasses.replace)
         self._get_changed_run = functools.cache(functools.partial(dataclasses.replace, base_run))
+
+    def with_activation_scale(self, scale: float) -> "TracedCostModel":
+        """Returns the model with this factor on the activations. It shares the traced splits."""
+        model = copy.copy(self)
+        model.base_run = dataclasses.replace(self.base_run, activation_scale=scale)
+        replace_fields = functools.partial(dataclasses.replace, model.base_run)
+        model._get_changed_run = functools.cache(replace_fields)
+        return model
 
     @property
     def knows_speed(self) -> bool:

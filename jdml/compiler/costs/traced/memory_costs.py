@@ -89,12 +89,13 @@ class TracedMemoryCosts:
         memory = by_fraction[level.fraction]
         no_remat, full_remat = by_fraction[0], by_fraction[max(by_fraction)]
         activations = self._get_run(*variant).activations(self.layout)
-        bytes_at_logits = memory.activations + activations.head_bytes
+        scale = self.model.base_run.activation_scale
+        bytes_at_logits = memory.activations + scale * activations.head_bytes
         # Among identical blocks, the first ones are recomputed. The backward pass reaches them, and
         # allocates their gradients, only after it has freed the residuals of the later blocks.
         early_gradient_bytes = (1 - level.fraction) * gradient_bytes
         early_bytes = memory.activations + no_remat.temporaries + early_gradient_bytes
-        copied_bytes = activations.count_split_scan_bytes(level.fraction)  # of weights
+        copied_bytes = scale * activations.count_split_scan_bytes(level.fraction)  # of weights
         late_bytes = full_remat.activations + copied_bytes + memory.temporaries + gradient_bytes
         accumulator_bytes = gradient_bytes if policy.accumulate > 1 else 0
         backward_bytes = max(bytes_at_logits, early_bytes, late_bytes)
@@ -105,6 +106,11 @@ class TracedMemoryCosts:
 
     def slowdown(self, policy: MemoryPolicy) -> float:
         return self._slowdowns(*_get_variant(policy))[policy.remat.fraction]
+
+    def predict_seconds(self, policy: MemoryPolicy) -> float:
+        """Predicts the time of a step, so that policies compare across counts and meshes."""
+        without_remat = self._get_run(policy.accumulate, "full", "none").lower_bound(self.layout)
+        return without_remat.seconds + self.slowdown(policy) * without_remat.compute_seconds
 
     def predict_memory(self, policy: MemoryPolicy) -> Memory:
         """Returns the formulas' memory breakdown, without the exact state and gradient sizes."""

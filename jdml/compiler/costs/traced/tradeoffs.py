@@ -103,7 +103,8 @@ def _bound_chunked_seconds(
         return math.inf
     activations = run.activations(layout)
     logits_bytes = activations.shard_bytes(logits.matmul.result)
-    saved_bytes = logits_bytes + activations.head_bytes  # The second term is their temporaries.
+    # The second term is their temporaries.
+    saved_bytes = run.activation_scale * (logits_bytes + activations.head_bytes)
     step = _predict_count(model, layout, usable_bytes + saved_bytes, count).prediction
     if not step.fits:
         return math.inf

@@ -96,6 +96,7 @@ class FitRun:
         step_fns = self._state.step_fns(
             self._planner, reuse_current=self._state.belongs_to(self._folder)
         )
+        self._settings = self._request.with_counted_axes(self._settings, self._planner)
 
         def begin(checkpointer: Checkpointer, key: jax.Array | int) -> tuple[LiveState, list[str]]:
             has_steps = (checkpointer.latest_step() or 0) < self._num_steps

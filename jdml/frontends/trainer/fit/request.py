@@ -84,7 +84,6 @@ class FitRequest:
         defaults["keep_every"] = newest_record(checkpoint_folder(self.settings_folder)).get(
             "keep_every"
         )
-        defaults["counted_axes"] = _counted_axes(planner)
         if validation is not None or self.on_evaluation is not None:
             defaults |= {"evaluate": evaluations, "eval_every": self.length.eval_every}
         options = defaults | self.options
@@ -115,6 +114,14 @@ class FitRequest:
             state.plan_for_training(planner)  # The validation's memory plan depends on the step's.
             validation.check_memory()
         return groups
+
+    def with_counted_axes(self, settings: dict[str, Any], planner: StepPlanner) -> dict[str, Any]:
+        """Adds the default of ``counted_axes``, which needs the final mesh."""
+        if "counted_axes" in self.options:
+            return settings
+        axes = _counted_axes(planner)
+        monitoring = dataclasses.replace(settings["monitoring"], counted_axes=axes)
+        return settings | {"monitoring": monitoring}
 
     def _align_with_rounds(self, groups: dict[str, Any], planner: StepPlanner) -> dict[str, Any]:
         """Delays default evaluations and checkpoints until the workers finish their round.

@@ -11,9 +11,10 @@ from collections.abc import Callable
 
 from jdml._typing import PyTree
 from jdml.compiler.costs.chips.device_memory import MemoryBudget
+from jdml.compiler.planning.baseline import Baseline
 from jdml.compiler.planning.costs import TaskCosts
-from jdml.compiler.planning.memory_plan import build_within_budget
 from jdml.compiler.planning.mesh import plan_to_layout
+from jdml.compiler.planning.revision import build_within_budget
 from jdml.compiler.reports.messages import describe_memory
 from jdml.compiler.step_plan import MemoryPolicy, StepPlan
 from jdml.frontends.trainer.compilation.step import BuiltStep, build_step, keep_if_exact
@@ -91,11 +92,11 @@ def plan_step_for_shapes(
 
     def search(options: TrainerOptions) -> BuiltStep:
         baseline_plan = plan.with_policy(MemoryPolicy(task.accumulate))
-        baseline = build_step(task.replace(options=options), baseline_plan)
+        step = build_step(task.replace(options=options), baseline_plan)
         new_costs = TaskCosts(
             costs.task.replace(batch=batch, options=options), devices, options.remat
         )
-        return build_within_budget(baseline, new_costs, layout, budget, log, must_fit=False)
+        return build_within_budget(Baseline(step, new_costs, layout), budget, log, must_fit=False)
 
     try:
         built = search(task.options)

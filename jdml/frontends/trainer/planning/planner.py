@@ -5,9 +5,13 @@
 several programs, so it is deferred until the step is needed, and a resumed run reuses the plan from
 its checkpoint.
 
+The second phase may revise a planned mesh, until something depends on it. So call ``settle_mesh``
+before an array is placed on the mesh, or the user sees it.
+
 Both phases use the Trainer's example batch. ``step_for`` plans other batch shapes on demand.
 """
 
+import contextlib
 from collections.abc import Callable, Hashable
 
 import jax
@@ -16,13 +20,17 @@ from jax.sharding import Mesh
 
 from jdml._typing import PyTree
 from jdml.compiler.costs.chips.device_memory import MemoryBudget
+from jdml.compiler.plan_store import PlanStore
+from jdml.compiler.planning.baseline import Baseline
+from jdml.compiler.planning.costs import TaskCosts
 from jdml.compiler.planning.memory import compute_available_budget
-from jdml.compiler.planning.memory_plan import build_within_budget
+from jdml.compiler.planning.memory_errors import StepTooLargeError
 from jdml.compiler.planning.mesh import plan_to_layout
+from jdml.compiler.planning.revision import build_within_budget
 from jdml.compiler.reports.messages import describe_rewrites
-from jdml.compiler.step_plan import Decision
+from jdml.compiler.step_plan import Decision, is_in_doubt, is_revisable
 from jdml.frontends.trainer.compilation.step import BuiltStep, build_from_saved_plan
-from jdml.frontends.trainer.plan_messages import describe_memory_search
+from jdml.frontends.trainer.plan_messages import describe_layout, describe_memory_search
 from jdml.frontends.trainer.planning import codec, saved_plan
 from jdml.frontends.trainer.planning.batch_shapes import plan_step_for_shapes
 from jdml.frontends.trainer.planning.layout import choose_layout
@@ -47,6 +55,7 @@ class StepPlanner:
       current: The step for the example batch; without memory savings until :meth:`finalize`.
       is_final: Whether :meth:`finalize` has completed.
       record: The plan as JSON, for checkpoints. Before :meth:`finalize`, the saved plan to try.
+      on_new_mesh: Is called if the mesh is revised.
     """
 
     def __init__(
@@ -59,6 +68,10 @@ class StepPlanner:
         self.current, self._costs = choose_layout(task, trainer_arrays, mesh)
         self.is_final = False
         self.record: Json = {}
+        self.on_new_mesh: Callable[[Mesh], None] = lambda mesh: None
+        self._task = task  # without what choose_layout has added for the mesh
+        self._is_mesh_open = mesh is None and is_revisable(self.current.plan.mesh)
+        self._checked_record: Json = {}  # the plan that settle_mesh has found
         self._log = log
         # Set by finalize, if the task checks memory.
         self._budget: MemoryBudget | None = None
@@ -76,6 +89,28 @@ class StepPlanner:
         if not self.is_final:
             self.record = record
 
+    def keep_mesh(self) -> None:
+        """Makes the current mesh final."""
+        self._is_mesh_open = False
+
+    def settle_mesh(self, trainer_arrays: PyTree) -> None:
+        """Makes the mesh final. One that is in doubt is first checked by compiling the step."""
+        if self._is_mesh_open and is_in_doubt(self.current.plan.mesh):
+            # A step that is too large is rejected only in training; the caller may just evaluate.
+            with collecting_rarely(), contextlib.suppress(StepTooLargeError):
+                self._check_mesh(trainer_arrays)
+        self.keep_mesh()
+
+    def _check_mesh(self, trainer_arrays: PyTree) -> None:
+        # No checkpoint is known yet, so a restart finds the result in the compilation cache.
+        program = saved_plan.fingerprint(self.current)
+        entry = PlanStore(lambda: program).find(self._costs.devices, "trainer")
+        self._checked_record = entry.record or {}
+        _, self._checked_record = self._plan_memory(trainer_arrays)
+        entry.save(self._checked_record)
+        # Drop the traces, because the first step must read the loss's Python values again.
+        self.current = self.current.rebuild(self.current.plan)
+
     @collecting_rarely()
     def finalize(self, trainer_arrays: PyTree) -> BuiltStep:
         """Plans memory on the first call, and returns the step for the example batch.
@@ -84,16 +119,16 @@ class StepPlanner:
           ValueError: the step does not fit under any policy that the user's options allow.
         """
         if not self.is_final:
-            built, record = self.current, {}
+            built = self.current
+            record: Json = {}
             self.task.model_loss.renew_trace()
             # A resumed run already logged this when it was started.
             exchange_lines = [] if self.record else describe_one_message(built)
             for line in exchange_lines:
                 self._log(line)
             if self.task.checks_memory:
-                program = saved_plan.fingerprint(built)
-                built = self._plan_memory(trainer_arrays, program)
-                record = saved_plan.as_json(built.plan, program)
+                built, record = self._plan_memory(trainer_arrays)
+            self.keep_mesh()
             built = codec.with_codec_report(built)
             for line in describe_rewrites(built.plan):
                 self._log(line)
@@ -103,18 +138,57 @@ class StepPlanner:
             self._by_shapes[_cache_key(built.task.batch)] = built
         return self.current
 
-    def _plan_memory(self, trainer_arrays: PyTree, program: str) -> BuiltStep:
-        """Reuses the saved plan if it fits and has the fingerprint ``program``, or searches."""
-        baseline, costs = self.current, self._costs
+    def _plan_memory(self, trainer_arrays: PyTree) -> tuple[BuiltStep, Json]:
+        """Returns the step of a saved plan that still fits, or else of a search, and its record."""
         self._budget = budget = compute_available_budget(
-            self.task.options, costs.devices, trainer_arrays, self._log
+            self.task.options, self._costs.devices, trainer_arrays, self._log
         )
-        saved = saved_plan.read_plan(self.record, program, baseline.plan) if self.record else None
-        still_fits = saved and saved.memory and saved.memory.least_budget <= budget.usable
-        if saved and still_fits and (built := build_from_saved_plan(baseline, saved)):
-            return built
-        layout = plan_to_layout(baseline.plan)
-        return build_within_budget(baseline, costs, layout, budget, self._log, must_fit=True)
+        records = list(filter(None, (self.record, self._checked_record)))
+        if self._is_mesh_open and records:
+            self._return_to_saved_mesh(records[0], trainer_arrays)
+        program = saved_plan.fingerprint(self.current)
+        for record in records:
+            saved = saved_plan.read_plan(record, program, self.current.plan)
+            still_fits = saved and saved.memory and saved.memory.least_budget <= budget.usable
+            if saved and still_fits and (built := build_from_saved_plan(self.current, saved)):
+                return built, saved_plan.as_json(built.plan, program)
+
+        baselines: dict[Mesh, Baseline[BuiltStep]] = {}
+
+        def move_to(mesh: Decision[Mesh]) -> Baseline[BuiltStep]:
+            baselines[mesh.value] = _as_baseline(*choose_layout(self._task, trainer_arrays, mesh))
+            return baselines[mesh.value]
+
+        first = _as_baseline(self.current, self._costs)
+        built = build_within_budget(
+            first, budget, self._log, must_fit=True, move_to=move_to if self._is_mesh_open else None
+        )
+        if moved := baselines.get(built.mesh):
+            self._move(moved.step, moved.costs)
+            program = saved_plan.fingerprint(moved.step)
+        return built, saved_plan.as_json(built.plan, program)
+
+    def _return_to_saved_mesh(self, record: Json, trainer_arrays: PyTree) -> None:
+        """Moves to the mesh of a saved plan, if a revision has chosen it for the same program."""
+        mesh = saved_plan.read_mesh(record, self._costs.devices)
+        if mesh is None or mesh.value.shape == self.current.mesh.shape:
+            return
+        try:
+            step, costs = choose_layout(self._task, trainer_arrays, mesh)
+        except ValueError:  # The options or the batch have changed, and rule out that mesh.
+            return
+        if saved_plan.read_plan(record, saved_plan.fingerprint(step), step.plan):
+            self._move(step, costs)
+            self.keep_mesh()
+
+    def _move(self, step: BuiltStep, costs: TaskCosts) -> None:
+        """Continues with the baseline on another mesh, and logs what that changes."""
+        logged = describe_layout(self.current)
+        self.current, self._costs = step, costs
+        for line in describe_layout(step):
+            if line not in logged:
+                self._log(line)
+        self.on_new_mesh(step.mesh)
 
     def step_for(self, batch: PyTree) -> BuiltStep:
         """Returns the step for a global batch, after :meth:`finalize`. Plans each shape once."""
@@ -138,6 +212,10 @@ class StepPlanner:
         if not self._are_hosts_compared:
             self.current.check_hosts()
             self._are_hosts_compared = True
+
+
+def _as_baseline(step: BuiltStep, costs: TaskCosts) -> Baseline[BuiltStep]:
+    return Baseline(step, costs, plan_to_layout(step.plan))
 
 
 def _to_abstract(x: PyTree) -> jax.ShapeDtypeStruct:

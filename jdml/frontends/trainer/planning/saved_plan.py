@@ -6,15 +6,19 @@ another format, program or device is ignored, and the search runs again.
 """
 
 import dataclasses
+import math
 import os
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 import jax
 from jax.extend.core import ClosedJaxpr, Jaxpr, Literal
+from jax.sharding import Mesh
 
 from jdml import __version__
+from jdml.compiler.costs.layout import Layout
 from jdml.compiler.plan_store import digest
+from jdml.compiler.planning.mesh import build_mesh
 from jdml.compiler.step_plan import Decision, RematLevel, StepMemory, StepPlan
 from jdml.frontends.trainer.compilation.step import BuiltStep
 from jdml.frontends.trainer.planning.pipeline import get_micro_batches
@@ -27,7 +31,7 @@ from jdml.train.saving.record import Json
 FORMAT = "jdml.plan.2"
 
 _SAVED_DECISIONS = ("accumulate", "remat", "pieces")
-"""The decisions that a restart reuses (``pieces`` is chunking). The rest need no compilation."""
+"""The decisions that a restart reuses (``pieces`` is chunking). The rest follow from the mesh."""
 
 _UNHASHED_OPTIONS = ("key", "frozen", "mesh", "axis_roles", "devices", "specs", "privacy")
 """Options that do not affect memory, or that are covered by the state's shapes and the mesh."""
@@ -80,6 +84,20 @@ def as_json(plan: StepPlan, program: str) -> Json:
         "stores_scores": plan.policy.stores_scores,
         **{name: vars(decision) for name, decision in decisions.items()},
     }
+
+
+def read_mesh(record: Json, devices: Sequence[Any]) -> Decision[Mesh] | None:
+    """Returns a plan's mesh, if jdml has chosen it for this number of devices."""
+    if record.get("format") != FORMAT or record["mesh"]["chosen_by"] != "jdml":
+        return None
+    sizes = record["mesh"]["value"]
+    if math.prod(sizes.values()) != len(devices):
+        return None
+    try:
+        mesh = build_mesh(Layout(**sizes).sizes, devices)
+    except ValueError:  # The devices are now in slices that these sizes cannot span.
+        return None
+    return Decision(mesh, "jdml", record["mesh"]["reason"])
 
 
 def read_plan(record: Json, program: str, baseline: StepPlan) -> StepPlan | None:

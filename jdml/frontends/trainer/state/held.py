@@ -94,6 +94,7 @@ class HeldWeights:
         """Returns ``(params, model_state)`` on the mesh, creating them on first use."""
         if self._placed is None:
             assert self._initial is not None
+            self.planner.keep_mesh()
             built = self.planner.current
             # Checkpoints omit frozen weights, so these must be recreated bit for bit. Other
             # compiler options could change them.
@@ -125,6 +126,7 @@ class HeldWeights:
     def shard_user_arrays(self) -> None:
         """Shards a model that was passed as JAX arrays, and drops the references to them."""
         if self._initial and self._initial.on_devices:
+            self.planner.settle_mesh(self.arrays)
             self.weights()
 
     def offload(self) -> None:

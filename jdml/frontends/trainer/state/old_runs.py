@@ -135,6 +135,7 @@ class RunPlanners:
         whole_batch = behavior.exact_accumulation or not self._has_user_micro_batches
         whole_batch = whole_batch and not self._averages_experts(behavior)
         task = with_behavior(self.new.task, behavior, new_adapters, whole_batch)
+        self.new.keep_mesh()
         return StepPlanner(task, (), self._log, self.new.current.plan.mesh)
 
 

@@ -108,7 +108,9 @@ class TrainerState:
 
     def inference(self, planner: StepPlanner | None = None) -> InferencePrograms:
         """Returns the evaluation and prediction programs of a planner, by default the current."""
-        return self._inferences(planner or self.planner)
+        planner = planner or self.planner
+        self.settle_mesh(planner)
+        return self._inferences(planner)
 
     def weights(self, planner: StepPlanner | None = None) -> Weights:
         """Returns the weights, converted for ``planner`` if given; a step may donate them."""
@@ -189,10 +191,16 @@ class TrainerState:
             return
         if any(all_gather(loss.has_changed(), "comparing the loss with its trace")):
             self.log("loss_fn reads a value that has changed, so it is traced and compiled again")
+            planner.keep_mesh()
             mesh = planner.current.plan.mesh
             new = StepPlanner(retrace(planner.task), self._held.arrays, self.log, mesh)
             self._planners = RunPlanners(new, self.log)
             self._inferences.cache_clear()
+
+    def settle_mesh(self, planner: StepPlanner | None = None) -> None:
+        """Makes the mesh final, before something other than the training step depends on it."""
+        with self._count_compile_time():
+            (planner or self.planner).settle_mesh(self._held.arrays)
 
     @property
     def planned_step(self) -> BuiltStep:

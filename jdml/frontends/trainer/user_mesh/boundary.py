@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 import jax
+from jax.sharding import Mesh
 
 from jdml._internals.meshes import MeshContext
 from jdml._typing import PyTree
@@ -49,6 +50,10 @@ class MeshBoundary:
         self.user = user
         self._needs_explicit_axes = needs_explicit_axes
         self._has_two_meshes = user.mesh != user.planner_mesh
+
+    def move_to(self, mesh: Mesh) -> None:
+        """Follows the revision of a planned mesh, which the user sees as the planner does."""
+        self.user = UserMesh(mesh, mesh)
 
     @property
     def is_needed(self) -> bool:
