@@ -248,8 +248,12 @@ def _is_in_doubt(layout: Layout, costs: TaskCosts, budget: MemoryBudget) -> bool
 
 def _is_slower(layout: Layout, other: Prediction, costs: TaskCosts) -> bool:
     """Checks whether a layout is slower than another, even if it needs no other memory savings."""
-    if not costs.model.knows_speed:  # On CPUs, the axes that split a layer's work cost the most.
-        return layout.num_batch_shards < other.layout.num_batch_shards
+    # Arrays that XLA never stores also inflate the predicted times, which then hide the cost of an
+    # axis such as `model` or `seq`. Such an axis therefore always counts as slower.
+    if layout.num_batch_shards < other.layout.num_batch_shards:
+        return True
+    if not costs.model.knows_speed:
+        return False
     bound = costs.model.get_run(layout, other.capacity).lower_bound(layout)
     return bound.seconds > TIME_TOLERANCE * other.seconds
 
