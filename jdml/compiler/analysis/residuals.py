@@ -10,6 +10,8 @@ cannot be fused, such as matmuls::
     y = a @ w2    # saves w2 and y
 
 XLA cannot fuse across loops, so a scan also saves the factors of its elementwise multiplications.
+A checkpoint in a scan recomputes them in the backward loop, where only the factors of a *gate*
+count: a product of two branches, as in SwiGLU, each of which needs a gradient of that size.
 An unknown primitive is assumed to save all of its operands and results.
 """
 
@@ -96,7 +98,7 @@ def num_matmuls(equation: JaxprEqn) -> int:
 
 
 def estimate_residuals(
-    jaxpr: AnyJaxpr, data: Iterable[Var], in_scan: bool = False
+    jaxpr: AnyJaxpr, data: Iterable[Var], in_scan: bool = False, in_remat: bool = False
 ) -> list[list[Residual]]:
     """Returns a list of residuals per equation. An array is listed only where it is first needed.
 
@@ -104,24 +106,28 @@ def estimate_residuals(
       jaxpr: A forward pass.
       data: The arguments and constants that are not weights.
       in_scan: Whether the jaxpr runs inside a scan.
+      in_remat: Whether a checkpoint inside the innermost scan recomputes the jaxpr.
     """
     from_data = find_dependents(jaxpr.eqns, data)
     # Maps a variable to the earliest one that counts as the same array, such as tanh(h) to h.
     origins: dict[Var, Var] = {}
     seen: set[Var] = set()
+    gates = _find_gates(jaxpr.eqns) if in_scan and in_remat else set()
     by_equation = []
     for equation in jaxpr.eqns:
         if (operand := _find_equivalent_operand(equation, in_scan)) is not None:
             origins[equation.outvars[0]] = origins.get(operand, operand)
         residuals = []
-        factors = _get_activation_factors(equation, from_data) if in_scan else []
+        saves_factors = equation in gates if in_remat else in_scan
+        factors = _get_activation_factors(equation, from_data) if saves_factors else []
         for variable in (*_get_saved_variables(equation), *factors):
             if is_full_remat(equation) and variable not in from_data:
                 continue  # A checkpoint all-gathers its weights again instead of saving them.
             if (origin := origins.get(variable, variable)) not in seen:
                 seen.add(origin)
                 residuals.append(Residual(variable, variable in from_data, (equation,)))
-        by_equation.append(residuals + _estimate_body_residuals(equation, from_data, in_scan))
+        residuals += _estimate_body_residuals(equation, from_data, in_scan, in_remat)
+        by_equation.append(residuals)
     return by_equation
 
 
@@ -157,6 +163,21 @@ def _get_activation_factors(equation: JaxprEqn, from_data: set[Var]) -> list[Var
     return [x for x in arrays if is_product and x in from_data]
 
 
+def _find_gates(equations: Sequence[JaxprEqn]) -> set[JaxprEqn]:
+    """Returns the multiplications whose two factors come from different matmuls."""
+    last_matmuls: dict[Var, set[JaxprEqn]] = {}
+    gates = set()
+    for equation in equations:
+        branches = [last_matmuls[x] for x in filter_variables(equation.invars) if x in last_matmuls]
+        is_product = get_primitive_name(equation) == "mul" and len(branches) == 2
+        if is_product and branches[0].isdisjoint(branches[1]):
+            gates.add(equation)
+        sources = {equation} if num_matmuls(equation) else set().union(*branches)
+        if sources:
+            last_matmuls.update(dict.fromkeys(equation.outvars, sources))
+    return gates
+
+
 def find_pass_through_results(block: Sequence[JaxprEqn]) -> set[Var]:
     """Returns the results that a block only adds, casts or rearranges, which need not be saved."""
     needed: set[Var] = set()
@@ -187,7 +208,7 @@ def _has_backward_pass(equation: JaxprEqn) -> bool:
 
 
 def _estimate_body_residuals(
-    equation: JaxprEqn, from_data: set[Var], in_scan: bool
+    equation: JaxprEqn, from_data: set[Var], in_scan: bool, in_remat: bool
 ) -> list[Residual]:
     """Returns the residuals inside an equation's nested jaxprs."""
     if not _differentiates_bodies(equation):
@@ -200,7 +221,9 @@ def _estimate_body_residuals(
         if get_op_kind(equation) is OpKind.SCAN:
             length = equation.params["length"]
             varying = inner.invars[get_scan_counts(equation)[0] :]
-        by_equation = estimate_residuals(inner, [*data, *inner.constvars], in_scan or length > 1)
+        data += inner.constvars
+        is_recomputed = is_full_remat(equation) or (in_remat and length <= 1)
+        by_equation = estimate_residuals(inner, data, in_scan or length > 1, is_recomputed)
         # Loop-invariant values are saved only once.
         constants = find_dependents(inner.eqns, inner.invars) - find_dependents(inner.eqns, varying)
         for x in (x for group in by_equation for x in group if not x.is_recomputed):
