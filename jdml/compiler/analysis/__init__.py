@@ -12,7 +12,7 @@ The modules, in reading order:
 - ``mixing`` and ``batch_size_dependence`` detect results that change when the batch is split.
 - ``batch_splitting`` evaluates a jaxpr one chunk of the batch at a time, with unchanged results.
 - ``residuals`` estimates what the forward pass saves for the backward pass. ``repeated_layers`` and
-  ``remat_blocks`` find the layers of a model.
+  ``remat_blocks`` find the layers of a model. ``live_code`` removes what a loss never reads.
 - ``flat_program`` flattens nested jaxprs, and unrolls their scans.
 - ``symbolic_arrays`` records arrays as expression graphs, in which equal expressions are one node.
 - ``precision_sensitivity`` finds positions and angles, which must not be rounded to 16 bits.

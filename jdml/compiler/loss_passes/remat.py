@@ -8,7 +8,7 @@
 ``jdml.compiler.analysis.remat_blocks`` finds the *blocks*: the sets of equations that make up the
 layers. This module chooses among them and inserts the checkpoints. If only some iterations of a
 scan are chosen, the scan is split in two. The loss and its gradients are preserved up to rounding.
-If no block would save memory, the jaxpr is left unchanged.
+If no block would save memory, no checkpoint is added.
 """
 
 import collections
@@ -24,6 +24,7 @@ from jax.sharding import Mesh
 
 from jdml._checks import check_choice, check_number, refuse
 from jdml._internals.equations import checkpoint_around
+from jdml.compiler.analysis.live_code import without_dead_code
 from jdml.compiler.analysis.ragged import RAGGED_MATMULS
 from jdml.compiler.analysis.remat_blocks import TracedBlock, find_blocks
 from jdml.compiler.analysis.residuals import activation_bytes
@@ -122,6 +123,7 @@ def remat_blocks(
                 "remat_blocks does not work with in_backward, which takes over the scan of the "
                 "layers. Put jax.checkpoint around the layer that scan_layers gets instead."
             )
+        jaxpr = without_dead_code(jaxpr)  # The planner's fraction counts only live blocks.
         groups = find_remat_groups(jaxpr, is_weight)
         if not groups and not any(map(is_checkpoint, walk_equations(jaxpr))):
             log_once_per_job(

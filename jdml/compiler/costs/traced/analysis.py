@@ -14,6 +14,7 @@ import jax
 
 from jdml._typing import PyTree
 from jdml.compiler.analysis.graph import DataflowGraph
+from jdml.compiler.analysis.live_code import without_dead_code
 from jdml.compiler.analysis.trace import build_graph_from_call
 from jdml.compiler.costs.layout import BASIC_AXES, Layout
 from jdml.compiler.costs.traced.activations import ActivationMemory
@@ -59,15 +60,28 @@ class LossAnalysis:
 
     @functools.cached_property
     def graph(self) -> DataflowGraph:
-        (params, model_state, batch, _), dims = self._call.arguments, self._call.sample_dims
+        """The graph of what the loss, its metrics, its model state and its side effects need."""
         with contextlib.suppress(TypeError, ValueError):
-            state_dims = [None] * len(jax.tree.leaves(model_state))
-            return build_graph_from_call(
-                self.trace, len(jax.tree.leaves(params)), [*state_dims, *dims]
-            )
+            live = without_dead_code(self.trace.jaxpr)
+            if live is not self.trace.jaxpr:
+                return self._build_graph(self.trace._replace(jaxpr=live))
+        return self._whole_graph
+
+    @functools.cached_property
+    def _whole_graph(self) -> DataflowGraph:
+        """The graph with dead code, which alone shows how to shard the weights that it reads."""
+        with contextlib.suppress(TypeError, ValueError):
+            return self._build_graph(self.trace)
         # Fall back to trace_loss, which accepts any outputs and explains invalid arguments.
-        sample_dims = jax.tree.unflatten(jax.tree.structure(batch), dims)
+        params, model_state, batch, _ = self._call.arguments
+        sample_dims = jax.tree.unflatten(jax.tree.structure(batch), self._call.sample_dims)
         return trace_loss(self._loss_fn, params, batch, model_state, BASIC_AXES, sample_dims)
+
+    def _build_graph(self, trace: TracedCall) -> DataflowGraph:
+        params, model_state, _, _ = self._call.arguments
+        state_dims = [None] * len(jax.tree.leaves(model_state))
+        dims = [*state_dims, *self._call.sample_dims]
+        return build_graph_from_call(trace, len(jax.tree.leaves(params)), dims)
 
     @functools.cached_property
     def trace(self) -> TracedCall:
@@ -78,7 +92,8 @@ class LossAnalysis:
     def specs(self, sizes: Mapping[str, int]) -> PyTree:
         """Returns the specs that :func:`jdml.sharding.infer_specs` gives for these axis sizes."""
         structure = jax.tree.structure(self._call.params)
-        return jax.tree.unflatten(structure, choose_weight_sharding(self.graph, sizes).specs)
+        sharding = choose_weight_sharding(self._whole_graph, sizes)
+        return jax.tree.unflatten(structure, sharding.specs)
 
     @functools.cached_property
     def blocks(self) -> RecomputableBlocks:

@@ -1,0 +1,68 @@
+"""Removes the dead code of a traced loss, so that estimates count only what XLA will run.
+
+Models often return more than the loss reads::
+
+    h = tower(tokens); logits = h @ table.T; loss = contrast(h)   # before
+    h = tower(tokens); loss = contrast(h)                         # after
+
+Unlike :func:`jdml.tracing.dataflow.remove_dead_code`, this also acts inside calls, scans and
+branches. All arguments, results and side effects are preserved, and so are custom derivatives.
+"""
+
+from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn, Primitive
+from jax.interpreters.partial_eval import dce_jaxpr
+
+from jdml.compiler.analysis.residuals import estimate_residuals, num_bytes, num_matmuls
+from jdml.tracing.primitives import CUSTOM_DERIVATIVES, get_primitive_name
+from jdml.tracing.walk import (
+    JaxprT,
+    get_bodies,
+    open_jaxpr,
+    replace_body,
+    replace_equations,
+    rewrite_jaxpr,
+)
+
+_hidden_p = Primitive("jdml_hidden")
+"""Stands for a custom derivative, whose rules ``dce_jaxpr`` would replace with wrappers."""
+
+
+def without_dead_code(jaxpr: ClosedJaxpr) -> ClosedJaxpr:
+    """Returns the jaxpr without the equations that no result or side effect depends on.
+
+    If those have neither matmuls nor residuals, the same object is returned, so that JAX's caches
+    still hit.
+    """
+    whole = open_jaxpr(jaxpr)
+    hidden = _hide_custom_derivatives(whole)
+    pruned, _ = dce_jaxpr(hidden, [True] * len(whole.outvars), instantiate=True)
+    live = rewrite_jaxpr(pruned, _restore_hidden)
+    if _count_costs(live) == _count_costs(whole):
+        return jaxpr
+    return ClosedJaxpr(live, jaxpr.consts)
+
+
+def _hide_custom_derivatives(jaxpr: JaxprT) -> JaxprT:
+    """Replaces the outermost custom derivatives with equations that have no bodies."""
+    equations = []
+    for equation in jaxpr.eqns:
+        if get_primitive_name(equation) in CUSTOM_DERIVATIVES:
+            equation = equation.replace(primitive=_hidden_p, params={"original": equation})
+        for body in get_bodies(equation):
+            inner = _hide_custom_derivatives(body.jaxpr)
+            if inner is not body.jaxpr:
+                equation = replace_body(equation, body._replace(jaxpr=inner))
+        equations.append(equation)
+    return replace_equations(jaxpr, equations)
+
+
+def _restore_hidden(equation: JaxprEqn) -> list[JaxprEqn]:
+    return [equation.params["original"] if equation.primitive is _hidden_p else equation]
+
+
+def _count_costs(jaxpr: Jaxpr) -> tuple[int, int]:
+    """Returns the number of matmuls, and the bytes of the residuals if all arguments are data."""
+    residual_bytes = 0
+    for residuals in estimate_residuals(jaxpr, jaxpr.invars):
+        residual_bytes += sum(x.copies * num_bytes(x.variable) for x in residuals)
+    return sum(map(num_matmuls, jaxpr.eqns)), residual_bytes
