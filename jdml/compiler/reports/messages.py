@@ -8,7 +8,12 @@ from jax.sharding import Mesh
 
 from jdml._typing import PyTree
 from jdml.compiler.gradient_passes.auto_sharding.weight_sharding import MIN_SIZE
-from jdml.compiler.loss_passes.attention.report import AttentionReport, FusionObstacle, Site
+from jdml.compiler.loss_passes.attention.report import (
+    REMAT_ADVICE,
+    AttentionReport,
+    FusionObstacle,
+    Site,
+)
 from jdml.compiler.planning.mesh import format_mesh
 from jdml.compiler.step_plan import NO_REMAT, Decision, StepPlan
 
@@ -95,7 +100,12 @@ def _get_final_report(plan: StepPlan) -> AttentionReport:
 
 
 def _describe_site(site: Site, plan: StepPlan) -> str:
-    line = site.describe(plan.mesh.value.size * plan.accumulate.value)
+    remat = plan.remat.value
+    checkpoints_all_layers = remat.fraction == 1 or remat.others != "none"
+    if checkpoints_all_layers and site.change == REMAT_ADVICE:
+        site = site._replace(change=None)
+    num_parts = plan.mesh.value.size * plan.accumulate.value
+    line = site.describe(num_parts, with_remat=remat != NO_REMAT)
     if site.reason is None and site.has_slow_tiles and not plan.sequence.value:
         line += "; unfused attention is faster, but its scores may not fit"
     return line

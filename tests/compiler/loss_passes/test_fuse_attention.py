@@ -359,6 +359,26 @@ def test_the_advice_to_recompute_ends_when_it_is_followed():
     assert "jax.checkpoint" not in report
 
 
+@pytest.mark.parametrize(
+    ("policy", "verb"),
+    [
+        ("nothing_saveable", "recomputes"),
+        ("dots_with_no_batch_dims_saveable", "recomputes"),
+        ("dots_saveable", "keeps"),
+        ("everything_saveable", "keeps"),
+    ],
+)
+def test_the_report_follows_the_policy_of_a_checkpoint(policy, verb):
+    policy = getattr(jax.checkpoint_policies, policy)
+    attend = jax.checkpoint(with_options(logits=jnp.sin), policy=policy)
+    assert f"is unfused and {verb}" in str(explain_attention(loss_of(attend), X))
+
+
+def test_the_report_says_that_automatic_remat_keeps_no_scores():
+    (site,) = explain_attention(loss_of(with_options(logits=jnp.sin)), X).kept
+    assert "of scores, which recomputed layers do not keep" in site.describe(with_remat=True)
+
+
 def test_short_sequences_can_keep_their_scores():
     (site,) = explain_attention(loss_of(textbook), X, min_length=9).kept
     assert (site.reason, site.change) == (FusionObstacle.SHORT.value, None)

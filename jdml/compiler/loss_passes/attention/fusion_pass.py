@@ -16,6 +16,7 @@ import re
 from collections.abc import Callable, Hashable, Iterator, Sequence
 from typing import Any, Generic, NamedTuple
 
+from jax.ad_checkpoint import Recompute
 from jax.extend import core
 from jax.extend.core import JaxprEqn, Literal, Var
 
@@ -54,6 +55,7 @@ from jdml.tracing.dataflow import collect_inputs, remove_dead_code
 from jdml.tracing.interpret import get_constants, is_plain_call
 from jdml.tracing.primitives import (
     OpKind,
+    get_equation_params,
     get_op_kind,
     get_primitive_name,
     is_checkpoint,
@@ -72,6 +74,7 @@ from jdml.tracing.walk import (
     replace_body,
     replace_equations,
     source_line,
+    walk_equations,
 )
 
 VariableInfo = SymbolicArray | TrackedScores | None
@@ -273,7 +276,7 @@ class _FusionPass:
         sites = [site for result in body_results for site in result.sites]
         if any(site.reason is None for site in sites):
             call = self._rebuild_call(unwrapped, body_results, len(operands), outer)
-        if is_full_remat(call):
+        if sites and _recomputes_scores(call):
             sites = [site.inside_checkpoint() for site in sites]
         line = source_line(call) if sites else ""
         sites = [x._replace(line=x.line or line, calls=x.calls * repeats) for x in sites]
@@ -361,6 +364,30 @@ def _is_transparent(call: JaxprEqn) -> bool:
     if is_jax_softmax(call):  # Its custom derivative equals the true derivative.
         return True
     return get_primitive_name(call) == "jit" or is_plain_call(call) or is_checkpoint(call)
+
+
+def _recomputes_scores(call: JaxprEqn) -> bool:
+    """Checks for a checkpoint whose policy saves no step of a softmax, nor a batched matmul."""
+    if is_full_remat(call):
+        return True
+    if not is_checkpoint(call):
+        return False
+    policy = get_equation_params(call)["policy"]
+    for equation in walk_equations(get_bodies(call)[0].jaxpr):
+        if _may_compute_scores(equation):
+            operands = (x.aval for x in equation.invars)
+            if policy(equation.primitive, *operands, **equation.params) not in (False, Recompute):
+                return False
+    return True
+
+
+def _may_compute_scores(equation: JaxprEqn) -> bool:
+    name = get_primitive_name(equation)
+    if name == "dot_general":
+        _, (batch_dims, _) = equation.params["dimension_numbers"]
+        return bool(batch_dims)
+    # A policy can save any named array, and so also the scores.
+    return name in ("exp", "div", "name", "CheckpointName")
 
 
 def _reject_reused_scores(

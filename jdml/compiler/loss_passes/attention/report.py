@@ -106,8 +106,11 @@ class Site(NamedTuple):
         change = None if self.change == REMAT_ADVICE else self.change
         return self._replace(is_recomputed=True, change=change)
 
-    def describe(self, num_devices: int = 1) -> str:
-        """Names the implementation, and unless that is a kernel, the reason and the remedy."""
+    def describe(self, num_devices: int = 1, with_remat: bool = False) -> str:
+        """Names the implementation, and unless that is a kernel, the reason and the remedy.
+
+        ``with_remat`` says that ``remat_blocks`` will run, none of whose policies saves scores.
+        """
         size = f"{format_bytes(self.scores_bytes // num_devices)} of scores"
         if self.calls > 1:
             size = f"{self.calls} × {size}"
@@ -115,9 +118,13 @@ class Site(NamedTuple):
             size += " on each device"
         if self.calls_cudnn and self.reason:
             return f"the attention at {self.line} calls cuDNN by itself: {self.reason}"
-        if self.reason:
-            verb = "recomputes" if self.is_recomputed else "keeps"
-            outcome = f"is unfused and {verb} {size}: {self.reason}"
+        if self.reason and self.is_recomputed:
+            outcome = f"is unfused and recomputes {size}: {self.reason}"
+        elif self.reason and with_remat:
+            size += ", which recomputed layers do not keep"
+            outcome = f"is unfused and computes {size}: {self.reason}"
+        elif self.reason:
+            outcome = f"is unfused and keeps {size}: {self.reason}"
         elif not self.calls_cudnn:
             outcome = f"is fused ({self.implementation}), saving {size}"
         elif self.implementation == "cuDNN":
