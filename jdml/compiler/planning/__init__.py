@@ -1,1 +1,1 @@
-"""Chooses a ``StepPlan`` for a ``LossTask``: first ``sharding_plan``, then ``memory_plan``."""
+"""Chooses a ``StepPlan`` for a ``LossTask``: first ``sharding_plan``, then ``revision``."""
