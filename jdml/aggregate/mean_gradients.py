@@ -6,7 +6,7 @@ import jax
 import optax
 
 from jdml._typing import PyTree
-from jdml.aggregate.description import MethodDescription, described
+from jdml.aggregate.description import MethodDescription, MethodInit, described
 from jdml.aggregate.transformation import transformation
 from jdml.communicate import Wire, init_exchange
 from jdml.communicate.collectives.all_reduce import Axis, check_exchange
@@ -130,6 +130,19 @@ def mean_gradients(
 
     description = MethodDescription("mean_gradients", "gradients", settings=settings._asdict())
     return described(transformation("mean_gradients", axis, init, update), description)
+
+
+def is_compressed_mean(method: MethodDescription) -> bool:
+    """Checks whether a method is a ``mean_gradients`` with a codec."""
+    return method.name == "mean_gradients" and method.settings.get("codec") is not None
+
+
+def read_settings(call: MethodInit) -> MeanGradientsSettings:
+    """Returns the arguments of a ``mean_gradients``; its description has only their names."""
+    found: list[MeanGradientsSettings] = []
+    wire = Wire(None, skip_mean=lambda settings, _: found.append(settings))
+    call.method.update(call.params, call.state, wire=wire)
+    return found[0]
 
 
 def _find_uncompressed(selector: PathSelector | None, tree: PyTree, wire: Wire) -> set[str]:

@@ -15,6 +15,7 @@ import jax
 from jax.extend.core import ClosedJaxpr
 
 from jdml._typing import PyTree
+from jdml.communicate.codecs import Codec
 from jdml.compiler.options import PlanOptions
 from jdml.sharding.batches.samples import batch_size_gcd
 from jdml.sharding.mesh import WORKERS
@@ -40,6 +41,7 @@ class LossTask(abc.ABC):
       options: The user's options, with ``frozen`` narrowed to the parameters not in ``trained``.
       whole_batch: Whether micro-batches reproduce the result of the global batch where possible.
       notes: Messages on behavior that might surprise the user.
+      prices_codec: Whether the cost model sends the gradients through :attr:`data_codec`.
     """
 
     loss: PureLoss
@@ -52,6 +54,7 @@ class LossTask(abc.ABC):
     options: PlanOptions
     whole_batch: bool = True
     notes: tuple[str, ...] = ()
+    prices_codec: bool = True
     # A cache of jaxprs, keyed by loss and then by batch shapes. Copies from ``replace`` share it.
     _traces: MutableMapping[PureLoss, dict[Hashable, ClosedJaxpr]] = dataclasses.field(
         default_factory=weakref.WeakKeyDictionary, repr=False
@@ -70,8 +73,17 @@ class LossTask(abc.ABC):
         """Returns the device memory of one worker's state, apart from the loss's arguments."""
 
     def for_mesh_search(self, num_devices: int) -> Self:
-        """Returns the task whose costs the mesh search should compare."""
-        return self
+        """Returns the task whose costs the mesh search should compare.
+
+        It prices no codec. Times influence the rematerialization, and so which meshes count as
+        wasteful, but the number of workers must not depend on the codec.
+        """
+        return self if self.data_codec is None else self.replace(prices_codec=False)
+
+    @property
+    def data_codec(self) -> Codec | None:
+        """The codec through which all gradients cross the ``data`` axis, if there is one."""
+        return None
 
     @property
     def caller(self) -> str:

@@ -14,6 +14,7 @@ import optax
 from jdml.aggregate import average_params, mean_gradients
 from jdml.communicate import error_feedback
 from jdml.communicate.codecs import Codec, int4, int8, one_bit
+from jdml.communicate.compression import Compression
 from jdml.communicate.cost import Link, collective_cost
 
 CODECS: dict[str, Any] = {"int8": int8, "int4": int4, "one_bit": one_bit}
@@ -31,6 +32,7 @@ class Algorithm:
       codec: Compression of the exchange; None for the exact mean.
       averages: Whether workers average their parameters, instead of their gradients.
       outer: Whether an outer optimizer applies the average change (DiLoCo).
+      keeps_errors: Whether the codec has error feedback.
     """
 
     name: str
@@ -38,18 +40,21 @@ class Algorithm:
     codec: Codec | None = None
     averages: bool = False
     outer: bool = False
+    keeps_errors: bool = True
 
     @property
     def kept_copies(self) -> int:
         """Number of f32 copies of a worker's parameters that the exchange stores between steps."""
-        has_error_feedback = self.codec is not None
+        has_error_feedback = self.codec is not None and self.keeps_errors
         # Error feedback stores a residual; DiLoCo stores the last shared model and a momentum.
         return int(has_error_feedback) + (2 if self.outer else 0)
 
     def chain(self, inner: optax.GradientTransformation) -> optax.GradientTransformation:
         """Returns the Optax chain, with ``inner`` as the optimizer of each worker."""
         if not self.averages:
-            compression = None if self.codec is None else error_feedback(self.codec)
+            compression: Compression = self.codec
+            if self.codec is not None and self.keeps_errors:
+                compression = error_feedback(self.codec)
             return optax.chain(mean_gradients("data", compression), inner)
         outer = optax.sgd(learning_rate=0.7, momentum=0.9, nesterov=True) if self.outer else None
         return optax.chain(inner, average_params("data", every=self.every, outer=outer))

@@ -8,6 +8,7 @@ import functools
 from collections.abc import Iterator, Sequence
 from typing import Any
 
+from jdml.compiler.costs.algorithm import Algorithm
 from jdml.compiler.costs.layout import Layout
 from jdml.compiler.costs.traced.case import Remat, TracedRun
 from jdml.compiler.costs.traced.costs import TracedCostModel
@@ -51,6 +52,7 @@ class TaskCosts:
             task.params,
             task.batch,
             task.options.topology(self.devices),  # Each query passes the memory.
+            algorithm=_get_algorithm(task),
             accumulate=task.accumulate,
             model_state=task.model_state,
             sample_dims=task.sample_dims,
@@ -74,3 +76,10 @@ class TaskCosts:
         # Without a distributed method there is one optimizer state, which ZeRO shards over `data`.
         num_shards = layout.data if self.task.options.zero else 1
         return self._count_optimizer_bytes(1) / num_shards
+
+
+def _get_algorithm(task: LossTask) -> Algorithm:
+    if not task.prices_codec or task.data_codec is None:
+        return Algorithm("exact")
+    # The task counts the residual of error feedback among the optimizer's bytes.
+    return Algorithm("codec", codec=task.data_codec, keeps_errors=False)

@@ -13,6 +13,7 @@ import jax
 import jax.numpy as jnp
 from jax.sharding import PartitionSpec as P
 
+from jdml.communicate.codecs import Codec
 from jdml.compiler.drivers.loss import get_option_settings
 from jdml.compiler.gradient_passes.accumulation.planner import AccumulationPlanner
 from jdml.compiler.passes import run_loss_passes
@@ -43,6 +44,10 @@ class SiteTask(LossTask):
 
     def count_optimizer_bytes(self, num_workers: int) -> float:
         return self.other_bytes
+
+    @property
+    def data_codec(self) -> Codec | None:
+        return self.options.codec if self.options.uncompressed is None else None
 
     @property
     def prefers_data_parallelism(self) -> bool:

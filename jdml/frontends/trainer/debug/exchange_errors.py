@@ -5,9 +5,8 @@ import jax.numpy as jnp
 from jax.interpreters.partial_eval import dce_jaxpr
 
 from jdml._typing import PyTree
-from jdml.aggregate.description import MethodDescription, MethodInit, recording_inits, standing_in
-from jdml.aggregate.mean_gradients import MeanGradientsSettings
-from jdml.communicate import Wire
+from jdml.aggregate.description import recording_inits, standing_in
+from jdml.aggregate.mean_gradients import is_compressed_mean, read_settings
 from jdml.communicate.codecs import Codec
 from jdml.communicate.compression import split_feedback
 from jdml.communicate.exchange import has_masks
@@ -36,7 +35,7 @@ class WorkerGradientsProgram(GradientReportingProgram):
 
 def has_compressed_mean(planned: BuiltStep) -> bool:
     """Checks, without tracing, whether several workers send plain gradients through a codec."""
-    has_codec = any(_has_codec(x.description) for x in planned.step.methods)
+    has_codec = any(is_compressed_mean(x.description) for x in planned.step.methods)
     return has_codec and planned.mesh.shape[WORKERS] > 1 and planned.task.options.privacy is None
 
 
@@ -67,8 +66,8 @@ def find_compressed_means(planned: BuiltStep) -> list[CompressedMean]:
             is_used = dce_jaxpr(jaxpr, [True] * len(jaxpr.outvars))[1]
         # A method may see short paths, or only some of the weights, but it gets the same arrays.
         paths = {id(x): path for (path, x), used in zip(leaves, is_used, strict=True) if used}
-        for call in (x for x in calls if _has_codec(x.description)):
-            compression, topology, selector = _get_settings(call)
+        for call in (x for x in calls if is_compressed_mean(x.description)):
+            compression, topology, selector = read_settings(call)
             sent = [paths[id(x)] for x in jax.tree.leaves(call.params) if id(x) in paths]
             exempt = [path for path in sent if is_selected(selector, path)]
             compressed = [path for path in sent if path not in exempt]
@@ -78,15 +77,3 @@ def find_compressed_means(planned: BuiltStep) -> list[CompressedMean]:
     arguments = (layout.traced.shapes,)
     chain.region.trace(on_worker, arguments, jax.tree.map(lambda _: False, arguments))
     return means
-
-
-def _has_codec(method: MethodDescription) -> bool:
-    return method.name == "mean_gradients" and method.settings.get("codec") is not None
-
-
-def _get_settings(call: MethodInit) -> MeanGradientsSettings:
-    """Returns the arguments of a ``mean_gradients``; its description has only their names."""
-    found: list[MeanGradientsSettings] = []
-    wire = Wire(None, skip_mean=lambda settings, _: found.append(settings))
-    call.method.update(call.params, call.state, wire=wire)
-    return found[0]

@@ -9,6 +9,7 @@ If the Optax chain communicates over the ``data`` axis, the positions on that ax
 """
 
 import dataclasses
+import functools
 from collections.abc import Callable, Mapping
 from typing import Any, Self
 
@@ -18,7 +19,10 @@ from jax.sharding import AbstractMesh, AxisType
 
 from jdml._behavior import TrainerBehavior
 from jdml._typing import PyTree
-from jdml.aggregate.description import PlacedMethod, find_methods
+from jdml.aggregate.description import PlacedMethod, find_methods, recording_inits
+from jdml.aggregate.mean_gradients import MeanGradientsSettings, is_compressed_mean, read_settings
+from jdml.communicate.codecs import Codec
+from jdml.communicate.compression import split_feedback
 from jdml.compiler.gradient_passes.fp8_scales import get_fp8_scales
 from jdml.compiler.gradient_passes.frozen import filter_trainable
 from jdml.compiler.pipeline.pipeline import Pipeline
@@ -160,15 +164,35 @@ class Task(LossTask):
 
         Only the built step shows this for certain, but building it needs the mesh.
         """
+        task = super().for_mesh_search(num_devices)
         if not self.workers_share_loss:
-            return self
+            return task
         methods: list[PlacedMethod] = []
         self._eval_shape_on_worker(
             lambda params: methods.extend(find_methods(self.optimizer.init, params)), num_devices
         )
         if any(x.description.exchanges == "weights" for x in methods):
-            return self.replace(per_worker_reason=PerWorkerLossReason.WEIGHTS_DIFFER)
-        return self
+            return task.replace(per_worker_reason=PerWorkerLossReason.WEIGHTS_DIFFER)
+        return task
+
+    @functools.cached_property
+    def data_codec(self) -> Codec | None:
+        """The codec of the chain's ``mean_gradients``, if that is the only method."""
+        if not self.has_workers or self.options.privacy is not None:
+            return None
+        found: list[MeanGradientsSettings] = []
+
+        def find_settings(params: PyTree) -> None:
+            with recording_inits() as calls:
+                self.optimizer.init(params)
+            if len(calls) == 1 and is_compressed_mean(calls[0].description):
+                found.append(read_settings(calls[0]))
+
+        self._eval_shape_on_worker(find_settings, num_workers=2)
+        if not found or found[0].uncompressed is not None:
+            return None
+        codec, _ = split_feedback(found[0].codec)
+        return codec if isinstance(codec, Codec) else None
 
     def count_optimizer_bytes(self, num_workers: int) -> float:
         """Returns the device memory of one worker's optimizer state and moving average."""
