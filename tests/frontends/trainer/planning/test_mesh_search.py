@@ -5,8 +5,12 @@ from unittest import mock
 
 import jax.numpy as jnp
 import optax
+import pytest
 
 import jdml
+from jdml.aggregate import mean_gradients
+from jdml.communicate import error_feedback
+from jdml.communicate.codecs import int8
 from jdml.compiler.costs.search.mesh import MeshPreference, PredictedMeshes, search_mesh
 from jdml.compiler.costs.traced import analysis as loss_analysis
 from jdml.compiler.costs.traced import costs as costs_module
@@ -89,3 +93,31 @@ def test_work_grows_neither_with_the_layouts_nor_with_the_layers():
         12,
         12,
     ]
+
+
+@pytest.mark.parametrize(
+    ("method", "itemsize"),
+    [
+        (mean_gradients("data"), 4),
+        (mean_gradients("data", int8()), 1 + 4 / 256),
+        (mean_gradients("data", error_feedback(int8())), 1 + 4 / 256),
+        (mean_gradients("data", int8(), uncompressed="w"), 4),
+    ],
+)
+def test_a_codec_is_priced_except_in_the_search(method, itemsize):
+    def loss_fn(params, x):
+        return jnp.mean(x @ params["w"])
+
+    def predict(task):
+        model = TaskCosts(task, [Gpu(0)] * 2, "auto").model
+        return model.get_run(Layout(data=2), 60e9).predict(Layout(data=2))
+
+    optimizer = optax.chain(method, optax.sgd(0.1))
+    with mock.patch.object(sharding_plan, "TaskCosts", wraps=TaskCosts) as made:
+        jdml.Trainer({"w": floats(64, 64)}, loss_fn, optimizer, floats(8, 64), mesh={"data": 2})
+    task = made.call_args.args[0]
+    planned = predict(task)
+    searched = predict(task.for_mesh_search(2))
+    assert [x.sent_bytes for x in planned.exchanges] == [itemsize * 64 * 64]
+    assert [x.sent_bytes for x in searched.exchanges] == [4 * 64 * 64]
+    assert planned.memory == searched.memory
