@@ -76,6 +76,16 @@ def next_token(sequences: int, length: int, vocabulary: int) -> Model:
     return assemble(loss, weights, Data((sequences, length + 1), vocabulary), large=True)
 
 
+def few_tokens() -> Model:
+    """A deep scan over few tokens, in which the latency of the collectives decides the mesh."""
+    width = 1024
+
+    def loss(w: PyTree, x: jax.Array, pin: Pin) -> jax.Array:
+        return jnp.mean(layers.scanned(w, x, pin) ** 2)
+
+    return assemble(loss, layers.scanned_weights(width, 24), Data((32, 256, width)), large=True)
+
+
 PROGRAMS: dict[str, Callable[[], Model]] = {
     "switched_experts": switched_experts,
     "two_towers": two_towers,
@@ -83,6 +93,7 @@ PROGRAMS: dict[str, Callable[[], Model]] = {
     "odd_edges": lambda: graph_network(2**16, 2**17 + 1, large=True),
     "odd_batch": lambda: next_token(63, 512, 32000),
     "odd_vocabulary": lambda: next_token(64, 512, 50257),
+    "few_tokens": few_tokens,
     "convolutions": lambda: ZOO["resnet"](large=True),
     "recurrence": lambda: ZOO["gru"](large=True),
     "large_table": lambda: ZOO["recommender"](large=True),

@@ -279,14 +279,14 @@ class StepCosts:
     def _predict_data_traffic(self, algorithm: Algorithm) -> Iterator[Transfer]:
         """Predicts the exchange over ``data``: during the backward pass, and after it."""
         for overlaps in (True, False):
-            gradient_bytes = sum(
-                copies * traffic.count_exchanged_bytes()
-                for traffic, copies in self._weight_traffic
-                if traffic.overlaps_exchange(algorithm) == overlaps
-            )
+            gradient_bytes = num_calls = 0.0
+            for traffic, copies in self._weight_traffic:
+                if traffic.overlaps_exchange(algorithm) == overlaps:
+                    gradient_bytes += copies * traffic.count_exchanged_bytes()
+                    num_calls += copies * traffic.count_exchange_calls()
             if num_float32s := int(gradient_bytes) // 4:
                 sent_bytes = algorithm.sent_bytes(self.layout.data, [num_float32s])
-                num_calls = 1 / algorithm.every
+                num_calls = max(num_calls, 1) / algorithm.every
                 yield Transfer(algorithm.name, "data", sent_bytes, hidden=overlaps, times=num_calls)
 
     def _predict_routing_traffic(self, remat_fraction: float) -> Transfer:

@@ -34,6 +34,7 @@ from jdml.compiler.gradient_passes.auto_sharding.partitioning import (
     MIN_HOISTED_ITERATIONS,
 )
 from jdml.compiler.gradient_passes.auto_sharding.weight_sharding import FSDP_AXES
+from jdml.sharding.programs.overlap import GPU_COMBINE_BYTES
 
 
 def get_sent_itemsize(array: GraphArray, topology: Topology) -> int:
@@ -126,6 +127,21 @@ class WeightTraffic:
             row_bytes = sum(op.repeats * self._count_sent_bytes(op.result) for op in lookups)
             return min(self._gradient_bytes, row_bytes * self.layout.data / 2)
         return self._gradient_bytes
+
+    def count_exchange_calls(self) -> float:
+        """Returns the number of all-reduces over ``data`` that the layers of a scan wait for.
+
+        On GPUs, XLA sums each layer's slice of a stacked gradient in that layer's iteration, and
+        combines only small slices. Micro-batches sum the whole stack instead. They get the same
+        count, because the searches rely on more micro-batches never being faster.
+        """
+        if self.has_workers or not self.topology.is_gpu or self._num_iterations == 1:
+            return 0.0
+        num_slices = self.weights.array.size // max(self._operand.size, 1)
+        if num_slices <= 1:  # All iterations share the weight, and its gradient is summed once.
+            return 0.0
+        num_matmuls = sum(use.matmul.repeats for use in self.weights.uses)
+        return min(num_slices, num_matmuls, self.count_exchanged_bytes() / GPU_COMBINE_BYTES)
 
     def overlaps_exchange(self, algorithm: Algorithm) -> bool:
         """Checks whether the gradient crosses ``data`` beside the matmuls of earlier layers.
