@@ -1,4 +1,4 @@
-"""With rows that eight H100s do not divide, jdml is not slower than plain ``jax.jit``."""
+"""On eight H100s, jdml is not slower than plain ``jax.jit``, by the estimated step time."""
 
 import pytest
 from rich.console import Console
@@ -14,9 +14,16 @@ pytestmark = [
 
 @pytest.mark.parametrize(
     ("name", "way", "mesh"),
-    [("odd_nodes", "jit", None), ("odd_nodes", "trainer", None), ("odd_batch", "jit", {"data": 8})],
+    [
+        ("odd_nodes", "jit", None),
+        ("odd_nodes", "trainer", None),
+        ("odd_batch", "jit", {"data": 8}),
+        ("few_tokens", "jit", None),
+        ("switched_experts", "jit", None),
+        ("switched_experts", "trainer", None),
+    ],
 )
-def test_uneven_rows_cost_no_more(name, way, mesh):
+def test_a_planned_step_costs_no_more(name, way, mesh):
     model = PROGRAMS[name]()
     plain = measure(lower_plain(model))
     own = measure(lower_with_jdml(model, way, mesh=mesh, console=Console(quiet=True)))

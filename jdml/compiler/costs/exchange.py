@@ -4,6 +4,15 @@ from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from typing import Literal
 
+from jdml.compiler.costs.chips.topology import Topology
+from jdml.sharding.programs.overlap import GPU_COMBINE_BYTES
+
+_XLA_COMBINE_BYTES = 30 * 2**20
+"""The size up to which XLA combines all-reduces on GPUs by default."""
+
+_NVLINK_BANDWIDTH = 100e9
+"""GPUs whose links carry at least this many bytes per second send megabytes within a latency."""
+
 
 @dataclass(frozen=True)
 class Transfer:
@@ -53,3 +62,14 @@ def all_gather_bytes(num_chips: int, shard_bytes: float) -> float:
 def all_reduce_bytes(num_chips: int, array_bytes: float) -> float:
     """Returns the bytes that each chip sends in an all-reduce."""
     return 2 * (num_chips - 1) / num_chips * array_bytes
+
+
+def get_combine_bytes(topology: Topology, num_replicas: int) -> int:
+    """Returns the size up to which a planned GPU step combines its all-reduces.
+
+    Small all-reduces overlap better with the backward pass, but each pays a latency. That latency
+    outweighs the overlap in pure data parallelism over NVLink, which keeps XLA's default.
+    """
+    is_data_parallel = num_replicas == topology.num_chips
+    is_fast = not topology.has_network and topology.chip.link_bandwidth >= _NVLINK_BANDWIDTH
+    return _XLA_COMBINE_BYTES if is_data_parallel and is_fast else GPU_COMBINE_BYTES

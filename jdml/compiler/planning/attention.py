@@ -111,5 +111,5 @@ def memory_advice(attention: FusedAttention) -> str:
     advice = ""
     for site in attention.report.kept:
         if site.change and not site.calls_cudnn:  # cuDNN does not store the scores either.
-            advice += f". The attention at {site.line} is unfused; to store no scores, {site.change}"
+            advice += f". The attention at {site.line} materializes its scores: {site.change}"
     return advice

@@ -11,13 +11,16 @@ from typing import Any, Self, TypeVar
 import jax
 from jax.sharding import Mesh
 
+from jdml.compiler.costs.exchange import get_combine_bytes
 from jdml.compiler.gradient_passes.accumulation.split import CutReport
 from jdml.compiler.loss_passes.remat import remat_options
 from jdml.compiler.options import PlanOptions
 from jdml.compiler.step_plan import NO_REMAT, RematLevel, StepPlan
 from jdml.compiler.task import LossTask
 from jdml.sharding import WITHOUT_GPUS, compiling_without_gpus, overlap_options
+from jdml.sharding.mesh import WORKERS
 from jdml.sharding.platforms import platform
+from jdml.sharding.programs.overlap import COMBINER_ON_GPU
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
@@ -70,7 +73,11 @@ def get_compiler_options(options: PlanOptions, mesh: Mesh, remat: RematLevel) ->
     """Returns the XLA options for overlap and remat, overridden by the user's options."""
     for_absent_gpus = WITHOUT_GPUS if _has_absent_gpus(mesh) else {}
     for_remat = remat_options(mesh) if remat != NO_REMAT else {}
-    return overlap_options(mesh) | for_absent_gpus | for_remat | (options.compiler_options or {})
+    for_overlap = overlap_options(mesh)
+    if COMBINER_ON_GPU in for_overlap:
+        topology = options.topology(list(mesh.devices.flat))
+        for_overlap[COMBINER_ON_GPU] = get_combine_bytes(topology, mesh.shape.get(WORKERS, 1))
+    return for_overlap | for_absent_gpus | for_remat | (options.compiler_options or {})
 
 
 def _has_absent_gpus(mesh: Mesh) -> bool:

@@ -67,13 +67,15 @@ SCHEDULER_ON_GPU = "xla_gpu_enable_latency_hiding_scheduler"
 If it is set, ``make_step`` also inserts the barriers of ``jdml.compiler.step_passes.overlap``.
 """
 
+COMBINER_ON_GPU = "xla_gpu_all_reduce_combine_threshold_bytes"
+
 GPU_COMBINE_BYTES = 2**18
 """The size up to which GPU programs combine reductions."""
 
 ASYNCHRONOUS_ON_GPU = {
     SCHEDULER_ON_GPU: True,
     "xla_gpu_reduce_scatter_combine_threshold_bytes": GPU_COMBINE_BYTES,
-    "xla_gpu_all_reduce_combine_threshold_bytes": GPU_COMBINE_BYTES,
+    COMBINER_ON_GPU: GPU_COMBINE_BYTES,
     "xla_gpu_dot_merger_threshold_mb": 4,
 }
 """Compiler options with which GPU programs compute between the start and the done of a collective.

@@ -23,7 +23,12 @@ import jax.numpy as jnp
 from jdml.compiler.analysis.graph import DimId, GraphArray
 from jdml.compiler.costs.algorithm import Algorithm
 from jdml.compiler.costs.chips.topology import Topology
-from jdml.compiler.costs.exchange import Transfer, all_gather_bytes, all_reduce_bytes
+from jdml.compiler.costs.exchange import (
+    Transfer,
+    all_gather_bytes,
+    all_reduce_bytes,
+    get_combine_bytes,
+)
 from jdml.compiler.costs.layout import Layout
 from jdml.compiler.costs.traced.activations import ActivationMemory
 from jdml.compiler.costs.traced.merged_operations import SimilarWeights
@@ -34,7 +39,6 @@ from jdml.compiler.gradient_passes.auto_sharding.partitioning import (
     MIN_HOISTED_ITERATIONS,
 )
 from jdml.compiler.gradient_passes.auto_sharding.weight_sharding import FSDP_AXES
-from jdml.sharding.programs.overlap import GPU_COMBINE_BYTES
 
 
 def get_sent_itemsize(array: GraphArray, topology: Topology) -> int:
@@ -141,7 +145,8 @@ class WeightTraffic:
         if num_slices <= 1:  # All iterations share the weight, and its gradient is summed once.
             return 0.0
         num_matmuls = sum(use.matmul.repeats for use in self.weights.uses)
-        return min(num_slices, num_matmuls, self.count_exchanged_bytes() / GPU_COMBINE_BYTES)
+        combine_bytes = get_combine_bytes(self.topology, self.layout.data)
+        return min(num_slices, num_matmuls, self.count_exchanged_bytes() / combine_bytes)
 
     def overlaps_exchange(self, algorithm: Algorithm) -> bool:
         """Checks whether the gradient crosses ``data`` beside the matmuls of earlier layers.
