@@ -39,15 +39,16 @@ def two_nodes(monkeypatch):
 
 @pytest.fixture
 def searches(monkeypatch):
-    """The best prediction of each search for a mesh."""
-    found, search_mesh = [], mesh_planning.search_mesh
+    """The best prediction of each search for a mesh with unscaled estimates."""
+    found, search = [], mesh_planning._search
 
-    def record(*arguments):
-        result = search_mesh(*arguments)
-        found.append(result.best)
+    def record(baseline, costs, *arguments):
+        result = search(baseline, costs, *arguments)
+        if costs.activation_scale == 1:
+            found.append(result.best)
         return result
 
-    monkeypatch.setattr(mesh_planning, "search_mesh", record)
+    monkeypatch.setattr(mesh_planning, "_search", record)
     return found
 
 

@@ -16,7 +16,7 @@ from jdml.compiler import plan_store
 from jdml.compiler.costs.traced.step import StepCosts
 from jdml.compiler.planning import meter, revision
 from jdml.sharding import to_host
-from tests.frontends.custom_step.test_processes import launch
+from tests.support.two_processes import launch
 
 MEMORY = 4e6
 BATCH = np.random.default_rng(0).normal(size=(8, 64, 64)).astype("float32")

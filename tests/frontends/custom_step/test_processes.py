@@ -1,7 +1,5 @@
 """Custom steps in two real processes, each with its own examples and two devices."""
 
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
@@ -9,8 +7,7 @@ import pytest
 import jdml
 from jdml.train import Checkpointer
 from tests.frontends.custom_step.programs import actor_critic, assert_close, run, run_on_one_device
-from tests.support.compiling import child_environment
-from tests.support.renumbered import RENUMBERED
+from tests.support.two_processes import launch
 
 pytestmark = [pytest.mark.slow, pytest.mark.never_sampled]
 
@@ -82,20 +79,6 @@ with Checkpointer(sys.argv[1] + "-positions") as saver:
     saver.save(2, state, {"rank": me}, per_process_data=True)
     assert saver.restore(state).data == [{"rank": 0}, {"rank": 1}]
 """
-
-
-def launch(script, folder):
-    """Returns the output of both processes."""
-    command = [sys.executable, "-m", "jdml", "launch", "-n", "2", "--", *RENUMBERED]
-    done = subprocess.run(
-        [*command, script, folder],
-        env=child_environment(),
-        capture_output=True,
-        text=True,
-        timeout=1200,  # only against a hang
-    )
-    assert done.returncode == 0, done.stdout + done.stderr
-    return done.stdout + done.stderr
 
 
 def test_ordinary_loops_work_in_two_processes(tmp_path):
