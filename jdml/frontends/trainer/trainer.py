@@ -339,17 +339,29 @@ class Trainer:
         # Describes the last fit if a signal stopped it, so that export can warn about the model.
         self._stop: stopped.StoppedRun | None = None
 
-    @property
-    @_on_final_mesh
+    @functools.cached_property
     def mesh(self) -> Mesh:
-        """The mesh. If a planned one depends on uncertain estimates, the step is compiled first."""
+        """The mesh, which is final once it has been read.
+
+        If a planned mesh depends on uncertain estimates, a single process first compiles the step.
+        """
+        self._show_mesh()
         return self._boundary.user.mesh
 
-    @property
-    @_on_final_mesh
+    @functools.cached_property
     def specs(self) -> PyTree:
         """The spec of each parameter."""
+        self._show_mesh()
         return self._boundary.specs_to_user(self._state.planner.current.plan.specs.value)
+
+    @_on_planner_mesh
+    def _show_mesh(self) -> None:
+        """Makes the mesh final without communicating, since only one process may be reading it."""
+        planner = self._state.planner
+        if planner.current.mesh.is_multi_process:
+            planner.is_mesh_seen = True
+        else:
+            self._state.settle_mesh()
 
     # Training
 
@@ -460,6 +472,8 @@ class Trainer:
         result = fitting.run(data)
         params, model_state = self._boundary.to_user((result.params, result.model_state))
         result = replace_fields(result, params=params, model_state=model_state)
+        # Retracing may have changed the specs.
+        self.specs = self._boundary.specs_to_user(planner.current.plan.specs.value)
         if fitting.stop_signal:
             self._stop = stopped.StoppedRun(
                 folder, result.step, length.last_step, fitting.stop_signal
@@ -702,8 +716,7 @@ class Trainer:
     @property
     def abstract_state(self) -> TrainState:
         """The shapes and shardings of the training state; frozen parameters are None in it."""
-        with self._boundary.enter():
-            self._state.settle_mesh()
+        self._show_mesh()
         return self._boundary.to_user(self._state.planner.current.abstract)
 
     @_on_planner_mesh

@@ -234,8 +234,15 @@ with estimating(12) as measure:
         trainer = jdml.Trainer(create, loss_fn, optax.sgd(1.0), own, memory=MEMORY)
         trainer.fit([own], sys.argv[1], 1, plot=False)
         assert_is_one_step(trainer.model)
-assert step.mesh.shape == trainer.mesh.shape == PLAIN_MESH
-assert measure.call_count == 4
+    assert step.mesh.shape == trainer.mesh.shape == PLAIN_MESH
+    assert measure.call_count == 4
+
+    trainer = jdml.Trainer(create, loss_fn, optax.sgd(1.0), own, memory=MEMORY)
+    if jax.process_index() == 1:  # One process alone may read the mesh.
+        assert trainer.mesh.shape["model"] == 4
+    trainer.step(own)
+    assert trainer.mesh.shape["model"] == 4
+    assert_is_one_step(trainer.model)
 """
 
 
@@ -243,4 +250,6 @@ assert measure.call_count == 4
 @pytest.mark.never_sampled
 def test_two_processes_revise_alike(tmp_path):
     (script := tmp_path / "program.py").write_text(TWO_PROCESSES)
-    assert launch(script, tmp_path / "run").count("planning again") == 2
+    output = launch(script, tmp_path / "run")
+    assert output.count("planning again, for data=4") == 2
+    assert output.count("stays because the program has read it") == 1

@@ -37,7 +37,13 @@ from jdml.frontends.trainer.planning.layout import choose_layout
 from jdml.frontends.trainer.planning.one_message import describe_one_message
 from jdml.frontends.trainer.task.task import Task
 from jdml.runtime.garbage import collecting_rarely
+from jdml.runtime.messages import all_gather
 from jdml.train.saving.record import Json
+
+_SEEN_MESH = (
+    "this mesh depends on uncertain estimates, but stays because the program has read it; to let "
+    "jdml check it, read trainer.mesh, specs and abstract_state only after the first step"
+)
 
 
 class StepPlanner:
@@ -55,6 +61,7 @@ class StepPlanner:
       current: The step for the example batch; without memory savings until :meth:`finalize`.
       is_final: Whether :meth:`finalize` has completed.
       record: The plan as JSON, for checkpoints. Before :meth:`finalize`, the saved plan to try.
+      is_mesh_seen: Whether the user has read the mesh in this process, so that it must stay.
       on_new_mesh: Is called if the mesh is revised.
     """
 
@@ -68,6 +75,7 @@ class StepPlanner:
         self.current, self._costs = choose_layout(task, trainer_arrays, mesh)
         self.is_final = False
         self.record: Json = {}
+        self.is_mesh_seen = False
         self.on_new_mesh: Callable[[Mesh], None] = lambda mesh: None
         self._task = task  # without what choose_layout has added for the mesh
         self._is_mesh_open = mesh is None and is_revisable(self.current.plan.mesh)
@@ -95,11 +103,21 @@ class StepPlanner:
 
     def settle_mesh(self, trainer_arrays: PyTree) -> None:
         """Makes the mesh final. One that is in doubt is first checked by compiling the step."""
-        if self._is_mesh_open and is_in_doubt(self.current.plan.mesh):
+        if is_in_doubt(self.current.plan.mesh) and self._may_move():
             # A step that is too large is rejected only in training; the caller may just evaluate.
             with collecting_rarely(), contextlib.suppress(StepTooLargeError):
                 self._check_mesh(trainer_arrays)
         self.keep_mesh()
+
+    def _may_move(self) -> bool:
+        """Checks whether the mesh is still open in all processes."""
+        if not (self._is_mesh_open and self.current.mesh.is_multi_process):
+            return self._is_mesh_open
+        if any(all_gather(self.is_mesh_seen, "planning the mesh")):
+            self.keep_mesh()
+            if is_in_doubt(self.current.plan.mesh):
+                self._log(_SEEN_MESH)
+        return self._is_mesh_open
 
     def _check_mesh(self, trainer_arrays: PyTree) -> None:
         # No checkpoint is known yet, so a restart finds the result in the compilation cache.
@@ -144,7 +162,7 @@ class StepPlanner:
             self.task.options, self._costs.devices, trainer_arrays, self._log
         )
         records = list(filter(None, (self.record, self._checked_record)))
-        if self._is_mesh_open and records:
+        if self._may_move() and records:
             self._return_to_saved_mesh(records[0], trainer_arrays)
         program = saved_plan.fingerprint(self.current)
         for record in records:
