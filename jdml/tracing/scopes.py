@@ -14,3 +14,6 @@ UPDATE_SCOPE = "jdml.update"
 
 EXTRA_FORWARD_SCOPE = "jdml.extra_forward"
 """The ``jax.named_scope`` of the first pass over the micro-batches, which the second repeats."""
+
+HUGE_BIAS_BRANCH_NAME = "huge_bias"
+"""The NAME in the scope ``branch.NAME`` of the conditional that leaves cuDNN for a huge bias."""

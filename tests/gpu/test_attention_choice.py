@@ -4,6 +4,7 @@ import math
 
 import pytest
 
+from jdml.plan import estimate_step_time
 from jdml.sharding import gpu_devices
 from tests.gpu.programs import compile_quickly
 from tests.support.attention_forms import lower_and_describe
@@ -32,4 +33,6 @@ def test_the_plan_names_what_runs(name):
     assert words in line
     (explained,) = (x for x in step.explain().lines if "the attention at" in x)
     assert explained in line
-    compile_quickly(lowered)
+    compiled = compile_quickly(lowered)
+    if name == "learned-bias":  # The estimate counts cuDNN's branch, and reports the other.
+        assert any("masks all keys" in line for line in estimate_step_time(compiled).unpriced)

@@ -46,6 +46,8 @@ def make_no_mesh_error(
     model = costs.chunked_model(max_chunks)
     run = model.get_run(Layout(), limit_bytes)
     advice += _advise_on_odd_length(costs, run.sequence_length)
+    if any(run.lower_bound(layout).fits for layout in layouts):  # The state is not too large.
+        advice += ". The activations are estimated; to have them measured, give all sizes of mesh="
 
     # Report the best attempt: the layout that needs least memory, with the most micro-batches.
     smallest = min(layouts, key=lambda layout: run.predict(layout).memory.total)

@@ -3,7 +3,6 @@
 Each process tunes its kernels separately, so the processes exchange these figures to agree on them.
 """
 
-import functools
 from collections.abc import Callable, Hashable
 
 import jax
@@ -30,7 +29,6 @@ class StepMeter:
     def __init__(self, budget: MemoryBudget, log: Callable[[str], None]) -> None:
         self.budget = budget
         self.log = log
-        self._log_once = functools.cache(log)
         self._memories: dict[Hashable, MeasuredMemory] = {}
 
     @property
@@ -43,7 +41,7 @@ class StepMeter:
     def measure_memory(self, step: PlannedStep) -> MeasuredMemory:
         """Compiles a step, unless that has been done, and returns its peak memory."""
         if not self.has_measured(step):
-            self._log_once(_describe_compilation(step.plan.policy))
+            self.log(_describe_compilation(step.plan.policy))
             step.check_hosts()
             self._memories[_identify(step)] = measure_memory(
                 step.lower, step.mesh, self.budget.limit, spans_all_processes(step.mesh)

@@ -35,11 +35,6 @@ _STEPS_PER_ROUND = 16  # of the suggested local SGD
 _INT8_ITEMSIZE = 1 + 4 / 256
 """The bytes per element of ``int8()``, which adds a float32 scale to each block."""
 
-_ALGORITHMS: Mapping[NetworkRemedy, str] = {
-    "codec": "int8",
-    "local steps": f"local_sgd:{_STEPS_PER_ROUND}",
-}
-
 _SUBJECTS: Mapping[NetworkRemedy, str] = {
     "codec": "gradients in int8, which add rounding errors,",
     "fsdp codec": "FSDP in int8, which adds rounding errors,",
@@ -110,7 +105,7 @@ def _describe_best_remedy(
     sizes = {axis: size for axis, size in best.layout.sizes.items() if size > 1}
     arguments = costs.task.network_remedies[remedy].format(
         # With a codec or workers, the planner would prefer another mesh than the estimate's.
-        mesh=f"mesh={sizes}, " if is_planned or remedy == "pipeline" else "",
+        mesh=f"mesh={sizes}, " if is_planned or best.layout != layout else "",
         micro_batches=best.layout.micro_batches,
         every=_STEPS_PER_ROUND,
     )
@@ -123,9 +118,11 @@ def _predict_remedies(
 ) -> Iterator[tuple[NetworkRemedy, Prediction]]:
     """Yields the remedies that the entry point offers, and that work on the current mesh."""
     offered, layout = costs.task.network_remedies, current.layout
-    for remedy, algorithm in _ALGORITHMS.items():
-        if remedy in offered and layout.data > 1:
-            yield remedy, run.predict_with_transfers(current, _exchange_by(algorithm, run, current))
+    if "codec" in offered and layout.data > 1:
+        options = (_predict_exchange("int8", run, x) for x in _list_codec_steps(run, current))
+        yield "codec", min(options, key=lambda prediction: prediction.seconds)
+    if "local steps" in offered and layout.data > 1:
+        yield "local steps", _predict_exchange(f"local_sgd:{_STEPS_PER_ROUND}", run, current)
     if "fsdp codec" in offered and layout.fsdp > 1 and layout.expert == layout.seq == 1:
         yield "fsdp codec", run.predict_with_transfers(current, _quantize_weights(run, current))
     if "pipeline" in offered:
@@ -134,11 +131,27 @@ def _predict_remedies(
             yield "pipeline", fastest
 
 
-def _exchange_by(algorithm: str, run: TracedRun, current: Prediction) -> Iterator[Transfer]:
-    """Yields the step's transfers, with those of another algorithm over ``data``."""
+def _list_codec_steps(run: TracedRun, current: Prediction) -> Iterator[Prediction]:
+    """Yields the current step, and the step with one worker per node.
+
+    Workers that share a node each send their own compressed gradient over its network. That can be
+    more than the exact all-reduce sends, which sums within the node first.
+    """
+    yield current
+    layout = current.layout
+    workers_per_node, num_nodes = layout.spans(run.topology)[WORKERS]
+    if workers_per_node > 1 and num_nodes > 1 and not run.has_given_specs:
+        yield run.predict(
+            dataclasses.replace(layout, data=num_nodes, fsdp=layout.fsdp * workers_per_node)
+        )
+
+
+def _predict_exchange(algorithm: str, run: TracedRun, step: Prediction) -> Prediction:
+    """Predicts a step with another algorithm over ``data``."""
     changed = dataclasses.replace(run, algorithm=parse_algorithm(algorithm))
-    yield from (x for x in current.exchanges if x.axis != WORKERS)
-    yield from (x for x in changed.lower_bound(current.layout).exchanges if x.axis == WORKERS)
+    transfers = [x for x in step.exchanges if x.axis != WORKERS]
+    transfers += [x for x in changed.lower_bound(step.layout).exchanges if x.axis == WORKERS]
+    return run.predict_with_transfers(step, transfers)
 
 
 def _quantize_weights(run: TracedRun, current: Prediction) -> Iterator[Transfer]:

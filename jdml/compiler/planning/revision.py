@@ -47,6 +47,9 @@ _OPTIMISM = 2 / 3
 A step with micro-batches has few activations, so arrays of a fixed size make its scale too large.
 """
 
+_TIE = 0.99
+"""The plain step wins a tie of predicted times, which omit the cost of more and smaller kernels."""
+
 _SAFETY = 1.1
 """After a step that is too large, a mesh must have room for this multiple of the scale."""
 
@@ -137,7 +140,9 @@ class _Revision(Generic[PlannedStepT]):
             except ValueError:
                 break
             newest = proposal
-            if peak_bytes <= self._usable and not self._is_slower(proposal, best):
+            if peak_bytes > self._usable:
+                self._meter.log("that step does not fit")
+            elif not self._is_slower(proposal, best):
                 best = proposal
         return best
 
@@ -153,7 +158,7 @@ class _Revision(Generic[PlannedStepT]):
         has_spare_attempt = self._meter.num_compilations + 1 < MAX_COMPILATIONS
         hopeful_scale = _OPTIMISM * scale if is_refuted and has_spare_attempt else scale
         plain = self._make_plain(self._choose_baseline(hopeful_scale))
-        if self._is_promising(plain, hopeful_scale, best, min_gain=1):
+        if self._is_promising(plain, hopeful_scale, best, _TIE):
             return plain
 
         # The predicted times of CPUs are too rough to show that another compilation pays.

@@ -32,6 +32,7 @@ from jdml.models.attention.implementations import (
     touched_blocks,
 )
 from jdml.models.attention.visible import Span, visible
+from jdml.tracing.scopes import HUGE_BIAS_BRANCH_NAME
 
 _MAX_ELEMENTS = 2**28
 """Largest size of one call's array if it has a dim for the heads; 537 MB in 16 bits."""
@@ -204,7 +205,8 @@ class BiasedCudnn(MaskedCudnn):
         size = tile_size(min(inputs.lengths), _FALLBACK_TILE)
         tiled = Blocks(self.band, self.scale, None, (size, size))
         is_huge = jnp.abs(inputs.bias.peak).max() > _MAX_PEAK
-        return jax.lax.cond(is_huge, tiled.run, super().run, inputs, saved)
+        with jax.named_scope(f"branch.{HUGE_BIAS_BRANCH_NAME}"):
+            return jax.lax.cond(is_huge, tiled.run, super().run, inputs, saved)
 
     def _call_backward(self, call: _Call, inputs: Inputs, saved: Arrays) -> Sequence[jax.Array]:
         *gradients, bias_gradient = super()._call_backward(call, inputs, saved)

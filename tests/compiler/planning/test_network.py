@@ -202,6 +202,8 @@ def test_the_advice_can_be_pasted(entry_point, mesh, bandwidth, remedy):
     batch = make_batch(512)
     (line,) = find_advice(entry_point(batch, mesh=mesh, bandwidth=bandwidth))
     assert remedy in line
+    if remedy == "gradients in int8":  # Four workers in a node would send more than an exact sum.
+        assert "mesh={'data': 2, 'fsdp': 4}" in line
     arguments = re.sub(r"create the state .* the optimizer ", "optimizer=", line)
     arguments = re.search(r"\w+=.*", arguments)[0]
     options = eval(f"dict({arguments})", {"jdml": jdml, "optax": optax, "optimizer": SGD})

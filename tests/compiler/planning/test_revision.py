@@ -100,11 +100,13 @@ def test_a_plan_without_savings_compiles_once():
 
 
 @pytest.mark.slow
-def test_a_given_mesh_stays_and_loses_its_micro_batches():
-    with estimating(12):
-        step = make_step(mesh={"model": 4})
+@pytest.mark.parametrize(("axis", "factor"), [("model", 12), ("data", 3)])
+def test_a_given_mesh_stays_and_loses_its_micro_batches(axis, factor, capsys):
+    with estimating(factor):
+        step = make_step(mesh={axis: 4})
         assert_is_one_step(step(create(), BATCH))
-    assert step.mesh.shape["model"] == 4
+    assert "micro-batches" in capsys.readouterr().out
+    assert step.mesh.shape[axis] == 4
     assert "micro-batches" not in str(step.explain())
 
 

@@ -179,7 +179,8 @@ def warn_of_unused_bandwidth(option: str, topology: Topology) -> None:
     warn_once_per_job(f"{option} has no effect, because {reason}.", NoEffectWarning)
 
 
-def _apply_bandwidth(caller: str, topology: Topology, bandwidth: float | None) -> Topology:
+def apply_bandwidth(caller: str, topology: Topology, bandwidth: float | None) -> Topology:
+    """Returns the topology with a user's ``bandwidth=``, after checking that argument."""
     check_bandwidth(caller, bandwidth)
     if bandwidth is not None:
         warn_of_unused_bandwidth(f"{caller}: bandwidth", topology)
@@ -228,7 +229,7 @@ def topology_of(
         )
     chip = known or replace(CHIPS["h100_pcie"], name=kind, source="speeds of an H100 on PCIe")
     topology = _arrange(replace(chip, memory=int(memory)), devices, num_slices)
-    return _apply_bandwidth("topology_of", topology, bandwidth)
+    return apply_bandwidth("topology_of", topology, bandwidth)
 
 
 def _arrange(chip: Chip, devices: tuple[Any, ...], num_slices: int) -> Topology:
@@ -301,4 +302,4 @@ def parse_topology(
             f"topology {text!r}: a slice of {chip.name} has at most {chip.group} chips, got "
             f"{math.prod(shape)}; use several slices: 2*{chip.name}:…"
         )
-    return _apply_bandwidth(f"topology {text!r}", topology, bandwidth)
+    return apply_bandwidth(f"topology {text!r}", topology, bandwidth)

@@ -7,7 +7,12 @@ from jax.sharding import Mesh
 
 from jdml._checks import refuse
 from jdml.compiler.costs.chips.hardware import CHIPS, Chip, find_chip
-from jdml.compiler.costs.chips.topology import Topology, parse_topology, topology_of
+from jdml.compiler.costs.chips.topology import (
+    Topology,
+    apply_bandwidth,
+    parse_topology,
+    topology_of,
+)
 from jdml.compiler.costs.schedule.links import Links
 from jdml.compiler.costs.schedule.rates import Rates
 from jdml.compiler.costs.schedule.replay import Prices, Replay
@@ -19,7 +24,9 @@ from jdml.sharding.programs.collectives import find_program_mesh
 _CALLER = "estimate_step_time"
 
 
-def estimate_step_time(compiled: Any, topology: Topology | str | None = None) -> StepTime:
+def estimate_step_time(
+    compiled: Any, topology: Topology | str | None = None, *, bandwidth: float | None = None
+) -> StepTime:
     """Estimates the time of a program that is compiled for GPUs, without running it.
 
     The compiler's schedule is replayed with kernels on one stream and collectives on another. A
@@ -33,6 +40,8 @@ def estimate_step_time(compiled: Any, topology: Topology | str | None = None) ->
         Trainer, or its ``as_text()``. The GPUs need not be attached.
       topology: The GPUs, such as ``"h100:64"``; by default those of the program. A text needs it,
         and its devices are taken to fill the nodes in their order.
+      bandwidth: The Gbit/s that one GPU can send to other nodes; by default that of ``topology``. A
+        compiled program does not know the ``bandwidth=`` of its plan, so repeat that here.
 
     Returns:
       The time and its parts. ``unpriced`` lists what the program's text does not show, such as the
@@ -63,6 +72,7 @@ def estimate_step_time(compiled: Any, topology: Topology | str | None = None) ->
     if not topology.is_gpu:
         gpus = ", ".join(name for name, chip in CHIPS.items() if not chip.is_tpu)
         refuse(_CALLER, "topology", str(topology), f"GPUs, which are {gpus}")
+    topology = apply_bandwidth(_CALLER, topology, bandwidth)
     module = hlo.parse(compiled)
     num_devices = module.num_replicas * module.num_partitions
     if topology.num_chips != num_devices:

@@ -287,7 +287,14 @@ class StepCosts:
             if num_float32s := int(gradient_bytes) // 4:
                 sent_bytes = algorithm.sent_bytes(self.layout.data, [num_float32s])
                 num_calls = max(num_calls, 1) / algorithm.every
-                yield Transfer(algorithm.name, "data", sent_bytes, hidden=overlaps, times=num_calls)
+                transfer = Transfer(algorithm.name, "data", sent_bytes, overlaps, num_calls)
+                if algorithm.codec is None or not self.topology.has_network:
+                    yield transfer
+                    continue
+                # A codec's first phase is an all-to-all, which cannot sum within a node first.
+                second_phase = dataclasses.replace(transfer, sent_bytes=sent_bytes / 2)
+                yield dataclasses.replace(second_phase, pattern="all-to-all")
+                yield second_phase
 
     def _predict_routing_traffic(self, remat_fraction: float) -> Transfer:
         """Predicts the lookups of rows of other examples, as in a graph or a sort by expert.
