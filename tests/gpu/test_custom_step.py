@@ -108,8 +108,7 @@ def test_the_compiler_gets_the_options_for_overlap_unless_they_are_overridden():
     with mock.patch("jax.jit", wraps=jax.jit) as jit:
         step.lower(KERNEL, ROWS)
     (options,) = (x.kwargs for x in jit.call_args_list if "donate_argnums" in x.kwargs)
-    on_nvlink = {"xla_gpu_all_reduce_combine_threshold_bytes": 30 * 2**20}
-    assert options["compiler_options"].items() >= (ASYNCHRONOUS_ON_GPU | on_nvlink | given).items()
+    assert options["compiler_options"].items() >= (ASYNCHRONOUS_ON_GPU | given).items()
 
 
 def test_jit_step_lowers_shapes():

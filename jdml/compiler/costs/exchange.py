@@ -65,10 +65,10 @@ def all_reduce_bytes(num_chips: int, array_bytes: float) -> float:
 
 
 def get_combine_bytes(topology: Topology, num_replicas: int) -> int:
-    """Returns the size up to which a planned GPU step combines its all-reduces.
+    """Returns the size up to which a planned GPU step with scanned layers combines all-reduces.
 
-    Small all-reduces overlap better with the backward pass, but each pays a latency. That latency
-    outweighs the overlap in pure data parallelism over NVLink, which keeps XLA's default.
+    Small all-reduces overlap better with the backward pass, but in a scan each layer waits for
+    their latency. That costs more in pure data parallelism over NVLink, which keeps XLA's default.
     """
     is_data_parallel = num_replicas == topology.num_chips
     is_fast = not topology.has_network and topology.chip.link_bandwidth >= _NVLINK_BANDWIDTH

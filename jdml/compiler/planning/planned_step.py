@@ -6,11 +6,13 @@ The Trainer's ``BuiltStep`` implements it, and so does the step of ``jdml.jit``.
 import abc
 import contextlib
 import dataclasses
+from collections.abc import Sequence
 from typing import Any, Self, TypeVar
 
 import jax
 from jax.sharding import Mesh
 
+from jdml.compiler.analysis.residuals import num_matmuls
 from jdml.compiler.costs.exchange import get_combine_bytes
 from jdml.compiler.gradient_passes.accumulation.split import CutReport
 from jdml.compiler.loss_passes.remat import remat_options
@@ -21,6 +23,8 @@ from jdml.sharding import WITHOUT_GPUS, compiling_without_gpus, overlap_options
 from jdml.sharding.mesh import WORKERS
 from jdml.sharding.platforms import platform
 from jdml.sharding.programs.overlap import COMBINER_ON_GPU
+from jdml.tracing.primitives import OpKind, get_op_kind
+from jdml.tracing.walk import walk_equations
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
@@ -69,15 +73,22 @@ def get_compile_context(mesh: Mesh) -> contextlib.AbstractContextManager[None]:
     return compiling_without_gpus() if _has_absent_gpus(mesh) else contextlib.nullcontext()
 
 
-def get_compiler_options(options: PlanOptions, mesh: Mesh, remat: RematLevel) -> dict[str, Any]:
+def get_compiler_options(
+    options: PlanOptions, mesh: Mesh, remat: RematLevel, tasks: Sequence[LossTask]
+) -> dict[str, Any]:
     """Returns the XLA options for overlap and remat, overridden by the user's options."""
     for_absent_gpus = WITHOUT_GPUS if _has_absent_gpus(mesh) else {}
     for_remat = remat_options(mesh) if remat != NO_REMAT else {}
     for_overlap = overlap_options(mesh)
-    if COMBINER_ON_GPU in for_overlap:
+    if COMBINER_ON_GPU in for_overlap and any(map(_has_scanned_layers, tasks)):
         topology = options.topology(list(mesh.devices.flat))
         for_overlap[COMBINER_ON_GPU] = get_combine_bytes(topology, mesh.shape.get(WORKERS, 1))
     return for_overlap | for_absent_gpus | for_remat | (options.compiler_options or {})
+
+
+def _has_scanned_layers(task: LossTask) -> bool:
+    scans = (x for x in walk_equations(task.jaxpr) if get_op_kind(x) is OpKind.SCAN)
+    return any(map(num_matmuls, scans))
 
 
 def _has_absent_gpus(mesh: Mesh) -> bool:

@@ -205,7 +205,8 @@ class CustomProgram:
         is_training = self._analysis.is_training
         settings = LossSettings() if is_training else get_option_settings(self._options)
         self.outer_passes = ForwardPasses(settings, self._choose_outer_fusion(), self.mesh)
-        xla_options = get_compiler_options(self._options, self.mesh, policy.remat)
+        tasks = [loss.task for loss in signature.layout.losses]
+        xla_options = get_compiler_options(self._options, self.mesh, policy.remat, tasks)
         self.compiler_options = CompilerOptions(xla_options, self.mesh)
 
     @functools.cached_property

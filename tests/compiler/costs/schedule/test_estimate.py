@@ -81,6 +81,7 @@ def test_the_link_between_nodes_comes_from_the_topology():
     assert time.bytes_between_nodes == pytest.approx(ARRAY_BYTES / 8)
     assert time.bytes_within_nodes == pytest.approx(2 * 7 / 8 * ARRAY_BYTES)
     assert time.seconds == pytest.approx(LATENCY + ARRAY_BYTES / 8 / 0.9e9)
+    assert estimate_step_time(text, "h100:16", bandwidth=8).seconds == pytest.approx(time.seconds)
 
 
 def test_loops_take_as_long_as_their_unrolled_iterations():
