@@ -75,6 +75,7 @@ INNER_LAYERS = {
         {"step_passes", "loss_passes", "dumps"},
         {"gradient_passes"},
         {"stages", "analysis", "plan_store", "xla_options"},
+        {"float8_dot"},
     ],
     "frontends": [{"custom_step", "trainer", "jit_step"}, {"verification", "calls"}],
 }

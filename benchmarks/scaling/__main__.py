@@ -27,6 +27,7 @@ import jdml
 from benchmarks.harness.machine import console_of_tables
 from benchmarks.scaling.by_hand import AXES, lower_by_hand
 from benchmarks.scaling.decoder import lower_decoder
+from benchmarks.scaling.flax_fp8 import lower_with_flax_fp8
 from benchmarks.scaling.jobs import JOBS, Job
 from jdml.compiler.costs.schedule.estimate import estimate_step_time
 from jdml.sharding import compiling_without_gpus, gpu_devices
@@ -53,6 +54,7 @@ def lower(job: Job, way: str) -> jax.stages.Lowered:
 
     devices, tx = gpu_devices("h100", job.num_gpus), job.make_optimizer()
     options: dict[str, Any] = {"mesh": job.sizes or None, "devices": devices}
+    options["precision"] = job.precision
     if way == "trainer":
         return jdml.Trainer(job.create_model, job.loss_fn, tx, job.batch, **options).lower()
     if way == "jit":
@@ -64,6 +66,8 @@ def lower(job: Job, way: str) -> jax.stages.Lowered:
         with tempfile.TemporaryDirectory() as out:
             return lower_decoder(job, devices, out)
     grid = np.reshape(devices, [job.sizes.get(axis, 1) for axis in AXES])
+    if job.precision == "float8":
+        return lower_with_flax_fp8(job, jax.sharding.Mesh(grid, AXES))
     return lower_by_hand(job, jax.sharding.Mesh(grid, AXES))
 
 

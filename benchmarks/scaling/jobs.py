@@ -2,7 +2,7 @@
 
 import math
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 import jax
 import optax
@@ -37,6 +37,7 @@ class Job(NamedTuple):
     optimizer: str = "adamw"
     hand_remat: str = "full"
     hand_chunks: int = 1
+    precision: Literal["float8"] | None = None
 
     @property
     def num_gpus(self) -> int:
@@ -94,4 +95,7 @@ JOBS = {
     "moe-expert": Job("30B-A3B", 128, 4096, {"data": 4, "fsdp": 2, "expert": 8}),
     "moe-planned": Job("30B-A3B", 128, 4096, 64),
     "moe-16": Job("30B-A3B", 256, 4096, 16),
+    "node": Job("8B", 8, 4096, {"fsdp": 8}, hand_remat="dots"),
+    "node-float8": Job("8B", 8, 4096, {"fsdp": 8}, hand_remat="dots", precision="float8"),
+    "fsdp-float8": Job("70B", 128, 8192, {"fsdp": 64}, precision="float8"),
 }

@@ -31,8 +31,16 @@ MeshSizes = Mapping[str, int | Literal["auto"]]
 
 
 _TPU_OPTIONS = dict.fromkeys(itertools.chain(ASYNCHRONOUS_ON_TPU, *OPTIONS_BY_TPU.values()))
-_DEFAULT_COMPILER_OPTIONS = (*_TPU_OPTIONS, *ASYNCHRONOUS_ON_GPU, "xla_disable_hlo_passes")
-"""The XLA options that ``overlap_options`` and ``remat_options`` may set, on any platform."""
+FLOAT8_ON_GPU = {"xla_gpu_enable_triton_gemm": False}
+"""XLA gives fp8 matmuls to cuBLAS only if it does not generate them with Triton."""
+
+_DEFAULT_COMPILER_OPTIONS = (
+    *_TPU_OPTIONS,
+    *ASYNCHRONOUS_ON_GPU,
+    *FLOAT8_ON_GPU,
+    "xla_disable_hlo_passes",
+)
+"""The XLA options that jdml may set for overlap, remat and fp8, on any platform."""
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True, eq=False)

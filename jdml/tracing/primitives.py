@@ -141,6 +141,11 @@ def get_op_kind(equation: JaxprEqn) -> OpKind:
     return PRIMITIVE_KINDS.get(get_primitive_name(equation), OpKind.UNKNOWN)
 
 
+def has_custom_rules(equation: JaxprEqn) -> bool:
+    """Checks for a call whose user-defined rules JAX's transformations use instead of its body."""
+    return get_primitive_name(equation) in (*CUSTOM_DERIVATIVES, "custom_vmap_call")
+
+
 def is_checkpoint(equation: JaxprEqn) -> bool:
     """Checks whether the equation is a ``jax.checkpoint``, with any policy."""
     return get_primitive_name(equation) in ("remat2", "RematTraced")

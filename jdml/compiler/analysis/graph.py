@@ -120,6 +120,7 @@ class MatmulOp(NamedTuple):
       ragged: The group structure, if this is a ragged matmul.
       visible_share: For fused attention, the share of the scores that its band leaves; else None.
         Its ``flops`` are those for a half.
+      is_float8: Whether the operands are rounded to fp8, whatever their dtype.
     """
 
     kind: str
@@ -130,6 +131,7 @@ class MatmulOp(NamedTuple):
     unshardable_dims: Sequence[DimId] = ()
     ragged: RaggedMatmul | None = None
     visible_share: float | None = None
+    is_float8: bool = False
 
     @property
     def arrays(self) -> tuple[GraphArray, ...]:

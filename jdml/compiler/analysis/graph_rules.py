@@ -37,6 +37,7 @@ from jdml.compiler.analysis.graph import (
 )
 from jdml.compiler.analysis.pallas_grids import PALLAS_CALL, analyze_grid
 from jdml.compiler.analysis.ragged import GROUP, ROW, RaggedMatmul, describe_ragged_matmul
+from jdml.compiler.float8_dot import is_float8_dot
 from jdml.tracing.primitives import (
     OpKind,
     get_equation_params,
@@ -137,7 +138,7 @@ class RuleContext(NamedTuple):
         """
         operands = {position: self.operands[position] for position in positions}
         flops = round(2 * contraction_size * self.results[0].size) * self.scope.repeats
-        details = unshardable_dims, ragged, visible_share
+        details = unshardable_dims, ragged, visible_share, is_float8_dot(self.equation)
         matmul = MatmulOp(kind, operands, self.results[0], flops, self.scope.repeats, *details)
         self.scope.matmuls[self.equation_index] = matmul
         self.graph.matmuls.append(matmul)

@@ -8,6 +8,8 @@ The pass rewrites the contractions (matmuls and convolutions) that depend on wei
 Results are cast back to float32, so weights, norms, softmax, sums and the loss keep their dtype.
 XLA fuses the casts into these operations. A contraction that is unsafe or pointless to cast is left
 unchanged, and the Trainer uses :func:`plan_precision` to report the reason.
+
+``"float8"`` casts to bfloat16, and then runs the pass in ``float8``.
 """
 
 import enum
@@ -25,9 +27,10 @@ from jdml.compiler.analysis.precision_sensitivity import (
     get_contraction_size,
 )
 from jdml.compiler.loss_passes.calls import Function, with_rewritten_jaxpr
+from jdml.compiler.loss_passes.float8 import convert_to_float8
 from jdml.tracing.dataflow import NO_LABELS, Labels, propagate_labels
 from jdml.tracing.interpret import trace_replacement
-from jdml.tracing.primitives import CUSTOM_DERIVATIVES, OpKind, get_op_kind, get_primitive_name
+from jdml.tracing.primitives import OpKind, get_op_kind, has_custom_rules
 from jdml.tracing.walk import (
     AnyJaxpr,
     get_bodies,
@@ -37,11 +40,9 @@ from jdml.tracing.walk import (
     walk_equations,
 )
 
-Precision = Literal["bfloat16", "float16"]
+Precision = Literal["bfloat16", "float16", "float8"]
 
 _CONTRACTION_KINDS = (OpKind.MATMUL, OpKind.CONVOLUTION)
-_CUSTOM_RULE_CALLS = (*CUSTOM_DERIVATIVES, "custom_vmap_call")
-"""Calls with user-defined rules, which JAX's transformations use instead of the traced body."""
 
 
 def mixed_precision(loss_fn: Function, dtype: Precision = "bfloat16") -> Function:
@@ -55,6 +56,7 @@ def mixed_precision(loss_fn: Function, dtype: Precision = "bfloat16") -> Functio
     - it does not sum over anything, like an outer product;
     - it does not depend on weights, sets an explicit ``precision``, or is in a custom derivative.
 
+    ``"float8"`` is bfloat16 with large layers in fp8, except for input layers, heads and routers.
     float16 needs :func:`jdml.train.dynamic_loss_scale`. Apply this rewrite before the others.
 
     >>> import jax.numpy as jnp
@@ -64,29 +66,40 @@ def mixed_precision(loss_fn: Function, dtype: Precision = "bfloat16") -> Functio
 
     Args:
       loss_fn: Any function whose first argument holds the weights.
-      dtype: ``"bfloat16"`` or ``"float16"``.
+      dtype: ``"bfloat16"``, ``"float16"`` or ``"float8"``.
     """
     check_choice("mixed_precision", "dtype", dtype, get_args(Precision))
-    return with_rewritten_jaxpr(loss_fn, functools.partial(cast_contractions, dtype=dtype))
+    return with_rewritten_jaxpr(loss_fn, functools.partial(apply_precision, precision=dtype))
+
+
+def apply_precision(jaxpr: ClosedJaxpr, is_weight: list[bool], precision: Precision) -> ClosedJaxpr:
+    """Applies :func:`mixed_precision` to a jaxpr. ``is_weight`` has one flag per input."""
+    jaxpr = cast_contractions(jaxpr, is_weight, get_16_bit_dtype(precision))
+    return convert_to_float8(jaxpr, is_weight) if precision == "float8" else jaxpr
+
+
+def get_16_bit_dtype(precision: Precision) -> str:
+    """Returns the dtype of the matmuls that are cast, but not to fp8."""
+    return "bfloat16" if precision == "float8" else precision
 
 
 def cast_contractions(
     jaxpr: ClosedJaxpr,
     is_weight: list[bool],
-    dtype: Precision,
+    dtype: str,
     may_cast: Callable[[JaxprEqn], bool] = lambda _: True,
 ) -> ClosedJaxpr:
-    """Applies :func:`mixed_precision` to a jaxpr, but only where ``may_cast`` allows it."""
+    """Casts the contractions of a jaxpr to 16 bits, but only where ``may_cast`` allows it."""
     # Calls of a jitted function share one body, but one call may compute angles while another
     # does not. Copying the equations gives each call distinct equation ids.
     jaxpr = rewrite_jaxpr(
-        jaxpr, lambda x: [x.replace() if _is_float32_contraction(x) else x], _has_custom_rules
+        jaxpr, lambda x: [x.replace() if _is_float32_contraction(x) else x], has_custom_rules
     )
     cast_ids = set(map(id, filter(may_cast, plan_precision(jaxpr, is_weight).to_cast)))
     return rewrite_jaxpr(
         jaxpr,
         lambda x: _cast_contraction(x, dtype) if id(x) in cast_ids else [x],
-        _has_custom_rules,
+        has_custom_rules,
     )
 
 
@@ -121,7 +134,7 @@ def plan_precision(jaxpr: AnyJaxpr, is_weight: list[bool]) -> PrecisionPlan:
         """Classifies an equation. An operand has a label if and only if it depends on weights."""
         if not any(operands):
             return [NO_LABELS] * len(equation.outvars)
-        if _has_custom_rules(equation):
+        if has_custom_rules(equation):
             if any(map(_is_float32_contraction, walk_equations(get_bodies(equation)[0].jaxpr))):
                 float32_ids[Float32Reason.USER_DEFINED].add(id(equation))
             return [NO_LABELS.union(*operands)] * len(equation.outvars)
@@ -159,10 +172,6 @@ def _find_source_lines(
             )
 
 
-def _has_custom_rules(equation: JaxprEqn) -> bool:
-    return get_primitive_name(equation) in _CUSTOM_RULE_CALLS
-
-
 def _is_float32_contraction(equation: JaxprEqn) -> bool:
     if get_op_kind(equation) not in (*_CONTRACTION_KINDS, OpKind.KERNEL):
         return False
@@ -170,7 +179,7 @@ def _is_float32_contraction(equation: JaxprEqn) -> bool:
     return jnp.float32 in operands and get_dtype(equation.outvars[0]) == jnp.float32
 
 
-def _cast_contraction(equation: JaxprEqn, dtype: Precision) -> list[JaxprEqn]:
+def _cast_contraction(equation: JaxprEqn, dtype: str) -> list[JaxprEqn]:
     """Returns equations that compute the contraction in ``dtype`` and cast back to float32."""
 
     def contract(left: jax.Array, right: jax.Array, *group_sizes: jax.Array) -> jax.Array:

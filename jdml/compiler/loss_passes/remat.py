@@ -28,6 +28,7 @@ from jdml.compiler.analysis.live_code import without_dead_code
 from jdml.compiler.analysis.ragged import RAGGED_MATMULS
 from jdml.compiler.analysis.remat_blocks import TracedBlock, find_blocks
 from jdml.compiler.analysis.residuals import activation_bytes
+from jdml.compiler.float8_dot import Float8Policy
 from jdml.compiler.loss_passes.calls import Function, with_rewritten_jaxpr
 from jdml.compiler.stages.staged_loss import StagedLoss
 from jdml.models.attention.form import KEPT
@@ -144,16 +145,19 @@ attention_policy = jax.checkpoint_policies.save_only_these_names(KEPT)
 """The ``"attention"`` policy, which saves the output and the log-sum-exp of fused attention."""
 
 
+dense_matmuls_policy = Float8Policy(jax.checkpoint_policies.dots_with_no_batch_dims_saveable)
+"""Saves the results of matmuls without batch dims, also of those in fp8."""
+
+
 def dots_policy(primitive: Primitive, *operands: Any, **params: Any) -> bool:
     """Implements the ``"dots"`` policy for ``jax.checkpoint``.
 
     It saves the outputs of convolutions, ragged matmuls, fused attention, and matmuls without batch
     dims. Attention scores come from a batched matmul, so they are recomputed.
     """
-    policies = jax.checkpoint_policies
     return (
         primitive.name in ("conv_general_dilated", *RAGGED_MATMULS)
-        or policies.dots_with_no_batch_dims_saveable(primitive, *operands, **params)
+        or dense_matmuls_policy(primitive, *operands, **params)
         or attention_policy(primitive, *operands, **params)
     )
 

@@ -9,8 +9,9 @@ from jax.extend.core import JaxprEqn
 
 from jdml._checks import abridged
 from jdml.compiler.costs.traced.case import TracedRun
-from jdml.compiler.loss_passes.precision import Float32Reason, plan_precision
+from jdml.compiler.loss_passes.precision import Float32Reason, get_16_bit_dtype, plan_precision
 from jdml.compiler.options import PlanOptions
+from jdml.compiler.planning.float8 import describe_float8
 from jdml.compiler.task import LossTask
 from jdml.runtime.warn import warn_once_per_job
 from jdml.runtime.warning_categories import NoEffectWarning, NumericalWarning
@@ -46,6 +47,13 @@ def describe_precision(task: LossTask) -> list[str]:
     float32_messages = []
     for reason, source_lines in float32_sites.items():
         float32_messages.append(f"float32 stays at {abridged(source_lines, 3)}, {reason.value}")
+
+    if precision == "float8":
+        summary = "the other matmuls and convolutions with weights are in 16 bits"
+        float8_messages = describe_float8(task.options, task.jaxpr, is_weight)
+        if float8_messages:
+            float8_messages.append(summary)
+        return [*float8_messages, *float32_messages, *_describe_constant_layers(task)]
 
     if _find_matmul(task, precision) is not None:
         summary = f"matmuls and convolutions with weights are in {precision}"
@@ -128,7 +136,8 @@ def _suggest_cast(dtype: str, fast_dtype: str, options: PlanOptions) -> str:
     if fast_dtype == "float16" and not options.offers_float16:
         return "use float16 in the model and scale the loss, or use jdml.Trainer's precision="
     # precision= casts only float32, and skips matmuls that ask for a higher `jax.lax.Precision`.
-    if dtype == "float32" and options.precision != fast_dtype:
+    cast_dtype = options.precision and get_16_bit_dtype(options.precision)
+    if dtype == "float32" and cast_dtype != fast_dtype:
         return f"pass precision={fast_dtype!r}"
     if dtype == options.precision:
         return f"pass precision={fast_dtype!r} instead"

@@ -25,6 +25,7 @@ from jdml.compiler.plan_store import PlanEntry, PlanStore
 from jdml.compiler.planning import attention, fsdp_exchange
 from jdml.compiler.planning.costs import TaskCosts
 from jdml.compiler.planning.experts import recommend_expert_axis
+from jdml.compiler.planning.float8 import check_float8_device
 from jdml.compiler.planning.memory import compute_available_budget, find_unestimated_operation
 from jdml.compiler.planning.mesh import build_mesh, mesh_to_layout, plan_mesh, resolve_mesh
 from jdml.compiler.planning.network import recommend_remedy
@@ -73,6 +74,7 @@ def choose_sharding(
         agree(task.caller, "options", {"bandwidth": options.bandwidth and float(options.bandwidth)})
 
     # 1. Select the kernels for these devices first, because the cost of every mesh depends on them.
+    check_float8_device(options, device)
     precision_notes = describe_precision(task)
     has_ragged_dots = any(find_ragged_dots(task.jaxpr))
     task, ragged_notes = apply_grouped_matmuls(task, device, len(devices))

@@ -30,7 +30,7 @@ def jit(
     memory: float | None = None,
     remat: Remat = "auto",
     accumulate: int | Literal["auto"] = "auto",
-    precision: Literal["bfloat16"] | None = None,
+    precision: Literal["bfloat16", "float8"] | None = None,
     fuse_attention: bool = True,
     codec: Codec | None = None,
     workers: str | None = None,
@@ -87,6 +87,7 @@ def jit(
       accumulate: The number of micro-batches of each loss, or of a step without a gradient. They
         give the whole batch's result.
       precision: ``"bfloat16"`` for the matmuls and convolutions of all networks in the step.
+        ``"float8"`` also runs their large layers in fp8.
       fuse_attention: Whether attention that provably stays the same is computed without its scores.
       codec: Compresses the all-reduce of gradients over ``data``, such as ``int8()``. The step
         still gets the whole batch's loss and ordinary gradients.

@@ -19,7 +19,8 @@ from jdml.compiler.gradient_passes.auto_sharding.unused_axes import (
     find_non_sharding_axes,
     find_unreferenced_axes,
 )
-from jdml.compiler.loss_passes.precision import plan_precision
+from jdml.compiler.loss_passes.precision import apply_precision, plan_precision
+from jdml.compiler.planning.float8 import describe_float8
 from jdml.compiler.planning.user_mesh import check_same_devices, describe_new_types
 from jdml.compiler.step_plan import Decision
 from jdml.frontends.calls.parameters import find_unknown_selectors, read_parameters
@@ -111,7 +112,11 @@ def _warn_of_options_in_evaluation(analysis: StepAnalysis) -> None:
                 f"{CALLER}: {name}= is unused in a call without a gradient.", NoEffectWarning
             )
             continue
-        if not plan_precision(analysis.trace.jaxpr, analysis.weight_flags).to_cast:
+        jaxpr, is_weight = analysis.trace.jaxpr, analysis.weight_flags
+        if analysis.step.options.precision == "float8":
+            rewritten = apply_precision(jaxpr, is_weight, "float8")
+            describe_float8(analysis.step.options, rewritten, is_weight)  # only for its warning
+        elif not plan_precision(jaxpr, is_weight).to_cast:
             warn_once_per_job(
                 f"{CALLER}: precision= is unused, because it finds no float32 matmul with a weight "
                 "to cast. If the step closes over its weights, pass them as an argument.",

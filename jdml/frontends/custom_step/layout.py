@@ -18,6 +18,7 @@ from jax.sharding import PartitionSpec as P
 from jdml.compiler.costs.layout import AXES as ALL_AXES
 from jdml.compiler.plan_store import PlanStore
 from jdml.compiler.planning.costs import TaskCosts
+from jdml.compiler.planning.float8 import check_float8_device
 from jdml.compiler.planning.memory_errors import StepTooLargeError
 from jdml.compiler.planning.mesh import get_fixed_sizes, resolve_mesh
 from jdml.compiler.planning.sequence import UnshardableSequenceError
@@ -97,7 +98,9 @@ def choose_step_layout(
     """
     store = make_plan_store(analysis, options)
     merged = MergedSites(analysis)
-    merged.merge(options, get_first_device(options, mesh))
+    device = get_first_device(options, mesh)
+    check_float8_device(options, device)  # A step without a loss does not reach the planner.
+    merged.merge(options, device)
     try:
         losses, notes = _plan_losses(analysis, merged, options, mesh, leaves, store)
     except (UnshardableSequenceError, StepTooLargeError) as error:

@@ -65,10 +65,10 @@ class JitOptions(PlanOptions):
     out_shardings: PyTree = None
 
     def __post_init__(self) -> None:
-        if self.precision not in (None, "bfloat16"):
+        if self.precision not in (None, "bfloat16", "float8"):
             is_half = self.precision == "float16"
             hint = "it needs a loss scale, which only the Trainer adds" if is_half else ""
-            refuse(CALLER, "precision", self.precision, "'bfloat16' or None", hint)
+            refuse(CALLER, "precision", self.precision, "'bfloat16', 'float8' or None", hint)
         super().__post_init__()
         if self.workers not in (None, *self.data_axes):
             expected = f"None, {WORKERS!r}, or the axis that has this role in axis_roles="

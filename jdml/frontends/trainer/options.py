@@ -72,7 +72,7 @@ class TrainerOptions(PlanOptions):
         for name, allowed in choices.items():
             check_choice(self.caller, name, getattr(self, name), allowed)
         if self.precision not in (None, *get_args(Precision)):
-            expected = "'bfloat16', 'float16', or None for the model's own"
+            expected = "'bfloat16', 'float16', 'float8', or None for the model's own"
             refuse(self.caller, "precision", self.precision, expected)
         hint = "it is the decay"
         check_number(self.caller, "ema", self.ema, above=0, below=1, optional=True, hint=hint)

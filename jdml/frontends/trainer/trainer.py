@@ -181,8 +181,8 @@ class Trainer:
         which stores no scores (:func:`jdml.rewrite.fuse_attention`). Without a kernel, as on CPUs,
         only sequences of at least 512 positions are fused. ``explain`` lists unfused attention.
       precision: ``"bfloat16"`` or ``"float16"`` runs a float32 model in mixed precision
-        (:func:`jdml.rewrite.mixed_precision`), and float16 adds a dynamic loss scale. By default
-        the model's dtypes are unchanged.
+        (:func:`jdml.rewrite.mixed_precision`), and float16 adds a dynamic loss scale.
+        ``"float8"`` also runs large layers in fp8. By default the model's dtypes are unchanged.
       optimizer_memory: ``"pinned_host"`` keeps the optimizer's state in the host's memory.
 
     Args: Training

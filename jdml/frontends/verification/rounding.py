@@ -17,6 +17,7 @@ from jax.extend.core import ClosedJaxpr
 from jdml._typing import PyTree
 from jdml.communicate.codecs.block_codes import mix_bits
 from jdml.compiler.analysis.precision_sensitivity import find_precision_sensitivity
+from jdml.compiler.float8_dot import is_float8_dot
 from jdml.frontends.verification.outcome import ABSOLUTE_TOLERANCE, LOSS, ArrayDistance
 from jdml.sharding.paths import leaves_with_paths, path_str
 from jdml.tracing.primitives import OpKind, get_op_kind
@@ -24,6 +25,9 @@ from jdml.tracing.walk import AnyJaxpr, walk_equations
 
 _SUM_EPSILON = 2.0**-20
 """The relative error of a long float32 sum, which accumulates several roundings."""
+
+FLOAT8_EPSILON = 2.0**-4
+"""The largest relative error of rounding to e4m3."""
 
 _MARGIN = 2
 """Errors up to this multiple of the largest change in any probe count as rounding."""
@@ -33,12 +37,14 @@ _MATMUL_EPSILON = {"gpu": 2.0**-10, "tpu": 2.0**-7}
 
 
 def find_coarsest_epsilon(jaxpr: AnyJaxpr, platform: str) -> float:
-    """Returns the largest relative rounding error in a jaxpr, among floats of at least 16 bits."""
+    """Returns the largest relative rounding error in a jaxpr's 16-bit floats and matmuls."""
     epsilons = {_SUM_EPSILON}
     for equation in walk_equations(jaxpr):
         for dtype in (getattr(x.aval, "dtype", None) for x in equation.outvars):
             if dtype in (jnp.float16, jnp.bfloat16):
                 epsilons.add(float(jnp.finfo(dtype).eps))
+        if is_float8_dot(equation):
+            epsilons.add(FLOAT8_EPSILON)
         is_matmul = get_op_kind(equation) in (OpKind.MATMUL, OpKind.CONVOLUTION)
         if is_matmul and equation.params["precision"] != (jax.lax.Precision.HIGHEST,) * 2:
             epsilons.add(_MATMUL_EPSILON.get(platform, 0.0))

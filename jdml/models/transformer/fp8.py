@@ -11,6 +11,8 @@ additional maximum, but needs no history of earlier steps in checkpoints. For a 
 maximum takes an all-reduce of one number. Parameters are float32. The backward pass stores ``x``
 with one byte per element.
 
+``precision="float8"`` applies this rounding to any model (``jdml.compiler.float8_dot``).
+
 Flax's ``fp8_ops`` is not used, because it stores histories of maxima in variables whose "gradient"
 is their next value. Optax, or a mean over workers, would treat them as parameters.
 
@@ -35,30 +37,32 @@ def fp8_matmul(x: jax.Array, kernel: jax.Array) -> jax.Array:
 
 def _forward(x: jax.Array, kernel: jax.Array) -> tuple[jax.Array, Any]:
     (x8, x_scale), (kernel8, w_scale) = quantise(x, FORWARD), quantise(kernel, FORWARD)
-    y = _scaled(_product(x8, kernel8, (x.ndim - 1,), (0,)), x_scale, w_scale)
+    y = apply_scales(_product(x8, kernel8, (x.ndim - 1,), (0,)), x_scale, w_scale)
     return y.astype(x.dtype), (x8, x_scale, kernel8, w_scale)
 
 
 def _backward(kept: Any, gradient: jax.Array) -> tuple[jax.Array, jax.Array]:
     x8, x_scale, kernel8, w_scale = kept
     gradient8, dy_scale = quantise(gradient, GRADIENT)
-    dx = _scaled(_product(gradient8, kernel8, (gradient.ndim - 1,), (1,)), dy_scale, w_scale)
+    dx = apply_scales(_product(gradient8, kernel8, (gradient.ndim - 1,), (1,)), dy_scale, w_scale)
     lead = tuple(range(x8.ndim - 1))
-    dkernel = _scaled(_product(x8, gradient8, lead, lead), x_scale, dy_scale)
+    dkernel = apply_scales(_product(x8, gradient8, lead, lead), x_scale, dy_scale)
     return dx.astype(gradient.dtype), dkernel
 
 
 fp8_matmul.defvjp(_forward, _backward)
 
 
-def quantise(x: jax.Array, dtype: Any) -> tuple[jax.Array, jax.Array]:
+def quantise(
+    x: jax.Array, dtype: Any, dims: tuple[int, ...] | None = None
+) -> tuple[jax.Array, jax.Array]:
     """Returns ``x / scale`` in ``dtype`` and the float32 scale; NaN and infinity are preserved.
 
     The largest value of x is mapped to the largest value of the format. If this scale would be
     below the smallest normal float32, which devices treat as zero, the values are mapped to a
-    smaller power of two.
+    smaller power of two. With ``dims``, only the elements along these dims share a scale.
     """
-    peak = jnp.max(jnp.abs(x)).astype(jnp.float32)
+    peak = jnp.max(jnp.abs(x), dims, keepdims=dims is not None).astype(jnp.float32)
     format_max = float(jnp.finfo(dtype).max)
     # Dividing the peak by more than this would give a subnormal scale.
     max_divisor = peak / jnp.finfo(jnp.float32).tiny
@@ -93,7 +97,7 @@ def check_backend() -> None:
         )
 
 
-def _scaled(product: jax.Array, a: jax.Array, b: jax.Array) -> jax.Array:
+def apply_scales(product: jax.Array, a: jax.Array, b: jax.Array) -> jax.Array:
     """``product * (a * b)``, also if ``a * b`` would underflow or overflow in float32."""
     scale = a * b
     is_normal = (scale >= jnp.finfo(jnp.float32).tiny) & jnp.isfinite(scale)

@@ -19,6 +19,7 @@ import numpy as np
 from jax.extend.core import Var
 
 from jdml._typing import PyTree
+from jdml.compiler.loss_passes.remat import dense_matmuls_policy
 from jdml.compiler.pipeline.automatic.channels import Message, rewrap_keys
 from jdml.compiler.pipeline.automatic.segmented_model import LayerVariant, SegmentedModel
 from jdml.compiler.pipeline.automatic.segments import ModelSegment
@@ -174,11 +175,7 @@ def _get_remat_policy(variants: Sequence[LayerVariant]) -> Any:
     checkpoint = next(
         (x for segment in segments for x in segment.instructions.values() if x is not None), None
     )
-    return (
-        checkpoint.policy
-        if checkpoint
-        else jax.checkpoint_policies.dots_with_no_batch_dims_saveable
-    )
+    return checkpoint.policy if checkpoint else dense_matmuls_policy
 
 
 def _describe_interface(model: SegmentedModel) -> Any:

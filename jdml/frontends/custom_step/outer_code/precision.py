@@ -9,7 +9,7 @@ from collections.abc import Callable
 from jax.extend.core import ClosedJaxpr, JaxprEqn
 
 from jdml._checks import abridged
-from jdml.compiler.loss_passes.precision import cast_contractions, plan_precision
+from jdml.compiler.loss_passes.precision import cast_contractions, get_16_bit_dtype, plan_precision
 from jdml.frontends.custom_step.analysis.roles import StepAnalysis
 from jdml.frontends.custom_step.gradient_call import find_gradient_calls
 from jdml.frontends.custom_step.outer_code.examples import ExampleFlow
@@ -24,14 +24,17 @@ def cast_outer_layers(step: ClosedJaxpr, analysis: StepAnalysis) -> ClosedJaxpr:
     if precision is None or not analysis.outer_layer_shapes or not _can_find_layers(analysis):
         return step
     is_in_model = _make_model_check(step, ExampleFlow(step, analysis))
-    return cast_contractions(step, analysis.weight_flags, precision, is_in_model)
+    return cast_contractions(step, analysis.weight_flags, get_16_bit_dtype(precision), is_in_model)
 
 
 def describe_outer_precision(step: ClosedJaxpr, analysis: StepAnalysis) -> list[str]:
     """Returns the messages on matmuls outside of the losses, given the step after merging."""
     if analysis.step.options.precision is None or not analysis.sites:
         return []
-    return [*_describe_cast_layers(analysis), *_describe_float32_matmuls(step, analysis)]
+    messages = [*_describe_cast_layers(analysis), *_describe_float32_matmuls(step, analysis)]
+    if analysis.step.options.precision == "float8" and ExampleFlow(step, analysis).layers:
+        messages.append("float8 skips the layers outside of the losses")
+    return messages
 
 
 def _describe_cast_layers(analysis: StepAnalysis) -> list[str]:

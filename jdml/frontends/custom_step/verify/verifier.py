@@ -29,6 +29,7 @@ from jdml.frontends.verification.memory import explaining_lack_of_memory
 from jdml.frontends.verification.outcome import LOSS, StepOutcome
 from jdml.frontends.verification.result import Verification
 from jdml.frontends.verification.rounding import (
+    FLOAT8_EPSILON,
     find_angle_weights,
     find_coarsest_epsilon,
     min_tolerance,
@@ -130,6 +131,8 @@ class _Verifier:
     def _epsilon(self) -> float:
         """The relative size of the step's rounding, without that of its methods' codecs."""
         precision = self._analysis.step.options.precision
+        if precision == "float8":
+            return FLOAT8_EPSILON
         if precision is not None:
             return float(jnp.finfo(precision).eps)
         outside_methods = rewrite_jaxpr(

@@ -1,0 +1,181 @@
+"""Selects the 16-bit matmuls that run in fp8: those of a large weight and an activation.
+
+The pass only replaces their primitive, which ``jdml.compiler.float8_dot`` lowers to fp8::
+
+    logits = relu(embed(x) @ up) @ head              # before
+    logits = relu(float8_dot(embed(x), up)) @ head   # after
+
+It changes values. Attention's own matmuls have no weight, and :class:`Exemption` lists the layers
+that stay in 16 bits. Only shapes and the dataflow decide, never names.
+"""
+
+import enum
+import math
+from collections.abc import Hashable
+from typing import NamedTuple
+
+import jax
+import jax.numpy as jnp
+from jax.extend.core import ClosedJaxpr, JaxprEqn
+
+from jdml._internals.equations import with_params
+from jdml.compiler.analysis.precision_sensitivity import find_precision_sensitivity
+from jdml.compiler.float8_dot import Float8Policy, Roles, as_float8_dot, is_float8_dot
+from jdml.tracing.dataflow import NO_LABELS, Labels, propagate_labels
+from jdml.tracing.primitives import (
+    OpKind,
+    get_equation_params,
+    get_op_kind,
+    get_primitive_name,
+    has_custom_rules,
+    is_checkpoint,
+    is_full_remat,
+)
+from jdml.tracing.walk import AnyJaxpr, get_dtype, get_shape, rewrite_jaxpr, walk_equations
+
+MIN_FEATURES = 128
+"""The least number of inputs and of outputs of a layer in fp8."""
+
+FEATURE_MULTIPLE = 16
+"""cuBLAS multiplies fp8 only if the dims are multiples of this."""
+
+_WEIGHTS: Labels = frozenset({"weights"})
+_DATA: Labels = frozenset({"data"})
+_SELECTIONS = ("top_k", "approx_top_k", "argmax", "argmin", "sort")
+
+
+class Exemption(enum.Enum):
+    """The reason why a layer is not in fp8, as worded in the log."""
+
+    NOT_DENSE = "convolutions and ragged matmuls"
+    USER_DEFINED = "layers with a precision, a dtype or a derivative of their own"
+    SMALL = (
+        f"layers whose sizes are below {MIN_FEATURES} or are not multiples of {FEATURE_MULTIPLE}"
+    )
+    FIRST = "input layers"
+    LAST = "heads"
+    SENSITIVE = "routers, and layers that compute angles"
+    STATE = "layers whose weights are not parameters"
+
+
+class Layer(NamedTuple):
+    """A contraction of a weight and an activation.
+
+    Attributes:
+      equation: The matmul or convolution.
+      weight_position: The operand that is the weight, 0 or 1.
+      exemption: Why it is not in fp8, or None if it is.
+    """
+
+    equation: JaxprEqn
+    weight_position: int
+    exemption: Exemption | None = None
+
+    @property
+    def roles(self) -> Roles:
+        return ("activation", "weight") if self.weight_position else ("weight", "activation")
+
+    @property
+    def features(self) -> tuple[int, int]:
+        """The numbers of inputs and outputs of a layer that is a ``dot_general``."""
+        position = self.weight_position
+        contracted, batch = (dims[position] for dims in self.equation.params["dimension_numbers"])
+        shape = get_shape(self.equation.invars[position])
+        free = (size for dim, size in enumerate(shape) if dim not in (*contracted, *batch))
+        return math.prod(shape[dim] for dim in contracted), math.prod(free)
+
+
+def convert_to_float8(jaxpr: ClosedJaxpr, is_weight: list[bool]) -> ClosedJaxpr:
+    """Puts the layers without an exemption in fp8. ``is_weight`` has one flag per input."""
+    # Calls of a jitted function share one body, but only one of them may be the head. Copying the
+    # equations gives each call distinct equation ids.
+    jaxpr = rewrite_jaxpr(jaxpr, lambda x: [x.replace() if _is_contraction(x) else x])
+    layers = find_layers(jaxpr, is_weight)
+    roles = {id(layer.equation): layer.roles for layer in layers if layer.exemption is None}
+
+    def replace(equation: JaxprEqn) -> list[JaxprEqn]:
+        if id(equation) in roles:
+            return [as_float8_dot(equation, roles[id(equation)])]
+        if is_checkpoint(equation) and not is_full_remat(equation):
+            policy = Float8Policy(get_equation_params(equation)["policy"])
+            return [with_params(equation, policy=policy)]
+        return [equation]
+
+    return rewrite_jaxpr(jaxpr, replace, has_custom_rules)
+
+
+def find_layers(jaxpr: AnyJaxpr, is_weight: list[bool]) -> list[Layer]:
+    """Returns the layers of a jaxpr, before or after the pass, each with its exemption."""
+    flow = _LayerFlow()
+    propagate_labels(jaxpr, [_WEIGHTS if flag else _DATA for flag in is_weight], flow.visit)
+    rewritable = set(map(id, walk_equations(jaxpr, skip=has_custom_rules)))
+    sensitive = flow.routers | find_precision_sensitivity(jaxpr).matmul_ids
+
+    def find_exemption(layer: Layer) -> Exemption | None:
+        equation = layer.equation
+        if is_float8_dot(equation):
+            return None
+        if equation.primitive is not jax.lax.dot_general_p:
+            return Exemption.NOT_DENSE
+        if id(equation) not in flow.feed_layers:
+            return Exemption.LAST
+        if id(equation) not in flow.read_activations:
+            return Exemption.FIRST
+        if id(equation) in sensitive:
+            return Exemption.SENSITIVE
+        if id(equation) not in rewritable or not _is_plain_16_bit(equation):
+            return Exemption.USER_DEFINED
+        if any(size < MIN_FEATURES or size % FEATURE_MULTIPLE for size in layer.features):
+            return Exemption.SMALL
+        return None
+
+    return [layer._replace(exemption=find_exemption(layer)) for layer in flow.layers.values()]
+
+
+class _LayerFlow:
+    """Finds the layers and their neighbors, as a rule for ``propagate_labels``.
+
+    An array's labels say whether it depends on weights and on data, and hold ``id(equation)`` of
+    the most recent layers that it depends on.
+
+    Attributes:
+      layers: The layers, by the id of their equation. The other attributes are sets of such ids.
+      read_activations: The layers whose input depends on weights, unlike pixels or one-hot tokens.
+      feed_layers: The layers whose result reaches another layer.
+      routers: The layers whose result is ranked.
+    """
+
+    def __init__(self) -> None:
+        self.layers: dict[int, Layer] = {}
+        self.read_activations: set[int] = set()
+        self.feed_layers: set[Hashable] = set()
+        self.routers: set[Hashable] = set()
+
+    def visit(self, equation: JaxprEqn, operands: list[Labels]) -> list[Labels] | None:
+        if get_primitive_name(equation) in _SELECTIONS:
+            self.routers.update(*operands)
+        if not _is_contraction(equation):
+            return None
+        # The carry of a loop may look like a weight in the first visit, and like data in the next.
+        self.layers.pop(id(equation), None)
+        if _WEIGHTS not in operands[:2]:
+            return None
+        weight_position = operands.index(_WEIGHTS)
+        inputs = operands[1 - weight_position]
+        if not inputs >= _DATA:  # A product of weights, as in a merged adapter, is a weight.
+            return None
+        self.layers[id(equation)] = Layer(equation, weight_position)
+        self.feed_layers.update(inputs)
+        if inputs >= _WEIGHTS:
+            self.read_activations.add(id(equation))
+        return [NO_LABELS.union(_WEIGHTS, _DATA, {id(equation)})]
+
+
+def _is_contraction(equation: JaxprEqn) -> bool:
+    return get_op_kind(equation) in (OpKind.MATMUL, OpKind.CONVOLUTION)
+
+
+def _is_plain_16_bit(matmul: JaxprEqn) -> bool:
+    has_default_precision = matmul.params["precision"] in (None, (jax.lax.Precision.DEFAULT,) * 2)
+    dtypes = map(get_dtype, matmul.invars)
+    return has_default_precision and all(x in (jnp.bfloat16, jnp.float16) for x in dtypes)
