@@ -157,6 +157,7 @@ def _predict_exchange(algorithm: str, run: TracedRun, step: Prediction) -> Predi
 def _quantize_weights(run: TracedRun, current: Prediction) -> Iterator[Transfer]:
     """Yields the step's transfers, with FSDP's in int8 instead of the dtype of the matmuls."""
     itemsize = sum(share * jnp.dtype(name).itemsize for name, share in run.dtype_shares.items())
+    itemsize -= run.float8_share * 2 / 3  # Two of a weight's three transfers already have one byte.
     for transfer in current.exchanges:
         ratio = _INT8_ITEMSIZE / itemsize if transfer.what == "weights" and itemsize else 1
         yield dataclasses.replace(transfer, sent_bytes=ratio * transfer.sent_bytes)

@@ -1,4 +1,4 @@
-"""``mixed_precision(loss, "float8")`` against a hand-written fp8 matmul, and its choice of layers."""
+"""``mixed_precision(loss, "float8")`` against hand-written matmuls, and its choice of layers."""
 
 import jax
 import jax.numpy as jnp
@@ -52,7 +52,7 @@ def test_the_three_matmuls_equal_hand_written_ones(matmul):
     y, pullback = jax.vjp(jax.jit(lambda w, x: apply_layer(w, x, matmul)), weights, x)
     gradients, dx = pullback(dy)
     kernel = rounded(weights["kernel"], E4M3)
-    # bfloat16 rounds the results by 0.2 %. Another format or scale would change them by 3 % or more.
+    # bfloat16 rounds the results by 0.2 %. Another format or scale would change them by 3 %.
     assert relative_error(y, rounded(x, E4M3, 1) @ kernel) < 0.01
     assert relative_error(dx, rounded(dy, E5M2, 1) @ kernel.T) < 0.01
     assert relative_error(gradients["kernel"], rounded(x, E4M3, 0).T @ rounded(dy, E5M2, 0)) < 0.01

@@ -37,6 +37,7 @@ from jdml.compiler.costs.layout import (
 from jdml.compiler.costs.memory import Memory
 from jdml.compiler.costs.planned_run import PlannedRun, RunSummary
 from jdml.compiler.costs.roofline import Prediction, roofline
+from jdml.compiler.costs.schedule.rates import EIGHT_BIT_SPEEDUP
 from jdml.compiler.costs.traced.activations import ActivationMemory
 from jdml.compiler.costs.traced.analysis import LossAnalysis, get_loss_analysis
 from jdml.compiler.costs.traced.blocks import RecomputableBlocks
@@ -303,7 +304,17 @@ class TracedRun(PlannedRun):
     def _dtype_slowdown(self) -> float:
         """The chip's slowdown factor for the matmuls' dtypes, weighted by their FLOPs."""
         chip = self.topology.chip
-        return sum(share * chip.slowness(dtype) for dtype, share in self.dtype_shares.items())
+        slowdown = sum(share * chip.slowness(dtype) for dtype, share in self.dtype_shares.items())
+        return slowdown - self.float8_share * (1 - 1 / EIGHT_BIT_SPEEDUP)
+
+    @functools.cached_property
+    def float8_share(self) -> float:
+        """The fraction of matmul FLOPs whose 16-bit operands become fp8; CPUs only emulate that."""
+        matmuls = self._analysis.graph.matmuls
+        float8_flops = sum(x.flops for x in matmuls if x.is_float8)
+        if self.topology.is_cpu or not float8_flops:
+            return 0.0
+        return float8_flops / sum(x.flops for x in matmuls)
 
     @functools.cached_property
     def dtype_shares(self) -> dict[str, float]:

@@ -128,7 +128,7 @@ def merge_operations(
             kernel and kernel.params["kernel"].repeated_keys,
             sequence_dims.find_sharded_dim(x.result, x),
         )
-        structure = bool(x.unshardable_dims), x.ragged, x.visible_share
+        structure = bool(x.unshardable_dims), x.ragged, x.visible_share, x.is_float8
         return *structure, sequence_key, *map(array_key, x.arrays)
 
     matmuls = [

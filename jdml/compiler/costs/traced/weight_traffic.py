@@ -91,6 +91,8 @@ class WeightTraffic:
             shard_bytes = self._sent_shard_bytes * self._gathers_per_pass
             axis, num_shards = "+".join(gathered_sizes), math.prod(gathered_sizes.values())
             sent_bytes = num_passes * all_gather_bytes(num_shards, shard_bytes)
+            if self._is_gathered_in_float8:  # Only its gradient still has 16 bits.
+                sent_bytes -= num_runs * num_gathers * all_gather_bytes(num_shards, shard_bytes / 2)
             # The roofline charges the latency of an all-reduce, which is that of two passes.
             num_calls = num_passes / 2 * (self._num_iterations if in_scan else 1)
             yield Transfer("weights", axis, sent_bytes, hidden=True, times=num_calls)
@@ -193,6 +195,11 @@ class WeightTraffic:
     @property
     def _is_embedding(self) -> bool:
         return bool(self.weights.uses) and self.weights.uses[0].matmul.kind == "lookup"
+
+    @property
+    def _is_gathered_in_float8(self) -> bool:
+        uses = self.weights.uses
+        return bool(uses) and all(x.matmul.is_float8 for x in uses) and not self.topology.is_cpu
 
     @property
     def _is_gathered_before_loop(self) -> bool:

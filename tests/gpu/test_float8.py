@@ -1,0 +1,47 @@
+"""On H100s, ``precision="float8"`` reaches cuBLAS's fp8 matmul, and FSDP gathers weights in fp8."""
+
+import re
+
+import jax
+import optax
+import pytest
+from flax import nnx
+from rich.console import Console
+
+import jdml
+from benchmarks.memory.models import Llama, LlamaShape, cross_entropy
+from jdml.compiler.costs.schedule.estimate import estimate_step_time
+from jdml.sharding import gpu_devices
+
+pytestmark = pytest.mark.slow
+
+SHAPE = LlamaShape(width=256, hidden=512, num_heads=4, num_kv_heads=4, vocabulary=1024)
+BATCH = dict.fromkeys(("inputs", "targets"), jax.ShapeDtypeStruct((16, 1024), "int32"))
+FLOAT8 = {"precision": "float8", "console": Console(quiet=True)}
+
+
+def create_model():
+    return Llama(2, "scan", SHAPE)
+
+
+def make_trainer(gpu, **options):
+    options |= {"mesh": {"fsdp": 4}, "devices": gpu_devices(gpu, 4)}
+    return jdml.Trainer(create_model, cross_entropy, optax.sgd(0.1), BATCH, **options, **FLOAT8)
+
+
+def test_kernels_and_gathers():
+    compiled = make_trainer("h100", accumulate=2, remat="dots").lower().compile()
+    kernels = estimate_step_time(compiled).kernels
+    in_float8 = [x for x in kernels if x.dtype.startswith("f8")]
+    # A layer has seven projections, each with one matmul forward and two backward.
+    assert len(in_float8) == compiled.as_text().count('target="__cublas$lt$matmul$f8"') == 21
+    assert re.search(r"f8e4m3fn\[.* all-gather", compiled.as_text())
+
+
+def test_an_a100_is_refused():
+    message = r"needs a GPU of compute capability 8\.9.*A100.*Pass precision='bfloat16'"
+    with pytest.raises(ValueError, match=message):
+        make_trainer("a100")
+    step = jdml.jit(cross_entropy, devices=gpu_devices("a100", 4), **FLOAT8)
+    with pytest.raises(ValueError, match=message):
+        step.lower(nnx.eval_shape(create_model), BATCH)
