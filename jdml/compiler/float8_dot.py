@@ -7,10 +7,9 @@ recompute it like any other matmul. Its ``precision`` holds the *role* of each o
     dx = dot_general[precision=("gradient", "weight")] dy w
     dw = dot_general[precision=("gradient", "activation")] dy x
 
-Gradients become e5m2, and the other operands e4m3. A weight has one scale, so that all its matmuls
-share one all-gather. The other operands have a scale for each vector that the matmul sums over,
-such as a token in ``y`` and a feature in ``dw``. So a scale never mixes what the matmul keeps
-apart: not the examples of a batch, and not the workers under a ``vmap``.
+Gradients become e5m2, and the other operands e4m3. An operand that is multiplied by a weight has a
+scale per row, so the examples stay independent. Weights and both operands of ``dw`` have one scale,
+or one per index of their batch dims, such as an expert or a worker.
 """
 
 import dataclasses
@@ -62,8 +61,8 @@ def _compute(left: jax.Array, right: jax.Array, *, precision: Roles, **params: A
     """Rounds the operands to fp8, multiplies them, and scales the product back."""
     dtype = params["preferred_element_type"] or jnp.result_type(left, right)
     contracted, batch = params["dimension_numbers"]
-    left8, left_scale = _quantize(left, precision[0], contracted[0], batch[0])
-    right8, right_scale = _quantize(right, precision[1], contracted[1], batch[1])
+    left8, left_scale = _quantize(left, precision, contracted[0], batch[0])
+    right8, right_scale = _quantize(right, precision[::-1], contracted[1], batch[1])
     product = jax.lax.dot_general(
         left8,
         right8,
@@ -81,14 +80,21 @@ def _compute(left: jax.Array, right: jax.Array, *, precision: Roles, **params: A
 
 
 def _quantize(
-    operand: jax.Array, role: Role, contracted: Sequence[int], batch: Sequence[int]
+    operand: jax.Array, roles: Roles, contracted: Sequence[int], batch: Sequence[int]
 ) -> tuple[jax.Array, jax.Array]:
-    """Returns the fp8 values, and their scales with the batch dims first and no contracted dims."""
-    free = [dim for dim in range(operand.ndim) if dim not in (*contracted, *batch)]
-    shared = (*contracted, *free) if role == "weight" else tuple(contracted)
-    values, scale = fp8.quantise(
-        operand, fp8.GRADIENT if role == "gradient" else fp8.FORWARD, shared
-    )
+    """Returns the fp8 values, and their scales with the batch dims first and no contracted dims.
+
+    ``roles`` begins with that of ``operand``.
+    """
+    role, other_role = roles
+    free = tuple(dim for dim in range(operand.ndim) if dim not in (*contracted, *batch))
+    if other_role == "weight":
+        peak = jnp.max(jnp.abs(operand), contracted, keepdims=True)
+    else:
+        # In a weight's gradient, this reuses the tokens' maxima from the other two matmuls.
+        peak = jnp.max(jnp.abs(operand), free, keepdims=True).max(contracted, keepdims=True)
+    dtype = fp8.GRADIENT if role == "gradient" else fp8.FORWARD
+    values, scale = fp8.quantise(operand, dtype, peak)
     scale = scale.transpose(*contracted, *batch, *free)
     return values, scale.squeeze(range(len(contracted)))
 
@@ -137,6 +143,12 @@ def _transpose_rule(gradient: Any, left: Any, right: Any, **params: Any) -> list
 
 
 def _batching_rule(operands: Sequence[Any], dims: Sequence[Any], **params: Any) -> tuple[Any, int]:
+    if "weight" not in params["precision"]:
+        # Only a batch dim keeps the scales apart, which private per-example gradients rely on.
+        pairs = list(zip(operands, dims, strict=True))
+        size = next(operand.shape[dim] for operand, dim in pairs if dim is not None)
+        operands = [batching.bdim_at_front(operand, dim, size) for operand, dim in pairs]
+        dims = (0, 0)
     mapped = jax.vmap(functools.partial(_plain_dot, **params), tuple(dims))
     return _call_in_float8(mapped, operands, params["precision"]), 0
 

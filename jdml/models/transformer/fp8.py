@@ -54,15 +54,16 @@ fp8_matmul.defvjp(_forward, _backward)
 
 
 def quantise(
-    x: jax.Array, dtype: Any, dims: tuple[int, ...] | None = None
+    x: jax.Array, dtype: Any, peak: jax.Array | None = None
 ) -> tuple[jax.Array, jax.Array]:
     """Returns ``x / scale`` in ``dtype`` and the float32 scale; NaN and infinity are preserved.
 
     The largest value of x is mapped to the largest value of the format. If this scale would be
     below the smallest normal float32, which devices treat as zero, the values are mapped to a
-    smaller power of two. With ``dims``, only the elements along these dims share a scale.
+    smaller power of two. ``peak`` may give the largest magnitudes of parts of x, such as its rows,
+    which then get their own scales.
     """
-    peak = jnp.max(jnp.abs(x), dims, keepdims=dims is not None).astype(jnp.float32)
+    peak = (jnp.max(jnp.abs(x)) if peak is None else peak).astype(jnp.float32)
     format_max = float(jnp.finfo(dtype).max)
     # Dividing the peak by more than this would give a subnormal scale.
     max_divisor = peak / jnp.finfo(jnp.float32).tiny

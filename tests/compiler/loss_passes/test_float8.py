@@ -55,7 +55,7 @@ def test_the_three_matmuls_equal_hand_written_ones(matmul):
     # bfloat16 rounds the results by 0.2 %. Another format or scale would change them by 3 %.
     assert relative_error(y, rounded(x, E4M3, 1) @ kernel) < 0.01
     assert relative_error(dx, rounded(dy, E5M2, 1) @ kernel.T) < 0.01
-    assert relative_error(gradients["kernel"], rounded(x, E4M3, 0).T @ rounded(dy, E5M2, 0)) < 0.01
+    assert relative_error(gradients["kernel"], rounded(x, E4M3).T @ rounded(dy, E5M2)) < 0.01
 
 
 def test_extreme_examples_keep_their_values_and_leave_the_others_alone():
@@ -67,9 +67,10 @@ def test_extreme_examples_keep_their_values_and_leave_the_others_alone():
     assert not apply_layer(jax.tree.map(np.zeros_like, weights), x).any()
 
 
-def test_workers_under_vmap_do_not_share_scales():
+@pytest.mark.parametrize("reduce", [jnp.sum, jnp.var])  # The gradient of a sum is not mapped.
+def test_workers_under_vmap_do_not_share_scales(reduce):
     weights, x = make_weights(), normal(1, 2, 32, 128) * np.float32([1, 3e-6])[:, None, None]
-    gradient = jax.grad(lambda weights, x: jnp.sum(apply_layer(weights, x) ** 2))
+    gradient = jax.grad(lambda weights, x: reduce(apply_layer(weights, x)))
     mapped = jax.jit(jax.vmap(gradient, (None, 0)))(weights, x)
     assert relative_error(mapped["kernel"][1], gradient(weights, x[1])["kernel"]) < 0.01
 
