@@ -33,8 +33,10 @@ def test_kernels_and_gathers():
     compiled = make_trainer("h100", accumulate=2, remat="dots").lower().compile()
     kernels = estimate_step_time(compiled).kernels
     in_float8 = [x for x in kernels if x.dtype.startswith("f8")]
-    # A layer has seven projections, each with one matmul forward and two backward.
-    assert len(in_float8) == compiled.as_text().count('target="__cublas$lt$matmul$f8"') == 21
+    assert len(in_float8) == compiled.as_text().count('target="__cublas$lt$matmul$f8"')
+    # No projection is missing, and none is recomputed.
+    num_weights = 2 * (4 * 256 * 256 + 3 * 256 * 512)
+    assert sum(x.runs * x.flops for x in in_float8) == 6 * num_weights * (16 * 1024 / 4)
     assert re.search(r"f8e4m3fn\[.* all-gather", compiled.as_text())
 
 
