@@ -130,6 +130,7 @@ def main(models: tuple[Name, ...] = get_args(Name), seeds: tuple[int, ...] = (0,
         case = CASES[name]
         held_out, text = (case.encode(b"".join(map(Path.read_bytes, part))) for part in parts)
         batch = batch_of(held_out, 16 * case.rows, 0)
+        print(f"{name}, before training: {nnx.jit(case.loss_fn)(case.create(), batch):.4f}")
         for seed in seeds:
             wide = train(case, text, "bfloat16", seed).evaluate(batch)["loss"]
             narrow = train(case, text, "float8", seed).evaluate(batch)["loss"]

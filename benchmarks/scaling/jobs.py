@@ -27,7 +27,7 @@ class Job(NamedTuple):
 
     ``hand_remat`` and ``hand_chunks`` are the hand-written step's rematerialization policy, and the
     number of chunks of its logits. jdml chooses these itself. If ``mesh`` is a number of GPUs, jdml
-    also chooses the mesh.
+    also chooses the mesh. With ``precision``, the hand-written step uses Flax's fp8 matmul.
     """
 
     model: str
@@ -98,4 +98,5 @@ JOBS = {
     "node": Job("8B", 8, 4096, {"fsdp": 8}, hand_remat="dots"),
     "node-float8": Job("8B", 8, 4096, {"fsdp": 8}, hand_remat="dots", precision="float8"),
     "fsdp-float8": Job("70B", 128, 8192, {"fsdp": 64}, precision="float8"),
+    "tensor-float8": Job("70B", 512, 8192, {"fsdp": 32, "model": 8}, precision="float8"),
 }
