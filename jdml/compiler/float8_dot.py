@@ -9,7 +9,8 @@ recompute it like any other matmul. Its ``precision`` holds the *role* of each o
 
 Gradients become e5m2, and the other operands e4m3. An operand that is multiplied by a weight has a
 scale per row, so the examples stay independent. Weights and both operands of ``dw`` have one scale,
-or one per index of their batch dims, such as an expert or a worker.
+or one per index of their batch dims, such as an expert or a worker. In a ``shard_map``, each shard
+has its own scales.
 """
 
 import dataclasses

@@ -25,8 +25,8 @@ def create_model():
 
 
 def make_trainer(gpu, **options):
-    options |= {"mesh": {"fsdp": 4}, "devices": gpu_devices(gpu, 4)}
-    return jdml.Trainer(create_model, cross_entropy, optax.sgd(0.1), BATCH, **options, **FLOAT8)
+    options = FLOAT8 | {"mesh": {"fsdp": 4}, "devices": gpu_devices(gpu, 4)} | options
+    return jdml.Trainer(create_model, cross_entropy, optax.sgd(0.1), BATCH, **options)
 
 
 def test_kernels_and_gathers():
@@ -38,6 +38,14 @@ def test_kernels_and_gathers():
     num_weights = 2 * (4 * 256 * 256 + 3 * 256 * 512)
     assert sum(x.runs * x.flops for x in in_float8) == 6 * num_weights * (16 * 1024 / 4)
     assert re.search(r"f8e4m3fn\[.* all-gather", compiled.as_text())
+
+
+def test_tensor_parallelism_sends_no_more_than_in_bfloat16():
+    sent = []
+    for precision in (None, "float8"):
+        trainer = make_trainer("h100", mesh={"model": 4}, precision=precision)
+        sent.append(estimate_step_time(trainer.lower().compile()).bytes_within_nodes)
+    assert sent[1] < 1.01 * sent[0]
 
 
 def test_an_a100_is_refused():

@@ -198,8 +198,10 @@ class WeightTraffic:
 
     @property
     def _is_gathered_in_float8(self) -> bool:
-        uses = self.weights.uses
-        return bool(uses) and all(x.matmul.is_float8 for x in uses) and not self.topology.is_cpu
+        # CPUs widen fp8, and a matmul that sums over `model` rounds its weight after the gather.
+        if self.topology.is_cpu or self.layout.model > 1 or not self.weights.uses:
+            return False
+        return all(use.matmul.is_float8 for use in self.weights.uses)
 
     @property
     def _is_gathered_before_loop(self) -> bool:

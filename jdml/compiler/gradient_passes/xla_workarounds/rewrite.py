@@ -25,6 +25,8 @@ from jdml.compiler.analysis.graph import DataflowGraph, GraphNode
 from jdml.compiler.analysis.pallas_grids import PALLAS_CALL
 from jdml.compiler.analysis.ragged import GROUPED_DOT, RAGGED_DOT
 from jdml.compiler.analysis.trace import rebuild_graph
+from jdml.compiler.float8_dot import is_float8_dot
+from jdml.compiler.gradient_passes.auto_sharding.sequence_parallel import MODEL
 from jdml.compiler.gradient_passes.grouped_matmuls.rewrite import shard_expert_regions
 from jdml.compiler.gradient_passes.xla_workarounds.contractions import (
     BATCH,
@@ -65,6 +67,9 @@ _WORKAROUNDS_ENABLED = True
 
 _CONVOLUTION, _MATMUL, _GATHER, _FFT = "conv_general_dilated", "dot_general", "gather", "fft"
 _TOP_K = "top_k"
+
+_MAX_SAFE_AXES = 2
+"""On one or two axes, test sweeps found wrong results only for convolutions and FFTs."""
 
 Replacement = Callable[..., Any]
 
@@ -108,10 +113,11 @@ def _find_affected_primitives(jaxpr: ClosedJaxpr, mesh: Mesh) -> set[str]:
         # Inside a shard_map, a TPU kernel needs even the axes of size 1 to be manual.
         is_partly_manual = 0 < len(manual_axes()) < len(mesh.axis_names)
         return present & {PALLAS_CALL} if is_partly_manual else set()
-    # On one or two axes, test sweeps found wrong results only for convolutions and FFTs.
     names = {_CONVOLUTION, _FFT, GROUPED_DOT, PALLAS_CALL}
-    if len(_get_partitioned_axes(mesh)) > 2:
+    if len(_get_partitioned_axes(mesh)) > _MAX_SAFE_AXES:
         names |= {_MATMUL, _GATHER}
+    if MODEL in _get_partitioned_axes(mesh) and any(map(is_float8_dot, walk_equations(jaxpr))):
+        names.add(_MATMUL)
     if platform(mesh) == "cpu":
         names.add(_TOP_K)
     if _has_multi_device_workers(mesh):
@@ -172,7 +178,12 @@ class _WorkaroundPass:
         # matmul, and the worker axes do not count.
         gets_batched = all(map(self._estimate.graph.depends_on_samples, node.operands))
         axes = set(self._estimate.sizes) if gets_batched else self._partitioned
-        if is_safe_for_xla(contraction, layouts, partitioning, axes):
+        has_few_axes = len(self._partitioned) <= _MAX_SAFE_AXES
+        is_safe = has_few_axes or is_safe_for_xla(contraction, layouts, partitioning, axes)
+        # XLA would scale an fp8 product after its all-reduce, which then could neither become a
+        # reduce-scatter nor merge with others. A scale per shard applies before the sum.
+        sums_over_model = MODEL in contraction.summed_axes(partitioning)
+        if is_safe and not (sums_over_model and is_float8_dot(node.equations[-1])):
             return None
         return contraction_on_shards(node.equations[-1], contraction, partitioning, self._mesh)
 
