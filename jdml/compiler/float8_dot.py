@@ -23,7 +23,7 @@ import jax.numpy as jnp
 from jax.extend import core
 from jax.interpreters import ad, batching, mlir, xla
 
-from jdml.models.transformer import fp8
+from jdml.models.float8 import FORWARD, GRADIENT, apply_scales, quantise
 from jdml.tracing.dataflow import find_dependents
 from jdml.tracing.interpret import evaluate
 
@@ -77,7 +77,7 @@ def _compute(left: jax.Array, right: jax.Array, *, precision: Roles, **params: A
     # The product has the batch dims, then the left operand's other dims, then the right one's.
     left_scale = jnp.expand_dims(left_scale, range(left_scale.ndim, product.ndim))
     right_scale = jnp.expand_dims(right_scale, range(len(batch[0]), left.ndim - len(contracted[0])))
-    return fp8.apply_scales(product, left_scale, right_scale).astype(dtype)
+    return apply_scales(product, left_scale, right_scale).astype(dtype)
 
 
 def _quantize(
@@ -94,8 +94,8 @@ def _quantize(
     else:
         # In a weight's gradient, this reuses the tokens' maxima from the other two matmuls.
         peak = jnp.max(jnp.abs(operand), free, keepdims=True).max(contracted, keepdims=True)
-    dtype = fp8.GRADIENT if role == "gradient" else fp8.FORWARD
-    values, scale = fp8.quantise(operand, dtype, peak)
+    dtype = GRADIENT if role == "gradient" else FORWARD
+    values, scale = quantise(operand, dtype, peak)
     scale = scale.transpose(*contracted, *batch, *free)
     return values, scale.squeeze(range(len(contracted)))
 

@@ -11,8 +11,6 @@ additional maximum, but needs no history of earlier steps in checkpoints. For a 
 maximum takes an all-reduce of one number. Parameters are float32. The backward pass stores ``x``
 with one byte per element.
 
-``precision="float8"`` applies this rounding to any model (``jdml.compiler.float8_dot``).
-
 Flax's ``fp8_ops`` is not used, because it stores histories of maxima in variables whose "gradient"
 is their next value. Optax, or a mean over workers, would treat them as parameters.
 
@@ -24,9 +22,8 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
+from jdml.models.float8 import FORWARD, GRADIENT, apply_scales, has_fp8_products, quantise
 from jdml.sharding.platforms import first_device
-
-FORWARD, GRADIENT = jnp.float8_e4m3fn, jnp.float8_e5m2
 
 
 @jax.custom_vjp
@@ -53,40 +50,6 @@ def _backward(kept: Any, gradient: jax.Array) -> tuple[jax.Array, jax.Array]:
 fp8_matmul.defvjp(_forward, _backward)
 
 
-def quantise(
-    x: jax.Array, dtype: Any, peak: jax.Array | None = None
-) -> tuple[jax.Array, jax.Array]:
-    """Returns ``x / scale`` in ``dtype`` and the float32 scale; NaN and infinity are preserved.
-
-    The largest value of x is mapped to the largest value of the format. If this scale would be
-    below the smallest normal float32, which devices treat as zero, the values are mapped to a
-    smaller power of two. ``peak`` may give the largest magnitudes of parts of x, such as its rows,
-    which then get their own scales.
-    """
-    peak = (jnp.max(jnp.abs(x)) if peak is None else peak).astype(jnp.float32)
-    format_max = float(jnp.finfo(dtype).max)
-    # Dividing the peak by more than this would give a subnormal scale.
-    max_divisor = peak / jnp.finfo(jnp.float32).tiny
-    # Keeping only the exponent bits rounds down to a power of two.
-    exponent = jax.lax.bitcast_convert_type(max_divisor, jnp.int32) & 0x7F800000
-    power_of_two = jax.lax.bitcast_convert_type(exponent, jnp.float32)
-    scale = peak / jnp.where(max_divisor < format_max, jnp.maximum(power_of_two, 1), format_max)
-    scale = jnp.where((peak > 0) & jnp.isfinite(peak), scale, 1.0)
-    return (x.astype(jnp.float32) / scale).astype(dtype), scale
-
-
-def has_fp8_products(device: Any) -> bool:
-    """Whether the hardware of a device multiplies 8-bit floats.
-
-    This is the case for NVIDIA GPUs from compute capability 8.9 on, and TPUs from the seventh
-    generation on. On other devices these matmuls also work, but are converted to a wider format
-    first and are not faster.
-    """
-    if device.platform in ("gpu", "cuda"):
-        return float(getattr(device, "compute_capability", "0")) >= 8.9
-    return device.device_kind.startswith("TPU7")
-
-
 def check_backend() -> None:
     """Raises ``ValueError`` if the current devices do not support matmuls of 8-bit floats."""
     device = first_device()
@@ -96,17 +59,6 @@ def check_backend() -> None:
             "matmuls of 8-bit floats; GPUs from compute capability 8.9 and TPUs from v7 on do. "
             "Use matmul='dtype', or simulate the rounding with matmul='fp8_emulated'."
         )
-
-
-def apply_scales(product: jax.Array, a: jax.Array, b: jax.Array) -> jax.Array:
-    """``product * (a * b)``, also if ``a * b`` would underflow or overflow in float32."""
-    scale = a * b
-    is_normal = (scale >= jnp.finfo(jnp.float32).tiny) & jnp.isfinite(scale)
-    first, second = (
-        jnp.where(is_normal, scale, jnp.minimum(a, b)),
-        jnp.where(is_normal, 1, jnp.maximum(a, b)),
-    )
-    return product * first * second
 
 
 def _product(a: jax.Array, b: jax.Array, of_a: tuple[int, ...], of_b: tuple[int, ...]) -> jax.Array:

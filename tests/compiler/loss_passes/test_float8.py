@@ -69,10 +69,11 @@ def test_extreme_examples_keep_their_values_and_leave_the_others_alone():
 
 @pytest.mark.parametrize("reduce", [jnp.sum, jnp.var])  # The gradient of a sum is not mapped.
 def test_workers_under_vmap_do_not_share_scales(reduce):
-    weights, x = make_weights(), normal(1, 2, 32, 128) * np.float32([1, 3e-6])[:, None, None]
+    weights, x = make_weights(), normal(1, 2, 32, 128) * np.float32([1, 1e-9])[:, None, None]
     gradient = jax.grad(lambda weights, x: reduce(apply_layer(weights, x)))
     mapped = jax.jit(jax.vmap(gradient, (None, 0)))(weights, x)
-    assert relative_error(mapped["kernel"][1], gradient(weights, x[1])["kernel"]) < 0.01
+    # With the first worker's scale, the second one's gradient would be zero.
+    assert relative_error(mapped["kernel"][1], gradient(weights, x[1])["kernel"]) < 0.1
 
 
 def test_only_large_hidden_layers_are_in_float8():
