@@ -5,6 +5,7 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 
+from jdml import plan
 from jdml.compiler.float8_dot import is_float8_dot
 from jdml.rewrite import mixed_precision, remat_blocks
 from jdml.tracing.walk import get_shape, walk_equations
@@ -121,3 +122,21 @@ def test_a_policy_that_saves_matmuls_saves_those_in_float8(whose):
         rewritten = remat_blocks(rewritten, 1.0, policy="dots")
     weights = {"bias": jnp.zeros(128), "kernels": jnp.zeros((3, 128, 128))}
     assert len(list_float8_weights(jax.grad(rewritten), weights, jnp.zeros((16, 128)))) == 3
+
+
+def test_the_planner_expects_faster_matmuls_and_smaller_gathers():
+    def loss_fn(weights, x, key):
+        x, _ = jax.lax.scan(lambda x, kernel: (x @ kernel, None), x, weights)
+        return x.sum(), {}
+
+    weights, x = (jax.ShapeDtypeStruct(x, "float32") for x in ((4, 1024, 1024), (2**16, 1024)))
+    predictions = []
+    for precision in ("bfloat16", "float8"):
+        case = plan.LossCase(
+            mixed_precision(loss_fn, precision), weights, x, plan.parse_topology("h100:8")
+        )
+        predictions.append(case.predict(plan.Layout(fsdp=8)))
+    wide, narrow = predictions
+    assert wide.compute_seconds / narrow.compute_seconds == pytest.approx(1.8)
+    # Two gathers of one byte and a reduce-scatter of two replace three transfers of two bytes.
+    assert narrow.exchanges[0].sent_bytes / wide.exchanges[0].sent_bytes == pytest.approx(4 / 6)
