@@ -22,9 +22,8 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
+from jdml.models.float8 import FORWARD, GRADIENT, apply_scales, has_fp8_products, quantise
 from jdml.sharding.platforms import first_device
-
-FORWARD, GRADIENT = jnp.float8_e4m3fn, jnp.float8_e5m2
 
 
 @jax.custom_vjp
@@ -35,51 +34,20 @@ def fp8_matmul(x: jax.Array, kernel: jax.Array) -> jax.Array:
 
 def _forward(x: jax.Array, kernel: jax.Array) -> tuple[jax.Array, Any]:
     (x8, x_scale), (kernel8, w_scale) = quantise(x, FORWARD), quantise(kernel, FORWARD)
-    y = _scaled(_product(x8, kernel8, (x.ndim - 1,), (0,)), x_scale, w_scale)
+    y = apply_scales(_product(x8, kernel8, (x.ndim - 1,), (0,)), x_scale, w_scale)
     return y.astype(x.dtype), (x8, x_scale, kernel8, w_scale)
 
 
 def _backward(kept: Any, gradient: jax.Array) -> tuple[jax.Array, jax.Array]:
     x8, x_scale, kernel8, w_scale = kept
     gradient8, dy_scale = quantise(gradient, GRADIENT)
-    dx = _scaled(_product(gradient8, kernel8, (gradient.ndim - 1,), (1,)), dy_scale, w_scale)
+    dx = apply_scales(_product(gradient8, kernel8, (gradient.ndim - 1,), (1,)), dy_scale, w_scale)
     lead = tuple(range(x8.ndim - 1))
-    dkernel = _scaled(_product(x8, gradient8, lead, lead), x_scale, dy_scale)
+    dkernel = apply_scales(_product(x8, gradient8, lead, lead), x_scale, dy_scale)
     return dx.astype(gradient.dtype), dkernel
 
 
 fp8_matmul.defvjp(_forward, _backward)
-
-
-def quantise(x: jax.Array, dtype: Any) -> tuple[jax.Array, jax.Array]:
-    """Returns ``x / scale`` in ``dtype`` and the float32 scale; NaN and infinity are preserved.
-
-    The largest value of x is mapped to the largest value of the format. If this scale would be
-    below the smallest normal float32, which devices treat as zero, the values are mapped to a
-    smaller power of two.
-    """
-    peak = jnp.max(jnp.abs(x)).astype(jnp.float32)
-    format_max = float(jnp.finfo(dtype).max)
-    # Dividing the peak by more than this would give a subnormal scale.
-    max_divisor = peak / jnp.finfo(jnp.float32).tiny
-    # Keeping only the exponent bits rounds down to a power of two.
-    exponent = jax.lax.bitcast_convert_type(max_divisor, jnp.int32) & 0x7F800000
-    power_of_two = jax.lax.bitcast_convert_type(exponent, jnp.float32)
-    scale = peak / jnp.where(max_divisor < format_max, jnp.maximum(power_of_two, 1), format_max)
-    scale = jnp.where((peak > 0) & jnp.isfinite(peak), scale, 1.0)
-    return (x.astype(jnp.float32) / scale).astype(dtype), scale
-
-
-def has_fp8_products(device: Any) -> bool:
-    """Whether the hardware of a device multiplies 8-bit floats.
-
-    This is the case for NVIDIA GPUs from compute capability 8.9 on, and TPUs from the seventh
-    generation on. On other devices these matmuls also work, but are converted to a wider format
-    first and are not faster.
-    """
-    if device.platform in ("gpu", "cuda"):
-        return float(getattr(device, "compute_capability", "0")) >= 8.9
-    return device.device_kind.startswith("TPU7")
 
 
 def check_backend() -> None:
@@ -91,17 +59,6 @@ def check_backend() -> None:
             "matmuls of 8-bit floats; GPUs from compute capability 8.9 and TPUs from v7 on do. "
             "Use matmul='dtype', or simulate the rounding with matmul='fp8_emulated'."
         )
-
-
-def _scaled(product: jax.Array, a: jax.Array, b: jax.Array) -> jax.Array:
-    """``product * (a * b)``, also if ``a * b`` would underflow or overflow in float32."""
-    scale = a * b
-    is_normal = (scale >= jnp.finfo(jnp.float32).tiny) & jnp.isfinite(scale)
-    first, second = (
-        jnp.where(is_normal, scale, jnp.minimum(a, b)),
-        jnp.where(is_normal, 1, jnp.maximum(a, b)),
-    )
-    return product * first * second
 
 
 def _product(a: jax.Array, b: jax.Array, of_a: tuple[int, ...], of_b: tuple[int, ...]) -> jax.Array:
