@@ -11,6 +11,7 @@ the chain once with a scalar input, a *probe*, added to each mean. If no output 
 its leaf is ignored.
 """
 
+import dataclasses
 from collections.abc import Callable, Iterable, Set
 from typing import Any
 
@@ -21,10 +22,17 @@ from jax.interpreters.partial_eval import dce_jaxpr
 
 from jdml._typing import PyTree
 from jdml.communicate.codecs.base import Reducer
+from jdml.communicate.codecs.block_codes import BlockCodes
 from jdml.communicate.collectives.all_reduce import Axis, mean_carrying
-from jdml.communicate.compression import Compression, keeps_errors, suits_one_message
+from jdml.communicate.compression import (
+    Compression,
+    keeps_errors,
+    split_feedback,
+    suits_one_message,
+)
 from jdml.communicate.wire import Wire, claim_equal, mark_varying, on_shards
 from jdml.sharding.paths import leaves_with_paths, path_str
+from jdml.tracing.scopes import LAYER_EXCHANGE_SCOPE
 
 ALONE_IN_A_ROUND = 1 << 24
 """Minimum number of elements for a leaf to get a separate all-reduce in an infrequent exchange.
@@ -32,6 +40,9 @@ ALONE_IN_A_ROUND = 1 << 24
 This applies to uncompressed exchanges between CPU processes; smaller leaves are concatenated. Each
 all-reduce takes two round trips, while the cost of concatenating is spread over many steps.
 """
+
+MIN_LAYER_ELEMENTS = 1 << 18
+"""A stacked leaf with fewer elements per layer is exchanged as a whole."""
 
 
 def init_exchange(codec: Compression, params: PyTree) -> PyTree:
@@ -151,11 +162,13 @@ def exchange_used(
     """Runs :func:`exchange_mean` on the leaves that are not in ``wire.ignored``.
 
     Ignored leaves get a mean of zero and keep their residual. The leaves whose paths are in
-    ``uncompressed`` get their exact mean. A reducer always gets all leaves.
+    ``uncompressed`` get their exact mean, and those in ``wire.stacks`` may go layer by layer. A
+    reducer always gets all leaves.
     """
-    if isinstance(codec, Reducer) or not (wire.ignored or wire.probes or uncompressed):
-        return exchange_mean(tree, state, axis, codec, topology, wire)
     used = {path for path, _ in leaves_with_paths(tree)} - wire.ignored
+    stacks = _select_stacks(_keep_leaves(tree, used - uncompressed), codec, wire)
+    if isinstance(codec, Reducer) or not (wire.ignored or wire.probes or uncompressed or stacks):
+        return exchange_mean(tree, state, axis, codec, topology, wire)
     probes = wire.probes or {}
     means: dict[str, jax.Array] = {}
     residuals: dict[str, jax.Array] = {}
@@ -166,7 +179,10 @@ def exchange_used(
             means.update(leaves_with_paths(mean))
             residuals.update(leaves_with_paths(residual))
 
-    exchange(used - uncompressed, lambda x, e: exchange_mean(x, e, axis, codec, topology, wire))
+    for paths in stacks:
+        exchange(paths, lambda x, e: _exchange_layers(x, e, axis, codec, topology, wire))
+    unstacked = (used - uncompressed).difference(*stacks)
+    exchange(unstacked, lambda x, e: exchange_mean(x, e, axis, codec, topology, wire))
     exchange(used & uncompressed, lambda x, e: _exchange_exactly(x, e, axis, wire))
 
     def mean_of(path: Any, x: jax.Array) -> jax.Array:
@@ -177,6 +193,44 @@ def exchange_used(
 
     state = jax.tree.map_with_path(lambda path, old: residuals.get(path_str(path), old), state)
     return jax.tree.map_with_path(mean_of, tree), state
+
+
+def can_exchange_by_layer(codec: Compression) -> bool:
+    """Checks for a quantizer with blocks; any other codec would compress a slice differently."""
+    return isinstance(split_feedback(codec)[0], BlockCodes)
+
+
+def _select_stacks(tree: PyTree, codec: Compression, wire: Wire) -> list[set[str]]:
+    """Returns the paths, for each scan, of the leaves to exchange layer by layer."""
+    if not wire.stacks or not can_exchange_by_layer(codec):
+        return []
+    specs = dict(wire.specs)
+    large = set()
+    for path, leaf in leaves_with_paths(tree):
+        shards_layers = any(specs.get(path, ())[:1])
+        if leaf.ndim > 1 and leaf.size >= len(leaf) * MIN_LAYER_ELEMENTS and not shards_layers:
+            large.add(path)
+    return [large & paths for paths in wire.stacks if not large.isdisjoint(paths)]
+
+
+def _exchange_layers(
+    tree: PyTree, state: PyTree, axis: Axis, codec: Compression, topology: str | None, wire: Wire
+) -> tuple[PyTree, PyTree]:
+    """Runs :func:`exchange_mean` in a loop, which the compiler fuses with the backward pass."""
+    num_layers = len(jax.tree.leaves(tree)[0])
+    keys = None if wire.key is None else jax.random.split(wire.key, num_layers)
+
+    def exchange_layer(slices: PyTree) -> PyTree:
+        *trees, key = slices
+        # With a layer dim of size 1, the specs of the stacked leaves apply.
+        trees = jax.tree.map(lambda x: x[None], trees)
+        layer_wire = dataclasses.replace(wire, key=key, cargo=None)
+        return jax.tree.map(
+            lambda x: x[0], exchange_mean(*trees, axis, codec, topology, layer_wire)
+        )
+
+    with jax.named_scope(LAYER_EXCHANGE_SCOPE):
+        return jax.lax.map(exchange_layer, (tree, state, keys))
 
 
 def _keep_leaves(tree: PyTree, paths: Set[str]) -> PyTree:

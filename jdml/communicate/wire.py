@@ -28,6 +28,9 @@ from jdml.sharding.trees.divisibility import entry_to_axes
 
 _EQUALITY_MARKER = "jdml.equal_over."
 
+Stacks = tuple[frozenset[str], ...]
+"""For each scan over layers, the paths of the arrays that have one slice per layer."""
+
 
 class NewParams:
     """New parameters that a transformation has computed directly, with the updates it returns.
@@ -103,6 +106,8 @@ class Wire:
       unchecked_axes: The worker axes, if the step runs under ``check_vma=False``.
       model_paths: ``(path in the exchanged tree, path in the model)`` of every trained weight, if
         the two differ. It is empty in a trace that only tries out how to call the chain.
+      stacks: For each scan over layers, the paths of its stacked gradients, if the step can overlap
+        an exchange that goes layer by layer with that scan.
     """
 
     key: jax.Array | None
@@ -128,6 +133,7 @@ class Wire:
     model_paths: tuple[tuple[str, str], ...] | None = dataclasses.field(
         default=None, metadata={"static": True}
     )
+    stacks: Stacks = dataclasses.field(default=(), metadata={"static": True})
 
 
 def note_new_params(wire: Wire | None, updates: PyTree, params: PyTree) -> None:

@@ -26,6 +26,7 @@ from jdml.compiler.gradient_passes.partial_gradients.kernels import expose_kerne
 from jdml.compiler.gradient_passes.partial_gradients.passes import (
     InputShardings,
     defer_gradient_reductions,
+    expose_layer_gradients,
     expose_partial_gradients,
 )
 from jdml.compiler.gradient_passes.quantized_fsdp.rewrite import quantize_collectives
@@ -39,6 +40,7 @@ from jdml.compiler.loss_passes.ragged_dot.group import group_ragged_dots
 from jdml.compiler.loss_passes.ragged_dot.recompute import recompute_experts
 from jdml.compiler.loss_passes.remat import OthersPolicy, RematPolicy, remat_blocks
 from jdml.compiler.step_passes.overlap.barriers import OverlapSettings, with_barriers
+from jdml.compiler.step_passes.overlap.scans import with_overlapped_scans
 from jdml.compiler.step_passes.whole_matrices.optimizer import MatrixSettings, with_whole_matrices
 from jdml.sharding.operations.gathered import QuantizationRequest
 from jdml.sharding.trees.divisibility import count_shards
@@ -195,6 +197,7 @@ class GradientSettings:
       quantizes: Whether the weights that have a quantization mark use their codec.
       reduces_once: Whether a weight with several uses gets one reduction of its gradient.
       unreduced_axes: The batch axes over which the caller sums the gradients.
+      overlaps_scans: Whether the step pass ``scan_overlap`` follows.
       works_around_xla: Whether operations that XLA partitions wrongly get a ``shard_map``.
     """
 
@@ -205,6 +208,7 @@ class GradientSettings:
     quantizes: bool = False
     reduces_once: bool = False
     unreduced_axes: tuple[str, ...] = ()
+    overlaps_scans: bool = False
     works_around_xla: bool = True
 
     @property
@@ -261,6 +265,14 @@ def partial_gradients(gradient: TracedGradient, settings: GradientSettings) -> T
     return gradient._replace(jaxpr=jaxpr)
 
 
+def layer_reductions(gradient: TracedGradient, settings: GradientSettings) -> TracedGradient:
+    """Makes the all-reduces of scanned layers explicit, so that ``scan_overlap`` can move them."""
+    axes = settings.shardings.replica_axes
+    if not settings.overlaps_scans or not axes or settings.unreduced_axes:
+        return gradient
+    return gradient._replace(jaxpr=expose_layer_gradients(*gradient, settings.shardings, axes))
+
+
 def xla_workarounds(gradient: TracedGradient, settings: GradientSettings) -> TracedGradient:
     if not settings.works_around_xla:
         return gradient
@@ -277,6 +289,7 @@ GRADIENT_PASSES = (
     sharded_reductions,
     replica_reductions,
     partial_gradients,
+    layer_reductions,
     xla_workarounds,
 )
 
@@ -300,12 +313,14 @@ class StepSettings:
       matrices: How to find the matrix operations of the optimizer.
       expand_gradient_calls: Replaces the losses that ``jdml.jit`` has recorded with their
         gradients, which have had the first two lists of passes.
+      overlaps_scans: Whether a scanned layer's gradients are sent during the next layer.
       overlap: How to move collectives into the backward pass.
       stack_layers: Makes the step take and return a pipeline's layers as stacked arrays.
     """
 
     matrices: MatrixSettings | None = None
     expand_gradient_calls: Callable[[Function], Function] | None = None
+    overlaps_scans: bool = False
     overlap: OverlapSettings | None = None
     stack_layers: Callable[[Function], Function] | None = None
 
@@ -328,6 +343,12 @@ def gradient_calls(step: Function, settings: StepSettings) -> Function:
     return settings.expand_gradient_calls(step)
 
 
+def scan_overlap(step: Function, settings: StepSettings) -> Function:
+    if not settings.overlaps_scans:
+        return step
+    return with_overlapped_scans(step)
+
+
 def overlap(step: Function, settings: StepSettings) -> Function:
     if settings.overlap is None:
         return step
@@ -338,6 +359,7 @@ STEP_PASSES = (
     layer_stacking,
     whole_matrices,
     gradient_calls,
+    scan_overlap,
     overlap,
 )
 

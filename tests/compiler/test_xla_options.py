@@ -12,7 +12,7 @@ from rich.console import Console
 import jdml
 from jdml.compiler import xla_options as compiler_options
 from jdml.compiler.planning.planned_step import get_compiler_options
-from jdml.compiler.step_plan import NO_REMAT
+from jdml.compiler.step_plan import MemoryPolicy
 from jdml.rewrite import remat_options
 from jdml.sharding import ASYNCHRONOUS_ON_GPU, ASYNCHRONOUS_ON_TPU, make_mesh, overlap_options
 from jdml.train import make_step
@@ -90,8 +90,8 @@ def options_on(kind, monkeypatch, given=None):
     defaults_of("tpu", monkeypatch)
     device = SimpleNamespace(device_kind=kind)
     monkeypatch.setattr("jdml.sharding.programs.overlap.first_device", lambda mesh: device)
-    options = SimpleNamespace(compiler_options=given)
-    return get_compiler_options(options, make_mesh({"data": -1}), NO_REMAT)
+    options = SimpleNamespace(compiler_options=given, precision=None)
+    return get_compiler_options(options, make_mesh({"data": -1}), MemoryPolicy(), [])
 
 
 def test_only_the_tpus_that_can_do_so_fuse_their_collectives(monkeypatch):

@@ -96,6 +96,7 @@ class ActivationSharder:
       deferred: The gradient reductions that the caller takes over.
       num_side_inputs: The number of leaves at the end of ``params`` that are data without a batch
         dim, and not weights.
+      overlaps_scans: Whether the step pass ``scan_overlap`` follows.
     """
 
     def __init__(
@@ -108,12 +109,14 @@ class ActivationSharder:
         quantizes: bool = True,
         deferred: DeferredReductions | None = None,
         num_side_inputs: int = 0,
+        overlaps_scans: bool = False,
     ) -> None:
         self._quantizes, self._deferred = quantizes, deferred or DeferredReductions()
         self._has_rules = rules is not None and rules.activations.knows_any(("batch",))
         self._mesh, self._batch_axes, self._constrains = mesh, batch_axes, constrains
         self._only_if_needed = only_if_needed
         self._num_side_inputs = num_side_inputs
+        self._overlaps_scans = overlaps_scans
         # The partitioning that `evaluate` last chose, until `check` consumes it.
         self._unchecked: ContractionPartitioning | None = None
 
@@ -157,6 +160,7 @@ class ActivationSharder:
             quantizes=rewrites_reductions and self._quantizes,
             reduces_once=rewrites_reductions and self._constrains,
             unreduced_axes=self._deferred.axes if rewrites_reductions else (),
+            overlaps_scans=rewrites_reductions and self._constrains and self._overlaps_scans,
         )
         jaxpr = run_gradient_passes(traced.jaxpr, graph, settings)
         return traced.rebuild(evaluate(jaxpr, traced.inputs))

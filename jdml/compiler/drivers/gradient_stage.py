@@ -11,6 +11,7 @@ A *partial* gradient is one device's share of the sum over the examples. If the 
 for example through a codec. The results are those of the whole batch, up to rounding.
 """
 
+import collections
 import copy
 import functools
 from collections.abc import Callable, Sequence
@@ -55,6 +56,7 @@ class GradientStage:
       reduces_after_loop: Whether replicas all-reduce once, after their loop over micro-batches.
       constrains_activations: If False, XLA shards the activations.
       num_side_inputs: The number of leaves at the end of the weights that are really data.
+      overlaps_scans: Whether the step pass ``scan_overlap`` follows.
 
     Attributes:
       activations: Constrains the activations, and can check the compiled step's traffic.
@@ -62,6 +64,8 @@ class GradientStage:
       split_report: How :meth:`accumulate` last split the loss, or why it could not.
       exact_gradients: The paths of the gradients that :meth:`keep_partials` could not keep fully
         partial in its last call. They are summed exactly, wholly or in part, before any codec.
+      stacked_gradients: For each scan that the step pass ``scan_overlap`` will rewrite, the paths of
+        the gradients that it stacked in that call.
     """
 
     def __init__(
@@ -76,6 +80,7 @@ class GradientStage:
         reduces_after_loop: bool,
         constrains_activations: bool = True,
         num_side_inputs: int = 0,
+        overlaps_scans: bool = False,
     ) -> None:
         self.mesh = mesh
         self.specs = specs
@@ -83,6 +88,8 @@ class GradientStage:
         self._has_rules = rules is not None
         self.split_report: CutReport | None = None
         self.exact_gradients: tuple[str, ...] = ()
+        self.stacked_gradients: tuple[frozenset[str], ...] = ()
+        self._overlaps_scans = overlaps_scans
         self.deferred = DeferredReductions()
         if partial_axes:
             axes = tuple(axis for axis in partial_axes if mesh.shape[axis] > 1)
@@ -99,6 +106,7 @@ class GradientStage:
             constrains_activations,
             deferred=self.deferred,
             num_side_inputs=num_side_inputs,
+            overlaps_scans=overlaps_scans,
         )
 
     def accumulate(
@@ -171,6 +179,11 @@ class GradientStage:
         result = call(function, weights, batch, self.deferred.axes, self.mesh, select)
         flags = leaves_with_paths(result.is_exact)
         self.exact_gradients = tuple(path for path, is_exact in flags if is_exact)
+        if self._overlaps_scans:
+            paths_by_scan = collections.defaultdict(set)
+            for path, scan in leaves_with_paths(result.scans):
+                paths_by_scan[scan].add(path)
+            self.stacked_gradients = tuple(map(frozenset, paths_by_scan.values()))
         return result
 
 

@@ -17,7 +17,8 @@ from jdml.compiler.costs.exchange import get_combine_bytes
 from jdml.compiler.gradient_passes.accumulation.split import CutReport
 from jdml.compiler.loss_passes.remat import remat_options
 from jdml.compiler.options import FLOAT8_ON_GPU, PlanOptions
-from jdml.compiler.step_plan import NO_REMAT, RematLevel, StepPlan
+from jdml.compiler.planning.scan_overlap import choose_scan_overlap_options
+from jdml.compiler.step_plan import NO_REMAT, MemoryPolicy, StepPlan
 from jdml.compiler.task import LossTask
 from jdml.sharding import WITHOUT_GPUS, compiling_without_gpus, overlap_options
 from jdml.sharding.mesh import WORKERS
@@ -74,16 +75,18 @@ def get_compile_context(mesh: Mesh) -> contextlib.AbstractContextManager[None]:
 
 
 def get_compiler_options(
-    options: PlanOptions, mesh: Mesh, remat: RematLevel, tasks: Sequence[LossTask]
+    options: PlanOptions, mesh: Mesh, policy: MemoryPolicy, tasks: Sequence[LossTask]
 ) -> dict[str, Any]:
     """Returns the XLA options for overlap, remat and fp8, overridden by the user's options."""
     for_absent_gpus = WITHOUT_GPUS if _has_absent_gpus(mesh) else {}
-    for_remat = remat_options(mesh) if remat != NO_REMAT else {}
+    for_remat = remat_options(mesh) if policy.remat != NO_REMAT else {}
     for_float8 = FLOAT8_ON_GPU if options.precision == "float8" and platform(mesh) == "gpu" else {}
     for_overlap = overlap_options(mesh)
     if COMBINER_ON_GPU in for_overlap and any(map(_has_scanned_layers, tasks)):
         topology = options.topology(list(mesh.devices.flat))
         for_overlap[COMBINER_ON_GPU] = get_combine_bytes(topology, mesh.shape.get(WORKERS, 1))
+        if policy.accumulate == 1:  # Otherwise the gradients are sent after the micro-batches.
+            for_overlap |= choose_scan_overlap_options(mesh, tasks)
     return for_overlap | for_absent_gpus | for_remat | for_float8 | (options.compiler_options or {})
 
 

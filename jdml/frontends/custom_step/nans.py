@@ -73,6 +73,7 @@ class _NanSearch(CustomProgram):
         self._tracker = NanTracker()
         for gradient in self.gradients:
             gradient.uses_codec = False
+            gradient.overlaps_scans = False
             gradient.stage = GradientStage(
                 self.mesh,
                 self._batch_axes,

@@ -55,15 +55,19 @@ class PlannedGradient:
     Args:
       task, plan: The loss and its plan. With workers, the plan's mesh is that of one worker.
       mesh: The mesh of the whole step.
+      overlaps_scans: Whether a scanned layer's gradients are sent during the next layer.
 
     Attributes:
       uses_codec: Whether the gradients are summed over ``data`` through ``codec=``.
       stage: Applies the passes after differentiation, and reports on their last trace.
     """
 
-    def __init__(self, task: SiteTask, plan: StepPlan, mesh: Mesh) -> None:
+    def __init__(
+        self, task: SiteTask, plan: StepPlan, mesh: Mesh, overlaps_scans: bool = False
+    ) -> None:
         self.task = task
         self.plan = plan
+        self.overlaps_scans = overlaps_scans
         self._mesh = mesh
         options = task.options
         _, batch_axes = get_step_axes(mesh, bool(options.workers))
@@ -84,6 +88,7 @@ class PlannedGradient:
             partial_axes=(WORKERS,) if self.uses_codec else (),
             reduces_after_loop=num_micro_batches > 1 and is_sharded,
             num_side_inputs=len(shared_specs),
+            overlaps_scans=overlaps_scans,
         )
 
     @property
@@ -117,10 +122,13 @@ class PlannedGradient:
         settings = add_training_settings(settings, task, self.plan)
         function = run_loss_passes(as_pure_loss(task.site, loss), settings)
         compute: Callable[..., Any] = functools.partial(self._compute_reduced, function, used)
-        if overlaps:
+        if overlaps or self.overlaps_scans:
             has_fsdp = self._mesh.shape.get("fsdp", 1) > 1
             overlap = OverlapSettings(self.uses_codec, delays_small_gradients=has_fsdp)
-            compute = run_step_passes(compute, StepSettings(overlap=overlap))
+            step_settings = StepSettings(
+                overlaps_scans=self.overlaps_scans, overlap=overlap if overlaps else None
+            )
+            compute = run_step_passes(compute, step_settings)
         gradients, outputs = compute(*group_operands(task.site, operands))
         results = []
         for position, param in enumerate(operands[: loss.num_params]):
@@ -190,7 +198,8 @@ class PlannedGradient:
         # A random codec needs a key that all devices share, that changes in each step, and that a
         # resumed run reproduces. The bits of the loss provide one without any state.
         seed = jax.lax.bitcast_convert_type(loss.astype(jnp.float32), jnp.uint32)
-        return chain.average_gradients(per_worker, jax.random.key(seed))
+        key = jax.random.key(seed)
+        return chain.average_gradients(per_worker, key, self.stage.stacked_gradients)
 
     def _constrain_examples(self, array: jax.Array, dim: int) -> jax.Array:
         return self._constrain(array, get_batch_spec(array.shape, dim, self.plan.mesh.value))

@@ -33,6 +33,7 @@ from jdml.compiler.planning.attention import MIN_LENGTH
 from jdml.compiler.planning.fsdp_exchange import choose_exact_exchange
 from jdml.compiler.planning.planned_step import get_compile_context, get_compiler_options
 from jdml.compiler.step_passes.overlap.barriers import OverlapSettings, can_overlap
+from jdml.compiler.step_passes.overlap.scans import can_overlap_scans
 from jdml.compiler.step_plan import Decision, FusedAttention, MemoryPolicy
 from jdml.compiler.xla_options import CompilerOptions
 from jdml.frontends.custom_step.analysis.sites import LossSite
@@ -192,11 +193,15 @@ class CustomProgram:
         self._analysis = signature.layout.analysis
         self._options = self._analysis.step.options
         self.policy = policy
+        tasks = [loss.task for loss in signature.layout.losses]
+        xla_options = get_compiler_options(self._options, self.mesh, policy, tasks)
+        self.compiler_options = CompilerOptions(xla_options, self.mesh)
+        overlaps_scans = can_overlap_scans(xla_options)
         self.gradients: list[PlannedGradient] = []
         for loss in signature.layout.losses:
             exchange = choose_exact_exchange(loss.task, self.mesh)
             plan = dataclasses.replace(loss.plan.with_policy(policy), fsdp_exchange=exchange)
-            self.gradients.append(PlannedGradient(loss.task, plan, self.mesh))
+            self.gradients.append(PlannedGradient(loss.task, plan, self.mesh, overlaps_scans))
         _, self._batch_axes = get_step_axes(self.mesh, bool(signature.workers))
         self._outer_activations = ActivationSharder(
             self.mesh, self._batch_axes, self._options.rules
@@ -205,9 +210,6 @@ class CustomProgram:
         is_training = self._analysis.is_training
         settings = LossSettings() if is_training else get_option_settings(self._options)
         self.outer_passes = ForwardPasses(settings, self._choose_outer_fusion(), self.mesh)
-        tasks = [loss.task for loss in signature.layout.losses]
-        xla_options = get_compiler_options(self._options, self.mesh, policy.remat, tasks)
-        self.compiler_options = CompilerOptions(xla_options, self.mesh)
 
     @functools.cached_property
     def jitted(self) -> Any:

@@ -69,6 +69,12 @@ If it is set, ``make_step`` also inserts the barriers of ``jdml.compiler.step_pa
 
 COMBINER_ON_GPU = "xla_gpu_all_reduce_combine_threshold_bytes"
 
+QUEUE_ON_GPU = "xla_gpu_experimental_parallel_collective_overlap_limit"
+"""The option for the number of collectives that may be in flight. They still share one stream.
+
+If it is above 1, steps also get the pass in ``jdml.compiler.step_passes.overlap.scans``.
+"""
+
 GPU_COMBINE_BYTES = 2**18
 """The size up to which GPU programs combine reductions."""
 

@@ -24,7 +24,7 @@ from jdml._typing import PyTree
 from jdml.communicate import Wire
 from jdml.communicate.exchange import find_ignored, has_masks
 from jdml.communicate.piggybacked_metrics import PiggybackedMetrics
-from jdml.communicate.wire import OneMessage
+from jdml.communicate.wire import OneMessage, Stacks
 from jdml.compiler.gradient_passes.differentiation import Metrics
 from jdml.compiler.gradient_passes.frozen import filter_trainable, merge_trainable
 from jdml.sharding.trees.divisibility import entry_to_axes
@@ -82,6 +82,7 @@ class WorkerChain:
         skip_ignored: bool = False,
         averaged: bool = False,
         cargo: PiggybackedMetrics | None = None,
+        stacks: Stacks = (),
     ) -> tuple[PyTree, PyTree]:
         """Runs the chain and applies its updates, on one worker inside the worker region.
 
@@ -96,6 +97,7 @@ class WorkerChain:
             False when the state's layout is traced, so that checkpoints do not depend on it.
           averaged: Whether the gradients are already the workers' mean, as in private training.
           cargo: Metrics to average in the same message as the first gradients.
+          stacks: The gradients that a codec should exchange layer by layer; see ``Wire``.
 
         Returns:
           The new ``(params, opt_state)``.
@@ -107,7 +109,7 @@ class WorkerChain:
             return (tx or self.tx).update(gradients, opt_state, trained, wire=wire, **loss_kwargs)
 
         make_wire = functools.partial(
-            self._make_wire, key, share=share, averaged=averaged, cargo=cargo
+            self._make_wire, key, share=share, averaged=averaged, cargo=cargo, stacks=stacks
         )
 
         def run_with_probes(probes: dict[str, jax.Array]) -> tuple[PyTree, PyTree]:
@@ -132,14 +134,15 @@ class WorkerChain:
             check_stable((params, opt_state), updated)  # Shapes and dtypes must not change.
         return updated
 
-    def average_gradients(self, gradients: PyTree, key: jax.Array) -> PyTree:
+    def average_gradients(self, gradients: PyTree, key: jax.Array, stacks: Stacks) -> PyTree:
         """Runs a chain that only averages and keeps no state; call it outside the worker region.
 
         The gradients have a leading worker dim, and their mean has none.
         """
 
         def on_worker(gradients: PyTree, key: jax.Array) -> PyTree:
-            mean, _ = self.tx.update(gradients, self.tx.init(gradients), wire=self._make_wire(key))
+            wire = self._make_wire(key, stacks=stacks)
+            mean, _ = self.tx.update(gradients, self.tx.init(gradients), wire=wire)
             return mean
 
         # The region takes a boolean per leaf, which is True if the leaf has a worker dim.

@@ -58,6 +58,7 @@ class StepConfig:
         with ``model_state="mean"``.
       caller: The prefix of the step's warnings.
       behavior: The behavior flags of a ``Trainer``'s run; None for ``make_step``.
+      overlaps_scans: Whether a scanned layer's gradients are sent during the next layer.
     """
 
     loss_fn: Callable[..., tuple[jax.Array, Any]]
@@ -91,6 +92,7 @@ class StepConfig:
     shares_keys: bool = False
     caller: str = "make_step"
     behavior: TrainerBehavior | None = None
+    overlaps_scans: bool = False
 
     def __post_init__(self) -> None:
         check_axes(self.mesh, self.workers, self.batch_axes, self.zero)

@@ -152,6 +152,7 @@ def _jit_step(
     settings = StepSettings(
         stack_layers=stacking.stacked_step if stacking else None,
         matrices=matrices,
+        overlaps_scans=program.config.overlaps_scans,
         overlap=overlap if _wants_barriers(program, options or {}) else None,
     )
     single_step = run_step_passes(step, settings)

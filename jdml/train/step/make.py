@@ -10,6 +10,7 @@ A *worker* is one position on the worker mesh axis, that is, one data-parallel r
 4. JAX's types show which leaves of the new state differ between workers (``jdml.train.state``).
 """
 
+import dataclasses
 from collections.abc import Callable, Sequence
 from typing import Any, Literal
 
@@ -20,6 +21,8 @@ from jax.sharding import Mesh
 from jdml._checks import check_int
 from jdml._typing import PyTree
 from jdml.compiler.gradient_passes.frozen import FrozenSelector
+from jdml.compiler.step_passes.overlap.scans import can_overlap_scans
+from jdml.compiler.xla_options import check_compiler_options
 from jdml.sharding import Rules
 from jdml.sharding.mesh import Sizes, as_mesh
 from jdml.sharding.multihost.batches import HostBatch
@@ -252,6 +255,11 @@ def make_step_from_config(
     host_batch: HostBatch,
 ) -> Step:
     """Builds ``(init_state, step)`` like :func:`make_step`, from a ``StepConfig``."""
+    # These steps have loops of their own, which order their collectives.
+    has_own_loop = config.is_pipeline or config.privacy or config.in_backward
+    check_compiler_options("make_step", compiler_options)
+    if can_overlap_scans(compiler_options) and not has_own_loop:
+        config = dataclasses.replace(config, overlaps_scans=True)
     program = _make_program(config)
     step = TrainStep(program, steps_per_call, compiler_options, host_batch)
     return Step(Init(program, step), step)

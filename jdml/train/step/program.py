@@ -255,7 +255,8 @@ class StepProgram:
         shares_flag = None if shares is None else True
         gradients_flags = jax.tree.map(lambda _: True, gradients)
         old = state._replace(opt_state=fetch_from_host(state.opt_state, layout.opt_shardings))
-        chain_update = functools.partial(self.chain.update, skip_ignored=True)
+        stacks = self.loss.stage.stacked_gradients
+        chain_update = functools.partial(self.chain.update, skip_ignored=True, stacks=stacks)
         update = functools.partial(update_and_average_metrics, chain_update, config.workers)
         partial_flags = dict.fromkeys(partials, True)
         mean_flags = dict.fromkeys(partials, False)

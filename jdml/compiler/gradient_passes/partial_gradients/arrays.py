@@ -19,6 +19,8 @@ from jdml.sharding.trees.divisibility import count_shards
 from jdml.tracing.primitives import get_primitive_name
 from jdml.tracing.walk import get_name_stack
 
+_SUM_SCOPE = "jdml.sum"
+
 
 def are_axes_manual(axes: Axes) -> bool:
     """Checks whether an enclosing ``shard_map`` has made all of the axes manual."""
@@ -67,6 +69,11 @@ def is_sum_of_partials(equation: JaxprEqn, axes: Axes) -> bool:
     return is_sum and _get_sum_scope_name(axes) in get_name_stack(equation)
 
 
+def is_any_sum_of_partials(equation: JaxprEqn) -> bool:
+    """Like :func:`is_sum_of_partials`, for any axes."""
+    return get_primitive_name(equation) == "reduce_sum" and _SUM_SCOPE in get_name_stack(equation)
+
+
 def reduce_to_axes(partials: jax.Array, axes: Axes, remaining_axes: Axes, mesh: Mesh) -> jax.Array:
     """Turns partials over ``axes`` into partials over ``remaining_axes`` by summing the others."""
     if axes == remaining_axes:
@@ -88,4 +95,4 @@ def sum_in_two_stages(
 
 
 def _get_sum_scope_name(axes: Axes) -> str:
-    return f"jdml.sum[{'+'.join(axes)}]"
+    return f"{_SUM_SCOPE}[{'+'.join(axes)}]"

@@ -58,6 +58,8 @@ from jdml.compiler.gradient_passes.xla_workarounds.rewrite import get_sharding_a
 from jdml.compiler.gradient_passes.xla_workarounds.sharding_estimate import Axes, ShardingEstimate
 from jdml.sharding.trees.divisibility import entry_to_axes
 from jdml.tracing.call import trace_call
+from jdml.tracing.primitives import OpKind
+from jdml.tracing.walk import get_name_stack
 
 
 class InputShardings(NamedTuple):
@@ -102,12 +104,28 @@ def expose_partial_gradients(
     nodes = [x for x in sums if not is_sum_of_partials(x.equations[-1], axes)]
     flow = _make_gradient_flow(graph, axes, [x.results[0] for x in nodes])
     wanted = flow.find_dependencies(graph.results) & flow.sources
-    sources = _make_sources(
-        [x for x in nodes if x.results[0] in wanted], estimate, axes, layout.mesh
-    )
-    # No array stays unreduced: each source is summed right away.
+    nodes = [x for x in nodes if x.results[0] in wanted]
+    return _sum_partials_at_once(nodes, estimate, axes, layout.mesh)
+
+
+def expose_layer_gradients(
+    jaxpr: ClosedJaxpr, graph: DataflowGraph, layout: InputShardings, axes: Axes
+) -> ClosedJaxpr:
+    """Does the same for only the gradients that a scan stacks, so that their sums can run later."""
+    # Check the existing graph first, because building a new one is expensive.
+    if not _find_stacked_reductions(graph, axes):
+        return jaxpr
+    estimate = layout.estimate(graph, jaxpr)
+    nodes = _find_stacked_reductions(estimate.graph, axes)
+    return _sum_partials_at_once(nodes, estimate, axes, layout.mesh)
+
+
+def _sum_partials_at_once(
+    nodes: Sequence[GraphNode], estimate: ShardingEstimate, axes: Axes, mesh: Mesh
+) -> ClosedJaxpr:
+    sources = _make_sources(nodes, estimate, axes, mesh)
     plan = ReductionPlan({}, dict.fromkeys(sources, axes), {})
-    return PartialGradientRewriter(graph, plan, sources, layout.mesh).make_jaxpr()
+    return PartialGradientRewriter(estimate.graph, plan, sources, mesh).make_jaxpr()
 
 
 def defer_gradient_reductions(
@@ -184,12 +202,14 @@ class PartialGradientResult(NamedTuple):
       is_exact: For each gradient, whether all or part of it had to be all-reduced already. That
         part is spread equally over the partials.
       other_partials: The partials of each selected result that could be left unreduced.
+      scans: For each gradient, a number for the scan over layers that stacks it, or None.
     """
 
     partials: PyTree
     others: Sequence[PyTree]
     is_exact: PyTree
     other_partials: dict[str, jax.Array]
+    scans: PyTree = None
 
 
 def call_for_partial_gradients(
@@ -247,6 +267,7 @@ def call_for_partial_gradients(
             for name, x in selected.items()
             if isinstance(values[x], PartialGradient)
         },
+        _find_stacking_scans(graph, gradients),
     )
 
 
@@ -287,6 +308,40 @@ def _find_repeated_reductions(
         for x in nodes
         if x.results[0] in in_loops or (x.results[0] in merged and x.name != "reduce_sum")
     ]
+
+
+def _find_stacked_reductions(graph: DataflowGraph, axes: Axes) -> list[GraphNode]:
+    """Returns the sums over the batch that become stacked results of a backward scan."""
+    stacks = [x.results[0] for x in graph.nodes if _stacks_gradients(x)]
+    if not stacks:
+        return []
+    sums = find_batch_reductions(graph)
+    nodes = [x for x in sums if not is_sum_of_partials(x.equations[-1], axes)]
+    flow = _make_gradient_flow(graph, axes, [x.results[0] for x in nodes])
+    stacked = flow.find_dependencies(stacks)
+    return [x for x in nodes if x.results[0] in stacked]
+
+
+def _stacks_gradients(node: GraphNode) -> bool:
+    return node.name == "rows" and "transpose(" in "".join(map(get_name_stack, node.equations))
+
+
+def _find_stacking_scans(graph: DataflowGraph, gradients: PyTree) -> PyTree:
+    """Returns for each gradient a number for the scan that stacks it, or None."""
+    producers = {result: node for node in graph.nodes for result in node.results}
+    numbers: dict[int, int] = {}
+
+    def find_scan(array: Any) -> int | None:
+        node = producers.get(array) if isinstance(array, GraphArray) else None
+        if node is None:
+            return None
+        if _stacks_gradients(node):
+            return numbers.setdefault(id(node.equations[-1]), len(numbers))
+        is_unary = len(node.operands) == 1 and node.operands[0].shape == array.shape
+        is_elementwise = node.kind in (OpKind.ELEMENTWISE, OpKind.ANNOTATION)
+        return find_scan(node.operands[0]) if is_unary and is_elementwise else None
+
+    return jax.tree.map(find_scan, gradients)
 
 
 def _make_sources(

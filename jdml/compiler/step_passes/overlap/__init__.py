@@ -12,10 +12,17 @@ computes a few gradients, and separates the rounds with optimization barriers (`
 The arithmetic, the gradient buckets and the random keys do not change. A step with side effects,
 such as prints or callbacks, keeps its order.
 
+Scanned layers have no such rounds, so ``scans`` moves their reductions into the next iteration.
+
 Reading order:
 
 1. ``backward`` assigns the gradients to rounds.
 2. ``exchanges`` assigns each collective of the Optax chain to the round after its operands'.
 3. ``combining`` merges the small collectives of a round.
 4. ``barriers`` makes each round wait for the collectives of the previous round.
+5. ``layer_reductions`` finds the reductions in a scan's body, and ``scans`` runs them in the loop
+   of ``delayed_loop``.
+6. ``layer_exchanges`` first moves a codec's exchange into that body, with ``layer_slices``.
+
+``regions`` splits a ``shard_map`` for all of them.
 """

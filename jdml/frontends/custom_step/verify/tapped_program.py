@@ -88,7 +88,7 @@ class _TappedGradient(PlannedGradient):
     """Marks the loss, the gradients that the step uses, and what it gives to ``codec=``."""
 
     def __init__(self, gradient: PlannedGradient, mesh: Mesh, site: int) -> None:
-        super().__init__(gradient.task, gradient.plan, mesh)
+        super().__init__(gradient.task, gradient.plan, mesh, gradient.overlaps_scans)
         self._site = site
 
     def __call__(

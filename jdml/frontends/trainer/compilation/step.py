@@ -130,7 +130,7 @@ def build_step(task: Task, plan: StepPlan) -> BuiltStep:
         shares_keys=task.has_auto_local_steps and task.average is None,
         constrain_activations=options.constrain_activations,
     )
-    xla_options = get_compiler_options(options, mesh, plan.remat.value, [task])
+    xla_options = get_compiler_options(options, mesh, plan.policy, [task])
     init_state, step = make_step_from_config(config, 1, xla_options, options.host_batch)
     abstract = init_state.abstract(task.params, jax.eval_shape(jax.random.key, 0), task.model_state)
     if task.loss_per_worker or task.accumulate > 1 or options.privacy:

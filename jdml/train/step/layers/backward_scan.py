@@ -2,14 +2,8 @@
 
 JAX's backward pass of a scan stacks the gradients of all layers. This scan instead carries the
 stacked parameters and related arrays, such as optimizer moments, through the backward loop, and
-overwrites one layer's slice per iteration::
-
-    pending = backward(last)
-    for i in reversed(range(last)):
-        new = consumer.update_layer(arrays, pending, i + 1)  # can overlap with the next line
-        pending = backward(i)
-        arrays[i + 1] = new
-    arrays[0] = consumer.update_layer(arrays, pending, 0)
+overwrites one layer's slice per iteration. The loop is ``run_delayed_loop``, so a layer's update
+runs beside the next layer's backward pass.
 
 A ``custom_vjp`` rule can only return cotangents, so the new arrays are returned as the cotangents
 of the old ones. ``in_backward.py`` uses this to overlap the gradient exchange with the backward
@@ -24,6 +18,7 @@ import jax.numpy as jnp
 
 from jdml._typing import PyTree
 from jdml.compiler.gradient_passes.frozen import filter_trainable, merge_trainable
+from jdml.compiler.step_passes.overlap.delayed_loop import get_layer, run_delayed_loop, set_layer
 from jdml.sharding.operations.layer_scan import LayerFn, plain_scan
 
 IndexedLeaves = dict[int, jax.Array]
@@ -43,11 +38,6 @@ class GradientConsumer(NamedTuple):
     begin: Callable[[], IndexedLeaves]
     update_layer: Callable[[IndexedLeaves, PyTree, jax.Array], IndexedLeaves]
     get_params: Callable[[IndexedLeaves], PyTree]
-
-
-def get_layer(tree: PyTree, index: jax.Array | int) -> PyTree:
-    """Returns one layer's slice of each stacked array."""
-    return jax.tree.map(lambda x: jax.lax.dynamic_index_in_dim(x, index, keepdims=False), tree)
 
 
 def consuming_scan(
@@ -103,32 +93,25 @@ def consuming_scan(
             d_shared, d_carry, d_xs = accumulated
             # XLA's GPU compiler fuses kernels that read the same array. If this read were fused
             # with the previous layer's update, all matmuls would wait for that layer's exchange.
-            # For the same reason, the loop computes the layer index instead of reading it from an
-            # array.
             params = jax.lax.optimization_barrier(consumer.get_params(arrays))
             weights, x, residuals, d_y = get_layer((params, xs, pullbacks, d_ys), index)
             pullback = _restore_inputs(residuals, (shared, weights, x))
             ((d_shared_here, d_carry, gradients, d_x),) = pullback((d_carry, d_y))
             d_shared = jax.tree.map(jnp.add, d_shared, d_shared_here)
-            return gradients, (d_shared, d_carry, _set_layer(d_xs, d_x, index))
+            return gradients, (d_shared, d_carry, set_layer(d_xs, d_x, index))
 
-        def loop_body(iteration: jax.Array, state: PyTree) -> PyTree:
-            arrays, pending, accumulated = state
-            index = num_layers - 2 - iteration
-            slices = consumer.update_layer(arrays, pending, index + 1)
-            backward_results = differentiate(index, arrays, accumulated)
-            # XLA updates an array in place only if all reads precede the write.
-            slices, backward_results = jax.lax.optimization_barrier((slices, backward_results))
-            return _set_layer(arrays, slices, index + 1), *backward_results
-
-        arrays = consumer.begin()
         d_shared, d_xs = jax.tree.map(jnp.zeros_like, filter_trainable((shared, xs)))
-        last = differentiate(num_layers - 1, arrays, (d_shared, d_carry, d_xs))
-        arrays, pending, (d_shared, d_carry, d_xs) = jax.lax.fori_loop(
-            0, num_layers - 1, loop_body, (arrays, *last), unroll=unroll
+        arrays, (d_shared, d_carry, d_xs) = run_delayed_loop(
+            differentiate,
+            lambda index, arrays, gradients: consumer.update_layer(arrays, gradients, index),
+            consumer.begin(),
+            (d_shared, d_carry, d_xs),
+            num_layers=num_layers,
+            reverse=True,
+            unroll=unroll,
+            reads_stacks=True,
         )
-        slices = jax.lax.optimization_barrier(consumer.update_layer(arrays, pending, jnp.int32(0)))
-        return d_shared, d_carry, None, d_xs, _set_layer(arrays, slices, 0)
+        return d_shared, d_carry, None, d_xs, arrays
 
     scan.defvjp(forward, backward)
     return scan([jnp.asarray(x) for x in traced.consts], carry, params, xs, outlets)
@@ -163,10 +146,4 @@ def _restore_inputs(pullback: PyTree, inputs: PyTree) -> PyTree:
         lambda x: leaves[x] if isinstance(x, _InputReference) else x,
         pullback,
         is_leaf=lambda x: isinstance(x, _InputReference),
-    )
-
-
-def _set_layer(tree: PyTree, slices: PyTree, index: jax.Array | int) -> PyTree:
-    return jax.tree.map(
-        lambda x, new: jax.lax.dynamic_update_index_in_dim(x, new, index, 0), tree, slices
     )

@@ -40,6 +40,7 @@ from jdml.compiler.gradient_passes.frozen import (
     filter_trainable,
     unwrap_lookahead,
 )
+from jdml.compiler.step_passes.overlap.delayed_loop import get_layer
 from jdml.runtime.warn import warn_once_per_job
 from jdml.runtime.warning_categories import PerformanceWarning
 from jdml.sharding.operations.layer_scan import LayerFn, override_scan, plain_scan
@@ -53,7 +54,6 @@ from jdml.train.step.layers.backward_scan import (
     GradientConsumer,
     IndexedLeaves,
     consuming_scan,
-    get_layer,
 )
 from jdml.train.step.layers.layer_update import LayerUpdate
 from jdml.train.step.loss.worker_weighting import average_worker_metrics

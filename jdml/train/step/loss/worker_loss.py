@@ -92,6 +92,7 @@ class WorkerLoss:
             partial_axes=config.partial_axes,
             reduces_after_loop=has_loop and may_defer,
             constrains_activations=config.constrain_activations,
+            overlaps_scans=config.overlaps_scans,
         )
 
     def make_gradient_fn(

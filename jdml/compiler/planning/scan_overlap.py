@@ -1,0 +1,60 @@
+"""Decides whether a step on GPUs sends the gradients of scanned layers during its backward pass.
+
+The decision takes the form of XLA options, which also select the pass ``scan_overlap``. A user
+therefore turns both on or off in ``compiler_options=``.
+"""
+
+from collections.abc import Sequence
+from typing import Any
+
+import jax
+from jax.sharding import Mesh
+
+from jdml.communicate.exchange import can_exchange_by_layer
+from jdml.compiler.step_passes.overlap.backward import LARGE
+from jdml.compiler.task import LossTask
+from jdml.sharding.mesh import WORKERS
+from jdml.sharding.programs.overlap import QUEUE_ON_GPU
+from jdml.tracing.primitives import OpKind, get_op_kind
+from jdml.tracing.walk import get_scan_counts, get_size, walk_equations
+
+_QUEUE_LENGTH = 8
+"""With fewer collectives in flight, XLA waits for FSDP's; more gain nothing."""
+
+_SUITED_AXES = {WORKERS, "fsdp", "expert"}
+"""Over other axes, a layer waits for its activations, which would queue up behind the weights."""
+
+_LATENCY_MODEL = "xla_gpu_enable_analytical_sol_latency_estimator"
+
+
+def choose_scan_overlap_options(mesh: Mesh, tasks: Sequence[LossTask]) -> dict[str, Any]:
+    """Returns the XLA options for a step without micro-batches; none if it would gain nothing."""
+    axes = {axis for axis, size in mesh.shape.items() if size > 1}
+    if WORKERS not in axes or not axes <= _SUITED_AXES:
+        return {}
+    if not all(map(_can_send_by_layer, tasks)) or not any(map(_has_large_stacks, tasks)):
+        return {}
+    options: dict[str, Any] = {QUEUE_ON_GPU: _QUEUE_LENGTH}
+    if any(task.data_codec is not None for task in tasks):
+        # With its analytical model, XLA schedules nothing during a codec's all-to-alls.
+        options[_LATENCY_MODEL] = False
+    return options
+
+
+def _can_send_by_layer(task: LossTask) -> bool:
+    if task.loss_per_worker or task.options.privacy is not None:
+        return False
+    has_method = task.prefers_data_parallelism
+    return not has_method or can_exchange_by_layer(task.data_codec)
+
+
+def _has_large_stacks(task: LossTask) -> bool:
+    """Checks for a scan over trained weights with large slices, unlike a scan over time steps."""
+    trained_sizes = {weight.size for weight in jax.tree.leaves(task.trained)}
+    for equation in walk_equations(task.jaxpr):
+        if get_op_kind(equation) is OpKind.SCAN and equation.params["length"] > 1:
+            stacked = equation.invars[sum(get_scan_counts(equation)) :]
+            sizes = trained_sizes.intersection(map(get_size, stacked))
+            if max(sizes, default=0) >= LARGE * equation.params["length"]:
+                return True
+    return False
