@@ -25,7 +25,7 @@ from rich.table import Table
 
 import jdml
 from benchmarks.harness.machine import console_of_tables
-from benchmarks.scaling.by_hand import AXES, lower_by_hand
+from benchmarks.scaling.by_hand import AXES, list_option_sets, lower_by_hand
 from benchmarks.scaling.decoder import lower_decoder
 from benchmarks.scaling.flax_fp8 import lower_with_flax_fp8
 from benchmarks.scaling.jobs import JOBS, Job
@@ -41,6 +41,7 @@ COLUMNS = {
     "waiting": "of it waiting, ms",
     "within": "GB within nodes",
     "between": "GB between nodes",
+    "options": "XLA options",
 }
 
 
@@ -71,8 +72,18 @@ def lower(job: Job, way: str) -> jax.stages.Lowered:
     return lower_by_hand(job, jax.sharding.Mesh(grid, AXES))
 
 
-def measure(compiled: jax.stages.Compiled) -> dict[str, float]:
-    """Returns the figures of ``COLUMNS``."""
+def compile_row(job: Job, way: str) -> tuple[jax.stages.Compiled, str]:
+    """Returns the compiled step and the name of its XLA options; by hand, the fastest ones."""
+    lowered = lower(job, way)
+    if way != "hand":
+        return lowered.compile(), "jdml"
+    candidates = {name: lowered.compile(options) for name, options in list_option_sets(job).items()}
+    fastest = min(candidates, key=lambda name: estimate_step_time(candidates[name]).seconds)
+    return candidates[fastest], fastest
+
+
+def measure(compiled: jax.stages.Compiled) -> dict[str, Any]:
+    """Returns the numbers of ``COLUMNS``."""
     estimate = estimate_step_time(compiled)
     return {
         "gigabytes": round(peak_bytes(compiled) / 1e9, 1),
@@ -88,8 +99,8 @@ def main(rows: tuple[str, ...] = (), hlo: Path | None = None) -> None:
 
     Args:
       rows: What to compile, as ``JOB-WAY``; ``jobs.py`` lists the jobs. The ways ``trainer`` and
-        ``jit`` give only the mesh to ``jdml.Trainer`` and ``jdml.jit``, ``hand`` uses no jdml,
-        and ``decoder`` is the step of ``jdml train``.
+        ``jit`` give only the mesh to ``jdml.Trainer`` and ``jdml.jit``, ``hand`` uses no jdml
+        and gets the fastest of several XLA options, and ``decoder`` is the step of ``jdml train``.
       hlo: A folder for the text of the compiled programs.
     """
     if unknown := sorted(set(rows) - set(ROWS)):
@@ -98,12 +109,12 @@ def main(rows: tuple[str, ...] = (), hlo: Path | None = None) -> None:
     for row in rows:
         start = time.process_time()
         with compiling_without_gpus():
-            compiled = lower(*ROWS[row]).compile()
+            compiled, options = compile_row(*ROWS[row])
         console.print(f"{row} took {time.process_time() - start:.0f} processor seconds")
         if hlo is not None:
             hlo.mkdir(parents=True, exist_ok=True)
             (hlo / f"{row}.txt").write_text(compiled.as_text(), "utf-8")
-        figures = measure(compiled)
+        figures = measure(compiled) | {"options": options}
         results = json.loads(RESULTS.read_text("utf-8")) | {row: figures}
         RESULTS.write_text(json.dumps(results, indent=2, sort_keys=True) + "\n", "utf-8")
     results = json.loads(RESULTS.read_text("utf-8"))

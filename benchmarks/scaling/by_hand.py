@@ -17,6 +17,8 @@ from jax.sharding import Mesh
 from benchmarks.memory.by_hand import POLICIES, lower_sharded_step
 from benchmarks.memory.models import Llama, LlamaLayer, with_positions
 from benchmarks.scaling.jobs import Job
+from jdml.compiler.planning.scan_overlap import QUEUE_LENGTH
+from jdml.sharding.programs.overlap import QUEUE_ON_GPU
 
 AXES = ("data", "fsdp", "seq", "model")
 BATCH, WEIGHTS = ("data", "fsdp"), ("fsdp", "seq")
@@ -25,6 +27,29 @@ RESIDUAL = jax.P(BATCH, ("seq", "model"), None)
 GATHERED = jax.P(BATCH, "seq", None)
 HIDDEN = jax.P(BATCH, "seq", "model")
 HEADS = jax.P(BATCH, None, ("model", "seq"), None)
+
+MAXTEXT_OPTIONS = {
+    "xla_gpu_pipeline_all_gather": "COLLECTIVE_PIPELINING_MODE_ON",
+    "xla_gpu_pipeline_reduce_scatter": "COLLECTIVE_PIPELINING_MODE_ON",
+    "xla_gpu_pipeline_all_reduce": "COLLECTIVE_PIPELINING_MODE_ON",
+    "xla_gpu_enable_triton_gemm": False,
+    "xla_gpu_all_reduce_combine_threshold_bytes": 2**30,
+    "xla_gpu_all_gather_combine_threshold_bytes": 2**27,
+    "xla_gpu_reduce_scatter_combine_threshold_bytes": 2**27,
+    "xla_gpu_enable_while_loop_double_buffering": True,
+    "xla_gpu_enable_all_gather_combine_by_dim": False,
+    "xla_gpu_enable_reduce_scatter_combine_by_dim": False,
+    "xla_disable_hlo_passes": "rematerialization",
+}
+"""The XLA options of MaxText's script for Llama 3.1 405B on H100s, with the names of jax 0.12."""
+
+
+def list_option_sets(job: Job) -> dict[str, dict[str, Any]]:
+    """Returns the XLA options to try for the step, each on top of jdml's defaults."""
+    sets: dict[str, dict[str, Any]] = {"jdml": {}, "MaxText": MAXTEXT_OPTIONS}
+    if job.sizes.get("data", 1) > 1:
+        sets["jdml for scans"] = {QUEUE_ON_GPU: QUEUE_LENGTH}
+    return sets
 
 
 def sharded_loss(model: Llama, batch: Any, mesh: Mesh, job: Job) -> jax.Array:

@@ -223,11 +223,10 @@ def _exchange_layers(
     def exchange_layer(slices: PyTree) -> PyTree:
         *trees, key = slices
         # With a layer dim of size 1, the specs of the stacked leaves apply.
-        trees = jax.tree.map(lambda x: x[None], trees)
+        layer, residual = jax.tree.map(lambda x: x[None], trees)
         layer_wire = dataclasses.replace(wire, key=key, cargo=None)
-        return jax.tree.map(
-            lambda x: x[0], exchange_mean(*trees, axis, codec, topology, layer_wire)
-        )
+        results = exchange_mean(layer, residual, axis, codec, topology, layer_wire)
+        return jax.tree.map(lambda x: x[0], results)
 
     with jax.named_scope(LAYER_EXCHANGE_SCOPE):
         return jax.lax.map(exchange_layer, (tree, state, keys))

@@ -64,8 +64,8 @@ class GradientStage:
       split_report: How :meth:`accumulate` last split the loss, or why it could not.
       exact_gradients: The paths of the gradients that :meth:`keep_partials` could not keep fully
         partial in its last call. They are summed exactly, wholly or in part, before any codec.
-      stacked_gradients: For each scan that the step pass ``scan_overlap`` will rewrite, the paths of
-        the gradients that it stacked in that call.
+      stacked_gradients: For each scan that the step pass ``scan_overlap`` will rewrite, the paths
+        of the gradients that it stacked in that call.
     """
 
     def __init__(

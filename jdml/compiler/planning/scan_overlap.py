@@ -18,7 +18,7 @@ from jdml.sharding.programs.overlap import QUEUE_ON_GPU
 from jdml.tracing.primitives import OpKind, get_op_kind
 from jdml.tracing.walk import get_scan_counts, get_size, walk_equations
 
-_QUEUE_LENGTH = 8
+QUEUE_LENGTH = 8
 """With fewer collectives in flight, XLA waits for FSDP's; more gain nothing."""
 
 _SUITED_AXES = {WORKERS, "fsdp", "expert"}
@@ -34,7 +34,7 @@ def choose_scan_overlap_options(mesh: Mesh, tasks: Sequence[LossTask]) -> dict[s
         return {}
     if not all(map(_can_send_by_layer, tasks)) or not any(map(_has_large_stacks, tasks)):
         return {}
-    options: dict[str, Any] = {QUEUE_ON_GPU: _QUEUE_LENGTH}
+    options: dict[str, Any] = {QUEUE_ON_GPU: QUEUE_LENGTH}
     if any(task.data_codec is not None for task in tasks):
         # With its analytical model, XLA schedules nothing during a codec's all-to-alls.
         options[_LATENCY_MODEL] = False

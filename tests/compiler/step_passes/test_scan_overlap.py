@@ -10,7 +10,7 @@ import pytest
 import jdml
 from jdml.aggregate import mean_gradients
 from jdml.communicate import error_feedback
-from jdml.communicate.codecs import int8, top_k
+from jdml.communicate.codecs import int8, qsgd, top_k
 from jdml.compiler.step_passes.overlap.scans import with_overlapped_scans
 from jdml.sharding import collectives, make_mesh
 from jdml.sharding.programs.overlap import QUEUE_ON_GPU, SCHEDULER_ON_GPU
@@ -102,7 +102,7 @@ def assert_is_rounded(update, expected):
 
 @pytest.mark.slow
 @pytest.mark.core
-@pytest.mark.parametrize("codec", [error_feedback(int8()), int8(stochastic=True)], ids=str)
+@pytest.mark.parametrize("codec", [error_feedback(int8()), qsgd(127)], ids=str)
 def test_a_codec_runs_in_the_backward_loop(params, codec):
     tx = optax.chain(mean_gradients("data", codec), CLIPPED_SGD)
     update, metrics, runs = train(params, tx)

@@ -50,9 +50,8 @@ def _run_segments(
     results: dict[int, Any] = {}
     for number, segment in enumerate(segments):
         positions = [i for i, output in enumerate(body.outputs) if owners[output] == number]
-        read_later = {
-            x for later in segments[number + 1 :] for x in collect_inputs(later.equations)
-        }
+        later_segments = segments[number + 1 :]
+        read_later = {x for later in later_segments for x in collect_inputs(later.equations)}
         passed_on = [x for x in collect_outputs(segment.equations) if x in read_later]
         finals, intermediates = _run_segment(
             region, body, segment, outer_values, positions, passed_on
