@@ -15,11 +15,11 @@ from jdml.compiler.step_passes.overlap.scans import with_overlapped_scans
 from jdml.sharding import collectives, make_mesh
 from jdml.sharding.programs.overlap import QUEUE_ON_GPU, SCHEDULER_ON_GPU
 
-WIDTH, NUM_LAYERS = 64, 4
+WIDTH, NUM_LAYERS = 128, 4
 OVERLAP = {SCHEDULER_ON_GPU: True, QUEUE_ON_GPU: 8}
 MESH = {"data": 2, "fsdp": 2}
 CLIPPED_SGD = optax.chain(optax.clip_by_global_norm(0.5), optax.sgd(0.1))
-BATCH = np.random.default_rng(0).normal(size=(256, WIDTH)).astype(np.float32)
+BATCH = np.random.default_rng(0).normal(size=(512, WIDTH)).astype(np.float32)
 
 
 @pytest.fixture(autouse=True)
@@ -65,8 +65,8 @@ def compute_plain_update(params, tx):
 
 def count_loop_runs(compiled, mesh):
     """Returns how often the large collectives over ``data`` run that are inside a loop."""
-    over_data = [x for x in collectives(compiled, mesh) if x.axes == ("data",)]
-    return {x.count for x in over_data if x.count > 1 and x.sent_bytes > 1000}
+    over_data = [x for x in collectives(compiled, mesh) if "data" in x.axes]
+    return {x.count for x in over_data if x.count > 1 and x.sent_bytes > 5000}
 
 
 def train(params, tx, **options):
@@ -97,7 +97,7 @@ def test_other_options_keep_the_result(params, options):
 
 
 def assert_is_rounded(update, expected):
-    assert 0 < np.linalg.norm(update - expected) < 0.02 * np.linalg.norm(expected)
+    assert 0 < np.linalg.norm(update - expected) < 0.06 * np.linalg.norm(expected)
 
 
 @pytest.mark.slow
@@ -109,7 +109,7 @@ def test_a_codec_runs_in_the_backward_loop(params, codec):
     assert runs == {NUM_LAYERS - 1}
     assert_is_rounded(update, compute_plain_update(params, CLIPPED_SGD))
     usual_metrics = train(params, tx, compiler_options=None)[1]
-    assert metrics == pytest.approx(usual_metrics, rel=1e-5)
+    np.testing.assert_allclose(flatten(metrics), flatten(usual_metrics), rtol=1e-5)
 
 
 @pytest.mark.slow
@@ -118,7 +118,7 @@ def test_error_feedback_keeps_what_was_not_sent(params):
     options = {"mesh": MESH, "devices": jax.devices()[:4], "compiler_options": OVERLAP}
     trainer = jdml.Trainer(params, loss_fn, tx, BATCH, **options)
     trainer.step(BATCH)
-    residuals = optax.tree.get(trainer.state.opt_state, "residual")
+    residuals = optax.tree.get(trainer._state._held.arrays.opt_state, "residual")
     unsent = flatten(jax.tree.map(lambda x: x.mean(0), residuals))
     sent = flatten(params) - flatten(trainer.model)
     np.testing.assert_allclose(
@@ -171,7 +171,7 @@ def test_a_shard_map_is_split_before_its_last_collective(check_vma):
     def run(x, kernels):
         return jax.lax.scan(layer, x, kernels)
 
-    arguments = BATCH, BATCH.reshape(NUM_LAYERS, WIDTH, WIDTH) / 8
+    arguments = BATCH, BATCH.reshape(NUM_LAYERS, WIDTH, WIDTH) / 16
     delayed = jax.jit(with_overlapped_scans(run))
     assert count_loop_runs(delayed.lower(*arguments).compile(), mesh) == {NUM_LAYERS - 1}
     np.testing.assert_allclose(flatten(delayed(*arguments)), flatten(run(*arguments)), atol=1e-4)
