@@ -118,7 +118,7 @@ def test_error_feedback_keeps_what_was_not_sent(params):
     options = {"mesh": MESH, "devices": jax.devices()[:4], "compiler_options": OVERLAP}
     trainer = jdml.Trainer(params, loss_fn, tx, BATCH, **options)
     trainer.step(BATCH)
-    residuals = optax.tree.get(trainer._state._held.arrays.opt_state, "residual")
+    residuals = optax.tree.get(trainer._state._held.arrays, "residual")
     unsent = flatten(jax.tree.map(lambda x: x.mean(0), residuals))
     sent = flatten(params) - flatten(trainer.model)
     np.testing.assert_allclose(
@@ -130,7 +130,7 @@ def test_error_feedback_keeps_what_was_not_sent(params):
 @pytest.mark.filterwarnings("ignore::jdml.ResultWarning")
 @pytest.mark.parametrize(
     ("before", "codec", "expected_runs"),
-    [(optax.clip_by_global_norm(0.5), int8(), {NUM_LAYERS}), (optax.identity(), top_k(0.5), set())],
+    [(optax.clip_by_global_norm(0.5), int8(), {NUM_LAYERS}), (optax.identity(), top_k(0.01), set())],
     ids=["clipped first", "top_k"],
 )
 def test_an_exchange_that_needs_all_layers_follows_the_loop(params, before, codec, expected_runs):
