@@ -24,7 +24,7 @@ Index = jax.Array | int
 
 def run_delayed_loop(
     compute: Callable[[Index, PyTree, PyTree], tuple[PyTree, PyTree]],
-    finish: Callable[[Index, PyTree, PyTree], PyTree],
+    finish: Callable[[jax.Array, PyTree, PyTree], PyTree],
     stacks: PyTree,
     carry: PyTree,
     *,
