@@ -18,5 +18,8 @@ EXTRA_FORWARD_SCOPE = "jdml.extra_forward"
 HUGE_BIAS_BRANCH_NAME = "huge_bias"
 """The NAME in the scope ``branch.NAME`` of the conditional that leaves cuDNN for a huge bias."""
 
-LAYER_EXCHANGE_SCOPE = "jdml.layer_exchange"
-"""The ``jax.named_scope`` of the loop in which a codec exchanges stacked gradients by layer."""
+LAYER_EXCHANGE_SCOPE = f"{UPDATE_SCOPE}.layers"
+"""The ``jax.named_scope`` of the loop in which a codec exchanges stacked gradients by layer.
+
+It contains ``UPDATE_SCOPE``, so the exchange counts toward the optimizer wherever it is moved.
+"""

@@ -2,15 +2,18 @@
 
 import jax
 import jax.numpy as jnp
+import optax
 import pytest
 from jax.sharding import PartitionSpec as P
 
+import jdml
 from benchmarks.communication.overlap import CODECS, on_gpus
 from benchmarks.communication.trainer_overlap import compile_step
 from jdml.aggregate import mean_gradients
 from jdml.communicate.codecs import int8
-from jdml.plan import Layout
-from jdml.sharding import overlap, overlap_options, scan_layers
+from jdml.plan import Layout, estimate_step_time
+from jdml.sharding import gpu_devices, overlap, overlap_options, scan_layers
+from jdml.sharding.programs.overlap import QUEUE_ON_GPU
 from jdml.train import make_step
 from tests.gpu.programs import ADAM, compile_quickly, decoder_step, gpu_mesh, placed, repeated_waits
 
@@ -36,6 +39,30 @@ def test_the_products_of_a_layer_do_not_wait_for_the_update_of_the_previous_one(
     found = [one for one in overlap(compiled, mesh) if one.collective.loops]
     assert [one.collective.kind for one in found] == ["all-to-all", "all-gather"]
     assert found[1].flops
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("exchange", [optax.identity(), mean_gradients("data", int8())])
+def test_scanned_layers_wait_less_for_their_gradients(exchange):
+    def loss(kernels, x):
+        x, _ = jax.lax.scan(lambda x, w: (x + jnp.tanh(x @ w[0]) @ w[1], None), x, kernels)
+        return x.mean()
+
+    def estimate(**options):
+        trainer = jdml.Trainer(
+            lambda: (jnp.zeros((8, 2048, 2048)), jnp.zeros((8, 2048, 2048))),
+            loss,
+            optax.chain(exchange, optax.sgd(0.1)),
+            jax.ShapeDtypeStruct((16 * 8192, 2048), jnp.float32),
+            mesh={"data": 16},
+            devices=gpu_devices("h100", 16),
+            precision="bfloat16",
+            **options,
+        )
+        return estimate_step_time(compile_quickly(trainer.lower()))
+
+    turned_off = estimate(compiler_options={QUEUE_ON_GPU: 1})
+    assert estimate().waiting_seconds < 0.9 * turned_off.waiting_seconds
 
 
 @pytest.mark.slow

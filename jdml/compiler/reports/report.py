@@ -8,10 +8,12 @@ from rich.text import Text
 
 from jdml.compiler.gradient_passes.auto_sharding.explain import Explanation
 from jdml.compiler.planning.planned_step import get_compile_context
+from jdml.compiler.step_passes.overlap.scans import can_overlap_scans
 from jdml.compiler.xla_options import CompilerOptions
 from jdml.runtime.printable import for_print
 from jdml.sharding import overlap_options
 from jdml.sharding.inspection.describe import as_text
+from jdml.sharding.programs.overlap import LATENCY_MODEL_ON_GPU, QUEUE_ON_GPU
 
 
 @dataclasses.dataclass(frozen=True, repr=False)
@@ -40,9 +42,13 @@ def describe_compiler_options(options: CompilerOptions, mesh: Mesh) -> list[str]
     with get_compile_context(mesh):
         passed = options.passed
         overlap_names = list(overlap_options(mesh))
+    if can_overlap_scans(passed):
+        overlap_names += [QUEUE_ON_GPU, LATENCY_MODEL_ON_GPU]
     lines = []
     if overlap_names:
         values = ", ".join(f"{name}={passed[name]}" for name in overlap_names if name in passed)
         lines.append(f"the compiler's options for overlapping collectives: {values or 'none'}")
+    if can_overlap_scans(passed):
+        lines.append("scanned layers send their gradients during the backward pass")
     lines.extend(options.dropped.values())
     return lines

@@ -75,6 +75,8 @@ QUEUE_ON_GPU = "xla_gpu_experimental_parallel_collective_overlap_limit"
 If it is above 1, steps also get the pass in ``jdml.compiler.step_passes.overlap.scans``.
 """
 
+LATENCY_MODEL_ON_GPU = "xla_gpu_enable_analytical_sol_latency_estimator"
+
 GPU_COMBINE_BYTES = 2**18
 """The size up to which GPU programs combine reductions."""
 

@@ -1,5 +1,7 @@
 """Sending a scanned layer's gradients during the next layer changes no result; CPUs can run it."""
 
+import re
+
 import flax.linen as nn
 import jax
 import jax.numpy as jnp
@@ -130,7 +132,10 @@ def test_error_feedback_keeps_what_was_not_sent(params):
 @pytest.mark.filterwarnings("ignore::jdml.ResultWarning")
 @pytest.mark.parametrize(
     ("before", "codec", "expected_runs"),
-    [(optax.clip_by_global_norm(0.5), int8(), {NUM_LAYERS}), (optax.identity(), top_k(0.01), set())],
+    [
+        (optax.clip_by_global_norm(0.5), int8(), {NUM_LAYERS}),
+        (optax.identity(), top_k(0.01), set()),
+    ],
     ids=["clipped first", "top_k"],
 )
 def test_an_exchange_that_needs_all_layers_follows_the_loop(params, before, codec, expected_runs):
@@ -150,8 +155,11 @@ def test_a_custom_step(params, codec):
 
     options = {"mesh": MESH, "devices": jax.devices()[:4], "compiler_options": OVERLAP}
     step = jdml.jit(compute_update, codec=codec, **options)
+    compiled = step.lower(params, BATCH).compile()
     mesh = make_mesh(MESH, devices=jax.devices()[:4])
-    assert count_loop_runs(step.lower(params, BATCH).compile(), mesh) == {NUM_LAYERS - 1}
+    assert count_loop_runs(compiled, mesh) == {NUM_LAYERS - 1}
+    # By this scope, jdml's reports tell the codec's bytes from those of the loss.
+    assert bool(re.search(r"while/body/.*jdml\.update", compiled.as_text())) == (codec is not None)
     update, expected = flatten(step(params, BATCH)), compute_plain_update(params, CLIPPED_SGD)
     if codec is None:
         np.testing.assert_allclose(update, expected, atol=1e-6)

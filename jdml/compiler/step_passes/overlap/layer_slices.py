@@ -26,6 +26,7 @@ from jdml.tracing.interpret import (
     is_plain_call,
     read_values,
     run_equations,
+    use_source_info,
 )
 from jdml.tracing.primitives import OpKind, get_op_kind, get_primitive_name
 from jdml.tracing.scopes import LAYER_EXCHANGE_SCOPE
@@ -137,7 +138,8 @@ def _run_on_layer(
     if is_layer_exchange(equation):
         num_constants, _ = get_scan_counts(equation)
         rows = [jax.lax.squeeze(x, (0,)) for x in operands[num_constants:]]
-        results = evaluate(equation.params["jaxpr"], [*operands[:num_constants], *rows])
+        with use_source_info(equation):
+            results = evaluate(equation.params["jaxpr"], [*operands[:num_constants], *rows])
         return [jax.lax.expand_dims(x, (0,)) for x in results]
     if param := _SHAPE_PARAMS.get(get_primitive_name(equation)):
         shape = list(equation.params[param])
