@@ -9,11 +9,11 @@ from jax.sharding import PartitionSpec as P
 import jdml
 from benchmarks.communication.overlap import CODECS, on_gpus
 from benchmarks.communication.trainer_overlap import compile_step
+from benchmarks.memory.models import Llama, LlamaShape, cross_entropy
 from jdml.aggregate import mean_gradients
 from jdml.communicate.codecs import int8
 from jdml.plan import Layout, estimate_step_time
 from jdml.sharding import gpu_devices, overlap, overlap_options, scan_layers
-from jdml.sharding.programs.overlap import QUEUE_ON_GPU
 from jdml.train import make_step
 from tests.gpu.programs import ADAM, compile_quickly, decoder_step, gpu_mesh, placed, repeated_waits
 
@@ -42,27 +42,19 @@ def test_the_products_of_a_layer_do_not_wait_for_the_update_of_the_previous_one(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("exchange", [optax.identity(), mean_gradients("data", int8())])
-def test_scanned_layers_wait_less_for_their_gradients(exchange):
-    def loss(kernels, x):
-        x, _ = jax.lax.scan(lambda x, w: (x + jnp.tanh(x @ w[0]) @ w[1], None), x, kernels)
-        return x.mean()
-
-    def estimate(**options):
-        trainer = jdml.Trainer(
-            lambda: (jnp.zeros((8, 2048, 2048)), jnp.zeros((8, 2048, 2048))),
-            loss,
-            optax.chain(exchange, optax.sgd(0.1)),
-            jax.ShapeDtypeStruct((16 * 8192, 2048), jnp.float32),
-            mesh={"data": 16},
-            devices=gpu_devices("h100", 16),
-            precision="bfloat16",
-            **options,
-        )
-        return estimate_step_time(compile_quickly(trainer.lower()))
-
-    turned_off = estimate(compiler_options={QUEUE_ON_GPU: 1})
-    assert estimate().waiting_seconds < 0.9 * turned_off.waiting_seconds
+def test_scanned_layers_hardly_wait_for_their_all_reduces():
+    trainer = jdml.Trainer(
+        lambda: Llama(8, "scan", LlamaShape(vocabulary=1024)),
+        cross_entropy,
+        optax.sgd(0.1),
+        dict.fromkeys(("inputs", "targets"), jax.ShapeDtypeStruct((32, 4096), "int32")),
+        mesh={"data": 4, "fsdp": 8},
+        devices=gpu_devices("h100", 32),
+    )
+    exchanges = estimate_step_time(compile_quickly(trainer.lower())).communication
+    in_loop = [x for x in exchanges if x.axes == ("data",) and x.runs == 7]
+    total_seconds = sum(x.runs * x.seconds for x in in_loop)
+    assert sum(x.waiting_seconds for x in in_loop) < 0.4 * total_seconds
 
 
 @pytest.mark.slow

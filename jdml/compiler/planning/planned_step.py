@@ -86,7 +86,7 @@ def get_compiler_options(
         topology = options.topology(list(mesh.devices.flat))
         for_overlap[COMBINER_ON_GPU] = get_combine_bytes(topology, mesh.shape.get(WORKERS, 1))
         if policy.accumulate == 1:  # Otherwise the gradients are sent after the micro-batches.
-            for_overlap |= choose_scan_overlap_options(mesh, topology.chip.group, tasks)
+            for_overlap |= choose_scan_overlap_options(mesh, topology, tasks)
     return for_overlap | for_absent_gpus | for_remat | for_float8 | (options.compiler_options or {})
 
 

@@ -11,6 +11,7 @@ import jax
 from jax.sharding import Mesh
 
 from jdml.communicate.exchange import can_exchange_by_layer
+from jdml.compiler.costs.chips.topology import Topology
 from jdml.compiler.step_passes.overlap.backward import LARGE
 from jdml.compiler.task import LossTask
 from jdml.sharding.mesh import WORKERS
@@ -29,14 +30,16 @@ _LARGE_FOR_CODEC = 1 << 22
 
 
 def choose_scan_overlap_options(
-    mesh: Mesh, gpus_per_node: int, tasks: Sequence[LossTask]
+    mesh: Mesh, topology: Topology, tasks: Sequence[LossTask]
 ) -> dict[str, Any]:
     """Returns the XLA options for a step without micro-batches; none if it would gain nothing."""
     axes = {axis for axis, size in mesh.shape.items() if size > 1}
     if WORKERS not in axes or not axes <= _SUITED_AXES:
         return {}
+    if not topology.has_network:  # Within a node, XLA's own schedule is as fast or faster.
+        return {}
     # FSDP's own collectives would then fill the queue, and the layers would wait longer.
-    if mesh.shape.get("fsdp", 1) > gpus_per_node:
+    if mesh.shape.get("fsdp", 1) > topology.chip.group:
         return {}
     if not all(map(_can_send_by_layer, tasks)) or not any(map(_has_large_stacks, tasks)):
         return {}
