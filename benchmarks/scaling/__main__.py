@@ -78,7 +78,9 @@ def compile_row(job: Job, way: str) -> tuple[jax.stages.Compiled, str]:
     if way != "hand":
         return lowered.compile(), "jdml"
     candidates = {name: lowered.compile(options) for name, options in list_option_sets(job).items()}
-    fastest = min(candidates, key=lambda name: estimate_step_time(candidates[name]).seconds)
+    seconds = {name: estimate_step_time(compiled).seconds for name, compiled in candidates.items()}
+    seconds["jdml"] *= 0.99  # The others need more memory, which a smaller gain is not worth.
+    fastest = min(seconds, key=seconds.__getitem__)
     return candidates[fastest], fastest
 
 
