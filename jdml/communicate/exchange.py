@@ -12,6 +12,7 @@ its leaf is ignored.
 """
 
 import dataclasses
+import functools
 from collections.abc import Callable, Iterable, Set
 from typing import Any
 
@@ -43,6 +44,9 @@ all-reduce takes two round trips, while the cost of concatenating is spread over
 
 MIN_LAYER_ELEMENTS = 1 << 18
 """A stacked leaf with fewer elements per layer is exchanged as a whole."""
+
+_FIRST_STACK_KEY = 1 << 30
+"""Stacks fold numbers from this one into the key, whereas buckets fold in small ones."""
 
 
 def init_exchange(codec: Compression, params: PyTree) -> PyTree:
@@ -179,8 +183,10 @@ def exchange_used(
             means.update(leaves_with_paths(mean))
             residuals.update(leaves_with_paths(residual))
 
-    for paths in stacks:
-        exchange(paths, lambda x, e: _exchange_layers(x, e, axis, codec, topology, wire))
+    for number, paths in enumerate(stacks):
+        key = None if wire.key is None else jax.random.fold_in(wire.key, _FIRST_STACK_KEY + number)
+        stack_wire = dataclasses.replace(wire, key=key)
+        exchange(paths, functools.partial(_exchange_layers, axis, codec, topology, stack_wire))
     unstacked = (used - uncompressed).difference(*stacks)
     exchange(unstacked, lambda x, e: exchange_mean(x, e, axis, codec, topology, wire))
     exchange(used & uncompressed, lambda x, e: _exchange_exactly(x, e, axis, wire))
@@ -214,7 +220,7 @@ def _select_stacks(tree: PyTree, codec: Compression, wire: Wire) -> list[set[str
 
 
 def _exchange_layers(
-    tree: PyTree, state: PyTree, axis: Axis, codec: Compression, topology: str | None, wire: Wire
+    axis: Axis, codec: Compression, topology: str | None, wire: Wire, tree: PyTree, state: PyTree
 ) -> tuple[PyTree, PyTree]:
     """Runs :func:`exchange_mean` in a loop, which the compiler fuses with the backward pass."""
     num_layers = len(jax.tree.leaves(tree)[0])

@@ -333,7 +333,7 @@ def _find_stacking_scans(graph: DataflowGraph, gradients: PyTree) -> PyTree:
 
     def find_scan(array: Any) -> int | None:
         node = producers.get(array) if isinstance(array, GraphArray) else None
-        if node is None:
+        if node is None or node.name == "carry":  # A carry can be its own operand.
             return None
         if _stacks_gradients(node):
             return numbers.setdefault(id(node.equations[-1]), len(numbers))
