@@ -86,6 +86,11 @@ class LossTask(abc.ABC):
         return None
 
     @property
+    def has_error_feedback(self) -> bool:
+        """Whether each worker keeps the errors of :attr:`data_codec`."""
+        return False
+
+    @property
     def caller(self) -> str:
         """The name that prefixes errors and warnings."""
         return self.options.caller

@@ -29,7 +29,6 @@ def deep_mlp(large):
 MODELS = {"unrolled": deep_mlp, "scanned": ZOO["gpt_scan"]}
 KNOWN_DIFFERENCES = {
     ("unrolled", "feedback"): "XLA merges other all-gathers across the same barriers",
-    ("scanned", "feedback"): "only the Trainer overlaps it, which takes more memory",
     ("scanned", "admm"): "XLA's buffer assignment needs more temporary memory",
 }
 

@@ -53,6 +53,8 @@ def choose_scan_overlap_options(
 def _can_send_by_layer(task: LossTask) -> bool:
     if task.loss_per_worker or task.options.privacy is not None:
         return False
+    if task.has_error_feedback:  # The step would need more memory, so that is the user's choice.
+        return False
     has_method = task.prefers_data_parallelism
     return not has_method or can_exchange_by_layer(task.data_codec)
 

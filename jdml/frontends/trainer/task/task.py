@@ -22,7 +22,7 @@ from jdml._typing import PyTree
 from jdml.aggregate.description import PlacedMethod, find_methods, recording_inits
 from jdml.aggregate.mean_gradients import MeanGradientsSettings, is_compressed_mean, read_settings
 from jdml.communicate.codecs import Codec
-from jdml.communicate.compression import split_feedback
+from jdml.communicate.compression import Compression, keeps_errors, split_feedback
 from jdml.compiler.gradient_passes.fp8_scales import get_fp8_scales
 from jdml.compiler.gradient_passes.frozen import filter_trainable
 from jdml.compiler.pipeline.pipeline import Pipeline
@@ -176,7 +176,7 @@ class Task(LossTask):
         return task
 
     @functools.cached_property
-    def data_codec(self) -> Codec | None:
+    def _data_compression(self) -> Compression:
         """The codec of the chain's ``mean_gradients``, if that is the only method."""
         if not self.has_workers or self.options.privacy is not None:
             return None
@@ -191,8 +191,16 @@ class Task(LossTask):
         self._eval_shape_on_worker(find_settings, num_workers=2)
         if not found or found[0].uncompressed is not None:
             return None
-        codec, _ = split_feedback(found[0].codec)
+        return found[0].codec
+
+    @property
+    def data_codec(self) -> Codec | None:
+        codec, _ = split_feedback(self._data_compression)
         return codec if isinstance(codec, Codec) else None
+
+    @property
+    def has_error_feedback(self) -> bool:
+        return keeps_errors(self._data_compression)
 
     def count_optimizer_bytes(self, num_workers: int) -> float:
         """Returns the device memory of one worker's optimizer state and moving average."""
