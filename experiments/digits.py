@@ -1,25 +1,76 @@
 """scikit-learn's handwritten digits, distributed over workers; used by several experiments."""
 
 import sys
-from collections.abc import Iterator
+from collections.abc import Sequence
 from typing import NamedTuple
 
 import jax
 import numpy as np
-from jax.sharding import Mesh, NamedSharding
+from jax.sharding import Mesh
 from jax.sharding import PartitionSpec as P
 
 from jdml.partition.label_skew import label_skew
 from jdml.partition.samples import Sampler, permutation
 from jdml.runtime.extras import install_command
+from jdml.sharding import shard
 
 CLASSES = 10
+
+
+Batch = dict[str, jax.Array]
+
+
+class Batches:
+    """Endless batches on a mesh, of which each worker gets images from its own part.
+
+    Attributes:
+      position: The number of batches that have been drawn. A resumed training sets it.
+    """
+
+    def __init__(
+        self,
+        images: np.ndarray,
+        labels: np.ndarray,
+        parts: Sequence[np.ndarray],
+        batch: int,
+        seed: int,
+        mesh: Mesh,
+    ) -> None:
+        self.position = 0
+        self._images = images
+        self._targets = np.eye(CLASSES, dtype=np.float32)[labels]
+        self._parts = [(part, Sampler(len(part), batch, seed)) for part in parts]
+        self._mesh = mesh
+
+    def __iter__(self) -> "Batches":
+        return self
+
+    def __next__(self) -> Batch:
+        return self._place(self._draw_rows(), P("data"))
+
+    def take(self, num_batches: int) -> Batch:
+        """The next batches, stacked along a new first dim."""
+        rows = np.stack([self._draw_rows() for _ in range(num_batches)])
+        return self._place(rows, P(None, "data"))
+
+    def state(self) -> dict[str, int]:
+        """The position, for :func:`jdml.train.fit`."""
+        return {"position": self.position}
+
+    def _draw_rows(self) -> np.ndarray:
+        rows = [part[sampler.batch_at(self.position)] for part, sampler in self._parts]
+        self.position += 1
+        return np.concatenate(rows)
+
+    def _place(self, rows: np.ndarray, spec: P) -> Batch:
+        batch = {"inputs": self._images[rows], "targets": self._targets[rows]}
+        return shard(batch, self._mesh, spec)
 
 
 class Digits(NamedTuple):
     """The images of one run."""
 
-    batches: Iterator[dict[str, jax.Array]]
+    batches: Batches
     test_images: np.ndarray
     test_labels: np.ndarray
 
@@ -60,15 +111,5 @@ def divide(
     order = permutation(len(images), seed, 0)
     test, rest = np.split(order, [test_images])
     parts = label_skew(labels[rest], mesh.shape["data"], alpha, seed, min_samples=batch)
-    samplers = [Sampler(len(p), batch, seed) for p in parts]
-    placed = NamedSharding(mesh, P("data"))
-
-    def batches() -> Iterator[dict[str, jax.Array]]:
-        while True:
-            rows = np.concatenate(
-                [rest[part[next(s)]] for part, s in zip(parts, samplers, strict=True)]
-            )
-            one_hot = np.eye(CLASSES, dtype=np.float32)[labels[rows]]
-            yield jax.device_put({"inputs": images[rows], "targets": one_hot}, placed)
-
-    return Digits(batches(), images[test], labels[test])
+    batches = Batches(images, labels, [rest[part] for part in parts], batch, seed, mesh)
+    return Digits(batches, images[test], labels[test])

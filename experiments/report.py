@@ -19,6 +19,7 @@ from jdml.runtime.storage import replace_text
 ROOT = Path(__file__).parents[1]
 
 # Options of the short versions, which show the effect of an experiment but not its exact figures.
+# Those that compare times to a target last until their baseline has reached it.
 SHORT = {
     "your_model": "--steps 100",
     "pretrained": "--epochs 2",
@@ -31,10 +32,10 @@ SHORT = {
     "gossip": "--seeds 0 --training.steps 60 --averaging.compressed-rounds 1000 "
     "--graphs ring exponential complete",
     "admm": "--seeds 0 --rounds 40 --network.rounds 5",
-    "async_admm": "--seeds 0 --virtual-seconds 60",
-    "backup_workers": "--seeds 0 --steps 100",
-    "pace": "--seeds 0 --seconds 60",
-    "scale": "--workers 100 --virtual-seconds 20 --events 20000",
+    "async_admm": "--seeds 0",
+    "backup_workers": "--seeds 0",
+    "pace": "--seeds 0",
+    "scale": "--workers 100 --virtual-seconds 160 --events 20000",
     "ensemble": "--seeds 0 --alphas 1 --rounds 4",
     "random_partition": "--seeds 0 --steps 100 --learning-rates 0.03 --backbones 0 0.5 1",
     "linear": "--data digits --shrink 10 --max-seconds 2 --methods L-BFGS Newton-CG CoCoA+ Jacobi",
@@ -123,14 +124,13 @@ def outcome(result: Result) -> str:
     return f"{how} after {result.seconds:.0f} s"
 
 
-def claim_of(name: str) -> str:
-    """The claim in the experiment's README, as plain text."""
+def finding_of(name: str) -> str:
+    """The finding in the experiment's README, as plain text."""
     text = (ROOT / "experiments" / name / "README.md").read_text(encoding="utf-8")
-    claim = re.search(r"\*\*Claim\.?\*\*(.*?)\n\n", text, re.DOTALL)
-    if claim is None:
+    finding = re.search(r"\*\*Finding\.\*\*(.*?)\n\n", text, re.DOTALL)
+    if finding is None:
         return ""
-    plain = re.sub(r"[*`]|\]\([^)]*\)|\[", "", " ".join(claim[1].split()))
-    return re.sub(r"^\([^)]*\)[.:]? ", "", plain)  # without the source, which the README contains
+    return re.sub(r"[*`]|\]\([^)]*\)|\[", "", " ".join(finding[1].split()))
 
 
 def page_of(results: list[Result]) -> str:
@@ -139,8 +139,8 @@ def page_of(results: list[Result]) -> str:
         "<!doctype html><html lang='en'><meta charset='utf-8'>",
         "<meta name='viewport' content='width=device-width'>",
         f"<title>Experiments</title><style>{STYLE}</style><h1>Experiments</h1>",
-        "<p>These are short runs that demonstrate the experiments. The measured figures are in the "
-        "README of each experiment.</p><ul>",
+        "<p>Each section gives the finding of the full experiment, from its README, and then the "
+        "output of a short run, whose figures differ.</p><ul>",
     ]
     for result in results:
         kind = "failed" if result.status else "done"
@@ -151,7 +151,8 @@ def page_of(results: list[Result]) -> str:
         lines = result.text.splitlines()
         text = "\n".join(lines[-40:] if result.status else lines)
         parts += [
-            f"<h2 id='{result.name}'>{result.name}</h2><p>{html.escape(claim_of(result.name))}</p>",
+            f"<h2 id='{result.name}'>{result.name}</h2>",
+            f"<p><b>Finding of the full experiment.</b> {html.escape(finding_of(result.name))}</p>",
             f"<pre>{html.escape(result.command)}</pre>",
             f"<p class='{'failed' if result.status else 'done'}'>{outcome(result)}</p>",
         ]

@@ -20,8 +20,11 @@ import jdml
 from experiments.admm.config import UnlikeConfig
 from experiments.admm.convex import Problem
 from experiments.tables import make_table
+from experiments.trainings import Progress
 from jdml.aggregate import average_params, consensus_admm
 from jdml.aggregate.proximal import Proximal
+from jdml.runtime.messages import run_on_rank0
+from jdml.sharding import to_host
 
 Row = dict[str, Any]
 
@@ -96,18 +99,22 @@ def best_rate(c: UnlikeConfig, problem: Problem, contender: str, num_workers: in
     return min((Rate(x, last) for x in c.rates for last in (x, 0.0)), key=objective)
 
 
-def train(c: UnlikeConfig, problem: Problem, contender: str, mesh: Mesh) -> Iterator[Row]:
+def train(
+    c: UnlikeConfig, problem: Problem, contender: str, mesh: Mesh, progress: Progress
+) -> Iterator[Row]:
     """One row per round, which compares ``trainer.model`` with the exact solution."""
     start, batch = jax.tree.map(np.float32, (problem.start, problem.batch))
-    rate = best_rate(c, problem, contender, mesh.shape["data"])
+    # One host searches, so that all take the same rate.
+    rate = Rate(*run_on_rank0(lambda: best_rate(c, problem, contender, mesh.shape["data"])))
     optimizer = optimizer_of(c, contender, rate, problem.prox, mesh.shape["data"])
     quiet = Console(quiet=True)
     trainer = jdml.Trainer(start, problem.loss_fn, optimizer, batch, mesh=mesh, console=quiet)
     about = {"unlike": problem.name, "contender": contender, "rate": str(rate)}
-    for number in range(1, c.rounds + 1):
+    done = progress.restore_trainer(trainer) // c.local_steps
+    for number in range(done + 1, c.rounds + 1):
         for _ in range(c.local_steps):
             trainer.step(batch)
-        model = jax.tree.map(lambda x: np.asarray(x, np.float64), trainer.model)
+        model = jax.tree.map(lambda x: np.asarray(x, np.float64), to_host(trainer.model))
         w, exact = model["w"], problem.weights
         yield about | {
             "round": number,
@@ -116,6 +123,7 @@ def train(c: UnlikeConfig, problem: Problem, contender: str, mesh: Mesh) -> Iter
             "zeros": int(np.sum(w == 0)),
             "exact_zeros": int(np.sum(exact == 0)),
         }
+        progress.save_trainer_if_due(trainer)
 
 
 def table(c: UnlikeConfig, rows: list[Row]) -> Table:

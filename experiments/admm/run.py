@@ -19,6 +19,7 @@ import numpy as np
 import optax
 from flax import nnx
 from jax.sharding import Mesh
+from jax.sharding import PartitionSpec as P
 from rich.console import Console
 from rich.table import Table
 
@@ -27,12 +28,14 @@ from experiments.admm import beside_local_sgd, picture
 from experiments.admm.config import VARIANTS, Config
 from experiments.admm.convex import Problem, lasso, logistic, non_negative
 from experiments.digits import divide, read_digits
+from experiments.hosts import make_worker_mesh
 from experiments.progress import track
 from experiments.results import make_console, show, write_results, write_rows
 from experiments.tables import make_table, spread, spread_of
+from experiments.trainings import Progress, Trainings, open_trainings
 from jdml.aggregate import average_params, consensus_admm, mean_gradients
 from jdml.models import ConvNet
-from jdml.sharding import collectives, make_mesh
+from jdml.sharding import collectives, shard, to_host
 from jdml.train import make_step
 from jdml.train.monitor.progress import format_bytes
 
@@ -45,8 +48,7 @@ METHODS = ("ADMM", "averaging", "synchronous SGD")
 
 def main(config: Config) -> None:
     """Runs the three parts; writes tables and pictures."""
-    jax.config.update("jax_num_cpu_devices", config.workers)
-    mesh = make_mesh({"data": config.workers}, devices=jax.devices()[: config.workers])
+    mesh = make_worker_mesh(config.workers)
     console = make_console()
     console.print(f"Consensus ADMM on {config.workers} workers: convex problems, then a network")
     tables: list[Table] = []
@@ -56,18 +58,19 @@ def main(config: Config) -> None:
         show(console, table)
         console.print()
 
-    unlike_rows = compare_with_local_sgd(config, mesh, console)
-    finish(beside_local_sgd.table(config.unlike, unlike_rows))
     rows: list[Row] = []
-    with jax.enable_x64(True):
-        for problem in (
-            logistic(config.workers, config.ridge, config.seeds[0]),
-            lasso(config.workers, config.sparsity, config.seeds[0]),
-        ):
-            of_problem = compare_variants(config, problem, mesh, console)
-            finish(convex_table(config, problem, of_problem))
-            rows += of_problem
-    network_rows = compare_on_network(config, mesh, console)
+    with open_trainings(config, console, selectors=["seeds", "variants"]) as trainings:
+        unlike_rows = compare_with_local_sgd(config, mesh, trainings)
+        finish(beside_local_sgd.table(config.unlike, unlike_rows))
+        with jax.enable_x64(True):
+            for problem in (
+                logistic(config.workers, config.ridge, config.seeds[0]),
+                lasso(config.workers, config.sparsity, config.seeds[0]),
+            ):
+                of_problem = compare_variants(config, problem, mesh, trainings)
+                finish(convex_table(config, problem, of_problem))
+                rows += of_problem
+        network_rows = compare_on_network(config, mesh, trainings)
     tables.append(network_table(config, network_rows))
     show(console, tables[-1])
     files = {
@@ -79,7 +82,7 @@ def main(config: Config) -> None:
     write_results(config.out, tables, files, console)
 
 
-def compare_with_local_sgd(config: Config, mesh: Mesh, console: Console) -> list[Row]:
+def compare_with_local_sgd(config: Config, mesh: Mesh, trainings: Trainings) -> list[Row]:
     """The rows of every contender on every problem with unlike data."""
     problems = (
         lasso(config.workers, config.sparsity, None),
@@ -89,33 +92,40 @@ def compare_with_local_sgd(config: Config, mesh: Mesh, console: Console) -> list
     runs = itertools.product(problems, beside_local_sgd.CONTENDERS)
     rows: list[Row] = []
     for problem, contender in track(
-        runs, "non-IID data", console, lambda x: f"{x[0].name}: {x[1]}"
+        runs, "non-IID data", trainings.console, lambda x: f"{x[0].name}: {x[1]}"
     ):
-        rows += beside_local_sgd.train(config.unlike, problem, contender, mesh)
+        training = partial(beside_local_sgd.train, config.unlike, problem, contender, mesh)
+        rows += trainings.run(f"non-IID {problem.name}, {contender}", training)
     return rows
 
 
-def compare_variants(config: Config, problem: Problem, mesh: Mesh, console: Console) -> list[Row]:
+def compare_variants(
+    config: Config, problem: Problem, mesh: Mesh, trainings: Trainings
+) -> list[Row]:
     """The rows of every variant of ADMM on one convex problem."""
-    return [
-        {"problem": problem.name, "variant": name, **row}
-        for name in track(config.variants, problem.name, console)
-        for row in solve(config, problem, name, mesh)
-    ]
+    rows: list[Row] = []
+    for variant in track(config.variants, problem.name, trainings.console):
+        name = f"{problem.name}, {variant}, seed {config.seeds[0]}"
+        for row in trainings.run(name, partial(solve, config, problem, variant, mesh)):
+            rows.append({"problem": problem.name, "variant": variant, **row})
+    return rows
 
 
-def compare_on_network(config: Config, mesh: Mesh, console: Console) -> list[Row]:
+def compare_on_network(config: Config, mesh: Mesh, trainings: Trainings) -> list[Row]:
     """The rows of every method and seed on the digits."""
     images, labels = read_digits()
     runs = itertools.product(METHODS, config.seeds)
-    return [
-        {"method": method, "seed": seed, **row}
-        for method, seed in track(runs, "network", console, lambda x: f"{x[0]}, seed {x[1]}")
-        for row in train(config, method, images, labels, seed, mesh)
-    ]
+    rows: list[Row] = []
+    for method, seed in track(runs, "network", trainings.console, lambda x: f"{x[0]}, seed {x[1]}"):
+        training = partial(train, config, method, images, labels, seed, mesh)
+        for row in trainings.run(f"network, {method}, seed {seed}", training):
+            rows.append({"method": method, "seed": seed, **row})
+    return rows
 
 
-def solve(config: Config, problem: Problem, variant: str, mesh: Mesh) -> Iterator[Row]:
+def solve(
+    config: Config, problem: Problem, variant: str, mesh: Mesh, progress: Progress
+) -> Iterator[Row]:
     """One row per round: the residuals, and the distance of z from the exact solution."""
     tx = consensus_admm(
         # Full batches and a warm start: whole steps are short enough without a line search. Every
@@ -128,21 +138,23 @@ def solve(config: Config, problem: Problem, variant: str, mesh: Mesh) -> Iterato
         **VARIANTS[variant],
     )
     init_state, step = make_step(problem.loss_fn, tx, mesh)
-    state = init_state(jax.tree.map(jnp.asarray, problem.start), 0)
+    state, done = progress.restore(init_state(jax.tree.map(jnp.asarray, problem.start), 0))
+    batch = shard(problem.batch, mesh, P("data"))
 
     @jax.jit
     def round_(state: Any, batch: Any) -> Any:
         return jax.lax.scan(lambda s, _: step(s, batch), state, None, length=config.local_steps)
 
-    compiled = round_.lower(state, problem.batch).compile()
+    compiled = round_.lower(state, batch).compile()
     # The exchange is in a branch that runs in one step per round.
     sent = sum(c.sent_bytes for c in collectives(compiled, mesh) if c.conditional)
-    for number in range(1, config.rounds + 1):
-        state, metrics = compiled(state, problem.batch)
-        z = jax.device_get(state.opt_state.z)
+    for number in range(done + 1, config.rounds + 1):
+        state, metrics = compiled(state, batch)
+        z, metrics = to_host((state.opt_state.z, metrics))
         told = {k: float(v[-1]) for k, v in metrics.items() if k.startswith("admm_")}
         gap = problem.objective(z) / problem.best - 1
         yield {"round": number, "gap": gap, "bytes_sent": number * sent, **told}
+        progress.save_if_due(number, state)
 
 
 def convex_table(config: Config, problem: Problem, rows: list[Row]) -> Table:
@@ -184,7 +196,13 @@ def agrees_from(rows: list[Row]) -> int | None:
 
 
 def train(
-    config: Config, method: str, images: np.ndarray, labels: np.ndarray, seed: int, mesh: Mesh
+    config: Config,
+    method: str,
+    images: np.ndarray,
+    labels: np.ndarray,
+    seed: int,
+    mesh: Mesh,
+    progress: Progress,
 ) -> Iterator[Row]:
     """One row per round: test accuracy of the model that the workers share."""
     c = config.network
@@ -204,14 +222,17 @@ def train(
     digits = divide(images, labels, c.alpha, seed, mesh, batch=c.batch, test_images=c.test_images)
     model, batch = ConvNet(c.model, rngs=nnx.Rngs(seed)), next(digits.batches)
     trainer = jdml.Trainer(model, loss_fn, tx, batch, mesh=mesh, console=Console(quiet=True))
+    done = progress.restore_trainer(trainer)
+    digits.batches.position = done
     # Synchronous SGD takes the same number of steps, and so more rounds.
-    for number in range(1, c.rounds * c.local_steps // local_steps + 1):
+    for number in range(done // local_steps + 1, c.rounds * c.local_steps // local_steps + 1):
         for _ in range(local_steps):
-            metrics, batch = trainer.step(batch), next(digits.batches)
+            metrics = trainer.step(next(digits.batches))
         right = trainer.predict(digits.test_images / 16).argmax(-1) == digits.test_labels
         row = {"round": number, "steps": number * local_steps, "accuracy": float(right.mean())}
         told = {k: float(v) for k, v in metrics.items() if k.startswith("admm_")}
         yield {**row, "loss": float(metrics["loss"]), **told}
+        progress.save_trainer_if_due(trainer)
 
 
 def network_table(config: Config, rows: list[Row]) -> Table:

@@ -4,7 +4,7 @@ python experiments/aggregation/run.py --help
 """
 
 import runpy
-from collections.abc import Iterator
+from collections.abc import Callable, Generator, Iterator
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -24,26 +24,32 @@ from rich.table import Table
 from experiments.aggregation.config import Config
 from experiments.aggregation.methods import ENSEMBLES, METHODS, SGD
 from experiments.digits import Digits, divide, read_digits
+from experiments.hosts import make_worker_mesh
 from experiments.legends import legend_below
 from experiments.progress import track
 from experiments.results import make_console, show, write_results, write_rows
 from experiments.tables import make_table
+from experiments.trainings import Progress, open_trainings
 from jdml.aggregate import distill_ensemble, ensemble, vote
 from jdml.models import ConvNet
 from jdml.runtime.pictures import FONT, GREY, colour_of, make_panels, write_figure
-from jdml.sharding import make_mesh
+from jdml.sharding import to_host
 from jdml.train import MetricsLog, fit, make_step
 
 Row = dict[str, Any]
+Exchanges = Generator[Row, None, Any]
+"""Yields the rounds and bytes of each part of a training, and returns its final state."""
 
 ALONE = "alone: mean of models"
 DISTILL = "EC-DNN"
 LOCAL_STEPS, DISTILL_STEPS, RELABELLED = 16, 32, 4
+STEPS_PER_PART = 480
+"""A training can save after so many steps."""
 
 
 def main(config: Config) -> None:
     """Trains with all methods and seeds; writes a table and a picture."""
-    jax.config.update("jax_num_cpu_devices", config.workers)
+    mesh = make_worker_mesh(config.workers)
     console = make_console()
     console.print(
         f"A network of {config.model.num_params:,} parameters on digits; {config.workers} workers, "
@@ -53,29 +59,24 @@ def main(config: Config) -> None:
     rows: list[Row] = []
     trained = [n for n in config.methods if not n.startswith("alone")]
     trained += [ALONE] if len(trained) < len(config.methods) else []
-    for name in track(trained, "training", console):
-        rows += train(config, name, images, labels)
+    with open_trainings(config, console, selectors=["methods", "seeds"]) as trainings:
+        for name in track(trained, "training", console):
+            train = make_trainer(config, name, images, labels, mesh)
+            for seed in config.seeds:
+                log = trainings.run(f"{name}, seed {seed}", partial(train, seed))
+                rows += [row for row in log if "method" in row]
     order = {name: number for number, name in enumerate(config.methods)}
     rows = [row for row in rows if row["method"] in order]
     write_report(config, sorted(rows, key=lambda row: order[row["method"]]), console)
 
 
-class Data:
-    """A run's batches in the form that :func:`jdml.train.fit` takes; they cannot be resumed."""
+def make_trainer(
+    config: Config, name: str, images: np.ndarray, labels: np.ndarray, mesh: Mesh
+) -> Callable[[int, Progress], Iterator[Row]]:
+    """``(seed, progress) ->`` the exchanges of each part of the run, and then its results.
 
-    def __init__(self, digits: Digits) -> None:
-        self.batches = digits.batches
-
-    def __next__(self) -> Any:
-        return next(self.batches)
-
-    def state(self) -> dict[str, Any]:
-        return {}
-
-
-def train(config: Config, name: str, images: np.ndarray, labels: np.ndarray) -> Iterator[Row]:
-    """One row per seed and result: the final error of the method, or of the combined models."""
-    mesh = make_mesh({"data": config.workers}, devices=jax.devices()[: config.workers])
+    A result has the key ``method``, and the final error of the method or of the combined models.
+    """
     graphdef = nnx.graphdef(nnx.eval_shape(lambda: ConvNet(config.model, rngs=nnx.Rngs(0))))
 
     def apply_fn(params: Any, inputs: jax.Array, key: Any = None) -> jax.Array:
@@ -92,43 +93,56 @@ def train(config: Config, name: str, images: np.ndarray, labels: np.ndarray) -> 
     )
     tx = METHODS[name].tx() if name in METHODS else optax.sgd(SGD, momentum=0.9)
     init_state, step = make_step(distil.loss_fn, tx, mesh)
-    for seed in config.seeds:
+
+    def distill_rounds(state: Any, done: int, digits: Digits, progress: Progress) -> Exchanges:
+        sent = distil.exchange(state.params, next(digits.batches)).sent
+        digits.batches.position += done * distil.batches_per_round
+        for number in range(done + 1, config.steps // (LOCAL_STEPS + DISTILL_STEPS) + 1):
+            state, _ = distil.round(step, state, digits.batches)
+            yield {"rounds": 1, "bytes_sent": sent}
+            progress.save_if_due(number, state)
+        return state
+
+    def take_steps(state: Any, done: int, digits: Digits, progress: Progress) -> Exchanges:
+        digits.batches.position = done
+        while done < config.steps:
+            log = MetricsLog(None)
+            last = min(done + STEPS_PER_PART, config.steps)
+            quiet = Console(quiet=True)
+            state, finished = fit(
+                step, state, digits.batches, last, mesh=mesh, log=log, console=quiet
+            )
+            done += len(log.rows)
+            sent = [row["bytes_per_step"] for row in log.rows]
+            # The mean of the loss takes a few bytes; the smallest exchange, 1 % of the model, some
+            # hundred.
+            yield {"rounds": sum(size > 256 for size in sent), "bytes_sent": sum(sent)}
+            progress.save_if_due(done, state, must_stop=not finished)
+        return state
+
+    def train(seed: int, progress: Progress) -> Iterator[Row]:
         digits = divide(
             images, labels, config.alpha, seed, mesh, batch=config.batch,
             test_images=config.test_images,
         )  # fmt: skip
         params = nnx.to_pure_dict(nnx.state(ConvNet(config.model, rngs=nnx.Rngs(seed))))
-        state = init_state(params, seed)
-        kept = bytes_per_device(state) / bytes_per_device(params)
-        if name == DISTILL:
-            batch = next(digits.batches)
-            rounds = config.steps // (LOCAL_STEPS + DISTILL_STEPS)
-            sent = rounds * distil.exchange(state.params, batch).sent
-            for _ in range(rounds):
-                state, _ = distil.round(step, state, digits.batches)
-        else:
-            state, rounds, sent = fitted(config, step, state, Data(digits), mesh)
+        state, done = progress.restore(init_state(params, seed))
+        copies = bytes_per_device(state) / bytes_per_device(params)
+        advance = distill_rounds if name == DISTILL else take_steps
+        state = yield from advance(state, done, digits, progress)
+        rounds = sum(row["rounds"] for row in progress.record.rows)
+        sent = sum(row["bytes_sent"] for row in progress.record.rows) if rounds else 0
         for answer, values in answers(name, apply_fn, step, state, digits).items():
             yield {
                 "method": answer,
                 "seed": seed,
                 "rounds": rounds,
                 "bytes_sent": sent,
-                "copies": kept,
+                "copies": copies,
                 **values,
             }
 
-
-def fitted(config: Config, step: Any, state: Any, data: Data, mesh: Mesh) -> tuple[Any, int, int]:
-    """``(state, rounds, bytes sent per device)``; rounds are steps that send more than the loss."""
-    log = MetricsLog(None)
-    quiet = Console(quiet=True)
-    state, finished = fit(step, state, data, config.steps, mesh=mesh, log=log, console=quiet)
-    if not finished:  # this experiment saves no checkpoints
-        raise KeyboardInterrupt
-    # The mean of the loss takes a few bytes; the smallest exchange, 1 % of the model, some hundred.
-    rounds = sum(row["bytes_per_step"] > 256 for row in log.rows)
-    return state, rounds, log.rows[-1]["bytes_sent"] if rounds else 0
+    return train
 
 
 def bytes_per_device(tree: Any) -> int:
@@ -148,10 +162,10 @@ def answers(name: str, apply_fn: Any, step: Any, state: Any, digits: Digits) -> 
         right = np.asarray(jnp.argmax(logits, -1) == labels).mean()
         return {"loss": float(losses.mean()), "accuracy": float(right)}
 
-    mean, _ = step.consensus(state)
+    mean, _ = to_host(step.consensus(state))
     if name in METHODS:
         return {name: score(apply_fn(mean, images))}
-    logits = jax.lax.map(lambda p: apply_fn(p, images), state.params)
+    logits = jax.lax.map(lambda p: apply_fn(p, images), to_host(state.params))
     if name == DISTILL:  # every worker has its own model, so this is their average score
         each = [score(own) for own in logits]
         return {name: {k: float(np.mean([s[k] for s in each])) for k in each[0]}}

@@ -20,6 +20,7 @@ from experiments.admm.convex import Problem, logistic
 from experiments.async_admm.config import Config
 from experiments.async_admm.report import named, plot, table_of
 from experiments.async_admm.task import Minimise
+from experiments.hosts import require_one_host
 from experiments.progress import track
 from experiments.results import make_console, show, write_results, write_rows
 from jdml.communicate.pace import (
@@ -40,6 +41,7 @@ Row = dict[str, Any]
 
 def main(config: Config) -> None:
     """Runs every barrier with every model of times; writes a table and a picture."""
+    require_one_host("simulates time", instead="admm")
     console = make_console()
     rows: list[Row] = []
     with jax.enable_x64(True):

@@ -3,6 +3,7 @@
 python experiments/backup_workers/run.py --help
 """
 
+import itertools
 import runpy
 from collections.abc import Iterator
 from functools import partial
@@ -16,6 +17,7 @@ import jax
 import numpy as np
 import optax
 from flax import nnx
+from jax.sharding import Mesh
 from rich.console import Console
 from rich.table import Table
 
@@ -23,10 +25,12 @@ import jdml
 from experiments.backup_workers.config import Config
 from experiments.curves import reached
 from experiments.digits import read_digits
+from experiments.hosts import make_worker_mesh
 from experiments.legends import legend_below
 from experiments.progress import track
 from experiments.results import make_console, show, write_results, write_rows
 from experiments.tables import make_table, spread, spread_of
+from experiments.trainings import Progress, open_trainings
 from jdml.aggregate import backup_workers
 from jdml.communicate.pace import Arrivals, heavy_tailed, log_normal
 from jdml.models import ConvNet
@@ -38,7 +42,7 @@ Row = dict[str, Any]
 
 def main(config: Config) -> None:
     """Runs every b with both models of arrival times; writes a table and a picture."""
-    jax.config.update("jax_num_cpu_devices", config.workers)
+    mesh = make_worker_mesh(config.workers)
     console = make_console()
     console.print(
         f"A network of {config.model.num_params:,} parameters on digits; {config.workers} workers, "
@@ -47,11 +51,14 @@ def main(config: Config) -> None:
     )
     images, labels = read_digits()
     rows: list[Row] = []
-    variants = [(name, b) for name in arrivals(config) for b in config.backups]
-    for name, b in track(variants, "training", console, lambda x: f"{x[0]} arrivals, b = {x[1]}"):
-        method = backup_workers("data", b, arrivals(config)[name])
-        for seed in config.seeds:
-            for row in train(config, method, images, labels, seed):
+    variants = itertools.product(arrivals(config), config.backups, config.seeds)
+    name_of = "{0[0]} arrivals, b = {0[1]}, seed {0[2]}".format
+    with open_trainings(config, console, selectors=["backups", "seeds"]) as trainings:
+        for variant in track(variants, "training", console, name_of):
+            name, b, seed = variant
+            method = backup_workers("data", b, arrivals(config)[name])
+            training = partial(train, config, method, images, labels, seed, mesh)
+            for row in trainings.run(name_of(variant), training):
                 rows.append({"arrivals": name, "backups": b, "seed": seed, **row})
     write_report(config, rows, console)
 
@@ -77,6 +84,8 @@ def train(
     images: np.ndarray,
     labels: np.ndarray,
     seed: int,
+    mesh: Mesh,
+    progress: Progress,
 ) -> Iterator[Row]:
     """One row every few steps: steps, simulated time since the start, and test loss."""
     test, rest = np.split(permutation(len(images), seed, 0), [config.test_images])
@@ -87,17 +96,21 @@ def train(
         loss_fn,
         optax.chain(method, optax.sgd(config.learning_rate, momentum=config.momentum)),
         (images[:size], labels[:size]),
-        mesh={"data": config.workers},
+        mesh=mesh,
         key=seed,
         console=Console(quiet=True),
     )
-    held_out, seconds = (images[test], labels[test]), 0.0
-    yield {"step": 0, "time": 0.0, **trainer.evaluate(held_out)}
-    for number in range(1, config.steps + 1):
-        chosen = rest[next(sampler)]
+    held_out = images[test], labels[test]
+    done = progress.restore_trainer(trainer)
+    if not done:
+        yield {"step": 0, "time": 0.0, **trainer.evaluate(held_out)}
+    seconds = progress.record.rows[-1]["time"]
+    for number in range(done + 1, config.steps + 1):
+        chosen = rest[sampler.batch_at(number - 1)]
         seconds += float(trainer.step((images[chosen], labels[chosen]))["backup_time"])
         if number % config.eval_every == 0:
             yield {"step": number, "time": seconds, **trainer.evaluate(held_out)}
+            progress.save_trainer_if_due(trainer)
 
 
 def run_of(rows: list[Row], name: str, b: int, seed: int) -> list[Row]:

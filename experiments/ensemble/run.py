@@ -23,10 +23,12 @@ from rich.table import Table
 
 from experiments.digits import Digits, divide, read_digits
 from experiments.ensemble.config import Config
+from experiments.hosts import make_worker_mesh
 from experiments.legends import legend_below
 from experiments.progress import track
 from experiments.results import make_console, show, write_results, write_rows
 from experiments.tables import make_table, spread, spread_of
+from experiments.trainings import Progress, open_trainings
 from jdml.aggregate import DistillEnsemble, average_params, distill_ensemble, ensemble
 from jdml.models import ConvNet
 from jdml.runtime.pictures import (
@@ -36,7 +38,7 @@ from jdml.runtime.pictures import (
     plain_log_scale,
     write_figure,
 )
-from jdml.sharding import collectives, make_mesh
+from jdml.sharding import collectives, to_host
 from jdml.train import make_step
 from jdml.train.monitor.progress import format_bytes
 
@@ -47,8 +49,7 @@ Row = dict[str, Any]
 def main(config: Config) -> None:
     """Runs every method with every distribution; writes a table and a picture."""
     images, labels = read_digits()
-    jax.config.update("jax_num_cpu_devices", config.workers)
-    mesh = make_mesh({"data": config.workers}, devices=jax.devices()[: config.workers])
+    mesh = make_worker_mesh(config.workers)
     console = make_console()
     console.print(
         f"A network of {config.model.num_params:,} parameters on digits; {config.workers} workers"
@@ -56,14 +57,21 @@ def main(config: Config) -> None:
     trainers = {name: make_trainer(config, name, mesh) for name in METHODS}
     runs = itertools.product(METHODS, config.alphas, config.seeds)
     rows: list[Row] = []
-    for name, alpha, seed in track(
-        runs, "training", console, lambda x: f"{x[0]}, alpha {x[1]:g}, seed {x[2]}"
-    ):
-        digits = divide(
-            images, labels, alpha, seed, mesh, batch=config.batch, test_images=config.test_images
-        )
-        mine = {"method": name, "alpha": alpha, "seed": seed}
-        rows += ({**mine, **row} for row in trainers[name](digits, seed))
+    name_of = "{0[0]}, alpha {0[1]:g}, seed {0[2]}".format
+    with open_trainings(config, console, selectors=["alphas", "seeds"]) as trainings:
+        for run in track(runs, "training", console, name_of):
+            name, alpha, seed = run
+            digits = divide(
+                images,
+                labels,
+                alpha,
+                seed,
+                mesh,
+                batch=config.batch,
+                test_images=config.test_images,
+            )
+            for row in trainings.run(name_of(run), partial(trainers[name], digits, seed)):
+                rows.append({"method": name, "alpha": alpha, "seed": seed, **row})
     tables = [table_of(config, rows, alpha) for alpha in config.alphas]
     show(console, *tables)
     files = {
@@ -78,8 +86,10 @@ def cross_entropy(logits: jax.Array, targets: jax.Array) -> jax.Array:
     return jnp.mean(optax.softmax_cross_entropy(logits, targets))
 
 
-def make_trainer(config: Config, name: str, mesh: Mesh) -> Callable[[Digits, int], Iterator[Row]]:
-    """``(digits, seed) -> one row per round``; compiled once for all distributions."""
+def make_trainer(
+    config: Config, name: str, mesh: Mesh
+) -> Callable[[Digits, int, Progress], Iterator[Row]]:
+    """``(digits, seed, progress) -> one row per round``; compiled once for all distributions."""
     graphdef = nnx.graphdef(nnx.eval_shape(lambda: ConvNet(config.model, rngs=nnx.Rngs(0))))
 
     def apply_fn(params: Any, inputs: jax.Array, key: jax.Array | None) -> jax.Array:
@@ -106,16 +116,19 @@ def make_trainer(config: Config, name: str, mesh: Mesh) -> Callable[[Digits, int
         lambda key: nnx.to_pure_dict(nnx.state(ConvNet(config.model, rngs=nnx.Rngs(key))))
     )
 
-    def train(digits: Digits, seed: int) -> Iterator[Row]:
-        state = init_state(weights(jax.random.key(seed)), seed)
+    def train(digits: Digits, seed: int, progress: Progress) -> Iterator[Row]:
+        state, done = progress.restore(init_state(weights(jax.random.key(seed)), seed))
         batch = next(digits.batches)
         if averaging:  # branches run once per round; the loss is summed in every step
             compiled = step.lower(state, batch).compile()
             sent = sum(c.sent_bytes for c in collectives(compiled, mesh) if c.conditional)
         else:
             sent = distil.exchange(state.params, batch).sent
-        yield {"round": 0, "bytes_sent": 0, **score(distil, state.params, digits)}
-        for number in range(1, config.rounds + 1):
+        if not done:
+            yield {"round": 0, "bytes_sent": 0, **score(distil, state.params, digits)}
+        batches_per_round = config.steps_per_round if averaging else distil.batches_per_round
+        digits.batches.position += done * batches_per_round
+        for number in range(done + 1, config.rounds + 1):
             if averaging:
                 before = {}
                 for i in range(config.steps_per_round):
@@ -128,13 +141,14 @@ def make_trainer(config: Config, name: str, mesh: Mesh) -> Callable[[Digits, int
                 before = {}
             after = score(distil, state.params, digits)
             yield {"round": number, "bytes_sent": number * sent, **after, **before}
+            progress.save_if_due(number, state)
 
     return train
 
 
 def score(distil: DistillEnsemble, params: Any, digits: Digits, prefix: str = "") -> Row:
     """Test accuracy of the workers' models, individually and as an ensemble."""
-    logits = distil.outputs(params, digits.test_images)
+    logits = to_host(distil.outputs(params, digits.test_images))
     together = ensemble(logits, 0, of="probabilities")
     right = np.asarray(jnp.argmax(logits, -1) == digits.test_labels).mean(axis=1)
     together_right = np.asarray(jnp.argmax(together, -1) == digits.test_labels).mean()

@@ -3,9 +3,8 @@
 python experiments/gossip/run.py --help
 """
 
-import itertools
 import runpy
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -20,14 +19,15 @@ import optax
 from flax import nnx
 from jax.sharding import Mesh
 from jax.sharding import PartitionSpec as P
-from rich.console import Console
 from rich.table import Table
 
 from experiments.digits import divide, read_digits
 from experiments.gossip import report
 from experiments.gossip.config import Config
+from experiments.hosts import make_worker_mesh
 from experiments.progress import track
 from experiments.results import make_console, show, write_results, write_rows
+from experiments.trainings import Progress, Trainings, open_trainings
 from jdml.aggregate import choco, consensus_distance, gossip, mean_gradients, push_sum
 from jdml.communicate.codecs import int8, top_k
 from jdml.communicate.topology import (
@@ -42,7 +42,7 @@ from jdml.communicate.topology import (
     torus,
 )
 from jdml.models import ConvNet
-from jdml.sharding import collectives, make_mesh
+from jdml.sharding import collectives, shard, to_host
 from jdml.train import make_step
 
 Row = dict[str, Any]
@@ -50,12 +50,12 @@ Row = dict[str, Any]
 
 def main(config: Config) -> None:
     """Runs averaging, averaging with compression, and training; writes tables and pictures."""
-    jax.config.update("jax_num_cpu_devices", config.workers)
-    mesh = make_mesh({"data": config.workers}, devices=jax.devices()[: config.workers])
+    mesh = make_worker_mesh(config.workers)
     graphs = graphs_of(config)
     console = make_console()
     console.print(f"Gossip among {config.workers} workers: averaging vectors, then training")
-    rows, tables = measure_all(config, graphs, mesh, console)
+    with open_trainings(config, console, selectors=["graphs", "seeds"]) as trainings:
+        rows, tables = measure_all(config, graphs, mesh, trainings)
     files = {
         "metrics.jsonl": partial(write_rows, rows),
         "averaging.png": partial(report.plot_averaging, rows),
@@ -65,16 +65,27 @@ def main(config: Config) -> None:
 
 
 def measure_all(
-    config: Config, graphs: dict[str, Graph], mesh: Mesh, console: Console
+    config: Config, graphs: dict[str, Graph], mesh: Mesh, trainings: Trainings
 ) -> tuple[list[Row], list[Table]]:
     """Runs all three parts; prints each table when its part has finished."""
     c = config.averaging
     rows: list[Row] = []
     tables: list[Table] = []
+    console = trainings.console
+
+    def run(part: str, name: str, training: Callable[[Progress], Iterator[Row]], seed: int) -> None:
+        # The first seed determines the vectors and the random pairs.
+        for row in trainings.run(f"{part}, {name}, seeds {config.seeds[0]} {seed}", training):
+            rows.append({**row, "part": part, "name": name})
+
+    def run_averaging(part: str, name: str, measure: Callable[[], Iterator[Row]]) -> None:
+        # All rounds are one compiled program, so there is no checkpoint between them.
+        run(part, name, lambda progress: measure(), config.seeds[0])
 
     for name in track(graphs, "averaging", console):
         tx = gossip("data", graphs[name], 1, "adapt_then_combine")
-        rows += of("averaging", name, average(config, tx, c.rounds, mesh, graphs[name].period))
+        period = graphs[name].period
+        run_averaging("averaging", name, partial(average, config, tx, c.rounds, mesh, period))
     tables.append(report.averaging_table(graphs, rows))
     show(console, tables[-1])
 
@@ -87,8 +98,8 @@ def measure_all(
     }
     console.print()
     for name in track(compressed, "averaging on the ring", console):
-        rows += of("compressed", name, average(config, *compressed[name], mesh))
-    rows += of("compressed", f"mix, top-k {c.kept:.3g}", plain_sparse(config, mesh))
+        run_averaging("compressed", name, partial(average, config, *compressed[name], mesh))
+    run_averaging("compressed", f"mix, top-k {c.kept:.3g}", partial(plain_sparse, config, mesh))
     tables.append(report.compressed_table(config, rows))
     show(console, tables[-1])
 
@@ -96,15 +107,12 @@ def measure_all(
     trained = methods_of(config, graphs)
     console.print()
     for name in track(trained, "training", console):
-        rows += of("training", name, train(config, *trained[name], images, labels, mesh))
+        train = make_trainer(config, *trained[name], images, labels, mesh)
+        for seed in config.seeds:
+            run("training", name, partial(train, seed), seed)
     tables.append(report.training_table(config, rows))
     show(console, tables[-1])
     return rows, tables
-
-
-def of(part: str, name: str, rows: Iterator[Row]) -> Iterator[Row]:
-    """Adds the part and the name to the rows."""
-    return ({**row, "part": part, "name": name} for row in rows)
 
 
 def graphs_of(config: Config) -> dict[str, Graph]:
@@ -179,8 +187,8 @@ def average(
     compiled = rounds.lower(state, scales).compile()
     sent = sent_bytes(compiled, mesh, period)
     state, distances = compiled(state, scales)
-    moved = np.linalg.norm(np.mean(state.params, axis=0) - vectors.mean(axis=0))
-    return curve(vectors, np.asarray(distances), sent, float(moved))
+    moved = np.linalg.norm(to_host(state.params).mean(axis=0) - vectors.mean(axis=0))
+    return curve(vectors, to_host(distances), sent, float(moved))
 
 
 def plain_sparse(config: Config, mesh: Mesh) -> Iterator[Row]:
@@ -201,11 +209,12 @@ def plain_sparse(config: Config, mesh: Mesh) -> Iterator[Row]:
 
         return jax.lax.scan(one, x, None, length=c.compressed_rounds)
 
-    compiled = rounds.lower(vectors).compile()
+    placed = shard(vectors, mesh, P("data"))
+    compiled = rounds.lower(placed).compile()
     sent = sent_bytes(compiled, mesh, 1)
-    x, distances = compiled(vectors)
-    moved = np.linalg.norm(np.mean(x, axis=0) - vectors.mean(axis=0))
-    return curve(vectors, np.asarray(distances), sent, float(moved))
+    x, distances = to_host(compiled(placed))
+    moved = np.linalg.norm(x.mean(axis=0) - vectors.mean(axis=0))
+    return curve(vectors, distances, sent, float(moved))
 
 
 def curve(
@@ -230,15 +239,15 @@ def sent_bytes(compiled: Any, mesh: Mesh, period: int) -> int:
     return always + sum(c.sent_bytes for c in listed if c.conditional) // period
 
 
-def train(
+def make_trainer(
     config: Config,
     tx: optax.GradientTransformation,
     period: int,
     images: np.ndarray,
     labels: np.ndarray,
     mesh: Mesh,
-) -> Iterator[Row]:
-    """Rows of all runs: test loss and accuracy of the workers' models and of their mean."""
+) -> Callable[[int, Progress], Iterator[Row]]:
+    """``(seed, progress) ->`` test loss and accuracy of the workers' models and of their mean."""
     c = config.training
     graphdef = nnx.graphdef(nnx.eval_shape(lambda: ConvNet(c.model, rngs=nnx.Rngs(0))))
 
@@ -270,23 +279,30 @@ def train(
             "accuracy_mean": right,
         }
 
-    compiled = None
-    for seed in config.seeds:
+    def train(seed: int, progress: Progress) -> Iterator[Row]:
         params = nnx.to_pure_dict(nnx.state(ConvNet(c.model, rngs=nnx.Rngs(seed))))
-        state = init_state(params, seed)
+        state, done = progress.restore(init_state(params, seed))
         one_model = jax.tree.leaves(state.params)[0].ndim == jax.tree.leaves(params)[0].ndim
         digits = divide(
             images, labels, c.alpha, seed, mesh, batch=c.batch, test_images=c.test_images
         )
-        for number in range(0, c.steps + 1, c.eval_every):
-            if number:
-                drawn = itertools.islice(digits.batches, c.eval_every)
-                batches = jax.tree.map(lambda *x: np.stack(x), *drawn)
-                if compiled is None:
-                    compiled = step.lower(state, batches).compile()
-                    sent = sent_bytes(compiled, mesh, period)
-                state, _ = compiled(state, batches)
-            trained = jax.tree.map(lambda x: x[None], state.params) if one_model else state.params
+        compiled = step.lower(state, digits.batches.take(c.eval_every)).compile()
+        sent = sent_bytes(compiled, mesh, period)
+        digits.batches.position = done
+
+        def evaluate(state: Any, number: int) -> Row:
+            trained = to_host(state.params)
+            if one_model:
+                trained = jax.tree.map(lambda x: x[None], trained)
             values = measure(trained, digits.test_images, digits.test_labels)
             values = {k: float(v) for k, v in values.items()}
-            yield {"seed": seed, "step": number, "bytes_sent": number and number * sent, **values}
+            return {"seed": seed, "step": number, "bytes_sent": number * sent, **values}
+
+        if not done:
+            yield evaluate(state, 0)
+        for number in range(done + c.eval_every, c.steps + 1, c.eval_every):
+            state, _ = compiled(state, digits.batches.take(c.eval_every))
+            yield evaluate(state, number)
+            progress.save_if_due(number, state)
+
+    return train

@@ -19,6 +19,7 @@ if __name__ == "__main__":
     runpy.run_path(str(Path(__file__).parents[1] / "start.py"), {"script": __file__}, "__main__")
 
 
+from experiments.hosts import require_one_host
 from experiments.islands.config import Config
 from jdml.cli.main import main as jdml
 from jdml.islands.job import Job
@@ -119,6 +120,7 @@ def comeback(job: Job, name: str) -> str:
 
 def main(config: Config) -> None:
     """Trains, and then looks at the store."""
+    require_one_host("starts its own jobs", instead="local_sgd")
     if storage.scheme_of(config.out):
         raise ValueError(f"--out {config.out}: the demonstration needs a folder of this machine.")
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # so that the islands also end

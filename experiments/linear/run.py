@@ -17,6 +17,7 @@ import numpy as np
 from rich.console import Console
 from rich.table import Table
 
+from experiments.hosts import require_one_host
 from experiments.linear.config import Config
 from experiments.linear.data import DATA
 from experiments.linear.measure import Bench, Result
@@ -43,6 +44,7 @@ POINTS = 200
 
 def main(config: Config) -> None:
     """Writes all tables and a picture."""
+    require_one_host("times solvers in one process", instead="admm")
     jax.config.update("jax_num_cpu_devices", config.workers)
     console = make_console()
     console.print(f"Logistic regression on {config.workers} workers")

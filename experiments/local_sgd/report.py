@@ -8,7 +8,7 @@ from rich.console import Console
 
 from experiments.local_sgd.config import Config
 from experiments.local_sgd.methods import DILOCO, LOCAL, SPARSE, SYNCHRONOUS, Method
-from experiments.results import show
+from experiments.results import make_folder, show
 from experiments.tables import make_table
 from jdml.communicate.cost import Link, collective_cost
 from jdml.runtime.pictures import FONT, GREY, colour_of, make_panels, write_figure
@@ -22,7 +22,7 @@ Rows = Mapping[str, Sequence[Row]]
 def write_report(config: Config, rows: Rows, console: Console, title: str) -> Path:
     """Writes ``table.md``, ``summary.txt`` and ``local_sgd.png`` to the folder ``report``."""
     folder = config.out / "report"
-    folder.mkdir(parents=True, exist_ok=True)
+    make_folder(folder)
     head, body = table_of(config, rows)
     shown = make_table(
         f"{title}, after {config.steps} steps",

@@ -15,12 +15,15 @@ if __name__ == "__main__":
 import jax
 import optax
 from flax import nnx
+from jax.sharding import Mesh
 from rich.console import Console
 
 import jdml
+from experiments.hosts import make_worker_mesh
 from experiments.local_sgd.config import Config, SmallConfig, is_small
 from experiments.local_sgd.methods import Method, chain, inner
 from experiments.local_sgd.report import Row, write_report
+from experiments.results import make_console
 from jdml.models import Transformer, next_token_loss
 from jdml.recipes import options
 from jdml.text import Batches, Corpus, read_corpus
@@ -32,13 +35,13 @@ def main(config: Config) -> None:
     if is_small(config):  # reads the command line again, with the small task's defaults
         config = options.parse(SmallConfig)
     config = config.quickly() if config.quick else config
-    jax.config.update("jax_num_cpu_devices", config.workers)
-    compare(config, Console(highlight=False, markup=False, soft_wrap=True))
+    mesh = make_worker_mesh(config.workers)
+    compare(config, mesh, make_console(soft_wrap=True))
 
 
-def compare(config: Config, console: Console) -> dict[str, list[Row]]:
+def compare(config: Config, mesh: Mesh, console: Console) -> dict[str, list[Row]]:
     """The methods' logs, with a report on them; finished runs are read and not repeated."""
-    task = make_task(config)
+    task = make_task(config, mesh)
     console.print(task.summary)
     rows: dict[str, list[Row]] = {}
     for name in config.methods:
@@ -50,16 +53,18 @@ def compare(config: Config, console: Console) -> dict[str, list[Row]]:
             )
             sys.exit(STOPPED)
     title = f"{task.config.model.num_params:,} parameters on {task.corpus.name}"
-    write_report(task.config, rows, console, title)
+    if jax.process_index() == 0:
+        write_report(task.config, rows, console, title)
     return rows
 
 
 class Task(NamedTuple):
-    """The options, data and initial model that all methods share."""
+    """The options, data, initial model and mesh that all methods share."""
 
     config: Config
     corpus: Corpus
     model: Transformer
+    mesh: Mesh
 
     @property
     def summary(self) -> str:
@@ -71,12 +76,12 @@ class Task(NamedTuple):
         )
 
 
-def make_task(config: Config) -> Task:
+def make_task(config: Config, mesh: Mesh) -> Task:
     """Reads the text and creates the model."""
     corpus = read_corpus(config.data)
     shape = dataclasses.replace(config.model, vocab_size=corpus.vocab_size)
     model = nnx.jit(lambda: Transformer(shape, rngs=nnx.Rngs(config.seed)))()
-    return Task(dataclasses.replace(config, model=shape), corpus, model)
+    return Task(dataclasses.replace(config, model=shape), corpus, model, mesh)
 
 
 def make_chain(config: Config, method: Method) -> optax.GradientTransformation:
@@ -104,7 +109,7 @@ def train(task: Task, method: Method, folder: Path, name: str, console: Console)
         loss_fn,
         make_chain(config, method),
         validation[0],
-        mesh={"data": config.workers},
+        mesh=task.mesh,
         key=config.seed,
         console=console,
     )

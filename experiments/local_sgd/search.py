@@ -12,13 +12,13 @@ from pathlib import Path
 if __name__ == "__main__":
     runpy.run_path(str(Path(__file__).parents[1] / "start.py"), {"script": __file__}, "__main__")
 
-import jax
-from rich.console import Console
 from rich.table import Table
 
+from experiments.hosts import make_worker_mesh
 from experiments.local_sgd.config import Config, rates
 from experiments.local_sgd.methods import Method
 from experiments.local_sgd.run import make_task, train
+from experiments.results import make_console
 from jdml.train import STOPPED, NotFiniteError
 
 OUTER = ((0.7, 0.5), (0.7, 0.8))
@@ -43,9 +43,9 @@ def candidates(method: Method) -> list[Method]:
 def main(config: Config) -> None:
     """Trains with all candidates, except for finished runs, and prints a table of the losses."""
     config = config.quickly() if config.quick else config
-    jax.config.update("jax_num_cpu_devices", config.workers)
-    console = Console(highlight=False, markup=False, soft_wrap=True)
-    task = make_task(config)
+    mesh = make_worker_mesh(config.workers)
+    console = make_console(soft_wrap=True)
+    task = make_task(config, mesh)
     console.print(task.summary)
     table = Table(title=f"Validation loss after {config.steps} steps, seed {config.seed}")
     table.add_column("method")

@@ -15,6 +15,7 @@ import jax
 import numpy as np
 from rich.table import Table
 
+from experiments.hosts import require_one_host
 from experiments.linear.data import DATA
 from experiments.linear.measure import counts_of
 from experiments.one_worker.config import Config
@@ -33,6 +34,7 @@ LEVELS = (1e-2, 1e-4, 1e-8)
 
 def main(config: Config) -> None:
     """Runs every method; writes a table and a picture."""
+    require_one_host("has a single worker", instead="admm")
     console = make_console()
     console.print(f"Logistic regression on {config.data}, with one worker")
     with jax.enable_x64(True):

@@ -28,6 +28,7 @@ def train_step(model: Decoder, optimizer: nnx.Optimizer, batch: jax.Array) -> ja
 
 
 def main(num_steps: int, folder: str, mesh: dict[str, int] | None = None) -> None:
+    jdml.initialize()
     train = jdml.jit(train_step, mesh, donate_argnums=(0, 1))
     saver = jdml.train.Checkpointer(folder)
     (model, optimizer), _, done = train.restore(saver, create, get_batch(0))

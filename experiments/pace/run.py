@@ -17,6 +17,7 @@ if __name__ == "__main__":
 import numpy as np
 from rich.console import Console
 
+from experiments.hosts import require_one_host
 from experiments.pace.config import Config
 from experiments.pace.methods import Method, method
 from experiments.pace.report import plot, table_of
@@ -39,6 +40,7 @@ Row = dict[str, Any]
 
 def main(config: Config) -> None:
     """Runs every method with every model of delays; writes a table and a picture."""
+    require_one_host("simulates time or uses threads", instead="backup_workers")
     console = make_console()
     console.print(
         f"A network on digits; {config.num_workers} workers, each with {config.batch} images per "

@@ -6,7 +6,7 @@ python experiments/random_partition/run.py --help
 import itertools
 import runpy
 import statistics
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -23,11 +23,13 @@ from jax.sharding import PartitionSpec as P
 from rich.table import Table
 
 from experiments.digits import CLASSES, read_digits
+from experiments.hosts import choose_devices, mesh_of
 from experiments.progress import track
 from experiments.random_partition import network
 from experiments.random_partition.config import Config
 from experiments.results import make_console, show, write_results, write_rows
 from experiments.tables import make_table
+from experiments.trainings import Progress, open_trainings
 from jdml.aggregate import independent_subnets
 from jdml.partition.pipeline import one_f_one_b, pipeline
 from jdml.partition.samples import permutation
@@ -41,12 +43,13 @@ from jdml.runtime.pictures import (
     plain_log_scale,
     write_figure,
 )
-from jdml.sharding import bytes_per_axis, collectives, make_mesh, shard
+from jdml.sharding import bytes_per_axis, collectives, shard, to_host
 from jdml.train import make_step
 from jdml.train.monitor.progress import format_bytes
 
 PyTree = Any
 Row = dict[str, Any]
+Devices = Sequence[Any]
 Advance = Callable[[PyTree, PyTree, jax.Array], PyTree]
 """``(state, batches [local_steps, ...], key) -> state``"""
 
@@ -54,19 +57,24 @@ Advance = Callable[[PyTree, PyTree, jax.Array], PyTree]
 def main(config: Config) -> None:
     """Runs every partitioning with every learning rate and seed; writes a table and a picture."""
     images, labels = read_digits()
-    jax.config.update("jax_num_cpu_devices", config.workers)
+    devices = choose_devices(config.workers)
     console = make_console()
     rows: list[Row] = []
-    divisions = divisions_of(config)
+    divisions = divisions_of(config, devices)
     console.print(
         f"A network of {config.blocks + 1} hidden layers on digits; {config.workers} devices"
     )
     runs = itertools.product(divisions, config.learning_rates)
-    for name, rate in track(runs, "training", console, lambda x: f"{x[0]}, learning rate {x[1]:g}"):
-        division = divisions[name](rate)  # compiled once for all seeds
-        for seed in config.seeds:
-            mine = {"division": name, "learning_rate": rate, "seed": seed}
-            rows += ({**mine, **row} for row in train(config, division, images, labels, seed))
+    name_of = "{0[0]}, learning rate {0[1]:g}".format
+    selectors = ["backbones", "learning_rates", "seeds"]
+    with open_trainings(config, console, selectors=selectors) as trainings:
+        for run in track(runs, "training", console, name_of):
+            name, rate = run
+            division = divisions[name](rate)  # compiled once for all seeds
+            for seed in config.seeds:
+                training = partial(train, config, division, images, labels, seed)
+                for row in trainings.run(f"{name_of(run)}, seed {seed}", training):
+                    rows.append({"division": name, "learning_rate": rate, "seed": seed, **row})
     show(console, summary := table(config, rows))
     files = {
         "metrics.jsonl": partial(write_rows, rows),
@@ -105,23 +113,24 @@ def descent(config: Config, rate: float) -> optax.GradientTransformation:
     )
 
 
-def divisions_of(config: Config) -> dict[str, Callable[[float], Scheme]]:
+def divisions_of(config: Config, devices: Devices) -> dict[str, Callable[[float], Scheme]]:
     """``learning rate -> Scheme`` for each name."""
     found: dict[str, Callable[[float], Scheme]] = {
-        "one device": lambda rate: by_tensor(config, rate, 1),
-        "by tensor": lambda rate: by_tensor(config, rate, config.workers),
-        "by layer": lambda rate: by_layer(config, rate),
+        # Each host trains this baseline by itself.
+        "one device": lambda rate: by_tensor(config, rate, jax.local_devices()[:1]),
+        "by tensor": lambda rate: by_tensor(config, rate, devices),
+        "by layer": lambda rate: by_layer(config, rate, devices),
     }
     for share in config.backbones:
         found[f"at random, backbone {share:.0%}"] = lambda rate, share=share: at_random(  # type: ignore[misc]
-            config, rate, share
+            config, rate, share, devices
         )
     return found
 
 
-def by_tensor(config: Config, rate: float, num_devices: int) -> Scheme:
+def by_tensor(config: Config, rate: float, devices: Devices) -> Scheme:
     """Tensor parallelism: columns of one layer, rows of the next."""
-    mesh = make_mesh({"data": 1, "model": num_devices}, devices=jax.devices()[:num_devices])
+    mesh = mesh_of({"data": 1, "model": len(devices)}, devices)
 
     def loss_fn(params: PyTree, batch: PyTree, key: Any) -> Any:
         del key
@@ -131,9 +140,9 @@ def by_tensor(config: Config, rate: float, num_devices: int) -> Scheme:
     return step_by_step(config, rate, mesh, loss_fn, specs, lambda p: p, lambda p: p)
 
 
-def by_layer(config: Config, rate: float) -> Scheme:
+def by_layer(config: Config, rate: float, devices: Devices) -> Scheme:
     """A 1F1B pipeline with one stage per device."""
-    mesh = make_mesh({"data": 1, "stage": config.workers}, devices=jax.devices()[: config.workers])
+    mesh = mesh_of({"data": 1, "stage": config.workers}, devices)
     pipe = pipeline(
         lambda others, batch, key: network.first_part(others["first"], batch["inputs"]),
         lambda layer, x, batch, key: network.hidden_layer(layer, x),
@@ -188,15 +197,15 @@ def step_by_step(
         mesh,
         lambda params: init_state(start(params), 0),
         lambda state, batches, key: step(state, batches)[0],
-        lambda state: whole(step.consensus(state)[0]),
+        lambda state: whole(to_host(step.consensus(state)[0])),
         config.batch,
         sent,
     )
 
 
-def at_random(config: Config, rate: float, backbone: float) -> Scheme:
+def at_random(config: Config, rate: float, backbone: float, devices: Devices) -> Scheme:
     """Independent subnets with a shared backbone."""
-    mesh = make_mesh({"data": config.workers}, devices=jax.devices()[: config.workers])
+    mesh = mesh_of({"data": config.workers}, devices)
     sizes = {f"hidden{i}": config.width for i in range(config.blocks + 1)}
     take = jax.jit(
         independent_subnets(
@@ -217,7 +226,7 @@ def at_random(config: Config, rate: float, backbone: float) -> Scheme:
         mesh,
         lambda params: shard(params, mesh, P()),
         lambda params, batches, key: take(params, batches, shard(key, mesh, P()))[0],
-        lambda params: params,
+        to_host,
         config.batch * config.workers,
         sent,
     )
@@ -229,7 +238,12 @@ def traffic(compiled: Any, mesh: Mesh) -> float:
 
 
 def train(
-    config: Config, division: Scheme, images: np.ndarray, labels: np.ndarray, seed: int
+    config: Config,
+    division: Scheme,
+    images: np.ndarray,
+    labels: np.ndarray,
+    seed: int,
+    progress: Progress,
 ) -> Iterator[Row]:
     """A row for each tenth of a run."""
     order = permutation(len(images), seed, 0)
@@ -238,21 +252,26 @@ def train(
     one_hot = np.eye(CLASSES, dtype=np.float32)
     per_device = P(None, "data")
 
+    def draw_rows() -> np.ndarray:
+        return rest[draws.integers(0, len(rest), (config.local_steps, division.batch))]
+
     def batches() -> PyTree:
-        rows = rest[draws.integers(0, len(rest), (config.local_steps, division.batch))]
+        rows = draw_rows()
         return shard(
             {"inputs": images[rows], "targets": one_hot[labels[rows]]}, division.mesh, per_device
         )
 
     params = network.init_params(jax.random.key(seed), config.width, config.blocks)
-    state = division.start(params)
+    state, done = progress.restore(division.start(params))
     sent = division.sent(state, batches())
+    for _ in range(done):
+        draw_rows()
     num_rounds = config.steps // config.local_steps
-    for number in range(1, num_rounds + 1):
+    for number in range(done + 1, num_rounds + 1):
         key = jax.random.fold_in(jax.random.key(seed), number)
         state = jax.block_until_ready(division.advance(state, batches(), key))
         if number % max(1, num_rounds // 10) == 0 or number == num_rounds:
-            whole = jax.tree.map(np.asarray, division.whole(state))
+            whole = division.whole(state)
             loss, wrong = score(whole, images[test], one_hot[labels[test]])
             step = number * config.local_steps
             yield {
@@ -261,6 +280,7 @@ def train(
                 "loss": float(loss),
                 "error": float(wrong),
             }
+        progress.save_if_due(number, state)
 
 
 @jax.jit

@@ -19,6 +19,7 @@ import optax
 from rich.table import Table
 
 from experiments.digits import read_digits
+from experiments.hosts import require_one_host
 from experiments.progress import track
 from experiments.results import make_console, show, write_results, write_rows
 from experiments.sampling import picture
@@ -40,6 +41,7 @@ Batch = Any
 
 def main(config: Config) -> None:
     """Runs all three parts; writes a table and two pictures."""
+    require_one_host("simulates its workers in one process", instead="local_sgd")
     jax.config.update("jax_num_cpu_devices", config.workers)
     console = make_console()
     data, digits = sorted_digits()

@@ -17,6 +17,7 @@ import jax
 import numpy as np
 from rich.console import Console
 
+from experiments.hosts import require_one_host
 from experiments.pace.methods import method
 from experiments.pace.task import Digits, digits
 from experiments.progress import track
@@ -57,6 +58,7 @@ class Nothing(Task):
 
 def main(config: Config) -> None:
     """Runs both parts; writes two tables and a picture."""
+    require_one_host("simulates time", instead="backup_workers")
     console = make_console()
     problem = digits(config.workers[-1], config.batch, config.hidden, config.seed)
     small = {"w": np.zeros(8, np.float32)}

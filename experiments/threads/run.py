@@ -16,6 +16,7 @@ import numpy as np
 import scipy.sparse
 from rich.table import Table
 
+from experiments.hosts import require_one_host
 from experiments.linear.data import digits, words
 from experiments.progress import track
 from experiments.results import make_console, show, write_results, write_rows
@@ -81,6 +82,7 @@ def tasks_of(config: Config) -> dict[str, LogisticTask]:
 
 def main(config: Config) -> None:
     """Runs both data sets with each number of threads; writes a table and a picture."""
+    require_one_host("uses threads", instead="your_model")
     console = make_console()
     console.print("Logistic regression by threads that update one model without locks")
     rows: list[Row] = []

@@ -17,6 +17,7 @@ import numpy as np
 import optax
 from rich.table import Table
 
+from experiments.hosts import require_one_host
 from experiments.results import make_console, show, write_results
 from experiments.tables import make_table
 from experiments.timeline.config import Config
@@ -57,6 +58,7 @@ class Span(NamedTuple):
 
 def main(config: Config) -> None:
     """Draws both timelines; writes a table and two pictures."""
+    require_one_host("simulates time", instead="backup_workers")
     console = make_console()
     console.print("Simulated timelines of workers and of pipeline stages")
     runs = train(config)

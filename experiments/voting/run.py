@@ -18,17 +18,21 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 from flax import nnx
+from jax.sharding import Mesh
+from jax.sharding import PartitionSpec as P
 from rich.table import Table
 
 from experiments.digits import divide, read_digits
+from experiments.hosts import make_worker_mesh
 from experiments.progress import track
 from experiments.results import make_console, show, write_results, write_rows
 from experiments.tables import make_table
+from experiments.trainings import Progress, open_trainings
 from experiments.voting.config import Config
 from jdml.aggregate import ensemble, mean_gradients, vote
 from jdml.models import ConvNet
 from jdml.runtime.pictures import FONT, Named, colour_of, make_panels, name_lines, write_figure
-from jdml.sharding import make_mesh
+from jdml.sharding import shard, to_host
 from jdml.train import make_step
 
 Row = dict[str, Any]
@@ -58,7 +62,7 @@ def methods_of(config: Config) -> dict[str, optax.GradientTransformation]:
 
 def main(config: Config) -> None:
     """Trains with faulty workers, then combines predictions; writes a table and a picture."""
-    jax.config.update("jax_num_cpu_devices", config.workers)
+    mesh = make_worker_mesh(config.workers)
     console = make_console()
     images, labels = read_digits()
     rows: list[Row] = []
@@ -67,15 +71,18 @@ def main(config: Config) -> None:
         "times its gradients or outputs."
     )
     trainers = {
-        name: Trainer(config, tx, images, labels) for name, tx in methods_of(config).items()
+        name: Trainer(config, tx, images, labels, mesh) for name, tx in methods_of(config).items()
     }
     runs = [*itertools.product(("mean", "vote"), config.faulty), ("alone", 0)]
-    for name, faulty in track(runs, "training", console, lambda x: f"{x[0]}, {x[1]} faulty"):
-        if name == "alone":
-            rows += answers(config, trainers[name])
-        else:
-            about = {"part": "gradients", "by": name, "faulty": faulty}
-            rows += (about | row for row in trainers[name].train(faulty))
+    name_of = "{0[0]}, {0[1]} faulty".format
+    with open_trainings(config, console, selectors=["faulty"]) as trainings:
+        for run in track(runs, "training", console, name_of):
+            name, faulty = run
+            if name == "alone":
+                rows += trainings.run(name, partial(answers, config, trainers[name]))
+                continue
+            for row in trainings.run(name_of(run), partial(trainers[name].train, faulty)):
+                rows.append({"part": "gradients", "by": name, "faulty": faulty, **row})
     show(console, table := table_of(config, rows))
     files = {"metrics.jsonl": partial(write_rows, rows), "voting.png": partial(plot, config, rows)}
     write_results(config.out, [table], files, console)
@@ -90,9 +97,10 @@ class Trainer:
         tx: optax.GradientTransformation,
         images: np.ndarray,
         labels: np.ndarray,
+        mesh: Mesh,
     ) -> None:
         self.config = config
-        self.mesh = make_mesh({"data": config.workers}, devices=jax.devices()[: config.workers])
+        self.mesh = mesh
         self.images, self.labels = images, labels
         graphdef = nnx.graphdef(nnx.eval_shape(lambda: ConvNet(config.model, rngs=nnx.Rngs(0))))
 
@@ -114,7 +122,7 @@ class Trainer:
         )
         self.state: Any = None
 
-    def train(self, faulty: int) -> Iterator[Row]:
+    def train(self, faulty: int, progress: Progress) -> Iterator[Row]:
         """Test error of the workers' mean model, every few steps."""
         config = self.config
         digits = divide(
@@ -123,29 +131,35 @@ class Trainer:
         )  # fmt: skip
         self.test_images, self.test_labels = digits.test_images, digits.test_labels
         params = nnx.to_pure_dict(nnx.state(ConvNet(config.model, rngs=nnx.Rngs(config.seed))))
-        self.state = self.init_state(params, config.seed)
+        self.state, done = progress.restore(self.init_state(params, config.seed))
+        digits.batches.position = done
         of_worker = np.where(np.arange(config.workers) < faulty, -config.fault, 1.0)
         scale = np.tile(np.repeat(of_worker, config.batch), (config.eval_every, 1))
-        for step in range(0, config.steps + 1, config.eval_every):
-            if step:
-                drawn = itertools.islice(digits.batches, config.eval_every)
-                batches = jax.tree.map(lambda *x: np.stack(x), *drawn)
-                batches["scale"] = scale.astype(np.float32)
-                self.state, _ = self.step(self.state, batches)
-            shared = jax.tree.map(lambda x: x[None], self.step.consensus(self.state)[0])
-            logits = self.outputs(shared, self.test_images)[0]
-            yield {"step": step, "error": self.error(jnp.argmax(logits, -1))}
+        scale = shard(scale.astype(np.float32), self.mesh, P(None, "data"))
+        if not done:
+            yield {"step": 0, "error": self.error_of_mean_model()}
+        for step in range(done + config.eval_every, config.steps + 1, config.eval_every):
+            batches = digits.batches.take(config.eval_every)
+            self.state, _ = self.step(self.state, batches | {"scale": scale})
+            yield {"step": step, "error": self.error_of_mean_model()}
+            progress.save_if_due(step, self.state)
+
+    def error_of_mean_model(self) -> float:
+        """Test error of the mean of the workers' models."""
+        mean = to_host(self.step.consensus(self.state)[0])
+        (logits,) = self.outputs(jax.tree.map(lambda x: x[None], mean), self.test_images)
+        return self.error(jnp.argmax(logits, -1))
 
     def error(self, answers: jax.Array) -> float:
         """Fraction of the test images with a wrong prediction."""
         return float(np.mean(np.asarray(answers) != self.test_labels))
 
 
-def answers(config: Config, trainer: Trainer) -> Iterator[Row]:
+def answers(config: Config, trainer: Trainer, progress: Progress) -> Iterator[Row]:
     """Test error of independently trained models, combined in three ways, with some faulty ones."""
-    for _ in trainer.train(0):
+    for _ in trainer.train(0, progress):
         pass
-    logits = trainer.outputs(trainer.state.params, trainer.test_images)
+    logits = trainer.outputs(to_host(trainer.state.params), trainer.test_images)
     for faulty in range(config.workers + 1):
         broken = jnp.arange(config.workers)[:, None, None] < faulty
         given = jnp.where(broken, -config.fault * logits, logits)

@@ -25,8 +25,8 @@ def test_a_small_run(tmp_path):
     assert len(convex) == 2 * 30
     for problem, size in (("logistic regression", 31), ("lasso", 10)):
         mine = [r for r in convex if r["problem"] == problem]
-        # The mean in f64 and three sums in f32 for the residuals. Between two workers, an all-reduce
-        # sends each number once.
+        # The mean in f64 and three sums in f32 for the residuals. Between two workers, an
+        # all-reduce sends each number once.
         assert mine[0]["bytes_sent"] == 8 * size + 4 * 3
         assert -1e-12 < mine[-1]["gap"] < 1e-6
     ends = [r for r in rows if "unlike" in r and r["round"] == 30]

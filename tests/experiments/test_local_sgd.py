@@ -4,6 +4,7 @@ the results."""
 import dataclasses
 import shlex
 
+import jax
 import numpy as np
 import pytest
 from rich.console import Console
@@ -14,6 +15,7 @@ from experiments.local_sgd.methods import DILOCO, METHODS, SMALL_METHODS, SPARSE
 from experiments.local_sgd.report import bits, exchanged, summarise
 from experiments.local_sgd.search import candidates
 from jdml.recipes.options import parse
+from jdml.sharding import make_mesh
 from tests.experiments.running import assert_reported, read_rows, run_experiment
 
 CHOSEN = (SYNCHRONOUS, DILOCO)
@@ -69,7 +71,8 @@ def test_bytes_are_those_of_the_rounds(config):
 def test_a_second_call_reads_what_is_finished(config):
     rows = rows_of(config)
     # The rows contain times, which would differ if anything were trained again.
-    assert run.compare(config, Console(quiet=True)) == rows
+    mesh = make_mesh({"data": 2}, devices=jax.devices()[:2])
+    assert run.compare(config, mesh, Console(quiet=True)) == rows
     report = config.out / "report"
     table = (report / "table.md").read_text().splitlines()
     assert len(table) == 2 + len(CHOSEN)
@@ -80,7 +83,7 @@ def test_a_second_call_reads_what_is_finished(config):
     # Results of another configuration in the same folder are refused, and the message names the
     # difference.
     with pytest.raises(ValueError, match="clip"):
-        run.compare(dataclasses.replace(config, clip=2.0), Console(quiet=True))
+        run.compare(dataclasses.replace(config, clip=2.0), mesh, Console(quiet=True))
 
 
 def test_the_rates_are_those_of_the_search_or_of_the_plain_method():

@@ -18,7 +18,7 @@ def test_the_page_shows_the_whole_diff_of_the_scripts():
     lines = [x.rstrip() for x in difflib.unified_diff(*scripts, *names, n=2, lineterm="")]
     page = (ROOT / "experiments/own_loop/README.md").read_text("utf-8")
     assert re.findall(r"```diff\n(.*?)\n```", page, re.DOTALL) == ["\n".join(lines)]
-    assert sum(line.startswith("+") for line in lines[2:]) == 12  # as the page says
+    assert sum(line.startswith("+") for line in lines[2:]) == 13  # as the page says
 
 
 @pytest.mark.slow

@@ -21,7 +21,8 @@ def test_page_holds_results_and_failures(tmp_path):
     page = report.page_of([done, failed])
     assert "data:image/png;base64,cG5n" in page
     assert "loss &lt; 1" in page
-    assert "spectral gap" in page  # the claim of the experiment
+    assert "spectral gap" in page  # the finding of the experiment
+    assert "Xiao" not in page  # and not the claim, which the finding refutes in part
     assert "failed with status 2 after 1 s" in page
     assert "--rho must be" in page
 
@@ -30,7 +31,7 @@ def test_a_failure_is_the_exit_status(tmp_path, monkeypatch):
     monkeypatch.setitem(report.SHORT, "gossip", "--no-such-option")
     monkeypatch.setattr(report, "ROOT", tmp_path)
     (tmp_path / "experiments/gossip").mkdir(parents=True)
-    (tmp_path / "experiments/gossip/README.md").write_text("**Claim.** None.\n\n")
+    (tmp_path / "experiments/gossip/README.md").write_text("**Finding.** None.\n\n")
     (tmp_path / "experiments/gossip/run.py").write_text("raise SystemExit(3)")
     with pytest.raises(SystemExit, match="1"):
         report.main(report.Config(out=tmp_path / "out", only=("gossip",)))
@@ -41,6 +42,7 @@ def test_short_forms_are_options_of_their_experiments():
     assert set(report.SHORT) == {path.parent.name for path in FOLDER.glob("*/run.py")}
     for name, arguments in report.SHORT.items():
         parse(importlib.import_module(f"experiments.{name}.config").Config, arguments.split())
+        assert report.finding_of(name)
 
 
 @pytest.mark.slow

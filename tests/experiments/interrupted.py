@@ -1,0 +1,36 @@
+"""Runs an experiment, of which each training fails after its first checkpoint and is started again.
+
+Start it as ``jdml launch -n 2 -- tests/experiments/interrupted.py NAME ARGUMENT…``.
+"""
+
+import runpy
+import sys
+from pathlib import Path
+
+ROOT = Path(__file__).parents[2]
+sys.path.insert(0, str(ROOT))
+
+from experiments import trainings  # noqa: E402
+
+
+class Killed(BaseException):
+    pass
+
+
+class FailingProgress(trainings.Progress):
+    def _save_if_due(self, *arguments):
+        is_first = not self.record.num_rows_at
+        trainings.SECONDS_PER_SAVE = 0 if is_first else float("inf")
+        super()._save_if_due(*arguments)
+        if is_first:
+            raise Killed
+
+
+if __name__ == "__main__":
+    trainings.Progress = FailingProgress
+    script = str(ROOT / "experiments" / sys.argv.pop(1) / "run.py")
+    while True:  # until the script exits
+        try:
+            runpy.run_path(script, run_name="__main__")
+        except Killed:
+            continue
