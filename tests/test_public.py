@@ -88,3 +88,14 @@ def test_calls_on_the_page_of_the_core_api_fit_their_signatures():
         arguments = ["self", *call.args] if owner in classes else call.args
         signature.bind(*arguments, **keywords)
         assert keywords.keys() <= signature.parameters.keys(), code
+
+
+def test_names_and_arguments_on_the_page_of_the_textbook_exist():
+    page = (ROOT / "docs/reference/textbook.md").read_text("utf-8")
+    spans = re.findall(r"`([^`]+)`", page)
+    assert len(spans) > 50
+    for code in spans:
+        name, _, arguments = code.partition("(")
+        thing = eval(name, {"jdml": jdml})
+        for keyword in re.findall(r"(\w+)=", arguments):
+            assert keyword in inspect.signature(thing).parameters, code
