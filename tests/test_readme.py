@@ -5,9 +5,11 @@ import subprocess
 import sys
 from pathlib import Path
 
+import jax
 import numpy as np
 import pytest
 
+import jdml
 from jdml.train import read_metrics
 from tests.support import shell_blocks
 from tests.support.compiling import assert_no_full_rematerialization, child_environment
@@ -15,7 +17,7 @@ from tests.support.shown_output import is_excerpt
 
 ROOT = Path(__file__).parent.parent
 README = (ROOT / "README.md").read_text(encoding="utf-8")
-PROGRAM, CHANGES = re.findall(r"```python\n(.*?)```", README, re.DOTALL)
+PROGRAM, ANNOTATED, CHANGES = re.findall(r"```python\n(.*?)```", README, re.DOTALL)
 IMPORTS, *LINES = re.split(r"(?=^# )", CHANGES, flags=re.MULTILINE)
 (OUTPUT,) = re.findall(r"```text\n(.*?)```", README, re.DOTALL)
 (DIFF,) = re.findall(r"```diff\n(.*?)```", README, re.DOTALL)
@@ -88,6 +90,14 @@ def test_both_sides_of_its_diff_give_the_same_losses():
     # Sums in another order differ by 1e-7, which the steps of Adam magnify.
     np.testing.assert_allclose(losses["+"], losses["-"], rtol=1e-4)
     assert names["model"].layers[0].kernel.get_value().sharding.mesh.shape["data"] == 8
+
+
+def test_its_annotation_is_kept():
+    definitions = PROGRAM.partition("mesh = ")[0]
+    names = run_program(definitions.replace("nnx.Linear(256, 256, rngs=rngs)", ANNOTATED.strip()))
+    step = jdml.jit(names["loss_fn"], mesh={"fsdp": 4, "model": 2})
+    model = step.abstract_state(names["Model"], names["batch"])
+    assert model.layers[0].kernel.get_value().sharding.spec == jax.P("fsdp", "model")
 
 
 def test_its_commands_name_targets_and_files_that_exist():
