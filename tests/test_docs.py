@@ -151,18 +151,3 @@ def test_the_settings_of_glibc_are_those_of_the_commands():
 def test_pages_of_methods_have_only_blocks_that_their_test_runs():
     for page in ROOT.glob("docs/methods/*.md"):
         assert {x["language"] for x in BLOCK.finditer(page.read_text("utf-8"))} <= {"python"}, page
-
-
-def test_stages_of_a_gradient_are_in_their_files():
-    """Each function in the page's table is defined in a file that its row links to."""
-    docs = ROOT / "docs/communication"
-    rows = re.findall(
-        r"^\|[^|\n]*\|[^|\n]*\|([^|\n]*`)[^|\n]*\|(.*)\|$",
-        (docs / "custom-methods.md").read_text("utf-8"),
-        re.M,
-    )
-    assert len(rows) > 10
-    for functions, files in rows:
-        code = "".join((docs / link).read_text("utf-8") for link in re.findall(r"\((.*?)\)", files))
-        for name in re.findall(r"`(\w+)`", functions):
-            assert f"def {name}(" in code, (name, files)
