@@ -1,8 +1,10 @@
-"""Runs an experiment, of which each training fails after its first checkpoint and is started again.
+"""Runs an experiment, in which trainings fail after their first checkpoint, and starts it again.
 
-Start it as ``jdml launch -n 2 -- tests/experiments/interrupted.py NAME ARGUMENT…``.
+Start it as ``jdml launch -n 2 -- tests/experiments/interrupted.py NAME PATTERN ARGUMENT…``. The
+pattern selects the trainings by their names.
 """
 
+import re
 import runpy
 import sys
 from pathlib import Path
@@ -19,16 +21,17 @@ class Killed(BaseException):
 
 class FailingProgress(trainings.Progress):
     def _save_if_due(self, *arguments):
-        is_first = not self.record.num_rows_at
-        trainings.SECONDS_PER_SAVE = 0 if is_first else float("inf")
+        fails = re.search(pattern, self.record.name) and not self.record.num_rows_at
+        trainings.SECONDS_PER_SAVE = 0 if fails else float("inf")
         super()._save_if_due(*arguments)
-        if is_first:
+        if fails:
             raise Killed
 
 
 if __name__ == "__main__":
     trainings.Progress = FailingProgress
     script = str(ROOT / "experiments" / sys.argv.pop(1) / "run.py")
+    pattern = sys.argv.pop(1)
     while True:  # until the script exits
         try:
             runpy.run_path(script, run_name="__main__")
