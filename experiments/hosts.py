@@ -9,10 +9,11 @@ import numpy as np
 from jax.sharding import AxisType, Mesh
 
 import jdml
+from experiments.refusal import RefusalError
 
 
 def require_one_host(reason: str, instead: str) -> None:
-    """Raises a ``ValueError`` in a job of several hosts.
+    """Raises a ``RefusalError`` in a job of several hosts.
 
     Args:
       reason: What the experiment does, such as ``"simulates time"``.
@@ -20,7 +21,7 @@ def require_one_host(reason: str, instead: str) -> None:
     """
     num_hosts = jdml.initialize().num_processes
     if num_hosts > 1:
-        raise ValueError(
+        raise RefusalError(
             f"This experiment {reason} and runs on one host, but the job has {num_hosts}; start it "
             f"in one process, or run experiments/{instead}/run.py, which trains on several."
         )
@@ -33,7 +34,7 @@ def choose_devices(num_workers: int) -> list[Any]:
     CPUs simulate as many devices as are needed. Call this function before any other use of JAX.
 
     Raises:
-      ValueError: the job has too few devices, or its hosts do not divide the workers.
+      RefusalError: the job has too few devices, or its hosts do not divide the workers.
     """
     # Connecting may open the devices, so this cannot wait until the number of hosts is known.
     jax.config.update("jax_num_cpu_devices", num_workers)
@@ -41,12 +42,12 @@ def choose_devices(num_workers: int) -> list[Any]:
     num_devices = jax.device_count()
     is_simulated = jax.default_backend() == "cpu"
     if num_workers > num_devices:
-        raise ValueError(
+        raise RefusalError(
             f"--workers {num_workers} needs as many devices, but the job has {num_devices}; pass "
             f"--workers {num_devices}, or set JAX_PLATFORMS=cpu to simulate them."
         )
     if num_workers % num_hosts:
-        raise ValueError(
+        raise RefusalError(
             f"--workers {num_workers} must be a multiple of the job's {num_hosts} hosts; pass "
             f"--workers {num_hosts * math.ceil(num_workers / num_hosts)}."
         )

@@ -31,6 +31,7 @@ from typing import Any, NoReturn
 from rich.console import Console
 
 import jdml
+from experiments.refusal import RefusalError
 from experiments.results import make_folder
 from jdml.runtime import storage
 from jdml.runtime.hosts import check_fingerprint
@@ -146,7 +147,7 @@ class Progress:
             stored = json.load(file)
             if isinstance(stored, dict) and stored.get("format") == FORMAT:
                 return stored
-        raise ValueError(
+        raise RefusalError(
             f"{self._file} is damaged, or not of the format {FORMAT}; remove it to repeat this "
             "training."
         )

@@ -79,7 +79,7 @@ WITH_FIT = {
         f"{DECODER} --workers 2 --steps 4 --warmup-steps 1 --every 2 --methods synchronous DiLoCo",
         "DiLoCo/*/metrics.jsonl",
     ),
-    "train_lm": (f"{DECODER} --steps 4 --sample-tokens 4", "metrics.jsonl"),
+    "train_lm": (f"{DECODER} --steps 4 --sample-tokens 4", "int8*/metrics.jsonl"),
     "fine_tune": (
         "--model {model} --data {chats} --steps 2 --seq-len 64 --batch 4 --samples 0",
         "metrics.jsonl",
@@ -106,11 +106,11 @@ def command(*words):
     return [*launcher, *RENUMBERED, *map(str, words)]
 
 
-def launch(*words):
+def launch(*words, status=0):
     done = subprocess.run(
         command(*words), env=child_environment(), cwd=ROOT, capture_output=True, text=True
     )
-    assert done.returncode == 0, done.stdout + done.stderr
+    assert done.returncode == status, done.stdout + done.stderr
     return done.stdout + done.stderr
 
 
@@ -127,6 +127,7 @@ def test_the_table_names_every_experiment_and_each_has_a_test():
     assert set(SEVERAL_HOSTS) == {*WITH_TRAININGS, *WITH_FIT, "own_loop"}
 
 
+@pytest.mark.slow  # for the imports
 @pytest.mark.parametrize("name", ONE_HOST)
 def test_the_others_name_one_that_runs_on_several_hosts(name, monkeypatch):
     experiment = importlib.import_module(f"experiments.{name}.run")
@@ -134,6 +135,14 @@ def test_the_others_name_one_that_runs_on_several_hosts(name, monkeypatch):
     with pytest.raises(ValueError, match="runs on one host, but the job has 2") as refusal:
         experiment.main(experiment.Config())
     assert re.findall(r"experiments/(\w+)/run.py", str(refusal.value))[0] in SEVERAL_HOSTS
+
+
+@pytest.mark.slow
+def test_a_refusal_is_one_line_in_each_process(tmp_path):
+    output = launch(script_of("pace"), "--out", tmp_path, status=2)
+    assert "run experiments/backup_workers/run.py" in output
+    assert "Traceback" not in output
+    assert not any(tmp_path.iterdir())
 
 
 def test_workers_are_spread_over_the_hosts_of_a_larger_job(monkeypatch, capsys):

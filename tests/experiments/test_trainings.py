@@ -47,6 +47,7 @@ def test_only_new_trainings_and_other_options_train(tmp_path):
     assert run(Config(tmp_path)) == ([2, 4, 8], [])
 
 
+@pytest.mark.slow
 def test_a_damaged_record_is_named(tmp_path):
     run(Config(tmp_path))
     (file,) = tmp_path.glob("trainings/*.json")
