@@ -115,10 +115,12 @@ def launch(*words, status=0):
 
 
 def assert_same_rows(found, expected):
-    assert len(found) == len(expected)
     for row, expected_row in zip(found, expected, strict=True):
-        # Collectives between processes add in another order.
-        assert row == pytest.approx(expected_row, rel=1e-3, abs=1e-5, nan_ok=True)
+        assert row.keys() == expected_row.keys()
+        for key, value in expected_row.items():
+            if isinstance(value, float):  # collectives between processes add in another order
+                value = pytest.approx(value, rel=1e-3, abs=1e-5, nan_ok=True)
+            assert row[key] == value, key
 
 
 def test_the_table_names_every_experiment_and_each_has_a_test():
