@@ -21,6 +21,7 @@ from jdml._checks import check_choice, check_int
 from jdml._internals.errors import unbound_axis
 from jdml._typing import PyTree
 from jdml.communicate.collectives.checks import advise_on_unbound_axis
+from jdml.communicate.compression import Compression, is_coarse
 from jdml.communicate.summed_gradients import allow_invariant_inputs
 from jdml.communicate.wire import Wire
 from jdml.sharding.paths import path_str
@@ -86,6 +87,9 @@ class MethodDescription:
         each parameter. They are reassembled and split again if the number of workers changes.
       model_weight: The field with each worker's weight in the mean of the models, if they differ.
       notes: Messages that a ``Trainer`` logs at startup, for example about automatic settings.
+      depends_on_shards: Whether the weights' specs change the result by more than rounding, as if
+        each shard selects its own largest elements. A sparse or low-rank codec in ``settings``, or
+        one of less than 8 bits, implies it.
     """
 
     name: str
@@ -100,6 +104,7 @@ class MethodDescription:
     sliced: tuple[str, ...] = ()
     model_weight: str | None = None
     notes: tuple[str, ...] = ()
+    depends_on_shards: bool = False
 
     def __post_init__(self) -> None:
         check_choice("MethodDescription", "exchanges", self.exchanges, ("gradients", "weights"))
@@ -109,6 +114,9 @@ class MethodDescription:
         for name in ("notes", "sliced"):
             if isinstance(text := getattr(self, name), str):  # it would be read letter by letter
                 object.__setattr__(self, name, (text,))
+        for setting in self.settings.values():
+            if isinstance(setting, Compression) and is_coarse(setting):
+                object.__setattr__(self, "depends_on_shards", True)
         object.__setattr__(self, "settings", {k: _for_json(x) for k, x in self.settings.items()})
 
 

@@ -183,7 +183,7 @@ def dgc(
         "warmup_steps": warmup_steps,
         "values": values,
     }
-    description = MethodDescription("dgc", "gradients", settings=settings)
+    description = MethodDescription("dgc", "gradients", settings=settings, depends_on_shards=True)
     return described(transformation("dgc", axis, init, update), description)
 
 

@@ -175,6 +175,7 @@ def sparse_loco(
         first_exchange=every + delay,
         settings=settings,
         convert=restart_delayed_rounds,
+        depends_on_shards=True,
     )
     method = transformation("sparse_loco", axis, init, update, needs_params=True)
     return described(method, description)

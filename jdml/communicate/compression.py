@@ -16,6 +16,9 @@ Compression = Codec | ErrorFeedback | Reducer | None
 
 T = TypeVar("T")
 
+_TYPICAL_SIZE = 2**20
+"""The number of elements of a weight, for which a codec's padding is negligible."""
+
 
 def split_feedback(compression: T | ErrorFeedback) -> tuple[T | Codec, ErrorFeedback | None]:
     """Returns ``(codec, feedback)``; ``feedback`` is ``None`` without error feedback."""
@@ -27,6 +30,14 @@ def split_feedback(compression: T | ErrorFeedback) -> tuple[T | Codec, ErrorFeed
 def keeps_errors(compression: Compression) -> bool:
     """Whether the caller must store a residual, shaped like the arrays that are exchanged."""
     return split_feedback(compression)[1] is not None
+
+
+def is_coarse(compression: Compression) -> bool:
+    """Whether it does more than round: it is sparse, has low rank, or keeps less than 8 bits."""
+    codec, _ = split_feedback(compression)
+    if not isinstance(codec, Codec):
+        return codec is not None
+    return codec.is_sparse or codec.bits_per_element(_TYPICAL_SIZE) < 8
 
 
 def default_topology(compression: Compression) -> str:
