@@ -20,16 +20,29 @@ from jdml.sharding.trees.divisibility import entry_to_axes, fit_spec, get_leaf_s
 class AnnotationReader:
     """Reads the annotations in a tree. ``rules`` take precedence over Flax's logical axis rules.
 
+    Args:
+      axis_rules: Flax's logical axis rules; by default those of the current context.
+
     Attributes:
       leaves: The leaves of the tree.
+      read_names: The names in the specs that have been read, after any rules.
       unused_names: The names that have been read, but are no mesh axis of several devices.
     """
 
-    def __init__(self, tree: PyTree, mesh: Mesh, rules: Rules | None = None) -> None:
+    def __init__(
+        self,
+        tree: PyTree,
+        mesh: Mesh,
+        rules: Rules | None = None,
+        *,
+        axis_rules: Sequence[Any] | None = None,
+    ) -> None:
         self.leaves = named_leaves(tree)
+        self.read_names: set[str] = set()
         self.unused_names: set[str] = set()
         self._mesh = mesh
         self._rules = rules
+        self._axis_rules = get_logical_axis_rules() if axis_rules is None else axis_rules
         self._trivial_axes = frozenset(axis for axis, size in mesh.shape.items() if size == 1)
         self._shapes_by_module = collections.defaultdict(list)
         for leaf in self.leaves:
@@ -49,14 +62,20 @@ class AnnotationReader:
         if self._rules is not None and self._rules.knows_any(names):
             spec = self._rules.spec(names, self._mesh.axis_names)
         else:
-            spec = _resolve_logical_names(names, (*leaf.axis_rules, *get_logical_axis_rules()))
-        named = {axis for entry in spec for axis in entry_to_axes(entry)}
+            spec = _resolve_logical_names(names, (*leaf.axis_rules, *self._axis_rules))
+        named = set(list_spec_axes(spec))
+        self.read_names |= named
         unknown = named - set(self._mesh.shape)
         if named and named <= unknown | self._trivial_axes:
             self.unused_names |= named
             return None
         self.unused_names |= unknown
         spec = remove_spec_axes(spec, self._trivial_axes | unknown)
+        axes = list_spec_axes(spec)
+        if len(set(axes)) < len(axes):
+            raise ValueError(f"{path}: {spec} names an axis twice; give each axis to one dim")
+        if P.UNCONSTRAINED in spec:
+            raise ValueError(f"{path}: {spec} leaves a dim open; name an axis for it, or None")
         return fit_spec(path, shape, spec, self._mesh)
 
     def read_result_specs(self, skip: Container[int] = ()) -> dict[int, P]:
@@ -70,6 +89,11 @@ class AnnotationReader:
                 if (spec := self.read_spec(leaf, leaf.path)) is not None:
                     specs[index] = spec
         return specs
+
+
+def list_spec_axes(spec: P) -> list[str]:
+    """Returns the axes that a spec names, in the order of its dims."""
+    return [axis for entry in spec for axis in entry_to_axes(entry)]
 
 
 def _resolve_logical_names(names: Sequence[Any], axis_rules: Sequence[Any]) -> P:

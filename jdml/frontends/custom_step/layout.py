@@ -116,7 +116,7 @@ def choose_step_layout(
     specs, argument_notes = choose_specs(analysis, mesh.value, shardings, _collect_specs(losses))
     losses = _with_final_specs(losses, analysis, specs)
     result_specs, result_notes = choose_result_specs(analysis, mesh.value)
-    notes += argument_notes or result_notes
+    notes += dict.fromkeys([*argument_notes, *result_notes])
     return StepPlacement(analysis, mesh, specs, result_specs, losses, merged, notes, store)
 
 

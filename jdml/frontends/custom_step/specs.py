@@ -20,16 +20,16 @@ import jax
 from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
-from jdml._checks import quoted
+from jdml._typing import PyTree
 from jdml.compiler.gradient_passes.auto_sharding.weight_sharding import (
     choose_weight_sharding,
     has_weight_axis,
 )
+from jdml.compiler.planning.annotations import ModelAnnotations, list_own_axes
 from jdml.frontends.custom_step.analysis.dim_sources import DimsKey
 from jdml.frontends.custom_step.analysis.roles import StepAnalysis
-from jdml.sharding.annotations import AnnotationReader
 from jdml.sharding.batches.samples import sample_spec
-from jdml.sharding.mesh import get_batch_axes
+from jdml.sharding.mesh import WORKERS, get_batch_axes
 from jdml.sharding.rules import Rules
 from jdml.sharding.specs import specs as specs_by_rules
 from jdml.sharding.trees.divisibility import count_shards
@@ -62,7 +62,7 @@ def choose_specs(
     shardings: Sequence[NamedSharding | None],
     loss_weight_specs: Mapping[DimsKey, P],
 ) -> tuple[list[P], list[str]]:
-    """Returns the spec of each leaf, and messages on annotations that were not used.
+    """Returns the spec of each leaf, and messages on which annotations were used.
 
     Args:
       analysis: The roles of the leaves.
@@ -73,8 +73,12 @@ def choose_specs(
     leaves = analysis.leaves
     keys = list(map(analysis.get_dims_key, leaves))
     user = _pair_with_user_mesh(analysis, mesh)
-    specs, notes = _read_annotations(analysis, user, shardings)
-    specs = _to_planner_specs(specs, user)
+    shapes = [jax.ShapeDtypeStruct(leaf.shape, leaf.dtype) for leaf in leaves]
+    annotations = _find_annotations(analysis, user, analysis.step.structure.unflatten(shapes))
+    if rules := _get_user_rules(analysis, user):
+        specs = _to_planner_specs(_apply_rules(analysis, shapes, user.mesh, rules), user)
+    else:
+        specs = annotations.read_specs(_select_annotated_paths(analysis, annotations))
     for index, dim in analysis.batch_dims.items():
         specs[index] = get_batch_spec(leaves[index].shape, dim, mesh)
     # State starts in the layout in which the step returns it, so that one program serves all calls.
@@ -117,6 +121,8 @@ def choose_specs(
             return infer_specs()[key]
         return P()
 
+    notes = annotations.describe_kept({index: specs[index] for index in analysis.weights})
+    notes += annotations.describe_unused()
     return list(map(choose_spec, range(len(leaves)))), notes
 
 
@@ -161,63 +167,43 @@ def _get_user_rules(analysis: StepAnalysis, user: UserMesh) -> Rules | None:
     return rules and rules.rename_axes(user.user_names)
 
 
-def _read_annotations(
-    analysis: StepAnalysis, user: UserMesh, shardings: Sequence[NamedSharding | None]
-) -> tuple[dict[int, P], list[str]]:
-    """Returns the specs from ``rules=`` or from Flax's metadata, and messages on unused names."""
+def _find_annotations(analysis: StepAnalysis, user: UserMesh, tree: PyTree) -> ModelAnnotations:
     step = analysis.step
-    shapes = [jax.ShapeDtypeStruct(leaf.shape, leaf.dtype) for leaf in analysis.leaves]
-    mesh = user.mesh
-    if rules := _get_user_rules(analysis, user):
-        return _apply_rules(analysis, shapes, mesh, rules), []
-    reader = AnnotationReader(step.structure.unflatten(shapes), mesh)
-    specs = {}
-    for index, leaf in enumerate(reader.leaves):
+    return ModelAnnotations(
+        tree,
+        user,
+        reserved_roles=[WORKERS] if step.options.workers else [],
+        expected_names=list_own_axes(step.tracer.user, step.options),
+        rules=_get_user_rules(analysis, user),
+    )
+
+
+def _select_annotated_paths(
+    analysis: StepAnalysis, annotations: ModelAnnotations
+) -> dict[int, str]:
+    """Returns leaf index → path, for the leaves whose annotations may determine their specs."""
+    step = analysis.step
+    paths = {}
+    for index, leaf in enumerate(annotations.leaves):
         if index in step.pinned_leaves:
             continue
         # An optimizer's factored moment has the names of its parameter, but fewer dims.
         if index not in analysis.weights and len(leaf.names or ()) != leaf.value.ndim:
             continue
-        try:
-            spec = reader.read_spec(leaf, step.infos[index].path)
-        except ValueError:
-            # Inside jit, Flax puts an array on the mesh even if its annotation does not divide it.
-            if shardings[index] is None:
-                raise
-            continue
-        if spec is not None:
-            specs[index] = spec
-    return specs, _describe_unused_names(reader, analysis, mesh)
+        paths[index] = step.infos[index].path
+    return paths
 
 
 def choose_result_specs(analysis: StepAnalysis, mesh: Mesh) -> tuple[dict[int, P], list[str]]:
     """Returns result index → spec from annotations or Explicit types, and messages on the names."""
     user = _pair_with_user_mesh(analysis, mesh)
-    reader = AnnotationReader(analysis.trace.results, user.mesh, _get_user_rules(analysis, user))
-    specs = reader.read_result_specs(
+    annotations = _find_annotations(analysis, user, analysis.trace.results)
+    specs = annotations.read_result_specs(
         skip={*analysis.successors.values(), *analysis.forwarded, *analysis.trace.pinned_results}
     )
     if not analysis.step.options.workers:
-        specs = analysis.step.tracer.result_specs | specs
-    return _to_planner_specs(specs, user), _describe_unused_names(reader, analysis, mesh)
-
-
-def _describe_unused_names(
-    reader: AnnotationReader, analysis: StepAnalysis, mesh: Mesh
-) -> list[str]:
-    step = analysis.step
-    names = reader.unused_names
-    # The user knows which axes of their own Mesh have size 1. To sizes, the planner adds others.
-    if step.tracer.user and not isinstance(step.options.mesh, Mapping):
-        names = names.difference(step.tracer.user.mesh.axis_names)
-    if not names or mesh.size == 1:
-        return []
-    note = (
-        f"the annotations name {quoted(sorted(names), 6)}, but the mesh has no such "
-        "axis of several devices, so these specs are inferred; to use them, pass mesh=, and rules= "
-        "for logical names"
-    )
-    return [note]
+        specs = _to_planner_specs(analysis.step.tracer.result_specs, user) | specs
+    return specs, annotations.describe_unused()
 
 
 def _apply_rules(

@@ -1,0 +1,132 @@
+"""Decides which of a model's sharding annotations apply to a mesh, for both entry points.
+
+The planner chooses the mesh and infers all specs as if the model had no annotations. A usable
+annotation then replaces the spec of its own array, and a message names those that are not usable.
+"""
+
+from collections.abc import Collection, Container, Mapping, Sequence
+from typing import Any
+
+from jax.sharding import Mesh, NamedSharding
+from jax.sharding import PartitionSpec as P
+
+from jdml._checks import quoted
+from jdml._typing import PyTree
+from jdml.compiler.options import PlanOptions
+from jdml.sharding.annotations import AnnotationReader, list_spec_axes
+from jdml.sharding.rules import Rules
+from jdml.sharding.user_mesh.roles import UserMesh, rename_spec
+
+
+class ModelAnnotations:
+    """The annotations in a tree, as they apply to a mesh. One that is not usable raises no error.
+
+    Args:
+      tree: Arrays or shapes with their annotations, which use the user's axis names.
+      user: The mesh.
+      reserved_roles: The axes that hold workers or pipeline stages, and so may shard no weight.
+      expected_names: Names that need no message if they shard nothing.
+      rules, axis_rules: As for :class:`AnnotationReader`.
+
+    Attributes:
+      leaves: The leaves of the tree.
+    """
+
+    def __init__(
+        self,
+        tree: PyTree,
+        user: UserMesh,
+        *,
+        reserved_roles: Collection[str] = (),
+        expected_names: Collection[str] = (),
+        rules: Rules | None = None,
+        axis_rules: Sequence[Any] | None = None,
+    ) -> None:
+        self._user = user
+        self._expected_names = expected_names
+        self._reserved_names = set()
+        # The reader leaves out axes of size 1, so it gets one position of each reserved axis.
+        positions = []
+        for role, name in user.user_names.items():
+            if role in reserved_roles:
+                self._reserved_names.add(name)
+                positions.append(slice(1))
+            else:
+                positions.append(slice(None))
+        shardable = Mesh(user.mesh.devices[tuple(positions)], user.mesh.axis_names)
+        self._reader = AnnotationReader(tree, shardable, rules, axis_rules=axis_rules)
+        self._paths: dict[int, str] = {}
+        self._specs: dict[int, P] = {}
+        self._misfits: list[str] = []
+        self.leaves = self._reader.leaves
+
+    def read_specs(self, paths: Mapping[int, str]) -> dict[int, P]:
+        """Returns leaf index → spec with the planner's names, for the usable ones in ``paths``."""
+        specs = {}
+        for index, path in paths.items():
+            try:
+                spec = self._reader.read_spec(self.leaves[index], path)
+            except ValueError as error:
+                self._misfits.append(str(error))
+                continue
+            if spec is not None:
+                specs[index] = rename_spec(spec, self._user.planner_names)
+        self._paths |= paths
+        self._specs |= specs
+        return specs
+
+    def read_result_specs(self, skip: Container[int]) -> dict[int, P]:
+        """Like :meth:`AnnotationReader.read_result_specs`, with the planner's names."""
+        specs = self._reader.read_result_specs(skip)
+        return {index: rename_spec(spec, self._user.planner_names) for index, spec in specs.items()}
+
+    def describe_kept(self, final_specs: Mapping[int, P]) -> list[str]:
+        """Returns a message on the leaves in ``final_specs`` whose annotation has prevailed."""
+        mesh = self._user.planner_mesh
+        kept = []
+        for index, spec in self._specs.items():
+            if index in final_specs and is_same_layout(spec, final_specs[index], mesh):
+                kept.append(index)
+        shards_nothing = not any(list_spec_axes(self._specs[index]) for index in kept)
+        # A model with logical names also has a few annotations without any, such as `(None,)`.
+        if not kept or (shards_nothing and self._reader.unused_names):
+            return []
+        paths = [self._paths[index] for index in kept]
+        return [f"the sharding annotations of {quoted(paths, 2)} are kept"]
+
+    def describe_unused(self) -> list[str]:
+        """Returns a message with a remedy for each kind of unusable annotation that was read."""
+        lines = []
+        reserved = self._reader.read_names & self._reserved_names
+        unknown = self._reader.unused_names.difference(reserved, self._expected_names)
+        if unknown and self._user.mesh.size > 1:
+            lines.append(
+                f"the annotations name {quoted(sorted(unknown), 6)}, but the mesh has no such "
+                "axis of several devices, so these specs are inferred; to use them, pass mesh=, "
+                "and rules= for logical names"
+            )
+        if reserved:
+            lines.append(
+                f"the annotations name {quoted(sorted(reserved))}, which is ignored because it "
+                "holds the workers or the stages; name an axis with the role 'fsdp' or 'model'"
+            )
+        if self._misfits:
+            lines.append(
+                "the specs are inferred where an annotation does not fit its array, as in "
+                f"{self._misfits[0]}"
+            )
+        return lines
+
+
+def is_same_layout(first: P, second: P, mesh: Mesh) -> bool:
+    """Checks whether two specs differ only in trailing Nones and in axes of size 1."""
+    ndim = max(len(first), len(second))
+    return NamedSharding(mesh, first).is_equivalent_to(NamedSharding(mesh, second), ndim)
+
+
+def list_own_axes(user: UserMesh | None, options: PlanOptions) -> Sequence[str]:
+    """Returns the axes of the user's own ``Mesh``; the user knows which of them have size 1."""
+    # To a dict of sizes, the planner adds other axes of size 1.
+    if user is None or isinstance(options.mesh, Mapping):
+        return ()
+    return user.mesh.axis_names
