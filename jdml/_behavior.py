@@ -73,6 +73,9 @@ class TrainerBehavior(_Behavior):
     exact_experts = _Since(4)
     """``exact_accumulation`` also covers ragged matmuls and each layer's balancing loss."""
 
+    keeps_annotations = _Since(5)
+    """Sharding annotations apply without ``rules=``, also on a mesh with jdml's own axis names."""
+
 
 class CommandBehavior(_Behavior):
     """The flags of ``jdml train`` and ``jdml finetune``, stored as ``RunMetadata.rules``."""

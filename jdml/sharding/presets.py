@@ -67,7 +67,7 @@ def expert_parallel(rules: Rules, expert: Axis = "expert") -> Rules:
     return rules.replace(experts=expert, batch=_join(rules.axis("batch"), expert))
 
 
-_NAMES = (
+LOGICAL_NAMES = (
     "batch",
     "seq",
     "embed",
@@ -82,7 +82,7 @@ _NAMES = (
 
 
 def _rules(**axes: Axis) -> Rules:
-    return Rules(*((name, axes.get(name)) for name in _NAMES))
+    return Rules(*((name, axes.get(name)) for name in LOGICAL_NAMES))
 
 
 def _join(*axes: Axis) -> Axis:

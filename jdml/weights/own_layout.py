@@ -24,12 +24,22 @@ class OwnShardings(NamedTuple):
     shardings: dict[int, NamedSharding]
     created_specs: dict[int, P]
 
-    def read_specs(self, mesh: Mesh) -> dict[int, P]:
-        """Returns the specs that apply to this mesh. A sharding overrides an annotation."""
+    def read_specs(self, mesh: Mesh, *, skips_misfits: bool = False) -> dict[int, P]:
+        """Returns the specs that apply to this mesh. A sharding overrides an annotation.
+
+        Raises:
+          ValueError: an annotation does not fit its array, unless ``skips_misfits`` is set.
+        """
         specs = {index: spec for index, spec in self.created_specs.items() if any(spec)}
         reader = AnnotationReader(self.shapes, mesh)
         for index, leaf in enumerate(reader.leaves):
-            if (spec := reader.read_spec(leaf, leaf.path.partition("/")[2])) is not None:
+            try:
+                spec = reader.read_spec(leaf, leaf.path.partition("/")[2])
+            except ValueError:
+                if skips_misfits:
+                    continue
+                raise
+            if spec is not None:
                 specs[index] = spec
         placed = {}
         for index, sharding in self.shardings.items():

@@ -153,12 +153,13 @@ class Trainer:
       mesh: Sizes of the axes ``data``, ``fsdp``, ``model``, ``stage``, ``seq`` and ``expert``; or a
         ``Mesh``. A missing axis has size 1, and ``"auto"`` is planned. By default all are planned,
         unless the mesh of ``jax.set_mesh`` or of the weights suits the program. Your own mesh may
-        have other names and Explicit axes. Weights then keep their shardings and annotations.
+        have other names and Explicit axes. Weights then keep their shardings.
       axis_roles: What the axes of your own mesh are for, as in ``{"x": "data", "y": "model"}``.
         Common names, such as ``batch`` and ``tp``, need no entry. An axis without a role is left to
         the model's annotations.
       devices: The devices to use, unless ``mesh`` is a ``Mesh``; by default all.
-      specs: The parameters' partition specs. By default they follow ``rules`` or are inferred.
+      specs: The parameters' partition specs. By default they follow ``rules``, or else the Flax
+        annotations that name the mesh's axes; the others are inferred.
       rules: Maps the model's logical axis names to mesh axes, in place of inferred specs.
       zero: The stage of ZeRO: 1 shards the optimizer's state over the axes that split a worker's
         batch, 2 also the gradients, and 3 also the parameters.
@@ -348,7 +349,7 @@ class Trainer:
         self._show_mesh()
         return self._boundary.user.mesh
 
-    @functools.cached_property
+    @property
     def specs(self) -> PyTree:
         """The spec of each parameter."""
         self._show_mesh()
@@ -472,8 +473,6 @@ class Trainer:
         result = fitting.run(data)
         params, model_state = self._boundary.to_user((result.params, result.model_state))
         result = replace_fields(result, params=params, model_state=model_state)
-        # Retracing may have changed the specs.
-        self.specs = self._boundary.specs_to_user(planner.current.plan.specs.value)
         if fitting.stop_signal:
             self._stop = stopped.StoppedRun(
                 folder, result.step, length.last_step, fitting.stop_signal

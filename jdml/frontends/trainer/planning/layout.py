@@ -9,25 +9,23 @@ import dataclasses
 import jax
 from jax.sharding import Mesh
 
-from jdml._checks import quoted
 from jdml._typing import PyTree
-from jdml.compiler.gradient_passes.auto_sharding.weight_sharding import has_weight_axis
 from jdml.compiler.planning.costs import TaskCosts
 from jdml.compiler.planning.network import warn_without_network
 from jdml.compiler.planning.sharding_plan import (
     choose_sharding,
 )
 from jdml.compiler.planning.user_mesh import check_same_devices
-from jdml.compiler.step_plan import Decision, StepPlan
+from jdml.compiler.step_plan import Decision
 from jdml.frontends.trainer.compilation.step import BuiltStep, build_step
 from jdml.frontends.trainer.planning import codec
+from jdml.frontends.trainer.planning.annotations import with_annotations
 from jdml.frontends.trainer.planning.local_steps import with_local_steps
 from jdml.frontends.trainer.planning.pipeline import describe_pipeline, with_stages
 from jdml.frontends.trainer.task.make import describe_loss, with_optimizer_paths
 from jdml.frontends.trainer.task.per_worker_loss import PerWorkerLossReason
 from jdml.frontends.trainer.task.task import Task
 from jdml.sharding.mesh import WORKERS
-from jdml.sharding.specs import named_leaves
 
 
 def choose_layout(
@@ -48,7 +46,7 @@ def choose_layout(
     warn_without_network(task.options, plan.mesh.value)
     num_workers = plan.mesh.value.shape.get(WORKERS, 1)
     task = with_optimizer_paths(task.with_notes(*describe_loss(task)), num_workers)
-    task = task.with_notes(*notes, *_describe_unused_annotations(task, plan))
+    task, plan = with_annotations(task.with_notes(*notes), plan)
 
     # Choose FSDP's collectives and the pipeline stages.
     plan = dataclasses.replace(plan, fsdp_exchange=codec.choose_exchange(task, plan))
@@ -74,17 +72,3 @@ def _find_per_worker_reason(built: BuiltStep) -> PerWorkerLossReason | None:
         return PerWorkerLossReason.WEIGHTS_DIFFER
     wraps_pipeline = built.task.has_custom_pipeline and not built.step.program.config.is_pipeline
     return PerWorkerLossReason.CALLS_PIPELINE if wraps_pipeline else None
-
-
-def _describe_unused_annotations(task: Task, plan: StepPlan) -> list[str]:
-    """Returns a message if inferred specs take the place of the weights' Flax annotations."""
-    # Under pure data parallelism, every weight is replicated anyway.
-    if plan.specs.chosen_by == "user" or not has_weight_axis(plan.mesh.value.shape):
-        return []
-    annotated = [leaf.path for leaf in named_leaves(task.params) if leaf.names]
-    if not annotated:
-        return []
-    return [
-        f"the specs are inferred, without the sharding annotations of {quoted(annotated, 2)}; to "
-        "use those, pass rules=jdml.sharding.Rules(), with a rule for each logical axis name"
-    ]

@@ -157,6 +157,17 @@ class StepPlanner:
         return self.current
 
     def _plan_memory(self, trainer_arrays: PyTree) -> tuple[BuiltStep, Json]:
+        """Returns a step that fits, and its record; with inferred specs if annotated ones fail."""
+        try:
+            return self._find_fitting_step(trainer_arrays)
+        except StepTooLargeError:
+            if not self.task.has_annotated_specs:
+                raise
+        self._task = self._task.replace(annotations_need_too_much_memory=True)
+        self._move(*choose_layout(self._task, trainer_arrays, self.current.plan.mesh))
+        return self._find_fitting_step(trainer_arrays)
+
+    def _find_fitting_step(self, trainer_arrays: PyTree) -> tuple[BuiltStep, Json]:
         """Returns the step of a saved plan that still fits, or else of a search, and its record."""
         self._budget = budget = compute_available_budget(
             self.task.options, self._costs.devices, trainer_arrays, self._log
@@ -200,7 +211,7 @@ class StepPlanner:
             self.keep_mesh()
 
     def _move(self, step: BuiltStep, costs: TaskCosts) -> None:
-        """Continues with the baseline on another mesh, and logs what that changes."""
+        """Continues with the baseline of another layout, and logs what that changes."""
         logged = describe_layout(self.current)
         self.current, self._costs = step, costs
         for line in describe_layout(step):

@@ -14,6 +14,7 @@ import jax
 from jdml._behavior import TrainerBehavior
 from jdml._checks import abridged
 from jdml.compiler.analysis.ragged import RAGGED_MATMULS
+from jdml.compiler.step_plan import is_revisable
 from jdml.frontends.trainer.planning.pipeline import check_stage_boundaries
 from jdml.frontends.trainer.planning.planner import StepPlanner
 from jdml.frontends.trainer.state.lineage import checkpoint_folder
@@ -117,6 +118,12 @@ class RunPlanners:
             )
         if not behavior.waits_for_round_end and task.has_rounds:
             phrases.append("evaluations and checkpoints do not wait for the end of a round")
+        # A revisable mesh is planned again on every resume, so its layout is no part of the run.
+        has_fixed_layout = not is_revisable(self.new.current.plan.mesh)
+        if not behavior.keeps_annotations and task.has_annotated_specs and has_fixed_layout:
+            phrases.append(
+                "the specs are inferred, and the model's annotations apply only with rules="
+            )
         return phrases
 
     def _make_old_planner(

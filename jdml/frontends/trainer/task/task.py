@@ -19,7 +19,12 @@ from jax.sharding import AbstractMesh, AxisType
 
 from jdml._behavior import TrainerBehavior
 from jdml._typing import PyTree
-from jdml.aggregate.description import PlacedMethod, find_methods, recording_inits
+from jdml.aggregate.description import (
+    MethodDescription,
+    PlacedMethod,
+    find_methods,
+    recording_inits,
+)
 from jdml.aggregate.mean_gradients import MeanGradientsSettings, is_compressed_mean, read_settings
 from jdml.communicate.codecs import Codec
 from jdml.communicate.compression import Compression, keeps_errors, split_feedback
@@ -68,6 +73,8 @@ class Task(LossTask):
       has_rounds: Whether several workers have separate weights and exchange only in some steps.
       has_auto_local_steps: Whether ``local_steps="auto"`` has turned local steps on.
       sync_reason: Why ``local_steps="auto"`` has left them off, if the workers have rounds.
+      has_annotated_specs: Whether annotations have changed any of the inferred specs.
+      annotations_need_too_much_memory: Whether the step has turned out not to fit with them.
       is_for_example: False if the task is for a batch whose shapes differ from the example batch.
     """
 
@@ -86,6 +93,8 @@ class Task(LossTask):
     has_rounds: bool = False
     has_auto_local_steps: bool = False
     sync_reason: SyncReason | None = None
+    has_annotated_specs: bool = False
+    annotations_need_too_much_memory: bool = False
     is_for_example: bool = True
 
     @property
@@ -120,6 +129,14 @@ class Task(LossTask):
         The arrangement of the pipeline's parameters depends on these numbers.
         """
         return list(self.custom_pipeline.division.layers) if self.custom_pipeline else []
+
+    @property
+    def reserved_roles(self) -> list[str]:
+        """The axes that a model's own layout may not use."""
+        roles = [WORKERS] if self.has_workers else []
+        if not self.has_custom_pipeline:  # An automatic pipeline assigns the layers to its stages.
+            roles.append("stage")
+        return roles
 
     @property
     def allows_stages(self) -> bool:
@@ -157,7 +174,7 @@ class Task(LossTask):
 
     @property
     def has_complete_estimate(self) -> bool:
-        return True
+        return not self.has_annotated_specs  # The cost model assumes the inferred specs.
 
     def for_mesh_search(self, num_devices: int) -> Self:
         """Predicts from the optimizer's description whether the workers' weights will differ.
@@ -167,13 +184,17 @@ class Task(LossTask):
         task = super().for_mesh_search(num_devices)
         if not self.workers_share_loss:
             return task
-        methods: list[PlacedMethod] = []
-        self._eval_shape_on_worker(
-            lambda params: methods.extend(find_methods(self.optimizer.init, params)), num_devices
-        )
-        if any(x.description.exchanges == "weights" for x in methods):
+        if any(method.exchanges == "weights" for method in self.find_methods(num_devices)):
             return task.replace(per_worker_reason=PerWorkerLossReason.WEIGHTS_DIFFER)
         return task
+
+    def find_methods(self, num_workers: int) -> list[MethodDescription]:
+        """Returns the distributed methods in the optimizer, without building the step."""
+        methods: list[PlacedMethod] = []
+        self._eval_shape_on_worker(
+            lambda params: methods.extend(find_methods(self.optimizer.init, params)), num_workers
+        )
+        return [method.description for method in methods]
 
     @functools.cached_property
     def _data_compression(self) -> Compression:

@@ -125,7 +125,8 @@ class MeshChooser:
                 f"Trainer: the optimizer's workers need an axis with the role {WORKERS!r}, but the "
                 f"mesh is {dict(user.mesh.shape)}. Add one, or name it in axis_roles=."
             )
-        # With jdml's own axes in mesh=, the specs are inferred unless the user asks otherwise.
+        # With jdml's own axes in mesh=, the arrays' shardings do not count. The planner then
+        # applies the annotations, as on a planned mesh.
         if user.needs_translation or self._options.axis_roles or not self._given:
             with hiding_user_mesh(user):
                 task = _with_own_specs(task, user)
@@ -142,7 +143,7 @@ class MeshChooser:
         if task.has_workers or self._options.fsdp_codec is not None:
             return False
         try:
-            own_specs = self._make_tracer(ambient).own_specs
+            own_specs = self._make_tracer(ambient).read_own_specs(skips_misfits=False)
         except ValueError:  # The rules or the annotations are for another mesh.
             return False
         named_axes = set(jax.tree.leaves(list(map(tuple, own_specs.values()))))
@@ -195,16 +196,14 @@ def _with_own_specs(task: Task, user: UserMesh) -> Task:
     if not tracer.fixes_types and not tracer.own_specs.keys() >= set(indices):
         defaults = infer_param_specs(task, user.planner_mesh)
     specs = broadcast_specs(defaults, task.params)
-    reserved_axes = set()
-    if task.options.specs is None and task.options.rules is None:
+    reserved_axes: frozenset[str] = frozenset()
+    if not tracer.has_given_specs:
+        reserved_axes = frozenset(task.reserved_roles)
         note = "weights that are sharded on your mesh, or annotated for it, keep their layout"
         if task.has_workers:
-            reserved_axes.add(WORKERS)
             note += " within each worker"
-        if not task.has_custom_pipeline:  # The pipeline assigns the layers to its stages.
-            reserved_axes.add("stage")
         task = task.with_notes(note)
     for index in tracer.own_specs.keys() & indices:
         spec = rename_spec(tracer.own_specs[index], user.planner_names)
-        specs[index] = remove_spec_axes(spec, frozenset(reserved_axes))
+        specs[index] = remove_spec_axes(spec, reserved_axes)
     return task.replace(options=dataclasses.replace(task.options, specs=structure.unflatten(specs)))

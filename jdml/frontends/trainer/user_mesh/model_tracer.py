@@ -5,6 +5,7 @@ from collections.abc import Callable
 from typing import Any
 
 import jax
+from flax.core.spmd import get_logical_axis_rules
 from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
@@ -29,6 +30,9 @@ class ModelTracer(UserMeshTracer):
     """A tracer for functions of the model's arrays and a batch. It holds no arrays.
 
     ``options`` and all specs in this class have the user's axis names.
+
+    Attributes:
+      axis_rules: Flax's logical axis rules when the Trainer was created; it may plan again later.
     """
 
     def __init__(
@@ -42,6 +46,12 @@ class ModelTracer(UserMeshTracer):
         self._options = options
         self._layout = layout
         self._reader = reader
+        self.axis_rules = get_logical_axis_rules()
+
+    @property
+    def has_given_specs(self) -> bool:
+        """Whether the user has passed ``specs=`` or ``rules=``."""
+        return self._options.specs is not None or self._options.rules is not None
 
     def call_model(
         self,
@@ -76,6 +86,10 @@ class ModelTracer(UserMeshTracer):
 
         ``specs=`` and ``rules=`` come first, then the arrays' shardings, then their annotations.
         """
+        return self.read_own_specs(skips_misfits=True)
+
+    def read_own_specs(self, *, skips_misfits: bool) -> dict[int, P]:
+        """Computes :attr:`own_specs`; see ``OwnShardings.read_specs`` for the argument."""
         if self.user is None:
             return {}
         params = self._layout.shapes[0]
@@ -84,7 +98,7 @@ class ModelTracer(UserMeshTracer):
             given = specs_by_rules(params, self.user.mesh, self._options.rules)
         if given is not None:
             return dict(enumerate(spec or P() for spec in broadcast_specs(given, params)))
-        return self._layout.read_specs(self.user.mesh)
+        return self._layout.read_specs(self.user.mesh, skips_misfits=skips_misfits)
 
     def with_own_types(self, weights: tuple[PyTree, PyTree], mesh: Mesh) -> tuple[PyTree, PyTree]:
         """Gives ``(params, state)`` on ``mesh`` the Explicit shardings that the model relies on.

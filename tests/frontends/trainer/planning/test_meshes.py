@@ -10,7 +10,7 @@ from flax import nnx
 import jdml
 from jdml.models import Transformer, TransformerConfig, training_loss
 from jdml.partition.pipeline import pipeline
-from jdml.sharding import Rules, presets
+from jdml.sharding import presets
 from tests.support.sharded import assert_trainer_split
 
 X = np.random.default_rng(0).normal(size=(16, 256)).astype(np.float32)
@@ -31,22 +31,6 @@ def test_open_sizes_are_planned_around_the_given_ones():
     assert (tight["model"], tight["fsdp"] > 1) == (2, True)
     with pytest.raises(ValueError, match="knows no mesh of 8 devices"):
         mlp_on({"model": 3, "data": "auto"})
-
-
-@pytest.mark.parametrize("rules", [None, Rules()], ids=["inferred", "rules"])
-def test_sharding_annotations_are_used_or_named(rules, capsys):
-    metadata = {"out_sharding": (None, "fsdp")}
-    trainer = jdml.Trainer(
-        lambda: nnx.Linear(256, 8, use_bias=False, kernel_metadata=metadata, rngs=nnx.Rngs(0)),
-        lambda model, x: model(x).mean(),
-        optax.sgd(0.1),
-        X,
-        mesh={"fsdp": 2},
-        rules=rules,
-    )
-    is_used = jax.tree.leaves(trainer.specs) == [jax.P(None, "fsdp")]
-    is_named = "without the sharding annotations of 'kernel'" in capsys.readouterr().out
-    assert (is_used, is_named) == (rules is not None, rules is None)
 
 
 @pytest.mark.slow

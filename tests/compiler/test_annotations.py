@@ -1,0 +1,83 @@
+"""Both entry points give an annotated model the same shardings, and say the same about them."""
+
+import flax.linen as nn
+import jax
+import optax
+import pytest
+from flax import nnx
+from jax import P
+
+import jdml
+from jdml.aggregate import mean_gradients
+from jdml.sharding.paths import as_pytree
+from tests.compiler.annotated_models import SGD, X, get_kernel, make_program
+
+pytestmark = pytest.mark.slow
+
+SIZES = {"fsdp": 2, "model": 2}
+OWN_NAMES = {"mesh": {"y": 2}, "axis_roles": {"y": "model"}}
+KEPT = "are kept"
+UNKNOWN = "no such axis"
+RESERVED = "holds the workers"
+MISFIT = "does not fit its array"
+# The annotation, the options, the expected spec or None for the inferred one, and the message.
+CASES = {
+    "sizes": (("model", None), {"mesh": SIZES}, P("model", None), KEPT),
+    "replicated": ((None, None), {"mesh": SIZES}, P(None, None), KEPT),
+    "Mesh": (("model", "fsdp"), {"mesh": SIZES | {"data": 2}}, P("model", "fsdp"), KEPT),
+    "roles": (("y", None), OWN_NAMES, P("y", None), "annotat"),
+    "planned": (("data", None), {}, P("data", None), KEPT),
+    "flax rules": (("mapped", None), {"mesh": SIZES}, P("model", None), KEPT),
+    "logical": (("embed", "mlp"), {"mesh": SIZES}, None, UNKNOWN),
+    "partly logical": (("model", "mlp"), {"mesh": SIZES}, P("model", None), UNKNOWN),
+    "missing axis": (("model", None), {}, None, UNKNOWN),
+    "indivisible": (("data", None), {"mesh": {"data": 3, "model": 2}}, None, MISFIT),
+    "repeated axis": ((("model", "fsdp"), "model"), {"mesh": SIZES}, None, MISFIT),
+    "open dim": ((P.UNCONSTRAINED, "model"), {"mesh": SIZES}, None, MISFIT),
+    "workers": (("model", "data"), {"mesh": {"data": 2, "model": 2}}, P("model", None), RESERVED),
+}
+
+
+def plan_in_jit(framework, names, batch, options):
+    """Returns the model's shapes with the shardings of a custom step."""
+    create, loss_fn = make_program(framework, names)
+
+    def train_step(model, x):
+        grads = jdml.grad(loss_fn)(model, x)
+        if "workers" in options:
+            grads = jax.lax.pmean(grads, "data")
+        weights = jax.tree.map(lambda w, g: w - 0.1 * g, as_pytree(model), grads)
+        return weights if framework == "linen" else nnx.update(model, weights)
+
+    return jdml.jit(train_step, **options).abstract_state(create, batch)
+
+
+@pytest.mark.parametrize("framework", ["nnx", "linen"])
+@pytest.mark.parametrize("case", CASES)
+def test_annotations_mean_the_same(case, framework, capsys):
+    names, options, expected, message = CASES[case]
+    if case == "Mesh":
+        options = {"mesh": jdml.make_mesh(options["mesh"])}
+    batch = X[:12] if case == "indivisible" else X
+    tx = SGD
+    jit_options = options
+    if case == "workers":
+        tx = optax.chain(mean_gradients("data"), SGD)
+        jit_options = options | {"workers": "data"}
+
+    with nn.logical_axis_rules([("mapped", "model")]):
+        trainer = jdml.Trainer(*make_program(framework, names), tx, batch, **options)
+        assert message in capsys.readouterr().out
+        model = plan_in_jit(framework, names, batch, jit_options)
+        assert message in capsys.readouterr().out
+
+    plain = jdml.Trainer(*make_program(framework, None), tx, batch, **options)
+    if expected is None:
+        expected = get_kernel(plain.specs)
+    assert get_kernel(trainer.specs) == expected
+    assert get_kernel(trainer.specs, "down") == get_kernel(plain.specs, "down")
+    arrays = jax.tree.leaves(as_pytree(model))
+    for array, spec in zip(arrays, jax.tree.leaves(trainer.specs), strict=True):
+        if case == "workers":
+            spec = P("data", *spec)  # the worker dim
+        assert array.sharding.is_equivalent_to(array.sharding.update(spec=spec), array.ndim)
