@@ -94,7 +94,7 @@ def jit(
       workers: ``"data"`` runs the step once per position on that axis, each on its shard of the
         batch, for an optimizer with a method of :mod:`jdml.aggregate`. The state comes from
         :meth:`CustomStep.init`. It and the results have a leading worker dim, as under ``pmap``.
-      rules: Sharding rules for a model with logical axis names, instead of inferred specs.
+      rules: Sharding rules, in place of inferred specs. Annotations that name mesh axes need none.
       sample_dims: The batch dim of the leaves of an argument, or None for a leaf without one, as in
         ``{"batch": {"frames": 1, "priors": None}}``. By default it is found in the traced step.
       host_batch: What each of several processes passes as the batch, as for the Trainer.

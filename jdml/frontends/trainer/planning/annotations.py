@@ -43,7 +43,7 @@ def with_annotations(task: Task, plan: StepPlan) -> tuple[Task, StepPlan]:
     if plan.specs.chosen_by == "user":
         return task.with_notes(*unused_notes), plan
 
-    inferred, structure = jax.tree.flatten(plan.specs.value)
+    inferred = jax.tree.leaves(plan.specs.value)
     specs = [annotated.get(index, spec) for index, spec in enumerate(inferred)]
     changed_paths = []
     for path, spec, inferred_spec in zip(paths, specs, inferred, strict=True):
@@ -62,7 +62,8 @@ def with_annotations(task: Task, plan: StepPlan) -> tuple[Task, StepPlan]:
     task = task.with_notes(*kept_notes, *unused_notes)
     if not (kept_notes or changed_paths):
         return task, plan
-    decision = Decision(structure.unflatten(specs), "user", "by the model's annotations")
+    spec_tree = jax.tree.unflatten(jax.tree.structure(task.params), specs)
+    decision = Decision(spec_tree, "user", "by the model's annotations")
     task = task.replace(has_annotated_specs=bool(changed_paths))
     return task, dataclasses.replace(plan, specs=decision)
 
