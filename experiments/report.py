@@ -38,10 +38,10 @@ SHORT = {
     "scale": "--workers 100 --virtual-seconds 160 --events 20000",
     "ensemble": "--seeds 0 --alphas 1 --rounds 4",
     "random_partition": "--seeds 0 --steps 100 --learning-rates 0.03 --backbones 0 0.5 1",
-    "linear": "--data digits --shrink 10 --max-seconds 2 --methods L-BFGS Newton-CG CoCoA+ Jacobi",
-    "one_worker": "--passes 20 --methods accelerated SGD SAGA L-BFGS Newton-CG SDCA",
+    "linear": "--data digits --max-seconds 2 --methods L-BFGS Newton-CG CoCoA+ Jacobi",
+    "one_worker": "--passes 20 --methods accelerated SGD L-BFGS Newton-Cholesky SDCA SDNA",
     "sampling": "--epochs 10 --rounds 20 --steps 2000",
-    "threads": "--steps 1600",
+    "threads": "",
     "timeline": "",
     "voting": "--faulty 0 1 3 --steps 100",
 }
@@ -133,6 +133,13 @@ def finding_of(name: str) -> str:
     return re.sub(r"[*`]|\]\([^)]*\)|\[", "", " ".join(finding[1].split()))
 
 
+def _is_progress(line: str) -> bool:
+    """Whether a line reports unfinished work, as in ``training  3/9`` or ``still compiling``."""
+    if count := re.search(r"  (\d+)/(\d+)  ", line):
+        return count[1] != count[2]
+    return re.search(r"still .*, after \d+ s$", line) is not None
+
+
 def page_of(results: list[Result]) -> str:
     """One HTML page that needs no other file."""
     parts = [
@@ -148,7 +155,7 @@ def page_of(results: list[Result]) -> str:
         parts.append(f"<li>{link}: <span class='{kind}'>{outcome(result)}</span></li>")
     parts.append("</ul>")
     for result in results:
-        lines = result.text.splitlines()
+        lines = [line for line in result.text.splitlines() if not _is_progress(line)]
         text = "\n".join(lines[-40:] if result.status else lines)
         parts += [
             f"<h2 id='{result.name}'>{result.name}</h2>",

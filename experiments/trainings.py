@@ -215,7 +215,8 @@ def open_trainings(
         yield trainings
     if trainings.num_skipped:
         console.print(
-            f"Skipped {trainings.num_skipped} finished trainings; remove {folder} to repeat them.",
+            f"Skipped {trainings.num_skipped} of the trainings, which had finished; remove "
+            f"{folder} to repeat them.",
             soft_wrap=True,
         )
 

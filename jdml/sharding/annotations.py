@@ -26,7 +26,8 @@ class AnnotationReader:
     Attributes:
       leaves: The leaves of the tree.
       read_names: The names in the specs that have been read, after any rules.
-      unused_names: The names that have been read, but are no mesh axis of several devices.
+      unused_names: The names of the specs that were skipped, as none is an axis of several devices.
+      dropped_names: For the path of each other spec, its names that are no mesh axis, if any.
     """
 
     def __init__(
@@ -40,6 +41,7 @@ class AnnotationReader:
         self.leaves = named_leaves(tree)
         self.read_names: set[str] = set()
         self.unused_names: set[str] = set()
+        self.dropped_names: dict[str, set[str]] = {}
         self._mesh = mesh
         self._rules = rules
         self._axis_rules = get_logical_axis_rules() if axis_rules is None else axis_rules
@@ -69,7 +71,8 @@ class AnnotationReader:
         if named and named <= unknown | self._trivial_axes:
             self.unused_names |= named
             return None
-        self.unused_names |= unknown
+        if unknown:
+            self.dropped_names[path] = unknown
         spec = remove_spec_axes(spec, self._trivial_axes | unknown)
         axes = list_spec_axes(spec)
         if len(set(axes)) < len(axes):

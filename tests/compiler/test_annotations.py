@@ -17,7 +17,8 @@ pytestmark = pytest.mark.slow
 SIZES = {"fsdp": 2, "model": 2}
 OWN_NAMES = {"mesh": {"y": 2}, "axis_roles": {"y": "model"}}
 KEPT = "are kept"
-UNKNOWN = "no such axis"
+UNKNOWN = "no such axis of several devices, so these specs are inferred"
+DROPPED = "no such axis, so these dims are not sharded"
 RESERVED = "holds the workers"
 MISFIT = "does not fit its array"
 # The annotation, the options, the expected spec or None for the inferred one, and the message.
@@ -29,7 +30,7 @@ CASES = {
     "planned": (("data", None), {}, P("data", None), KEPT),
     "flax rules": (("mapped", None), {"mesh": SIZES}, P("model", None), KEPT),
     "logical": (("embed", "mlp"), {"mesh": SIZES}, None, UNKNOWN),
-    "partly logical": (("model", "mlp"), {"mesh": SIZES}, P("model", None), UNKNOWN),
+    "partly logical": (("model", "mlp"), {"mesh": SIZES}, P("model", None), DROPPED),
     "missing axis": (("model", None), {}, None, UNKNOWN),
     "indivisible": (("data", None), {"mesh": {"data": 3, "model": 2}}, None, MISFIT),
     "repeated axis": ((("model", "fsdp"), "model"), {"mesh": SIZES}, None, MISFIT),

@@ -221,6 +221,6 @@ def test_sigterm_saves_and_one_process_resumes_what_two_began(tmp_path, capsys):
         job.send_signal(signal.SIGTERM)
     assert job.returncode == 75
     run_experiment("backup_workers", options, tmp_path / "run")
-    assert "Skipped 1 finished" in capsys.readouterr().out
+    assert "Skipped 1 of" in capsys.readouterr().out
     run_experiment("backup_workers", options, tmp_path / "one")
     assert_same_rows(*(read_rows(tmp_path / x / "metrics.jsonl") for x in ("run", "one")))

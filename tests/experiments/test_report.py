@@ -16,11 +16,12 @@ FOLDER = Path(report.__file__).parent
 def test_page_holds_results_and_failures(tmp_path):
     picture = tmp_path / "curve.png"
     picture.write_bytes(b"png")
-    done = report.Result("gossip", "python a.py", 3.0, 0, "loss < 1", [picture])
+    done = report.Result("gossip", "python a.py", 3.0, 0, "a  1/2  b\nloss < 1", [picture])
     failed = report.Result("admm", "python b.py", 1.0, 2, "first\n" * 50 + "--rho must be", [])
     page = report.page_of([done, failed])
     assert "data:image/png;base64,cG5n" in page
     assert "loss &lt; 1" in page
+    assert "1/2" not in page
     assert "spectral gap" in page  # the finding of the experiment
     assert "Xiao" not in page  # and not the claim, which the finding refutes in part
     assert "failed with status 2 after 1 s" in page

@@ -105,6 +105,7 @@ class ModelAnnotations:
                 "axis of several devices, so these specs are inferred; to use them, pass mesh=, "
                 "and rules= for logical names"
             )
+        lines += self._describe_dropped_names()
         if reserved:
             lines.append(
                 f"the annotations name {quoted(sorted(reserved))}, which is ignored because it "
@@ -116,6 +117,23 @@ class ModelAnnotations:
                 f"{self._misfits[0]}"
             )
         return lines
+
+    def _describe_dropped_names(self) -> list[str]:
+        """Returns a message on the annotations that are kept without some of their names."""
+        paths = []
+        names: set[str] = set()
+        for path, dropped in self._reader.dropped_names.items():
+            if unexpected := dropped.difference(self._expected_names):
+                paths.append(path)
+                names |= unexpected
+        if not paths:
+            return []
+        axes = [axis for axis, size in self._user.mesh.shape.items() if size > 1]
+        return [
+            f"the annotations of {quoted(paths, 2)} name {quoted(sorted(names), 6)}, but the mesh "
+            f"has no such axis, so these dims are not sharded; name one of {quoted(axes, 6)}, or "
+            "pass rules= for logical names"
+        ]
 
 
 def is_same_layout(first: P, second: P, mesh: Mesh) -> bool:
