@@ -110,7 +110,9 @@ def run_one(name: str, folder: Path) -> Result:
             lines.append(line)
     seconds = time.perf_counter() - start
     new = [file for file, _ in _pictures(folder) - earlier]
-    pictures = sorted(new, key=lambda file: (len(file.parts), file))  # comparisons come first
+    # Pictures in deeper folders belong to the single runs of a comparison.
+    depth = min((len(file.parts) for file in new), default=0)
+    pictures = sorted(file for file in new if len(file.parts) == depth)
     return Result(name, command, seconds, process.returncode, "".join(lines), pictures)
 
 

@@ -131,6 +131,7 @@ def run_on_all_hosts(config: Config) -> list[Row]:
 
 
 def starts_of(rows: Sequence[Row]) -> list[Start]:
+    """Groups the rows. A start that has resumed from its last step has none, and is left out."""
     starts: dict[str, Start] = {}
     for row in rows:
         start = starts.setdefault(row["start"], Start(row["start"], row["bytes_per_device"], {}))
