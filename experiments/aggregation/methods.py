@@ -113,7 +113,9 @@ METHODS: dict[str, Method] = {
         lambda: consensus_admm(momentum(), "data", rho=0.1, every=EVERY), f"{OWN}, z, dual"
     ),
     "gossip, ring": Method(lambda: last(gossip("data", ring)), OWN),
-    "gossip, random pairs": Method(lambda: last(gossip("data", random_pairs(8, 8, seed=0))), OWN),
+    "gossip, random pairs": Method(
+        lambda: last(gossip("data", lambda size: random_pairs(size, 8, seed=0))), OWN
+    ),
     "CHOCO, ring, 10 %": Method(
         lambda: last(choco("data", ring, top_k(0.1), 0.3)), f"{OWN}, public copy, neighbor sum"
     ),

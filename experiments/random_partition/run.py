@@ -66,7 +66,7 @@ def main(config: Config) -> None:
     )
     runs = itertools.product(divisions, config.learning_rates)
     name_of = "{0[0]}, learning rate {0[1]:g}".format
-    selectors = ["backbones", "learning_rates", "seeds"]
+    selectors = ["learning_rates", "seeds"]
     with open_trainings(config, console, selectors=selectors) as trainings:
         for run in track(runs, "training", console, name_of):
             name, rate = run
