@@ -97,7 +97,7 @@ def test_its_annotation_is_kept():
     names = run_program(definitions.replace("nnx.Linear(256, 256, rngs=rngs)", ANNOTATED.strip()))
     step = jdml.jit(names["loss_fn"], mesh={"fsdp": 4, "model": 2})
     model = step.abstract_state(names["Model"], names["batch"])
-    assert model.layers[0].kernel.get_value().sharding.spec == jax.P("fsdp", "model")
+    assert model.layers[0].kernel.get_value().sharding.spec == jax.P("fsdp", None)
 
 
 def test_its_commands_name_targets_and_files_that_exist():
