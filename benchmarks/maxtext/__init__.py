@@ -1,1 +1,1 @@
-"""The compiled step of jdml and of MaxText, compared by a roofline; see ``__main__``."""
+"""The compiled step of jdml and of MaxText, compared by their estimated times; see ``__main__``."""
