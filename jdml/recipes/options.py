@@ -339,7 +339,8 @@ def _is_own(error: Exception, main: Callable[..., object]) -> bool:
     """Whether the code of jdml or of the script has raised an error."""
     script = getattr(sys.modules[main.__module__], "__file__", None) or __file__
     last = Path(traceback.extract_tb(error.__traceback__)[-1].filename).resolve()
-    return any(map(last.is_relative_to, (Path(__file__).parents[1], Path(script).resolve().parent)))
+    own_folders = (Path(__file__).resolve().parents[1], Path(script).resolve().parent)
+    return any(map(last.is_relative_to, own_folders))
 
 
 def _leave(status: int) -> None:

@@ -8,6 +8,7 @@ from typing import Annotated, Literal
 import pytest
 
 from jdml.cli import plan
+from jdml.recipes import options
 from jdml.recipes.options import (
     Among,
     Count,
@@ -21,6 +22,7 @@ from jdml.recipes.options import (
     run,
 )
 from jdml.recipes.pretrain.options import PretrainOptions
+from jdml.sharding import make_mesh
 
 
 @dataclasses.dataclass(frozen=True)
@@ -104,6 +106,14 @@ def test_what_a_user_can_mend_is_one_line(capsys, monkeypatch, error, status, li
     if status:
         assert leaving.value.code == status
         assert capsys.readouterr().err == f"{line}\n"
+
+
+def test_an_error_is_also_one_line_if_a_link_leads_to_jdml(capsys, monkeypatch, tmp_path):
+    (tmp_path / "linked").symlink_to(Path(options.__file__).parents[1])
+    monkeypatch.setattr(options, "__file__", str(tmp_path / "linked/recipes/options.py"))
+    with pytest.raises(SystemExit):
+        run(lambda config: make_mesh({"data": 0}), Config, arguments=[])
+    assert len(capsys.readouterr().err.splitlines()) == 1
 
 
 def test_interrupted(capsys, monkeypatch):
