@@ -12,6 +12,7 @@ from rich.console import Console
 import jdml
 from jdml.aggregate import mean_gradients, parameter_server
 from jdml.communicate.codecs import int8
+from jdml.sharding.programs.memory import peak_bytes
 from tests.frontends.trainer.drawn import (
     FIRST_LAYER,
     FRAMEWORKS,
@@ -94,7 +95,9 @@ def test_what_jdml_has_chosen_holds_for_other_batches_and_another_loss(
     batches = [batch_at(0, 64, 16), batch_at(1, 12, 2), batch_at(2, 63, 16)]
     program, former = (FRAMEWORKS[framework](layer, x) for x in (LOSSES[loss], root_of_mean))
     if left_open == "accumulate":  # the run has kept the micro-batches of its former loss
-        memory = 0.9 * plan_of(trainer_for(former)).memory.size
+        whole = trainer_for(former)
+        # The whole batch must fit neither by the estimate nor by the compiled step.
+        memory = 0.9 * min(plan_of(whole).memory.size, peak_bytes(whole.lower().compile()))
         trainer, first = (trainer_for(x, memory=memory) for x in (program, former))
         first.save(tmp_path)
         assert plan_of(first).has_chosen_micro_batches
