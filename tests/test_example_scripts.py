@@ -136,7 +136,7 @@ def test_a_stopped_script_resumes_to_the_result_of_plain_flax(name, tmp_path, mo
 
 
 def test_each_script_is_tested_and_can_be_copied_alone():
-    scripts = list(ROOT.glob("examples/*.py"))
+    scripts = list(ROOT.glob("examples/[!_]*.py"))
     assert {script.stem for script in scripts} == SMALLER.keys()
     for script in scripts:
         imported = re.findall(r"(?m)^ *(?:from|import) (\w*)", script.read_text("utf-8"))

@@ -1,0 +1,1 @@
+"""Scripts to copy. This file keeps Opacus's package ``examples`` from hiding them."""
