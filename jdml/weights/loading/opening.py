@@ -14,6 +14,7 @@ import jax
 
 from jdml._typing import PyTree
 from jdml.runtime import storage
+from jdml.runtime.messages import all_gather
 from jdml.weights.loading.orbax_folders import find_orbax_checkpoint
 from jdml.weights.loading.run_steps import find_checkpoint
 from jdml.weights.loading.runs import CheckpointSource, StepChoice
@@ -59,9 +60,12 @@ def open_source(
     else:
         locations = given if isinstance(given, list | tuple) and given else [given]
         paths = [_resolve_existing_path(caller, x) for x in locations]
-        if len(paths) == 1 and (saved := find_checkpoint(paths[0], step)):
+        # Looking for checkpoints below a file would waste requests to a bucket. The hosts look
+        # together, so all do if any has a folder.
+        is_folder = len(paths) == 1 and any(all_gather(paths[0].is_dir(), "listing checkpoints"))
+        if is_folder and (saved := find_checkpoint(paths[0], step)):
             return CheckpointSource(saved, ema, leaves, translation)
-        if len(paths) == 1 and (found := find_orbax_checkpoint(caller, paths[0], step)):
+        if is_folder and (found := find_orbax_checkpoint(caller, paths[0], step)):
             if ema is not None:
                 raise ValueError(
                     f"{caller}: ema= is for runs of jdml, but {found.folder} is a plain Orbax "

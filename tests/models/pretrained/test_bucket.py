@@ -64,8 +64,7 @@ def fetching_once(what, num_tensors, size):
     print(
         f"{what}: {requests} requests for {num_tensors} tensors, {fetched / size:.2f} of the bytes"
     )
-    # The count varies by a few, because gcsfs asks in two ways at once and cancels the slower one.
-    assert num_tensors <= requests <= num_tensors + 35
+    assert num_tensors <= requests <= num_tensors + 30
     assert size <= fetched <= size + 40_000
 
 
