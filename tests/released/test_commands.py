@@ -1,4 +1,4 @@
-"""Released command lines are still accepted; ``commands.txt`` has every option of 0.1 to 0.8."""
+"""Released command lines are still accepted; ``commands.txt`` has every option of 0.1 to 0.9."""
 
 import pkgutil
 from pathlib import Path

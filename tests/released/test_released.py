@@ -1,4 +1,4 @@
-"""Programs for the releases up to 0.8 (a3f367f9) still work; ``names.txt`` has their names."""
+"""Programs for the releases up to 0.9 (f18180a1) still work; ``names.txt`` has their names."""
 
 import dataclasses
 import functools

@@ -1,4 +1,4 @@
-"""The stopped runs of 0.6 to 0.8 resume by the same call, and end as they did without a stop."""
+"""The stopped runs of 0.6 to 0.9 resume by the same call, and end as they did without a stop."""
 
 import functools
 import json
@@ -15,8 +15,10 @@ from safetensors.numpy import load_file
 
 import jdml
 from jdml.compiler.planning import sharding_plan
+from jdml.frontends.trainer.planning import planner, saved_plan
 from jdml.train import read_metrics
-from tests.released import runs_0_7, runs_0_8
+from tests.experiments.running import read_rows
+from tests.released import runs_0_7, runs_0_8, runs_0_9
 from tests.released import trainer_runs_0_6 as runs
 
 pytestmark = pytest.mark.never_sampled
@@ -37,12 +39,19 @@ def assert_matches_release(release, name, weights, losses, start=0):
 
 @pytest.mark.quick("0.6-steps", "0.8-best")
 @pytest.mark.parametrize(
-    ("release", "name"), [*(("0.6", x) for x in runs.RUNS), ("0.7", "loader"), ("0.8", "best")]
+    ("release", "name"),
+    [
+        *(("0.6", x) for x in runs.RUNS),
+        ("0.7", "loader"),
+        ("0.8", "best"),
+        ("0.9", "annotated"),
+        ("0.9", "planned"),
+    ],
 )
 def test_fit_resumes(release, name, tmp_path):
     folder = shutil.copytree(STORED / release / name, tmp_path / name)
     before = read_metrics(folder / "metrics.jsonl")
-    fit = {"0.6": runs.fit, "0.7": runs_0_7.fit, "0.8": runs_0_8.fit}[release]
+    fit = {"0.6": runs.fit, "0.7": runs_0_7.fit, "0.8": runs_0_8.fit, "0.9": runs_0_9.fit}[release]
     trainer, result = fit(name, folder, plot=False)
     assert result.rows[: runs.STOPPED_AT] == before  # equal times show that no step ran again
     weights = load_file(trainer.export(tmp_path))
@@ -89,12 +98,39 @@ def test_a_rewound_loop_resumes_and_keeps_its_best_step(tmp_path):
 
 
 @pytest.mark.slow
-def test_a_stored_plan_is_read(tmp_path):
+def test_an_experiment_skips_and_resumes_its_trainings(tmp_path, capsys):
+    folder = shutil.copytree(STORED / "0.9" / "experiment", tmp_path / "experiment")
+    runs_0_9.run_aggregation(folder)
+    output = capsys.readouterr().out
+    assert "Skipped 1 of the trainings" in output
+    assert "Resuming EC-DNN, seed 1 from its checkpoint 1" in output
+    expected = read_rows(STORED / "0.9" / "experiment.jsonl")
+    for row, expected_row in zip(read_rows(folder / "metrics.jsonl"), expected, strict=True):
+        # Another processor may round differently, and so classify one of the images differently.
+        assert row == pytest.approx(expected_row, abs=1e-3)
+
+
+@pytest.mark.slow
+def test_the_plan_in_a_checkpoint_is_read(tmp_path):
+    folder = shutil.copytree(STORED / "0.9" / "planned", tmp_path / "planned")
+    record = json.loads((folder / "checkpoints/7/record/record.json").read_text("utf-8"))["record"]
+    with (
+        # A plan holds only for the versions of jdml and JAX that its fingerprint contains.
+        mock.patch.object(saved_plan, "fingerprint", return_value=record["plan"]["program"]),
+        mock.patch.object(planner, "build_within_budget", side_effect=AssertionError("searched")),
+    ):
+        trainer, _ = runs_0_9.fit("planned", folder, plot=False)
+    assert "4 micro-batches" in str(trainer.explain())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("release", ["0.8", "0.9"])
+def test_a_stored_plan_is_read(release, tmp_path):
     runs_0_8.run_planned_step(tmp_path)
     entries = runs_0_8.find_plans(tmp_path)
     assert entries.keys() == {"mesh", "memory"}
     for search, file in entries.items():
-        shutil.copy(STORED / "0.8" / "plans" / f"{search}.json", file)
+        shutil.copy(STORED / release / "plans" / f"{search}.json", file)
     # The memory search runs again if today's compiler gives the step another size.
     with mock.patch.object(
         sharding_plan, "plan_mesh", side_effect=AssertionError("searched again")
