@@ -30,7 +30,6 @@ from jdml.sharding.multihost.arrays import (
 )
 from jdml.sharding.multihost.batch_comparison import BatchSummary
 from jdml.sharding.multihost.batches import BatchPlacer
-from jdml.sharding.multihost.examples import find_own_examples
 from jdml.sharding.trees.divisibility import count_shards, get_leaf_shape
 from jdml.train.running.batch_arrays import as_arrays, copy_buffers
 from jdml.train.saving.pack import pack, unpack
@@ -90,7 +89,7 @@ def place_batches(placer: BatchPlacer, batches: Iterable[PyTree]) -> Iterator[He
     In each iteration, the processes compare their next batches, and one of three cases applies:
 
     1. Every process has the global batch, which is padded and sharded.
-    2. They have local batches of equal shapes that need no padding, which are joined in place.
+    2. They have local batches of equal shapes that need no padding, which are concatenated.
     3. Otherwise, they send their local batches to each other.
 
     Raises:
@@ -141,7 +140,7 @@ def place_global_batch(placer: BatchPlacer, batch: PyTree) -> HeldOutBatch:
         shape = list(get_leaf_shape(x))
         if dim is not None and not is_global(x) and not is_key(x):
             shape[dim] += -shape[dim] % num_shards
-        sharding = placer.sharding(tuple(shape), dim)
+        sharding = placer.joiner.get_sharding(tuple(shape), dim)
         if is_abstract(x):
             return jax.ShapeDtypeStruct(shape, x.dtype, sharding=sharding)
         if tuple(shape) != get_leaf_shape(x):
@@ -174,11 +173,11 @@ def _is_evenly_shardable(
 
 
 def _join_equal_batches(placer: BatchPlacer, batch: PyTree) -> HeldOutBatch:
-    """Builds a global batch from local batches of equal shapes, without moving any example."""
+    """Builds a global batch from local batches of equal shapes, without gathering them."""
     placed = place_global_batch(placer, placer.place(batch))
-    for x, samples in zip(jax.tree.leaves(placed.batch), placed.samples, strict=True):
+    for samples in placed.samples:
         if samples is not None:
-            own = find_own_examples(placer.mesh, placer.axes, x.shape[samples.dim])
+            own = np.split(np.arange(samples.size), jax.process_count())[jax.process_index()]
             return placed._replace(local_indices=own)
     return placed
 

@@ -1,23 +1,20 @@
 """The part of a step's call that only a job with several processes needs."""
 
 import collections
-import functools
 from collections.abc import Collection, Sequence
 from typing import Any
 
 import jax
-import numpy as np
-from jax.sharding import Mesh, NamedSharding
+from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
 
+from jdml._typing import PyTree
 from jdml.frontends.custom_step.options import CALLER
 from jdml.frontends.custom_step.program import ProgramSignature
-from jdml.frontends.custom_step.specs import get_mesh_sharding
-from jdml.runtime.messages import all_gather
 from jdml.sharding.mesh import WORKERS, get_batch_axes
 from jdml.sharding.multihost.arrays import axes_across_processes, is_global
 from jdml.sharding.multihost.batches import BatchPlacer
-from jdml.sharding.multihost.examples import find_own_examples, warn_of_plain_evaluation
+from jdml.sharding.multihost.examples import warn_of_plain_evaluation
 from jdml.sharding.multihost.weights import sync_across_hosts
 from jdml.tracing.primitives import OpKind, get_named_axes, get_primitive_name
 
@@ -52,7 +49,9 @@ class ProcessArguments:
             analysis.step.options.host_batch,
             lambda _: data_batch_dims,
             joins_unequal_sizes=True,
+            num_losses=self._mesh.shape[WORKERS] if signature.workers else 1,
         )
+        self._state_results = {analysis.successors.get(index) for index in self.state}
         returned_weights = analysis.weights & analysis.successors.keys()
         self._weight_specs = frozenset(signature.layout.specs[i] for i in returned_weights)
 
@@ -68,11 +67,16 @@ class ProcessArguments:
     def join_batches(self, leaves: Sequence[Any]) -> list[Any]:
         """Returns the leaves with global arrays as their data."""
         joined = self._placer(self._select(leaves, self._data))
-        # Both checks concern local examples, which a fully global batch does not have.
+        # The warning concerns local examples, which a fully global batch does not have.
         if self.has_local_batches and not all(is_global(leaves[i]) for i in self._batch_dims):
-            self._check_example_order(leaves)
             warn_of_plain_evaluation(CALLER, self._mesh, self._weight_specs)
         return _replace(leaves, self._data, joined.values())
+
+    def record_results(self, results: PyTree) -> None:
+        """Lets other steps pair the per-example results of the latest call with their batches."""
+        leaves = jax.tree.leaves(results)
+        others = [x for index, x in enumerate(leaves) if index not in self._state_results]
+        self._placer.joiner.record_results(others)
 
     def sync_state(self, leaves: Sequence[Any]) -> list[Any]:
         """Returns the leaves with the state of the first process."""
@@ -83,22 +87,6 @@ class ProcessArguments:
         # JAX would sort the keys of a plain dict.
         return collections.OrderedDict((self._infos[i].path, leaves[i]) for i in indices)
 
-    def _check_example_order(self, leaves: Sequence[Any]) -> None:
-        """Refuses another step's results if they would be paired with the wrong local examples."""
-        for index, dim in self._batch_dims.items():
-            leaf = leaves[index]
-            if not is_global(leaf):
-                continue
-            sharding: Any = get_mesh_sharding(leaf)
-            if sharding is None or sharding.mesh == self._mesh:
-                continue
-            if not _order_examples_alike(sharding.mesh, self._mesh, leaf.shape[dim]):
-                raise ValueError(
-                    f"{CALLER}: {self._infos[index].path} is on a mesh that joins the processes' "
-                    "examples in another order than this step's, so it does not match the local "
-                    "batch. Give both steps the same mesh=."
-                )
-
 
 def _find_state_arguments(signature: ProgramSignature) -> set[int]:
     """Returns the arguments that hold a weight, or a large array that the step updates."""
@@ -106,14 +94,6 @@ def _find_state_arguments(signature: ProgramSignature) -> set[int]:
     large_updated = {index for index in analysis.successors if not analysis.is_small(index)}
     state_leaves = (analysis.weights | large_updated) - signature.batch_dims.keys()
     return {analysis.step.infos[index].argument for index in state_leaves}
-
-
-@functools.cache
-def _order_examples_alike(first: Mesh, second: Mesh, batch_size: int) -> bool:
-    """Checks that two meshes join local batches in the same order; all processes must call it."""
-    in_first = find_own_examples(first, get_batch_axes(first), batch_size)
-    in_second = find_own_examples(second, get_batch_axes(second), batch_size)
-    return all(all_gather(np.array_equal(in_first, in_second), "a batch from another mesh"))
 
 
 def _replace(leaves: Sequence[Any], indices: list[int], values: Collection[Any]) -> list[Any]:

@@ -105,10 +105,13 @@ class CustomStep:
             replicates_scalars = self._may_replicate_scalars(runner, leaves)
             if runner.spans_processes:
                 self._report_progress(runner, leaves)
+                processes = runner.processes  # Another runner may take the joined batch.
                 runner, leaves = self._join_processes(runner, call, leaves, structure, compiled)
                 misplaced = runner.find_misplaced(leaves)
             self._plans.fit(runner, leaves)
             variables, outputs = runner.run(runner.place(leaves, misplaced), replicates_scalars)
+        if runner.spans_processes:
+            processes.record_results((variables, outputs))
         _follow_state(runner.signature, leaves, (variables, outputs))
         pure = runner.signature.layout.analysis.step.pure
         if call.modules:

@@ -73,6 +73,10 @@ class MultiHostArguments:
         args = state | placed
         return call._replace(variables=variables, args=tuple(args[name] for name in call.names))
 
+    def record_results(self, results: PyTree) -> None:
+        """Lets other steps pair the per-example results of the latest call with their batches."""
+        self._placer.joiner.record_results(jax.tree.leaves(results))
+
     def _get_sample_dims(self, data: Mapping[str, PyTree]) -> list[int | None]:
         dims = get_argument_sample_dims(list(data), list(data.values()), self._sample_dims)
         return list(itertools.chain(*dims))

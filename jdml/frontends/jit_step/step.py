@@ -152,6 +152,7 @@ class JittedStep(JitSettings):
         program, results = self._apply(call, JitProgram.run)
         state, others = explicit.restore_axis_types(results, self.given_mesh, program.is_explicit)
         if self._hosts.has_local_batches:
+            self._hosts.record_results(others)
             warn_of_plain_evaluation("jit_step", self.mesh, program.state_specs)
         return program.assemble_result(call, state, others)
 

@@ -21,6 +21,7 @@ from jdml._typing import PyTree
 from jdml.runtime.fingerprint import flatten
 from jdml.runtime.hosts import compare_tables
 from jdml.sharding.mesh import Sizes, as_mesh
+from jdml.sharding.multihost.example_order import find_device_order, known_orders
 from jdml.sharding.paths import leaves_with_paths, leaves_with_specs
 from jdml.sharding.trees.divisibility import entry_to_axes
 from jdml.sharding.user_mesh.explicit import convert_axis_types
@@ -230,7 +231,11 @@ def is_placed(x: Any, mesh: Mesh) -> bool:
 
 
 def global_batch(local: PyTree, mesh: Mesh | Sizes, spec: PyTree | None = None) -> PyTree:
-    """Creates global arrays from each process's local data.
+    """Creates global arrays from each process's local data, which stays on its devices.
+
+    The result is the processes' arrays in order only if the mesh lists the devices by process.
+    Otherwise, as on most TPU slices, their shards alternate. A step that gets the local arrays
+    themselves, with ``host_batch="local"``, concatenates them on every mesh.
 
     Args:
       local: arrays of this process: the slices for its devices along each sharded dim, and full
@@ -290,9 +295,15 @@ def _make_global_array(path: str, leaf: Any, mesh: Mesh, spec: PartitionSpec) ->
                 f"{' × '.join(axes)}; pass a multiple of {num_local} rows"
             )
     try:
-        return jax.make_array_from_process_local_data(sharding, array)
+        result = jax.make_array_from_process_local_data(sharding, array)
     except ValueError as error:
         raise ValueError(f"global_batch: {path}: {error}") from error
+    if is_global(result):
+        # The first dim that is split between the processes is taken for the batch dim.
+        orders = (find_device_order(mesh, entry_to_axes(entry)) for entry in spec)
+        if order := next(filter(None, orders), None):
+            known_orders.add(result, order)
+    return result
 
 
 def aligned_zeros(shape: tuple[int, ...], dtype: Any) -> np.ndarray:

@@ -4,7 +4,8 @@ An array that is already global is used unchanged. For host arrays, the ``host_b
 decides how they are interpreted:
 
 - ``"global"``: every process passes the full batch, and its devices take their shards from it.
-- ``"local"``: every process passes different examples, which together form the global batch.
+- ``"local"``: every process passes different examples, and the global batch is their
+  concatenation (see :mod:`.joining`).
 - ``"auto"``: global as long as all processes pass equal batches, and local from the first batch
   that differs. Every batch is compared, so equal first batches do not fix the mode.
 
@@ -16,13 +17,13 @@ as in local SGD; their batches are compared later.
 import contextlib
 import functools
 import logging
-from collections.abc import Callable, Hashable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, Literal, get_args
 
 import jax
 import jax.numpy as jnp
 import numpy as np
-from jax.sharding import Mesh, NamedSharding
+from jax.sharding import Mesh
 
 from jdml._checks import abridged, check_choice
 from jdml._typing import PyTree
@@ -30,14 +31,12 @@ from jdml.runtime import order
 from jdml.runtime.messages import all_gather, describe_error
 from jdml.runtime.vote import ProcessGroups, vote_in_groups
 from jdml.runtime.watchdog import mark_meeting
-from jdml.sharding.batches.samples import resolve_sample_dims, sample_spec
+from jdml.sharding.batches.samples import resolve_sample_dims
 from jdml.sharding.multihost.arrays import (
     compute_checksum,
     format_array_type,
-    get_local_indices,
     is_abstract,
     is_global,
-    put_local_shards,
     spans_all_processes,
 )
 from jdml.sharding.multihost.batch_comparison import (
@@ -46,10 +45,10 @@ from jdml.sharding.multihost.batch_comparison import (
     ComparisonResult,
     add_host_note,
 )
-from jdml.sharding.multihost.examples import find_local_sharding, gather_examples
+from jdml.sharding.multihost.joining import BatchJoiner, BatchLeaf, get_global_shape
 from jdml.sharding.paths import leaves_with_paths
 from jdml.sharding.rules import Axis, Rules, axes_to_entry
-from jdml.sharding.trees.divisibility import count_shards, entry_to_axes, get_leaf_shape
+from jdml.sharding.trees.divisibility import entry_to_axes, get_leaf_shape
 from jdml.sharding.user_mesh.explicit import with_auto_axes
 
 HostBatch = Literal["auto", "local", "global"]
@@ -82,12 +81,14 @@ class BatchPlacer:
         then compare only batches with a new shape immediately, and the rest later, in
         :meth:`check_used_batches`. A loop that knows which steps communicate uses :meth:`reading`.
       joins_unequal_sizes: Whether local batches may have different numbers of examples.
+      num_losses: The number of workers if each computes its own loss, and otherwise 1.
 
     Attributes:
       is_active: Whether the mesh has devices of other processes.
       is_local: Whether each process passes only its share of the examples.
       is_planning: Whether the batches are only examples, for which a step is being planned.
       comparison: The comparison state of the current data source.
+      joiner: Places the leaves of a compared batch.
     """
 
     def __init__(
@@ -99,6 +100,7 @@ class BatchPlacer:
         get_sample_dims: Callable[[PyTree], Sequence[int | None]],
         may_wait: bool = True,
         joins_unequal_sizes: bool = False,
+        num_losses: int = 1,
     ) -> None:
         check_choice(caller, "host_batch", host_batch, get_args(HostBatch))
         self.caller = caller
@@ -113,8 +115,7 @@ class BatchPlacer:
         self._is_reading = False
         self._groups: ProcessGroups | None = None
         self._logged: set[str] = set()
-        # (global shape, batch dim) -> (final sharding, result of `find_local_sharding`).
-        self._layouts: dict[Hashable, tuple[NamedSharding, NamedSharding | None]] = {}
+        self.joiner = BatchJoiner(caller, self.mesh, self.axes, num_losses)
         self.restart()
 
     def restart(self, log: Callable[[str], object] | None = None) -> None:
@@ -184,7 +185,7 @@ class BatchPlacer:
             if (by_process := summaries()) is not None:
                 if self._joins_unequal_sizes and self._differ_only_in_size(batch, by_process):
                     self.comparison.check_shared(by_process)
-                    return self._map_leaves(self._gather_leaf, batch)
+                    return _with_leaves(batch, self.joiner.gather(self._list_leaves(batch)))
                 self.check_types(by_process)
                 self.resolve_differences(by_process)
             return self.place(batch, are_copies) if self.is_active else batch
@@ -297,9 +298,7 @@ class BatchPlacer:
         if any(_PLANNING in x.shared for x in summaries):
             return False
         types = {}
-        for (path, x), dim in zip(
-            leaves_with_paths(batch), self.get_sample_dims(batch), strict=True
-        ):
+        for path, x, dim in self._list_leaves(batch):
             if dim is not None and not is_global(x):
                 x = np.take(np.asarray(x), np.arange(0), dim)  # without its examples
             types[path] = format_array_type(x)
@@ -333,66 +332,27 @@ class BatchPlacer:
 
     def place(self, batch: PyTree, is_copy: bool = False) -> PyTree:
         """Converts a compared batch to global arrays, which may alias it if ``is_copy`` is True."""
-        return self._map_leaves(functools.partial(self._place_leaf, is_copy=is_copy), batch)
+        arrays = self.joiner.place(self._list_leaves(batch), self.is_local, is_copy)
+        return _with_leaves(batch, arrays)
 
-    def _map_leaves(self, function: Callable[[Any, int | None], Any], batch: PyTree) -> PyTree:
-        leaves, structure = jax.tree.flatten(batch)
-        pairs = zip(leaves, self.get_sample_dims(batch), strict=True)
-        return jax.tree.unflatten(structure, [function(x, dim) for x, dim in pairs])
-
-    def _gather_leaf(self, x: Any, dim: int | None) -> jax.Array:
-        """Places a local leaf by sending its examples to all processes."""
-        if is_global(x):
-            return x
-        if dim is not None:
-            x = gather_examples(x, dim)
-        return put_local_shards(x, self.sharding(get_leaf_shape(x), dim))
-
-    def _place_leaf(self, x: Any, dim: int | None, is_copy: bool) -> jax.Array:
-        if is_global(x):
-            return x
-        if dim is None or not self.is_local:
-            return put_local_shards(x, self.sharding(get_leaf_shape(x), dim))
-        shape = self._get_global_shape(get_leaf_shape(x), dim)
-        if (shape, dim) not in self._layouts:  # cached, since this runs in every step
-            local = find_local_sharding(self.mesh, self.axes, shape[dim], dim)
-            self._layouts[shape, dim] = self.sharding(shape, dim), local
-        target, local = self._layouts[shape, dim]
-        if local is None:
-            return self._gather_leaf(x, dim)
-        array, indices = np.asarray(x), get_local_indices(local, shape, dim)
-
-        def get_shard(index: Any) -> np.ndarray:
-            start, stop, _ = index[dim].indices(shape[dim])
-            # `indices` has the global index of each local example, so this is a local offset.
-            first = indices.searchsorted(start)
-            data = array[(*index[:dim], slice(first, first + stop - start))]
-            # The copy lets a loader reuse its buffer while the devices still read the batch.
-            return data if is_copy and isinstance(x, np.ndarray) else np.array(data)
-
-        # make_array_from_process_local_data takes several times as long, in every step.
-        global_array = jax.make_array_from_callback(shape, local, get_shard)
-        return global_array if local == target else jax.device_put(global_array, target)
-
-    def sharding(self, shape: tuple[int, ...], dim: int | None) -> NamedSharding:
-        """Returns a sharding of ``dim`` over the batch axes; replicated if it is not divisible."""
-        is_divisible = dim is not None and shape[dim] % count_shards(self.axes, self.mesh) == 0
-        return NamedSharding(self.mesh, sample_spec(dim if is_divisible else None, self.axes))
+    def _list_leaves(self, batch: PyTree) -> list[BatchLeaf]:
+        pairs = zip(leaves_with_paths(batch), self.get_sample_dims(batch), strict=True)
+        return [BatchLeaf(path, x, dim) for (path, x), dim in pairs]
 
     def to_global_shapes(self, batch: PyTree) -> PyTree:
         """Replaces local leaves by ``ShapeDtypeStruct`` objects of global shape, for ``lower``."""
 
-        def to_global(x: Any, dim: int | None) -> Any:
+        def to_global(leaf: BatchLeaf) -> Any:
+            _, x, dim = leaf
             if dim is None or is_global(x) or is_abstract(x):
                 return x
-            shape = self._get_global_shape(get_leaf_shape(x), dim)
-            sharding = self.sharding(shape, dim)
+            shape = get_global_shape(get_leaf_shape(x), dim)
+            sharding = self.joiner.get_sharding(shape, dim)
             return jax.ShapeDtypeStruct(shape, jnp.result_type(x), sharding=sharding)
 
-        return self._map_leaves(to_global, batch) if self.is_local else batch
-
-    def _get_global_shape(self, shape: tuple[int, ...], dim: int) -> tuple[int, ...]:
-        return (*shape[:dim], shape[dim] * jax.process_count(), *shape[dim + 1 :])
+        if not self.is_local:
+            return batch
+        return _with_leaves(batch, map(to_global, self._list_leaves(batch)))
 
     def _summarize(self, batch: PyTree, error: BaseException | None) -> BatchSummary:
         summary = BatchSummary({}, {}, {}, "" if error is None else describe_error(error))
@@ -404,9 +364,7 @@ class BatchPlacer:
         compares_examples = not self.is_local and (
             self.host_batch == "auto" or not self._known_types
         )
-        for (path, x), dim in zip(
-            leaves_with_paths(batch), self.get_sample_dims(batch), strict=True
-        ):
+        for path, x, dim in self._list_leaves(batch):
             summary.types[path] = format_array_type(x)
             if not is_global(x) and (dim is None or compares_examples):
                 (summary.shared if dim is None else summary.examples)[path] = compute_checksum(x)
@@ -416,6 +374,10 @@ class BatchPlacer:
         if jax.process_index() == 0 and message not in self._logged:
             self._logged.add(message)
             _log.warning("%s: %s.", self.caller, message)
+
+
+def _with_leaves(batch: PyTree, leaves: Iterable[Any]) -> PyTree:
+    return jax.tree.unflatten(jax.tree.structure(batch), leaves)
 
 
 def _raise_if_any(error: BaseException | None) -> None:

@@ -1,8 +1,4 @@
-"""The place of each process's own examples in the global batch.
-
-Usually every example stays on the devices of its process, so the mesh decides their order. A batch
-that cannot be sharded in this way, such as the last of an epoch, is gathered in the order of ranks.
-"""
+"""Gathers the processes' own examples, and warns of evaluations that would mix them."""
 
 import functools
 import logging
@@ -12,36 +8,14 @@ from typing import Any
 import jax
 import numpy as np
 from jax.experimental import multihost_utils
-from jax.sharding import Mesh, NamedSharding
+from jax.sharding import Mesh
 from jax.sharding import PartitionSpec as P
 
 from jdml.runtime.warn import log_once_per_job
-from jdml.sharding.batches.samples import sample_spec
-from jdml.sharding.multihost.arrays import axes_across_processes, get_local_indices
-from jdml.sharding.rules import Axis, axes_to_entry
-from jdml.sharding.trees.divisibility import count_shards, entry_to_axes
+from jdml.sharding.multihost.arrays import axes_across_processes
+from jdml.sharding.trees.divisibility import entry_to_axes
 
 _log = logging.getLogger("jdml.sharding")
-
-
-def find_local_sharding(mesh: Mesh, batch_axes: Axis, size: int, dim: int) -> NamedSharding | None:
-    """Returns a sharding of ``size`` examples in which each process holds only its own, if any."""
-    # An axis such as "model" can span processes without sharding the batch.
-    for axes in (entry_to_axes(batch_axes), axes_across_processes(mesh)):
-        if size % count_shards(axes, mesh):
-            continue
-        entry = axes_to_entry(axes)
-        own = get_local_indices(NamedSharding(mesh, P(entry)), (size,), 0)
-        if len(own) * jax.process_count() == size:
-            return NamedSharding(mesh, sample_spec(dim, entry))
-    return None
-
-
-def find_own_examples(mesh: Mesh, batch_axes: Axis, size: int) -> np.ndarray:
-    """Returns the positions of this process's examples among ``size``, if all pass equally many."""
-    if sharding := find_local_sharding(mesh, batch_axes, size, 0):
-        return get_local_indices(sharding, (size,), 0)
-    return np.array_split(np.arange(size), jax.process_count())[jax.process_index()]
 
 
 def gather_examples(local: Any, dim: int) -> np.ndarray:

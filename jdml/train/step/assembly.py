@@ -58,7 +58,7 @@ def lower_for_shapes(
     if is_placed or step.placer.is_active:  # several processes always place their batches
         leaves, structure = jax.tree.flatten(batch)
         placed = [
-            x.update(sharding=step.placer.sharding(x.shape, dim))
+            x.update(sharding=step.placer.joiner.get_sharding(x.shape, dim))
             for x, dim in zip(leaves, step.placer.get_sample_dims(batch), strict=True)
         ]
         batch = jax.tree.unflatten(structure, placed)

@@ -137,6 +137,7 @@ class TrainStep:
             host_batch,
             self._get_sample_dims,
             may_wait=not config.local_steps,
+            num_losses=1 if config.partial_axes else config.num_workers,
         )
         self.steps_per_call = steps_per_call
         self.jitted = JittedStep(program, steps_per_call, compiler_options)

@@ -44,8 +44,8 @@ def results_go_into_the_next_step_for_any_batch_size():
         assert_close([to_host(step(STUDENT, own(x), targets))], [expected])
         assert_close([to_host(manual(STUDENT, own(x), targets))], [expected])
     reversed_mesh = Mesh(teach.mesh.devices.ravel()[::-1], ("data",))
-    with pytest.raises(ValueError, match=r"targets is on a mesh that .* another order"):
-        jdml.jit(distill, reversed_mesh)(STUDENT, own(X), targets)
+    stepped = jdml.jit(distill, reversed_mesh)(STUDENT, own(X), targets)
+    assert_close([to_host(stepped)], [expected])
 
 
 def a_carry_may_start_local_or_global():

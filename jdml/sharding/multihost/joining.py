@@ -1,0 +1,303 @@
+"""Joins the processes' local batches to one global batch, in process order.
+
+Each process first puts its examples on its own devices. If the processes' devices do not follow
+each other in the mesh, as on most TPU slices, one collective permute then moves the shards to their
+places. So the mesh keeps the device order that suits its links.
+
+A worker that computes its own loss keeps the examples of its own devices. They are put in process
+order only within that worker. :mod:`.example_order` defines the orders.
+"""
+
+import functools
+import logging
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+import jax
+import numpy as np
+from jax.sharding import Mesh, NamedSharding
+
+from jdml.runtime.warn import log_once_per_job, warn_once_per_job
+from jdml.runtime.warning_categories import ResultWarning
+from jdml.sharding.batches.samples import sample_spec
+from jdml.sharding.multihost.arrays import (
+    axes_across_processes,
+    get_local_indices,
+    is_global,
+    put_local_shards,
+)
+from jdml.sharding.multihost.example_order import (
+    Order,
+    find_device_order,
+    known_orders,
+    reorder,
+    sort_within_workers,
+)
+from jdml.sharding.multihost.examples import gather_examples
+from jdml.sharding.platforms import platform
+from jdml.sharding.rules import Axis, axes_to_entry
+from jdml.sharding.trees.divisibility import count_shards, entry_to_axes, get_leaf_shape
+
+_log = logging.getLogger("jdml.sharding")
+
+
+class BatchLeaf(NamedTuple):
+    """An array of a batch, with its path and its batch dim, if it has one."""
+
+    path: str
+    array: Any
+    dim: int | None
+
+
+class Route(NamedTuple):
+    """The way of a global batch of one size from the processes to the step.
+
+    Attributes:
+      local_axes: The mesh axes that shard the batch so that each process holds only its own
+        examples. None if the size allows no such sharding, and the examples must be gathered.
+      device_order: The order with that sharding.
+      order: The order that the step gets.
+    """
+
+    local_axes: tuple[str, ...] | None
+    device_order: Order
+    order: Order
+
+
+@functools.lru_cache(maxsize=256)
+def find_route(mesh: Mesh, batch_axes: tuple[str, ...], size: int, num_losses: int) -> Route:
+    """Returns the route of ``size`` examples, which ``num_losses`` losses divide."""
+    # An axis such as "model" can span processes without sharding the batch.
+    for axes in (batch_axes, axes_across_processes(mesh)):
+        device_order = find_device_order(mesh, axes)
+        if device_order is None or size % count_shards(axes, mesh):
+            continue
+        if size % num_losses:  # The step refuses this size, or does not split it.
+            return Route(axes, device_order, device_order)
+        return Route(axes, device_order, sort_within_workers(device_order, num_losses))
+    process_order = tuple(range(jax.process_count()))
+    return Route(None, process_order, process_order)
+
+
+class _Move(NamedTuple):
+    """The change of one array's order and sharding."""
+
+    dim: int
+    old_order: Order
+    new_order: Order
+    old_sharding: NamedSharding
+    new_sharding: NamedSharding
+
+
+class BatchJoiner:
+    """Places the leaves of one step's batches on its mesh.
+
+    Args:
+      caller: The function name that prefixes messages.
+      mesh: The mesh of the step, with Auto axes.
+      axes: The mesh axes that shard the batch dim.
+      num_losses: The number of workers if each computes its own loss, and otherwise 1.
+    """
+
+    def __init__(self, caller: str, mesh: Mesh, axes: Axis, num_losses: int) -> None:
+        self._caller = caller
+        self._mesh = mesh
+        self._axes = entry_to_axes(axes)
+        self._num_losses = num_losses
+        self._num_shards = count_shards(axes, mesh)
+        self._reported_paths: set[str] = set()
+        # The routes of the latest batch, by the global sizes of its leaves.
+        self._routes: dict[int, Route] = {}
+
+    def get_sharding(self, shape: tuple[int, ...], dim: int | None) -> NamedSharding:
+        """Returns a sharding of ``dim`` over the batch axes; replicated if it is not divisible."""
+        is_divisible = dim is not None and shape[dim] % self._num_shards == 0
+        return _shard_dim(self._mesh, dim if is_divisible else None, self._axes)
+
+    def place(self, leaves: Sequence[BatchLeaf], is_local: bool, is_copy: bool) -> list[jax.Array]:
+        """Returns global arrays whose examples are all in the same order.
+
+        Args:
+          leaves: The batch.
+          is_local: Whether a host array has only this process's examples, instead of all.
+          is_copy: Whether the devices may share the memory of NumPy arrays.
+        """
+        self._routes = {}
+        arrays: list[Any] = []
+        moves: dict[int, _Move] = {}
+        for index, (_, x, dim) in enumerate(leaves):
+            if is_global(x):
+                arrays.append(x)
+            elif dim is None or not is_local:
+                arrays.append(self._put(x, dim))
+            else:
+                array, move = self._put_own_examples(x, dim, is_copy)
+                arrays.append(array)
+                if move is not None:
+                    moves[index] = move
+        for index, move in self._match_global_leaves(leaves).items():
+            arrays[index] = put_local_shards(arrays[index], move.old_sharding)
+            moves[index] = move
+        if moves:
+            moved = self._move([arrays[index] for index in moves], tuple(moves.values()))
+            for index, array in zip(moves, moved, strict=True):
+                arrays[index] = array
+        return arrays
+
+    def gather(self, leaves: Sequence[BatchLeaf]) -> list[jax.Array]:
+        """Joins local batches of unequal sizes in process order, by sending them to all."""
+        self._routes = {}
+        arrays = []
+        for _, x, dim in leaves:
+            if not is_global(x):
+                x = self._put(x if dim is None else gather_examples(x, dim), dim)
+            arrays.append(x)
+        return arrays
+
+    def record_results(self, results: Sequence[Any]) -> None:
+        """Remembers the order of the per-example results of a step on the latest batch."""
+        for size, route in self._routes.items():
+            for x in results:
+                if is_global(x) and self._has_examples(x.shape, size):
+                    known_orders.add(x, route.order)
+                    if route.order != route.device_order:
+                        _log_moved_examples()
+
+    def _has_examples(self, shape: tuple[int, ...], size: int) -> bool:
+        if self._num_losses > 1:  # The result has a leading worker dim.
+            return size // self._num_losses in shape[1:]
+        return size in shape
+
+    def _find_route(self, size: int) -> Route:
+        return find_route(self._mesh, self._axes, size, self._num_losses)
+
+    def _put(self, x: Any, dim: int | None) -> jax.Array:
+        return put_local_shards(x, self.get_sharding(get_leaf_shape(x), dim))
+
+    def _put_own_examples(self, x: Any, dim: int, is_copy: bool) -> tuple[jax.Array, _Move | None]:
+        """Returns a global array, and the move that it still needs."""
+        shape = get_global_shape(get_leaf_shape(x), dim)
+        route = self._routes[shape[dim]] = self._find_route(shape[dim])
+        if route.local_axes is None:
+            return self._put(gather_examples(x, dim), dim), None
+        local = _shard_dim(self._mesh, dim, route.local_axes)
+        target = self.get_sharding(shape, dim)
+        array = _put_on_own_devices(x, dim, local, is_copy)
+        if route.order == route.device_order and local == target:
+            return array, None
+        return array, _Move(dim, route.device_order, route.order, local, target)
+
+    def _match_global_leaves(self, leaves: Sequence[BatchLeaf]) -> dict[int, _Move]:
+        """Returns the moves that give the global leaves the order of the other examples."""
+        orders: dict[int, Order | None] = {}
+        for index, leaf in enumerate(leaves):
+            if leaf.dim is not None and is_global(leaf.array):
+                orders[index] = known_orders.get(leaf.array)
+        distinct_orders = set(filter(None, orders.values()))
+        has_local_leaves = bool(self._routes)
+        if not has_local_leaves and not distinct_orders:
+            return {}
+        moves = {}
+        for index, order in orders.items():
+            path, x, dim = leaves[index]
+            assert dim is not None
+            route = self._find_route(x.shape[dim])
+            # Global arrays that agree with each other are the batch as the user has built it.
+            if not has_local_leaves and len(distinct_orders) == 1:
+                (kept,) = distinct_orders
+                if kept == route.device_order and kept != route.order:
+                    _log_kept_device_order()
+                route = Route(route.local_axes, kept, kept)
+            self._routes[x.shape[dim]] = route
+            if order is None:
+                self._report_unknown_order(path, route)
+            elif order != route.order and x.shape[dim] % len(order) == 0:
+                sharding = self.get_sharding(x.shape, dim)
+                moves[index] = _Move(dim, order, route.order, sharding, sharding)
+        return moves
+
+    def _report_unknown_order(self, path: str, route: Route) -> None:
+        if route.order != route.device_order:
+            _log_moved_examples()
+        if known_orders.in_use <= {route.order} or path in self._reported_paths:
+            return
+        self._reported_paths.add(path)
+        warn_once_per_job(
+            f"{self._caller}: {path} is a global array whose examples may be in another order than "
+            "the rest of the batch. On this mesh, global_batch and steps with workers keep each "
+            "example on its device, and other steps sort the examples by process. Pass their "
+            "arrays on unchanged, or make the batches of all steps with global_batch.",
+            ResultWarning,
+        )
+
+    def _move(self, arrays: list[jax.Array], moves: tuple[_Move, ...]) -> list[jax.Array]:
+        with jax.set_mesh(None):
+            moved = _make_mover(moves)(arrays)
+        # On CPUs, programs with collectives must run one at a time.
+        return jax.block_until_ready(moved) if platform(self._mesh) == "cpu" else moved
+
+
+def get_global_shape(local_shape: tuple[int, ...], dim: int) -> tuple[int, ...]:
+    """Returns the shape of all processes' arrays, concatenated along ``dim``."""
+    shape = list(local_shape)
+    shape[dim] *= jax.process_count()
+    return tuple(shape)
+
+
+@functools.lru_cache(maxsize=256)  # This runs for each leaf in every step.
+def _shard_dim(mesh: Mesh, dim: int | None, axes: tuple[str, ...]) -> NamedSharding:
+    return NamedSharding(mesh, sample_spec(dim, axes_to_entry(axes)))
+
+
+def _put_on_own_devices(x: Any, dim: int, sharding: NamedSharding, is_copy: bool) -> jax.Array:
+    """Returns a global array in device order, without communication."""
+    array = np.asarray(x)
+    shape = get_global_shape(array.shape, dim)
+    indices = get_local_indices(sharding, shape, dim)
+
+    def get_shard(index: Any) -> np.ndarray:
+        start, stop, _ = index[dim].indices(shape[dim])
+        # `indices` has the global index of each local example, so this is a local offset.
+        first = indices.searchsorted(start)
+        data = array[(*index[:dim], slice(first, first + stop - start))]
+        # The copy lets a loader reuse its buffer while the devices still read the batch.
+        return data if is_copy and isinstance(x, np.ndarray) else np.array(data)
+
+    # make_array_from_process_local_data takes several times as long, in every step.
+    return jax.make_array_from_callback(shape, sharding, get_shard)
+
+
+@functools.lru_cache(maxsize=256)
+def _make_mover(moves: tuple[_Move, ...]) -> Any:
+    """Returns one program that moves all arrays of a batch."""
+
+    def move_examples(arrays: list[jax.Array]) -> list[jax.Array]:
+        moved = []
+        for x, move in zip(arrays, moves, strict=True):
+            if move.old_order != move.new_order:
+                x = reorder(x, move.dim, move.old_order, move.new_order, move.old_sharding)
+            moved.append(x)
+        return moved
+
+    return jax.jit(move_examples, out_shardings=[move.new_sharding for move in moves])
+
+
+@functools.cache
+def _log_moved_examples() -> None:
+    log_once_per_job(
+        _log,
+        "jdml: this mesh does not list the devices by process, so a process's shards of the global "
+        "batch hold other processes' examples. Read per-example results with "
+        "jdml.sharding.to_host, and not from addressable_shards; do not pass arrays from "
+        "make_array_from_process_local_data beside local ones.",
+    )
+
+
+@functools.cache
+def _log_kept_device_order() -> None:
+    log_once_per_job(
+        _log,
+        "jdml: this mesh does not list the devices by process, so a batch from global_batch is not "
+        "the processes' batches in order. If the loss groups neighboring examples, pass the local "
+        "arrays themselves, with host_batch='local'.",
+    )
