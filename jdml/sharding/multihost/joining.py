@@ -193,21 +193,16 @@ class BatchJoiner:
         for index, leaf in enumerate(leaves):
             if leaf.dim is not None and is_global(leaf.array):
                 orders[index] = known_orders.get(leaf.array)
-        distinct_orders = set(filter(None, orders.values()))
         has_local_leaves = bool(self._routes)
-        if not has_local_leaves and not distinct_orders:
+        if not has_local_leaves and not any(orders.values()):
             return {}
         moves = {}
         for index, order in orders.items():
             path, x, dim = leaves[index]
             assert dim is not None
             route = self._find_route(x.shape[dim])
-            # Global arrays that agree with each other are the batch as the user has built it.
-            if not has_local_leaves and len(distinct_orders) == 1:
-                (kept,) = distinct_orders
-                if kept == route.device_order and kept != route.order:
-                    _log_kept_device_order()
-                route = Route(route.local_axes, kept, kept)
+            if not has_local_leaves:
+                route = self._route_global_batch(route, set(orders.values()))
             self._routes[x.shape[dim]] = route
             if order is None:
                 self._report_unknown_order(path, route)
@@ -215,6 +210,18 @@ class BatchJoiner:
                 sharding = self.get_sharding(x.shape, dim)
                 moves[index] = _Move(dim, order, route.order, sharding, sharding)
         return moves
+
+    def _route_global_batch(self, usual: Route, orders: set[Order | None]) -> Route:
+        """Returns the route of a batch without local leaves, given the orders of its arrays."""
+        kept, *others = filter(None, orders)
+        # Workers get their own examples back from a step that has sorted them, if all can move.
+        returns_examples = self._num_losses > 1 and orders == {tuple(range(jax.process_count()))}
+        if others or returns_examples:
+            return usual
+        # Arrays that agree with each other are the batch as the user has built it.
+        if kept == usual.device_order and kept != usual.order:
+            _log_kept_device_order()
+        return Route(usual.local_axes, kept, kept)
 
     def _report_unknown_order(self, path: str, route: Route) -> None:
         if route.order != route.device_order:

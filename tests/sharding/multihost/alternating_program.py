@@ -100,6 +100,9 @@ def workers_keep_the_examples_of_their_devices():
     step = jdml.jit(train_step, ALTERNATING, workers="data", loss_per_part=True, **LOCAL)
     _, outputs = step(*step.init(lambda: (W,), own(X)), own(X))
     assert_close(outputs, [running_sums(W, x) for x in by_worker])
+    doubled = jdml.jit(lambda x: 2 * x, ALTERNATING, sample_dims={"x": 0}, **LOCAL)(own(X))
+    _, outputs = step(*step.init(lambda: (W,), own(X)), doubled)
+    assert_close(outputs, [running_sums(W, 2 * x) for x in by_worker])
 
     weights = [train_step(W, x, jax.grad)[0] for x in by_worker]
     local_sgd = optax.chain(SGD, average_params("data", every=8))
