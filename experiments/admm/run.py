@@ -27,6 +27,7 @@ import jdml
 from experiments.admm import beside_local_sgd, picture
 from experiments.admm.config import VARIANTS, Config
 from experiments.admm.convex import Problem, lasso, logistic, non_negative
+from experiments.admm_start import choose_from_consensus
 from experiments.digits import divide, read_digits
 from experiments.hosts import make_worker_mesh
 from experiments.progress import track
@@ -60,6 +61,7 @@ def main(config: Config) -> None:
 
     rows: list[Row] = []
     with open_trainings(config, console, selectors=["seeds", "variants"]) as trainings:
+        from_consensus = choose_from_consensus(trainings.folder, console)
         unlike_rows = compare_with_local_sgd(config, mesh, trainings)
         finish(beside_local_sgd.table(config.unlike, unlike_rows))
         with jax.enable_x64(True):
@@ -70,7 +72,7 @@ def main(config: Config) -> None:
                 of_problem = compare_variants(config, problem, mesh, trainings)
                 finish(convex_table(config, problem, of_problem))
                 rows += of_problem
-        network_rows = compare_on_network(config, mesh, trainings)
+        network_rows = compare_on_network(config, from_consensus, mesh, trainings)
     tables.append(network_table(config, network_rows))
     show(console, tables[-1])
     files = {
@@ -111,13 +113,15 @@ def compare_variants(
     return rows
 
 
-def compare_on_network(config: Config, mesh: Mesh, trainings: Trainings) -> list[Row]:
+def compare_on_network(
+    config: Config, from_consensus: bool | None, mesh: Mesh, trainings: Trainings
+) -> list[Row]:
     """The rows of every method and seed on the digits."""
     images, labels = read_digits()
     runs = itertools.product(METHODS, config.seeds)
     rows: list[Row] = []
     for method, seed in track(runs, "network", trainings.console, lambda x: f"{x[0]}, seed {x[1]}"):
-        training = partial(train, config, method, images, labels, seed, mesh)
+        training = partial(train, config, from_consensus, method, images, labels, seed, mesh)
         for row in trainings.run(f"network, {method}, seed {seed}", training):
             rows.append({"method": method, "seed": seed, **row})
     return rows
@@ -197,6 +201,7 @@ def agrees_from(rows: list[Row]) -> int | None:
 
 def train(
     config: Config,
+    from_consensus: bool | None,
     method: str,
     images: np.ndarray,
     labels: np.ndarray,
@@ -211,8 +216,9 @@ def train(
         return optax.softmax_cross_entropy(model(batch["inputs"] / 16), batch["targets"]).mean()
 
     sgd = optax.sgd(c.learning_rate, momentum=c.momentum)
+    admm = consensus_admm(sgd, "data", c.rho, c.local_steps, from_consensus=from_consensus)
     tx, local_steps = {
-        "ADMM": (consensus_admm(sgd, "data", c.rho, every=c.local_steps), c.local_steps),
+        "ADMM": (admm, c.local_steps),
         "averaging": (
             optax.chain(sgd, average_params("data", every=c.local_steps)),
             c.local_steps,

@@ -61,6 +61,10 @@ def last(method: optax.GradientTransformation) -> optax.GradientTransformation:
     return optax.chain(momentum(), method)
 
 
+def admm(from_consensus: bool | None = True) -> optax.GradientTransformation:
+    return consensus_admm(momentum(), "data", rho=0.1, every=EVERY, from_consensus=from_consensus)
+
+
 FEEDBACK = error_feedback(one_bit())
 OWN = "own models and momenta"
 
@@ -109,9 +113,7 @@ METHODS: dict[str, Method] = {
         lambda: optax.chain(optax.sgd(SGD), elastic_average("data", EVERY, 0.9 / 8, momentum=0.9)),
         f"{OWN}, center",
     ),
-    "consensus ADMM": Method(
-        lambda: consensus_admm(momentum(), "data", rho=0.1, every=EVERY), f"{OWN}, z, dual"
-    ),
+    "consensus ADMM": Method(admm, f"{OWN}, z, dual"),
     "gossip, ring": Method(lambda: last(gossip("data", ring)), OWN),
     "gossip, random pairs": Method(
         lambda: last(gossip("data", lambda size: random_pairs(size, 8, seed=0))), OWN

@@ -21,8 +21,9 @@ from jax.sharding import Mesh
 from rich.console import Console
 from rich.table import Table
 
+from experiments.admm_start import choose_from_consensus
 from experiments.aggregation.config import Config
-from experiments.aggregation.methods import ENSEMBLES, METHODS, SGD
+from experiments.aggregation.methods import ENSEMBLES, METHODS, admm, momentum
 from experiments.digits import Digits, divide, read_digits
 from experiments.hosts import make_worker_mesh
 from experiments.legends import legend_below
@@ -42,6 +43,7 @@ Exchanges = Generator[Row, None, Any]
 
 ALONE = "alone: mean of models"
 DISTILL = "EC-DNN"
+ADMM = "consensus ADMM"
 LOCAL_STEPS, DISTILL_STEPS, RELABELLED = 16, 32, 4
 STEPS_PER_PART = 480
 """A training can save after so many steps."""
@@ -60,8 +62,10 @@ def main(config: Config) -> None:
     trained = [n for n in config.methods if not n.startswith("alone")]
     trained += [ALONE] if len(trained) < len(config.methods) else []
     with open_trainings(config, console, selectors=["methods", "seeds"]) as trainings:
+        from_consensus = choose_from_consensus(trainings.folder, console)
         for name in track(trained, "training", console):
-            train = make_trainer(config, name, images, labels, mesh)
+            tx = make_optimizer(name, from_consensus)
+            train = make_trainer(config, name, tx, images, labels, mesh)
             for seed in config.seeds:
                 log = trainings.run(f"{name}, seed {seed}", partial(train, seed))
                 rows += [row for row in log if "method" in row]
@@ -70,8 +74,20 @@ def main(config: Config) -> None:
     write_report(config, sorted(rows, key=lambda row: order[row["method"]]), console)
 
 
+def make_optimizer(name: str, from_consensus: bool | None) -> optax.GradientTransformation:
+    """The chain of a method; the members of an ensemble train alone."""
+    if name == ADMM:
+        return admm(from_consensus)
+    return METHODS[name].tx() if name in METHODS else momentum()
+
+
 def make_trainer(
-    config: Config, name: str, images: np.ndarray, labels: np.ndarray, mesh: Mesh
+    config: Config,
+    name: str,
+    tx: optax.GradientTransformation,
+    images: np.ndarray,
+    labels: np.ndarray,
+    mesh: Mesh,
 ) -> Callable[[int, Progress], Iterator[Row]]:
     """``(seed, progress) ->`` the exchanges of each part of the run, and then its results.
 
@@ -91,7 +107,6 @@ def make_trainer(
         num_batches=RELABELLED,
         of="probabilities",
     )
-    tx = METHODS[name].tx() if name in METHODS else optax.sgd(SGD, momentum=0.9)
     init_state, step = make_step(distil.loss_fn, tx, mesh)
 
     def distill_rounds(state: Any, done: int, digits: Digits, progress: Progress) -> Exchanges:

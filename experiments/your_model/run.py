@@ -19,7 +19,9 @@ import optax
 from flax import nnx
 
 import jdml
+from experiments.admm_start import choose_from_consensus
 from experiments.digits import read_digits
+from experiments.results import make_console
 from experiments.your_model.config import Config
 from jdml.aggregate import consensus_admm, mean_gradients
 from jdml.communicate import error_feedback
@@ -70,11 +72,14 @@ def main(config: Config) -> None:
         )
         return {name: x[rows] for name, x in trained.items()}
 
+    from_consensus = choose_from_consensus(config.out / "exact", make_console())
     sgd = optax.sgd(config.learning_rate, momentum=0.9)
     optimizers = {
         "exact": sgd,
         "int8": optax.chain(mean_gradients("data", error_feedback(int8())), sgd),
-        "admm": consensus_admm(sgd, "data", rho=config.rho, every=config.every),
+        "admm": consensus_admm(
+            sgd, "data", config.rho, config.every, from_consensus=from_consensus
+        ),
     }
     logs = {}
     for name, optimizer in optimizers.items():

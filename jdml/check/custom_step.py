@@ -54,7 +54,7 @@ def _run(kind: str, devices: Sequence[Any]) -> CheckResult:
     rng = np.random.default_rng(0)
     kernels = list(rng.standard_normal((2, _WIDTH, _WIDTH), np.float32) / _WIDTH**0.5)
     batch = rng.standard_normal((4 * len(devices), _WIDTH), np.float32)
-    tx = consensus_admm(_SGD, "data", rho=0.1, every=1) if kind == "admm" else _SGD
+    tx = consensus_admm(_SGD, "data", rho=0.1, from_consensus=True) if kind == "admm" else _SGD
     fsdp = math.gcd(len(devices), _WIDTH)
     if kind != "fsdp":
         fsdp = 2 if fsdp >= 4 else 1
