@@ -2,7 +2,8 @@
 
 Without ``rho`` the penalty ρ follows from the inner optimizer's learning rate; see
 :mod:`jdml.aggregate.admm_penalty`. With ``adaptive=True`` it balances the residuals; see
-:mod:`jdml.aggregate.admm_residuals`.
+:mod:`jdml.aggregate.admm_residuals`. A given ρ can be unstable; see
+:mod:`jdml.aggregate.admm_monitor`.
 """
 
 import functools
@@ -17,10 +18,12 @@ import optax
 from jdml._checks import check_number, refuse
 from jdml._typing import PyTree
 from jdml.aggregate.admm_inner import find_frozen, is_memory_bound
+from jdml.aggregate.admm_monitor import AdmmDescription
 from jdml.aggregate.admm_penalty import choose_penalty, init_penalty, rate_terms, spread_term
 from jdml.aggregate.admm_residuals import METRICS, compute_residuals, penalty_factor, residual_terms
+from jdml.aggregate.admm_stability import GivenPenalty
 from jdml.aggregate.admm_state import ConsensusADMMState, resume_admm
-from jdml.aggregate.description import MethodDescription, described
+from jdml.aggregate.description import described
 from jdml.aggregate.proximal import (
     Proximal,
     prox_box,
@@ -132,7 +135,8 @@ def consensus_admm(
       from_consensus: Whether each round starts from ``z``, instead of the worker's own parameters.
         The fixed points are the same. Use it where a round is far from solving the local problem,
         as with neural networks. After a round all workers then hold ``z``. This is the default if
-        ``rho`` is chosen automatically.
+        ``rho`` is chosen automatically. Without it, momentum β makes rounds of up to about
+        ``β / (1 - β)`` steps unstable; jdml's steps then give a ``NumericalWarning``.
 
     State kept: the parameters, dual and inner state per worker; z, shared. 2 more copies of the
     parameters than the inner optimizer alone, 3 with error feedback. To choose ``rho``, the
@@ -307,7 +311,20 @@ def consensus_admm(
     convert = functools.partial(
         resume_admm, rho=rho, every=every, adaptive=adaptive, has_prox=prox is not None
     )
-    description = MethodDescription(
+    penalty = None
+    if rho is not None:
+        penalty = GivenPenalty(
+            inner=inner,
+            rho=float(rho),
+            every=int(every),
+            over_relaxation=float(over_relaxation),
+            adaptive=adaptive,
+            restart_inner=restart_inner,
+            from_consensus=bool(from_consensus),
+            absolute_tolerance=float(absolute_tolerance),
+            relative_tolerance=float(relative_tolerance),
+        )
+    description = AdmmDescription(
         "consensus_admm",
         "weights",
         is_optimizer=True,
@@ -316,6 +333,7 @@ def consensus_admm(
         settings=settings,
         convert=convert,
         notes=(NOTE_ON_DEFAULTS,) if rho is None else (),
+        penalty=penalty,
     )
     method = transformation("consensus_admm", axis, init, update, needs_params=True)
     return described(method, description)

@@ -159,6 +159,16 @@ class MethodInit(NamedTuple):
     state: Any
     method: optax.GradientTransformationExtraArgs
 
+    def without_arrays(self) -> "MethodInit":
+        """Returns the call with types in place of its arrays, so that it can outlive a trace."""
+
+        def to_type(array: Any) -> jax.ShapeDtypeStruct:
+            aval = jax.typeof(array)
+            return jax.ShapeDtypeStruct(aval.shape, aval.dtype, weak_type=aval.weak_type)
+
+        params, state = jax.tree.map(to_type, (self.params, self.state))
+        return self._replace(params=params, state=state)
+
 
 class MethodUpdate(NamedTuple):
     """The leading arguments of a call of a method's ``update``."""

@@ -20,7 +20,6 @@ from jax.sharding import PartitionSpec as P
 
 from jdml.aggregate.description import MethodInit, locate_methods, recording_inits
 from jdml.frontends.calls.arguments import CallArguments, join_arguments
-from jdml.frontends.custom_step.arguments import to_abstract
 from jdml.frontends.custom_step.creation_program import CreationProgram
 from jdml.frontends.custom_step.eager_sharding import keeping_eager_sharding
 from jdml.frontends.custom_step.loads import (
@@ -118,7 +117,7 @@ class TracedState:
         state = created if self.is_tuple else (created,)
         leaves, self.rebuild = flatten_state(state)
         self.methods = locate_methods(inits, state)
-        self.inits = list(map(_without_arrays, inits))
+        self.inits = [init.without_arrays() for init in inits]
         self.param_indices = [_find_params(init, leaves) for init in inits]
         worker_shape = (self.num_workers,) if self.num_workers else ()
         # Weak types are dropped, as in a checkpoint, so a resumed run has the same program.
@@ -298,11 +297,6 @@ def _call_create(create: Callable[[], Any]) -> Any:
             "array's value. Compute that value outside it, or under jax.ensure_compile_time_eval()."
         )
         raise
-
-
-def _without_arrays(init: MethodInit) -> MethodInit:
-    params, state = jax.tree.map(to_abstract, (init.params, init.state))
-    return init._replace(params=params, state=state)
 
 
 def _find_params(init: MethodInit, leaves: list[Any]) -> list[list[int]]:

@@ -46,6 +46,7 @@ from jdml.frontends.custom_step.runner import StepRunner
 from jdml.frontends.custom_step.runner_cache import RunnerCache, RunnerMatch
 from jdml.frontends.custom_step.step_log import StepLog
 from jdml.frontends.custom_step.workers.checks import check_workers
+from jdml.frontends.custom_step.workers.divergence import StepMonitor, find_monitors
 from jdml.frontends.custom_step.workers.loss_collectives import FlatWorkerStep
 from jdml.frontends.custom_step.workers.method_checks import check_methods
 from jdml.frontends.custom_step.workers.state_lookup import find_state_in_call
@@ -66,6 +67,7 @@ class StepPlans:
 
     Attributes:
       newest_mesh: The mesh of the newest plan, which users see as ``step.mesh``.
+      monitors: For each plan with workers, the monitors that warn if its methods diverge.
     """
 
     def __init__(
@@ -77,6 +79,7 @@ class StepPlans:
         self._log = log
         self._parameters = parameter_positions(function)
         self.newest_mesh: Decision[UserMesh] | None = None
+        self.monitors: dict[ProgramSignature, list[StepMonitor]] = {}
         # Later plans inherit a mesh only from a plan that trains. A call with a static
         # `train=False`, for example, may get a mesh on which the gradients would not fit.
         self._newest_training_mesh: Decision[Mesh] | None = None
@@ -280,6 +283,7 @@ class StepPlans:
         check_workers(worker_step)
         worker_step.register()
         self._worker_steps_kept_alive.append(worker_step)
+        self.monitors[signature] = find_monitors(worker_step)
         return signature
 
     def _make_flat_step(self, call: CallArguments) -> FlatStep:

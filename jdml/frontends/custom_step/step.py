@@ -108,7 +108,12 @@ class CustomStep:
                 runner, leaves = self._join_processes(runner, call, leaves, structure, compiled)
                 misplaced = runner.find_misplaced(leaves)
             self._plans.fit(runner, leaves)
+            monitors = self._plans.monitors.get(runner.signature, ())
+            for monitor in monitors:
+                monitor.before_step()
             variables, outputs = runner.run(runner.place(leaves, misplaced), replicates_scalars)
+        for monitor in monitors:
+            monitor.after_step(jax.tree.leaves((variables, outputs)))
         _follow_state(runner.signature, leaves, (variables, outputs))
         pure = runner.signature.layout.analysis.step.pure
         if call.modules:

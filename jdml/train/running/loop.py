@@ -447,6 +447,8 @@ class TrainingLoop:
 
     def _roll_back(self, error: NotFiniteError, is_stopping: bool) -> None:
         """Restores the newest checkpoint, or re-raises the error with advice."""
+        if self.step.monitor is not None:
+            self.step.monitor.explain_not_finite()
         self._rollback.roll_back_or_raise(
             error, self.live, is_stopping, self._step_logger.skips.advice
         )

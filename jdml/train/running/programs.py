@@ -99,7 +99,7 @@ class CompiledSteps:
         call = functools.partial(
             self._selected, state, convert_axis_types(batch), *self._step.extra_args
         )
-        return call_on_auto_axes(call, self._step.mesh)
+        return self._step.call_monitored(lambda: call_on_auto_axes(call, self._step.mesh))
 
     def _count_samples(self, batch: PyTree) -> int:
         if self._step.privacy is not None:

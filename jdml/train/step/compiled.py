@@ -22,7 +22,9 @@ import numpy as np
 from jax.sharding import Mesh, NamedSharding
 
 from jdml._deprecation.names import serve_deprecated
+from jdml._internals.tracing import is_outside_of_traces
 from jdml._typing import PyTree
+from jdml.aggregate.admm_monitor import WATCHED_METRICS, DivergenceMonitor, make_monitor
 from jdml.aggregate.description import PlacedMethod
 from jdml.compiler.gradient_passes.accumulation.split import CutReport
 from jdml.compiler.gradient_passes.differentiation import Metrics
@@ -120,6 +122,7 @@ class TrainStep:
       frozen: The frozen parameters of the last call of ``init_state``.
       frozen_shapes: Their shapes and shardings, also after ``init_state.abstract``.
       metrics_bytes: Bytes that a device has sent so far in :meth:`mean_metrics`.
+      monitor: Warns if ADMM diverges; each call of ``init_state`` starts a new one.
     """
 
     def __init__(
@@ -143,6 +146,7 @@ class TrainStep:
         self.frozen: tuple[jax.Array, ...] = ()
         self.frozen_shapes: tuple[jax.ShapeDtypeStruct, ...] = ()
         self.metrics_bytes = 0
+        self.monitor: DivergenceMonitor | None = None
         self._program = program
         self._config = config
         # If fork() sets this, it selects the program for each batch, in place of self.jitted.
@@ -299,6 +303,11 @@ class TrainStep:
     ) -> TrainState:
         self.jitted.prepare(params, key, model_state)
         layout = self._program.layout
+        self.monitor = None
+        # Several ADMMs in one chain give their metrics the same names, and the last one's remain.
+        for init in layout.traced.inits:
+            if init.description.name == "consensus_admm":
+                self.monitor = make_monitor(init, self._config.num_workers)
         if layout.frozen_split is not None:
             frozen = layout.frozen_split.frozen(params)
             shardings = tuple(NamedSharding(self.mesh, spec) for spec in layout.frozen_specs)
@@ -429,9 +438,19 @@ class TrainStep:
             checks.has_seen_call = True
         if self.placer.is_active:
             order.count_step("a step")
-        results = jitted.function(state)(state, batch, *extra_args)
+        results = self.call_monitored(lambda: jitted.function(state)(state, batch, *extra_args))
         self._got_explicit |= jitted.program.loss.needs_explicit
         return results
+
+    def call_monitored(self, call: Callable[[], tuple[Any, Metrics]]) -> tuple[Any, Metrics]:
+        """Runs a call of this step's program, and shows it to :attr:`monitor`."""
+        if self.monitor is None or not is_outside_of_traces():
+            return call()
+        self.monitor.before_step(lambda: self._checks.is_network)
+        state, metrics = call()
+        if metrics.keys() >= set(WATCHED_METRICS):
+            self.monitor.after_steps(metrics, self.steps_per_call)
+        return state, metrics
 
     def lower(self, state: AnyState, batch: PyTree) -> Any:
         """Lowers the step like ``jax.jit(step).lower``, for arrays or ``ShapeDtypeStruct``s.
@@ -546,6 +565,7 @@ class TrainStep:
             isinstance(x, jax.core.Tracer) for x in jax.tree.leaves(arguments)
         ):
             jitted.check_trace(*arguments)
+            self._checks.is_network = self.monitor is not None and jitted.is_network(*arguments)
             self._checks.has_seen_trace = True
 
 
@@ -562,6 +582,7 @@ class _OneTimeChecks:
 
     has_seen_trace: bool = False
     has_seen_call: bool = False
+    is_network: bool = False  # determined only for a step with a monitor
 
 
 def make_gradient_reporting_step(

@@ -11,6 +11,7 @@ from typing import Any
 import jax
 
 from jdml._typing import PyTree
+from jdml.aggregate.admm_stability import has_hidden_layer
 from jdml.compiler import dumps
 from jdml.compiler.gradient_passes.differentiation import Metrics
 from jdml.compiler.passes import StepSettings, run_step_passes
@@ -98,6 +99,15 @@ class JittedStep:
                 warn_of_unused_codec(config.caller, codec, config.mesh, jaxpr)
             if idle_axes:
                 unused_axes.warn_unless_named(config.caller, config.mesh, idle_axes, jaxpr)
+
+    def is_network(self, state: AnyState, batch: PyTree, extra_args: tuple[Any, ...]) -> bool:
+        """Checks whether the step trains a model with a hidden layer."""
+        if isinstance(state, StackedState):  # a pipeline of layers
+            return True
+        jaxpr = self.function(state).trace(state, batch, *extra_args).jaxpr
+        # The parameters follow the step counter.
+        num_params = len(jax.tree.leaves(state.params))
+        return has_hidden_layer(jaxpr, range(1, 1 + num_params))
 
     def check_hosts(self, caller: str, lower: Callable[[], jax.stages.Lowered]) -> None:
         """Raises ``ValueError`` in every process unless all would compile the same step."""

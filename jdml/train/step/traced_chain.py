@@ -20,7 +20,7 @@ import jax.numpy as jnp
 import optax
 
 from jdml._typing import PyTree
-from jdml.aggregate.description import PlacedMethod, find_methods
+from jdml.aggregate.description import MethodInit, PlacedMethod, locate_methods, recording_inits
 from jdml.aggregate.look_ahead import may_look_ahead, with_look_ahead
 from jdml.communicate.wire import OneMessage
 from jdml.compiler.gradient_passes.frozen import (
@@ -51,6 +51,7 @@ class TracedChain:
       params_flags, opt_flags: True for each leaf that differs between workers.
       lockstep: The worker axes along which parameters stay equal.
       methods: The methods in the chain that have a ``MethodDescription``.
+      inits: The calls of their ``init``, with types in place of arrays.
       overridden: The paths of the parameters that the chain changes after a method, such as by a
         projection. The method's own result, such as ADMM's consensus, lacks that change. Also
         those that it freezes after a schedule-free optimizer.
@@ -64,6 +65,7 @@ class TracedChain:
     opt_flags: PyTree
     lockstep: LockstepWorkers
     methods: tuple[PlacedMethod, ...]
+    inits: tuple[MethodInit, ...]
     overridden: frozenset[str]
 
     def is_valid_for(self, shapes: PyTree, wire_specs: WireSpecs) -> bool:
@@ -100,13 +102,22 @@ def _trace_chain(config: StepConfig, shapes: PyTree, wire_specs: WireSpecs) -> T
         chain = dataclasses.replace(chain, after_backward=with_look_ahead(tx))
         opt_state, params_flags, opt_flags = _trace_state_and_flags(chain, shapes)
     lockstep = _find_lockstep(chain, shapes, params_flags)
-    methods = _list_methods(chain, shapes)
+    methods, inits = _list_methods(chain, shapes)
     overridden = _check_order(chain, shapes, config.caller) if methods else frozenset()
     overridden |= _find_frozen_after_schedule_free(
         chain, shapes, opt_state, params_flags, opt_flags
     )
     return TracedChain(
-        chain, config.tx, shapes, opt_state, params_flags, opt_flags, lockstep, methods, overridden
+        chain,
+        config.tx,
+        shapes,
+        opt_state,
+        params_flags,
+        opt_flags,
+        lockstep,
+        methods,
+        inits,
+        overridden,
     )
 
 
@@ -156,17 +167,23 @@ def _find_lockstep(chain: WorkerChain, shapes: PyTree, params_flags: PyTree) -> 
     return LockstepWorkers(tuple(flags_by_lockstep_axis), stays_equal, axis_sizes)
 
 
-def _list_methods(chain: WorkerChain, shapes: PyTree) -> tuple[PlacedMethod, ...]:
-    """Returns the methods in the chain that have a ``MethodDescription``."""
+def _list_methods(
+    chain: WorkerChain, shapes: PyTree
+) -> tuple[tuple[PlacedMethod, ...], tuple[MethodInit, ...]]:
+    """Returns the methods in the chain that have a ``MethodDescription``, and their inits."""
     if not chain.has_workers:
-        return ()
+        return (), ()
     methods: list[PlacedMethod] = []
+    inits: list[MethodInit] = []
 
     def on_worker(params: PyTree) -> None:
-        methods.extend(find_methods(chain.tx.init, filter_trainable(params)))
+        with recording_inits() as calls:
+            opt_state = chain.tx.init(filter_trainable(params))
+        methods.extend(locate_methods(calls, {"opt_state": opt_state}))
+        inits.extend(call.without_arrays() for call in calls)
 
     chain.region.trace(on_worker, (shapes,), _flag_as_equal((shapes,)))
-    return tuple(methods)
+    return tuple(methods), tuple(inits)
 
 
 def _check_order(chain: WorkerChain, shapes: PyTree, caller: str) -> frozenset[str]:

@@ -17,6 +17,7 @@ from typing import NamedTuple
 
 import jax
 
+from jdml.aggregate.admm_monitor import WATCHED_METRICS, DivergenceMonitor, make_monitor
 from jdml.frontends.custom_step.analysis.roles import StepAnalysis
 from jdml.frontends.custom_step.creation import TracedState
 from jdml.frontends.custom_step.program import ProgramSignature
@@ -34,11 +35,13 @@ class StateArray:
       type: Its type, with the worker dim.
       initial_labels: Why it differs between workers from the start, if it does.
       steps: The steps that use the state. All of the state's arrays share this list.
+      watched: If it is a metric that a monitor reads, that monitor and the name of the metric.
     """
 
     type: jax.ShapeDtypeStruct
     initial_labels: Labels
     steps: list[weakref.ref["WorkerStep"]]
+    watched: tuple[DivergenceMonitor, str] | None
 
 
 _array_by_type_id: dict[int, StateArray] = {}
@@ -49,10 +52,25 @@ def register_state_arrays(traced: TracedState) -> list[StateArray]:
     """Returns the records for the arrays of a new state."""
     computed_labels = iter(trace_variation(traced.jaxpr, []).results)
     steps: list[weakref.ref[WorkerStep]] = []
+    watched_by_id = _find_watched_metrics(traced)
     for index, array_type in enumerate(traced.types):
         labels = NO_LABELS if index in traced.existing else next(computed_labels)
-        _array_by_type_id[id(array_type)] = StateArray(array_type, labels, steps)
+        watched = watched_by_id.get(id(array_type))
+        _array_by_type_id[id(array_type)] = StateArray(array_type, labels, steps, watched)
     return list(map(get_state_array, traced.types))
+
+
+def _find_watched_metrics(traced: TracedState) -> dict[int, tuple[DivergenceMonitor, str]]:
+    """Creates the monitors of a state; returns ``StateArray.watched`` by the id of the type."""
+    watched = {}
+    for init, method in zip(traced.inits, traced.methods, strict=True):
+        monitor = make_monitor(init, traced.num_workers or 1)
+        if monitor is None or method.path is None:
+            continue
+        type_by_path = dict(leaves_with_paths(traced.rebuild(traced.types)))
+        for name in WATCHED_METRICS:
+            watched[id(type_by_path[f"{method.path}/metrics/{name}"])] = monitor, name
+    return watched
 
 
 def get_state_array(array_type: jax.ShapeDtypeStruct) -> StateArray:
