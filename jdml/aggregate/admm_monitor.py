@@ -5,8 +5,8 @@ predict shows in the primal residual, the distance of the workers from the conse
 
 A growing residual alone proves nothing: during a warmup, or when a network leaves a plateau, it
 rises a thousandfold. It then stays far below the norm of the weights, however. Here its ratio to
-that norm is called its *share*. A run diverges if the share is near 1, and has not always been:
-either it was much lower before, or the residual grows faster than a warmup would explain.
+that norm is called its *share*. A run diverges if the residual grows while its share is near 1. If
+the share was never low, as with weights near 0, it must grow faster than a warmup would explain.
 """
 
 import dataclasses
@@ -31,11 +31,15 @@ MIN_INTERVAL = 8
 HIGH_SHARE = 0.8
 """From this share on, the workers are further from the consensus than that is from 0."""
 
-SHARE_GROWTH = 5
-"""The factor by which the share must exceed its minimum."""
+SHARE_GROWTH = 10
+"""The workers have drifted apart if the share exceeds its minimum by this factor."""
 
-RESIDUAL_GROWTH = 10
-"""Or the factor by which the residual must exceed its maximum in the first half of the run."""
+SLOW_GROWTH = 1.2
+FAST_GROWTH = 10
+"""Limits for the ratio of the residual to its maximum in the first half of the run.
+
+Above the first it is still growing. A quadratic warmup, which gives 4, stays below the second.
+"""
 
 
 @dataclasses.dataclass(frozen=True)
@@ -61,6 +65,7 @@ class DivergenceMonitor:
         self._tolerance_floor = math.sqrt(num_elements) * penalty.absolute_tolerance
         self._has_started = False
         self._has_warned = False
+        self._interval = penalty.every * math.ceil(MIN_INTERVAL / penalty.every)
         self._steps_since_sample = 0
         self._unread: list[jax.Array] = []
         self._peaks: list[float] = []  # the largest residual up to each sample
@@ -79,18 +84,18 @@ class DivergenceMonitor:
         # An adaptive penalty may leave the unstable range.
         if self._penalty.adaptive or self._instability is None:
             return
-        if self._instability.holds_for_any_loss:
-            self._warn("the run will diverge, whatever its loss")
-        elif is_network():
+        num_steps, holds_for_any_loss = self._instability
+        if holds_for_any_loss or is_network():
             self._warn(
-                "where the loss is flat, as that of a network is in many directions, the workers' "
-                f"distance grows {GROWTH}-fold in {self._instability.num_steps} steps"
+                "the run will diverge. The workers' distance from the consensus grows "
+                f"{GROWTH}-fold in {num_steps} steps in the flat directions of the loss"
+                + (", and it also grows in all others" if holds_for_any_loss else "")
             )
 
     def after_steps(self, metrics: Mapping[str, jax.Array], num_steps: int = 1) -> None:
         """Takes the :data:`WATCHED_METRICS` of a call that the devices may still be computing."""
         self._steps_since_sample += num_steps
-        if self._has_warned or self._steps_since_sample < max(self._penalty.every, MIN_INTERVAL):
+        if self._has_warned or self._steps_since_sample < self._interval:
             return
         self._steps_since_sample = 0
         self._read_sample()
@@ -137,8 +142,8 @@ class DivergenceMonitor:
         self._largest_norm = max(self._largest_norm, norm)
         share = residual / self._largest_norm
         self._lowest_share = min(self._lowest_share, share)
-        has_grown = share >= SHARE_GROWTH * self._lowest_share or growth >= RESIDUAL_GROWTH
-        return share >= HIGH_SHARE and has_grown
+        has_drifted = share >= SHARE_GROWTH * self._lowest_share
+        return share >= HIGH_SHARE and growth >= (SLOW_GROWTH if has_drifted else FAST_GROWTH)
 
     def _warn(self, finding: str) -> None:
         penalty = self._penalty

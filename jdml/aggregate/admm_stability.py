@@ -113,21 +113,21 @@ def _run_recurrence(
     penalty: GivenPenalty, params: PyTree, curvature: jax.Array, start: jax.Array
 ) -> jax.Array:
     """Returns d at the end of each step's update."""
-    # The optimizer gets the whole tree, because its masks may depend on the paths and the ranks.
     leaves, structure = jax.tree.flatten(params)
     largest = max(range(len(leaves)), key=lambda index: leaves[index].size)
-    zeros = [np.zeros((1,) * leaf.ndim, np.float32) for leaf in leaves]
 
     def to_tree(value: jax.Array) -> PyTree:
-        elements: list[Any] = list(zeros)
-        elements[largest] = value.reshape(zeros[largest].shape)
+        """Keeps the parameter's path and rank, on which the optimizer's masks may depend."""
+        elements: list[jax.Array | None] = [None] * len(leaves)
+        elements[largest] = value.reshape((1,) * leaves[largest].ndim)
         return structure.unflatten(elements)
 
     def step(carry: tuple[Any, ...], ends_round: jax.Array) -> tuple[tuple[Any, ...], jax.Array]:
         distance, dual, state = carry
         gradient = curvature * distance + jnp.float32(penalty.rho) * (distance + dual)
         updates, state = penalty.inner.update(to_tree(gradient), state, to_tree(distance))
-        reached = distance + jax.tree.leaves(updates)[largest].reshape(()).astype(jnp.float32)
+        (update,) = jax.tree.leaves(updates)
+        reached = distance + update.reshape(()).astype(jnp.float32)
         dual += jnp.where(ends_round, jnp.float32(penalty.over_relaxation) * reached, 0)
         distance = jnp.where(ends_round & penalty.from_consensus, 0, reached)
         if penalty.restart_inner:
