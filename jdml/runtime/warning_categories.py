@@ -10,7 +10,7 @@ class ResultWarning(JdmlWarning):
 
 
 class NumericalWarning(JdmlWarning):
-    """Values are not finite, overflow, or are rounded to zero."""
+    """Values are not finite, overflow, are rounded to zero, or diverge."""
 
 
 class PerformanceWarning(JdmlWarning):

@@ -2,102 +2,40 @@
 
 import contextlib
 import functools
-import warnings
+from pathlib import Path
 
 import jax
-import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
-from rich.console import Console
 
-import jdml
 from jdml.aggregate import consensus_admm
 from jdml.aggregate.admm_monitor import make_monitor
 from jdml.aggregate.description import recording_inits
-from jdml.train import NotFiniteError, fit, make_step
-
-RNG = np.random.default_rng(0)
-BATCHES = RNG.standard_normal((400, 16, 4), np.float32)
-LINEAR = {"head": np.zeros(4, np.float32)}
-NETWORK = {"hidden": RNG.standard_normal((4, 4), np.float32) / 2, "head": np.ones(4, np.float32)}
-SGD = optax.sgd(0.03, momentum=0.9)
-QUIET = Console(quiet=True)
-
-
-def loss_fn(weights, inputs, scale=1.0):
-    features = jnp.tanh(inputs @ weights["hidden"]) if "hidden" in weights else inputs
-    return scale * jnp.mean((features @ weights["head"] - jnp.sin(inputs.sum(-1))) ** 2)
-
-
-def with_trainer_step(weights, loss, tx, batches, folder):
-    trainer = jdml.Trainer(weights, loss, tx, batches[0], mesh=two_workers(), console=QUIET)
-    for batch in batches:
-        trainer.step(batch)
-
-
-def with_trainer_fit(weights, loss, tx, batches, folder):
-    trainer = jdml.Trainer(weights, loss, tx, batches[0], mesh=two_workers(), console=QUIET)
-    trainer.fit(list(batches), folder, len(batches), plot=False)
-
-
-def with_make_step(weights, loss, tx, batches, folder):
-    init, step = make_step(
-        lambda w, x, key: (loss(w, x), {}), tx, two_workers(), steps_per_call=2, local_steps=True
-    )
-    state = init(weights)
-    for pair in batches.reshape(-1, 2, *batches.shape[1:]):
-        state, _ = jax.block_until_ready(step(state, pair))
-
-
-def with_fit(weights, loss, tx, batches, folder):
-    init, step = make_step(lambda w, x, key: (loss(w, x), {}), tx, two_workers())
-    fit(step, init(weights), iter(batches), len(batches), mesh=step.mesh, console=QUIET)
-
-
-def with_jit(weights, loss, tx, batches, folder, grad=jdml.grad):
-    def train_step(params, state, batch):
-        updates, state = tx.update(grad(loss)(params, batch), state, params)
-        return optax.apply_updates(params, updates), state
-
-    def create():
-        params = jax.tree.map(jnp.asarray, weights)
-        return params, tx.init(params)
-
-    step = jdml.jit(train_step, two_workers(), workers="data", donate_argnums=(0, 1), console=QUIET)
-    state = step.init(create, batches[0])
-    for batch in batches:
-        state = step(*state, batch)
-
-
-def two_workers():
-    return jdml.make_mesh({"data": 2}, devices=jax.devices()[:2])
-
-
-@contextlib.contextmanager
-def warns_once(text):
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always", jdml.NumericalWarning)
-        yield
-    (message,) = (str(warning.message) for warning in caught)
-    assert text in message
-    assert "Pass from_consensus=True" in message
-
-
-each_entry_point = pytest.mark.parametrize(
-    "train", [with_trainer_step, with_trainer_fit, with_make_step, with_fit, with_jit]
+from jdml.train import NotFiniteError
+from tests.aggregate.admm_runs import (
+    BATCHES,
+    ENTRY_POINTS,
+    LINEAR,
+    NETWORK,
+    SGD,
+    loss_fn,
+    warns_once,
+    with_fit,
+    with_jit,
 )
+from tests.support.two_processes import launch
 
 
 @pytest.mark.slow
-@each_entry_point
+@pytest.mark.parametrize("train", ENTRY_POINTS)
 def test_a_network_gets_the_warning_before_its_first_step(train, tmp_path):
     with warns_once("grows 1000-fold in"):
         train(NETWORK, loss_fn, consensus_admm(SGD, "data", 0.1, 3), BATCHES[:2], tmp_path)
 
 
 @pytest.mark.slow
-@each_entry_point
+@pytest.mark.parametrize("train", ENTRY_POINTS)
 def test_a_flat_linear_model_gets_it_when_the_residual_has_grown(train, tmp_path):
     flat = functools.partial(loss_fn, scale=0.01)
     with warns_once("admm_primal, keeps growing"):
@@ -127,6 +65,11 @@ def test_an_early_nan_is_blamed_only_on_unstable_settings():
         with_fit(LINEAR, loss_fn, consensus_admm(SGD, "data", 0.1, 3), batches, None)
     with pytest.raises(NotFiniteError):
         with_fit(LINEAR, loss_fn, consensus_admm(SGD, "data", 0.1, 10), batches, None)
+
+
+@pytest.mark.slow
+def test_only_the_first_of_two_processes_warns(tmp_path):
+    launch(Path(__file__).with_name("admm_program.py"), tmp_path)
 
 
 ROUNDS = np.arange(1, 101)
