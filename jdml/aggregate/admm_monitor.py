@@ -87,7 +87,7 @@ class DivergenceMonitor:
         num_steps, holds_for_any_loss = self._instability
         if holds_for_any_loss or is_network():
             self._warn(
-                "the run will diverge. The workers' distance from the consensus grows "
+                "training is unstable. The workers' distance from the consensus grows "
                 f"{GROWTH}-fold in {num_steps} steps in the flat directions of the loss"
                 + (", and it also grows in all others" if holds_for_any_loss else "")
             )

@@ -160,7 +160,7 @@ def test_the_state_starts_from_the_loaded_weights(prepare, mesh, tmp_path):
 @pytest.mark.parametrize("workers", [None, "data"])
 def test_a_resume_reads_only_the_checkpoint(workers, tmp_path):
     load_model = from_pytorch_file(tmp_path)
-    tx = consensus_admm(SGD, "data", rho=0.1) if workers else SGD
+    tx = consensus_admm(SGD, "data", rho=0.1, from_consensus=True) if workers else SGD
 
     def create():
         return make_state(load_model(), tx)

@@ -345,7 +345,7 @@ def test_the_loss_with_the_most_activations_decides_the_micro_batches():
 @pytest.mark.slow
 @pytest.mark.parametrize("make_program", [regression, nnx_decoder])
 def test_a_second_step_takes_the_state_of_workers(make_program):
-    program = make_program(jdml.value_and_grad, consensus_admm(SGD, "data", rho=1.0))
+    program = make_program(jdml.value_and_grad, consensus_admm(SGD, "data"))
     first = jdml.jit(program.step, {"data": 2, "fsdp": 2}, workers="data", memory=np.inf)
     state = first.init(program.create, *program.data)
     second = jdml.jit(program.step, workers="data")
