@@ -64,6 +64,7 @@ class DivergenceMonitor:
         num_elements = num_workers * sum(leaf.size for leaf in jax.tree.leaves(params))
         self._tolerance_floor = math.sqrt(num_elements) * penalty.absolute_tolerance
         self._has_started = False
+        self._finding: str | None = None  # the part of the warning that says what is wrong
         self._has_warned = False
         self._interval = penalty.every * math.ceil(MIN_INTERVAL / penalty.every)
         self._steps_since_sample = 0
@@ -73,32 +74,25 @@ class DivergenceMonitor:
         self._lowest_share = math.inf
 
     def before_step(self, is_network: Callable[[], bool]) -> None:
-        """Warns before the first step if the run is known to be unstable.
+        """Warns of what is known so far.
+
+        A filter may turn the warning into an error. After the step, that would lose the state.
 
         Args:
           is_network: Tells whether the model has a hidden layer, and so its loss flat directions.
         """
-        if self._has_started:
-            return
-        self._has_started = True
-        # An adaptive penalty may leave the unstable range.
-        if self._penalty.adaptive or self._instability is None:
-            return
-        num_steps, holds_for_any_loss = self._instability
-        if holds_for_any_loss or is_network():
-            self._warn(
-                "training is unstable. The workers' distance from the consensus grows "
-                f"{GROWTH}-fold in {num_steps} steps in the flat directions of the loss"
-                + (", and it also grows in all others" if holds_for_any_loss else "")
-            )
+        if not self._has_started:
+            self._has_started = True
+            self._finding = self._predict(is_network)
+        self._warn_once()
 
     def after_steps(self, metrics: Mapping[str, jax.Array], num_steps: int = 1) -> None:
         """Takes the :data:`WATCHED_METRICS` of a call that the devices may still be computing."""
         self._steps_since_sample += num_steps
-        if self._has_warned or self._steps_since_sample < self._interval:
+        if self._finding or self._steps_since_sample < self._interval:
             return
         self._steps_since_sample = 0
-        self._read_sample()
+        self._finding = self._read_sample()
         for name in WATCHED_METRICS:
             # All workers have the same value. The next step may donate it, so it is copied.
             shard = metrics[name].addressable_data(0)
@@ -106,28 +100,45 @@ class DivergenceMonitor:
 
     def explain_not_finite(self) -> None:
         """Warns if the settings may be the reason why the run is no longer finite."""
-        self._read_sample()
-        if not self._has_warned and self._instability is not None:
-            self._warn(
-                "the run is no longer finite, and the likely cause is that workers drift apart"
-            )
+        self._finding = self._finding or self._read_sample() or self._blame_settings()
+        self._warn_once()
 
     @functools.cached_property
     def _instability(self) -> Instability | None:
         return predict_instability(self._penalty, self._params)
 
-    def _read_sample(self) -> None:
+    def _predict(self, is_network: Callable[[], bool]) -> str | None:
+        # An adaptive penalty may leave the unstable range.
+        if self._penalty.adaptive or self._instability is None:
+            return None
+        finding = (
+            f"training is unstable. The workers' distance from the consensus grows {GROWTH}-fold "
+            f"in {self._instability.num_steps} steps in the flat directions of the loss"
+        )
+        if self._instability.holds_for_any_loss:
+            return f"{finding}, and it also grows in all others"
+        return finding if is_network() else None
+
+    def _blame_settings(self) -> str | None:
+        if self._instability is None:
+            return None
+        return "the workers can drift apart, which may be why the run is no longer finite"
+
+    def _read_sample(self) -> str | None:
         if not self._unread:
-            return
-        sample, self._unread = jax.device_get(self._unread), []
+            return None
+        sample = jax.device_get(self._unread)
+        self._unread = []
         residual, tolerance = (float(np.ravel(values)[-1]) for values in sample)
         if not math.isfinite(residual):
-            self.explain_not_finite()
-        elif residual > 0 and self._add_residual(residual, tolerance):
-            self._warn(
-                "the run diverges. The workers' distance from the consensus, admm_primal, keeps "
-                f"growing, and has reached {residual:.3g}"
-            )
+            return self._blame_settings()
+        # The residual is 0 until a round has ended with a learning rate above 0.
+        if residual == 0 or not self._add_residual(residual, tolerance):
+            return None
+        return (
+            "the run diverges. The workers' distance from the consensus, admm_primal, keeps "
+            f"growing, and has reached {residual:.3g}"
+        )
 
     def _add_residual(self, residual: float, tolerance: float) -> bool:
         """Records the residual of a round, and returns whether the run diverges."""
@@ -145,10 +156,12 @@ class DivergenceMonitor:
         has_drifted = share >= SHARE_GROWTH * self._lowest_share
         return share >= HIGH_SHARE and growth >= (SLOW_GROWTH if has_drifted else FAST_GROWTH)
 
-    def _warn(self, finding: str) -> None:
-        penalty = self._penalty
+    def _warn_once(self) -> None:
+        if self._finding is None or self._has_warned:
+            return
         self._has_warned = True
-        advice = "Lower rho or the learning rate, although from_consensus=True is set."
+        penalty = self._penalty
+        advice = "from_consensus=True is not enough here; lower rho or the learning rate."
         if not penalty.from_consensus:
             advice = (
                 "The usual cause is momentum with short rounds. Pass from_consensus=True, and if "
@@ -158,7 +171,7 @@ class DivergenceMonitor:
             advice += " Without rho, the penalty is chosen and rounds start from the consensus."
         warn_once_per_job(
             f"consensus_admm: with rho={penalty.rho:g}, every={penalty.every} and this inner "
-            f"optimizer, {finding}. {advice}",
+            f"optimizer, {self._finding}. {advice}",
             NumericalWarning,
         )
 

@@ -9,6 +9,7 @@ import numpy as np
 import optax
 import pytest
 
+import jdml
 from jdml.aggregate import consensus_admm
 from jdml.aggregate.admm_monitor import make_monitor
 from jdml.aggregate.description import recording_inits
@@ -20,6 +21,7 @@ from tests.aggregate.admm_runs import (
     NETWORK,
     SGD,
     loss_fn,
+    two_workers,
     warns_once,
     with_fit,
     with_jit,
@@ -59,6 +61,15 @@ def test_adam_gets_it_while_training():
 
 
 @pytest.mark.slow
+def test_the_warning_as_an_error_keeps_the_state():
+    tx = consensus_admm(optax.adam(0.03), "data", 1.0, 2)
+    trainer = jdml.Trainer(NETWORK, loss_fn, tx, BATCHES[0], mesh=two_workers())
+    with pytest.raises(jdml.NumericalWarning, match="keeps growing"):
+        list(map(trainer.step, BATCHES))
+    assert np.isfinite(trainer.step(BATCHES[0])["loss"])
+
+
+@pytest.mark.slow
 def test_an_early_nan_is_blamed_only_on_unstable_settings():
     batches = BATCHES[:4] * np.float32([1, 1, np.nan, 1])[:, None, None]
     with warns_once("no longer finite"), pytest.raises(NotFiniteError):
@@ -87,11 +98,12 @@ ROUNDS = np.arange(1, 101)
     ],
 )
 def test_an_ordinary_rise_is_no_divergence(residuals, norms, options, diverges):
-    with recording_inits() as inits:
-        consensus_admm(SGD, "data", 0.1, 8, **options).init(np.zeros(2, np.float32))
+    with recording_inits() as inits:  # An adaptive rho needs no prediction, which takes time.
+        consensus_admm(SGD, "data", 0.1, 8, adaptive=True, **options).init(np.zeros(2, np.float32))
     monitor = make_monitor(inits[0], num_workers=2)
     tolerances = 2e-4 + options.get("relative_tolerance", 1e-3) * norms
     with warns_once("keeps growing") if diverges else contextlib.nullcontext():
         for values in zip(np.float32(residuals), np.float32(tolerances), strict=True):
             residual, tolerance = jax.device_put(values)
+            monitor.before_step(lambda: False)
             monitor.after_steps({"admm_primal": residual, "admm_primal_tolerance": tolerance}, 8)

@@ -18,7 +18,8 @@ decided, and logs what is new. Planning has two phases:
 import contextlib
 import dataclasses
 import math
-from collections.abc import Callable, Hashable, Sequence
+import types
+from collections.abc import Callable, Hashable, Mapping, Sequence
 from typing import Any
 
 import jax
@@ -70,6 +71,9 @@ class StepPlans:
       monitors: For each plan with workers, the monitors that warn if its methods diverge.
     """
 
+    # A default here, because older pickles lack it.
+    monitors: Mapping[ProgramSignature, list[StepMonitor]] = types.MappingProxyType({})
+
     def __init__(
         self, function: Callable[..., Any], options: JitOptions, runners: RunnerCache, log: StepLog
     ) -> None:
@@ -79,7 +83,6 @@ class StepPlans:
         self._log = log
         self._parameters = parameter_positions(function)
         self.newest_mesh: Decision[UserMesh] | None = None
-        self.monitors: dict[ProgramSignature, list[StepMonitor]] = {}
         # Later plans inherit a mesh only from a plan that trains. A call with a static
         # `train=False`, for example, may get a mesh on which the gradients would not fit.
         self._newest_training_mesh: Decision[Mesh] | None = None
@@ -283,7 +286,7 @@ class StepPlans:
         check_workers(worker_step)
         worker_step.register()
         self._worker_steps_kept_alive.append(worker_step)
-        self.monitors[signature] = find_monitors(worker_step)
+        self.monitors = {**self.monitors, signature: find_monitors(worker_step)}
         return signature
 
     def _make_flat_step(self, call: CallArguments) -> FlatStep:
