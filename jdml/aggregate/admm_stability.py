@@ -120,7 +120,7 @@ def _run_recurrence(
         """Keeps the parameter's path and rank, on which the optimizer's masks may depend."""
         elements: list[jax.Array | None] = [None] * len(leaves)
         elements[largest] = value.reshape((1,) * leaves[largest].ndim)
-        return structure.unflatten(elements)
+        return jax.tree.unflatten(structure, elements)
 
     def step(carry: tuple[Any, ...], ends_round: jax.Array) -> tuple[tuple[Any, ...], jax.Array]:
         distance, dual, state = carry
