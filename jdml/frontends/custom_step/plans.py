@@ -18,7 +18,8 @@ decided, and logs what is new. Planning has two phases:
 import contextlib
 import dataclasses
 import math
-from collections.abc import Callable, Hashable, Sequence
+import types
+from collections.abc import Callable, Hashable, Mapping, Sequence
 from typing import Any
 
 import jax
@@ -46,6 +47,7 @@ from jdml.frontends.custom_step.runner import StepRunner
 from jdml.frontends.custom_step.runner_cache import RunnerCache, RunnerMatch
 from jdml.frontends.custom_step.step_log import StepLog
 from jdml.frontends.custom_step.workers.checks import check_workers
+from jdml.frontends.custom_step.workers.divergence import StepMonitor, find_monitors
 from jdml.frontends.custom_step.workers.loss_collectives import FlatWorkerStep
 from jdml.frontends.custom_step.workers.method_checks import check_methods
 from jdml.frontends.custom_step.workers.state_lookup import find_state_in_call
@@ -66,7 +68,11 @@ class StepPlans:
 
     Attributes:
       newest_mesh: The mesh of the newest plan, which users see as ``step.mesh``.
+      monitors: For each plan with workers, the monitors that warn if its methods diverge.
     """
+
+    # A default here, because older pickles lack it.
+    monitors: Mapping[ProgramSignature, list[StepMonitor]] = types.MappingProxyType({})
 
     def __init__(
         self, function: Callable[..., Any], options: JitOptions, runners: RunnerCache, log: StepLog
@@ -280,6 +286,7 @@ class StepPlans:
         check_workers(worker_step)
         worker_step.register()
         self._worker_steps_kept_alive.append(worker_step)
+        self.monitors = {**self.monitors, signature: find_monitors(worker_step)}
         return signature
 
     def _make_flat_step(self, call: CallArguments) -> FlatStep:
