@@ -70,6 +70,7 @@ class PlanOptions(abc.ABC):
     rules: Rules | None
     zero: ZeroStage = 0
     constrain_activations: bool = True
+    kept_workers: int | None = None  # the size of `data` in a resumed run; not a user's option
     # Memory
     memory: float | None
     remat: Remat
@@ -138,10 +139,11 @@ class PlanOptions(abc.ABC):
 
     @property
     def fingerprint_fields(self) -> dict[str, Any]:
-        """The fields by name. An unset ``bandwidth`` is left out, as in the plans of jdml 0.8."""
+        """The fields by name. Unset ones that earlier releases lack are left out, as there."""
         fields = dict(vars(self))
-        if self.bandwidth is None:
-            del fields["bandwidth"]
+        for name in ("bandwidth", "kept_workers"):
+            if getattr(self, name) is None:
+                fields.pop(name, None)
         return fields
 
     def topology(self, devices: Sequence[Any]) -> Topology:

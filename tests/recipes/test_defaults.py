@@ -61,7 +61,7 @@ def test_the_planner_keeps_the_mesh_of_a_stopped_run(tmp_path):
     (tmp_path / "text.txt").write_text("alpha beta " * 2000)
 
     def job_of(words="", num_devices=4):
-        line = f"--mesh.auto --data {tmp_path}/text.txt --out {tmp_path}/run {words}"
+        line = f"--mesh.auto --codec int8 --data {tmp_path}/text.txt --out {tmp_path}/run {words}"
         return resolve(parse(PretrainOptions, line.split()), jax.devices()[:num_devices])[0]
 
     job, sizes = job_of(), {"data": 2, "fsdp": 1, "seq": 2, "model": 1}
@@ -73,6 +73,10 @@ def test_the_planner_keeps_the_mesh_of_a_stopped_run(tmp_path):
     assert job_of().layout.sizes.sizes == sizes
     assert job_of("--mesh.data 4").layout.num_workers == 4
     assert job_of(num_devices=2).layout.mesh.size == 2
+    on_more_devices = job_of(num_devices=8).layout
+    assert (on_more_devices.num_workers, on_more_devices.mesh.size) == (2, 8)
+    assert "the run keeps its number of workers" in str(on_more_devices)
+    assert "no mesh with the run's data=2" in str(job_of(num_devices=1).layout)
 
 
 def test_a_default_is_told_from_the_same_value_given():

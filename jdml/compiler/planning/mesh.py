@@ -29,6 +29,7 @@ from jdml.compiler.planning.uneven_batch import find_faster_replicas, format_bat
 from jdml.compiler.step_plan import SearchedMesh, StepPlan
 from jdml.runtime.wording import format_bytes
 from jdml.sharding import make_mesh
+from jdml.sharding.mesh import WORKERS
 
 _MAX_FLOPS_RATIO = 1.25
 """A layout is discarded if it computes more than this multiple of another layout's work."""
@@ -206,6 +207,8 @@ def plan_mesh(
 def _make_mesh_costs(costs: TaskCosts, budget: MemoryBudget, goal: MeshGoal) -> TracedMeshCosts:
     task = costs.task
     fixed_sizes = get_fixed_sizes(task.options.mesh, task.caller)
+    if task.options.kept_workers is not None:
+        fixed_sizes[WORKERS] = task.options.kept_workers
     return TracedMeshCosts(
         costs.model,
         budget.limit,

@@ -17,7 +17,7 @@ decided, and logs what is new. Planning has two phases:
 
 import contextlib
 import dataclasses
-import math
+import functools
 from collections.abc import Callable, Hashable, Sequence
 from typing import Any
 
@@ -25,7 +25,6 @@ import jax
 from jax.sharding import Mesh
 
 from jdml.compiler.planning.memory_errors import StepTooLargeError
-from jdml.compiler.planning.mesh import get_fixed_sizes
 from jdml.compiler.planning.network import warn_without_network
 from jdml.compiler.planning.sharding_plan import store_mesh
 from jdml.compiler.step_plan import Decision, MemoryPolicy, SearchedMesh, is_in_doubt, is_revisable
@@ -39,11 +38,15 @@ from jdml.frontends.custom_step.memory import FittedProgram, fit_in_memory
 from jdml.frontends.custom_step.meshes import check_worker_axis, find_given_mesh, get_planner_mesh
 from jdml.frontends.custom_step.nnx_warnings import warn_of_nnx_behavior
 from jdml.frontends.custom_step.options import CALLER, JitOptions
-from jdml.frontends.custom_step.passed_batch import IndivisibleBatchError
 from jdml.frontends.custom_step.planner import plan_step, plan_workers
 from jdml.frontends.custom_step.program import CustomProgram, ProgramSignature
 from jdml.frontends.custom_step.runner import StepRunner
 from jdml.frontends.custom_step.runner_cache import RunnerCache, RunnerMatch
+from jdml.frontends.custom_step.state_drafts import (
+    StateDraft,
+    draft_with_most_workers,
+    draft_with_saved_workers,
+)
 from jdml.frontends.custom_step.step_log import StepLog
 from jdml.frontends.custom_step.workers.checks import check_workers
 from jdml.frontends.custom_step.workers.loss_collectives import FlatWorkerStep
@@ -59,6 +62,7 @@ from jdml.runtime.hosts import initialize
 from jdml.sharding.mesh import WORKERS
 from jdml.sharding.paths import holds_modules
 from jdml.sharding.user_mesh.roles import UserMesh
+from jdml.train.saving.saved_mesh import SavedMesh
 
 
 class StepPlans:
@@ -66,7 +70,10 @@ class StepPlans:
 
     Attributes:
       newest_mesh: The mesh of the newest plan, which users see as ``step.mesh``.
+      is_mesh_in_use: Whether the user has arrays on that mesh, so that it must stay.
     """
+
+    is_mesh_in_use = False  # a default here, because older pickles lack it
 
     def __init__(
         self, function: Callable[..., Any], options: JitOptions, runners: RunnerCache, log: StepLog
@@ -120,22 +127,29 @@ class StepPlans:
     @with_short_tracebacks
     @collecting_rarely()
     def plan_state(
-        self, create: Callable[[], Any], rest: Sequence[Any], kwargs: dict[str, Any]
+        self,
+        create: Callable[[], Any],
+        rest: Sequence[Any],
+        kwargs: dict[str, Any],
+        saved: SavedMesh | None = None,
     ) -> PlannedState:
         """Plans the call ``step(*create(), *rest, **kwargs)`` without allocating the state.
 
-        If the number of workers is open, it chooses the largest with which the step fits in memory
-        and the batch divides evenly.
+        If the number of workers is open, it keeps that of the checkpoint with the mesh ``saved``,
+        or else chooses the largest with which the step fits in memory and the batch divides evenly.
         """
         initialize()
-        mesh = find_given_mesh(self._options) or self.newest_mesh
-        if not self._options.workers:
-            return self._trace_and_plan_state(create, rest, kwargs, mesh, num_workers=None)
-        *larger_counts, smallest_count = _list_worker_counts(self._options, get_planner_mesh(mesh))
-        for num_workers in larger_counts:
-            with contextlib.suppress(StepTooLargeError, IndivisibleBatchError):
-                return self._trace_and_plan_state(create, rest, kwargs, mesh, num_workers)
-        return self._trace_and_plan_state(create, rest, kwargs, mesh, smallest_count)
+        given = find_given_mesh(self._options)
+        make_draft = functools.partial(self._draft_state, create, rest, kwargs)
+        draft = draft_with_most_workers(make_draft, self._options, given or self.newest_mesh)
+        if saved is not None and given is None:
+            kept = draft_with_saved_workers(
+                make_draft, self._options, draft, saved, self.is_mesh_in_use, self._log
+            )
+            if kept is not None:
+                self._runners.clear()  # They are for the planner's mesh.
+                draft = kept
+        return self._accept_state(draft)
 
     def fit(self, runner: StepRunner, leaves: Sequence[Any]) -> FittedProgram:
         """Plans the memory of a runner's program, unless that has been done."""
@@ -202,18 +216,20 @@ class StepPlans:
             signature = self._plan_with_workers(step, leaves, state, num_workers, mesh)
         else:
             checks.warn_of_worker_state(step, leaves)
-            signature = self._plan_without_workers(step, leaves)
+            given = find_given_mesh(self._options)
+            signature = plan_step(step, leaves, given, self._newest_training_mesh)
         self._log_plan_and_keep_mesh(signature)
         return signature
 
-    def _trace_and_plan_state(
+    def _draft_state(
         self,
         create: Callable[[], Any],
         rest: Sequence[Any],
         kwargs: dict[str, Any],
         mesh: Decision[UserMesh] | None,
         num_workers: int | None,
-    ) -> PlannedState:
+        is_saved: bool = False,
+    ) -> StateDraft:
         user = _get_own_mesh(mesh)
         check_worker_axis(self._options, user)
         traced = TracedState(create, num_workers, user)
@@ -221,18 +237,25 @@ class StepPlans:
         checks.check_init_arguments(self._function, abstract_state, rest, kwargs)
         call = self.parse((*abstract_state, *rest), kwargs)
         step = self._make_flat_step(call)
-        leaves, structure = flatten_call(call)
+        leaves, _ = flatten_call(call)
         index_by_id = {id(leaf): index for index, leaf in enumerate(leaves)}
         state_indices = [index_by_id[id(leaf)] for leaf in traced.types]
 
-        has_trained = self._newest_training_mesh is not None
+        array_by_path = {}
         if num_workers is None:
-            signature = self._plan_without_workers(step, leaves)
+            previous = get_planner_mesh(mesh) if is_saved else self._newest_training_mesh
+            signature = plan_step(step, leaves, find_given_mesh(self._options), previous)
         else:
             arrays = dict(zip(state_indices, register_state_arrays(traced), strict=True))
             signature = self._plan_with_workers(step, leaves, arrays, num_workers, mesh)
-            self._state_array_by_path = {step.infos[index].path: arrays[index] for index in arrays}
+            array_by_path = {step.infos[index].path: arrays[index] for index in arrays}
+        return StateDraft(traced, signature, call, state_indices, array_by_path)
 
+    def _accept_state(self, draft: StateDraft) -> PlannedState:
+        """Makes a draft the step's newest plan, and logs what is new about it."""
+        traced, signature, call, state_indices, self._state_array_by_path = draft
+        leaves, structure = flatten_call(call)
+        has_trained = self._newest_training_mesh is not None
         self._log_plan_and_keep_mesh(signature)
         checked = None
         if not has_trained and _can_revise_mesh(signature) and is_in_doubt(signature.mesh):
@@ -252,10 +275,6 @@ class StepPlans:
         # These are the parameters that the step changes after a method, such as by a projection.
         overridden = check_methods(signature, traced.methods) if signature.workers else set()
         return PlannedState(traced, signature, state_indices, overridden)
-
-    def _plan_without_workers(self, step: FlatStep, leaves: Sequence[Any]) -> ProgramSignature:
-        given = find_given_mesh(self._options)
-        return plan_step(step, leaves, given, previous=self._newest_training_mesh)
 
     def _plan_with_workers(
         self,
@@ -342,17 +361,3 @@ def _closing_traces(signature: ProgramSignature) -> contextlib.AbstractContextMa
 def _get_own_mesh(mesh: Decision[UserMesh] | None) -> UserMesh | None:
     """Returns the mesh, unless the planner has chosen it."""
     return mesh.value if mesh and mesh.chosen_by == "user" else None
-
-
-def _list_worker_counts(options: JitOptions, mesh: Decision[Mesh] | None) -> list[int]:
-    """Returns the numbers of workers to try: [4, 2, 1] for 8 devices and a ``model`` axis of 2."""
-    if mesh is not None:
-        return [mesh.value.shape.get(WORKERS, 1)]
-    fixed_sizes = get_fixed_sizes(options.mesh, CALLER)
-    if WORKERS in fixed_sizes:
-        return [fixed_sizes[WORKERS]]
-    num_devices = len(options.devices or jax.devices())
-    max_workers = max(num_devices // math.prod(fixed_sizes.values()), 1)
-    if {"fsdp", "expert", "model"} <= fixed_sizes.keys():  # No other axis could take devices.
-        return [max_workers]
-    return [count for count in range(max_workers, 0, -1) if max_workers % count == 0]

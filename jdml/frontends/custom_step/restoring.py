@@ -9,13 +9,16 @@ from typing import Any, Literal
 import jax
 
 from jdml._checks import refuse
+from jdml.compiler.planning.kept_workers import plans_workers
 from jdml.frontends.custom_step.creation import PlannedState
+from jdml.frontends.custom_step.options import JitOptions
 from jdml.frontends.custom_step.step_log import StepLog
 from jdml.runtime.warn import warn_once_per_job
 from jdml.runtime.warning_categories import CheckpointWarning
 from jdml.sharding.paths import leaves_with_paths
 from jdml.train.saving.checkpointer import Checkpointer, Restored, continue_from_restored
 from jdml.train.saving.rewinding import find_chosen_step
+from jdml.train.saving.saved_mesh import SavedMesh, read_saved_mesh
 from jdml.train.saving.target import RestoreTarget
 from jdml.weights.loading.primitive import has_loads
 
@@ -44,7 +47,8 @@ class RestoredState:
 def restore_state(
     checkpointer: Checkpointer,
     function: Callable[..., Any],
-    plan_state: Callable[[dict[str, Any]], PlannedState],
+    options: JitOptions,
+    plan_state: Callable[[dict[str, Any], SavedMesh | None], PlannedState],
     kwargs: dict[str, Any],
     log: StepLog,
 ) -> Restored:
@@ -65,7 +69,10 @@ def restore_state(
             f"the run has already continued from step={choice!r}, and has reached step "
             f"{checkpointer.latest_step()}; to resume there, restore without choosing a step"
         )
-    planned = plan_state(examples)
+    saved = None
+    if (options.workers or options.codec is not None) and plans_workers(options):
+        saved = read_saved_mesh(checkpointer.folder, step)
+    planned = plan_state(examples, saved)
     if step is None and checkpointer.latest_step() is None:
         return checkpointer.restore(planned.create(), missing_ok=True)
     shapes = planned.hand_over(planned.abstract_leaves)

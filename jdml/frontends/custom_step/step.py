@@ -46,6 +46,7 @@ from jdml.train.saving.worker_states import follow_worker_state
 if TYPE_CHECKING:  # A step imports the checkpoints and ``verify`` only when it uses them.
     from jdml.frontends.custom_step.restoring import RestoredState
     from jdml.train.saving.checkpointer import Checkpointer, Restored
+    from jdml.train.saving.saved_mesh import SavedMesh
 
 
 class CustomStep:
@@ -108,6 +109,7 @@ class CustomStep:
                 runner, leaves = self._join_processes(runner, call, leaves, structure, compiled)
                 misplaced = runner.find_misplaced(leaves)
             self._plans.fit(runner, leaves)
+            self._plans.is_mesh_in_use = True
             variables, outputs = runner.run(runner.place(leaves, misplaced), replicates_scalars)
         _follow_state(runner.signature, leaves, (variables, outputs))
         pure = runner.signature.layout.analysis.step.pure
@@ -227,7 +229,9 @@ class CustomStep:
           The result of ``create`` on the mesh. With ``workers``, each array has a leading worker
             dim.
         """
-        return self._plan_state(create, rest, kwargs).create()
+        state = self._plan_state(create, rest, kwargs).create()
+        self._plans.is_mesh_in_use = True
+        return state
 
     def abstract_state(self, create: Callable[[], Any], *rest: Any, **kwargs: Any) -> Any:
         """Returns the result of :meth:`init` as shapes with shardings, such as for ``lower``."""
@@ -239,8 +243,9 @@ class CustomStep:
     ) -> "Restored":
         """Reads a checkpoint directly into shards, or calls :meth:`init` if there is none.
 
-        The checkpoint may come from another mesh, and from another number of workers. An Optax
-        chain may gain or lose transformations, such as clipping, and keeps its moments.
+        The checkpoint may come from another mesh. Its number of workers is kept, unless ``mesh=``
+        gives another or the devices do not allow it. An Optax chain may gain or lose
+        transformations, such as clipping, and keeps its moments.
 
         Args:
           checkpointer: The run's checkpoints.
@@ -255,7 +260,10 @@ class CustomStep:
         from jdml.frontends.custom_step.restoring import RestoredState, restore_state
 
         plan_state = functools.partial(self._plan_state, create, rest)
-        restored = restore_state(checkpointer, self._function, plan_state, kwargs, self._log)
+        restored = restore_state(
+            checkpointer, self._function, self._options, plan_state, kwargs, self._log
+        )
+        self._plans.is_mesh_in_use = True
         self._restored = RestoredState(checkpointer, restored.state)
         return restored
 
@@ -301,11 +309,15 @@ class CustomStep:
         return runner, self._plans.fit(runner, leaves)
 
     def _plan_state(
-        self, create: Callable[[], Any], rest: Sequence[Any], kwargs: dict[str, Any]
+        self,
+        create: Callable[[], Any],
+        rest: Sequence[Any],
+        kwargs: dict[str, Any],
+        saved: "SavedMesh | None" = None,
     ) -> PlannedState:
         checks.check_create(create)
         with hiding_callers_mesh(self._options):
-            planned = self._plans.plan_state(create, rest, kwargs)
+            planned = self._plans.plan_state(create, rest, kwargs, saved)
         self._consensus = WorkerConsensus(planned) if self._options.workers else None
         return planned
 

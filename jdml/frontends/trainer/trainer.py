@@ -275,7 +275,8 @@ class Trainer:
         bandwidth: float | None = None,
         **unknown: Never,
     ) -> None:
-        check_keywords("Trainer", unknown, TrainerOptions.__dataclass_fields__)
+        keywords = TrainerOptions.__dataclass_fields__.keys() - {"kept_workers"}
+        check_keywords("Trainer", unknown, keywords)
         options = TrainerOptions(
             key=key,
             frozen=frozen,
@@ -336,13 +337,14 @@ class Trainer:
         with self._boundary.enter():
             key = self._boundary.to_planner(key)
         self._state = TrainerState(HeldWeights(initial, planner), self._reader, key, self._log)
+        self._state.on_new_mesh = self._boundary.move_to
         self._retrace = functools.partial(retrace_task, loss_fn, optimizer, self._reader, frozen)
         # Describes the last fit if a signal stopped it, so that export can warn about the model.
         self._stop: stopped.StoppedRun | None = None
 
-    @functools.cached_property
+    @property
     def mesh(self) -> Mesh:
-        """The mesh, which is final once it has been read.
+        """The mesh. Once read, it changes only to keep the number of workers of a resumed run.
 
         If a planned mesh depends on uncertain estimates, a single process first compiles the step.
         """
@@ -465,7 +467,7 @@ class Trainer:
             options=self._boundary.convert_run_options(options),
         )
         self._state.retrace_if_changed(self._retrace)
-        planner = self._state.planner_for(request.settings_folder)
+        planner = self._state.planner_for(request.settings_folder, origin.step if origin else None)
         fitting = FitRun(self._state, planner, request)
         if isinstance(data, ResumableLoader):
             data.short_batches.step_takes = lambda size: supports_batch_size(planner.current, size)

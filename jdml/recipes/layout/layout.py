@@ -74,6 +74,7 @@ class DeviceLayout:
       privacy: The DP-SGD noise and clipping. A step then has :attr:`batch` examples on average.
       padding: A DP-SGD batch is padded to ``padding * batch`` examples. The step skips most of the
         padding.
+      note: What ``--mesh.auto`` has done about the mesh of a resumed run.
     """
 
     workers: ClassVar[str] = "data"
@@ -88,6 +89,7 @@ class DeviceLayout:
     measured: float | None = None
     privacy: Privacy | None = None
     padding: int = 1
+    note: str = ""
 
     @property
     def options(self) -> LayoutOptions:
@@ -204,6 +206,7 @@ class DeviceLayout:
             ),
             f"ZeRO-{self.options.zero}": self.options.zero > 0,
             "chosen by the planner": self.options.mesh.auto,
+            self.note: bool(self.note),
         }
         if self.options.mesh.auto and (topology := self.work.topology([*devices.flat])).has_network:
             is_given = self.options.mesh.bandwidth is not None

@@ -38,8 +38,11 @@ from jdml.recipes.parse import upgrade
 from jdml.recipes.parse.unset import as_given, is_unset
 from jdml.recipes.resolve.resolver import ConfigResolver
 from jdml.recipes.resolve.run_metadata import RunMetadata
-from jdml.recipes.resolve.saved_mesh import find_saved_mesh
+from jdml.recipes.resolve.saved_mesh import depends_on_workers, list_saved_meshes
+from jdml.sharding.mesh import WORKERS
 from jdml.text.packed import BINS
+from jdml.train.saving.folder import absolute
+from jdml.train.saving.saved_mesh import read_saved_mesh
 
 FAST_LINKS = "the network within a node or a slice is fast"
 
@@ -184,11 +187,17 @@ def choose_memory_policy(
     memory. Micro-batches add no FLOPs, so they are tried before rematerializing entire layers.
     With ``--mesh.auto``, the mesh of the run in ``folder`` is preferred.
     """
-    mesh = resolver.options.mesh
-    if saved := find_saved_mesh(folder, mesh, len(devices)):
+    options = resolver.options
+    sizes = read_saved_mesh(absolute(folder / "checkpoints")).sizes if options.mesh.auto else {}
+    for mesh in list_saved_meshes(sizes, options, len(devices)):
         with contextlib.suppress(ValueError):  # it no longer suits the memory or the options
-            return _choose_policy_on(saved, resolver, model_config, devices, seq_len)
-    return _choose_policy_on(mesh, resolver, model_config, devices, seq_len)
+            layout = _choose_policy_on(mesh, resolver, model_config, devices, seq_len)
+            return dataclasses.replace(layout, note="the run keeps its number of workers")
+    layout = _choose_policy_on(options.mesh, resolver, model_config, devices, seq_len)
+    if sizes and depends_on_workers(options):
+        note = f"no mesh with the run's data={sizes[WORKERS]} suits these devices and their memory"
+        return dataclasses.replace(layout, note=note)
+    return layout
 
 
 def _choose_policy_on(

@@ -1,44 +1,34 @@
-"""Finds the mesh of a stopped run, so that ``--mesh.auto`` keeps it.
+"""Finds the meshes with which ``--mesh.auto`` keeps a stopped run's number of workers.
 
-Another release's planner may prefer another number of workers, which would change the result of
-methods with local steps or compression.
+The planner may prefer another number in another release or on other devices, which would change the
+result of methods with local steps or compression.
 """
 
-import contextlib
 import dataclasses
 import math
-from pathlib import Path
-from typing import Any
-
-import orbax.checkpoint as ocp
 
 from jdml.compiler.costs.layout import AXES
-from jdml.recipes.layout.options import MeshConfig
-from jdml.recipes.resolve.run_metadata import newest_record
-from jdml.runtime.messages import all_gather
-from jdml.train.saving import folder as folders
-from jdml.train.saving.orbax import to_orbax_path
+from jdml.recipes.layout.options import LayoutOptions, MeshConfig
+from jdml.sharding.mesh import WORKERS
 
 
-def find_saved_mesh(folder: Path, given: MeshConfig, num_devices: int) -> MeshConfig | None:
-    """Returns the mesh of the run in ``folder``, if the planner may choose it on these devices."""
-    if not given.auto:
-        return None
-    # If a read fails on one host, all must still build the same mesh.
-    sizes: dict[str, Any] = all_gather(_read_sizes(folder), "reading the run's mesh")[0]
-    if sizes and math.prod(sizes.values()) == num_devices and given.fixed.items() <= sizes.items():
-        return dataclasses.replace(given, **sizes)
-    return None
+def depends_on_workers(options: LayoutOptions) -> bool:
+    """Checks whether the planner chooses the number of workers, and the result depends on it."""
+    is_planned = options.mesh.auto and WORKERS not in options.mesh.fixed
+    return is_planned and options.planned_algorithm != "exact"
 
 
-def _read_sizes(folder: Path) -> dict[str, int]:
-    """Reads the axis sizes from Orbax's metadata, because older records do not have them."""
-    if not (record := newest_record(folder)):
-        return {}
-    path = folders.arrays_path(folders.absolute(folder / "checkpoints"), record["step"])
-    with contextlib.suppress(OSError, ValueError, KeyError):  # restoring reports the damage
-        sharding = ocp.PyTreeCheckpointHandler().metadata(to_orbax_path(path)).tree["step"].sharding
-        if names := getattr(sharding, "axis_names", ()):
-            sizes = dict(zip(names, sharding.shape, strict=True))
-            return {axis: int(sizes.get(axis, 1)) for axis in AXES}
-    return {}
+def list_saved_meshes(
+    saved_sizes: dict[str, int], options: LayoutOptions, num_devices: int
+) -> list[MeshConfig]:
+    """Returns the meshes to try first: the run's own, and then any with its number of workers."""
+    if not saved_sizes:
+        return []
+    given = options.mesh
+    sizes = {axis: saved_sizes.get(axis, 1) for axis in AXES}
+    meshes = []
+    if math.prod(sizes.values()) == num_devices and given.fixed.items() <= sizes.items():
+        meshes.append(dataclasses.replace(given, **sizes))  # type: ignore[arg-type]
+    if depends_on_workers(options):
+        meshes.append(dataclasses.replace(given, data=sizes[WORKERS]))
+    return meshes

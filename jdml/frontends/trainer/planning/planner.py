@@ -59,6 +59,7 @@ class StepPlanner:
 
     Attributes:
       current: The step for the example batch; without memory savings until :meth:`finalize`.
+      task_without_mesh: The task without what its layout has added.
       is_final: Whether :meth:`finalize` has completed.
       record: The plan as JSON, for checkpoints. Before :meth:`finalize`, the saved plan to try.
       is_mesh_seen: Whether the user has read the mesh in this process, so that it must stay.
@@ -77,7 +78,7 @@ class StepPlanner:
         self.record: Json = {}
         self.is_mesh_seen = False
         self.on_new_mesh: Callable[[Mesh], None] = lambda mesh: None
-        self._task = task  # without what choose_layout has added for the mesh
+        self.task_without_mesh = task
         self._is_mesh_open = mesh is None and is_revisable(self.current.plan.mesh)
         self._checked_record: Json = {}  # the plan that settle_mesh has found
         self._log = log
@@ -163,8 +164,9 @@ class StepPlanner:
         except StepTooLargeError:
             if not self.task.has_annotated_specs:
                 raise
-        self._task = self._task.replace(annotations_need_too_much_memory=True)
-        self._move(*choose_layout(self._task, trainer_arrays, self.current.plan.mesh))
+        task = self.task_without_mesh.replace(annotations_need_too_much_memory=True)
+        self.task_without_mesh = task
+        self._move(*choose_layout(task, trainer_arrays, self.current.plan.mesh))
         return self._find_fitting_step(trainer_arrays)
 
     def _find_fitting_step(self, trainer_arrays: PyTree) -> tuple[BuiltStep, Json]:
@@ -185,7 +187,9 @@ class StepPlanner:
         baselines: dict[Mesh, Baseline[BuiltStep]] = {}
 
         def move_to(mesh: Decision[Mesh]) -> Baseline[BuiltStep]:
-            baselines[mesh.value] = _as_baseline(*choose_layout(self._task, trainer_arrays, mesh))
+            baselines[mesh.value] = _as_baseline(
+                *choose_layout(self.task_without_mesh, trainer_arrays, mesh)
+            )
             return baselines[mesh.value]
 
         first = _as_baseline(self.current, self._costs)
@@ -203,7 +207,7 @@ class StepPlanner:
         if mesh is None or mesh.value.shape == self.current.mesh.shape:
             return
         try:
-            step, costs = choose_layout(self._task, trainer_arrays, mesh)
+            step, costs = choose_layout(self.task_without_mesh, trainer_arrays, mesh)
         except ValueError:  # The options or the batch have changed, and rule out that mesh.
             return
         if saved_plan.read_plan(record, saved_plan.fingerprint(step), step.plan):

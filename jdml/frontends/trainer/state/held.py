@@ -294,8 +294,15 @@ def _delete_array(x: Any) -> Any:
 def _select_leaves(held: HeldWeights | HeldTrainState, indices: Sequence[int]) -> list[jax.Array]:
     if not indices:
         return []
-    params, model_state = held.weights()
-    leaves = jax.tree.leaves((params, held.planner.task.model_loss.unwrap_state(model_state)))
+    return select_leaves(held.planner, held.weights(), indices)
+
+
+def select_leaves(
+    planner: StepPlanner, weights: Weights, indices: Sequence[int]
+) -> list[jax.Array]:
+    """Returns the leaves of the model's ``(params, state)`` at these indices."""
+    params, model_state = weights
+    leaves = jax.tree.leaves((params, planner.task.model_loss.unwrap_state(model_state)))
     return [leaves[index] for index in indices]
 
 

@@ -2,8 +2,8 @@
 
 ``step`` and ``fit`` advance the state. ``restore``, ``load`` and a ``fit`` in another run's folder
 replace it with a state built by :mod:`.transitions`. Each state has a *planner*, which plans and
-builds its training step. There can be several planners, because the loss may be retraced and runs
-from earlier releases keep their old behavior.
+builds its training step. There can be several planners, because the loss may be retraced and resumed
+runs keep their number of workers and the behavior of their release.
 """
 
 import contextlib
@@ -15,6 +15,7 @@ from pathlib import Path
 
 import jax
 import jax.numpy as jnp
+from jax.sharding import Mesh
 
 from jdml._typing import PyTree
 from jdml.compiler.gradient_passes.differentiation import Metrics
@@ -26,7 +27,7 @@ from jdml.frontends.trainer.planning.planner import StepPlanner
 from jdml.frontends.trainer.state import lineage, rewinding, transitions
 from jdml.frontends.trainer.state.held import HeldTrainState, HeldWeights, map_unfrozen
 from jdml.frontends.trainer.state.lineage import CheckpointLineage, checkpoint_folder
-from jdml.frontends.trainer.state.old_runs import RunPlanners
+from jdml.frontends.trainer.state.saved_workers import WorkerPlanners
 from jdml.frontends.trainer.task.batches import BatchReader
 from jdml.frontends.trainer.task.loss import Weights
 from jdml.frontends.trainer.task.task import Task
@@ -65,6 +66,7 @@ class TrainerState:
 
     Attributes:
       history: The most recent steps, for ``find_nan``; None if they are not recorded.
+      on_new_mesh: Is called if the state is replaced by one on another mesh.
     """
 
     def __init__(
@@ -74,7 +76,8 @@ class TrainerState:
         key: jax.Array | int,
         log: Callable[[str], None],
     ) -> None:
-        self._held: HeldWeights | HeldTrainState = initial
+        self._current: HeldWeights | HeldTrainState = initial
+        self.on_new_mesh: Callable[[Mesh], None] = lambda mesh: None
         # The state that begin_run replaced, as long as _recover may roll back to it.
         self._previous: HeldWeights | HeldTrainState | None = None
         self._weights_override: Weights | None = None
@@ -83,11 +86,22 @@ class TrainerState:
         # Compilation time that no run has reported yet.
         self._compile_seconds = 0.0
         self._reader, self.key, self.log = reader, key, log
-        self._planners = RunPlanners(initial.planner, log)
+        self._planners = WorkerPlanners(initial.planner, log)
         # Maps a planner to its evaluation and prediction programs.
         self._inferences = functools.cache(lambda planner: InferencePrograms(planner, reader, log))
         is_private = self.task.options.privacy is not None  # DP noise cannot be replayed.
         self.history = None if is_private else StepHistory(lambda step, *xs: NanSearch(step)(*xs))
+
+    @property
+    def _held(self) -> HeldWeights | HeldTrainState:
+        return self._current
+
+    @_held.setter
+    def _held(self, new: HeldWeights | HeldTrainState) -> None:
+        old_mesh = self._current.planner.current.mesh
+        self._current = new
+        if new.planner.current.mesh != old_mesh:
+            self.on_new_mesh(new.planner.current.mesh)
 
     # Reading the state
 
@@ -176,9 +190,10 @@ class TrainerState:
 
     # Planning and compiling the step
 
-    def planner_for(self, folder: Path) -> StepPlanner:
-        """Returns the planner with which the run in a folder starts or resumes."""
-        return self._planners.for_folder(folder)
+    def planner_for(self, folder: Path, step: int | None = None) -> StepPlanner:
+        """Returns the planner with which the run in a folder starts, or continues from a step."""
+        with self._count_compile_time():
+            return self._planners.for_folder(folder, step, self._shard_arrays)
 
     @collecting_rarely()
     def retrace_if_changed(self, retrace: Callable[[Task], Task]) -> None:
@@ -194,7 +209,7 @@ class TrainerState:
             planner.keep_mesh()
             mesh = planner.current.plan.mesh
             new = StepPlanner(retrace(planner.task), self._held.arrays, self.log, mesh)
-            self._planners = RunPlanners(new, self.log)
+            self._planners = WorkerPlanners(new, self.log)
             self._inferences.cache_clear()
 
     def settle_mesh(self, planner: StepPlanner | None = None) -> None:
@@ -209,17 +224,21 @@ class TrainerState:
             return self.planner.finalize(self._held.arrays)
 
     def plan_for_training(self, planner: StepPlanner) -> BuiltStep:
-        """Finalizes a planner's step, and checks that all processes agree on it.
+        """Finalizes a planner's step, and checks that all processes agree on it."""
+        arrays = self._shard_arrays()
+        with self._count_compile_time():
+            planned = planner.finalize(arrays)
+        planner.check_hosts()
+        return planned
 
-        The user's arrays are sharded first, so that any copy the user retains counts against the
-        memory budget.
+    def _shard_arrays(self) -> PyTree:
+        """Returns the state's arrays, after sharding those that the user has passed.
+
+        Any copy that the user retains then counts against the memory budget.
         """
         if isinstance(self._held, HeldWeights):
             self._held.shard_user_arrays()
-        with self._count_compile_time():
-            planned = planner.finalize(self._held.arrays)
-        planner.check_hosts()
-        return planned
+        return self._held.arrays
 
     def step_fns(self, planner: StepPlanner, reuse_current: bool = False) -> Step:
         """Returns ``(init_state, step)`` for a planner.
@@ -333,7 +352,7 @@ class TrainerState:
                 )
             if step is not None:
                 rewinding.check_step(checkpointer, step, self.task.options.privacy is not None)
-            planner = self.planner_for(folder)
+            planner = self.planner_for(folder, step)
             self._held, notes = transitions.from_checkpoint(
                 self._held, planner, self.step_fns(planner), checkpointer, self.key, number=step
             )

@@ -9,18 +9,20 @@ from typing import Any
 
 import jax
 import numpy as np
+from jax.sharding import NamedSharding
 
 from jdml._checks import abridged
 from jdml.frontends.trainer.planning.pipeline import check_stage_boundaries
 from jdml.frontends.trainer.planning.planner import StepPlanner
 from jdml.frontends.trainer.state import rewinding
-from jdml.frontends.trainer.state.held import HeldTrainState, HeldWeights
+from jdml.frontends.trainer.state.held import HeldTrainState, HeldWeights, select_leaves
 from jdml.frontends.trainer.state.lineage import CheckpointLineage
 from jdml.frontends.trainer.task.loss import Weights
 from jdml.runtime.garbage import collecting_rarely
 from jdml.runtime.messages import all_gather
 from jdml.sharding.multihost.arrays import put_local_shards
 from jdml.sharding.paths import leaves_with_paths, path_str
+from jdml.sharding.trees.optimizer import specs_like
 from jdml.train import Checkpointer, TrainState
 from jdml.train.privacy.guarantee import PrivacyGuarantee, inherit_guarantee
 from jdml.train.running import recovery
@@ -38,9 +40,10 @@ HeldState = HeldWeights | HeldTrainState
 
 
 def convert_weights(planner: StepPlanner, held: HeldState, weights: Weights) -> Weights:
-    """Converts weights of ``held`` to the ``model_state`` layout of another planner's task."""
+    """Converts weights of ``held`` to the mesh and the ``model_state`` of another planner."""
     if planner is held.planner:
         return weights
+    weights = _move_to_mesh(planner, held, weights)
     # A retraced loss has the same behavior version, and usually the same state layout.
     tasks = planner.task, held.planner.task
     new, old = ((x.behavior, jax.tree.flatten(x.model_state)) for x in tasks)
@@ -49,6 +52,19 @@ def convert_weights(planner: StepPlanner, held: HeldState, weights: Weights) -> 
     params, model_state = weights
     state = held.planner.task.model_loss.unwrap_state(model_state)
     return params, planner.task.model_loss.initial_state(params, state)
+
+
+def _move_to_mesh(planner: StepPlanner, held: HeldState, weights: Weights) -> Weights:
+    """Reshards weights of ``held``, if the planner has another number of workers."""
+    built = planner.current
+    if built.mesh == held.planner.current.mesh:
+        return weights
+    params, model_state = weights
+    param_specs = built.plan.specs.value
+    specs = param_specs, specs_like(model_state, params, param_specs)
+    shardings = [NamedSharding(built.mesh, spec) for spec in jax.tree.leaves(specs)]
+    leaves, structure = jax.tree.flatten(weights)
+    return jax.tree.unflatten(structure, jax.device_put(leaves, shardings))
 
 
 @collecting_rarely()
@@ -204,7 +220,10 @@ def from_source(
 
     def take_current_leaves(indices: list[int]) -> list[jax.Array]:
         """Returns the current leaves that the source does not replace, and offloads the rest."""
-        leaves = held.leaves(indices)
+        if not indices or built.mesh == held.planner.current.mesh:
+            leaves = held.leaves(indices)
+        else:  # The state belongs to a resumed run with another number of workers.
+            leaves = select_leaves(planner, convert_weights(planner, held, held.weights()), indices)
         held.offload()
         return leaves
 

@@ -52,7 +52,7 @@ class MeshBoundary:
         self._has_two_meshes = user.mesh != user.planner_mesh
 
     def move_to(self, mesh: Mesh) -> None:
-        """Follows the revision of a planned mesh, which the user sees as the planner does."""
+        """Follows a change of a planned mesh, which the user sees as the planner does."""
         self.user = UserMesh(mesh, mesh)
 
     @property
