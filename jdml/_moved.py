@@ -290,6 +290,48 @@ DEPRECATED = {
 RENAMED_MEMBERS = {
     "communicate": {"Wire": {"settled": "new_params"}},
     "communicate.codecs": {"Codec": {"leaves_out": "is_sparse", "whole": "padded_length"}},
+    "compiler.costs.traced.activations": {
+        "ActivationBytes": {"stored": "stored_bytes", "recomputed": "recomputed_bytes"},
+        "ActivationMemory": {
+            "accumulate": "num_micro_batches",
+            "choice": "sharding",
+            "positions": "sequence_dims",
+        },
+    },
+    "compiler.costs.traced.blocks": {
+        "GroupFlops": {"dots": "repeated_by_dots", "full": "repeated_by_full_remat"},
+        "RecomputableBlocks": {
+            "count": "num_blocks",
+            "flops": "count_recomputed_flops",
+            "fractions": "remat_fractions",
+            "kept": "residuals",
+            "kept_by": "residuals_by_group",
+            "recomputed": "user_remat_residuals",
+            "work": "flops_by_group",
+        },
+    },
+    "plan.decoder.sharding": {
+        "WeightShard": {"elements": "num_elements", "stacked": "is_in_layers"}
+    },
+    "plan.decoder.step": {
+        "ChipStep": {
+            "exchanges_rows": "sends_embedding_rows",
+            "gathered": "num_gathered_params",
+            "head": "num_head_params",
+            "head_gradient_width": "head_gradient_itemsize",
+            "held": "num_params",
+            "layers": "num_layers",
+            "micro_tokens": "num_micro_tokens",
+            "num_pieces": "num_head_chunks",
+            "parts": "count_chips",
+            "returns_scattered": "uses_reduce_scatter",
+            "shares": "weight_shards",
+            "stacked": "num_layer_params",
+            "tokens": "num_tokens",
+            "vocab_parts": "num_vocab_shards",
+            "width": "itemsize",
+        }
+    },
     "recipes.layout": {
         "DeviceLayout": {
             "open_divisions": "memory_policies",
@@ -304,6 +346,13 @@ RENAMED_MEMBERS = {
 }
 # Likewise the members that have no successor, with advice.
 DEPRECATED_MEMBERS = {
+    "compiler.costs.traced.blocks": {
+        "RecomputableBlocks": {
+            "dots_of": "use kept_by_group",
+            "shares": "use list_checkpoints",
+            "with_dots": "use with_policies",
+        }
+    },
     "recipes.layout": {"DeviceLayout": {"training": "use jdml.Trainer, or DeviceLayout.trainer"}},
     "train.step.compiled": {
         "TrainStep": {"ask_for_micro_batches": "jdml.Trainer plans each shape of batch"}

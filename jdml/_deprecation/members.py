@@ -54,6 +54,9 @@ def _add_old_names(base: Any, renamed: Mapping[str, str]) -> None:
     for old, new in renamed.items():
         if new in getattr(base, "__dataclass_fields__", ()):
             _add_old_field(base, old, new)
+        elif not hasattr(base, old):  # The constructor sets this attribute.
+            member = property(operator.attrgetter(new))
+            setattr(base, old, _DeprecatedMember(member, f"{base.__name__}.{old}", f"use {new}"))
 
 
 def _add_old_field(kind: Any, old: str, new: str) -> None:

@@ -15,6 +15,7 @@ from flax import nnx
 
 import jdml.text
 import jdml.train
+from jdml import plan
 from jdml._moved import DEPRECATED, MOVED, REMAINING
 from jdml.communicate import Wire
 from jdml.communicate.codecs import int8
@@ -128,6 +129,27 @@ class Longer(type(codec)):
 longer = Longer(**vars(codec))
 lengths = longer.padded_length(1000), longer.whole(1000)
 """
+
+
+def test_the_parts_of_a_planned_case_keep_their_members():
+    def loss_fn(weights, x, key):
+        for first, second in weights:
+            x = x + jax.numpy.tanh(x @ first) @ second
+        return x.sum()
+
+    topology, layout = plan.parse_topology("v5e:2x4"), plan.Layout(data=8)
+    square = np.eye(8, dtype=np.float32)
+    case = plan.Case(TransformerConfig(), topology, 8, 128, plan.Algorithm("exact"))
+    loss_case = plan.LossCase(loss_fn, [(square, square)] * 4, square, topology)
+    blocks = loss_case.blocks
+    with pytest.warns(DeprecationWarning, match="ChipStep.tokens .* use num_tokens"):
+        assert case.on_chip(layout).tokens == 128
+    with pytest.warns(DeprecationWarning, match="RecomputableBlocks.count .* use num_blocks"):
+        assert blocks.count == blocks.num_blocks > 0
+    with pytest.warns(DeprecationWarning, match="with_policies|list_checkpoints"):
+        assert {(full, dots) for _, full, dots in blocks.with_dots.shares(0)} == {(0, 1)}
+    with pytest.warns(DeprecationWarning, match="use num_micro_batches"):
+        assert loss_case.activations(layout).accumulate == 1
 
 
 def test_a_subclass_that_overrides_old_names_is_obeyed():

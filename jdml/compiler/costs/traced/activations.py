@@ -19,6 +19,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from jdml._deprecation.names import serve_deprecated
 from jdml.compiler.analysis.graph import DataflowGraph, GraphArray
 from jdml.compiler.analysis.residuals import Residual, num_bytes
 from jdml.compiler.costs.layout import Layout
@@ -123,8 +124,8 @@ class ActivationMemory:
         step_flops = 3 * self.blocks.forward_cost  # The backward pass costs two forward passes.
         return (extra_flops + traffic_as_flops) / max(step_flops, 1)
 
-    def find_largest(self, remat_fraction: float) -> list[tuple[str, float]]:
-        """Returns ``(shape and source line, bytes of all copies)`` of the 3 largest activations."""
+    def find_largest(self, remat_fraction: float, number: int = 3) -> list[tuple[str, float]]:
+        """Returns ``(shape and source line, bytes of all copies)`` of the largest activations."""
         groups = [group for group, _, _ in self.blocks.list_checkpoints(remat_fraction)]
         blocks = [block for group in groups for block in group.blocks]
         dropped = {x.variable for block in blocks for x in block.residuals}
@@ -148,7 +149,7 @@ class ActivationMemory:
             num_copies = sum(x.copies for x in residuals)
             if total_bytes := self._count_bytes(residuals):
                 named.append((f"{num_copies} × {name}" if num_copies > 1 else name, total_bytes))
-        return sorted(named, key=lambda pair: -pair[1])[:3]
+        return sorted(named, key=lambda pair: -pair[1])[:number]
 
     def shard_bytes(self, array: GraphArray) -> float:
         """Returns the per-chip bytes of an activation or a weight, as a matmul needs it."""
@@ -249,3 +250,6 @@ class ActivationMemory:
         is_gathered = residual.copies == 1 and array in self.blocks.matmul_inputs
         is_sharded = not is_gathered and self.is_sequence_parallel(array)
         return self.shard_bytes(array) / (self.layout.model if is_sharded else 1)
+
+
+serve_deprecated(__name__)
