@@ -34,6 +34,8 @@ from jdml.weight_files.small_files import PROCESSING_FILES, select_small_files
 # Captures owner/name, a path in that repository, and the revision after "@".
 _NAME = re.compile(r"(\w[\w.-]*/\w[\w.-]*)((?:/\w[\w.-]*)*)(?:@([^\s@]+))?", re.ASCII)
 
+RUNS = "runs"  # the conventional folder of runs
+
 
 class HubName(NamedTuple):
     """A model on the hub: ``owner/name``, and a branch, tag or commit; None is the newest."""
@@ -96,6 +98,25 @@ def parse_hub_path(path: Any) -> tuple[HubName, str] | None:
     return HubName(found[1], found[3]), found[2].removeprefix("/")
 
 
+def has_local_owner(model: HubName) -> bool:
+    """Checks whether ``owner/name`` looks like a missing local path, by its first folder."""
+    owner = model.name.partition("/")[0]
+    return owner == RUNS or Path(owner).exists()
+
+
+def _check_not_local(model: HubName) -> None:
+    """Refuses a missing local path. A revision or an earlier download shows a name on the hub."""
+    if model.revision is not None or not has_local_owner(model):
+        return
+    with contextlib.suppress(ImportError):
+        if isinstance(_package(model).try_to_load_from_cache(model.name, CONFIG), str):
+            return
+    raise ValueError(
+        f"{model.name}: there is no such folder in {Path.cwd()}. Its first part names a local "
+        f"folder, so the hub is not asked; for a model there, write {model.name}@main"
+    )
+
+
 def local_path(path: Any, *, weights: bool = False) -> Any:
     """The local path of a decoder's files; downloads them if ``path`` is a name on the hub.
 
@@ -104,13 +125,14 @@ def local_path(path: Any, *, weights: bool = False) -> Any:
       weights: whether to download the weights as well, and not only the small files.
 
     Raises:
-      ValueError: the hub does not have this model, or denies access to it.
+      ValueError: the path is local and missing, or the hub lacks this model or denies access.
       ConnectionError: the hub cannot be reached, and the model is not in the cache.
       ImportError: the package ``huggingface_hub`` is not installed.
     """
     model = hub_name(path)
     if model is None:
         return path
+    _check_not_local(model)
     repository = _open_repository(model)
     repository.download(CONFIG)
     for file in (INDEX, *(PROCESSING_FILES if weights else CHAT_FILES)):

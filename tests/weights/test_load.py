@@ -177,7 +177,13 @@ def test_a_name_on_the_hub_is_a_source_but_a_missing_run_is_not_asked_for(tmp_pa
     assert_same(jdml.load(LINEAR.create, "owner/model"), BASE)
     with pytest.raises(FileNotFoundError, match=r"no file or folder out/mine in .*no such model"):
         jdml.load(BASE, "out/mine")
+    with pytest.raises(FileNotFoundError, match=r"outputs/trial/best\. For a subfolder .* @main"):
+        jdml.load(BASE, "outputs/trial/best")
+    with pytest.raises(FileNotFoundError, match="outputs/trial: no such model"):
+        jdml.load(BASE, "outputs/trial/best@main")
     (tmp_path / "out").mkdir()
+    with pytest.raises(FileNotFoundError, match=r"no file or folder out/mine/best\.$"):
+        jdml.load(BASE, "out/mine/best")
     with pytest.raises(FileNotFoundError, match="not taken for a name on the hub"):
         jdml.load(BASE, "out/mine")
     with pytest.raises(FileNotFoundError, match="Check that the run has started"):

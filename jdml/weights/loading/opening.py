@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 SourceLocation: TypeAlias = str | os.PathLike[str] | Sequence[str | os.PathLike[str]] | PyTree
 
-_RUNS = "runs"  # the conventional folder of runs
+_OUTPUTS = "outputs"  # the conventional folder of a script's results
 
 
 def open_source(
@@ -90,14 +90,15 @@ def _is_tree(given: Any) -> bool:
 
 def _parse_hub_path(given: Any) -> "tuple[HubName, str] | None":
     """Parses ``owner/name`` or ``owner/name/path``, unless it looks like a mistyped local path."""
-    from jdml.weight_files.hub import parse_hub_path
+    from jdml.weight_files.hub import has_local_owner, parse_hub_path
 
     found = parse_hub_path(given) if isinstance(given, str) else None
     if found is None or found[0].name.endswith(".safetensors"):
         return None
     # The name of a run that does not exist yet is not sent to the hub.
-    owner = found[0].name.partition("/")[0]
-    return None if owner == _RUNS or Path(owner).exists() else found
+    model, subfolder = found
+    is_output = model.name.startswith(f"{_OUTPUTS}/") and subfolder and model.revision is None
+    return None if is_output or has_local_owner(model) else found
 
 
 def _download(caller: str, given: str, model: "HubName", path: str) -> WeightSource:
@@ -118,6 +119,8 @@ def _download(caller: str, given: str, model: "HubName", path: str) -> WeightSou
 
 
 def _resolve_existing_path(caller: str, given: Any) -> Path:
+    from jdml.weight_files.hub import RUNS
+
     if not isinstance(given, str | os.PathLike):
         raise ValueError(
             f"{caller}: the source is a {type(given).__name__}; expected the path of a checkpoint "
@@ -134,8 +137,10 @@ def _resolve_existing_path(caller: str, given: Any) -> Path:
             f" Because {owner} exists here, this is not taken for a name on the hub; for such a "
             "model, pass the result of huggingface_hub.snapshot_download(name)."
         )
-        if owner.name == _RUNS:
+        if owner.name == RUNS:
             hint = f" Check that the run has started, and that it was started in {Path.cwd()}."
+        elif owner.name == _OUTPUTS and not owner.exists():
+            hint = " For a subfolder of a model on the hub, add @main."
         elif not is_ambiguous:
             hint = (
                 " A name on the hub begins with its owner: owner/name."
