@@ -1,10 +1,13 @@
 """With a schedule-free optimizer, the Trainer's model is that of Optax's evaluation weights."""
 
+import io
+
 import jax
 import numpy as np
 import optax
 import pytest
 from optax.contrib import ScheduleFreeState, schedule_free_eval_params, schedule_free_sgd
+from rich.console import Console
 
 import jdml
 from jdml.aggregate import average_params, consensus_admm, mean_gradients
@@ -114,3 +117,15 @@ def test_a_model_of_training_weights_gets_a_warning(tx, reason):
     trainer.step(batch_at(0))
     with pytest.warns(jdml.ResultWarning, match=f"no evaluation weights, because .*{reason}"):
         trainer.evaluate(batch_at(0))
+
+
+@pytest.mark.parametrize("uses_fit", [True, False], ids=["fit", "step"])
+def test_one_line_says_that_the_model_is_converted(uses_fit, tmp_path):
+    console = Console(file=io.StringIO(), width=400)
+    trainer = make(LINEAR, SGD_FREE, mesh={"data": 1}, console=console)
+    if uses_fit:
+        trainer.fit(batch_at, tmp_path, 1, plot=False, donate=True)
+    else:
+        trainer.step(batch_at(0))
+    assert_close(trainer.model, trainer.model)
+    assert console.file.getvalue().count("trainer.model already has the evaluation weights") == 1

@@ -71,6 +71,7 @@ class FitRun:
         self.stop_signal = state.held.live().stop_signal
         if self._budget is not None:
             result = self._settle_budget(self._budget, result)
+        state.announce_converted_model()
         weights = result.params, result.model_state
         if self._donates:
             state.finish_donated_run(weights, result.step)

@@ -200,6 +200,14 @@ class HeldTrainState:
         return self.guarantee.is_void(self.step_number)
 
     @property
+    def has_converted_model(self) -> bool:
+        """Whether ``Trainer.model`` has the evaluation weights of a schedule-free optimizer."""
+        # With ema=, evaluations use the average, but the model is still converted.
+        has_average = self.planner.task.average is not None
+        is_converted = has_average or not self._live.evaluates_training_weights
+        return is_converted and bool(self.step.schedule_free.paths)
+
+    @property
     def is_lost(self) -> bool:
         """Whether the arrays were donated to a program that then failed."""
         return self._live.is_deleted

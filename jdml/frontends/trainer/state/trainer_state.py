@@ -2,8 +2,8 @@
 
 ``step`` and ``fit`` advance the state. ``restore``, ``load`` and a ``fit`` in another run's folder
 replace it with a state built by :mod:`.transitions`. Each state has a *planner*, which plans and
-builds its training step. There can be several planners, because the loss may be retraced and resumed
-runs keep their number of workers and the behavior of their release.
+builds its training step. There can be several planners, because the loss may be retraced and
+resumed runs keep their number of workers and the behavior of their release.
 """
 
 import contextlib
@@ -83,6 +83,7 @@ class TrainerState:
         self._weights_override: Weights | None = None
         self._run_checkpointer: Checkpointer | None = None  # Set only while fit is running.
         self._run_start_step = 0
+        self._has_announced_conversion = False
         # Compilation time that no run has reported yet.
         self._compile_seconds = 0.0
         self._reader, self.key, self.log = reader, key, log
@@ -138,11 +139,24 @@ class TrainerState:
 
     def copy_model_weights(self) -> Weights:
         """Like :meth:`copy_weights`, with a schedule-free optimizer's result despite ``ema=``."""
+        self.announce_converted_model()
         held = self._held
         params, model_state = self.copy_weights()
         if self.task.average is not None and isinstance(held, HeldTrainState):
             params = held.step.with_evaluation_weights(params, held.live().read())
         return params, model_state
+
+    def announce_converted_model(self) -> None:
+        """Says once that the user need not convert the weights of a schedule-free optimizer."""
+        held = self._held
+        if self._has_announced_conversion or not isinstance(held, HeldTrainState):
+            return
+        if held.has_converted_model:
+            self._has_announced_conversion = True
+            self.log(
+                "trainer.model already has the evaluation weights of the schedule-free optimizer; "
+                "do not apply schedule_free_eval_params to it"
+            )
 
     def copy_weights(self, planner: StepPlanner | None = None) -> Weights:
         """Returns the current weights, with copies of the arrays that a step would donate."""
