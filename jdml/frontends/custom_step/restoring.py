@@ -10,13 +10,20 @@ import jax
 
 from jdml._checks import refuse
 from jdml.compiler.planning.kept_workers import plans_workers
+from jdml.frontends.custom_step.analysis.roles import StepAnalysis
 from jdml.frontends.custom_step.creation import PlannedState
 from jdml.frontends.custom_step.options import JitOptions
 from jdml.frontends.custom_step.step_log import StepLog
+from jdml.runtime.hosts import initialize
 from jdml.runtime.warn import warn_once_per_job
 from jdml.runtime.warning_categories import CheckpointWarning
 from jdml.sharding.paths import leaves_with_paths
-from jdml.train.saving.checkpointer import Checkpointer, Restored, continue_from_restored
+from jdml.train.saving.checkpointer import (
+    Checkpointer,
+    Restored,
+    continue_from_restored,
+    get_restore_choice,
+)
 from jdml.train.saving.rewinding import find_chosen_step
 from jdml.train.saving.saved_mesh import SavedMesh, read_saved_mesh
 from jdml.train.saving.target import RestoreTarget
@@ -26,22 +33,40 @@ from jdml.weights.loading.primitive import has_loads
 class RestoredState:
     """Recognizes the state from a checkpoint among a step's arguments, without keeping it alive.
 
-    A loop that trains an earlier state has rewound its run, unlike one that only evaluates it.
+    A loop that trains an earlier state has rewound its run, unlike one that only evaluates it or
+    uses it as a frozen reference.
     """
 
     def __init__(self, checkpointer: Checkpointer, state: Any) -> None:
         self._checkpointer = weakref.ref(checkpointer)
-        arrays = [leaf for leaf in jax.tree.leaves(state) if isinstance(leaf, jax.Array)]
-        self._first_array = weakref.ref(arrays[0]) if arrays else None
+        self._choice = get_restore_choice(checkpointer)
+        self._array_by_id: weakref.WeakValueDictionary[int, jax.Array]
+        self._array_by_id = weakref.WeakValueDictionary()
+        if self._choice is not None:  # Training the newest state rewinds nothing.
+            for leaf in jax.tree.leaves(state):
+                if isinstance(leaf, jax.Array):
+                    self._array_by_id[id(leaf)] = leaf
 
-    def report_training(self, leaves: Sequence[Any]) -> None:
-        """Tells the checkpointer if these arguments of a training step include the state."""
-        array = self._first_array and self._first_array()
-        if array is None or not any(leaf is array for leaf in leaves):
+    @property
+    def is_pending(self) -> bool:
+        """Whether this is a chosen checkpoint's state that still exists, and is still untrained."""
+        return bool(self._array_by_id)
+
+    def report_training(self, analysis: StepAnalysis, leaves: Sequence[Any]) -> None:
+        """Tells the checkpointer if a step with these arguments trains the state."""
+        trained = _find_trained_leaves(analysis)
+        if not any(id(leaves[index]) in self._array_by_id for index in trained):
             return
-        self._first_array = None
-        if (checkpointer := self._checkpointer()) is not None:
-            continue_from_restored(checkpointer)
+        self._array_by_id.clear()
+        if (checkpointer := self._checkpointer()) is not None and self._choice is not None:
+            continue_from_restored(checkpointer, self._choice)
+
+
+def _find_trained_leaves(analysis: StepAnalysis) -> set[int]:
+    """Returns the parameters. If these are not all known, the leaves that change count too."""
+    if analysis.params and not analysis.plain_gradient_lines:
+        return analysis.params
+    return analysis.params | (analysis.successors.keys() - analysis.forwarded.values())
 
 
 def restore_state(
@@ -55,6 +80,7 @@ def restore_state(
     """Restores or creates the state that ``plan_state`` plans for these keyword arguments."""
     if not isinstance(checkpointer, Checkpointer):
         refuse("restore", "checkpointer", checkpointer, "a jdml.train.Checkpointer(folder)")
+    initialize()
     checkpointer.wait()  # Otherwise only some processes might see a save that is just ending.
     choices = _find_choice_keywords(function, kwargs)
     examples = {name: value for name, value in kwargs.items() if name not in choices}

@@ -56,7 +56,8 @@ class CustomStep:
     all must call the step and its methods in the same order.
     """
 
-    _restored: "RestoredState | None" = None  # a default here, because older pickles lack it
+    # The states from earlier checkpoints. The default is here, because older pickles lack it.
+    _earlier_states: Sequence["RestoredState"] = ()
 
     def __init__(
         self, fun: Callable[..., Any], options: JitOptions, console: Console | None
@@ -101,8 +102,10 @@ class CustomStep:
             cached = compiled.match(call, leaves, is_joined=False) if compiled else None
             cached = cached or self._runners.find_before_join(call, leaves, structure)
             runner, misplaced = cached or self._plans.plan_call(call, leaves, structure)
-            if self._restored and runner.signature.layout.analysis.is_training:
-                self._restored.report_training(leaves)
+            if self._earlier_states and runner.signature.layout.analysis.is_training:
+                for state in self._earlier_states:
+                    state.report_training(runner.signature.layout.analysis, leaves)
+                self._earlier_states = [state for state in self._earlier_states if state.is_pending]
             replicates_scalars = self._may_replicate_scalars(runner, leaves)
             if runner.spans_processes:
                 self._report_progress(runner, leaves)
@@ -264,7 +267,8 @@ class CustomStep:
             checkpointer, self._function, self._options, plan_state, kwargs, self._log
         )
         self._plans.is_mesh_in_use = True
-        self._restored = RestoredState(checkpointer, restored.state)
+        states = *self._earlier_states, RestoredState(checkpointer, restored.state)
+        self._earlier_states = [state for state in states if state.is_pending]
         return restored
 
     def consensus(self, state: Any) -> Any:

@@ -32,6 +32,7 @@ from jdml._deprecation.names import serve_deprecated
 from jdml._internals.processes import call_before_threads_end
 from jdml._typing import PyTree
 from jdml.runtime.messages import all_gather, run_on_rank0
+from jdml.runtime.numbering import join_launched_job
 from jdml.runtime.preemption import PreemptionChecks
 from jdml.runtime.storage import scheme_of
 from jdml.runtime.warn import warn, warn_once_per_job
@@ -210,6 +211,7 @@ class Checkpointer:
         self._held_step = -1
         self._has_explained_rewind = False
         if not read_only:
+            join_launched_job()
             folders.probe(self.folder)
 
     def steps(self) -> list[int]:
@@ -460,7 +462,7 @@ class Checkpointer:
         """
         number = arguments.to_step_number_without_waiting("reached_preemption", step)
         if self._chosen_step is not None and number == self._chosen_step + 1 < self._held_step:
-            continue_from_restored(self)
+            self._held_step = self._chosen_step  # The loop continues from the chosen step.
         return _preemption.is_reached(self, number)
 
     def check(self) -> None:
@@ -588,6 +590,7 @@ class Checkpointer:
             each difference, and no array is read.
           OSError: there is no such checkpoint, or none is intact. The message says why for each.
         """
+        join_launched_job()
         set_status("restoring a checkpoint", rare=True)
         self._wait_for_folder()
         check_choice("", "residual", residual, get_args(ResidualPolicy))
@@ -811,10 +814,18 @@ _still_saving: set[Checkpointer] = set()
 _preemption = PreemptionChecks()
 
 
-def continue_from_restored(checkpointer: Checkpointer) -> None:
-    """Records that the loop trains the restored state, so that its next save rewinds the run."""
+def get_restore_choice(checkpointer: Checkpointer) -> rewinding.ChosenStep | None:
+    """Returns the step that the last restore has chosen; None if it has read the newest."""
+    step = checkpointer._chosen_step
+    return None if step is None else rewinding.ChosenStep(step, checkpointer._has_chosen_best)
+
+
+def continue_from_restored(checkpointer: Checkpointer, choice: rewinding.ChosenStep) -> None:
+    """Records that the loop trains this restored state, so that its next save rewinds the run."""
     if checkpointer._chosen_step is not None:
-        checkpointer._held_step = min(checkpointer._held_step, checkpointer._chosen_step)
+        # A later restore may have read another step, as a frozen reference.
+        checkpointer._chosen_step, checkpointer._has_chosen_best = choice
+        checkpointer._held_step = min(checkpointer._held_step, choice.step)
 
 
 def _finish_saves() -> None:

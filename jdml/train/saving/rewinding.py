@@ -8,7 +8,7 @@ import errno
 import itertools
 import logging
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from jdml._checks import abridged, refuse
 from jdml.runtime import storage
@@ -19,6 +19,13 @@ from jdml.train.saving import folder as folders
 from jdml.train.saving.best_step import find_best_step
 
 _log = logging.getLogger(__name__)
+
+
+class ChosenStep(NamedTuple):
+    """The checkpoint that a restore has chosen, and whether it was given as ``"best"``."""
+
+    step: int
+    is_best: bool
 
 
 def means_newest(step: Any) -> bool:

@@ -285,3 +285,20 @@ def test_a_running_loop_rewinds_only_if_it_trains_the_earlier_state(saver, train
     earlier, _, _ = step.restore(saver, lambda: jax.numpy.zeros(2), x, step=1)
     saver.save(5, step(earlier if trains_earlier else w, x), wait=True)
     assert saver.steps() == ([1, 5] if trains_earlier else [1, 2, 5])
+
+
+@pytest.mark.parametrize(("resumed", "kept"), [(None, [1, 2, 3, 5]), (2, [1, 2, 5])])
+def test_a_frozen_reference_rewinds_nothing(tmp_path, resumed, kept):
+    @jdml.jit(mesh={"data": 2})
+    def step(w, reference, x):
+        return w - jdml.grad(lambda w: (x @ w).mean() + ((w - reference) ** 2).sum())(w)
+
+    x = np.ones((4, 2), np.float32)
+    arguments = lambda: jax.numpy.zeros(2), x[0], x
+    with Checkpointer(tmp_path, keep=9) as saver:
+        for number in (1, 2, 3):
+            saver.save(number, x[0])
+        w = step.restore(saver, *arguments, step=resumed).state
+        reference = step.restore(saver, *arguments, step=1).state
+        saver.save(5, step(w, reference, x), wait=True)
+        assert saver.steps() == kept
