@@ -20,6 +20,7 @@ from jax.experimental import mesh_utils
 from jax.sharding import AbstractMesh, AxisType, Mesh
 
 from jdml._checks import refuse
+from jdml.runtime.numbering import join_launched_job
 from jdml.runtime.warn import warn
 from jdml.runtime.warning_categories import ResultWarning
 
@@ -55,8 +56,8 @@ def make_mesh(
       devices: the devices to use; all by default.
 
     Warns:
-      ResultWarning: the launcher has started several processes, and this one is not connected to
-        them.
+      ResultWarning: the launcher has started several processes, and this one has used JAX before it
+        could connect to them.
 
     Raises:
       ValueError: the sizes do not multiply to the number of devices, or ``dcn`` does not fit.
@@ -65,6 +66,8 @@ def make_mesh(
         refuse("make_mesh", "shape", shape, "a dict of axis sizes, such as {'data': 2, 'model': 2}")
     if dcn is not None and not isinstance(dcn, Mapping):
         refuse("make_mesh", "dcn", dcn, "a dict of slices per axis; pass devices as devices=")
+    if devices is None:
+        join_launched_job()
     devices = list(jax.devices() if devices is None else devices)
     if int(os.environ.get("JDML_NUM_PROCESSES", "1")) > jax.process_count():
         warn(

@@ -15,6 +15,7 @@ import numpy as np
 import numpy.typing as npt
 from jax.scipy.special import ndtri
 
+from jdml.runtime.numbering import join_launched_job
 from jdml.sharding.multihost.arrays import broadcast_from_first
 
 
@@ -32,6 +33,7 @@ class SecretKeys:
     def __init__(self, purpose: str, insecure_seed: int | None = None) -> None:
         if insecure_seed is None:
             drawn = np.frombuffer(os.urandom(32), np.uint8)
+            join_launched_job()
             secret = np.asarray(broadcast_from_first(drawn)).tobytes()
         else:
             secret = str(insecure_seed).encode()

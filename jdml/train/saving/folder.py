@@ -14,14 +14,17 @@ import re
 import secrets
 import shutil
 import time
+import uuid
 from collections.abc import Iterable
 from pathlib import Path
 
 import jax
 
 from jdml._checks import abridged
+from jdml._internals.processes import has_opened_devices
 from jdml.runtime import storage
 from jdml.runtime.messages import all_gather
+from jdml.runtime.numbering import this_host
 from jdml.train.saving.record import FORMAT, RECORD_FILE
 
 _MARKER = "jdml-checkpoints.json"
@@ -86,18 +89,20 @@ def probe(folder: Path) -> None:
     Raises:
       OSError: the folder cannot be created or written, or the disk is full. The error has the path.
     """
-    index = jax.process_index()
+    # Asking for the rank would open the devices, after which the processes could not connect.
+    has_rank = has_opened_devices() or jax.distributed.is_initialized()
+    writes_marker = not has_rank or this_host().process_id == 0
     if storage.scheme_of(folder):
         storage.check_writable(folder)
-        if index == 0 and not (folder / _MARKER).is_file():
+        if writes_marker and not (folder / _MARKER).is_file():
             (folder / _MARKER).write_text(_MARKER_TEXT)
         return
-    file = folder / f".probe-{index}"
+    file = folder / f".probe-{uuid.uuid4().hex[:12]}"
     try:
         folder.mkdir(parents=True, exist_ok=True)
         storage.replace_text(file, "\0" * 65536)
         file.unlink()
-        if index == 0 and not (folder / _MARKER).is_file():
+        if writes_marker and not (folder / _MARKER).is_file():
             storage.replace_text(folder / _MARKER, _MARKER_TEXT)
     except OSError as error:
         raise make_os_error(error, "cannot write checkpoints", folder) from error

@@ -102,7 +102,7 @@ def test_a_full_disk_is_refused_before_training(mount):
     with pytest.raises(OSError, match="cannot write checkpoints: No space left") as caught:
         Checkpointer(disk / "run")
     assert (caught.value.errno, caught.value.filename) == (errno.ENOSPC, str(disk / "run"))
-    assert not (disk / "run/.probe-0").exists()
+    assert not list(disk.glob("run/.probe-*"))
 
 
 def first_error(check: Callable[[], None]) -> OSError:
