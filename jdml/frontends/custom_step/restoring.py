@@ -49,8 +49,10 @@ class RestoredState:
 
     @property
     def is_pending(self) -> bool:
-        """Whether this is a chosen checkpoint's state that still exists, and is still untrained."""
-        return bool(self._array_by_id)
+        """Whether training this state could still rewind the run."""
+        checkpointer = self._checkpointer()
+        has_choice = checkpointer is not None and get_restore_choice(checkpointer) is not None
+        return has_choice and bool(self._array_by_id)
 
     def report_training(self, analysis: StepAnalysis, leaves: Sequence[Any]) -> None:
         """Tells the checkpointer if a step with these arguments trains the state."""

@@ -79,9 +79,11 @@ def draft_with_saved_workers(
     devices = list(options.devices or jax.devices())
     size = saved.num_workers if options.workers else _get_size_for_codec(saved, len(devices))
     planned_mesh = planned.signature.mesh
-    if size in (None, planned_mesh.value.shape.get(WORKERS, 1)) or planned_mesh.chosen_by == "user":
+    if size is None or size == planned_mesh.value.shape.get(WORKERS, 1):
         return None
-    assert size is not None
+    if planned_mesh.chosen_by == "user":  # An earlier call had arrays on the user's own mesh.
+        return None
+    reason = kept_workers.describe_kept(size)
     batch_size = planned.signature.layout.analysis.batch_size * (planned.traced.num_workers or 1)
 
     def draft_on_saved_mesh() -> StateDraft | None:
@@ -97,7 +99,6 @@ def draft_with_saved_workers(
         mesh = make_draft(None, size).signature.mesh.value
         return make_draft(Decision(UserMesh(mesh, mesh), "jdml", reason), size)
 
-    reason = kept_workers.describe_kept(size)
     obstacle: str | ValueError | None
     obstacle = kept_workers.find_device_obstacle(size, options, len(devices))
     if is_mesh_in_use:

@@ -815,7 +815,7 @@ _preemption = PreemptionChecks()
 
 
 def get_restore_choice(checkpointer: Checkpointer) -> rewinding.ChosenStep | None:
-    """Returns the step that the last restore has chosen; None if it has read the newest."""
+    """Returns the step that the last restore has chosen, if any, until the next save."""
     step = checkpointer._chosen_step
     return None if step is None else rewinding.ChosenStep(step, checkpointer._has_chosen_best)
 
