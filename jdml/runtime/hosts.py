@@ -19,7 +19,6 @@ from jdml.runtime import fingerprint as prints
 from jdml.runtime.attendance import start_answering
 from jdml.runtime.cluster import detect, divide_gpus
 from jdml.runtime.exit_on_failure import leave_at_once_on_failure
-from jdml.runtime.messages import barrier as barrier
 from jdml.runtime.messages import differences
 from jdml.runtime.numbering import Host as Host
 from jdml.runtime.numbering import number_of_coordinator, publish_number, this_host
@@ -172,6 +171,34 @@ def initialize(
     return host
 
 
+def join_launched_job() -> None:
+    """Connects a process of ``jdml launch``; call it before anything that opens the devices.
+
+    On other clusters only :func:`initialize` connects, because their processes may be independent,
+    as in a sweep under SLURM. A process that has already opened its devices stays alone.
+    """
+    is_too_late = has_opened_devices() or jax.distributed.is_initialized()
+    if "JDML_COORDINATOR" in os.environ and not is_too_late:
+        initialize()
+
+
+def barrier(name: str, timeout: float | None = 60.0) -> None:
+    """Waits on the host until every process has reached the barrier of this name.
+
+    Dispatched device computations may still be running. Devices exchange no data.
+
+    Args:
+      name: the same on all processes.
+      timeout: seconds to wait. Pass None to wait for long work of another process, such as writing
+        files. A process that dies meanwhile still ends the job, by its missing heartbeats.
+
+    Raises:
+      TimeoutError: after ``timeout`` seconds; names the processes that did not reach the barrier.
+    """
+    join_launched_job()  # Otherwise a script's first barrier would wait for no one.
+    messages.barrier(name, timeout)
+
+
 def _configure_cpu_job() -> None:
     settings = jax.config.values
     if connection().num_processes == 1 or not has_cpus_alone(settings["jax_platforms"]):
@@ -208,6 +235,7 @@ def check_fingerprint(
       RuntimeError: processes differ; one line per difference, with each value and its processes.
       TimeoutError: a process did not reach the check.
     """
+    join_launched_job()
     compare_tables(
         "fingerprint", prints.fingerprint(config, code), timeout, "do not run the same program"
     )

@@ -63,18 +63,7 @@ def receive(client: Any, key: str, seconds: float) -> bytes | None:
 
 
 def barrier(name: str, timeout: float | None = 60.0) -> None:
-    """Waits on the host until every process has reached the barrier of this name.
-
-    Dispatched device computations may still be running. Devices exchange no data.
-
-    Args:
-      name: the same on all processes.
-      timeout: seconds to wait. Pass None to wait for long work of another process, such as writing
-        files. A process that dies meanwhile still ends the job, by its missing heartbeats.
-
-    Raises:
-      TimeoutError: after ``timeout`` seconds; names the processes that did not reach the barrier.
-    """
+    """Implements :func:`jdml.runtime.barrier`, for processes that are already connected."""
     host = this_host()
     if host.num_processes == 1:
         return

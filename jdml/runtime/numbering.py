@@ -5,7 +5,6 @@ and GPUs, rank and id are equal. A TPU slice assigns ranks itself, possibly diff
 start, so there the coordinator need not run in process 0. The id is used only for connecting.
 """
 
-import os
 from typing import NamedTuple
 
 import jax
@@ -23,23 +22,8 @@ class Host(NamedTuple):
     num_processes: int
 
 
-def join_launched_job() -> None:
-    """Connects a process of ``jdml launch``; call it before anything that opens the devices.
-
-    On other clusters only ``initialize`` connects, because their processes may be independent, as
-    in a sweep under SLURM. A process that has already opened its devices stays alone.
-    """
-    if "JDML_COORDINATOR" not in os.environ:
-        return
-    if not (has_opened_devices() or jax.distributed.is_initialized()):
-        from jdml.runtime.hosts import initialize  # That module imports this one.
-
-        initialize()
-
-
 def this_host() -> Host:
     """Returns the rank and process count; initializes the devices only if they decide the rank."""
-    join_launched_job()
     if not jax.distributed.is_initialized():
         return Host(jax.process_index(), jax.process_count())
     state = connection()

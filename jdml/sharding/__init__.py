@@ -16,8 +16,7 @@ from typing import TYPE_CHECKING
 
 from jdml._deprecation.names import serve_deprecated
 from jdml._on_demand import import_on_demand
-from jdml.runtime.hosts import initialize
-from jdml.runtime.messages import barrier
+from jdml.runtime.hosts import barrier, initialize
 from jdml.runtime.numbering import Host
 from jdml.sharding import presets
 from jdml.sharding.constrain import constrain, no_mesh, use_rules

@@ -20,7 +20,7 @@ from jax.experimental import mesh_utils
 from jax.sharding import AbstractMesh, AxisType, Mesh
 
 from jdml._checks import refuse
-from jdml.runtime.numbering import join_launched_job
+from jdml.runtime.hosts import join_launched_job
 from jdml.runtime.warn import warn
 from jdml.runtime.warning_categories import ResultWarning
 

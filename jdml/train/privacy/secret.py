@@ -15,7 +15,7 @@ import numpy as np
 import numpy.typing as npt
 from jax.scipy.special import ndtri
 
-from jdml.runtime.numbering import join_launched_job
+from jdml.runtime.hosts import join_launched_job
 from jdml.sharding.multihost.arrays import broadcast_from_first
 
 

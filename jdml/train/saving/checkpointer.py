@@ -31,8 +31,8 @@ from jdml._checks import abridged, check_choice, check_int, quoted
 from jdml._deprecation.names import serve_deprecated
 from jdml._internals.processes import call_before_threads_end
 from jdml._typing import PyTree
+from jdml.runtime.hosts import join_launched_job
 from jdml.runtime.messages import all_gather, run_on_rank0
-from jdml.runtime.numbering import join_launched_job
 from jdml.runtime.preemption import PreemptionChecks
 from jdml.runtime.storage import scheme_of
 from jdml.runtime.warn import warn, warn_once_per_job
