@@ -46,6 +46,7 @@ from jdml.train.saving.worker_states import follow_worker_state
 if TYPE_CHECKING:  # A step imports the checkpoints and ``verify`` only when it uses them.
     from jdml.frontends.custom_step.restoring import RestoredState
     from jdml.train.saving.checkpointer import Checkpointer, Restored
+    from jdml.train.saving.saved_mesh import SavedMesh
 
 
 class CustomStep:
@@ -55,7 +56,8 @@ class CustomStep:
     all must call the step and its methods in the same order.
     """
 
-    _restored: "RestoredState | None" = None  # a default here, because older pickles lack it
+    # The states from earlier checkpoints. The default is here, because older pickles lack it.
+    _earlier_states: Sequence["RestoredState"] = ()
 
     def __init__(
         self, fun: Callable[..., Any], options: JitOptions, console: Console | None
@@ -100,8 +102,10 @@ class CustomStep:
             cached = compiled.match(call, leaves, is_joined=False) if compiled else None
             cached = cached or self._runners.find_before_join(call, leaves, structure)
             runner, misplaced = cached or self._plans.plan_call(call, leaves, structure)
-            if self._restored and runner.signature.layout.analysis.is_training:
-                self._restored.report_training(leaves)
+            if self._earlier_states and runner.signature.layout.analysis.is_training:
+                for state in self._earlier_states:
+                    state.report_training(runner.signature.layout.analysis, leaves)
+                self._earlier_states = [state for state in self._earlier_states if state.is_pending]
             replicates_scalars = self._may_replicate_scalars(runner, leaves)
             if runner.spans_processes:
                 self._report_progress(runner, leaves)
@@ -112,6 +116,7 @@ class CustomStep:
             monitors = self._plans.monitors.get(runner.signature, ())
             for monitor in monitors:
                 monitor.before_step()
+            self._plans.is_mesh_in_use = True
             variables, outputs = runner.run(runner.place(leaves, misplaced), replicates_scalars)
         if runner.spans_processes:
             processes.record_results((variables, outputs))
@@ -235,7 +240,9 @@ class CustomStep:
           The result of ``create`` on the mesh. With ``workers``, each array has a leading worker
             dim.
         """
-        return self._plan_state(create, rest, kwargs).create()
+        state = self._plan_state(create, rest, kwargs).create()
+        self._plans.is_mesh_in_use = True
+        return state
 
     def abstract_state(self, create: Callable[[], Any], *rest: Any, **kwargs: Any) -> Any:
         """Returns the result of :meth:`init` as shapes with shardings, such as for ``lower``."""
@@ -247,8 +254,9 @@ class CustomStep:
     ) -> "Restored":
         """Reads a checkpoint directly into shards, or calls :meth:`init` if there is none.
 
-        The checkpoint may come from another mesh, and from another number of workers. An Optax
-        chain may gain or lose transformations, such as clipping, and keeps its moments.
+        The checkpoint may come from another mesh. Its number of workers is kept, unless ``mesh=``
+        gives another or the devices do not allow it. An Optax chain may gain or lose
+        transformations, such as clipping, and keeps its moments.
 
         Args:
           checkpointer: The run's checkpoints.
@@ -263,8 +271,12 @@ class CustomStep:
         from jdml.frontends.custom_step.restoring import RestoredState, restore_state
 
         plan_state = functools.partial(self._plan_state, create, rest)
-        restored = restore_state(checkpointer, self._function, plan_state, kwargs, self._log)
-        self._restored = RestoredState(checkpointer, restored.state)
+        restored = restore_state(
+            checkpointer, self._function, self._options, plan_state, kwargs, self._log
+        )
+        self._plans.is_mesh_in_use = True
+        states = *self._earlier_states, RestoredState(checkpointer, restored.state)
+        self._earlier_states = [state for state in states if state.is_pending]
         return restored
 
     def consensus(self, state: Any) -> Any:
@@ -309,11 +321,15 @@ class CustomStep:
         return runner, self._plans.fit(runner, leaves)
 
     def _plan_state(
-        self, create: Callable[[], Any], rest: Sequence[Any], kwargs: dict[str, Any]
+        self,
+        create: Callable[[], Any],
+        rest: Sequence[Any],
+        kwargs: dict[str, Any],
+        saved: "SavedMesh | None" = None,
     ) -> PlannedState:
         checks.check_create(create)
         with hiding_callers_mesh(self._options):
-            planned = self._plans.plan_state(create, rest, kwargs)
+            planned = self._plans.plan_state(create, rest, kwargs, saved)
         self._consensus = WorkerConsensus(planned) if self._options.workers else None
         return planned
 

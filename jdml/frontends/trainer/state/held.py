@@ -200,6 +200,14 @@ class HeldTrainState:
         return self.guarantee.is_void(self.step_number)
 
     @property
+    def has_converted_model(self) -> bool:
+        """Whether ``Trainer.model`` has the evaluation weights of a schedule-free optimizer."""
+        # With ema=, evaluations use the average, but the model is still converted.
+        has_average = self.planner.task.average is not None
+        is_converted = has_average or not self._live.evaluates_training_weights
+        return is_converted and bool(self.step.schedule_free.paths)
+
+    @property
     def is_lost(self) -> bool:
         """Whether the arrays were donated to a program that then failed."""
         return self._live.is_deleted
@@ -294,8 +302,15 @@ def _delete_array(x: Any) -> Any:
 def _select_leaves(held: HeldWeights | HeldTrainState, indices: Sequence[int]) -> list[jax.Array]:
     if not indices:
         return []
-    params, model_state = held.weights()
-    leaves = jax.tree.leaves((params, held.planner.task.model_loss.unwrap_state(model_state)))
+    return select_leaves(held.planner, held.weights(), indices)
+
+
+def select_leaves(
+    planner: StepPlanner, weights: Weights, indices: Sequence[int]
+) -> list[jax.Array]:
+    """Returns the leaves of the model's ``(params, state)`` at these indices."""
+    params, model_state = weights
+    leaves = jax.tree.leaves((params, planner.task.model_loss.unwrap_state(model_state)))
     return [leaves[index] for index in indices]
 
 
