@@ -98,25 +98,6 @@ def parse_hub_path(path: Any) -> tuple[HubName, str] | None:
     return HubName(found[1], found[3]), found[2].removeprefix("/")
 
 
-def has_local_owner(model: HubName) -> bool:
-    """Checks whether ``owner/name`` looks like a missing local path, by its first folder."""
-    owner = model.name.partition("/")[0]
-    return owner == RUNS or Path(owner).exists()
-
-
-def _check_not_local(model: HubName) -> None:
-    """Refuses a missing local path. A revision or an earlier download shows a name on the hub."""
-    if model.revision is not None or not has_local_owner(model):
-        return
-    with contextlib.suppress(ImportError):
-        if isinstance(_package(model).try_to_load_from_cache(model.name, CONFIG), str):
-            return
-    raise ValueError(
-        f"{model.name}: there is no such folder in {Path.cwd()}. Its first part names a local "
-        f"folder, so the hub is not asked; for a model there, write {model.name}@main"
-    )
-
-
 def local_path(path: Any, *, weights: bool = False) -> Any:
     """The local path of a decoder's files; downloads them if ``path`` is a name on the hub.
 
@@ -132,7 +113,11 @@ def local_path(path: Any, *, weights: bool = False) -> Any:
     model = hub_name(path)
     if model is None:
         return path
-    _check_not_local(model)
+    if model.name.startswith(f"{RUNS}/") and model.revision is None:
+        raise ValueError(
+            f"{model.name}: there is no such folder in {Path.cwd()}. Check that the run has "
+            "started there, and has been exported"
+        )
     repository = _open_repository(model)
     repository.download(CONFIG)
     for file in (INDEX, *(PROCESSING_FILES if weights else CHAT_FILES)):

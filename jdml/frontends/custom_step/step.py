@@ -102,14 +102,12 @@ class CustomStep:
             cached = compiled.match(call, leaves, is_joined=False) if compiled else None
             cached = cached or self._runners.find_before_join(call, leaves, structure)
             runner, misplaced = cached or self._plans.plan_call(call, leaves, structure)
-            if self._earlier_states and runner.signature.layout.analysis.is_training:
-                for state in self._earlier_states:
-                    state.report_training(runner.signature.layout.analysis, leaves)
-                self._earlier_states = [state for state in self._earlier_states if state.is_pending]
+            if self._earlier_states:
+                self._report_training(runner.signature, leaves)
             replicates_scalars = self._may_replicate_scalars(runner, leaves)
+            processes = runner.processes  # Another runner may take the joined batch.
             if runner.spans_processes:
                 self._report_progress(runner, leaves)
-                processes = runner.processes  # Another runner may take the joined batch.
                 runner, leaves = self._join_processes(runner, call, leaves, structure, compiled)
                 misplaced = runner.find_misplaced(leaves)
             self._plans.fit(runner, leaves)
@@ -332,6 +330,14 @@ class CustomStep:
             planned = self._plans.plan_state(create, rest, kwargs, saved)
         self._consensus = WorkerConsensus(planned) if self._options.workers else None
         return planned
+
+    def _report_training(self, signature: ProgramSignature, leaves: Sequence[Any]) -> None:
+        """Lets the run rewind, if this call trains a state from an earlier checkpoint."""
+        analysis = signature.layout.analysis
+        if analysis.is_training:
+            for state in self._earlier_states:
+                state.report_training(analysis, leaves)
+            self._earlier_states = [state for state in self._earlier_states if state.is_pending]
 
     def _report_progress(self, runner: StepRunner, leaves: Sequence[Any]) -> None:
         """Names the call for the watchdog's messages, if the processes wait for each other."""

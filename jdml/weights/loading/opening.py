@@ -90,15 +90,16 @@ def _is_tree(given: Any) -> bool:
 
 def _parse_hub_path(given: Any) -> "tuple[HubName, str] | None":
     """Parses ``owner/name`` or ``owner/name/path``, unless it looks like a mistyped local path."""
-    from jdml.weight_files.hub import has_local_owner, parse_hub_path
+    from jdml.weight_files.hub import RUNS, parse_hub_path
 
     found = parse_hub_path(given) if isinstance(given, str) else None
     if found is None or found[0].name.endswith(".safetensors"):
         return None
     # The name of a run that does not exist yet is not sent to the hub.
     model, subfolder = found
-    is_output = model.name.startswith(f"{_OUTPUTS}/") and subfolder and model.revision is None
-    return None if is_output or has_local_owner(model) else found
+    owner = model.name.partition("/")[0]
+    is_output = owner == _OUTPUTS and subfolder and model.revision is None
+    return None if is_output or owner == RUNS or Path(owner).exists() else found
 
 
 def _download(caller: str, given: str, model: "HubName", path: str) -> WeightSource:

@@ -66,19 +66,17 @@ def test_a_model_that_the_hub_does_not_give(name, message, ask, tmp_path):
             local_path(name)
 
 
-def test_a_missing_local_path_is_not_sent_to_the_hub(ask, tmp_path):
+def test_a_missing_run_is_not_sent_to_the_hub(ask, tmp_path):
     (tmp_path / "hub").mkdir()
     folder = write_folder(tmp_path / "hub", json.loads(HERE.read_text())["llama"])
     Path(MODEL).parent.mkdir()
     with serving(folder) as (address, asked):
         ask(address)
         for read in (pretrained_config, load_tokenizer, local_path):
-            for path in (MODEL, "runs/mine"):
-                with pytest.raises(ValueError, match=f"^{path}: there is no such folder .*@main"):
-                    read(path)
+            with pytest.raises(ValueError, match=r"^runs/mine: there is no such folder in"):
+                read("runs/mine")
         assert not asked
-        downloaded = local_path(f"{MODEL}@main")
-        assert local_path(MODEL) == downloaded  # The cache now shows that it is a name.
+        assert Path(local_path(MODEL), "config.json").is_file()  # despite the owner's folder
 
 
 def test_without_the_package(monkeypatch):
