@@ -17,7 +17,7 @@ from jax.extend.core import ClosedJaxpr
 from jdml._typing import PyTree
 from jdml.communicate.codecs import Codec
 from jdml.compiler.options import PlanOptions
-from jdml.sharding.batches.samples import batch_size_gcd
+from jdml.sharding.batches.samples import batch_size_gcd, describe_examples
 from jdml.sharding.mesh import WORKERS
 from jdml.tracing.primitives import get_named_axes
 from jdml.tracing.walk import walk_equations
@@ -171,6 +171,10 @@ class LossTask(abc.ABC):
     def batch_size(self) -> int:
         """The global batch size; if the leaves differ in it, their greatest common divisor."""
         return batch_size_gcd(self.batch, self.sample_dims)
+
+    def describe_examples(self) -> str:
+        """Returns a clause that names the user's arrays with examples, and ``sample_dims=``."""
+        return describe_examples(self.batch, self.sample_dims)
 
     @property
     def loss_keywords(self) -> dict[str, Any]:

@@ -33,6 +33,13 @@ class StepTooLargeError(ValueError):
     policy: MemoryPolicy | None = None
 
 
+def with_examples(message: str, examples: str) -> str:
+    """Appends the result of ``describe_examples``, since a wrong batch often exhausts memory."""
+    if examples in message:
+        return message
+    return f"{message.rstrip('.')}. Here {examples}."
+
+
 def make_no_mesh_error(
     costs: TaskCosts, layouts: Sequence[Layout], limit_bytes: float, advice: str
 ) -> StepTooLargeError:
@@ -62,11 +69,11 @@ def make_no_mesh_error(
         rank_layouts(best_attempt, only=only_layouts)
     except ValueError as error:
         accumulation = _advise_on_accumulation(costs.task, model, best_attempt, smallest)
-        return StepTooLargeError(f"{error}{accumulation}{advice}")
-    return StepTooLargeError(
-        f"{costs.task.caller}: the step fits no mesh with {format_bytes(limit_bytes)} per "
-        f"device{advice}."
-    )
+        problem = f"{error}{accumulation}"
+    else:
+        limit = format_bytes(limit_bytes)
+        problem = f"{costs.task.caller}: the step fits no mesh with {limit} per device"
+    return StepTooLargeError(with_examples(problem + advice, costs.task.describe_examples()))
 
 
 def _advise_on_odd_length(costs: TaskCosts, length: int) -> str:
@@ -99,12 +106,12 @@ def make_step_too_large_error(
     opening = f"{costs.task.caller}: with {_describe_policy(result.policy, run.blocks.num_blocks)}"
     if result.policy.remat != memory_costs.remat_levels[-1]:
         opening += " (more recomputation takes more memory)"
+    examples = costs.task.describe_examples()
     if math.isinf(result.peak_bytes):
         # The compiler gave no size. It may have run out of another kind of memory, such as a
         # kernel's, so no remedy is known.
-        return StepTooLargeError(
-            f"{opening}, the compiler rejects a step on {layout}: {result.compiler_error}"
-        )
+        rejection = f"{opening}, the compiler rejects a step on {layout}: {result.compiler_error}"
+        return StepTooLargeError(with_examples(rejection, examples))
     size = format_bytes(result.peak_bytes)
     if not result.is_measured:
         size = f"about {size}"
@@ -118,13 +125,14 @@ def make_step_too_large_error(
     accumulation = _advise_on_accumulation(costs.task, costs.model, run, layout)
     advice = accumulation + costs.chunk_choices.advice + advice
     quote = f" The compiler says: {result.compiler_error}" if result.compiler_error else ""
-    return StepTooLargeError(
+    message = (
         f"{opening}, a step on {layout} needs {size} on a device, which may use "
         f"{format_bytes(budget.limit)}. What would help: "
         f"{_suggest_remedies(costs, memory_costs, result, budget.limit, failed_accumulate)}. "
         f"{run.largest_arrays(layout)}Without gradients, the training state takes "
-        f"{format_bytes(memory_costs.state_bytes)} per device{advice}.{quote}"
+        f"{format_bytes(memory_costs.state_bytes)} per device{advice}"
     )
+    return StepTooLargeError(with_examples(message, examples) + quote)
 
 
 def _describe_policy(policy: MemoryPolicy, num_blocks: int) -> str:

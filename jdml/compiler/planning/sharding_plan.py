@@ -32,6 +32,7 @@ from jdml.compiler.planning.network import recommend_remedy
 from jdml.compiler.planning.precision import describe_dtype_costs, describe_precision
 from jdml.compiler.planning.ragged import apply_grouped_matmuls
 from jdml.compiler.planning.sequence import choose_sequence
+from jdml.compiler.planning.uneven_batch import describe_replicated_batch
 from jdml.compiler.step_plan import NO_REMAT, Decision, StepPlan, get_decision_source
 from jdml.compiler.task import LossTask, LossTaskT
 from jdml.runtime.messages import agree
@@ -87,6 +88,7 @@ def choose_sharding(
     if mesh is None:
         mesh = _choose_mesh(task, costs, step_arrays, attention.memory_advice(fusion.value), store)
     notes = [*precision_notes, *_describe_dtype_costs(task, costs, mesh.value), *ragged_notes]
+    notes += describe_replicated_batch(task, mesh)
     notes += recommend_remedy(costs, mesh, store)
     if has_ragged_dots:
         notes += recommend_expert_axis(costs, mesh_to_layout(mesh.value))

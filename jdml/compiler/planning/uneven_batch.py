@@ -10,13 +10,17 @@ import dataclasses
 from collections.abc import Callable
 
 import jax
+from jax.sharding import Mesh
 
 from jdml.compiler.analysis.graph import DataflowGraph, MatmulOp
 from jdml.compiler.costs.layout import Layout
 from jdml.compiler.costs.roofline import Prediction
 from jdml.compiler.planning.costs import TaskCosts
+from jdml.compiler.step_plan import Decision
 from jdml.compiler.task import LossTask
 from jdml.sharding.batches.samples import resolve_sample_dims
+from jdml.sharding.mesh import get_batch_axes
+from jdml.sharding.trees.divisibility import count_shards
 
 
 def find_faster_replicas(
@@ -66,6 +70,21 @@ def format_batch_sizes(task: LossTask) -> str:
     leaves = zip(jax.tree.leaves(task.batch), dims, strict=True)
     sizes = {leaf.shape[dim] for leaf, dim in leaves if dim is not None}
     return " and ".join(map(str, sorted(sizes)))
+
+
+def describe_replicated_batch(task: LossTask, mesh: Decision[Mesh]) -> list[str]:
+    """Names the examples if a planned mesh does not give each device its own.
+
+    A batch that its mesh cannot divide at all gets a warning from the entry point instead.
+    """
+    num_devices = mesh.value.size
+    num_shards = count_shards(get_batch_axes(mesh.value), mesh.value)
+    if mesh.chosen_by == "user" or num_shards == num_devices:
+        return []
+    # Other axes beside those of the batch are common, and suspicious only if its size forces them.
+    if num_shards == 1 or task.batch_size % num_devices:
+        return [task.describe_examples()]
+    return []
 
 
 def _compute_device_share(

@@ -28,7 +28,7 @@ from jdml.frontends.custom_step.gradient_call import recording
 from jdml.frontends.custom_step.options import CALLER, JitOptions
 from jdml.frontends.custom_step.pins import PinReader
 from jdml.sharding.annotations import AnnotationReader
-from jdml.sharding.batches.samples import resolve_sample_dims
+from jdml.sharding.batches.samples import describe_examples, resolve_sample_dims
 from jdml.sharding.constrain import no_mesh, use_rules
 from jdml.sharding.paths import leaves_with_paths
 from jdml.sharding.user_mesh.caller import get_callers_context
@@ -159,6 +159,12 @@ class FlatStep:
         """Whether any leaf was passed on a mesh with Explicit axes."""
         shardings = (x for x in self._passed_shardings if isinstance(x, jax.NamedSharding))
         return any(sharding.mesh.explicit_axes for sharding in shardings)
+
+    def describe_examples(self, leaves: Sequence[Any], batch_dims: Mapping[int, int]) -> str:
+        """Returns a clause that names the leaves in ``batch_dims``, and ``sample_dims=``."""
+        batch = {self.infos[index].path: leaves[index] for index in batch_dims}
+        dims = {self.infos[index].path: dim for index, dim in batch_dims.items()}
+        return describe_examples(batch, dims)
 
     def get_user_specs(self, leaves: Sequence[Any]) -> list[P]:
         """Returns the specs that the leaves have in the user's own program, on the user's mesh.

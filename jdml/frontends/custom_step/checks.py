@@ -181,7 +181,7 @@ def describe_repeated_work(signature: ProgramSignature) -> str:
     num_shards = count_batch_shards(mesh)
     advice = (
         "The result is right, but they repeat each other's work; a multiple of "
-        f"{num_shards} examples avoids that"
+        f"{num_shards} examples avoids that. Here {analysis.describe_examples()}"
     )
     unshared = [site for site in analysis.sites if site.batch_size % num_shards]
     if unshared and analysis.step.options.codec is not None:

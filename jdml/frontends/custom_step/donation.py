@@ -10,7 +10,7 @@ from collections.abc import Collection
 import numpy as np
 from jax.extend.core import JaxprEqn, Literal
 
-from jdml.compiler.planning.memory_errors import StepTooLargeError
+from jdml.compiler.planning.memory_errors import StepTooLargeError, with_examples
 from jdml.frontends.custom_step.analysis.roles import StepAnalysis
 from jdml.frontends.custom_step.gradient_call import gradient_p
 from jdml.frontends.custom_step.tasks import list_copied_leaves
@@ -46,14 +46,12 @@ def describe_donation(analysis: StepAnalysis, leaves: Collection[int], size: str
 
 
 def with_donation_advice(error: StepTooLargeError, analysis: StepAnalysis) -> StepTooLargeError:
-    """Extends an out-of-memory error, if donating the state would help."""
-    leaves = list_leaves_to_donate(analysis)
-    if not leaves:
-        return error
-    size = f"which has {format_bytes(analysis.count_bytes(leaves))} before sharding"
-    return StepTooLargeError(
-        f"{str(error).rstrip('.')}. {describe_donation(analysis, leaves, size)}."
-    )
+    """Completes an out-of-memory error with the step's batch, and any donation that would help."""
+    message = with_examples(str(error), analysis.describe_examples())
+    if leaves := list_leaves_to_donate(analysis):
+        size = f"which has {format_bytes(analysis.count_bytes(leaves))} before sharding"
+        message = f"{message.rstrip('.')}. {describe_donation(analysis, leaves, size)}."
+    return error if message == str(error) else StepTooLargeError(message)
 
 
 def _select_updated(analysis: StepAnalysis, leaves: Collection[int]) -> set[int]:

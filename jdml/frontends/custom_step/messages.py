@@ -30,6 +30,7 @@ from jdml.frontends.custom_step.donation import describe_donation, list_leaves_t
 from jdml.frontends.custom_step.memory import FittedProgram
 from jdml.frontends.custom_step.planned_gradient import PlannedGradient
 from jdml.frontends.custom_step.program import CustomProgram, ProgramSignature
+from jdml.frontends.custom_step.specs import count_batch_shards
 from jdml.frontends.custom_step.workers.finite_guards import has_agreed_guards
 from jdml.runtime.wording import counted, format_bytes
 from jdml.sharding import collectives as find_collectives
@@ -61,12 +62,24 @@ def describe_layout(signature: ProgramSignature) -> list[str]:
     lines += signature.layout.notes
     weight_specs = [loss.plan.specs.value for loss in signature.layout.losses]
     lines += describe_unused_fsdp(signature.mesh, weight_specs)
+    lines += _describe_replicated_evaluation(signature)
     lines += _describe_unplanned_gradients(signature.layout.analysis)
     lines += _describe_avoidable_copies(signature)
     lines += _describe_unused_donation(signature)
     lines += _describe_copied_arguments(signature.layout.analysis)
     lines += _describe_deep_loop(signature)
     return list(dict.fromkeys(lines))
+
+
+def _describe_replicated_evaluation(signature: ProgramSignature) -> Iterator[str]:
+    """Names the batch of a step without gradients, if the devices cannot share any of it."""
+    analysis = signature.layout.analysis
+    if analysis.is_training or signature.workers or not analysis.batch_dims:
+        return
+    num_shards = count_batch_shards(signature.mesh.value)
+    sizes = [analysis.leaves[index].shape[dim] for index, dim in analysis.batch_dims.items()]
+    if all(size % num_shards for size in sizes):
+        yield f"{analysis.step.name} replicates its batch; {analysis.describe_examples()}"
 
 
 def _describe_unplanned_gradients(analysis: StepAnalysis) -> Iterator[str]:

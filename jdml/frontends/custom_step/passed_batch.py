@@ -23,6 +23,7 @@ from jdml.communicate import Wire
 from jdml.compiler.planning.joined_batches import find_pairing_line, warn_of_pairing
 from jdml.compiler.step_plan import Decision
 from jdml.frontends.calls.arguments import is_unbatched
+from jdml.frontends.custom_step.analysis.readings import list_readings
 from jdml.frontends.custom_step.analysis.roles import StepAnalysis
 from jdml.frontends.custom_step.arguments import FlatStep
 from jdml.frontends.custom_step.checks import find_worker_results
@@ -65,6 +66,7 @@ class PassedBatch:
         names only the images.
       mapped_leaves: Leaves whose first dim is passed over, because ``lax.map`` runs over it.
       pairing_line: A line that pairs one part of the batch with another, if any.
+      other_dims: Like ``dims``, for another reading of the step, if it has one.
     """
 
     step: FlatStep
@@ -74,6 +76,7 @@ class PassedBatch:
     implied_leaves: Sequence[int] = ()
     mapped_leaves: Sequence[int] = ()
     pairing_line: str | None = None
+    other_dims: dict[int, int] | None = None
 
     def join_across_processes(self, types: Types, leaves: Sequence[Any]) -> Types:
         """Returns the types of the leaves after the batches of all processes have been joined."""
@@ -123,6 +126,7 @@ class PassedBatch:
 
     def _check_unambiguous(self, types: Types, purpose: str) -> None:
         """Raises ``ValueError`` if an array could be either examples or data that they share."""
+        self._warn_of_other_reading(types, purpose)
         leaf_by_size = {}
         for index, dim in self.dims.items():
             if index not in self.step.given_dims:
@@ -139,6 +143,16 @@ class PassedBatch:
             return
         raise ValueError(
             f"{CALLER}: the batch {purpose} is ambiguous, because {reason}. {self._advise(unclear)}"
+        )
+
+    def _warn_of_other_reading(self, types: Types, purpose: str) -> None:
+        if not self.other_dims:
+            return
+        leaf, dim = next(iter(self.other_dims.items()))
+        warn_once_per_job(
+            f"{CALLER}: the batch {purpose} could also be dim {dim} of {self._get_path(leaf)}, "
+            f"which gives another result. Here {self.step.describe_examples(types, self.dims)}.",
+            ResultWarning,
         )
 
     def _warn_of_assumptions(self, purpose: str) -> None:
@@ -233,6 +247,7 @@ def find_passed_batch(
         return PassedBatch(step, without_state(step.given_dims))
     dims = without_state(analysis.batch_dims)
     dim_ids = [analysis.leaves[index].dims[dim] for index, dim in dims.items()]
+    other = next((reading for reading in list_readings(analysis) if reading is not analysis), None)
     return PassedBatch(
         step,
         dims,
@@ -241,6 +256,7 @@ def find_passed_batch(
         analysis.find_implied_batch_leaves(),
         analysis.find_mapped_leaves(),
         find_pairing_line(analysis.graph, dim_ids),
+        without_state(other.batch_dims) if other else None,
     )
 
 

@@ -7,6 +7,7 @@ A *worker* is a data-parallel replica with its own copy of the state. The copies
 a leading *worker dim*.
 """
 
+import contextlib
 import dataclasses
 import itertools
 from collections.abc import Collection, Mapping, Sequence
@@ -17,8 +18,10 @@ from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
 from jdml.compiler.analysis.ragged import RAGGED_MATMULS
+from jdml.compiler.planning.memory_errors import StepTooLargeError
 from jdml.compiler.planning.mesh import resolve_mesh
 from jdml.compiler.step_plan import Decision
+from jdml.frontends.custom_step.analysis.readings import list_readings
 from jdml.frontends.custom_step.analysis.roles import StepAnalysis
 from jdml.frontends.custom_step.arguments import FlatStep, to_abstract
 from jdml.frontends.custom_step.checks import (
@@ -27,7 +30,7 @@ from jdml.frontends.custom_step.checks import (
     check_no_worker_dim,
     find_worker_results,
 )
-from jdml.frontends.custom_step.layout import choose_step_layout
+from jdml.frontends.custom_step.layout import StepPlacement, choose_step_layout
 from jdml.frontends.custom_step.meshes import find_state_mesh, get_planner_mesh
 from jdml.frontends.custom_step.options import CALLER, JitOptions
 from jdml.frontends.custom_step.passed_batch import (
@@ -68,9 +71,10 @@ def plan_step(
         if found and (has_roles or found.value.needs_translation):
             given = found
     mesh = get_planner_mesh(given)
-    types, analysis = _analyze_global_step(
+    types, readings = _analyze_global_step(
         step.on_mesh(given.value if given else None), leaves, mesh, previous
     )
+    analysis = readings[0]
     if given is None:
         state = (leaf for index, leaf in enumerate(leaves) if index not in analysis.batch_dims)
         # A training step may leave the mesh of a replicated state, as after an evaluation, unless
@@ -85,12 +89,32 @@ def plan_step(
         mesh = get_planner_mesh(found) or previous
     is_first_plan = previous is None
     check_loss_options(analysis, is_first_plan)
-    options = check_accumulation(analysis, analysis.step.options, mesh, is_first_plan)
-    shardings = _get_planner_shardings(analysis.step, leaves)
-    layout = choose_step_layout(analysis, options, mesh, leaves, shardings)
-    sets_mesh = given is not None or options.rules is not None
-    traces = TraceReuse(analysis, types, had_mesh=given is not None)
+    layout = _choose_first_fitting_layout(readings, mesh, leaves, is_first_plan)
+    sets_mesh = given is not None or analysis.step.options.rules is not None
+    traces = TraceReuse(layout.analysis, types, had_mesh=given is not None)
     return ProgramSignature(layout, types, workers=None, sets_mesh=sets_mesh, traces=traces)
+
+
+def _choose_first_fitting_layout(
+    readings: Sequence[StepAnalysis],
+    mesh: Decision[Mesh] | None,
+    leaves: Sequence[Any],
+    is_first_plan: bool,
+) -> StepPlacement:
+    """Returns the layout of the first reading that fits a mesh, or raises the first's error."""
+
+    def choose_layout(reading: StepAnalysis) -> StepPlacement:
+        options = check_accumulation(reading, reading.step.options, mesh, is_first_plan)
+        shardings = _get_planner_shardings(reading.step, leaves)
+        return choose_step_layout(reading, options, mesh, leaves, shardings)
+
+    try:
+        return choose_layout(readings[0])
+    except StepTooLargeError:
+        for reading in readings[1:]:
+            with contextlib.suppress(ValueError):  # It may not suit `accumulate` or `mesh` either.
+                return choose_layout(reading)
+        raise
 
 
 def _analyze_global_step(
@@ -98,16 +122,22 @@ def _analyze_global_step(
     leaves: Sequence[Any],
     given: Decision[Mesh] | None,
     previous: Decision[Mesh] | None,
-) -> tuple[Types, StepAnalysis]:
-    """Returns the leaves' types with the batch of all processes, and the analysis for these."""
+) -> tuple[Types, list[StepAnalysis]]:
+    """Returns the leaves' types with the batch of all processes, and the readings to try."""
+    options = step.options
     types = list(map(to_abstract, leaves))
     known_dims = step.given_dims
-    if _spans_processes(step.options, given):
+    # A codec rounds the gradient of each part of the batch, so other parts give another result.
+    has_codec = options.codec is not None or options.fsdp_codec is not None
+    affects_result = has_codec or options.loss_per_part
+    if _spans_processes(options, given):
+        affects_result |= options.host_batch != "global"
         batch = find_passed_batch(step, types, leaves, given, {})
         types = batch.join_across_processes(types, leaves)
         known_dims = {index: batch.dims.get(index) for index in range(len(leaves))}
-    num_parts = _count_batch_parts(step.options, given or previous)
-    return types, analyze_step(step, types, given, {}, known_dims, num_parts)
+    num_parts = _count_batch_parts(options, given or previous)
+    analysis = analyze_step(step, types, given, {}, known_dims, num_parts)
+    return types, [analysis] if affects_result else list_readings(analysis)
 
 
 def _get_planner_shardings(step: FlatStep, leaves: Sequence[Any]) -> list[NamedSharding | None]:

@@ -35,12 +35,17 @@ class SiteTask(LossTask):
       site: The gradient call.
       other_bytes: The size of the step's state and weights, except for those that the loss reads.
       is_only_loss: Whether the step has no other loss, which might not support the ``seq`` axis.
+      examples: Describes the step's batch, since the loss's operands have no names.
     """
 
     options: JitOptions
     site: LossSite
     other_bytes: int
     is_only_loss: bool
+    examples: str
+
+    def describe_examples(self) -> str:
+        return self.examples
 
     def count_optimizer_bytes(self, num_workers: int) -> float:
         return self.other_bytes
@@ -107,6 +112,7 @@ def make_site_task(analysis: StepAnalysis, site: LossSite, options: JitOptions) 
         ),
         other_bytes=max(state_bytes - weight_bytes, 0),
         is_only_loss=len(analysis.sites) == 1,
+        examples=analysis.describe_examples(),
     )
 
 

@@ -469,6 +469,7 @@ class Trainer:
         fitting = FitRun(self._state, planner, request)
         if isinstance(data, ResumableLoader):
             data.short_batches.step_takes = lambda size: supports_batch_size(planner.current, size)
+            data.short_batches.uses_dim_0 = planner.task.has_static_fields
             data.short_batches.counts_epochs = length.epochs is not None
         result = fitting.run(data)
         params, model_state = self._boundary.to_user((result.params, result.model_state))

@@ -9,6 +9,7 @@ that all samples share::
 The default, 0, means the first dim of every leaf. A scalar has no dim, and is always shared.
 """
 
+import collections
 import math
 from typing import Any
 
@@ -76,6 +77,20 @@ def split_batch_shapes(batch: PyTree, sample_dims: PyTree, count: int) -> PyTree
     leaves, structure = jax.tree.flatten(batch)
     dims = resolve_sample_dims("step", batch, sample_dims)
     return jax.tree.unflatten(structure, map(split_leaf, leaves, dims))
+
+
+def describe_examples(batch: PyTree, sample_dims: PyTree) -> str:
+    """Returns a clause that names the arrays and dims with examples, and how to change them."""
+    names_by_dim = collections.defaultdict(list)
+    dims = resolve_sample_dims("step", batch, sample_dims)
+    for (path, leaf), dim in zip(leaves_with_paths(batch), dims, strict=True):
+        if dim is not None:
+            names_by_dim[dim, leaf.shape[dim]].append(repr(path) if path else "the batch")
+    places = []
+    for (dim, size), names in names_by_dim.items():
+        places.append(f"dim {dim} (size {size:,}) of {abridged(names, 3)}")
+    where = abridged(places, 4, " and ") or "no argument"
+    return f"the examples are taken to be in {where}; if that is wrong, pass sample_dims="
 
 
 def sample_spec(dim: int | None, axes: Axis) -> P:

@@ -187,6 +187,9 @@ class BatchFeed:
         pairs = zip(jax.tree.leaves(batch), self._placer.get_sample_dims(batch), strict=True)
         size = next((np.shape(x)[dim] for x, dim in pairs if dim is not None), 0)
         saved_sizes, self._saved_batch_sizes = self._saved_batch_sizes, set()
+        if self._loader is not None and self._loader.short_batches.uses_dim_0:
+            # jdml 0.9 may have saved the size of an array that all examples share.
+            saved_sizes -= {self._loader.short_batches.get_shape(batch).batch_size}
         if saved_sizes and size not in saved_sizes:
             self._log(
                 f"the global batch has {size} examples, but had {abridged(sorted(saved_sizes), 4)} "

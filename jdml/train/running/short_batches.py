@@ -54,6 +54,8 @@ class ShortBatchPolicy:
 
     Attributes:
       sample_dims: The batch dimension of each leaf, as passed to ``make_step``.
+      uses_dim_0: Whether to read dim 0 of every leaf instead. A Trainer that finds shared arrays by
+        itself sets this, so that a run of jdml 0.9 recognizes its data and drops the same batches.
       multiple: The number of devices over which a batch is sharded.
       is_shard: Whether a batch is only this process's shard of the global batch.
       step_takes: With a Trainer, returns whether its step accepts a given global batch size.
@@ -66,6 +68,7 @@ class ShortBatchPolicy:
 
     def __init__(self, name: str, log: Callable[[str], object]) -> None:
         self.sample_dims: PyTree = 0
+        self.uses_dim_0 = False
         self.multiple, self.is_shard = 1, False
         self.step_takes: Callable[[int], bool] | None = None
         self.counts_epochs, self.may_repeat = False, True
@@ -95,7 +98,7 @@ class ShortBatchPolicy:
 
     def get_batch_dims(self, batch: PyTree) -> list[int | None]:
         """Returns the batch dimension of each leaf."""
-        return resolve_sample_dims("step", batch, self.sample_dims)
+        return resolve_sample_dims("step", batch, 0 if self.uses_dim_0 else self.sample_dims)
 
     def accepts_size(self, batch_size: int) -> bool:
         """Returns whether the step is known to accept this size, regardless of other processes."""

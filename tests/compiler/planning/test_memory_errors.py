@@ -32,6 +32,7 @@ def lower(width, batch_size, is_centered=False, **options):
 def test_another_mesh_of_the_same_devices_is_named():
     with pytest.raises(StepTooLargeError) as error:
         lower(2048, 8, mesh={"data": 4}, memory=6e7)
+    assert "dim 0 (size 8) of 'x'; if that is wrong, pass sample_dims=" in str(error.value)
     mesh = ast.literal_eval(re.search(r"What would help: mesh=(\{.*?\})", str(error.value))[1])
     lower(2048, 8, mesh=mesh, memory=6e7)
 

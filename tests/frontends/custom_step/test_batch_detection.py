@@ -10,6 +10,7 @@ import jdml
 from benchmarks.zoo import ZOO
 from jdml.aggregate import mean_gradients
 from jdml.communicate.codecs import int8
+from jdml.frontends.custom_step.analysis.readings import list_readings
 from jdml.frontends.custom_step.analysis.roles import StepAnalysis
 from jdml.frontends.custom_step.arguments import FlatStep, flatten_call
 from jdml.sharding.batches.samples import resolve_sample_dims
@@ -71,6 +72,11 @@ def positions(w, x, table):
     return (x @ w[0] + table @ w[1]) @ w[2]
 
 
+def grid_first(w, weather, land):
+    x = (weather * land[..., None]).transpose(1, 2, 0, 3).reshape(64, 8, 8) @ w[0]
+    return mlp(w[1:], x + jnp.roll(x, 8, axis=0))
+
+
 X = floats(8, 8)
 # The model, its data, and the batch dim of each array of the data.
 CASES = {
@@ -104,6 +110,7 @@ CASES = {
     ),
     "positions": (positions, [floats(8, 8, 8), X], [0, None]),
     "broadcast positions": (positions, [floats(8, 8, 8), floats(1, 8, 8)], [0, None]),
+    "land mask": (grid_first, [floats(8, 8, 8, 8), X], [0, None]),
     "null prompt": (two_terms, [X, floats(1, 8)], [0, None]),
     "class prompts": (contrastive, [X, floats(20, 8)], [0, None]),
     "hard negatives": (contrastive, [X, floats(16, 8)], [0, 0]),
@@ -143,7 +150,7 @@ def find_dims(loss_fn, kind, params, data):
         grads = (jdml if kind == "jdml" else jax).grad(loss_fn)(params, data)
         return jax.tree.map(jnp.subtract, params, grads)
 
-    analysis = analyze(step, params, data)
+    analysis = list_readings(analyze(step, params, data))[0]
     return list(map(analysis.batch_dims.get, range(len(analysis.leaves))))
 
 
@@ -277,6 +284,34 @@ def test_workers_warn_before_they_divide_what_may_not_be_examples(model, named, 
     with pytest.warns(UserWarning, match=message):
         start_workers(model, *data, sample_dims=named, loss_per_part=True)
     start_workers(model, *data, sample_dims={"a": 0, "b": 0}, loss_per_part=True)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("tx", "batch_size"),
+    [
+        (optax.adam(0.1), 8),
+        (optax.adam(0.1), 1),
+        (optax.adafactor(0.1, min_dim_size_to_factor=4), 8),
+    ],
+    ids=["adam", "adam with one example", "adafactor"],
+)
+def test_the_moments_of_a_1x1_kernel_are_no_single_examples(tx, batch_size):
+    def loss_fn(w, x):
+        x = jax.lax.conv_general_dilated(
+            x, w[0], (1, 1), "SAME", None, None, ("NHWC", "HWIO", "NHWC")
+        )
+        x = jnp.stack([x.mean((1, 2))])  # the outputs of all layers, as in DETR with one layer
+        return mlp(w[1:], x).sum()
+
+    def step(w, opt_state, x):
+        return update(w, opt_state, jdml.grad(loss_fn)(w, x), tx)
+
+    w = [floats(1, 1, 8, 8), X, X]
+    opt_state = jax.eval_shape(tx.init, w)
+    analysis = analyze(step, w, opt_state, floats(batch_size, 4, 4, 8))
+    assert analysis.batch_dims == {len(analysis.leaves) - 1: 0}
+    assert analysis.inner_batch_size == batch_size
 
 
 @pytest.mark.slow

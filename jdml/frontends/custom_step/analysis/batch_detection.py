@@ -34,6 +34,8 @@ class BatchDetection:
       graph: The graph of a step, without marked weights or batch.
       params: The arrays that are known to be parameters.
       known_dims: Argument → batch dim or None, for the arguments whose dim is not to be inferred.
+      optimizer_state: The arguments with this role. The moments of a 1 × 1 convolution have the
+        shape ``[1, 1, in, out]``, and would pass for a batch of one example.
 
     Attributes:
       contractions: The contractions of the batches and of the side inputs.
@@ -45,10 +47,12 @@ class BatchDetection:
         graph: DataflowGraph,
         params: Collection[GraphArray],
         known_dims: Mapping[GraphArray, int | None],
+        optimizer_state: Collection[GraphArray] = (),
     ) -> None:
         self._graph = graph
         self._groups = graph.get_dim_groups()
-        self.sources = DimSources(graph, params, known_dims)
+        self._optimizer_state = optimizer_state
+        self.sources = DimSources(graph, {*params, *optimizer_state}, known_dims)
         finder = ContractionFinder(graph, self.sources, params)
         self.rule = BatchRule(graph, self.sources, finder.find_all())
         self.contractions = self._list_contractions()
@@ -177,7 +181,7 @@ class BatchDetection:
         """Returns the position of the leading dim, unless it is known not to index examples."""
         if array in self.sources.unbatched_arguments or array in self._derived_from_unbatched:
             return None
-        if is_key_like(array):
+        if is_key_like(array) or array in self._optimizer_state:
             return None
         position = self.sources.find_leading_dim(array)
         if position is None:

@@ -40,7 +40,7 @@ class DimSources:
 
     Args:
       graph: The graph of a step.
-      params: The arrays that are known to be parameters.
+      params: The arrays that are known to be weights, or an optimizer's state.
       known_dims: Argument → batch dim or None, where already known, as from ``sample_dims=``.
 
     Attributes:
@@ -50,7 +50,7 @@ class DimSources:
       leading_root_by_argument: The leading dim of each argument.
       leading_roots: Those leading dims, and the dims resized from them.
       trailing_groups: The dims after an argument's leading dim, such as d in ``x[batch, d]``.
-      single_row_arguments: The arguments of a shape such as ``[1, d]``, except for parameters.
+      single_row_arguments: The arguments of a shape such as ``[1, d]``, except for ``params``.
       table_roots: The dims that a gather indexes, such as the rows in ``table[ids]``.
       random_arrays, random_roots: The results of random number generation, and their dims.
     """

@@ -31,6 +31,7 @@ from jdml.frontends.custom_step.analysis.successors import (
     select_reused_leaves,
 )
 from jdml.frontends.custom_step.analysis.weights import (
+    find_optimizer_state,
     find_param_leaves,
     find_trained_arrays,
     find_weight_leaves,
@@ -69,6 +70,7 @@ class StepAnalysis:
     Attributes:
       graph: The dataflow graph of the step, with only the forward pass of each gradient call.
       leaves: The graph's array for each leaf.
+      detection: The batch dims of the graph, and its layers.
       params, weights, side_inputs: The indices of the leaves with these roles.
       batch_dims: Leaf index → batch dim, for the leaves of the batch.
       forwarded: Result index → leaf index, for the results that are unchanged leaves.
@@ -103,15 +105,19 @@ class StepAnalysis:
         trained = find_trained_arrays(graph, self._call_equations, nnx_arrays, known)
         self.params = find_param_leaves(graph, trained)
         all_params = self.params | nnx_params
-        self._detection = BatchDetection(graph, trained | self._get_arrays(all_params), known)
-        weights = find_weight_leaves(graph, self._detection) | all_params
+        param_arrays = trained | self._get_arrays(all_params)
+        optimizer_state = find_optimizer_state(
+            graph, self._call_equations, param_arrays, self.successors
+        )
+        self.detection = BatchDetection(graph, param_arrays, known, optimizer_state)
+        weights = find_weight_leaves(graph, self.detection) | all_params
 
         # 2. The batch and the side inputs.
         data = self._list_leaves_outside_models(weights)
         self.batch_dims = self._register_batch_dims(data)
         self.side_inputs: set[int] = set()
         for index in set(data) - self.batch_dims.keys() - all_params:
-            if self._detection.is_side_input(self.leaves[index]):
+            if self.detection.is_side_input(self.leaves[index]):
                 self.side_inputs.add(index)
         self.weights = weights - self.batch_dims.keys() - self.side_inputs
 
@@ -147,12 +153,18 @@ class StepAnalysis:
         """The operand shapes of the outer contractions that multiply examples by a weight."""
         outer = set(map(id, self.outer_contractions))
         shapes = set()
-        for layer in self._detection.contractions:
+        for layer in self.detection.contractions:
             if id(layer.node) not in outer or layer.weight is None:
                 continue
-            if self._detection.find_traced_dim(layer.activation) is not None:
+            if self.detection.find_traced_dim(layer.activation) is not None:
                 shapes.add(get_operand_shapes(layer.node.equations[-1]))
         return shapes
+
+    @functools.cached_property
+    def layer_sources(self) -> set[GraphArray]:
+        """The inputs of the layers that data passes through, and all arrays that they depend on."""
+        inputs = (layer.activation for layer in self.detection.contractions)
+        return self.graph.find_dependencies(inputs)
 
     @property
     def weight_flags(self) -> list[bool]:
@@ -163,13 +175,13 @@ class StepAnalysis:
     def batch_size(self) -> int:
         """The number of examples that the step takes or draws; for several batches, their gcd."""
         dims = [self.leaves[index].dims[dim] for index, dim in self.batch_dims.items()]
-        dims = dims or self.site_builder.find_generated_batch_dims(self._detection.contractions)
+        dims = dims or self.site_builder.find_generated_batch_dims(self.detection.contractions)
         return math.gcd(*(self.graph.sizes[dim] for dim in dims)) or 1
 
     @property
     def inner_batch_size(self) -> int:
         """The number of examples in the first layer, after any reshaping or sampling."""
-        dims = self.site_builder.find_generated_batch_dims(self._detection.contractions)
+        dims = self.site_builder.find_generated_batch_dims(self.detection.contractions)
         return self.graph.sizes[dims[0]] if dims else self.batch_size
 
     @functools.cached_property
@@ -211,16 +223,20 @@ class StepAnalysis:
         """Returns the unsharded size of these leaves."""
         return sum(self.leaves[index].num_bytes for index in indices)
 
+    def describe_examples(self) -> str:
+        """Returns a clause that names the leaves with examples, and ``sample_dims=``."""
+        return self.step.describe_examples(self.leaves, self.batch_dims)
+
     def find_ambiguous_leaves(self) -> list[int]:
         """Returns leaves of which either or both could be the batch; empty if the batch is clear.
 
         In ``f(images) @ g(texts).T``, the texts could be one caption per image, or class prompts.
         """
-        rule = self._detection.rule
+        rule = self.detection.rule
         for batch, other in rule.ambiguous_pairs:
             if not (batch.inputs and other.inputs):
                 continue
-            is_batch_known = batch.roots & self._detection.sources.known_batch_roots
+            is_batch_known = batch.roots & self.detection.sources.known_batch_roots
             # Even beside 8 known examples, 12 encoded texts could be examples too.
             is_other_unclear = other.is_layer_input and other in rule.side_inputs
             if not is_batch_known or is_other_unclear:
@@ -241,17 +257,17 @@ class StepAnalysis:
 
     def find_implied_batch_leaves(self) -> list[int]:
         """Returns the leaves assumed to be examples, like captions if only the images are named."""
-        rule = self._detection.rule
+        rule = self.detection.rule
         implied: list[int] = []
         for batch, other in rule.ambiguous_pairs:
-            is_batch_known = batch.roots & self._detection.sources.known_batch_roots
+            is_batch_known = batch.roots & self.detection.sources.known_batch_roots
             if is_batch_known and other in rule.batches:
                 implied += map(self.leaves.index, other.inputs)
         # A separate term of the loss may have unlabelled examples, or fixed boundary points.
         # The rule lists the main batch first.
         passed = [batch for batch in rule.batches if batch.inputs and batch.is_layer_input]
         for other in passed[1:]:
-            if other.roots.isdisjoint(passed[0].roots | self._detection.sources.known_batch_roots):
+            if other.roots.isdisjoint(passed[0].roots | self.detection.sources.known_batch_roots):
                 implied += map(self.leaves.index, other.inputs)
         return sorted(set(implied))
 
@@ -279,7 +295,7 @@ class StepAnalysis:
 
     def find_batch_dims(self, arrays: Sequence[GraphArray]) -> list[int | None]:
         """Returns the batch dim of intermediate arrays, or None for those without one."""
-        return self._detection.find_dims(arrays)
+        return self.detection.find_dims(arrays)
 
     def build_marked_graph(self, weights: Sequence[int]) -> DataflowGraph:
         """Returns a new graph for sharding inference, with the batch and these weights marked."""
@@ -298,21 +314,21 @@ class StepAnalysis:
         infos = self.step.infos
         models = set()
         for index in weights:
-            if self._detection.is_kernel(self.leaves[index]):
+            if self.detection.is_kernel(self.leaves[index]):
                 models.add(infos[index].argument)
         for info, leaf in zip(infos, self.leaves, strict=True):
-            if self._detection.find_traced_dim(leaf) is not None:
+            if self.detection.find_traced_dim(leaf) is not None:
                 models.discard(info.argument)
         return [index for index, info in enumerate(infos) if info.argument not in models]
 
     def _register_batch_dims(self, indices: list[int]) -> dict[int, int]:
         """Returns leaf index → batch dim, and marks these dims in all arrays that have them."""
-        dims = self._detection.find_dims([self.leaves[index] for index in indices])
+        dims = self.detection.find_dims([self.leaves[index] for index in indices])
         batch_dims = {}
         for index, dim in zip(indices, dims, strict=True):
             if dim is not None:
                 batch_dims[index] = dim
-                self._detection.add_batch_dim(self.leaves[index].dims[dim])
+                self.detection.add_batch_dim(self.leaves[index].dims[dim])
         return batch_dims
 
     def _make_site_builder(self, num_parts: int) -> SiteBuilder:
@@ -321,7 +337,7 @@ class StepAnalysis:
             if dim is not None:
                 given_roots.add(self.graph.find_root(self.leaves[index].dims[dim]))
         weights = self._get_arrays(self.weights)
-        return SiteBuilder(self.graph, self._detection, weights, given_roots, num_parts)
+        return SiteBuilder(self.graph, self.detection, weights, given_roots, num_parts)
 
     def _find_undivided_leaves(self, builder: SiteBuilder) -> set[int]:
         """Returns the leaves of extra batches that stay whole, such as 3 points on 4 devices."""
@@ -331,7 +347,7 @@ class StepAnalysis:
             if site is not None:
                 operands = get_operands(self.graph, call)
                 divided += [operands[position].dims[dim] for position, dim in site.batch.items()]
-        roots = self._detection.sources.trace_back(divided)
+        roots = self.detection.sources.trace_back(divided)
         return {index for index, dim in dims.items() if self.graph.find_root(dim) not in roots}
 
 

@@ -13,8 +13,10 @@ from jax.extend.core import JaxprEqn
 from jdml.compiler.analysis.graph import DataflowGraph, DimId, GraphArray
 from jdml.frontends.custom_step.analysis.batch_detection import BatchDetection
 from jdml.frontends.custom_step.analysis.batch_rule import BatchRule, Candidate
+from jdml.frontends.custom_step.analysis.contractions import is_in_backward_pass
 from jdml.frontends.custom_step.analysis.dim_sources import get_dims_key
 from jdml.frontends.custom_step.analysis.sites import get_operands
+from jdml.tracing.primitives import OpKind
 from jdml.tracing.walk import is_float
 
 
@@ -117,6 +119,43 @@ def find_param_leaves(graph: DataflowGraph, trained: Collection[GraphArray]) -> 
         stack += new
     leaves = enumerate(graph.scope.arguments)
     return {index for index, leaf in leaves if leaf in reached and is_float(leaf)}
+
+
+def find_optimizer_state(
+    graph: DataflowGraph,
+    calls: Sequence[JaxprEqn],
+    params: set[GraphArray],
+    state_leaves: Collection[int],
+) -> set[GraphArray]:
+    """Selects the state that has only dims of weights, such as Adam's moments or an EMA."""
+    leaves = graph.scope.arguments
+    model_operands: list[GraphArray] = []
+    for op in graph.matmuls:
+        model_operands += op.operands.values()
+    for call in calls:
+        model_operands += get_operands(graph, call).values()
+    read_by_model = graph.find_dependencies(model_operands)
+    kernel_keys = {get_dims_key(graph, kernel) for kernel in _find_convolution_kernels(graph)}
+    param_roots = {graph.find_root(dim) for param in params for dim in param.dims}
+
+    selected = set()
+    for index in state_leaves:
+        key = get_dims_key(graph, leaves[index])
+        roots = set(key) - {None}
+        has_only_param_dims = bool(roots) and roots <= param_roots
+        # An RNN's carry [1, d] has only such dims too, but the model reads it.
+        if key in kernel_keys or (has_only_param_dims and leaves[index] not in read_by_model):
+            selected.add(leaves[index])
+    return selected
+
+
+def _find_convolution_kernels(graph: DataflowGraph) -> set[GraphArray]:
+    """Returns the leaves that are the kernel of a convolution, also after a cast."""
+    operands = []
+    for node in graph.nodes:
+        if node.kind is OpKind.CONVOLUTION and not is_in_backward_pass(node):
+            operands.append(node.operands[1])
+    return {graph.scope.arguments[index] for index in find_param_leaves(graph, operands)}
 
 
 def find_weight_leaves(graph: DataflowGraph, detection: BatchDetection) -> set[int]:

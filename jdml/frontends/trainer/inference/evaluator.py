@@ -232,6 +232,8 @@ class InferencePrograms:
         def find_dim(path: str, x: Any) -> int | None:
             named = {dim for (other, _), dim in known if other == path}
             candidates = named or {dim for (_, other), dim in known if other.ndim == x.ndim}
+            if self._task.has_static_fields and not named:  # The user's default still holds.
+                return 0
             if len(candidates) != 1:
                 raise ValueError(
                     f"predict: sample_dims does not say where the samples of {path!r}, of shape "

@@ -32,6 +32,7 @@ from jdml.frontends.trainer.planning.planner import StepPlanner
 from jdml.frontends.trainer.task.loss import Weights
 from jdml.frontends.trainer.task.task import Task
 from jdml.runtime.wording import format_bytes
+from jdml.sharding.batches.samples import describe_examples
 from jdml.sharding.trees.divisibility import count_shards
 from jdml.train.evaluate import BatchProgram
 from jdml.train.held_out import HeldOutBatch
@@ -179,9 +180,12 @@ class ForwardProgram(BatchProgram):
         )
         if not choice.fits:
             space = f"the {format_bytes(budget.limit)} that training leaves on a device"
+            dims = self._placer.get_sample_dims(placed.batch)
+            sample_dims = jax.tree.unflatten(jax.tree.structure(placed.batch), dims)
             raise ValueError(
                 f"{self._caller}: {choice.describe_failure(batch_size, space)}. Pass smaller "
-                "batches or shorter samples; if the devices have more memory, give it as memory=."
+                "batches or shorter samples; if the devices have more memory, give it as memory=. "
+                f"Here {describe_examples(placed.batch, sample_dims)}."
             )
         if (count := choice.policy.accumulate) > 1:
             context.log(f"{self._caller} takes {batch_size} examples in {count} micro-batches")

@@ -42,6 +42,7 @@ from jdml.frontends.trainer.task.loss_call import LossCall
 from jdml.frontends.trainer.task.masks import MaskChoice, choose_paths
 from jdml.frontends.trainer.task.optimizer import OptimizerCall, PathStyle, find_optimizer_call
 from jdml.frontends.trainer.task.per_worker_loss import PerWorkerLossReason, find_per_worker_reason
+from jdml.frontends.trainer.task.static_fields import with_shared_static_fields
 from jdml.frontends.trainer.task.task import Task
 from jdml.frontends.trainer.user_mesh.model_tracer import ModelTracer
 from jdml.runtime.warn import warn_once_per_job
@@ -92,6 +93,8 @@ def retrace_task(
     shapes = old.params, old.initial_state
     call = LossCall(loss_fn, old.model_loss.structure, old.tracer)
     options = dataclasses.replace(old.options, frozen=frozen)  # A task narrows the user's value.
+    if old.has_static_fields:
+        options = dataclasses.replace(options, sample_dims=0)
     task = _trace_task(call, shapes, loss_fn, optimizer, reader, options)
     task.effects.warn()
     return task
@@ -135,7 +138,7 @@ def _trace_task(
         else:
             effects, per_worker_reason = effects_with([]), None
     loss = _make_model_loss(call, params, optimized, effects, options, TrainerBehavior.latest())
-    return Task(
+    task = Task(
         **_derive_task_fields(loss, params, state, frozen, chain, options),
         params=params,
         initial_state=state,
@@ -148,6 +151,7 @@ def _trace_task(
         is_batch_placed=reader.is_placed,
         custom_pipeline=loss_fn if isinstance(loss_fn, Pipeline) else None,
     )
+    return with_shared_static_fields(task)
 
 
 def _find_worker_effects(

@@ -75,6 +75,7 @@ class Task(LossTask):
       sync_reason: Why ``local_steps="auto"`` has left them off, if the workers have rounds.
       has_annotated_specs: Whether annotations have changed any of the inferred specs.
       annotations_need_too_much_memory: Whether the step has turned out not to fit with them.
+      has_static_fields: Whether jdml has given arrays None in ``sample_dims``, in place of 0.
       is_for_example: False if the task is for a batch whose shapes differ from the example batch.
     """
 
@@ -95,6 +96,7 @@ class Task(LossTask):
     sync_reason: SyncReason | None = None
     has_annotated_specs: bool = False
     annotations_need_too_much_memory: bool = False
+    has_static_fields: bool = False
     is_for_example: bool = True
 
     @property

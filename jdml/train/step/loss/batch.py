@@ -12,7 +12,12 @@ from jdml._typing import PyTree
 from jdml.compiler.analysis.batch_splitting.forms import SplitDim
 from jdml.runtime.warn import warn_once_per_job
 from jdml.runtime.warning_categories import PerformanceWarning
-from jdml.sharding.batches.samples import batch_size_gcd, resolve_sample_dims, sample_spec
+from jdml.sharding.batches.samples import (
+    batch_size_gcd,
+    describe_examples,
+    resolve_sample_dims,
+    sample_spec,
+)
 from jdml.sharding.trees.divisibility import count_shards
 from jdml.train.step.config import StepConfig
 from jdml.train.step.validate import check_batch
@@ -34,7 +39,9 @@ def split_batch(config: StepConfig, batch: PyTree, is_first: bool) -> PyTree:
     dims = resolve_sample_dims("step", batch, config.sample_dims)
     leaves, treedef = jax.tree.flatten(jax.tree.map(jnp.asarray, batch))
     if not workers and accumulate == 1:
-        sharded = _shard_global_batch(leaves, dims, mesh, config.batch_axes, is_first)
+        sharded = _shard_global_batch(leaves, dims, mesh, config.batch_axes)
+        if is_first:
+            _warn_if_replicated(config, jax.tree.unflatten(treedef, leaves), dims)
         return jax.tree.unflatten(treedef, [x[None] for x in sharded])
     axes = config.batch_axes
     # Replicate a micro-batch that cannot be sharded evenly, as _shard_global_batch does.
@@ -71,7 +78,7 @@ def join_micro_batches(config: StepConfig, micro_batches: PyTree) -> PyTree:
 
 
 def _shard_global_batch(
-    leaves: list[jax.Array], dims: list[int | None], mesh: Mesh, axes: tuple[str, ...], warns: bool
+    leaves: list[jax.Array], dims: list[int | None], mesh: Mesh, axes: tuple[str, ...]
 ) -> list[jax.Array]:
     """Shards each leaf whose batch dim is divisible by the number of devices on ``axes``.
 
@@ -85,17 +92,25 @@ def _shard_global_batch(
     def is_divisible(x: jax.Array, dim: int | None) -> bool:
         return dim is not None and x.shape[dim] % num_shards == 0
 
-    if warns and num_shards > 1 and not any(map(is_divisible, leaves, dims)):
-        warn_once_per_job(
-            f"step: the {num_shards} devices on axes {axes} divide dim {dims[0] or 0} of no leaf "
-            f"of the batch, whose first has shape {leaves[0].shape}. The result is right, but "
-            f"devices repeat each other's work; use a multiple of {num_shards} samples.",
-            PerformanceWarning,
-        )
     return [
         _constrain(x, mesh, sample_spec(dim, axes or None)) if is_divisible(x, dim) else x
         for x, dim in zip(leaves, dims, strict=True)
     ]
+
+
+def _warn_if_replicated(config: StepConfig, batch: PyTree, dims: list[int | None]) -> None:
+    num_shards = count_shards(config.batch_axes, config.mesh)
+    if num_shards == 1:
+        return
+    for leaf, dim in zip(jax.tree.leaves(batch), dims, strict=True):
+        if dim is not None and leaf.shape[dim] % num_shards == 0:
+            return
+    warn_once_per_job(
+        f"step: the {num_shards} devices on axes {config.batch_axes} divide no leaf of the batch. "
+        "The result is right, but devices repeat each other's work; use a multiple of "
+        f"{num_shards} samples. Here {describe_examples(batch, config.sample_dims)}.",
+        PerformanceWarning,
+    )
 
 
 def _constrain(x: jax.Array, mesh: Mesh, spec: PartitionSpec) -> jax.Array:
