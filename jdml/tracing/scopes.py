@@ -15,6 +15,9 @@ UPDATE_SCOPE = "jdml.update"
 EXTRA_FORWARD_SCOPE = "jdml.extra_forward"
 """The ``jax.named_scope`` of the first pass over the micro-batches, which the second repeats."""
 
+DELAYED_SCOPE = "jdml.delayed"
+"""The ``jax.named_scope`` of what a loop over layers finishes during the next layer."""
+
 HUGE_BIAS_BRANCH_NAME = "huge_bias"
 """The NAME in the scope ``branch.NAME`` of the conditional that leaves cuDNN for a huge bias."""
 

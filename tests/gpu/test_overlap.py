@@ -12,6 +12,7 @@ from benchmarks.communication.trainer_overlap import compile_step
 from benchmarks.memory.models import Llama, LlamaShape, cross_entropy
 from jdml.aggregate import mean_gradients
 from jdml.communicate.codecs import int8
+from jdml.compiler.reports.scan_overlap import describe_scan_overlap
 from jdml.plan import Layout, estimate_step_time
 from jdml.sharding import gpu_devices, overlap, overlap_options, scan_layers
 from jdml.train import make_step
@@ -51,7 +52,9 @@ def test_scanned_layers_hardly_wait_for_their_all_reduces():
         mesh={"data": 4, "fsdp": 8},
         devices=gpu_devices("h100", 32),
     )
-    exchanges = estimate_step_time(compile_quickly(trainer.lower())).communication
+    compiled = compile_quickly(trainer.lower())
+    assert describe_scan_overlap(compiled, trainer.mesh).endswith("overlap with matmuls")
+    exchanges = estimate_step_time(compiled).communication
     in_loop = [x for x in exchanges if x.axes == ("data",) and x.runs == 7]
     total_seconds = sum(x.runs * x.seconds for x in in_loop)
     assert sum(x.waiting_seconds for x in in_loop) < 0.4 * total_seconds

@@ -48,7 +48,5 @@ def describe_compiler_options(options: CompilerOptions, mesh: Mesh) -> list[str]
     if overlap_names:
         values = ", ".join(f"{name}={passed[name]}" for name in overlap_names if name in passed)
         lines.append(f"the compiler's options for overlapping collectives: {values or 'none'}")
-    if can_overlap_scans(passed):
-        lines.append("scanned layers send their gradients during the backward pass")
     lines.extend(options.dropped.values())
     return lines

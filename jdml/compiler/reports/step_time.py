@@ -1,32 +1,28 @@
 """Describes the estimated step time in ``explain``: its parts, and the largest loss of time.
 
-Only losses that have a remedy for the step's plan compete.
+Every loss competes, also one for which the step's plan has no remedy.
 """
 
 import collections
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 import jax
 from jax.sharding import Mesh
 
 from jdml._checks import abridged
-from jdml.compiler.costs.schedule.estimate import can_estimate, replay_schedule
+from jdml.compiler.costs.schedule.estimate import replay_schedule
 from jdml.compiler.costs.schedule.rates import Rates
 from jdml.compiler.costs.schedule.step_time import HOST_COPY, Communication, StepTime, format_time
 from jdml.compiler.options import PlanOptions
-from jdml.compiler.planning.planned_step import get_compile_context
 from jdml.compiler.step_plan import NO_REMAT, StepPlan
 from jdml.compiler.task import LossTask
-from jdml.sharding.platforms import first_device
 from jdml.tracing.primitives import is_checkpoint
 from jdml.tracing.scopes import EXTRA_FORWARD_SCOPE
 from jdml.tracing.walk import walk_equations
 
-COMPILING_MESSAGE = "compiling the step, to estimate its time"
-
 _NOTABLE_SHARE = 0.03
-"""A loss is named if it takes at least this share of the step."""
+"""A loss is named if it takes more than this share of the step."""
 
 _PASSES_OVER_SCORES = 10
 """Unfused attention reads or writes its scores 4 times forward, and 6 times backward."""
@@ -36,7 +32,7 @@ _ACTIVATION_AXES = ("model", "expert", "seq")
 
 
 class TimeLoss(NamedTuple):
-    """Avoidable seconds of a step, a noun phrase for their cause, and a clause for the remedy."""
+    """Lost seconds of a step, a noun phrase for their cause, and a clause for a remedy, if any."""
 
     seconds: float
     cause: str
@@ -44,37 +40,24 @@ class TimeLoss(NamedTuple):
 
 
 def describe_step_time(
-    compile: Callable[[], jax.stages.Compiled],
+    compiled: jax.stages.Compiled,
     mesh: Mesh,
     options: PlanOptions,
     losses: Sequence[tuple[LossTask, StepPlan]],
 ) -> list[str]:
-    """Returns the lines on the estimated time; none, and without compiling, unless on known GPUs.
+    """Returns the lines on the estimated time of a step for known GPUs.
 
-    Args:
-      compile: Compiles the step.
-      mesh: The step's mesh.
-      options: The user's options.
-      losses: The task and the plan of each differentiated loss.
+    ``losses`` has the task and the plan of each differentiated loss.
     """
-    if not can_estimate(first_device(mesh)):
-        return []
-    try:
-        with get_compile_context(mesh):
-            compiled = compile()
-    except jax.errors.JaxRuntimeError as error:
-        if options.has_attached_devices:
-            raise
-        reason = str(error).partition("\n")[0]
-        return [f"no estimated step time, since the step does not compile without GPUs: {reason}"]
     chip = options.topology(list(mesh.devices.flat)).chip
     time = replay_schedule(compiled, chip, mesh)
     lines = [str(time)]
-    largest = max(find_time_losses(time, options, losses), default=None)
-    if largest is not None and largest.seconds >= _NOTABLE_SHARE * time.seconds:
+    largest = max(find_time_losses(time, options, losses))
+    if largest.seconds > _NOTABLE_SHARE * time.seconds:
+        remedy = f"; {largest.remedy}" if largest.remedy else ""
         lines.append(
             f"the largest loss of time, an estimated {format_time(largest.seconds)}, is "
-            f"{largest.cause}; {largest.remedy}"
+            f"{largest.cause}{remedy}"
         )
     if time.unpriced:
         lines.append(f"the estimate cannot price {abridged(time.unpriced, 3, '; ')}")
@@ -84,18 +67,17 @@ def describe_step_time(
 def find_time_losses(
     time: StepTime, options: PlanOptions, losses: Sequence[tuple[LossTask, StepPlan]]
 ) -> Iterator[TimeLoss]:
-    """Yields the losses of time that have a remedy for this plan."""
-    yield from _find_recomputation(time, options, losses)
-    yield from _find_second_forward_pass(time, options)
+    """Yields one loss of time for each cause."""
+    yield _find_recomputation(time, options, losses)
+    yield _find_second_forward_pass(time, options)
     yield from _find_float32_matmuls(time, options)
-    for _, plan in losses:
-        yield from _find_unfused_attention(time, plan)
-    yield from _find_waiting(time, options)
+    yield from _find_unfused_attention(time, [plan for _, plan in losses])
+    yield _find_waiting(time, options)
 
 
 def _find_recomputation(
     time: StepTime, options: PlanOptions, losses: Sequence[tuple[LossTask, StepPlan]]
-) -> Iterator[TimeLoss]:
+) -> TimeLoss:
     seconds = time.recomputed_seconds - _count_extra_forward_seconds(time)
     plans = [plan for _, plan in losses]
     equations = (equation for task, _ in losses for equation in walk_equations(task.jaxpr))
@@ -106,17 +88,17 @@ def _find_recomputation(
     elif any(map(is_checkpoint, equations)):
         remedy = "remove the model's jax.checkpoint; remat='auto' adds what the memory requires"
     else:  # Chunks, tiles and experts recompute by design.
-        return
-    yield TimeLoss(seconds, "recomputation in the backward pass", remedy)
+        remedy = ""
+    return TimeLoss(seconds, "recomputation in the backward pass", remedy)
 
 
-def _find_second_forward_pass(time: StepTime, options: PlanOptions) -> Iterator[TimeLoss]:
+def _find_second_forward_pass(time: StepTime, options: PlanOptions) -> TimeLoss:
     if options.accumulate == "auto":
         remedy = f"a step that fits as a whole has none, which takes {_name_more_memory(options)}"
     else:
         remedy = "accumulate='auto' takes micro-batches only where they are needed or faster"
     cause = "the second forward pass of the micro-batches"
-    yield TimeLoss(_count_extra_forward_seconds(time), cause, remedy)
+    return TimeLoss(_count_extra_forward_seconds(time), cause, remedy)
 
 
 def _count_extra_forward_seconds(time: StepTime) -> float:
@@ -139,18 +121,30 @@ def _find_float32_matmuls(time: StepTime, options: PlanOptions) -> Iterator[Time
     yield TimeLoss(saved_share * seconds, "due to matmuls in float32", remedy)
 
 
-def _find_unfused_attention(time: StepTime, plan: StepPlan) -> Iterator[TimeLoss]:
-    for site in plan.attention.value.report.kept:
-        # Without a kernel, fused attention saves memory but no time.
-        if site.change and site.choice is not None and site.choice.name == "cudnn":
-            scores_bytes = site.calls * site.scores_bytes / plan.mesh.value.size
-            seconds = _PASSES_OVER_SCORES * scores_bytes / Rates(time.chip).memory
-            cause = f"the unfused attention at {site.line}"
-            yield TimeLoss(seconds, cause, f"for cuDNN's kernel, {site.change}")
+def _find_unfused_attention(time: StepTime, plans: Sequence[StepPlan]) -> Iterator[TimeLoss]:
+    """Yields one loss for all unfused attention, named after the slowest."""
+    by_site = []
+    for plan in plans:
+        for site in plan.attention.value.report.kept:
+            # Without a kernel, fused attention saves memory but no time.
+            if site.change and site.choice is not None and site.choice.name == "cudnn":
+                scores_bytes = site.calls * site.scores_bytes / plan.mesh.value.size
+                seconds = _PASSES_OVER_SCORES * scores_bytes / Rates(time.chip).memory
+                cause = f"the unfused attention at {site.line}"
+                by_site.append(TimeLoss(seconds, cause, f"for cuDNN's kernel, {site.change}"))
+    if by_site:
+        total = sum(loss.seconds for loss in by_site)
+        slowest = max(by_site)
+        cause = slowest.cause
+        if any(loss.cause != cause for loss in by_site):
+            cause += " and elsewhere"
+        yield TimeLoss(total, cause, slowest.remedy)
 
 
-def _find_waiting(time: StepTime, options: PlanOptions) -> Iterator[TimeLoss]:
-    """Yields the waiting for each set of peers, named after the kind with the longest waits."""
+def _find_waiting(time: StepTime, options: PlanOptions) -> TimeLoss:
+    """Returns all waiting as one loss, like the line on the parts, with its largest cause."""
+    bubble_remedy = "more micro-batches shorten it, which a larger batch allows"
+    causes = [TimeLoss(time.bubble_seconds, "other stages (the pipeline's bubble)", bubble_remedy)]
     by_peers = collections.defaultdict(list)
     for communication in time.communication:
         by_peers[communication.peers].append(communication)
@@ -159,11 +153,14 @@ def _find_waiting(time: StepTime, options: PlanOptions) -> Iterator[TimeLoss]:
         for communication in listed:
             seconds_by_kind[communication.kind] += communication.waiting_seconds
         kind = max(seconds_by_kind, key=seconds_by_kind.__getitem__)
-        if remedy := _suggest_less_waiting(listed, options):
-            cause = f"waiting for communication {peers} (most for {kind})"
-            yield TimeLoss(sum(seconds_by_kind.values()), cause, remedy)
-    remedy = "more micro-batches shorten it, which a larger batch allows"
-    yield TimeLoss(time.bubble_seconds, "the pipeline's bubble", remedy)
+        cause = f"communication {peers} (most for {kind})"
+        remedy = _suggest_less_waiting(listed, options)
+        causes.append(TimeLoss(sum(seconds_by_kind.values()), cause, remedy))
+    largest = max(causes)
+    cause = f"waiting for {largest.cause}"
+    if largest.seconds < (1 - _NOTABLE_SHARE) * time.waiting_seconds:
+        cause = f"waiting, {format_time(largest.seconds)} of it for {largest.cause}"
+    return TimeLoss(time.waiting_seconds, cause, largest.remedy)
 
 
 def _suggest_less_waiting(listed: Sequence[Communication], options: PlanOptions) -> str:
@@ -175,8 +172,12 @@ def _suggest_less_waiting(listed: Sequence[Communication], options: PlanOptions)
     if _WEIGHT_AXES & set(axes):
         remedies.append("more examples per device share the traffic of weights and gradients")
     for axis in _ACTIVATION_AXES:
-        # The planner has already weighed a smaller axis against the memory that it needs.
-        if axes == (axis,) and not options.plans_mesh:
+        if axes != (axis,):
+            continue
+        # The planner takes such an axis if the batch is too small for the devices, or for memory.
+        if options.plans_mesh:
+            remedies.append(f"a larger batch or more memory may allow a smaller {axis!r}")
+        else:
             remedies.append(f"a smaller {axis!r} sends fewer activations, if the step then fits")
     if any(x.bytes_between_nodes for x in listed):
         remedies.append("a faster network between the nodes shortens it")

@@ -14,6 +14,7 @@ from jdml.compiler.costs.compiled.program import count_device_bytes
 from jdml.compiler.gradient_passes.auto_sharding.explain import Explanation, explain_graph
 from jdml.compiler.gradient_passes.auto_sharding.traffic import total_bytes
 from jdml.compiler.planning.network import describe_network
+from jdml.compiler.reports.compiled_step import COMPILING_MESSAGE, describe_compiled_step
 from jdml.compiler.reports.messages import (
     describe_mesh,
     describe_rewrites,
@@ -22,7 +23,6 @@ from jdml.compiler.reports.messages import (
     is_large_attention,
 )
 from jdml.compiler.reports.report import Report, describe_compiler_options
-from jdml.compiler.reports.step_time import COMPILING_MESSAGE, describe_step_time
 from jdml.compiler.reports.unrolled_layers import describe_unrolled_layers
 from jdml.frontends.custom_step.analysis.roles import StepAnalysis
 from jdml.frontends.custom_step.analysis.used_gradients import find_used_gradients
@@ -221,7 +221,7 @@ def explain(fitted: FittedProgram, log: Callable[[str], None]) -> Report:
         lines.append("the step creates its own weights, so only its losses are planned and sharded")
     lines += describe_program(fitted)
     lines += _describe_traffic(program)
-    lines += _describe_time(program, log)
+    lines += _describe_schedule(program, log)
     lines += describe_compiler_options(program.compiler_options, program.mesh)
     return Report(tuple(dict.fromkeys(lines)), _explain_weights(signature))
 
@@ -256,8 +256,8 @@ def _describe_traffic(program: CustomProgram) -> list[str]:
     return [f"in a step, a device sends up to {', '.join(sent)}"]
 
 
-def _describe_time(program: CustomProgram, log: Callable[[str], None]) -> list[str]:
-    """Describes the estimated step time."""
+def _describe_schedule(program: CustomProgram, log: Callable[[str], None]) -> list[str]:
+    """Describes the overlap and the estimated step time."""
     options = program.signature.layout.analysis.step.options
 
     def compile_step() -> jax.stages.Compiled:
@@ -266,7 +266,8 @@ def _describe_time(program: CustomProgram, log: Callable[[str], None]) -> list[s
         return program.lower().compile()
 
     losses = [(gradient.task, gradient.plan) for gradient in program.gradients]
-    return describe_step_time(compile_step, program.mesh, options, losses)
+    xla_options = program.compiler_options
+    return describe_compiled_step(compile_step, program.mesh, options, xla_options, losses)
 
 
 def _count_batch_shards(batch_size: int, mesh: Mesh) -> int:

@@ -13,8 +13,8 @@ from jdml._checks import abridged
 from jdml.communicate.exchange import has_masks
 from jdml.compiler.costs.schedule.estimate import can_estimate
 from jdml.compiler.gradient_passes.auto_sharding.explain import explain_specs
+from jdml.compiler.reports.compiled_step import COMPILING_MESSAGE, describe_compiled_step
 from jdml.compiler.reports.report import Report, describe_compiler_options
-from jdml.compiler.reports.step_time import COMPILING_MESSAGE, describe_step_time
 from jdml.frontends.trainer.compilation.step import BuiltStep
 from jdml.frontends.trainer.plan_messages import describe_layout, describe_step
 from jdml.frontends.trainer.planning.one_message import describe_one_message
@@ -56,28 +56,33 @@ def explain(planned: BuiltStep, log: Callable[[str], None]) -> Report:
         task.loss, task.params, task.batch, planned.mesh, specs, **task.loss_keywords
     )
     lines = (*describe_layout(planned), *details, *describe_step(plan))
-    return Report((*lines, *_describe_time(planned, log)), table)
+    return Report((*lines, *_describe_schedule(planned, log)), table)
 
 
-def _describe_time(planned: BuiltStep, log: Callable[[str], None]) -> list[str]:
-    """Describes the estimated step time, for which it compiles the step."""
+def _describe_schedule(planned: BuiltStep, log: Callable[[str], None]) -> list[str]:
+    """Describes the overlap and the estimated step time, for which it compiles the step."""
     mesh, options = planned.mesh, planned.task.options
-    if not can_estimate(first_device(mesh)):
-        return []
     is_compiled = planned.num_sharing_workers > 1 and options.has_attached_devices
-    if not is_compiled:
-        # GPUs autotune together, so a process that explains alone would wait for the others.
-        if spans_all_processes(mesh):
-            arguments = "trainer.lower().compile()"
-            if options.bandwidth is not None:
-                arguments += f", jdml.plan.topology_of(bandwidth={options.bandwidth})"
-            return [
-                "for the estimated step time, call "
-                f"jdml.plan.estimate_step_time({arguments}) in every process"
-            ]
-        log(COMPILING_MESSAGE)
+    # GPUs autotune together, so a process that explains alone would wait for the others.
+    if spans_all_processes(mesh) and not is_compiled:
+        if not can_estimate(first_device(mesh)):
+            return []
+        arguments = "trainer.lower().compile()"
+        if options.bandwidth is not None:
+            arguments += f", jdml.plan.topology_of(bandwidth={options.bandwidth})"
+        return [
+            "for the estimated step time, call "
+            f"jdml.plan.estimate_step_time({arguments}) in every process"
+        ]
+
+    def compile_step() -> jax.stages.Compiled:
+        if not is_compiled:
+            log(COMPILING_MESSAGE)
+        return planned.lower().compile()
+
+    xla_options = planned.step.compiler_options
     losses = [(planned.task, planned.plan)]
-    return describe_step_time(lambda: planned.lower().compile(), mesh, options, losses)
+    return describe_compiled_step(compile_step, mesh, options, xla_options, losses)
 
 
 def _describe_worker_traffic(planned: BuiltStep) -> list[str]:

@@ -4,6 +4,7 @@ The steps are compiled for CPUs, and priced as if they were for GPUs.
 """
 
 import io
+from types import SimpleNamespace
 
 import jax
 import jax.numpy as jnp
@@ -12,7 +13,9 @@ import pytest
 from rich.console import Console
 
 import jdml
-from jdml.compiler.reports import step_time
+from jdml.compiler.costs.chips.hardware import CHIPS
+from jdml.compiler.costs.schedule.step_time import Communication, Kernel, StepTime
+from jdml.compiler.reports import compiled_step, step_time
 from jdml.frontends.trainer import explain as trainer_explain
 
 WIDTH = 2048
@@ -49,7 +52,7 @@ def explain(entry, loss_fn, num_examples, **options):
 
 @pytest.fixture
 def as_gpus(monkeypatch):
-    monkeypatch.setattr(step_time, "can_estimate", lambda device: True)
+    monkeypatch.setattr(compiled_step, "can_estimate", lambda device: True)
     monkeypatch.setattr(trainer_explain, "can_estimate", lambda device: True)
 
 
@@ -73,16 +76,43 @@ def test_the_largest_loss_has_its_remedy(entry, loss_fn, num_examples, options, 
     assert cause in loss
     assert remedy in loss
     # A custom step is compiled for its traffic anyway.
-    assert (step_time.COMPILING_MESSAGE in log) == (entry == "trainer")
+    assert (compiled_step.COMPILING_MESSAGE in log) == (entry == "trainer")
 
 
 @pytest.mark.slow
 def test_a_trainer_compiles_nothing_on_cpus_or_if_other_processes_would_have_to(
     monkeypatch, request
 ):
-    monkeypatch.setattr(trainer_explain, "describe_step_time", None)
-    assert explain("trainer", mean_loss, 8)[0] == []
+    lines, log = explain("trainer", mean_loss, 8)
+    assert lines == []
+    assert compiled_step.COMPILING_MESSAGE not in log
     request.getfixturevalue("as_gpus")
     monkeypatch.setattr(trainer_explain, "spans_all_processes", lambda mesh: True)
     ((line,), _) = explain("trainer", mean_loss, 8)
     assert line.endswith("in every process")
+
+
+@pytest.mark.parametrize(
+    ("waits", "is_recomputed", "expected"),
+    [
+        ({"model": 0.07}, False, (0.07, "waiting for communication over model")),
+        ({"stage": 0.07}, False, (0.07, "waiting for communication over stage")),
+        ({"data": 0.015, "fsdp": 0.018}, False, (0.033, "waiting, 18 ms of it for")),
+        ({"data": 0.015}, False, (0.02, "due to matmuls in float32")),
+        ({"data": 0.03}, True, (0.04, "recomputation")),
+    ],
+    ids=["planned axis", "no remedy", "two axes", "little waiting", "recomputed by design"],
+)
+def test_no_loss_is_left_out_of_the_comparison(waits, is_recomputed, expected):
+    matmul = Kernel("dot", "jvp(loss)", "f32[]", "matmul", "f32", 1, 1, 0.04, is_recomputed)
+    communication = []
+    for axis, seconds in waits.items():
+        communication.append(
+            Communication("sum", "all-reduce", 1, seconds, axes=(axis,), waiting_seconds=seconds)
+        )
+    time = StepTime(CHIPS["h100"], (matmul,), tuple(communication))
+    options = SimpleNamespace(remat="auto", accumulate="auto", memory=None, precision=None)
+    options.plans_mesh = True
+    largest = max(step_time.find_time_losses(time, options, []))
+    assert largest.seconds == pytest.approx(expected[0])
+    assert largest.cause.startswith(expected[1])

@@ -167,6 +167,30 @@ def test_a_custom_step(params, codec):
         assert_is_rounded(update, expected)
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("entry", ["trainer", "jit"])
+@pytest.mark.parametrize("num_calls", [1, 2])
+def test_explain_announces_only_what_the_compiled_step_does(entry, num_calls):
+    def siamese_loss(stack, x):
+        def layer(hidden, kernel):
+            return jnp.tanh(hidden @ kernel), None
+
+        return sum(jax.lax.scan(layer, x + call, stack)[0].mean() for call in range(num_calls))
+
+    stack = np.zeros((NUM_LAYERS, WIDTH, WIDTH), np.float32)
+    options = {"mesh": {"data": 2}, "devices": jax.devices()[:2], "compiler_options": OVERLAP}
+    if entry == "trainer":
+        report = jdml.Trainer(stack, siamese_loss, optax.sgd(0.1), BATCH, **options).explain()
+    else:
+        report = jdml.jit(jdml.grad(siamese_loss), **options).explain(stack, BATCH)
+    (line,) = (line for line in report.lines if "scanned layer" in line)
+    if num_calls == 2:
+        assert line.startswith("no scanned layer sends")
+    else:  # Three of four layers of 65,536 bytes are delayed, but a CPU's collectives block.
+        assert "during the backward pass: 196.61 kB of the 262.1" in line
+        assert line.endswith("but no matmul overlaps with them")
+
+
 @pytest.mark.parametrize("check_vma", [True, False])
 def test_a_shard_map_is_split_before_its_last_collective(check_vma):
     mesh = make_mesh({"data": 2}, devices=jax.devices()[:2])

@@ -18,6 +18,7 @@ import jax
 import jax.numpy as jnp
 
 from jdml._typing import PyTree
+from jdml.tracing.scopes import DELAYED_SCOPE
 
 Index = jax.Array | int
 
@@ -54,7 +55,8 @@ def run_delayed_loop(
         # The index is computed and not read from an array, because XLA's GPU compiler fuses
         # kernels that read the same array. All matmuls could then wait for `finish`.
         previous = first + direction * iteration
-        slices = finish(previous, stacks, pending)
+        with jax.named_scope(DELAYED_SCOPE):
+            slices = finish(previous, stacks, pending)
         computed = compute(previous + direction, stacks, carry)
         slices, computed = before_write((slices, computed))
         return set_layer(stacks, slices, previous), *computed
