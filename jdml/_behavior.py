@@ -76,6 +76,9 @@ class TrainerBehavior(_Behavior):
     keeps_annotations = _Since(5)
     """Sharding annotations apply without ``rules=``, also on a mesh with jdml's own axis names."""
 
+    shards_large_state = _Since(6)
+    """Large optimizer state is sharded even if it has no weight's shape, which changes rounding."""
+
 
 class CommandBehavior(_Behavior):
     """The flags of ``jdml train`` and ``jdml finetune``, stored as ``RunMetadata.rules``."""

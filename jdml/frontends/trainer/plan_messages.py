@@ -7,6 +7,7 @@ memory policy before the first step. ``Trainer.explain`` shows all of them.
 import jax
 from jax.sharding import Mesh
 
+from jdml._checks import abridged
 from jdml._typing import PyTree
 from jdml.compiler.costs.chips.device_memory import MemoryBudget
 from jdml.compiler.planning.network import describe_network
@@ -40,6 +41,8 @@ def describe_layout(built: BuiltStep) -> list[str]:
     lines += [*describe_rounds(task), *task.notes, *plan.stages.effects]
     if not task.options.zero:  # ZeRO shards the state further than the plan's specs do.
         lines += describe_unused_fsdp(plan.mesh, plan.specs.value)
+    if paths := built.large_state_paths:
+        lines.append(f"large optimizer state of any shape is sharded too: {abridged(paths, 3)}")
     if plan.stages.value is None:  # A pipeline stacks the layers itself.
         lines += describe_unrolled_layers(task.jaxpr, mesh, is_loss=True)
     return lines

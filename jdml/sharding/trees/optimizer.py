@@ -105,7 +105,7 @@ def zero_specs(
     params = as_pytree(params)
     notes: list[Note] = []
     leaf_specs = [
-        _add_zero_axis(path, get_leaf_shape(leaf), spec, mesh, axis, on_indivisible, notes)
+        add_axis(path, get_leaf_shape(leaf), spec, mesh, axis, on_indivisible, notes)
         for path, leaf, spec in leaves_with_specs(params, param_specs)
     ]
     log_notes(notes)
@@ -184,7 +184,7 @@ def _is_slice(shape: tuple[int, ...], param_shape: tuple[int, ...], spec: P, mes
     )
 
 
-def _add_zero_axis(
+def add_axis(
     path: str,
     shape: tuple[int, ...],
     spec: P,

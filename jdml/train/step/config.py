@@ -169,6 +169,11 @@ class StepConfig:
         return self.behavior is not None and self.behavior.one_message_exchange
 
     @property
+    def shards_large_state(self) -> bool:
+        """Whether optimizer state of any shape is sharded; ``make_step`` only follows its specs."""
+        return self.behavior is not None and self.behavior.shards_large_state
+
+    @property
     def piggybacks_metrics(self) -> bool:
         """Whether the metrics of a shared loss are sent in the same message as the gradients.
 

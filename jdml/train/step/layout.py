@@ -15,12 +15,14 @@ import optax
 from jax.sharding import NamedSharding, PartitionSpec
 
 from jdml._typing import PyTree
+from jdml.compiler.gradient_passes.auto_sharding.weight_sharding import FSDP_AXES, MIN_SIZE
 from jdml.compiler.gradient_passes.fp8_scales import get_fp8_scales
 from jdml.compiler.gradient_passes.frozen import FrozenSplit, split_frozen, unwrap_lookahead
 from jdml.sharding import optimizer_specs
 from jdml.sharding.constrain import remove_spec_axes
 from jdml.sharding.paths import leaves_with_paths
 from jdml.sharding.trees.divisibility import entry_to_axes, fit_spec
+from jdml.sharding.trees.large_state import choose_large_state_specs
 from jdml.sharding.trees.optimizer import zero_specs
 from jdml.sharding.trees.state_specs import extend_specs_to_copies
 from jdml.sharding.user_mesh.explicit import get_array_spec
@@ -44,6 +46,7 @@ class StateShardings:
       param_specs: Specs of the trained parameters.
       zero_specs: ``param_specs`` with the additional sharding that ``zero`` requests.
       opt_specs: Specs of the chain's state.
+      large_state_specs: Those of ``opt_specs`` that mirror no parameter but are sharded, by path.
       model_state_specs: Specs of the model's state.
       frozen_split: Which parameters are frozen; None if none is.
       frozen_specs: Specs of the frozen parameters.
@@ -55,6 +58,7 @@ class StateShardings:
     param_specs: PyTree
     zero_specs: PyTree
     opt_specs: PyTree
+    large_state_specs: dict[str, PartitionSpec]
     model_state_specs: PyTree
     frozen_split: FrozenSplit | None
     frozen_specs: tuple[PartitionSpec, ...]
@@ -121,6 +125,7 @@ def find_layout(
         traced = trace_chain(config, shapes, _get_wire_specs(sharded_specs))
     _check_chain(config, traced)
 
+    opt_specs, large_state_specs = _choose_optimizer_specs(config, traced, sharded_specs)
     model_state_specs = _get_model_state_specs(config, model_state, trained, param_specs)
     model_state_flags = jax.tree.map(lambda _: config.model_state == "local", model_state)
     flags = TrainState(False, traced.params_flags, traced.opt_flags, model_state_flags, False)
@@ -130,7 +135,7 @@ def find_layout(
     state_specs = TrainState(
         step=PartitionSpec(),
         params=param_specs,
-        opt_state=optimizer_specs(traced.opt_state, shapes, sharded_specs, mesh=config.mesh),
+        opt_state=opt_specs,
         model_state=model_state_specs,
         key=PartitionSpec(),
     )
@@ -140,11 +145,42 @@ def find_layout(
         traced=traced,
         param_specs=param_specs,
         zero_specs=sharded_specs,
-        opt_specs=state_specs.opt_state,
+        opt_specs=opt_specs,
+        large_state_specs=large_state_specs,
         model_state_specs=model_state_specs,
         frozen_split=split,
         frozen_specs=() if split is None else split.frozen(specs),
     )
+
+
+def _choose_optimizer_specs(
+    config: StepConfig, traced: TracedChain, param_specs: PyTree
+) -> tuple[PyTree, dict[str, PartitionSpec]]:
+    """Returns ``opt_specs`` and ``large_state_specs`` of :class:`StateShardings`."""
+    mirrored = optimizer_specs(traced.opt_state, traced.shapes, param_specs, mesh=config.mesh)
+    if not config.shards_large_state:
+        return mirrored, {}
+    # A method lays out its own state. Without a path, that may be anywhere in the chain's.
+    method_paths = tuple(f"{method.path or 'opt_state'}/" for method in traced.methods)
+    specs = dict(leaves_with_paths(mirrored))
+    large_shapes = {}
+    for path, leaf in leaves_with_paths(traced.opt_state):
+        is_in_method = f"opt_state/{path}/".startswith(method_paths)
+        if leaf.size >= MIN_SIZE and not any(specs[path]) and not is_in_method:
+            large_shapes[path] = leaf.shape
+    axes = _list_state_axes(config, param_specs)
+    chosen = choose_large_state_specs(large_shapes, traced.shapes, param_specs, config.mesh, axes)
+    return jax.tree.unflatten(jax.tree.structure(mirrored), (specs | chosen).values()), chosen
+
+
+def _list_state_axes(config: StepConfig, param_specs: PyTree) -> list[str]:
+    """Returns the axes of FSDP and of ZeRO, and the others that shard the dims of a weight."""
+    axes = {*FSDP_AXES, *(config.batch_axes if config.zero else ())}
+    for spec in jax.tree.leaves(param_specs):
+        axes.update(jax.tree.leaves(tuple(spec)))
+    # A layer's state belongs on that layer's stage.
+    axes -= {"stage", *entry_to_axes(config.workers)}
+    return [axis for axis, size in config.mesh.shape.items() if axis in axes and size > 1]
 
 
 def _get_wire_specs(specs: PyTree) -> WireSpecs:

@@ -63,6 +63,12 @@ class BuiltStep(PlannedStep):
         one_message = self.step.program.chain.one_message
         return one_message is not None and one_message.is_used
 
+    @property
+    def large_state_paths(self) -> list[str]:
+        """The arrays of the optimizer's state that are sharded, although they mirror no weight."""
+        stacked = self.step.stacking.large_state_paths if self.step.stacking else []
+        return sorted({*self.step.program.layout.large_state_specs, *stacked})
+
     def lower(self) -> jax.stages.Lowered:
         """Lowers the step for the task's batch shapes.
 
@@ -77,7 +83,9 @@ class BuiltStep(PlannedStep):
         return build_step(self.task, plan)
 
     def count_state_and_gradient_bytes(self) -> tuple[int, int]:
-        state = jax.tree.leaves((self.abstract, self.step.frozen_shapes))
+        # While the step runs, a pipeline's stage holds only its own layers.
+        held = self.step.stacking.stack(self.abstract) if self.step.stacking else self.abstract
+        state = jax.tree.leaves((held, self.step.frozen_shapes))
         state_bytes = count_device_bytes([x for x in state if x.sharding.memory_kind != HOST])
         return state_bytes, count_device_bytes(self.abstract.params)
 

@@ -124,6 +124,9 @@ class RunPlanners:
             phrases.append(
                 "the specs are inferred, and the model's annotations apply only with rules="
             )
+        has_large_state = bool(self.new.current.large_state_paths)
+        if not behavior.shards_large_state and has_large_state and has_fixed_layout:
+            phrases.append("optimizer state without a weight's shape is not sharded")
         return phrases
 
     def _make_old_planner(

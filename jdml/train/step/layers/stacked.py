@@ -21,10 +21,12 @@ import jax
 from jax.sharding import NamedSharding
 
 from jdml._typing import PyTree
+from jdml.compiler.gradient_passes.auto_sharding.weight_sharding import MIN_SIZE
 from jdml.compiler.stages.stacked_weights import StackedWeight
 from jdml.compiler.stages.staged_loss import StagedLoss
 from jdml.compiler.step_passes.layer_stacking import LayerSlice, StackInterpreter
 from jdml.sharding.paths import leaves_with_paths
+from jdml.sharding.trees.large_state import find_owner
 from jdml.train.state import TrainState
 from jdml.train.step.program import StepProgram
 
@@ -49,6 +51,10 @@ def get_unstacked_part(state: AnyState) -> TrainState:
     return state.rest if isinstance(state, StackedState) else state
 
 
+_LeavesByParam = dict[str, dict[str, int]]
+"""``{parameter path: {name: leaf index}}``; the same leaf of another layer has the same name."""
+
+
 class _StackGroup(NamedTuple):
     """A stack, and the positions of its layers among the leaves of the state."""
 
@@ -62,36 +68,49 @@ class StateStacker:
     Args:
       abstract: The shapes and shardings of the state.
       stacks: The parameters that the loss stacks.
+      stacks_large_state: Whether to stack also large optimizer state whose paths go on after the
+        parameter's, such as ``statistics/up/0``.
 
     Attributes:
       persistent_stacks: The stacks that stay stacked between steps. A stack is excluded if one of
         its weights occurs twice or is frozen, or if its layers have different optimizers.
+      large_state_paths: The leaves of the optimizer's state that ``stacks_large_state`` has added.
     """
 
-    def __init__(self, abstract: TrainState, stacks: Sequence[StackedWeight]) -> None:
+    def __init__(
+        self, abstract: TrainState, stacks: Sequence[StackedWeight], stacks_large_state: bool
+    ) -> None:
         self._leaves, self._structure = jax.tree.flatten(abstract)
         uses = collections.Counter(path for stack in stacks for path in stack.paths)
         mirrors = _find_mirroring_leaves(abstract)
+        large_state = _find_large_state(abstract) if stacks_large_state else {}
+        paths = [path.removeprefix("opt_state/") for path, _ in leaves_with_paths(abstract)]
+        self.large_state_paths: list[str] = []
         self.persistent_stacks: set[StackedWeight] = set()
         # One group per array of ``StackedState.stacks``: a weight, or one of its optimizer moments.
         self._groups: list[_StackGroup] = []
         for stack in stacks:
-            # For each layer, {prefix: leaf index}, with prefixes like "params" and
-            # "opt_state/0/mu".
-            layer_positions = [mirrors.get(path, {}) for path in stack.paths]
-            layer_types = [
-                {name: self._leaves[i] for name, i in x.items()} for x in layer_positions
-            ]
-            if all(uses[x] == 1 for x in stack.paths) and all(
-                x and x == layer_types[0] for x in layer_types
-            ):
-                self.persistent_stacks.add(stack)
-                for name, leaf in layer_types[0].items():
-                    leaf_stack = dataclasses.replace(
-                        stack, unstacked_spec=leaf.sharding.spec, paths=()
-                    )
-                    self._groups.append(_StackGroup(leaf_stack, [x[name] for x in layer_positions]))
+            groups = self._group_layers(stack, mirrors)
+            if not groups or any(uses[path] > 1 for path in stack.paths):
+                continue
+            self.persistent_stacks.add(stack)
+            large_groups = self._group_layers(stack, large_state)
+            self._groups += groups + large_groups
+            for group in large_groups:
+                self.large_state_paths += [paths[i] for i in group.positions]
         self._in_stacks = {i for group in self._groups for i in group.positions}
+
+    def _group_layers(self, stack: StackedWeight, leaves: _LeavesByParam) -> list[_StackGroup]:
+        """Returns a group for each leaf of a layer, or none unless all layers have equal leaves."""
+        layer_positions = [leaves.get(path, {}) for path in stack.paths]
+        layer_types = [{name: self._leaves[i] for name, i in x.items()} for x in layer_positions]
+        if any(types != layer_types[0] for types in layer_types):
+            return []
+        groups = []
+        for name, leaf in layer_types[0].items():
+            leaf_stack = dataclasses.replace(stack, unstacked_spec=leaf.sharding.spec, paths=())
+            groups.append(_StackGroup(leaf_stack, [x[name] for x in layer_positions]))
+        return groups
 
     def stack(self, state: TrainState) -> StackedState:
         """Converts a state of arrays or shapes to the stacked form.
@@ -168,20 +187,18 @@ def make_stacker(program: StepProgram) -> StateStacker | None:
     is_plain = not config.workers and config.accumulate == 1 and config.optimizer_memory == "device"
     if not (is_plain and isinstance(config.loss_fn, StagedLoss)):
         return None
-    stacking = StateStacker(
-        program.layout.abstract, program.loss.place_pipeline(config.loss_fn).stacks
-    )
+    stacks = program.loss.place_pipeline(config.loss_fn).stacks
+    stacking = StateStacker(program.layout.abstract, stacks, config.shards_large_state)
     return stacking if stacking.persistent_stacks else None
 
 
-def _find_mirroring_leaves(state: TrainState) -> dict[str, dict[str, int]]:
+def _find_mirroring_leaves(state: TrainState) -> _LeavesByParam:
     """Finds the state leaves that correspond to each parameter, such as its Adam moments.
 
-    Returns:
-      ``{parameter path: {prefix: leaf index}}`` for all leaves at ``prefix/parameter path``,
-      including the parameter itself.
+    These are the leaves at ``name/parameter path``, with names like ``opt_state/0/mu``, and the
+    parameter itself.
     """
-    mirrors: dict[str, dict[str, int]] = {path: {} for path, _ in leaves_with_paths(state.params)}
+    mirrors: _LeavesByParam = {path: {} for path, _ in leaves_with_paths(state.params)}
     for position, (path, _) in enumerate(leaves_with_paths(state)):
         names = path.split("/")
         for start in range(1, len(names)):
@@ -189,6 +206,20 @@ def _find_mirroring_leaves(state: TrainState) -> dict[str, dict[str, int]]:
                 mirrors[suffix]["/".join(names[:start])] = position
                 break
     return mirrors
+
+
+def _find_large_state(state: TrainState) -> _LeavesByParam:
+    """Finds the large leaves of the optimizer's state below a parameter's path."""
+    param_paths = dict(leaves_with_paths(state.params))
+    found: _LeavesByParam = collections.defaultdict(dict)
+    for position, (path, leaf) in enumerate(leaves_with_paths(state)):
+        if not path.startswith("opt_state/") or leaf.size < MIN_SIZE:
+            continue
+        is_mirror = any(path.endswith(f"/{param_path}") for param_path in param_paths)
+        if not is_mirror and (owner := find_owner(path, param_paths)):
+            before, _, after = path.rpartition(f"/{owner}/")
+            found[owner][f"{before}/*/{after}"] = position
+    return found
 
 
 @functools.lru_cache(maxsize=256)

@@ -3,8 +3,6 @@
 ``tests/compiler/test_annotations.py`` compares the specs with those of ``jdml.jit``.
 """
 
-from unittest import mock
-
 import jax.numpy as jnp
 import optax
 import pytest
@@ -12,7 +10,6 @@ from flax import nnx
 from jax import P
 
 import jdml
-from jdml._behavior import TrainerBehavior
 from jdml.aggregate import dgc, mean_gradients
 from jdml.communicate import error_feedback
 from jdml.communicate.codecs import int4, int8, power_sgd, top_k
@@ -22,6 +19,7 @@ from jdml.models.adapters.lora import add_lora
 from jdml.sharding import Rules
 from jdml.train.saving.reading import newest_record
 from tests.compiler.annotated_models import SGD, NnxModel, X, get_kernel, make_program, plain_loss
+from tests.support.old_behavior import with_latest_behavior
 from tests.support.two_processes import launch
 
 pytestmark = pytest.mark.usefixtures("without_pictures")
@@ -66,8 +64,7 @@ def test_a_run_gives_the_result_of_a_plain_loop(framework, has_workers, tmp_path
 @pytest.mark.slow
 @pytest.mark.parametrize("frozen", [None, "up/"])
 def test_a_run_of_0_8_resumes_with_inferred_specs(frozen, tmp_path, capsys):
-    # Without its only flag, version 5 does not exist.
-    with mock.patch.object(TrainerBehavior, "keeps_annotations", False):
+    with with_latest_behavior(4):
         make(frozen=frozen).fit([X], tmp_path / "old", 1)
         uninterrupted = make(frozen=frozen).fit([X], tmp_path / "whole", 3)
     capsys.readouterr()
@@ -164,6 +161,7 @@ import sys
 import jax, numpy as np
 jax.config.update("jax_num_cpu_devices", 2)
 import jdml
+from tests.support.old_behavior import with_latest_behavior
 from jdml.runtime.hosts import initialize
 from tests.compiler.annotated_models import SGD, X, get_kernel, make_program, plain_loss
 initialize()
