@@ -7,7 +7,7 @@ import optax
 import pytest
 
 import jdml
-from jdml.aggregate import mean_gradients
+from jdml.aggregate import average_params, mean_gradients
 from tests.support.old_behavior import with_latest_behavior
 from tests.support.plans import step_of
 
@@ -87,6 +87,12 @@ def test_a_device_holds_its_share(tx, mesh, options, num_shards):
     built = step_of(trainer, X)
     assert built.count_state_and_gradient_bytes()[0] == pytest.approx(held, abs=X.nbytes)
     assert_trains_like_optax(trainer, tx)
+
+
+def test_a_method_keeps_the_layout_of_its_state():
+    tx = optax.chain(FLAT, average_params("data", every=2, outer=SHAMPOO))
+    (path,) = step_of(make(tx, {"data": 2, "fsdp": 2}), X).large_state_paths
+    assert path == "0/0/trace"
 
 
 @pytest.mark.parametrize("version", [5, 6])
