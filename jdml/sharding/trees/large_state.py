@@ -20,7 +20,7 @@ from jax.sharding import PartitionSpec as P
 
 from jdml._typing import PyTree
 from jdml.sharding.paths import leaves_with_specs
-from jdml.sharding.trees.divisibility import AnyMesh, Note, entry_to_axes, log_notes
+from jdml.sharding.trees.divisibility import AnyMesh, Note, count_shards, log_notes
 from jdml.sharding.trees.optimizer import add_axis
 
 
@@ -69,7 +69,7 @@ def choose_large_state_specs(
         if owner is None or owner.shape != shape:
             for axis in axes:
                 spec = add_axis(path, shape, spec, mesh, axis, "replicate", notes)
-        if any(map(entry_to_axes, spec)):
+        if any(count_shards(entry, mesh) > 1 for entry in spec):
             specs[path] = spec
     log_notes(notes)
     return specs

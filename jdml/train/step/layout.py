@@ -20,8 +20,8 @@ from jdml.compiler.gradient_passes.fp8_scales import get_fp8_scales
 from jdml.compiler.gradient_passes.frozen import FrozenSplit, split_frozen, unwrap_lookahead
 from jdml.sharding import optimizer_specs
 from jdml.sharding.constrain import remove_spec_axes
-from jdml.sharding.paths import leaves_with_paths
-from jdml.sharding.trees.divisibility import entry_to_axes, fit_spec
+from jdml.sharding.paths import leaves_with_paths, leaves_with_specs
+from jdml.sharding.trees.divisibility import count_shards, entry_to_axes, fit_spec
 from jdml.sharding.trees.large_state import choose_large_state_specs
 from jdml.sharding.trees.optimizer import zero_specs
 from jdml.sharding.trees.state_specs import extend_specs_to_copies
@@ -162,15 +162,17 @@ def _choose_optimizer_specs(
         return mirrored, {}
     # A method lays out its own state. Without a path, that may be anywhere in the chain's.
     method_paths = tuple(f"{method.path or 'opt_state'}/" for method in traced.methods)
-    specs = dict(leaves_with_paths(mirrored))
+    leaves = leaves_with_specs(traced.opt_state, mirrored)
     large_shapes = {}
-    for path, leaf in leaves_with_paths(traced.opt_state):
+    for path, leaf, spec in leaves:
         is_in_method = f"opt_state/{path}/".startswith(method_paths)
-        if leaf.size >= MIN_SIZE and not any(specs[path]) and not is_in_method:
+        is_replicated = all(count_shards(entry, config.mesh) == 1 for entry in spec)
+        if leaf.size >= MIN_SIZE and is_replicated and not is_in_method:
             large_shapes[path] = leaf.shape
     axes = _list_state_axes(config, param_specs)
     chosen = choose_large_state_specs(large_shapes, traced.shapes, param_specs, config.mesh, axes)
-    return jax.tree.unflatten(jax.tree.structure(mirrored), (specs | chosen).values()), chosen
+    specs = [chosen.get(path, spec) for path, _, spec in leaves]
+    return jax.tree.unflatten(jax.tree.structure(mirrored), specs), chosen
 
 
 def _list_state_axes(config: StepConfig, param_specs: PyTree) -> list[str]:
