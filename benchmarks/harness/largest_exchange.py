@@ -50,7 +50,7 @@ def largest(
       batch: Samples per step, on all chips together.
       seq: Tokens per sample.
     """
-    tokens = batch // layout.samples * (seq // layout.seq)
+    tokens = batch // layout.num_batch_shards * (seq // layout.seq)
     elements = {
         "parameters": config.num_layer_params / layout.model,
         "activations": tokens * config.embed_dim,

@@ -149,7 +149,9 @@ def _in_kernels(case: Case, layout: Layout, work: ChipFlops) -> float:
     """FLOPs of fused attention and of experts' products, which the compilers hide in kernels."""
     config = case.config
     if config.attention == "auto":
-        pairs = count_attention_pairs(config, layout, case.seq) * case.batch / layout.samples
+        pairs = (
+            count_attention_pairs(config, layout, case.seq) * case.batch / layout.num_batch_shards
+        )
         scores = pairs * config.num_heads * config.head_dim * config.num_layers / layout.model
         return (4 + 14 + 4 * (config.recomputes == "full")) * scores
     if config.num_experts is None:

@@ -69,7 +69,7 @@ def decoder_step(layout, tx=None, *, chip="h100", seq=256, packed=False, step=No
         **(step or {}),
     )
     where = NamedSharding(mesh, P(("data", *inside)))
-    tokens = jax.ShapeDtypeStruct((2 * layout.samples, seq), jnp.int32, sharding=where)
+    tokens = jax.ShapeDtypeStruct((2 * layout.num_batch_shards, seq), jnp.int32, sharding=where)
     names = ("inputs", "targets", *["segment_ids"] * packed)
     return train.lower(init.abstract(params), dict.fromkeys(names, tokens)), mesh
 

@@ -31,6 +31,8 @@ def test_chunks_are_as_large_as_their_memory_allows(layout):
     largest = max(x.num_bytes for x in results if x.dtype == "f32")
     assert LOGIT_BYTES / 2 < largest <= LOGIT_BYTES
     config = dataclasses.replace(SMALL, **WIDE)
-    case = Case(config, parse_topology("h100:8"), 2 * layout.samples, seq, Algorithm("exact"))
+    case = Case(
+        config, parse_topology("h100:8"), 2 * layout.num_batch_shards, seq, Algorithm("exact")
+    )
     _, logits = case.on_chip(layout).loss_chunks
     assert largest == pytest.approx(4 * logits, rel=0.01)  # pieces of the head are padded

@@ -41,7 +41,7 @@ NEEDED_WAITS = {
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_step(kind):
     topology, layout, axis, changes = KINDS[kind]
-    config, batch, seq = dataclasses.replace(SMALL, **changes), 2 * layout.samples, 512
+    config, batch, seq = dataclasses.replace(SMALL, **changes), 2 * layout.num_batch_shards, 512
     case = Case(config, parse_topology(topology), batch, seq, parse_algorithm("exact"))
     lowered, mesh = planned_step(layout, batch, seq, chip=case.topology.chip.name, **changes)
     compiled, predicted = compile_quickly(lowered), case.predict(layout)

@@ -59,14 +59,14 @@ class Residual(NamedTuple):
 
     Attributes:
       variable: The array's variable, which may belong to a nested jaxpr.
-      has_data: Whether it depends on the data. False for arrays computed from weights alone.
+      is_activation: Whether it depends on the batch, and not on the weights alone.
       calls: The equation that needs the array, followed by the enclosing equations.
       copies: The number of saved copies, one per iteration of the enclosing scans.
       is_recomputed: Whether it exists only while a ``jax.checkpoint`` is being recomputed.
     """
 
     variable: Var
-    has_data: bool
+    is_activation: bool
     calls: tuple[JaxprEqn, ...]
     copies: int = 1
     is_recomputed: bool = False
@@ -84,7 +84,7 @@ def num_bytes(variable: Atom) -> int:
 
 def activation_bytes(residuals: Iterable[Residual]) -> int:
     """Returns the total bytes of the residuals, excluding weights and recomputed arrays."""
-    saved = (x for x in residuals if x.has_data and not x.is_recomputed)
+    saved = (x for x in residuals if x.is_activation and not x.is_recomputed)
     return sum(x.copies * num_bytes(x.variable) for x in saved)
 
 
@@ -227,7 +227,7 @@ def _estimate_body_residuals(
         # Loop-invariant values are saved only once.
         constants = find_dependents(inner.eqns, inner.invars) - find_dependents(inner.eqns, varying)
         for x in (x for group in by_equation for x in group if not x.is_recomputed):
-            is_stacked = x.has_data and x.variable not in constants
+            is_stacked = x.is_activation and x.variable not in constants
             residuals.append(x._replace(copies=x.copies * (length if is_stacked else 1)))
         residuals += find_largest_remat(by_equation)
     if is_full_remat(equation):

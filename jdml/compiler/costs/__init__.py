@@ -7,4 +7,16 @@ Reading order:
 3. ``planned_run`` is the interface of a cost model, and ``traced`` implements it for any loss.
 4. ``search``: the searches for a mesh and for a memory policy. Both take a cost model.
 5. ``compiled`` measures a step by compiling it, and ``schedule`` estimates its time.
+
+Terms, here and in ``planning``:
+
+- A *block* is a range of equations, typically a layer, that can get one ``jax.checkpoint``.
+- A *chunk* is a slice of a huge array, such as the logits, that a loop computes at one time.
+- A *segment* is a run of consecutive layers on one pipeline stage.
+- A *shard* is one device's part of an array.
+- A *fraction* lies between 0 and 1. A *share* is the fraction of a data sheet's speed that a chip
+  is assumed to reach.
+
+Released names keep their words: ``Schedule.chunks`` counts segments, ``pieces`` counts chunks, and
+``dtype_shares`` are fractions.
 """

@@ -7,7 +7,7 @@ the speeds are those of ``schedule.rates``, and the kernels run one after the ot
 
 XLA prefetches nothing across the iterations of a scan, so a transfer can hide only behind the
 kernels of its own layer. If such transfers take the time L and the kernels K, the step waits for
-the share L / (L + K) of them: for little on fast links, and for nearly all on slow ones.
+the fraction L / (L + K) of them: little on fast links, and nearly all on slow ones.
 """
 
 import dataclasses
@@ -56,22 +56,22 @@ def predict_gpu_time(bound: Prediction, work: KernelWork, topology: Topology) ->
         other_seconds=work.other_bytes / rates.memory,
     )
     timed_transfers = [(x, *_time_transfer(x, topology, bound.layout)) for x in bound.exchanges]
-    overlapped_seconds = sum(seconds for transfer, seconds, _ in timed_transfers if transfer.hidden)
-    link_share = overlapped_seconds / ((overlapped_seconds + kernels.kernel_seconds) or 1)
+    hideable_seconds = sum(seconds for transfer, seconds, _ in timed_transfers if transfer.hidden)
+    link_fraction = hideable_seconds / ((hideable_seconds + kernels.kernel_seconds) or 1)
     # However fast the links are, a layer waits for its first weights and its last gradient. Experts
     # are most of a layer's weights and kernels, and need all their weights before they begin.
     overlap = GPU_OVERLAP_WITH_EXPERTS if work.has_experts else GPU_OVERLAP
-    waited_share = max(link_share, 1 - overlap)
+    waited_fraction = max(link_fraction, 1 - overlap)
     exposed_seconds = slow_seconds = 0.0
     for transfer, seconds, is_slow in timed_transfers:
-        waited_seconds = waited_share * seconds if _overlaps(transfer, work) else seconds
+        waited_seconds = waited_fraction * seconds if _overlaps(transfer, work) else seconds
         if is_slow:
             slow_seconds += waited_seconds
         else:
             exposed_seconds += waited_seconds
     return dataclasses.replace(
         kernels,
-        hidden_seconds=(1 - waited_share) * overlapped_seconds,
+        hidden_seconds=(1 - waited_fraction) * hideable_seconds,
         exposed_seconds=exposed_seconds,
         slow_seconds=slow_seconds,
     )

@@ -66,19 +66,21 @@ class Layout:
     def num_batch_shards(self) -> int:
         return self.data * self.fsdp * self.expert
 
-    samples = num_batch_shards  # an older name; it does not count samples
-
     @property
-    def chunks(self) -> int:
-        """Number of *segments* (runs of consecutive layers) per stage; above 1 if interleaved."""
+    def segments_per_stage(self) -> int:
+        """Number of runs of consecutive layers on each stage; above 1 if interleaved."""
         return parse_schedule(self.schedule).chunks
+
+    # Released programs use these names.
+    samples = num_batch_shards
+    chunks = segments_per_stage
 
     def has_sizes(self, sizes: Mapping[str, int]) -> bool:
         return all(getattr(self, axis) == size for axis, size in sizes.items())
 
     def layers_of(self, config: Any) -> int:
         """Returns the number of layers per stage, with every segment padded to the largest."""
-        segments_per_stage = self.chunks if self.stage > 1 else 1
+        segments_per_stage = self.segments_per_stage if self.stage > 1 else 1
         layers_per_segment = math.ceil(config.num_layers / (self.stage * segments_per_stage))
         return segments_per_stage * layers_per_segment
 

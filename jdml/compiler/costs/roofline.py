@@ -6,7 +6,7 @@ Matmuls, memory traffic, the gathering of weights and the exchange of keys in a 
 overlap, so only the slowest of them counts. Other exchanges do not overlap and are added: sums over
 ``model``, whose results the next matmul needs; tokens sent to experts and back; activations sent
 between stages; and the workers' exchange after the backward pass. The bubble is the time that a
-stage waits for others, derived from the ticks of the schedule and the stage's share of the time
+stage waits for others, derived from the ticks of the schedule and the stage's part of the time
 above. The slow network connects TPU slices or GPU nodes. On GPUs, an overlapped exchange uses both
 networks at once, and ``GPU_OVERLAP`` of its time can hide behind the matmuls, or
 ``GPU_OVERLAP_WITH_EXPERTS`` on a mesh with the axis ``expert``.
@@ -27,14 +27,14 @@ from jdml.compiler.costs.layout import Layout
 from jdml.compiler.costs.memory import Memory
 
 GPU_OVERLAP = 0.75
-"""The share of an overlapped exchange that GPUs run beside matmuls.
+"""The fraction of an overlapped exchange that GPUs run beside matmuls.
 
 XLA overlaps nothing across the iterations of a scan, so a layer waits for its first weights and its
-last gradient. ``benchmarks.planning.traffic`` reads the share from compiled schedules.
+last gradient. ``benchmarks.planning.traffic`` reads this from compiled schedules.
 """
 
 GPU_OVERLAP_WITH_EXPERTS = 0.4
-"""The same share with expert parallelism, whose all-to-alls occupy the stream of collectives.
+"""The same fraction with expert parallelism, whose all-to-alls occupy the stream of collectives.
 
 Such a step is memory-bound, so this counts overlap with all kernels; about half is with matmuls.
 """
@@ -84,7 +84,7 @@ class Prediction:
     @property
     def seconds(self) -> float:
         """Time of a step."""
-        return self.beside_seconds + self.wait_seconds + self.bubble_seconds
+        return self.overlapped_seconds + self.wait_seconds + self.bubble_seconds
 
     @property
     def wait_seconds(self) -> float:
@@ -92,9 +92,11 @@ class Prediction:
         return self.exposed_seconds + self.slow_seconds
 
     @property
-    def beside_seconds(self) -> float:
-        """The time of the overlapped work: matmuls, memory traffic and hidden exchanges."""
+    def overlapped_seconds(self) -> float:
+        """The time of the kernels, or of the exchanges that overlap with them if that is longer."""
         return max(self.kernel_seconds, self.hidden_seconds)
+
+    beside_seconds = overlapped_seconds  # Released programs use this name.
 
     @property
     def kernel_seconds(self) -> float:
@@ -129,17 +131,17 @@ def roofline(
 ) -> Prediction:
     """Converts one chip's FLOPs, memory traffic and collectives to times, without a bubble."""
     chip = topology.chip
-    hidden_share = GPU_OVERLAP_WITH_EXPERTS if layout.expert > 1 else GPU_OVERLAP
+    hidden_fraction = GPU_OVERLAP_WITH_EXPERTS if layout.expert > 1 else GPU_OVERLAP
     hidden_seconds = exposed_seconds = slow_seconds = 0.0
     for transfer in exchanges:
         fast_network_seconds, slow_network_seconds = _estimate_transfer_seconds(
             transfer, topology, layout
         )
         if transfer.hidden and topology.is_gpu:  # Both networks run at once, partly overlapped.
-            hidden_seconds += hidden_share * max(fast_network_seconds, slow_network_seconds)
+            hidden_seconds += hidden_fraction * max(fast_network_seconds, slow_network_seconds)
             fast_only_seconds = max(fast_network_seconds - slow_network_seconds, 0)
-            exposed_seconds += (1 - hidden_share) * fast_only_seconds
-            slow_seconds += (1 - hidden_share) * slow_network_seconds
+            exposed_seconds += (1 - hidden_fraction) * fast_only_seconds
+            slow_seconds += (1 - hidden_fraction) * slow_network_seconds
         else:
             hidden_seconds += fast_network_seconds if transfer.hidden else 0
             exposed_seconds += 0 if transfer.hidden else fast_network_seconds
@@ -166,7 +168,7 @@ def get_slow_fraction(transfer: Transfer, topology: Topology, layout: Layout) ->
     if num_slices == 1:
         return 0.0
     num_chips = chips_per_slice * num_slices
-    # The chips of a slice share a ring's traffic to other slices, but not an all-to-all's.
+    # The chips of a slice divide a ring's traffic to other slices, but not an all-to-all's.
     return {
         "neighbour": 1.0,
         "ring": (num_slices - 1) / (num_chips - 1),

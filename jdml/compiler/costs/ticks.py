@@ -64,7 +64,7 @@ class PipelineTicks(NamedTuple):
             sent_bytes=num_runs * self.num_messages * message_bytes,
             times=num_runs * self.num_permutations,
             pattern="neighbour",
-            busy=self.num_messages / self.num_permutations,  # the share in which it sends
+            busy=self.num_messages / self.num_permutations,  # the fraction in which it sends
         )
 
 

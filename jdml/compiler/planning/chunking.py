@@ -1,7 +1,7 @@
 """Finds the numbers of chunks that are worth trying for a task's loss.
 
 Chunking (``jdml.compiler.loss_passes.chunking``) computes a huge intermediate array, such as the
-logits of a large vocabulary, one slice at a time. The planner uses it if rematerialization and
+logits of a large vocabulary, one chunk at a time. The planner uses it if rematerialization and
 micro-batches are slower, or do not save enough memory.
 """
 

@@ -28,7 +28,7 @@ from jdml.compiler.task import NetworkRemedy
 from jdml.sharding.mesh import WORKERS
 
 _NOTABLE_SAVING = 0.2
-"""The share of a step that a remedy must save."""
+"""The fraction of a step that a remedy must save."""
 
 _STEPS_PER_ROUND = 16  # of the suggested local SGD
 
@@ -156,7 +156,8 @@ def _predict_exchange(algorithm: str, run: TracedRun, step: Prediction) -> Predi
 
 def _quantize_weights(run: TracedRun, current: Prediction) -> Iterator[Transfer]:
     """Yields the step's transfers, with FSDP's in int8 instead of the dtype of the matmuls."""
-    itemsize = sum(share * jnp.dtype(name).itemsize for name, share in run.dtype_shares.items())
+    fractions = run.dtype_shares.items()
+    itemsize = sum(fraction * jnp.dtype(name).itemsize for name, fraction in fractions)
     itemsize -= run.float8_share * 2 / 3  # Two of a weight's three transfers already have one byte.
     for transfer in current.exchanges:
         ratio = _INT8_ITEMSIZE / itemsize if transfer.what == "weights" and itemsize else 1

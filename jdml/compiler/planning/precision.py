@@ -18,7 +18,7 @@ from jdml.runtime.warning_categories import NoEffectWarning, NumericalWarning
 from jdml.tracing.primitives import OpKind, get_op_kind
 from jdml.tracing.walk import describe_location, get_dtype, source_line, walk_equations
 
-_MIN_REPORTED_SHARE = 0.25
+_MIN_REPORTED_FRACTION = 0.25
 """A costly dtype is reported if it accounts for at least this fraction of the matmul FLOPs."""
 
 
@@ -115,16 +115,16 @@ def describe_dtype_costs(run: TracedRun, options: PlanOptions) -> list[str]:
     chip = run.topology.chip
     fast_dtype = "bfloat16" if chip.slowness("bfloat16") == 1 else "float16"
     lines = []
-    for dtype, share in run.dtype_shares.items():
+    for dtype, fraction in run.dtype_shares.items():
         costs = []
         slowdown = chip.slowness(dtype)
         if slowdown > 1:
             costs.append(f"{slowdown:g} times the time")
         if dtype == "float32":
             costs.append("twice the memory")
-        if costs and share >= _MIN_REPORTED_SHARE:
+        if costs and fraction >= _MIN_REPORTED_FRACTION:
             lines.append(
-                f"{share:.0%} of the matmuls' work is in {dtype}, for which these devices need "
+                f"{fraction:.0%} of the matmuls' work is in {dtype}, for which these devices need "
                 f"{' and '.join(costs)} of {fast_dtype}; for mixed precision, "
                 f"{_suggest_cast(dtype, fast_dtype, options)}"
             )

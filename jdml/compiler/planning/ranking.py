@@ -77,7 +77,7 @@ def suggest_remedies(
         f"optimizer take about {format_bytes(state_bytes)} per chip"
         f"{_describe_model_axes(run, layout)})"
     )
-    if run.topology.is_gpu and not run.topology.devices:  # Attached GPUs have a fixed share.
+    if run.topology.is_gpu and not run.topology.devices:  # Attached GPUs have a fixed limit.
         option = "--memory-share (jdml train and finetune take 0.9 of a GPU)"
         partial.append(f"a larger {option if run.has_commands else 'memory_share'}")
     if not (sufficient or current.fits):

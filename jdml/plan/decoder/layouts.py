@@ -4,7 +4,7 @@ A layout is valid if its axis sizes multiply to the number of chips, and evenly 
 the model dims that they shard. Each ``_find_*_conflict`` function returns a message or None.
 
 ``layout.seq``, ``layout.model`` and so on are axis sizes, whereas the argument ``seq`` is the
-sequence length. ``layout.chunks`` is the number of segments of layers per pipeline stage.
+sequence length.
 """
 
 import math
@@ -69,10 +69,11 @@ def _find_expert_conflict(layout: Layout, config: TransformerConfig) -> str | No
 def _find_stage_conflict(layout: Layout, config: TransformerConfig) -> str | None:
     if layout.stage == 1:
         return None
-    if config.num_layers < layout.stage * layout.chunks:
+    num_segments = layout.segments_per_stage
+    if config.num_layers < layout.stage * num_segments:
         return (
-            f"stage={layout.stage} with {layout.chunks} chunks each has more segments than "
-            f"num_layers={config.num_layers}; at most {max(config.num_layers // layout.chunks, 1)} "
+            f"stage={layout.stage} with {num_segments} chunks each has more segments than "
+            f"num_layers={config.num_layers}; at most {max(config.num_layers // num_segments, 1)} "
             "stages are possible"
         )
     try:
@@ -170,7 +171,7 @@ def _enumerate_layouts(
         if mesh.stage == 1:
             yield mesh
             continue
-        if config.num_layers % (mesh.stage * mesh.chunks):
+        if config.num_layers % (mesh.stage * mesh.segments_per_stage):
             continue
         local_batch = batch // mesh.num_batch_shards
         counts = [m for m in range(mesh.stage, local_batch + 1) if local_batch % m == 0]

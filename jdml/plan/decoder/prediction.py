@@ -26,7 +26,7 @@ def predict_step(step: ChipStep) -> Prediction:
     # Only the layers' time enters the pipeline bubble. The last stage's work on the loss lengthens
     # the step, but does not count as idle time.
     layer_share = 1 - flops.head / flops.total
-    busy_seconds = (prediction.beside_seconds + prediction.exposed_seconds) * layer_share
+    busy_seconds = (prediction.overlapped_seconds + prediction.exposed_seconds) * layer_share
     forward_seconds = flops.forward / (flops.forward + flops.backward) * busy_seconds
     ticks = get_pipeline_ticks(layout)
     bubble_seconds = ticks.compute_bubble_seconds(forward_seconds, busy_seconds - forward_seconds)

@@ -36,9 +36,10 @@ def assign_stack_layers(
 
 def has_equal_stages(config: TransformerConfig, layout: Layout) -> bool:
     """Checks whether all pipeline segments have the same number of layers of each kind."""
-    if config.num_layers % (layout.stage * layout.chunks):
+    if config.num_layers % (layout.stage * layout.segments_per_stage):
         return False
-    return all(x.equal for x in assign_stack_layers(config, layout.stage, layout.chunks).values())
+    assignments = assign_stack_layers(config, layout.stage, layout.segments_per_stage)
+    return all(x.equal for x in assignments.values())
 
 
 def adapt_config(config: TransformerConfig, layout: Layout) -> TransformerConfig:
@@ -124,7 +125,7 @@ def get_weight_shards(config: TransformerConfig, layout: Layout) -> tuple[Weight
     return _compute_weight_shards(
         config,
         Layout(fsdp=layout.fsdp, model=layout.model, stage=layout.stage, expert=layout.expert),
-        layout.chunks if layout.stage > 1 else 1,
+        layout.segments_per_stage if layout.stage > 1 else 1,
     )
 
 

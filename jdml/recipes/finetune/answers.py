@@ -31,8 +31,8 @@ class Answers:
         self._tokenizer = tokenizer
         self._mesh = layout.mesh
         self._rules = layout.sample_rules
-        # The tokens in one shard of an evaluation batch; `sizes.samples` is the number of shards.
-        self._most_positions = layout.eval_batch // layout.sizes.samples * layout.seq_len
+        # The tokens in one shard of an evaluation batch.
+        self._most_positions = layout.eval_batch // layout.sizes.num_batch_shards * layout.seq_len
         self._prompts: list[np.ndarray] = []
         self._expected: list[str] = []
         # Take evenly spaced documents from the concatenation of the datasets in `parts`.

@@ -3,8 +3,7 @@
 ``Workload.refusal`` runs the checks at the end of this file. Each yields one-line error messages.
 
 Throughout, ``shape`` is the model's configuration, and ``sizes`` has the size of each mesh axis.
-``sizes.samples`` is the number of batch shards, and ``sizes.chunks`` is the number of separate runs
-of layers on each pipeline stage. A *slice* is a group of devices with a fast interconnect.
+A *slice* is a group of devices with a fast interconnect.
 """
 
 import dataclasses
@@ -76,7 +75,7 @@ def with_micro_batches(sizes: plan.Layout, options: LayoutOptions, batch: int) -
 
 def multiple_of(sizes: plan.Layout, options: LayoutOptions) -> int:
     """Returns the number that must divide the global batch: shards times micro-batches."""
-    return sizes.samples * sizes.micro_batches * options.accumulate
+    return sizes.num_batch_shards * sizes.micro_batches * options.accumulate
 
 
 def batch_multiple(
@@ -204,7 +203,8 @@ def _stages(work: Workload, sizes: plan.Layout) -> Iterator[str]:
         return
     shape, option = work.shape, f"--mesh.stage {sizes.stage}"
     if not _stages_fit_model(work, sizes):
-        chunks = f" with {sizes.chunks} chunks on each stage" if sizes.chunks > 1 else ""
+        num_segments = sizes.segments_per_stage
+        chunks = f" with {num_segments} chunks on each stage" if num_segments > 1 else ""
         others = (dataclasses.replace(sizes, stage=n) for n in range(1, shape.num_layers + 1))
         possible = (
             ", ".join(str(one.stage) for one in others if _stages_fit_model(work, one)) or "1"
@@ -232,7 +232,7 @@ def _stages_fit_model(work: Workload, sizes: plan.Layout) -> bool:
     """Checks that each chunk gets a layer, and that unequal stages can shard weights evenly."""
     shape = work.shape
     weight_shards = sizes.stage * (1 if work.options.zero else sizes.fsdp)
-    if shape.num_layers < sizes.stage * sizes.chunks:
+    if shape.num_layers < sizes.stage * sizes.segments_per_stage:
         return False
     return has_equal_stages(shape, sizes) or shape.embed_dim % weight_shards == 0
 

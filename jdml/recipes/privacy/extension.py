@@ -304,7 +304,7 @@ def needed_for(terms: DPConfig, steps: int) -> str:
 def _with_small_micro_batches(job: Job[OptionsT]) -> Job[OptionsT]:
     """Adds micro-batches, so that little padding is computed and per-example gradients fit."""
     layout = job.layout
-    device_batch = layout.batch // layout.sizes.samples  # ``samples`` counts the batch's shards
+    device_batch = layout.batch // layout.sizes.num_batch_shards
     trained_fraction = _SHARE_OF_ADAPTERS if layout.work.adapters else 1
     # The size of one example's float32 gradient on one device.
     gradient_bytes = 4 * trained_fraction * job.model_config.num_params / layout.sizes.model

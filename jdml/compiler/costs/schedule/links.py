@@ -1,6 +1,6 @@
 """Estimates the time of one collective, or of one copy between a GPU and its host.
 
-Collectives are taken to be ideally hierarchical: the GPUs of a node share the transfer between
+Collectives are taken to be ideally hierarchical: the GPUs of a node divide the transfer between
 nodes, and exchange the rest within the node at the same time.
 """
 
@@ -56,7 +56,7 @@ class Links:
         if kind == "ragged-all-to-all":
             output_bytes = frame.look_up(site.operands[1]).num_bytes
             collective = self._without_empty_slots(collective, output_bytes)
-        between_bytes = collective.sent_bytes * self._get_share_between_nodes(collective)
+        between_bytes = collective.sent_bytes * self._get_fraction_between_nodes(collective)
         within_bytes = collective.sent_bytes - between_bytes
         seconds = max(within_bytes / rates.within_node, between_bytes / rates.between_nodes)
         return Communication(
@@ -71,7 +71,7 @@ class Links:
             bytes_between_nodes=between_bytes,
         )
 
-    def _get_share_between_nodes(self, collective: Collective) -> float:
+    def _get_fraction_between_nodes(self, collective: Collective) -> float:
         size = collective.group_size
         if size == 1:
             return 0.0
@@ -80,7 +80,7 @@ class Links:
             return float(num_nodes > 1)
         if collective.kind == "all-to-all":  # Every peer gets different data.
             return (size - size / num_nodes) / (size - 1)
-        return (num_nodes - 1) / (size - 1)  # the share of a ring's hops that change the node
+        return (num_nodes - 1) / (size - 1)  # the fraction of a ring's hops that change the node
 
     def _count_nodes(self, groups: DeviceGroups) -> int:
         """Returns the most nodes that one group spans. A step uses a few groups many times."""

@@ -18,8 +18,8 @@ from jdml.sharding.programs.collectives import get_branches, read_branch_scope, 
 from jdml.sharding.programs.loops import trip_count
 from jdml.tracing.scopes import HUGE_BIAS_BRANCH_NAME
 
-_NOTABLE_SHARE = 0.01
-"""The choice of a branch is reported if it changes the step's time by this share."""
+_NOTABLE_FRACTION = 0.01
+"""The choice of a branch is reported if it changes the step's time by this fraction."""
 
 
 class Prices:
@@ -83,7 +83,7 @@ class Replay:
         unpriced = [kernel.unpriced for kernel in kernels if kernel.unpriced]
         for source in self._unknown_loops:
             unpriced.append(f"the loop {source} of unknown length, of which one iteration counts")
-        if self._seconds_decided_by_data > _NOTABLE_SHARE * self._now:
+        if self._seconds_decided_by_data > _NOTABLE_FRACTION * self._now:
             unpriced.append("conditionals, of which the slowest branch counts")
         if self._omits_huge_bias:
             unpriced.append("the slower attention for a bias that masks all keys of a query")
@@ -142,23 +142,23 @@ class Replay:
 
     def _run_conditional(self, frame: hlo.CallFrame, call: hlo.Instruction, runs: float) -> None:
         branches = [frame.enter(call, name) for name in get_branches(call)]
-        name, shares = read_branch_scope(call)  # the share of runs in each branch, if known
+        name, fractions = read_branch_scope(call)  # the fraction of runs in each branch, if known
         if name == OVERFLOW_BRANCH_NAME:  # A balanced router needs no further round.
             self.run(branches[0], runs)
         elif name == HUGE_BIAS_BRANCH_NAME:  # The masks that jdml has found are not in the bias.
             self._omits_huge_bias = True
             self.run(branches[0], runs)
-        elif shares is None:
+        elif fractions is None:
             durations = [self._time_alone(branch) for branch in branches]
             self._seconds_decided_by_data += runs * (max(durations) - min(durations))
             self.run(branches[durations.index(max(durations))], runs)
         else:
             start = self._now
-            for branch, share in zip(branches, shares, strict=False):
-                self._repeat(branch, share, runs)
+            for branch, fraction in zip(branches, fractions, strict=False):
+                self._repeat(branch, fraction, runs)
             if name == STAGE_BRANCH_NAME:
                 # In branch 0 the stage is idle, while other stages run an average operation.
-                bubble = (self._now - start) * shares[0] / (1 - shares[0])
+                bubble = (self._now - start) * fractions[0] / (1 - fractions[0])
                 self._bubble_seconds += runs * bubble
                 self._now += bubble
 

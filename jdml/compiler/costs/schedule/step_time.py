@@ -146,8 +146,8 @@ class StepTime:
         total = 0.0
         for kernel in self.kernels:
             # One of the five matmuls of attention's backward kernel recomputes the scores.
-            share = 4 / 5 if kernel.kind == "attention backward" else 1
-            total += 0 if kernel.is_recomputed else share * kernel.runs * kernel.flops
+            useful_fraction = 4 / 5 if kernel.kind == "attention backward" else 1
+            total += 0 if kernel.is_recomputed else useful_fraction * kernel.runs * kernel.flops
         return total
 
     @property

@@ -8,7 +8,8 @@ stores 2 × 100 + 2 × 10 MB, and needs 100 MB more while it recomputes a layer.
 unknown primitives is not counted; ``unknown_memory`` detects them.
 
 ``RecomputableBlocks`` is independent of the mesh. ``ActivationMemory`` converts it to per-chip
-bytes for one layout. A residual's ``has_data`` is False if it is computed from weights alone.
+bytes for one layout. Most residuals are activations; the others are weights that were cast or
+gathered. A residual in a scan is saved once per iteration, which its ``copies`` count.
 """
 
 import collections
@@ -22,7 +23,7 @@ from typing import Any, NamedTuple
 from jdml.compiler.analysis.graph import DataflowGraph, GraphArray
 from jdml.compiler.analysis.residuals import Residual, num_bytes
 from jdml.compiler.costs.layout import Layout
-from jdml.compiler.costs.traced.blocks import RecomputableBlocks
+from jdml.compiler.costs.traced.blocks import GroupCheckpoints, RecomputableBlocks
 from jdml.compiler.costs.traced.mixtures import LossMixtures
 from jdml.compiler.gradient_passes.auto_sharding.residual_stream import ResidualStreams
 from jdml.compiler.gradient_passes.auto_sharding.sequence_dims import SequenceDims
@@ -68,22 +69,23 @@ class ActivationMemory:
         return self.layout.num_batch_shards * self.num_micro_batches
 
     def estimate_bytes(self, remat_fraction: float) -> ActivationBytes:
+        """Returns a chip's bytes if this fraction of the blocks is recomputed."""
         # Start with all residuals. Each checkpoint drops its blocks' residuals, and stores their
         # inputs instead, plus the results that its policy keeps.
         stored_bytes = self._bytes_without_remat
         recomputed_bytes = self._count_bytes(self.blocks.user_remat_residuals)
         # Count each checkpoint input once. Blocks may share one, such as an encoder's output.
         bytes_by_input: dict[Any, float] = {}
-        for group, shares, _ in self.blocks.list_checkpoints(remat_fraction):
-            checkpoint_share = sum(shares.values())
+        for checkpoints in self.blocks.list_checkpoints(remat_fraction):
+            group = checkpoints.group
             residual_bytes, largest_block_bytes = self._bytes_by_group[group]
-            stored_bytes -= checkpoint_share * residual_bytes
-            stored_bytes += self._count_kept_bytes(group, shares)
+            stored_bytes -= checkpoints.checkpointed_fraction * residual_bytes
+            stored_bytes += self._count_kept_bytes(checkpoints)
             recomputed_bytes = max(recomputed_bytes, largest_block_bytes)
             for block in group.blocks:
-                for x in block.inputs:
-                    num_copies = checkpoint_share * block.num_runs
-                    bytes_by_input[x.variable] = num_copies * self._count_bytes([x])
+                num_checkpoints = checkpoints.checkpointed_fraction * block.num_runs
+                for saved in block.inputs:
+                    bytes_by_input[saved.variable] = num_checkpoints * self._count_bytes([saved])
         stored_bytes += self.count_split_scan_bytes(remat_fraction)
         return ActivationBytes(stored_bytes + sum(bytes_by_input.values()), recomputed_bytes)
 
@@ -105,17 +107,20 @@ class ActivationMemory:
         It can be negative, because a scan may recompute an array faster than it can store it.
         """
         extra_flops = extra_traffic_bytes = 0.0
-        for group, shares, splits_scan in self.blocks.list_checkpoints(remat_fraction):
+        for checkpoints in self.blocks.list_checkpoints(remat_fraction):
+            group, fraction_by_policy, splits_scan = checkpoints
             cost_by_policy = self.blocks.flops_by_group[group].cost_by_policy
-            extra_flops += sum(share * cost_by_policy[policy] for policy, share in shares.items())
-            checkpoint_share = sum(shares.values())
+            extra_flops += sum(
+                fraction * cost_by_policy[policy] for policy, fraction in fraction_by_policy.items()
+            )
+            checkpointed_fraction = checkpoints.checkpointed_fraction
             residual_bytes, _ = self._bytes_by_group[group]
             elementwise_bytes = residual_bytes - self._kept_bytes_by_group[group]["dots"]
-            extra_traffic_bytes += _PASSES_IF_RECOMPUTED * checkpoint_share * elementwise_bytes
+            extra_traffic_bytes += _PASSES_IF_RECOMPUTED * checkpointed_fraction * elementwise_bytes
             if group.iterations > 1:  # A scan no longer stacks what it recomputes.
                 copied_bytes = self._count_copied_weight_bytes(group) if splits_scan else 0
-                kept_bytes = self._count_kept_bytes(group, shares)
-                stacked_bytes = copied_bytes + kept_bytes - checkpoint_share * residual_bytes
+                kept_bytes = self._count_kept_bytes(checkpoints)
+                stacked_bytes = copied_bytes + kept_bytes - checkpointed_fraction * residual_bytes
                 extra_traffic_bytes += _PASSES_IF_STACKED * stacked_bytes
         # The traffic is per chip and micro-batch, whereas the FLOPs are global.
         num_splits = self.num_batch_splits * self.layout.model * self.layout.seq
@@ -128,9 +133,9 @@ class ActivationMemory:
         groups = [group for group, _, _ in self.blocks.list_checkpoints(remat_fraction)]
         blocks = [block for group in groups for block in group.blocks]
         dropped = {x.variable for block in blocks for x in block.residuals}
-        for group, shares, _ in self.blocks.list_checkpoints(remat_fraction):
+        for group, fraction_by_policy, _ in self.blocks.list_checkpoints(remat_fraction):
             for policy, kept in self.blocks.kept_by_group[group].items():
-                if shares.get(policy):
+                if fraction_by_policy.get(policy):
                     dropped -= {x.variable for x in kept}
         # Live at the peak: saved residuals, checkpoint inputs, and the largest recomputed block.
         live = [x for x in self.blocks.residuals if x.variable not in dropped]
@@ -140,7 +145,7 @@ class ActivationMemory:
         live += max(recomputed, key=self._count_bytes)
         by_name: dict[str, list[Residual]] = collections.defaultdict(list)
         for x in live:
-            if x.has_data:
+            if x.is_activation:
                 line = Path(x.line).name or "an unknown line"
                 by_name[f"{get_dtype(x.variable)}{list(get_shape(x.variable))} at {line}"].append(x)
         named = []
@@ -192,7 +197,7 @@ class ActivationMemory:
             # A loop gathers the weights of one layer at a time, recomputed or not.
             runs_once = group.blocks[0].num_runs == 1
             residuals = self.blocks.residuals_by_group[group]
-            total_bytes = self._count_bytes(x for x in residuals if x.has_data or runs_once)
+            total_bytes = self._count_bytes(x for x in residuals if x.is_activation or runs_once)
             largest_block_bytes = max(self._count_bytes(block.residuals) for block in group.blocks)
             sizes[group] = total_bytes, largest_block_bytes
         return sizes
@@ -209,11 +214,15 @@ class ActivationMemory:
                 sizes[group][policy] = self._count_bytes(saved)
         return sizes
 
-    def _count_kept_bytes(self, group: RematGroup, shares: dict[RematPolicy, float]) -> float:
-        return sum(share * self._kept_bytes_by_group[group][x] for x, share in shares.items())
+    def _count_kept_bytes(self, checkpoints: GroupCheckpoints) -> float:
+        """Returns the residual bytes that a group's checkpoints keep, apart from their inputs."""
+        bytes_by_policy = self._kept_bytes_by_group[checkpoints.group]
+        fractions = checkpoints.fraction_by_policy.items()
+        return sum(fraction * bytes_by_policy[policy] for policy, fraction in fractions)
 
     def _count_copied_weight_bytes(self, group: RematGroup) -> float:
-        weights = (x for block in group.blocks for x in block.residuals if not x.has_data)
+        """Returns a chip's bytes of a scan's stacked weights, which splitting the scan copies."""
+        weights = (x for block in group.blocks for x in block.residuals if not x.is_activation)
         arrays = filter(None, (self.graph.array_by_var.get(x.variable) for x in weights))
         num_elements = sum(
             self.shard_bytes(x) / x.dtype.itemsize / self._count_gathered_shards(x) for x in arrays
@@ -235,7 +244,7 @@ class ActivationMemory:
 
     def _takes_memory(self, residual: Residual) -> bool:
         array = self.graph.array_by_var.get(residual.variable)
-        if residual.has_data:
+        if residual.is_activation:
             return not (self.sharded_experts and array in self.sharded_experts.always_recomputed)
         # Without FSDP a weight is used where it is stored, unless it is cast.
         is_cast = get_dtype(residual.variable) not in self._weight_dtypes
@@ -246,6 +255,7 @@ class ActivationMemory:
         if (array := self.graph.array_by_var.get(residual.variable)) is None:
             return num_bytes(residual.variable)
         # A matmul's input stays gathered, unless a scan stacks it.
-        is_gathered = residual.copies == 1 and array in self.blocks.matmul_inputs
+        is_stacked = residual.copies > 1
+        is_gathered = not is_stacked and array in self.blocks.matmul_inputs
         is_sharded = not is_gathered and self.is_sequence_parallel(array)
         return self.shard_bytes(array) / (self.layout.model if is_sharded else 1)

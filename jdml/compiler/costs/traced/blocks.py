@@ -58,13 +58,18 @@ class GroupCheckpoints(NamedTuple):
     """The checkpoints in a group.
 
     Attributes:
-      shares: The share of the group's blocks that has each policy.
+      fraction_by_policy: The fraction of the group's blocks that has each policy.
       splits_scan: Whether the iterations of a scan are treated differently, which takes two scans.
     """
 
     group: RematGroup
-    shares: dict[RematPolicy, float]
+    fraction_by_policy: dict[RematPolicy, float]
     splits_scan: bool
+
+    @property
+    def checkpointed_fraction(self) -> float:
+        """The fraction of the group's blocks that has a checkpoint, with any policy."""
+        return sum(self.fraction_by_policy.values())
 
 
 class RecomputableBlocks:
@@ -154,11 +159,11 @@ class RecomputableBlocks:
         """Yields the checkpoints of each group that has any."""
         num_chosen_by_group = choose_remat_groups(self.groups, remat_fraction)
         for group in num_chosen_by_group if self.others == "none" else self.groups:
-            chosen_share = num_chosen_by_group.get(group, 0) / group.iterations
-            shares: dict[RematPolicy, float] = {self.policy: chosen_share}
+            chosen_fraction = num_chosen_by_group.get(group, 0) / group.iterations
+            by_policy: dict[RematPolicy, float] = {self.policy: chosen_fraction}
             if self.others != "none":
-                shares[self.others] = shares.get(self.others, 0) + 1 - chosen_share
-            yield GroupCheckpoints(group, shares, splits_scan=0 < chosen_share < 1)
+                by_policy[self.others] = by_policy.get(self.others, 0) + 1 - chosen_fraction
+            yield GroupCheckpoints(group, by_policy, splits_scan=0 < chosen_fraction < 1)
 
     @property
     def remat_fractions(self) -> list[float]:
@@ -169,11 +174,11 @@ class RecomputableBlocks:
     def count_recomputed_flops(self, remat_fraction: float) -> float:
         """Returns the FLOPs of the recomputed blocks on all chips, with their kept attention."""
         total_flops = 0.0
-        for group, shares, _ in self.list_checkpoints(remat_fraction):
+        for group, fraction_by_policy, _ in self.list_checkpoints(remat_fraction):
             flops = self.flops_by_group[group]
-            for policy, share in shares.items():
+            for policy, fraction in fraction_by_policy.items():
                 repeated = flops.repeated_by_dots if policy == "dots" else flops.forward
-                total_flops += share * repeated
+                total_flops += fraction * repeated
         return total_flops
 
     def count_kept_attention_flops(self, remat_fraction: float) -> float:
@@ -181,8 +186,8 @@ class RecomputableBlocks:
         if "attention" not in (self.policy, self.others):
             return 0.0
         return sum(
-            shares["attention"] * self.flops_by_group[group].attention
-            for group, shares, _ in self.list_checkpoints(remat_fraction)
+            fraction_by_policy["attention"] * self.flops_by_group[group].attention
+            for group, fraction_by_policy, _ in self.list_checkpoints(remat_fraction)
         )
 
 

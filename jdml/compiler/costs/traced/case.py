@@ -4,7 +4,7 @@
 and predicts time and memory for any mesh layout from that trace. ``analysis`` caches the results
 that all meshes share. The cost formulas are in ``step``, and in ``stages`` for pipelines.
 
-A *block* is a repeated layer that can be rematerialized; a remat *fraction* is a share of them.
+A *block* is a repeated layer that can be recomputed. The *remat fraction* says how many are.
 """
 
 import collections
@@ -304,7 +304,8 @@ class TracedRun(PlannedRun):
     def _dtype_slowdown(self) -> float:
         """The chip's slowdown factor for the matmuls' dtypes, weighted by their FLOPs."""
         chip = self.topology.chip
-        slowdown = sum(share * chip.slowness(dtype) for dtype, share in self.dtype_shares.items())
+        fractions = self.dtype_shares.items()
+        slowdown = sum(fraction * chip.slowness(dtype) for dtype, fraction in fractions)
         return slowdown - self.float8_share * (1 - 1 / EIGHT_BIT_SPEEDUP)
 
     @functools.cached_property

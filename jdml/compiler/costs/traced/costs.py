@@ -6,7 +6,8 @@ one set of formulas trades off sharding, gradient accumulation and rematerializa
 Micro-batches are chosen only if the split is *exact*, meaning that it reproduces the result of the
 unsplit batch. If a loss mixes examples, exactness can cost extra forward ``passes``, and buffers
 for the whole batch that no split shrinks (``fixed_bytes``). A ``CutReport`` records these costs,
-and takes an additional trace to compute. A *count* is a number of micro-batches.
+and takes an additional trace to compute. A *count* is a number of micro-batches, and a *split*
+is the ``CutReport`` of dividing the batch into them.
 """
 
 import copy

@@ -19,7 +19,7 @@ from jdml.compiler.loss_passes.remat import FractionPolicy, OthersPolicy
 from jdml.compiler.step_plan import NO_REMAT, MemoryPolicy, RematLevel
 
 _MIN_GAIN_OF_MIXING = 0.01
-"""Keeping attention in only some layers, or more in some, must save this share of the step time."""
+"""Keeping attention in only some layers, or more in some, must save this fraction of a step."""
 
 
 class TracedMemoryCosts:
@@ -42,14 +42,16 @@ class TracedMemoryCosts:
         self.model, self.layout, self.state_bytes = model, layout, state_bytes
         self._usable_bytes, self._gradient_bytes = usable_bytes, gradient_bytes
         self._num_chunks = num_chunks
-        self._best_count = functools.cache(self._find_best_count)
+        self._get_best_count = functools.cache(self._find_best_count)
         self._get_run = functools.cache(self._make_run)
-        # Both take the arguments of `_make_run`, and return a dict keyed by `fraction`.
+        # Both take the arguments of `_make_run`, and return a dict by remat fraction.
         self._memories = functools.cache(lambda *x: self._get_run(*x).memory_by_fraction(layout))
         self._slowdowns = functools.cache(lambda *x: self._get_run(*x).slowdown_by_fraction(layout))
 
     def default(self) -> MemoryPolicy:
-        count = self._best_count(self._usable_bytes, more_than=0) or self.model.base_run.accumulate
+        count = (
+            self._get_best_count(self._usable_bytes, more_than=0) or self.model.base_run.accumulate
+        )
         return MemoryPolicy(count, self.remat_levels[0], self._num_chunks)
 
     def policies(
@@ -62,14 +64,18 @@ class TracedMemoryCosts:
         empty if there is none. The level that recomputes most always comes last.
         """
         if after is None:
-            count = self._best_count(capacity_bytes, more_than=0) or self.model.base_run.accumulate
+            count = (
+                self._get_best_count(capacity_bytes, more_than=0) or self.model.base_run.accumulate
+            )
         else:
             failed_count = after.accumulate
-            count = self._best_count(capacity_bytes, failed_count) or self._max_count(failed_count)
+            count = self._get_best_count(capacity_bytes, failed_count) or self._find_max_count(
+                failed_count
+            )
         if not count:
             return []
         policies = [MemoryPolicy(count, level, self._num_chunks) for level in self.remat_levels]
-        policies = [policy for policy in policies if not self._is_needless_mixture(policy)]
+        policies = [policy for policy in policies if not self._mixes_policies_needlessly(policy)]
         last = policies[-1]
         peak_bytes = {policy: self.estimate(policy).peak_bytes for policy in policies}
         # A level is worth trying if it is faster than the last, and smaller than all faster ones.
@@ -84,11 +90,11 @@ class TracedMemoryCosts:
     def estimate(self, policy: MemoryPolicy) -> PolicyEstimate:
         """Estimates the peak memory: at the logits, or early or late in the backward pass."""
         level, gradient_bytes = policy.remat, self._gradient_bytes
-        variant = _get_variant(policy)
-        by_fraction = self._memories(*variant)
+        run_arguments = _get_run_arguments(policy)
+        by_fraction = self._memories(*run_arguments)
         memory = by_fraction[level.fraction]
         no_remat, full_remat = by_fraction[0], by_fraction[max(by_fraction)]
-        activations = self._get_run(*variant).activations(self.layout)
+        activations = self._get_run(*run_arguments).activations(self.layout)
         scale = self.model.base_run.activation_scale
         bytes_at_logits = memory.activations + scale * activations.head_bytes
         # Among identical blocks, the first ones are recomputed. The backward pass reaches them, and
@@ -105,7 +111,7 @@ class TracedMemoryCosts:
         return PolicyEstimate(peak_bytes, self.state_bytes, "none" if level == NO_REMAT else "some")
 
     def slowdown(self, policy: MemoryPolicy) -> float:
-        return self._slowdowns(*_get_variant(policy))[policy.remat.fraction]
+        return self._slowdowns(*_get_run_arguments(policy))[policy.remat.fraction]
 
     def predict_seconds(self, policy: MemoryPolicy) -> float:
         """Predicts the time of a step, so that policies compare across counts and meshes."""
@@ -114,7 +120,7 @@ class TracedMemoryCosts:
 
     def predict_memory(self, policy: MemoryPolicy) -> Memory:
         """Returns the formulas' memory breakdown, without the exact state and gradient sizes."""
-        return self._memories(*_get_variant(policy))[policy.remat.fraction]
+        return self._memories(*_get_run_arguments(policy))[policy.remat.fraction]
 
     def get_run(self, count: int | None = None) -> TracedRun:
         """Returns the run with ``count`` micro-batches, or by default with the user's number."""
@@ -144,7 +150,7 @@ class TracedMemoryCosts:
             "full": full[-1:],
         }[self.model.base_run.remat]
 
-    def _is_needless_mixture(self, policy: MemoryPolicy) -> bool:
+    def _mixes_policies_needlessly(self, policy: MemoryPolicy) -> bool:
         """Checks whether a level with attention is hardly faster than its smaller policy alone.
 
         Two policies split a scan, which takes more memory and compiles the layer twice.
@@ -177,12 +183,12 @@ class TracedMemoryCosts:
             more_than = best.num_micro_batches
         return 0
 
-    def _max_count(self, more_than: int) -> int:
+    def _find_max_count(self, more_than: int) -> int:
         """Returns the largest exact micro-batch count above ``more_than``, or 0."""
         counts = reversed(self.model.list_micro_batch_counts(self.layout))
         return next((x for x in counts if x > more_than and self.model.is_exact(self.layout, x)), 0)
 
 
-def _get_variant(policy: MemoryPolicy) -> tuple[int, FractionPolicy, OthersPolicy]:
+def _get_run_arguments(policy: MemoryPolicy) -> tuple[int, FractionPolicy, OthersPolicy]:
     """Returns what selects a policy's run, which then has the costs of every remat fraction."""
     return policy.accumulate, policy.remat.policy, policy.remat.others

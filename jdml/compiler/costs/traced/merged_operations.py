@@ -63,19 +63,19 @@ class SimilarWeights(NamedTuple):
 
 
 class ModelExchange(NamedTuple):
-    """A collective over ``model``, which the program contains ``copies`` times."""
+    """A collective over ``model``, which the program contains ``num_similar`` times."""
 
     collective: ImpliedCollective
-    copies: int
+    num_similar: int
     is_column_parallel_input: bool  # Only the gradient of such an array is summed.
     recomputation: Recomputation
 
 
 class SimilarMixtures(NamedTuple):
-    """A mixture of experts, which the program contains ``copies`` times."""
+    """A mixture of experts, which the program contains ``num_similar`` times."""
 
     mixture: Mixture
-    copies: int
+    num_similar: int
     recomputation: Recomputation
 
 

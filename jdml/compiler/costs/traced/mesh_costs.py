@@ -88,10 +88,10 @@ class TracedMeshCosts:
 def _bound_finer_pipelines(bound: Prediction, max_count: int) -> Prediction:
     """Returns a lower bound for up to ``max_count`` micro-batches, which shorten idle ticks."""
     layout = bound.layout
-    busy_share = layout.micro_batches / (layout.micro_batches + layout.stage - 1)
+    busy_fraction = layout.micro_batches / (layout.micro_batches + layout.stage - 1)
     return dataclasses.replace(
         bound,
         bubble_seconds=bound.bubble_seconds * layout.micro_batches / max_count,
-        exposed_seconds=busy_share * bound.exposed_seconds,
-        slow_seconds=busy_share * bound.slow_seconds,
+        exposed_seconds=busy_fraction * bound.exposed_seconds,
+        slow_seconds=busy_fraction * bound.slow_seconds,
     )

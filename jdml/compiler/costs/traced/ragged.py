@@ -1,8 +1,9 @@
 """Estimates the extra cost of ragged matmuls, as used in mixtures of experts, on GPUs and CPUs.
 
 A ragged matmul multiplies each row (a token) by the kernel (the weight matrix) of its expert. TPUs
-support it natively. Elsewhere, jdml's *grouped* matmul pads each expert's rows to blocks with a
-fixed number of *slots*, or XLA expands ``jax.lax.ragged_dot`` to a masked dense matmul.
+support it natively. Elsewhere, jdml's *grouped* matmul pads each expert's rows to *expert
+blocks* with a fixed number of *slots*, or XLA expands ``jax.lax.ragged_dot`` to a masked dense
+matmul. These blocks have nothing to do with those of rematerialization.
 """
 
 from typing import NamedTuple

@@ -10,6 +10,7 @@ the schedule's time steps. A stage's buffers have one *slot* for each value that
 
 import dataclasses
 import functools
+import itertools
 import math
 from collections.abc import Iterable, Iterator
 
@@ -67,15 +68,13 @@ class PipelineLayers:
         outside_weights = {
             origin.leaf for origin in map(model.find_origin, model.end_inputs) if origin
         }
-        # A group has layers with equal weight shapes. A column is one input, such as a kernel, in
-        # each of these layers. find_origin traces an input back to its parameter, if any.
-        self.layers_by_weight = {
-            origin.leaf: group.layer_indices
-            for group in model.groups
-            for column in group.columns
-            for origin in map(model.find_origin, column)
-            if origin and origin.leaf not in outside_weights
-        }
+        self.layers_by_weight = {}
+        for group in model.groups:  # The layers of a group have equal weight shapes.
+            for layer_input in itertools.chain.from_iterable(group.columns):
+                # The origin is the parameter that an input was sliced or cast from, if any.
+                origin = model.find_origin(layer_input)
+                if origin and origin.leaf not in outside_weights:
+                    self.layers_by_weight[origin.leaf] = group.layer_indices
         # The layers consist of the matmuls that use their weights, and of everything on a path from
         # these weights to these matmuls.
         downstream = graph.find_dependents(graph.weights[i] for i in self.layers_by_weight)
@@ -93,8 +92,7 @@ class PipelineLayers:
         return list(self.model.message_layout.shapes)
 
     def get_assignment(self, layout: Layout) -> LayerAssignment:
-        segments_per_stage = layout.chunks
-        return assign_layers(len(self.model.layers), layout.stage, segments_per_stage)
+        return assign_layers(len(self.model.layers), layout.stage, layout.segments_per_stage)
 
     def check(self, layout: Layout) -> None:
         """Raises ``ValueError`` if there are too few layers or micro-batches for the stages."""
@@ -142,18 +140,24 @@ def _count_layers_per_stage(assignment: LayerAssignment) -> int:
 
 @dataclasses.dataclass(frozen=True, eq=False)
 class _InFlightActivations(ActivationMemory):
-    """A stage's activations: ``copies`` times one micro-batch's residuals of all layers."""
+    """A stage's activations, for all the micro-batches that it has in flight.
+
+    Attributes:
+      layers: The pipelined layers.
+      in_flight_factor: The layers' residuals on a stage, divided by those that the whole model
+        saves for one micro-batch. A stage with 1/4 of the layers and 4 micro-batches has 1.
+    """
 
     layers: PipelineLayers
-    copies: float
+    in_flight_factor: float
 
     def _count_bytes(self, residuals: Iterable[Residual]) -> float:
         total_bytes = 0.0
         for x in residuals:
             if self.graph.array_by_var.get(x.variable) not in self.layers.arrays:
                 total_bytes += super()._count_bytes([x])
-            elif x.has_data:  # Only activations count; the backward pass gathers weights again.
-                total_bytes += self.copies * super()._count_bytes([x])
+            elif x.is_activation:  # The backward pass gathers the weights again.
+                total_bytes += self.in_flight_factor * super()._count_bytes([x])
         return total_bytes
 
     def _count_copied_weight_bytes(self, group: RematGroup) -> float:
@@ -172,8 +176,7 @@ class PipelineStepCosts(StepCosts):
         layer_flops = self._count_local_flops(layer_matmuls)
         layer_fraction = layer_flops / max(self._count_local_flops(self.merged.matmuls), 1)
         # The work outside the layers lengthens the step, but does not count as idle time.
-        work_seconds = prediction.beside_seconds  # the kernels, with the transfers beside them
-        busy_seconds = (work_seconds + prediction.exposed_seconds) * layer_fraction
+        busy_seconds = (prediction.overlapped_seconds + prediction.exposed_seconds) * layer_fraction
         bubble_seconds = self._ticks.compute_bubble_seconds(busy_seconds / 3, 2 * busy_seconds / 3)
         return dataclasses.replace(prediction, bubble_seconds=bubble_seconds)
 
@@ -182,8 +185,8 @@ class PipelineStepCosts(StepCosts):
         between_stages = self._ticks.predict_transfer(self._message_bytes(codec), self.accumulate)
         transfers = (*super().transfers(algorithm, remat_fraction), between_stages)
         outside_bytes = sum(
-            copies * traffic.stored_bytes
-            for traffic, copies in self._weight_traffic
+            num_similar * traffic.stored_bytes
+            for traffic, num_similar in self._weight_traffic
             if traffic.is_trained and not self._is_in_layers(traffic)
         )
         if not outside_bytes:
@@ -198,7 +201,7 @@ class PipelineStepCosts(StepCosts):
         unpipelined = super().memory(optimizer_copies, remat_fraction)
         num_message_slots = self._ticks.slots["input"] + self._ticks.slots["gradient"]
         residual_bytes = self._in_flight_activations.estimate_bytes(remat_fraction).stored_bytes
-        if not self._recomputed_fraction(remat_fraction):
+        if not self._fraction_repeating_matmuls(remat_fraction):
             residual_bytes *= _UNFUSED_RESIDUAL_FACTOR
         return dataclasses.replace(
             unpipelined,
@@ -213,9 +216,9 @@ class PipelineStepCosts(StepCosts):
         # "kept_for_w" while a schedule such as zero_bubble delays its weight gradient.
         num_slots = self._ticks.slots["kept"] + self._ticks.slots.get("kept_for_w", 0)
         layers_per_segment = self._assignment.size
-        copies = num_slots * layers_per_segment / self._assignment.num_layers
+        factor = num_slots * layers_per_segment / self._assignment.num_layers
         fields = (getattr(self.activations, x.name) for x in dataclasses.fields(ActivationMemory))
-        return _InFlightActivations(*fields, layers=self.layers, copies=copies)  # type: ignore[misc]
+        return _InFlightActivations(*fields, self.layers, factor)  # type: ignore[call-arg]
 
     @property
     def _ticks(self) -> PipelineTicks:

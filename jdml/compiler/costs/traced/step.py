@@ -1,10 +1,19 @@
 """Formulas for the per-chip FLOPs, traffic and memory of a training step with a traced loss.
 
 The weights are assumed to be sharded as by :func:`jdml.sharding.infer_specs`. ``weight_traffic``
-has their collectives. The backward pass takes twice the matmul FLOPs of the forward pass, plus the
-FLOPs of the ``remat_fraction`` of the layers. ``TracedRun`` feeds the results to the roofline
-model. An operation's ``repeats`` are the iterations of its scan, and ``copies`` counts the
-identical layers of a Python loop.
+has their collectives. ``TracedRun`` feeds the results to the roofline model.
+
+Work is counted in *passes*: the forward pass is 1, the backward pass 2, and recomputation adds up
+to 1 more. The ``remat_fraction`` of the layers has one remat policy, and the other layers a second
+one or no checkpoint (see ``blocks``). Three figures follow from that. For example, with ``"full"``
+for half of the layers and ``"dots"`` for the others:
+
+- ``_fraction_with_checkpoint`` is 1. These layers gather their weights again.
+- ``_fraction_repeating_matmuls`` is 0.5. These also repeat the collectives of their matmuls.
+- ``_recomputed_passes`` is a little under 0.5, since the head is not in a layer.
+
+An operation's ``repeats`` are the iterations of its scan, and ``num_similar`` counts the identical
+operations of a Python loop's layers.
 """
 
 import dataclasses
@@ -73,8 +82,8 @@ class StepCosts:
         num_passes = self._cost_in_forward_passes(remat_fraction)
         total_flops = num_passes * forward_flops + recomputed_expert_flops
         # The policy "attention" saves the kernel's FLOPs, but hardly any traffic of a forward pass.
-        if kept_share := self._kept_attention_share(remat_fraction):
-            total_flops -= kept_share * self._count_local_flops(self._attention)
+        if kept_fraction := self._kept_attention_fraction(remat_fraction):
+            total_flops -= kept_fraction * self._count_local_flops(self._attention)
         return total_flops
 
     def padding_flops(self, remat_fraction: float) -> float:
@@ -93,7 +102,7 @@ class StepCosts:
     def kernel_work(self, remat_fraction: float, dtype_slowdown: float) -> KernelWork:
         """Divides the step's work among matmuls, fused attention and other kernels."""
         num_passes = self._cost_in_forward_passes(remat_fraction)
-        num_passes -= self._kept_attention_share(remat_fraction)
+        num_passes -= self._kept_attention_fraction(remat_fraction)
         attention = self._attention
         matmul_flops = self.flops(remat_fraction) - num_passes * self._count_local_flops(attention)
         matmul_flops -= self._count_skipped_flops(remat_fraction)
@@ -117,8 +126,8 @@ class StepCosts:
     def _attention(self) -> list[MatmulOp]:
         return [op for op in self.merged.matmuls if op.visible_share is not None]
 
-    def _kept_attention_share(self, remat_fraction: float) -> float:
-        """Returns the share of all fused attention whose results the policy "attention" keeps."""
+    def _kept_attention_fraction(self, remat_fraction: float) -> float:
+        """Returns the fraction of fused attention whose results the policy "attention" keeps."""
         kept_flops = self.activations.blocks.count_kept_attention_flops(remat_fraction)
         return kept_flops / max(sum(op.flops for op in self._attention), 1)
 
@@ -126,12 +135,12 @@ class StepCosts:
         """Returns the FLOPs of the blocks' last matmuls, which recomputation does not need."""
         blocks = self.activations.blocks
         skipped_flops = 0.0
-        for group, shares, _ in blocks.list_checkpoints(remat_fraction):
+        for group, by_policy, _ in blocks.list_checkpoints(remat_fraction):
             flops = blocks.flops_by_group[group]
-            recomputed_share = shares.get("full", 0) + shares.get("attention", 0)
-            skipped_flops += recomputed_share * (flops.forward - flops.repeated_by_full_remat)
-        skipped_share = skipped_flops / self._global_forward_flops
-        return skipped_share * self._count_local_flops(self.merged.matmuls)
+            repeating_fraction = by_policy.get("full", 0) + by_policy.get("attention", 0)
+            skipped_flops += repeating_fraction * (flops.forward - flops.repeated_by_full_remat)
+        skipped_passes = skipped_flops / self._global_forward_flops
+        return skipped_passes * self._count_local_flops(self.merged.matmuls)
 
     def _count_elementwise_bytes(self, array: GraphArray) -> float:
         """Returns what the kernel moves that writes a matmul's operand, or reads its result."""
@@ -161,8 +170,8 @@ class StepCosts:
 
     def transfers(self, algorithm: Algorithm, remat_fraction: float) -> tuple[Transfer, ...]:
         weights = (
-            (transfer, copies)
-            for traffic, copies in self._weight_traffic
+            (transfer, num_similar)
+            for traffic, num_similar in self._weight_traffic
             for transfer in self._predict_weight_traffic(traffic, remat_fraction)
         )
         transfers = (
@@ -208,9 +217,10 @@ class StepCosts:
     def _cost_in_forward_passes(self, remat_fraction: float) -> float:
         """Returns the total work per micro-batch, in units of one forward pass."""
         # The backward pass costs two forward passes.
-        return self.forward_passes + 2 + self._recomputed_flops_share(remat_fraction)
+        return self.forward_passes + 2 + self._recomputed_passes(remat_fraction)
 
-    def _recomputed_flops_share(self, remat_fraction: float) -> float:
+    def _recomputed_passes(self, remat_fraction: float) -> float:
+        """Returns the FLOPs that jdml's and the user's checkpoints repeat, in forward passes."""
         block_flops = self.activations.blocks.count_recomputed_flops(remat_fraction)
         return (self.merged.user_remat_flops + block_flops) / self._global_forward_flops
 
@@ -249,11 +259,11 @@ class StepCosts:
         repeated_keys = kernel.params["kernel"].repeated_keys
         return HeadPartition.from_shape(batch_and_heads, self.layout.seq, query, repeated_keys)
 
-    def _checkpointed_fraction(self, remat_fraction: float) -> float:
+    def _fraction_with_checkpoint(self, remat_fraction: float) -> float:
         """Returns the fraction of the layers that have a checkpoint with any policy."""
         return remat_fraction if self.activations.blocks.others == "none" else 1.0
 
-    def _recomputed_fraction(self, remat_fraction: float) -> float:
+    def _fraction_repeating_matmuls(self, remat_fraction: float) -> float:
         """Returns the fraction of the layers whose checkpoint runs their matmuls again."""
         return 1.0 if self.activations.blocks.others == "attention" else remat_fraction
 
@@ -265,25 +275,25 @@ class StepCosts:
         for weights in self.merged.weights:
             for is_trained in (True, False):
                 indices = (i for i in weights.indices if self.is_trained[i] == is_trained)
-                if copies := sum(map(self._stage_weight_fraction, indices)):
+                if num_similar := sum(map(self._stage_weight_fraction, indices)):
                     traffic = WeightTraffic(weights, *shared, is_trained, self.has_workers)
-                    kinds.append((traffic, copies))
+                    kinds.append((traffic, num_similar))
         return kinds
 
     def _predict_weight_traffic(
         self, traffic: WeightTraffic, remat_fraction: float
     ) -> Iterator[Transfer]:
-        checkpointed_fraction = self._checkpointed_fraction(remat_fraction)
+        checkpointed_fraction = self._fraction_with_checkpoint(remat_fraction)
         return traffic.predict_sharding(self.forward_passes, checkpointed_fraction)
 
     def _predict_data_traffic(self, algorithm: Algorithm) -> Iterator[Transfer]:
         """Predicts the exchange over ``data``: during the backward pass, and after it."""
         for overlaps in (True, False):
             gradient_bytes = num_calls = 0.0
-            for traffic, copies in self._weight_traffic:
+            for traffic, num_similar in self._weight_traffic:
                 if traffic.overlaps_exchange(algorithm) == overlaps:
-                    gradient_bytes += copies * traffic.count_exchanged_bytes()
-                    num_calls += copies * traffic.count_exchange_calls()
+                    gradient_bytes += num_similar * traffic.count_exchanged_bytes()
+                    num_calls += num_similar * traffic.count_exchange_calls()
             if num_float32s := int(gradient_bytes) // 4:
                 sent_bytes = algorithm.sent_bytes(self.layout.data, [num_float32s])
                 num_calls = max(num_calls, 1) / algorithm.every
@@ -313,21 +323,22 @@ class StepCosts:
             lookups_per_pass += num_lookups
         # The backward pass costs two forward passes, but sends the rows only once.
         num_passes = self.num_micro_batches * (self._cost_in_forward_passes(remat_fraction) - 1)
-        remote_share = 1 - 1 / math.prod(sizes.values())
-        sent_bytes = bytes_per_pass * (num_passes * remote_share)
+        remote_fraction = 1 - 1 / math.prod(sizes.values())
+        sent_bytes = bytes_per_pass * (num_passes * remote_fraction)
         axis, num_calls = "+".join(sizes), num_passes * lookups_per_pass
         return Transfer("routed rows", axis, sent_bytes, times=num_calls, pattern="all-to-all")
 
     def _predict_expert_traffic(self, remat_fraction: float) -> Transfer:
         """Predicts the all-to-alls that send rows to their experts and back."""
+        checkpointed_fraction = self._fraction_with_checkpoint(remat_fraction)
         routed_bytes = num_calls = 0.0
-        for mixture, copies, recomputation in self.merged.mixtures:
-            num_runs = self.num_micro_batches * copies * mixture.matmuls[0].repeats
+        for mixture, num_similar, recomputation in self.merged.mixtures:
+            num_runs = self.num_micro_batches * num_similar * mixture.matmuls[0].repeats
             slots_per_row = self._ragged_overhead(mixture.matmuls[0]).slots_per_row
             # Each array is sent in the forward pass, and its gradient in the backward pass. No
             # checkpoint saves the experts' results, not even with the policy "dots".
             num_passes = self.forward_passes + 1
-            remat_passes = recomputation.repeated_share(self._checkpointed_fraction(remat_fraction))
+            remat_passes = recomputation.count_recomputations(checkpointed_fraction)
             # After grouped matmuls, the experts' devices keep nothing, and need the inputs again.
             input_sends = num_runs * (num_passes + (1 if mixture.is_grouped else remat_passes))
             output_sends = num_runs * (num_passes + remat_passes)
@@ -339,20 +350,23 @@ class StepCosts:
 
     def _recomputed_experts(self, remat_fraction: float) -> Iterator[tuple[MatmulOp, float]]:
         """Yields the matmuls that only expert parallelism recomputes, each with its extra runs."""
-        checkpointed_fraction = self._checkpointed_fraction(remat_fraction)
-        for mixture, copies, recomputation in self.merged.mixtures:
-            counted_share = recomputation.repeated_share(self._recomputed_fraction(remat_fraction))
-            checkpointed_share = recomputation.repeated_share(checkpointed_fraction)
+        checkpointed_fraction = self._fraction_with_checkpoint(remat_fraction)
+        repeating_fraction = self._fraction_repeating_matmuls(remat_fraction)
+        for mixture, num_similar, recomputation in self.merged.mixtures:
+            # `_recomputed_passes` has these runs already.
+            counted_runs = recomputation.count_recomputations(repeating_fraction)
+            # No checkpoint keeps the experts' outputs, and nothing keeps their intermediates.
+            output_runs = recomputation.count_recomputations(checkpointed_fraction)
             for op in mixture.matmuls if mixture.is_grouped else ():
-                recomputed_share = 1 if op.result in mixture.intermediates else checkpointed_share
-                yield op, copies * (recomputed_share - counted_share)  # beyond the usual remat
+                num_runs = 1 if op.result in mixture.intermediates else output_runs
+                yield op, num_similar * (num_runs - counted_runs)
 
     def _predict_model_traffic(self, remat_fraction: float) -> Transfer:
         """Predicts the collectives of tensor parallelism, over ``model``."""
         sent_bytes = total_calls = 0.0
         for exchange in self.merged.model_exchanges:
             collective = exchange.collective
-            num_runs = self.num_micro_batches * exchange.copies * collective.repeats
+            num_runs = self.num_micro_batches * exchange.num_similar * collective.repeats
             num_calls = self._count_equivalent_calls(exchange, remat_fraction) * num_runs
             num_calls *= self._stage_work_fraction(collective.array)
             array_bytes = self._count_sent_bytes(collective.array)
@@ -365,12 +379,15 @@ class StepCosts:
         """Counts a layer's traffic per micro-batch, in all-reduces (or gathers) of the array."""
         collective, _, is_column_parallel_input, recomputation = exchange
         if not is_column_parallel_input:
-            share = recomputation.repeated_share(self._recomputed_fraction(remat_fraction))
-            remat_passes = share if recomputation.backward_needs_it else 0.0
+            repeating_fraction = self._fraction_repeating_matmuls(remat_fraction)
+            remat_passes = recomputation.count_recomputations(repeating_fraction)
+            if not recomputation.backward_needs_it:
+                remat_passes = 0.0
         elif collective.repeats > 1:  # A scan keeps no gathered array.
             remat_passes = 1
         else:
-            remat_passes = recomputation.repeated_share(self._checkpointed_fraction(remat_fraction))
+            checkpointed_fraction = self._fraction_with_checkpoint(remat_fraction)
+            remat_passes = recomputation.count_recomputations(checkpointed_fraction)
         extra_forward_passes = self.forward_passes - 1.0 + remat_passes
         # A matmul's input is summed once, in the backward pass; its result in every forward pass.
         num_sums = 1 if is_column_parallel_input else 1 + extra_forward_passes
@@ -392,8 +409,8 @@ class StepCosts:
         dims, num_shards = self.activations.sequence_dims, self.layout.seq
         if dims is None:
             return
-        # The forward and the backward pass, and the recomputed share of another forward pass.
-        num_passes = self.accumulate * (2 + self._recomputed_flops_share(remat_fraction))
+        # The forward and the backward pass, and the recomputed part of another forward pass.
+        num_passes = self.accumulate * (2 + self._recomputed_passes(remat_fraction))
         attention_bytes = summed_bytes = num_kernels = 0.0
         for op in filter(dims.is_sharded, self.merged.matmuls):
             if heads := self._partition_heads(op, dims):
@@ -436,8 +453,8 @@ class StepCosts:
 
     @functools.cached_property
     def _trained_bytes(self) -> float:
-        return sum(copies * x.stored_bytes for x, copies in self._weight_traffic if x.is_trained)
+        return sum(count * x.stored_bytes for x, count in self._weight_traffic if x.is_trained)
 
     @functools.cached_property
     def _weight_bytes(self) -> float:
-        return sum(copies * x.stored_bytes for x, copies in self._weight_traffic)
+        return sum(count * x.stored_bytes for x, count in self._weight_traffic)

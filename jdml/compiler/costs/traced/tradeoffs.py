@@ -1,7 +1,7 @@
 """Weighs the ways to save memory against each other, by the predicted time of a step.
 
 Each micro-batch repeats FSDP's gathers, and some losses then need a second forward pass.
-Rematerialization repeats the layers. Chunking computes the logits in slices, and repeats their
+Rematerialization repeats the layers. Chunking computes the logits in chunks, and repeats their
 matmul. *Headroom* is memory that stays free in case the estimate is too low. It only avoids another
 compilation, so it is worth very little step time. A *count* is a number of micro-batches.
 """
@@ -103,11 +103,11 @@ def _bound_chunked_seconds(
         return math.inf
     activations = run.activations(layout)
     logits_bytes = activations.shard_bytes(logits.matmul.result)
-    # The second term is their temporaries.
+    # `head_bytes` are the temporaries of the logits.
     saved_bytes = run.activation_scale * (logits_bytes + activations.head_bytes)
     step = _predict_count(model, layout, usable_bytes + saved_bytes, count).prediction
     if not step.fits:
         return math.inf
-    logits_flops_share = logits.matmul.flops / (run.topology.num_chips * step.flops)
-    busy_seconds = step.beside_seconds  # the step's time without waiting for other chips
-    return step.seconds + logits_flops_share * busy_seconds
+    logits_flops_fraction = logits.matmul.flops / (run.topology.num_chips * step.flops)
+    # Chunking repeats the logits' matmul, but none of the waiting for other chips.
+    return step.seconds + logits_flops_fraction * step.overlapped_seconds

@@ -27,9 +27,12 @@ class Recomputation(NamedTuple):
     in_block: bool = False
     backward_needs_it: bool = True
 
-    def repeated_share(self, remat_fraction: float) -> float:
-        """Returns the share of the layers in which a checkpoint computes this array again."""
-        return 1.0 if self.in_checkpoint else remat_fraction * self.in_block
+    def count_recomputations(self, layer_fraction: float) -> float:
+        """Returns how often this array is computed again, on average over the layers.
+
+        ``layer_fraction`` is the fraction of the layers in which jdml's checkpoints drop it.
+        """
+        return 1.0 if self.in_checkpoint else layer_fraction * self.in_block
 
 
 class WeightUse(NamedTuple):

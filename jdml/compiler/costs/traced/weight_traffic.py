@@ -77,8 +77,8 @@ class WeightTraffic:
         num_runs = self.num_micro_batches
         gathered_sizes = self._gathered_sizes
         in_scan = self._num_iterations > 1 and not self._is_gathered_before_loop
-        regathered_share = self.weights.recomputation.repeated_share(checkpointed_fraction)
-        num_gathers = forward_passes + (1 if in_scan else regathered_share)
+        num_regathers = self.weights.recomputation.count_recomputations(checkpointed_fraction)
+        num_gathers = forward_passes + (1 if in_scan else num_regathers)
         # In units of a gather's bytes, a reduce-scatter is 1. CPUs run it as an all-reduce, so 2.
         num_reductions = 2 if self.topology.is_cpu else 1
         if self._is_stationary:
@@ -162,7 +162,7 @@ class WeightTraffic:
         if is_sharded and num_nodes == 1:
             return False
         in_loop = self._num_iterations > 1 or self.num_micro_batches > 1
-        is_layer = self.weights.recomputation.repeated_share(remat_fraction=1) > 0
+        is_layer = self.weights.recomputation.count_recomputations(layer_fraction=1) > 0
         return self.topology.is_gpu and is_layer and not (in_loop or algorithm.averages)
 
     @functools.cached_property

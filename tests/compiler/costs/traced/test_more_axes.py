@@ -74,7 +74,7 @@ def test_a_stage_has_its_share_and_waits_for_the_bubble():
     staged, whole = case.predict(STAGES), case.predict(Layout(data=8))
     assert staged.flops == whole.flops
     assert staged.memory.parameters == whole.memory.parameters / 4
-    busy = staged.beside_seconds + staged.exposed_seconds
+    busy = staged.overlapped_seconds + staged.exposed_seconds
     assert staged.bubble_seconds >= 0.999 * busy * (4 - 1) / 8
     gpipe = case.predict(dataclasses.replace(STAGES, schedule="gpipe"))
     kept = {x: memory.activations for x, memory in case.memory_by_fraction(STAGES).items()}

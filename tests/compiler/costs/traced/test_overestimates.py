@@ -104,4 +104,4 @@ def test_a_recomputed_layer_of_a_scan_stores_only_the_factors_of_gates(is_gated,
     jaxpr = jax.make_jaxpr(lambda *xs: jax.lax.scan(layer, *xs))(BATCH, floats(3, 64, 64)).jaxpr
     residuals = find_largest_remat(estimate_residuals(jaxpr, jaxpr.invars[:1]))
     # The matmuls' inputs and results, and with a gate also its sine.
-    assert sum(x.has_data for x in residuals) == num_arrays
+    assert sum(x.is_activation for x in residuals) == num_arrays
