@@ -45,7 +45,7 @@ def describe_donation(analysis: StepAnalysis, leaves: Collection[int], size: str
     return f"{advice}, if the loop continues with the returned state"
 
 
-def with_donation_advice(error: StepTooLargeError, analysis: StepAnalysis) -> StepTooLargeError:
+def with_step_advice(error: StepTooLargeError, analysis: StepAnalysis) -> StepTooLargeError:
     """Completes an out-of-memory error with the step's batch, and any donation that would help."""
     message = with_examples(str(error), analysis.describe_examples())
     if leaves := list_leaves_to_donate(analysis):

@@ -26,7 +26,7 @@ from jdml.compiler.planning.sharding_plan import choose_sharding
 from jdml.compiler.step_plan import Decision, StepPlan
 from jdml.frontends.custom_step.analysis.dim_sources import DimsKey
 from jdml.frontends.custom_step.analysis.roles import StepAnalysis
-from jdml.frontends.custom_step.donation import with_donation_advice
+from jdml.frontends.custom_step.donation import with_step_advice
 from jdml.frontends.custom_step.options import CALLER, JitOptions
 from jdml.frontends.custom_step.outer_code.precision import describe_outer_precision
 from jdml.frontends.custom_step.outer_code.sites import MergedSites
@@ -180,7 +180,7 @@ def _plan_losses(
                 make_site_task(analysis, site, options), leaves, mesh, store
             )
         except StepTooLargeError as error:
-            raise with_donation_advice(with_outer_advice(error, merged), analysis) from None
+            raise with_step_advice(with_outer_advice(error, merged), analysis) from None
         mesh = plan.mesh  # Later losses must use the mesh of the first.
         losses.append(PlannedLoss(task, plan, costs))
         notes += site_notes

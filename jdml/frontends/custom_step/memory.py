@@ -34,7 +34,7 @@ from jdml.compiler.planning.planned_step import PlannedStep
 from jdml.compiler.planning.revision import build_within_budget
 from jdml.compiler.reports.messages import describe_memory
 from jdml.compiler.step_plan import Decision, MemoryPolicy, RematLevel, StepPlan
-from jdml.frontends.custom_step.donation import with_donation_advice
+from jdml.frontends.custom_step.donation import with_step_advice
 from jdml.frontends.custom_step.layout import PlannedLoss, with_outer_advice, with_written_losses
 from jdml.frontends.custom_step.options import CALLER
 from jdml.frontends.custom_step.outer_code.sites import MergeMismatchError
@@ -113,7 +113,7 @@ def check_state_fits(signature: ProgramSignature) -> None:
             f"{CALLER}: on {format_mesh(mesh)}, the state takes {format_bytes(size)} of a device, "
             f"which may use {format_bytes(limit)}. {remedy}."
         )
-        raise with_donation_advice(error, analysis)
+        raise with_step_advice(error, analysis)
 
 
 def _count_state_bytes(signature: ProgramSignature) -> int:
@@ -217,7 +217,7 @@ def _search_with_alternative(
         with contextlib.suppress(StepTooLargeError):
             if alternative := _find_alternative(signature):
                 return _search_policy(_build_baseline(alternative), budget, log)
-        raise with_donation_advice(error, signature.layout.analysis) from None
+        raise with_step_advice(error, signature.layout.analysis) from None
 
 
 def _search_policy(
@@ -309,9 +309,9 @@ def _search_each_loss(
 def _as_baseline(program: CustomProgram, loss: PlannedLoss) -> Baseline[_Candidate]:
     task, plan, costs = loss
     layout = plan_to_layout(plan)
-    # `layout.samples` counts the shards of the batch. If it is replicated, they are left out.
-    if task.batch_size % layout.samples:
-        devices = costs.devices[: len(costs.devices) // layout.samples]
+    # If the batch is replicated, the cost models leave out its axes.
+    if task.batch_size % layout.num_batch_shards:
+        devices = costs.devices[: len(costs.devices) // layout.num_batch_shards]
         costs = TaskCosts(costs.task, devices, task.options.remat)
         layout = dataclasses.replace(layout, data=1, fsdp=1)
     return Baseline(_Candidate(task, plan, program), costs, layout)

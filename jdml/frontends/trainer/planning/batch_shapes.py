@@ -86,8 +86,7 @@ def plan_step_for_shapes(
 
     layout, devices = plan_to_layout(plan), costs.devices
     if not is_even:  # The batch is replicated, so model the mesh without its batch axes.
-        # ``layout.samples`` is the number of shards of the batch.
-        devices = devices[: len(devices) // layout.samples]
+        devices = devices[: len(devices) // layout.num_batch_shards]
         layout = dataclasses.replace(layout, data=1, fsdp=1, expert=1)
 
     def search(options: TrainerOptions) -> BuiltStep:
