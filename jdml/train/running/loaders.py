@@ -7,6 +7,7 @@ The training loop needs ``next(data)``, ``data.state()`` and ``data.restore(stat
 The user's iterable is called the *source*. A saved *position* has one entry per process, with the
 epoch, the numbers of batches and examples read, and the source's native state if it has one. In an
 entry, ``position`` and ``arrays`` encode that native state, and ``rows`` is the largest batch size.
+A stream with a shuffle buffer adds ``ends_epoch`` after its last batch, when the buffer is empty.
 """
 
 import base64
@@ -29,6 +30,7 @@ from jdml.sharding.user_mesh.caller import call_in_callers_mesh
 from jdml.train.running.batch_arrays import as_arrays, copy_buffers
 from jdml.train.running.numbered_batches import NumberedBatches, check_batch_function
 from jdml.train.running.short_batches import ShortBatchPolicy
+from jdml.train.running.shuffle_buffers import find_shuffle_buffer_size, warn_of_lost_buffer
 from jdml.train.running.source_epochs import SourceEpochs
 from jdml.train.running.sources import (
     BatchFingerprint,
@@ -121,6 +123,7 @@ class ResumableLoader:
         self._num_to_skip = 0  # batches that a resumed source must still reread and discard
         self._num_examples = 0  # examples read in this epoch
         self._examples_to_skip = 0  # in the next batch, after the batch size has changed
+        self._ends_epoch = False  # whether a shuffled stream has no further batch in this epoch
         self._peeked: _PeekedBatch | None = None  # read from the source, but not yet counted
         # The very first batch, until a second is read, so that a restore can put it back.
         self._first_batch: PyTree = None
@@ -139,6 +142,7 @@ class ResumableLoader:
             self.kind = "index" if is_sequence else "plain"
             if hasattr(self._iterator, "get_state"):
                 self.kind = "get_state"
+        self._buffer_size = find_shuffle_buffer_size(source) if self.kind == "state_dict" else 0
         is_stream = self.kind == "state_dict" and self.length is None
         if is_stream or (self.kind == "get_state" and self._iterator is source):
             self.start = fingerprint.summary({"state": repr(self._get_source_state())})
@@ -206,7 +210,7 @@ class ResumableLoader:
                 self._set_source_state(self._peeked.position)
             self._epoch, self._num_in_epoch, self._num_examples = epoch, 0, 0
             self._restored_state = self._peeked = None
-            self._num_to_skip = 0
+            self._num_to_skip, self._ends_epoch = 0, False
             self._begin_epoch()
 
     def _begin_epoch(self) -> None:
@@ -229,6 +233,9 @@ class ResumableLoader:
             shape = policy.get_shape(batch)
             self._num_in_epoch += 1
             self._num_examples += shape.batch_size
+            if self._buffer_size:  # Its state does not show whether the buffer is empty.
+                batch = copy_buffers(batch)
+                self._ends_epoch = policy.is_last_used(shape, self.peek())
             if num_consumed := self._examples_to_skip:
                 self._examples_to_skip = 0
                 return policy.take_examples(batch, np.arange(num_consumed, shape.batch_size))
@@ -319,6 +326,8 @@ class ResumableLoader:
         counts: dict[str, Any] = self.short_batches.state()
         counts |= {"epoch": self._epoch, "batches": num_read, "examples": self._num_examples}
         counts |= {"length": self.length, "start": self.start, "first": self.first}
+        if self._ends_epoch:
+            counts["ends_epoch"] = True
         # A list may be modified later, so its batches are fetched now but only hashed on a save.
         list_batches = {}
         if is_list(source) and 0 < num_read <= len(source):
@@ -422,6 +431,10 @@ class ResumableLoader:
     def _load(self, saved: Mapping[str, Any]) -> None:
         self._load_counts(saved)
         self._set_source_state(_unpack_source_state(saved))
+        self._ends_epoch = saved.get("ends_epoch", False)
+        has_read_batches = saved.get("batches", 1) > 0  # Version 1 may lack the count.
+        if self._buffer_size and has_read_batches and not self._ends_epoch:
+            warn_of_lost_buffer(self.name, self._buffer_size, self._epoch)
 
     def _load_counts(self, saved: Mapping[str, Any]) -> None:
         self._epoch, self._num_in_epoch = saved["epoch"], saved.get("batches", 0)

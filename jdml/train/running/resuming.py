@@ -23,6 +23,11 @@ from jdml.train.running.settings import SaveSettings
 from jdml.train.running.source_changes import SourceChange, find_source_change
 from jdml.train.step.compiled import TrainStep
 
+_RESHUFFLE_NOTE = (
+    ". After a new shuffle, this epoch repeats some examples and skips others; for an exact "
+    "resume, use DistributedSampler, whose order depends only on the epoch, or StatefulDataLoader"
+)
+
 
 class _EpochLengths(NamedTuple):
     """The steps per epoch at the checkpoint, and from now on."""
@@ -208,6 +213,10 @@ def _resume_loader(
         if local_change.is_rebatched:
             where = f"after {counted(saved['batches'], 'batch', 'batches')}"
             loader.short_batches.reset_sizes()
+        # Such a loader skips a number of batches, which after a new shuffle are other ones.
+        is_within_epoch = 0 < saved["batches"] != saved["length"]
+        if loader.kind == "plain" and is_within_epoch and any(x.has_other_first for x in changes):
+            where += _RESHUFFLE_NOTE
         if saved["size_varies"]:  # a new batch size is expected, so it is not reported
             loader.saved_batch_sizes = set()
     if local_change.first is not None:

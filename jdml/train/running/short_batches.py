@@ -121,6 +121,14 @@ class ShortBatchPolicy:
             }
             self.size_varies = not is_remainder
 
+    def is_last_used(self, shape: BatchShape, following: PyTree | None) -> bool:
+        """Returns whether a batch is followed by nothing, or by a remainder that is dropped."""
+        if following is None:
+            return True
+        next_shape = self.get_shape(following)
+        is_short = next_shape.length == shape.length and next_shape.batch_size < shape.batch_size
+        return is_short and not (self.counts_epochs or self.size_varies)
+
     @property
     def _detects_varying_size(self) -> bool:
         return self.step_takes is not None and self.size_varies is False

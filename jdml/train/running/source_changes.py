@@ -23,6 +23,7 @@ class SourceChange(NamedTuple):
       is_rebatched: Whether the batch size has changed.
       is_known_data: Whether there is positive evidence that the examples are the same.
       first: The fingerprint of the first batch, if that could be read.
+      has_other_first: Whether the epoch is known to start with another example than before.
     """
 
     differences: str = ""
@@ -30,6 +31,7 @@ class SourceChange(NamedTuple):
     is_rebatched: bool = False
     is_known_data: bool = False
     first: BatchFingerprint | None = None
+    has_other_first: bool = False
 
 
 def find_source_change(loader: ResumableLoader, saved: Mapping[str, Any]) -> SourceChange:
@@ -86,7 +88,14 @@ def find_source_change(loader: ResumableLoader, saved: Mapping[str, Any]) -> Sou
         or (is_list_source and same_examples is False)
     )
     is_known_data = bool(same_examples) and not dataset_size_changed
-    return SourceChange("; ".join(differences), is_other_data, is_rebatched, is_known_data, current)
+    return SourceChange(
+        "; ".join(differences),
+        is_other_data,
+        is_rebatched,
+        is_known_data,
+        current,
+        same_examples is False,
+    )
 
 
 def _can_peek(loader: ResumableLoader, saved: Mapping[str, Any]) -> bool:

@@ -10,8 +10,10 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
+from datasets.distributed import split_dataset_by_node
 from rich.console import Console
 
+from jdml import DataWarning
 from jdml.aggregate import mean_gradients
 from jdml.sharding import make_mesh
 from jdml.train import Checkpointer, fit, make_step, read_metrics, run
@@ -114,6 +116,61 @@ def test_a_stateful_data_loader_resumes_in_any_epoch(num_workers):
     batches = assert_resumes(lambda: of_torchdata(num_workers), (2, 5, 7), 12)
     assert [x.dtype for x in batches[0]] == [np.int64, jnp.bfloat16]
     assert not np.array_equal(batches[0][0], batches[5][0])
+
+
+ROWS = datasets.Dataset.from_dict({"x": NUMBERS.tolist()})
+
+
+def shuffled(size=48, buffer_size=1000):
+    return ROWS.take(size).to_iterable_dataset(2).shuffle(seed=0, buffer_size=buffer_size)
+
+
+def of_shuffled_torchdata():
+    loader = pytest.importorskip("torchdata.stateful_dataloader").StatefulDataLoader
+    return loader(shuffled(), 8)
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:.*set_vital")
+@pytest.mark.parametrize(
+    ("make", "last"),
+    [
+        (lambda: shuffled().batch(8), 6),
+        (lambda: shuffled(44).map(dict).batch(8), 5),  # The short sixth batch is dropped.
+        (lambda: split_dataset_by_node(shuffled(), 0, 2).batch(4), 6),
+        (
+            lambda: datasets.interleave_datasets([ROWS.to_iterable_dataset(), shuffled()]).batch(
+                16
+            ),
+            5,
+        ),
+        pytest.param(of_shuffled_torchdata, 6, marks=pytest.mark.peers),
+    ],
+    ids=["batched", "mapped", "split", "interleaved", "loader"],
+)
+def test_a_shuffled_stream_warns_unless_its_epoch_had_ended(make, last):
+    assert_resumes(make, (0, last), last + 2)
+    first = make_resumable(make())
+    for _ in range(last - 1):
+        next(first)
+    with pytest.warns(DataWarning, match=r"\(buffer_size=1000\). Epoch 1 may skip .*Grain"):
+        make_resumable(make()).restore(first.state())
+
+
+@pytest.mark.slow
+def test_the_advice_for_a_shuffled_stream_resumes_exactly():
+    assert_resumes(lambda: ROWS.shuffle(seed=0).to_iterable_dataset(2).batch(8), (3, 9), 12)
+    assert_resumes(lambda: shuffled(buffer_size=1).batch(8), (3,), 6)
+
+
+@pytest.mark.slow
+def test_fit_warns_of_a_lost_shuffle_buffer(made, tmp_path):
+    init, step = made
+    with Checkpointer(tmp_path) as saved:
+        options = {"mesh": step.mesh, "checkpointer": saved}
+        state, _ = fit(step, init(np.float32(0)), shuffled().batch(8), 3, **options)
+        with pytest.warns(DataWarning, match="shuffle buffer"):
+            state, _ = fit(step, state, shuffled().batch(8), 4, **options)
 
 
 def test_fit_goes_on_from_the_position_in_its_checkpoint(made, tmp_path):

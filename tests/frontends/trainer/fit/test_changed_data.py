@@ -129,7 +129,7 @@ def test_a_new_dataset_starts_at_its_first_batch_and_a_longer_one_continues(
     [
         (as_list, None, 100, "so the data starts at its first batch"),
         (as_list, False, 104, "continues after 4 examples"),
-        (Loader, None, 104, "other examples, or a new shuffle"),
+        (Loader, None, 104, "a new shuffle), and continues after 4 examples of epoch 1. After a"),
         (Stateful, None, 104, "If it is a new dataset, pass restart_data=True"),
         (Stateful, True, 100, "starts at its first batch"),
     ],
@@ -179,3 +179,20 @@ def test_workers_fill_such_batches_with_the_fewest_rows(tmp_path, capsys):
     trainer = jdml.Trainer(np.float32(0), with_rows, optimizer, batches[0], mesh={"data": 2})
     assert [row["rows"] for row in trainer.fit(iter(batches), tmp_path, 2).rows] == [8, 4]
     assert "padded with copies" in capsys.readouterr().out
+
+
+def test_a_shuffled_stream_warns_only_within_an_epoch(tmp_path):
+    def fit(**options):
+        rows = datasets.Dataset.from_dict({"x": DATA}).to_iterable_dataset()
+        stream = rows.shuffle(seed=0).with_format("numpy").batch(4)
+        trainer.fit(stream, tmp_path, steps_per_epoch=6, **options)
+
+    def stream_loss(w, batch):
+        return loss_fn(w, batch["x"])
+
+    example = {"x": DATA[:4]}
+    trainer = jdml.Trainer(np.float32(0), stream_loss, optax.sgd(0.1), example, mesh={"data": 1})
+    fit(epochs=1)
+    fit(epochs=2, between=stop_at(9))
+    with pytest.warns(jdml.DataWarning, match="Epoch 2 may skip"):
+        fit(epochs=2)
