@@ -13,7 +13,7 @@ from jax.sharding import PartitionSpec as P
 from jdml._typing import PyTree
 from jdml.sharding.constrain import remove_spec_axes
 from jdml.sharding.rules import Rules
-from jdml.sharding.specs import AnnotatedLeaf, align_names, named_leaves
+from jdml.sharding.specs import AnnotatedLeaf, align_names, check_not_string, named_leaves
 from jdml.sharding.trees.divisibility import entry_to_axes, fit_spec, get_leaf_shape
 
 
@@ -58,13 +58,16 @@ class AnnotationReader:
         """
         if not leaf.names:
             return None
+        axis_rules = (*leaf.axis_rules, *self._axis_rules)
+        rules_table = self._rules.table if self._rules else ()
+        check_not_string(leaf, path, [*self._mesh.shape, *dict(axis_rules), *dict(rules_table)])
         shape = get_leaf_shape(leaf.value)
         siblings = self._shapes_by_module[leaf.module]
         names = align_names(path, shape, leaf.names, leaf.origin, siblings)
         if self._rules is not None and self._rules.knows_any(names):
             spec = self._rules.spec(names, self._mesh.axis_names)
         else:
-            spec = _resolve_logical_names(names, (*leaf.axis_rules, *self._axis_rules))
+            spec = _resolve_logical_names(names, axis_rules)
         named = set(list_spec_axes(spec))
         self.read_names |= named
         unknown = named - set(self._mesh.shape)
@@ -79,7 +82,9 @@ class AnnotationReader:
             raise ValueError(f"{path}: {spec} names an axis twice; give each axis to one dim")
         if P.UNCONSTRAINED in spec:
             raise ValueError(f"{path}: {spec} leaves a dim open; name an axis for it, or None")
-        return fit_spec(path, shape, spec, self._mesh)
+        return fit_spec(
+            path, shape, spec, self._mesh, how_to_replicate="by annotating it with None"
+        )
 
     def read_result_specs(self, skip: Container[int] = ()) -> dict[int, P]:
         """Returns leaf index → spec for the results of a step, such as a model that it creates."""

@@ -21,6 +21,7 @@ was stacked. ``...`` among the names makes the assignment explicit: ``(..., "emb
 
 import logging
 import math
+from collections.abc import Iterable
 from typing import Any, Literal, NamedTuple
 
 import jax
@@ -117,6 +118,7 @@ class AnnotatedLeaf(NamedTuple):
     """A leaf, the names of its dims if it has any, and the source of these names.
 
     ``axis_rules`` are an NNX variable's own ``sharding_rules``, from logical names to mesh axes.
+    ``is_string`` says that the annotation is one string, whose letters Flax takes for the names.
     """
 
     path: str
@@ -124,10 +126,24 @@ class AnnotatedLeaf(NamedTuple):
     names: Names | None
     origin: NameOrigin = "path"
     axis_rules: tuple[Any, ...] = ()
+    is_string: bool = False
 
     @property
     def module(self) -> str:
         return self.path.rpartition("/")[0]
+
+
+def check_not_string(leaf: AnnotatedLeaf, path: str, known_names: Iterable[str]) -> None:
+    """Raises ``ValueError`` if an annotation is a word, and not letters that name axes, as "xy"."""
+    letters = leaf.names or ()
+    if not leaf.is_string or len(letters) < 2 or not set(letters).isdisjoint(known_names):
+        return
+    word = "".join(letters)
+    example = (*[None] * (len(get_leaf_shape(leaf.value)) - 1), word)
+    raise ValueError(
+        f"{path}: the annotation is the string {word!r}; write a tuple with one name or None per "
+        f"dim, such as {example}"
+    )
 
 
 def specs(
@@ -264,9 +280,11 @@ def named_leaves(tree: PyTree) -> list[AnnotatedLeaf]:
         names = _get_dim_names(node) if len(inside) == 1 else None
         metadata = node.get_metadata() if isinstance(node, nnx.Variable) else {}
         axis_rules = tuple(metadata.get("sharding_rules") or ())
+        is_string = isinstance(_get_annotation(node), str)
+        origin = _get_name_origin(node)
         for sub, value in inside:
             where = path if sub == "<root>" else f"{path}/{sub}"
-            leaves.append(AnnotatedLeaf(where, value, names, _get_name_origin(node), axis_rules))
+            leaves.append(AnnotatedLeaf(where, value, names, origin, axis_rules, is_string))
     return leaves
 
 
@@ -293,7 +311,7 @@ def _apply_rules(
 def _leaf_spec(
     leaf: AnnotatedLeaf, mesh: AnyMesh, rules: Rules, notes: list[Note], module: list[Shape]
 ) -> P:
-    path, value, names, origin, _ = leaf
+    path, value, names, origin, *_ = leaf
     shape = get_leaf_shape(value)
     if origin != "rng" and rules.patterns and math.prod(shape) > 1:
         match = rules.match(path)
@@ -309,6 +327,8 @@ def _leaf_spec(
         return _infer_fsdp_spec(path, shape, mesh, rules, notes) if large else P()
     if not names:
         return P()
+    if origin != "path":
+        check_not_string(leaf, path, [*mesh.axis_names, *dict(rules.table)])
     names = align_names(path, shape, names, origin, module)
     try:
         spec = rules.spec(names, mesh.axis_names)
@@ -342,14 +362,20 @@ def _get_name_origin(box: Any) -> NameOrigin:
     return "nnx" if isinstance(box, nnx.Variable) else "linen"
 
 
+def _get_annotation(box: Any) -> Any:
+    """Returns the annotation of a Linen box or of an NNX variable as it was written, or None."""
+    if isinstance(box, nnx.Variable):
+        return box.get_metadata().get("out_sharding")
+    return getattr(box, "names", None)
+
+
 def _get_dim_names(box: Any) -> Names | None:
     """Returns the dim names in a Linen box or in the metadata of an NNX variable."""
+    given = _get_annotation(box)
     if not isinstance(box, nnx.Variable):
-        given = getattr(box, "names", None)
         return None if given is None else tuple(given)
     if isinstance(box, nnx.RngState):
         return ()
-    given = box.get_metadata().get("out_sharding")
     given = given.spec if isinstance(given, NamedSharding) else given
     if given is None:
         return None

@@ -9,6 +9,7 @@ from jax import P
 
 import jdml
 from jdml.aggregate import mean_gradients
+from jdml.sharding import Rules
 from jdml.sharding.paths import as_pytree
 from tests.compiler.annotated_models import SGD, X, get_kernel, make_program
 
@@ -32,7 +33,8 @@ CASES = {
     "logical": (("embed", "mlp"), {"mesh": SIZES}, None, UNKNOWN),
     "partly logical": (("model", "mlp"), {"mesh": SIZES}, P("model", None), DROPPED),
     "missing axis": (("model", None), {}, None, UNKNOWN),
-    "indivisible": (("data", None), {"mesh": {"data": 3, "model": 2}}, None, MISFIT),
+    "indivisible": (("data", None), {"mesh": {"data": 3, "model": 2}}, None, "annotating it"),
+    "string": ("model", {"mesh": SIZES}, None, "the annotation is the string 'model'"),
     "repeated axis": ((("model", "fsdp"), "model"), {"mesh": SIZES}, None, MISFIT),
     "open dim": ((P.UNCONSTRAINED, "model"), {"mesh": SIZES}, None, MISFIT),
     "workers": (("model", "data"), {"mesh": {"data": 2, "model": 2}}, P("model", None), RESERVED),
@@ -82,3 +84,43 @@ def test_annotations_mean_the_same(case, framework, capsys):
         if case == "workers":
             spec = P("data", *spec)  # the worker dim
         assert array.sharding.is_equivalent_to(array.sharding.update(spec=spec), array.ndim)
+
+
+ANNOTATED = ("fsdp", "model")
+REPLICATED = "'fsdp', 'model', but the mesh has no such axis of several devices, so every weight"
+# The annotation, the rules, the options, and the message if there is one.
+RULES_CASES = {
+    "axis names": (ANNOTATED, Rules(), {}, REPLICATED),
+    "logical": (("embed", "mlp"), Rules(embed="fsdp", mlp="model"), {}, REPLICATED),
+    "paths": (None, Rules().for_paths({"kernel": ANNOTATED, ".*": None}), {}, REPLICATED),
+    "sizes without them": (ANNOTATED, Rules(), {"mesh": {"data": 8}}, REPLICATED),
+    "open size": (ANNOTATED, Rules(), {"mesh": {"data": "auto", "model": 8}}, "over 'fsdp', but"),
+    "sizes with one": (ANNOTATED, Rules(), {"mesh": {"model": 2}}, None),
+    "size 1": (("model", None), Rules(), {"mesh": {"data": 8, "model": 1}}, None),
+    "own names": (("y", None), Rules(), OWN_NAMES, None),
+    "mapped to None": (("embed", None), Rules(embed=None), {}, None),
+}
+
+
+@pytest.mark.parametrize("framework", ["nnx", "linen"])
+@pytest.mark.parametrize("case", RULES_CASES)
+def test_rules_name_the_axes_that_the_mesh_lacks(case, framework, capsys):
+    names, rules, options, message = RULES_CASES[case]
+    options = options | {"rules": rules}
+    jdml.Trainer(*make_program(framework, names), SGD, X, **options)
+    of_trainer = capsys.readouterr().out
+    plan_in_jit(framework, names, X, options)
+    for output in of_trainer, capsys.readouterr().out:
+        assert output.count("pass mesh=") == (message is not None)
+        assert message is None or message in output
+
+
+def test_rules_name_the_axes_that_a_worker_lacks(capsys):
+    plan_in_jit("nnx", ANNOTATED, X, {"rules": Rules(), "workers": "data"})
+    assert REPLICATED in capsys.readouterr().out
+
+
+@pytest.mark.parametrize("word", ["model", "tp"])
+def test_rules_refuse_an_annotation_that_is_a_string(word):
+    with pytest.raises(ValueError, match=rf"string '{word}'; .* such as \(None, '{word}'\)"):
+        jdml.Trainer(*make_program("nnx", word), SGD, X, mesh=SIZES, rules=Rules())

@@ -4,9 +4,10 @@ The planner chooses the mesh and infers all specs as if the model had no annotat
 annotation then replaces the spec of its own array, and a message names those that are not usable.
 """
 
-from collections.abc import Collection, Container, Mapping, Sequence
+from collections.abc import Collection, Container, Iterable, Mapping, Sequence
 from typing import Any
 
+import jax
 from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
@@ -134,6 +135,31 @@ class ModelAnnotations:
             f"has no such axis, so these dims are not sharded; name one of {quoted(axes, 6)}, or "
             "pass rules= for logical names"
         ]
+
+
+def describe_unused_rule_axes(
+    specs: Iterable[P], mesh: Mesh, user: UserMesh | None, options: PlanOptions
+) -> list[str]:
+    """Returns a message if the weights' specs from ``rules=`` name axes that jdml has left at 1."""
+    if isinstance(options.mesh, Mesh):
+        return []
+    sizes = options.mesh or {}
+    deliberate = {axis for axis, size in sizes.items() if size != "auto"}
+    deliberate.update(list_own_axes(user, options))
+    named = {axis for spec in specs for axis in list_spec_axes(spec)}
+    trivial = {axis for axis in named if mesh.shape[axis] == 1}
+    unused = sorted(trivial - deliberate)
+    # With workers, `mesh` may be that of one worker.
+    num_devices = len(options.devices or jax.devices()) if options.plans_mesh else mesh.size
+    # One table of rules serves many meshes, so given sizes may well leave out some of its axes.
+    is_expected = not options.plans_mesh and trivial != named
+    if not unused or num_devices == 1 or is_expected:
+        return []
+    outcome = "every weight is replicated" if trivial == named else "these dims are not sharded"
+    return [
+        f"rules= and the annotations shard weights over {quoted(unused, 6)}, but the mesh has no "
+        f"such axis of several devices, so {outcome}; to use them, pass mesh= with their sizes"
+    ]
 
 
 def is_same_layout(first: P, second: P, mesh: Mesh) -> bool:

@@ -25,7 +25,11 @@ from jdml.compiler.gradient_passes.auto_sharding.weight_sharding import (
     choose_weight_sharding,
     has_weight_axis,
 )
-from jdml.compiler.planning.annotations import ModelAnnotations, list_own_axes
+from jdml.compiler.planning.annotations import (
+    ModelAnnotations,
+    describe_unused_rule_axes,
+    list_own_axes,
+)
 from jdml.frontends.custom_step.analysis.dim_sources import DimsKey
 from jdml.frontends.custom_step.analysis.roles import StepAnalysis
 from jdml.sharding.batches.samples import sample_spec
@@ -75,8 +79,14 @@ def choose_specs(
     user = _pair_with_user_mesh(analysis, mesh)
     shapes = [jax.ShapeDtypeStruct(leaf.shape, leaf.dtype) for leaf in leaves]
     annotations = _find_annotations(analysis, user, analysis.step.structure.unflatten(shapes))
+    notes = []
     if rules := _get_user_rules(analysis, user):
-        specs = _to_planner_specs(_apply_rules(analysis, shapes, user.mesh, rules), user)
+        by_rules = _apply_rules(analysis, shapes, user.mesh, rules)
+        step = analysis.step
+        notes += describe_unused_rule_axes(
+            by_rules.values(), user.mesh, step.tracer.user, step.options
+        )
+        specs = _to_planner_specs(by_rules, user)
     else:
         specs = annotations.read_specs(_select_annotated_paths(analysis, annotations))
     for index, dim in analysis.batch_dims.items():
@@ -121,7 +131,7 @@ def choose_specs(
             return infer_specs()[key]
         return P()
 
-    notes = annotations.describe_kept({index: specs[index] for index in analysis.weights})
+    notes += annotations.describe_kept({index: specs[index] for index in analysis.weights})
     notes += annotations.describe_unused()
     return list(map(choose_spec, range(len(leaves)))), notes
 

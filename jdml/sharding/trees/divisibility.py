@@ -54,6 +54,8 @@ def fit_spec(
     mesh: AnyMesh,
     on_indivisible: OnIndivisible = "error",
     notes: list[Note] | None = None,
+    *,
+    how_to_replicate: str = "by mapping its name to None or with on_indivisible='replicate'",
 ) -> P:
     """Returns the spec after checking that the mesh has its axes and that they divide the dims.
 
@@ -64,6 +66,7 @@ def fit_spec(
       mesh: the mesh.
       on_indivisible: as in ``Rules``; with ``"replicate"`` the entry becomes None.
       notes: a ``Note`` for each replicated or padded dim is appended here.
+      how_to_replicate: ends the message's advice to leave an indivisible dim unsharded.
     """
     if len(spec) > len(shape):
         raise ValueError(
@@ -89,7 +92,7 @@ def fit_spec(
             raise ValueError(
                 f"{path}: dim {dim} of shape {shape} has size {shape[dim]}, which mesh axis {over} "
                 f"does not divide; {_suggest_sizes(shape[dim], shards)}; or leave this dim "
-                "unsharded by mapping its name to None or with on_indivisible='replicate'"
+                f"unsharded {how_to_replicate}"
             )
         if notes is not None:
             notes.append(note)

@@ -14,7 +14,12 @@ from jax.sharding import PartitionSpec as P
 from jdml._checks import quoted
 from jdml._typing import PyTree
 from jdml.compiler.gradient_passes.auto_sharding.weight_sharding import has_weight_axis
-from jdml.compiler.planning.annotations import ModelAnnotations, is_same_layout, list_own_axes
+from jdml.compiler.planning.annotations import (
+    ModelAnnotations,
+    describe_unused_rule_axes,
+    is_same_layout,
+    list_own_axes,
+)
 from jdml.compiler.planning.fsdp_exchange import has_user_codec
 from jdml.compiler.step_plan import Decision, StepPlan
 from jdml.frontends.trainer.task.task import Task
@@ -31,9 +36,13 @@ _ASK_FOR_ANNOTATIONS = "to use them anyway, pass rules=jdml.sharding.Rules()"
 def with_annotations(task: Task, plan: StepPlan) -> tuple[Task, StepPlan]:
     """Returns the task with messages on its annotations, and the plan with their specs."""
     task = task.replace(has_annotated_specs=False)
+    mesh = plan.mesh.value
+    if task.options.rules is not None and task.options.specs is None:
+        by_rules = jax.tree.leaves(plan.specs.value)
+        notes = describe_unused_rule_axes(by_rules, mesh, task.tracer.user, task.options)
+        return task.with_notes(*notes), plan
     if task.tracer.has_given_specs:
         return task, plan
-    mesh = plan.mesh.value
     annotations = _find_annotations(task, mesh)
     paths = _list_paths(task.params)
     annotated = annotations.read_specs(dict(enumerate(paths)))
