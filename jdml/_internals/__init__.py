@@ -8,6 +8,7 @@
 - ``equations``: private parameters of jaxpr equations, and equations that are built by hand;
 - ``tracing``: the state of the current trace;
 - ``staging``: adding traced equations to the current trace;
+- ``custom_calls``: intercepting the calls of functions with custom derivatives;
 - ``debugging``: the names and frames in JAX's errors and in its debugger;
 - ``threefry``: slices of random arrays from JAX's default generator;
 - ``modules``: tracing the creation of NNX modules;

@@ -29,3 +29,10 @@ def is_outside_of_traces() -> bool:
     from jax._src import core
 
     return core.trace_state_clean()
+
+
+def closes_over_tracer(traced: Any) -> bool:
+    """Whether a ``jax.stages.Traced`` has a tracer among its constants, which become arguments."""
+    from jax.core import Tracer
+
+    return any(isinstance(constant, Tracer) for constant in traced._consts)

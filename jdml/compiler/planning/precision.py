@@ -71,7 +71,8 @@ def describe_precision(task: LossTask) -> list[str]:
         return []
     message = (
         f"{task.caller}: precision={precision!r} changes nothing, because no matmul or "
-        "convolution with weights has float32 and JAX's default precision. Leave it out."
+        "convolution with weights has float32 and JAX's default precision, outside of a custom "
+        "derivative. Leave it out."
     )
     if precision == "float16":
         raise ValueError(message)

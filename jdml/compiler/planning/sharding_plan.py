@@ -26,6 +26,7 @@ from jdml.compiler.planning import attention, fsdp_exchange
 from jdml.compiler.planning.costs import TaskCosts
 from jdml.compiler.planning.experts import recommend_expert_axis
 from jdml.compiler.planning.float8 import check_float8_device
+from jdml.compiler.planning.hidden_layers import describe_hidden_layers
 from jdml.compiler.planning.memory import compute_available_budget, find_unestimated_operation
 from jdml.compiler.planning.mesh import build_mesh, mesh_to_layout, plan_mesh, resolve_mesh
 from jdml.compiler.planning.network import recommend_remedy
@@ -87,6 +88,7 @@ def choose_sharding(
     if mesh is None:
         mesh = _choose_mesh(task, costs, step_arrays, attention.memory_advice(fusion.value), store)
     notes = [*precision_notes, *_describe_dtype_costs(task, costs, mesh.value), *ragged_notes]
+    notes += describe_hidden_layers(task.jaxpr)
     notes += recommend_remedy(costs, mesh, store)
     if has_ragged_dots:
         notes += recommend_expert_axis(costs, mesh_to_layout(mesh.value))

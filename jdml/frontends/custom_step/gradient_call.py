@@ -8,7 +8,6 @@ the call is transformed, as by ``vmap`` or a second ``grad``, it becomes JAX's o
 
 import contextlib
 import dataclasses
-import enum
 import functools
 from collections.abc import Callable, Sequence
 from typing import Any, Self
@@ -51,22 +50,6 @@ def is_recording() -> bool:
 def is_in_step() -> bool:
     """Checks whether ``jdml.jit`` is tracing the caller."""
     return _recording_state.value is not _OUTSIDE_STEP
-
-
-class RecordingObstacle(enum.Enum):
-    """Why ``jdml.value_and_grad`` leaves a loss to JAX. Each value is a clause for messages."""
-
-    NOT_REAL = "it is holomorphic, or with respect to integers or Python numbers"
-    READS_REF = "its loss closes over a jax.Ref"
-    RULE_WITH_CLOSURE = (
-        "a custom derivative in its loss closes over an array of the step, instead of taking it as "
-        "an argument"
-    )
-
-    @property
-    def scope(self) -> str:
-        """The name that marks the equations of such a gradient."""
-        return f"jdml_{self.name.lower()}"
 
 
 @dataclasses.dataclass(frozen=True, eq=False, repr=False)

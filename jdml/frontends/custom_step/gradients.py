@@ -23,7 +23,6 @@ from jdml._internals.tracing import is_only_staged
 from jdml._typing import PyTree
 from jdml.frontends.calls.leaves import release_flax_cache
 from jdml.frontends.custom_step.gradient_call import (
-    RecordingObstacle,
     TracedLoss,
     gradient_p,
     is_recording,
@@ -31,11 +30,24 @@ from jdml.frontends.custom_step.gradient_call import (
 )
 from jdml.frontends.custom_step.graph_mode import GraphMode, resolve_graph_mode
 from jdml.frontends.custom_step.nnx_warnings import warning_of_gradients
+from jdml.frontends.custom_step.obstacles import (
+    NOT_REAL,
+    READS_REF,
+    RULE_WITH_CLOSURE,
+    RecordingObstacle,
+    describe_failed_gradient,
+)
 from jdml.frontends.custom_step.pure_loss import CALLER, PureLoss
 from jdml.sharding.paths import leaves_with_paths
-from jdml.tracing.call import replace_leaves, trace_call
+from jdml.tracing.call import TracedCall, replace_leaves, trace_call
 from jdml.tracing.custom_derivatives import trace_custom_derivative
 from jdml.tracing.interpret import read_values, run_equations
+from jdml.tracing.rule_results import (
+    DifferingCalls,
+    find_differing_calls,
+    trace_as_differentiated,
+    using_rule_results,
+)
 from jdml.tracing.trace_cache import has_user_derivative
 from jdml.tracing.walk import is_float, walk_equations
 
@@ -182,9 +194,9 @@ class _Gradient:
             _check_differentiable(loss.params)
         scope: contextlib.AbstractContextManager[None] = contextlib.nullcontext()
         if is_recording():
-            recorded = RecordingObstacle.NOT_REAL if self.holomorphic else _record_gradient(loss)
+            recorded = NOT_REAL if self.holomorphic else _record_gradient(loss)
             if isinstance(recorded, RecordingObstacle):
-                scope = jax.named_scope(recorded.scope)
+                scope = jax.named_scope(recorded.as_scope())
             elif recorded is not None:
                 return recorded
         observed = warning_of_gradients(loss, _name_non_params(loss))
@@ -241,9 +253,9 @@ def _record_gradient(loss: PureLoss) -> tuple[Any, PyTree] | RecordingObstacle |
     if not params or not all(map(is_only_staged, params)):
         return None
     if not all(map(is_float, params)):
-        return RecordingObstacle.NOT_REAL
+        return NOT_REAL
     with recording(False):  # A gradient inside the loss, as in a penalty, is part of that loss.
-        traced = trace_call(loss, loss.params, reported_as=loss.describe())
+        traced = _trace_loss(loss)
     jaxpr = traced.jaxpr
     loss_type, _ = traced.rebuild(jaxpr.out_avals)
     is_scalar = isinstance(loss_type, jax.core.ShapedArray) and loss_type.shape == ()
@@ -274,6 +286,22 @@ def _record_gradient(loss: PureLoss) -> tuple[Any, PyTree] | RecordingObstacle |
     return traced.rebuild(outputs), jax.tree.unflatten(structure, grads)
 
 
+def _trace_loss(loss: PureLoss) -> TracedCall:
+    """Traces the loss with the results that it has under ``jax.value_and_grad``."""
+
+    def trace(calls: DifferingCalls) -> TracedCall:
+        def run(params: list[PyTree]) -> Any:
+            with using_rule_results(calls):
+                return loss(params)
+
+        return trace_call(run, loss.params, reported_as=loss.describe())
+
+    is_differentiated = [True] * len(jax.tree.leaves(loss.params))
+    return trace_as_differentiated(
+        trace, lambda: find_differing_calls(loss, [loss.params], is_differentiated)
+    )
+
+
 def _drop_unread_arrays(loss: ClosedJaxpr, closed_over: list[Any]) -> tuple[ClosedJaxpr, list[Any]]:
     """Removes the closed-over arrays that a loss only passes to a call which ignores them.
 
@@ -298,13 +326,13 @@ def _find_obstacle(loss: ClosedJaxpr) -> RecordingObstacle | None:
     A custom derivative is Python code that runs only under ``grad``, and may close over a tracer.
     """
     if any(isinstance(constant, jax.Ref) for constant in loss.consts):
-        return RecordingObstacle.READS_REF
+        return READS_REF
     for equation in filter(has_user_derivative, walk_equations(loss)):
         rule = trace_custom_derivative(equation)
         if rule is None:  # Only the whole gradient shows whether and how this rule is called.
             return _find_obstacle_in_gradient(loss)
         if _has_tracer([*rule.forward.consts, *rule.backward.consts]):
-            return RecordingObstacle.RULE_WITH_CLOSURE
+            return RULE_WITH_CLOSURE
     return None
 
 
@@ -319,9 +347,11 @@ def _find_obstacle_in_gradient(loss: ClosedJaxpr) -> RecordingObstacle | None:
 
     try:
         gradient = jax.make_jaxpr(differentiate)(loss.in_avals, closed_over)
-    except Exception:  # JAX's own gradient then raises the error, unless the closure has caused it.
-        return RecordingObstacle.RULE_WITH_CLOSURE
-    return RecordingObstacle.RULE_WITH_CLOSURE if _has_tracer(gradient.consts) else None
+    except jax.errors.UnexpectedTracerError:
+        return RULE_WITH_CLOSURE
+    except Exception as error:  # If tracing is not the cause, JAX's own gradient raises it again.
+        return describe_failed_gradient(error)
+    return RULE_WITH_CLOSURE if _has_tracer(gradient.consts) else None
 
 
 def _has_tracer(constants: Sequence[Any]) -> bool:

@@ -56,6 +56,7 @@ from jdml.train.step.local_metrics import LocalMetrics
 from jdml.train.step.method_results import find_result_paths, get_worker_weights, with_results
 from jdml.train.step.program import GradientReportingProgram, StepProgram
 from jdml.train.step.schedule_free import ScheduleFreeWeights, find_weights, with_evaluation_weights
+from jdml.train.step.validate import check_no_leaked_tracer
 
 _State = TypeVar("_State", bound=AnyState)
 
@@ -425,6 +426,7 @@ class TrainStep:
 
             jitted.check_hosts("step", lambda: trace().lower())
             traced = trace()
+            check_no_leaked_tracer(jitted.program.config.caller, traced)
             jitted.check_traffic(lambda: traced.lower().compile())
             checks.has_seen_call = True
         if self.placer.is_active:

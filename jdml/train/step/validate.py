@@ -18,6 +18,7 @@ from jax.sharding import Mesh, PartitionSpec
 
 from jdml._checks import check_choice
 from jdml._internals.errors import Failure, is_of_unbound_axis, place_of_branch, unbound_axis
+from jdml._internals.tracing import closes_over_tracer, is_outside_of_traces
 from jdml._typing import PyTree
 from jdml.aggregate.mean_gradients import MeanGradientsState
 from jdml.compiler.gradient_passes.differentiation import WorkerAxis
@@ -213,6 +214,19 @@ def explain_chain_errors(workers: WorkerAxis, params: PyTree) -> Iterator[None]:
             "gradients of the fast parameters. Put it around them: "
             f"optax.lookahead(optax.chain(...), ...). ({str(error).splitlines()[0]})"
         ) from error
+
+
+def check_no_leaked_tracer(caller: str, step: jax.stages.Traced) -> None:
+    """Raises ``ValueError`` for a step that closes over a tracer, which cannot run.
+
+    A rewrite traces the loss, and a custom derivative's rule runs only after that trace has ended.
+    """
+    if is_outside_of_traces() and closes_over_tracer(step):
+        raise ValueError(
+            f"{caller}: a custom derivative in the loss closes over a traced array, so the loss "
+            "cannot get rematerialization, fused attention or precision=. Pass that array to the "
+            "custom_jvp or custom_vjp function as an argument."
+        )
 
 
 @contextlib.contextmanager

@@ -94,15 +94,49 @@ def test_a_loss_with_an_unused_rule_that_raises_gets_micro_batches():
     assert "2 micro-batches" in str(step.explain())
 
 
-@pytest.mark.slow
-def test_a_loss_that_cannot_be_planned_is_told_the_true_reason():
-    def step(w, scale, x):
-        rescale = jax.custom_vjp(lambda y: y)
-        rescale.defvjp(lambda y: (y, None), lambda _, cotangent: (scale * cotangent,))
-        return jdml.grad(lambda w: rescale(x @ w).mean())(w)
+def closing_in_backward(w, scale, x):
+    rescale = jax.custom_vjp(lambda y: y)
+    rescale.defvjp(lambda y: (y, None), lambda _, cotangent: (scale * cotangent,))
+    return rescale(x @ w).mean()
 
+
+def closing_in_forward(w, scale, x):
+    doubled = 2 * scale
+    rescale = jax.custom_vjp(lambda y: y)
+    rescale.defvjp(lambda y: (y, doubled), lambda factor, cotangent: (factor * cotangent,))
+    return rescale(x @ w).mean()
+
+
+def closing_in_jvp(w, scale, x):
+    doubled = 2 * scale
+    rescale = jax.custom_jvp(lambda y: y)
+    rescale.defjvps(lambda tangent, *_: doubled * tangent)
+    return rescale(x @ w).mean()
+
+
+def branching_in_rule(w, scale, x):
+    rescale = jax.custom_jvp(lambda y, sign: y)
+    rescale.defjvps(lambda tangent, _, y, sign: tangent if sign > 0 else -tangent, None)
+    return rescale(x @ w, -1.0).mean()
+
+
+CLOSURE = "because a custom derivative in its loss closes over an array of the step"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("loss_fn", "reason"),
+    [
+        (closing_in_backward, CLOSURE),
+        (closing_in_forward, CLOSURE),
+        (closing_in_jvp, CLOSURE),
+        (branching_in_rule, "TracerBoolConversionError: Attempted boolean conversion"),
+    ],
+)
+def test_a_loss_that_cannot_be_planned_is_told_the_true_reason(loss_fn, reason):
     arguments = normal(4, 4), 2.0, normal(8, 4, seed=1)
-    reason = "because a custom derivative in its loss closes over an array of the step"
-    assert reason in " ".join(str(jdml.jit(step).explain(*arguments)).split())
+    step = jdml.jit(jdml.grad(loss_fn))
+    assert_close(step(*arguments), jax.grad(loss_fn)(*arguments))
+    assert reason in " ".join(str(step.explain()).split())
     with pytest.raises(ValueError, match=reason):
-        jdml.jit(step, accumulate=2)(*arguments)
+        jdml.jit(jdml.grad(loss_fn), accumulate=2)(*arguments)

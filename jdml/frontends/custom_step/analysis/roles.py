@@ -38,16 +38,15 @@ from jdml.frontends.custom_step.analysis.weights import (
 from jdml.frontends.custom_step.arguments import FlatStep, StepTrace
 from jdml.frontends.custom_step.gradient_call import (
     FlatFunction,
-    RecordingObstacle,
     TracedLoss,
     find_gradient_calls,
     locate_gradient_call,
     replace_gradient_calls,
 )
+from jdml.frontends.custom_step.obstacles import read_obstacle
 from jdml.tracing.primitives import OpKind, get_op_kind
 from jdml.tracing.walk import (
     get_frames,
-    get_name_stack,
     get_scan_counts,
     get_shape,
     is_user_file,
@@ -182,10 +181,9 @@ class StepAnalysis:
     def recording_obstacle(self) -> str:
         """Why ``jdml.grad`` has left one of those gradients to JAX, or ``""`` if it has not."""
         for node in filter(is_in_backward_pass, self.outer_contractions):
-            names = "/".join(map(get_name_stack, node.equations))
-            for obstacle in RecordingObstacle:
-                if obstacle.scope in names:
-                    return obstacle.value
+            for equation in node.equations:
+                if reason := read_obstacle(equation):
+                    return reason
         return ""
 
     @property

@@ -36,6 +36,7 @@ from jdml.runtime.warning_categories import ResultWarning
 from jdml.sharding.batches.counts import split_count
 from jdml.sharding.paths import as_pytree, holds_modules, leaves_with_paths, path_str
 from jdml.tracing.origins import find_dependent_results, find_forwarded_arguments
+from jdml.tracing.rule_results import DifferingCalls, find_differing_calls, trace_as_differentiated
 from jdml.tracing.trace_cache import CachedTrace
 from jdml.weights.model_structure import ModelStructure
 
@@ -112,7 +113,7 @@ def find_effects(
       TracedConstantError: a tracer has leaked, so the model must be created eagerly.
     """
     params, state = shapes
-    observer = _LossObserver(call, structure)
+    observer = _LossObserver(call, structure, trained)
     trace = observer.trace(params, state, batch, axis_names)
     # Widening can cascade: a leaf that becomes a float in the first step may turn another leaf into
     # a float in the second.
@@ -179,8 +180,9 @@ class _LossObserver:
       lost_changes: Warnings about changes in the last trace that do not persist between steps.
     """
 
-    def __init__(self, call: LossCall, structure: ModelStructure) -> None:
+    def __init__(self, call: LossCall, structure: ModelStructure, trained: Collection[str]) -> None:
         self._call, self._structure = call, structure
+        self._trained = trained
         self._needs_tracer = True
         self.lost_changes: list[str] = []
 
@@ -188,14 +190,24 @@ class _LossObserver:
         self, params: PyTree, state: PyTree, batch: PyTree, axis_names: Sequence[str]
     ) -> CachedTrace:
         """Traces the loss for these shapes; see ``LossEffects.trace``."""
-        self.lost_changes = []
         call = self._call
         step: Any = jax.ShapeDtypeStruct((), jnp.int32) if call.takes_step else None
         extras = LossExtras(step, (params, state) if call.takes_average else None)
         arguments = params, state, batch, jax.eval_shape(jax.random.key, 0), extras
+
+        def trace_with(calls: DifferingCalls) -> CachedTrace:
+            self.lost_changes = []
+            call.differing_calls = calls
+            return CachedTrace(self._run, arguments, axis_names)
+
+        def find_calls() -> DifferingCalls:
+            is_trained = [path in self._trained for path, _ in leaves_with_paths(params)]
+            is_trained += [False] * len(jax.tree.leaves(arguments[1:]))
+            return find_differing_calls(self._call_loss, arguments, is_trained, axis_names)
+
         try:
             with allow_missing_rules():
-                trace = CachedTrace(self._run, arguments, axis_names)
+                trace = trace_as_differentiated(trace_with, find_calls)
         except jax.errors.UnexpectedTracerError as error:
             raise TracedConstantError from error
         if any(isinstance(x, jax.core.Tracer) for x in trace.jaxpr.consts):
@@ -203,6 +215,10 @@ class _LossObserver:
         # The trace is repeated in the same context, to see whether the loss has changed.
         self._needs_tracer = call.tracer.always_replays
         return trace
+
+    def _call_loss(self, params: PyTree, state: PyTree, *others: Any) -> None:
+        batch, key, extras = others
+        self._call(self._structure.merge(params, state), batch, key, extras, True)
 
     def _run(
         self,

@@ -17,6 +17,7 @@ from jdml._typing import PyTree
 from jdml.compiler.gradient_passes.differentiation import check_loss, fold_into_keys
 from jdml.frontends.trainer.user_mesh.model_tracer import ModelTracer
 from jdml.sharding.constrain import current_param_rules, no_mesh
+from jdml.tracing.rule_results import DifferingCalls, using_rule_results
 from jdml.weights.model_structure import ModelStructure
 
 _MODES = {"training": True, "is_training": True, "train": True, "deterministic": False}
@@ -54,6 +55,8 @@ class LossCall:
     Attributes:
       takes_step, takes_average: Whether it has a required argument ``step``, or ``ema_model``.
       tracer: Runs code that builds the model and calls the loss on the user's mesh.
+      differing_calls: The custom derivatives whose rules return other metrics than their functions.
+        ``find_effects`` sets them.
       messages: Notes on arguments that the user might expect to be supplied, but that are not.
 
     Raises:
@@ -68,6 +71,7 @@ class LossCall:
             )
         self._loss_fn, self.structure = loss_fn, structure
         self.tracer = tracer
+        self.differing_calls: DifferingCalls = {}
         signature, bound = inspect.signature(loss_fn), _bound_keywords(loss_fn)
         parameters = [x for x in list(signature.parameters.values())[2:] if x.name not in bound]
         self._modes = [x.name for x in parameters if x.name in _MODES]
@@ -108,7 +112,11 @@ class LossCall:
                 teacher if training else self.structure.in_evaluation_mode(teacher)
             )
         try:
-            with allow_missing_rules():
+            # Evaluations are not differentiated, so they run a function instead of its rule.
+            with (
+                allow_missing_rules(),
+                using_rule_results(self.differing_calls if training else {}),
+            ):
                 results = self._loss_fn(model, batch, *args, **kwargs)
         except Exception as error:
             if self._positional_key not in (None, *_KEY_NAMES):
