@@ -91,8 +91,9 @@ def find_differing_calls(
         leaves, structure = jax.tree.flatten(arguments)
 
         def run(params: list[Any]) -> None:
+            with_params = replace_leaves(leaves, is_differentiated, params)
             with _replacing_by_id(observe):
-                loss(*structure.unflatten(replace_leaves(leaves, is_differentiated, params)))
+                loss(*jax.tree.unflatten(structure, with_params))
 
         jax.vjp(run, [x for x, flag in zip(leaves, is_differentiated, strict=True) if flag])
 

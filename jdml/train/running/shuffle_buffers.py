@@ -32,7 +32,7 @@ def _list_stateful_attributes(part: Any) -> list[Any]:
     def is_stateful(value: Any) -> bool:
         return hasattr(type(value), "load_state_dict")
 
-    found = []
+    found: list[Any] = []
     for value in getattr(part, "__dict__", {}).values():
         # A list may be the data itself, so only its first element decides.
         if isinstance(value, list | tuple) and value and is_stateful(value[0]):
