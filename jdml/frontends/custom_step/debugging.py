@@ -43,6 +43,7 @@ _HIDDEN = (
     "sharding/constrain.py",
     "sharding/user_mesh",
     "tracing/call.py",
+    "tracing/rule_results.py",
 )
 
 
