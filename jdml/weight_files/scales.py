@@ -20,6 +20,9 @@ ReadSlice = Callable[[str, Shape, Index], np.ndarray]
 DEFAULT_TILE = (128, 128)
 """What ``transformers`` assumes without a ``weight_block_size``."""
 
+_USUAL_SIZES = (32, 64, 128, 256, 512)
+"""The sizes of blocks that formats also use if they do not divide a weight."""
+
 
 class Scale(NamedTuple):
     """The scales of one weight.
@@ -87,3 +90,15 @@ def infer_block(weight: Shape, scales: Shape, tiles: Sequence[Shape]) -> Shape |
     if all(size % count == 0 for size, count in zip(weight, scales, strict=True)):
         candidates.append(tuple(size // count for size, count in zip(weight, scales, strict=True)))
     return next((block for block in candidates if count_blocks(weight, block) == scales), None)
+
+
+def find_other_block(weight: Shape, block: Shape) -> Shape | None:
+    """Returns a plausible block that has as many scales as ``block``, but other boundaries."""
+    other = list(block)
+    for dim, (size, count) in enumerate(zip(weight, count_blocks(weight, block), strict=True)):
+        fitting = [step for step in _USUAL_SIZES if -(-size // step) == count]
+        if size % count == 0:
+            fitting.append(size // count)
+        if count > 1:  # A single block has no boundaries.
+            other[dim] = next((step for step in fitting if step != block[dim]), block[dim])
+    return None if tuple(other) == block else tuple(other)

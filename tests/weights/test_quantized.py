@@ -1,5 +1,6 @@
 """FP8 weights are multiplied by their scales, and other quantized formats are refused by name."""
 
+import contextlib
 import json
 
 import jax.numpy as jnp
@@ -64,10 +65,38 @@ def test_stacked_experts_in_a_dict_have_the_default_tiles():
         "e.down": codes,
         "e.down_scale": scales[:, 0, 0],
     }
-    model = jdml.load({x: np.zeros(codes.shape, np.float32) for x in ("e.up", "e.down")}, source)
+    model = {x: np.zeros(codes.shape, np.float32) for x in ("e.up", "e.down")}
+    with pytest.warns(jdml.WeightsWarning, match=r"e\.up is read with blocks of \[128, 128\]"):
+        model = jdml.load(model, source)
     values = codes.astype(np.float32)
     np.testing.assert_array_equal(model["e.up"], values * scales.repeat(128, 1)[:, :192])
     np.testing.assert_array_equal(model["e.down"], values * scales[:, :1])
+
+
+@pytest.mark.parametrize(
+    ("sizes", "named", "block", "other"),
+    [
+        ([192], None, 128, 96),
+        ([96], None, 48, 64),
+        ([192], 96, 96, None),
+        ([192], 128, 128, None),
+        ([256], None, 128, None),
+        ([193], None, 128, None),
+        ([192, 256], None, 128, None),
+    ],
+)
+def test_a_block_size_is_not_guessed_in_silence(sizes, named, block, other, tmp_path):
+    tensors = {}
+    for size in sizes:
+        tensors |= {f"{size}.weight": np.ones((size, size), FP8), f"{size}.weight_scale": TILES}
+    config = named and {"quantization_config": {"weight_block_size": [named, named]}}
+    model = {f"{size}.weight": np.zeros((size, size), np.float32) for size in sizes}
+    warns = pytest.warns(jdml.WeightsWarning, match=rf"but \[{other}, {other}\] would fit too")
+    with warns if other else contextlib.nullcontext():
+        model = jdml.load(model, save_folder(tmp_path, tensors, config))
+    for weight in model.values():
+        expected = np.kron(TILES, np.ones((block, block)))
+        np.testing.assert_array_equal(weight, expected[: len(weight), : len(weight)])
 
 
 def test_a_shard_reads_only_its_own_scales(tmp_path, monkeypatch):

@@ -15,7 +15,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from jdml._checks import abridged, is_int
-from jdml.weight_files.scales import DEFAULT_TILE, Scale, Shape, infer_block
+from jdml.weight_files.scales import DEFAULT_TILE, Scale, Shape, find_other_block, infer_block
 from jdml.weights.loading.source import TensorInfo, WeightSource
 from jdml.weights.names import NamedLeaf
 from jdml.weights.translation import TensorTranslation
@@ -54,6 +54,7 @@ class Quantization(NamedTuple):
       for_activations: The tensors without a meaning once the weights are dequantized.
       unsupported: The tensors of a format that cannot be dequantized.
       format_name: The name of that format.
+      guessed: For each dequantized weight whose block is uncertain, another block that would fit.
     """
 
     scales: Mapping[str, Scale] = {}
@@ -62,6 +63,7 @@ class Quantization(NamedTuple):
     for_activations: Sequence[str] = ()
     unsupported: Sequence[str] = ()
     format_name: str = ""
+    guessed: Mapping[str, Shape] = {}
 
     @property
     def absorbed(self) -> set[str]:
@@ -69,14 +71,24 @@ class Quantization(NamedTuple):
         return {scale.name for scale in self.scales.values()} | set(self.for_activations)
 
     def get_warnings(self) -> list[str]:
-        """Returns a warning if FP8 values are taken for weights."""
-        if not self.ignored:
-            return []
-        return [
-            f"the scales {abridged(self.ignored, 3)} are left out, so the model's arrays stand for "
-            "raw FP8 values, and not for weights. Let skip= and rename= keep the scales, or apply "
-            "them yourself."
-        ]
+        """Returns warnings if FP8 values are taken for weights, or if their blocks are a guess."""
+        warnings = []
+        if self.ignored:
+            warnings.append(
+                f"the scales {abridged(self.ignored, 3)} are left out, so the model's arrays stand "
+                "for raw FP8 values, and not for weights. Let skip= and rename= keep the scales, "
+                "or apply them yourself."
+            )
+        if self.guessed:
+            weight, other = next(iter(self.guessed.items()))
+            taken = list(self.scales[weight].block[-2:])
+            warnings.append(
+                f"the shapes do not determine the FP8 block size of {abridged(self.guessed, 3)}. "
+                f"{weight} is read with blocks of {taken}, but {list(other[-2:])} would fit too. "
+                "State the size in a config.json beside the weights' file, as in "
+                f'{{"quantization_config": {{"weight_block_size": {taken}}}}}.'
+            )
+        return warnings
 
 
 def find_quantization(
@@ -118,7 +130,10 @@ def find_quantization(
         if _FOR_ACTIVATIONS.search(name) and translation.translate_name(name) not in dtypes
     ]
     format_name = _name_format(tensors, settings) if unsupported else ""
-    return Quantization(applied, kept, ignored, for_activations, list(unsupported), format_name)
+    guessed = _find_guessed_blocks(applied, _list_tiles(settings))
+    return Quantization(
+        applied, kept, ignored, for_activations, list(unsupported), format_name, guessed
+    )
 
 
 def is_narrow_float(dtype: Any) -> bool:
@@ -139,7 +154,7 @@ def _find_quantized(
     modules = collections.defaultdict(list)
     for name in tensors:
         modules[_split_name(name)[0]].append(name)
-    tiles = _list_tiles(settings)
+    tiles = _list_tiles(settings) or [DEFAULT_TILE]
     scales, unsupported = {}, {}
     for name, (shape, dtype, _) in tensors.items():
         if dtype is None or len(shape) < 2 or _is_about_quantization(name):
@@ -194,6 +209,20 @@ def _match_scale(
     return None if block is None else Scale(others[0], tensors[weight].shape, block)
 
 
+def _find_guessed_blocks(scales: Mapping[str, Scale], named: Sequence[Shape]) -> dict[str, Shape]:
+    """Returns ``Quantization.guessed``, given the block sizes that the configuration names."""
+    others = {}
+    certain = set(named)
+    for weight, scale in scales.items():
+        other = find_other_block(scale.weight_shape, scale.block)
+        if other is None:
+            # A file has one block size, so this weight settles it for those that are ambiguous.
+            certain.add(scale.block[-2:])
+        else:
+            others[weight] = other
+    return {name: other for name, other in others.items() if scales[name].block[-2:] not in certain}
+
+
 def _list_tiles(settings: Mapping[str, Any]) -> list[Shape]:
     """Returns the block sizes in the settings of ``transformers`` or compressed-tensors."""
     named = [settings.get("weight_block_size")]
@@ -201,7 +230,7 @@ def _list_tiles(settings: Mapping[str, Any]) -> list[Shape]:
         if isinstance(group, Mapping):
             named.append((group.get("weights") or {}).get("block_structure"))
     tiles = [tuple(x) for x in named if isinstance(x, list) and len(x) == 2]
-    return [x for x in tiles if all(is_int(size) and size > 0 for size in x)] or [DEFAULT_TILE]
+    return [x for x in tiles if all(is_int(size) and size > 0 for size in x)]
 
 
 def _name_format(tensors: Mapping[str, TensorInfo], settings: Mapping[str, Any]) -> str:
