@@ -8,22 +8,30 @@ recompute it like any other matmul. Its ``precision`` holds the *role* of each o
     dw = dot_general[precision=("gradient", "activation")] dy x
 
 Gradients become e5m2, and the other operands e4m3. An operand that is multiplied by a weight has a
-scale per row, so the examples stay independent. Weights and both operands of ``dw`` have one scale,
-or one per index of their batch dims, such as an expert or a worker. In a ``shard_map``, each shard
-has its own scales.
+scale per row, so the examples stay independent. In ``dw``, x has the same scales, and they are
+multiplied into ``dy``. That product and the weights have one scale, or one per index of their batch
+dims, such as an expert or a worker. In a ``shard_map``, each shard has its own scales.
 """
 
 import dataclasses
 import functools
 from collections.abc import Callable, Sequence
-from typing import Any, Literal
+from typing import Any, Literal, NamedTuple
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 from jax.extend import core
 from jax.interpreters import ad, batching, mlir, xla
 
-from jdml.models.float8 import FORWARD, GRADIENT, apply_scales, quantise
+from jdml.models.float8 import (
+    FORWARD,
+    GRADIENT,
+    UNIT_SCALE,
+    apply_scales,
+    quantise,
+    quantise_for_weight_gradient,
+)
 from jdml.tracing.dataflow import find_dependents
 from jdml.tracing.interpret import evaluate
 
@@ -58,12 +66,48 @@ class Float8Policy:
         return self.policy(primitive, *operands, **params)
 
 
-def _compute(left: jax.Array, right: jax.Array, *, precision: Roles, **params: Any) -> jax.Array:
+class _Operand(NamedTuple):
+    """An operand of a matmul, with its dims in ``dimension_numbers``."""
+
+    array: jax.Array
+    role: Role
+    contracted: Sequence[int]
+    batch: Sequence[int]
+
+    @property
+    def free(self) -> tuple[int, ...]:
+        others = (*self.contracted, *self.batch)
+        return tuple(dim for dim in range(self.array.ndim) if dim not in others)
+
+    @property
+    def dim_order(self) -> tuple[int, ...]:
+        """The dims in an order in which those that both operands have come first, and match."""
+        return (*self.contracted, *self.batch, *self.free)
+
+    def find_peaks(self, dims: Sequence[int]) -> jax.Array:
+        return jnp.max(jnp.abs(self.array), dims, keepdims=True)
+
+    def drop_contracted(self, scale: jax.Array) -> jax.Array:
+        """Returns a scale of this operand with the batch dims first, and no contracted dims."""
+        return scale.transpose(self.dim_order).squeeze(range(len(self.contracted)))
+
+
+_Rounded = tuple[jax.Array, jax.Array]
+"""The fp8 values of an operand, and their scales in the form of ``_Operand.drop_contracted``."""
+
+
+def _compute(*arrays: jax.Array, precision: Roles, **params: Any) -> jax.Array:
     """Rounds the operands to fp8, multiplies them, and scales the product back."""
-    dtype = params["preferred_element_type"] or jnp.result_type(left, right)
+    dtype = params["preferred_element_type"] or jnp.result_type(*arrays)
     contracted, batch = params["dimension_numbers"]
-    left8, left_scale = _quantize(left, precision, contracted[0], batch[0])
-    right8, right_scale = _quantize(right, precision[::-1], contracted[1], batch[1])
+    left, right = map(_Operand, arrays, precision, contracted, batch)
+    if precision == ("activation", "gradient"):
+        rounded = _quantize_rows(left, right)
+    elif precision == ("gradient", "activation"):
+        rounded = _quantize_rows(right, left)[::-1]
+    else:
+        rounded = _quantize(left, right.role), _quantize(right, left.role)
+    (left8, left_scale), (right8, right_scale) = rounded
     product = jax.lax.dot_general(
         left8,
         right8,
@@ -76,28 +120,34 @@ def _compute(left: jax.Array, right: jax.Array, *, precision: Roles, **params: A
     )
     # The product has the batch dims, then the left operand's other dims, then the right one's.
     left_scale = jnp.expand_dims(left_scale, range(left_scale.ndim, product.ndim))
-    right_scale = jnp.expand_dims(right_scale, range(len(batch[0]), left.ndim - len(contracted[0])))
+    num_batch_dims = len(left.batch)
+    left_dims = range(num_batch_dims, num_batch_dims + len(left.free))
+    right_scale = jnp.expand_dims(right_scale, left_dims)
     return apply_scales(product, left_scale, right_scale).astype(dtype)
 
 
-def _quantize(
-    operand: jax.Array, roles: Roles, contracted: Sequence[int], batch: Sequence[int]
-) -> tuple[jax.Array, jax.Array]:
-    """Returns the fp8 values, and their scales with the batch dims first and no contracted dims.
-
-    ``roles`` begins with that of ``operand``.
-    """
-    role, other_role = roles
-    free = tuple(dim for dim in range(operand.ndim) if dim not in (*contracted, *batch))
+def _quantize(operand: _Operand, other_role: Role) -> _Rounded:
+    """Rounds an operand by itself: row by row if the other one is a weight, or else as a whole."""
     if other_role == "weight":
-        peak = jnp.max(jnp.abs(operand), contracted, keepdims=True)
+        peak = operand.find_peaks(operand.contracted)
     else:
-        # In a weight's gradient, this reuses the tokens' maxima from the other two matmuls.
-        peak = jnp.max(jnp.abs(operand), free, keepdims=True).max(contracted, keepdims=True)
-    dtype = GRADIENT if role == "gradient" else FORWARD
-    values, scale = quantise(operand, dtype, peak)
-    scale = scale.transpose(*contracted, *batch, *free)
-    return values, scale.squeeze(range(len(contracted)))
+        peak = operand.find_peaks(operand.free).max(operand.contracted, keepdims=True)
+    values, scale = quantise(operand.array, GRADIENT if operand.role == "gradient" else FORWARD, peak)
+    return values, operand.drop_contracted(scale)
+
+
+def _quantize_rows(x: _Operand, dy: _Operand) -> tuple[_Rounded, _Rounded]:
+    """Rounds both operands of a weight's gradient, which sums over their rows."""
+    peaks = x.find_peaks(x.free)
+    x8, _ = quantise(x.array, FORWARD, peaks)
+    # Give the peaks the dims of dy.
+    peaks = peaks.transpose(x.dim_order)
+    peaks = peaks.squeeze(range(peaks.ndim - len(x.free), peaks.ndim))
+    peaks = jnp.expand_dims(peaks, range(peaks.ndim, dy.array.ndim))
+    peaks = peaks.transpose(np.argsort(dy.dim_order).tolist())
+    dy8, dy_scale = quantise_for_weight_gradient(dy.array, peaks, dy.contracted, dy.free)
+    x_scale = jnp.full((1,) * (len(x.batch) + len(x.free)), UNIT_SCALE, jnp.float32)
+    return (x8, x_scale), (dy8, dy.drop_contracted(dy_scale))
 
 
 # JAX's own rules derive the shapes, the transposes and the batched form of the matmul.

@@ -17,9 +17,12 @@ def normal(seed, *shape):
     return np.random.default_rng(seed).normal(size=shape).astype(np.float32)
 
 
+def in_bfloat16(x):
+    return x.astype(jnp.bfloat16).astype(np.float32)
+
+
 def rounded(x, dtype, axis=None):
-    """Rounds to bfloat16, and then to fp8 with one scale along ``axis``."""
-    x = np.asarray(x).astype(jnp.bfloat16).astype(np.float32)
+    """Rounds to fp8 with one scale along ``axis``."""
     scale = np.abs(x).max(axis, keepdims=True) / float(jnp.finfo(dtype).max)
     return (x / scale).astype(dtype).astype(np.float32) * scale
 
@@ -52,11 +55,31 @@ def test_the_three_matmuls_equal_hand_written_ones(matmul):
     weights, x, dy = make_weights(), normal(1, 32, 128), normal(2, 32, 144)
     y, pullback = jax.vjp(jax.jit(lambda w, x: apply_layer(w, x, matmul)), weights, x)
     gradients, dx = pullback(dy)
-    kernel = rounded(weights["kernel"], E4M3)
+    x, dy = in_bfloat16(x), in_bfloat16(dy)
+    kernel = rounded(in_bfloat16(weights["kernel"]), E4M3)
     # bfloat16 rounds the results by 0.2 %. Another format or scale would change them by 3 %.
     assert relative_error(y, rounded(x, E4M3, 1) @ kernel) < 0.01
     assert relative_error(dx, rounded(dy, E5M2, 1) @ kernel.T) < 0.01
-    assert relative_error(gradients["kernel"], rounded(x, E4M3).T @ rounded(dy, E5M2)) < 0.01
+    peaks = np.abs(x).max(1, keepdims=True)
+    expected = (rounded(x, E4M3, 1) / peaks).T @ rounded(dy * peaks, E5M2)
+    assert relative_error(gradients["kernel"], expected) < 0.01
+
+
+@pytest.mark.parametrize("fillers", [(-1e6, 0), (-1e6, 1e-12), (0, 1e12)], ids=str)
+def test_masked_rows_do_not_change_a_weights_gradient(fillers):
+    def matmul(x, kernel):  # The rows have two dims, which the operands hold in different orders.
+        return jnp.einsum("tbi,io->bto", x, kernel)
+
+    @jax.jit
+    def gradient(of_x, of_dy):
+        x = jnp.asarray(normal(1, 4, 8, 128)).at[3].set(of_x)
+        dy = jnp.asarray(normal(2, 8, 4, 144)).at[:, 3].set(of_dy)
+        _, pullback = jax.vjp(lambda weights: apply_layer(weights, x, matmul), make_weights())
+        return pullback(dy)[0]["kernel"]
+
+    exact = np.einsum("tbi,bto->io", normal(1, 4, 8, 128)[:3], normal(2, 8, 4, 144)[:, :3])
+    # The two bits of e5m2 round by 5 % on average, and the three of e4m3 by half of that.
+    assert relative_error(gradient(*np.float32(fillers)), exact) < 0.07
 
 
 def test_extreme_examples_keep_their_values_and_leave_the_others_alone():
