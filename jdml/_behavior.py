@@ -76,6 +76,9 @@ class TrainerBehavior(_Behavior):
     keeps_annotations = _Since(5)
     """Sharding annotations apply without ``rules=``, also on a mesh with jdml's own axis names."""
 
+    fp8_scales_per_token = _Since(6)
+    """The built-in decoder's fp8 matmuls scale each token by itself, instead of all together."""
+
 
 class CommandBehavior(_Behavior):
     """The flags of ``jdml train`` and ``jdml finetune``, stored as ``RunMetadata.rules``."""

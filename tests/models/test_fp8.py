@@ -38,6 +38,7 @@ def least(x, dtype):
 def test_gradients_of_any_size_have_a_scale(size):
     """The scale 1e-34 / 57344 would be subnormal, which devices flush to zero."""
     x, kernel = drawn(ROWS, INPUTS, seed=0), drawn(INPUTS, OUTPUTS, seed=1)
+    x = x.clip(-1, 1)  # With equal peaks in all rows, every entry of the gradient rounds alike.
     ones = jnp.ones((ROWS, OUTPUTS))
     _, *tiny = passes(x, kernel, size * ones)
     _, *wanted = passes(x, kernel, ones)
@@ -74,17 +75,32 @@ def test_errors_are_what_the_formats_round_by():
 
 
 def test_what_the_formats_hold_is_multiplied_exactly():
-    """Small integers and a maximum for which the scale is 1, so sums of products are exact."""
+    """Small integers and maxima for which the scales are 1, so sums of products are exact."""
     draws = np.random.default_rng(0)
     x = draws.integers(-8, 9, (ROWS, INPUTS)).astype(np.float32)
     kernel = draws.integers(-8, 9, (INPUTS, OUTPUTS)).astype(np.float32)
     gradient = draws.integers(-4, 5, (ROWS, OUTPUTS)).astype(np.float32)
-    x[0, 0] = kernel[0, 0] = 448
-    gradient[1, 1] = 57_344
+    x[:, 0] = kernel[0, 0] = 448
+    gradient[:, 1] = 57_344
     for got, wanted in zip(
         passes(x, kernel, gradient), (x @ kernel, gradient @ kernel.T, x.T @ gradient), strict=True
     ):
         np.testing.assert_array_equal(got, wanted)
+
+
+@pytest.mark.parametrize("fillers", [(1e20, 0), (0, 1e20)], ids=["no gradient", "no input"])
+def test_masked_tokens_change_neither_the_others_nor_the_weight_gradient(fillers):
+    x, kernel = drawn(ROWS, INPUTS, seed=0), drawn(INPUTS, OUTPUTS, seed=1)
+    gradient = drawn(ROWS, OUTPUTS, seed=2)
+    is_real = np.arange(ROWS)[:, None] < 16
+
+    def with_fillers(of_x, of_gradient):
+        y, dx, dkernel = passes(
+            np.where(is_real, x, of_x), kernel, np.where(is_real, gradient, of_gradient)
+        )
+        return np.asarray(y)[:16], np.asarray(dx)[:16], np.asarray(dkernel)
+
+    np.testing.assert_equal(with_fillers(*fillers), with_fillers(0, 0))
 
 
 def test_a_power_of_two_passes_through():

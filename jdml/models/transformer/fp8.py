@@ -1,15 +1,18 @@
 """Matmuls in 8-bit floats: e4m3 for activations and kernels, e5m2 for gradients.
 
-    q(x) = round(x / s) with s = max|x| / max(format)         one scale per tensor
-    y  = q₄(x) q₄(w) · s_x s_w
-    dx = q₅(dy) q₄(w)ᵀ · s_dy s_w,  dw = q₄(x)ᵀ q₅(dy) · s_x s_dy
+    q(x) = round(x / s) with s = max|x| / max(format)
+    y  = q₄(x) q₄(w) · s_x s_w                       x and dy have one scale per token
+    dx = q₅(dy) q₄(w)ᵀ · s_dy s_w
+    dw = q₄(x)ᵀ q₅(g) · s_g with g = s_x dy          w and g have one scale each
+
+A token's result therefore depends on no other token, and masked tokens do not affect ``dw``.
 
 Sums are float32. e4m3 has 3 bits of mantissa and a largest value of 448, e5m2 has 2 bits and
 57,344. The relative rounding error is at most 2⁻⁴ and 2⁻³; values below 2⁻⁶ (2⁻¹⁴) of the format
 have an absolute error. The scale comes from the tensor itself (current scaling). This takes an
-additional maximum, but needs no history of earlier steps in checkpoints. For a sharded tensor the
-maximum takes an all-reduce of one number. Parameters are float32. The backward pass stores ``x``
-with one byte per element.
+additional maximum, but needs no history of earlier steps in checkpoints. Along a sharded dim, a
+maximum takes an all-reduce. Parameters are float32. The backward pass stores ``x`` with one byte
+per element.
 
 Flax's ``fp8_ops`` is not used, because it stores histories of maxima in variables whose "gradient"
 is their next value. Optax, or a mean over workers, would treat them as parameters.
@@ -17,37 +20,67 @@ is their next value. Optax, or a mean over workers, would treat them as paramete
 Reference: Micikevicius et al., "FP8 Formats for Deep Learning", 2022.
 """
 
+import functools
 from typing import Any
 
 import jax
 import jax.numpy as jnp
 
-from jdml.models.float8 import FORWARD, GRADIENT, apply_scales, has_fp8_products, quantise
+from jdml.models.float8 import (
+    FORWARD,
+    GRADIENT,
+    UNIT_SCALE,
+    apply_scales,
+    has_fp8_products,
+    quantise,
+    quantise_for_weight_gradient,
+)
 from jdml.sharding.platforms import first_device
 
+FP8_SCOPE = "jdml_fp8_matmul"
+"""The name that marks these matmuls in a jaxpr."""
 
-@jax.custom_vjp
+scales_per_token = jax.make_user_context(True)
+"""A context. Runs of jdml 0.9 and earlier resume with False, which is one scale per tensor."""
+
+
 def fp8_matmul(x: jax.Array, kernel: jax.Array) -> jax.Array:
     """``x`` [..., in] times ``kernel`` float32 [in, out]; [..., out] in the dtype of ``x``."""
-    return _forward(x, kernel)[0]
+    with jax.named_scope(FP8_SCOPE):
+        return _matmul(scales_per_token.value, x, kernel)
 
 
-def _forward(x: jax.Array, kernel: jax.Array) -> tuple[jax.Array, Any]:
-    (x8, x_scale), (kernel8, w_scale) = quantise(x, FORWARD), quantise(kernel, FORWARD)
+@functools.partial(jax.custom_vjp, nondiff_argnums=(0,))
+def _matmul(is_per_token: bool, x: jax.Array, kernel: jax.Array) -> jax.Array:
+    return _forward(is_per_token, x, kernel)[0]
+
+
+def _forward(is_per_token: bool, x: jax.Array, kernel: jax.Array) -> tuple[jax.Array, Any]:
+    x_peaks = _find_peaks(x, is_per_token)
+    x8, x_scale = quantise(x, FORWARD, x_peaks)
+    kernel8, w_scale = quantise(kernel, FORWARD)
     y = apply_scales(_product(x8, kernel8, (x.ndim - 1,), (0,)), x_scale, w_scale)
-    return y.astype(x.dtype), (x8, x_scale, kernel8, w_scale)
+    return y.astype(x.dtype), (x8, x_peaks, x_scale, kernel8, w_scale)
 
 
-def _backward(kept: Any, gradient: jax.Array) -> tuple[jax.Array, jax.Array]:
-    x8, x_scale, kernel8, w_scale = kept
-    gradient8, dy_scale = quantise(gradient, GRADIENT)
-    dx = apply_scales(_product(gradient8, kernel8, (gradient.ndim - 1,), (1,)), dy_scale, w_scale)
-    lead = tuple(range(x8.ndim - 1))
-    dkernel = apply_scales(_product(x8, gradient8, lead, lead), x_scale, dy_scale)
-    return dx.astype(gradient.dtype), dkernel
+def _backward(is_per_token: bool, kept: Any, dy: jax.Array) -> tuple[jax.Array, jax.Array]:
+    x8, x_peaks, x_scale, kernel8, w_scale = kept
+    tokens = tuple(range(dy.ndim - 1))
+    features = (dy.ndim - 1,)
+    dy8, dy_scale = quantise(dy, GRADIENT, _find_peaks(dy, is_per_token))
+    dx = apply_scales(_product(dy8, kernel8, features, (1,)), dy_scale, w_scale)
+    if is_per_token:
+        dy8, dy_scale = quantise_for_weight_gradient(dy, x_peaks, tokens, features)
+        x_scale = UNIT_SCALE
+    dkernel = apply_scales(_product(x8, dy8, tokens, tokens), dy_scale.squeeze(), x_scale)
+    return dx.astype(dy.dtype), dkernel
 
 
-fp8_matmul.defvjp(_forward, _backward)
+_matmul.defvjp(_forward, _backward)
+
+
+def _find_peaks(x: jax.Array, is_per_token: bool) -> jax.Array:
+    return jnp.max(jnp.abs(x), -1, keepdims=True) if is_per_token else jnp.max(jnp.abs(x))
 
 
 def check_backend() -> None:

@@ -5,6 +5,7 @@
 without workers is a single SPMD program on the global batch.
 """
 
+import contextlib
 import dataclasses
 import functools
 from collections.abc import Callable
@@ -58,6 +59,7 @@ class StepConfig:
         with ``model_state="mean"``.
       caller: The prefix of the step's warnings.
       behavior: The behavior flags of a ``Trainer``'s run; None for ``make_step``.
+      tracing_context: Returns the context in which the step is traced.
       overlaps_scans: Whether a scanned layer's gradients are sent during the next layer.
     """
 
@@ -92,6 +94,7 @@ class StepConfig:
     shares_keys: bool = False
     caller: str = "make_step"
     behavior: TrainerBehavior | None = None
+    tracing_context: Callable[[], contextlib.AbstractContextManager[Any]] = contextlib.nullcontext
     overlaps_scans: bool = False
 
     def __post_init__(self) -> None:

@@ -117,6 +117,7 @@ def build_step(task: Task, plan: StepPlan) -> BuiltStep:
         diagnostics=True,
         caller="Trainer",
         behavior=task.behavior,
+        tracing_context=task.tracing_context,
         warns_of_uneven_batch=task.is_for_example,
         frozen=options.frozen,
         privacy=options.privacy,

@@ -100,7 +100,7 @@ def verify(state: TrainerState, batch: PyTree, tolerance: float | None) -> Verif
     batch = planned.step.place(batch) if jax.process_count() > 1 else batch
     memory = state.task.options.budget(list(planned.mesh.devices.flat)).limit
     state_bytes = describe(planned.abstract).bytes_per_device
-    with explaining_lack_of_memory():
+    with explaining_lack_of_memory(), state.task.tracing_context():
         for scope in _iter_scopes(state, batch, memory, state_bytes):
             if (result := _compare(state, scope, tolerance, memory - state_bytes)) is not None:
                 return result

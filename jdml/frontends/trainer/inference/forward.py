@@ -141,9 +141,10 @@ class ForwardProgram(BatchProgram):
                 final_params, batch, state, streams, context.task.model_loss.get_step(model_state)
             )
 
-        return run_in_micro_batches(
-            function, (params, batch), variant.accumulate, self._activations, specs, dims
-        )
+        with context.task.tracing_context():
+            return run_in_micro_batches(
+                function, (params, batch), variant.accumulate, self._activations, specs, dims
+            )
 
     # Choosing the memory policy
 

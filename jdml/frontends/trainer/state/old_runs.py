@@ -124,6 +124,10 @@ class RunPlanners:
             phrases.append(
                 "the specs are inferred, and the model's annotations apply only with rules="
             )
+        if not behavior.fp8_scales_per_token and task.has_decoder_in_fp8:
+            phrases.append(
+                "all tokens share one scale in the decoder's fp8, so later ones affect earlier ones"
+            )
         return phrases
 
     def _make_old_planner(

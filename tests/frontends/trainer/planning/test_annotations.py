@@ -66,8 +66,8 @@ def test_a_run_gives_the_result_of_a_plain_loop(framework, has_workers, tmp_path
 @pytest.mark.slow
 @pytest.mark.parametrize("frozen", [None, "up/"])
 def test_a_run_of_0_8_resumes_with_inferred_specs(frozen, tmp_path, capsys):
-    # Without its only flag, version 5 does not exist.
-    with mock.patch.object(TrainerBehavior, "keeps_annotations", False):
+    # Without their flags, the later versions do not exist.
+    with mock.patch.multiple(TrainerBehavior, keeps_annotations=False, fp8_scales_per_token=False):
         make(frozen=frozen).fit([X], tmp_path / "old", 1)
         uninterrupted = make(frozen=frozen).fit([X], tmp_path / "whole", 3)
     capsys.readouterr()
