@@ -132,7 +132,9 @@ def _quantize(operand: _Operand, other_role: Role) -> _Rounded:
         peak = operand.find_peaks(operand.contracted)
     else:
         peak = operand.find_peaks(operand.free).max(operand.contracted, keepdims=True)
-    values, scale = quantise(operand.array, GRADIENT if operand.role == "gradient" else FORWARD, peak)
+    values, scale = quantise(
+        operand.array, GRADIENT if operand.role == "gradient" else FORWARD, peak
+    )
     return values, operand.drop_contracted(scale)
 
 

@@ -236,6 +236,19 @@ def source_line(equation: JaxprEqn) -> str:
     return ""
 
 
+def find_caller_of_jax(equation: JaxprEqn) -> str:
+    """Like :func:`source_line`, but the line may be in a library, such as that of a Flax layer."""
+    for frame in get_frames(equation):
+        if not _is_jax_file(frame.file_name):
+            return f"{frame.file_name}:{frame.line_num}"
+    return ""
+
+
+@functools.cache
+def _is_jax_file(file: str) -> bool:
+    return is_in_package(file, "jax")
+
+
 def describe_location(*nested: JaxprEqn) -> str:
     """Returns ``file:line`` of the innermost equation that has one, for use in a message.
 

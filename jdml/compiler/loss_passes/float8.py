@@ -6,12 +6,13 @@ The pass only replaces their primitive, which ``jdml.compiler.float8_dot`` lower
     logits = relu(float8_dot(embed(x), up)) @ head   # after
 
 It changes values. Attention's own matmuls have no weight, and :class:`Exemption` lists the layers
-that stay in 16 bits. Only shapes and the dataflow decide, never names.
+that stay in 16 bits. Only shapes and the dataflow decide, never names. A weight that is used
+several times stays in 16 bits everywhere if one use makes it an input layer, a head or a router.
 """
 
 import enum
 import math
-from collections.abc import Hashable
+from collections.abc import Collection, Hashable, Iterable, Sequence
 from typing import NamedTuple
 
 import jax
@@ -20,18 +21,30 @@ from jax.extend.core import ClosedJaxpr, JaxprEqn
 
 from jdml._internals.equations import with_params
 from jdml.compiler.analysis.precision_sensitivity import find_precision_sensitivity
+from jdml.compiler.analysis.weight_sources import (
+    find_sources,
+    is_contraction,
+    with_distinct_contractions,
+)
 from jdml.compiler.float8_dot import Float8Policy, Roles, as_float8_dot, is_float8_dot
 from jdml.tracing.dataflow import NO_LABELS, Labels, propagate_labels
 from jdml.tracing.primitives import (
-    OpKind,
     get_equation_params,
-    get_op_kind,
     get_primitive_name,
     has_custom_rules,
     is_checkpoint,
     is_full_remat,
 )
-from jdml.tracing.walk import AnyJaxpr, get_dtype, get_shape, rewrite_jaxpr, walk_equations
+from jdml.tracing.walk import (
+    AnyJaxpr,
+    describe_location,
+    get_dtype,
+    get_shape,
+    get_size,
+    rewrite_jaxpr,
+    walk_equation_paths,
+    walk_equations,
+)
 
 MIN_FEATURES = 128
 """The least number of inputs and of outputs of a layer in fp8."""
@@ -64,11 +77,15 @@ class Layer(NamedTuple):
     Attributes:
       equation: The matmul or convolution.
       weight_position: The operand that is the weight, 0 or 1.
+      sources: The arrays from which the weight is computed; see ``WeightSources``.
+      line: The user's source line that calls it.
       exemption: Why it is not in fp8, or None if it is.
     """
 
     equation: JaxprEqn
     weight_position: int
+    sources: Labels = NO_LABELS
+    line: str = ""
     exemption: Exemption | None = None
 
     @property
@@ -84,14 +101,30 @@ class Layer(NamedTuple):
         free = (size for dim, size in enumerate(shape) if dim not in (*contracted, *batch))
         return math.prod(shape[dim] for dim in contracted), math.prod(free)
 
+    @property
+    def sizes(self) -> Hashable:
+        """What all calls of the layer have in common, whatever their batch."""
+        weight = self.equation.invars[self.weight_position]
+        if get_primitive_name(self.equation) != "dot_general":
+            return get_shape(weight)
+        return get_size(weight), self.features
+
+    @property
+    def weight_key(self) -> Hashable:
+        """A key that is equal for the layers that are known to have the same weight."""
+        return (self.sources, self.sizes) if self.sources else self.equation
+
 
 def convert_to_float8(jaxpr: ClosedJaxpr, is_weight: list[bool]) -> ClosedJaxpr:
     """Puts the layers without an exemption in fp8. ``is_weight`` has one flag per input."""
-    # Calls of a jitted function share one body, but only one of them may be the head. Copying the
-    # equations gives each call distinct equation ids.
-    jaxpr = rewrite_jaxpr(jaxpr, lambda x: [x.replace() if _is_contraction(x) else x])
+    jaxpr = with_distinct_contractions(jaxpr)  # Only one call of a function may be the head.
     layers = find_layers(jaxpr, is_weight)
-    roles = {id(layer.equation): layer.roles for layer in layers if layer.exemption is None}
+    return replace_with_float8(jaxpr, [layer for layer in layers if layer.exemption is None])
+
+
+def replace_with_float8(jaxpr: ClosedJaxpr, layers: Sequence[Layer]) -> ClosedJaxpr:
+    """Puts these layers in fp8, unless they are in a custom derivative."""
+    roles = {id(layer.equation): layer.roles for layer in layers}
 
     def replace(equation: JaxprEqn) -> list[JaxprEqn]:
         if id(equation) in roles:
@@ -106,10 +139,16 @@ def convert_to_float8(jaxpr: ClosedJaxpr, is_weight: list[bool]) -> ClosedJaxpr:
 
 def find_layers(jaxpr: AnyJaxpr, is_weight: list[bool]) -> list[Layer]:
     """Returns the layers of a jaxpr, before or after the pass, each with its exemption."""
-    flow = _LayerFlow()
+    flow = _LayerFlow(find_sources(jaxpr, is_weight))
     propagate_labels(jaxpr, [_WEIGHTS if flag else _DATA for flag in is_weight], flow.visit)
     rewritable = set(map(id, walk_equations(jaxpr, skip=has_custom_rules)))
-    sensitive = flow.routers | find_precision_sensitivity(jaxpr).matmul_ids
+    heads = flow.add_other_uses(flow.layers.keys() - flow.feed_layers)
+    # A layer that reads only heads begins another network, or the next step of a rollout.
+    after_heads = {
+        key for key, earlier in flow.predecessors.items() if earlier and earlier <= heads
+    }
+    input_layers = flow.add_other_uses(flow.layers.keys() - flow.read_activations | after_heads)
+    sensitive = flow.add_other_uses(flow.routers | find_precision_sensitivity(jaxpr).matmul_ids)
 
     def find_exemption(layer: Layer) -> Exemption | None:
         equation = layer.equation
@@ -117,19 +156,28 @@ def find_layers(jaxpr: AnyJaxpr, is_weight: list[bool]) -> list[Layer]:
             return None
         if equation.primitive is not jax.lax.dot_general_p:
             return Exemption.NOT_DENSE
-        if id(equation) not in flow.feed_layers:
+        if id(equation) in heads:
             return Exemption.LAST
-        if id(equation) not in flow.read_activations:
+        if id(equation) in input_layers:
             return Exemption.FIRST
         if id(equation) in sensitive:
             return Exemption.SENSITIVE
-        if id(equation) not in rewritable or not _is_plain_16_bit(equation):
+        if id(equation) not in rewritable or not can_be_float8(equation):
             return Exemption.USER_DEFINED
         if any(size < MIN_FEATURES or size % FEATURE_MULTIPLE for size in layer.features):
             return Exemption.SMALL
         return None
 
-    return [layer._replace(exemption=find_exemption(layer)) for layer in flow.layers.values()]
+    lines = locate_contractions(walk_equation_paths(jaxpr))
+    return [
+        layer._replace(line=lines[layer.equation], exemption=find_exemption(layer))
+        for layer in flow.layers.values()
+    ]
+
+
+def locate_contractions(paths: Iterable[Sequence[JaxprEqn]]) -> dict[JaxprEqn, str]:
+    """Returns the line of each contraction, given all equations with those that enclose them."""
+    return {path[-1]: describe_location(*path) for path in paths if is_contraction(path[-1])}
 
 
 class _LayerFlow:
@@ -139,14 +187,17 @@ class _LayerFlow:
     the most recent layers that it depends on.
 
     Attributes:
-      layers: The layers, by the id of their equation. The other attributes are sets of such ids.
+      layers: The layers, by the id of their equation. The other attributes hold such ids.
+      predecessors: For each layer, those whose results it reads.
       read_activations: The layers whose input depends on weights, unlike pixels or one-hot tokens.
       feed_layers: The layers whose result reaches another layer.
       routers: The layers whose result is ranked.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, sources: dict[JaxprEqn, list[Labels]]) -> None:
+        self._sources = sources
         self.layers: dict[int, Layer] = {}
+        self.predecessors: dict[int, Labels] = {}
         self.read_activations: set[int] = set()
         self.feed_layers: set[Hashable] = set()
         self.routers: set[Hashable] = set()
@@ -154,7 +205,7 @@ class _LayerFlow:
     def visit(self, equation: JaxprEqn, operands: list[Labels]) -> list[Labels] | None:
         if get_primitive_name(equation) in _SELECTIONS:
             self.routers.update(*operands)
-        if not _is_contraction(equation):
+        if not is_contraction(equation):
             return None
         # The carry of a loop may look like a weight in the first visit, and like data in the next.
         self.layers.pop(id(equation), None)
@@ -164,18 +215,22 @@ class _LayerFlow:
         inputs = operands[1 - weight_position]
         if not inputs >= _DATA:  # A product of weights, as in a merged adapter, is a weight.
             return None
-        self.layers[id(equation)] = Layer(equation, weight_position)
+        sources = self._sources[equation][weight_position]
+        self.layers[id(equation)] = Layer(equation, weight_position, sources)
+        self.predecessors[id(equation)] = inputs - _WEIGHTS - _DATA
         self.feed_layers.update(inputs)
         if inputs >= _WEIGHTS:
             self.read_activations.add(id(equation))
         return [NO_LABELS.union(_WEIGHTS, _DATA, {id(equation)})]
 
+    def add_other_uses(self, ids: Collection[Hashable]) -> set[int]:
+        """Returns the layers that have the weight of one of these."""
+        weights = {layer.weight_key for key, layer in self.layers.items() if key in ids}
+        return {key for key, layer in self.layers.items() if layer.weight_key in weights}
 
-def _is_contraction(equation: JaxprEqn) -> bool:
-    return get_op_kind(equation) in (OpKind.MATMUL, OpKind.CONVOLUTION)
 
-
-def _is_plain_16_bit(matmul: JaxprEqn) -> bool:
+def can_be_float8(matmul: JaxprEqn) -> bool:
+    """Checks for a matmul in 16 bits without a precision of its own."""
     has_default_precision = matmul.params["precision"] in (None, (jax.lax.Precision.DEFAULT,) * 2)
     dtypes = map(get_dtype, matmul.invars)
     return has_default_precision and all(x in (jnp.bfloat16, jnp.float16) for x in dtypes)

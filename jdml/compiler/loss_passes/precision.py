@@ -9,7 +9,7 @@ Results are cast back to float32, so weights, norms, softmax, sums and the loss 
 XLA fuses the casts into these operations. A contraction that is unsafe or pointless to cast is left
 unchanged, and the Trainer uses :func:`plan_precision` to report the reason.
 
-``"float8"`` casts to bfloat16, and then runs the pass in ``float8``.
+``"float8"`` casts to bfloat16, and then runs the passes in ``float8`` and ``float8_copies``.
 """
 
 import enum
@@ -19,15 +19,17 @@ from typing import Literal, NamedTuple, get_args
 
 import jax
 import jax.numpy as jnp
-from jax.extend.core import ClosedJaxpr, JaxprEqn
+from jax.extend.core import ClosedJaxpr, JaxprEqn, Var
 
 from jdml._checks import check_choice
 from jdml.compiler.analysis.precision_sensitivity import (
     find_precision_sensitivity,
     get_contraction_size,
 )
+from jdml.compiler.analysis.weight_sources import with_distinct_contractions
 from jdml.compiler.loss_passes.calls import Function, with_rewritten_jaxpr
 from jdml.compiler.loss_passes.float8 import convert_to_float8
+from jdml.compiler.loss_passes.float8_copies import Copy, convert_copies, find_copies_in_loss
 from jdml.tracing.dataflow import NO_LABELS, Labels, propagate_labels
 from jdml.tracing.interpret import trace_replacement
 from jdml.tracing.primitives import OpKind, get_op_kind, has_custom_rules
@@ -43,6 +45,7 @@ from jdml.tracing.walk import (
 Precision = Literal["bfloat16", "float16", "float8"]
 
 _CONTRACTION_KINDS = (OpKind.MATMUL, OpKind.CONVOLUTION)
+_WEIGHTS: Labels = frozenset({"weights"})
 
 
 def mixed_precision(loss_fn: Function, dtype: Precision = "bfloat16") -> Function:
@@ -57,6 +60,7 @@ def mixed_precision(loss_fn: Function, dtype: Precision = "bfloat16") -> Functio
     - it does not depend on weights, sets an explicit ``precision``, or is in a custom derivative.
 
     ``"float8"`` is bfloat16 with large layers in fp8, except for input layers, heads and routers.
+    It also applies to a copy of the network among the constants, such as DPO's reference.
     float16 needs :func:`jdml.train.dynamic_loss_scale`. Apply this rewrite before the others.
 
     >>> import jax.numpy as jnp
@@ -75,7 +79,30 @@ def mixed_precision(loss_fn: Function, dtype: Precision = "bfloat16") -> Functio
 def apply_precision(jaxpr: ClosedJaxpr, is_weight: list[bool], precision: Precision) -> ClosedJaxpr:
     """Applies :func:`mixed_precision` to a jaxpr. ``is_weight`` has one flag per input."""
     jaxpr = cast_contractions(jaxpr, is_weight, get_16_bit_dtype(precision))
-    return convert_to_float8(jaxpr, is_weight) if precision == "float8" else jaxpr
+    if precision != "float8":
+        return jaxpr
+    find_copies = functools.partial(find_copies_in_loss, is_weight=is_weight)
+    return round_copies(convert_to_float8(jaxpr, is_weight), find_copies)
+
+
+def round_copies(
+    jaxpr: ClosedJaxpr,
+    find_copies: Callable[[ClosedJaxpr], list[Copy]],
+    may_cast: Callable[[JaxprEqn], bool] = lambda _: True,
+) -> ClosedJaxpr:
+    """Gives the copies of an fp8 network's layers the precision of their originals.
+
+    Contractions that depend on them, such as attention's, get 16 bits where ``may_cast`` allows it.
+    """
+    jaxpr = with_distinct_contractions(jaxpr)
+    results = {copy.layer.equation.outvars[0] for copy in find_copies(jaxpr)}
+    if not results:
+        return jaxpr
+    no_weights = [False] * len(jaxpr.in_avals)
+    jaxpr = cast_contractions(
+        jaxpr, no_weights, "bfloat16", lambda x: x.outvars[0] in results or may_cast(x), results
+    )
+    return convert_copies(jaxpr, find_copies(jaxpr))
 
 
 def get_16_bit_dtype(precision: Precision) -> str:
@@ -88,14 +115,16 @@ def cast_contractions(
     is_weight: list[bool],
     dtype: str,
     may_cast: Callable[[JaxprEqn], bool] = lambda _: True,
+    layer_results: Collection[Var] = (),
 ) -> ClosedJaxpr:
-    """Casts the contractions of a jaxpr to 16 bits, but only where ``may_cast`` allows it."""
+    """Casts what :func:`plan_precision` selects to 16 bits, but only where ``may_cast`` allows."""
     # Calls of a jitted function share one body, but one call may compute angles while another
     # does not. Copying the equations gives each call distinct equation ids.
     jaxpr = rewrite_jaxpr(
         jaxpr, lambda x: [x.replace() if _is_float32_contraction(x) else x], has_custom_rules
     )
-    cast_ids = set(map(id, filter(may_cast, plan_precision(jaxpr, is_weight).to_cast)))
+    plan = plan_precision(jaxpr, is_weight, layer_results)
+    cast_ids = set(map(id, filter(may_cast, plan.to_cast)))
     return rewrite_jaxpr(
         jaxpr,
         lambda x: _cast_contraction(x, dtype) if id(x) in cast_ids else [x],
@@ -124,16 +153,24 @@ class PrecisionPlan(NamedTuple):
     float32_lines: dict[Float32Reason, list[str]]
 
 
-def plan_precision(jaxpr: AnyJaxpr, is_weight: list[bool]) -> PrecisionPlan:
-    """Decides which contractions to cast. ``is_weight`` has one flag per input of the jaxpr."""
+def plan_precision(
+    jaxpr: AnyJaxpr, is_weight: list[bool], layer_results: Collection[Var] = ()
+) -> PrecisionPlan:
+    """Decides which contractions to cast.
+
+    ``is_weight`` has one flag per input of the jaxpr. The contractions that define
+    ``layer_results`` count as dependent on weights too.
+    """
     to_cast: dict[int, JaxprEqn] = {}
     float32_ids: dict[Float32Reason, set[int]] = {reason: set() for reason in Float32Reason}
     position_matmul_ids = find_precision_sensitivity(jaxpr).matmul_ids
 
     def rule(equation: JaxprEqn, operands: list[Labels]) -> list[Labels] | None:
         """Classifies an equation. An operand has a label if and only if it depends on weights."""
-        if not any(operands):
-            return [NO_LABELS] * len(equation.outvars)
+        is_layer = any(result in layer_results for result in equation.outvars)
+        if not (is_layer or any(operands)):
+            may_have_layers = layer_results and not has_custom_rules(equation)
+            return None if may_have_layers else [NO_LABELS] * len(equation.outvars)
         if has_custom_rules(equation):
             if any(map(_is_float32_contraction, walk_equations(get_bodies(equation)[0].jaxpr))):
                 float32_ids[Float32Reason.USER_DEFINED].add(id(equation))
@@ -148,9 +185,9 @@ def plan_precision(jaxpr: AnyJaxpr, is_weight: list[bool]) -> PrecisionPlan:
                 float32_ids[Float32Reason.NO_CONTRACTION].add(id(equation))
             else:
                 to_cast[id(equation)] = equation
-        return None
+        return [_WEIGHTS] if is_layer else None
 
-    propagate_labels(jaxpr, [frozenset({"weights"}) if x else NO_LABELS for x in is_weight], rule)
+    propagate_labels(jaxpr, [_WEIGHTS if x else NO_LABELS for x in is_weight], rule)
     lines = {
         reason: list(dict.fromkeys(_find_source_lines(jaxpr, ids, "an unknown line")))
         for reason, ids in float32_ids.items()

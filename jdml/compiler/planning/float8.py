@@ -1,17 +1,19 @@
 """Checks that ``precision="float8"`` suits the devices, and reports which matmuls it changes."""
 
 import collections
+from collections.abc import Sequence
 from typing import Any
 
 from jdml._checks import abridged
 from jdml.compiler.float8_dot import is_float8_dot
-from jdml.compiler.loss_passes.float8 import Exemption, find_layers
+from jdml.compiler.loss_passes.float8 import Exemption, Layer, find_layers
+from jdml.compiler.loss_passes.float8_copies import find_copies_in_loss, find_mismatches
 from jdml.compiler.options import PlanOptions
 from jdml.models.float8 import has_fp8_products
 from jdml.runtime.warn import warn_once_per_job
-from jdml.runtime.warning_categories import NoEffectWarning
+from jdml.runtime.warning_categories import NoEffectWarning, ResultWarning
 from jdml.runtime.wording import counted
-from jdml.tracing.walk import AnyJaxpr, describe_location, walk_equation_paths
+from jdml.tracing.walk import AnyJaxpr
 
 
 def check_float8_device(options: PlanOptions, device: Any) -> None:
@@ -26,18 +28,20 @@ def check_float8_device(options: PlanOptions, device: Any) -> None:
 
 def describe_float8(options: PlanOptions, jaxpr: AnyJaxpr, is_weight: list[bool]) -> list[str]:
     """Returns messages on the layers in fp8 and on the others, or warns if none is in fp8."""
-    paths = {id(path[-1]): path for path in walk_equation_paths(jaxpr)}
     lines: dict[Exemption, list[str]] = collections.defaultdict(list)
     float8_lines = []
     shapes = []
-    for layer in find_layers(jaxpr, is_weight):
-        location = describe_location(*paths[id(layer.equation)])
+    layers = find_layers(jaxpr, is_weight)
+    copies = find_copies_in_loss(jaxpr, is_weight)
+    warn_of_mismatches(options, find_mismatches(layers, copies))
+    layers += [copy.layer for copy in copies if is_float8_dot(copy.layer.equation)]
+    for layer in layers:
         if is_float8_dot(layer.equation):
-            float8_lines.append(location)
+            float8_lines.append(layer.line)
             shapes.append("{} × {}".format(*layer.features))
         else:
             # Unlike the pass, the caller may count the model's state as weights.
-            lines[layer.exemption or Exemption.STATE].append(location)
+            lines[layer.exemption or Exemption.STATE].append(layer.line)
     exemptions = []
     for exemption in filter(lines.__contains__, Exemption):
         exemptions.append(f"{exemption.value}, at {abridged(dict.fromkeys(lines[exemption]), 3)}")
@@ -60,3 +64,17 @@ def describe_float8(options: PlanOptions, jaxpr: AnyJaxpr, is_weight: list[bool]
             "fsdp_codec= rounds these weights too, which FSDP would gather in fp8 anyway"
         )
     return messages
+
+
+def warn_of_mismatches(options: PlanOptions, layers: Sequence[Layer]) -> None:
+    """Warns of layers that are not in fp8, although another call of them is."""
+    if not layers:
+        return
+    lines = abridged(dict.fromkeys(layer.line for layer in layers), 3)
+    warn_once_per_job(
+        f"{options.caller}: precision='float8' reaches only some calls of the layer at {lines}, so "
+        "equal weights give different results, and a ratio as in PPO does not start at 1. Call the "
+        "network in the same way everywhere, give all calls of that layer precision='highest', or "
+        "pass precision='bfloat16'.",
+        ResultWarning,
+    )

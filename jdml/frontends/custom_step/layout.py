@@ -111,7 +111,7 @@ def choose_step_layout(
         else:
             raise
         losses, notes = _plan_losses(analysis, merged, options, mesh, leaves, store)
-    notes += describe_outer_precision(merged.step, analysis)
+    notes += describe_outer_precision(merged.step, analysis, {x.loss: x for x in merged.sites})
     mesh = losses[0].plan.mesh if losses else mesh or _choose_mesh_by_size(analysis, options)
     specs, argument_notes = choose_specs(analysis, mesh.value, shardings, _collect_specs(losses))
     losses = _with_final_specs(losses, analysis, specs)
