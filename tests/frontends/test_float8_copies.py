@@ -140,6 +140,23 @@ def test_a_closed_over_reference_of_a_library_model(entry_point):
     assert metrics["difference"] == 0
 
 
+def test_two_losses_agree_on_the_input_layer_of_a_discriminator():
+    def train_step(generator, discriminator, noise):
+        def fool(generator):
+            fakes = policy(generator, noise)
+            scores = policy(discriminator, fakes)
+            return scores.mean(), (fakes, scores)
+
+        first, (fakes, scores) = jdml.grad(fool, has_aux=True)(generator)
+        second, outputs = jdml.grad(compare, has_aux=True)(discriminator, fakes, scores)
+        return first, second, fakes, outputs
+
+    step = jdml.jit(train_step, **FLOAT8)
+    *_, fakes, (new, old) = step(WEIGHTS[::-1], WEIGHTS, STATES)
+    assert_are_equal_in_float8(new, old, policy(WEIGHTS, fakes))
+    assert "after all, as another loss does" in str(step.explain())
+
+
 def test_it_warns_of_a_call_that_fp8_cannot_reach():
     def loss_fn(weights, states):
         with jax.default_matmul_precision("float32"):

@@ -55,8 +55,9 @@ from jdml.frontends.custom_step.gradient_call import (
 from jdml.frontends.custom_step.layout import StepPlacement, find_retyped_weight
 from jdml.frontends.custom_step.optimizer_matrices import get_matrix_settings
 from jdml.frontends.custom_step.options import CALLER
+from jdml.frontends.custom_step.outer_code.float8 import Float8Alignment
 from jdml.frontends.custom_step.outer_code.inner_batch import cut_at_inner_batch
-from jdml.frontends.custom_step.outer_code.precision import cast_outer_layers, round_outer_copies
+from jdml.frontends.custom_step.outer_code.precision import cast_outer_layers
 from jdml.frontends.custom_step.planned_gradient import PlannedGradient
 from jdml.frontends.custom_step.tasks import list_updated_leaves
 from jdml.frontends.custom_step.trace_reuse import TraceReuse
@@ -305,9 +306,9 @@ class CustomProgram:
         """Evaluates the step with all passes, and returns its results by index."""
         check_ordered_effects(jaxpr, self.mesh.size)
         jaxpr, sites = self.signature.layout.merged.apply(jaxpr)
-        jaxpr = cast_outer_layers(jaxpr, self._analysis)
-        jaxpr = round_outer_copies(jaxpr, self._analysis, sites)
-        replacements = self._plan_gradient_calls(jaxpr, sites)
+        aligned = Float8Alignment(cast_outer_layers(jaxpr, self._analysis), self._analysis, sites)
+        jaxpr = aligned.step
+        replacements = self._plan_gradient_calls(jaxpr, aligned.sites)
 
         def differentiate_unplanned(loss: TracedLoss) -> FlatFunction | None:
             return None if loss in replacements else loss.differentiate

@@ -9,21 +9,13 @@ from collections.abc import Callable
 from jax.extend.core import ClosedJaxpr, JaxprEqn
 
 from jdml._checks import abridged
-from jdml.compiler.analysis.weight_sources import is_contraction
-from jdml.compiler.float8_dot import is_float8_dot
-from jdml.compiler.loss_passes.float8_copies import find_mismatches
-from jdml.compiler.loss_passes.precision import (
-    cast_contractions,
-    get_16_bit_dtype,
-    plan_precision,
-    round_copies,
-)
-from jdml.compiler.planning.float8 import warn_of_mismatches
+from jdml.compiler.loss_passes.precision import cast_contractions, get_16_bit_dtype, plan_precision
 from jdml.frontends.custom_step.analysis.roles import StepAnalysis
 from jdml.frontends.custom_step.gradient_call import find_gradient_calls
 from jdml.frontends.custom_step.outer_code.examples import ExampleFlow
-from jdml.frontends.custom_step.outer_code.float8 import OuterCopies, Sites
+from jdml.frontends.custom_step.outer_code.float8 import Float8Alignment, Sites
 from jdml.tracing.dataflow import collect_outputs, filter_variables
+from jdml.tracing.primitives import OpKind, get_op_kind
 from jdml.tracing.walk import describe_location, source_line, walk_equations
 
 
@@ -36,41 +28,13 @@ def cast_outer_layers(step: ClosedJaxpr, analysis: StepAnalysis) -> ClosedJaxpr:
     return cast_contractions(step, analysis.weight_flags, get_16_bit_dtype(precision), is_in_model)
 
 
-def round_outer_copies(step: ClosedJaxpr, analysis: StepAnalysis, sites: Sites) -> ClosedJaxpr:
-    """With ``"float8"``, gives a network outside of the losses the precision that it has inside."""
-    is_float8 = analysis.step.options.precision == "float8"
-    if not (is_float8 and analysis.outer_contractions and _can_find_layers(analysis)):
-        return step
-    copies = OuterCopies(step, analysis, sites)
-    return round_copies(step, copies.find, may_cast=copies.is_between_layers)
-
-
 def describe_outer_precision(step: ClosedJaxpr, analysis: StepAnalysis, sites: Sites) -> list[str]:
-    """Returns the messages on matmuls outside of the losses, given the step after merging.
-
-    Warns if fp8 reaches only some calls of a layer.
-    """
-    precision = analysis.step.options.precision
-    if precision is None or not analysis.sites:
+    """Returns the messages on matmuls outside of the losses, given the step after merging."""
+    if analysis.step.options.precision is None or not analysis.sites:
         return []
-    step = round_outer_copies(cast_outer_layers(step, analysis), analysis, sites)
-    messages = [*_describe_cast_layers(analysis), *_describe_float32_matmuls(step, analysis)]
-    if precision == "float8" and (analysis.outer_contractions or len(analysis.calls) > 1):
-        messages += _describe_float8_layers(step, analysis, sites)
-    return messages
-
-
-def _describe_float8_layers(step: ClosedJaxpr, analysis: StepAnalysis, sites: Sites) -> list[str]:
-    finder = OuterCopies(step, analysis, sites)
-    copies = finder.find(step)
-    warn_of_mismatches(analysis.step.options, find_mismatches(finder.originals, copies))
-    matched = {copy.layer.equation: copy.layer.line for copy in copies}
-    messages = []
-    if lines := dict.fromkeys(matched[equation] for equation in filter(is_float8_dot, matched)):
-        messages.append(f"float8 also applies outside of the losses, at {abridged(lines, 3)}")
-    if any(map(is_contraction, ExampleFlow(step, analysis).layers.difference(matched))):
-        messages.append("float8 skips the networks that are only outside of the losses")
-    return messages
+    aligned = Float8Alignment(cast_outer_layers(step, analysis), analysis, sites)
+    float32_messages = _describe_float32_matmuls(aligned.step, analysis)
+    return [*_describe_cast_layers(analysis), *aligned.describe(), *float32_messages]
 
 
 def _describe_cast_layers(analysis: StepAnalysis) -> list[str]:
@@ -112,7 +76,7 @@ def _make_model_check(step: ClosedJaxpr, flow: ExampleFlow) -> Callable[[JaxprEq
     lines_in_losses = set()
     for call in find_gradient_calls(step):
         for equation in walk_equations(call.params["loss"].jaxpr):
-            if is_contraction(equation):
+            if get_op_kind(equation) in (OpKind.MATMUL, OpKind.CONVOLUTION):
                 lines_in_losses.add(source_line(equation))
 
     def is_in_model(equation: JaxprEqn) -> bool:
