@@ -31,7 +31,10 @@ MeshSizes = Mapping[str, int | Literal["auto"]]
 
 
 _TPU_OPTIONS = dict.fromkeys(itertools.chain(ASYNCHRONOUS_ON_TPU, *OPTIONS_BY_TPU.values()))
-FLOAT8_ON_GPU = {"xla_gpu_enable_triton_gemm": False}
+FLOAT8 = {"xla_allow_excess_precision": False}
+"""Otherwise XLA skips a rounding to 16 bits in only some calls of a layer, which fp8 amplifies."""
+
+FLOAT8_ON_GPU = FLOAT8 | {"xla_gpu_enable_triton_gemm": False}
 """XLA gives fp8 matmuls to cuBLAS only if it does not generate them with Triton."""
 
 _DEFAULT_COMPILER_OPTIONS = (

@@ -16,7 +16,7 @@ from jdml.compiler.analysis.residuals import num_matmuls
 from jdml.compiler.costs.exchange import get_combine_bytes
 from jdml.compiler.gradient_passes.accumulation.split import CutReport
 from jdml.compiler.loss_passes.remat import remat_options
-from jdml.compiler.options import FLOAT8_ON_GPU, PlanOptions
+from jdml.compiler.options import FLOAT8, FLOAT8_ON_GPU, PlanOptions
 from jdml.compiler.planning.scan_overlap import choose_scan_overlap_options
 from jdml.compiler.step_plan import NO_REMAT, MemoryPolicy, StepPlan
 from jdml.compiler.task import LossTask
@@ -80,7 +80,9 @@ def get_compiler_options(
     """Returns the XLA options for overlap, remat and fp8, overridden by the user's options."""
     for_absent_gpus = WITHOUT_GPUS if _has_absent_gpus(mesh) else {}
     for_remat = remat_options(mesh) if policy.remat != NO_REMAT else {}
-    for_float8 = FLOAT8_ON_GPU if options.precision == "float8" and platform(mesh) == "gpu" else {}
+    for_float8 = {}
+    if options.precision == "float8":
+        for_float8 = FLOAT8_ON_GPU if platform(mesh) == "gpu" else FLOAT8
     for_overlap = overlap_options(mesh)
     if COMBINER_ON_GPU in for_overlap and any(map(_has_scanned_layers, tasks)):
         topology = options.topology(list(mesh.devices.flat))
