@@ -78,6 +78,8 @@ class TrainerBehavior(_Behavior):
 
     shards_large_state = _Since(6)
     """Large optimizer state is sharded even if it has no weight's shape, which changes rounding."""
+    fp8_scales_per_token = _Since(6)
+    """The built-in decoder's fp8 matmuls scale each token by itself, instead of all together."""
 
 
 class CommandBehavior(_Behavior):

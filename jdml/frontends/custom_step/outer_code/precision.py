@@ -13,6 +13,7 @@ from jdml.compiler.loss_passes.precision import cast_contractions, get_16_bit_dt
 from jdml.frontends.custom_step.analysis.roles import StepAnalysis
 from jdml.frontends.custom_step.gradient_call import find_gradient_calls
 from jdml.frontends.custom_step.outer_code.examples import ExampleFlow
+from jdml.frontends.custom_step.outer_code.float8 import Float8Alignment, Sites
 from jdml.tracing.dataflow import collect_outputs, filter_variables
 from jdml.tracing.primitives import OpKind, get_op_kind
 from jdml.tracing.walk import describe_location, source_line, walk_equations
@@ -27,14 +28,13 @@ def cast_outer_layers(step: ClosedJaxpr, analysis: StepAnalysis) -> ClosedJaxpr:
     return cast_contractions(step, analysis.weight_flags, get_16_bit_dtype(precision), is_in_model)
 
 
-def describe_outer_precision(step: ClosedJaxpr, analysis: StepAnalysis) -> list[str]:
+def describe_outer_precision(step: ClosedJaxpr, analysis: StepAnalysis, sites: Sites) -> list[str]:
     """Returns the messages on matmuls outside of the losses, given the step after merging."""
     if analysis.step.options.precision is None or not analysis.sites:
         return []
-    messages = [*_describe_cast_layers(analysis), *_describe_float32_matmuls(step, analysis)]
-    if analysis.step.options.precision == "float8" and ExampleFlow(step, analysis).layers:
-        messages.append("float8 skips the layers outside of the losses")
-    return messages
+    aligned = Float8Alignment(cast_outer_layers(step, analysis), analysis, sites)
+    float32_messages = _describe_float32_matmuls(aligned.step, analysis)
+    return [*_describe_cast_layers(analysis), *aligned.describe(), *float32_messages]
 
 
 def _describe_cast_layers(analysis: StepAnalysis) -> list[str]:
@@ -54,7 +54,6 @@ def _describe_cast_layers(analysis: StepAnalysis) -> list[str]:
 
 
 def _describe_float32_matmuls(step: ClosedJaxpr, analysis: StepAnalysis) -> list[str]:
-    step = cast_outer_layers(step, analysis)
     examples = ExampleFlow(step, analysis).arrays
     lines = []
     for equation in plan_precision(step, analysis.weight_flags).to_cast:

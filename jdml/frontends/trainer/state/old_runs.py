@@ -127,6 +127,10 @@ class RunPlanners:
         has_large_state = bool(self.new.current.large_state_paths)
         if not behavior.shards_large_state and has_large_state and has_fixed_layout:
             phrases.append("optimizer state without a weight's shape is not sharded")
+        if not behavior.fp8_scales_per_token and task.has_decoder_in_fp8:
+            phrases.append(
+                "all tokens share one scale in the decoder's fp8, so later ones affect earlier ones"
+            )
         return phrases
 
     def _make_old_planner(
