@@ -1,0 +1,1 @@
+"""The planner's decisions for many programs, compared with a stored record."""
