@@ -15,21 +15,23 @@ def find_regressions(program: Program, before: Result, after: Result) -> list[st
     """Names each way in which the new result is worse than the recorded one."""
     if after.error:
         return [] if before.error else ["no longer fits" if before.fits else "no longer runs"]
-    if before.error:
-        return []
     flags = []
+    if not after.has_savings and after.compilations > _count_allowed_compilations(before):
+        flags.append("compiled more than once without savings")
+    if before.error:
+        return flags
     if before.fits and not after.fits:
         flags.append("no longer fits")
-    # A step that exceeded its limit may become slower in order to fit.
-    if before.fits or not after.fits:
+    if before.fits or not after.fits:  # A step that was too large may become slower to fit.
         flags += _compare_costs(before, after)
-    if not after.has_savings and after.compilations > 1:
-        # The record itself may have needed more, as to replace a mesh or the form of attention.
-        if before.has_savings or after.compilations > before.compilations:
-            flags.append("compiled more than once without savings")
     if program.exchange != "exact" and after.mesh.get("data") != before.mesh.get("data"):
         flags.append("another data size")
     return flags
+
+
+def _count_allowed_compilations(before: Result) -> int:
+    """Returns 1, unless the recorded step without savings needed more, as to replace its mesh."""
+    return 1 if before.error or before.has_savings else before.compilations
 
 
 def _compare_costs(before: Result, after: Result) -> list[str]:

@@ -1,6 +1,7 @@
 """The programs of the record: models of other benchmarks, with an entry point and its options.
 
-A name is ``GROUP/MODEL-VARIANT``. A changed program needs a new record, from the same planner.
+A name is ``GROUP/MODEL-VARIANT``. The limit of ``barely`` is just above the size of the step
+without savings, and no step fits that of ``nowhere``. A changed program needs a new record.
 """
 
 import functools
@@ -10,6 +11,7 @@ from typing import Any, Literal, NamedTuple
 import optax
 
 from benchmarks.memory import batches
+from benchmarks.memory.models import Llama, LlamaShape, cross_entropy
 from benchmarks.plain import programs as plain
 from benchmarks.scaling.jobs import JOBS
 from benchmarks.zoo import ZOO, Model, huge
@@ -95,6 +97,13 @@ def _from_batches(name: str, entry_point: EntryPoint) -> Program:
     return Program(lambda: problem, entry_point, num_gpus, {})
 
 
+def _make_long_llama() -> Problem:
+    """A small Llama on long sequences in float32, for which attention has no kernel."""
+    shape = LlamaShape(1024, 4096, num_heads=8, num_kv_heads=8, vocabulary=1024, dtype="float32")
+    create = functools.partial(Llama, 2, "scan", shape)
+    return Problem(create, cross_entropy, ADAMW, batches.tokens(8, 8192))
+
+
 DATA = {"data": 8}
 FSDP = {"fsdp": 8}
 STAGES = {"stage": 2, "fsdp": 4}
@@ -106,7 +115,7 @@ PROGRAMS: dict[str, Program] = {
     "cpu/gpt_loop-tight": _on_cpus("gpt_loop", 512, "trainer", memory=25e6),
     "cpu/gpt_scan-codec": _on_cpus("gpt_scan", 256, "jit", "int8", memory=16e6),
     "cpu/gru-workers": _on_cpus("gru", 2048, "trainer", "local_sgd", memory=12e6),
-    "cpu/resnet-tight": _on_cpus("resnet", 2048, "jit", memory=35e6),
+    "cpu/resnet-barely": _on_cpus("resnet", 2048, "jit", memory=75e6),
     "cpu/fourier-no_remat": _on_cpus("fourier", 512, "trainer", remat="none", memory=12e6),
     "cpu/capped-chunks": _on_cpus("capped", 8, "jit", mesh=DATA, memory=2.5e6),
     "cpu/tied_vocabulary-forward": _on_cpus("tied_vocabulary", 512, "forward", memory=15e6),
@@ -115,13 +124,17 @@ PROGRAMS: dict[str, Program] = {
     "zoo/gpt_loop-tight": _from_zoo("gpt_loop", 128, "trainer", memory=4e9, **BF16),
     "zoo/gpt_loop-tighter": _from_zoo("gpt_loop", 128, "jit", memory=1.2e9, **BF16),
     "zoo/unet-roomy": _from_zoo("unet", 512, "jit"),
+    "zoo/unet-barely": _from_zoo("unet", 512, "jit", memory=4.5e9),
     "zoo/unet-tight": _from_zoo("unet", 512, "jit", memory=3e9),
     "zoo/unet-tighter": _from_zoo("unet", 512, "trainer", mesh=DATA, memory=1e9),
     "zoo/unet-one_each": _from_zoo("unet", 8, "jit", memory=1.5e8),
-    "zoo/resnet-tight": _from_zoo("resnet", 1024, "trainer", memory=2.5e9),
+    "zoo/unet-unsplit": _from_zoo("unet", 512, "jit", mesh=DATA, accumulate=1, memory=3.6e9),
+    "zoo/resnet-barely": _from_zoo("resnet", 1024, "trainer", memory=4.1e9),
+    "zoo/resnet-tight": _from_zoo("resnet", 1024, "trainer", memory=3.5e9),
     "zoo/resnet-nowhere": _from_zoo("resnet", 1024, "trainer", mesh=DATA, memory=0.8e9),
     "zoo/fourier-tight": _from_zoo("fourier", 512, "jit", memory=1e9),
-    "zoo/graph-tight": _from_zoo("graph", 262144, "jit", memory=2e9),
+    "zoo/graph-barely": _from_zoo("graph", 262144, "jit", memory=2.3e9),
+    "zoo/graph-tight": _from_zoo("graph", 262144, "jit", mesh=DATA, memory=2e9),
     "zoo/gru-tight": _from_zoo("gru", 8192, "trainer", memory=2e9),
     "zoo/dit-accumulate": _from_zoo("dit", 1024, "trainer", accumulate=2, memory=1.2e9, **BF16),
     "zoo/dit-remat_full": _from_zoo("dit", 1024, "jit", remat="full", memory=1.2e9, **BF16),
@@ -132,9 +145,10 @@ PROGRAMS: dict[str, Program] = {
         "gpt_scan", 64, "trainer", "local_sgd", num_gpus=16, memory=6e9, **BF16
     ),
     "zoo/gpt_scan-pipeline": _from_zoo("gpt_scan", 64, "trainer", mesh=STAGES, memory=6e9, **BF16),
-    "zoo/gpt_loop-tiles": _from_zoo("gpt_loop", 8, "jit", mesh=FSDP, memory=0.6e9),
+    "zoo/gpt_loop-chunks": _from_zoo("gpt_loop", 8, "jit", mesh=FSDP, memory=0.6e9),
+    "zoo/llama-tiles": Program(_make_long_llama, "jit", 8, {"memory": 2e9}),
     "zoo/capped-chunks": _from_zoo("capped", 8, "trainer", mesh=FSDP, memory=10e9, **BF16),
-    "zoo/tied_vocabulary-forward": _from_zoo("tied_vocabulary", 64, "forward", memory=6e9, **BF16),
+    "zoo/tied_vocabulary-forward": _from_zoo("tied_vocabulary", 64, "forward", memory=3e9, **BF16),
     "zoo/ragged_experts-tight": _from_zoo("ragged_experts", 256, "jit", memory=2e9, **BF16),
     "zoo/clip-tight": _from_zoo("clip", 8192, "trainer", memory=3e9, **BF16),
     "plain/switched_experts": _from_plain("switched_experts", "jit"),
