@@ -132,6 +132,9 @@ PROGRAMS: dict[str, Program] = {
     "zoo/resnet-barely": _from_zoo("resnet", 1024, "trainer", memory=4.1e9),
     "zoo/resnet-tight": _from_zoo("resnet", 1024, "trainer", memory=3.5e9),
     "zoo/resnet-nowhere": _from_zoo("resnet", 1024, "trainer", mesh=DATA, memory=0.8e9),
+    "zoo/resnet-too_large": _from_zoo(
+        "resnet", 1024, "trainer", mesh=DATA, remat="full", memory=2e9
+    ),
     "zoo/fourier-tight": _from_zoo("fourier", 512, "jit", memory=1e9),
     "zoo/graph-barely": _from_zoo("graph", 262144, "jit", memory=2.3e9),
     "zoo/graph-tight": _from_zoo("graph", 262144, "jit", mesh=DATA, memory=2e9),
@@ -166,7 +169,11 @@ PROGRAMS: dict[str, Program] = {
     "jobs/tensor": _from_scaling("tensor", "trainer"),
     "jobs/405B": _from_scaling("405B", "jit"),
     "jobs/128k": _from_scaling("128k", "trainer"),
+    "jobs/256k": _from_scaling("256k", "jit"),
     "jobs/int8": _from_scaling("int8", "trainer"),
+    "jobs/muon": _from_scaling("muon", "trainer"),
+    "jobs/node-float8": _from_scaling("node-float8", "jit"),
+    "jobs/moe-expert": _from_scaling("moe-expert", "jit"),
     "jobs/moe-16": _from_scaling("moe-16", "trainer"),
     "jobs/llama-batch": _from_batches("llama", "jit"),
     "jobs/clip-batch": _from_batches("clip", "trainer"),
