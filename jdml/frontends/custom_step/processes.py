@@ -51,6 +51,8 @@ class ProcessArguments:
             joins_unequal_sizes=True,
             num_losses=self._mesh.shape[WORKERS] if signature.workers else 1,
         )
+        carries = self._batch_dims.keys() & analysis.successors.keys()
+        self._placer.joiner.carry_paths = {self._infos[index].path for index in carries}
         self._state_results = {analysis.successors.get(index) for index in self.state}
         returned_weights = analysis.weights & analysis.successors.keys()
         self._weight_specs = frozenset(signature.layout.specs[i] for i in returned_weights)

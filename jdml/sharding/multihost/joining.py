@@ -10,7 +10,7 @@ order only within that worker. :mod:`.example_order` defines the orders.
 
 import functools
 import logging
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 from typing import Any, NamedTuple
 
 import jax
@@ -97,6 +97,9 @@ class BatchJoiner:
       mesh: The mesh of the step, with Auto axes.
       axes: The mesh axes that shard the batch dim.
       num_losses: The number of workers if each computes its own loss, and otherwise 1.
+
+    Attributes:
+      carry_paths: The leaves of which the step returns a new value, such as an RNN's carry.
     """
 
     def __init__(self, caller: str, mesh: Mesh, axes: Axis, num_losses: int) -> None:
@@ -105,7 +108,9 @@ class BatchJoiner:
         self._axes = entry_to_axes(axes)
         self._num_losses = num_losses
         self._num_shards = count_shards(axes, mesh)
-        self._reported_paths: set[str] = set()
+        self.carry_paths: Container[str] = ()
+        # A leaf keeps the order that was first assumed for it, since later steps add other orders.
+        self._assumed_orders: dict[tuple[str, Order], Order] = {}
         # The routes of the latest batch, by the global sizes of its leaves.
         self._routes: dict[int, Route] = {}
 
@@ -205,8 +210,11 @@ class BatchJoiner:
                 route = self._route_global_batch(route, set(orders.values()))
             self._routes[x.shape[dim]] = route
             if order is None:
-                self._report_unknown_order(path, route)
-            elif order != route.order and x.shape[dim] % len(order) == 0:
+                if (path, route.order) not in self._assumed_orders:
+                    assumed = self._assume_order(leaves[index], route)
+                    self._assumed_orders[path, route.order] = assumed
+                order = self._assumed_orders[path, route.order]
+            if order != route.order and x.shape[dim] % len(order) == 0:
                 sharding = self.get_sharding(x.shape, dim)
                 moves[index] = _Move(dim, order, route.order, sharding, sharding)
         return moves
@@ -223,17 +231,36 @@ class BatchJoiner:
             _log_kept_device_order()
         return Route(usual.local_axes, kept, kept)
 
-    def _report_unknown_order(self, path: str, route: Route) -> None:
-        if route.order != route.device_order:
-            _log_moved_examples()
-        if known_orders.in_use <= {route.order} or path in self._reported_paths:
-            return
-        self._reported_paths.add(path)
+    def _assume_order(self, leaf: BatchLeaf, route: Route) -> Order:
+        """Returns the order of a global array that jdml has not made, and warns if it is unsure."""
+        in_use = known_orders.in_use
+        if len(in_use) > 1:
+            self._warn_of_uncertain_order(leaf.path, "the order of the rest of the batch")
+            return route.order
+        if in_use:  # It is computed from another step's result, or from global_batch.
+            (order,) = in_use
+            if order != route.order:
+                self._log_assumption(leaf.path, "the order of the arrays that jdml has returned")
+            return order
+        if route.order == route.device_order or leaf.array.is_fully_replicated:
+            return route.order
+        if leaf.path in self.carry_paths:  # It is new, or from a checkpoint.
+            self._log_assumption(leaf.path, "the order in which the step returns it")
+            return route.order
+        # No step has returned examples, so it is probably from make_array_from_process_local_data.
+        self._warn_of_uncertain_order(leaf.path, "each process's examples in that process's shards")
+        return route.device_order
+
+    def _log_assumption(self, path: str, assumption: str) -> None:
+        message = "%s: the global array %s is taken to have %s."
+        log_once_per_job(_log, message, self._caller, path, assumption)
+
+    def _warn_of_uncertain_order(self, path: str, assumption: str) -> None:
         warn_once_per_job(
-            f"{self._caller}: {path} is a global array whose examples may be in another order than "
-            "the rest of the batch. On this mesh, global_batch and steps with workers keep each "
-            "example on its device, and other steps sort the examples by process. Pass their "
-            "arrays on unchanged, or make the batches of all steps with global_batch.",
+            f"{self._caller}: this mesh does not list the devices by process, so the order of the "
+            f"examples in the global array {path} is uncertain. It is taken to have {assumption}. "
+            "To be sure, pass each process's own rows of it as a NumPy array, or make all arrays "
+            "of every batch with jdml.sharding.global_batch.",
             ResultWarning,
         )
 
@@ -293,10 +320,9 @@ def _make_mover(moves: tuple[_Move, ...]) -> Any:
 def _log_moved_examples() -> None:
     log_once_per_job(
         _log,
-        "jdml: this mesh does not list the devices by process, so a process's shards of the global "
-        "batch hold other processes' examples. Read per-example results with "
-        "jdml.sharding.to_host, and not from addressable_shards; do not pass arrays from "
-        "make_array_from_process_local_data beside local ones.",
+        "jdml: this mesh does not list the devices by process, so a process's shards of a "
+        "per-example result hold other processes' examples. Read such results with "
+        "jdml.sharding.to_host, and not from addressable_shards.",
     )
 
 

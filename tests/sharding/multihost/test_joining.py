@@ -99,5 +99,5 @@ def test_whole_shards_move_without_a_gather(axes, collective):
 @pytest.mark.never_sampled
 def test_two_processes_whose_devices_alternate(tmp_path):
     output = launch(Path(__file__).with_name("alternating_program.py"), tmp_path)
-    assert output.count("Read per-example results with jdml.sharding.to_host") == 1
+    assert output.count("Read such results with jdml.sharding.to_host") == 1
     assert output.count("a batch from global_batch is not the processes' batches") == 1
