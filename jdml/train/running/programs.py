@@ -99,7 +99,10 @@ class CompiledSteps:
         call = functools.partial(
             self._selected, state, convert_axis_types(batch), *self._step.extra_args
         )
-        return self._step.call_monitored(lambda: call_on_auto_axes(call, self._step.mesh))
+        self._step.monitor_before_call()
+        state, metrics = call_on_auto_axes(call, self._step.mesh)
+        self._step.monitor_after_call(metrics)
+        return state, metrics
 
     def _count_samples(self, batch: PyTree) -> int:
         if self._step.privacy is not None:

@@ -441,19 +441,23 @@ class TrainStep:
             checks.has_seen_call = True
         if self.placer.is_active:
             order.count_step("a step")
-        results = self.call_monitored(lambda: jitted.function(state)(state, batch, *extra_args))
+        self.monitor_before_call()
+        state, metrics = jitted.function(state)(state, batch, *extra_args)
+        self.monitor_after_call(metrics)
         self._got_explicit |= jitted.program.loss.needs_explicit
-        return results
+        return state, metrics
 
-    def call_monitored(self, call: Callable[[], tuple[Any, Metrics]]) -> tuple[Any, Metrics]:
-        """Runs a call of this step's program, and shows it to :attr:`monitor`."""
+    def monitor_before_call(self) -> None:
+        """Lets :attr:`monitor` warn, while the caller still has the state."""
+        if self.monitor is not None and is_outside_of_traces():
+            self.monitor.before_step(lambda: self._checks.is_network)
+
+    def monitor_after_call(self, metrics: Metrics) -> None:
+        """Shows the metrics of a call of this step's program to :attr:`monitor`."""
         if self.monitor is None or not is_outside_of_traces():
-            return call()
-        self.monitor.before_step(lambda: self._checks.is_network)
-        state, metrics = call()
+            return
         if metrics.keys() >= set(WATCHED_METRICS):
             self.monitor.after_steps(metrics, self.steps_per_call)
-        return state, metrics
 
     def lower(self, state: AnyState, batch: PyTree) -> Any:
         """Lowers the step like ``jax.jit(step).lower``, for arrays or ``ShapeDtypeStruct``s.

@@ -59,7 +59,7 @@ class StepConfig:
         with ``model_state="mean"``.
       caller: The prefix of the step's warnings.
       behavior: The behavior flags of a ``Trainer``'s run; None for ``make_step``.
-      tracing_context: Returns the context in which the step is traced.
+      tracing_context: Returns the context in which the loss is traced and differentiated.
       overlaps_scans: Whether a scanned layer's gradients are sent during the next layer.
     """
 

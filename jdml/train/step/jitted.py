@@ -146,14 +146,9 @@ def _jit_step(
     stacking: StateStacker | None = None,
 ) -> Any:
     """Returns a jitted function that runs ``steps_per_call`` steps and donates the state."""
-
-    # JAX caches traces by function identity. Use a fresh function, because the program's layout may
+    # JAX caches traces by function identity. Use a fresh object, because the program's layout may
     # have changed since an earlier trace.
-    @functools.wraps(program.step)
-    def step(*arguments: Any) -> Any:
-        with program.config.tracing_context():
-            return program.step(*arguments)
-
+    step: Callable[..., Any] = functools.partial(program.step)
     abstract = program.layout.abstract
     shardings = jax.tree.map(
         lambda x: x.sharding, stacking.stack(abstract) if stacking else abstract

@@ -196,12 +196,13 @@ class StepProgram:
         arguments = self._make_worker_arguments(
             config.loss_config, state, batch, worker_keys, shared
         )
-        gradients, losses, metrics, model_state = run_on_workers(
-            config.loss_config,
-            self.loss.make_gradient_fn(config.loss_fn),
-            arguments,
-            layout.weight_flags,
-        )
+        with config.tracing_context():
+            gradients, losses, metrics, model_state = run_on_workers(
+                config.loss_config,
+                self.loss.make_gradient_fn(config.loss_fn),
+                arguments,
+                layout.weight_flags,
+            )
         metrics, partials = split_partial_metrics(metrics)
         # A shared loss ran as a single worker. Drop that dim of size 1, so that the dim of the
         # partial sums becomes the worker dim.
