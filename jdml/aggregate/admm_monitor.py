@@ -164,7 +164,7 @@ class DivergenceMonitor:
         advice = "from_consensus=True is not enough here; lower rho or the learning rate."
         if not penalty.from_consensus:
             advice = (
-                "The usual cause is momentum with short rounds. Pass from_consensus=True, and if "
+                "The usual cause is momentum. Pass from_consensus=True, and if "
                 "that is not enough, lower rho or the learning rate."
             )
         if not (penalty.adaptive or penalty.restart_inner):

@@ -177,7 +177,9 @@ def test_a_name_on_the_hub_is_a_source_but_a_missing_run_is_not_asked_for(tmp_pa
     assert_same(jdml.load(LINEAR.create, "owner/model"), BASE)
     with pytest.raises(FileNotFoundError, match=r"no file or folder out/mine in .*no such model"):
         jdml.load(BASE, "out/mine")
-    with pytest.raises(FileNotFoundError, match=r"outputs/trial/best\. For a subfolder .* @main"):
+    with pytest.raises(
+        FileNotFoundError, match=r"outputs/trial/best\. Check that the run has started"
+    ):
         jdml.load(BASE, "outputs/trial/best")
     with pytest.raises(FileNotFoundError, match="outputs/trial: no such model"):
         jdml.load(BASE, "outputs/trial/best@main")
@@ -186,7 +188,7 @@ def test_a_name_on_the_hub_is_a_source_but_a_missing_run_is_not_asked_for(tmp_pa
         jdml.load(BASE, "out/mine/best")
     with pytest.raises(FileNotFoundError, match="not taken for a name on the hub"):
         jdml.load(BASE, "out/mine")
-    with pytest.raises(FileNotFoundError, match="Check that the run has started"):
+    with pytest.raises(FileNotFoundError, match="Check that the run"):
         jdml.load(BASE, "runs/mine")
     with jdml.train.Checkpointer("runs/mine/checkpoints") as saved:
         saved.claim()

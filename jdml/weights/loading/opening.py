@@ -96,9 +96,9 @@ def _parse_hub_path(given: Any) -> "tuple[HubName, str] | None":
     if found is None or found[0].name.endswith(".safetensors"):
         return None
     # The name of a run that does not exist yet is not sent to the hub.
-    model, subfolder = found
+    model = found[0]
     owner = model.name.partition("/")[0]
-    is_output = owner == _OUTPUTS and subfolder and model.revision is None
+    is_output = owner == _OUTPUTS and model.revision is None
     return None if is_output or owner == RUNS or Path(owner).exists() else found
 
 
@@ -138,10 +138,8 @@ def _resolve_existing_path(caller: str, given: Any) -> Path:
             f" Because {owner} exists here, this is not taken for a name on the hub; for such a "
             "model, pass the result of huggingface_hub.snapshot_download(name)."
         )
-        if owner.name == RUNS:
+        if owner.name in (RUNS, _OUTPUTS):
             hint = f" Check that the run has started, and that it was started in {Path.cwd()}."
-        elif owner.name == _OUTPUTS and not owner.exists():
-            hint = " For a subfolder of a model on the hub, add @main."
         elif not is_ambiguous:
             hint = (
                 " A name on the hub begins with its owner: owner/name."
