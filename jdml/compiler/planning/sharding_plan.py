@@ -90,7 +90,8 @@ def choose_sharding(
         mesh = _choose_mesh(task, costs, step_arrays, attention.memory_advice(fusion.value), store)
     notes = [*precision_notes, *_describe_dtype_costs(task, costs, mesh.value), *ragged_notes]
     notes += describe_replicated_batch(task, mesh)
-    notes += describe_hidden_layers(task.jaxpr)
+    if not task.has_custom_pipeline:  # Its custom derivative is jdml's own.
+        notes += describe_hidden_layers(task.jaxpr)
     notes += recommend_remedy(costs, mesh, store)
     if has_ragged_dots:
         notes += recommend_expert_axis(costs, mesh_to_layout(mesh.value))

@@ -28,20 +28,16 @@ import jax.numpy as jnp
 
 from jdml.models.float8 import (
     FORWARD,
+    FP8_SCOPE,
     GRADIENT,
     UNIT_SCALE,
     apply_scales,
     has_fp8_products,
     quantise,
     quantise_for_weight_gradient,
+    scales_per_token,
 )
 from jdml.sharding.platforms import first_device
-
-FP8_SCOPE = "jdml_fp8_matmul"
-"""The name that marks these matmuls in a jaxpr."""
-
-scales_per_token = jax.make_user_context(True)
-"""A context. Runs of jdml 0.9 and earlier resume with False, which is one scale per tensor."""
 
 
 def fp8_matmul(x: jax.Array, kernel: jax.Array) -> jax.Array:

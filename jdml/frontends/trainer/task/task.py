@@ -40,7 +40,7 @@ from jdml.frontends.trainer.task.masks import MaskChoice
 from jdml.frontends.trainer.task.per_worker_loss import PerWorkerLossReason
 from jdml.frontends.trainer.task.sync_reason import SyncReason
 from jdml.frontends.trainer.user_mesh.model_tracer import ModelTracer
-from jdml.models.transformer.fp8 import FP8_SCOPE, scales_per_token
+from jdml.models.float8 import FP8_SCOPE, scales_per_token
 from jdml.sharding.mesh import WORKERS
 from jdml.tracing.walk import get_name_stack, walk_equations
 from jdml.train.saving.record import Json
