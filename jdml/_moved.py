@@ -290,6 +290,7 @@ DEPRECATED = {
 RENAMED_MEMBERS = {
     "communicate": {"Wire": {"settled": "new_params"}},
     "communicate.codecs": {"Codec": {"leaves_out": "is_sparse", "whole": "padded_length"}},
+    "compiler.analysis.residuals": {"Residual": {"has_data": "is_activation"}},
     "compiler.costs.traced.activations": {
         "ActivationBytes": {"stored": "stored_bytes", "recomputed": "recomputed_bytes"},
         "ActivationMemory": {
@@ -299,6 +300,7 @@ RENAMED_MEMBERS = {
         },
     },
     "compiler.costs.traced.blocks": {
+        "GroupCheckpoints": {"shares": "fraction_by_policy"},
         "GroupFlops": {"dots": "repeated_by_dots", "full": "repeated_by_full_remat"},
         "RecomputableBlocks": {
             "count": "num_blocks",

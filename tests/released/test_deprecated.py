@@ -150,6 +150,10 @@ def test_the_parts_of_a_planned_case_keep_their_members():
         assert {(full, dots) for _, full, dots in blocks.with_dots.shares(0)} == {(0, 1)}
     with pytest.warns(DeprecationWarning, match="use num_micro_batches"):
         assert loss_case.activations(layout).accumulate == 1
+    with pytest.warns(DeprecationWarning, match="use is_activation"):
+        assert any(residual.has_data for residual in blocks.residuals)
+    with pytest.warns(DeprecationWarning, match="use fraction_by_policy"):
+        assert next(iter(blocks.list_checkpoints(1))).shares["full"] == 1
 
 
 def test_a_subclass_that_overrides_old_names_is_obeyed():
