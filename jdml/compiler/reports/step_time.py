@@ -12,7 +12,7 @@ from jax.sharding import Mesh
 
 from jdml._checks import abridged
 from jdml.compiler.costs.schedule.estimate import replay_schedule
-from jdml.compiler.costs.schedule.rates import Rates
+from jdml.compiler.costs.schedule.rates import LAUNCH_SECONDS, Rates
 from jdml.compiler.costs.schedule.step_time import HOST_COPY, Communication, StepTime, format_time
 from jdml.compiler.options import PlanOptions
 from jdml.compiler.step_plan import NO_REMAT, StepPlan
@@ -72,7 +72,9 @@ def find_time_losses(
     yield _find_second_forward_pass(time, options)
     yield from _find_float32_matmuls(time, options)
     yield from _find_unfused_attention(time, [plan for _, plan in losses])
+    yield _find_launches(time)
     yield _find_waiting(time, options)
+    yield TimeLoss(time.contention_seconds, "due to collectives that slow the kernels down", "")
 
 
 def _find_recomputation(
@@ -139,6 +141,12 @@ def _find_unfused_attention(time: StepTime, plans: Sequence[StepPlan]) -> Iterat
         if any(loss.cause != cause for loss in by_site):
             cause += " and elsewhere"
         yield TimeLoss(total, cause, slowest.remedy)
+
+
+def _find_launches(time: StepTime) -> TimeLoss:
+    cause = f"the launching of {time.num_launches:,.0f} kernels"
+    remedy = "more examples per device give each kernel more work"
+    return TimeLoss(time.num_launches * LAUNCH_SECONDS, cause, remedy)
 
 
 def _find_waiting(time: StepTime, options: PlanOptions) -> TimeLoss:

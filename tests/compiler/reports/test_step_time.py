@@ -92,6 +92,12 @@ def test_a_trainer_compiles_nothing_on_cpus_or_if_other_processes_would_have_to(
     assert line.endswith("in every process")
 
 
+def find_largest_loss(time):
+    options = SimpleNamespace(remat="auto", accumulate="auto", memory=None, precision=None)
+    options.plans_mesh = True
+    return max(step_time.find_time_losses(time, options, []))
+
+
 @pytest.mark.parametrize(
     ("waits", "is_recomputed", "expected"),
     [
@@ -111,8 +117,17 @@ def test_no_loss_is_left_out_of_the_comparison(waits, is_recomputed, expected):
             Communication("sum", "all-reduce", 1, seconds, axes=(axis,), waiting_seconds=seconds)
         )
     time = StepTime(CHIPS["h100"], (matmul,), tuple(communication))
-    options = SimpleNamespace(remat="auto", accumulate="auto", memory=None, precision=None)
-    options.plans_mesh = True
-    largest = max(step_time.find_time_losses(time, options, []))
+    largest = find_largest_loss(time)
     assert largest.seconds == pytest.approx(expected[0])
     assert largest.cause.startswith(expected[1])
+
+
+@pytest.mark.parametrize(
+    ("contention", "seconds", "cause"),
+    [(0.001, 0.0021, "the launching of 1,000 kernels"), (0.003, 0.003, "due to collectives")],
+)
+def test_launches_and_contention_are_losses(contention, seconds, cause):
+    kernel = Kernel("add", "", "f32[]", "other", "", 0, 1, 2e-5, False, "", 1000, contention)
+    largest = find_largest_loss(StepTime(CHIPS["h100"], (kernel,), ()))
+    assert largest.seconds == pytest.approx(seconds)
+    assert largest.cause.startswith(cause)

@@ -33,8 +33,8 @@ def estimate_step_time(
     The compiler's schedule is replayed with kernels on one stream and collectives on another. A
     kernel takes as long as its operations or its bytes, at assumed shares of the chip's data sheet:
     71% for matmuls, 51% for cuDNN's attention, 87% for the memory, 80% within a node and 90%
-    between nodes. A collective takes 30 µs more. The estimate has not been compared with a run on
-    GPUs.
+    between nodes. A kernel takes 2.1 µs more, and 19% longer beside a collective, which itself
+    takes 30 µs more. The guide to GPUs compares the estimate with runs that NVIDIA has published.
 
     Args:
       compiled: ``jax.jit(f).lower(...).compile()``, the same of a :func:`jdml.jit` step or of a

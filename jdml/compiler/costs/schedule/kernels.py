@@ -1,11 +1,11 @@
-"""Estimates a kernel's time as the larger of FLOPs / compute rate and bytes / bandwidth."""
+"""Estimates a kernel's time: a launch, plus the larger of FLOPs / speed and bytes / bandwidth."""
 
 import math
 import re
 from collections.abc import Iterator
 
 from jdml.compiler.costs.schedule.memory_traffic import count_moved_bytes
-from jdml.compiler.costs.schedule.rates import Rates
+from jdml.compiler.costs.schedule.rates import LAUNCH_SECONDS, Rates
 from jdml.compiler.costs.schedule.step_time import Kernel, KernelKind
 from jdml.sharding.programs import hlo
 from jdml.sharding.programs.flops import instruction_flops, parse_shape
@@ -71,7 +71,7 @@ def price_kernel(frame: hlo.CallFrame, instruction: hlo.Instruction, rates: Rate
         dtype=dtype,
         flops=flops,
         moved_bytes=moved_bytes,
-        seconds=max(compute_seconds, moved_bytes / rates.memory),
+        seconds=LAUNCH_SECONDS + max(compute_seconds, moved_bytes / rates.memory),
         is_recomputed=is_recomputed,
         unpriced=unpriced,
     )

@@ -1,6 +1,8 @@
 """The speeds that a GPU is assumed to reach, as shares of its data sheet.
 
 The shares are assumptions and not measurements. They are written as the speeds of an H100.
+``benchmarks.published`` compares the resulting step times with runs that NVIDIA has published. No
+rate was fitted to those runs.
 """
 
 from dataclasses import dataclass
@@ -19,6 +21,20 @@ EIGHT_BIT_SPEEDUP = 1.8
 
 COLLECTIVE_SECONDS = 30e-6
 """The time of a collective apart from its bytes."""
+
+LAUNCH_SECONDS = 2.1e-6
+"""The time of a kernel apart from its work.
+
+Spector et al. measured it on an H100's stream, and 1.3 µs within a CUDA graph:
+https://hazyresearch.stanford.edu/blog/2025-05-27-no-bubbles.
+"""
+
+CONTENTION_SLOWDOWN = 1.19
+"""A kernel takes this many times as long while a collective occupies some multiprocessors.
+
+It is the mean that Lee et al. measured in training on four kinds of GPU; their maximum is 1.4:
+https://arxiv.org/abs/2507.03114.
+"""
 
 _PCIE_5 = 64e9
 _DTYPE_NAMES = {"bf16": "bfloat16", "f16": "float16"}

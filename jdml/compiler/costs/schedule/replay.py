@@ -2,15 +2,16 @@
 
 The text of a scheduled program lists the instructions in the order in which they are issued. Each
 stream runs one operation at a time. An asynchronous collective begins at its "start", or once its
-stream is free, and the kernels wait for it at its "done". It does not slow the kernels beside it.
+stream is free, and the kernels wait for it at its "done". Until it ends, it slows the kernels down.
 """
 
 import collections
 import dataclasses
+import math
 
 from jdml.compiler.costs.schedule.kernels import is_kernel, price_kernel
 from jdml.compiler.costs.schedule.links import OVERFLOW_BRANCH_NAME, Links
-from jdml.compiler.costs.schedule.rates import Rates
+from jdml.compiler.costs.schedule.rates import CONTENTION_SLOWDOWN, Rates
 from jdml.compiler.costs.schedule.step_time import HOST_COPY, Communication, Kernel, StepTime
 from jdml.compiler.pipeline.intra_stage_sharding import STAGE_BRANCH_NAME
 from jdml.sharding.programs import hlo
@@ -53,6 +54,7 @@ class Replay:
         self._pending: dict[str, tuple[Communication, float]] = {}
         self._runs: dict[Kernel | Communication, float] = collections.defaultdict(float)
         self._waited_seconds: dict[Communication, float] = collections.defaultdict(float)
+        self._contention_seconds: dict[Kernel, float] = collections.defaultdict(float)
         self._bubble_seconds = 0.0
         self._unknown_loops: list[str] = []
         self._seconds_decided_by_data = 0.0
@@ -76,7 +78,11 @@ class Replay:
         kernels, communication = [], []
         for item, runs in self._runs.items():
             if isinstance(item, Kernel):
-                kernels.append(dataclasses.replace(item, runs=runs))
+                delay = self._contention_seconds[item]
+                seconds = item.seconds + delay / runs
+                kernels.append(
+                    dataclasses.replace(item, seconds=seconds, runs=runs, contention_seconds=delay)
+                )
             else:
                 waiting = self._waited_seconds[item]
                 communication.append(dataclasses.replace(item, runs=runs, waiting_seconds=waiting))
@@ -101,8 +107,7 @@ class Replay:
         self, instruction: hlo.Instruction, price: Kernel | list[Communication], runs: float
     ) -> None:
         if isinstance(price, Kernel):
-            self._runs[price] += runs
-            self._now += price.seconds
+            self._run_kernel(price, runs)
             return
         stream = "host" if price[0].kind == HOST_COPY else "collectives"
         for communication in price:
@@ -112,6 +117,17 @@ class Replay:
             self._pending[instruction.name] = price[-1], self._free_at[stream]
         else:
             self._wait(price[-1], self._free_at[stream], runs)
+
+    def _run_kernel(self, kernel: Kernel, runs: float) -> None:
+        # Only the work that is done before the collectives end is slowed.
+        work_until_end = self._get_collective_seconds_left() / CONTENTION_SLOWDOWN
+        delay = (CONTENTION_SLOWDOWN - 1) * min(kernel.seconds, work_until_end)
+        self._runs[kernel] += runs
+        self._contention_seconds[kernel] += runs * delay
+        self._now += kernel.seconds + delay
+
+    def _get_collective_seconds_left(self) -> float:
+        return max(self._free_at["collectives"] - self._now, 0)
 
     def _continue(self, instruction: hlo.Instruction, runs: float) -> None:
         """Passes an asynchronous operation on to its "update", or waits for it at its "done"."""
@@ -136,9 +152,23 @@ class Replay:
             iterations = 1
             self._unknown_loops.append(loop.source or loop.name)
         body = frame.enter(loop, loop.get_references("body")[0])
-        # Only the first iteration can find a stream busy with an operation from before the loop.
-        self._repeat(body, min(iterations, 1), runs)
-        self._repeat(body, iterations - 1, runs)
+        # Only the first iteration can wait for a stream that is busy from before the loop.
+        times = min(iterations, 1)
+        while iterations > 0:
+            start = self._now
+            self._repeat(body, times, runs)
+            iterations -= times
+            times = min(iterations, self._count_equal_iterations((self._now - start) / times))
+
+    def _count_equal_iterations(self, seconds_each: float) -> float:
+        """Returns how many of a loop's next iterations take equally long.
+
+        A collective from before the loop slows some iterations wholly, one in part, and no others.
+        """
+        seconds_left = self._get_collective_seconds_left()
+        if seconds_left == 0 or seconds_each == 0:
+            return math.inf
+        return max(seconds_left // seconds_each, 1)
 
     def _run_conditional(self, frame: hlo.CallFrame, call: hlo.Instruction, runs: float) -> None:
         branches = [frame.enter(call, name) for name in get_branches(call)]

@@ -23,10 +23,11 @@ class Kernel:
       dtype: The dtype of a matmul's operands, in HLO's notation; empty for other kernels.
       flops: The operations of matmuls and attention.
       moved_bytes: The bytes that it reads and writes.
-      seconds: The estimated time.
+      seconds: The estimated time, including the launch and the mean delay by collectives.
       is_recomputed: Whether it repeats a part of the forward pass.
       unpriced: What ``seconds`` omits; usually empty.
       runs: The number of runs per step.
+      contention_seconds: The time that collectives beside it add, in all runs together.
     """
 
     name: str
@@ -40,6 +41,7 @@ class Kernel:
     is_recomputed: bool
     unpriced: str = ""
     runs: float = 1
+    contention_seconds: float = 0.0
 
     @property
     def total_seconds(self) -> float:
@@ -134,6 +136,16 @@ class StepTime:
     def recomputed_seconds(self) -> float:
         """The time of the kernels for rematerialization, or for accumulation's extra pass."""
         return sum(kernel.total_seconds for kernel in self.kernels if kernel.is_recomputed)
+
+    @property
+    def contention_seconds(self) -> float:
+        """The part of the kernels' time that is due to collectives, which slow them down."""
+        return sum(kernel.contention_seconds for kernel in self.kernels)
+
+    @property
+    def num_launches(self) -> float:
+        """The number of kernels that a step runs."""
+        return sum(kernel.runs for kernel in self.kernels)
 
     @property
     def flops(self) -> float:

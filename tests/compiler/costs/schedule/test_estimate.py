@@ -10,7 +10,9 @@ from jdml.compiler.costs.schedule.estimate import estimate_step_time
 from jdml.plan import parse_topology
 
 N = 8192
-MATMUL = 2 * N**3 / 700e12
+LAUNCH = 2.1e-6
+MATMUL = LAUNCH + 2 * N**3 / 700e12
+SLOWDOWN = 1.19
 ARRAY_BYTES = 2 * N * N
 LATENCY = 30e-6
 NODES = "{{0,1,2,3,4,5,6,7},{8,9,10,11,12,13,14,15}}"
@@ -60,15 +62,20 @@ def estimate(*entry, **computations):
 
 def test_kernels_wait_only_for_the_part_of_a_collective_that_they_do_not_cover():
     assert WITHIN_NODE < MATMUL < 3 * WITHIN_NODE
-    assert estimate(start("a"), matmul("y"), done("a")).seconds == pytest.approx(MATMUL)
+    covered = estimate(start("a"), matmul("y"), done("a"))
+    assert covered.waiting_seconds == 0
+    # While the collective runs, the matmul does the work of a shorter time.
+    assert covered.contention_seconds == pytest.approx(WITHIN_NODE - WITHIN_NODE / SLOWDOWN)
+    assert covered.seconds == pytest.approx(MATMUL + covered.contention_seconds)
     serial = estimate(start("a"), done("a"), matmul("y"))
+    assert serial.matmul_seconds == pytest.approx(MATMUL)
     assert serial.waits == {"all-reduce of 134.22 MB among 8 devices": pytest.approx(WITHIN_NODE)}
     # Collectives share one stream.
     queued = estimate(*map(start, "abc"), matmul("y"), *map(done, "abc"))
     assert queued.seconds == pytest.approx(3 * WITHIN_NODE)
-    assert queued.matmul_seconds == pytest.approx(MATMUL)
+    assert queued.matmul_seconds == pytest.approx(SLOWDOWN * MATMUL)
     assert str(queued) == (
-        "estimated step time 2.05 ms (matmuls 1.57 ms, waiting 0.477 ms), 54% of the peak"
+        "estimated step time 2.05 ms (matmuls 1.87 ms, waiting 0.176 ms), 54% of the peak"
     )
 
 
@@ -92,11 +99,23 @@ def test_loops_take_as_long_as_their_unrolled_iterations():
     after = [done(name) for name in "bcd"]
     unrolled = estimate(*before, *body(0), *body(1), *body(2), *after)
     rolled = estimate(*before, loop("body", 3), *after, body=body(0))
-    assert rolled.waiting_seconds == pytest.approx(4 * WITHIN_NODE - MATMUL)
+    assert rolled.waiting_seconds == pytest.approx(4 * WITHIN_NODE - SLOWDOWN * MATMUL)
     assert rolled.seconds == pytest.approx(unrolled.seconds)
     nested = estimate(loop("outer", 10**6), outer=[loop("inner", 10**6)], inner=body(0))
-    assert nested.seconds == pytest.approx(1e12 * MATMUL)
+    assert nested.seconds == pytest.approx(1e12 * estimate(*body(0)).seconds)
+    assert nested.num_launches == 1e12
     assert not nested.unpriced
+
+
+@pytest.mark.parametrize("num_iterations", [2, 5, 1000])
+def test_a_collective_slows_only_the_iterations_that_run_beside_it(num_iterations):
+    names = [f"a{i}" for i in range(10)]  # They end during the fourth iteration.
+    time = estimate(
+        *map(start, names), loop("body", num_iterations), *map(done, names), body=[matmul("y")]
+    )
+    slowed_work = min(num_iterations * MATMUL, 10 * WITHIN_NODE / SLOWDOWN)
+    assert time.contention_seconds == pytest.approx((SLOWDOWN - 1) * slowed_work)
+    assert time.matmul_seconds == pytest.approx(num_iterations * MATMUL + time.contention_seconds)
 
 
 def test_a_loop_of_unknown_length_counts_once_and_is_reported():
@@ -128,20 +147,20 @@ def test_a_conditional_counts_its_recorded_branches_or_else_the_slowest(
 @pytest.mark.parametrize(("dtype", "speed"), [("f32", 0.5), ("f16", 1), ("f8e4m3fn", 1.8)])
 def test_a_matmul_runs_at_the_rate_of_its_operands(dtype, speed):
     time = estimate(f"%w = {dtype}[{N},{N}] parameter(1)", matmul("y", "w"))
-    assert time.seconds == pytest.approx(MATMUL / speed)
+    assert time.seconds == pytest.approx(LAUNCH + (MATMUL - LAUNCH) / speed)
 
 
 def test_recomputation_takes_time_but_is_no_work_of_the_model():
     time = estimate(matmul("a"), matmul("b", source="checkpoint/rematted_computation/dot"))
     assert (time.flops, time.model_flops) == (4 * N**3, 2 * N**3)
     assert time.recomputed_seconds == pytest.approx(MATMUL)
-    assert time.share_of_peak == pytest.approx(700 / 989 / 2)
+    assert time.share_of_peak == pytest.approx(2 * N**3 / 989e12 / (2 * MATMUL))
 
 
 def test_a_fusion_that_slices_its_operand_reads_only_the_slice():
     take = [f"%part = bf16[4,{N}] slice(%x)", f"ROOT %wide = f32[4,{N}] convert(%part)"]
     time = estimate(f"%y = f32[4,{N}] fusion(%x), kind=kLoop, calls=%take", take=take)
-    assert time.other_seconds == pytest.approx(4 * N * (2 + 4) / 2900e9)
+    assert time.other_seconds == pytest.approx(LAUNCH + 4 * N * (2 + 4) / 2900e9)
 
 
 def test_a_ragged_dot_multiplies_each_row_with_one_group():
@@ -160,7 +179,7 @@ def test_a_copy_to_the_host_has_its_own_stream():
 def test_an_opaque_kernel_counts_its_bytes_and_is_reported():
     kernel = 'custom_call_target="__gpu$xla.gpu.triton", backend_config={name = "flash"}'
     time = estimate(f"%y = {X} custom-call(%x), {kernel}")
-    assert time.seconds == pytest.approx(2 * ARRAY_BYTES / 2900e9)
+    assert time.seconds == pytest.approx(LAUNCH + 2 * ARRAY_BYTES / 2900e9)
     assert time.unpriced == ("the Pallas kernel flash, of which only the bytes count",)
 
 
