@@ -100,12 +100,17 @@ class Llama(nnx.Module):
 
 class EncoderLayer(nnx.Module):
     def __init__(
-        self, width: int, rngs: nnx.Rngs, dtype: Any = jnp.bfloat16, is_causal: bool = False
+        self,
+        width: int,
+        rngs: nnx.Rngs,
+        dtype: Any = jnp.bfloat16,
+        is_causal: bool = False,
+        head_dim: int = 64,
     ) -> None:
         self.is_causal = is_causal
         common: dict[str, Any] = {"dtype": dtype, "rngs": rngs}
         self.attention_norm = nnx.LayerNorm(width, **common)
-        self.attention = nnx.MultiHeadAttention(width // 64, width, decode=False, **common)
+        self.attention = nnx.MultiHeadAttention(width // head_dim, width, decode=False, **common)
         self.mlp_norm = nnx.LayerNorm(width, **common)
         self.up = nnx.Linear(width, 4 * width, **common)
         self.down = nnx.Linear(4 * width, width, **common)

@@ -6,6 +6,9 @@
 All figures are per GPU and step, and are read from the compiled program. The time is that of
 ``jdml.plan.estimate_step_time``. A row compiles for about a minute, so ``results.json`` keeps the
 last results, and only the named rows are compiled again.
+
+All steps use cuBLAS. Triton's matmuls absorb casts, yet would be priced at cuBLAS's speed, which
+flatters whichever side has them.
 """
 
 import json
@@ -31,6 +34,7 @@ from benchmarks.scaling.flax_fp8 import lower_with_flax_fp8
 from benchmarks.scaling.jobs import JOBS, Job
 from jdml.compiler.costs.schedule.estimate import estimate_step_time
 from jdml.sharding import compiling_without_gpus, gpu_devices
+from jdml.sharding.programs.gpus import FAST_COMPILE_OPTIONS
 from jdml.sharding.programs.memory import peak_bytes
 
 RESULTS = Path(__file__).with_name("results.json")
@@ -56,6 +60,7 @@ def lower(job: Job, way: str) -> jax.stages.Lowered:
     devices, tx = gpu_devices("h100", job.num_gpus), job.make_optimizer()
     options: dict[str, Any] = {"mesh": job.sizes or None, "devices": devices}
     options["precision"] = job.precision
+    options["compiler_options"] = FAST_COMPILE_OPTIONS
     if way == "trainer":
         return jdml.Trainer(job.create_model, job.loss_fn, tx, job.batch, **options).lower()
     if way == "jit":
@@ -75,9 +80,13 @@ def lower(job: Job, way: str) -> jax.stages.Lowered:
 def compile_row(job: Job, way: str) -> tuple[jax.stages.Compiled, str]:
     """Returns the compiled step and the name of its XLA options; by hand, the fastest ones."""
     lowered = lower(job, way)
+    if way == "decoder":
+        return lowered.compile(FAST_COMPILE_OPTIONS), "jdml"
     if way != "hand":
         return lowered.compile(), "jdml"
-    candidates = {name: lowered.compile(options) for name, options in list_option_sets(job).items()}
+    candidates = {}
+    for name, options in list_option_sets(job).items():
+        candidates[name] = lowered.compile(FAST_COMPILE_OPTIONS | options)
     seconds = {name: estimate_step_time(compiled).seconds for name, compiled in candidates.items()}
     seconds["jdml"] *= 0.99  # The others need more memory, which a smaller gain is not worth.
     fastest = min(seconds, key=seconds.__getitem__)

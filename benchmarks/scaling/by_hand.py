@@ -12,6 +12,7 @@ import jax
 import jax.numpy as jnp
 import optax
 from flax import nnx
+from jax.ad_checkpoint import checkpoint_name
 from jax.sharding import Mesh
 
 from benchmarks.memory.by_hand import POLICIES, lower_sharded_step
@@ -46,10 +47,25 @@ MAXTEXT_OPTIONS = {
 
 def list_option_sets(job: Job) -> dict[str, dict[str, Any]]:
     """Returns the XLA options to try for the step, each on top of jdml's defaults."""
+    overlap_limit = {QUEUE_ON_GPU: QUEUE_LENGTH}
     sets: dict[str, dict[str, Any]] = {"jdml": {}, "MaxText": MAXTEXT_OPTIONS}
+    sets["MaxText, overlap limit"] = MAXTEXT_OPTIONS | overlap_limit
     if job.sizes.get("data", 1) > 1:
-        sets["jdml for scans"] = {QUEUE_ON_GPU: QUEUE_LENGTH}
+        sets["jdml, overlap limit"] = overlap_limit
     return sets
+
+
+def make_policy(remat: str | tuple[str, ...]) -> Callable[..., bool] | None:
+    """Returns one of ``POLICIES``, or a policy that saves the named projections or attention."""
+    if isinstance(remat, str):
+        return POLICIES[remat]
+
+    def is_saved(primitive: Any, *_: Any, **params: Any) -> bool:
+        if primitive.name.startswith("dot_product_attention"):
+            return "attention" in remat
+        return primitive.name == "name" and params["name"] in remat
+
+    return is_saved
 
 
 def sharded_loss(model: Llama, batch: Any, mesh: Mesh, job: Job) -> jax.Array:
@@ -68,15 +84,21 @@ def sharded_loss(model: Llama, batch: Any, mesh: Mesh, job: Job) -> jax.Array:
             query, key, value, is_causal=True, implementation="cudnn"
         )
 
-    @functools.partial(jax.checkpoint, policy=POLICIES[job.hand_remat], prevent_cse=False)
+    policy = make_policy(job.hand_remat)
+
+    @functools.partial(jax.checkpoint, policy=policy, prevent_cse=job.form != "scan")
     def apply_layer(x: jax.Array, layer: LlamaLayer) -> jax.Array:
+        def project(name: str, inputs: jax.Array) -> jax.Array:
+            return checkpoint_name(getattr(layer, name)(inputs), name)
+
         normed, heads = gather(layer.attention_norm(x)), (*x.shape[:2], -1, layer.head_dim)
-        projections = (layer.query, layer.key, layer.value)
-        attended = attend(*(constrain(f(normed), HIDDEN).reshape(heads) for f in projections))
-        x += constrain(layer.out(constrain(attended.reshape(x.shape), HIDDEN)), RESIDUAL)
+        projected = (project(name, normed) for name in ("query", "key", "value"))
+        attended = attend(*(constrain(y, HIDDEN).reshape(heads) for y in projected))
+        x += constrain(project("out", constrain(attended.reshape(x.shape), HIDDEN)), RESIDUAL)
         normed = gather(layer.mlp_norm(x))
-        gate, up = constrain(layer.gate(normed), HIDDEN), constrain(layer.up(normed), HIDDEN)
-        return constrain(x + layer.down(nnx.silu(gate) * up), RESIDUAL)
+        gate = constrain(project("gate", normed), HIDDEN)
+        up = constrain(project("up", normed), HIDDEN)
+        return constrain(x + project("down", nnx.silu(gate) * up), RESIDUAL)
 
     def split_into_chunks(x: jax.Array) -> jax.Array:
         """Takes each chunk's positions from all devices of ``seq``."""

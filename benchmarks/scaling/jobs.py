@@ -7,7 +7,7 @@ from typing import Any, Literal, NamedTuple
 import jax
 import optax
 
-from benchmarks.memory.models import Llama, LlamaShape, cross_entropy
+from benchmarks.memory.models import Form, Llama, LlamaShape, cross_entropy
 from benchmarks.scaling.experts import Qwen, QwenShape, balanced_cross_entropy
 from benchmarks.scaling.muon import make_muon
 from jdml.aggregate import mean_gradients
@@ -17,17 +17,20 @@ MODELS: dict[str, tuple[int, LlamaShape | QwenShape]] = {
     "8B": (32, LlamaShape()),
     "70B": (80, LlamaShape(width=8192, hidden=28672, num_heads=64)),
     "405B": (126, LlamaShape(width=16384, hidden=53248, num_heads=128)),
+    "2-7B": (32, LlamaShape(hidden=11008, num_kv_heads=32, vocabulary=32000)),
+    "2-70B": (80, LlamaShape(width=8192, hidden=28672, num_heads=64, vocabulary=32000)),
     "30B-A3B": (48, QwenShape()),
 }
-"""The depth and the shape of each Llama 3 (Grattafiori et al., 2024, table 3), and of Qwen3."""
+"""The depth and shape of each Llama 3 (Grattafiori et al., 2024, table 3), Llama 2 and Qwen3."""
 
 
 class Job(NamedTuple):
     """A model, a global batch of ``sequences`` × ``length`` tokens, a mesh and an optimizer.
 
-    ``hand_remat`` and ``hand_chunks`` are the hand-written step's rematerialization policy, and the
-    number of chunks of its logits. jdml chooses these itself. If ``mesh`` is a number of GPUs, jdml
-    also chooses the mesh. With ``precision``, the hand-written step uses Flax's fp8 matmul.
+    ``hand_remat`` is the hand-written step's rematerialization policy, or the names of the results
+    that it saves, and ``hand_chunks`` is the number of chunks of its logits. jdml chooses these
+    itself. If ``mesh`` is a number of GPUs, jdml also chooses the mesh. With ``precision``, the
+    hand-written step uses Flax's fp8 matmul. ``form`` says how a Llama calls its layers.
     """
 
     model: str
@@ -35,9 +38,10 @@ class Job(NamedTuple):
     length: int
     mesh: dict[str, int] | int
     optimizer: str = "adamw"
-    hand_remat: str = "full"
+    hand_remat: str | tuple[str, ...] = "full"
     hand_chunks: int = 1
     precision: Literal["float8"] | None = None
+    form: Form = "scan"
 
     @property
     def num_gpus(self) -> int:
@@ -71,7 +75,9 @@ class Job(NamedTuple):
 
     def create_model(self) -> Llama | Qwen:
         depth, shape = MODELS[self.model]
-        return Qwen(depth, shape) if isinstance(shape, QwenShape) else Llama(depth, "scan", shape)
+        if isinstance(shape, QwenShape):
+            return Qwen(depth, shape)
+        return Llama(depth, self.form, shape)
 
     def make_optimizer(
         self, by_hand_on: jax.sharding.Mesh | None = None

@@ -1,0 +1,1 @@
+"""The estimated step time beside step times that NVIDIA has published."""
