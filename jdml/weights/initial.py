@@ -19,9 +19,13 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec
 from jdml._checks import abridged
 from jdml._internals.modules import tracers_as_data, without_origins_in_errors
 from jdml._typing import PyTree
-from jdml.sharding import no_mesh
+from jdml.sharding import init, no_mesh, shardings
 from jdml.sharding.multihost.arrays import put_local_shards
-from jdml.sharding.multihost.weights import check_same_types, sync_across_hosts
+from jdml.sharding.multihost.weights import (
+    check_same_types,
+    local_autotuning_options,
+    sync_across_hosts,
+)
 from jdml.sharding.paths import holds_modules, leaves_with_paths
 from jdml.sharding.trees.divisibility import fit_spec
 from jdml.sharding.user_mesh.caller import call_in_callers_mesh
@@ -34,7 +38,7 @@ from jdml.tracing.interpret import get_constants, read_values, run_equations
 from jdml.tracing.signature import fingerprint
 from jdml.tracing.walk import open_jaxpr
 from jdml.train.running.batch_arrays import warn_of_wide_integers
-from jdml.weights.creation import create_arrays
+from jdml.weights.creation import create_repeated_arrays
 from jdml.weights.loading.primitive import has_loads
 from jdml.weights.model_structure import ModelStructure, is_array, split_model
 from jdml.weights.own_layout import OwnShardings, find_named_shardings
@@ -219,6 +223,30 @@ def flatten_specs(shapes: tuple[PyTree, PyTree], specs: PyTree, mesh: Mesh) -> l
         given += [PartitionSpec()] * len(state)
     pairs = zip([*params, *state], given, strict=True)
     return [fit_spec(path, leaf.shape, spec, mesh, "error", []) for (path, leaf), spec in pairs]
+
+
+def create_arrays(
+    jaxpr: ClosedJaxpr,
+    mesh: Mesh,
+    specs: dict[str, PartitionSpec],
+    compiler_options: dict[str, Any] | None,
+) -> dict[str, jax.Array]:
+    """Evaluates a jaxpr without inputs, and returns its sharded outputs by path.
+
+    ``specs`` maps each output's path to its spec, in the order of the jaxpr's outputs.
+    """
+    sharding_by_path = {path: shardings(spec, mesh) for path, spec in specs.items()}
+    options = local_autotuning_options(mesh) | (compiler_options or {})
+    arrays, rest, arguments = create_repeated_arrays(jaxpr, [], sharding_by_path, options)
+    arrays = sync_across_hosts("Trainer", arrays, mesh)
+
+    def create_rest(arguments: list[jax.Array]) -> dict[str, jax.Array]:
+        return dict(zip(rest.results, rest.create(arguments), strict=True))
+
+    if rest.results:
+        rest_specs = {path: specs[path] for path in rest.results}
+        arrays |= init(create_rest, mesh, rest_specs, arguments, compiler_options=compiler_options)
+    return arrays
 
 
 def _prune_outputs(jaxpr: ClosedJaxpr, wanted: Sequence[bool]) -> ClosedJaxpr:

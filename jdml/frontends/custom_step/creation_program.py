@@ -1,14 +1,14 @@
 """Runs the trace of a user's ``create`` on a mesh, including its calls of ``jdml.load``.
 
-Each load runs first, and reads into the planned shards. One program then computes the other arrays.
-An array that is loaded directly into the state does not pass through it, and so exists only once::
+Each load runs first, and reads into the planned shards. Programs then compute the other arrays. An
+array that is loaded directly into the state passes through none, and so exists only once::
 
     traced:  w, b = jdml_load normal(key), zeros;  ema = copy w;  return w, b, ema
     runs:    w = read(source);  b, ema = jit(lambda w: (zeros, copy(w)))(w)     # b is skipped
 """
 
 import functools
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import jax
@@ -26,6 +26,7 @@ from jdml.tracing.dataflow import collect_inputs, find_needed_equations
 from jdml.tracing.interpret import Environment, get_constants, read_values, run_equations
 from jdml.tracing.walk import Atom, get_shape, substitute_variables
 from jdml.train.state import strip_weak_type
+from jdml.weights.creation import create_repeated_arrays
 from jdml.weights.loading.layout import shard_large_arrays
 
 
@@ -128,12 +129,26 @@ class CreationProgram:
         if self._num_workers:
             in_axes = [0 if variable in self._known else None for variable in inputs]
             function = jax.vmap(function, (in_axes,), worker_dim, WORKERS, self._num_workers)
-        options = local_autotuning_options(self._mesh)
-        program = jax.jit(function, out_shardings=list(shardings), compiler_options=options)
         arrays = self._place(inputs)
         return call_with_fallback(
-            "init", self._mesh, lambda: jax.block_until_ready(program(arrays))
+            "init", self._mesh, lambda: self._create(function, arrays, shardings)
         )
+
+    def _create(
+        self,
+        function: Callable[[list[jax.Array]], list[jax.Array]],
+        inputs: list[jax.Array],
+        shardings: Sequence[NamedSharding],
+    ) -> list[jax.Array]:
+        """Returns ``function(inputs)`` in shards. Equal layers share their programs."""
+        options = local_autotuning_options(self._mesh)
+        jaxpr = jax.make_jaxpr(function)(inputs)
+        by_position = dict(enumerate(shardings))
+        arrays, rest, arguments = create_repeated_arrays(jaxpr, inputs, by_position, options)
+        rest_shardings = [shardings[position] for position in rest.results]
+        program = jax.jit(rest.create, out_shardings=rest_shardings, compiler_options=options)
+        arrays.update(zip(rest.results, jax.block_until_ready(program(arguments)), strict=True))
+        return [arrays[position] for position in by_position]
 
     def _find_needed(
         self, equations: Sequence[JaxprEqn], results: Sequence[Atom]
