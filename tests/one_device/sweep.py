@@ -1,38 +1,100 @@
-"""Searches for layouts of convolutions, matmuls, gathers and scatters that give wrong numbers.
+"""Searches for shardings with which operations and their gradients give wrong numbers.
 
-    python -m tests.one_device.sweep --meshes 2x2x2 2x4 2x2x2x2 --seeds 0:200
+    python -m tests.one_device.sweep --kinds matmuls gathers --meshes 2x2x2 2x4 --seeds 0:200
+    python -m tests.one_device.sweep --kinds conv pool chains --seeds 0:200
 
-It prints each wrong layout as ``operation: operand | operand | result``, with the mesh axes on each
-dim. Add such a line to ``WRONG_IN_XLA`` in ``test_layouts.py`` when the guard covers it.
-``--unguarded`` shows XLA's own faults, some of which abort the process.
+The kinds of ``layouts.py`` shard any dims of one operation, on each of ``--meshes``. A wrong layout
+prints as ``operation: operand | operand | result``, with the mesh axes on each dim. The kinds of
+``chains.py`` shard layers of a convolutional model by rows, on meshes of their own. Add a printed
+line to ``test_layouts.py`` or ``test_chains.py`` when the guard covers it.
+
+``--unguarded`` shows XLA's own faults. Some abort the compiler, so the cases run in a subprocess.
 """
 
 import argparse
+import functools
 import math
+import multiprocessing
 import os
 import sys
+from concurrent.futures.process import BrokenProcessPool, ProcessPoolExecutor
 
 import jax
 
+from tests.one_device.chains import ShardedChain, draw_chain
+from tests.one_device.layers import LAYERS
 from tests.one_device.layouts import KINDS, draw_layout, mesh_of, wrong_layouts
 
+CHAIN_KINDS = [*LAYERS, "chains"]
 LAYOUTS_PER_PROGRAM = 25
 
 
-def faults(layouts, mesh, is_guarded):
-    """A line for each layout that is wrong, or that XLA fails to compile."""
+def check_layouts(draw, seeds, is_guarded, sizes):
+    layouts = list(map(draw, seeds))
+    return [f"wrong: {x}" for x in wrong_layouts(layouts, mesh_of(sizes), is_guarded)]
+
+
+def check_chains(draw, seeds, is_guarded):
+    lines = []
+    for chain in map(draw, seeds):
+        if wrong := ShardedChain(chain, is_guarded).list_wrong_results():
+            lines.append(f"wrong: {chain} ({', '.join(wrong)})")
+    return lines
+
+
+def describe_case(draw, seed):
+    return str(draw(seed))
+
+
+class Subprocess:
+    """Calls functions in a forked process, which is replaced if it dies.
+
+    The parent must not use JAX's backend, whose threads a fork would lose.
+    """
+
+    def __init__(self):
+        self._pool = None
+
+    def call(self, function, *args):
+        self._pool = self._pool or ProcessPoolExecutor(1, multiprocessing.get_context("fork"))
+        try:
+            return self._pool.submit(function, *args).result()
+        except BrokenProcessPool:
+            self._pool = None
+            raise
+
+
+def find_faults(process, check, draw, seeds):
+    """Returns a line for each case that is wrong, fails to compile or aborts the compiler."""
     try:
-        return [f"wrong: {x}" for x in wrong_layouts(layouts, mesh, is_guarded)]
-    except jax.errors.JaxRuntimeError as error:
-        if len(layouts) == 1:
-            return [f"not compiled: {layouts[0]} ({str(error).splitlines()[0]})"]
-    middle = len(layouts) // 2
-    return faults(layouts[:middle], mesh, is_guarded) + faults(layouts[middle:], mesh, is_guarded)
+        return process.call(check, draw, seeds)
+    except BrokenProcessPool:
+        failure = "aborted: {}"
+    except (jax.errors.JaxRuntimeError, ValueError) as error:  # from XLA, or from MLIR's verifier
+        failure = f"not compiled: {{}} ({str(error).splitlines()[0]})"
+    if len(seeds) == 1:
+        return [failure.replace("{}", process.call(describe_case, draw, seeds[0]), 1)]
+    halves = seeds[: len(seeds) // 2], seeds[len(seeds) // 2 :]
+    return [line for half in halves for line in find_faults(process, check, draw, half)]
+
+
+def list_searches(kinds, meshes, is_guarded):
+    """Yields a title, the functions that check and draw cases, and the cases per program."""
+    for kind in kinds:
+        if kind in CHAIN_KINDS:
+            check = functools.partial(check_chains, is_guarded=is_guarded)
+            yield kind, check, functools.partial(draw_chain, kind), 1
+            continue
+        for sizes in meshes:
+            check = functools.partial(check_layouts, is_guarded=is_guarded, sizes=sizes)
+            draw = functools.partial(draw_layout, kind, sizes)
+            yield f"{kind} on {sizes}", check, draw, LAYOUTS_PER_PROGRAM
 
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--kinds", nargs="+", choices=KINDS, default=list(KINDS))
+    kinds = [*KINDS, *CHAIN_KINDS]
+    parser.add_argument("--kinds", nargs="+", choices=kinds, default=kinds)
     parser.add_argument("--meshes", nargs="+", default=["2x2x2", "2x4", "2x2x2x2"])
     parser.add_argument("--seeds", default="0:100", help="FIRST:END, for each kind and mesh")
     parser.add_argument("--unguarded", action="store_true")
@@ -40,24 +102,19 @@ def main():
     meshes = [dict(zip("ABCD", map(int, x.split("x")), strict=False)) for x in options.meshes]
     seeds = range(*map(int, options.seeds.split(":")))
 
-    jax.config.update("jax_num_cpu_devices", max(math.prod(x.values()) for x in meshes))
+    jax.config.update("jax_num_cpu_devices", max(8, *(math.prod(x.values()) for x in meshes)))
     jax.config.update("jax_disable_most_optimizations", True)
     if jax.__version_info__ < (0, 11):  # compiles eight times as fast
         flags = os.environ.get("XLA_FLAGS", "")
         os.environ["XLA_FLAGS"] = f"{flags} --xla_cpu_use_fusion_emitters=false"
 
-    num_faults = 0
-    for sizes in meshes:
-        for kind in options.kinds:
-            found = []
-            for start in range(0, len(seeds), LAYOUTS_PER_PROGRAM):
-                part = seeds[start : start + LAYOUTS_PER_PROGRAM]
-                layouts = [draw_layout(kind, sizes, seed) for seed in part]
-                found += faults(layouts, mesh_of(sizes), not options.unguarded)
-            print(
-                f"{kind} on {sizes}: {len(found)} of {len(seeds)}", *found, sep="\n  ", flush=True
-            )
-            num_faults += len(found)
+    process, num_faults = Subprocess(), 0
+    for title, check, draw, step in list_searches(options.kinds, meshes, not options.unguarded):
+        found = []
+        for start in range(0, len(seeds), step):
+            found += find_faults(process, check, draw, seeds[start : start + step])
+        print(f"{title}: {len(found)} of {len(seeds)}", *found, sep="\n  ", flush=True)
+        num_faults += len(found)
     return int(num_faults > 0)
 
 

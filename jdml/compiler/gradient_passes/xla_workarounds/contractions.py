@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 
 from jdml.compiler.analysis.graph import GraphArray, GraphNode
 from jdml.compiler.analysis.ragged import GROUP
+from jdml.compiler.gradient_passes.xla_workarounds.halos import WindowedDim
 from jdml.compiler.gradient_passes.xla_workarounds.sharding_estimate import Axes, AxesPerDim
 
 EinsumIndex = str | int
@@ -22,75 +23,6 @@ IndexPartitioning = dict[EinsumIndex, Axes]
 """The mesh axes that shard each index, so that each device can compute on its local shards."""
 
 BATCH, IN_FEATURES, OUT_FEATURES, GROUPS = "rows", "inputs", "outputs", "groups"
-
-
-class ConvSpatialDim(NamedTuple):
-    """One spatial dim of a convolution: its input, kernel and output sizes, and its parameters."""
-
-    input: int
-    kernel: int
-    output: int
-    stride: int
-    input_dilation: int
-    kernel_dilation: int
-    padding_before: int
-
-    @property
-    def splits_output(self) -> bool:
-        """Whether equal shards of the input correspond to equal shards of the output."""
-        return self.output * self.stride == self.input * self.input_dilation
-
-    @property
-    def splits_kernel(self) -> bool:
-        """Whether input shards correspond to kernel shards instead, as in a kernel's gradient."""
-        is_aligned = self.kernel * self.kernel_dilation == self.input * self.input_dilation
-        return is_aligned and not self.splits_output
-
-    def can_split(self, num_shards: int) -> bool:
-        """Checks that the dim splits evenly, and that halos come only from adjacent shards.
-
-        A *halo* is the input that a shard's windows read beyond the shard's boundary.
-        """
-        if (
-            self.input % num_shards
-            or (self.output if self.splits_output else self.kernel) % num_shards
-        ):
-            return False
-        halos, padding = self.compute_halos(num_shards)
-        # XLA's simplifier mistakes such a window for an encoded batch dim, and aborts.
-        if (
-            padding == (0, 0)
-            and self._local_kernel_size(num_shards) == self.input_dilation
-            and self.input_dilation > 1
-        ):
-            return False
-        return max(halos) <= self.input // num_shards
-
-    def compute_halos(self, num_shards: int) -> tuple[tuple[int, int], tuple[int, int]]:
-        """Returns ``(halos, padding)`` for one shard, each as a ``(before, after)`` pair.
-
-        ``halos`` counts the input elements needed from the two neighboring shards. ``padding`` is
-        the padding of the local convolution once the halos are attached.
-        """
-        shard_size = self.input // num_shards
-        outputs = self.output // num_shards if self.splits_output else self.output
-        # These are the first and last positions that a shard reads, relative to its dilated input.
-        first = -self.padding_before
-        last = (
-            first
-            + (outputs - 1) * self.stride
-            + (self._local_kernel_size(num_shards) - 1) * self.kernel_dilation
-        )
-        before = max(-first, 0) // self.input_dilation
-        after = max(last // self.input_dilation - (shard_size - 1), 0)
-        padding = (
-            -first - before * self.input_dilation,
-            last - (shard_size - 1 + after) * self.input_dilation,
-        )
-        return (before, after), padding
-
-    def _local_kernel_size(self, num_shards: int) -> int:
-        return self.kernel // num_shards if self.splits_kernel else self.kernel
 
 
 class EinsumContraction(NamedTuple):
@@ -105,7 +37,7 @@ class EinsumContraction(NamedTuple):
 
     arrays: Sequence[GraphArray]
     indices: Sequence[Sequence[EinsumIndex | None]]
-    spatial_dims: Sequence[ConvSpatialDim] = ()
+    spatial_dims: Sequence[WindowedDim] = ()
     num_groups: int = 1
 
     def layouts(self, partitioning: IndexPartitioning) -> list[AxesPerDim]:
@@ -120,8 +52,6 @@ class EinsumContraction(NamedTuple):
 
     def can_split(self, index: EinsumIndex, num_shards: int) -> bool:
         """Checks whether an index can be split into ``num_shards``, with padding if necessary."""
-        if isinstance(index, int):
-            return self.spatial_dims[index].can_split(num_shards)
         return index != GROUPS or self.num_groups % num_shards == 0
 
 
@@ -166,12 +96,12 @@ def describe_convolution(node: GraphNode) -> EinsumContraction:
     for i, (before, _) in enumerate(params["padding"]):
         sizes = [array.shape[order[2 + i]] for array, order in zip(arrays, orders, strict=True)]
         steps = [params[name][i] for name in ("window_strides", "lhs_dilation", "rhs_dilation")]
-        spatial_dim = ConvSpatialDim._make([*sizes, *steps, before])
-        spatial_dims.append(spatial_dim)
-        # The kernel or the output gets index i if it is split along with the input. The input gets
-        # it in either case.
-        is_split = (spatial_dim.splits_kernel, spatial_dim.splits_output)
-        for names, has_index in zip(named, (any(is_split), *is_split), strict=True):
+        spatial_dim = WindowedDim._make([*sizes, *steps, before, False])
+        # In a kernel's gradient, the second operand is an activation, and the output a window.
+        splits_kernel = spatial_dim.kernel > spatial_dim.output and not spatial_dim.splits_output
+        spatial_dims.append(spatial_dim._replace(splits_kernel=splits_kernel))
+        # The input shares index i with the array that is split along with it.
+        for names, has_index in zip(named, (True, splits_kernel, not splits_kernel), strict=True):
             names.append(i if has_index else None)
     indices = [
         [names[order.index(dim)] for dim in range(len(order))]

@@ -7,17 +7,15 @@ matmul or convolution.
 """
 
 import functools
-import itertools
 from collections.abc import Callable, Sequence
 from typing import Any
 
 import jax
-import jax.numpy as jnp
 import numpy as np
 from jax.experimental.layout import Layout as ArrayLayout
 from jax.experimental.layout import with_layout_constraint
 from jax.extend.core import JaxprEqn
-from jax.sharding import Mesh
+from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
 from jdml.compiler.gradient_passes.xla_workarounds.contractions import (
@@ -25,6 +23,7 @@ from jdml.compiler.gradient_passes.xla_workarounds.contractions import (
     EinsumContraction,
     IndexPartitioning,
 )
+from jdml.compiler.gradient_passes.xla_workarounds.halos import read_rows
 from jdml.compiler.gradient_passes.xla_workarounds.sharding_estimate import Axes, AxesPerDim
 from jdml.sharding.constrain import manual_axes
 from jdml.sharding.operations.sequential_vmap import sequential_under_vmap
@@ -34,6 +33,30 @@ from jdml.sharding.trees.divisibility import count_shards
 def layout_to_spec(layout: AxesPerDim) -> P:
     """Converts a layout to a ``PartitionSpec``."""
     return P(*(axes or None for axes in layout))
+
+
+def constrained(
+    equation: JaxprEqn,
+    operand_specs: Sequence[P | None],
+    result_specs: Sequence[P | None],
+    mesh: Mesh,
+) -> Callable[..., Any]:
+    """Returns the operation with sharding constraints on the arrays whose spec is not None."""
+
+    def constrain(x: jax.Array, spec: P | None) -> jax.Array:
+        if spec is None:
+            return x
+        sharding = spec if manual_axes() else NamedSharding(mesh, spec)
+        return jax.lax.with_sharding_constraint(x, sharding)
+
+    def call(*operands: jax.Array) -> Any:
+        placed = map(constrain, operands, operand_specs)
+        results = equation.primitive.bind(*placed, **_clear_out_sharding(equation))
+        if equation.primitive.multiple_results:
+            return list(map(constrain, results, result_specs))
+        return constrain(results, result_specs[0])
+
+    return call
 
 
 def contraction_on_shards(
@@ -57,12 +80,24 @@ def contraction_on_shards(
         # A convolution along a sharded spatial dim also reads the neighbors' edges (halos).
         for i, spatial_dim in enumerate(contraction.spatial_dims):
             if axes := partitioning.get(i):
-                halos, padding = spatial_dim.compute_halos(count_shards(axes, mesh))
-                left = _exchange_halos(left, contraction.indices[0].index(i), halos, axes, mesh)
-                params["padding"] = (*params["padding"][:i], padding, *params["padding"][i + 1 :])
+                ranges = spatial_dim.find_row_ranges(count_shards(axes, mesh))
+                left = read_rows(left, contraction.indices[0].index(i), ranges, axes, mesh)
+                padding = params["padding"]
+                params["padding"] = (*padding[:i], ranges.padding, *padding[i + 1 :])
         return equation.primitive.bind(left, right, **params)
 
-    return _shard_contraction(on_device, contraction, partitioning, mesh, keep_partial_sums)
+    sharded = _shard_contraction(on_device, contraction, partitioning, mesh, keep_partial_sums)
+
+    def call(left: jax.Array, right: jax.Array) -> jax.Array:
+        # With a dilated input, a split kernel can need more padding than divisibility does.
+        shape = list(right.shape)
+        for dim, index in enumerate(contraction.indices[1]):
+            if isinstance(index, int) and partitioning.get(index):
+                num_shards = count_shards(partitioning[index], mesh)
+                shape[dim] = num_shards * contraction.spatial_dims[index].get_shard_size(num_shards)
+        return sharded(left, _pad_to_shape(right, shape))
+
+    return call
 
 
 def grouped_dot_on_shards(
@@ -100,7 +135,7 @@ def _shard_contraction(
 
     def call(*operands: jax.Array) -> jax.Array:
         padded = [
-            _pad_to_divisible(x, layout, mesh)
+            pad_to_divisible(x, layout, mesh)
             for x, layout in zip(operands, operand_layouts, strict=True)
         ]
         in_specs = tuple(map(layout_to_spec, operand_layouts))
@@ -182,30 +217,12 @@ def unchecked_shard_map(
     )
 
 
-def _pad_to_divisible(x: jax.Array, layout: AxesPerDim, mesh: Mesh) -> jax.Array:
+def pad_to_divisible(x: jax.Array, layout: AxesPerDim, mesh: Mesh) -> jax.Array:
     """Pads each dim of ``x`` with zeros to a multiple of its number of shards."""
-    ends = [-size % count_shards(axes, mesh) for size, axes in zip(x.shape, layout, strict=True)]
+    splits = zip(x.shape, layout, strict=True)
+    return _pad_to_shape(x, [size + -size % count_shards(axes, mesh) for size, axes in splits])
+
+
+def _pad_to_shape(x: jax.Array, shape: Sequence[int]) -> jax.Array:
+    ends = [padded - size for padded, size in zip(shape, x.shape, strict=True)]
     return jax.lax.pad(x, np.zeros((), x.dtype), [(0, n, 0) for n in ends]) if any(ends) else x
-
-
-def _exchange_halos(
-    x: jax.Array, dim: int, halos: tuple[int, int], axes: Axes, mesh: Mesh
-) -> jax.Array:
-    """Extends a shard with the edges of its two neighbors, or zeros at the ends of the array."""
-    (before, after), size = halos, x.shape[dim]
-    # ppermute numbers the devices in the order of the mesh's axes, whatever order it is given.
-    mesh_order = tuple(axis for axis in mesh.axis_names if axis in axes)
-    device_ids = np.arange(count_shards(axes, mesh)).reshape(
-        [mesh.shape[axis] for axis in mesh_order]
-    )
-    shard_order = device_ids.transpose([mesh_order.index(axis) for axis in axes]).ravel().tolist()
-    forward = list(itertools.pairwise(shard_order))
-    backward = [(target, source) for source, target in forward]
-    parts = [x]
-    if before:
-        edge = jax.lax.slice_in_dim(x, size - before, size, axis=dim)
-        parts.insert(0, jax.lax.ppermute(edge, mesh_order, forward))
-    if after:
-        edge = jax.lax.slice_in_dim(x, 0, after, axis=dim)
-        parts.append(jax.lax.ppermute(edge, mesh_order, backward))
-    return jnp.concatenate(parts, dim)

@@ -17,7 +17,7 @@ from typing import Any
 
 import jax
 from jax.extend.core import ClosedJaxpr, JaxprEqn
-from jax.sharding import Mesh, NamedSharding
+from jax.sharding import Mesh
 from jax.sharding import PartitionSpec as P
 
 from jdml.compiler.analysis.expert_regions import is_routed_matmul
@@ -43,6 +43,7 @@ from jdml.compiler.gradient_passes.xla_workarounds.indexing import (
     is_batched_indexing,
 )
 from jdml.compiler.gradient_passes.xla_workarounds.manual_ops import (
+    constrained,
     contraction_on_shards,
     fft_on_shards,
     grouped_dot_on_shards,
@@ -55,18 +56,25 @@ from jdml.compiler.gradient_passes.xla_workarounds.sharding_estimate import (
     AxesPerDim,
     ShardingEstimate,
 )
+from jdml.compiler.gradient_passes.xla_workarounds.windows import (
+    MAX_POOL_GRADIENT,
+    find_gather_reason,
+    has_overlapping_windows,
+    max_pool_gradient_on_shards,
+)
 from jdml.sharding.constrain import manual_axes
+from jdml.sharding.mesh import SEQ
 from jdml.sharding.platforms import platform
 from jdml.sharding.trees.divisibility import count_shards
 from jdml.tracing.interpret import trace_replacement
 from jdml.tracing.primitives import OpKind, get_named_axes, get_op_kind, get_primitive_name
-from jdml.tracing.walk import get_aval, rewrite_jaxpr, walk_equations
+from jdml.tracing.walk import get_aval, get_shape, rewrite_jaxpr, walk_equations
 
 _WORKAROUNDS_ENABLED = True
 """Tests set this to False to reproduce XLA's wrong results."""
 
 _CONVOLUTION, _MATMUL, _GATHER, _FFT = "conv_general_dilated", "dot_general", "gather", "fft"
-_TOP_K = "top_k"
+_TOP_K, _PAD = "top_k", "pad"
 
 _MAX_SAFE_AXES = 2
 """On one or two axes, test sweeps found wrong results only for convolutions and FFTs."""
@@ -118,11 +126,22 @@ def _find_affected_primitives(jaxpr: ClosedJaxpr, mesh: Mesh) -> set[str]:
         names |= {_MATMUL, _GATHER}
     if MODEL in _get_partitioned_axes(mesh) and any(map(is_float8_dot, walk_equations(jaxpr))):
         names.add(_MATMUL)
+    names |= {get_primitive_name(x) for x in walk_equations(jaxpr) if _has_windows(x)}
     if platform(mesh) == "cpu":
         names.add(_TOP_K)
     if _has_multi_device_workers(mesh):
         names |= {get_primitive_name(x) for x in walk_equations(jaxpr) if is_batched_indexing(x)}
     return names & present
+
+
+def _has_windows(equation: JaxprEqn) -> bool:
+    """Checks for pooling or its gradient, or interior padding, which XLA partitions alike."""
+    if get_primitive_name(equation) == _PAD:
+        return any(
+            find_gather_reason(equation, dim, 1)
+            for dim in range(len(get_shape(equation.outvars[0])))
+        )
+    return get_op_kind(equation) is OpKind.WINDOW
 
 
 class _WorkaroundPass:
@@ -143,6 +162,12 @@ class _WorkaroundPass:
             _TOP_K: self._replace_top_k,
             _GATHER: self._replace_indexing,
             PALLAS_CALL: self._replace_pallas_call,
+            MAX_POOL_GRADIENT: self._replace_max_pool_gradient,
+            _PAD: self._gather_windowed_dims,
+        }
+        rules_by_kind = {
+            OpKind.SCATTER: self._replace_indexing,
+            OpKind.WINDOW: self._gather_windowed_dims,
         }
         # An equation of a function that is called several times has a node for each call.
         nodes: dict[int, collections.deque[GraphNode]] = collections.defaultdict(collections.deque)
@@ -154,7 +179,7 @@ class _WorkaroundPass:
             if not (pending := nodes.get(id(equation))):
                 return [equation]
             node = pending.popleft()
-            rule = self._replace_indexing if node.kind is OpKind.SCATTER else rules[node.name]
+            rule = rules.get(node.name) or rules_by_kind[node.kind]
             function = rule(node)
             return [equation] if function is None else _trace_with_auto_axes(function, equation)
 
@@ -207,18 +232,37 @@ class _WorkaroundPass:
         )
         if all(spec is None for spec in operand_specs):
             return None
+        return constrained(equation, operand_specs, [result_spec], self._mesh)
 
-        def constrain(x: jax.Array, spec: P | None) -> jax.Array:
-            if spec is None:
-                return x
-            sharding = spec if manual_axes() else NamedSharding(self._mesh, spec)
-            return jax.lax.with_sharding_constraint(x, sharding)
+    def _replace_max_pool_gradient(self, node: GraphNode) -> Replacement | None:
+        """Partitions the gradient of max pooling manually if its windows overlap between shards."""
+        equation, (_, layout, _) = node.equations[-1], self._get_layouts(node)
+        overlapping = [dim for dim in range(len(layout)) if has_overlapping_windows(equation, dim)]
+        if any(layout[dim] for dim in overlapping):
+            return max_pool_gradient_on_shards(equation, layout, self._mesh)
+        # Against the prediction, XLA might propagate `seq` to these dims.
+        return self._keep_unsharded(node, overlapping if SEQ in self._estimate.sizes else ())
 
-        def indexing(*operands: jax.Array) -> jax.Array:
-            placed = map(constrain, operands, operand_specs)
-            return constrain(equation.primitive.bind(*placed, **equation.params), result_spec)
+    def _gather_windowed_dims(self, node: GraphNode) -> Replacement | None:
+        """Keeps the dims of pooling or padding unsharded along which XLA would fail."""
+        layouts, dims = self._get_layouts(node), []
+        for dim, (before, after) in enumerate(zip(layouts[0], layouts[-1], strict=True)):
+            # Against the prediction, XLA might propagate `seq` to any dim.
+            num_shards = max(count_shards(x, self._mesh) for x in (before, after))
+            num_shards = max(num_shards, self._estimate.sizes.get(SEQ, 1))
+            if num_shards > 1 and find_gather_reason(node.equations[-1], dim, num_shards):
+                dims.append(dim)
+        return self._keep_unsharded(node, dims)
 
-        return indexing
+    def _keep_unsharded(self, node: GraphNode, dims: Sequence[int]) -> Replacement | None:
+        """Constrains ``dims`` of all of the node's arrays, and leaves their other dims to XLA."""
+        if not dims:
+            return None
+        rank = len(node.results[0].dims)
+        spec = P(*(None if dim in dims else P.UNCONSTRAINED for dim in range(rank)))
+        operand_specs = [spec if operand.dims else None for operand in node.operands]
+        result_specs = [spec] * len(node.results)
+        return constrained(node.equations[-1], operand_specs, result_specs, self._mesh)
 
     def _replace_fft(self, node: GraphNode) -> Replacement:
         """Runs the FFT on each device, with the transformed dims unsharded."""

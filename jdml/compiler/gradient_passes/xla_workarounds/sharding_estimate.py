@@ -60,6 +60,8 @@ class ShardingEstimate:
         self._weights_by_group: dict[DimId, list[GraphArray]] = collections.defaultdict(list)
         # For each dimension group, the first non-batch axes that were seen to shard it.
         self._group_axes: dict[DimId, Axes] = {}
+        # The group and size of each dim that `seq` was seen to shard, evenly or not.
+        self._seq_dims: set[tuple[DimId, int]] = set()
         for weight, spec in zip(graph.weights, weight_specs, strict=True):
             self._known[weight] = self._spec_to_partial_layout(weight, spec)
             # Weights are gathered over `seq`, which shards only the sequence of activations.
@@ -95,9 +97,10 @@ class ShardingEstimate:
                 if axes is not None and position not in chosen:
                     free = [axis for axis in axes if axis not in sum(chosen.values(), ())]
                     # Drop axes until they divide the dim. A batch dim stays sharded even if they do
-                    # not, as in a short last batch.
-                    is_batch_dim = groups[position] in self.dim_groups.batch
-                    size = 0 if is_batch_dim else array.shape[position]
+                    # not, as in a short last batch, and so do rows that are constrained to `seq`.
+                    group, size = groups[position], array.shape[position]
+                    if group in self.dim_groups.batch or (group, size) in self._seq_dims:
+                        size = 0
                     while size % math.prod(self.sizes[axis] for axis in free):
                         free.pop()
                     chosen[position] = tuple(free)
@@ -112,7 +115,10 @@ class ShardingEstimate:
 
     def propagate(self, array: GraphArray, layout: _PartialLayout) -> None:
         """Records an array's layout as the default for other dims in the same dimension groups."""
-        for group, axes in zip(self.dim_groups.get_groups(array), layout, strict=True):
+        groups = self.dim_groups.get_groups(array)
+        for group, size, axes in zip(groups, array.shape, layout, strict=True):
+            if axes and SEQ in axes:
+                self._seq_dims.add((group, size))
             # Batch axes are excluded. They may shard any dim of a weight (FSDP), but in activations
             # they shard the batch dim.
             if non_batch := tuple(axis for axis in axes or () if axis not in self.batch_axes):

@@ -1,0 +1,88 @@
+"""With the guard, layers that are sharded by rows give one device's result (``sweep.py``)."""
+
+import math
+
+import jax
+import jax.numpy as jnp
+import pytest
+
+from jdml.compiler.gradient_passes.xla_workarounds.windows import find_gather_reason
+from jdml.sharding import collectives
+from tests.one_device.chains import Chain, ShardedChain, draw_chain
+from tests.one_device.layers import Conv, Pad, Pool
+
+SEQ, DATA_AND_SEQ = {"seq": 4}, {"data": 2, "seq": 4}
+
+WRONG_IN_XLA = {
+    "overlapping max pooling": Chain(SEQ, (1, 4, 48, 6), (Pool("max", 3, 1, (1, 1)),)),
+    "uneven max pooling": Chain(SEQ, (1, 4, 11), (Pool("max", 5, 2, (2, 0)),)),
+    "halos longer than shards": Chain(
+        {"seq": 4, "model": 2}, (1, 4, 4), (Conv(7, (3, 3), stride=2),), channels_last=False
+    ),
+    "transposed on one row": Chain(
+        {"seq": 2}, (1, 1, 1), (Conv(3, (3, 0), 16, input_dilation=2, groups=0),)
+    ),
+    "uneven stride in JAX 0.10": Chain(
+        {"data": 2, "seq": 2, "model": 2}, (2, 1, 23, 2), (Conv(1, (0, 0), 1, stride=3),)
+    ),
+}
+
+NOT_COMPILED_BY_XLA = {
+    "dilated input that is cropped": Chain(SEQ, (2, 4, 45), (Conv(2, (2, 2), 8, stride=2),)),
+    "dilated stride": Chain(
+        {"data": 2, "seq": 3}, (4, 4, 18), (Conv(5, (0, 1), stride=2, dilation=2),)
+    ),
+    "one window": Chain(SEQ, (1, 8, 8), (Conv(7, (0, 0), 16, stride=4),), channels_last=False),
+    "pooling to one row": Chain({"seq": 2}, (1, 8, 2, 6), (Pool("mean", 7, 2, (6, 0)),)),
+    "interior padding that crops": Chain(SEQ, (2, 4, 47), (Pad("lax", (-1, -3), interior=2),)),
+}
+
+LAYERS_WITH_HALOS = {
+    "same": (Conv(3, (1, 1)),),
+    "strided": (Conv(3, (1, 1), stride=2),),
+    "depthwise": (Conv(7, (3, 3), groups=0),),
+    "transposed": (Conv(4, (2, 2), input_dilation=2),),
+    "periodic": (Pad("wrap", (1, 1)), Conv(3, (0, 0))),
+    "max pooling": (Pool("max", 3, 2, (1, 1)),),
+}
+
+
+@pytest.mark.parametrize("fault", WRONG_IN_XLA | NOT_COMPILED_BY_XLA)
+def test_chains_that_xla_gets_wrong_are_right(fault):
+    chain = (WRONG_IN_XLA | NOT_COMPILED_BY_XLA)[fault]
+    assert not ShardedChain(chain).list_wrong_results()
+
+
+@pytest.mark.slow
+def test_without_the_guard_max_pooling_has_a_wrong_gradient():
+    """If this fails with every supported JAX, XLA is mended: run ``sweep.py --unguarded``."""
+    unguarded = ShardedChain(WRONG_IN_XLA["overlapping max pooling"], is_guarded=False)
+    assert unguarded.list_wrong_results() == ["input gradient"]
+
+
+@pytest.mark.parametrize("kind", LAYERS_WITH_HALOS)
+def test_721_rows_send_only_halos(kind):
+    shape = (2, 4, 721, 16)
+    sharded = ShardedChain(Chain(DATA_AND_SEQ, shape, LAYERS_WITH_HALOS[kind]))
+    sent = sum(x.sent_bytes for x in collectives(sharded.compile(), sharded.mesh))
+    shard_bytes = 4 * math.prod(shape) / sharded.mesh.size
+    assert 0 < sent < shard_bytes / 4
+
+
+def test_only_what_xla_cannot_partition_has_a_reason_to_be_gathered():
+    def reason(layer, num_rows):
+        chain = Chain(SEQ, (1, 1, num_rows), (layer,))
+        jaxpr = jax.make_jaxpr(lambda x: layer(chain.dims, x))(jnp.ones((1, num_rows, 1)))
+        return find_gather_reason(jaxpr.eqns[0], 1, 4)
+
+    assert reason(Pool("max", 2, 2), 8) is None
+    assert reason(Pool("max", 2, 2), 6) == "pooling that leaves fewer rows than devices"
+    assert reason(Pad("lax", (1, -1), interior=1), 8) is None
+    assert reason(Pad("lax", (-1, 1), interior=1), 8) == "interior padding that also crops"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["conv", "chains"])
+def test_drawn_chains_are_right(kind):
+    chains = [draw_chain(kind, seed) for seed in range(8)]
+    assert not [chain for chain in chains if ShardedChain(chain).list_wrong_results()]
