@@ -12,6 +12,9 @@ The exit status is 1 if a step is more than 2% slower, no longer fits, compiles 
 without savings, or has another ``data`` size with workers or a codec; or if the programs with
 savings (micro-batches, recomputation or chunks) compile more often in the median. XLA decides the
 figures too, so compare under the version of JAX that ``record.json`` names.
+
+The record prices 0.9's compiled steps at today's rates. After changing a rate, price them again:
+commit 05099f6f has this benchmark with 0.9's planner, whose choices need that commit's rates.
 """
 
 import dataclasses

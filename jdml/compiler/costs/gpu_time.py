@@ -10,6 +10,10 @@ kernels of its own layer. If such transfers take the time L and the kernels K, t
 the fraction L / (L + K) of them: little on fast links, and nearly all on slow ones. The fraction
 is at least ``1 - GPU_OVERLAP``. A transfer is ``hidden`` if it may run beside its layer's kernels;
 the step waits for the whole of any other, unless the layer has experts (see ``_overlaps``).
+
+Unlike the replay, this counts neither launches nor the slowing of kernels beside collectives. The
+number of kernels is unknown before compiling, and the ranking of meshes must stay, since it decides
+the number of workers.
 """
 
 import dataclasses
