@@ -14,8 +14,7 @@ from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
 
 from jdml.compiler.drivers.activations import call_with_workarounds
-from jdml.sharding.trees.divisibility import count_shards
-from tests.one_device.layers import Conv, Dims, Layer, draw_layer, short_repr
+from tests.one_device.layers import Conv, Dense, Dims, Layer, Resize, draw_layer, short_repr
 from tests.one_device.layouts import mesh_of
 
 MESHES = [
@@ -47,6 +46,7 @@ class Chain:
       channels_last: Whether the channels are the last dim of the activations, or the second.
       kernel_spec: The axes that shard the input and the output features of each kernel.
       pins_all: Whether each activation has a sharding constraint, or only the first and the last.
+      resizes_by_channel: Whether ``seq`` shards the channels instead of the rows during a resize.
     """
 
     mesh: dict[str, int]
@@ -56,6 +56,7 @@ class Chain:
     channels_last: bool = True
     kernel_spec: tuple[str | None, str | None] = (None, None)
     pins_all: bool = True
+    resizes_by_channel: bool = False
 
     __repr__ = short_repr
 
@@ -73,20 +74,25 @@ class Chain:
         kernels = {}
         for i, layer in enumerate(self.layers):
             operands = [shapes[-1]]
-            if isinstance(layer, Conv):
+            if isinstance(layer, Conv | Dense):
                 kernels[i] = layer.kernel_shape(self.dims, shapes[-1])
                 operands.append(kernels[i])
             structs = [jax.ShapeDtypeStruct(shape, np.float32) for shape in operands]
             shapes.append(jax.eval_shape(jax.tree_util.Partial(layer, self.dims), *structs).shape)
         return shapes, kernels
 
-    def forward_and_backward(self, kernels, x, cotangent, pin=lambda x: x):
+    def forward_and_backward(self, kernels, x, cotangent, pin=lambda x, by_channel=False: x):
         """Returns the result, the gradient of the input and the gradients of the kernels."""
 
         def forward(x, kernels):
             for i, layer in enumerate(self.layers):
                 x = pin(x) if self.pins_all or i == 0 else x
-                x = layer(self.dims, x, kernels[i]) if i in kernels else layer(self.dims, x)
+                if i in kernels:
+                    x = layer(self.dims, x, kernels[i])
+                elif self.resizes_by_channel and isinstance(layer, Resize):
+                    x = pin(layer(self.dims, pin(x, by_channel=True)), by_channel=True)
+                else:
+                    x = layer(self.dims, x)
             return pin(x)
 
         result, backward = jax.vjp(forward, x, kernels)
@@ -151,8 +157,8 @@ class ShardedChain:
         )
         return self._pad(result), self._pad(gradient), of_kernels
 
-    def _pin(self, x):
-        return jax.lax.with_sharding_constraint(x, self._shard_activation(x.shape))
+    def _pin(self, x, by_channel=False):
+        return jax.lax.with_sharding_constraint(x, self._shard_activation(x.shape, by_channel))
 
     def _pad(self, x):
         return jnp.pad(x, self._padding(x.shape))
@@ -161,10 +167,10 @@ class ShardedChain:
         ends = {self.chain.dims.sharded: -shape[self.chain.dims.sharded] % self.mesh.shape["seq"]}
         return [(0, ends.get(dim, 0)) for dim in range(len(shape))]
 
-    def _shard_activation(self, shape):
+    def _shard_activation(self, shape, by_channel=False):
         dims = self.chain.dims
-        axes = {0: self.batch_axes or None, dims.sharded: "seq"}
-        axes[dims.channel] = self._if_divides("model", shape[dims.channel])
+        axes = {0: self.batch_axes or None, dims.sharded: None if by_channel else "seq"}
+        axes[dims.channel] = self._if_divides("seq" if by_channel else "model", shape[dims.channel])
         return NamedSharding(self.mesh, P(*map(axes.get, range(len(shape)))))
 
     def _shard_kernel(self, shape):
@@ -173,7 +179,7 @@ class ShardedChain:
 
     def _if_divides(self, axis, size):
         is_in_mesh = axis in self.chain.mesh
-        return axis if is_in_mesh and size % count_shards([axis], self.mesh) == 0 else None
+        return axis if is_in_mesh and size % self.chain.mesh[axis] == 0 else None
 
 
 def _differs(array, expected):
@@ -188,13 +194,13 @@ def _differs(array, expected):
 
 
 def draw_chain(kind, seed):
-    """Draws a chain whose first layer is of this kind, or several layers for ``"chains"``."""
+    """Draws a chain with one layer of this kind, or with several layers for ``"chains"``."""
     draws = random.Random(f"{kind} {seed}")
     while True:
         chain = _draw_any_chain(kind, draws)
         try:
             shapes, _ = chain.list_shapes()
-        except (TypeError, ValueError):  # The layers do not fit the shape.
+        except (TypeError, ValueError, ZeroDivisionError):  # The layers do not fit the shape.
             continue
         if all(0 < math.prod(shape) < 50_000 for shape in shapes):
             return chain
@@ -213,12 +219,14 @@ def _draw_any_chain(kind, draws):
     kinds = [None] * draws.choice([2, 3, 4]) if kind == "chains" else [kind]
     stored = [None, *(axis for axis in mesh if axis != "data")]
     kernel_spec = tuple(draws.sample([None, *stored], 2)) if draws.random() < 0.5 else (None, None)
+    layers = tuple(draw_layer(kind, draws) for kind in kinds)
     return Chain(
         mesh,
         (batch, channels, *sizes),
-        tuple(draw_layer(kind, draws) for kind in kinds),
+        layers,
         sharded,
         channels_last=draws.random() < 0.7,
         kernel_spec=kernel_spec,
         pins_all=kind != "chains" or draws.random() < 0.7,
+        resizes_by_channel=any(isinstance(x, Resize) for x in layers) and draws.random() < 0.5,
     )

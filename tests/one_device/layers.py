@@ -95,6 +95,22 @@ class Conv(Layer):
         )
 
 
+class Dense(Layer):
+    """A matmul of each pixel's channels."""
+
+    features: int
+
+    @classmethod
+    def draw(cls, draws):
+        return cls(draws.choice([1, 4, 16, 64]))
+
+    def kernel_shape(self, dims, shape):
+        return shape[dims.channel], self.features
+
+    def __call__(self, dims, x, kernel):
+        return jnp.moveaxis(jnp.tensordot(x, kernel, (dims.channel, 0)), -1, dims.channel)
+
+
 class Pool(Layer):
     """Max or average pooling, whose gradients are a ``select_and_scatter`` and a dilated window."""
 
@@ -102,13 +118,16 @@ class Pool(Layer):
     window: int
     stride: int
     padding: tuple[int, int] = (0, 0)
+    dilation: int = 1
 
     @classmethod
     def draw(cls, draws):
         window = draws.choice([1, 2, 2, 3, 3, 4, 5, 7])
         stride = draws.choice([1, 2, 2, 3, window])
         padding = tuple(int(np.clip(x, 0, window - 1)) for x in _draw_padding(draws, window))
-        return cls(draws.choice(["max", "mean"]), window, stride, padding)
+        # JAX has no gradient for max pooling with dilation.
+        kind, dilation = draws.choice([("max", 1), ("max", 1), ("mean", 1), ("mean", 2)])
+        return cls(kind, window, stride, padding, dilation)
 
     def __call__(self, dims, x):
         window, strides = dims.per_dim(self.window, 1), dims.per_dim(self.stride, 1)
@@ -117,7 +136,9 @@ class Pool(Layer):
         padding = dims.per_dim(self.padding, (0, 0))
         if self.kind == "max":
             return jax.lax.reduce_window(x, -np.inf, jax.lax.max, window, strides, padding)
-        return jax.lax.reduce_window(x, 0.0, jax.lax.add, window, strides, padding) / self.window
+        dilation = dims.per_dim(self.dilation, 1)
+        total = jax.lax.reduce_window(x, 0.0, jax.lax.add, window, strides, padding, None, dilation)
+        return total / self.window
 
 
 class Resize(Layer):
@@ -250,6 +271,21 @@ class Dropout(Layer):
 
     def __call__(self, dims, x):
         return jnp.where(jax.random.bernoulli(jax.random.key(self.seed), 0.5, x.shape), 2 * x, 0)
+
+
+class Choose(Layer):
+    """Picks a channel for each pixel, as a loss with integer labels does."""
+
+    seed: int
+
+    @classmethod
+    def draw(cls, draws):
+        return cls(draws.randrange(100))
+
+    def __call__(self, dims, x):
+        shape = [1 if dim == dims.channel else size for dim, size in enumerate(x.shape)]
+        labels = np.random.default_rng(self.seed).integers(x.shape[dims.channel], size=shape)
+        return jnp.take_along_axis(x, labels, dims.channel)
 
 
 LAYERS = {layer.__name__.lower(): layer for layer in Layer.__subclasses__()}

@@ -9,7 +9,7 @@ import pytest
 from jdml.compiler.gradient_passes.xla_workarounds.windows import find_gather_reason
 from jdml.sharding import collectives
 from tests.one_device.chains import Chain, ShardedChain, draw_chain
-from tests.one_device.layers import Conv, Pad, Pool
+from tests.one_device.layers import Conv, Pad, Pool, Resize
 
 SEQ, DATA_AND_SEQ = {"seq": 4}, {"data": 2, "seq": 4}
 
@@ -22,6 +22,7 @@ WRONG_IN_XLA = {
     "transposed on one row": Chain(
         {"seq": 2}, (1, 1, 1), (Conv(3, (3, 0), 16, input_dilation=2, groups=0),)
     ),
+    "uneven scatter in JAX 0.10": Chain(DATA_AND_SEQ, (4, 1, 31), (Resize("nearest", 2),)),
     "uneven stride in JAX 0.10": Chain(
         {"data": 2, "seq": 2, "model": 2}, (2, 1, 23, 2), (Conv(1, (0, 0), 1, stride=3),)
     ),

@@ -12,6 +12,7 @@ from jax.sharding import PartitionSpec as P
 
 from jdml.aggregate import mean_gradients
 from jdml.sharding import collectives, jit_step, make_mesh, shard
+from jdml.sharding.constrain import manual_axes
 from jdml.train import PoissonSample, Privacy, make_evaluate, make_step
 from tests.support.sharded import assert_split, assert_step_split, assert_work_split
 
@@ -157,3 +158,30 @@ def test_convolutions_that_are_split_by_width_exchange_only_their_edges():
     wanted = jax.jit(gradient)(params, long)
     for name, found in step(params, long).items():
         np.testing.assert_allclose(found, wanted[name], atol=1e-6)  # sums in another order
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("mapping", ["vmap", "shard_map"])
+def test_workers_exchange_the_halos_of_uneven_rows(mapping):
+    mesh = make_mesh({"data": 2, "seq": 4})
+    params = {"first": PARAMS["first"], "second": PARAMS["second"]}
+    signals = np.random.default_rng(0).normal(size=(4, 61, 2)).astype("f4")
+
+    def loss(params, x, key=None, pin=lambda x: x):
+        x = pin(jnp.tanh(convolve(pin(x), params["first"])))
+        x = pin(jax.lax.reduce_window(x, -np.inf, jax.lax.max, (1, 4, 1), (1, 2, 1), "VALID"))
+        return jnp.mean(pin(convolve(x, params["second"])) ** 2), {}
+
+    def by_rows(x):
+        sharding = P(None, "seq") if manual_axes() else NamedSharding(mesh, P(None, "seq"))
+        return jax.lax.with_sharding_constraint(x, sharding)
+
+    tx = optax.chain(mean_gradients("data"), optax.sgd(1.0))
+    sharded_loss = functools.partial(loss, pin=by_rows)
+    init, step = make_step(sharded_loss, tx, mesh, "data", P(), mapping=mapping)
+    kinds = {x.kind for x in collectives(step.lower(init(params), signals).compile(), mesh)}
+    assert kinds == {"collective-permute", "all-reduce"}
+    wanted, _ = jax.jit(jax.grad(loss, has_aux=True))(params, signals)
+    state, _ = step(init(params), signals)
+    for name, found in state.params.items():
+        np.testing.assert_allclose(params[name] - found, wanted[name], atol=1e-6)  # another order

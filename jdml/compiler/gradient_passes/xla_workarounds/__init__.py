@@ -11,6 +11,8 @@ The partitioner of JAX 0.10 and 0.12 has the following bugs:
   too.
 - **Grouped or spatially sharded convolutions.** Some shardings give wrong results, and others fail
   to compile. Under the ``vmap`` over workers, every kernel gradient is a grouped convolution.
+- **Pooling and interior padding** along a sharded dim, in the cases that ``windows`` lists.
+- **Scatters** whose updates are sharded unevenly, in JAX 0.10.
 - **Batched gathers** whose indices are sharded differently from their operand.
 - **FFTs** along a sharded dim, which fail at run time on CPUs.
 
@@ -24,8 +26,8 @@ The pass partitions the affected operations by hand, which leaves XLA only the d
     y = shard_map(lambda x, w: (x @ w)[None], ...)(x, w).sum(0)  # after
 
 The result is mathematically unchanged. Other operations, and matmuls with shardings considered
-safe, are left to XLA. A convolution stays spatially sharded, with a halo exchange, if its padding
-preserves the size up to the stride, as ``"SAME"`` does. Otherwise that dim is gathered.
+safe, are left to XLA. A spatially sharded convolution stays sharded, whatever its size, window and
+padding, and the devices exchange only the rows at their edges (``halos``).
 
 ``rewrite`` is the pass over a jaxpr. ``sharding_estimate`` predicts the shardings, ``contractions``
 decides which are safe, and ``manual_ops`` builds the replacements. ``tests/one_device/sweep.py``

@@ -1,24 +1,34 @@
-"""Chooses consistent shardings for a batched gather or scatter, such as ``take_along_axis``.
+"""Chooses consistent shardings for a batched gather or scatter, and pads uneven scatters.
 
-A batched dim occurs in the operand, the indices and the slices (a gather's result or a scatter's
-updates). If these arrays shard it differently, XLA's partitioner merges their shardings, which
-causes two problems:
+A batched dim, as in ``take_along_axis``, occurs in the operand, the indices and the slices (a
+gather's result or a scatter's updates). If these arrays shard it differently, XLA's partitioner
+merges their shardings, which causes two problems:
 
 - On three or more mesh axes, a gather can give wrong results.
 - Under the ``vmap`` over workers, XLA can swap the worker axis with another axis. With logits
   sharded by vocabulary and labels sharded by example, it then sends the logits between workers.
 
 The pass in ``rewrite`` avoids both by applying the sharding constraints chosen here.
+
+If the devices do not divide the updates of a ``scatter-add``, JAX 0.10 also adds the undefined
+padding of the last shards, to the operand's first element. The pass pads them with zeros instead.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
+import jax
 from jax.extend.core import JaxprEqn
+from jax.sharding import Mesh
 from jax.sharding import PartitionSpec as P
 
-from jdml.compiler.gradient_passes.xla_workarounds.manual_ops import layout_to_spec
+from jdml.compiler.gradient_passes.xla_workarounds.manual_ops import (
+    layout_to_spec,
+    pad_to_divisible,
+)
 from jdml.compiler.gradient_passes.xla_workarounds.sharding_estimate import AxesPerDim
+from jdml.sharding.trees.divisibility import count_shards
 from jdml.tracing.primitives import OpKind, get_op_kind, get_primitive_name
+from jdml.tracing.walk import get_shape
 
 
 def is_batched_indexing(equation: JaxprEqn) -> bool:
@@ -60,6 +70,33 @@ def choose_consistent_specs(
         axes_by_dim = dict(zip(batched[1], target, strict=True))
         specs[1] = layout_to_spec(tuple(axes_by_dim.get(dim, ()) for dim in range(len(layouts[1]))))
     return specs
+
+
+def pad_uneven_updates(
+    equation: JaxprEqn, layout: AxesPerDim, mesh: Mesh
+) -> Callable[..., jax.Array] | None:
+    """Returns a ``scatter-add`` with evenly sharded updates, or None if ``layout`` is even."""
+    numbers, shape = equation.params["dimension_numbers"], get_shape(equation.invars[2])
+    # These dims of the updates correspond, in order, to the leading dims of the indices.
+    non_window = [dim for dim in range(len(shape)) if dim not in numbers.update_window_dims]
+    uneven = {
+        dim: layout[dim]
+        for i, dim in enumerate(non_window)
+        if i not in numbers.scatter_indices_batching_dims
+        and shape[dim] % count_shards(layout[dim], mesh)
+    }
+    if not uneven:
+        return None
+    updates_layout = tuple(uneven.get(dim, ()) for dim in range(len(shape)))
+    indices_layout = (*(updates_layout[dim] for dim in non_window), ())
+    params = equation.params | {"unique_indices": False, "indices_are_sorted": False}
+
+    def scatter(operand: jax.Array, indices: jax.Array, updates: jax.Array) -> jax.Array:
+        indices = pad_to_divisible(indices, indices_layout, mesh)
+        updates = pad_to_divisible(updates, updates_layout, mesh)
+        return equation.primitive.bind(operand, indices, updates, **params)
+
+    return scatter
 
 
 def _find_batched_dims(equation: JaxprEqn, layouts: Sequence[AxesPerDim]) -> list[tuple[int, ...]]:

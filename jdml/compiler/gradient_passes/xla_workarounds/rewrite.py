@@ -2,9 +2,9 @@
 
 Training and evaluation steps run this pass after differentiation, so it also covers the backward
 pass. It predicts each array's *layout* (the mesh axes that shard each dim). It then wraps affected
-matmuls, convolutions, FFTs, Pallas kernels and ``top_k`` calls in a ``shard_map``, and adds
-sharding constraints to batched gathers and scatters. Other equations are left unchanged. The
-package docstring lists the XLA bugs.
+matmuls, convolutions, pooling gradients, FFTs, Pallas kernels and ``top_k`` calls in a
+``shard_map``, and adds sharding constraints to batched gathers and scatters. Other equations are
+left unchanged. The package docstring lists the XLA bugs.
 
 A step may also run under a ``vmap`` over *workers*, which are model replicas along a mesh axis.
 Operations without a usable batching rule are then wrapped to run separately on each worker.
@@ -41,6 +41,7 @@ from jdml.compiler.gradient_passes.xla_workarounds.contractions import (
 from jdml.compiler.gradient_passes.xla_workarounds.indexing import (
     choose_consistent_specs,
     is_batched_indexing,
+    pad_uneven_updates,
 )
 from jdml.compiler.gradient_passes.xla_workarounds.manual_ops import (
     constrained,
@@ -57,10 +58,8 @@ from jdml.compiler.gradient_passes.xla_workarounds.sharding_estimate import (
     ShardingEstimate,
 )
 from jdml.compiler.gradient_passes.xla_workarounds.windows import (
-    MAX_POOL_GRADIENT,
-    find_gather_reason,
-    has_overlapping_windows,
-    max_pool_gradient_on_shards,
+    is_window_at_risk,
+    replace_window,
 )
 from jdml.sharding.constrain import manual_axes
 from jdml.sharding.mesh import SEQ
@@ -68,16 +67,16 @@ from jdml.sharding.platforms import platform
 from jdml.sharding.trees.divisibility import count_shards
 from jdml.tracing.interpret import trace_replacement
 from jdml.tracing.primitives import OpKind, get_named_axes, get_op_kind, get_primitive_name
-from jdml.tracing.walk import get_aval, get_shape, rewrite_jaxpr, walk_equations
+from jdml.tracing.walk import get_aval, rewrite_jaxpr, walk_equations
 
 _WORKAROUNDS_ENABLED = True
 """Tests set this to False to reproduce XLA's wrong results."""
 
 _CONVOLUTION, _MATMUL, _GATHER, _FFT = "conv_general_dilated", "dot_general", "gather", "fft"
-_TOP_K, _PAD = "top_k", "pad"
+_TOP_K, _PAD, _SCATTER_ADD = "top_k", "pad", "scatter-add"
 
 _MAX_SAFE_AXES = 2
-"""On one or two axes, test sweeps found wrong results only for convolutions and FFTs."""
+"""On one or two axes, test sweeps found no wrong results for matmuls and gathers."""
 
 Replacement = Callable[..., Any]
 
@@ -122,26 +121,18 @@ def _find_affected_primitives(jaxpr: ClosedJaxpr, mesh: Mesh) -> set[str]:
         is_partly_manual = 0 < len(manual_axes()) < len(mesh.axis_names)
         return present & {PALLAS_CALL} if is_partly_manual else set()
     names = {_CONVOLUTION, _FFT, GROUPED_DOT, PALLAS_CALL}
+    names |= {get_primitive_name(x) for x in walk_equations(jaxpr) if is_window_at_risk(x)}
     if len(_get_partitioned_axes(mesh)) > _MAX_SAFE_AXES:
         names |= {_MATMUL, _GATHER}
     if MODEL in _get_partitioned_axes(mesh) and any(map(is_float8_dot, walk_equations(jaxpr))):
         names.add(_MATMUL)
-    names |= {get_primitive_name(x) for x in walk_equations(jaxpr) if _has_windows(x)}
+    if SEQ in _get_partitioned_axes(mesh):  # the only axis that shards dims unevenly
+        names.add(_SCATTER_ADD)
     if platform(mesh) == "cpu":
         names.add(_TOP_K)
     if _has_multi_device_workers(mesh):
         names |= {get_primitive_name(x) for x in walk_equations(jaxpr) if is_batched_indexing(x)}
     return names & present
-
-
-def _has_windows(equation: JaxprEqn) -> bool:
-    """Checks for pooling or its gradient, or interior padding, which XLA partitions alike."""
-    if get_primitive_name(equation) == _PAD:
-        return any(
-            find_gather_reason(equation, dim, 1)
-            for dim in range(len(get_shape(equation.outvars[0])))
-        )
-    return get_op_kind(equation) is OpKind.WINDOW
 
 
 class _WorkaroundPass:
@@ -162,12 +153,11 @@ class _WorkaroundPass:
             _TOP_K: self._replace_top_k,
             _GATHER: self._replace_indexing,
             PALLAS_CALL: self._replace_pallas_call,
-            MAX_POOL_GRADIENT: self._replace_max_pool_gradient,
-            _PAD: self._gather_windowed_dims,
+            _PAD: self._replace_window,
         }
         rules_by_kind = {
-            OpKind.SCATTER: self._replace_indexing,
-            OpKind.WINDOW: self._gather_windowed_dims,
+            OpKind.SCATTER: self._replace_scatter,
+            OpKind.WINDOW: self._replace_window,
         }
         # An equation of a function that is called several times has a node for each call.
         nodes: dict[int, collections.deque[GraphNode]] = collections.defaultdict(collections.deque)
@@ -222,6 +212,15 @@ class _WorkaroundPass:
         )
         return grouped_dot_on_shards(node.equations[-1], contraction, partitioning, self._mesh)
 
+    def _replace_scatter(self, node: GraphNode) -> Replacement | None:
+        """Keeps a batched scatter within its worker, or pads updates with uneven rows."""
+        if self._has_multi_device_workers and is_batched_indexing(node.equations[-1]):
+            return self._replace_indexing(node)
+        if node.name != _SCATTER_ADD:
+            return None
+        layout = tuple(axes if SEQ in axes else () for axes in self._get_layouts(node)[2])
+        return pad_uneven_updates(node.equations[-1], layout, self._mesh)
+
     def _replace_indexing(self, node: GraphNode) -> Replacement | None:
         """Constrains all arrays of a gather or scatter to shard their batched dims the same way."""
         equation, layouts = node.equations[-1], self._get_layouts(node)
@@ -234,35 +233,9 @@ class _WorkaroundPass:
             return None
         return constrained(equation, operand_specs, [result_spec], self._mesh)
 
-    def _replace_max_pool_gradient(self, node: GraphNode) -> Replacement | None:
-        """Partitions the gradient of max pooling manually if its windows overlap between shards."""
-        equation, (_, layout, _) = node.equations[-1], self._get_layouts(node)
-        overlapping = [dim for dim in range(len(layout)) if has_overlapping_windows(equation, dim)]
-        if any(layout[dim] for dim in overlapping):
-            return max_pool_gradient_on_shards(equation, layout, self._mesh)
-        # Against the prediction, XLA might propagate `seq` to these dims.
-        return self._keep_unsharded(node, overlapping if SEQ in self._estimate.sizes else ())
-
-    def _gather_windowed_dims(self, node: GraphNode) -> Replacement | None:
-        """Keeps the dims of pooling or padding unsharded along which XLA would fail."""
-        layouts, dims = self._get_layouts(node), []
-        for dim, (before, after) in enumerate(zip(layouts[0], layouts[-1], strict=True)):
-            # Against the prediction, XLA might propagate `seq` to any dim.
-            num_shards = max(count_shards(x, self._mesh) for x in (before, after))
-            num_shards = max(num_shards, self._estimate.sizes.get(SEQ, 1))
-            if num_shards > 1 and find_gather_reason(node.equations[-1], dim, num_shards):
-                dims.append(dim)
-        return self._keep_unsharded(node, dims)
-
-    def _keep_unsharded(self, node: GraphNode, dims: Sequence[int]) -> Replacement | None:
-        """Constrains ``dims`` of all of the node's arrays, and leaves their other dims to XLA."""
-        if not dims:
-            return None
-        rank = len(node.results[0].dims)
-        spec = P(*(None if dim in dims else P.UNCONSTRAINED for dim in range(rank)))
-        operand_specs = [spec if operand.dims else None for operand in node.operands]
-        result_specs = [spec] * len(node.results)
-        return constrained(node.equations[-1], operand_specs, result_specs, self._mesh)
+    def _replace_window(self, node: GraphNode) -> Replacement | None:
+        layouts, seq_size = self._get_layouts(node), self._estimate.sizes.get(SEQ, 1)
+        return replace_window(node.equations[-1], layouts, seq_size, self._mesh)
 
     def _replace_fft(self, node: GraphNode) -> Replacement:
         """Runs the FFT on each device, with the transformed dims unsharded."""

@@ -1,17 +1,19 @@
 """Handles pooling and interior padding along a sharded dim, where XLA is wrong or aborts.
 
-- The gradient of max pooling, a ``select_and_scatter_add``, is wrong on the first shard for some
-  overlapping windows. It runs in a ``shard_map`` for all that overlap, and exchanges halos.
-- For the cases of :func:`find_gather_reason`, the dim is unsharded during the operation.
+XLA's gradient of max pooling is wrong on the first shard if the windows overlap by a stride or
+more. For any overlap, that gradient runs in a ``shard_map`` and exchanges halos. In the rare cases
+of :func:`find_gather_reason`, the dim is unsharded during the operation. The rest is left to XLA.
 """
 
 import functools
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from typing import Any
 
 import jax
 import jax.numpy as jnp
 from jax.extend.core import JaxprEqn
 from jax.sharding import Mesh
+from jax.sharding import PartitionSpec as P
 
 from jdml.compiler.gradient_passes.xla_workarounds.halos import (
     WindowedDim,
@@ -19,6 +21,7 @@ from jdml.compiler.gradient_passes.xla_workarounds.halos import (
     read_rows,
 )
 from jdml.compiler.gradient_passes.xla_workarounds.manual_ops import (
+    constrained,
     map_over_shards,
     pad_to_divisible,
 )
@@ -27,7 +30,7 @@ from jdml.sharding.trees.divisibility import count_shards
 from jdml.tracing.primitives import OpKind, get_op_kind, get_primitive_name
 from jdml.tracing.walk import get_shape
 
-MAX_POOL_GRADIENT = "select_and_scatter_add"
+_MAX_POOL_GRADIENT = "select_and_scatter_add"
 
 
 def find_gather_reason(equation: JaxprEqn, dim: int, num_shards: int) -> str | None:
@@ -38,11 +41,11 @@ def find_gather_reason(equation: JaxprEqn, dim: int, num_shards: int) -> str | N
     """
     params = equation.params
     if get_primitive_name(equation) == "pad":
-        before, _, interior = params["padding_config"][dim]
-        return "interior padding that also crops" if interior and before < 0 else None
-    if get_op_kind(equation) is not OpKind.WINDOW or not is_windowed(equation, dim):
+        is_cropped = _crops_dilated_rows(params["padding_config"][dim])
+        return "interior padding that also crops" if is_cropped else None
+    if get_op_kind(equation) is not OpKind.WINDOW or not _is_windowed(equation, dim):
         return None
-    if get_primitive_name(equation) == MAX_POOL_GRADIENT:
+    if get_primitive_name(equation) == _MAX_POOL_GRADIENT:
         return None
     if get_primitive_name(equation) == "select_and_scatter":
         return "select_and_scatter with functions of its own"
@@ -53,19 +56,66 @@ def find_gather_reason(equation: JaxprEqn, dim: int, num_shards: int) -> str | N
     return None
 
 
-def is_windowed(equation: JaxprEqn, dim: int) -> bool:
+def is_window_at_risk(equation: JaxprEqn) -> bool:
+    """Checks whether :func:`replace_window` may replace the equation, for some sharding."""
+    if get_primitive_name(equation) == "pad":
+        return any(map(_crops_dilated_rows, equation.params["padding_config"]))
+    return get_op_kind(equation) is OpKind.WINDOW
+
+
+def replace_window(
+    equation: JaxprEqn, layouts: Sequence[AxesPerDim], seq_size: int, mesh: Mesh
+) -> Callable[..., Any] | None:
+    """Returns a replacement for pooling, its gradient or padding, or None if XLA is right.
+
+    Args:
+      equation: The operation.
+      layouts: The predicted layouts of its operands and results.
+      seq_size: The size of the ``seq`` axis. Against the prediction, XLA might propagate that axis
+        to any dim, so the dims along which it would fail are constrained anyway.
+      mesh: The mesh that the operation runs on.
+    """
+    params = equation.params
+    if get_primitive_name(equation) == _MAX_POOL_GRADIENT:
+        windows = enumerate(zip(params["window_dimensions"], params["window_strides"], strict=True))
+        overlapping = [dim for dim, (window, stride) in windows if window > stride]
+        for layout in reversed(layouts):
+            if any(layout[dim] for dim in overlapping):
+                return _max_pool_gradient_on_shards(equation, layout, mesh)
+        return _keep_unsharded(equation, overlapping, mesh) if seq_size > 1 else None
+    gathered = []
+    for dim, (before, after) in enumerate(zip(layouts[0], layouts[-1], strict=True)):
+        num_shards = max(count_shards(before, mesh), count_shards(after, mesh), seq_size)
+        if num_shards > 1 and find_gather_reason(equation, dim, num_shards):
+            gathered.append(dim)
+    return _keep_unsharded(equation, gathered, mesh)
+
+
+def _crops_dilated_rows(padding: tuple[int, int, int]) -> bool:
+    before, _, interior = padding
+    return interior > 0 and before < 0
+
+
+def _is_windowed(equation: JaxprEqn, dim: int) -> bool:
     """Checks whether pooling, or its gradient, combines or moves the elements along ``dim``."""
     params = equation.params
     steps = [params.get(name) for name in ("window_dimensions", "window_strides", "base_dilation")]
     return any(params["padding"][dim]) or any(step[dim] > 1 for step in steps if step)
 
 
-def has_overlapping_windows(equation: JaxprEqn, dim: int) -> bool:
-    """Checks whether several windows of pooling read the same element along ``dim``."""
-    return equation.params["window_dimensions"][dim] > equation.params["window_strides"][dim]
+def _keep_unsharded(
+    equation: JaxprEqn, dims: Sequence[int], mesh: Mesh
+) -> Callable[..., Any] | None:
+    """Constrains ``dims`` of the operands and results, and leaves their other dims to XLA."""
+    if not dims:
+        return None
+    rank = len(get_shape(equation.outvars[0]))
+    spec = P(*(None if dim in dims else P.UNCONSTRAINED for dim in range(rank)))
+    operand_specs = [spec if get_shape(operand) else None for operand in equation.invars]
+    return constrained(equation, operand_specs, [spec] * len(equation.outvars), mesh)
 
 
-def max_pool_gradient_on_shards(
+def _max_pool_gradient_on_shards(
     equation: JaxprEqn, layout: AxesPerDim, mesh: Mesh
 ) -> Callable[..., jax.Array]:
     """Returns a ``select_and_scatter_add`` whose arrays all have ``layout``.
@@ -77,7 +127,7 @@ def max_pool_gradient_on_shards(
     pooled_shape, shape = map(get_shape, equation.invars)
     ranges = {}
     for dim, axes in enumerate(layout):
-        if axes and is_windowed(equation, dim):
+        if axes and _is_windowed(equation, dim):
             window, stride = params["window_dimensions"][dim], params["window_strides"][dim]
             before, _ = params["padding"][dim]
             windowed = WindowedDim(shape[dim], window, pooled_shape[dim], stride, 1, 1, before)
