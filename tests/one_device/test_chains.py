@@ -22,6 +22,8 @@ WRONG_IN_XLA = {
     "transposed on one row": Chain(
         {"seq": 2}, (1, 1, 1), (Conv(3, (3, 0), 16, input_dilation=2, groups=0),)
     ),
+    "padding that keeps three rows": Chain({"seq": 8}, (1, 1, 30), (Pad("lax", (-27, 2)),)),
+    "dilating one row per device": Chain(SEQ, (1, 2, 4), (Pad("lax", (8, 4), interior=1),)),
     "uneven scatter in JAX 0.10": Chain(DATA_AND_SEQ, (4, 1, 31), (Resize("nearest", 2),)),
     "uneven stride in JAX 0.10": Chain(
         {"data": 2, "seq": 2, "model": 2}, (2, 1, 23, 2), (Conv(1, (0, 0), 1, stride=3),)
@@ -35,6 +37,7 @@ NOT_COMPILED_BY_XLA = {
     ),
     "one window": Chain(SEQ, (1, 8, 8), (Conv(7, (0, 0), 16, stride=4),), channels_last=False),
     "pooling to one row": Chain({"seq": 2}, (1, 8, 2, 6), (Pool("mean", 7, 2, (6, 0)),)),
+    "padding that keeps no row": Chain(SEQ, (2, 8, 2), (Pad("lax", (4, -3)),)),
     "interior padding that crops": Chain(SEQ, (2, 4, 47), (Pad("lax", (-1, -3), interior=2),)),
 }
 
@@ -48,6 +51,7 @@ LAYERS_WITH_HALOS = {
 }
 
 
+@pytest.mark.quick("overlapping max pooling", "halos longer than shards", "pooling to one row")
 @pytest.mark.parametrize("fault", WRONG_IN_XLA | NOT_COMPILED_BY_XLA)
 def test_chains_that_xla_gets_wrong_are_right(fault):
     chain = (WRONG_IN_XLA | NOT_COMPILED_BY_XLA)[fault]
@@ -61,6 +65,7 @@ def test_without_the_guard_max_pooling_has_a_wrong_gradient():
     assert unguarded.list_wrong_results() == ["input gradient"]
 
 
+@pytest.mark.quick("transposed")
 @pytest.mark.parametrize("kind", LAYERS_WITH_HALOS)
 def test_721_rows_send_only_halos(kind):
     shape = (2, 4, 721, 16)
@@ -79,6 +84,8 @@ def test_only_what_xla_cannot_partition_has_a_reason_to_be_gathered():
     assert reason(Pool("max", 2, 2), 8) is None
     assert reason(Pool("max", 2, 2), 6) == "pooling that leaves fewer rows than devices"
     assert reason(Pad("lax", (1, -1), interior=1), 8) is None
+    assert reason(Pad("lax", (1, 1), interior=1), 4) == "interior padding of one row per device"
+    assert reason(Pad("lax", (1, -5)), 8) == "padding that keeps fewer rows than devices"
     assert reason(Pad("lax", (-1, 1), interior=1), 8) == "interior padding that also crops"
 
 

@@ -121,7 +121,7 @@ def _find_affected_primitives(jaxpr: ClosedJaxpr, mesh: Mesh) -> set[str]:
         is_partly_manual = 0 < len(manual_axes()) < len(mesh.axis_names)
         return present & {PALLAS_CALL} if is_partly_manual else set()
     names = {_CONVOLUTION, _FFT, GROUPED_DOT, PALLAS_CALL}
-    names |= {get_primitive_name(x) for x in walk_equations(jaxpr) if is_window_at_risk(x)}
+    names |= {get_primitive_name(x) for x in walk_equations(jaxpr) if is_window_at_risk(x, mesh)}
     if len(_get_partitioned_axes(mesh)) > _MAX_SAFE_AXES:
         names |= {_MATMUL, _GATHER}
     if MODEL in _get_partitioned_axes(mesh) and any(map(is_float8_dot, walk_equations(jaxpr))):

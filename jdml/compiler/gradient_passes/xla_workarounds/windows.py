@@ -1,4 +1,4 @@
-"""Handles pooling and interior padding along a sharded dim, where XLA is wrong or aborts.
+"""Handles pooling and padding along a sharded dim, where XLA is wrong or aborts.
 
 XLA's gradient of max pooling is wrong on the first shard if the windows overlap by a stride or
 more. For any overlap, that gradient runs in a ``shard_map`` and exchanges halos. In the rare cases
@@ -41,8 +41,8 @@ def find_gather_reason(equation: JaxprEqn, dim: int, num_shards: int) -> str | N
     """
     params = equation.params
     if get_primitive_name(equation) == "pad":
-        is_cropped = _crops_dilated_rows(params["padding_config"][dim])
-        return "interior padding that also crops" if is_cropped else None
+        size = get_shape(equation.invars[0])[dim]
+        return _find_padding_fault(params["padding_config"][dim], size, num_shards)
     if get_op_kind(equation) is not OpKind.WINDOW or not _is_windowed(equation, dim):
         return None
     if get_primitive_name(equation) == _MAX_POOL_GRADIENT:
@@ -56,10 +56,11 @@ def find_gather_reason(equation: JaxprEqn, dim: int, num_shards: int) -> str | N
     return None
 
 
-def is_window_at_risk(equation: JaxprEqn) -> bool:
+def is_window_at_risk(equation: JaxprEqn, mesh: Mesh) -> bool:
     """Checks whether :func:`replace_window` may replace the equation, for some sharding."""
     if get_primitive_name(equation) == "pad":
-        return any(map(_crops_dilated_rows, equation.params["padding_config"]))
+        dims = range(len(equation.params["padding_config"]))
+        return any(find_gather_reason(equation, dim, mesh.size) for dim in dims)
     return get_op_kind(equation) is OpKind.WINDOW
 
 
@@ -91,9 +92,16 @@ def replace_window(
     return _keep_unsharded(equation, gathered, mesh)
 
 
-def _crops_dilated_rows(padding: tuple[int, int, int]) -> bool:
-    before, _, interior = padding
-    return interior > 0 and before < 0
+def _find_padding_fault(padding: tuple[int, int, int], size: int, num_shards: int) -> str | None:
+    before, after, interior = padding
+    if interior > 0 and before < 0:
+        return "interior padding that also crops"
+    if interior > 0 and size <= num_shards:
+        return "interior padding of one row per device"
+    is_shift = before * after < 0  # It crops one end and extends the other.
+    if is_shift and size + min(before, after) < num_shards:
+        return "padding that keeps fewer rows than devices"
+    return None
 
 
 def _is_windowed(equation: JaxprEqn, dim: int) -> bool:
