@@ -157,7 +157,7 @@ class LiveState:
                 self.number += self.step.steps_per_call
                 advance_data()
             if waits:
-                self.wait_on_cpus()
+                self.wait_on_cpus(is_from_one_program=True)
         if history is not None:
             history.after_step(number, batch, metrics)
         return metrics
@@ -187,13 +187,13 @@ class LiveState:
         self.arrays, self.number = state, number
         self.wait_on_cpus()
 
-    def wait_on_cpus(self) -> None:
+    def wait_on_cpus(self, is_from_one_program: bool = False) -> None:
         """Blocks until the last call finishes, if it runs on several CPU devices.
 
         Concurrent programs could deadlock: one can occupy the threads that another's collectives
         need, and processes may start their collectives in different orders.
         """
         if self.step.mesh.size > 1 and platform(self.step.mesh) == "cpu":
-            # A flat state comes from one program, whose results all become ready together.
-            is_flat = isinstance(self._state, FlatState)
-            jax.block_until_ready(self._step_counter if is_flat else self._leaves)
+            # The results of one program, such as a flat state, all become ready together.
+            is_from_one_program |= isinstance(self._state, FlatState)
+            jax.block_until_ready(self._step_counter if is_from_one_program else self._leaves)
