@@ -13,6 +13,8 @@
 - ``threefry``: slices of random arrays from JAX's default generator;
 - ``modules``: tracing the creation of NNX modules;
 - ``graphs``: splitting and merging NNX objects with their identities;
+- ``graph_reader``: reading NNX objects whose graph definition is known;
+- ``leaf_pattern``: comparing the types and shardings of many arrays;
 - ``axes``: binding the name of an axis without a map;
 - ``meshes``: the mesh of a trace, of an array, and of the types that equations store;
 - ``checkpoints``: Orbax's writer of chunks, its array metadata and its TensorStore specs;

@@ -20,7 +20,13 @@ from jax.sharding import Mesh
 
 from jdml._internals.graphs import update_objects
 from jdml._typing import PyTree
-from jdml.frontends.calls.leaves import StaticLeaf, hide_nodes, is_node, restore_leaves, wrap_static
+from jdml.frontends.calls.leaves import (
+    StaticLeaf,
+    is_node,
+    restore_leaves,
+    split_off_nodes,
+    wrap_static,
+)
 from jdml.frontends.calls.parameters import read_parameters
 from jdml.sharding.batches.samples import resolve_sample_dims
 from jdml.sharding.multihost.arrays import is_deleted, is_on_mesh
@@ -70,7 +76,8 @@ class CallArguments(NamedTuple):
         ``parameters`` comes from :func:`parameter_positions`. ``static`` holds the positions and
         names of the static arguments. With ``by_node``, the other leaves of a container of NNX
         objects, such as ``(model, key)``, stay in ``args`` instead of becoming part of the graph.
-        ``holds_nodes`` recognizes such a container.
+        ``holds_nodes`` recognizes such a container. ``CallReader`` must accept only calls that this
+        method would give an equal structure.
         """
         unnamed = (f"args[{i}]" for i in range(len(parameters), len(args)))
         names = (*list(parameters)[: len(args)], *unnamed, *kwargs)
@@ -82,8 +89,7 @@ class CallArguments(NamedTuple):
             elif is_node(x) or (not by_node and holds_nodes(x)):
                 modules[i], x = x, None
             elif by_node and holds_nodes(x):
-                modules[i] = jax.tree.map(lambda y: y if is_node(y) else None, x, is_leaf=is_node)
-                x = hide_nodes(x, x)
+                modules[i], x = split_off_nodes(x)
             others.append(wrap_static(x))
         nodes = tuple(modules.values())
         graphdef, variables = nnx.split(nodes, graph=True) if nodes else (None, ())

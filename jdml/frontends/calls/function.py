@@ -3,7 +3,7 @@
 ``jit_step`` and ``jdml.jit`` trace this function instead of the user's.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import jax
@@ -126,6 +126,11 @@ class PureStep:
             self._index_bare_variables(arrays, results)
         return results
 
+    @property
+    def changes_structure(self) -> bool:
+        """Whether the last trace has changed more of the NNX objects than their arrays."""
+        return self._new_structure is not None
+
     def warn_of_shared_variables(self, way_to_keep: str) -> None:
         """Warns where the last trace follows ``nnx.jit``, and ``jax.jit`` gives another result."""
         for argument in self._updated_places:
@@ -189,12 +194,18 @@ class PureStep:
     def assemble_result(self, call: CallArguments, outputs: Sequence[Any]) -> Any:
         """Converts the outputs to the function's result, after :meth:`update_modules`."""
         nodes = tuple(call.modules.values()) if self._updates_graphs else call.variables
-        results = restore_leaves(list(outputs), nodes)
+        return self.deliver_outputs(restore_leaves(outputs, nodes), call.modules, call.originals)
+
+    def deliver_outputs(
+        self, outputs: Sequence[Any], modules: Mapping[int, Any], originals: Sequence[Any]
+    ) -> Any:
+        """Like :meth:`assemble_result`, for outputs whose hidden leaves have been restored."""
+        results = list(outputs)
         if num_updates := len(self._updated_places):
-            write_back(call.originals, self._updated_places, results[-num_updates:])
+            write_back(originals, self._updated_places, results[-num_updates:])
             del results[-num_updates:]
         for position, index in self._returned_modules.items():
-            results[position] = call.modules[index]
+            results[position] = modules[index]
         return results[0] if self._has_single_output else tuple(results)
 
     def _call_function(self, args: list[Any]) -> Any:

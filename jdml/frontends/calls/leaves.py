@@ -4,6 +4,7 @@ Functions and strings become part of the pytree structure. NNX objects are *node
 flattening one as a pytree would copy it and untie its shared variables, so a slot takes its place.
 """
 
+import contextlib
 import dataclasses
 import functools
 import numbers
@@ -27,9 +28,13 @@ class StaticLeaf:
     value: Any
     # Equal values of different types, such as 2 and 2.0, give different traces.
     value_type: type = dataclasses.field(init=False)
+    # A value that has changed in place still equals itself, but may have another hash.
+    value_hash: int | None = dataclasses.field(init=False, repr=False, default=None)
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "value_type", type(self.value))
+        with contextlib.suppress(TypeError):
+            object.__setattr__(self, "value_hash", hash(self.value))
 
 
 def wrap_static(tree: PyTree) -> PyTree:
@@ -91,6 +96,23 @@ def hide_nodes(tree: PyTree, nodes: PyTree) -> PyTree:
     """Replaces the outermost NNX objects of ``nodes`` with slots, wherever they are in ``tree``."""
     slots = {id(node): _NodeSlot(index) for index, node in enumerate(list_nodes(nodes))}
     return jax.tree.map(lambda x: slots.get(id(x), x), tree, is_leaf=is_node)
+
+
+def split_off_nodes(tree: PyTree) -> tuple[PyTree, PyTree]:
+    """Returns one pytree with only the outermost NNX objects, and one with slots in their place."""
+    if is_node(tree):
+        return tree, None
+    nodes = jax.tree.map(lambda x: x if is_node(x) else None, tree, is_leaf=is_node)
+    return nodes, hide_nodes(tree, tree)
+
+
+def holds_hidden_nodes(tree: PyTree) -> bool:
+    """Checks whether :func:`restore_leaves` would put an NNX object or variable into a pytree."""
+
+    def is_hidden(x: Any) -> bool:
+        return isinstance(x, _NodeSlot | _SplitNode)
+
+    return any(map(is_hidden, jax.tree.leaves(tree, is_leaf=is_hidden)))
 
 
 def with_copied_objects(tree: PyTree) -> PyTree:

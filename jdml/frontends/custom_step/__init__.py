@@ -17,7 +17,8 @@ Reading order:
    ``memory`` makes it fit.
 6. ``workers`` runs the step once per worker, for methods such as ADMM.
 7. ``runner`` calls a program, ``runner_cache`` finds the runner for a call, and ``plans`` makes a
-   missing one. ``creation`` creates the state, and ``processes`` supports several processes.
+   missing one. ``fast_path`` recognizes repeated calls. ``creation`` creates the state, and
+   ``processes`` supports several processes.
 8. ``api``, ``step`` and ``stages`` are the public interface. ``options`` and ``checks`` validate
    its arguments, and ``messages`` describes the plan for ``step_log`` to print. ``donation`` and
    ``nnx_warnings`` give further advice.

@@ -21,6 +21,7 @@ from jdml.compiler.planning.user_mesh import translate_options
 from jdml.frontends.calls.arguments import CallArguments, parameter_positions
 from jdml.frontends.calls.function import PureStep
 from jdml.frontends.calls.leaves import is_static
+from jdml.frontends.calls.reader import CallStructure
 from jdml.frontends.calls.variables import flag_nnx_params
 from jdml.frontends.custom_step.debugging import hide_own_frames
 from jdml.frontends.custom_step.eager_sharding import keeping_eager_sharding
@@ -36,19 +37,14 @@ from jdml.sharding.user_mesh.roles import UserMesh
 from jdml.sharding.user_mesh.tracer import UserMeshTracer
 
 
-@dataclasses.dataclass(frozen=True)
-class _Unhashed:
-    """A part of a cache key that is only compared, because hashing it in every call is slow."""
-
-    value: Any = dataclasses.field(hash=False)
-
-
-def flatten_call(call: CallArguments) -> tuple[list[Any], Hashable]:
+def flatten_call(call: CallArguments) -> tuple[list[Any], CallStructure]:
     """Returns the leaves of a call, NNX variables first, and a cache key for its structure."""
-    leaves, structure = jax.tree.flatten((call.variables, call.args))
+    leaves, treedef = jax.tree.flatten((call.variables, call.args))
     context_mesh = get_callers_context()
-    cache_key = (_Unhashed(call.graphdef), context_mesh, *call.modules, call.keywords, structure)
-    return leaves, cache_key
+    structure = CallStructure(
+        call.graphdef, tuple(call.modules), call.keywords, treedef, context_mesh
+    )
+    return leaves, structure
 
 
 LeafTypes = tuple[tuple[tuple[int, ...], Any], ...]
@@ -56,7 +52,7 @@ LeafTypes = tuple[tuple[tuple[int, ...], Any], ...]
 
 
 def get_leaf_types(leaves: Sequence[Any]) -> LeafTypes:
-    """Returns the types as JAX sees them, as a cache key; it runs in every call."""
+    """Returns the types as JAX sees them, as a cache key."""
     return tuple((aval.shape, aval.dtype) for aval in map(jax.typeof, leaves))
 
 

@@ -13,12 +13,12 @@ from jdml.frontends.custom_step.runner import StepRunner
 
 def run_first_call(
     runner: StepRunner, leaves: Sequence[Any], replicates_scalars: bool, log: Callable[[str], None]
-) -> tuple[Any, Any]:
+) -> list[Any]:
     """Like ``runner.run``, but may replace the runner's program."""
     fitted = runner.fitted
     assert fitted is not None
 
-    def retry(reason: str) -> tuple[Any, Any]:
+    def retry(reason: str) -> list[Any]:
         runner.fitted = fit_in_memory(runner.signature, leaves, log, None, fitted.stored, reason)
         try:
             results = runner.run(leaves, replicates_scalars)

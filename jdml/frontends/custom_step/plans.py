@@ -19,7 +19,7 @@ import contextlib
 import dataclasses
 import functools
 import types
-from collections.abc import Callable, Hashable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import jax
@@ -39,6 +39,7 @@ from jdml.compiler.step_plan import (
 )
 from jdml.frontends.calls.arguments import CallArguments, parameter_positions
 from jdml.frontends.calls.leaves import list_nodes
+from jdml.frontends.calls.reader import CallStructure
 from jdml.frontends.custom_step import checks, messages
 from jdml.frontends.custom_step.arguments import FlatStep, flatten_call
 from jdml.frontends.custom_step.creation import PlannedState, TracedState
@@ -125,7 +126,7 @@ class StepPlans:
 
     @with_short_tracebacks
     def plan_call(
-        self, call: CallArguments, leaves: Sequence[Any], structure: Hashable
+        self, call: CallArguments, leaves: Sequence[Any], structure: CallStructure
     ) -> RunnerMatch:
         """Plans a call for which the cache has no runner, and returns the new runner."""
         has_trained = self._newest_training_mesh is not None

@@ -8,7 +8,6 @@ import jax
 from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
 
-from jdml._typing import PyTree
 from jdml.frontends.custom_step.options import CALLER
 from jdml.frontends.custom_step.program import ProgramSignature
 from jdml.sharding.mesh import WORKERS, get_batch_axes
@@ -74,10 +73,9 @@ class ProcessArguments:
             warn_of_plain_evaluation(CALLER, self._mesh, self._weight_specs)
         return _replace(leaves, self._data, joined.values())
 
-    def record_results(self, results: PyTree) -> None:
+    def record_results(self, results: Sequence[Any]) -> None:
         """Lets other steps pair the per-example results of the latest call with their batches."""
-        leaves = jax.tree.leaves(results)
-        others = [x for index, x in enumerate(leaves) if index not in self._state_results]
+        others = [x for index, x in enumerate(results) if index not in self._state_results]
         self._placer.joiner.record_results(others)
 
     def sync_state(self, leaves: Sequence[Any]) -> list[Any]:

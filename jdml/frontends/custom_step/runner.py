@@ -5,10 +5,12 @@ from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 import jax
+from jax.sharding import NamedSharding
 
+from jdml._internals.meshes import relabel_array
 from jdml._internals.pallas import import_mosaic
 from jdml.compiler.planning.loop.stored import StoredPlan
-from jdml.frontends.calls.arguments import copy_aliased_arrays
+from jdml.frontends.calls.arguments import CallArguments, copy_aliased_arrays
 from jdml.frontends.custom_step.arguments import LeafTypes, get_leaf_types
 from jdml.frontends.custom_step.memory import FittedProgram
 from jdml.frontends.custom_step.nans import run_checked
@@ -19,6 +21,7 @@ from jdml.frontends.custom_step.specs import get_mesh_sharding
 from jdml.runtime import order
 from jdml.sharding.multihost.arrays import is_global, put_local_shards, spans_all_processes
 from jdml.sharding.platforms import platform
+from jdml.train.saving.worker_states import follow_worker_state
 
 
 class _MovedWeight(NamedTuple):
@@ -70,6 +73,7 @@ class StepRunner:
             for index in set(range(len(leaves))).difference(state, analysis.step.pinned_leaves):
                 self._data_specs[index] = jax.typeof(leaves[index]).sharding.spec
         self._result_structure: Any = jax.tree.structure(analysis.trace.results)
+        self._result_positions = _locate_results(signature)
         self.has_run = False
         self._read_only = analysis.weights - analysis.successors.keys()
         self._moved: dict[int, _MovedWeight] = {}  # by leaf index
@@ -116,7 +120,7 @@ class StepRunner:
 
     def _is_state_in_sync(self, leaves: Sequence[Any]) -> bool:
         # Global arrays that a step has returned agree, as do weights that an earlier call moved.
-        for index in self.processes.state:
+        for index in set(self.find_misplaced(leaves)).intersection(self.processes.state):
             if not is_global(leaves[index]) and not self._was_moved(index, leaves[index]):
                 return False
         return True
@@ -152,6 +156,8 @@ class StepRunner:
         """Places one leaf. The copy of a read-only weight is reused while the original exists."""
         if self._was_moved(index, leaf):
             return self._moved[index].on_mesh
+        if index in self._batch_dims and _needs_only_new_spec(leaf, self._shardings[index]):
+            return relabel_array(leaf, self._shardings[index])
         on_mesh = put_local_shards(leaf, self._shardings[index])
         # A NumPy array may change in place, so only the copy of a JAX array stays valid.
         if index in self._read_only and isinstance(leaf, jax.Array) and on_mesh is not leaf:
@@ -162,8 +168,8 @@ class StepRunner:
     def _was_moved(self, index: int, leaf: Any) -> bool:
         return index in self._moved and self._moved[index].original() is leaf
 
-    def run(self, leaves: Sequence[Any], replicates_scalars: bool) -> tuple[Any, Any]:
-        """Calls the program on placed leaves, and returns ``(NNX variables, outputs)``."""
+    def run(self, leaves: Sequence[Any], replicates_scalars: bool) -> list[Any]:
+        """Calls the program on placed leaves, and returns the leaves of the step's results."""
         assert self.fitted is not None
         program = self.fitted.program
         signature = self.signature
@@ -181,22 +187,57 @@ class StepRunner:
             computed = program.jitted(*signature.group_leaves(inputs))
         if self._limits_queue and computed:
             self._last_result = computed[self._smallest_result]
-        results = dict(zip(signature.result_shardings, computed, strict=True))
         if replicates_scalars:
-            results |= self._replicate_scalars(results)
+            computed = self._replicate_scalars(computed)
         if self._changes_mesh:
-            results = signature.user_mesh.to_user(results)
-        # The program leaves out the results that are unchanged arguments.
-        for result_index, leaf_index in self._analysis.reused.items():
-            results[result_index] = leaves[leaf_index]
-        return self._result_structure.unflatten([results[index] for index in range(len(results))])
+            computed = signature.user_mesh.to_user(computed)
+        available = [*computed, *leaves]
+        return [available[position] for position in self._result_positions]
 
-    def _replicate_scalars(self, results: dict[int, jax.Array]) -> dict[int, jax.Array]:
-        if not self._limits_queue:
-            return self.worker_scalars.replicate(results)
+    def finish(self, call: CallArguments, results: Sequence[Any]) -> Any:
+        """Updates the NNX objects with the results of :meth:`run`; returns the step's result."""
+        variables, outputs = self._result_structure.unflatten(results)
+        pure = self._analysis.step.pure
+        if call.modules:
+            pure.update_modules(call, variables)
+        return pure.assemble_result(call, outputs)
+
+    def follow_state(self, leaves: Sequence[Any], results: Sequence[Any]) -> None:
+        """Lets checkpoints and other steps recognize the new arrays of a state with workers."""
+        if not self.signature.workers:
+            return
+        successors = self._analysis.successors
+        updated = successors.keys() & self.signature.workers.stacked
+        old_arrays = (leaves[index] for index in updated)
+        new_arrays = (results[successors[index]] for index in updated)
+        follow_worker_state(old_arrays, new_arrays)
+
+    def _replicate_scalars(self, computed: Sequence[jax.Array]) -> list[jax.Array]:
+        results = dict(zip(self.signature.result_shardings, computed, strict=True))
         # This program has collectives too, so it must overlap with neither this step nor the next.
-        jax.block_until_ready(list(results.values()))
-        return jax.block_until_ready(self.worker_scalars.replicate(results))
+        if self._limits_queue:
+            jax.block_until_ready(computed)
+        scalars = self.worker_scalars.replicate(results)
+        if self._limits_queue:
+            jax.block_until_ready(scalars)
+        return list((results | scalars).values())
+
+
+def _locate_results(signature: ProgramSignature) -> list[int]:
+    """Returns the position of each result of the step among the program's results and leaves."""
+    positions = {index: position for position, index in enumerate(signature.result_shardings)}
+    # The program leaves out the results that are unchanged arguments.
+    for result_index, leaf_index in signature.layout.analysis.reused.items():
+        positions[result_index] = len(signature.result_shardings) + leaf_index
+    return [positions[index] for index in range(len(positions))]
+
+
+def _needs_only_new_spec(leaf: Any, planned: NamedSharding) -> bool:
+    """Checks for a spec that differs only in its spelling, as by an axis of size 1."""
+    sharding = getattr(leaf, "sharding", None)
+    if not isinstance(sharding, NamedSharding) or sharding.mesh != planned.mesh:
+        return False
+    return leaf.committed and sharding.is_equivalent_to(planned, leaf.ndim)
 
 
 def _find_smallest_result(signature: ProgramSignature) -> int:

@@ -1,13 +1,14 @@
 """The step that ``jdml.jit`` returns.
 
 A call flattens its arguments to arrays (*leaves*), and looks up the *runner* that calls the program
-for their shapes. If there is none, the step is planned first.
+for their shapes. If there is none, the step is planned first. Repeated calls take a shorter way to
+their leaves and their runner (see ``fast_path``).
 """
 
 import functools
 import inspect
 import types
-from collections.abc import Callable, Hashable, Sequence
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, Never
 
 import jax
@@ -16,7 +17,6 @@ from rich.console import Console
 
 from jdml._checks import refuse
 from jdml._internals.tracing import is_outside_of_traces
-from jdml._typing import PyTree
 from jdml.compiler.fallback import call_with_fallback
 from jdml.compiler.reports.report import Report
 from jdml.frontends.calls.arguments import CallArguments, parameter_positions
@@ -34,7 +34,7 @@ from jdml.frontends.custom_step.options import CALLER, JitOptions
 from jdml.frontends.custom_step.plans import StepPlans
 from jdml.frontends.custom_step.program import ProgramSignature
 from jdml.frontends.custom_step.runner import StepRunner
-from jdml.frontends.custom_step.runner_cache import RunnerCache
+from jdml.frontends.custom_step.runner_cache import RunnerCache, RunnerMatch
 from jdml.frontends.custom_step.stages import CompiledStep, LoweredStep
 from jdml.frontends.custom_step.step_log import StepLog
 from jdml.frontends.custom_step.workers.consensus import WorkerConsensus
@@ -43,7 +43,6 @@ from jdml.runtime.warn import warn_once_per_job
 from jdml.runtime.warning_categories import ResultWarning
 from jdml.runtime.watchdog import set_status
 from jdml.sharding.multihost.arrays import is_deleted
-from jdml.train.saving.worker_states import follow_worker_state
 
 if TYPE_CHECKING:  # A step imports the checkpoints and ``verify`` only when it uses them.
     from jdml.frontends.custom_step.restoring import RestoredState
@@ -88,9 +87,18 @@ class CustomStep:
         release_flax_cache()
         if not is_outside_of_traces():
             return self._call_in_trace(args, kwargs)
-        if jax.config.values["jax_disable_jit"] and not self._options.workers:
+        if jax.config.jax_disable_jit and not self._options.workers:
             return self._call_directly(args, kwargs)
-        return self._run(args, kwargs)
+        parse = functools.partial(self._plans.parse, args, kwargs)
+        with hiding_callers_mesh(self._options):
+            if repeated := self._runners.find_repeated(args, kwargs):
+                match = repeated.known.runner, repeated.known.misplaced
+                runner, results = self._execute(match, repeated.arguments.leaves, parse)
+        if not repeated:
+            return self._run(args, kwargs)
+        if repeated.can_finish(runner):
+            return repeated.finish(results)
+        return runner.finish(parse(), results)
 
     def _run(
         self, args: Sequence[Any], kwargs: dict[str, Any], compiled: CompiledStep | None = None
@@ -103,35 +111,44 @@ class CustomStep:
         with hiding_callers_mesh(self._options):
             cached = compiled.match(call, leaves, is_joined=False) if compiled else None
             cached = cached or self._runners.find_before_join(call, leaves, structure)
-            runner, misplaced = cached or self._plans.plan_call(call, leaves, structure)
-            if self._earlier_states:
-                self._report_training(runner.signature, leaves)
-            replicates_scalars = self._may_replicate_scalars(runner, leaves)
-            processes = runner.processes  # Another runner may take the joined batch.
-            if runner.spans_processes:
-                self._report_progress(runner, leaves)
-                runner, leaves = self._join_processes(runner, call, leaves, structure, compiled)
-                misplaced = runner.find_misplaced(leaves)
-            self._plans.fit(runner, leaves)
-            monitors = self._plans.monitors.get(runner.signature, ())
-            for monitor in monitors:
-                monitor.before_step()
-            self._plans.is_mesh_in_use = True
-            placed = runner.place(leaves, misplaced)
-            if runner.has_run:
-                variables, outputs = runner.run(placed, replicates_scalars)
-            else:
-                variables, outputs = run_first_call(runner, placed, replicates_scalars, self._log)
-                self._plans.note_fallback(runner.fitted)
+            match = cached or self._plans.plan_call(call, leaves, structure)
+            runner, results = self._execute(match, leaves, lambda: call, compiled)
+        return runner.finish(call, results)
+
+    def _execute(
+        self,
+        match: RunnerMatch,
+        leaves: list[Any],
+        parse: Callable[[], CallArguments],
+        compiled: CompiledStep | None = None,
+    ) -> tuple[StepRunner, list[Any]]:
+        """Returns the runner that has taken the batch of all processes, and its flat results."""
+        runner, misplaced = match
+        if self._earlier_states:
+            self._report_training(runner.signature, leaves)
+        replicates_scalars = self._may_replicate_scalars(runner, leaves)
+        processes = runner.processes  # Another runner may take the joined batch.
         if runner.spans_processes:
-            processes.record_results((variables, outputs))
+            self._report_progress(runner, leaves)
+            runner, leaves = self._join_processes(runner, leaves, parse, compiled)
+            misplaced = runner.find_misplaced(leaves)
+        self._plans.fit(runner, leaves)
+        monitors = self._plans.monitors.get(runner.signature, ())
         for monitor in monitors:
-            monitor.after_step(jax.tree.leaves((variables, outputs)))
-        _follow_state(runner.signature, leaves, (variables, outputs))
-        pure = runner.signature.layout.analysis.step.pure
-        if call.modules:
-            pure.update_modules(call, variables)
-        return pure.assemble_result(call, outputs)
+            monitor.before_step()
+        self._plans.is_mesh_in_use = True
+        placed = runner.place(leaves, misplaced)
+        if runner.has_run:
+            results = runner.run(placed, replicates_scalars)
+        else:
+            results = run_first_call(runner, placed, replicates_scalars, self._log)
+            self._plans.note_fallback(runner.fitted)
+        if runner.spans_processes:
+            processes.record_results(results)
+        for monitor in monitors:
+            monitor.after_step(results)
+        runner.follow_state(leaves, results)
+        return runner, results
 
     @property
     def trace(self) -> Never:
@@ -225,7 +242,7 @@ class CustomStep:
             cached = self._runners.find_before_join(call, leaves, structure)
             runner, _ = cached or self._plans.plan_call(call, leaves, structure)
             if runner.spans_processes:
-                runner, leaves = self._join_processes(runner, call, leaves, structure)
+                runner, leaves = self._join_processes(runner, leaves, lambda: call)
             program = self._plans.fit(runner, leaves).program
             placed = runner.place(leaves, runner.find_misplaced(leaves))
             placed = runner.signature.user_mesh.to_planner(placed)
@@ -308,9 +325,8 @@ class CustomStep:
     def _join_processes(
         self,
         runner: StepRunner,
-        call: CallArguments,
         leaves: list[Any],
-        structure: Hashable,
+        parse: Callable[[], CallArguments],
         compiled: CompiledStep | None = None,
     ) -> tuple[StepRunner, list[Any]]:
         """Returns the runner for the batch of all processes, and its leaves."""
@@ -318,6 +334,8 @@ class CustomStep:
         # also starts with the batch, and all must communicate in the same order.
         leaves = runner.processes.join_batches(leaves)
         if not runner.takes_batch(leaves):  # The global batch has another size.
+            call = parse()
+            _, structure = flatten_call(call)
             cached = compiled.match(call, leaves, is_joined=True) if compiled else None
             cached = cached or self._runners.find_after_join(call, leaves, structure)
             runner, _ = cached or self._plans.plan_call(call, leaves, structure)
@@ -388,15 +406,3 @@ class CustomStep:
         if not self._options.graph_mode.updates_graphs:
             args, kwargs = with_copied_objects((args, kwargs))
         return self._function(*args, **kwargs)
-
-
-def _follow_state(signature: ProgramSignature, leaves: Sequence[Any], results: PyTree) -> None:
-    """Lets checkpoints and other steps recognize the new arrays of a state with workers."""
-    if not signature.workers:
-        return
-    successors = signature.layout.analysis.successors
-    updated = successors.keys() & signature.workers.stacked
-    flat_results = jax.tree.leaves(results)
-    old_arrays = (leaves[index] for index in updated)
-    new_arrays = (flat_results[successors[index]] for index in updated)
-    follow_worker_state(old_arrays, new_arrays)

@@ -61,6 +61,18 @@ def a_carry_may_start_local_or_global():
         assert_close(to_host(step(*step(*state, own(X)), own(X))), expected)
 
 
+def only_one_process_may_take_the_fast_path():
+    step = jdml.jit(distill, DATA, host_batch="local")
+    w = expected = STUDENT
+    # Process 0 keeps its 8 examples when the batch shrinks, and process 1 changes their class.
+    for size, convert in [(16, np.asarray)] * 3 + [(16, jnp.asarray), (15, np.asarray)] * 2:
+        x = X[:size] / 4
+        local = convert(own(x)) if rank else own(x)
+        w = step(w, local, own(x @ TEACHER))
+        expected = distill(expected, x, x @ TEACHER, jax.grad)
+        assert_close([to_host(w)], [expected])
+
+
 def another_data_flow_is_refused():
     def total(w, batch):
         first, second = ("a", "b") if rank else ("b", "a")
@@ -99,6 +111,7 @@ def one_process_logs_and_all_save(folder, tx, place):
 
 results_go_into_the_next_step_for_any_batch_size()
 a_carry_may_start_local_or_global()
+only_one_process_may_take_the_fast_path()
 another_data_flow_is_refused()
 one_process_logs_and_all_save(f"{sys.argv[1]}/admm", consensus_admm(SGD, "data"), lambda x: x)
 synchronous = optax.chain(mean_gradients("data"), SGD)
