@@ -124,6 +124,10 @@ def describe_recomputed(fraction: float, num_blocks: int) -> str:
 NO_REMAT = RematLevel()
 
 
+ShardedPositions = Literal["sequence", "rows"]
+"""What the axis ``seq`` shards: the sequence of fused attention, or a spatial dim."""
+
+
 class MemoryPolicy(NamedTuple):
     """The ways to trade time for memory on a given mesh, none of which changes a result.
 
@@ -193,7 +197,7 @@ class StepPlan:
     Attributes:
       mesh: The mesh.
       specs: The spec of each parameter.
-      sequence: Whether jdml shards the sequence dim over the axis ``seq``.
+      sequence: What jdml shards over the axis ``seq``, if anything.
       stages: The pipeline in which the loss runs, if the mesh has stages.
       attention: The settings for fused attention.
       fsdp_exchange: The quantization of FSDP's weight and gradient collectives; None leaves these
@@ -205,7 +209,7 @@ class StepPlan:
 
     mesh: Decision[Mesh]
     specs: Decision[PyTree]
-    sequence: Decision[bool]
+    sequence: Decision[ShardedPositions | None]
     stages: Decision[LayerPipeline | None]
     attention: Decision[FusedAttention]
     fsdp_exchange: Decision[QuantizationRequest | None]
@@ -225,6 +229,11 @@ class StepPlan:
             self.attention.value.stores_scores,
             self.is_optimized.value,
         )
+
+    @property
+    def needs_fused_attention(self) -> bool:
+        """Whether ``seq`` shards attention's sequence, which it can only in fused attention."""
+        return self.sequence.value == "sequence"
 
     @property
     def has_chosen_micro_batches(self) -> bool:

@@ -35,6 +35,8 @@ from jdml.compiler.gradient_passes.auto_sharding.placement import ArrayPlacement
 from jdml.compiler.gradient_passes.auto_sharding.sequence import SequenceConstraints
 from jdml.compiler.gradient_passes.auto_sharding.sequence_dims import SequenceDims
 from jdml.compiler.gradient_passes.auto_sharding.shared_buffers import describe_replicated_buffer
+from jdml.compiler.gradient_passes.auto_sharding.spatial import SpatialConstraints
+from jdml.compiler.gradient_passes.auto_sharding.spatial_dims import SpatialDims, find_position_dims
 from jdml.compiler.gradient_passes.partial_gradients.passes import (
     InputShardings,
 )
@@ -189,11 +191,7 @@ class ActivationSharder:
         self._unchecked = None if graph.num_shard_maps else partitioning
         if not self._constrains:
             return jaxpr
-        constraints = (
-            SequenceConstraints(partitioning, sequence_dims)
-            if sequence_dims
-            else ActivationConstraints(partitioning)
-        )
+        constraints = _make_constraints(partitioning)
         return ConstraintInserter(constraints, self._mesh).rewrite(jaxpr, graph.scope)
 
     def _list_side_inputs(self, graph: DataflowGraph) -> list[GraphArray]:
@@ -211,12 +209,11 @@ class ActivationSharder:
         )
 
     def _find_sequence_dims(self, graph: DataflowGraph) -> SequenceDims | None:
-        """Returns the sequence dims; None without a usable ``seq`` axis or jdml's attention."""
+        """Returns the sequence dims; None without a usable ``seq`` axis or such dims."""
         axis_size = self._mesh.shape.get(SEQ, 1)
         if axis_size == 1 or not self._constrains or is_axis_bound(SEQ):
             return None
-        sequence_dims = SequenceDims(graph, axis_size)
-        return sequence_dims if sequence_dims.max_length else None
+        return find_position_dims(graph, axis_size)
 
     def check(
         self, compile: Callable[[], jax.stages.Compiled], steps: int = 1, micro_batches: int = 1
@@ -288,6 +285,15 @@ class ActivationSharder:
             "Give the arrays of that line a layout with jax.lax.with_sharding_constraint. If you "
             "wrote the specs, explain_specs shows how they differ from the inferred ones."
         )
+
+
+def _make_constraints(partitioning: ContractionPartitioning) -> ActivationConstraints:
+    positions = partitioning.placement.positions
+    if isinstance(positions, SpatialDims):
+        return SpatialConstraints(partitioning, positions)
+    if positions is not None:
+        return SequenceConstraints(partitioning, positions)
+    return ActivationConstraints(partitioning)
 
 
 def call_with_workarounds(

@@ -31,17 +31,19 @@ class ForwardPasses:
       report: The attention in the last trace of a rewritten function.
     """
 
-    def __init__(self, settings: LossSettings, attention: FusedAttention, mesh: Mesh) -> None:
+    def __init__(
+        self, settings: LossSettings, attention: FusedAttention, mesh: Mesh, shards_rows: bool
+    ) -> None:
         self._settings = add_kernel_settings(settings, attention, mesh)
-        self._mesh = mesh
+        # Beside the rows of images, the axis `seq` can shard only fused attention.
+        self._may_store_scores = shards_rows or mesh.shape.get(SEQ, 1) == 1
         self.report = AttentionReport()
 
     def apply(self, function: Function, policy: MemoryPolicy) -> Function:
         """Rewrites a function whose first argument holds the weights."""
         settings = dataclasses.replace(
             self._settings,
-            # The axis `seq` can shard only fused attention.
-            stores_scores=policy.stores_scores and self._mesh.shape.get(SEQ, 1) == 1,
+            stores_scores=policy.stores_scores and self._may_store_scores,
             on_attention_report=self._keep_report,
             num_chunks=policy.num_chunks,
         )

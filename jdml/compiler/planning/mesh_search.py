@@ -8,7 +8,7 @@ that the planner's loop knows whether to check it by compiling.
 import dataclasses
 import itertools
 import math
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 from jdml.compiler.costs import factors
 from jdml.compiler.costs.chips.device_memory import MemoryBudget
@@ -152,8 +152,29 @@ class _MeshSearch:
         return layouts
 
     def run(self) -> MeshResult:
+        """Searches without sharded rows, and then with them if the batch leaves devices over."""
+        run = self._costs.model.base_run
+        if not run.may_shard_rows:
+            return self._search(lambda layout: True)
+        result = self._search(lambda layout: not run.shards_rows(layout))
+        if result.best is None:
+            return self._search(lambda layout: True)
+        layout = result.best.layout
+        task = self._costs.task
+        # A codec for FSDP rounds each shard of a weight, so other axes would change its result.
+        if layout.num_batch_shards == layout.num_chips or task.options.fsdp_codec is not None:
+            return result
+        if task.prefers_data_parallelism or task.loss_per_worker:  # The workers stay as many.
+            return self._search(lambda other: other.data == layout.data)
+        return self._search(lambda other: other.sizes == layout.sizes or run.shards_rows(other))
+
+    def _search(self, is_candidate: Callable[[Layout], bool]) -> MeshResult:
         preference = MeshPreference(self.goal, factors.TIME_TOLERANCE, factors.MAX_FLOPS_RATIO)
-        return search_mesh(self._iter_models(), preference)
+        candidates = dataclasses.replace(
+            self.model,
+            is_allowed=lambda layout: self.model.is_allowed(layout) and is_candidate(layout),
+        )
+        return search_mesh(self._iter_models(candidates), preference)
 
     def find_best(self, scale: float, allows_stages: bool = True) -> Prediction | None:
         """Returns the best layout if the activations were multiplied by ``scale``."""
@@ -190,7 +211,7 @@ class _MeshSearch:
         bound = self._costs.model.get_run(layout, ideal.capacity).lower_bound(layout)
         return bound.seconds > factors.TIME_TOLERANCE * ideal.seconds
 
-    def _iter_models(self) -> Iterator[TracedMeshCosts]:
+    def _iter_models(self, candidates: TracedMeshCosts) -> Iterator[TracedMeshCosts]:
         """Yields cost models that allow progressively more ways to fit in memory.
 
         They add micro-batches, then the margin up to ``budget.limit``, then more and more chunks
@@ -200,7 +221,7 @@ class _MeshSearch:
         for num_chunks in itertools.chain([1], self._costs.chunk_counts()):
             for usable_bytes in memory_limits:
                 model = dataclasses.replace(
-                    self.model,
+                    candidates,
                     model=self._costs.chunked_model(num_chunks),
                     usable_bytes=usable_bytes,
                 )

@@ -1,8 +1,9 @@
-"""Validates sequence (context) parallelism for a step whose mesh has a ``seq`` axis.
+"""Decides what the ``seq`` axis of a step's mesh shards: attention's sequence, or spatial rows.
 
 jdml can shard the sequence dimension of an unmodified model if all of its attention is jdml's fused
-attention, or can be rewritten to it. ``choose_sharding`` uses this module to check that, and to
-report overheads or explain what the user has to change.
+attention, or can be rewritten to it. In a convolutional model, it shards a spatial dim instead.
+``choose_sharding`` uses this module to check that, and to report overheads or explain what the user
+has to change.
 """
 
 import math
@@ -12,15 +13,22 @@ import jax
 from jax.sharding import Mesh
 
 from jdml._typing import PyTree
+from jdml.compiler.costs.traced.analysis import get_loss_analysis
 from jdml.compiler.gradient_passes.auto_sharding.infer import trace_loss
 from jdml.compiler.gradient_passes.auto_sharding.placement import ArrayPlacement
 from jdml.compiler.gradient_passes.auto_sharding.sequence_dims import SequenceDims
+from jdml.compiler.gradient_passes.auto_sharding.spatial_dims import (
+    SpatialDims,
+    covers_convolutions,
+    is_convolutional,
+)
 from jdml.compiler.gradient_passes.auto_sharding.traffic import get_head_partition
 from jdml.compiler.loss_passes.attention.fuse import explain_traced_attention
 from jdml.compiler.loss_passes.attention.report import REMAT_ADVICE, Site
 from jdml.compiler.passes import LossSettings, run_loss_passes
-from jdml.compiler.step_plan import Decision, get_decision_source
-from jdml.compiler.task import LossTask
+from jdml.compiler.planning.spatial import describe_rows
+from jdml.compiler.step_plan import Decision, ShardedPositions, get_decision_source
+from jdml.compiler.task import LossTask, PureLoss
 from jdml.sharding.mesh import SEQ, get_batch_axes
 from jdml.sharding.operations.kernel_exchange import is_sequence_sharded
 from jdml.sharding.platforms import first_device
@@ -39,16 +47,20 @@ def _shards_sequence(task: LossTask, mesh: Mesh) -> bool:
     return not any(SEQ in entry_to_axes(axes) for _, axes in rules.activations.table)
 
 
-def choose_sequence(task: LossTask, mesh: Mesh, specs: PyTree) -> Decision[bool]:
-    """Decides whether jdml shards the sequence dimension, with messages on the effects.
+def choose_sequence(
+    task: LossTask, mesh: Mesh, specs: PyTree, fused_loss: PureLoss
+) -> Decision[ShardedPositions | None]:
+    """Decides what ``seq`` shards, with messages on the effects.
+
+    ``fused_loss`` is the task's loss with the attention fusion that it gets without that axis.
 
     Raises:
-      ValueError: the model's attention is neither jdml's nor recognized, the sequence length is not
-        divisible by the axis size, or another argument rules the axis out.
+      ValueError: the model has neither convolutions nor attention that jdml can fuse, the sequence
+        length is not divisible by the axis size, or another argument rules the axis out.
     """
     chosen_by = get_decision_source(not task.options.plans_mesh)
     if not _shards_sequence(task, mesh):
-        return Decision(False, chosen_by)
+        return Decision(None, chosen_by)
     num_shards = mesh.shape[SEQ]
     if not task.options.constrain_activations:
         raise_sequence_error(task, mesh, "constrain_activations=False forbids that; leave it out")
@@ -57,9 +69,19 @@ def choose_sequence(task: LossTask, mesh: Mesh, specs: PyTree) -> Decision[bool]
     graph = trace_loss(fused, task.params, task.batch, **task.loss_keywords)
     dims = SequenceDims(graph, num_shards)
     length = dims.max_length  # 0 if the loss has no fused attention
+    unfused = explain_traced_attention(task.jaxpr, task.params, min_length=0, device=device).kept
+    # A vision transformer has a convolution too, but its attention decides.
+    has_attention = bool(length or unfused)
+    if not has_attention or (is_convolutional(graph) and not covers_convolutions(dims)):
+        analysis = get_loss_analysis(fused_loss, task.params, task.batch, **task.loss_keywords)
+        rows = SpatialDims(analysis.graph, num_shards)
+        if rows.largest_array is not None:
+            return Decision("rows", chosen_by, effects=_describe_rows(task, mesh, specs, rows))
+        if is_convolutional(graph):
+            reason = f"no convolution has {num_shards} rows; use fewer, and {_USE_OTHER_AXES}"
+            raise_sequence_error(task, mesh, reason)
     if not length or dims.find_unfused_attention():
-        report = explain_traced_attention(task.jaxpr, task.params, min_length=0, device=device)
-        raise_sequence_error(task, mesh, _describe_unshardable_attention(dims, report.kept))
+        raise_sequence_error(task, mesh, _describe_unshardable_attention(dims, unfused))
     if length % num_shards:
         # Fused attention pads other lengths, so the axis need only divide one attention's length.
         lengths = (output.shape[-2] for output in dims.kernels)
@@ -75,7 +97,15 @@ def choose_sequence(task: LossTask, mesh: Mesh, specs: PyTree) -> Decision[bool]
     placement = ArrayPlacement(graph, jax.tree.leaves(specs), mesh.shape, get_batch_axes(mesh))
     summary = f"{SEQ!r} splits the {length:,} positions, {length // num_shards:,} for each device"
     overheads = _describe_kernel_overheads(dims, placement, task.accumulate)
-    return Decision(True, chosen_by, effects=(summary, *overheads))
+    return Decision("sequence", chosen_by, effects=(summary, *overheads))
+
+
+def _describe_rows(task: LossTask, mesh: Mesh, specs: PyTree, rows: SpatialDims) -> tuple[str, ...]:
+    weight_specs = jax.tree.leaves(specs)
+    batch_axes = get_batch_axes(mesh)
+    placement = ArrayPlacement(rows.graph, weight_specs, mesh.shape, batch_axes, positions=rows)
+    overheads = _describe_kernel_overheads(rows, placement, task.accumulate)
+    return *describe_rows(rows, placement), *overheads
 
 
 class UnshardableSequenceError(ValueError):
@@ -97,7 +127,7 @@ def _describe_unshardable_attention(dims: SequenceDims, unfused: tuple[Site, ...
             return f"the matmul at {scores_matmul.line} takes all their pairs. {remedy}"
     if not unfused:
         by_rules = f"jdml's own decoder needs rules= with seq={SEQ!r}"
-        return f"no attention was found in the loss. {remedy}; {by_rules}"
+        return f"no attention was found in the loss, and no convolution. {remedy}; {by_rules}"
     site = unfused[0]
     problem = f"the attention at {site.line} is not jdml's and cannot be replaced: {site.reason}"
     if site.change in (None, REMAT_ADVICE):  # Remat would save memory, but not allow sharding.
@@ -110,7 +140,7 @@ def _describe_kernel_overheads(
 ) -> list[str]:
     """Returns a message for each attention with padded heads or a replicated mask."""
     lines = []
-    for node in dims.kernels.values():
+    for node in filter(dims.exchanges_heads, dims.kernels.values()):
         padding = get_head_partition(node, placement, accumulate).padding_factor
         if padding > 1:
             lines.append(

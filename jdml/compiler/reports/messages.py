@@ -54,7 +54,7 @@ def describe_rewrites(plan: StepPlan) -> list[str]:
     lines = list(plan.sequence.effects)
     report = _get_final_report(plan)
     # A sharded sequence needs fused attention, so the user cannot turn it off.
-    hint = "" if plan.sequence.value else "; fuse_attention=False turns this off"
+    hint = "" if plan.needs_fused_attention else "; fuse_attention=False turns this off"
     for site in report.replaced:
         lines.append(_describe_site(site, plan) + hint)
     for site in report.kept:
@@ -112,7 +112,7 @@ def _describe_site(site: Site, plan: StepPlan) -> str:
         site = site._replace(change=None)
     num_parts = plan.mesh.value.size * plan.accumulate.value
     line = site.describe(num_parts, with_remat=remat != NO_REMAT)
-    if site.reason is None and site.has_slow_tiles and not plan.sequence.value:
+    if site.reason is None and site.has_slow_tiles and not plan.needs_fused_attention:
         line += "; unfused attention is faster, but its scores may not fit"
     return line
 

@@ -27,6 +27,7 @@ from jdml.compiler import dumps
 from jdml.compiler.drivers.activations import ActivationSharder
 from jdml.compiler.drivers.forward import ForwardPasses, run_in_micro_batches
 from jdml.compiler.drivers.loss import get_option_settings
+from jdml.compiler.gradient_passes.auto_sharding.spatial_dims import is_convolutional
 from jdml.compiler.loss_passes.attention.report import AttentionReport
 from jdml.compiler.passes import LossSettings, StepSettings, run_step_passes
 from jdml.compiler.planning.attention import MIN_LENGTH
@@ -214,7 +215,9 @@ class CustomProgram:
         # In a training step, `cast_outer_layers` casts the layers, but not the optimizer.
         is_training = self._analysis.is_training
         settings = LossSettings() if is_training else get_option_settings(self._options)
-        self.outer_passes = ForwardPasses(settings, self._choose_outer_fusion(), self.mesh)
+        shards_rows = self._shards_rows()
+        fusion = self._choose_outer_fusion(shards_rows)
+        self.outer_passes = ForwardPasses(settings, fusion, self.mesh, shards_rows)
 
     @functools.cached_property
     def jitted(self) -> Any:
@@ -392,11 +395,20 @@ class CustomProgram:
             sample_dims=[analysis.batch_dims.get(index, 0) for index in batch],
         )
 
-    def _choose_outer_fusion(self) -> FusedAttention:
+    def _shards_rows(self) -> bool:
+        """Checks whether ``seq`` shards a spatial dim, and so needs no fused attention."""
+        if self.mesh.shape.get(SEQ, 1) == 1:
+            return False
+        if losses := self.signature.layout.losses:
+            return losses[0].plan.sequence.value == "rows"
+        return is_convolutional(self._analysis.graph)
+
+    def _choose_outer_fusion(self, shards_rows: bool) -> FusedAttention:
         if not self._options.fuse_attention:
             return FusedAttention(None, AttentionReport())
         # The axis `seq` can shard only fused attention, however short.
-        min_length = 0 if self.mesh.shape.get(SEQ, 1) > 1 else MIN_LENGTH
+        shards_sequence = self.mesh.shape.get(SEQ, 1) > 1 and not shards_rows
+        min_length = 0 if shards_sequence else MIN_LENGTH
         return FusedAttention(min_length, AttentionReport())
 
 

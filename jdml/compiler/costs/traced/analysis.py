@@ -25,6 +25,7 @@ from jdml.compiler.costs.traced.stages import PipelineLayers
 from jdml.compiler.costs.traced.uses import find_recomputations, find_weight_uses
 from jdml.compiler.gradient_passes.auto_sharding.infer import trace_loss
 from jdml.compiler.gradient_passes.auto_sharding.sequence_dims import SequenceDims
+from jdml.compiler.gradient_passes.auto_sharding.spatial_dims import SpatialDims, find_position_dims
 from jdml.compiler.gradient_passes.auto_sharding.weight_sharding import (
     WeightSharding,
     choose_weight_sharding,
@@ -100,6 +101,12 @@ class LossAnalysis:
         return RecomputableBlocks(self.graph)
 
     @functools.cached_property
+    def sequence_length(self) -> int:
+        """The length of the longest attention, or 0 unless all attention is jdml's."""
+        dims = SequenceDims(self.graph, 1)
+        return 0 if dims.find_unfused_attention() else dims.max_length
+
+    @functools.cached_property
     def mixtures(self) -> LossMixtures:
         return LossMixtures(self.graph)
 
@@ -149,9 +156,11 @@ class LossAnalysis:
         return choose_weight_sharding(self.graph, {"model": model_axis_size})
 
     def _find_sequence_dims(self, seq_axis_size: int) -> SequenceDims | None:
-        """Returns the dims that ``seq`` would shard, or None unless all attention is jdml's."""
-        dims = SequenceDims(self.graph, seq_axis_size)
-        return dims if dims.max_length and not dims.find_unfused_attention() else None
+        """Returns the dims that ``seq`` would shard: rows, or the sequence of jdml's attention."""
+        dims = find_position_dims(self.graph, seq_axis_size)
+        if dims is None or isinstance(dims, SpatialDims):
+            return dims
+        return None if dims.find_unfused_attention() else dims
 
     def _merge_operations(
         self,

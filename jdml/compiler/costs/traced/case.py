@@ -45,6 +45,7 @@ from jdml.compiler.costs.traced.mixtures import LossMixtures
 from jdml.compiler.costs.traced.stages import PipelineStepCosts
 from jdml.compiler.costs.traced.step import StepCosts
 from jdml.compiler.costs.traced.unknown_memory import find_unknown_operation
+from jdml.compiler.gradient_passes.auto_sharding.spatial_dims import SpatialDims, is_convolutional
 from jdml.compiler.gradient_passes.frozen import FrozenSelector, filter_trainable, split_frozen
 from jdml.compiler.loss_passes.remat import FractionPolicy, OthersPolicy
 from jdml.compiler.pipeline.automatic.loss import choose_micro_batches
@@ -129,8 +130,9 @@ class TracedRun(PlannedRun):
         if only:
             return list(only)
         basic_layouts = self._enumerate_layouts()
-        # This check avoids analyzing every size of `seq` if the attention is not jdml's.
-        seq_layouts = self._enumerate_layouts("seq") if self.sequence_length else []
+        # This check avoids analyzing every size of `seq` if that axis has nothing to shard.
+        tries_seq = self.sequence_length or self.may_shard_rows
+        seq_layouts = self._enumerate_layouts("seq") if tries_seq else []
         candidates = basic_layouts + seq_layouts
         if "expert" in self.more_axes and self.mixtures.has_grouped:
             candidates += split_off_experts(candidates, self.mixtures.axis_sizes)
@@ -217,15 +219,28 @@ class TracedRun(PlannedRun):
     @property
     def sequence_length(self) -> int:
         """The length that a ``seq`` axis must divide, or 0 if that axis is not tried."""
-        dims = self._analysis.find_sequence_dims(1) if "seq" in self.more_axes else None
-        return dims.max_length if dims else 0
+        return self._analysis.sequence_length if "seq" in self.more_axes else 0
+
+    @functools.cached_property
+    def may_shard_rows(self) -> bool:
+        """Whether ``seq`` is tried for a spatial dim."""
+        return "seq" in self.more_axes and is_convolutional(self._analysis.graph)
+
+    def shards_rows(self, layout: Layout) -> bool:
+        """Checks whether the layout's ``seq`` shards a spatial dim, not attention's sequence."""
+        if layout.seq == 1:
+            return False
+        return isinstance(self._analysis.find_sequence_dims(layout.seq), SpatialDims)
 
     def _find_sequence_conflict(self, layout: Layout) -> str | None:
         if layout.seq == 1:
             return None
         if (dims := self._analysis.find_sequence_dims(layout.seq)) is None:
-            return "seq needs a loss whose attention is jdml's; see jdml.rewrite.fuse_attention"
-        if dims.max_length % layout.seq:
+            return (
+                "seq needs a loss whose attention is jdml's (see jdml.rewrite.fuse_attention), or "
+                f"convolutions of at least {layout.seq} rows"
+            )
+        if dims.max_length % layout.seq and not self.shards_rows(layout):
             return f"seq={layout.seq} does not divide the {dims.max_length} positions"
         return None
 

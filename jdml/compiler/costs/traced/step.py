@@ -36,8 +36,10 @@ from jdml.compiler.costs.traced.ragged import (
     count_buffer_bytes,
     estimate_ragged_overhead,
 )
+from jdml.compiler.costs.traced.rows import list_row_transfers
 from jdml.compiler.costs.traced.weight_traffic import WeightTraffic, count_sent_bytes
 from jdml.compiler.gradient_passes.auto_sharding.sequence_dims import SequenceDims
+from jdml.compiler.gradient_passes.auto_sharding.spatial_dims import SpatialDims
 from jdml.compiler.gradient_passes.auto_sharding.weight_sharding import FSDP_AXES
 from jdml.sharding.operations.kernel_exchange import HeadPartition
 
@@ -178,6 +180,7 @@ class StepCosts:
             *sum_transfers(weights),
             self._predict_model_traffic(remat_fraction),
             *self._predict_sequence_traffic(remat_fraction),
+            *self._predict_row_traffic(remat_fraction),
             self._predict_routing_traffic(remat_fraction),
             self._predict_expert_traffic(remat_fraction),
             *self._predict_data_traffic(algorithm),
@@ -241,14 +244,15 @@ class StepCosts:
             if sequence_dims and sequence_dims.is_sharded(matmul):
                 # `seq` divides the positions; in fused attention the heads, which may need padding.
                 heads = self._partition_heads(matmul, sequence_dims)
-                flops *= (heads.padding_factor if heads else 1) / self.layout.seq
+                flops *= heads.padding_factor if heads else sequence_dims.get_padding_factor(matmul)
+                flops /= self.layout.seq
             total_flops += flops
         return total_flops
 
     def _partition_heads(self, matmul: MatmulOp, dims: SequenceDims) -> HeadPartition | None:
         """Returns how ``seq`` divides an attention kernel's heads; None for other matmuls."""
         kernel = dims.kernels.get(matmul.result)
-        if not kernel:
+        if not kernel or not dims.exchanges_heads(kernel):
             return None
         query = kernel.operands[0]
         num_batch_splits = self.layout.num_batch_shards * self.accumulate
@@ -420,7 +424,7 @@ class StepCosts:
                 four_arrays_bytes = 2 * num_passes * (query_bytes + key_bytes)
                 attention_bytes += op.repeats * (four_arrays_bytes + self.accumulate * query_bytes)
                 num_kernels += op.repeats
-            elif dims.find_sharded_dim(op.result, op) is None:
+            elif dims.find_sharded_dim(op.result, op) is None and not isinstance(dims, SpatialDims):
                 # The matmul sums over the sharded sequence dim, as for a query block.
                 unshard_factor = num_shards if dims.find_dims(op.result) else 1
                 summed_bytes += op.repeats * unshard_factor * self._count_sent_bytes(op.result)
@@ -430,6 +434,18 @@ class StepCosts:
         yield Transfer(label, "seq", sent_bytes, times=num_calls, pattern="all-to-all")
         sent_bytes = all_reduce_bytes(num_shards, num_passes * summed_bytes)
         yield Transfer("sums over the positions", "seq", sent_bytes, times=self.accumulate)
+
+    def _predict_row_traffic(self, remat_fraction: float) -> list[Transfer]:
+        """Predicts the halos and other exchanges of sharded rows; each pass has them once."""
+        num_passes = self.accumulate * (self._cost_in_forward_passes(remat_fraction) - 1)
+        return sum_transfers((transfer, num_passes) for transfer in self._row_transfers)
+
+    @functools.cached_property
+    def _row_transfers(self) -> list[Transfer]:
+        rows = self.activations.sequence_dims
+        if not isinstance(rows, SpatialDims):
+            return []
+        return list_row_transfers(rows, self._count_sent_bytes)
 
     @functools.cached_property
     def _temporary_bytes(self) -> float:

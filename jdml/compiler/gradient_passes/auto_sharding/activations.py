@@ -22,6 +22,7 @@ the mesh to the dimension group that it shards, so an empty layout is replicated
 """
 
 import functools
+from collections.abc import Sequence
 
 from jax.sharding import PartitionSpec as P
 
@@ -29,6 +30,7 @@ from jdml.compiler.analysis.graph import (
     DataflowGraph,
     DimId,
     GraphArray,
+    GraphNode,
     GraphScope,
     MatmulOp,
     ScanOp,
@@ -54,8 +56,8 @@ result in reverse order.
 class ActivationConstraints:
     """The sharding constraints for the contractions, slices and scans of a graph."""
 
-    positions_axis: str | None = None
-    """The mesh axis that shards the sequence in attention kernels; set by the subclass."""
+    whole_row_nodes: Sequence[GraphNode] = ()
+    """The operations for :meth:`for_whole_rows`; set by a subclass."""
 
     def __init__(self, partitioning: ContractionPartitioning) -> None:
         self.partitioning = partitioning
@@ -120,6 +122,10 @@ class ActivationConstraints:
             return None
         return self.placement.make_spec(first, self.get_default_layout(first))
 
+    def get_positions_axis(self, contraction: MatmulOp) -> str | None:
+        """Returns the mesh axis that shards the sequence of an attention kernel, if any."""
+        return None
+
     def for_slice(self, slice_op: SliceOp) -> ArrayConstraints:
         """Returns constraints that stop tensor parallelism from leaking through a slice or split.
 
@@ -173,6 +179,10 @@ class ActivationConstraints:
 
     def for_reshape(self, operand: GraphArray, result: GraphArray) -> ArrayConstraints:
         """Returns no constraints: XLA propagates batch and model axes through a reshape."""
+        return {}
+
+    def for_whole_rows(self, node: GraphNode) -> ArrayConstraints:
+        """Returns the constraints that give an operation all rows of a spatially sharded array."""
         return {}
 
     def get_default_layout(self, activation: GraphArray) -> BatchAxisLayout:

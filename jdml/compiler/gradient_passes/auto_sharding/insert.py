@@ -53,6 +53,7 @@ class ConstraintInserter:
         self._template = functools.cache(functools.partial(trace_constraint, mesh))
         nodes = specs.placement.graph.nodes
         self._nodes = {id(x.equations[-1]): x for x in nodes if x.name in ("reshape", "add")}
+        self._whole_row_nodes = {id(x.equations[-1]): x for x in specs.whole_row_nodes}
 
     def rewrite(self, jaxpr: JaxprT, scope: GraphScope) -> JaxprT:
         """Returns ``jaxpr`` with constraints inserted, including in its nested jaxprs.
@@ -69,9 +70,8 @@ class ConstraintInserter:
             op = scope.matmuls.get(index)
             is_kernel = get_op_kind(equation) is OpKind.KERNEL
             if op and is_kernel and (spec := self._constraints.get_kernel_spec(op)):
-                equation = assign_kernel_axes(
-                    equation, self._mesh, spec, self._constraints.positions_axis
-                )
+                positions_axis = self._constraints.get_positions_axis(op)
+                equation = assign_kernel_axes(equation, self._mesh, spec, positions_axis)
             operands, results, specs = self._choose_constraints(equation, index, scope)
             # With Explicit axes the types determine the sharding, and JAX rejects constraints.
             expand = self._choose_expansion(op)
@@ -110,6 +110,9 @@ class ConstraintInserter:
         if loop := scope.loops.get(index):
             specs = self._constraints.for_loop(loop, scope.inner[index, "jaxpr", None])
             return dict(enumerate((*loop.operands, *loop.stacked))), loop.results, specs
+        if node := self._whole_row_nodes.get(id(equation)):
+            specs = self._constraints.for_whole_rows(node)
+            return dict(enumerate(node.operands)), node.results, specs
         if (node := self._nodes.get(id(equation))) is None:
             return {}, [], {}
         if node.name == "reshape":

@@ -240,7 +240,7 @@ class ArrayPlacement:
             for group in self.dim_groups.get_groups(array)
             for axis in self.get_model_axes(group)
         }
-        if self.positions and self.positions.find_divisible_dims(array):
+        if self.positions and self.positions.find_shardable_dims(array):
             axes.add(SEQ)
         num_shards = self.count_shards(axes.union(self.restrict_layout(layout, array)))
         shard_size = array.num_bytes / num_shards

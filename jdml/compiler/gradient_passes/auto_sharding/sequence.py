@@ -35,8 +35,6 @@ class SequenceConstraints(ActivationConstraints):
     Each ``for_*`` method returns, for the arrays of one operation, the chain of specs to apply.
     """
 
-    positions_axis = SEQ
-
     def __init__(self, partitioning: ContractionPartitioning, sequence_dims: SequenceDims) -> None:
         super().__init__(partitioning)
         self._sequence_dims = sequence_dims
@@ -58,7 +56,10 @@ class SequenceConstraints(ActivationConstraints):
         # spec, even if the batch dimension is unknown.
         first = contraction.operands[0]
         spec = super().get_kernel_spec(contraction) or self.placement.make_spec(first, {})
-        return spec or _make_unconstrained_spec(first)
+        return spec or make_unconstrained_spec(first)
+
+    def get_positions_axis(self, contraction: MatmulOp) -> str | None:
+        return SEQ
 
     def for_slice(self, slice_op: SliceOp) -> ArrayConstraints:
         """Returns a slice's constraints, keeping indivisible input sequences unsharded.
@@ -70,10 +71,8 @@ class SequenceConstraints(ActivationConstraints):
         constraints = self._add_seq_constraints(constraints, list(constraints))
         for array in (x for x in slice_op.operands if x in self.placement.graph.batch):
             dims = self._sequence_dims.find_dims(array)
-            if dims and not self._sequence_dims.find_divisible_dims(array):
-                constraints[array] = [
-                    _replace_entry(_make_unconstrained_spec(array), dims[0], None)
-                ]
+            if dims and not self._sequence_dims.find_shardable_dims(array):
+                constraints[array] = [replace_entry(make_unconstrained_spec(array), dims[0], None)]
         return constraints
 
     def for_loop(self, loop: ScanOp, body: GraphScope) -> ArrayConstraints:
@@ -86,7 +85,7 @@ class SequenceConstraints(ActivationConstraints):
         constraints = self._add_seq_constraints(weight_constraints, list(weight_constraints))
         for array in loop.stacked:
             if (dim := self._sequence_dims.find_sharded_dim(array)) is not None:
-                spec = self._add_seq_axis(array, _make_unconstrained_spec(array), dim)
+                spec = self._add_seq_axis(array, make_unconstrained_spec(array), dim)
                 constraints[array] = [P(None, *spec[1:])]
         return constraints
 
@@ -107,7 +106,7 @@ class SequenceConstraints(ActivationConstraints):
             label_spec = self.placement.make_spec(
                 operand, self.placement.get_default_layout(operand)
             )
-            return {operand: [_replace_entry(label_spec, 1, None)]} if label_spec else {}
+            return {operand: [replace_entry(label_spec, 1, None)]} if label_spec else {}
         if operand.shape[-1:] != result.shape[-1:]:
             return {}
         constraints = {}
@@ -150,23 +149,27 @@ class SequenceConstraints(ActivationConstraints):
         for array in arrays:
             dim = self._sequence_dims.find_sharded_dim(array, op)
             if dim is not None and not self.placement.is_constrained(array):
-                specs = constraints.get(array) or [_make_unconstrained_spec(array)]
+                specs = constraints.get(array) or [make_unconstrained_spec(array)]
                 added[array] = [self._add_seq_axis(array, spec, dim) for spec in specs]
         return constraints | added
 
     def _add_seq_axis(self, array: GraphArray, spec: P, dim: int) -> P:
-        """Appends ``seq`` to the axes of ``spec[dim]``, unless the dim would not be divisible."""
+        """Appends ``seq`` to the axes of ``spec[dim]``, if the dim can have that many shards."""
         other_axes = entry_to_axes(spec[dim])
         if spec[dim] is P.UNCONSTRAINED:
             other_axes = self.placement.get_default_axes(self.dim_groups.get_groups(array)[dim])
         axes = (*other_axes, SEQ)
-        is_divisible = array.shape[dim] % self.placement.count_shards(axes) == 0
-        return _replace_entry(spec, dim, axes_to_entry(axes)) if is_divisible else spec
+        if not self._can_shard(array.shape[dim], self.placement.count_shards(axes)):
+            return spec
+        return replace_entry(spec, dim, axes_to_entry(axes))
+
+    def _can_shard(self, size: int, num_shards: int) -> bool:
+        return size % num_shards == 0
 
 
-def _make_unconstrained_spec(array: GraphArray) -> P:
+def make_unconstrained_spec(array: GraphArray) -> P:
     return P(*[P.UNCONSTRAINED] * len(array.dims))
 
 
-def _replace_entry(spec: P, dim: int, entry: Any) -> P:
+def replace_entry(spec: P, dim: int, entry: Any) -> P:
     return P(*spec[:dim], entry, *spec[dim + 1 :])

@@ -15,7 +15,7 @@ so a wrong guess costs communication but cannot change a value.
 
 import functools
 import math
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 from jdml.compiler.analysis.graph import DataflowGraph, DimId, GraphArray, GraphNode, MatmulOp
 from jdml.compiler.gradient_passes.xla_workarounds.contractions import describe_convolution
@@ -45,10 +45,9 @@ class SequenceDims:
         self._outer_sizes: dict[_DimKey, int] = {}
         self.max_length, self.max_length_line = 0, ""
         for node, dim in self._find_attention_dims():
-            self._outer_sizes[self._key(dim)] = 1
             if graph.sizes[dim] > self.max_length:
                 self.max_length, self.max_length_line = graph.sizes[dim], node.line
-        self._propagate()
+        self._mark_all()
 
     def find_sharded_dim(self, array: GraphArray, op: MatmulOp | None = None) -> int | None:
         """Returns the index of the dim of ``array`` that ``seq`` shards, or None.
@@ -59,7 +58,7 @@ class SequenceDims:
         arrays: tuple[GraphArray, ...] = (array,)
         if op is not None and op.kind == "dot" and op.result not in self.kernels:
             arrays = op.arrays
-        keys = [[self._key(x.dims[i]) for i in self.find_divisible_dims(x)] for x in arrays]
+        keys = [[self._key(x.dims[i]) for i in self.find_shardable_dims(x)] for x in arrays]
         longest = max(
             (key for array_keys in keys for key in array_keys), key=lambda x: x[1], default=None
         )
@@ -71,19 +70,33 @@ class SequenceDims:
 
     def find_dims(self, array: GraphArray) -> list[int]:
         """Returns the indices of the sequence dims of ``array``."""
-        return [i for i, dim in enumerate(array.dims) if self._key(dim) in self._outer_sizes]
+        return [i for i, dim in enumerate(array.dims) if self.is_marked(dim)]
 
-    def find_divisible_dims(self, array: GraphArray) -> list[int]:
+    def find_shardable_dims(self, array: GraphArray) -> list[int]:
         """Returns the indices of the sequence dims whose length is divisible by the axis size."""
         return [
-            i
-            for i in self.find_dims(array)
-            if self._get_sequence_length(array.dims[i]) % self.axis_size == 0
+            i for i in self.find_dims(array) if self.get_length(array.dims[i]) % self.axis_size == 0
         ]
 
     def is_sharded(self, op: MatmulOp) -> bool:
         """Checks whether the work of ``op`` is partitioned over ``seq``."""
         return any(map(self.find_dims, op.arrays)) and not op.unshardable_dims
+
+    def is_marked(self, dim: DimId) -> bool:
+        """Checks whether ``dim`` is a sequence dim."""
+        return self._key(dim) in self._outer_sizes
+
+    def get_length(self, dim: DimId) -> int:
+        """Returns the length of each sequence in a sequence dim: T for ``[B × T]``."""
+        return self.graph.sizes[dim] // self._outer_sizes[self._key(dim)]
+
+    def get_padding_factor(self, op: MatmulOp) -> float:
+        """Returns the ratio of the work of ``op`` on padded shards to the work without padding."""
+        return 1.0
+
+    def exchanges_heads(self, kernel: GraphNode) -> bool:
+        """Checks whether all-to-alls reshard an attention kernel from its sequence to its heads."""
+        return True
 
     def find_unfused_attention(self) -> GraphNode | None:
         """Returns a user-written matmul with a full [sequence, sequence] operand, if any."""
@@ -103,8 +116,10 @@ class SequenceDims:
     def _key(self, dim: DimId) -> _DimKey:
         return self._dim_groups.group_by_dim[dim], self.graph.sizes[dim]
 
-    def _get_sequence_length(self, dim: DimId) -> int:
-        return self.graph.sizes[dim] // self._outer_sizes[self._key(dim)]
+    def _mark_all(self) -> None:
+        for _, dim in self._find_attention_dims():
+            self._outer_sizes[self._key(dim)] = 1
+        self._propagate()
 
     def _find_attention_dims(self) -> Iterator[tuple[GraphNode, DimId]]:
         """Yields the sequence dims of jdml's attention calls, where the analysis starts."""
@@ -120,18 +135,25 @@ class SequenceDims:
 
     def _propagate(self) -> None:
         """Propagates the marks forward and backward until a fixed point is reached."""
-        rules = {
-            "reshape": self._propagate_reshape,
-            "conv_general_dilated": self._propagate_convolution,
-        }
-        rules |= dict.fromkeys(("concatenate", "pad", "slice", "split"), self._propagate_slice)
-        rules["rows"] = self._propagate_scan  # a "rows" node stacks the outputs of a scan
-        nodes = [x for x in self.graph.nodes if x.name in rules]
         num_marked = 0
         while num_marked < len(self._outer_sizes):
             num_marked = len(self._outer_sizes)
-            for node in (*nodes, *reversed(nodes)):
-                rules[node.name](node)
+            for node, rule in (*self._rules, *reversed(self._rules)):
+                rule(node)
+
+    @functools.cached_property
+    def _rules(self) -> list[tuple[GraphNode, Callable[[GraphNode], None]]]:
+        """The nodes that start new dimension groups, each with its rule."""
+        return [(node, rule) for node in self.graph.nodes if (rule := self._get_rule(node))]
+
+    def _get_rule(self, node: GraphNode) -> Callable[[GraphNode], None] | None:
+        if node.name in ("concatenate", "pad", "slice", "split"):
+            return self._propagate_slice
+        if node.name == "reshape":
+            return self._propagate_reshape
+        if node.name == "rows":  # It stacks the outputs of a scan.
+            return self._propagate_scan
+        return self._propagate_convolution if node.kind is OpKind.CONVOLUTION else None
 
     def _mark(self, dim: DimId, outer: int = 1) -> None:
         """Marks ``dim`` as ``outer`` sequences, unless it is marked or they have length 1."""
@@ -178,9 +200,9 @@ class SequenceDims:
         """
         if self.find_dims(target):
             return
-        for i in self.find_divisible_dims(source):
+        for i in self.find_shardable_dims(source):
             seq_end = math.prod(source.shape[: i + 1])
-            seq_start = seq_end // self._get_sequence_length(source.dims[i])
+            seq_start = seq_end // self.get_length(source.dims[i])
             for j, dim in enumerate(target.dims):
                 start, end = math.prod(target.shape[:j]), math.prod(target.shape[: j + 1])
                 is_divisible = min(end, seq_end) % (max(start, seq_start) * self.axis_size) == 0

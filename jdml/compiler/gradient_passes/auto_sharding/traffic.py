@@ -19,6 +19,8 @@ from jdml.compiler.analysis.ragged import GROUP
 from jdml.compiler.gradient_passes.auto_sharding.experts import EXPERT
 from jdml.compiler.gradient_passes.auto_sharding.partitioning import ContractionPartitioning
 from jdml.compiler.gradient_passes.auto_sharding.placement import ArrayPlacement
+from jdml.compiler.gradient_passes.auto_sharding.spatial_dims import SpatialDims
+from jdml.compiler.gradient_passes.auto_sharding.spatial_exchanges import list_row_exchanges
 from jdml.compiler.gradient_passes.auto_sharding.weight_sharding import find_model_exchanges
 from jdml.sharding.mesh import SEQ
 from jdml.sharding.operations.kernel_exchange import HeadPartition, flag_keys, is_sequence_sharded
@@ -113,8 +115,8 @@ def min_bytes_over_model_axes(partitioning: ContractionPartitioning) -> int:
 def min_bytes_over_seq_axis(partitioning: ContractionPartitioning) -> int:
     """Returns the minimum bytes that a device sends per step over ``seq``.
 
-    This counts attention's all-to-alls, and reductions over the sequence such as weight gradients.
-    The graph must include the backward pass.
+    This counts attention's all-to-alls, reductions over the sequence such as weight gradients, and
+    the exchanges of sharded rows. The graph must include the backward pass.
     """
     placement, sequence_dims = partitioning.placement, partitioning.placement.positions
     if sequence_dims is None:
@@ -124,24 +126,31 @@ def min_bytes_over_seq_axis(partitioning: ContractionPartitioning) -> int:
         num_bytes = placement.shard_bytes(array, placement.get_default_layout(array))
         return num_bytes * partitioning.costs.get_widening_factor(array)
 
+    has_rows = isinstance(sequence_dims, SpatialDims)
     # Each weight gradient is all-reduced, which sends it twice. The factor (n - 1) / n of all
     # collectives on n devices is applied at the end.
     total = 2 * sum(size(weight) for weight in placement.graph.weights if weight.dims)
     for op in filter(sequence_dims.is_sharded, placement.graph.matmuls):
         if node := sequence_dims.kernels.get(op.result):
+            if not sequence_dims.exchanges_heads(node):
+                continue
             partition = get_head_partition(node, placement)
             for arrays in (node.operands, node.results):
                 for array, is_key in zip(arrays, flag_keys(arrays), strict=True):
                     if is_sequence_sharded(array):
                         total += op.repeats * partition.get_sent_factor(is_key) * size(array)
-        elif sequence_dims.find_sharded_dim(op.result, op) is None:
+        elif sequence_dims.find_sharded_dim(op.result, op) is None and not has_rows:
             # The result is a partial sum. It is all-reduced at full length even if it is otherwise
             # sharded by sequence, as the output of a query block is.
             num_shards = (
-                sequence_dims.axis_size if sequence_dims.find_divisible_dims(op.result) else 1
+                sequence_dims.axis_size if sequence_dims.find_shardable_dims(op.result) else 1
             )
             total += op.repeats * 2 * num_shards * size(op.result)
-    return round(total * (1 - 1 / sequence_dims.axis_size))
+    total *= 1 - 1 / sequence_dims.axis_size
+    if isinstance(sequence_dims, SpatialDims):
+        exchanges = list_row_exchanges(sequence_dims)
+        total += sum(x.repeats * x.factor * size(x.array) for x in exchanges)
+    return round(total)
 
 
 def get_head_partition(

@@ -19,8 +19,9 @@ from jdml.sharding.user_mesh.explicit import get_array_spec
 from jdml.tracing.primitives import get_named_axes
 
 _USUAL_USES = {
-    SEQ: "It splits positions if the model calls jdml.models.attention.dot_product_attention, or "
-    "if jdml.rewrite.fuse_attention has replaced its attention.",
+    SEQ: "It splits the rows of convolutions, and positions if the model calls "
+    "jdml.models.attention.dot_product_attention, or if jdml.rewrite.fuse_attention has replaced "
+    "its attention.",
     "stage": "It divides the layers of a pipeline, in jdml.Trainer or make_step.",
 }
 

@@ -174,9 +174,10 @@ class Baseline(Generic[PlannedStepT]):
     @property
     def _can_store_scores(self) -> bool:
         """Whether attention would loop over slow tiles, and may instead stay unfused."""
-        has_slow_tiles = self.step.plan.attention.value.report.has_slow_tiles
-        # The axis `seq` can shard only fused attention.
-        return has_slow_tiles and self.step.mesh.shape.get(SEQ, 1) == 1
+        plan = self.step.plan
+        # Beside rows, `seq` can shard only fused attention, whether by jdml or by the user's rules.
+        allows_unfused = self.step.mesh.shape.get(SEQ, 1) == 1 or plan.sequence.value == "rows"
+        return plan.attention.value.report.has_slow_tiles and allows_unfused
 
     def _get_costs(self, stores_scores: bool) -> TaskCosts:
         return self._unfused_costs if stores_scores else self.costs

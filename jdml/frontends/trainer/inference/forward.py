@@ -109,7 +109,8 @@ class ForwardProgram(BatchProgram):
         task, mesh = context.task, context.plan.mesh.value
         forward = functools.partial(call_with_streams, function, task.model_loss)
         settings = get_option_settings(options)
-        self._passes = ForwardPasses(settings, context.plan.attention.value, mesh)
+        shards_rows = context.plan.sequence.value == "rows"
+        self._passes = ForwardPasses(settings, context.plan.attention.value, mesh, shards_rows)
         super().__init__(caller, forward, mesh, rules, context.batch_axes, host_batch, sample_dims)
         self._caller, self._context = caller, context
         # The cache logs each message only once.

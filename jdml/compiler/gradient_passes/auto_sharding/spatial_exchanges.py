@@ -1,0 +1,184 @@
+"""Lists what the devices exchange if ``seq`` shards the rows of images (``spatial_dims``).
+
+==============  =====================================================  ==========================
+kind            operations                                             a device sends
+==============  =====================================================  ==========================
+``halo``        convolutions, pooling, padding, cropping               the rows at its edges
+``sum``         norms, means, a dense layer on the flattened image     the partial result, twice
+``all-to-all``  those that need all rows, such as resizing or an FFT,  its shards of the operand
+                if the devices divide another dim                      and the result
+``gather``      the same without such a dim; the keys of unfused       its shard to all others
+                attention; an operation that leaves too few rows
+==============  =====================================================  ==========================
+
+``spatial`` turns the last two into constraints. The cost model and ``explain`` use the bytes, which
+are estimates, since XLA writes the collectives.
+"""
+
+import math
+from collections.abc import Iterator
+from typing import Literal, NamedTuple
+
+from jdml.compiler.analysis.graph import DimId, GraphArray, GraphNode
+from jdml.compiler.analysis.graph_rules import get_mixed_dims
+from jdml.compiler.gradient_passes.auto_sharding.spatial_dims import (
+    SpatialDims,
+    get_indexed_dims,
+    is_kernel_gradient,
+)
+from jdml.tracing.primitives import OpKind, get_op_kind
+
+_SHIFTS = ("concatenate", "pad", "slice", "split")
+_NEED_WHOLE_ARRAYS = (OpKind.LINEAR_ALGEBRA, OpKind.OPAQUE, OpKind.UNKNOWN)
+
+
+class RowExchange(NamedTuple):
+    """The communication over ``seq`` for one array of an operation.
+
+    Attributes:
+      factor: The bytes that a device sends in one run, as a multiple of its shard of ``array``.
+      spare_group: For an all-to-all, the dimension group that is sharded while the operation runs.
+    """
+
+    kind: Literal["halo", "sum", "all-to-all", "gather"]
+    node: GraphNode
+    array: GraphArray
+    factor: float
+    spare_group: DimId | None = None
+
+    @property
+    def repeats(self) -> int:
+        """The number of times that the enclosing scans run the operation."""
+        scans = (x for x in self.node.equations[:-1] if get_op_kind(x) is OpKind.SCAN)
+        return math.prod(scan.params["length"] for scan in scans)
+
+
+def list_row_exchanges(rows: SpatialDims) -> list[RowExchange]:
+    """Returns the exchanges in program order, apart from those of fused attention and weights."""
+    exchanges: list[RowExchange] = []
+    for node in rows.graph.nodes:
+        if node.kind in (OpKind.ELEMENTWISE, OpKind.KERNEL):
+            continue
+        if not any(map(rows.find_dims, (*node.operands, *node.results))):
+            continue
+        if needs_all_rows(rows, node):
+            exchanges += _list_reshards(rows, node)
+        else:
+            exchanges += _list_local_exchanges(rows, node)
+    return exchanges
+
+
+def needs_all_rows(rows: SpatialDims, node: GraphNode) -> bool:
+    """Checks whether a result of the operation can depend on any row of an operand."""
+    if node.kind in _NEED_WHOLE_ARRAYS:
+        return True
+    if not node.operands or not node.results:
+        return False
+    operand, result = node.operands[0], node.results[0]
+    positions = rows.find_dims(operand)
+    if node.name == "row":  # A scan takes one slice of the operand's first dim at a time.
+        return 0 in positions
+    if node.name == "reshape":  # The rows become a minor factor of a dim, or are one.
+        return bool(rows.find_row_dims(operand)) != bool(rows.find_row_dims(result))
+    if node.name == "dynamic_slice":
+        return any(operand.shape[i] != result.shape[i] for i in positions)
+    if node.kind is OpKind.ALONG_DIM:
+        positions += rows.find_dims(result)
+        return not set(positions).isdisjoint(get_mixed_dims(node))
+    if node.kind in (OpKind.GATHER, OpKind.SCATTER):
+        return not set(positions).isdisjoint(get_indexed_dims(node))
+    return any(map(rows.is_marked, rows.find_resampled_dims(node)))
+
+
+def _list_reshards(rows: SpatialDims, node: GraphNode) -> Iterator[RowExchange]:
+    """Yields the exchanges that give an operation all rows."""
+    spare_group = _find_spare_group(rows, node)
+    if spare_group is not None:
+        for array in filter(rows.find_dims, list_images(rows, node)):
+            yield RowExchange("all-to-all", node, array, 1 - 1 / rows.axis_size, spare_group)
+        return
+    for array in filter(rows.find_dims, list_images(rows, node)):
+        if array in node.operands:
+            yield RowExchange("gather", node, array, rows.axis_size - 1)
+
+
+def list_images(rows: SpatialDims, node: GraphNode) -> list[GraphArray]:
+    """Returns an operation's operands and results, without indices and resampling matrices."""
+    operands = list(node.operands)
+    if node.kind in (OpKind.GATHER, OpKind.SCATTER):
+        del operands[1]
+    resampled = rows.find_resampled_dims(node)
+    return [x for x in (*operands, *node.results) if x.dims and x.dims != resampled]
+
+
+def _find_spare_group(rows: SpatialDims, node: GraphNode) -> DimId | None:
+    """Returns the last dimension group that the devices can divide in place of the rows."""
+    if node.kind in _NEED_WHOLE_ARRAYS or node.name == "row":
+        return None
+    dim_groups = rows.graph.get_dim_groups()
+    candidates = []
+    for array in list_images(rows, node):
+        row_dims = rows.find_row_dims(array)
+        groups = dim_groups.get_groups(array)
+        candidates.append(
+            [
+                group
+                for i, group in enumerate(groups)
+                if i not in row_dims
+                and group not in dim_groups.batch
+                and array.shape[i] % rows.axis_size == 0
+                and groups.count(group) == 1
+            ]
+        )
+    first, *others = candidates
+    shared = [group for group in first if all(group in groups for groups in others)]
+    return shared[-1] if shared else None
+
+
+def _list_local_exchanges(rows: SpatialDims, node: GraphNode) -> Iterator[RowExchange]:
+    """Yields the exchanges of an operation in which each device computes on its own rows."""
+    sharded = list(filter(rows.find_dims, node.operands))
+    if not sharded or not node.results:
+        return
+    result = node.results[0]
+    num_shards = rows.axis_size
+    if node.kind in (OpKind.CONVOLUTION, OpKind.WINDOW) or node.name in _SHIFTS:
+        image = max(sharded, key=lambda array: array.size)
+        if node.kind is OpKind.CONVOLUTION and node.operands[0] in sharded:
+            image = node.operands[0]
+        position = rows.find_dims(image)[0]
+        rows_per_shard = math.ceil(image.shape[position] / num_shards)
+        has_too_few_rows = rows.find_row_dims(result) and not rows.find_dims(result)
+        if has_too_few_rows and node.name not in _SHIFTS:
+            yield RowExchange("gather", node, image, num_shards - 1)
+        elif halo := _count_halo_rows(rows, node, image, position):
+            yield RowExchange("halo", node, image, min(halo / rows_per_shard, num_shards - 1))
+    elif node.kind is OpKind.MATMUL and any(len(rows.find_dims(x)) > 1 for x in (*sharded, result)):
+        # Unfused attention: the scores stay sharded by query, so the keys or values are gathered.
+        if keys := [array for array in sharded if len(rows.find_dims(array)) == 1]:
+            yield RowExchange("gather", node, keys[-1], num_shards - 1)
+    elif node.kind in (OpKind.REDUCTION, OpKind.MATMUL) and not rows.find_dims(result):
+        yield RowExchange("sum", node, result, 2 * (1 - 1 / num_shards))
+
+
+def _count_halo_rows(rows: SpatialDims, node: GraphNode, image: GraphArray, position: int) -> int:
+    """Returns the number of rows that a device reads from its neighbors' shards of ``image``."""
+    params = node.params
+    if node.name in _SHIFTS:  # The boundaries between the shards move by up to this many rows.
+        arrays = filter(rows.find_dims, node.results)
+        shifts = (abs(array.shape[position] - image.shape[position]) for array in arrays)
+        return max(shifts, default=0)
+    if node.kind is OpKind.WINDOW:
+        overlap = params["window_dimensions"][position] - params["window_strides"][position]
+        return max(overlap, 0)
+    image_order, kernel_order, result_order = params["dimension_numbers"]
+    index = image_order.index(position)
+    if index < 2:  # The rows are part of the convolution's batch or channels.
+        return 0
+    window = node.operands[1].shape[kernel_order[index]]
+    dilation, stride = params["rhs_dilation"][index - 2], params["window_strides"][index - 2]
+    if is_kernel_gradient(rows.graph, node):  # It swaps the roles of the window and the result.
+        window = node.results[0].shape[result_order[index]]
+        dilation, stride = stride, dilation
+    overlap = (window - 1) * dilation + 1 - stride
+    return max(overlap, 0) // params["lhs_dilation"][index - 2]
