@@ -128,6 +128,13 @@ ShardedPositions = Literal["sequence", "rows"]
 """What the axis ``seq`` shards: the sequence of fused attention, or a spatial dim."""
 
 
+@dataclasses.dataclass(frozen=True)
+class ShardedRows(Decision[ShardedPositions | None]):
+    """The decision to shard rows. ``unfused_effects`` apply if attention stores its scores."""
+
+    unfused_effects: tuple[str, ...] = ()
+
+
 class MemoryPolicy(NamedTuple):
     """The ways to trade time for memory on a given mesh, none of which changes a result.
 

@@ -15,14 +15,23 @@ from jdml.compiler.costs.layout import AXES, Layout
 from jdml.compiler.options import PlanOptions
 from jdml.compiler.planning.memory_errors import StepTooLargeError
 from jdml.compiler.planning.mesh import build_mesh, get_fixed_sizes
-from jdml.compiler.step_plan import Decision
+from jdml.compiler.step_plan import Decision, StepPlan
 from jdml.runtime.wording import counted
-from jdml.sharding.mesh import WORKERS
+from jdml.sharding.mesh import SEQ, WORKERS
 
 
 def plans_workers(options: PlanOptions) -> bool:
     """Checks whether the user has left the size of ``data`` to the planner."""
     return options.plans_mesh and WORKERS not in get_fixed_sizes(options.mesh, options.caller)
+
+
+def adds_sharded_rows(plan: StepPlan, saved_sizes: Mapping[str, int]) -> bool:
+    """Checks whether a plan shards rows, on as many devices as a run that did not.
+
+    Such a run keeps its whole mesh, because a codec rounds each device's shard of a gradient.
+    """
+    has_same_devices = math.prod(saved_sizes.values()) == plan.mesh.value.size
+    return plan.sequence.value == "rows" and has_same_devices and saved_sizes.get(SEQ, 1) == 1
 
 
 def find_device_obstacle(num_workers: int, options: PlanOptions, num_devices: int) -> str | None:

@@ -14,20 +14,27 @@ from jax.sharding import Mesh
 
 from jdml._typing import PyTree
 from jdml.compiler.costs.traced.analysis import get_loss_analysis
+from jdml.compiler.drivers.loss import apply_attention_fusion
 from jdml.compiler.gradient_passes.auto_sharding.infer import trace_loss
 from jdml.compiler.gradient_passes.auto_sharding.placement import ArrayPlacement
 from jdml.compiler.gradient_passes.auto_sharding.sequence_dims import SequenceDims
 from jdml.compiler.gradient_passes.auto_sharding.spatial_dims import (
     SpatialDims,
-    covers_convolutions,
     is_convolutional,
+    is_sequence_model,
 )
 from jdml.compiler.gradient_passes.auto_sharding.traffic import get_head_partition
 from jdml.compiler.loss_passes.attention.fuse import explain_traced_attention
 from jdml.compiler.loss_passes.attention.report import REMAT_ADVICE, Site
 from jdml.compiler.passes import LossSettings, run_loss_passes
 from jdml.compiler.planning.spatial import describe_rows
-from jdml.compiler.step_plan import Decision, ShardedPositions, get_decision_source
+from jdml.compiler.step_plan import (
+    Decision,
+    FusedAttention,
+    ShardedPositions,
+    ShardedRows,
+    get_decision_source,
+)
 from jdml.compiler.task import LossTask, PureLoss
 from jdml.sharding.mesh import SEQ, get_batch_axes
 from jdml.sharding.operations.kernel_exchange import is_sequence_sharded
@@ -48,11 +55,11 @@ def _shards_sequence(task: LossTask, mesh: Mesh) -> bool:
 
 
 def choose_sequence(
-    task: LossTask, mesh: Mesh, specs: PyTree, fused_loss: PureLoss
+    task: LossTask, mesh: Mesh, specs: PyTree, fusion: FusedAttention, fused_loss: PureLoss
 ) -> Decision[ShardedPositions | None]:
     """Decides what ``seq`` shards, with messages on the effects.
 
-    ``fused_loss`` is the task's loss with the attention fusion that it gets without that axis.
+    ``fused_loss`` is the task's loss with ``fusion``, which it gets without that axis.
 
     Raises:
       ValueError: the model has neither convolutions nor attention that jdml can fuse, the sequence
@@ -69,19 +76,25 @@ def choose_sequence(
     graph = trace_loss(fused, task.params, task.batch, **task.loss_keywords)
     dims = SequenceDims(graph, num_shards)
     length = dims.max_length  # 0 if the loss has no fused attention
-    unfused = explain_traced_attention(task.jaxpr, task.params, min_length=0, device=device).kept
+    kept = explain_traced_attention(task.jaxpr, task.params, min_length=0, device=device).kept
+    placement = ArrayPlacement(graph, jax.tree.leaves(specs), mesh.shape, get_batch_axes(mesh))
+    overheads = _describe_kernel_overheads(dims, placement, task.accumulate)
+    row_lines: tuple[str, ...] = ()
     # A vision transformer has a convolution too, but its attention decides.
-    has_attention = bool(length or unfused)
-    if not has_attention or (is_convolutional(graph) and not covers_convolutions(dims)):
-        analysis = get_loss_analysis(fused_loss, task.params, task.batch, **task.loss_keywords)
-        rows = SpatialDims(analysis.graph, num_shards)
-        if rows.largest_array is not None:
-            return Decision("rows", chosen_by, effects=_describe_rows(task, mesh, specs, rows))
-        if is_convolutional(graph):
-            reason = f"no convolution has {num_shards} rows; use fewer, and {_USE_OTHER_AXES}"
+    if is_convolutional(graph) or not (length or kept):
+        row_lines = _describe_rows(task, mesh, specs, fused_loss)
+        # Without fused attention, the queries can be sharded instead of too few heads.
+        if row_lines and (overheads or not is_sequence_model(dims)):
+            unfused_lines = row_lines
+            if fusion.report.has_slow_tiles:  # The planner's loop may choose to store the scores.
+                unfused = apply_attention_fusion(task, fusion._replace(stores_scores=True), device)
+                unfused_lines = _describe_rows(task, mesh, specs, unfused)
+            return ShardedRows("rows", chosen_by, effects=row_lines, unfused_effects=unfused_lines)
+        if is_convolutional(graph) and not length:
+            reason = f"no convolution has {num_shards} rows; {_USE_OTHER_AXES}"
             raise_sequence_error(task, mesh, reason)
     if not length or dims.find_unfused_attention():
-        raise_sequence_error(task, mesh, _describe_unshardable_attention(dims, unfused))
+        raise_sequence_error(task, mesh, _describe_unshardable_attention(dims, kept))
     if length % num_shards:
         # Fused attention pads other lengths, so the axis need only divide one attention's length.
         lengths = (output.shape[-2] for output in dims.kernels)
@@ -94,16 +107,19 @@ def choose_sequence(
             f"it does not divide the length {length:,} of the attention at "
             f"{dims.max_length_line}; use {padded_length:,}",
         )
-    placement = ArrayPlacement(graph, jax.tree.leaves(specs), mesh.shape, get_batch_axes(mesh))
     summary = f"{SEQ!r} splits the {length:,} positions, {length // num_shards:,} for each device"
-    overheads = _describe_kernel_overheads(dims, placement, task.accumulate)
-    return Decision("sequence", chosen_by, effects=(summary, *overheads))
+    return Decision("sequence", chosen_by, effects=(summary, *row_lines, *overheads))
 
 
-def _describe_rows(task: LossTask, mesh: Mesh, specs: PyTree, rows: SpatialDims) -> tuple[str, ...]:
+def _describe_rows(task: LossTask, mesh: Mesh, specs: PyTree, loss: PureLoss) -> tuple[str, ...]:
+    """Returns the messages on the sharded rows of a loss; none if no array has enough rows."""
+    graph = get_loss_analysis(loss, task.params, task.batch, **task.loss_keywords).graph
+    rows = SpatialDims(graph, mesh.shape[SEQ])
+    if rows.largest_array is None:
+        return ()
     weight_specs = jax.tree.leaves(specs)
     batch_axes = get_batch_axes(mesh)
-    placement = ArrayPlacement(rows.graph, weight_specs, mesh.shape, batch_axes, positions=rows)
+    placement = ArrayPlacement(graph, weight_specs, mesh.shape, batch_axes, positions=rows)
     overheads = _describe_kernel_overheads(rows, placement, task.accumulate)
     return *describe_rows(rows, placement), *overheads
 

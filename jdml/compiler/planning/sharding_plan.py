@@ -99,7 +99,7 @@ def choose_sharding(
 
     # 3. Choose the sharding of the weights and of the sequence dimension.
     specs = _choose_specs(task, mesh.value)
-    sequence = choose_sequence(task, mesh.value, specs.value, fused_loss)
+    sequence = choose_sequence(task, mesh.value, specs.value, fusion.value, fused_loss)
     if sequence.value == "sequence":
         fusion = attention.fuse_for_sequence_sharding(task, fusion, mesh.value)
         fused_loss = apply_attention_fusion(task, fusion.value, device)

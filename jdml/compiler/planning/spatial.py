@@ -28,7 +28,7 @@ def describe_rows(rows: SpatialDims, placement: ArrayPlacement) -> list[str]:
     """
     halo_bytes = 0.0
     bytes_by_reason: dict[str, float] = collections.defaultdict(float)
-    for exchange in list_row_exchanges(rows):
+    for exchange in list_row_exchanges(rows, placement.num_batch_shards):
         array = exchange.array
         shard_bytes = placement.shard_bytes(array, placement.get_default_layout(array))
         sent_bytes = exchange.repeats * exchange.factor * shard_bytes

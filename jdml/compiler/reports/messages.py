@@ -16,7 +16,7 @@ from jdml.compiler.loss_passes.attention.report import (
     Site,
 )
 from jdml.compiler.planning.mesh import format_mesh
-from jdml.compiler.step_plan import NO_REMAT, Decision, StepPlan
+from jdml.compiler.step_plan import NO_REMAT, Decision, ShardedRows, StepPlan
 
 _LARGE_SCORES = 64e6
 """Unfused attention is logged if its scores take this many bytes per device, over all layers."""
@@ -46,12 +46,19 @@ def describe_unused_fsdp(mesh: Decision[Mesh], weight_specs: PyTree) -> list[str
     ]
 
 
+def describe_positions(plan: StepPlan) -> list[str]:
+    """Returns the messages on what the axis ``seq`` shards."""
+    if isinstance(plan.sequence, ShardedRows) and plan.attention.value.stores_scores:
+        return list(plan.sequence.unfused_effects)
+    return list(plan.sequence.effects)
+
+
 def describe_rewrites(plan: StepPlan) -> list[str]:
     """Returns the messages on sequence sharding, and on attention that is fused or large.
 
     The memory search may leave attention unfused, so ``plan`` must be its result.
     """
-    lines = list(plan.sequence.effects)
+    lines = describe_positions(plan)
     report = _get_final_report(plan)
     # A sharded sequence needs fused attention, so the user cannot turn it off.
     hint = "" if plan.needs_fused_attention else "; fuse_attention=False turns this off"

@@ -82,7 +82,9 @@ def draft_with_saved_workers(
     devices = list(options.devices or jax.devices())
     size = saved.num_workers if options.workers else _get_size_for_codec(saved, len(devices))
     planned_mesh = planned.signature.mesh
-    if size is None or size == planned_mesh.value.shape.get(WORKERS, 1):
+    plans = [loss.plan for loss in planned.signature.layout.losses]
+    adds_rows = any(kept_workers.adds_sharded_rows(plan, saved.sizes) for plan in plans)
+    if size is None or (size == planned_mesh.value.shape.get(WORKERS, 1) and not adds_rows):
         return None
     if planned_mesh.chosen_by == "user":  # An earlier call had arrays on the user's own mesh.
         return None

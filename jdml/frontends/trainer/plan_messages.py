@@ -16,6 +16,7 @@ from jdml.compiler.reports.messages import (
     describe_memory,
     describe_mesh,
     describe_optimizations,
+    describe_positions,
     describe_unused_fsdp,
 )
 from jdml.compiler.reports.unrolled_layers import describe_unrolled_layers
@@ -96,7 +97,7 @@ def describe_step(plan: StepPlan) -> list[str]:
     """Returns all messages for ``Trainer.explain`` that :func:`describe_layout` omits."""
     unknown = plan.memory and plan.memory.unknown
     return [
-        *plan.sequence.effects,
+        *describe_positions(plan),
         *describe_attention(plan),
         *describe_memory(plan),
         *describe_optimizations(plan),

@@ -25,7 +25,11 @@ from jdml.compiler.costs.traced.stages import PipelineLayers
 from jdml.compiler.costs.traced.uses import find_recomputations, find_weight_uses
 from jdml.compiler.gradient_passes.auto_sharding.infer import trace_loss
 from jdml.compiler.gradient_passes.auto_sharding.sequence_dims import SequenceDims
-from jdml.compiler.gradient_passes.auto_sharding.spatial_dims import SpatialDims, find_position_dims
+from jdml.compiler.gradient_passes.auto_sharding.spatial_dims import (
+    SpatialDims,
+    find_position_dims,
+    is_sequence_model,
+)
 from jdml.compiler.gradient_passes.auto_sharding.weight_sharding import (
     WeightSharding,
     choose_weight_sharding,
@@ -54,6 +58,7 @@ class LossAnalysis:
         self._call = PipelineLossCall(loss, params, model_state, batch, key, dims, BASIC_AXES)
         self.choose_sharding = functools.cache(self._choose_sharding)
         self.find_sequence_dims = functools.cache(self._find_sequence_dims)
+        self.shards_rows = functools.cache(self._shards_rows)
         self.merge_operations = functools.cache(self._merge_operations)
         self._weight_uses = functools.cache(lambda: find_weight_uses(self.graph))
         self._recomputations = functools.cache(lambda: find_recomputations(self.graph, self.blocks))
@@ -161,6 +166,12 @@ class LossAnalysis:
         if dims is None or isinstance(dims, SpatialDims):
             return dims
         return None if dims.find_unfused_attention() else dims
+
+    def _shards_rows(self, seq_axis_size: int) -> bool:
+        """Checks whether ``seq`` would shard rows, and not just attention's sequence."""
+        if not isinstance(self.find_sequence_dims(seq_axis_size), SpatialDims):
+            return False
+        return not is_sequence_model(SequenceDims(self.graph, seq_axis_size))
 
     def _merge_operations(
         self,

@@ -45,7 +45,7 @@ from jdml.compiler.costs.traced.mixtures import LossMixtures
 from jdml.compiler.costs.traced.stages import PipelineStepCosts
 from jdml.compiler.costs.traced.step import StepCosts
 from jdml.compiler.costs.traced.unknown_memory import find_unknown_operation
-from jdml.compiler.gradient_passes.auto_sharding.spatial_dims import SpatialDims, is_convolutional
+from jdml.compiler.gradient_passes.auto_sharding.spatial_dims import is_convolutional
 from jdml.compiler.gradient_passes.frozen import FrozenSelector, filter_trainable, split_frozen
 from jdml.compiler.loss_passes.remat import FractionPolicy, OthersPolicy
 from jdml.compiler.pipeline.automatic.loss import choose_micro_batches
@@ -227,10 +227,8 @@ class TracedRun(PlannedRun):
         return "seq" in self.more_axes and is_convolutional(self._analysis.graph)
 
     def shards_rows(self, layout: Layout) -> bool:
-        """Checks whether the layout's ``seq`` shards a spatial dim, not attention's sequence."""
-        if layout.seq == 1:
-            return False
-        return isinstance(self._analysis.find_sequence_dims(layout.seq), SpatialDims)
+        """Checks whether the layout's ``seq`` is for a spatial dim, not attention's sequence."""
+        return layout.seq > 1 and self._analysis.shards_rows(layout.seq)
 
     def _find_sequence_conflict(self, layout: Layout) -> str | None:
         if layout.seq == 1:

@@ -18,11 +18,11 @@ _TRANSFERS = {
 
 
 def list_row_transfers(
-    rows: SpatialDims, count_shard_bytes: Callable[[GraphArray], float]
+    rows: SpatialDims, num_batch_shards: int, count_shard_bytes: Callable[[GraphArray], float]
 ) -> list[Transfer]:
     """Returns one transfer for each kind of exchange in the loss."""
     transfers = []
-    for exchange in list_row_exchanges(rows):
+    for exchange in list_row_exchanges(rows, num_batch_shards):
         sent_bytes = exchange.factor * count_shard_bytes(exchange.array)
         transfer = replace(_TRANSFERS[exchange.kind], sent_bytes=sent_bytes)
         transfers.append((transfer, exchange.repeats))

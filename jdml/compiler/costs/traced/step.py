@@ -445,7 +445,7 @@ class StepCosts:
         rows = self.activations.sequence_dims
         if not isinstance(rows, SpatialDims):
             return []
-        return list_row_transfers(rows, self._count_sent_bytes)
+        return list_row_transfers(rows, self.activations.num_batch_splits, self._count_sent_bytes)
 
     @functools.cached_property
     def _temporary_bytes(self) -> float:

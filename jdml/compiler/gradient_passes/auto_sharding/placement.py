@@ -130,6 +130,11 @@ class ArrayPlacement:
         """Returns the number of devices along these axes."""
         return math.prod(map(self.sizes.__getitem__, axes))
 
+    @property
+    def num_batch_shards(self) -> int:
+        """The number of parts of the graph's batch, among the workers and the batch axes."""
+        return self.num_workers * self.count_shards(self.batch_axes)
+
     def get_model_axes(self, group: DimId) -> tuple[str, ...]:
         """Returns the model axes that shard ``group``; empty unless all its weights agree."""
         return self._model_axes_by_group.get(group) or ()

@@ -38,7 +38,7 @@ class SequenceParallelism:
             placement.graph,
             self._is_model_sharded,
             placement.sizes.get(MODEL, 1),
-            placement.count_shards(placement.batch_axes) * placement.num_workers,
+            placement.num_batch_shards,
             placement.sizes[SEQ] if placement.positions else 1,
         )
 

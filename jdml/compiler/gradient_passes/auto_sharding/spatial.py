@@ -45,9 +45,10 @@ class SpatialConstraints(SequenceConstraints):
         self._rows = rows
         # The operations that need all rows, keyed by their first result.
         self._reshards: dict[GraphArray, RowExchange] = {}
-        for exchange in list_row_exchanges(rows):
+        num_batch_shards = self.placement.num_batch_shards
+        for exchange in list_row_exchanges(rows, num_batch_shards):
             node = exchange.node
-            if node.results and node.name != "row" and needs_all_rows(rows, node):
+            if node.results and node.name != "row" and needs_all_rows(rows, node, num_batch_shards):
                 self._reshards[node.results[0]] = exchange
         self.whole_row_nodes = [exchange.node for exchange in self._reshards.values()]
 
@@ -86,6 +87,10 @@ class SpatialConstraints(SequenceConstraints):
         constraints = ActivationConstraints.for_slice(self, slice_op)
         return self._add_seq_constraints(constraints, list(constraints))
 
+    def for_reshape(self, operand: GraphArray, result: GraphArray) -> ArrayConstraints:
+        """Returns no constraints; a reshape that moves rows is one of ``whole_row_nodes``."""
+        return {}
+
     def for_whole_rows(self, node: GraphNode) -> ArrayConstraints:
         spare_group = self._reshards[node.results[0]].spare_group
         constraints = {}
@@ -95,7 +100,8 @@ class SpatialConstraints(SequenceConstraints):
                 continue
             whole = default
             for dim in self._rows.find_row_dims(array):
-                whole = replace_entry(whole, dim, None)
+                if whole[dim] is P.UNCONSTRAINED:  # Otherwise, the dim has the batch too.
+                    whole = replace_entry(whole, dim, None)
             groups = self.dim_groups.get_groups(array)
             if spare_group is not None:
                 whole = self._add_seq_axis(array, whole, groups.index(spare_group))

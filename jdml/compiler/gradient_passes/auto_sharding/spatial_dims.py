@@ -32,13 +32,13 @@ _KEEP_POSITIONS = ("dynamic_slice", "dynamic_update_slice", "rev", "tile")
 
 
 def find_position_dims(graph: DataflowGraph, axis_size: int) -> SequenceDims | None:
-    """Returns the dims that ``seq`` shards: attention's sequence, or else the rows, or None."""
+    """Returns the dims that ``seq`` shards: the rows, or attention's sequence, or None."""
     sequence = SequenceDims(graph, axis_size)
-    convolutions = _list_convolutions(graph)
-    if sequence.max_length and (not is_convolutional(graph) or covers_convolutions(sequence)):
-        return sequence
-    rows = SpatialDims(graph, axis_size) if convolutions else None
-    return rows if rows and rows.largest_array else None
+    if _list_convolutions(graph) and (not sequence.max_length or is_convolutional(graph)):
+        rows = SpatialDims(graph, axis_size)
+        if rows.largest_array is not None:
+            return rows
+    return sequence if sequence.max_length else None
 
 
 def is_convolutional(graph: DataflowGraph) -> bool:
@@ -52,9 +52,10 @@ def is_convolutional(graph: DataflowGraph) -> bool:
     return convolved > _MIN_CONVOLUTION_SHARE * total
 
 
-def covers_convolutions(sequence: SequenceDims) -> bool:
+def is_sequence_model(sequence: SequenceDims) -> bool:
     """Checks whether attention's sequence can be sharded, and runs through all convolutions."""
-    if sequence.max_length % sequence.axis_size or sequence.find_unfused_attention():
+    length = sequence.max_length
+    if not length or length % sequence.axis_size or sequence.find_unfused_attention():
         return False
     return all(sequence.find_dims(node.results[0]) for node in _list_convolutions(sequence.graph))
 
@@ -190,18 +191,19 @@ class SpatialDims(SequenceDims):
         self._mark_together(self.find_resampled_dims(node))
 
     def _mark_reshaped(self, source: GraphArray, target: GraphArray) -> None:
-        """Also follows rows that the devices do not divide, if they stay a dim's leading factor."""
-        super()._mark_reshaped(source, target)
+        """Marks the dim whose leading factor the rows are, or are after the batch."""
         if self.find_row_dims(target):
             return
         for i in self.find_row_dims(source):
-            start = math.prod(source.shape[: i + 1]) // self.get_length(source.dims[i])
+            # The product of the sizes before the rows, and before each dim of the target.
+            rows_start = math.prod(source.shape[: i + 1]) // self.get_length(source.dims[i])
             for j, dim in enumerate(target.dims):
-                if (
-                    math.prod(target.shape[:j]) == start
-                    and self._key(dim) not in self._scanned_keys
-                ):
-                    self._mark(dim)
+                start = math.prod(target.shape[:j])
+                is_batch_dim = self._dim_groups.group_by_dim[dim] in self._dim_groups.batch
+                follows_batch = is_batch_dim and rows_start % start == 0
+                is_scanned = self._key(dim) in self._scanned_keys
+                if (start == rows_start or follows_batch) and not is_scanned:
+                    self._mark(dim, outer=rows_start // start)
 
 
 def is_kernel_gradient(graph: DataflowGraph, convolution: GraphNode) -> bool:

@@ -53,7 +53,7 @@ class RowExchange(NamedTuple):
         return math.prod(scan.params["length"] for scan in scans)
 
 
-def list_row_exchanges(rows: SpatialDims) -> list[RowExchange]:
+def list_row_exchanges(rows: SpatialDims, num_batch_shards: int) -> list[RowExchange]:
     """Returns the exchanges in program order, apart from those of fused attention and weights."""
     exchanges: list[RowExchange] = []
     for node in rows.graph.nodes:
@@ -61,14 +61,14 @@ def list_row_exchanges(rows: SpatialDims) -> list[RowExchange]:
             continue
         if not any(map(rows.find_dims, (*node.operands, *node.results))):
             continue
-        if needs_all_rows(rows, node):
+        if needs_all_rows(rows, node, num_batch_shards):
             exchanges += _list_reshards(rows, node)
         else:
             exchanges += _list_local_exchanges(rows, node)
     return exchanges
 
 
-def needs_all_rows(rows: SpatialDims, node: GraphNode) -> bool:
+def needs_all_rows(rows: SpatialDims, node: GraphNode, num_batch_shards: int) -> bool:
     """Checks whether a result of the operation can depend on any row of an operand."""
     if node.kind in _NEED_WHOLE_ARRAYS:
         return True
@@ -78,8 +78,8 @@ def needs_all_rows(rows: SpatialDims, node: GraphNode) -> bool:
     positions = rows.find_dims(operand)
     if node.name == "row":  # A scan takes one slice of the operand's first dim at a time.
         return 0 in positions
-    if node.name == "reshape":  # The rows become a minor factor of a dim, or are one.
-        return bool(rows.find_row_dims(operand)) != bool(rows.find_row_dims(result))
+    if node.name == "reshape":
+        return _moves_rows(rows, operand, result, num_batch_shards)
     if node.name == "dynamic_slice":
         return any(operand.shape[i] != result.shape[i] for i in positions)
     if node.kind is OpKind.ALONG_DIM:
@@ -88,6 +88,18 @@ def needs_all_rows(rows: SpatialDims, node: GraphNode) -> bool:
     if node.kind in (OpKind.GATHER, OpKind.SCATTER):
         return not set(positions).isdisjoint(get_indexed_dims(node))
     return any(map(rows.is_marked, rows.find_resampled_dims(node)))
+
+
+def _moves_rows(
+    rows: SpatialDims, operand: GraphArray, result: GraphArray, num_batch_shards: int
+) -> bool:
+    """Checks whether a reshape merges the rows with a preceding dim, or splits them off."""
+    if not (rows.find_row_dims(operand) and rows.find_row_dims(result)):
+        return True
+    # The rows of [batch × rows] stay in place only if a device has one example.
+    dims = (array.dims[rows.find_row_dims(array)[0]] for array in (operand, result))
+    examples_per_dim = {rows.graph.sizes[dim] // rows.get_length(dim) for dim in dims}
+    return len(examples_per_dim) > 1 and max(examples_per_dim) > num_batch_shards
 
 
 def _list_reshards(rows: SpatialDims, node: GraphNode) -> Iterator[RowExchange]:

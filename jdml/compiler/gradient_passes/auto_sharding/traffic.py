@@ -102,7 +102,7 @@ def min_bytes_over_model_axes(partitioning: ContractionPartitioning) -> int:
     """Returns the bytes a device sends per step under the tensor parallelism of ``infer_specs``."""
     placement = partitioning.placement
     num_shards = placement.count_shards(placement.model_axes)
-    batch_shards = placement.count_shards(placement.batch_axes) * placement.num_workers
+    batch_shards = placement.num_batch_shards
     total = 0.0
     expert_size = placement.sizes[EXPERT] if EXPERT in placement.fsdp_axes else 1
     for exchange in find_model_exchanges(placement.graph, num_shards, expert_size):
@@ -148,7 +148,7 @@ def min_bytes_over_seq_axis(partitioning: ContractionPartitioning) -> int:
             total += op.repeats * 2 * num_shards * size(op.result)
     total *= 1 - 1 / sequence_dims.axis_size
     if isinstance(sequence_dims, SpatialDims):
-        exchanges = list_row_exchanges(sequence_dims)
+        exchanges = list_row_exchanges(sequence_dims, placement.num_batch_shards)
         total += sum(x.repeats * x.factor * size(x.array) for x in exchanges)
     return round(total)
 

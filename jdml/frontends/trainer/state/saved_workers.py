@@ -50,7 +50,10 @@ class WorkerPlanners:
         if not (task.has_workers and kept_workers.plans_workers(task.options)):
             return self._planned.for_folder(folder)
         sizes, num_workers = read_saved_mesh(checkpoint_folder(folder), step)
-        if num_workers is None or num_workers == self.new.current.mesh.shape[WORKERS]:
+        plan = self.new.current.plan
+        has_same_workers = num_workers == plan.mesh.value.shape[WORKERS]
+        suits_run = has_same_workers and not kept_workers.adds_sharded_rows(plan, sizes)
+        if num_workers is None or suits_run:
             return self._planned.for_folder(folder)
         if not jax.sharding.get_abstract_mesh().empty:  # JAX rejects a step on another mesh.
             self._log(kept_workers.describe_not_kept(num_workers, "jax.set_mesh has set the mesh"))
