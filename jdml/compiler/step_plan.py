@@ -52,6 +52,7 @@ class SearchedMesh(Decision[Mesh]):
       is_in_doubt: Whether the mesh depends much on the estimate of the activations. The step must
         then be compiled before any array is placed on the mesh.
       fits_by_estimate: False if no mesh does. The compiled step then decides on a refusal.
+      needs_rows: Whether only meshes that shard rows fit by the estimate.
       entry: Where a restart looks for this mesh, or for the one that replaces it.
     """
 
@@ -59,6 +60,7 @@ class SearchedMesh(Decision[Mesh]):
     is_revisable: bool = False
     is_in_doubt: bool = False
     fits_by_estimate: bool = True
+    needs_rows: bool = False
     entry: PlanEntry = PlanEntry()  # noqa: RUF009
 
 
@@ -72,6 +74,10 @@ def is_in_doubt(mesh: Decision[Mesh]) -> bool:
 
 def fits_by_estimate(mesh: Decision[Mesh]) -> bool:
     return not isinstance(mesh, SearchedMesh) or mesh.fits_by_estimate
+
+
+def needs_rows(mesh: Decision[Mesh]) -> bool:
+    return isinstance(mesh, SearchedMesh) and mesh.needs_rows
 
 
 def get_decision_source(is_given: object) -> DecisionSource:

@@ -91,6 +91,7 @@ def plan_mesh(
         micro_batches=layout.micro_batches if has_extra_micro_batches else None,
         is_revisable=is_revisable,
         is_in_doubt=is_revisable and not is_measured and search.is_in_doubt(layout),
+        needs_rows=search.needs_rows,
     )
 
 
@@ -114,11 +115,13 @@ class _MeshSearch:
     Attributes:
       goal: What the best layout has the most or the least of.
       model: Lists the layouts that the user's sizes allow, and predicts each one's costs.
+      needs_rows: Whether :meth:`run` has found that no layout fits without sharded rows.
     """
 
     def __init__(self, costs: TaskCosts, budget: MemoryBudget) -> None:
         self._costs = costs
         self._budget = budget
+        self.needs_rows = False
         task = costs.task
         self.goal: MeshGoal = "time" if costs.model.knows_speed else "least recomputation"
         if task.prefers_data_parallelism:
@@ -158,6 +161,7 @@ class _MeshSearch:
             return self._search(lambda layout: True)
         result = self._search(lambda layout: not run.shards_rows(layout))
         if result.best is None:
+            self.needs_rows = True
             return self._search(lambda layout: True)
         layout = result.best.layout
         task = self._costs.task

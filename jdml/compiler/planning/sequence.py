@@ -114,14 +114,12 @@ def choose_sequence(
 def _describe_rows(task: LossTask, mesh: Mesh, specs: PyTree, loss: PureLoss) -> tuple[str, ...]:
     """Returns the messages on the sharded rows of a loss; none if no array has enough rows."""
     graph = get_loss_analysis(loss, task.params, task.batch, **task.loss_keywords).graph
-    rows = SpatialDims(graph, mesh.shape[SEQ])
-    if rows.largest_array is None:
-        return ()
     weight_specs = jax.tree.leaves(specs)
-    batch_axes = get_batch_axes(mesh)
-    placement = ArrayPlacement(graph, weight_specs, mesh.shape, batch_axes, positions=rows)
-    overheads = _describe_kernel_overheads(rows, placement, task.accumulate)
-    return *describe_rows(rows, placement), *overheads
+    if not (lines := describe_rows(graph, weight_specs, mesh)):
+        return ()
+    placement = ArrayPlacement(graph, weight_specs, mesh.shape, get_batch_axes(mesh))
+    rows = SpatialDims(graph, mesh.shape[SEQ])
+    return *lines, *_describe_kernel_overheads(rows, placement, task.accumulate)
 
 
 class UnshardableSequenceError(ValueError):

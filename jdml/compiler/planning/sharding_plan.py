@@ -149,7 +149,8 @@ def _choose_mesh(
             costs = TaskCosts(search_task, costs.devices, options.remat)
         searched = plan_mesh(costs, budget, advice, find_unestimated_operation(task))
         planned = dataclasses.replace(searched, entry=entry)
-        if searched.fits_by_estimate and not searched.is_in_doubt:
+        # A stored mesh lacks these three flags, on which the loop and the number of workers depend.
+        if searched.fits_by_estimate and not searched.is_in_doubt and not searched.needs_rows:
             store_mesh(entry, searched)
     if options.mesh:  # A codec must not change the sizes that the user has fixed.
         return planned

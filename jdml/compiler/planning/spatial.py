@@ -1,8 +1,12 @@
 """Describes how the ``seq`` axis shards the rows of a convolutional model, and at which cost."""
 
 import collections
+from collections.abc import Sequence
 
-from jdml.compiler.analysis.graph import GraphArray
+from jax.sharding import Mesh
+from jax.sharding import PartitionSpec as P
+
+from jdml.compiler.analysis.graph import DataflowGraph, GraphArray
 from jdml.compiler.gradient_passes.auto_sharding.placement import ArrayPlacement
 from jdml.compiler.gradient_passes.auto_sharding.spatial_dims import SpatialDims
 from jdml.compiler.gradient_passes.auto_sharding.spatial_exchanges import (
@@ -10,7 +14,7 @@ from jdml.compiler.gradient_passes.auto_sharding.spatial_exchanges import (
     list_row_exchanges,
 )
 from jdml.runtime.wording import format_bytes
-from jdml.sharding.mesh import SEQ
+from jdml.sharding.mesh import SEQ, get_batch_axes
 from jdml.tracing.primitives import OpKind
 
 _OPERATIONS = {
@@ -21,11 +25,16 @@ _OPERATIONS = {
 }
 
 
-def describe_rows(rows: SpatialDims, placement: ArrayPlacement) -> list[str]:
+def describe_rows(graph: DataflowGraph, weight_specs: Sequence[P], mesh: Mesh) -> list[str]:
     """Names the sharded dim, the halos, and each source line that needs all rows.
 
-    The bytes are those of the loss's forward pass.
+    ``graph`` is that of a forward pass. The list is empty if no array has enough rows.
     """
+    rows = SpatialDims(graph, mesh.shape[SEQ])
+    if rows.largest_array is None:
+        return []
+    batch_axes = get_batch_axes(mesh)
+    placement = ArrayPlacement(graph, weight_specs, mesh.shape, batch_axes, positions=rows)
     halo_bytes = 0.0
     bytes_by_reason: dict[str, float] = collections.defaultdict(float)
     for exchange in list_row_exchanges(rows, placement.num_batch_shards):
@@ -36,7 +45,6 @@ def describe_rows(rows: SpatialDims, placement: ArrayPlacement) -> list[str]:
             halo_bytes += sent_bytes
         elif exchange.kind != "sum":
             bytes_by_reason[_describe_reason(rows, exchange)] += sent_bytes
-    assert rows.largest_array is not None
     summary = (
         f"{_describe_dim(rows, rows.largest_array)}; in the forward pass, a device sends about "
         f"{format_bytes(halo_bytes)} of halos"

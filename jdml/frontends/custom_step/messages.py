@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator
 
 import jax
 from jax.sharding import Mesh
+from jax.sharding import PartitionSpec as P
 
 from jdml._checks import abridged
 from jdml._typing import PyTree
@@ -14,6 +15,7 @@ from jdml.compiler.costs.compiled.program import count_device_bytes
 from jdml.compiler.gradient_passes.auto_sharding.explain import Explanation, explain_graph
 from jdml.compiler.gradient_passes.auto_sharding.traffic import total_bytes
 from jdml.compiler.planning.network import describe_network
+from jdml.compiler.planning.spatial import describe_rows
 from jdml.compiler.reports.compiled_step import COMPILING_MESSAGE, describe_compiled_step
 from jdml.compiler.reports.messages import (
     describe_mesh,
@@ -160,12 +162,22 @@ def describe_program(fitted: FittedProgram) -> list[str]:
     lines = []
     for gradient in program.gradients:
         lines += describe_rewrites(gradient.plan)
+    lines += _describe_forward_rows(program)
     lines += describe_outer_attention(program)
     lines += describe_forward_policy(program)
     lines += fitted.lines
     for gradient in program.gradients:
         lines += _describe_gradient_stage(gradient)
     return list(dict.fromkeys(lines))
+
+
+def _describe_forward_rows(program: CustomProgram) -> list[str]:
+    """Describes the sharded rows of a step without a loss, such as a prediction."""
+    if program.gradients or not program.shards_rows:
+        return []
+    analysis = program.signature.layout.analysis
+    graph = analysis.build_marked_graph(sorted(analysis.weights))
+    return describe_rows(graph, [P()] * len(graph.weights), program.mesh)
 
 
 def describe_outer_attention(program: CustomProgram) -> list[str]:

@@ -215,9 +215,8 @@ class CustomProgram:
         # In a training step, `cast_outer_layers` casts the layers, but not the optimizer.
         is_training = self._analysis.is_training
         settings = LossSettings() if is_training else get_option_settings(self._options)
-        shards_rows = self._shards_rows()
-        fusion = self._choose_outer_fusion(shards_rows)
-        self.outer_passes = ForwardPasses(settings, fusion, self.mesh, shards_rows)
+        fusion = self._choose_outer_fusion()
+        self.outer_passes = ForwardPasses(settings, fusion, self.mesh, self.shards_rows)
 
     @functools.cached_property
     def jitted(self) -> Any:
@@ -395,19 +394,21 @@ class CustomProgram:
             sample_dims=[analysis.batch_dims.get(index, 0) for index in batch],
         )
 
-    def _shards_rows(self) -> bool:
-        """Checks whether ``seq`` shards a spatial dim, and so needs no fused attention."""
+    @functools.cached_property
+    def shards_rows(self) -> bool:
+        """Whether ``seq`` shards a spatial dim, and so needs no fused attention."""
         if self.mesh.shape.get(SEQ, 1) == 1:
             return False
         if losses := self.signature.layout.losses:
             return losses[0].plan.sequence.value == "rows"
-        return is_convolutional(self._analysis.graph)
+        analysis = self._analysis
+        return is_convolutional(analysis.build_marked_graph(sorted(analysis.weights)))
 
-    def _choose_outer_fusion(self, shards_rows: bool) -> FusedAttention:
+    def _choose_outer_fusion(self) -> FusedAttention:
         if not self._options.fuse_attention:
             return FusedAttention(None, AttentionReport())
         # The axis `seq` can shard only fused attention, however short.
-        shards_sequence = self.mesh.shape.get(SEQ, 1) > 1 and not shards_rows
+        shards_sequence = self.mesh.shape.get(SEQ, 1) > 1 and not self.shards_rows
         min_length = 0 if shards_sequence else MIN_LENGTH
         return FusedAttention(min_length, AttentionReport())
 

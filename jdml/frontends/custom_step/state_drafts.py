@@ -14,7 +14,7 @@ from jax.sharding import Mesh
 from jdml.compiler.planning import kept_workers
 from jdml.compiler.planning.memory_errors import StepTooLargeError
 from jdml.compiler.planning.mesh import get_fixed_sizes
-from jdml.compiler.step_plan import Decision, fits_by_estimate
+from jdml.compiler.step_plan import Decision, fits_by_estimate, needs_rows
 from jdml.frontends.calls.arguments import CallArguments
 from jdml.frontends.custom_step.arguments import flatten_call
 from jdml.frontends.custom_step.creation import TracedState
@@ -57,17 +57,24 @@ class MakeDraft(Protocol):
 def draft_with_most_workers(
     make_draft: MakeDraft, options: JitOptions, mesh: Decision[UserMesh] | None
 ) -> StateDraft:
-    """Returns the draft for a new run, with as many workers as the memory and the batch allow."""
+    """Returns the draft for a new run, with as many workers as the memory and the batch allow.
+
+    Sharded rows do not add workers, unless no number of them fits otherwise.
+    """
     if not options.workers:
         return make_draft(mesh, None)
     *larger_counts, smallest_count = _list_worker_counts(options, get_planner_mesh(mesh))
+    with_rows: StateDraft | None = None
     for num_workers in larger_counts:
         with contextlib.suppress(StepTooLargeError, IndivisibleBatchError):
             draft = make_draft(mesh, num_workers)
+            if needs_rows(draft.signature.layout.mesh):
+                with_rows = with_rows or draft
             # The number of workers is part of the result, so no measurement may influence it.
-            if fits_by_estimate(draft.signature.layout.mesh):
+            elif fits_by_estimate(draft.signature.layout.mesh):
                 return draft
-    return make_draft(mesh, smallest_count)
+    smallest = make_draft(mesh, smallest_count)
+    return with_rows if with_rows and needs_rows(smallest.signature.layout.mesh) else smallest
 
 
 def draft_with_saved_workers(

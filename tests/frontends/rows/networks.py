@@ -1,5 +1,7 @@
 """Small convolutional networks for one device, each with the shape of its batch."""
 
+import itertools
+
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -105,6 +107,12 @@ def one_conv(rngs):
     return [conv(rngs, 3, 3)]
 
 
+def wide_layers(rngs):
+    """Has kernels that are large enough to be sharded."""
+    widths = (WIDTH, 128, 128, WIDTH)
+    return [nnx.Conv(*pair, (3, 3), rngs=rngs) for pair in itertools.pairwise(widths)]
+
+
 # The spatial shape, the layers, and how they are applied.
 NETWORKS = {
     "unet": ((32, 12), unet_layers, unet),
@@ -145,9 +153,12 @@ NETWORKS = {
 }
 
 
+WIDE = (16, 4), wide_layers, in_sequence
+
+
 def make_network(name, batch_size=2):
     """Returns a function that creates the model, and a batch."""
-    shape, make_layers, body = NETWORKS[name]
+    shape, make_layers, body = WIDE if name == "wide" else NETWORKS[name]
     images = np.random.default_rng(0).standard_normal((batch_size, *shape, 3), np.float32)
     return lambda: Network(len(shape), make_layers, body), images
 
