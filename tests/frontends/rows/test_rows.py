@@ -176,7 +176,7 @@ def test_a_run_resumes_on_another_mesh(tmp_path):
 @pytest.mark.slow
 def test_a_run_with_workers_and_without_sharded_rows_keeps_its_mesh(tmp_path):
     create, _ = make_network("groups")
-    images = np.ones((2, 256, 64, 3), np.float32)
+    images = np.ones((2, 1024, 512, 3), np.float32)
     optimizer = optax.chain(mean_gradients("data", int8()), SGD)
     first = make_trainer(create, images, optimizer, mesh={"data": 2, "model": 4})
     first.fit([images], tmp_path, 1, plot=False)
@@ -190,7 +190,7 @@ def test_a_run_with_workers_and_without_sharded_rows_keeps_its_mesh(tmp_path):
 def test_the_planner_shards_rows_only_if_the_batch_leaves_devices_over(batch_size, sizes):
     create, _ = make_network("wide")
     images = jax.ShapeDtypeStruct((batch_size, 1024, 1024, 3), "float32")
-    mesh = make_trainer(create, images).mesh
+    mesh = make_trainer(create, images, memory=80e9).mesh
     assert {axis: size for axis, size in mesh.shape.items() if size > 1} == sizes
 
 
