@@ -175,7 +175,7 @@ def test_a_run_resumes_on_another_mesh(tmp_path):
 
 @pytest.mark.slow
 def test_a_run_with_workers_and_without_sharded_rows_keeps_its_mesh(tmp_path):
-    create, _ = make_network("groups")
+    create, _ = make_network("periodic")
     images = np.ones((2, 1024, 512, 3), np.float32)
     optimizer = optax.chain(mean_gradients("data", int8()), SGD)
     first = make_trainer(create, images, optimizer, mesh={"data": 2, "model": 4})
