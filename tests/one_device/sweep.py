@@ -60,8 +60,13 @@ class Subprocess:
         try:
             return self._pool.submit(function, *args).result()
         except BrokenProcessPool:
-            self._pool = None
+            self.close()
             raise
+
+    def close(self):
+        if self._pool:
+            self._pool.shutdown()
+        self._pool = None
 
 
 def find_faults(process, check, draw, seeds):
@@ -115,6 +120,7 @@ def main():
             found += find_faults(process, check, draw, seeds[start : start + step])
         print(f"{title}: {len(found)} of {len(seeds)}", *found, sep="\n  ", flush=True)
         num_faults += len(found)
+    process.close()
     return int(num_faults > 0)
 
 
