@@ -194,7 +194,7 @@ def _differs(array, expected):
 
 
 def draw_chain(kind, seed):
-    """Draws a chain with one layer of this kind, or with several layers for ``"chains"``."""
+    """Draws a chain with a layer of this kind, or with any layers for ``"chains"``."""
     draws = random.Random(f"{kind} {seed}")
     while True:
         chain = _draw_any_chain(kind, draws)
@@ -217,6 +217,8 @@ def _draw_any_chain(kind, draws):
     # XLA chooses its strategy by which array is the largest.
     channels = draws.choice([1, 4, 4, 8, 16])
     kinds = [None] * draws.choice([2, 3, 4]) if kind == "chains" else [kind]
+    if kind in ("pad", "move"):  # The guard rewrites concatenations only in convolutional models.
+        kinds.append("conv")
     stored = [None, *(axis for axis in mesh if axis != "data")]
     kernel_spec = tuple(draws.sample([None, *stored], 2)) if draws.random() < 0.5 else (None, None)
     layers = tuple(draw_layer(kind, draws) for kind in kinds)

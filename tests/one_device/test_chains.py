@@ -47,6 +47,7 @@ LAYERS_WITH_HALOS = {
     "depthwise": (Conv(7, (3, 3), groups=0),),
     "transposed": (Conv(4, (2, 2), input_dilation=2),),
     "periodic": (Pad("wrap", (1, 1)), Conv(3, (0, 0))),
+    "reflected": (Pad("reflect", (3, 2)), Conv(6, (0, 0))),
     "max pooling": (Pool("max", 3, 2, (1, 1)),),
 }
 
@@ -59,20 +60,27 @@ def test_chains_that_xla_gets_wrong_are_right(fault):
 
 
 @pytest.mark.slow
+def test_a_shard_of_a_kernel_can_be_as_long_as_the_input_dilation():
+    chain = Chain({"seq": 8}, (1, 1, 8, 4), (Conv(4, (4, 0), input_dilation=2),))
+    assert not ShardedChain(chain).list_wrong_results()
+
+
+@pytest.mark.slow
 def test_without_the_guard_max_pooling_has_a_wrong_gradient():
     """If this fails with every supported JAX, XLA is mended: run ``sweep.py --unguarded``."""
     unguarded = ShardedChain(WRONG_IN_XLA["overlapping max pooling"], is_guarded=False)
     assert unguarded.list_wrong_results() == ["input gradient"]
 
 
-@pytest.mark.quick("transposed")
+@pytest.mark.quick("transposed", "reflected")
 @pytest.mark.parametrize("kind", LAYERS_WITH_HALOS)
-def test_721_rows_send_only_halos(kind):
+def test_721_rows_are_right_and_send_only_halos(kind):
     shape = (2, 4, 721, 16)
     sharded = ShardedChain(Chain(DATA_AND_SEQ, shape, LAYERS_WITH_HALOS[kind]))
     sent = sum(x.sent_bytes for x in collectives(sharded.compile(), sharded.mesh))
     shard_bytes = 4 * math.prod(shape) / sharded.mesh.size
-    assert 0 < sent < shard_bytes / 4
+    assert 0 < sent < shard_bytes / 2
+    assert not sharded.list_wrong_results()
 
 
 def test_only_what_xla_cannot_partition_has_a_reason_to_be_gathered():

@@ -18,7 +18,8 @@ The partitioner of JAX 0.10 and 0.12 has the following bugs:
 
 Two more bugs give correct results but send activations between workers or hosts: batched gathers
 and scatters under the ``vmap`` over workers (see ``indexing``), and every ``top_k`` on CPUs.
-An fp8 matmul that sums over ``model`` would likewise send more than a 16-bit one.
+An fp8 matmul that sums over ``model`` would likewise send more than a 16-bit one, and reflected
+padding of sharded rows would send the whole array (see ``edges``).
 
 The pass partitions the affected operations by hand, which leaves XLA only the data movement::
 

@@ -76,10 +76,12 @@ class WindowedDim(NamedTuple):
         first = -(self.padding_before // dilation)
         before = self.padding_before % dilation
         length = max((extent - before - 1) // dilation + 1, 1)
-        # XLA's simplifier can mistake such a window for an encoded batch dim, and abort.
-        if length == kernel == dilation > 1:
-            length += 1
         after = extent - before - (length - 1) * dilation - 1
+        # XLA's simplifier can mistake such a window for an encoded batch dim, and abort. One more
+        # row, which the padding crops again, avoids that.
+        if before == after == 0 and kernel == dilation > 1:
+            length += 1
+            after = -dilation
         return RowRanges(first, shard_size * self._spacing // dilation, length, (before, after))
 
     @property

@@ -35,6 +35,14 @@ def layout_to_spec(layout: AxesPerDim) -> P:
     return P(*(axes or None for axes in layout))
 
 
+def constrain(x: jax.Array, spec: P | None, mesh: Mesh) -> jax.Array:
+    """Applies a sharding constraint, also where some axes are manual, unless ``spec`` is None."""
+    if spec is None:
+        return x
+    sharding = spec if manual_axes() else NamedSharding(mesh, spec)
+    return jax.lax.with_sharding_constraint(x, sharding)
+
+
 def constrained(
     equation: JaxprEqn,
     operand_specs: Sequence[P | None],
@@ -43,18 +51,14 @@ def constrained(
 ) -> Callable[..., Any]:
     """Returns the operation with sharding constraints on the arrays whose spec is not None."""
 
-    def constrain(x: jax.Array, spec: P | None) -> jax.Array:
-        if spec is None:
-            return x
-        sharding = spec if manual_axes() else NamedSharding(mesh, spec)
-        return jax.lax.with_sharding_constraint(x, sharding)
+    place = functools.partial(constrain, mesh=mesh)
 
     def call(*operands: jax.Array) -> Any:
-        placed = map(constrain, operands, operand_specs)
+        placed = map(place, operands, operand_specs)
         results = equation.primitive.bind(*placed, **_clear_out_sharding(equation))
         if equation.primitive.multiple_results:
-            return list(map(constrain, results, result_specs))
-        return constrain(results, result_specs[0])
+            return list(map(place, results, result_specs))
+        return place(results, result_specs[0])
 
     return call
 

@@ -38,6 +38,7 @@ from jdml.compiler.gradient_passes.xla_workarounds.contractions import (
     is_safe_for_xla,
     partition_contraction,
 )
+from jdml.compiler.gradient_passes.xla_workarounds.edges import concatenate_edges, find_interior
 from jdml.compiler.gradient_passes.xla_workarounds.indexing import (
     choose_consistent_specs,
     is_batched_indexing,
@@ -74,6 +75,7 @@ _WORKAROUNDS_ENABLED = True
 
 _CONVOLUTION, _MATMUL, _GATHER, _FFT = "conv_general_dilated", "dot_general", "gather", "fft"
 _TOP_K, _PAD, _SCATTER_ADD = "top_k", "pad", "scatter-add"
+_CONCATENATE = "concatenate"
 
 _MAX_SAFE_AXES = 2
 """On one or two axes, test sweeps found no wrong results for matmuls and gathers."""
@@ -128,6 +130,8 @@ def _find_affected_primitives(jaxpr: ClosedJaxpr, mesh: Mesh) -> set[str]:
         names.add(_MATMUL)
     if SEQ in _get_partitioned_axes(mesh):  # the only axis that shards dims unevenly
         names.add(_SCATTER_ADD)
+        if _CONVOLUTION in present:  # whose padding may be periodic or reflected
+            names.add(_CONCATENATE)
     if platform(mesh) == "cpu":
         names.add(_TOP_K)
     if _has_multi_device_workers(mesh):
@@ -154,6 +158,7 @@ class _WorkaroundPass:
             _GATHER: self._replace_indexing,
             PALLAS_CALL: self._replace_pallas_call,
             _PAD: self._replace_window,
+            _CONCATENATE: self._replace_concatenation,
         }
         rules_by_kind = {
             OpKind.SCATTER: self._replace_scatter,
@@ -236,6 +241,16 @@ class _WorkaroundPass:
     def _replace_window(self, node: GraphNode) -> Replacement | None:
         layouts, seq_size = self._get_layouts(node), self._estimate.sizes.get(SEQ, 1)
         return replace_window(node.equations[-1], layouts, seq_size, self._mesh)
+
+    def _replace_concatenation(self, node: GraphNode) -> Replacement | None:
+        """Avoids the all-to-alls of concatenating a few rows and an array that ``seq`` shards."""
+        equation, dim = node.equations[-1], node.params["dimension"]
+        interior = find_interior(equation, self._estimate.sizes.get(SEQ, 1))
+        if interior is None or SEQ not in (layout := self._get_layouts(node)[interior])[dim]:
+            return None
+        # `jnp.pad` attaches one end after the other, so the next concatenation needs this layout.
+        self._estimate.propagate(node.results[0], layout)
+        return concatenate_edges(equation, interior, layout[dim], self._mesh)
 
     def _replace_fft(self, node: GraphNode) -> Replacement:
         """Runs the FFT on each device, with the transformed dims unsharded."""
