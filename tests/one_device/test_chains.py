@@ -9,7 +9,7 @@ import pytest
 from jdml.compiler.gradient_passes.xla_workarounds.windows import find_gather_reason
 from jdml.sharding import collectives
 from tests.one_device.chains import Chain, ShardedChain, draw_chain
-from tests.one_device.layers import Conv, Pad, Pool, Resize
+from tests.one_device.layers import Conv, Crop, Pad, Pool, Resize
 
 SEQ, DATA_AND_SEQ = {"seq": 4}, {"data": 2, "seq": 4}
 
@@ -37,6 +37,7 @@ NOT_COMPILED_BY_XLA = {
     ),
     "one window": Chain(SEQ, (1, 8, 8), (Conv(7, (0, 0), 16, stride=4),), channels_last=False),
     "pooling to one row": Chain({"seq": 2}, (1, 8, 2, 6), (Pool("mean", 7, 2, (6, 0)),)),
+    "slice within one stride": Chain(SEQ, (2, 1, 4), (Crop((3, 0), stride=3),)),
     "padding that keeps no row": Chain(SEQ, (2, 8, 2), (Pad("lax", (4, -3)),)),
     "interior padding that crops": Chain(SEQ, (2, 4, 47), (Pad("lax", (-1, -3), interior=2),)),
 }

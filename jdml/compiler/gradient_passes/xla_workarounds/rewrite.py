@@ -75,7 +75,7 @@ _WORKAROUNDS_ENABLED = True
 
 _CONVOLUTION, _MATMUL, _GATHER, _FFT = "conv_general_dilated", "dot_general", "gather", "fft"
 _TOP_K, _PAD, _SCATTER_ADD = "top_k", "pad", "scatter-add"
-_CONCATENATE = "concatenate"
+_CONCATENATE, _SLICE = "concatenate", "slice"
 
 _MAX_SAFE_AXES = 2
 """On one or two axes, test sweeps found no wrong results for matmuls and gathers."""
@@ -158,6 +158,7 @@ class _WorkaroundPass:
             _GATHER: self._replace_indexing,
             PALLAS_CALL: self._replace_pallas_call,
             _PAD: self._replace_window,
+            _SLICE: self._replace_window,
             _CONCATENATE: self._replace_concatenation,
         }
         rules_by_kind = {

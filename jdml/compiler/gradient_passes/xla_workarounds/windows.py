@@ -1,4 +1,4 @@
-"""Handles pooling and padding along a sharded dim, where XLA is wrong or aborts.
+"""Handles pooling, padding and slices along a sharded dim, where XLA is wrong or aborts.
 
 XLA's gradient of max pooling is wrong on the first shard if the windows overlap by a stride or
 more. For any overlap, that gradient runs in a ``shard_map`` and exchanges halos. In the rare cases
@@ -43,6 +43,10 @@ def find_gather_reason(equation: JaxprEqn, dim: int, num_shards: int) -> str | N
     if get_primitive_name(equation) == "pad":
         size = get_shape(equation.invars[0])[dim]
         return _find_padding_fault(params["padding_config"][dim], size, num_shards)
+    if get_primitive_name(equation) == "slice" and params["strides"]:
+        length = params["limit_indices"][dim] - params["start_indices"][dim]
+        is_short = 0 < length < params["strides"][dim]
+        return "a slice that is shorter than its stride" if is_short else None
     if get_op_kind(equation) is not OpKind.WINDOW or not _is_windowed(equation, dim):
         return None
     if get_primitive_name(equation) == _MAX_POOL_GRADIENT:
@@ -58,8 +62,8 @@ def find_gather_reason(equation: JaxprEqn, dim: int, num_shards: int) -> str | N
 
 def is_window_at_risk(equation: JaxprEqn, mesh: Mesh) -> bool:
     """Checks whether :func:`replace_window` may replace the equation, for some sharding."""
-    if get_primitive_name(equation) == "pad":
-        dims = range(len(equation.params["padding_config"]))
+    if get_primitive_name(equation) in ("pad", "slice"):
+        dims = range(len(get_shape(equation.invars[0])))
         return any(find_gather_reason(equation, dim, mesh.size) for dim in dims)
     return get_op_kind(equation) is OpKind.WINDOW
 
@@ -67,7 +71,7 @@ def is_window_at_risk(equation: JaxprEqn, mesh: Mesh) -> bool:
 def replace_window(
     equation: JaxprEqn, layouts: Sequence[AxesPerDim], seq_size: int, mesh: Mesh
 ) -> Callable[..., Any] | None:
-    """Returns a replacement for pooling, its gradient or padding, or None if XLA is right.
+    """Returns a replacement for pooling, its gradient, padding or a slice; None if XLA is right.
 
     Args:
       equation: The operation.
