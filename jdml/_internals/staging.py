@@ -31,10 +31,10 @@ def stage_or_bind(
     bind: Callable[..., list[Any]],
 ) -> list[Any]:
     """Returns the same as ``bind(equation, operands, params)``, which has no effects."""
-    from jax._src import core, dtypes
+    import jax._src.core as core  # ``from`` would take several times as long, for each equation.
 
     trace: Any = core.trace_ctx.trace
-    if not is_staging() or not _are_staged(trace, equation, operands):
+    if not _are_staged(trace, equation, operands):
         return bind(equation, operands, params)
     contexts = core.current_jaxpr_eqn_context(), equation.ctx if params is None else None
     used_params = equation.params if params is None else params
@@ -47,14 +47,21 @@ def stage_or_bind(
             known[key] = [x.aval for x in results], emitted.ctx
         return results
     types, context = outcome
-    name_stack = source_info_util.current_name_stack() + equation.source_info.name_stack
-    source = equation.source_info.replace(name_stack=name_stack)
-    # A pass may have put a plain NumPy value into a literal, which `bind` would convert too.
-    operands = list(map(dtypes.canonicalize_value, operands))
-    tracers = [trace.to_jaxpr_tracer(x, source) for x in operands]
+    source = equation.source_info
+    outer_scopes = source_info_util.current_name_stack()
+    if outer_scopes.stack:
+        source = source.replace(name_stack=outer_scopes + source.name_stack)
+    tracers = [x if type(x) is DynamicJaxprTracer else _stage(trace, x, source) for x in operands]
     return trace.emit_eqn(
         tracers, types, equation.primitive, used_params, no_effects, source, context
     )
+
+
+def _stage(trace: Any, literal: Any, source: Any) -> Any:
+    from jax._src import dtypes
+
+    # A pass may have put a plain NumPy value into a literal, which `bind` would convert too.
+    return trace.to_jaxpr_tracer(dtypes.canonicalize_value(literal), source)
 
 
 def _are_staged(trace: Any, equation: JaxprEqn, operands: Sequence[Any]) -> bool:

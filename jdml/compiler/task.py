@@ -155,7 +155,10 @@ class LossTask(abc.ABC):
     @functools.cached_property
     def has_custom_pipeline(self) -> bool:
         """Whether the user's loss communicates over the ``stage`` axis itself."""
-        return any("stage" in get_named_axes(equation) for equation in walk_equations(self.jaxpr))
+        # Neither a rewrite nor another batch changes the answer, so any existing trace serves.
+        existing = (jaxpr for by_batch in self._traces.values() for jaxpr in by_batch.values())
+        jaxpr = next(existing, None) or self.jaxpr
+        return any("stage" in get_named_axes(equation) for equation in walk_equations(jaxpr))
 
     @property
     def auto_shards_activations(self) -> bool:

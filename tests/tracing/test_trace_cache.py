@@ -7,6 +7,7 @@ import pytest
 from jax.ad_checkpoint import checkpoint_name
 
 from jdml.sharding import Rules, make_mesh, use_rules
+from jdml.tracing.call import with_cached_traces
 from jdml.tracing.trace_cache import CachedTrace
 from jdml.tracing.walk import get_name_stack, source_line, walk_equations
 
@@ -23,6 +24,22 @@ def holds(cached, x, transform=lambda f: f):
 
     jax.eval_shape(transform(ask), x)
     return answers[0]
+
+
+def test_a_function_with_cached_traces_runs_once_for_each_shape():
+    shapes = []
+
+    def function(x):
+        shapes.append(x.shape)
+        return jnp.sum(jnp.sin(x)), len(x)
+
+    cached = with_cached_traces(function)
+    jax.eval_shape(cached, X)
+    for x in (X, X[:4]):
+        gradient, length = jax.jit(jax.grad(cached, has_aux=True))(x)
+        np.testing.assert_allclose(gradient, np.cos(x), rtol=1e-6)  # XLA's cosine rounds otherwise.
+        assert length == len(x)
+    assert shapes == [(8,), (4,)]
 
 
 def test_a_replay_has_the_equations_lines_and_scopes_of_the_gradient():

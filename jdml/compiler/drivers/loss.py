@@ -21,6 +21,7 @@ from jdml.compiler.pipeline.pipeline import Pipeline
 from jdml.compiler.step_plan import FusedAttention, StepPlan
 from jdml.compiler.task import LossTask, PureLoss
 from jdml.sharding.platforms import first_device
+from jdml.tracing.call import with_cached_traces
 from jdml.tracing.shared_segments import is_worth_sharing
 
 
@@ -54,7 +55,9 @@ def get_attention_settings(attention: FusedAttention, device: object) -> LossSet
 
 def apply_attention_fusion(task: LossTask, attention: FusedAttention, device: object) -> PureLoss:
     """Returns the task's loss with fused attention, on which the planner estimates costs."""
-    return run_loss_passes(task.loss, get_attention_settings(attention, device))
+    fused = run_loss_passes(task.loss, get_attention_settings(attention, device))
+    # Several analyses trace it. Without fusion, they share their traces with those of the task.
+    return task.loss if fused is task.loss else with_cached_traces(fused)
 
 
 def add_training_settings(

@@ -7,10 +7,12 @@ micro-batches are slower, or do not save enough memory.
 
 import functools
 from collections.abc import Iterator
+from typing import NamedTuple
 
 from jdml.compiler.gradient_passes.auto_sharding.partitioning import MIN_HOISTED_ITERATIONS
 from jdml.compiler.loss_passes.chunking.transform import ChunkingSite, chunk_and_report
-from jdml.compiler.task import LossTask
+from jdml.compiler.task import LossTask, PureLoss
+from jdml.tracing.call import with_cached_traces
 
 CHUNK_COUNTS = (4, 16, 64, 256)
 """The numbers of chunks to try for the largest array. Each costs one trace of the loss."""
@@ -19,17 +21,24 @@ FASTEST_CHUNK_COUNT = MIN_HOISTED_ITERATIONS
 """The count to try if chunks may save time. With fewer, FSDP gathers the weight for every chunk."""
 
 
+class ChunkedLoss(NamedTuple):
+    """A loss in chunks, for the cost models, and the distinct huge arrays that the pass found."""
+
+    loss: PureLoss
+    sites: list[ChunkingSite]
+
+
 class ChunkChoices:
     """An iterable of increasing chunk counts, skipping counts that change nothing further."""
 
     def __init__(self, task: LossTask) -> None:
         self._task = task
-        self._sites = functools.cache(self._find_sites)
+        self.get_chunked = functools.cache(self._chunk)
 
     def __iter__(self) -> Iterator[int]:
         previous: list[str] = []
         for count in CHUNK_COUNTS:
-            if not self._sites(count):  # The loss has no huge array.
+            if not self.get_chunked(count).sites:  # The loss has no huge array.
                 return
             # The messages have each array's actual number of chunks, which its shape may limit.
             chunked = self._describe_chunked(count)
@@ -57,23 +66,22 @@ class ChunkChoices:
 
     def _describe_chunked(self, count: int) -> list[str]:
         lines = []
-        for site in self._sites(count):
+        for site in self.get_chunked(count).sites:
             if not site.reason:  # A reason says why the array cannot be chunked.
                 lines.append(f"the {site.array} is computed in {site.num_chunks} chunks")
         return lines
 
     def _describe_unchunked(self, count: int) -> list[str]:
         lines = []
-        for site in self._sites(count):
+        for site in self.get_chunked(count).sites:
             if site.reason:
                 lines.append(
                     f"the {site.array} cannot be computed in chunks, because {site.reason}"
                 )
         return lines
 
-    def _find_sites(self, count: int) -> list[ChunkingSite]:
-        """Traces the chunked loss, and returns the distinct huge arrays that it reports."""
+    def _chunk(self, count: int) -> ChunkedLoss:
         sites: list[ChunkingSite] = []
-        chunked_loss = chunk_and_report(self._task.loss, count, sites.extend)
-        _ = self._task.replace(loss=chunked_loss).jaxpr  # Tracing fills `sites`.
-        return list(dict.fromkeys(sites))
+        loss = with_cached_traces(chunk_and_report(self._task.loss, count, sites.extend))
+        _ = self._task.replace(loss=loss).jaxpr  # Tracing fills `sites`.
+        return ChunkedLoss(loss, list(dict.fromkeys(sites)))

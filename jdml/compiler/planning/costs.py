@@ -19,7 +19,6 @@ from jdml.compiler.costs.traced.case import Remat, TracedRun
 from jdml.compiler.costs.traced.costs import TracedCostModel
 from jdml.compiler.costs.traced.unknown_memory import find_unknown_operation
 from jdml.compiler.gradient_passes.frozen import filter_trainable
-from jdml.compiler.passes import LossSettings, run_loss_passes
 from jdml.compiler.planning.chunking import FASTEST_CHUNK_COUNT, ChunkChoices
 from jdml.compiler.task import LossTask
 
@@ -78,7 +77,7 @@ class TaskCosts:
 
     def _make_model(self, num_chunks: int) -> TracedCostModel:
         task = self.task
-        loss = run_loss_passes(task.loss, LossSettings(num_chunks=num_chunks))
+        loss = task.loss if num_chunks == 1 else self.chunk_choices.get_chunked(num_chunks).loss
         run = TracedRun(
             loss,
             task.params,

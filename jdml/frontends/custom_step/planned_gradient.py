@@ -11,6 +11,7 @@ A *gradient call* is the equation in which ``jdml.value_and_grad`` records its l
 are the weights, the batch, and *shared* arrays that are neither, such as random keys.
 """
 
+import dataclasses
 import functools
 from collections.abc import Callable, Collection, Sequence
 from typing import Any
@@ -30,6 +31,7 @@ from jdml.compiler.drivers.loss import (
     get_option_settings,
 )
 from jdml.compiler.gradient_passes.accumulation.search import LossRewrite
+from jdml.compiler.loss_passes.ragged_dot.group import find_ragged_dots
 from jdml.compiler.passes import StepSettings, run_loss_passes, run_step_passes
 from jdml.compiler.step_passes.overlap.barriers import OverlapSettings
 from jdml.compiler.step_plan import StepPlan
@@ -119,6 +121,8 @@ class PlannedGradient:
         task = self.task
         settings = get_option_settings(task.options)
         settings = add_kernel_settings(settings, self.plan.attention.value, self._mesh)
+        if not any(find_ragged_dots(loss.jaxpr)):  # The pass would only trace the loss again.
+            settings = dataclasses.replace(settings, groups_matmuls=False)
         settings = add_training_settings(settings, task, self.plan)
         function = run_loss_passes(as_pure_loss(task.site, loss), settings)
         compute: Callable[..., Any] = functools.partial(self._compute_reduced, function, used)
