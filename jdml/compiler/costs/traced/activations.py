@@ -16,7 +16,7 @@ import collections
 import dataclasses
 import functools
 import math
-from collections.abc import Iterable
+from collections.abc import Hashable, Iterable
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -63,6 +63,8 @@ class ActivationMemory:
     num_micro_batches: int
     sequence_dims: SequenceDims | None
     sharded_experts: LossMixtures | None
+    # The bytes of one copy of each residual. Models that differ only in remat policies share it.
+    _residual_bytes: dict[Hashable, float] = dataclasses.field(default_factory=dict, kw_only=True)
 
     @property
     def num_batch_splits(self) -> int:
@@ -240,8 +242,14 @@ class ActivationMemory:
         return {x.dtype for x in self.graph.weights}
 
     def _count_bytes(self, residuals: Iterable[Residual]) -> float:
-        stored = filter(self._takes_memory, residuals)
-        return sum(x.copies * self._count_residual_bytes(x) for x in stored)
+        return sum(x.copies * self._get_residual_bytes(x) for x in residuals)
+
+    def _get_residual_bytes(self, residual: Residual) -> float:
+        key = residual.variable, residual.is_activation, residual.copies
+        if key not in self._residual_bytes:
+            takes_memory = self._takes_memory(residual)
+            self._residual_bytes[key] = self._count_residual_bytes(residual) if takes_memory else 0
+        return self._residual_bytes[key]
 
     def _takes_memory(self, residual: Residual) -> bool:
         array = self.graph.array_by_var.get(residual.variable)

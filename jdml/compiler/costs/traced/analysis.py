@@ -6,6 +6,7 @@ blocks and pipeline layers.
 """
 
 import contextlib
+import dataclasses
 import functools
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from typing import Any
@@ -131,7 +132,10 @@ class LossAnalysis:
         fsdp = layout.fsdp if has_scans else min(layout.fsdp, 2)
         num_batch_splits = layout.num_batch_shards * num_micro_batches
         key = blocks, num_batch_splits, fsdp, layout.expert, layout.model, layout.seq
-        if key not in self._activations:
+        if key not in self._activations and blocks is not self.blocks:  # other remat policies
+            default = self.activations(self.blocks, layout, accumulate)
+            self._activations[key] = dataclasses.replace(default, blocks=blocks)
+        elif key not in self._activations:
             dims = self.find_sequence_dims(layout.seq) if layout.seq > 1 else None
             sharding, experts = self.choose_sharding(layout.model), self.get_sharded_experts(layout)
             self._activations[key] = ActivationMemory(

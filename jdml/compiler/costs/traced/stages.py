@@ -217,8 +217,9 @@ class PipelineStepCosts(StepCosts):
         num_slots = self._ticks.slots["kept"] + self._ticks.slots.get("kept_for_w", 0)
         layers_per_segment = self._assignment.size
         factor = num_slots * layers_per_segment / self._assignment.num_layers
-        fields = (getattr(self.activations, x.name) for x in dataclasses.fields(ActivationMemory))
-        return _InFlightActivations(*fields, self.layers, factor)  # type: ignore[call-arg]
+        names = (field.name for field in dataclasses.fields(ActivationMemory))
+        fields = {name: getattr(self.activations, name) for name in names}
+        return _InFlightActivations(**fields, layers=self.layers, in_flight_factor=factor)
 
     @property
     def _ticks(self) -> PipelineTicks:
