@@ -64,15 +64,25 @@ def count_other_array_bytes(
     Totals below ``min_bytes`` are reported as 0. All processes must call this function.
     """
     attached = set(devices) & set(jax.local_devices())
-    bytes_by_device = collections.Counter[Any]()
+    own_bytes = 0
     if attached and sum(x.nbytes for x in jax.live_arrays()) >= min_bytes:
-        gc.collect()  # An unreachable model may still be kept alive by a reference cycle.
-        excluded_buffers = _get_buffer_sizes(excluded)
-        for (device, address), size in _get_buffer_sizes(jax.live_arrays()).items():
-            if device in attached and (device, address) not in excluded_buffers:
-                bytes_by_device[device] += size
-    largest_bytes = max_over_processes(max(bytes_by_device.values(), default=0))
+        own_bytes = _count_live_bytes(attached, excluded)
+    if own_bytes >= min_bytes:
+        # An unreachable model may still be kept alive by a reference cycle. Collecting is slow.
+        gc.collect()
+        own_bytes = _count_live_bytes(attached, excluded)
+    largest_bytes = max_over_processes(own_bytes)
     return largest_bytes if largest_bytes >= min_bytes else 0
+
+
+def _count_live_bytes(devices: set[Any], excluded: Sequence[Any]) -> int:
+    """Returns the bytes of all live arrays except ``excluded`` on the fullest of these devices."""
+    bytes_by_device = collections.Counter[Any]()
+    excluded_buffers = _get_buffer_sizes(excluded)
+    for (device, address), size in _get_buffer_sizes(jax.live_arrays()).items():
+        if device in devices and (device, address) not in excluded_buffers:
+            bytes_by_device[device] += size
+    return max(bytes_by_device.values(), default=0)
 
 
 def _get_buffer_sizes(arrays: Iterable[Any]) -> dict[tuple[Any, int], int]:
