@@ -105,7 +105,7 @@ class ForwardSpace(SingleStepSpace):
         if not self._obstacle and candidate not in self._traced:
             self._traced.add(candidate)
             try:
-                self.build(candidate).lower_in_all()
+                self.build(candidate).agree_on_options().lower()
             except InexactSplitError as error:
                 self._obstacle = str(error)
             except FATAL_ERRORS:

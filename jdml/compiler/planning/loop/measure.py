@@ -4,9 +4,11 @@ Each process tunes its kernels separately, and may fail alone. So the processes 
 results, and all continue with the worst.
 """
 
+import contextlib
+import dataclasses
 import math
-from collections.abc import Callable
-from typing import NamedTuple
+from collections.abc import Callable, Iterator
+from typing import NamedTuple, Self
 
 import jax
 from jax.sharding import Mesh
@@ -38,11 +40,11 @@ class Compilable(NamedTuple):
     lower: Callable[[], jax.stages.Lowered]
     xla_options: CompilerOptions | None = None
 
-    def lower_in_all(self) -> None:
-        """Lowers it without the options that any process rejects. Every process must call this."""
+    def agree_on_options(self) -> Self:
+        """Drops the options that any process rejects. Every process must call this first."""
         if self.xla_options is not None:
             self.xla_options.drop_in_all()
-        self.lower()
+        return self
 
 
 def measure(
@@ -54,28 +56,36 @@ def measure(
 ) -> tuple[Measurement, Exception | None]:
     """Returns a program's measurement, and this process's error. Every process must call this."""
     # A process that cannot trace the program must not leave the others waiting in the compiler.
-    measurement, error = _attempt(mesh, lambda: _lower(build()))
-    if measurement.failure:
-        return measurement, error
+    with _attempt(mesh) as lowering:
+        build().agree_on_options().lower()
+    if lowering.measurement.failure:
+        return lowering.measurement, lowering.error
     lower, xla_options = build()
     if xla_options is not None:
         xla_options.check_hosts(options.caller, lower)
-    return _attempt(mesh, lambda: _compile(lower, mesh, options, limit_bytes, needs_time))
+    with _attempt(mesh) as compiling:
+        compiling.measurement = _compile(lower, mesh, options, limit_bytes, needs_time)
+    return compiling.measurement, compiling.error
 
 
-def _attempt(mesh: Mesh, action: Callable[[], Measurement]) -> tuple[Measurement, Exception | None]:
+@dataclasses.dataclass
+class _Outcome:
+    measurement: Measurement
+    error: Exception | None = None
+
+
+@contextlib.contextmanager
+def _attempt(mesh: Mesh) -> Iterator[_Outcome]:
+    """Records the block's error as a failure, and then takes the worst outcome of all processes."""
+    outcome = _Outcome(Measurement())
     try:
-        measurement = action()
+        yield outcome
     except FATAL_ERRORS:
         raise
     except Exception as error:
-        return _agree(mesh, Measurement(failure=summarize_error(error))), error
-    return _agree(mesh, measurement), None
-
-
-def _lower(program: Compilable) -> Measurement:
-    program.lower_in_all()
-    return Measurement()
+        outcome.measurement = Measurement(failure=summarize_error(error))
+        outcome.error = error
+    outcome.measurement = _agree(mesh, outcome.measurement)
 
 
 def _compile(

@@ -70,7 +70,7 @@ def test_a_custom_derivative_may_close_over_the_batch():
 
 
 @pytest.mark.slow
-def test_the_loss_lies_at_most_30_frames_below_step():
+def test_the_loss_lies_at_most_26_frames_below_step():
     depths = []
 
     def loss_fn(model, x):
@@ -81,10 +81,12 @@ def test_the_loss_lies_at_most_30_frames_below_step():
     own_rule = jax.custom_jvp(lambda x: x)
     own_rule.defjvps(lambda g, *_: g)
     trainer = trainer_of(linear, loss_fn, **FSDP)
+    depths.clear()  # The constructor has called the loss.
     trainer.step(X)
-    trainer.step(X[:4])
-    _, *below_step = depths  # the first call is that of the constructor
-    assert max(below_step) <= 1 + 30  # Half of them are the planner's, which traces every step.
+    # Besides step itself, 13 frames build the step, and the others plan it.
+    assert max(depths) <= 1 + 21
+    trainer.step(X[:4])  # Only the running step finds out that a shape is new.
+    assert max(depths) <= 1 + 26
 
 
 @pytest.mark.slow
