@@ -86,8 +86,9 @@ class TracedCostModel:
     def get_run(self, layout: Layout, usable_bytes: float, count: int | None = None) -> TracedRun:
         """Returns the run for this memory per chip, with ``count`` micro-batches if given."""
         count = count or self.base_run.accumulate
-        is_users_count = count == self.base_run.accumulate
-        split = _IDEAL_SPLIT if is_users_count else self._get_typical_split(layout)
+        # A layout may leave too few examples to split. The run's `refusal` then says so.
+        is_added = count != self.base_run.accumulate and self._list_candidate_counts(layout)
+        split = self._get_typical_split(layout) if is_added else _IDEAL_SPLIT
         return self._get_run_for_split(split, layout, usable_bytes, count)
 
     def find_best_accumulation(
