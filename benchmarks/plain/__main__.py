@@ -83,9 +83,9 @@ def lower_with_jdml(model: Model, way: Way, **options: Any) -> jax.stages.Lowere
     return step.lower(get_state(model), model.batch)
 
 
-def measure(lowered: jax.stages.Lowered) -> Figures:
+def measure(lowered: jax.stages.Lowered, num_gpus: int = NUM_GPUS) -> Figures:
     compiled = lowered.compile()
-    time = estimate_step_time(compiled.as_text(), f"h100:{NUM_GPUS}")
+    time = estimate_step_time(compiled.as_text(), f"h100:{num_gpus}")
     return Figures(1e3 * time.seconds, peak_bytes(compiled) / 1e9, time.bytes_within_nodes / 1e9)
 
 

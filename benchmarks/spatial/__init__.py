@@ -1,0 +1,1 @@
+"""Large examples, sharded along a spatial dim by jdml and by hand."""

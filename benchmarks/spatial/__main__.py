@@ -75,7 +75,7 @@ def compare(program: Program, ways: tuple[Way, ...], plans: bool) -> Iterator[tu
     def format_figures(figures: Figures) -> list[str]:
         return [f"{figure:,.2f}" for figure in figures]
 
-    yield "one GPU", *format_figures(measure(lower_by_hand(program, dim=1, num_gpus=1)))
+    yield "one GPU", *format_figures(measure(lower_by_hand(program, dim=1, num_gpus=1), num_gpus=1))
     rank = max(x.ndim for x in jax.tree.leaves(program.batch))
     by_hand = {dim: measure(lower_by_hand(program, dim)) for dim in range(1, rank - 1)}
     for dim, figures in by_hand.items():

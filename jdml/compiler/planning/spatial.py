@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from jax.sharding import Mesh
 from jax.sharding import PartitionSpec as P
 
-from jdml.compiler.analysis.graph import DataflowGraph, GraphArray
+from jdml.compiler.analysis.graph import DataflowGraph, GraphArray, GraphNode
 from jdml.compiler.gradient_passes.auto_sharding.placement import ArrayPlacement
 from jdml.compiler.gradient_passes.auto_sharding.spatial_dims import SpatialDims
 from jdml.compiler.gradient_passes.auto_sharding.spatial_exchanges import (
@@ -16,13 +16,6 @@ from jdml.compiler.gradient_passes.auto_sharding.spatial_exchanges import (
 from jdml.runtime.wording import format_bytes
 from jdml.sharding.mesh import SEQ, get_batch_axes
 from jdml.tracing.primitives import OpKind
-
-_OPERATIONS = {
-    OpKind.CONVOLUTION: "convolution",
-    OpKind.WINDOW: "pooling",
-    OpKind.MATMUL: "matmul",
-    OpKind.GATHER: "lookup",
-}
 
 
 def describe_rows(graph: DataflowGraph, weight_specs: Sequence[P], mesh: Mesh) -> list[str]:
@@ -69,10 +62,17 @@ def _describe_dim(rows: SpatialDims, array: GraphArray) -> str:
 
 def _describe_reason(rows: SpatialDims, exchange: RowExchange) -> str:
     node = exchange.node
-    name = "scan" if node.name == "row" else _OPERATIONS.get(node.kind, node.name)
-    operation = f"the {name} at {node.line}"
+    if exchange.reason:
+        return f"the rows are gathered at {node.line}, for {exchange.reason}"
+    operation = f"the {_name_operation(rows, node)} at {node.line} needs all rows"
     if exchange.kind == "all-to-all":
-        return f"{operation} needs all rows, so all-to-alls shard another dim for it"
-    if node.kind in (OpKind.CONVOLUTION, OpKind.WINDOW):
-        return f"{operation} leaves fewer rows than devices, so its input is gathered"
-    return f"{operation} needs all rows, so its input is gathered"
+        return f"{operation}, so all-to-alls shard another dim for it"
+    return f"{operation}, so its input is gathered"
+
+
+def _name_operation(rows: SpatialDims, node: GraphNode) -> str:
+    if rows.find_resampled_dims(node):
+        return "resampling"
+    if node.name == "row":  # the graph's node for one iteration's slice
+        return "scan"
+    return {OpKind.MATMUL: "matmul", OpKind.GATHER: "indexing"}.get(node.kind, node.name)

@@ -25,6 +25,7 @@ from tests.frontends.rows.networks import (
     with_optimizer,
 )
 from tests.support.sharded import assert_split
+from tests.support.two_processes import launch
 
 MESH = {"data": 2, "seq": 4}
 SGD = optax.sgd(0.5)
@@ -34,7 +35,9 @@ NEEDS_ALL_ROWS = {
     "channels first": "the reshape at .* all-to-alls",
     "attention": "the matmul at .* is gathered",
     "spectral": "the fft at .* all-to-alls",
-    "few rows": "the convolution at .* leaves fewer rows than devices",
+    "few rows": "the rows are gathered at .* leaves fewer rows than devices",
+    "nearest": "the resampling at .* all-to-alls",
+    "linear": "the resampling at .* all-to-alls",
 }
 
 
@@ -184,6 +187,32 @@ def test_a_run_with_workers_and_without_sharded_rows_keeps_its_mesh(tmp_path):
     assert resumed.mesh.shape["seq"] == 4
     resumed.fit([images], tmp_path, 2, plot=False)
     assert resumed.mesh.shape == first.mesh.shape
+
+
+TWO_PROCESSES = """
+import jax
+jax.config.update("jax_num_cpu_devices", 2)
+import jdml, numpy as np
+from tests.frontends.rows import test_rows as rows
+
+me = jdml.initialize().process_id
+create, images = rows.make_network("uneven")
+with jax.default_device(jax.local_devices()[0]):
+    _, expected = rows.train_on_one_device(create, images)
+for way in ("trainer", "jit"):
+    # A process has its own example, whose rows it shards, or it has some rows of both.
+    for mesh in ({"data": 2, "seq": 2}, {"seq": 4}):
+        _, losses, _, _ = rows.train(way, create, images[me : me + 1], mesh=mesh)
+        np.testing.assert_allclose(losses, expected, rtol=1e-5)
+print("the losses agree")
+"""
+
+
+@pytest.mark.slow
+def test_two_processes_shard_the_rows(tmp_path):
+    script = tmp_path / "rows.py"
+    script.write_text(TWO_PROCESSES)
+    assert launch(script, tmp_path).count("the losses agree") == 2
 
 
 @pytest.mark.parametrize(("batch_size", "sizes"), [(1, {"seq": 8}), (2, MESH), (8, {"data": 8})])

@@ -24,7 +24,8 @@ Reading order:
    ``expert_copies``: the rewrite for a layout with more devices than experts.
    ``model_gathers``: the operations that run on arrays gathered over the model axes.
    ``own_rows``: the lookups that need no constraints.
-5. ``sequence_dims`` and ``sequence``: the extension to context parallelism. ``residual_stream`` and
+5. ``sequence_dims`` and ``sequence``: the extension to context parallelism. ``spatial_dims``,
+   ``spatial_exchanges`` and ``spatial`` extend that to the rows of images. ``residual_stream`` and
    ``sequence_parallel``: the extension that shards activations between tensor-parallel matmuls.
 6. ``weight_sharding``: the choice of weight specs over the ``model``, ``fsdp`` and ``expert`` axes.
 7. ``traffic``, ``shared_buffers`` and ``unused_axes``: diagnostics for wasted communication, memory

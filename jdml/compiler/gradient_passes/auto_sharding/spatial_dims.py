@@ -182,7 +182,7 @@ class SpatialDims(SequenceDims):
         image, kernel = node.operands
         image_order, kernel_order, result_order = node.params["dimension_numbers"]
         other, other_order = node.results[0], result_order
-        if is_kernel_gradient(self.graph, node):
+        if _is_kernel_gradient(self.graph, node):
             other, other_order = kernel, kernel_order
         for i, j in zip(image_order[2:], other_order[2:], strict=True):
             self._mark_together((image.dims[i], other.dims[j]))
@@ -206,7 +206,7 @@ class SpatialDims(SequenceDims):
                     self._mark(dim, outer=rows_start // start)
 
 
-def is_kernel_gradient(graph: DataflowGraph, convolution: GraphNode) -> bool:
+def _is_kernel_gradient(graph: DataflowGraph, convolution: GraphNode) -> bool:
     """Checks whether a convolution's second operand is an image, and its result a window."""
     kernel, result = convolution.operands[1], convolution.results[0]
     _, kernel_order, result_order = convolution.params["dimension_numbers"]
@@ -225,4 +225,4 @@ def get_indexed_dims(node: GraphNode) -> tuple[int, ...]:
 def _list_convolutions(graph: DataflowGraph) -> list[GraphNode]:
     """Returns the convolutions that compute an image, or its gradient."""
     nodes = (node for node in graph.nodes if node.kind is OpKind.CONVOLUTION)
-    return [node for node in nodes if not is_kernel_gradient(graph, node)]
+    return [node for node in nodes if not _is_kernel_gradient(graph, node)]

@@ -24,8 +24,9 @@ from jdml.compiler.analysis.graph_rules import get_mixed_dims
 from jdml.compiler.gradient_passes.auto_sharding.spatial_dims import (
     SpatialDims,
     get_indexed_dims,
-    is_kernel_gradient,
 )
+from jdml.compiler.gradient_passes.xla_workarounds.contractions import describe_convolution
+from jdml.compiler.gradient_passes.xla_workarounds.windows import find_gather_reason
 from jdml.tracing.primitives import OpKind, get_op_kind
 
 _SHIFTS = ("concatenate", "pad", "slice", "split")
@@ -38,6 +39,7 @@ class RowExchange(NamedTuple):
     Attributes:
       factor: The bytes that a device sends in one run, as a multiple of its shard of ``array``.
       spare_group: For an all-to-all, the dimension group that is sharded while the operation runs.
+      reason: For a gather in place of halos, a phrase that names the operation and its obstacle.
     """
 
     kind: Literal["halo", "sum", "all-to-all", "gather"]
@@ -45,6 +47,7 @@ class RowExchange(NamedTuple):
     array: GraphArray
     factor: float
     spare_group: DimId | None = None
+    reason: str = ""
 
     @property
     def repeats(self) -> int:
@@ -153,44 +156,48 @@ def _list_local_exchanges(rows: SpatialDims, node: GraphNode) -> Iterator[RowExc
     if not sharded or not node.results:
         return
     result = node.results[0]
-    num_shards = rows.axis_size
-    if node.kind in (OpKind.CONVOLUTION, OpKind.WINDOW) or node.name in _SHIFTS:
-        image = max(sharded, key=lambda array: array.size)
-        if node.kind is OpKind.CONVOLUTION and node.operands[0] in sharded:
-            image = node.operands[0]
-        position = rows.find_dims(image)[0]
-        rows_per_shard = math.ceil(image.shape[position] / num_shards)
-        has_too_few_rows = rows.find_row_dims(result) and not rows.find_dims(result)
-        if has_too_few_rows and node.name not in _SHIFTS:
-            yield RowExchange("gather", node, image, num_shards - 1)
-        elif halo := _count_halo_rows(rows, node, image, position):
-            yield RowExchange("halo", node, image, min(halo / rows_per_shard, num_shards - 1))
+    if node.kind is OpKind.CONVOLUTION:
+        yield from _list_halos(rows, node, sharded[0])
+    elif node.kind is OpKind.WINDOW or node.name in _SHIFTS:
+        yield from _list_halos(rows, node, max(sharded, key=lambda array: array.size))
     elif node.kind is OpKind.MATMUL and any(len(rows.find_dims(x)) > 1 for x in (*sharded, result)):
         # Unfused attention: the scores stay sharded by query, so the keys or values are gathered.
         if keys := [array for array in sharded if len(rows.find_dims(array)) == 1]:
-            yield RowExchange("gather", node, keys[-1], num_shards - 1)
+            yield RowExchange("gather", node, keys[-1], rows.axis_size - 1)
     elif node.kind in (OpKind.REDUCTION, OpKind.MATMUL) and not rows.find_dims(result):
-        yield RowExchange("sum", node, result, 2 * (1 - 1 / num_shards))
+        yield RowExchange("sum", node, result, 2 * (1 - 1 / rows.axis_size))
 
 
-def _count_halo_rows(rows: SpatialDims, node: GraphNode, image: GraphArray, position: int) -> int:
+def _list_halos(rows: SpatialDims, node: GraphNode, image: GraphArray) -> Iterator[RowExchange]:
+    """Yields the halos of a window or a shift, or the gather that replaces them."""
+    num_shards = rows.axis_size
+    position = rows.find_dims(image)[0]
+    result = node.results[0]
+    reason = find_gather_reason(node.equations[-1], position, num_shards)
+    has_too_few_rows = rows.find_row_dims(result) and not rows.find_dims(result)
+    if node.kind is OpKind.CONVOLUTION and has_too_few_rows:
+        reason = "a convolution that leaves fewer rows than devices"
+    if reason:
+        yield RowExchange("gather", node, image, num_shards - 1, reason=reason)
+        return
+    shard_size = math.ceil(image.shape[position] / num_shards)
+    if halo := _count_halo_rows(rows, node, image, shard_size):
+        yield RowExchange("halo", node, image, min(halo / shard_size, num_shards - 1))
+
+
+def _count_halo_rows(rows: SpatialDims, node: GraphNode, image: GraphArray, shard_size: int) -> int:
     """Returns the number of rows that a device reads from its neighbors' shards of ``image``."""
-    params = node.params
+    position = rows.find_dims(image)[0]
     if node.name in _SHIFTS:  # The boundaries between the shards move by up to this many rows.
-        arrays = filter(rows.find_dims, node.results)
-        shifts = (abs(array.shape[position] - image.shape[position]) for array in arrays)
-        return max(shifts, default=0)
+        results = filter(rows.find_dims, node.results)
+        return max((abs(x.shape[position] - image.shape[position]) for x in results), default=0)
     if node.kind is OpKind.WINDOW:
-        overlap = params["window_dimensions"][position] - params["window_strides"][position]
-        return max(overlap, 0)
-    image_order, kernel_order, result_order = params["dimension_numbers"]
-    index = image_order.index(position)
-    if index < 2:  # The rows are part of the convolution's batch or channels.
+        window, stride = (node.params[x][position] for x in ("window_dimensions", "window_strides"))
+        return max(window - stride, 0)
+    _, _, *spatial_positions = node.params["dimension_numbers"].lhs_spec
+    # The rows can also be merged into the convolution's batch, or be those of its kernel.
+    if position not in spatial_positions or image is not node.operands[0]:
         return 0
-    window = node.operands[1].shape[kernel_order[index]]
-    dilation, stride = params["rhs_dilation"][index - 2], params["window_strides"][index - 2]
-    if is_kernel_gradient(rows.graph, node):  # It swaps the roles of the window and the result.
-        window = node.results[0].shape[result_order[index]]
-        dilation, stride = stride, dilation
-    overlap = (window - 1) * dilation + 1 - stride
-    return max(overlap, 0) // params["lhs_dilation"][index - 2]
+    windowed = describe_convolution(node).spatial_dims[spatial_positions.index(position)]
+    ranges = windowed.find_row_ranges(rows.axis_size)
+    return sum(ranges.count_halo_rows(shard_size, rows.axis_size))
