@@ -75,26 +75,30 @@ def choose_sequence(
     fused = run_loss_passes(task.loss, LossSettings(device=device, min_attention_length=0))
     graph = trace_loss(fused, task.params, task.batch, **task.loss_keywords)
     dims = SequenceDims(graph, num_shards)
-    length = dims.max_length  # 0 if the loss has no fused attention
     kept = explain_traced_attention(task.jaxpr, task.params, min_length=0, device=device).kept
     placement = ArrayPlacement(graph, jax.tree.leaves(specs), mesh.shape, get_batch_axes(mesh))
     overheads = _describe_kernel_overheads(dims, placement, task.accumulate)
-    row_lines: tuple[str, ...] = ()
     # A vision transformer has a convolution too, but its attention decides.
-    if is_convolutional(graph) or not (length or kept):
-        row_lines = _describe_rows(task, mesh, specs, fused_loss)
-        # Without fused attention, the queries can be sharded instead of too few heads.
-        if row_lines and (overheads or not is_sequence_model(dims)):
-            unfused_lines = row_lines
-            if fusion.report.has_slow_tiles:  # The planner's loop may choose to store the scores.
-                unfused = apply_attention_fusion(task, fusion._replace(stores_scores=True), device)
-                unfused_lines = _describe_rows(task, mesh, specs, unfused)
-            return ShardedRows("rows", chosen_by, effects=row_lines, unfused_effects=unfused_lines)
-        if is_convolutional(graph) and not length:
+    has_rows = is_convolutional(graph) or not (dims.max_length or kept)
+    # Beside sharded rows, attention with too few heads can stay unfused, and shard its queries.
+    if has_rows and (overheads or not is_sequence_model(dims)):
+        if rows := _choose_rows(task, mesh, specs, fusion, fused_loss):
+            return rows
+        if is_convolutional(graph) and not dims.max_length:
             reason = f"no convolution has {num_shards} rows; {_USE_OTHER_AXES}"
             raise_sequence_error(task, mesh, reason)
-    if not length or dims.find_unfused_attention():
+    if not dims.max_length or dims.find_unfused_attention():
         raise_sequence_error(task, mesh, _describe_unshardable_attention(dims, kept))
+    length = _find_divisible_length(task, mesh, dims)
+    summary = f"{SEQ!r} splits the {length:,} positions, {length // num_shards:,} for each device"
+    row_lines = describe_rows(graph, jax.tree.leaves(specs), mesh) if has_rows else []
+    return Decision("sequence", chosen_by, effects=(summary, *row_lines, *overheads))
+
+
+def _find_divisible_length(task: LossTask, mesh: Mesh, dims: SequenceDims) -> int:
+    """Returns the length of the longest attention that ``seq`` divides, or raises an error."""
+    length = dims.max_length
+    num_shards = dims.axis_size
     if length % num_shards:
         # Fused attention pads other lengths, so the axis need only divide one attention's length.
         lengths = (output.shape[-2] for output in dims.kernels)
@@ -107,19 +111,31 @@ def choose_sequence(
             f"it does not divide the length {length:,} of the attention at "
             f"{dims.max_length_line}; use {padded_length:,}",
         )
-    summary = f"{SEQ!r} splits the {length:,} positions, {length // num_shards:,} for each device"
-    return Decision("sequence", chosen_by, effects=(summary, *row_lines, *overheads))
+    return length
 
 
-def _describe_rows(task: LossTask, mesh: Mesh, specs: PyTree, loss: PureLoss) -> tuple[str, ...]:
-    """Returns the messages on the sharded rows of a loss; none if no array has enough rows."""
-    graph = get_loss_analysis(loss, task.params, task.batch, **task.loss_keywords).graph
+def _choose_rows(
+    task: LossTask, mesh: Mesh, specs: PyTree, fusion: FusedAttention, fused_loss: PureLoss
+) -> ShardedRows | None:
+    """Returns the decision to shard a spatial dim, or None if no array has enough rows."""
     weight_specs = jax.tree.leaves(specs)
-    if not (lines := describe_rows(graph, weight_specs, mesh)):
-        return ()
-    placement = ArrayPlacement(graph, weight_specs, mesh.shape, get_batch_axes(mesh))
-    rows = SpatialDims(graph, mesh.shape[SEQ])
-    return *lines, *_describe_kernel_overheads(rows, placement, task.accumulate)
+
+    def describe(loss: PureLoss) -> tuple[str, ...]:
+        graph = get_loss_analysis(loss, task.params, task.batch, **task.loss_keywords).graph
+        if not (lines := describe_rows(graph, weight_specs, mesh)):
+            return ()
+        placement = ArrayPlacement(graph, weight_specs, mesh.shape, get_batch_axes(mesh))
+        rows = SpatialDims(graph, mesh.shape[SEQ])
+        return *lines, *_describe_kernel_overheads(rows, placement, task.accumulate)
+
+    if not (effects := describe(fused_loss)):
+        return None
+    unfused_effects = effects
+    if fusion.report.has_slow_tiles:  # The planner's loop may choose to store the scores.
+        unfused = fusion._replace(stores_scores=True)
+        unfused_effects = describe(apply_attention_fusion(task, unfused, first_device(mesh)))
+    chosen_by = get_decision_source(not task.options.plans_mesh)
+    return ShardedRows("rows", chosen_by, effects=effects, unfused_effects=unfused_effects)
 
 
 class UnshardableSequenceError(ValueError):
