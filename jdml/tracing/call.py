@@ -7,16 +7,14 @@ constant results static, so a pass can rewrite the jaxpr and still return the or
     result = traced.rebuild(jaxpr_as_fun(traced.jaxpr)(*traced.inputs))
 """
 
-from collections.abc import Callable, Hashable, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 import jax
-import jax.numpy as jnp
 from jax.extend.core import ClosedJaxpr
 
 from jdml._internals.debugging import report_as
 from jdml._typing import PyTree
-from jdml.tracing.interpret import evaluate
 
 
 class TracedCall(NamedTuple):
@@ -74,24 +72,6 @@ def trace_call(
         report_as(flat, *reported_as)
     jaxpr = jax.make_jaxpr(flat, axis_env=[(name, 1) for name in axis_names])(*inputs)
     return TracedCall(jaxpr, inputs, is_input, rebuild)
-
-
-def with_cached_traces(function: Callable[..., PyTree]) -> Callable[..., PyTree]:
-    """Returns a function of arrays that traces ``function`` once per type, and then replays that.
-
-    Unlike ``jax.jit``, it leaves no call in the caller's jaxpr, and ignores JAX's contexts.
-    """
-    traces: dict[Hashable, TracedCall] = {}
-
-    def replay(*arguments: PyTree) -> PyTree:
-        leaves, structure = jax.tree.flatten(arguments)
-        key = structure, *map(jax.typeof, leaves)
-        traced = traces.get(key) or trace_call(function, *arguments, trace_all_leaves=True)
-        traces[key] = traced._replace(inputs=[])  # They are the caller's tracers.
-        # A jaxpr returns its literals as Python numbers.
-        return traced.rebuild(list(map(jnp.asarray, evaluate(traced.jaxpr, leaves))))
-
-    return replay
 
 
 def replace_leaves(

@@ -20,6 +20,7 @@ from jax.extend.core import ClosedJaxpr, JaxprEqn
 from jdml._internals.equations import is_jaxs_own_derivative
 from jdml._internals.tracing import is_only_staged, tracing_context
 from jdml._typing import PyTree
+from jdml.tracing.call import TracedCall, trace_call
 from jdml.tracing.custom_derivatives import trace_custom_derivative
 from jdml.tracing.interpret import evaluate
 from jdml.tracing.primitives import CUSTOM_DERIVATIVES, get_primitive_name
@@ -121,6 +122,25 @@ class CachedTrace:
         return not any(
             has_user_derivative(x) or has_mesh_in_types(x) for x in walk_equations(self.jaxpr)
         )
+
+
+def with_cached_traces(function: Callable[..., PyTree]) -> Callable[..., PyTree]:
+    """Returns a function of arrays that traces ``function`` once per type, and then replays that.
+
+    Unlike :class:`CachedTrace`, it checks neither JAX's context nor custom derivatives. So it suits
+    a function that replays a jaxpr anyway, such as a rewritten loss.
+    """
+    traces: dict[Hashable, TracedCall] = {}
+
+    def replay(*arguments: PyTree) -> PyTree:
+        leaves, structure = jax.tree.flatten(arguments)
+        key = structure, *map(jax.typeof, leaves)
+        traced = traces.get(key) or trace_call(function, *arguments, trace_all_leaves=True)
+        traces[key] = traced._replace(inputs=[])  # They are the caller's tracers.
+        # A jaxpr returns its literals as Python numbers.
+        return traced.rebuild(list(map(jnp.asarray, evaluate(traced.jaxpr, leaves))))
+
+    return replay
 
 
 def digest_custom_derivatives(jaxpr: ClosedJaxpr) -> list[str]:

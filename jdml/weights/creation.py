@@ -90,7 +90,7 @@ def create_repeated_arrays(
     groups = _group_initializers(whole, keys | given.keys(), shardings)
     if any(keys.intersection(group[0].inputs) for group in groups):
         run_equations(key_equations, values)
-    arrays = {}
+    arrays: dict[Any, jax.Array] = {}
     for group in groups:
         arrays |= _create_group(group, values, shardings, compiler_options)
 

@@ -7,8 +7,7 @@ import pytest
 from jax.ad_checkpoint import checkpoint_name
 
 from jdml.sharding import Rules, make_mesh, use_rules
-from jdml.tracing.call import with_cached_traces
-from jdml.tracing.trace_cache import CachedTrace
+from jdml.tracing.trace_cache import CachedTrace, with_cached_traces
 from jdml.tracing.walk import get_name_stack, source_line, walk_equations
 
 X = np.linspace(-1, 1, 8, dtype=np.float32)

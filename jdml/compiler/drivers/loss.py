@@ -21,8 +21,8 @@ from jdml.compiler.pipeline.pipeline import Pipeline
 from jdml.compiler.step_plan import FusedAttention, StepPlan
 from jdml.compiler.task import LossTask, PureLoss
 from jdml.sharding.platforms import first_device
-from jdml.tracing.call import with_cached_traces
 from jdml.tracing.shared_segments import is_worth_sharing
+from jdml.tracing.trace_cache import with_cached_traces
 
 
 def get_option_settings(options: PlanOptions) -> LossSettings:

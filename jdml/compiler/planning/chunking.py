@@ -12,7 +12,7 @@ from typing import NamedTuple
 from jdml.compiler.gradient_passes.auto_sharding.partitioning import MIN_HOISTED_ITERATIONS
 from jdml.compiler.loss_passes.chunking.transform import ChunkingSite, chunk_and_report
 from jdml.compiler.task import LossTask, PureLoss
-from jdml.tracing.call import with_cached_traces
+from jdml.tracing.trace_cache import with_cached_traces
 
 CHUNK_COUNTS = (4, 16, 64, 256)
 """The numbers of chunks to try for the largest array. Each costs one trace of the loss."""
