@@ -4,7 +4,7 @@
     .venv-3.13-gpu/bin/python -m benchmarks.scaling --rows tensor-trainer tensor-hand
 
 All figures are per GPU and step, and are read from the compiled program. The time is that of
-``jdml.plan.estimate_step_time``. A row compiles for about a minute, so ``results.json`` keeps the
+``jdml.plan.estimate_step_time``. A row compiles for up to a minute, so ``results.json`` keeps the
 last results, and only the named rows are compiled again.
 
 All steps use cuBLAS. Triton's matmuls absorb casts, yet would be priced at cuBLAS's speed, which

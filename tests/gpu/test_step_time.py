@@ -1,5 +1,7 @@
 """The estimated step time reads the library calls that XLA's GPU compiler really emits."""
 
+from pathlib import Path
+
 import jax
 import jax.numpy as jnp
 import optax
@@ -8,6 +10,8 @@ from rich.console import Console
 
 import jdml
 from benchmarks.memory.models import Llama, LlamaShape, cross_entropy
+from benchmarks.published.__main__ import compile_run
+from benchmarks.published.runs import RUNS
 from jdml.compiler.costs.schedule.estimate import estimate_step_time
 from jdml.sharding import gpu_devices, make_mesh
 from jdml.sharding.programs.gpus import FAST_COMPILE_OPTIONS
@@ -68,3 +72,12 @@ def test_explain_names_unfused_attention():
     (loss,) = (line for line in trainer.explain().lines if line.startswith("the largest loss"))
     assert "the unfused attention at" in loss
     assert loss.endswith("leave out fuse_attention=False")
+
+
+def test_the_guide_shows_the_current_estimate_of_a_published_run():
+    run = RUNS["llama2-70b"]
+    guide = (Path(__file__).parents[2] / "docs/clusters/gpus.md").read_text("utf-8")
+    _, cells_after_published = guide.split(f"| {run.milliseconds:,} |")
+    shown = float(cells_after_published.split("|")[0].replace(",", ""))
+    # Another version of XLA may schedule a little differently. Contention alone is 2.4% of it.
+    assert 1e3 * estimate_step_time(compile_run(run)).seconds == pytest.approx(shown, rel=0.01)
