@@ -168,9 +168,19 @@ class _MeshSearch:
         # A codec for FSDP rounds each shard of a weight, so other axes would change its result.
         if layout.num_batch_shards == layout.num_chips or task.options.fsdp_codec is not None:
             return result
-        if task.prefers_data_parallelism or task.loss_per_worker:  # The workers stay as many.
-            return self._search(lambda other: other.data == layout.data)
-        return self._search(lambda other: other.sizes == layout.sizes or run.shards_rows(other))
+        keeps_workers = task.prefers_data_parallelism or task.loss_per_worker
+
+        def is_rival(other: Layout) -> bool:
+            if keeps_workers and other.data != layout.data:
+                return False
+            return other.sizes == layout.sizes or run.shards_rows(other)
+
+        with_rows = self._search(is_rival)
+        if with_rows.best is None:
+            return result
+        # That search discards the first result if it has more FLOPs, however fast it is.
+        is_slower = self._costs.model.knows_speed and with_rows.best.seconds > result.best.seconds
+        return result if is_slower else with_rows
 
     def _search(self, is_candidate: Callable[[Layout], bool]) -> MeshResult:
         preference = MeshPreference(self.goal, factors.TIME_TOLERANCE, factors.MAX_FLOPS_RATIO)

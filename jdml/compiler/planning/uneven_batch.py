@@ -13,8 +13,9 @@ import jax
 from jax.sharding import Mesh
 
 from jdml.compiler.analysis.graph import DataflowGraph, MatmulOp
+from jdml.compiler.costs.exchange import Transfer, all_reduce_bytes
 from jdml.compiler.costs.layout import Layout
-from jdml.compiler.costs.roofline import Prediction
+from jdml.compiler.costs.roofline import Prediction, roofline
 from jdml.compiler.planning.costs import TaskCosts
 from jdml.compiler.step_plan import Decision
 from jdml.compiler.task import LossTask
@@ -55,6 +56,12 @@ def find_faster_replicas(
         memory_seconds=bytes_share * alone.memory_seconds,
         memory=dataclasses.replace(memory, activations=int(bytes_share * memory.activations)),
     )
+    # Convolutions pad a batch that the devices do not divide, and then sum their gradients.
+    if run.may_shard_rows:
+        sent_bytes = all_reduce_bytes(num_devices, memory.gradients)
+        gradients = (Transfer("gradients", "data", sent_bytes),)
+        exchange = roofline(costs.model.base_run.topology, layout, 0, 0, gradients, memory)
+        replicas = dataclasses.replace(replicas, exposed_seconds=exchange.seconds)
     if not replicas.fits:
         return None
     if planned is None:

@@ -53,11 +53,16 @@ def is_convolutional(graph: DataflowGraph) -> bool:
 
 
 def is_sequence_model(sequence: SequenceDims) -> bool:
-    """Checks whether attention's sequence can be sharded, and runs through all convolutions."""
+    """Checks whether attention's sequence can be sharded, and is a dim of all convolutions.
+
+    This holds for a Conformer. In a U-Net, the sequence is a flattened image, and so is longer.
+    """
     length = sequence.max_length
     if not length or length % sequence.axis_size or sequence.find_unfused_attention():
         return False
-    return all(sequence.find_dims(node.results[0]) for node in _list_convolutions(sequence.graph))
+    results = [node.results[0] for node in _list_convolutions(sequence.graph)]
+    lengths = (result.shape[i] for result in results for i in sequence.find_dims(result))
+    return all(map(sequence.find_dims, results)) and length <= max(lengths, default=length)
 
 
 class SpatialDims(SequenceDims):
