@@ -1,7 +1,8 @@
-"""Adds an equation to the current trace without binding it, if an equal one has been bound there.
+"""Adds an equation to the current trace without binding it, if its result types are known.
 
 Each pass evaluates the model's jaxpr under a new trace. ``Primitive.bind`` checks its operands and
-infers its result types, which for equal layers gives the same answers every time.
+infers its result types. They are known if the operands have kept their types, or if an equal
+equation has been bound in that trace.
 """
 
 import weakref
@@ -22,6 +23,34 @@ def is_staging() -> bool:
     from jax._src import core
 
     return type(core.trace_ctx.trace).__name__ == "DynamicJaxprTrace"
+
+
+def make_copier() -> Callable[[JaxprEqn, Sequence[Any]], list[Any] | None]:
+    """Returns a function that copies an equation without effects into the current trace.
+
+    It returns the results, or None if an operand's type or the context differs from the equation's.
+    """
+    from jax._src import core
+
+    trace: Any = core.trace_ctx.trace
+    context = core.current_jaxpr_eqn_context()
+    outer_scopes = source_info_util.current_name_stack()
+
+    def copy(equation: JaxprEqn, operands: Sequence[Any]) -> list[Any] | None:
+        if equation.ctx is not context or not _are_staged(trace, equation, operands):
+            return None
+        types = [x.aval for x in equation.invars]
+        for operand, aval in zip(operands, types, strict=True):
+            if type(operand) is DynamicJaxprTracer and operand.aval is not aval:
+                return None
+        # JAX lowers its high-level types only in a jaxpr with this flag, which `bind` would set.
+        trace.frame.is_high |= equation.primitive.is_high(*types, **equation.params)
+        result_types = [x.aval for x in equation.outvars]
+        return _emit(
+            trace, equation, operands, equation.params, result_types, context, outer_scopes
+        )
+
+    return copy
 
 
 def stage_or_bind(
@@ -47,13 +76,25 @@ def stage_or_bind(
             known[key] = [x.aval for x in results], emitted.ctx
         return results
     types, context = outcome
-    source = equation.source_info
     outer_scopes = source_info_util.current_name_stack()
+    return _emit(trace, equation, operands, used_params, types, context, outer_scopes)
+
+
+def _emit(
+    trace: Any,
+    equation: JaxprEqn,
+    operands: Sequence[Any],
+    params: dict[str, Any],
+    result_types: Sequence[Any],
+    context: Any,
+    outer_scopes: Any,
+) -> list[Any]:
+    source = equation.source_info
     if outer_scopes.stack:
         source = source.replace(name_stack=outer_scopes + source.name_stack)
     tracers = [x if type(x) is DynamicJaxprTracer else _stage(trace, x, source) for x in operands]
     return trace.emit_eqn(
-        tracers, types, equation.primitive, used_params, no_effects, source, context
+        tracers, result_types, equation.primitive, params, no_effects, source, context
     )
 
 

@@ -19,8 +19,9 @@ import jax
 from jax.extend import source_info_util
 from jax.extend.core import JaxprEqn, Literal
 
-from jdml._internals.staging import is_staging, stage_or_bind
+from jdml._internals.staging import is_staging, make_copier, stage_or_bind
 from jdml.tracing.primitives import (
+    CUSTOM_DERIVATIVES,
     PRIMITIVE_KINDS,
     OpKind,
     get_equation_params,
@@ -71,7 +72,7 @@ def bind(
 
     The source line and named scopes are preserved. ``params`` replaces the equation's parameters.
     """
-    if is_pure_operation(equation) and equation.source_info.traceback:
+    if _can_skip_bind(equation):
         return stage_or_bind(equation, operands, params, _bind_primitive)
     return _bind_primitive(equation, operands, params)
 
@@ -79,6 +80,18 @@ def bind(
 def is_pure_operation(equation: JaxprEqn) -> bool:
     """Checks for a known operation on arrays, or a ``jit``, without effects or named axes."""
     return equation.primitive.name in _ARRAY_PRIMITIVES and not equation.effects
+
+
+def _can_skip_bind(equation: JaxprEqn) -> bool:
+    # An equation without a traceback gets that of its caller from ``bind``.
+    return is_pure_operation(equation) and equation.source_info.traceback is not None
+
+
+def _can_copy(equation: JaxprEqn) -> bool:
+    # Binding these calls would only trace their bodies again.
+    if equation.primitive.name in ("remat2", *CUSTOM_DERIVATIVES):
+        return not equation.effects and equation.source_info.traceback is not None
+    return _can_skip_bind(equation)
 
 
 def _bind_primitive(
@@ -152,9 +165,12 @@ def run_equations(
     equations: Iterable[JaxprEqn], values: Environment, rule: EvalRule | None = None
 ) -> Environment:
     """Evaluates the equations in order, and returns ``values``, updated with their results."""
+    copy = make_copier() if is_staging() else None
     for equation in equations:
         operands = read_values(values, equation.invars)
         results = None if rule is None else rule(equation, operands)
+        if results is None and copy and _can_copy(equation):
+            results = copy(equation, operands)
         if results is None:
             results = bind(equation, operands)
         values.update(zip(equation.outvars, results, strict=True))

@@ -5,6 +5,7 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 from jax.extend.core import jaxpr_as_fun
+from jax.sharding import AxisType
 
 from jdml.tracing.inlining import inline_segments
 from jdml.tracing.interpret import evaluate
@@ -27,11 +28,13 @@ def describe(jaxpr):
     return [(x.primitive.name, get_name_stack(x), source_line(x)) for x in jaxpr.eqns]
 
 
-@pytest.mark.parametrize("axis_type", [jax.sharding.AxisType.Auto, jax.sharding.AxisType.Explicit])
+@pytest.mark.parametrize("axis_type", [None, AxisType.Auto, AxisType.Explicit])
 def test_staged_equations_equal_bound_ones(axis_type):
     jaxpr = jax.make_jaxpr(loss_fn)(WEIGHTS, X)
-    mesh = jax.make_mesh((2,), ("data",), (axis_type,))
-    x = jax.ShapeDtypeStruct(X.shape, X.dtype, sharding=jax.NamedSharding(mesh, jax.P()))
+    x = X  # Without a mesh, the types are unchanged, and so the equations are copied.
+    if axis_type:
+        mesh = jax.make_mesh((2,), ("data",), (axis_type,))
+        x = jax.ShapeDtypeStruct(X.shape, X.dtype, sharding=jax.NamedSharding(mesh, jax.P()))
     bound = jax.make_jaxpr(jaxpr_as_fun(jaxpr))(*WEIGHTS, x)
     staged = jax.make_jaxpr(lambda *xs: evaluate(jaxpr, xs))(*WEIGHTS, x)
     assert (str(staged), describe(staged)) == (str(bound), describe(bound))
