@@ -73,6 +73,16 @@ class ActivationMemory:
 
     def estimate_bytes(self, remat_fraction: float) -> ActivationBytes:
         """Returns a chip's bytes if this fraction of the blocks is recomputed."""
+        if remat_fraction not in self._estimates:
+            self._estimates[remat_fraction] = self._estimate_bytes(remat_fraction)
+        return self._estimates[remat_fraction]
+
+    @functools.cached_property
+    def _estimates(self) -> dict[float, ActivationBytes]:
+        """The results so far. Unlike a field, they do not pass to a copy with other blocks."""
+        return {}
+
+    def _estimate_bytes(self, remat_fraction: float) -> ActivationBytes:
         # Start with all residuals. Each checkpoint drops its blocks' residuals, and stores their
         # inputs instead, plus the results that its policy keeps.
         stored_bytes = self._bytes_without_remat
@@ -103,6 +113,16 @@ class ActivationMemory:
         """The temporary bytes of the logits, before any weight has a gradient."""
         logits = self.blocks.logits
         return logits.temporary_copies * self.shard_bytes(logits.matmul.result) if logits else 0
+
+    @functools.cached_property
+    def max_bytes_saved_by_chunks(self) -> float:
+        """A bound that takes no trace of the chunked loss: all bytes outside of the blocks."""
+        if self.blocks.has_huge_results:
+            return math.inf
+        bytes_in_blocks = sum(total_bytes for total_bytes, _ in self._bytes_by_group.values())
+        stored_bytes = self._bytes_without_remat - bytes_in_blocks
+        recomputed_bytes = self._count_bytes(self.blocks.user_remat_residuals)
+        return stored_bytes + recomputed_bytes + self.head_bytes
 
     def slowdown(self, remat_fraction: float, flops_per_byte: float) -> float:
         """Returns the time that rematerialization adds, relative to a step's matmul time.

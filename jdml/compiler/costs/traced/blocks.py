@@ -8,6 +8,7 @@ keeps nothing, ``"attention"`` the results of fused attention, and ``"dots"`` al
 """
 
 import copy
+import functools
 import math
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, NamedTuple
@@ -24,7 +25,7 @@ from jdml.compiler.analysis.residuals import (
     find_pass_through_results,
 )
 from jdml.compiler.costs.schedule.rates import ATTENTION_SHARE, MATMUL_SHARE
-from jdml.compiler.costs.traced.logits import find_logits
+from jdml.compiler.costs.traced.logits import find_logits, has_huge_result
 from jdml.compiler.loss_passes.remat import (
     FractionPolicy,
     OthersPolicy,
@@ -114,6 +115,7 @@ class RecomputableBlocks:
         self.policy: FractionPolicy = "full"
         self.others: OthersPolicy = "none"
         self._variants: dict[tuple[str, str], RecomputableBlocks] = {("full", "none"): self}
+        self._checkpoints: dict[tuple[str, str, float], list[GroupCheckpoints]] = {}
 
     def _analyze_group(self, group: RematGroup) -> None:
         """Records what each policy keeps and repeats in a group."""
@@ -143,6 +145,14 @@ class RecomputableBlocks:
             cost_by_policy={x: sum(map(_estimate_cost, repeated[x])) for x in repeated},
         )
 
+    @functools.cached_property
+    def has_huge_results(self) -> bool:
+        """Whether a block has a matmul whose result may be computed in chunks."""
+        blocks = (block for group in self.groups for block in group.blocks)
+        top_level = [equation for block in blocks for equation in block.equations]
+        equations = walk_equations(open_jaxpr(self._graph.jaxpr).replace(eqns=top_level))
+        return any(has_huge_result(self._graph, x) for x in self._find_matmuls(equations))
+
     def _find_matmuls(self, equations: Iterable[JaxprEqn]) -> list[MatmulOp]:
         arrays = (self._graph.array_by_var.get(x) for eqn in equations for x in eqn.outvars)
         return [self._matmul_by_result[x] for x in arrays if x and x in self._matmul_by_result]
@@ -156,8 +166,14 @@ class RecomputableBlocks:
             self._variants[policy, others] = variant
         return self._variants[policy, others]
 
-    def list_checkpoints(self, remat_fraction: float) -> Iterator[GroupCheckpoints]:
-        """Yields the checkpoints of each group that has any."""
+    def list_checkpoints(self, remat_fraction: float) -> Sequence[GroupCheckpoints]:
+        """Returns the checkpoints of each group that has any."""
+        key = self.policy, self.others, remat_fraction
+        if key not in self._checkpoints:
+            self._checkpoints[key] = list(self._iter_checkpoints(remat_fraction))
+        return self._checkpoints[key]
+
+    def _iter_checkpoints(self, remat_fraction: float) -> Iterator[GroupCheckpoints]:
         num_chosen_by_group = choose_remat_groups(self.groups, remat_fraction)
         for group in num_chosen_by_group if self.others == "none" else self.groups:
             chosen_fraction = num_chosen_by_group.get(group, 0) / group.iterations

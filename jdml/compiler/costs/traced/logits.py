@@ -11,7 +11,7 @@ XLA fuses no scatter, so this loss needs 8 bytes per logit: 2 stored, 2 of gradi
 
 from typing import NamedTuple
 
-from jdml.compiler.analysis.graph import DataflowGraph, MatmulOp
+from jdml.compiler.analysis.graph import DataflowGraph, GraphArray, MatmulOp
 from jdml.compiler.loss_passes.chunking.regions import HUGE_RATIO
 from jdml.tracing.primitives import OpKind
 
@@ -56,8 +56,17 @@ def find_logits(graph: DataflowGraph) -> Logits | None:
     return Logits(head, (stored_bytes + scattered_bytes) / logits.num_bytes)
 
 
-def _is_head(graph: DataflowGraph, matmul: MatmulOp) -> bool:
-    inputs = list(filter(graph.depends_on_samples, matmul.operands.values()))
-    if matmul.kind != "dot" or len(inputs) != 1:
+def has_huge_result(graph: DataflowGraph, matmul: MatmulOp) -> bool:
+    """Checks whether a matmul's result is far larger than its smallest input with samples."""
+    if matmul.kind != "dot" or matmul.visible_share is not None:  # Fused scores are never stored.
         return False
-    return matmul.result.size >= HUGE_RATIO * inputs[0].size > 0
+    input_size = min((x.size for x in _list_inputs(graph, matmul)), default=0)
+    return matmul.result.size >= HUGE_RATIO * input_size > 0
+
+
+def _is_head(graph: DataflowGraph, matmul: MatmulOp) -> bool:
+    return len(_list_inputs(graph, matmul)) == 1 and has_huge_result(graph, matmul)
+
+
+def _list_inputs(graph: DataflowGraph, matmul: MatmulOp) -> list[GraphArray]:
+    return list(filter(graph.depends_on_samples, matmul.operands.values()))

@@ -100,6 +100,11 @@ class TracedMemoryCosts:
         flops_fraction = logits.matmul.flops / (run.topology.num_chips * step.flops)
         return 1 + flops_fraction * step.overlapped_seconds / step.seconds
 
+    def bound_bytes_saved_by_chunks(self, policy: MemoryPolicy) -> float:
+        """Returns the most bytes by which chunks can reduce the activations of a policy."""
+        run = self._get_run(*_get_run_arguments(policy))
+        return run.activations(self.layout).max_bytes_saved_by_chunks
+
     def predict_memory(self, policy: MemoryPolicy) -> Memory:
         """Returns the formulas' memory breakdown, without the exact state and gradient sizes."""
         return self._memories(*_get_run_arguments(policy))[policy.remat.fraction]

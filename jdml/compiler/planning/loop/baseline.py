@@ -118,6 +118,18 @@ class Baseline(Generic[PlannedStepT]):
             self._estimates[policy] = Estimate(fixed_bytes, activation_bytes, seconds)
         return self._estimates[policy]
 
+    def bound_chunked_estimates(self, has_micro_batches: bool) -> list[Estimate]:
+        """Returns lower bounds for the policies with chunks, derived from those without."""
+        chunk_slowdown = self.get_memory_costs(self.whole_policy).bound_chunk_slowdown()
+        added_seconds = (chunk_slowdown - 1) * self.estimate(self.whole_policy).seconds
+        bounds = []
+        for policy in self.list_policies(1, has_micro_batches):
+            fixed_bytes, activation_bytes, seconds = self.estimate(policy)
+            saved_bytes = self.get_memory_costs(policy).bound_bytes_saved_by_chunks(policy)
+            remaining_bytes = max(activation_bytes - saved_bytes, 0)
+            bounds.append(Estimate(fixed_bytes, remaining_bytes, seconds + added_seconds))
+        return bounds
+
     def _estimate_seconds(self, policy: MemoryPolicy) -> float:
         memory_costs = self.get_memory_costs(policy)
         if not self._has_predicted_times:

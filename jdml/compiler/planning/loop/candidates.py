@@ -105,10 +105,12 @@ class Tier(NamedTuple):
       min_seconds: A lower bound for their times. With infinity, they are listed only if no
         candidate of an earlier tier is expected to fit.
       list_candidates: Returns them. The last one has the most memory savings.
+      list_bounds: Returns a lower bound for each candidate's estimate, and takes no such trace.
     """
 
     min_seconds: float
     list_candidates: Callable[[], Sequence[Candidate]]
+    list_bounds: Callable[[], Sequence[Estimate]] | None = None
 
 
 class SearchSpace(abc.ABC):

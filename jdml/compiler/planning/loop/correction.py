@@ -13,7 +13,7 @@ from collections.abc import Hashable
 import numpy as np
 
 from jdml.compiler.costs import factors
-from jdml.compiler.planning.loop.candidates import Candidate, Measurements, SearchSpace
+from jdml.compiler.planning.loop.candidates import Candidate, Estimate, Measurements, SearchSpace
 
 Point = tuple[float, float]
 
@@ -55,6 +55,11 @@ class Correction:
         points = self._find_similar_points(candidate)
         activation_bytes = _read_off(points, self._estimate_activations(candidate))
         return self._count_fixed_bytes(candidate) + factor * activation_bytes
+
+    def bound_bytes(self, estimate: Estimate, factor: float = 1) -> float:
+        """Returns the least that :meth:`expect_bytes` gives for any candidate of this estimate."""
+        scales = [measured / estimated for estimated, measured in self._points.values()]
+        return estimate.fixed_bytes + factor * min([1, *scales]) * estimate.activation_bytes
 
     def _estimate_activations(self, candidate: Candidate) -> float:
         return max(self._space.estimate(candidate).activation_bytes, _MIN_BYTES)

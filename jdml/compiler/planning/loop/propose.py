@@ -9,11 +9,11 @@ The *whole* step is the one that a user would write: it has no memory savings of
 import functools
 import itertools
 import math
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import TypeVar
 
 from jdml.compiler.costs import factors
-from jdml.compiler.planning.loop.candidates import Candidate, Measurements, SearchSpace
+from jdml.compiler.planning.loop.candidates import Candidate, Measurements, SearchSpace, Tier
 from jdml.compiler.planning.loop.correction import Correction
 
 SpaceT = TypeVar("SpaceT", bound=SearchSpace)
@@ -177,6 +177,8 @@ class _Proposer:
         for tier in self._space.iter_tiers(self._correction.activation_scale):
             if guess is not None and guess_rank <= tier.min_seconds:
                 break
+            if guess is not None and not self._may_outrank(tier, guess_rank):
+                continue
             ranks = {candidate: self._rank(candidate) for candidate in tier.list_candidates()}
             better = [candidate for candidate in ranks if ranks[candidate] < guess_rank]
             better.sort(key=ranks.__getitem__)
@@ -192,12 +194,26 @@ class _Proposer:
             measurement = self._measurements.get(candidate)
             fits = measurement is not None and measurement.fits(self._budget)
             return self._estimate_seconds(candidate) if fits else math.inf
-        caution = self._caution
-        if not self._should_fit(candidate, caution):
+        expect_bytes = functools.partial(self._correction.expect_bytes, candidate)
+        return self._find_penalty(expect_bytes) * self._estimate_seconds(candidate)
+
+    def _may_outrank(self, tier: Tier, rank: float) -> bool:
+        """Checks whether a tier's bounds allow a better rank, so that it is worth listing."""
+        # The bounds hold for the ranks of untried candidates, and only chunks have any.
+        if tier.list_bounds is None or any(x.policy.num_chunks > 1 for x in self._measurements):
+            return True
+        for bound in tier.list_bounds():
+            expect_bytes = functools.partial(self._correction.bound_bytes, bound)
+            if self._find_penalty(expect_bytes) * bound.seconds < rank:
+                return True
+        return False
+
+    def _find_penalty(self, expect_bytes: Callable[[float], float]) -> float:
+        """Returns the factor on a time, given the size for each factor on the activations."""
+        if expect_bytes(self._caution) > self._budget.usable:
             return math.inf
-        if self._should_fit(candidate, caution * self._space.safety_factor):
-            return self._estimate_seconds(candidate)
-        return factors.RISK_PENALTY * self._estimate_seconds(candidate)
+        is_safe = expect_bytes(self._caution * self._space.safety_factor) <= self._budget.usable
+        return 1 if is_safe else factors.RISK_PENALTY
 
     @functools.cached_property
     def _caution(self) -> float:

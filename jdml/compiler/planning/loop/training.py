@@ -107,9 +107,9 @@ class TrainingSpace(StepSpace, Generic[PlannedStepT]):
             return [Candidate(policy, mesh, self.variant) for policy in policies]
 
         for min_seconds, num_chunks, has_micro_batches in baseline.iter_tiers():
-            yield Tier(
-                min_seconds, functools.partial(list_candidates, num_chunks, has_micro_batches)
-            )
+            candidates = functools.partial(list_candidates, num_chunks, has_micro_batches)
+            bounds = functools.partial(baseline.bound_chunked_estimates, has_micro_batches)
+            yield Tier(min_seconds, candidates, bounds if num_chunks > 1 else None)
 
     def _make_whole(self, baseline: Baseline[PlannedStepT]) -> Candidate:
         return Candidate(baseline.whole_policy, baseline.step.mesh.shape_tuple, self.variant)

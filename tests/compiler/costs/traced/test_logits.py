@@ -8,6 +8,7 @@ import optax
 import pytest
 
 from jdml.plan import Layout, LossCase, parse_topology
+from jdml.rewrite import in_pieces
 
 WIDTH, VOCABULARY = 4096, 2**17
 LAYOUT = Layout(fsdp=64)
@@ -35,3 +36,10 @@ def test_the_estimate_counts_the_float32_copies_of_the_logits(finish, copies):
     case = make_case(functools.partial(loss_fn, finish=finish))
     logits_bytes = 4 * 2048 * VOCABULARY * 2
     assert case.predict(LAYOUT).memory.temporaries / logits_bytes == pytest.approx(copies, rel=0.1)
+
+
+def test_chunks_save_nearly_as_much_as_their_bound_but_no_more():
+    whole = make_case(loss_fn).activations(LAYOUT)
+    chunked = make_case(in_pieces(loss_fn, 8)).activations(LAYOUT)
+    whole_bytes, chunked_bytes = (sum(x.estimate_bytes(0)) + x.head_bytes for x in (whole, chunked))
+    assert 0.5 < (whole_bytes - chunked_bytes) / whole.max_bytes_saved_by_chunks <= 1

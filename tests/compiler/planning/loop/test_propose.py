@@ -86,6 +86,20 @@ def test_a_right_estimate_compiles_once_and_lists_only_what_could_win():
     assert space.listed == {1}
 
 
+@pytest.mark.parametrize(
+    ("bound", "is_listed"), [((80, 1.3), False), ((200, 1), False), ((80, 1), True)]
+)
+def test_a_tier_is_listed_only_if_its_bounds_allow_a_faster_fit(bound, is_listed):
+    class BoundedSpace(Space):
+        def iter_tiers(self, activation_scale):
+            yield Tier(1, lambda: self.list_policies([1]))
+            yield Tier(1, lambda: self.list_policies([2]), lambda: [Estimate(STATE, *bound)])
+
+    space = BoundedSpace(170)
+    assert search(space, needing(170)) == ([policy(1, 0.6)], policy(1, 0.6))
+    assert (2 in space.listed) == is_listed
+
+
 @pytest.mark.parametrize("estimated", [130, 400, 2000, 1e5])
 def test_the_whole_step_wins_if_it_fits_however_large_its_estimate(estimated):
     compiled, winner = search(Space(estimated), needing(95))
