@@ -13,7 +13,7 @@ An unknown primitive gets no split. A poor choice costs memory but never changes
 the full array is assembled wherever two equations disagree about its form.
 """
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Hashable, Mapping, Sequence
 
 from jax.extend.core import JaxprEqn, Literal, Var
 
@@ -63,6 +63,7 @@ class SplitAnalysis:
       splits: The split of each equation that has one.
       split_dims: For each variable, the first ``SplitDim`` that was requested for it.
       failure_paths: For an equation whose nested jaxprs could not be split, the path to the cause.
+      shared_splits: A cache in which ``split_bodies`` keeps the splits that suit several equations.
     """
 
     def __init__(
@@ -80,10 +81,12 @@ class SplitAnalysis:
         self.splits: dict[JaxprEqn, EquationSplit] = {}
         self.split_dims = {x: form for x, form in input_forms.items() if isinstance(form, SplitDim)}
         self.failure_paths: dict[JaxprEqn, tuple[JaxprEqn, ...]] = {}
+        self.shared_splits: dict[Hashable, EquationSplit] = {}
         # The form in which each variable is produced. `split_dims` also has the forms that
         # consumers request, so the two may disagree.
         self._forms = dict(input_forms)
         self._from_split_inputs = find_dependents(equations, self.split_dims)
+        self._compound = set(filter(_is_compound, equations))
         # The hints at each equation's last visit, to avoid repeating the same attempt.
         self._last_hints: dict[JaxprEqn, ChunkForms] = {}
 
@@ -95,10 +98,14 @@ class SplitAnalysis:
         """Propagates the known split dims, plus those in ``wanted``, to a fixed point."""
         self.split_dims = dict(wanted) | self.split_dims
         previous_size = -1
+        pending = self.equations
         while previous_size < len(self.split_dims):
             previous_size = len(self.split_dims)
-            for equation in (*self.equations, *reversed(self.equations)):
-                self._visit(equation)
+            for direction in (1, -1):
+                # A simple equation keeps its first split.
+                pending = [x for x in pending if x not in self.splits or x in self._compound]
+                for equation in pending[::direction]:
+                    self._visit(equation)
 
     def propagate_partial_sums(
         self, is_allowed: Callable[[JaxprEqn, Atom], bool] = lambda *_: True
@@ -120,7 +127,7 @@ class SplitAnalysis:
             ]
             if not sum_positions:
                 continue
-            if _is_compound(equation):
+            if equation in self._compound:
                 forms: list[ChunkForm] = [None] * len(get_atoms(equation))
                 if current is not None:
                     forms = [
@@ -138,16 +145,11 @@ class SplitAnalysis:
         """Finds or extends the split of an equation, given the split dims known so far.
 
         The *hints* are those split dims, one or None for each operand and then each result. A
-        simple equation keeps its first split. A compound equation (see ``_is_compound``) is tried
-        with all hints, then with only the required ones, and is extended as new hints arrive.
+        compound equation (see ``_is_compound``) is tried with all hints, then with only the
+        required ones, and is extended as new hints arrive.
         """
-        current = self.splits.get(equation)
-        if current is not None and not _is_compound(equation):
-            return
         atoms = get_atoms(equation)
-        hints: ChunkForms = tuple(
-            None if isinstance(x, Literal) else self.split_dims.get(x) for x in atoms
-        )
+        hints = tuple([None if isinstance(x, Literal) else self.split_dims.get(x) for x in atoms])
         if not any(hints) or self._last_hints.get(equation) == hints:
             return
         self._last_hints[equation] = hints
@@ -159,7 +161,8 @@ class SplitAnalysis:
             else None
             for i, hint in enumerate(hints)
         )
-        if not _is_compound(equation):
+        current = self.splits.get(equation)
+        if equation not in self._compound:
             self._record(equation, self._split_simple_equation(equation, hints, required))
         elif current is None:
             split = self._split_compound_equation(equation, hints)

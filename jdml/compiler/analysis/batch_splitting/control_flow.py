@@ -51,6 +51,7 @@ from jdml.tracing.walk import (
     is_in_package,
     open_jaxpr,
     replace_equations,
+    walk_equations,
 )
 
 
@@ -72,7 +73,10 @@ def split_control_flow(
         OpKind.COND: _split_cond,
         OpKind.SHARD_MAP: _split_shard_map,
     }
-    split = rules.get(get_op_kind(equation), split_call)(outer, equation, list(hints))
+    rule = rules.get(get_op_kind(equation), split_call)
+    if get_primitive_name(equation) == "remat2":
+        rule = _split_checkpoint
+    split = rule(outer, equation, list(hints))
 
     def run_in_scope(chunk: BatchChunk, operands: list[Any]) -> Sequence[Any]:
         names = source_info_util.current_name_stack() + equation.source_info.name_stack
@@ -80,6 +84,21 @@ def split_control_flow(
             return split.run(chunk, operands)
 
     return split._replace(run=run_in_scope)
+
+
+def _split_checkpoint(
+    outer: SplitAnalysis, equation: JaxprEqn, forms: list[ChunkForm]
+) -> EquationSplit:
+    """Returns one split for the checkpoints that share a body, as those of equal layers do."""
+    key = *equation.params.items(), *forms
+    if key in outer.shared_splits:
+        return outer.shared_splits[key]
+    split = split_call(outer, equation, forms)
+    # The split of a gather or a scatter may depend on the values of the checkpoint's operands.
+    kinds = map(get_op_kind, walk_equations(equation.params["jaxpr"]))
+    if {OpKind.GATHER, OpKind.SCATTER}.isdisjoint(kinds):
+        outer.shared_splits[key] = split
+    return split
 
 
 def _get_slots(equation: JaxprEqn) -> tuple[list[int], list[int]]:
@@ -121,9 +140,11 @@ def split_call(
             params["jaxprs"].solve, [*solve_constants, *slots[sum(lengths) :]], body.results
         )
     (function,) = solve(outer, [body], forms, dict(enumerate(equation.invars)))
+    chunk_fns: dict[int, Callable[..., list[Any]]] = {}
 
     def run(chunk: BatchChunk, operands: list[Any]) -> list[Any]:
-        chunk_fn = functools.partial(function, chunk)
+        # JAX traces a checkpoint only once if it gets the same function.
+        chunk_fn = chunk_fns.setdefault(id(chunk), functools.partial(function, chunk))
         if not is_checkpoint(equation):
             return chunk_fn(*(operands[slot] for slot in body.arguments))
         checkpointed = functools.partial(bind_with_bodies, equation, [chunk_fn])

@@ -7,6 +7,7 @@ by ``(variable, form)``.
 """
 
 from collections.abc import Callable, Mapping, Sequence
+from itertools import repeat
 from typing import Any
 
 import numpy as np
@@ -53,9 +54,9 @@ class ChunkProgram:
         outputs: Sequence[AtomWithForm],
         is_input: Callable[[AtomWithForm], bool],
     ) -> None:
-        from_splits = {
-            x for equation in splits for x in get_result_forms(equation, splits[equation])
-        }
+        from_splits: set[AtomWithForm] = set()
+        for equation, own_split in splits.items():
+            from_splits.update(zip(equation.outvars, own_split.results, strict=True))
         defined = set(collect_outputs(equations))
         wanted: set[AtomWithForm] = set()  # requested values that no step computes yet
         inputs: dict[AtomWithForm, None] = {}  # an ordered set
@@ -76,6 +77,8 @@ class ChunkProgram:
             request(*output)
         steps: list[tuple[JaxprEqn, EquationSplit | None]] = []
         for equation in reversed(equations):
+            if not wanted:
+                break
             # An equation runs twice if its results are needed both in chunks and in full.
             for split in (splits[equation], None) if equation in splits else (None,):
                 results = get_result_forms(equation, split)
@@ -124,12 +127,12 @@ class ChunkProgram:
 
 def get_operand_forms(equation: JaxprEqn, split: EquationSplit | None) -> list[AtomWithForm]:
     """Pairs each operand with its form in ``split``, or with None if there is no split."""
-    return [(x, split.operands[i] if split else None) for i, x in enumerate(equation.invars)]
+    return list(zip(equation.invars, split.operands if split else repeat(None), strict=False))
 
 
 def get_result_forms(equation: JaxprEqn, split: EquationSplit | None) -> list[AtomWithForm]:
     """Pairs each result with its form in ``split``, or with None if there is no split."""
-    return [(x, split.results[i] if split else None) for i, x in enumerate(equation.outvars)]
+    return list(zip(equation.outvars, split.results if split else repeat(None), strict=False))
 
 
 def filter_split_arrays(arrays: Sequence[AtomWithForm]) -> list[tuple[Var, SplitDim]]:

@@ -64,7 +64,7 @@ class TracedCostModel:
     ) -> None:
         self.base_run, self.may_accumulate = base_run, may_accumulate
         self._loss_per_worker, self._optimizer_bytes = loss_per_worker, optimizer_bytes
-        self._cheap_split_by_workers: dict[int, CutReport] = {}
+        self._cheap_count_by_workers: dict[int, int] = {}
         self._split_planner = functools.cache(self._make_split_planner)
         self._split_report = functools.cache(self._analyze_split)
         self._change_run = functools.cache(dataclasses.replace)
@@ -158,7 +158,12 @@ class TracedCostModel:
 
         This can depend on the count, because a loss may operate on groups of examples.
         """
-        return self._split_report(self._num_workers(layout), count).is_exact
+        num_workers = self._num_workers(layout)
+        # Merging micro-batches keeps a cheap split exact, so a divisor needs no analysis.
+        cheap_count = self._cheap_count_by_workers.get(num_workers)
+        if cheap_count and cheap_count % count == 0:
+            return True
+        return self._split_report(num_workers, count).is_exact
 
     def _find_best_for_split(
         self,
@@ -241,16 +246,16 @@ class TracedCostModel:
         :meth:`is_exact` probably needs it anyway. Otherwise it is that of the smallest count.
         """
         num_workers = self._num_workers(layout)
-        cheap_splits = self._cheap_split_by_workers
-        if likely_count and num_workers not in cheap_splits:
+        cheap_counts = self._cheap_count_by_workers
+        if likely_count and num_workers not in cheap_counts:
             report = self._split_report(num_workers, likely_count)
             whole_batch_bytes = report.fixed_bytes
             is_cheap = report.passes == 1 and whole_batch_bytes <= LARGE_FIXED_BYTES
             # Otherwise fewer micro-batches may keep groups of examples together, and so cost less.
             if report.is_exact and is_cheap:
-                cheap_splits[num_workers] = report
+                cheap_counts[num_workers] = likely_count
         min_count = self._list_candidate_counts(layout)[0]
-        return cheap_splits.get(num_workers) or self._split_report(num_workers, min_count)
+        return self._split_report(num_workers, cheap_counts.get(num_workers, min_count))
 
     def _analyze_split(self, num_workers: int, count: int) -> CutReport:
         return self._split_planner(num_workers).report(count)

@@ -108,6 +108,8 @@ def linear_in_mean(p, b, key):
     return (solved * np.arange(N)).mean() + jnp.fft.fft(features[1]).real[1]
 
 
+checkpointed = jax.checkpoint(numbered)  # Its calls share one body.
+
 ONE_PASS = {
     "linear in a mean": linear_in_mean,
     "mean": of_layer(jnp.tanh),
@@ -115,13 +117,14 @@ ONE_PASS = {
     "penalty": lambda p, b, key: mean(p, b["x"]) + jnp.sum(p["w"] ** 2) / len(b["x"]),
     "mixup": lambda p, b, key: mean(p, b["x"] + b["x"][::-1] + jnp.roll(b["x"], 1, 0)),
     "generator": lambda p, b, key: mean(p, jax.random.normal(key, (N, 3, N))) - mean(p, b["x"]),
-    "row numbers": of_layer(jax.checkpoint(numbered)),
+    "row numbers": of_layer(checkpointed),
     "row numbers in a gradient": of_layer(with_gradient(numbered)),
     "branch": lambda p, b, key: mean(
         p, b["x"], lambda x: jax.lax.cond(p["heat"] > 0, numbered, jnp.sin, x)
     ),
     "map": lambda p, b, key: jax.lax.map(lambda x: mean(p, x), b["x"]).mean(),
     "attention": of_layer(lambda x: dot_product_attention(*[x[:, :, None]] * 3)[:, :, 0]),
+    "equal checkpoints": of_layer(lambda x: checkpointed(jnp.sin(checkpointed(checkpointed(x))))),
     "checkpointed count": jax.checkpoint(masked),
     **{
         f.__name__: f
