@@ -217,17 +217,20 @@ class ActivationSharder:
 
     def check(
         self, compile: Callable[[], jax.stages.Compiled], steps: int = 1, micro_batches: int = 1
-    ) -> None:
+    ) -> bool:
         """Warns once if the most recently traced program communicates or computes too much.
 
         Args:
           compile: Returns the compiled program; only called if there is something to check.
           steps: The number of training steps in the program.
           micro_batches: The number of times that each step calls the traced function.
+
+        Returns:
+          Whether the program has been checked, and nothing was found.
         """
         partitioning, self._unchecked = self._unchecked, None
         if partitioning is None:
-            return
+            return False
         placement = partitioning.placement
         if self._constrains and (buffer := describe_replicated_buffer(partitioning)):
             warn_once_per_job(buffer, PerformanceWarning)
@@ -239,6 +242,9 @@ class ActivationSharder:
             log_once_per_job(_log, "The axis 'fsdp' shards weights, but not the batch. %s", remedy)
         elif replicated_work := traffic.describe_replicated_work(partitioning):
             log_once_per_job(_log, "%s", replicated_work)
+        else:
+            return True
+        return False
 
     def _describe_excess_traffic(
         self,

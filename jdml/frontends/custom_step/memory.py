@@ -73,6 +73,14 @@ class FittedProgram(NamedTuple):
         if self.stored is not None:
             self.entry.save(self.stored.to_record())
 
+    def check_traffic(self) -> None:
+        """Reports excessive communication, unless an earlier run of this plan has found none."""
+        record = self.entry.record or {}
+        if record.get("has_usual_traffic"):
+            return
+        if self.program.check_traffic() and record:
+            self.entry.save({**record, "has_usual_traffic": True})
+
 
 @dataclasses.dataclass(frozen=True, eq=False)
 class _StepWithLoss(PlannedStep):
@@ -191,8 +199,10 @@ def fit_in_memory(
     stored = StoredPlan.from_choice(choice, final.mesh)
     if final.reading == signature.reading and final.mesh.value != signature.mesh.value:
         entry = _find_entry(final, budget)
-    if choice.num_compilations and not (checked and fallback_reason):  # A retry has yet to run.
-        entry.save(stored.to_record())
+    if choice.num_compilations:
+        entry = entry._replace(record=stored.to_record())
+        if not (checked and fallback_reason):  # A retry has yet to run.
+            entry.save(stored.to_record())
     if final.reading != signature.reading:  # For the new signature, this is the first variant.
         stored = stored._replace(candidate=stored.candidate._replace(variant=""))
     return fitted._replace(stored=stored, entry=entry)

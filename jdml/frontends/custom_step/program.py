@@ -257,8 +257,8 @@ class CustomProgram:
         """Raises ``ValueError`` in every process unless all would compile this program."""
         self.compiler_options.check_hosts(CALLER, self.lower)
 
-    def check_traffic(self) -> None:
-        """Reports excessive communication in the compiled step."""
+    def check_traffic(self) -> bool:
+        """Reports excessive communication; returns True if a complete check has found none."""
         compile = functools.cache(lambda: self.lower().compile())
         compressed = [gradient for gradient in self.gradients if gradient.uses_codec]
         if compressed:
@@ -269,12 +269,14 @@ class CustomProgram:
             num_shards = count_shards(self._batch_axes, self.mesh)
             is_short = self._analysis.batch_dims and self._analysis.batch_size % num_shards
             if self.policy.accumulate == 1 and not is_short:
-                self._outer_activations.check(compile)
+                return self._outer_activations.check(compile)
         elif len(self._analysis.calls) == 1 and not self._analysis.outer_contractions:
             (gradient,) = self.gradients
             if not gradient.task.site.is_in_loop:
                 stage = gradient.stage
-                stage.activations.check(compile, micro_batches=stage.num_micro_batches)
+                is_usual = stage.activations.check(compile, micro_batches=stage.num_micro_batches)
+                return is_usual and not compressed
+        return False
 
     @property
     def _can_overlap(self) -> bool:

@@ -174,7 +174,7 @@ class StepRunner:
         program = self.fitted.program
         signature = self.signature
         if not self.has_run:
-            program.check_traffic()
+            self.fitted.check_traffic()
             self.has_run = True
         if self.spans_processes:
             order.count_step(f"a call of {CALLER}")

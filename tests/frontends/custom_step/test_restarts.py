@@ -9,6 +9,7 @@ import pytest
 
 import jdml
 from jdml.compiler import plan_store
+from jdml.compiler.drivers.activations import ActivationSharder
 from jdml.compiler.planning import sharding_plan
 from jdml.compiler.planning.loop import run
 from tests.frontends.custom_step.programs import assert_close, normal
@@ -71,6 +72,17 @@ def start(rows=4096, activation=jnp.tanh, shift=0, **options):
     ):
         assert_close(step(w, x), jax.grad(loss_fn)(w, x))
     return for_mesh.called + for_memory.called, str(step.explain())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("finding", "num_checks"), [(None, 1), ("It sends too much.", 2)])
+@pytest.mark.filterwarnings("ignore:It sends too much")
+def test_a_restart_checks_the_traffic_again_only_after_a_warning(folder, finding, num_checks):
+    with mock.patch.object(ActivationSharder, "_describe_excess_traffic") as check:
+        check.return_value = finding
+        start()
+        start()
+    assert check.call_count == num_checks
 
 
 @pytest.mark.slow
