@@ -6,6 +6,7 @@ and the object in its ``_prim`` parameter holds the actual operation and paramet
 equation.
 """
 
+import functools
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -61,7 +62,12 @@ def files_of_derivative(call: JaxprEqn) -> list[str]:
 
 def is_jaxs_own_derivative(call: JaxprEqn) -> bool:
     """Checks whether a custom derivative belongs to a JAX function, such as ``logsumexp``."""
-    folders = {Path(x).parent for x in files_of_derivative(call)}
+    return _are_jaxs_own_files(*files_of_derivative(call))
+
+
+@functools.lru_cache(maxsize=256)
+def _are_jaxs_own_files(*files: str) -> bool:
+    folders = {Path(x).parent for x in files}
     source = Path(jax.__file__).parent / "_src"
     if source / "nn" in folders:  # relu's rule comes from defjvps, which hides where it was written
         folders.discard(source)

@@ -45,6 +45,8 @@ class OpKind(enum.Enum):
     OPAQUE = "a kernel, a callback or an effect, of which the trace says nothing"
     UNKNOWN = "not in the table"
 
+    __hash__ = object.__hash__  # Enum's own is Python code, and would run for each equation.
+
 
 # Capitalized names are the classes of JAX's high-level primitives (``jax.experimental.hijax``).
 _PRIMITIVES_BY_KIND = {

@@ -34,7 +34,7 @@ DimId = int
 """The unique id of one dim of one array. A dimension group has the id of one of its members."""
 
 
-@dataclasses.dataclass(frozen=True, eq=False)
+@dataclasses.dataclass(eq=False, slots=True)  # A frozen class would be far slower to create.
 class GraphArray:
     """An abstract array of the traced function, with an id for each dim. Compared by identity."""
 

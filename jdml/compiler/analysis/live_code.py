@@ -21,6 +21,7 @@ from jdml.tracing.walk import (
     replace_body,
     replace_equations,
     rewrite_jaxpr,
+    walk_equations,
 )
 
 _hidden_p = Primitive("jdml_hidden")
@@ -37,7 +38,8 @@ def without_dead_code(jaxpr: ClosedJaxpr) -> ClosedJaxpr:
     hidden = _hide_custom_derivatives(whole)
     pruned, _ = dce_jaxpr(hidden, [True] * len(whole.outvars), instantiate=True)
     live = rewrite_jaxpr(pruned, _restore_hidden)
-    if _count_costs(live) == _count_costs(whole):
+    has_dead_code = _count_equations(live) < _count_equations(whole)
+    if not has_dead_code or _count_costs(live) == _count_costs(whole):
         return jaxpr
     return ClosedJaxpr(live, jaxpr.consts)
 
@@ -58,6 +60,10 @@ def _hide_custom_derivatives(jaxpr: JaxprT) -> JaxprT:
 
 def _restore_hidden(equation: JaxprEqn) -> list[JaxprEqn]:
     return [equation.params["original"] if equation.primitive is _hidden_p else equation]
+
+
+def _count_equations(jaxpr: Jaxpr) -> int:
+    return sum(1 for _ in walk_equations(jaxpr))
 
 
 def _count_costs(jaxpr: Jaxpr) -> tuple[int, int]:

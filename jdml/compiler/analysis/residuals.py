@@ -40,7 +40,6 @@ from jdml.tracing.walk import (
     get_size,
     open_jaxpr,
     source_line,
-    walk_equations,
 )
 
 _FUSED_KINDS = {
@@ -50,6 +49,7 @@ _FUSED_KINDS = {
     OpKind.SOURCE,
     OpKind.RANDOM,
 }
+_MATMUL_KINDS = (OpKind.MATMUL, OpKind.CONVOLUTION, OpKind.KERNEL, OpKind.OPAQUE)
 _AFFINE = {"add", "sub", "mul", "div", "neg"}
 # Outside of loops, XLA stores only one array for the operand and the result of these primitives.
 _AFFINE_OR_CHEAP = _AFFINE | {"convert_element_type", "tanh", "logistic", "exp"}
@@ -91,11 +91,10 @@ def activation_bytes(residuals: Iterable[Residual]) -> int:
 
 def num_matmuls(equation: JaxprEqn) -> int:
     """Counts the matmuls, convolutions and kernels in an equation and its nested jaxprs."""
-    inner = (x for body in get_bodies(equation) for x in walk_equations(body.jaxpr))
-    kinds = [get_op_kind(x) for x in (equation, *inner) if not has_effects(x)]
-    return sum(
-        kind in (OpKind.MATMUL, OpKind.CONVOLUTION, OpKind.KERNEL, OpKind.OPAQUE) for kind in kinds
-    )
+    count = int(get_op_kind(equation) in _MATMUL_KINDS and not has_effects(equation))
+    for body in get_bodies(equation):
+        count += sum(map(num_matmuls, body.jaxpr.eqns))
+    return count
 
 
 def estimate_residuals(

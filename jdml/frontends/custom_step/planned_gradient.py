@@ -121,8 +121,11 @@ class PlannedGradient:
         task = self.task
         settings = get_option_settings(task.options)
         settings = add_kernel_settings(settings, self.plan.attention.value, self._mesh)
-        if not any(find_ragged_dots(loss.jaxpr)):  # The pass would only trace the loss again.
+        # With nothing to replace, these two passes would only trace the loss again.
+        if not any(find_ragged_dots(loss.jaxpr)):
             settings = dataclasses.replace(settings, groups_matmuls=False)
+        if not self.plan.attention.value.report.replaced:
+            settings = dataclasses.replace(settings, min_attention_length=None)
         settings = add_training_settings(settings, task, self.plan)
         function = run_loss_passes(as_pure_loss(task.site, loss), settings)
         compute: Callable[..., Any] = functools.partial(self._compute_reduced, function, used)

@@ -125,6 +125,7 @@ class StepPlans:
         )
 
     @with_short_tracebacks
+    @collecting_rarely()
     def plan_call(
         self, call: CallArguments, leaves: Sequence[Any], structure: CallStructure
     ) -> RunnerMatch:
@@ -204,7 +205,6 @@ class StepPlans:
                 self._logged_policies.add(fitted.policy)
         runner.fitted = fitted
 
-    @collecting_rarely()
     def _fit_on_any_mesh(
         self, signature: ProgramSignature, call: CallArguments, leaves: Sequence[Any]
     ) -> FittedProgram:
@@ -234,7 +234,6 @@ class StepPlans:
         # unknown here, so all live arrays count as arguments.
         return self.fit(self._runners.newest, jax.live_arrays())
 
-    @collecting_rarely()
     def _plan_arguments(self, call: CallArguments, leaves: Sequence[Any]) -> ProgramSignature:
         initialize()
         step = self._make_flat_step(call)

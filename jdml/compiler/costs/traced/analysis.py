@@ -205,13 +205,14 @@ def get_loss_analysis(
 ) -> LossAnalysis:
     """Returns the analysis of a loss, reusing a recent one for the same function and shapes."""
     leaves, structure = jax.tree.flatten((params, batch, model_state))
-    shapes = tuple(jax.ShapeDtypeStruct(x.shape, x.dtype) for x in leaves)
+    types = tuple((tuple(x.shape), x.dtype) for x in leaves)
     dims = tuple(resolve_sample_dims("LossCase", batch, sample_dims))
-    return _get_cached_analysis(loss_fn, structure, shapes, dims)
+    return _get_cached_analysis(loss_fn, structure, types, dims)
 
 
 @functools.lru_cache(maxsize=3)  # for a loss and two rewrites of it
 def _get_cached_analysis(
-    loss_fn: Callable[..., Any], structure: Any, leaves: tuple[Any, ...], dims: tuple[Any, ...]
+    loss_fn: Callable[..., Any], structure: Any, types: tuple[Any, ...], dims: tuple[Any, ...]
 ) -> LossAnalysis:
+    leaves = [jax.ShapeDtypeStruct(shape, dtype) for shape, dtype in types]
     return LossAnalysis(loss_fn, jax.tree.unflatten(structure, leaves), dims)

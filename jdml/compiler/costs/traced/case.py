@@ -411,8 +411,10 @@ class TracedRun(PlannedRun):
     @functools.cached_property
     def _trained(self) -> PyTree:
         """The parameters, with None in place of those that get no gradient."""
+        if self.frozen is None:
+            return filter_trainable(self.params)
         params = get_shapes(self.params)
-        split = None if self.frozen is None else split_frozen(params, self.frozen)
+        split = split_frozen(params, self.frozen)
         return filter_trainable(params if split is None else split.trained(params))
 
     @functools.cached_property
