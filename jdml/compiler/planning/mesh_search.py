@@ -157,12 +157,13 @@ class _MeshSearch:
     def run(self) -> MeshResult:
         """Searches without sharded rows, and then with them if the batch leaves devices over."""
         run = self._costs.model.base_run
+        knows_speed = self._costs.model.knows_speed
         if not run.may_shard_rows:
             return self._search(lambda layout: True)
         result = self._search(lambda layout: not run.shards_rows(layout))
         if result.best is None:
             self.needs_rows = True
-            return self._search(lambda layout: True)
+            return self._search(lambda layout: True, compares_bytes=not knows_speed)
         layout = result.best.layout
         task = self._costs.task
         # A codec for FSDP rounds each shard of a weight, so other axes would change its result.
@@ -175,15 +176,20 @@ class _MeshSearch:
                 return False
             return other.sizes == layout.sizes or run.shards_rows(other)
 
-        with_rows = self._search(is_rival)
+        # The times of CPUs would be those of a GPU, whose latencies decide for small images.
+        with_rows = self._search(is_rival, compares_bytes=not knows_speed)
         if with_rows.best is None:
             return result
         # That search discards the first result if it has more FLOPs, however fast it is.
-        is_slower = self._costs.model.knows_speed and with_rows.best.seconds > result.best.seconds
+        is_slower = knows_speed and with_rows.best.seconds > result.best.seconds
         return result if is_slower else with_rows
 
-    def _search(self, is_candidate: Callable[[Layout], bool]) -> MeshResult:
-        preference = MeshPreference(self.goal, factors.TIME_TOLERANCE, factors.MAX_FLOPS_RATIO)
+    def _search(
+        self, is_candidate: Callable[[Layout], bool], compares_bytes: bool = False
+    ) -> MeshResult:
+        preference = MeshPreference(
+            self.goal, factors.TIME_TOLERANCE, factors.MAX_FLOPS_RATIO, compares_bytes
+        )
         candidates = dataclasses.replace(
             self.model,
             is_allowed=lambda layout: self.model.is_allowed(layout) and is_candidate(layout),

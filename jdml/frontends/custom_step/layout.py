@@ -16,6 +16,7 @@ from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
 from jdml.compiler.costs.layout import AXES as ALL_AXES
+from jdml.compiler.gradient_passes.auto_sharding.spatial_dims import SpatialDims
 from jdml.compiler.plan_store import PlanStore
 from jdml.compiler.planning.costs import TaskCosts
 from jdml.compiler.planning.float8 import check_float8_device
@@ -33,13 +34,16 @@ from jdml.frontends.custom_step.outer_code.sites import MergedSites
 from jdml.frontends.custom_step.specs import choose_result_specs, choose_specs
 from jdml.frontends.custom_step.stored_plans import make_plan_store
 from jdml.frontends.custom_step.tasks import SiteTask, list_resident_leaves, make_site_task
-from jdml.sharding.mesh import WORKERS
+from jdml.sharding.mesh import SEQ, WORKERS
 from jdml.sharding.platforms import first_device
 from jdml.sharding.trees.divisibility import count_shards
 from jdml.sharding.user_mesh.roles import UserMesh, rename_spec
 
 _MAX_REPLICATED_SHARE = 1 / 3
 """A step without a planned loss replicates its state up to this share of a device's memory."""
+
+_MAX_EXAMPLE_SHARE = 1 / 4
+"""Beyond this share of the memory for one activation of one example, its rows are sharded."""
 
 _TOO_LARGE_IN_LOSS = "the loss does not fit together with it"
 
@@ -230,9 +234,27 @@ def _choose_mesh_by_size(analysis: StepAnalysis, options: JitOptions) -> Decisio
     size //= math.prod(fixed.get(axis, 1) for axis in ("fsdp", "expert", "model"))
     is_small = size <= _MAX_REPLICATED_SHARE * options.budget(devices).usable
     preferred = (WORKERS, "fsdp", "model") if is_small else ("fsdp", "model", WORKERS)
+    if is_small and not options.mesh and (num_row_shards := _count_row_shards(analysis, options)):
+        sizes = {WORKERS: len(devices) // num_row_shards, SEQ: num_row_shards}
+        return Decision(resolve_mesh(sizes, devices, CALLER), "jdml", "one example is too large")
     # The first axis whose size the user has not fixed gets all remaining devices.
     axis = next(name for name in (*preferred, *ALL_AXES) if name not in fixed)
     if axis != WORKERS and WORKERS not in fixed:  # Only `data` may span TPU slices.
         fixed[WORKERS] = count_slices(devices)
     reason = "the state is small enough to replicate" if axis == WORKERS and is_small else ""
     return Decision(resolve_mesh(fixed | {axis: -1}, devices, CALLER), "jdml", reason)
+
+
+def _count_row_shards(analysis: StepAnalysis, options: JitOptions) -> int | None:
+    """Returns the devices that the batch leaves over, if an example's convolutions need them."""
+    devices = options.devices or jax.devices()
+    num_row_shards = len(devices) // math.gcd(analysis.batch_size, len(devices))
+    if num_row_shards == 1 or options.workers or count_slices(devices) > 1:
+        return None
+    convolutions = (op for op in analysis.graph.matmuls if op.kind == "convolution")
+    largest_bytes = max((op.result.num_bytes for op in convolutions), default=0)
+    example_bytes = largest_bytes / analysis.batch_size
+    if example_bytes <= _MAX_EXAMPLE_SHARE * options.budget(devices).usable:
+        return None
+    graph = analysis.build_marked_graph(sorted(analysis.weights))
+    return num_row_shards if SpatialDims(graph, num_row_shards).largest_array else None

@@ -44,7 +44,9 @@ from jdml.runtime.warning_categories import NoEffectWarning
 from jdml.runtime.wording import format_bytes
 from jdml.sharding.trees.divisibility import count_shards
 
-_SMALLER_STEP = "Use a smaller batch, or a mesh that shards the weights further"
+_SMALLER_STEP = (
+    "Use a smaller batch, or a mesh that shards the weights further, or large images over 'seq'"
+)
 
 _NOT_CHECKED = "the memory is not checked"
 

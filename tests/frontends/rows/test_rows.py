@@ -105,6 +105,27 @@ def test_a_prediction_sends_the_halos_that_explain_names():
 
 
 @pytest.mark.slow
+def test_a_prediction_gets_sharded_rows_if_one_example_does_not_fit():
+    create, _ = make_network("scanned")
+    image = np.ones((1, 256, 256, 3), np.float32)
+    predict = jdml.jit(lambda model, x: model(x), memory=3e6, console=Console(quiet=True))
+    predicted = predict(create(), image)
+    assert predicted.sharding.mesh.shape["seq"] == 8
+    np.testing.assert_allclose(predicted, create()(image), atol=1e-5)
+
+
+@pytest.mark.slow
+def test_periodic_padding_builds_no_array_with_all_rows():
+    create, _ = make_network("periodic")
+    image = np.ones((1, 512, 64, 3), np.float32)
+    temporary_bytes = []
+    for size in (2, 8):
+        compiled = make_trainer(create, image, mesh={"seq": size}).lower().compile()
+        temporary_bytes.append(compiled.memory_analysis().temp_size_in_bytes)
+    assert temporary_bytes[1] < temporary_bytes[0] / 3
+
+
+@pytest.mark.slow
 def test_the_trainer_evaluates_predicts_and_verifies_with_other_sizes():
     create, images = make_network("uneven", batch_size=4)
     trainer = make_trainer(create, images, mesh=MESH)
@@ -218,8 +239,8 @@ def test_two_processes_shard_the_rows(tmp_path):
 @pytest.mark.parametrize(("batch_size", "sizes"), [(1, {"seq": 8}), (2, MESH), (8, {"data": 8})])
 def test_the_planner_shards_rows_only_if_the_batch_leaves_devices_over(batch_size, sizes):
     create, _ = make_network("wide")
-    images = jax.ShapeDtypeStruct((batch_size, 1024, 1024, 3), "float32")
-    mesh = make_trainer(create, images, memory=80e9).mesh
+    images = jax.ShapeDtypeStruct((batch_size, 256, 256, 3), "float32")
+    mesh = make_trainer(create, images).mesh
     assert {axis: size for axis, size in mesh.shape.items() if size > 1} == sizes
 
 

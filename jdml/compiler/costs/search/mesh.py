@@ -60,11 +60,13 @@ class MeshPreference:
       goal: The objective. Ties go to the layout without stages that has the most data parallelism.
       tolerance: Times within this factor of the shortest count as a tie.
       max_flops_ratio: A layout is excluded if its FLOPs exceed another's by more than this factor.
+      compares_bytes: Whether the last tie goes to the fewest bytes sent, not the shortest time.
     """
 
     goal: MeshGoal = "time"
     tolerance: float = 1.0
     max_flops_ratio: float = math.inf
+    compares_bytes: bool = False
 
 
 @dataclasses.dataclass(frozen=True)
@@ -169,14 +171,25 @@ class _MeshSearch:
             def is_slower(x: Prediction) -> bool:
                 return x.seconds > max_seconds or x.wait_seconds > max_wait_seconds
 
-            return self._best_by(lambda x: (is_slower(x), _simplicity_key(x))), goal
-        simplest = self._best_by(_simplicity_key)
+            return self._best_by(lambda x: (is_slower(x), self._rank_simplicity(x))), goal
+        simplest = self._best_by(self._rank_simplicity)
         if goal == "least recomputation":
             # `recomputed` is the fraction of the layers that are rematerialized.
-            best = self._best_by(lambda x: (x.recomputed, _simplicity_key(x)))
+            best = self._best_by(lambda x: (x.recomputed, self._rank_simplicity(x)))
             if best is not simplest:
                 return best, goal
         return simplest, "data parallelism"
+
+    def _rank_simplicity(self, prediction: Prediction) -> tuple[float, ...]:
+        """Returns a sort key: no stages, then more data parallelism, more FSDP, and less time.
+
+        The axis ``expert`` counts as FSDP, so the time decides between the two.
+        """
+        layout = prediction.layout
+        cost = prediction.seconds
+        if self._preference.compares_bytes:
+            cost = sum(transfer.sent_bytes for transfer in prediction.exchanges)
+        return layout.stage > 1, -layout.data, -layout.fsdp * layout.expert, cost
 
     def _best_by(self, key: Callable[[Prediction], Any]) -> Prediction | None:
         """Returns the fitting, non-wasteful prediction with the smallest key, or None."""
@@ -217,12 +230,3 @@ def _refine_to_minimum(
         if best is None or best.is_exact:
             return best
         best.refine()
-
-
-def _simplicity_key(prediction: Prediction) -> tuple[float, ...]:
-    """Returns a sort key: no stages, then more data parallelism, more FSDP, and less time.
-
-    The axis ``expert`` counts as FSDP, so the time decides between the two.
-    """
-    layout = prediction.layout
-    return layout.stage > 1, -layout.data, -layout.fsdp * layout.expert, prediction.seconds

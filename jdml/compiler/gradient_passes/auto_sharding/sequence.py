@@ -56,7 +56,7 @@ class SequenceConstraints(ActivationConstraints):
         # spec, even if the batch dimension is unknown.
         first = contraction.operands[0]
         spec = super().get_kernel_spec(contraction) or self.placement.make_spec(first, {})
-        return spec or make_unconstrained_spec(first)
+        return spec or _make_unconstrained_spec(first)
 
     def get_positions_axis(self, contraction: MatmulOp) -> str | None:
         return SEQ
@@ -72,7 +72,7 @@ class SequenceConstraints(ActivationConstraints):
         for array in (x for x in slice_op.operands if x in self.placement.graph.batch):
             dims = self._sequence_dims.find_dims(array)
             if dims and not self._sequence_dims.find_shardable_dims(array):
-                constraints[array] = [replace_entry(make_unconstrained_spec(array), dims[0], None)]
+                constraints[array] = [replace_entry(_make_unconstrained_spec(array), dims[0], None)]
         return constraints
 
     def for_loop(self, loop: ScanOp, body: GraphScope) -> ArrayConstraints:
@@ -85,7 +85,7 @@ class SequenceConstraints(ActivationConstraints):
         constraints = self._add_seq_constraints(weight_constraints, list(weight_constraints))
         for array in loop.stacked:
             if (dim := self._sequence_dims.find_sharded_dim(array)) is not None:
-                spec = self._add_seq_axis(array, make_unconstrained_spec(array), dim)
+                spec = self._add_seq_axis(array, _make_unconstrained_spec(array), dim)
                 constraints[array] = [P(None, *spec[1:])]
         return constraints
 
@@ -149,7 +149,7 @@ class SequenceConstraints(ActivationConstraints):
         for array in arrays:
             dim = self._sequence_dims.find_sharded_dim(array, op)
             if dim is not None and not self.placement.is_constrained(array):
-                specs = constraints.get(array) or [make_unconstrained_spec(array)]
+                specs = constraints.get(array) or [_make_unconstrained_spec(array)]
                 added[array] = [self._add_seq_axis(array, spec, dim) for spec in specs]
         return constraints | added
 
@@ -167,7 +167,7 @@ class SequenceConstraints(ActivationConstraints):
         return size % num_shards == 0
 
 
-def make_unconstrained_spec(array: GraphArray) -> P:
+def _make_unconstrained_spec(array: GraphArray) -> P:
     return P(*[P.UNCONSTRAINED] * len(array.dims))
 
 

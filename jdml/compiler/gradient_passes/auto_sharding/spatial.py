@@ -25,7 +25,6 @@ from jdml.compiler.gradient_passes.auto_sharding.activations import (
 from jdml.compiler.gradient_passes.auto_sharding.partitioning import ContractionPartitioning
 from jdml.compiler.gradient_passes.auto_sharding.sequence import (
     SequenceConstraints,
-    make_unconstrained_spec,
     replace_entry,
 )
 from jdml.compiler.gradient_passes.auto_sharding.spatial_dims import SpatialDims
@@ -61,10 +60,10 @@ class SpatialConstraints(SequenceConstraints):
         if contraction.kind != "convolution":
             return constraints
         for array in contraction.arrays:
-            row_dims = self._rows.find_row_dims(array)
-            if row_dims and not self._rows.find_dims(array):  # fewer rows than devices
-                specs = constraints.get(array) or [make_unconstrained_spec(array)]
-                constraints[array] = [replace_entry(spec, row_dims[0], None) for spec in specs]
+            # With fewer rows than devices, XLA might spread `seq` over several short dims.
+            if self._rows.find_row_dims(array) and not self._rows.find_dims(array):
+                default = self._make_specs(array, self.get_default_layout(array))
+                constraints[array] = list(map(_close, constraints.get(array) or default))
         # XLA might otherwise keep the kernel sharded over `seq`, and gather the image.
         for kernel in filter(self.placement.is_seq_sharded_weight, contraction.operands.values()):
             layout = self.partitioning.get_array_layout(kernel, contraction)
@@ -84,8 +83,14 @@ class SpatialConstraints(SequenceConstraints):
         return super().get_positions_axis(contraction)
 
     def for_slice(self, slice_op: SliceOp) -> ArrayConstraints:
+        if exchange := self._reshards.get(slice_op.results[0]):
+            return self.for_whole_rows(exchange.node)
         constraints = ActivationConstraints.for_slice(self, slice_op)
-        return self._add_seq_constraints(constraints, list(constraints))
+        arrays = list(constraints)
+        # The pass that attaches edges must know that the rows between them are sharded.
+        if len(slice_op.operands) > 1 and all(array.dims for array in slice_op.operands):
+            arrays.append(max(slice_op.operands, key=lambda array: array.size))
+        return self._add_seq_constraints(constraints, dict.fromkeys(arrays))
 
     def for_reshape(self, operand: GraphArray, result: GraphArray) -> ArrayConstraints:
         """Returns no constraints; a reshape that moves rows is one of ``whole_row_nodes``."""
@@ -117,3 +122,8 @@ class SpatialConstraints(SequenceConstraints):
 
     def _can_shard(self, size: int, num_shards: int) -> bool:
         return size >= num_shards
+
+
+def _close(spec: P) -> P:
+    """Makes the unconstrained dims of a spec unsharded."""
+    return P(*(None if entry is P.UNCONSTRAINED else entry for entry in spec))

@@ -26,10 +26,11 @@ from jdml.compiler.gradient_passes.auto_sharding.spatial_dims import (
     get_indexed_dims,
 )
 from jdml.compiler.gradient_passes.xla_workarounds.contractions import describe_convolution
+from jdml.compiler.gradient_passes.xla_workarounds.edges import find_interior
 from jdml.compiler.gradient_passes.xla_workarounds.windows import find_gather_reason
 from jdml.tracing.primitives import OpKind, get_op_kind
 
-_SHIFTS = ("concatenate", "pad", "slice", "split")
+_SHIFTS = ("concatenate", "pad", "rev", "slice", "split")
 _NEED_WHOLE_ARRAYS = (OpKind.LINEAR_ALGEBRA, OpKind.OPAQUE, OpKind.UNKNOWN)
 
 
@@ -83,6 +84,9 @@ def needs_all_rows(rows: SpatialDims, node: GraphNode, num_batch_shards: int) ->
         return 0 in positions
     if node.name == "reshape":
         return _moves_rows(rows, operand, result, num_batch_shards)
+    if node.name == "concatenate":  # Only edges, as of periodic padding, are attached in place.
+        is_along_rows = node.params["dimension"] in rows.find_dims(result)
+        return is_along_rows and find_interior(node.equations[-1], rows.axis_size) is None
     if node.name == "dynamic_slice":
         return any(operand.shape[i] != result.shape[i] for i in positions)
     if node.kind is OpKind.ALONG_DIM:
@@ -185,12 +189,25 @@ def _list_halos(rows: SpatialDims, node: GraphNode, image: GraphArray) -> Iterat
         yield RowExchange("halo", node, image, min(halo / shard_size, num_shards - 1))
 
 
+def _count_shifted_rows(rows: SpatialDims, node: GraphNode, size: int, position: int) -> int:
+    """Returns by how many rows padding or slicing moves the boundaries between the shards."""
+    scale = 1.0  # the result's rows per row of the operand, if nothing is added or cropped
+    if node.name == "slice" and node.params["strides"]:
+        scale = 1 / node.params["strides"][position]
+    elif node.name == "pad":
+        _, _, interior = node.params["padding_config"][position]
+        scale = interior + 1
+    results = filter(rows.find_dims, node.results)
+    return max((round(abs(x.shape[position] / scale - size)) for x in results), default=0)
+
+
 def _count_halo_rows(rows: SpatialDims, node: GraphNode, image: GraphArray, shard_size: int) -> int:
     """Returns the number of rows that a device reads from its neighbors' shards of ``image``."""
     position = rows.find_dims(image)[0]
-    if node.name in _SHIFTS:  # The boundaries between the shards move by up to this many rows.
-        results = filter(rows.find_dims, node.results)
-        return max((abs(x.shape[position] - image.shape[position]) for x in results), default=0)
+    if node.name == "rev":  # The whole shard goes to the opposite device.
+        return shard_size if position in node.params["dimensions"] else 0
+    if node.name in _SHIFTS:
+        return _count_shifted_rows(rows, node, image.shape[position], position)
     if node.kind is OpKind.WINDOW:
         window, stride = (node.params[x][position] for x in ("window_dimensions", "window_strides"))
         return max(window - stride, 0)

@@ -4,14 +4,18 @@
 often shard another dim during the concatenation, which costs two all-to-alls of the whole array.
 It partitions zero padding with halos, though::
 
-    y = concatenate([edge, x])                                # before
-    y = where(row < len(edge), pad(edge, ...), pad(x, ...))   # after
+    y = concatenate([edge, x])                            # before
+    y = where(row < len(edge), edge[row], pad(x, ...))    # after
+
+Every device has the edge, and indexes it with its own rows. Padding the edge instead would build
+an array with all rows on each device.
 """
 
 import itertools
 from collections.abc import Callable
 
 import jax
+import jax.numpy as jnp
 import numpy as np
 from jax.extend.core import JaxprEqn
 from jax.sharding import Mesh
@@ -41,6 +45,14 @@ def concatenate_edges(
         entries = (axes if i == dim else P.UNCONSTRAINED for i in range(x.ndim))
         return constrain(x, P(*entries), mesh)
 
+    def spread(edge: jax.Array, start: int) -> jax.Array:
+        """Returns an array that has the edge at its place, and repeats its ends elsewhere."""
+        edge = shard_rows(edge, None)
+        if edge.shape[dim] == 1:
+            return jnp.broadcast_to(edge, shape)
+        rows = constrain(jax.lax.iota(np.int32, shape[dim]), P(axes), mesh)
+        return shard_rows(jnp.take(edge, rows - np.int32(start), axis=dim, mode="clip"), axes)
+
     def place(part: jax.Array, start: int) -> jax.Array:
         padding = [(0, 0, 0)] * part.ndim
         padding[dim] = (start, shape[dim] - start - part.shape[dim], 0)
@@ -51,9 +63,9 @@ def concatenate_edges(
         rows = jax.lax.broadcasted_iota(np.int32, shape, dim)
         result = place(parts[interior], starts[interior])
         for i, edge in enumerate(parts):
-            if i != interior:
+            if i != interior and edge.shape[dim]:
                 is_edge = (rows >= starts[i]) & (rows < starts[i + 1])
-                result = jax.lax.select(is_edge, place(shard_rows(edge, None), starts[i]), result)
+                result = jax.lax.select(is_edge, spread(edge, starts[i]), result)
         return shard_rows(result, axes)
 
     return concatenate

@@ -223,7 +223,8 @@ class ForwardProgram(BatchProgram):
         dims = self._placer.get_sample_dims(placed.batch)
         sample_dims = jax.tree.unflatten(jax.tree.structure(placed.batch), dims)
         remedy = (
-            "Pass smaller batches or shorter samples; if the devices have more memory, give it as "
+            "Pass smaller batches or shorter samples, or shard large images over the axis 'seq'; "
+            "if the devices have more memory, give it as "
             f"memory=. Here {describe_examples(placed.batch, sample_dims)}"
         )
         return ForwardSpace(
