@@ -308,6 +308,8 @@ def _drop_unread_arrays(loss: ClosedJaxpr, closed_over: list[Any]) -> tuple[Clos
     A jitted method takes its whole ``TrainState``. The planner would take Adam's moments for frozen
     weights of the loss.
     """
+    if not any(map(is_float, closed_over)):
+        return loss, closed_over
     if any(map(has_user_derivative, walk_equations(loss))):  # JAX would rewrite such a rule.
         return loss, closed_over
     num_params = len(loss.in_avals) - len(closed_over)

@@ -77,7 +77,7 @@ class ChunkProgram:
             request(*output)
         steps: list[tuple[JaxprEqn, EquationSplit | None]] = []
         for equation in reversed(equations):
-            if not wanted:
+            if not wanted:  # as for the empty first pass of most losses
                 break
             # An equation runs twice if its results are needed both in chunks and in full.
             for split in (splits[equation], None) if equation in splits else (None,):

@@ -71,6 +71,13 @@ class ActivationMemory:
         """The factor by which a chip's micro-batch is smaller than the global batch."""
         return self.layout.num_batch_shards * self.num_micro_batches
 
+    def with_policies_of(self, blocks: RecomputableBlocks) -> "ActivationMemory":
+        """Returns the model for the same blocks with other policies. It shares their sizes."""
+        variant = dataclasses.replace(self, blocks=blocks)
+        for name in ("_bytes_without_remat", "_bytes_by_group", "_kept_bytes_by_group"):
+            vars(variant)[name] = getattr(self, name)  # where a cached property keeps its value
+        return variant
+
     def estimate_bytes(self, remat_fraction: float) -> ActivationBytes:
         """Returns a chip's bytes if this fraction of the blocks is recomputed."""
         if remat_fraction not in self._estimates:

@@ -6,7 +6,6 @@ blocks and pipeline layers.
 """
 
 import contextlib
-import dataclasses
 import functools
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from typing import Any
@@ -134,7 +133,7 @@ class LossAnalysis:
         key = blocks, num_batch_splits, fsdp, layout.expert, layout.model, layout.seq
         if key not in self._activations and blocks is not self.blocks:  # other remat policies
             default = self.activations(self.blocks, layout, accumulate)
-            self._activations[key] = dataclasses.replace(default, blocks=blocks)
+            self._activations[key] = default.with_policies_of(blocks)
         elif key not in self._activations:
             dims = self.find_sequence_dims(layout.seq) if layout.seq > 1 else None
             sharding, experts = self.choose_sharding(layout.model), self.get_sharded_experts(layout)
