@@ -37,6 +37,7 @@ from jdml.compiler.planning.sequence import choose_sequence
 from jdml.compiler.planning.uneven_batch import describe_replicated_batch
 from jdml.compiler.step_plan import NO_REMAT, Decision, StepPlan, get_decision_source
 from jdml.compiler.task import LossTask, LossTaskT
+from jdml.runtime.deep_calls import with_stack_room
 from jdml.runtime.messages import agree
 from jdml.runtime.wording import counted
 from jdml.sharding import specs as specs_by_rules
@@ -44,6 +45,7 @@ from jdml.sharding.paths import broadcast_specs
 from jdml.sharding.platforms import first_device
 
 
+@with_stack_room
 def choose_sharding(
     task: LossTaskT,
     step_arrays: PyTree,

@@ -29,6 +29,7 @@ from jdml.frontends.custom_step.arguments import FlatStep
 from jdml.frontends.custom_step.checks import find_worker_results
 from jdml.frontends.custom_step.mixed_batches import propose_batch_sizes
 from jdml.frontends.custom_step.options import CALLER
+from jdml.runtime.deep_calls import with_stack_room
 from jdml.runtime.warn import warn_once_per_job
 from jdml.runtime.warning_categories import ResultWarning
 from jdml.sharding.batches.samples import split_batch_shapes
@@ -201,6 +202,7 @@ class PassedBatch:
         return self.step.infos[index].path
 
 
+@with_stack_room
 def analyze_step(
     step: FlatStep,
     types: Types,

@@ -23,6 +23,7 @@ from jdml.compiler.planning.loop.measure import FATAL_ERRORS, Compilable, measur
 from jdml.compiler.planning.loop.propose import choose, propose, select_measurements, select_space
 from jdml.compiler.planning.memory_errors import StepTooLargeError
 from jdml.compiler.step_plan import MemoryPolicy
+from jdml.runtime.deep_calls import with_stack_room
 from jdml.runtime.messages import PeerError
 from jdml.runtime.warn import warn_once_per_job
 from jdml.runtime.warning_categories import PerformanceWarning
@@ -95,6 +96,7 @@ class Choice(NamedTuple, Generic[SpaceT]):
     fallback_reason: str
 
 
+@with_stack_room
 def find_fastest_step(
     first: SpaceT,
     log: Callable[[str], None],
