@@ -195,7 +195,7 @@ class _Proposer:
             fits = measurement is not None and measurement.fits(self._budget)
             return self._estimate_seconds(candidate) if fits else math.inf
         expect_bytes = functools.partial(self._correction.expect_bytes, candidate)
-        return self._find_penalty(expect_bytes) * self._estimate_seconds(candidate)
+        return self._rank_untried(self._estimate_seconds(candidate), expect_bytes)
 
     def _may_outrank(self, tier: Tier, rank: float) -> bool:
         """Checks whether a tier's bounds allow a better rank, so that it is worth listing."""
@@ -204,16 +204,16 @@ class _Proposer:
             return True
         for bound in tier.list_bounds():
             expect_bytes = functools.partial(self._correction.bound_bytes, bound)
-            if self._find_penalty(expect_bytes) * bound.seconds < rank:
+            if self._rank_untried(bound.seconds, expect_bytes) < rank:
                 return True
         return False
 
-    def _find_penalty(self, expect_bytes: Callable[[float], float]) -> float:
-        """Returns the factor on a time, given the size for each factor on the activations."""
+    def _rank_untried(self, seconds: float, expect_bytes: Callable[[float], float]) -> float:
+        """Returns the rank, given the expected size for each factor on the activations."""
         if expect_bytes(self._caution) > self._budget.usable:
             return math.inf
         is_safe = expect_bytes(self._caution * self._space.safety_factor) <= self._budget.usable
-        return 1 if is_safe else factors.RISK_PENALTY
+        return seconds if is_safe else factors.RISK_PENALTY * seconds
 
     @functools.cached_property
     def _caution(self) -> float:
