@@ -24,6 +24,7 @@ from tests.frontends.rows.networks import (
     train_on_one_device,
     with_optimizer,
 )
+from tests.support.accelerators import as_accelerators
 from tests.support.sharded import assert_split
 from tests.support.two_processes import launch
 
@@ -185,6 +186,17 @@ def test_workers_shard_their_rows(method, way):
     # A gradient that differs by rounding may get the next value of int8.
     assert_same_state(found, expected, atol=1e-5 if method == "admm" else 2e-3)
     assert 4 * program_flops(compiled) < 1.2 * program_flops(unsharded)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("hardware", ["v5e", "h100"])
+def test_rows_with_the_defaults_of_accelerators(hardware):
+    create, images = make_network("fused attention")
+    _, expected = train_on_one_device(create, images)
+    with as_accelerators(hardware):
+        trainer = make_trainer(create, images, mesh=MESH)
+        losses = [trainer.step(images)["loss"] for _ in range(2)]
+    np.testing.assert_allclose(losses, expected, rtol=1e-4)
 
 
 @pytest.mark.slow
