@@ -5,8 +5,9 @@ Like ``sequence``, this module adds ``seq`` to one dim of the arrays of each con
     rows = P("data", "seq", None, None)
     y = constrain(conv(constrain(x, rows), constrain(kernel, P())), rows)
 
-XLA's partitioner then exchanges the *halos*, the rows that a window reads from a neighbor's shard
-(GSPMD, Xu et al., 2021). It pads the last shard if the devices do not divide the rows.
+The devices then exchange only *halos*, the rows that a window reads from a neighbor's shard (GSPMD,
+Xu et al., 2021). XLA's partitioner writes these exchanges, or ``xla_workarounds`` where it would be
+wrong, as for convolutions. The last shards are padded if the devices do not divide the rows.
 
 An operation that needs all rows runs with another dim sharded, so that no device holds the whole
 array. Without such a dim, its operand is gathered. ``spatial_exchanges`` finds these operations::

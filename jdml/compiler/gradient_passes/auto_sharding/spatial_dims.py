@@ -149,9 +149,10 @@ class SpatialDims(SequenceDims):
         best_marks = marks_before
         least_work = math.inf
         _, _, result_order = convolution.params["dimension_numbers"]
-        for position in result_order[2:]:
+        spatial_dims = (convolution.results[0].dims[position] for position in result_order[2:])
+        for dim in (dim for dim in spatial_dims if self.graph.sizes[dim] >= self.axis_size):
             self._outer_sizes = dict(marks_before)
-            self._mark(convolution.results[0].dims[position])
+            self._mark(dim)
             self._propagate()
             work = self._count_local_work()
             if work * _MIN_GAIN < least_work:

@@ -12,7 +12,7 @@ kind            operations                                             a device 
 ==============  =====================================================  ==========================
 
 ``spatial`` turns the last two into constraints. The cost model and ``explain`` use the bytes, which
-are estimates, since XLA writes the collectives.
+are estimates, since XLA writes many of the collectives.
 """
 
 import math
