@@ -224,8 +224,8 @@ class ForwardProgram(BatchProgram):
         sample_dims = jax.tree.unflatten(jax.tree.structure(placed.batch), dims)
         remedy = (
             "Pass smaller batches or shorter samples, or shard large images over the axis 'seq'; "
-            "if the devices have more memory, give it as "
-            f"memory=. Here {describe_examples(placed.batch, sample_dims)}"
+            "if the devices have more memory, give it as memory=. "
+            f"Here {describe_examples(placed.batch, sample_dims)}"
         )
         return ForwardSpace(
             build,
