@@ -87,7 +87,8 @@ class CustomStep:
         release_flax_cache()
         if not is_outside_of_traces():
             return self._call_in_trace(args, kwargs)
-        if jax.config.jax_disable_jit and not self._options.workers:
+        config: Any = jax.config  # Its attributes are untyped, but far faster than its `values`.
+        if config.jax_disable_jit and not self._options.workers:
             return self._call_directly(args, kwargs)
         parse = functools.partial(self._plans.parse, args, kwargs)
         with hiding_callers_mesh(self._options):
