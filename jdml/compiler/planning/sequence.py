@@ -80,8 +80,10 @@ def choose_sequence(
     overheads = _describe_kernel_overheads(dims, placement, task.accumulate)
     # A vision transformer has a convolution too, but its attention decides.
     has_rows = is_convolutional(graph) or not (dims.max_length or kept)
-    # Beside sharded rows, attention with too few heads can stay unfused, and shard its queries.
-    if has_rows and (overheads or not is_sequence_model(dims)):
+    # Beside sharded rows, attention can stay unfused and shard its queries. That suits too few
+    # heads, and fuse_attention=False.
+    may_stay_unfused = bool(overheads) or fusion.min_length is None
+    if has_rows and (may_stay_unfused or not is_sequence_model(dims)):
         if rows := _choose_rows(task, mesh, specs, fusion, fused_loss):
             return rows
         if is_convolutional(graph) and not dims.max_length:

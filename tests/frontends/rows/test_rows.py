@@ -18,6 +18,8 @@ from jdml.sharding import collectives
 from jdml.sharding.programs.flops import program_flops
 from tests.frontends.rows.networks import (
     NETWORKS,
+    WIDTH,
+    Network,
     loss_fn,
     make_network,
     make_step,
@@ -260,6 +262,23 @@ def test_the_dim_that_divides_best_is_sharded():
     create, _ = make_network("groups")
     trainer = make_trainer(create, np.zeros((1, 9, 64, 3), np.float32), mesh={"seq": 8})
     assert "splits dim 2 of the batch's float32[1, 9, 64, 3], 8 rows" in str(trainer.explain())
+
+
+@pytest.mark.slow
+def test_a_signal_with_attention_shards_its_rows_without_fusion():
+    def attend(layers, x):
+        return x + layers[0](x)
+
+    def make_layers(rngs):
+        return [nnx.MultiHeadAttention(4, WIDTH, decode=False, rngs=rngs)]
+
+    def create():
+        return Network(1, make_layers, attend)
+
+    signals = np.random.default_rng(0).standard_normal((2, 64, 3), np.float32)
+    _, expected = train_on_one_device(create, signals)
+    _, losses, _, _ = train("trainer", create, signals, mesh=MESH, fuse_attention=False)
+    np.testing.assert_allclose(losses, expected, rtol=1e-5)
 
 
 def test_too_few_rows_are_refused():
