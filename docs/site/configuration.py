@@ -91,13 +91,17 @@ DOCSTRINGS = {
 
 
 def navigation(pages: list[str], references: list[str]) -> list[dict[str, Any]]:
-    """Returns the tabs of the site, which follow the table of contents in ``docs/README.md``."""
+    """Returns the tabs of the site, which follow the tables of contents in ``docs/README.md``."""
 
     def under(folder: str) -> list[str]:
         found = (page for page in pages if page.startswith(f"{folder}/"))
         return sorted(found, key=lambda page: (page.count("/"), page))
 
-    tabs: dict[str, list[Any]] = manual_sections()
+    tabs: dict[str, list[Any]] = read_contents("The core")
+    applications = read_contents("Applications")
+    tabs["Applications"] = [{title: links} for title, links in applications.items()]
+    for title in ("Reference", "Internals"):  # These tabs come last.
+        tabs[title] = tabs.pop(title)
     tabs["Getting started"][:0] = ["index.md", {"Manual": "docs/index.md"}]
     tabs["Tutorials"] += [{"Notebooks": under("notebooks")}, {"Experiments": under("experiments")}]
     tabs["Reference"] += [{"API": references}, {"Methods": methods_by_module()}]
@@ -108,9 +112,9 @@ def navigation(pages: list[str], references: list[str]) -> list[dict[str, Any]]:
     return [{title: entries} for title, entries in tabs.items()]
 
 
-def manual_sections() -> dict[str, list[str]]:
-    """Returns the pages in each row of the table of contents."""
-    contents = read_section("README.md", "Contents").replace("/README.md)", "/index.md)")
+def read_contents(heading: str) -> dict[str, list[str]]:
+    """Returns the pages in each row of the table of contents below a heading."""
+    contents = read_section("README.md", heading).replace("/README.md)", "/index.md)")
     rows = re.findall(r"^\| ([^|]+) \| (\[.*) \|$", contents, re.MULTILINE)
     return {
         title: [posixpath.normpath(f"docs/{link}") for link in re.findall(r"\]\((.+?)\)", links)]
