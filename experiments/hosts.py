@@ -52,7 +52,10 @@ def choose_devices(num_workers: int) -> list[Any]:
             f"--workers {num_hosts * math.ceil(num_workers / num_hosts)}."
         )
     if num_workers < num_devices and not is_simulated and rank == 0:
-        print(f"Using {num_workers} of the {num_devices} devices; --workers sets their number.")
+        print(
+            f"Using {num_workers} of the {num_devices} devices; pass --workers {num_devices} to "
+            "use all."
+        )
     workers_per_host = num_workers // num_hosts
     devices = []
     for host in range(num_hosts):

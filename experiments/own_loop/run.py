@@ -66,7 +66,7 @@ def run_script(
     name: str, script: str, arguments: Sequence[str], num_devices: int, kill_after: int = 0
 ) -> list[Row]:
     """Runs a script on simulated devices, to its end or until it has printed ``kill_after``."""
-    print(f"running {script}.py: {name}", flush=True)
+    print(f"running {script}.py on the CPU: {name}", flush=True)
     command = [sys.executable, "-m", f"experiments.own_loop.{script}", *arguments]
     variables = os.environ | {"JAX_PLATFORMS": "cpu", "JAX_NUM_CPU_DEVICES": str(num_devices)}
     rows = []

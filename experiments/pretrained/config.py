@@ -20,3 +20,5 @@ class Config(Options):
     """The run ends after so many epochs without a higher validation accuracy."""
     learning_rate: Positive = 4e-3
     """Learning rate of Adam."""
+    exact: bool = False
+    """Sends the gradients in float32 instead of int8, as the baseline."""

@@ -17,6 +17,8 @@ import jdml
 from examples.fine_tune import FROM_TORCH, ResNet
 from experiments.pretrained.config import Config
 from experiments.pretrained.data import Batch, download_weights, read_data
+from experiments.results import make_console
+from experiments.same_options import check_same_options
 from jdml.aggregate import mean_gradients
 from jdml.communicate.codecs import int8
 
@@ -37,7 +39,15 @@ def main(config: Config) -> None:
         rows = np.random.default_rng(epoch).permutation(1024).reshape(16, 64)[number]
         return {name: x[rows] for name, x in training.items()}
 
-    optimizer = optax.chain(mean_gradients("data", int8()), optax.adam(config.learning_rate))
+    stored_options = check_same_options(
+        config,
+        {config.out: 16 * config.epochs},
+        make_console(),
+        length="epochs",
+        may_grow=["patience"],
+    )
+    codec = None if config.exact else int8()
+    optimizer = optax.chain(mean_gradients("data", codec), optax.adam(config.learning_rate))
     trainer = jdml.Trainer(
         ResNet, loss_fn, optimizer, batch_at(0), frozen="^(conv1|bn1|stages/1)/", loss_per_part=True
     )
@@ -52,4 +62,5 @@ def main(config: Config) -> None:
         best_mode="max",
         patience=config.patience,
         save_every=16,
+        **stored_options,
     )

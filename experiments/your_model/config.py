@@ -11,7 +11,7 @@ class Config(Options):
     """Trains a Flax CNN with exact all-reduce, int8 and ADMM; the same command resumes."""
 
     out: Folder = Path("runs/your_model")
-    """Folder for the three runs and their picture, on a disk or in a bucket that all hosts see."""
+    """Folder for the runs and their picture, on a disk or in a bucket that all hosts see."""
     simulate: Count = 4
     """Devices that one process simulates on a CPU. Every device of the job is a worker."""
     steps: Count = 400
@@ -26,3 +26,5 @@ class Config(Options):
     """Penalty of ADMM."""
     seed: Seed = 0
     """Seed of the initial model and of the batches."""
+    large_batch_rate: Positive = 0.3
+    """Learning rate of ADMM's baseline, an all-reduce whose steps join the batches of a round."""

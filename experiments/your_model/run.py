@@ -5,6 +5,8 @@ Copy this folder, and replace ``Model``, ``loss_fn`` and ``read_data``.
 python experiments/your_model/run.py --help
 """
 
+import functools
+import math
 import runpy
 import sys
 from pathlib import Path
@@ -22,6 +24,7 @@ import jdml
 from experiments.admm_start import choose_from_consensus
 from experiments.digits import read_digits
 from experiments.results import make_console
+from experiments.same_options import check_same_options
 from experiments.your_model.config import Config
 from jdml.aggregate import consensus_admm, mean_gradients
 from jdml.communicate import error_feedback
@@ -64,15 +67,22 @@ def main(config: Config) -> None:
     if jdml.initialize().num_processes == 1:
         jax.config.update("jax_num_cpu_devices", config.simulate)  # accelerators ignore it
     trained, held_out = read_data()
+    console = make_console()
 
-    def batch_at(step: int) -> Batch:
-        """The same batch on every host and after every restart."""
-        rows = np.random.default_rng([config.seed, step]).choice(
-            len(trained["label"]), config.batch
-        )
+    def batch_at(step: int, num_joined: int) -> Batch:
+        """The same batch on every host and after every restart; it joins those of several steps."""
+        rows = []
+        for number in range(step * num_joined, (step + 1) * num_joined):
+            generator = np.random.default_rng([config.seed, number])
+            rows.extend(generator.choice(len(trained["label"]), config.batch))
         return {name: x[rows] for name, x in trained.items()}
 
-    from_consensus = choose_from_consensus(config.out / "exact", make_console())
+    # The baseline of ADMM has the same images and as many exchanges, in fewer and larger steps.
+    batches_per_step = {"exact": 1, "int8": 1, "admm": 1, "large-batch": config.every}
+    num_steps = {name: math.ceil(config.steps / x) for name, x in batches_per_step.items()}
+    runs = {config.out / name: x for name, x in num_steps.items()}
+    stored_options = check_same_options(config, runs, console)
+    from_consensus = choose_from_consensus(config.out / "exact", console)
     sgd = optax.sgd(config.learning_rate, momentum=0.9)
     optimizers = {
         "exact": sgd,
@@ -80,45 +90,51 @@ def main(config: Config) -> None:
         "admm": consensus_admm(
             sgd, "data", config.rho, config.every, from_consensus=from_consensus
         ),
+        "large-batch": optax.sgd(config.large_batch_rate, momentum=0.9),
     }
     logs = {}
     for name, optimizer in optimizers.items():
+        batches = functools.partial(batch_at, num_joined=batches_per_step[name])
+        steps_per_round = config.every // batches_per_step[name]
         trainer = jdml.Trainer(
-            lambda: Model(nnx.Rngs(config.seed)), loss_fn, optimizer, batch_at(0), mesh={"data": -1}
+            lambda: Model(nnx.Rngs(config.seed)), loss_fn, optimizer, batches(0), mesh={"data": -1}
         )
         result = trainer.fit(
-            batch_at,
+            batches,
             config.out / name,
-            config.steps,
+            num_steps[name],
             validation=held_out,
-            eval_every=2 * config.every,
-            save_every=10 * config.every,
+            eval_every=2 * steps_per_round,
+            save_every=10 * steps_per_round,
             name=name,
+            **stored_options,
         )
         if not result.finished:  # Ctrl-C, or SIGTERM before a preemption
             sys.exit(jdml.train.STOPPED)
-        logs[name] = [row for row in result.rows if "val_loss" in row]
+        images_per_step = config.batch * batches_per_step[name]
+        evaluations = [row for row in result.rows if "val_loss" in row]
+        logs[name] = [row | {"images": row["step"] * images_per_step} for row in evaluations]
     if jax.process_index() == 0:
         report(logs, config.out / "comparison.png")
 
 
 def report(logs: dict[str, Rows], picture: Path) -> None:
-    """Prints the last evaluations, and draws the validation loss against steps and bytes."""
-    figure, ((by_step, by_bytes),) = make_panels(1, 2, height=2.8, sharey=True)
+    """Prints the last evaluations, and draws the validation loss against images and bytes."""
+    figure, ((by_images, by_bytes),) = make_panels(1, 2, height=2.8, sharey=True)
     print()
     for number, (name, rows) in enumerate(logs.items()):
         losses = [row["val_loss"] for row in rows]
         megabytes = [row["bytes_sent"] / 1e6 for row in rows]
-        style = {"color": colour_of(number), "linestyle": ("-", "--", "-")[number % 3]}
-        by_step.plot([row["step"] for row in rows], losses, label=name, **style)
+        style = {"color": colour_of(number), "linestyle": ("-", "--")[number % 2]}
+        by_images.plot([row["images"] for row in rows], losses, label=name, **style)
         by_bytes.plot(megabytes, losses, **style)
         print(
             f"{name}: validation loss {losses[-1]:.3f}, accuracy {rows[-1]['val_accuracy']:.1%}, "
             f"{megabytes[-1]:.1f} MB sent by each device"
         )
-    plain_log_scale(by_step)
-    by_step.set(xlabel="step", ylabel="validation loss")
+    plain_log_scale(by_images)
+    by_images.set(xlabel="training images", ylabel="validation loss")
     by_bytes.set(xlabel="MB sent by each device")
-    by_step.legend(frameon=False)
+    by_images.legend(frameon=False)
     write_figure(figure, picture, dpi=120)
     print(f"\nWrote to {picture.parent}: {picture.name}, and a folder for each run")

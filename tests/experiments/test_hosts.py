@@ -157,7 +157,7 @@ def test_workers_are_spread_over_the_hosts_of_a_larger_job(monkeypatch, capsys):
     monkeypatch.setattr(hosts, "jax", fake_jax)
     monkeypatch.setattr(jdml, "initialize", lambda: Host(0, 4))
     assert hosts.choose_devices(8) == [0, 1, 4, 5, 8, 9, 12, 13]
-    assert "8 of the 16 devices" in capsys.readouterr().out
+    assert "8 of the 16 devices; pass --workers 16 to use all" in capsys.readouterr().out
     for num_workers, remedy in ((2, "--workers 4"), (32, "--workers 16")):
         with pytest.raises(ValueError, match=f"pass {remedy}"):
             hosts.choose_devices(num_workers)
