@@ -26,6 +26,9 @@ Each failure takes ``when``, which selects the programs::
 With several processes, each enters the block after ``initialize``. Arrays on a mesh should be
 created inside of it, and leave it as NumPy arrays, because their types name the chip.
 
+With ``num_host_cpus=2``, the last two devices stay CPUs, which ``jax.local_devices(backend="cpu")``
+returns. Their programs are not recorded. ``jax.devices()`` leaves them out.
+
 No accelerator's compiler runs. The text and size of a compiled program are the CPU's, matmuls are
 not rounded as on the chip, and any XLA option is accepted unless a test rejects it.
 """
@@ -75,6 +78,7 @@ class Hardware:
     device_kind: str
     memory: float
     num_slices: int = 1
+    num_host_cpus: int = 0
 
 
 HARDWARE = {
@@ -214,6 +218,8 @@ class Accelerator:
         if settings["lowering_platforms"] not in (None, (platform,), (self.hardware.platform,)):
             return lower(*args, **settings)
         for_chip = lower(*args, **settings | {"lowering_platforms": (platform,)})
+        if self.hardware.num_host_cpus and for_chip._device_list[0].platform == "cpu":
+            return lower(*args, **settings)
         for_cpu = lower(
             *args, **settings | {"lowering_platforms": ("cpu",), "compiler_options_kvs": ()}
         )
@@ -325,11 +331,30 @@ def _disguise_devices(patch: pytest.MonkeyPatch, hardware: Hardware) -> None:
         attributes |= {"compute_capability": lambda _: "9.0", "core_count": lambda _: 132}
     if hardware.num_slices > 1:
         attributes["slice_index"] = lambda device: find_place(device)[0]
+    host_cpus = _set_host_cpus_aside(patch, hardware.num_host_cpus)
     for name, get in attributes.items():
-        patch.setattr(jax.Device, name, _hide_from_runtime(name, get), raising=False)
+        patch.setattr(jax.Device, name, _hide_from_runtime(name, get, host_cpus), raising=False)
     patch.setattr(jax, "default_backend", lambda: hardware.platform)
     # Meshes are interned, and would keep the abstract mesh with which they were first used.
     patch.setattr(jax.sharding.Mesh, "abstract_mesh", property(_get_abstract_mesh))
+
+
+def _set_host_cpus_aside(patch: pytest.MonkeyPatch, count: int) -> list[Any]:
+    """Returns the last ``count`` local devices, which JAX then lists only for the CPU backend."""
+    if not count:
+        return []
+    list_local = jax.local_devices
+    host_cpus = list_local()[-count:]
+    chips = [x for host in range(jax.process_count()) for x in list_local(host)[:-count]]
+
+    def list_disguised(process_index: int | None = None, backend: str | None = None) -> list[Any]:
+        devices = list_local(process_index)
+        return devices[-count:] if backend == "cpu" else devices[:-count]
+
+    patch.setattr(jax, "local_devices", list_disguised)
+    patch.setattr(jax, "devices", chips.copy)
+    patch.setattr(jax, "device_count", chips.__len__)
+    return host_cpus
 
 
 def _get_abstract_mesh(mesh: jax.sharding.Mesh) -> jax.sharding.AbstractMesh:
@@ -346,12 +371,13 @@ def _get_abstract_mesh(mesh: jax.sharding.Mesh) -> jax.sharding.AbstractMesh:
 _JAX_RUNTIME = re.compile(r"jax\._src\.(?!mesh_utils|pallas|tpu_info)")
 
 
-def _hide_from_runtime(name: str, get: Callable[[Any], Any]) -> property:
+def _hide_from_runtime(name: str, get: Callable[[Any], Any], host_cpus: list[Any]) -> property:
     """A device's attribute that keeps its real value in the parts of JAX that run programs."""
     real = vars(jax.Device).get(name)
 
     def get_for_caller(device: Any) -> Any:
-        if not _JAX_RUNTIME.match(sys._getframe(1).f_globals.get("__name__", "")):
+        is_for_runtime = _JAX_RUNTIME.match(sys._getframe(1).f_globals.get("__name__", ""))
+        if not is_for_runtime and device not in host_cpus:
             return get(device)
         if real is None:
             raise AttributeError(name)
