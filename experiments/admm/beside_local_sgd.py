@@ -1,8 +1,9 @@
-"""ADMM with its defaults and proximal local SGD, in a ``Trainer``, on workers with unlike data.
+"""ADMM with its defaults, proximal local SGD and the all-reduce, on workers with non-IID data.
 
 Local SGD can take the proximal step after each average, or after every step. It settles at a wrong
 point whose error grows with the learning rate, so it may also let that rate decay. Each contender
-first searches for the rate that ends at the lowest objective, in one program without a Trainer.
+first searches for the rate that ends at the lowest objective, among equally many. ADMM and local
+SGD search in one program, and then run in a ``Trainer``.
 """
 
 from collections.abc import Iterator
@@ -17,8 +18,9 @@ from rich.console import Console
 from rich.table import Table
 
 import jdml
+from experiments.admm.all_reduce import descend
 from experiments.admm.config import UnlikeConfig
-from experiments.admm.convex import Problem
+from experiments.admm.convex import Params, Problem
 from experiments.tables import make_table
 from experiments.trainings import Progress
 from jdml.aggregate import average_params, consensus_admm
@@ -29,7 +31,10 @@ from jdml.sharding import to_host
 Row = dict[str, Any]
 
 
-CONTENDERS = ("ADMM", "local SGD, prox each round", "local SGD, prox each step")
+ALL_REDUCE = ("all-reduce", "all-reduce, accelerated")
+CONTENDERS = ("ADMM", "local SGD, prox each round", "local SGD, prox each step", *ALL_REDUCE)
+LARGER = 20
+"""The all-reduce needs no decay, and tries each rate times this factor instead."""
 
 
 class Rate(NamedTuple):
@@ -74,6 +79,12 @@ def optimizer_of(
     )
 
 
+def objective_or_inf(problem: Problem, model: Params) -> float:
+    """The objective, or infinity for a model that has diverged."""
+    is_finite = all(np.isfinite(x).all() for x in model.values())
+    return problem.objective(model) if is_finite else np.inf
+
+
 def best_rate(c: UnlikeConfig, problem: Problem, contender: str, num_workers: int) -> Rate:
     """Tries all rates, constant and decaying; ``jax.vmap`` simulates the workers."""
     start, batch = jax.tree.map(jnp.float32, (problem.start, problem.batch))
@@ -93,8 +104,7 @@ def best_rate(c: UnlikeConfig, problem: Problem, contender: str, num_workers: in
 
     def objective(rate: Rate) -> float:
         model = jax.tree.map(lambda x: np.asarray(x, np.float64)[0], run(rate, parts))
-        is_finite = all(np.isfinite(x).all() for x in jax.tree.leaves(model))
-        return problem.objective(model) if is_finite else np.inf
+        return objective_or_inf(problem, model)
 
     return min((Rate(x, last) for x in c.rates for last in (x, 0.0)), key=objective)
 
@@ -109,27 +119,46 @@ def train(
     optimizer = optimizer_of(c, contender, rate, problem.prox, mesh.shape["data"])
     quiet = Console(quiet=True)
     trainer = jdml.Trainer(start, problem.loss_fn, optimizer, batch, mesh=mesh, console=quiet)
-    about = {"unlike": problem.name, "contender": contender, "rate": str(rate)}
     done = progress.restore_trainer(trainer) // c.local_steps
     for number in range(done + 1, c.rounds + 1):
         for _ in range(c.local_steps):
             trainer.step(batch)
         model = jax.tree.map(lambda x: np.asarray(x, np.float64), to_host(trainer.model))
-        w, exact = model["w"], problem.weights
-        yield about | {
-            "round": number,
-            "gap": float(problem.objective(model) / problem.best - 1),
-            "error": float(np.linalg.norm(w - exact) / np.linalg.norm(exact)),
-            "zeros": int(np.sum(w == 0)),
-            "exact_zeros": int(np.sum(exact == 0)),
-        }
+        yield row_of(problem, contender, rate, number, model)
         progress.save_trainer_if_due(trainer)
+
+
+def train_by_all_reduce(
+    c: UnlikeConfig, problem: Problem, contender: str, progress: Progress
+) -> Iterator[Row]:
+    """One row per round, which is a single step with the mean gradient."""
+    del progress  # too short for a checkpoint
+    rates = [*c.rates, *(LARGER * rate for rate in c.rates)]
+    paths = descend(problem, rates, c.rounds, is_accelerated=contender.endswith("accelerated"))
+    rate = min(rates, key=lambda rate: objective_or_inf(problem, paths[rate][-1]))
+    for number, model in enumerate(paths[rate], 1):
+        yield row_of(problem, contender, Rate(rate, rate), number, model)
+
+
+def row_of(problem: Problem, contender: str, rate: Rate, number: int, model: Params) -> Row:
+    """Compares the model after a round with the exact solution."""
+    w, exact = model["w"], problem.weights
+    return {
+        "unlike": problem.name,
+        "contender": contender,
+        "rate": str(rate),
+        "round": number,
+        "gap": float(problem.objective(model) / problem.best - 1),
+        "error": float(np.linalg.norm(w - exact) / np.linalg.norm(exact)),
+        "zeros": int(np.sum(w == 0)),
+        "exact_zeros": int(np.sum(exact == 0)),
+    }
 
 
 def table(c: UnlikeConfig, rows: list[Row]) -> Table:
     """How far the runs end from the exact solutions."""
     result = make_table(
-        f"Non-IID data: ADMM and local SGD after {c.rounds} rounds of {c.local_steps} steps",
+        f"Non-IID data: errors after {c.rounds} rounds",
         ["problem", "method"],
         [
             "best\nlearning\nrate",
@@ -137,7 +166,8 @@ def table(c: UnlikeConfig, rows: list[Row]) -> Table:
             "error of\nthe\nweights",
             "zeros\nfound",
         ],
-        "Errors are relative to the exact solution, whose zero weights the last column counts.",
+        f"A round has {c.local_steps} steps, but only one with the all-reduce. Errors are relative "
+        "to the exact solution, whose zero weights the last column counts.",
     )
     for r in (r for r in rows if r["round"] == c.rounds):
         zeros = f"{r['zeros']} of {r['exact_zeros']}" if r["zeros"] + r["exact_zeros"] else ""

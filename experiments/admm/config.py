@@ -27,11 +27,13 @@ VARIANTS: dict[str, dict[str, Any]] = {
     "rho 10, adaptive, over-relaxed 1.6": {"rho": 10.0, "adaptive": True, "over_relaxation": 1.6},
 }
 """Options of ``consensus_admm`` for the convex problems."""
+LBFGS = "all-reduce, L-BFGS"
+"""The baseline of these variants."""
 
 
 @dataclasses.dataclass(frozen=True)
 class UnlikeConfig:
-    """The comparison with local SGD on convex problems, where the workers have unlike data."""
+    """The comparison with local SGD and the all-reduce on convex problems with non-IID data."""
 
     rounds: Count = 50
     """Number of exchanges."""
@@ -51,12 +53,12 @@ class UnlikeConfig:
         0.3,
         0.5,
     )
-    """Learning rates that each method tries, constant and decaying to 0."""
+    """Learning rates to try; also decaying to 0 with local steps, and larger without them."""
 
 
 @dataclasses.dataclass(frozen=True)
 class NetworkConfig:
-    """The network, and its training by each of the three methods."""
+    """The network, and its training by each method."""
 
     rounds: Count = 50
     """Number of exchanges."""
@@ -69,7 +71,7 @@ class NetworkConfig:
     batch: Count = 16
     """Images per worker and step."""
     learning_rate: Positive = 0.03
-    """Learning rate of SGD."""
+    """Learning rate of SGD; with the large batch, the best of several multiples of it."""
     momentum: Fraction = 0.9
     """Momentum of SGD; workers with their own models also have their own momentum."""
     test_images: Annotated[int, Within(least=1, most=1796)] = 360
@@ -97,11 +99,11 @@ class Config(Options):
     """Number of exchanges for a convex problem."""
     local_steps: Count = 30
     """Steps of L-BFGS from one exchange to the next."""
-    ridge: NotNegative = 1.0
+    ridge: Positive = 1.0
     """Strength of the squared penalty of the logistic regression, relative to sum_k f_k."""
     sparsity: NotNegative = 0.05
     """Strength of the lasso's penalty, relative to the mean of the f_k (scikit-learn's alpha)."""
     unlike: UnlikeConfig = dataclasses.field(default_factory=UnlikeConfig)
-    """Options for the comparison with local SGD."""
+    """Options for the comparison on non-IID data."""
     network: NetworkConfig = dataclasses.field(default_factory=NetworkConfig)
     """Options for the network."""

@@ -17,6 +17,7 @@ import numpy as np
 
 from jdml.aggregate import prox_l1, prox_l2, prox_non_negative
 from jdml.aggregate.proximal import Proximal
+from jdml.models.linear import LinearProblem, losses, penalties
 from jdml.partition.samples import permutation
 from jdml.runtime.extras import install_command
 
@@ -36,6 +37,7 @@ class Problem(NamedTuple):
       best: The objective at the solution of a solver with all samples.
       solver: The name of this solver.
       weights: Its solution, without an intercept.
+      as_linear: For a dtype, the objective divided by K, as ``jdml.optimize`` takes it.
     """
 
     name: str
@@ -47,6 +49,7 @@ class Problem(NamedTuple):
     best: float
     solver: str
     weights: np.ndarray
+    as_linear: Callable[[Any], LinearProblem]
 
 
 def logistic(num_workers: int, ridge: float, seed: int | None) -> Problem:
@@ -62,8 +65,12 @@ def logistic(num_workers: int, ridge: float, seed: int | None) -> Problem:
         return jnp.mean(batch["weight"] * jax.nn.softplus(-margins)), {}
 
     def objective(params: Params) -> float:
-        losses = np.logaddexp(0, -s * (x @ params["w"] + params["b"]))
-        return num_workers * losses.mean() + ridge / 2 * np.sum(params["w"] ** 2)
+        loss = np.logaddexp(0, -s * (x @ params["w"] + params["b"])).mean()
+        return num_workers * loss + ridge / 2 * np.sum(params["w"] ** 2)
+
+    def as_linear(dtype: Any) -> LinearProblem:
+        penalty = penalties.l2(ridge / num_workers)
+        return LinearProblem(x.astype(dtype), s, losses.logistic(), penalty, intercept=True)
 
     # C Σ φ + |w|²/2, with C in the samples' weights, because scikit-learn 1.10 deprecates the
     # argument.
@@ -79,6 +86,7 @@ def logistic(num_workers: int, ridge: float, seed: int | None) -> Problem:
         objective({"w": model.coef_[0], "b": model.intercept_[0]}),
         "Newton's method (LogisticRegression)",
         model.coef_[0],
+        as_linear,
     )
 
 
@@ -88,7 +96,8 @@ def lasso(num_workers: int, sparsity: float, seed: int | None) -> Problem:
 
     model = Lasso(sparsity, fit_intercept=False, tol=1e-14, max_iter=100_000)
     prox, solver = prox_l1(num_workers * sparsity), "coordinate descent (Lasso)"
-    return _least_squares("lasso", num_workers, sparsity, seed, prox, model, solver)
+    penalty = penalties.l1(sparsity)
+    return _least_squares("lasso", num_workers, sparsity, seed, prox, penalty, model, solver)
 
 
 def non_negative(num_workers: int, seed: int | None) -> Problem:
@@ -97,7 +106,8 @@ def non_negative(num_workers: int, seed: int | None) -> Problem:
 
     model = LinearRegression(fit_intercept=False, positive=True)
     prox, solver = prox_non_negative(), "an active set (LinearRegression)"
-    return _least_squares("weights ≥ 0", num_workers, 0.0, seed, prox, model, solver)
+    penalty = penalties.non_negative()
+    return _least_squares("weights ≥ 0", num_workers, 0.0, seed, prox, penalty, model, solver)
 
 
 def _least_squares(
@@ -106,6 +116,7 @@ def _least_squares(
     sparsity: float,
     seed: int | None,
     prox: Proximal,
+    penalty: penalties.Penalty,
     model: Any,
     solver: str,
 ) -> Problem:
@@ -121,9 +132,13 @@ def _least_squares(
         errors = x @ params["w"] - y
         return num_workers * (np.mean(errors**2) / 2 + sparsity * np.sum(np.abs(params["w"])))
 
+    def as_linear(dtype: Any) -> LinearProblem:
+        scale = 0.5**0.5  # because jdml's squared loss lacks the factor 1/2
+        return LinearProblem((scale * x).astype(dtype), scale * y, losses.squared(), penalty)
+
     exact, start = model.fit(x, y).coef_, {"w": np.zeros(x.shape[1])}
     batch, best = _share(x, y, num_workers, seed), objective({"w": exact})
-    return Problem(name, batch, start, loss_fn, prox, objective, best, solver, exact)
+    return Problem(name, batch, start, loss_fn, prox, objective, best, solver, exact, as_linear)
 
 
 def _load(name: str) -> tuple[np.ndarray, np.ndarray]:

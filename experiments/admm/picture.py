@@ -8,14 +8,16 @@ from typing import Any
 
 import numpy as np
 
+from experiments.admm.config import LBFGS
 from experiments.legends import legend_below
 from jdml.runtime.pictures import FONT, GREY, colour_of, make_panels, plain_log_scale, write_figure
 
 Rows = list[dict[str, Any]]
 SHOWN = "rho 10, adaptive"
 """The variant whose residuals are shown, if it was run; otherwise the first."""
-COLOURS = {name: colour_of(n) for n, name in enumerate(("rho 0.1", SHOWN, "rho 1", "rho 10"))}
-"""Colors of the variants with labels in the picture; the others are gray."""
+LABELED = ("rho 0.1", SHOWN, "rho 1, over-relaxed 1.6", LBFGS, "rho 10")
+"""The variants with a color and a label in the picture; the others are gray."""
+COLOURS = {name: colour_of(n) for n, name in enumerate(LABELED)}
 
 
 def unlike(rows: Rows, path: Path) -> None:
@@ -35,7 +37,7 @@ def unlike(rows: Rows, path: Path) -> None:
         panel.set_yscale("log")
     grid[0, 0].set_ylabel("relative error of the weights")
     grid[0, 1].set_xlabel("rounds")
-    legend_below(figure, grid[0, 0].lines, len(contenders))
+    legend_below(figure, grid[0, 0].lines, 3)
     write_figure(figure, path, dpi=120, pil_kwargs={"optimize": True})
 
 
@@ -57,7 +59,7 @@ def residuals(rows: Rows, agree: float, path: Path) -> None:
         panels[-1, column].set_xlabel("rounds")
         lines = {line.get_label(): line for panel in panels[:, column] for line in panel.lines}
         named = [line for label, line in lines.items() if not label.startswith("_")]
-        legend_below(figure, named, 2, side, title)
+        legend_below(figure, named, 2 if side == "right" else 1, side, title)
     write_figure(figure, path, dpi=120, pil_kwargs={"optimize": True})
 
 
@@ -85,7 +87,7 @@ def _draw_errors(panel: Any, runs: dict[str, Rows], agree: float) -> None:
 
 
 def network(rows: Rows, methods: Sequence[str], path: Path) -> None:
-    """Test error against rounds and against steps."""
+    """Test error against rounds and against the batches that have been read."""
     from matplotlib.patches import Patch
 
     figure, grid = make_panels(1, 2, 3.2, sharey=True)
@@ -111,10 +113,10 @@ def network(rows: Rows, methods: Sequence[str], path: Path) -> None:
         plain_log_scale(panel)
     panels[0].set_xlim(0, last)
     panels[0].set_xlabel("rounds")
-    panels[1].set_xlabel("steps of each worker")
+    panels[1].set_xlabel("small batches read by each worker")
     panels[0].set_ylabel("test error, %")
     handles = list(panels[0].lines)
     if (num_runs := len({r["seed"] for r in rows})) > 1:
         handles.append(Patch(color=GREY, alpha=0.25, lw=0, label=f"range of {num_runs} runs"))
-    legend_below(figure, handles, len(handles))
+    legend_below(figure, handles, 3)
     write_figure(figure, path, dpi=120, pil_kwargs={"optimize": True})

@@ -1,4 +1,4 @@
-"""Consensus ADMM for convex models and a network, compared with exact solvers and local SGD.
+"""Consensus ADMM for convex models and a network, compared with the all-reduce and local SGD.
 
 python experiments/admm/run.py --help
 """
@@ -25,10 +25,12 @@ from rich.table import Table
 
 import jdml
 from experiments.admm import beside_local_sgd, picture
-from experiments.admm.config import VARIANTS, Config
+from experiments.admm.all_reduce import solve_by_lbfgs
+from experiments.admm.config import LBFGS, VARIANTS, Config
 from experiments.admm.convex import Problem, lasso, logistic, non_negative
 from experiments.admm_start import choose_from_consensus
 from experiments.digits import divide, read_digits
+from experiments.float64 import choose_float64_mesh, enable_float64
 from experiments.hosts import make_worker_mesh
 from experiments.progress import track
 from experiments.results import make_console, show, write_results, write_rows
@@ -44,7 +46,11 @@ Row = dict[str, Any]
 
 AGREE = 1e-6
 """Maximum relative difference between the objective and that of the exact solver."""
-METHODS = ("ADMM", "averaging", "synchronous SGD")
+LARGE_BATCH = "all-reduce, large batch"
+"""Synchronous SGD that takes one step on all images of a round."""
+METHODS = ("ADMM", "averaging", LARGE_BATCH, "synchronous SGD")
+RATE_FACTORS = (1, 2, 4, 8, 16)
+"""Multiples of the learning rate that the large batch tries, with the first seed."""
 
 
 def main(config: Config) -> None:
@@ -52,6 +58,7 @@ def main(config: Config) -> None:
     mesh = make_worker_mesh(config.workers)
     console = make_console()
     console.print(f"Consensus ADMM on {config.workers} workers: convex problems, then a network")
+    float64_mesh = choose_float64_mesh(mesh, console)
     tables: list[Table] = []
 
     def finish(table: Table) -> None:
@@ -62,14 +69,14 @@ def main(config: Config) -> None:
     rows: list[Row] = []
     with open_trainings(config, console, selectors=["seeds", "variants"]) as trainings:
         from_consensus = choose_from_consensus(trainings.folder, console)
-        unlike_rows = compare_with_local_sgd(config, mesh, trainings)
+        unlike_rows = compare_on_unlike_data(config, mesh, trainings)
         finish(beside_local_sgd.table(config.unlike, unlike_rows))
-        with jax.enable_x64(True):
+        with enable_float64(float64_mesh):
             for problem in (
                 logistic(config.workers, config.ridge, config.seeds[0]),
                 lasso(config.workers, config.sparsity, config.seeds[0]),
             ):
-                of_problem = compare_variants(config, problem, mesh, trainings)
+                of_problem = compare_variants(config, problem, float64_mesh, trainings)
                 finish(convex_table(config, problem, of_problem))
                 rows += of_problem
         network_rows = compare_on_network(config, from_consensus, mesh, trainings)
@@ -84,7 +91,7 @@ def main(config: Config) -> None:
     write_results(config.out, tables, files, console)
 
 
-def compare_with_local_sgd(config: Config, mesh: Mesh, trainings: Trainings) -> list[Row]:
+def compare_on_unlike_data(config: Config, mesh: Mesh, trainings: Trainings) -> list[Row]:
     """The rows of every contender on every problem with unlike data."""
     problems = (
         lasso(config.workers, config.sparsity, None),
@@ -96,20 +103,28 @@ def compare_with_local_sgd(config: Config, mesh: Mesh, trainings: Trainings) -> 
     for problem, contender in track(
         runs, "non-IID data", trainings.console, lambda x: f"{x[0].name}: {x[1]}"
     ):
-        training = partial(beside_local_sgd.train, config.unlike, problem, contender, mesh)
-        rows += trainings.run(f"non-IID {problem.name}, {contender}", training)
+        name = f"non-IID {problem.name}, {contender}"
+        if contender in beside_local_sgd.ALL_REDUCE:
+            name += f", rates up to {beside_local_sgd.LARGER} times larger"
+            train = partial(beside_local_sgd.train_by_all_reduce, config.unlike, problem, contender)
+        else:
+            train = partial(beside_local_sgd.train, config.unlike, problem, contender, mesh)
+        rows += trainings.run(name, train)
     return rows
 
 
 def compare_variants(
     config: Config, problem: Problem, mesh: Mesh, trainings: Trainings
 ) -> list[Row]:
-    """The rows of every variant of ADMM on one convex problem."""
+    """The rows of every variant of ADMM on one convex problem, and those of L-BFGS."""
     rows: list[Row] = []
     for variant in track(config.variants, problem.name, trainings.console):
         name = f"{problem.name}, {variant}, seed {config.seeds[0]}"
         for row in trainings.run(name, partial(solve, config, problem, variant, mesh)):
             rows.append({"problem": problem.name, "variant": variant, **row})
+    name = f"{problem.name}, {LBFGS}"
+    for row in trainings.run(name, lambda _: solve_by_lbfgs(problem, config.rounds)):
+        rows.append({"problem": problem.name, "variant": LBFGS, **row})
     return rows
 
 
@@ -118,12 +133,26 @@ def compare_on_network(
 ) -> list[Row]:
     """The rows of every method and seed on the digits."""
     images, labels = read_digits()
+
+    def run(method: str, seed: int, rate: float) -> list[Row]:
+        label = f"{method}, rate {rate:g}" if method == LARGE_BATCH else method
+        training = partial(train, config, from_consensus, method, rate, images, labels, seed, mesh)
+        return trainings.run(f"network, {label}, seed {seed}", training)
+
+    given_rate = config.network.learning_rate
+    candidates = [factor * given_rate for factor in RATE_FACTORS]
+    tried = {}
+    for rate in track(candidates, "network", trainings.console, lambda x: f"trying rate {x:g}"):
+        tried[rate] = run(LARGE_BATCH, config.seeds[0], rate)
+    best_rate = max(tried, key=lambda rate: tried[rate][-1]["accuracy"])
+
     runs = itertools.product(METHODS, config.seeds)
     rows: list[Row] = []
     for method, seed in track(runs, "network", trainings.console, lambda x: f"{x[0]}, seed {x[1]}"):
-        training = partial(train, config, from_consensus, method, images, labels, seed, mesh)
-        for row in trainings.run(f"network, {method}, seed {seed}", training):
-            rows.append({"method": method, "seed": seed, **row})
+        rate = best_rate if method == LARGE_BATCH else given_rate
+        was_tried = method == LARGE_BATCH and seed == config.seeds[0]
+        for row in tried[rate] if was_tried else run(method, seed, rate):
+            rows.append({"method": method, "seed": seed, "rate": rate, **row})
     return rows
 
 
@@ -142,7 +171,13 @@ def solve(
         **VARIANTS[variant],
     )
     init_state, step = make_step(problem.loss_fn, tx, mesh)
-    state, done = progress.restore(init_state(jax.tree.map(jnp.asarray, problem.start), 0))
+    state, done = init_state(jax.tree.map(jnp.asarray, problem.start), 0), 0
+    # A checkpoint passes through the job's devices, so a mesh beside them gets none.
+    has_checkpoints = mesh.devices.flat[0] in jax.devices()
+    if has_checkpoints:
+        state, done = progress.restore(state)
+    else:
+        progress.record.rows.clear()  # of a start on other devices
     batch = shard(problem.batch, mesh, P("data"))
 
     @jax.jit
@@ -158,15 +193,16 @@ def solve(
         told = {k: float(v[-1]) for k, v in metrics.items() if k.startswith("admm_")}
         gap = problem.objective(z) / problem.best - 1
         yield {"round": number, "gap": gap, "bytes_sent": number * sent, **told}
-        progress.save_if_due(number, state)
+        if has_checkpoints:
+            progress.save_if_due(number, state)
 
 
 def convex_table(config: Config, problem: Problem, rows: list[Row]) -> Table:
     """When each variant stopped, when it reached the exact objective, and its final accuracy."""
     table = make_table(
-        f"{problem.name.capitalize()}: {config.rounds} rounds, in each of which a device sends "
-        f"{format_bytes(rows[0]['bytes_sent'])}",
-        ["ADMM with"],
+        f"{problem.name.capitalize()}: {config.rounds} rounds, in each of which ADMM sends "
+        f"{format_bytes(rows[0]['bytes_sent'])} per device",
+        ["method"],
         [
             "stopping\ntest met\nin round",
             "error\nin that\nround",
@@ -180,16 +216,21 @@ def convex_table(config: Config, problem: Problem, rows: list[Row]) -> Table:
     for variant in config.variants:
         mine = [r for r in rows if r["variant"] == variant]
         stopped = next((r for r in mine if r["admm_converged"] == 1), None)
-        agreed = agrees_from(mine)
         table.add_row(
-            variant,
+            f"ADMM, {variant}",
             str(stopped["round"]) if stopped else "–",
             f"{abs(stopped['gap']):.0e}" if stopped else "–",
-            str(agreed) if agreed else "–",
-            f"{abs(mine[-1]['gap']):.0e}" if mine[-1]["gap"] else "0",
+            *accuracy_cells(mine),
             f"{mine[-1]['admm_rho']:.3g}",
         )
+    table.add_row(LBFGS, "", "", *accuracy_cells([r for r in rows if r["variant"] == LBFGS]))
     return table
+
+
+def accuracy_cells(rows: list[Row]) -> tuple[str, str]:
+    """The round from which a run agrees with the exact solver, and its final error."""
+    error = abs(rows[-1]["gap"])
+    return str(agrees_from(rows) or "–"), f"{error:.0e}" if error else "0"
 
 
 def agrees_from(rows: list[Row]) -> int | None:
@@ -203,6 +244,7 @@ def train(
     config: Config,
     from_consensus: bool | None,
     method: str,
+    rate: float,
     images: np.ndarray,
     labels: np.ndarray,
     seed: int,
@@ -215,30 +257,44 @@ def train(
     def loss_fn(model: ConvNet, batch: dict[str, jax.Array]) -> jax.Array:
         return optax.softmax_cross_entropy(model(batch["inputs"] / 16), batch["targets"]).mean()
 
-    sgd = optax.sgd(c.learning_rate, momentum=c.momentum)
+    sgd = optax.sgd(rate, momentum=c.momentum)
     admm = consensus_admm(sgd, "data", c.rho, c.local_steps, from_consensus=from_consensus)
-    tx, local_steps = {
-        "ADMM": (admm, c.local_steps),
-        "averaging": (
-            optax.chain(sgd, average_params("data", every=c.local_steps)),
-            c.local_steps,
-        ),
-        "synchronous SGD": (optax.chain(mean_gradients("data"), sgd), 1),
+    averaging = optax.chain(sgd, average_params("data", every=c.local_steps))
+    synchronous = optax.chain(mean_gradients("data"), sgd)
+    tx, steps_per_round, batches_per_step = {
+        "ADMM": (admm, c.local_steps, 1),
+        "averaging": (averaging, c.local_steps, 1),
+        LARGE_BATCH: (synchronous, 1, c.local_steps),
+        "synchronous SGD": (synchronous, 1, 1),
     }[method]
     digits = divide(images, labels, c.alpha, seed, mesh, batch=c.batch, test_images=c.test_images)
-    model, batch = ConvNet(c.model, rngs=nnx.Rngs(seed)), next(digits.batches)
+
+    def draw() -> Any:
+        if batches_per_step == 1:
+            return next(digits.batches)
+        return join_batches(digits.batches.take(batches_per_step))
+
+    model, batch = ConvNet(c.model, rngs=nnx.Rngs(seed)), draw()
     trainer = jdml.Trainer(model, loss_fn, tx, batch, mesh=mesh, console=Console(quiet=True))
     done = progress.restore_trainer(trainer)
-    digits.batches.position = done
-    # Synchronous SGD takes the same number of steps, and so more rounds.
-    for number in range(done // local_steps + 1, c.rounds * c.local_steps // local_steps + 1):
-        for _ in range(local_steps):
-            metrics = trainer.step(next(digits.batches))
+    digits.batches.position = done * batches_per_step
+    # All methods read the same batches, so synchronous SGD takes more rounds.
+    num_rounds = c.rounds * c.local_steps // (steps_per_round * batches_per_step)
+    for number in range(done // steps_per_round + 1, num_rounds + 1):
+        for _ in range(steps_per_round):
+            metrics = trainer.step(draw())
         right = trainer.predict(digits.test_images / 16).argmax(-1) == digits.test_labels
-        row = {"round": number, "steps": number * local_steps, "accuracy": float(right.mean())}
+        # The steps of the large batch count as the small batches that they read.
+        row = {"round": number, "steps": digits.batches.position, "accuracy": float(right.mean())}
         told = {k: float(v) for k, v in metrics.items() if k.startswith("admm_")}
         yield {**row, "loss": float(metrics["loss"]), **told}
         progress.save_trainer_if_due(trainer)
+
+
+@jax.jit
+def join_batches(batches: Any) -> Any:
+    """Joins stacked batches into one, in which each worker keeps its images."""
+    return jax.tree.map(lambda x: x.swapaxes(0, 1).reshape(-1, *x.shape[2:]), batches)
 
 
 def network_table(config: Config, rows: list[Row]) -> Table:
@@ -246,12 +302,14 @@ def network_table(config: Config, rows: list[Row]) -> Table:
     c = config.network
     early = (n for n in (1, 2, 5, 10, 20) if n < c.rounds)
     shown = sorted({*early, c.rounds, c.rounds * c.local_steps})
+    best_rate = next(r["rate"] for r in rows if r["method"] == LARGE_BATCH)
     table = make_table(
         f"A network on digits: test accuracy in %, {spread_of(len(config.seeds))}",
         [],
         ["after round", *METHODS],
-        f"A round has {c.local_steps} steps, but only one with synchronous SGD. Each method takes "
-        f"{shown[-1]} steps in all.",
+        f"A round reads {c.local_steps} batches, but only one with synchronous SGD. The large "
+        f"batch joins them for one step; its best learning rate is {best_rate:g}, of "
+        f"{min(RATE_FACTORS) * c.learning_rate:g} to {max(RATE_FACTORS) * c.learning_rate:g}.",
     )
     for number in shown:
         cells = []
