@@ -7,6 +7,8 @@ from typing import Annotated
 from jdml.recipes.options import Among, Count, Folder, NotNegative, Options, Positive, Seed
 
 CLOCKS = ("even", "one slow worker", "heavy tails")
+RHOS = (0.05, 0.1, 0.15, 0.2, 0.3, 0.5)
+"""Penalties that each barrier tries."""
 
 
 @dataclasses.dataclass(frozen=True)
@@ -31,9 +33,9 @@ class Config(Options):
     tail: Positive = 2.0
     """Exponent of the heavy-tailed times: P(time > t) falls as t^-tail; their median is 1."""
 
-    rho: Positive = 0.1
-    """Penalty ρ of ADMM."""
-    ridge: NotNegative = 1.0
+    rho: Positive | None = None
+    """Penalty ρ of ADMM; by default each barrier gets the fastest of six, from 0.05 to 0.5."""
+    ridge: Positive = 1.0
     """Strength of the squared penalty on the weights, relative to sum_k f_k."""
     solver_steps: Count = 12
     """Steps of L-BFGS with which a worker solves its problem in a round."""

@@ -56,7 +56,13 @@ def table_of(config: Config, clock: str, rows: Rows) -> Table:
         f"Workers' times: {clock}. Time to a relative error of {config.target:g}, "
         f"{spread_of(len(config.seeds))}",
         ["barrier"],
-        ["rounds", "virtual seconds\nper round", "virtual\nseconds", f"time relative to\n{first}"],
+        [
+            "rho",
+            "rounds",
+            "virtual seconds\nper round",
+            "virtual\nseconds",
+            f"time relative to\n{first}",
+        ],
         "A round waits for S workers, and for any whose last report is τ rounds old. "
         f"–: not within {config.virtual_seconds:g} virtual seconds.",
     )
@@ -71,6 +77,7 @@ def table_of(config: Config, clock: str, rows: Rows) -> Table:
         )
         table.add_row(
             named(config, barrier),
+            f"{last[0]['rho']:g}",
             spread(rounds, 0),
             spread(np.array([r["virtual_seconds"] / r["round"] for r in last]), 2),
             spread(time, 1),

@@ -6,7 +6,7 @@ import pytest
 
 from experiments.admm.convex import logistic
 from experiments.async_admm import run
-from experiments.async_admm.config import Config
+from experiments.async_admm.config import RHOS, Config
 from experiments.async_admm.report import agrees, to_target
 from experiments.async_admm.task import Minimise
 from jdml.communicate.pace import ProximalTerm
@@ -42,10 +42,26 @@ def test_both_find_the_answer_and_the_late_one_is_not_waited_for(tmp_path):
         assert agrees(config, mine) is not None
         assert mine[-1]["primal"] < 1e-2 * mine[0]["primal"]
         assert [r["round"] for r in mine] == list(range(1, len(mine) + 1))
+    assert {sync[0]["rho"], partial[0]["rho"]} <= set(RHOS[1:-1])
     assert len(partial) > 1.5 * len(sync)
     (seconds,) = to_target(config, rows, clock, (4, 1), "virtual_seconds")
     assert seconds == agrees(config, sync)["virtual_seconds"]
     assert_reported(tmp_path, ["S = 4, τ = 1", "S = 2, τ = 3"], "async_admm")
+
+
+@pytest.mark.slow
+def test_the_search_finds_the_rho_whose_whole_run_is_fastest():
+    config = Config(workers=4, barriers=((4, 1),), virtual_seconds=60.0)
+    candidates = [run.Setting("even", 4, 1, 0, rho) for rho in (0.03, 0.2, 1.0, 3.0)]
+    with jax.enable_x64(True):
+        problem = logistic(config.workers, config.ridge, 0)
+        task = Minimise(problem, config.workers, config.solver_steps)
+        fastest = run.find_fastest(config, problem, task, candidates)
+        rounds = {}
+        for setting in candidates:
+            rows = [row for row, _ in run.solve(config, problem, task, setting)]
+            rounds[setting] = (agrees(config, rows) or {"round": np.inf})["round"]
+    assert rounds[fastest] == min(rounds.values()) < np.inf
 
 
 @pytest.mark.parametrize(
