@@ -1,4 +1,4 @@
-"""Options of the one-worker experiment, and their defaults: half a minute on two CPU cores."""
+"""Options of the one-worker experiment, and their defaults: a minute on two CPU cores."""
 
 import dataclasses
 from pathlib import Path

@@ -21,28 +21,30 @@ from jdml.optimize import (
     svrg,
 )
 
-RATE = 0.02
-"""Initial learning rate of SGD; after t steps it is ``RATE / (1 + t/n)``."""
+RATES = (0.0003, 0.001, 0.003, 0.01, 0.03, 0.1, 0.3)
+"""Learning rates that each method tries if it has one. The others find their own step sizes."""
 
 
 class Entry(NamedTuple):
     """A method of the comparison.
 
     Attributes:
-      make: Creates the method from a seed and the number of samples.
+      make: Creates the method from a seed, the number of samples and a learning rate.
       passes: Passes over the data per step, from the number of samples; ``None`` if the number
         depends on the step (conjugate gradients, line searches) and is counted.
+      rates: The learning rates to try.
     """
 
-    make: Callable[[int, int], Method]
+    make: Callable[[int, int, Any], Method]
     passes: Callable[[int], float] | None = None
+    rates: tuple[float | None, ...] = (None,)
 
 
-def _sgd(seed: int, num_samples: int) -> Method:
-    def rate(step: Any) -> Any:
-        return RATE / (1 + step / num_samples)
+def _sgd(seed: int, num_samples: int, rate: float) -> Method:
+    def schedule(step: Any) -> Any:
+        return rate / (1 + step / num_samples)
 
-    return sgd(optax.sgd(rate), seed=seed)
+    return sgd(optax.sgd(schedule), seed=seed)
 
 
 def _quasi_newton_passes(num_samples: int) -> float:
@@ -52,26 +54,26 @@ def _quasi_newton_passes(num_samples: int) -> float:
 
 FAMILIES: dict[str, dict[str, Entry]] = {
     "first order, all samples": {
-        "gradient descent": Entry(lambda seed, n: gradient_descent()),
-        "accelerated": Entry(lambda seed, n: accelerated()),
+        "gradient descent": Entry(lambda *_: gradient_descent()),
+        "accelerated": Entry(lambda *_: accelerated()),
     },
     "first order, one sample": {
-        "SGD": Entry(_sgd, lambda n: 1 / n),
-        "SVRG": Entry(lambda seed, n: svrg(seed=seed), lambda n: 3),
-        "SAGA": Entry(lambda seed, n: saga(seed=seed), lambda n: 1),
+        "SGD": Entry(_sgd, lambda n: 1 / n, RATES),
+        "SVRG": Entry(lambda seed, n, rate: svrg(rate, seed=seed), lambda n: 3, RATES),
+        "SAGA": Entry(lambda seed, n, rate: saga(rate, seed=seed), lambda n: 1, RATES),
     },
     "second order": {
-        "L-BFGS": Entry(lambda seed, n: lbfgs()),
-        "Newton-CG": Entry(lambda seed, n: newton_cg()),
-        "Newton-Cholesky": Entry(lambda seed, n: newton_cholesky()),
+        "L-BFGS": Entry(lambda *_: lbfgs()),
+        "Newton-CG": Entry(lambda *_: newton_cg()),
+        "Newton-Cholesky": Entry(lambda *_: newton_cholesky()),
         "stochastic quasi-Newton": Entry(
-            lambda seed, n: quasi_newton(seed=seed), _quasi_newton_passes
+            lambda seed, n, rate: quasi_newton(scale=rate, seed=seed), _quasi_newton_passes, RATES
         ),
     },
     "dual": {
-        "SDCA": Entry(lambda seed, n: sdca(seed=seed), lambda n: 1),
-        "SDNA": Entry(lambda seed, n: sdna(seed=seed), lambda n: 1),
-        "dual Newton": Entry(lambda seed, n: dual_newton()),
+        "SDCA": Entry(lambda seed, *_: sdca(seed=seed), lambda n: 1),
+        "SDNA": Entry(lambda seed, *_: sdna(seed=seed), lambda n: 1),
+        "dual Newton": Entry(lambda *_: dual_newton()),
     },
 }
 """The methods in each panel of the picture."""

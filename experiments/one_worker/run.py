@@ -15,6 +15,7 @@ import jax
 import numpy as np
 from rich.table import Table
 
+from experiments.float64 import avoid_tpus
 from experiments.hosts import require_one_host
 from experiments.linear.data import DATA
 from experiments.linear.measure import counts_of
@@ -36,6 +37,7 @@ def main(config: Config) -> None:
     """Runs every method; writes a table and a picture."""
     require_one_host("has a single worker", instead="admm")
     console = make_console()
+    avoid_tpus(console)
     console.print(f"Logistic regression on {config.data}, with one worker")
     with jax.enable_x64(True):
         x, y = DATA[config.data].load()
@@ -44,7 +46,9 @@ def main(config: Config) -> None:
         entries = {n: e for family in FAMILIES.values() for n, e in family.items()}
         rows: list[Row] = []
         for name in track(config.methods, "minimizing", console):
-            rows += follow(config, problem, least, name, entries[name])
+            entry = entries[name]
+            runs = [follow(config, problem, least, name, entry, rate) for rate in entry.rates]
+            rows += min(runs, key=rank)
     show(console, table := table_of(config, rows))
     files = {
         "metrics.jsonl": partial(write_rows, rows),
@@ -54,11 +58,16 @@ def main(config: Config) -> None:
 
 
 def follow(
-    config: Config, problem: LinearProblem, least: float, name: str, entry: Entry
+    config: Config,
+    problem: LinearProblem,
+    least: float,
+    name: str,
+    entry: Entry,
+    rate: float | None,
 ) -> list[Row]:
     """Passes and distance from the minimum, until it is small enough or passes run out."""
     n = problem.num_samples
-    method = entry.make(config.seed, n)
+    method = entry.make(config.seed, n, rate)
     per_step = entry.passes(n) if entry.passes else 1.0  # steps that are counted take at least one
     every = max(1, round(0.25 / per_step))
     found = solve(
@@ -74,7 +83,7 @@ def follow(
         products = [(c["margins"] + c["parameters"]) / 2 for c in counts]
         passes = np.concatenate([[0.0], np.cumsum(products)])
     return [
-        {"method": name, "passes": float(p), "gap": float(gap)}
+        {"method": name, "rate": rate, "passes": float(p), "gap": float(gap)}
         for p, gap in zip(passes, gaps, strict=True)
         if p <= config.passes
     ]
@@ -86,17 +95,26 @@ def passes_to(rows: list[Row], name: str, level: float) -> float:
     return next(there, float("nan"))
 
 
+def rank(run: list[Row]) -> list[float]:
+    """Orders the runs of a method by the passes to each level, finest first, then by the end."""
+    needed = [passes_to(run, run[0]["method"], level) for level in sorted(LEVELS)]
+    return np.nan_to_num([*needed, run[-1]["gap"]], nan=np.inf).tolist()
+
+
 def table_of(config: Config, rows: list[Row]) -> Table:
     """One line per method, with the passes to each level."""
+    levels = [level for level in LEVELS if level >= config.accuracy]  # runs end at that accuracy
+    rates = {row["method"]: row["rate"] for row in rows}
     table = make_table(
         "Passes over the data until the objective has a given relative error",
         ["method"],
-        [f"error {level:.0e}" for level in LEVELS],
+        ["best\nlearning\nrate", *(f"error {level:.0e}" for level in levels)],
         f"–: not within {config.passes:g} passes.",
     )
     for name in config.methods:
-        needed = [passes_to(rows, name, level) for level in LEVELS]
-        table.add_row(name, *("–" if np.isnan(p) else f"{p:.1f}" for p in needed))
+        needed = [passes_to(rows, name, level) for level in levels]
+        rate = f"{rates[name]:g}" if rates[name] else ""
+        table.add_row(name, rate, *("–" if np.isnan(p) else f"{p:.1f}" for p in needed))
     return table
 
 
