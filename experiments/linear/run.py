@@ -17,6 +17,7 @@ import numpy as np
 from rich.console import Console
 from rich.table import Table
 
+from experiments.float64 import avoid_tpus
 from experiments.hosts import require_one_host
 from experiments.linear.config import Config
 from experiments.linear.data import DATA
@@ -47,6 +48,7 @@ def main(config: Config) -> None:
     require_one_host("times solvers in one process", instead="admm")
     jax.config.update("jax_num_cpu_devices", config.workers)
     console = make_console()
+    avoid_tpus(console)
     console.print(f"Logistic regression on {config.workers} workers")
     rows, choices, refused = fill(config, console)
     write_report(config, rows, choices, refused, console)
