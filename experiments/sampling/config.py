@@ -39,9 +39,16 @@ class Config(Options):
         super().__post_init__()
         if self.stored < self.batch:
             raise ValueError(f"--stored {self.stored} must be at least --batch {self.batch}.")
+        if self.workers * self.batch > NUM_IMAGES:
+            raise ValueError(
+                f"--workers {self.workers} with --batch {self.batch} need more than the "
+                f"{NUM_IMAGES:,} images; lower one of them."
+            )
         if self.steps % MEASURED:
             raise ValueError(f"--steps {self.steps} must be a multiple of {MEASURED}.")
 
 
+NUM_IMAGES = 1797
+"""Number of handwritten digits."""
 MEASURED = 20
 """Number of evaluations of the runs on stored and on new samples."""

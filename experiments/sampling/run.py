@@ -19,7 +19,7 @@ import optax
 from rich.table import Table
 
 from experiments.digits import read_digits
-from experiments.hosts import require_one_host
+from experiments.hosts import choose_devices, mesh_of, require_one_host
 from experiments.progress import track
 from experiments.results import make_console, show, write_results, write_rows
 from experiments.sampling import picture
@@ -32,7 +32,6 @@ from jdml.optimize import newton_cholesky, solve
 from jdml.partition import contiguous, shuffle_split
 from jdml.partition.samples import permutation
 from jdml.partition.sources import Offline, Online, Source, gaussian_logistic
-from jdml.sharding import make_mesh
 from jdml.train import make_step
 
 Row = dict[str, Any]
@@ -42,7 +41,7 @@ Batch = Any
 def main(config: Config) -> None:
     """Runs all three parts; writes a table and two pictures."""
     require_one_host("simulates its workers in one process", instead="local_sgd")
-    jax.config.update("jax_num_cpu_devices", config.workers)
+    choose_devices(config.workers)
     console = make_console()
     data, digits = sorted_digits()
     parts = {"order": in_orders, "division": on_divisions, "source": from_sources}
@@ -86,7 +85,7 @@ class Trainer:
     def __init__(
         self, tx: optax.GradientTransformation, strength: float, num_workers: int, per_call: int
     ) -> None:
-        mesh = make_mesh({"data": num_workers}, devices=jax.devices()[:num_workers])
+        mesh = mesh_of({"data": num_workers}, jax.devices()[:num_workers])
         self.num_workers, self.per_call = num_workers, per_call
         self.init_state, self.step = make_step(loss_of(strength), tx, mesh, steps_per_call=per_call)
 

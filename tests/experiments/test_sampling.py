@@ -33,5 +33,7 @@ def test_who_has_what():
 def test_refused():
     with pytest.raises(ValueError, match=r"--stored 4 must be at least --batch 8"):
         Config(stored=4)
+    with pytest.raises(ValueError, match=r"--workers 32 with --batch 64 need more than the 1,797"):
+        Config(workers=32, batch=64)
     with pytest.raises(ValueError, match=r"--steps 30 must be a multiple of 20"):
         Config(steps=30)
