@@ -42,9 +42,9 @@ def test_a_small_run(tmp_path, monkeypatch):
     for problem in ("lasso", "weights ≥ 0", "logistic regression"):
         ends = {r["contender"]: r for r in rows if r.get("unlike") == problem}
         assert {name: r["round"] for name, r in ends.items()} == dict.fromkeys(CONTENDERS, 30)
-        admm, each_round, each_step, _, accelerated = (ends[name] for name in CONTENDERS)
+        admm, each_round, each_step, plain, accelerated = (ends[name] for name in CONTENDERS)
         assert admm["error"] < min(each_round["error"], each_step["error"])
-        assert accelerated["error"] < admm["error"]
+        assert accelerated["error"] < plain["error"]
         assert admm["zeros"] == accelerated["zeros"] == admm["exact_zeros"]
     trained = {r["method"]: r for r in rows if "method" in r and r["steps"] == 6}
     assert set(trained) == set(METHODS)

@@ -354,6 +354,7 @@ def _set_host_cpus_aside(patch: pytest.MonkeyPatch, count: int) -> list[Any]:
     patch.setattr(jax, "local_devices", list_disguised)
     patch.setattr(jax, "devices", chips.copy)
     patch.setattr(jax, "device_count", chips.__len__)
+    patch.setattr(jax, "local_device_count", lambda: len(list_disguised()))
     return host_cpus
 
 
