@@ -167,3 +167,18 @@ def test_a_custom_step_says_why_it_changes_the_workers(tmp_path):
         num_workers, printed = resume(step, printed)
         assert num_workers == 8
         assert "because the step already has a state" in printed
+
+
+def test_a_new_run_gets_fewer_workers_if_their_state_exceeds_one_device():
+    roomy, _ = make_step(4, workers="data", donate_argnums=(0, 1))
+    state = roomy.abstract_state(create_state, X)
+    assert roomy.mesh.shape["data"] == 4
+    worker_bytes = sum(leaf.size * leaf.dtype.itemsize for leaf in jax.tree.leaves(state)) // 4
+
+    step, _ = make_step(4, workers="data", donate_argnums=(0, 1), memory=0.9 * worker_bytes)
+    found = train(step, step.init(create_state, X), 2)
+    num_workers = step.mesh.shape["data"]
+    assert num_workers < 4
+    assert step.mesh.size == 4
+    unsharded, _ = make_step(num_workers, workers="data")
+    assert_close(found[0]["w"], train(unsharded, unsharded.init(create_state, X), 2)[0]["w"])

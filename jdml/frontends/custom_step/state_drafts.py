@@ -18,7 +18,7 @@ from jdml.compiler.step_plan import Decision, fits_by_estimate, needs_rows
 from jdml.frontends.calls.arguments import CallArguments
 from jdml.frontends.custom_step.arguments import flatten_call
 from jdml.frontends.custom_step.creation import TracedState
-from jdml.frontends.custom_step.memory import fit_in_memory
+from jdml.frontends.custom_step.memory import check_state_fits, fit_in_memory
 from jdml.frontends.custom_step.meshes import get_planner_mesh
 from jdml.frontends.custom_step.options import CALLER, JitOptions
 from jdml.frontends.custom_step.passed_batch import IndivisibleBatchError
@@ -68,6 +68,7 @@ def draft_with_most_workers(
     for num_workers in larger_counts:
         with contextlib.suppress(StepTooLargeError, IndivisibleBatchError):
             draft = make_draft(mesh, num_workers)
+            check_state_fits(draft.signature)  # A worker with one device gets no estimate.
             if needs_rows(draft.signature.layout.mesh):
                 with_rows = with_rows or draft
             # The number of workers is part of the result, so no measurement may influence it.
