@@ -1,12 +1,15 @@
-"""Options of the pace experiment, and their defaults: two minutes on two CPU cores."""
+"""Options of the pace experiment, and their defaults: about a CPU minute."""
 
 import dataclasses
 from pathlib import Path
 from typing import Annotated, Literal
 
-from experiments.pace.methods import method
+from experiments.pace.methods import SEARCH, method
+from experiments.pace.tuning import RateSearch
 from jdml.recipes.options import Among, Count, Folder, NotNegative, Options, Positive, Seed
 
+WALL_RATE = 0.4
+"""Default learning rate in wall time, where the noise of the times would mislead a search."""
 CLOCKS = ("one slow worker", "heavy tails")
 METHODS = (
     "BSP",
@@ -56,21 +59,29 @@ class Config(Options):
     """Images per worker and step."""
     hidden: Count = 32
     """Units of the network's hidden layer."""
-    learning_rate: Positive = 0.4
-    """Learning rate for the mean of all workers' updates of one clock, for every method."""
+    learning_rate: Positive | None = None
+    """Learning rate for the mean of all workers' updates of one clock, for every method. By default
+    each method gets its best in virtual time, and 0.4 in wall time."""
     compensation: NotNegative = 0.04
     """λ of DC-ASGD."""
 
     def __post_init__(self) -> None:
         super().__post_init__()
         for name in self.methods:
-            method(name, 1, self.learning_rate)
+            method(name, 1, self.search.start)
         if self.num_workers < 3:
             raise ValueError(f"--workers must be at least 3, got {self.num_workers}.")
 
     @property
     def num_workers(self) -> int:
         return self.workers or (32 if self.backend == "virtual" else 4)
+
+    @property
+    def search(self) -> RateSearch:
+        """The learning rates to try."""
+        if self.backend == "virtual":
+            return SEARCH.unless_given(self.learning_rate)
+        return SEARCH.unless_given(self.learning_rate or WALL_RATE)
 
     @property
     def length(self) -> float:

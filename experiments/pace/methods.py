@@ -1,10 +1,11 @@
-"""The paces by name, with equal learning rates: a rule for the server, a chain for workers."""
+"""The paces by name, with one scale of learning rates: a server's rule and a worker's chain."""
 
 import functools
 from typing import NamedTuple
 
 import optax
 
+from experiments.pace.tuning import RateSearch
 from jdml.communicate.pace import (
     Rule,
     add,
@@ -15,6 +16,9 @@ from jdml.communicate.pace import (
     stale_synchronous,
     synchronous,
 )
+
+SEARCH = RateSearch((0.05, 0.1, 0.2, 0.4, 0.8, 1.6, 3.2, 6.4, 12.8), start=0.8)
+"""The learning rates among which each method gets its best."""
 
 _sgd = functools.cache(optax.sgd)  # a single object, so that compiled programs can be reused
 _GRADIENTS = optax.identity()

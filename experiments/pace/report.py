@@ -47,6 +47,7 @@ def table_of(config: Config, clock: str, rows: Rows, runs: Rows) -> Table:
         f"{spread_of(len(base))}",
         ["method"],
         [
+            "learning\nrate",
             "seconds\nto that\nloss",
             f"relative\nto\n{config.methods[0]}",
             "updates\nper s and\nworker",
@@ -66,6 +67,7 @@ def table_of(config: Config, clock: str, rows: Rows, runs: Rows) -> Table:
         refused = np.mean([r["refused"] / max(r["refused"] + r["updates"], 1) for r in mine])
         table.add_row(
             name,
+            f"{mine[0]['learning_rate']:g}",
             spread(time, 1),
             spread(time / base, 2),
             f"{per_second:.2f}",

@@ -4,12 +4,12 @@ python experiments/pace/run.py --help
 """
 
 import contextlib
+import itertools
 import runpy
 from collections import Counter
-from collections.abc import Iterator
 from functools import cache, partial
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 if __name__ == "__main__":
     runpy.run_path(str(Path(__file__).parents[1] / "start.py"), {"script": __file__}, "__main__")
@@ -17,11 +17,13 @@ if __name__ == "__main__":
 import numpy as np
 from rich.console import Console
 
+from experiments.curves import reached
 from experiments.hosts import require_one_host
 from experiments.pace.config import Config
 from experiments.pace.methods import Method, method
 from experiments.pace.report import plot, table_of
 from experiments.pace.task import Digits, digits
+from experiments.pace.tuning import tune
 from experiments.pace.wall import in_processes, in_threads, session
 from experiments.progress import track
 from experiments.results import make_console, show, write_results, write_rows
@@ -38,16 +40,23 @@ from jdml.communicate.pace import (
 Row = dict[str, Any]
 
 
+class Run(NamedTuple):
+    """One training: its summary, and a row for each evaluation."""
+
+    summary: Row
+    rows: list[Row]
+
+
 def main(config: Config) -> None:
     """Runs every method with every model of delays; writes a table and a picture."""
     require_one_host("simulates time or uses threads", instead="backup_workers")
     console = make_console()
     console.print(
         f"A network on digits; {config.num_workers} workers, each with {config.batch} images per "
-        f"step; learning rate {config.learning_rate:g}. Times are in {config.unit}."
+        f"step. Times are in {config.unit}."
     )
     seeds = config.seeds if config.backend == "virtual" else config.seeds[:1]
-    variants = [(c, m, s) for c in config.clocks for m in config.methods for s in seeds]
+    variants = itertools.product(config.clocks, config.methods)
     rows: list[Row] = []
     runs: list[Row] = []
     # Ray forks the process, which must happen before JAX starts threads.
@@ -55,14 +64,28 @@ def main(config: Config) -> None:
         problems = {
             seed: digits(config.num_workers, config.batch, config.hidden, seed) for seed in seeds
         }
-        for clock, name, seed in track(
-            variants, "training", console, lambda x: f"{x[0]}: {x[1]}, seed {x[2]}"
-        ):
-            of_run = {"backend": config.backend, "clock": clock, "method": name, "seed": seed}
-            told, evaluations = train(config, problems[seed], clock, name, seed)
-            runs.append(of_run | told)
-            rows += (of_run | row for row in evaluations)
+        for clock, name in track(variants, "training", console, ": ".join):
+            with_rate = partial(train_all_seeds, config, problems, clock, name)
+            _, best = tune(with_rate, partial(score, config), config.search)
+            for run in best:
+                runs.append(run.summary)
+                rows += run.rows
     write_report(config, rows, runs, console)
+
+
+def train_all_seeds(
+    config: Config, problems: dict[int, Digits], clock: str, name: str, rate: float
+) -> list[Run]:
+    """A run of one method for each seed's problem."""
+    return [train(config, problem, clock, name, rate, seed) for seed, problem in problems.items()]
+
+
+def score(config: Config, runs: list[Run]) -> tuple[float, float]:
+    """Mean time to the target, and mean final loss, which ranks the rates that miss the target."""
+    column = config.unit.replace(" ", "_")
+    times = [reached(run.rows, config.target, column) for run in runs]
+    losses = [run.rows[-1]["loss"] for run in runs]
+    return float(np.mean(times)), float(np.mean(losses))
 
 
 @cache
@@ -73,11 +96,9 @@ def delays(config: Config, clock: str) -> Arrivals:
     return heavy_tailed(config.tail, 2 ** (-1 / config.tail))
 
 
-def train(
-    config: Config, problem: Digits, clock: str, name: str, seed: int
-) -> tuple[Row, Iterator[Row]]:
-    """A summary of the run, and a row for each evaluation."""
-    chosen = method(name, config.num_workers, config.learning_rate, config.compensation)
+def train(config: Config, problem: Digits, clock: str, name: str, rate: float, seed: int) -> Run:
+    """Trains with one method, learning rate and seed."""
+    chosen = method(name, config.num_workers, rate, config.compensation)
     model = delays(config, clock)
     if config.backend == "virtual":
         run, applied = in_virtual_time(config, problem, chosen, model, seed)
@@ -89,7 +110,9 @@ def train(
             run, applied = in_processes(config, problem, chosen, name, model, seed)
         waited, length = run.waiting_wall_seconds, run.wall_seconds
     column = config.unit.replace(" ", "_")
-    told = {
+    of_run = {"backend": config.backend, "clock": clock, "method": name, "seed": seed}
+    summary = of_run | {
+        "learning_rate": rate,
         "updates": applied.total(),
         "refused": run.refused,
         "staleness": sum(k * n for k, n in applied.items()) / max(applied.total(), 1),
@@ -97,7 +120,8 @@ def train(
         "waiting": float(np.mean(waited)) / length,
         column: length,
     }
-    return told, ({column: e[0], "version": e.version, "loss": e.value} for e in run.evaluations)
+    rows = [of_run | {column: e[0], "version": e.version, "loss": e.value} for e in run.evaluations]
+    return Run(summary, rows)
 
 
 def in_virtual_time(

@@ -41,7 +41,7 @@ def in_processes(
 def make_worker(config: Config, name: str, seed: int, number: int) -> SgdWorker:
     """A worker; created in the process in which it computes."""
     problem = digits(config.num_workers, config.batch, config.hidden, seed)
-    chosen = method(name, config.num_workers, config.learning_rate, config.compensation)
+    chosen = method(name, config.num_workers, config.search.start, config.compensation)
     return SgdWorker(number, problem.make_task(chosen.tx))
 
 

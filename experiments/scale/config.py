@@ -1,9 +1,9 @@
-"""Options of the scale experiment, and their defaults: two minutes on two CPU cores."""
+"""Options of the scale experiment, and their defaults: about a CPU minute."""
 
 import dataclasses
 from pathlib import Path
 
-from experiments.pace.methods import method
+from experiments.pace.methods import SEARCH, method
 from jdml.recipes.options import Count, Folder, NotNegative, Options, Positive, Seed
 
 METHODS = ("BSP", "SSP s = 1", "SSP s = 4", "asynchronous", "backup b = 50")
@@ -37,8 +37,9 @@ class Config(Options):
     """Images per worker and step."""
     hidden: Count = 32
     """Units of the network's hidden layer."""
-    learning_rate: Positive = 0.4
-    """Learning rate for the mean of all workers' updates of one clock."""
+    learning_rate: Positive | None = None
+    """Learning rate for the mean of all workers' updates of one clock; by default each method gets
+    the one with its lowest final loss."""
     target: Positive = 1.0
     """Training loss to reach, nats per image."""
 
@@ -46,4 +47,4 @@ class Config(Options):
         super().__post_init__()
         for name in self.methods:
             for count in self.workers:
-                method(name, count, self.learning_rate).rule.check(count)
+                method(name, count, SEARCH.start).rule.check(count)

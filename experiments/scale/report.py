@@ -29,6 +29,7 @@ def training_table(config: Config, runs: Rows, rows: Rows) -> Table:
         "seconds",
         ["method"],
         [
+            "learning\nrate",
             "updates per\nvirtual\nsecond",
             "time\nspent\nwaiting",
             "mean\nstaleness",
@@ -43,6 +44,7 @@ def training_table(config: Config, runs: Rows, rows: Rows) -> Table:
         there = reached(mine, config.target, "virtual_seconds")
         table.add_row(
             run["method"],
+            f"{run['learning_rate']:g}",
             f"{run['updates'] / run['virtual_seconds']:.0f}",
             f"{100 * run['waiting']:.0f} %",
             f"{run['staleness']:.2f}",
@@ -56,7 +58,7 @@ def training_table(config: Config, runs: Rows, rows: Rows) -> Table:
 def effort_table(runs: Rows) -> Table:
     """What it took to simulate each training."""
     table = make_table(
-        "The cost of simulating these trainings",
+        "The cost of simulating these trainings, each at that learning rate",
         ["method"],
         ["wall seconds", "events", "memory added"],
         "Events are computations, pushes that arrive, and pulls that are answered.",

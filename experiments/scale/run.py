@@ -18,8 +18,9 @@ import numpy as np
 from rich.console import Console
 
 from experiments.hosts import require_one_host
-from experiments.pace.methods import method
+from experiments.pace.methods import SEARCH, Method, method
 from experiments.pace.task import Digits, digits
+from experiments.pace.tuning import tune
 from experiments.progress import track
 from experiments.results import make_console, show, write_results, write_rows
 from experiments.scale.config import Config
@@ -75,11 +76,18 @@ def main(config: Config) -> None:
     ]
     runs: list[Row] = []
     rows: list[Row] = []
+    search = SEARCH.unless_given(config.learning_rate)
     for name in track(config.methods, "training", console):
-        told, evaluations = train(config, problem, name)
+        _, (told, evaluations) = tune(partial(train, config, problem, name), final_loss, search)
         runs.append(told)
         rows += ({"method": name, **row} for row in evaluations)
     write_report(config, costs, runs, rows, console)
+
+
+def final_loss(result: tuple[Row, list[Row]]) -> list[float]:
+    """The score of a result of :func:`train`."""
+    _, evaluations = result
+    return [evaluations[-1]["loss"]]
 
 
 @cache
@@ -89,10 +97,9 @@ def times(tail: float) -> Arrivals:
 
 
 def start(
-    config: Config, params: Any, count: int, name: str, make_task: Any, **limits: Any
+    config: Config, params: Any, count: int, chosen: Method, make_task: Any, **limits: Any
 ) -> tuple[VirtualRun, Server]:
     """Starts a run."""
-    chosen = method(name, count, config.learning_rate)
     server = Server(params, chosen.rule, count, now=VirtualClock())
     task = make_task(chosen.tx)
     run = simulate(
@@ -108,9 +115,11 @@ def start(
 def cost(config: Config, params: Any, count: int, name: str) -> Row:
     """Events that this process simulates per second, without gradients."""
     task = Nothing(params)
-    start(config, params, count, name, lambda tx: task, num_events=1)  # compiles the model of times
+    chosen = method(name, count, SEARCH.start)
+    simulate_events = partial(start, config, params, count, chosen, lambda tx: task)
+    simulate_events(num_events=1)  # compiles the model of times
     began = time.perf_counter(), time.process_time()
-    run, _ = start(config, params, count, name, lambda tx: task, num_events=config.events)
+    run, _ = simulate_events(num_events=config.events)
     wall, process = time.perf_counter() - began[0], time.process_time() - began[1]
     return {
         "method": name,
@@ -122,14 +131,14 @@ def cost(config: Config, params: Any, count: int, name: str) -> Row:
     }
 
 
-def train(config: Config, problem: Digits, name: str) -> tuple[Row, list[Row]]:
+def train(config: Config, problem: Digits, name: str, rate: float) -> tuple[Row, list[Row]]:
     """A summary of the run with its cost, and a row for each evaluation."""
     before, began = resident(), time.perf_counter()
     run, server = start(
         config,
         problem.params,
         config.workers[-1],
-        name,
+        method(name, config.workers[-1], rate),
         problem.make_task,
         virtual_seconds=config.virtual_seconds,
         network=Network(Link(config.latency_virtual_seconds, float("inf"))),
@@ -140,6 +149,7 @@ def train(config: Config, problem: Digits, name: str) -> tuple[Row, list[Row]]:
     applied = server.staleness
     told = {
         "method": name,
+        "learning_rate": rate,
         "virtual_seconds": run.virtual_seconds,
         "updates": applied.total(),
         "refused": run.refused,

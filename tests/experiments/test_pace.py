@@ -8,6 +8,7 @@ from experiments.curves import reached
 from experiments.pace import run
 from experiments.pace.config import METHODS, Config
 from experiments.pace.methods import method
+from experiments.pace.tuning import RateSearch, tune
 from tests.experiments.running import assert_reported, read_rows, run_experiment
 
 TINY = """
@@ -37,6 +38,42 @@ def test_all_learn_from_one_start_and_some_wait(tmp_path):
         assert [row["virtual_seconds"] for row in curve[:-1]] == [0, 2, 4, 6, 8, 10, 12]
         assert curve[-1]["loss"] < curve[0]["loss"]
     assert_reported(out, METHODS, "pace")
+
+
+@pytest.mark.slow
+def test_bsp_is_slower_at_half_and_at_twice_its_rate(tmp_path):
+    def run_bsp(options):
+        run_experiment("pace", f"{TINY} --seconds 160 --methods BSP {options}", tmp_path)
+        (summary,) = read_rows(tmp_path / "virtual/runs.jsonl")
+        seconds = reached(read_rows(tmp_path / "virtual/metrics.jsonl"), 2, "virtual_seconds")
+        return summary["learning_rate"], np.nan_to_num(seconds, nan=np.inf)
+
+    best_rate, best_seconds = run_bsp("")
+    for given in (best_rate / 2, best_rate * 2):
+        rate, seconds = run_bsp(f"--learning-rate {given}")
+        assert rate == given
+        assert seconds > best_seconds
+
+
+@pytest.mark.parametrize(
+    ("scores", "best", "tried"),
+    [
+        ([5, 4, 3, 2, 3], 4, [3, 4, 5]),
+        ([1, 2, 3, 4, 5], 1, [3, 4, 2, 1]),
+        ([3, 2, np.nan, np.nan, 1], 2, [3, 4, 2, 1]),
+        ([1, 1, 1, 1, 1], 3, [3, 4, 2]),
+    ],
+)
+def test_the_search_ends_at_a_rate_without_a_better_neighbor(scores, best, tried):
+    calls = []
+
+    def train(rate):
+        calls.append(rate)
+        return [scores[rate - 1]]
+
+    search = RateSearch((1, 2, 3, 4, 5), start=3)
+    assert tune(train, list, search) == (best, [scores[best - 1]])
+    assert calls == tried
 
 
 def test_clocks_have_the_same_median():

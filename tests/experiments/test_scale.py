@@ -30,6 +30,13 @@ def test_a_small_run(tmp_path):
         assert last["loss"] < first["loss"]
     assert_reported(tmp_path, METHODS, "scale")
 
+    # The baseline has its best learning rate.
+    tuned_loss = [row["loss"] for row in rows if row["method"] == "BSP"][-1]
+    for factor in (0.5, 2):
+        rate = factor * told["BSP"]["learning_rate"]
+        run_experiment("scale", f"{TINY} --methods BSP --learning-rate {rate}", tmp_path)
+        assert read_rows(tmp_path / "metrics.jsonl")[-1]["loss"] > tuned_loss
+
 
 @pytest.mark.parametrize(
     ("change", "message"),
