@@ -1,4 +1,4 @@
-"""Options of the backup workers experiment, and their defaults: about a minute on two CPU cores."""
+"""Options of the backup workers experiment, and their defaults: a few CPU minutes."""
 
 import dataclasses
 from pathlib import Path
@@ -46,8 +46,8 @@ class Config(Options):
     """Images per worker and step."""
     test_images: Annotated[int, Within(least=1, most=1796)] = 360
     """Number of test images, of 1,797 in total."""
-    learning_rate: Positive = 0.03
-    """Learning rate of SGD, the same for every b."""
+    learning_rate: Positive | None = None
+    """Learning rate of SGD for every b; by default each b gets its best."""
     momentum: Fraction = 0.9
     """Momentum of SGD."""
     model: ConvNetConfig = dataclasses.field(

@@ -3,6 +3,7 @@
 python experiments/backup_workers/run.py --help
 """
 
+import dataclasses
 import itertools
 import runpy
 from collections.abc import Iterator
@@ -27,6 +28,7 @@ from experiments.curves import reached
 from experiments.digits import read_digits
 from experiments.hosts import make_worker_mesh
 from experiments.legends import legend_below
+from experiments.pace.tuning import RateSearch, tune
 from experiments.progress import track
 from experiments.results import make_console, show, write_results, write_rows
 from experiments.tables import make_table, spread, spread_of
@@ -38,6 +40,8 @@ from jdml.partition.samples import Sampler, permutation
 from jdml.runtime.pictures import FONT, colour_of, make_panels, plain_log_scale, write_figure
 
 Row = dict[str, Any]
+SEARCH = RateSearch((0.00375, 0.0075, 0.015, 0.03, 0.06, 0.12, 0.24, 0.48), start=0.03)
+"""The learning rates among which each b gets its best."""
 
 
 def main(config: Config) -> None:
@@ -51,16 +55,40 @@ def main(config: Config) -> None:
     )
     images, labels = read_digits()
     rows: list[Row] = []
-    variants = itertools.product(arrivals(config), config.backups, config.seeds)
-    name_of = "{0[0]} arrivals, b = {0[1]}, seed {0[2]}".format
-    with open_trainings(config, console, selectors=["backups", "seeds"]) as trainings:
-        for variant in track(variants, "training", console, name_of):
-            name, b, seed = variant
+    search = SEARCH.unless_given(config.learning_rate)
+    # The first rate is among the stored options; only the other rates are in a training's name.
+    options = dataclasses.replace(config, learning_rate=search.start)
+    with open_trainings(options, console, selectors=["backups", "seeds"]) as trainings:
+
+        def train_all_seeds(name: str, b: int, rate: float) -> list[list[Row]]:
             method = backup_workers("data", b, arrivals(config)[name])
-            training = partial(train, config, method, images, labels, seed, mesh)
-            for row in trainings.run(name_of(variant), training):
-                rows.append({"arrivals": name, "backups": b, "seed": seed, **row})
+            optimizer = optax.chain(method, optax.sgd(rate, momentum=config.momentum))
+            suffix = "" if rate == search.start else f", learning rate {rate:g}"
+            runs = []
+            for seed in config.seeds:
+                training = partial(train, config, optimizer, images, labels, seed, mesh)
+                run = trainings.run(f"{name} arrivals, b = {b}, seed {seed}{suffix}", training)
+                of_run = {"arrivals": name, "backups": b, "learning_rate": rate, "seed": seed}
+                runs.append([of_run | row for row in run])
+            return runs
+
+        # Both models of arrival times ignore the same workers, so one search serves both.
+        searches = dict.fromkeys(config.backups, search)
+        variants = itertools.product(arrivals(config), config.backups)
+        for name, b in track(variants, "training", console, "{0[0]} arrivals, b = {0[1]}".format):
+            rate, runs = tune(
+                partial(train_all_seeds, name, b), partial(score, config), searches[b]
+            )
+            searches[b] = search.unless_given(rate)
+            rows += itertools.chain.from_iterable(runs)
     write_report(config, rows, console)
+
+
+def score(config: Config, runs: list[list[Row]]) -> tuple[float, float]:
+    """Mean steps to the target, and mean final loss, which ranks the rates that miss the target."""
+    steps = [reached(run, config.target, "step") for run in runs]
+    losses = [run[-1]["loss"] for run in runs]
+    return float(np.mean(steps)), float(np.mean(losses))
 
 
 def arrivals(config: Config) -> dict[str, Arrivals]:
@@ -80,7 +108,7 @@ def loss_fn(model: ConvNet, batch: tuple[jax.Array, jax.Array]) -> jax.Array:
 
 def train(
     config: Config,
-    method: optax.GradientTransformation,
+    optimizer: optax.GradientTransformation,
     images: np.ndarray,
     labels: np.ndarray,
     seed: int,
@@ -94,7 +122,7 @@ def train(
     trainer = jdml.Trainer(
         ConvNet(config.model, rngs=nnx.Rngs(seed)),
         loss_fn,
-        optax.chain(method, optax.sgd(config.learning_rate, momentum=config.momentum)),
+        optimizer,
         (images[:size], labels[:size]),
         mesh=mesh,
         key=seed,
@@ -145,6 +173,7 @@ def table_of(config: Config, rows: list[Row], name: str) -> Table:
         [],
         [
             "backup\nworkers, b",
+            "learning\nrate",
             "steps to\nthat loss",
             "time\nper step",
             "time to\nthat loss",
@@ -163,7 +192,8 @@ def table_of(config: Config, rows: list[Row], name: str) -> Table:
             time / base,
             np.array([run[-1]["loss"] for run in runs]),
         ]
-        table.add_row(str(b), spread(steps, 0), *(spread(x, 2) for x in cells))
+        rate = runs[0][0]["learning_rate"]
+        table.add_row(str(b), f"{rate:g}", spread(steps, 0), *(spread(x, 2) for x in cells))
     return table
 
 

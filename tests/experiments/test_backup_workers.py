@@ -1,5 +1,7 @@
 """The backup workers experiment in a small run: its times, table and picture, invalid options."""
 
+import json
+
 import jax
 import numpy as np
 import pytest
@@ -16,7 +18,7 @@ TINY = """
 
 @pytest.mark.slow
 def test_steps_without_the_latest_are_shorter(tmp_path):
-    run_experiment("backup_workers", TINY, tmp_path)
+    run_experiment("backup_workers", f"{TINY} --learning-rate 0.03", tmp_path)
     rows = read_rows(tmp_path / "metrics.jsonl")
     all_of_them, without = (run.run_of(rows, "log-normal", b, 0) for b in (0, 2))
     assert [row["step"] for row in all_of_them] == [row["step"] for row in without] == [0, 2, 4, 6]
@@ -26,7 +28,24 @@ def test_steps_without_the_latest_are_shorter(tmp_path):
         assert 0 < b["time"] < a["time"]
     assert all_of_them[0]["loss"] == without[0]["loss"]
     assert all_of_them[-1]["loss"] != without[-1]["loss"]
+    # One search for the learning rate serves both models of arrivals, which give the same losses.
+    heavy_tailed = run.run_of(rows, "heavy-tailed", 2, 0)
+    assert [row["loss"] for row in heavy_tailed] == [row["loss"] for row in without]
     assert_reported(tmp_path, ["Log-normal", "Heavy-tailed"], "backup_workers")
+
+
+@pytest.mark.slow
+def test_the_baseline_has_its_best_rate_with_both_models_of_arrivals(tmp_path):
+    run_experiment("backup_workers", f"{TINY} --backups 0 --target 0.01", tmp_path)
+    tried = {}
+    for file in tmp_path.glob("trainings/log-normal-*.json"):
+        record = json.loads(file.read_text())
+        rate = record["name"].partition("learning rate ")[2] or record["options"]["learning_rate"]
+        tried[float(rate)] = record["rows"][-1]["loss"]
+    best = min(tried, key=tried.get)  # no run reaches the target, so the final loss decides
+    assert {best / 2, best * 2} <= set(tried)
+    rows = read_rows(tmp_path / "metrics.jsonl")
+    assert {row["learning_rate"] for row in rows} == {best}
 
 
 @pytest.mark.slow
