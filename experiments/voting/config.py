@@ -1,4 +1,4 @@
-"""Options of the voting experiment, and their defaults: a minute on two CPU cores."""
+"""Options of the voting experiment, and their defaults: about a CPU minute."""
 
 import dataclasses
 from pathlib import Path
@@ -10,7 +10,7 @@ from jdml.recipes.options import Count, Folder, Options, Positive, Seed, Within
 
 @dataclasses.dataclass(frozen=True)
 class Config(Options):
-    """Combines gradients, and predictions, by mean and by vote, with some faulty workers."""
+    """Combines gradients, and predictions, by vote and in other ways, with faulty workers."""
 
     out: Folder = Path("runs/voting")
     """Folder for the metrics, the summary and the picture."""
@@ -31,10 +31,12 @@ class Config(Options):
     """Images per worker and step."""
     test_images: Annotated[int, Within(least=1, most=1796)] = 360
     """Number of test images, of 1,797 in total."""
-    learning_rate: Positive = 0.1
-    """Learning rate of SGD with the mean gradient."""
-    sign_rate: Positive = 0.003
-    """Learning rate of SGD with signs: the change of each weight in a step."""
+    learning_rate: Positive | None = None
+    """Learning rate of SGD with gradients; by default each way to combine them gets its best
+    without faulty workers, and the models that train alone get 0.1."""
+    sign_rate: Positive | None = None
+    """Learning rate of SGD with signs, which is the change of each weight in a step; by default the
+    best without faulty workers."""
     model: ConvNetConfig = dataclasses.field(
         default_factory=lambda: ConvNetConfig(widths=(8, 16), hidden=32)
     )

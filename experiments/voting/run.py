@@ -1,12 +1,13 @@
-"""Compares majority votes with means, of gradients and of predictions, with some faulty workers.
+"""Compares majority votes with means and medians, of gradients and predictions, under faults.
 
 python experiments/voting/run.py --help
 """
 
-import itertools
+import dataclasses
 import runpy
-from collections.abc import Iterator
-from functools import partial
+import warnings
+from collections.abc import Callable, Iterator
+from functools import cache, partial
 from pathlib import Path
 from typing import Any
 
@@ -20,24 +21,28 @@ import optax
 from flax import nnx
 from jax.sharding import Mesh
 from jax.sharding import PartitionSpec as P
-from rich.table import Table
 
 from experiments.digits import divide, read_digits
 from experiments.hosts import make_worker_mesh
+from experiments.pace.tuning import RateSearch, tune
 from experiments.progress import track
 from experiments.results import make_console, show, write_results, write_rows
-from experiments.tables import make_table
-from experiments.trainings import Progress, open_trainings
+from experiments.trainings import Progress, Trainings, open_trainings
 from experiments.voting.config import Config
+from experiments.voting.report import plot, table_of
+from jdml import ResultWarning
 from jdml.aggregate import ensemble, mean_gradients, vote
 from jdml.models import ConvNet
-from jdml.runtime.pictures import FONT, Named, colour_of, make_panels, name_lines, write_figure
 from jdml.sharding import shard, to_host
 from jdml.train import make_step
 
 Row = dict[str, Any]
 EVEN = 100.0
 """Concentration of each digit's distribution; all workers have nearly the same mixture."""
+CLIP = 1.0
+"""Maximum norm of a worker's gradient in the clipped mean."""
+GRADIENT_SEARCH = RateSearch((0.0125, 0.025, 0.05, 0.1, 0.2, 0.4, 0.8, 1.6, 3.2), start=0.1)
+SIGN_SEARCH = RateSearch((0.000375, 0.00075, 0.0015, 0.003, 0.006, 0.012, 0.024, 0.048), 0.003)
 
 
 def vote_on_signs(axis: str) -> optax.GradientTransformation:
@@ -51,12 +56,22 @@ def vote_on_signs(axis: str) -> optax.GradientTransformation:
     return optax.stateless(lambda gradients, params: jax.tree.map(elected, gradients))
 
 
-def methods_of(config: Config) -> dict[str, optax.GradientTransformation]:
-    """The methods for training; ``alone`` exchanges nothing."""
+def median_of_gradients(axis: str) -> optax.GradientTransformation:
+    """Replaces each element of the gradients by its median over the workers."""
+
+    def median(x: jax.Array) -> jax.Array:
+        return jnp.median(jax.lax.all_gather(x, axis, to="invarying"), axis=0)
+
+    return optax.stateless(lambda gradients, params: jax.tree.map(median, gradients))
+
+
+def combinations() -> dict[str, optax.GradientTransformation]:
+    """The ways to combine the workers' gradients."""
     return {
-        "mean": optax.chain(mean_gradients("data"), optax.sgd(config.learning_rate)),
-        "vote": optax.chain(vote_on_signs("data"), optax.sgd(config.sign_rate)),
-        "alone": optax.sgd(config.learning_rate),
+        "mean": mean_gradients("data"),
+        "clipped mean": optax.chain(optax.clip_by_global_norm(CLIP), mean_gradients("data")),
+        "median": median_of_gradients("data"),
+        "vote": vote_on_signs("data"),
     }
 
 
@@ -70,19 +85,21 @@ def main(config: Config) -> None:
         f"A network on digits; {config.workers} workers. A faulty one sends {-config.fault:g} "
         "times its gradients or outputs."
     )
-    trainers = {
-        name: Trainer(config, tx, images, labels, mesh) for name, tx in methods_of(config).items()
-    }
-    runs = [*itertools.product(("mean", "vote"), config.faulty), ("alone", 0)]
-    name_of = "{0[0]}, {0[1]} faulty".format
-    with open_trainings(config, console, selectors=["faulty"]) as trainings:
-        for run in track(runs, "training", console, name_of):
-            name, faulty = run
-            if name == "alone":
-                rows += trainings.run(name, partial(answers, config, trainers[name]))
-                continue
-            for row in trainings.run(name_of(run), partial(trainers[name].train, faulty)):
-                rows.append({"part": "gradients", "by": name, "faulty": faulty, **row})
+    # The clipped mean clips before it averages on purpose.
+    warnings.filterwarnings("ignore", ".* clips each worker's own gradient", ResultWarning)
+    make_trainer = partial(Trainer, config, images=images, labels=labels, mesh=mesh)
+    gradient_search = GRADIENT_SEARCH.unless_given(config.learning_rate)
+    sign_search = SIGN_SEARCH.unless_given(config.sign_rate)
+    # The first rates are among the stored options; only the other rates are in a training's name.
+    options = dataclasses.replace(
+        config, learning_rate=gradient_search.start, sign_rate=sign_search.start
+    )
+    with open_trainings(options, console, selectors=["faulty"]) as trainings:
+        for name in track(combinations(), "training", console):
+            search = sign_search if name == "vote" else gradient_search
+            rows += train_with_faults(config, trainings, make_trainer, name, search)
+        alone = make_trainer(optax.sgd(gradient_search.start))
+        rows += trainings.run("alone", partial(answers, config, alone))
     show(console, table := table_of(config, rows))
     files = {"metrics.jsonl": partial(write_rows, rows), "voting.png": partial(plot, config, rows)}
     write_results(config.out, [table], files, console)
@@ -155,6 +172,40 @@ class Trainer:
         return float(np.mean(np.asarray(answers) != self.test_labels))
 
 
+def train_with_faults(
+    config: Config,
+    trainings: Trainings,
+    make_trainer: Callable[[optax.GradientTransformation], Trainer],
+    name: str,
+    search: RateSearch,
+) -> list[Row]:
+    """The rows of one combination, at the learning rate that is best without faulty workers."""
+
+    @cache
+    def trainer_with(rate: float) -> Trainer:
+        return make_trainer(optax.chain(combinations()[name], optax.sgd(rate)))
+
+    @cache
+    def train(faulty: int, rate: float) -> list[Row]:
+        suffix = "" if rate == search.start else f", learning rate {rate:g}"
+        training = partial(trainer_with(rate).train, faulty)
+        of_run = {"part": "gradients", "by": name, "faulty": faulty, "learning_rate": rate}
+        return [of_run | row for row in trainings.run(f"{name}, {faulty} faulty{suffix}", training)]
+
+    best_rate = search.start
+    if len(search.rates) > 1:
+        best_rate, _ = tune(partial(train, 0), late_error, search)
+    rows = []
+    for faulty in config.faulty:
+        rows += train(faulty, best_rate)
+    return rows
+
+
+def late_error(rows: list[Row]) -> list[float]:
+    """The score of a run: its mean error in the second half, which varies less than the last."""
+    return [float(np.mean([row["error"] for row in rows[len(rows) // 2 :]]))]
+
+
 def answers(config: Config, trainer: Trainer, progress: Progress) -> Iterator[Row]:
     """Test error of independently trained models, combined in three ways, with some faulty ones."""
     for _ in trainer.train(0, progress):
@@ -169,69 +220,3 @@ def answers(config: Config, trainer: Trainer, progress: Progress) -> Iterator[Ro
             "vote": vote(given, 0),
         }.items():
             yield {"part": "answers", "by": by, "faulty": faulty, "error": trainer.error(combined)}
-
-
-def last_errors(config: Config, rows: list[Row]) -> dict[tuple[str, str], dict[int, float]]:
-    """``(part, by) -> number of faulty workers -> test error at the end``."""
-    found: dict[tuple[str, str], dict[int, float]] = {}
-    for row in rows:
-        if row.get("step", config.steps) == config.steps:
-            found.setdefault((row["part"], row["by"]), {})[row["faulty"]] = row["error"]
-    return found
-
-
-def table_of(config: Config, rows: list[Row]) -> Table:
-    """Test error against the number of faulty workers."""
-    numbers = sorted({row["faulty"] for row in rows})
-    table = make_table(
-        f"Test error in % after {config.steps} steps",
-        ["faulty workers"],
-        [str(number) for number in numbers],
-        "Gradients are combined in each step; predictions are those of models trained without "
-        "any exchange. An empty cell was not run.",
-    )
-    for (part, by), errors in last_errors(config, rows).items():
-        cells = [f"{100 * errors[n]:.0f}" if n in errors else "" for n in numbers]
-        table.add_row(f"{'predictions' if part == 'answers' else part}: {by}", *cells)
-    return table
-
-
-def plot(config: Config, rows: list[Row], path: Path) -> None:
-    """Error against steps with zero and one faulty worker, and final error against their number."""
-    from matplotlib.ticker import MaxNLocator
-
-    figure, panels = make_panels(3, 1, 2.5)
-    by_step, of_gradients, of_answers = panels[:, 0]
-    numbers = {"vote": 0, "mean": 1, "mean of outputs": 1, "mean of probabilities": 2}
-    colours = {name: colour_of(number) for name, number in numbers.items()}
-    lines = []
-    shown = [n for n in config.faulty if n <= 1] or [config.faulty[0]]
-    for by in ("mean", "vote"):
-        for faulty in shown:
-            mine = [
-                r
-                for r in rows
-                if (r.get("part"), r["by"], r["faulty"]) == ("gradients", by, faulty)
-            ]
-            errors = [100 * r["error"] for r in mine]
-            style = "-" if faulty else ":"
-            by_step.plot([r["step"] for r in mine], errors, style, color=colours[by], lw=1.8)
-            lines.append(Named(f"{by}, {faulty or 'none'} faulty", colours[by], errors[-1]))
-    by_step.set_title("gradients: mean, or vote on signs", fontsize=FONT, loc="left")
-    by_step.set_xlabel("steps", fontsize=FONT - 1)
-    name_lines(by_step, lines)
-    last = last_errors(config, rows)
-    for panel, part in ((of_gradients, "gradients"), (of_answers, "answers")):
-        lines = []
-        for (of_part, by), errors in last.items():
-            if of_part == part:
-                values = [100 * error for error in errors.values()]
-                panel.plot(list(errors), values, "o-", color=colours[by], lw=1.8, ms=4)
-                lines.append(Named(by, colours[by], values[-1]))
-        panel.set_xlabel(f"faulty workers, of {config.workers}", fontsize=FONT - 1)
-        panel.xaxis.set_major_locator(MaxNLocator(integer=True))
-        name_lines(panel, lines)
-    of_gradients.set_title(f"gradients, after {config.steps} steps", fontsize=FONT, loc="left")
-    of_answers.set_title("predictions of models trained alone", fontsize=FONT, loc="left")
-    figure.supylabel("test error, %", fontsize=FONT)
-    write_figure(figure, path, dpi=120, pil_kwargs={"optimize": True})

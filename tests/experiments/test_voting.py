@@ -6,7 +6,7 @@ import pytest
 from jax.sharding import PartitionSpec as P
 
 from experiments.voting.config import Config
-from experiments.voting.run import vote_on_signs
+from experiments.voting.run import median_of_gradients, vote_on_signs
 from jdml.sharding import make_mesh
 from tests.experiments.running import assert_reported, read_rows, run_experiment
 
@@ -17,19 +17,26 @@ def test_a_small_run(tmp_path):
     run_experiment("voting", tiny, tmp_path)
     rows = read_rows(tmp_path / "metrics.jsonl")
     errors = {(r["by"], r["faulty"]): r["error"] for r in rows if r["part"] == "gradients"}
-    assert errors["vote", 1] < errors["mean", 1]
-    assert_reported(tmp_path, ["vote", "mean"], "voting")
+    for robust in ("vote", "clipped mean", "median"):
+        assert errors[robust, 1] < errors["mean", 1]
+        # Each has been tried with at least three learning rates.
+        assert len(list(tmp_path.glob(f"trainings/{robust.replace(' ', '-')}-0-faulty-*"))) >= 3
+    assert_reported(tmp_path, ["vote", "clipped mean", "median"], "voting")
 
 
-def test_the_sign_that_most_workers_have():
+@pytest.mark.parametrize(
+    ("combination", "expected"),
+    [(vote_on_signs, [1, -1, 0, -1]), (median_of_gradients, [1, -1, 0, 0])],
+)
+def test_what_four_workers_agree_on(combination, expected):
     mesh = make_mesh({"data": 4}, devices=jax.devices()[:4])
-    tx = vote_on_signs("data")
+    tx = combination("data")
     columns = np.array([[1, 5, 0, -1], [1, -9, 0, 0], [-50, -1, 0, 0], [2, -1, 0, 0]], np.float32)
-    elected = jax.jit(
+    combined = jax.jit(
         jax.shard_map(lambda x: tx.update(x[0], tx.init(x))[0], mesh=mesh, in_specs=P("data"),
                       out_specs=P())
     )  # fmt: skip
-    np.testing.assert_array_equal(elected(columns), [1, -1, 0, -1])
+    np.testing.assert_array_equal(combined(columns), expected)
 
 
 def test_refused():
