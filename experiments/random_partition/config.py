@@ -1,4 +1,4 @@
-"""Options of the random-partition experiment, and their defaults: a minute or two on two cores."""
+"""Options of the random-partition experiment, and their defaults: a few CPU minutes."""
 
 import dataclasses
 from pathlib import Path
@@ -23,7 +23,7 @@ class Config(Options):
     width: Count = 256
     """Units of every hidden layer; must be divisible by the number of workers."""
     blocks: Count = 4
-    """Hidden layers after the first; for the pipeline a multiple of the number of workers."""
+    """Hidden layers after the first; a multiple or a divisor of the number of workers."""
     backbones: tuple[Fraction, ...] = (0.0, 0.25, 0.5, 0.75, 1.0)
     """Fractions of each hidden layer that all workers share; 1 is local SGD."""
 
@@ -33,8 +33,9 @@ class Config(Options):
     """Steps on a subnet before the units are distributed again."""
     batch: Count = 64
     """Images per step: of all devices together by layer and by tensor; of each device at random."""
-    learning_rates: tuple[Positive, ...] = (0.01, 0.03)
-    """Learning rates of SGD; the results are for the best one of each partitioning."""
+    learning_rates: tuple[Positive, ...] | None = None
+    """Learning rates of SGD, of which each partitioning gets its best; by default a search
+    chooses them."""
     momentum: Fraction = 0.9
     """Momentum of SGD, which starts at zero with every subnet."""
     clip: Positive = 1.0
@@ -46,8 +47,20 @@ class Config(Options):
             raise ValueError(
                 f"--steps {self.steps} must be a multiple of --local-steps {self.local_steps}."
             )
-        for name in ("width", "blocks"):
-            if getattr(self, name) % self.workers:
-                raise ValueError(
-                    f"--{name} {getattr(self, name)} must be a multiple of {self.workers} workers."
-                )
+        if self.width % self.workers:
+            raise ValueError(f"--width {self.width} must be a multiple of {self.workers} workers.")
+        if self.blocks % self.workers and self.workers % self.blocks:
+            raise ValueError(
+                f"--blocks {self.blocks} must be a multiple of {self.workers} workers, or divide "
+                "their number."
+            )
+        if self.batch % self.workers:
+            raise ValueError(
+                f"--batch {self.batch} must be a multiple of {self.workers} workers, for the "
+                "pipeline's micro-batches."
+            )
+
+    @property
+    def stages(self) -> int:
+        """Stages of the pipeline: one per worker, but at most one per layer."""
+        return min(self.workers, self.blocks)

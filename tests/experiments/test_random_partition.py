@@ -28,7 +28,19 @@ def test_a_small_run(tmp_path):
     subnet = (64 * 4 + 4) + 2 * (4 * 4 + 4) + (4 * 10 + 10)
     assert last["at random, backbone 0%"]["bytes_sent"] == 2 * (4 * subnet + 4 * 2)
     assert last["at random, backbone 50%"]["bytes_sent"] > 2 * 4 * subnet
+    # Local SGD can afford one all-reduce of the network with these bytes, but not two.
+    network = ends + 2 * (8 * 8 + 8)
+    baseline_bytes = last["local SGD, H = 4"]["bytes_sent"]
+    assert baseline_bytes == 4 * network + 4 * 4  # with the loss of each step
+    assert baseline_bytes <= last["at random, backbone 50%"]["bytes_sent"] < 2 * baseline_bytes
     assert_reported(tmp_path, last, "random_partition")
+
+
+@pytest.mark.slow
+def test_more_workers_than_layers_hold_replicas_of_the_pipeline(tmp_path):
+    run_experiment("random_partition", f"{TINY} --workers 4 --backbones 1", tmp_path)
+    losses = {row["division"]: row["loss"] for row in read_rows(tmp_path / "metrics.jsonl")}
+    assert losses["by layer"] == pytest.approx(losses["one device"], rel=1e-5)
 
 
 @pytest.mark.parametrize(
@@ -36,6 +48,7 @@ def test_a_small_run(tmp_path):
     [
         ({"steps": 25}, "--steps 25 must be a multiple"),
         ({"blocks": 3}, "--blocks 3 must be a multiple of 4 workers"),
+        ({"batch": 6}, "--batch 6 must be a multiple of 4 workers"),
         ({"width": 0}, "--width must be at least 1"),
     ],
 )
