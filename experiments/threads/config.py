@@ -1,4 +1,4 @@
-"""Options of the threads experiment, and their defaults: half a minute on two CPU cores."""
+"""Options of the threads experiment, and their defaults: half a minute, most of it in pauses."""
 
 import dataclasses
 from pathlib import Path
@@ -8,7 +8,7 @@ from jdml.recipes.options import Count, Folder, NotNegative, Options, Positive, 
 
 @dataclasses.dataclass(frozen=True)
 class Config(Options):
-    """Threads train one model in shared memory without locks (Hogwild)."""
+    """Threads train one model in shared memory without locks (Hogwild), and with a lock."""
 
     out: Folder = Path("runs/threads")
     """Folder for the metrics, the summary and the picture."""
@@ -24,3 +24,11 @@ class Config(Options):
     """Learning rate for samples with all features (pixels)."""
     seed: Seed = 0
     """Seed of the samples' order."""
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        if self.steps < max(self.threads):
+            raise ValueError(
+                f"--steps {self.steps} must be at least the {max(self.threads)} of --threads, "
+                "which share the steps."
+            )

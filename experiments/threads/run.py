@@ -1,9 +1,11 @@
-"""Several threads update one model in shared memory without locks, on sparse and on dense samples.
+"""Several threads update one model in shared memory, with and without a lock.
 
 python experiments/threads/run.py --help
 """
 
+import itertools
 import runpy
+import threading
 import time
 from functools import partial
 from pathlib import Path
@@ -49,6 +51,10 @@ class LogisticTask:
         self.pause, self.seed = pause, seed
         self.writes: list[Write] = []
 
+    def initial_params(self) -> dict[str, np.ndarray]:
+        """The parameters that ``hogwild`` shares between the threads."""
+        return {"w": np.zeros(self.x.shape[1])}
+
     def init(self, worker: int, params: Any) -> None:
         """SGD has no state."""
 
@@ -71,29 +77,79 @@ class LogisticTask:
         return float(np.mean(np.logaddexp(0, -self.y * (self.x @ params["w"]))))
 
 
-def tasks_of(config: Config) -> dict[str, LogisticTask]:
-    """The tasks, each with its own samples and learning rate."""
-    rates = {"sparse": (words, config.sparse_rate), "dense": (digits, config.dense_rate)}
-    return {
-        name: LogisticTask(*load(), rate, config.pause / 1e3, config.seed)
-        for name, (load, rate) in rates.items()
-    }
+class LockedTask(LogisticTask):
+    """The baseline: a thread holds a lock while it writes, so that no update is lost.
+
+    ``hogwild`` only runs the threads, with empty parameters; the model is in the task.
+    """
+
+    def __init__(self, x: Any, y: np.ndarray, rate: float, pause: float, seed: int) -> None:
+        super().__init__(x, y, rate, pause, seed)
+        self.model = {"w": np.zeros(self.x.shape[1])}
+        self._lock = threading.Lock()
+
+    def initial_params(self) -> dict[str, np.ndarray]:
+        return {}
+
+    def step(
+        self, worker: int, params: Any, state: Any, index: int, towards: Any = None
+    ) -> tuple[Any, Any, float]:
+        update, state, loss = super().step(worker, self.model, state, index)
+        with self._lock:
+            np.add.at(self.model["w"], update["w"].indices, update["w"].values)
+        return {}, state, loss
+
+    def loss(self, params: Any) -> float:
+        return super().loss(self.model)
+
+
+class Variant(NamedTuple):
+    """What distinguishes a run; the fields are also keys of its rows."""
+
+    data: str
+    threads: int
+    lock: bool
+
+    def label(self) -> str:
+        """``"8 threads"``, ``"8 threads, lock"``."""
+        return threads(self.threads) + ", lock" * self.lock
+
+    def select(self, rows: list[Row]) -> list[Row]:
+        """The rows of this run."""
+        return [row for row in rows if (row["data"], row["threads"], row["lock"]) == self]
+
+
+def variants_of(config: Config) -> list[Variant]:
+    """All runs; a single thread needs no lock."""
+    variants = []
+    for data, num_threads in itertools.product(("sparse", "dense"), config.threads):
+        variants.append(Variant(data, num_threads, lock=False))
+        if num_threads > 1:
+            variants.append(Variant(data, num_threads, lock=True))
+    return variants
+
+
+def make_task(config: Config, variant: Variant) -> LogisticTask:
+    """The task of a run; each data set has its own learning rate."""
+    data_sets = {"sparse": (words, config.sparse_rate), "dense": (digits, config.dense_rate)}
+    load, rate = data_sets[variant.data]
+    task_class = LockedTask if variant.lock else LogisticTask
+    return task_class(*load(), rate, config.pause / 1e3, config.seed)
 
 
 def main(config: Config) -> None:
     """Runs both data sets with each number of threads; writes a table and a picture."""
     require_one_host("uses threads", instead="your_model")
     console = make_console()
-    console.print("Logistic regression by threads that update one model without locks")
+    console.print("Logistic regression by threads that update one model, with and without a lock")
     rows: list[Row] = []
     writes: list[Write] = []
-    runs = [(name, n) for name in ("sparse", "dense") for n in config.threads]
-    for name, num_threads in track(
-        runs, "training", console, lambda x: f"{x[0]} samples, {threads(x[1])}"
-    ):
-        task = tasks_of(config)[name]
-        rows += train(config, task, name, num_threads)
-        if (name, num_threads) == ("sparse", sorted(config.threads)[len(config.threads) // 2]):
+    drawn = Variant("sparse", sorted(config.threads)[len(config.threads) // 2], lock=False)
+    variants = variants_of(config)
+    for variant in track(variants, "training", console, lambda x: f"{x.data}, {x.label()}"):
+        task = make_task(config, variant)
+        rows += train(config, task, variant)
+        if variant == drawn:
             writes = task.writes
     show(console, table := table_of(config, rows))
     files = {
@@ -108,11 +164,12 @@ def threads(count: int) -> str:
     return f"{count} thread" + "s" * (count > 1)
 
 
-def train(config: Config, task: LogisticTask, name: str, num_threads: int) -> list[Row]:
+def train(config: Config, task: LogisticTask, variant: Variant) -> list[Row]:
     """Loss against the steps of all threads, and against wall time."""
+    num_threads = variant.threads
     expected = config.steps / num_threads * max(config.pause / 1e3, 1e-4)
     done = hogwild(
-        {"w": np.zeros(task.x.shape[1])},
+        task.initial_params(),
         task,
         num_threads,
         num_steps=config.steps // num_threads,
@@ -121,10 +178,9 @@ def train(config: Config, task: LogisticTask, name: str, num_threads: int) -> li
         evaluate_every_seconds=expected / EVALUATIONS,
     )
     return [
-        {"data": name, "threads": num_threads, "seconds": e.wall_seconds, "steps": e.version,
-         "loss": e.value}
+        variant._asdict() | {"seconds": e.wall_seconds, "steps": e.version, "loss": e.value}
         for e in done.evaluations
-    ]  # fmt: skip
+    ]
 
 
 def table_of(config: Config, rows: list[Row]) -> Table:
@@ -132,13 +188,14 @@ def table_of(config: Config, rows: list[Row]) -> Table:
     table = make_table(
         f"{config.steps:,} steps of all threads together",
         ["samples"],
-        ["threads", "wall seconds", "mean loss in the\nsecond half of the steps"],
+        ["threads", "lock", "wall seconds", "mean loss in the\nsecond half of the steps"],
     )
-    for name in ("sparse", "dense"):
-        for n in config.threads:
-            mine = [r for r in rows if (r["data"], r["threads"]) == (name, n)]
-            loss = np.mean([r["loss"] for r in mine if r["steps"] >= config.steps / 2])
-            table.add_row(name, str(n), f"{mine[-1]['seconds']:.1f}", f"{loss:.3f}")
+    for variant in variants_of(config):
+        mine = variant.select(rows)
+        loss = np.mean([r["loss"] for r in mine if r["steps"] >= config.steps / 2])
+        lock = "yes" if variant.lock else "no"
+        seconds = mine[-1]["seconds"]
+        table.add_row(variant.data, str(variant.threads), lock, f"{seconds:.1f}", f"{loss:.3f}")
     return table
 
 
@@ -158,14 +215,17 @@ def plot(config: Config, rows: list[Row], writes: list[Write], path: Path) -> No
     memory.set_ylabel("element of the model", fontsize=FONT - 1)
     axes = (("sparse", "seconds"), ("sparse", "steps"), ("dense", "steps"))
     for panel, (name, x) in zip(curves, axes, strict=True):
-        for number, n in enumerate(config.threads):
-            mine = [r for r in rows if (r["data"], r["threads"]) == (name, n)]
+        for variant in variants_of(config):
+            if variant.data != name:
+                continue
+            mine = variant.select(rows)
             panel.plot(
                 [r[x] for r in mine],
                 [r["loss"] for r in mine],
-                color=colour_of(number),
+                color=colour_of(config.threads.index(variant.threads)),
+                ls=":" if variant.lock else "-",
                 lw=1.8,
-                label=threads(n),
+                label=variant.label(),
             )
         panel.set_title(f"{name} samples", fontsize=FONT, loc="left")
         panel.set_xlabel(
