@@ -4,6 +4,7 @@ python experiments/islands/run.py --help
 """
 
 import contextlib
+import json
 import os
 import runpy
 import shlex
@@ -30,7 +31,10 @@ MESHES = {
     "home": "--simulate 1",
     "spot": "--simulate 2 --mesh.data 2 --mesh.model 1",
     "late": "--simulate 2 --mesh.data 1 --mesh.model 2",
+    "alone": "--simulate 1",
 }
+BASELINE = "alone"
+"""The job that takes as many steps as the islands, without any of them."""
 
 
 class Islands:
@@ -42,15 +46,19 @@ class Islands:
         self._running: dict[str, subprocess.Popen[bytes]] = {}
 
     def start(self, name: str) -> None:
-        """Prints an island's command, and starts it."""
+        """Prints the command of an island or of the baseline, and starts it."""
         config = self._config
         arguments = [
             *f"train {MODEL} {MESHES[name]} --batch 16 --seq-len 64 --sample-tokens 0".split(),
             *f"--steps {config.steps} --eval-every {5 * config.every}".split(),
-            *("--out", str(self._folder / name), "--islands.store", str(self.store)),
-            *f"--islands.name {name} --islands.every {config.every}".split(),
-            *f"--islands.min 2 --islands.grace {config.grace:g}".split(),
+            *("--out", str(self._folder / name)),
         ]
+        if name != BASELINE:
+            arguments += [
+                *("--islands.store", str(self.store)),
+                *f"--islands.name {name} --islands.every {config.every}".split(),
+                *f"--islands.min 2 --islands.grace {config.grace:g}".split(),
+            ]
         print(f"$ jdml {shlex.join(arguments)} &", flush=True)
         environment = {
             "JAX_PLATFORMS": "cpu",
@@ -118,6 +126,12 @@ def comeback(job: Job, name: str) -> str:
     return f"{name} was back in round {rounds[0]}, and delivered {len(rounds)} more changes."
 
 
+def final_validation_loss(run: Path) -> float:
+    """The last validation loss in the report of a job."""
+    rows = map(json.loads, (run / "report/metrics.jsonl").read_text().splitlines())
+    return [row["val_loss"] for row in rows if row.get("val_loss") is not None][-1]
+
+
 def main(config: Config) -> None:
     """Trains, and then looks at the store."""
     require_one_host("starts its own jobs", instead="local_sgd")
@@ -138,9 +152,16 @@ def main(config: Config) -> None:
         show("islands", "status", islands.store)
         islands.start("spot")
         islands.wait_for_end()
+        print("For comparison, one job takes as many steps alone.")
+        islands.start(BASELINE)
+        islands.wait_for_end()
     print(comeback(Job.open(islands.store), "spot"))
     show("islands", "status", islands.store, "--picture", config.out / "islands.png")
     show("islands", "verify", islands.store)
     show("islands", "export", islands.store, "--out", folder / "model")
     show("generate", folder / "model", "def ", "--tokens", 60)
+    print(
+        f"Validation loss after {config.steps} steps: {final_validation_loss(folder / 'home'):.3f} "
+        f"for the islands, {final_validation_loss(folder / BASELINE):.3f} for one job alone."
+    )
     print(f"Wrote to {config.out}: islands.png, and {folder.name} with the store, logs and model")

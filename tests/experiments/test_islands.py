@@ -14,6 +14,7 @@ from jdml.islands.inspection.verify import verify
 from jdml.models import load_pretrained
 from jdml.sharding import make_mesh, presets
 from jdml.sharding.paths import leaves_with_paths
+from tests.experiments.running import read_rows
 
 TINY = """
 --model.num-layers 1 --model.embed-dim 32 --model.head-dim 8 --model.mlp-dim 32 --model.remat none
@@ -22,7 +23,7 @@ TINY = """
 
 
 @pytest.mark.slow
-def test_three_islands_end_with_the_model_that_is_exported(tmp_path, monkeypatch, request):
+def test_three_islands_end_with_the_model_that_is_exported(tmp_path, monkeypatch, request, capsys):
     monkeypatch.setattr(run, "MODEL", TINY)
     before = signal.getsignal(signal.SIGTERM)
     request.addfinalizer(lambda: signal.signal(signal.SIGTERM, before))
@@ -35,6 +36,10 @@ def test_three_islands_end_with_the_model_that_is_exported(tmp_path, monkeypatch
     assert not verify(job).problems
     assert {x.name: x.life for x in job.members()} == {"home": 1, "late": 1, "spot": 2}
     assert mean_loss(records[-1]) < mean_loss(records[0]) - 1
+    # The baseline has taken as many steps, outside the job.
+    alone = read_rows(folder / "alone/report/metrics.jsonl")[-1]
+    assert alone["step"] == 40
+    assert f"{alone['val_loss']:.3f} for one job alone" in capsys.readouterr().out
     mesh, expected = make_mesh({"data": -1, "fsdp": 1, "model": 1}), job.arrays(job.newest())
     for place in (".", "home", "spot", "late"):
         model = load_pretrained(folder / place / "model", mesh, presets.fsdp_tensor())
