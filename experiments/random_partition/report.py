@@ -102,7 +102,7 @@ def plot_curves(panel: Any, rows: list[Row]) -> None:
 
     names = list(dict.fromkeys(r["division"] for r in rows))
     at_random = [name for name in names if "backbone" in name]
-    colors = {"one device": colour_of(1)}
+    colors: dict[str, Any] = {"one device": colour_of(1)}
     for name, shade in zip(at_random, np.linspace(0, 0.7, len(at_random)), strict=True):
         colors[name] = colormaps["viridis"](shade)
     baselines = [name for name in names if name.startswith("local SGD")]
