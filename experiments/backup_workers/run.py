@@ -28,11 +28,11 @@ from experiments.curves import reached
 from experiments.digits import read_digits
 from experiments.hosts import make_worker_mesh
 from experiments.legends import legend_below
-from experiments.pace.tuning import RateSearch, tune
 from experiments.progress import track
 from experiments.results import make_console, show, write_results, write_rows
 from experiments.tables import make_table, spread, spread_of
 from experiments.trainings import Progress, open_trainings
+from experiments.tuning import RateSearch, tune
 from jdml.aggregate import backup_workers
 from jdml.communicate.pace import Arrivals, heavy_tailed, log_normal
 from jdml.models import ConvNet

@@ -5,7 +5,7 @@ from pathlib import Path
 from typing import Annotated, Literal
 
 from experiments.pace.methods import SEARCH, method
-from experiments.pace.tuning import RateSearch
+from experiments.tuning import RateSearch
 from jdml.recipes.options import Among, Count, Folder, NotNegative, Options, Positive, Seed
 
 WALL_RATE = 0.4

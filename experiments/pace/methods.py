@@ -5,7 +5,7 @@ from typing import NamedTuple
 
 import optax
 
-from experiments.pace.tuning import RateSearch
+from experiments.tuning import RateSearch
 from jdml.communicate.pace import (
     Rule,
     add,

@@ -23,10 +23,10 @@ from experiments.pace.config import Config
 from experiments.pace.methods import Method, method
 from experiments.pace.report import plot, table_of
 from experiments.pace.task import Digits, digits
-from experiments.pace.tuning import tune
 from experiments.pace.wall import in_processes, in_threads, session
 from experiments.progress import track
 from experiments.results import make_console, show, write_results, write_rows
+from experiments.tuning import tune
 from jdml.communicate.pace import (
     Arrivals,
     Server,

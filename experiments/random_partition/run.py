@@ -19,7 +19,6 @@ from jax.sharding import PartitionSpec as P
 
 from experiments.digits import CLASSES, read_digits
 from experiments.hosts import choose_devices
-from experiments.pace.tuning import RateSearch, tune
 from experiments.progress import track
 from experiments.random_partition import network
 from experiments.random_partition.config import Config
@@ -27,6 +26,7 @@ from experiments.random_partition.report import plot, table
 from experiments.random_partition.schemes import Scheme, divisions_of, local_sgd, period_within
 from experiments.results import make_console, show, write_results, write_rows
 from experiments.trainings import Progress, open_trainings
+from experiments.tuning import RateSearch, tune
 from jdml.partition.samples import permutation
 from jdml.sharding import shard
 

@@ -20,11 +20,11 @@ from rich.console import Console
 from experiments.hosts import require_one_host
 from experiments.pace.methods import SEARCH, Method, method
 from experiments.pace.task import Digits, digits
-from experiments.pace.tuning import tune
 from experiments.progress import track
 from experiments.results import make_console, show, write_results, write_rows
 from experiments.scale.config import Config
 from experiments.scale.report import cost_table, effort_table, plot, training_table
+from experiments.tuning import tune
 from jdml.communicate.cost import Link
 from jdml.communicate.pace import (
     Arrivals,

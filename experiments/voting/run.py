@@ -24,10 +24,10 @@ from jax.sharding import PartitionSpec as P
 
 from experiments.digits import divide, read_digits
 from experiments.hosts import make_worker_mesh
-from experiments.pace.tuning import RateSearch, tune
 from experiments.progress import track
 from experiments.results import make_console, show, write_results, write_rows
 from experiments.trainings import Progress, Trainings, open_trainings
+from experiments.tuning import RateSearch, tune
 from experiments.voting.config import Config
 from experiments.voting.report import plot, table_of
 from jdml import ResultWarning

@@ -8,7 +8,7 @@ from experiments.curves import reached
 from experiments.pace import run
 from experiments.pace.config import METHODS, Config
 from experiments.pace.methods import method
-from experiments.pace.tuning import RateSearch, tune
+from experiments.tuning import RateSearch, tune
 from tests.experiments.running import assert_reported, read_rows, run_experiment
 
 TINY = """
