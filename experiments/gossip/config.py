@@ -1,4 +1,4 @@
-"""Options of the gossip experiment, and their defaults: about two minutes on two CPU cores."""
+"""Options of the gossip experiment, and their defaults."""
 
 import dataclasses
 from pathlib import Path

@@ -167,13 +167,14 @@ def plot_training(rows: Rows, path: Path) -> None:
     for panel, (x, y) in zip(panels[:, 0], axes, strict=True):
         lines = []
         for number, (name, mine) in enumerate(pick(rows, "training").items()):
-            steps = list(dict.fromkeys(r["step"] for r in mine))[1:]
+            steps = list(dict.fromkeys(r["step"] for r in mine if r["bytes_sent"]))
             at = [[r for r in mine if r["step"] == s] for s in steps]
             ys = [float(np.mean([r[y] for r in group])) for group in at]
             if min(ys) < ROUNDING:  # all workers have the same model
                 continue
             colour = colour_of(number + 3)  # black for the first, which is all-reduce
-            panel.plot([group[0][x] for group in at], ys, ".-", color=colour, lw=1.2, ms=4)
+            style = ".--" if name.startswith("local SGD") else ".-"
+            panel.plot([group[0][x] for group in at], ys, style, color=colour, lw=1.2, ms=4)
             lines.append(Named(name, colour, ys[-1]))
         plain_log_scale(panel)
         name_lines(panel, lines)

@@ -3,11 +3,12 @@
 python experiments/gossip/run.py --help
 """
 
+import math
 import runpy
 from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 if __name__ == "__main__":
     runpy.run_path(str(Path(__file__).parents[1] / "start.py"), {"script": __file__}, "__main__")
@@ -28,7 +29,14 @@ from experiments.hosts import make_worker_mesh
 from experiments.progress import track
 from experiments.results import make_console, show, write_results, write_rows
 from experiments.trainings import Progress, Trainings, open_trainings
-from jdml.aggregate import choco, consensus_distance, gossip, mean_gradients, push_sum
+from jdml.aggregate import (
+    average_params,
+    choco,
+    consensus_distance,
+    gossip,
+    mean_gradients,
+    push_sum,
+)
 from jdml.communicate.codecs import int8, top_k
 from jdml.communicate.topology import (
     Graph,
@@ -46,6 +54,25 @@ from jdml.sharding import collectives, shard, to_host
 from jdml.train import make_step
 
 Row = dict[str, Any]
+
+ALL_REDUCE = "all-reduce"
+CHOCO = "CHOCO on the ring"
+ONE_PEER_EVERY = 2
+"""With rounds of this length, local SGD sends no more than gossip with one peer per step."""
+
+
+class Method(NamedTuple):
+    """A method for training.
+
+    Attributes:
+      tx: Its Optax chain.
+      period: The number of graphs that it uses in turn.
+      every: Steps from one exchange to the next.
+    """
+
+    tx: optax.GradientTransformation
+    period: int = 1
+    every: int = 1
 
 
 def main(config: Config) -> None:
@@ -104,12 +131,16 @@ def measure_all(
     show(console, tables[-1])
 
     images, labels = read_digits()
-    trained = methods_of(config, graphs)
-    console.print()
-    for name in track(trained, "training", console):
-        train = make_trainer(config, *trained[name], images, labels, mesh)
-        for seed in config.seeds:
-            run("training", name, partial(train, seed), seed)
+
+    def run_training(title: str, methods: dict[str, Method]) -> None:
+        console.print()
+        for name in track(methods, title, console):
+            train = make_trainer(config, methods[name], images, labels, mesh)
+            for seed in config.seeds:
+                run("training", name, partial(train, seed), seed)
+
+    run_training("training", methods_of(config, graphs))
+    run_training("training with local SGD", baselines_of(config, rows))
     tables.append(report.training_table(config, rows))
     show(console, tables[-1])
     return rows, tables
@@ -129,10 +160,8 @@ def graphs_of(config: Config) -> dict[str, Graph]:
     return {name: makers[name]() for name in config.graphs}
 
 
-def methods_of(
-    config: Config, graphs: dict[str, Graph]
-) -> dict[str, tuple[optax.GradientTransformation, int]]:
-    """The methods for training: ``(chain, period)``."""
+def methods_of(config: Config, graphs: dict[str, Graph]) -> dict[str, Method]:
+    """The methods for training that exchange in every step."""
     n, c = config.workers, config.training
     sgd = optax.sgd(c.learning_rate)
     # A directed ring in which every fourth worker also sends to the opposite one; its rows do not
@@ -140,15 +169,29 @@ def methods_of(
     edges = [(i, (i + 1) % n) for i in range(n)]
     one_way = from_edges(n, edges + [(i, (i + n // 2) % n) for i in range(0, n, 4)], directed=True)
     sparse = top_k(config.averaging.kept)
-    return {
-        "all-reduce": (optax.chain(mean_gradients("data"), sgd), 1),
-        **{
-            name: (optax.chain(sgd, gossip("data", graph, 1, "adapt_then_combine")), graph.period)
-            for name, graph in graphs.items()
-        },
-        "push-sum, one-way": (optax.chain(sgd, push_sum("data", one_way)), 1),
-        "CHOCO on the ring": (optax.chain(sgd, choco("data", ring, sparse, c.gamma)), 1),
-    }
+    methods = {ALL_REDUCE: Method(optax.chain(mean_gradients("data"), sgd))}
+    for name, graph in graphs.items():
+        mixing = gossip("data", graph, 1, "adapt_then_combine")
+        methods[name] = Method(optax.chain(sgd, mixing), graph.period)
+    methods["push-sum, one-way"] = Method(optax.chain(sgd, push_sum("data", one_way)))
+    methods[CHOCO] = Method(optax.chain(sgd, choco("data", ring, sparse, c.gamma)))
+    return methods
+
+
+def baselines_of(config: Config, rows: list[Row]) -> dict[str, Method]:
+    """Local SGD with the bytes of one peer per step, and with those that CHOCO sent in ``rows``.
+
+    The second averages as often as these bytes allow, but at least once.
+    """
+    num_steps = config.training.steps
+    sent = {name: log[-1]["bytes_sent"] for name, log in report.pick(rows, "training").items()}
+    num_exchanges = max(1, num_steps * sent[CHOCO] // sent[ALL_REDUCE])
+    sgd = optax.sgd(config.training.learning_rate)
+    methods = {}
+    for every in (ONE_PEER_EVERY, math.ceil(num_steps / num_exchanges)):
+        tx = optax.chain(sgd, average_params("data", every))
+        methods[f"local SGD, H={every}"] = Method(tx, every=every)
+    return methods
 
 
 def vectors_of(config: Config) -> np.ndarray:
@@ -241,8 +284,7 @@ def sent_bytes(compiled: Any, mesh: Mesh, period: int) -> int:
 
 def make_trainer(
     config: Config,
-    tx: optax.GradientTransformation,
-    period: int,
+    method: Method,
     images: np.ndarray,
     labels: np.ndarray,
     mesh: Mesh,
@@ -259,7 +301,7 @@ def make_trainer(
         losses = optax.softmax_cross_entropy(logits(params, batch["inputs"]), batch["targets"])
         return jnp.mean(losses), {}
 
-    init_state, step = make_step(loss_fn, tx, mesh, steps_per_call=c.eval_every)
+    init_state, step = make_step(loss_fn, method.tx, mesh, steps_per_call=c.eval_every)
 
     def score(params: Any, images: jax.Array, labels: jax.Array) -> tuple[jax.Array, jax.Array]:
         outputs = logits(params, images)
@@ -287,7 +329,7 @@ def make_trainer(
             images, labels, c.alpha, seed, mesh, batch=c.batch, test_images=c.test_images
         )
         compiled = step.lower(state, digits.batches.take(c.eval_every)).compile()
-        sent = sent_bytes(compiled, mesh, period)
+        sent_per_exchange = sent_bytes(compiled, mesh, method.period)
         digits.batches.position = done
 
         def evaluate(state: Any, number: int) -> Row:
@@ -296,7 +338,8 @@ def make_trainer(
                 trained = jax.tree.map(lambda x: x[None], trained)
             values = measure(trained, digits.test_images, digits.test_labels)
             values = {k: float(v) for k, v in values.items()}
-            return {"seed": seed, "step": number, "bytes_sent": number * sent, **values}
+            sent = number // method.every * sent_per_exchange
+            return {"seed": seed, "step": number, "bytes_sent": sent, **values}
 
         if not done:
             yield evaluate(state, 0)

@@ -4,6 +4,7 @@ import pytest
 
 from experiments.gossip.config import AveragingConfig, Config, TrainingConfig
 from experiments.gossip.report import decay
+from experiments.gossip.run import ALL_REDUCE, CHOCO, baselines_of
 from tests.experiments.running import assert_reported, read_rows, run_experiment
 
 TINY = """
@@ -37,7 +38,17 @@ def test_a_small_run(tmp_path):
     trained, exact = last("training", "loss_mean"), last("training", "bytes_sent")
     assert trained["complete"] == pytest.approx(trained["all-reduce"], rel=1e-2)
     assert exact["ring"] == 2 * exact["random pairs"] > 4 * exact["CHOCO on the ring"]
+    # Local SGD averages twice, or once; the bytes are those of an all-reduce, without the loss's.
+    assert exact["local SGD, H=2"] == 2 * exact["local SGD, H=4"] <= exact["random pairs"]
+    assert exact["local SGD, H=4"] == pytest.approx(exact["all-reduce"] / 4, abs=16)
     assert_reported(tmp_path, payloads, "averaging", "training")
+
+
+@pytest.mark.parametrize(("share", "every"), [(0.014, 75), (0.025, 43), (0.001, 300)])
+def test_local_sgd_averages_as_often_as_the_bytes_of_choco_allow(share, every):
+    sent = {ALL_REDUCE: 300_000, CHOCO: round(share * 300_000)}
+    rows = [{"part": "training", "name": name, "bytes_sent": sent[name]} for name in sent]
+    assert [method.every for method in baselines_of(Config(), rows).values()] == [2, every]
 
 
 def test_the_decay_of_a_curve():
