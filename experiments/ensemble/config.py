@@ -1,4 +1,4 @@
-"""Options of the ensemble experiment, and their defaults: about a minute on two CPU cores."""
+"""Options of the ensemble experiment, and their defaults."""
 
 import dataclasses
 from pathlib import Path

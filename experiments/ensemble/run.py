@@ -30,6 +30,7 @@ from experiments.results import make_console, show, write_results, write_rows
 from experiments.tables import make_table, spread, spread_of
 from experiments.trainings import Progress, open_trainings
 from jdml.aggregate import DistillEnsemble, average_params, distill_ensemble, ensemble
+from jdml.communicate.codecs import int8
 from jdml.models import ConvNet
 from jdml.runtime.pictures import (
     FONT,
@@ -42,7 +43,9 @@ from jdml.sharding import collectives, to_host
 from jdml.train import make_step
 from jdml.train.monitor.progress import format_bytes
 
-METHODS = ("averaging", "EC-DNN", "EC-DNN, inputs shared")
+INT8 = "averaging, int8"
+SHARED = "EC-DNN, inputs shared"
+METHODS = ("averaging", INT8, "EC-DNN", SHARED)
 Row = dict[str, Any]
 
 
@@ -108,9 +111,10 @@ def make_trainer(
         share="inputs" if "shared" in name else "own",
     )
     tx = optax.sgd(config.learning_rate, momentum=config.momentum)
-    averaging = name == "averaging"
+    averaging = name.startswith("averaging")
     if averaging:
-        tx = optax.chain(tx, average_params("data", every=config.steps_per_round))
+        codec = int8() if name == INT8 else None
+        tx = optax.chain(tx, average_params("data", config.steps_per_round, codec=codec))
     init_state, step = make_step(distil.loss_fn, tx, mesh)
     weights = jax.jit(
         lambda key: nnx.to_pure_dict(nnx.state(ConvNet(config.model, rngs=nnx.Rngs(key))))
@@ -165,9 +169,9 @@ class Line(NamedTuple):
     colour: str = ""
 
 
-SHARED = "EC-DNN, inputs shared"
 LINES = (
     Line("averaging", "averaging", "one_model", "-", colour_of(0)),
+    Line(INT8, INT8, "one_model", "--", colour_of(3)),
     Line("before averaging: one model", "averaging", "before_one_model"),
     Line("before averaging: ensemble", "averaging", "before_ensemble"),
     Line("EC-DNN: ensemble", "EC-DNN", "ensemble", "-", colour_of(1)),

@@ -21,13 +21,15 @@ def test_a_small_run(tmp_path):
     sent = {row["method"]: row["bytes_sent"] for row in rows if row["round"] == 2}
     model = 4 * ConvNetConfig(widths=(4,), hidden=8).num_params
     answers = 16 * 10 * 4
+    # The tiny model is padded to whole blocks, so int8 takes more than a quarter.
+    assert sent["averaging"] / 4 < sent.pop("averaging, int8") < sent["averaging"] / 2
     assert sent == {
         "averaging": 2 * model,  # two rounds, each 2 (K-1)/K of the model, for two workers
         "EC-DNN": 2 * (16 * 64 + answers),
         "EC-DNN, inputs shared": 2 * (16 * 64 + 2 * answers),
     }
     # After averaging, all workers have the same model, so the ensemble equals one model.
-    averaged = [r for r in rows if r["method"] == "averaging" and r["round"]]
+    averaged = [r for r in rows if "averaging" in r["method"] and r["round"]]
     assert all(r["one_model"] == r["ensemble"] for r in averaged)
     # With EC-DNN the workers keep different models.
     assert any(
