@@ -35,12 +35,14 @@ class Batches:
         batch: int,
         seed: int,
         mesh: Mesh,
+        batch_factor: int = 1,
     ) -> None:
         self.position = 0
         self._images = images
         self._targets = np.eye(CLASSES, dtype=np.float32)[labels]
         self._parts = [(part, Sampler(len(part), batch, seed)) for part in parts]
         self._mesh = mesh
+        self._batch_factor = batch_factor
 
     def __iter__(self) -> "Batches":
         return self
@@ -58,7 +60,11 @@ class Batches:
         return {"position": self.position}
 
     def _draw_rows(self) -> np.ndarray:
-        rows = [part[sampler.batch_at(self.position)] for part, sampler in self._parts]
+        first = self.position * self._batch_factor
+        rows = []
+        for part, sampler in self._parts:
+            for number in range(first, first + self._batch_factor):
+                rows.append(part[sampler.batch_at(number)])
         self.position += 1
         return np.concatenate(rows)
 
@@ -96,6 +102,7 @@ def divide(
     *,
     batch: int,
     test_images: int,
+    batch_factor: int = 1,
 ) -> Digits:
     """Sets test images aside and distributes the rest over the workers of ``mesh`` by label.
 
@@ -107,9 +114,12 @@ def divide(
       mesh: A mesh whose axis ``data`` contains the workers.
       batch: Images per worker and step.
       test_images: Number of images that are only used for testing.
+      batch_factor: Joins so many consecutive batches of each worker into one, with the same images.
     """
     order = permutation(len(images), seed, 0)
     test, rest = np.split(order, [test_images])
     parts = label_skew(labels[rest], mesh.shape["data"], alpha, seed, min_samples=batch)
-    batches = Batches(images, labels, [rest[part] for part in parts], batch, seed, mesh)
+    batches = Batches(
+        images, labels, [rest[part] for part in parts], batch, seed, mesh, batch_factor
+    )
     return Digits(batches, images[test], labels[test])

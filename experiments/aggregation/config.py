@@ -1,4 +1,4 @@
-"""Options of the aggregation experiment, and their defaults: three minutes on two CPU cores."""
+"""Options of the aggregation experiment, and their defaults."""
 
 import dataclasses
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""Every method of ``jdml.aggregate`` with the same inner optimizer and without tuning."""
+"""Every method of ``jdml.aggregate`` with the same inner optimizer, and a tuned baseline."""
 
 from collections.abc import Callable
 from typing import NamedTuple
@@ -34,6 +34,10 @@ EPSILON = 1e-4
 """Epsilon of Adam, for signs: they change all elements equally, also those of small variance."""
 EVERY = 8
 """Steps from one exchange to the next, for methods with this option."""
+LARGE_BATCH = "synchronous, large batch"
+"""One step on the images of ``EVERY`` steps, so as many exchanges as local SGD."""
+LARGE_BATCH_RATES = (0.015, 0.03, 0.06, 0.12, 0.24)
+"""Its learning rates, of which the best is reported."""
 
 
 class Method(NamedTuple):
@@ -43,8 +47,8 @@ class Method(NamedTuple):
     keeps: str = "nothing"
 
 
-def momentum() -> optax.GradientTransformation:
-    return optax.sgd(SGD, momentum=0.9)
+def momentum(learning_rate: float = SGD) -> optax.GradientTransformation:
+    return optax.sgd(learning_rate, momentum=0.9)
 
 
 def outer() -> optax.GradientTransformation:
@@ -61,6 +65,18 @@ def last(method: optax.GradientTransformation) -> optax.GradientTransformation:
     return optax.chain(momentum(), method)
 
 
+def synchronous(learning_rate: float = SGD) -> optax.GradientTransformation:
+    return optax.chain(mean_gradients("data"), momentum(learning_rate))
+
+
+def elastic(num_workers: int = 8) -> optax.GradientTransformation:
+    """EAMSGD with the paper's elasticity for eight workers, unless that is unstable for more."""
+    alpha = 0.9 / 8
+    if alpha * num_workers >= 2:
+        alpha = 0.9 / num_workers
+    return optax.chain(optax.sgd(SGD), elastic_average("data", EVERY, alpha, momentum=0.9))
+
+
 def admm(from_consensus: bool | None = True) -> optax.GradientTransformation:
     return consensus_admm(momentum(), "data", rho=0.1, every=EVERY, from_consensus=from_consensus)
 
@@ -69,7 +85,7 @@ FEEDBACK = error_feedback(one_bit())
 OWN = "own models and momenta"
 
 METHODS: dict[str, Method] = {
-    "synchronous": Method(lambda: first(mean_gradients("data"))),
+    "synchronous": Method(synchronous),
     "synchronous, a step late": Method(
         lambda: first(delayed(mean_gradients("data"))), "gradients of the last step"
     ),
@@ -100,6 +116,7 @@ METHODS: dict[str, Method] = {
         ),
         "own models, accrued gradients, slices",
     ),
+    LARGE_BATCH: Method(synchronous),
     "local SGD": Method(lambda: last(average_params("data", EVERY)), OWN),
     "BMUF": Method(lambda: last(bmuf("data", EVERY, 0.5)), f"{OWN}, anchor, block momentum"),
     "DiLoCo": Method(
@@ -109,10 +126,7 @@ METHODS: dict[str, Method] = {
         lambda: last(streaming_diloco("data", EVERY, 2, outer(), delay=1, mixing=0.5)),
         f"{OWN}, anchor, outer momentum, in flight",
     ),
-    "EAMSGD": Method(
-        lambda: optax.chain(optax.sgd(SGD), elastic_average("data", EVERY, 0.9 / 8, momentum=0.9)),
-        f"{OWN}, center",
-    ),
+    "EAMSGD": Method(elastic, f"{OWN}, center"),
     "consensus ADMM": Method(admm, f"{OWN}, z, dual"),
     "gossip, ring": Method(lambda: last(gossip("data", ring)), OWN),
     "gossip, random pairs": Method(

@@ -23,7 +23,17 @@ from rich.table import Table
 
 from experiments.admm_start import choose_from_consensus
 from experiments.aggregation.config import Config
-from experiments.aggregation.methods import ENSEMBLES, METHODS, admm, momentum
+from experiments.aggregation.methods import (
+    ENSEMBLES,
+    EVERY,
+    LARGE_BATCH,
+    LARGE_BATCH_RATES,
+    METHODS,
+    admm,
+    elastic,
+    momentum,
+    synchronous,
+)
 from experiments.digits import Digits, divide, read_digits
 from experiments.hosts import make_worker_mesh
 from experiments.legends import legend_below
@@ -44,6 +54,7 @@ Exchanges = Generator[Row, None, Any]
 ALONE = "alone: mean of models"
 DISTILL = "EC-DNN"
 ADMM = "consensus ADMM"
+ELASTIC = "EAMSGD"
 LOCAL_STEPS, DISTILL_STEPS, RELABELLED = 16, 32, 4
 STEPS_PER_PART = 480
 """A training can save after so many steps."""
@@ -63,21 +74,44 @@ def main(config: Config) -> None:
     trained += [ALONE] if len(trained) < len(config.methods) else []
     with open_trainings(config, console, selectors=["methods", "seeds"]) as trainings:
         from_consensus = choose_from_consensus(trainings.folder, console)
-        for name in track(trained, "training", console):
-            tx = make_optimizer(name, from_consensus)
+
+        def run_seeds(name: str, title: str, tx: optax.GradientTransformation) -> list[Row]:
             train = make_trainer(config, name, tx, images, labels, mesh)
+            log = []
             for seed in config.seeds:
-                log = trainings.run(f"{name}, seed {seed}", partial(train, seed))
-                rows += [row for row in log if "method" in row]
+                log += trainings.run(f"{title}, seed {seed}", partial(train, seed))
+            return [row for row in log if "method" in row]
+
+        for name in track(trained, "training", console):
+            if name != LARGE_BATCH:
+                rows += run_seeds(name, name, make_optimizer(config, name, from_consensus))
+                continue
+            rows_by_rate = {}
+            for rate in LARGE_BATCH_RATES:
+                rows_by_rate[rate] = run_seeds(name, f"{name}, rate {rate:g}", synchronous(rate))
+            rows += select_best_rate(rows_by_rate, console)
     order = {name: number for number, name in enumerate(config.methods)}
     rows = [row for row in rows if row["method"] in order]
     write_report(config, sorted(rows, key=lambda row: order[row["method"]]), console)
 
 
-def make_optimizer(name: str, from_consensus: bool | None) -> optax.GradientTransformation:
+def select_best_rate(rows_by_rate: dict[float, list[Row]], console: Console) -> list[Row]:
+    """Prints the mean test loss at each learning rate, and returns the rows of the lowest."""
+    losses = {rate: mean_of(rows, LARGE_BATCH, "loss") for rate, rows in rows_by_rate.items()}
+    listed = ", ".join(f"{loss:.3f} at {rate:g}" for rate, loss in losses.items())
+    console.print(f"{LARGE_BATCH}: the test loss is {listed}.", soft_wrap=True)
+    best = min(losses, key=lambda rate: np.nan_to_num(losses[rate], nan=np.inf))
+    return [row | {"learning_rate": best} for row in rows_by_rate[best]]
+
+
+def make_optimizer(
+    config: Config, name: str, from_consensus: bool | None
+) -> optax.GradientTransformation:
     """The chain of a method; the members of an ensemble train alone."""
     if name == ADMM:
         return admm(from_consensus)
+    if name == ELASTIC:
+        return elastic(config.workers)
     return METHODS[name].tx() if name in METHODS else momentum()
 
 
@@ -93,6 +127,7 @@ def make_trainer(
 
     A result has the key ``method``, and the final error of the method or of the combined models.
     """
+    batch_factor = EVERY if name == LARGE_BATCH else 1
     graphdef = nnx.graphdef(nnx.eval_shape(lambda: ConvNet(config.model, rngs=nnx.Rngs(0))))
 
     def apply_fn(params: Any, inputs: jax.Array, key: Any = None) -> jax.Array:
@@ -120,9 +155,10 @@ def make_trainer(
 
     def take_steps(state: Any, done: int, digits: Digits, progress: Progress) -> Exchanges:
         digits.batches.position = done
-        while done < config.steps:
+        num_steps = config.steps // batch_factor
+        while done < num_steps:
             log = MetricsLog(None)
-            last = min(done + STEPS_PER_PART, config.steps)
+            last = min(done + STEPS_PER_PART, num_steps)
             quiet = Console(quiet=True)
             state, finished = fit(
                 step, state, digits.batches, last, mesh=mesh, log=log, console=quiet
@@ -138,7 +174,7 @@ def make_trainer(
     def train(seed: int, progress: Progress) -> Iterator[Row]:
         digits = divide(
             images, labels, config.alpha, seed, mesh, batch=config.batch,
-            test_images=config.test_images,
+            test_images=config.test_images, batch_factor=batch_factor,
         )  # fmt: skip
         params = nnx.to_pure_dict(nnx.state(ConvNet(config.model, rngs=nnx.Rngs(seed))))
         state, done = progress.restore(init_state(params, seed))

@@ -36,6 +36,18 @@ def test_test_images_are_no_ones_and_workers_keep_to_their_own():
     assert shares.max(axis=0).mean() > 2 * shares.mean()
 
 
+@pytest.mark.slow
+def test_a_larger_batch_has_each_workers_images_of_several_batches():
+    mesh = make_mesh({"data": 2}, devices=jax.devices()[:2])
+    small, large = (
+        divide(*read_digits(), 1.0, 0, mesh, batch=4, test_images=360, batch_factor=factor)
+        for factor in (1, 3)
+    )
+    expected = np.asarray(small.batches.take(6)["inputs"]).reshape(2, 3, 2, 4, 64)
+    found = np.asarray(large.batches.take(2)["inputs"]).reshape(2, 2, 3, 4, 64)
+    np.testing.assert_array_equal(found, expected.swapaxes(1, 2))
+
+
 def test_without_scikit_learn_it_says_what_to_install(monkeypatch):
     monkeypatch.setitem(sys.modules, "sklearn.datasets", None)
     with pytest.raises(SystemExit, match=r"pip install .*'scikit-learn>="):
