@@ -1,8 +1,9 @@
-"""Options of the local SGD experiment; by default eight runs of a few minutes."""
+"""Options of the local SGD experiment; by default eleven runs of a minute or two."""
 
 import dataclasses
+import math
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, ClassVar
 
 from experiments.local_sgd.methods import METHODS, SMALL_METHODS, SYNCHRONOUS, Method
 from jdml.models import TransformerConfig
@@ -37,12 +38,14 @@ SMALL = TransformerConfig(
 class Config(Options):
     """Trains by local SGD, DiLoCo, SparseLoCo and their variants; a second call resumes."""
 
+    default_batch: ClassVar[int] = 8
+
     out: Folder = Path("runs/local_sgd")
     """Folder for checkpoints, metrics and the report."""
     methods: Annotated[tuple[str, ...], Among(tuple(METHODS | SMALL_METHODS))] = tuple(METHODS)
     """Methods to train with. A name with H= selects a smaller task, with other defaults."""
     quick: bool = False
-    """A quick test of 128 steps, in the subfolder quick."""
+    """A test of 128 steps, in the subfolder quick; it also sets the warm-up and the evaluations."""
 
     data: Path | None = None
     """Text file or folder of text; default: Python's standard library."""
@@ -55,8 +58,8 @@ class Config(Options):
 
     steps: Count = 900
     """Optimizer steps of a run and of its schedule; best a whole number of rounds."""
-    batch: Count = 8
-    """Sequences per step, over all workers."""
+    batch: Count | None = None
+    """Sequences per step, over all workers; default: 8, rounded up to a multiple of workers."""
     seq_len: Count = 64
     """Bytes per sequence."""
     warmup_steps: CountOrNone = 50
@@ -80,6 +83,26 @@ class Config(Options):
     """Latency of this link in milliseconds."""
     every: Count | None = None
     """Steps H of a round; default: each method's own, for which its rates were chosen."""
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        if self.batch is not None and self.batch % self.workers:
+            raise ValueError(
+                f"--batch {self.batch} must be a multiple of --workers {self.workers}; pass "
+                f"--batch {self._round_up(self.batch)}, or leave it out."
+            )
+
+    @property
+    def batch_size(self) -> int:
+        """Sequences per step, over all workers."""
+        return self.batch or self._round_up(self.default_batch)
+
+    def _round_up(self, batch: int) -> int:
+        return self.workers * math.ceil(batch / self.workers)
+
+    def steps_of(self, method: Method) -> int:
+        """Optimizer steps of a method; with a large batch, one for each whole round."""
+        return max(1, self.steps // method.batch_factor)
 
     def method(self, name: str) -> Method:
         """The settings of a method."""
@@ -105,7 +128,8 @@ class Config(Options):
         """The options that must be equal in a finished run to be part of this experiment."""
         free = {"out", "methods", "quick", "data", "eval_every", "eval_batches", "save_every"}
         free |= {"link_mbit", "link_ms", "every"}
-        return {k: v for k, v in dataclasses.asdict(self).items() if k not in free}
+        values = dataclasses.asdict(self) | {"batch": self.batch_size}
+        return {name: value for name, value in values.items() if name not in free}
 
 
 @dataclasses.dataclass(frozen=True)
@@ -115,11 +139,12 @@ class SmallConfig(Config):
     Commands that name one of its methods, or whose folder holds its runs, have these defaults.
     """
 
+    default_batch: ClassVar[int] = 32
+
     methods: Annotated[tuple[str, ...], Among(tuple(SMALL_METHODS))] = tuple(SMALL_METHODS)
     model: TransformerConfig = SMALL
     workers: Count = 8
     steps: Count = 4800
-    batch: Count = 32
     eval_every: Count = 200
     save_every: CountOrNone = 1200
 

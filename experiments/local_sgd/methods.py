@@ -27,6 +27,7 @@ class Method:
       muon: Whether Muon trains the hidden matrices instead of AdamW.
       delay: Steps that the exchange of a fragment may take.
       carry: Whether the work of these steps is carried, or mixed half and half with the anchor.
+      large_batch: Whether a round is one synchronous step on the samples of all its H steps.
     """
 
     peak: float
@@ -40,6 +41,12 @@ class Method:
     muon: bool = False
     delay: int = 5
     carry: bool = False
+    large_batch: bool = False
+
+    @property
+    def batch_factor(self) -> int:
+        """How many batches of the other methods make up one batch of this method."""
+        return self.every if self.large_batch and self.every else 1
 
     @property
     def codec(self) -> Compression:
@@ -55,6 +62,7 @@ class Method:
 
 
 SYNCHRONOUS = "synchronous"
+LARGE_BATCH = "synchronous, large batch"
 LOCAL = "local SGD"
 DILOCO = "DiLoCo"
 SPARSE = "SparseLoCo"
@@ -63,13 +71,16 @@ OUTER = (0.7, 0.5)
 
 METHODS = {
     SYNCHRONOUS: Method(2e-3),
+    LARGE_BATCH: Method(8e-3, EVERY, large_batch=True),
     LOCAL: Method(4e-3, EVERY),
     "local SGD, int4": Method(4e-3, EVERY, feedback=True, int4=True),
     DILOCO: Method(2e-3, EVERY, OUTER),
-    "DiLoCo, Muon": Method(2e-3, EVERY, OUTER, muon=True),
     "streaming DiLoCo, mixed": Method(2e-3, EVERY, OUTER, 3, delay=2),
     "streaming DiLoCo, carried": Method(2e-3, EVERY, OUTER, 3, delay=2, carry=True),
     SPARSE: Method(4e-3, EVERY, (0.5, 0.0), sparse=True),
+    "synchronous, Muon": Method(2e-3, muon=True),
+    f"{LARGE_BATCH}, Muon": Method(8e-3, EVERY, muon=True, large_batch=True),
+    "DiLoCo, Muon": Method(2e-3, EVERY, OUTER, muon=True),
 }
 
 
@@ -89,7 +100,7 @@ def inner(method: Method, rate: optax.Schedule, decay: float) -> optax.GradientT
 
 def chain(method: Method, *local: optax.GradientTransformation) -> optax.GradientTransformation:
     """The chain: aggregation of gradients, the ``local`` optimizer, and combination of models."""
-    if method.every is None:
+    if method.every is None or method.large_batch:
         return optax.chain(mean_gradients("data"), *local)
     outer = None
     if method.outer is not None:

@@ -7,7 +7,7 @@ from typing import Any
 from rich.console import Console
 
 from experiments.local_sgd.config import Config
-from experiments.local_sgd.methods import DILOCO, LOCAL, SPARSE, SYNCHRONOUS, Method
+from experiments.local_sgd.methods import DILOCO, LARGE_BATCH, LOCAL, SPARSE, SYNCHRONOUS, Method
 from experiments.results import make_folder, show
 from experiments.tables import make_table
 from jdml.communicate.cost import Link, collective_cost
@@ -75,7 +75,7 @@ def table_of(config: Config, rows: Rows) -> tuple[list[str], list[list[str]]]:
 
 def summarise(config: Config, rows: Rows) -> list[str]:
     """Compares the loss of SparseLoCo with those of the dense methods."""
-    others = [name for name in (SYNCHRONOUS, LOCAL, DILOCO) if name in rows]
+    others = [name for name in (SYNCHRONOUS, LARGE_BATCH, LOCAL, DILOCO) if name in rows]
     if SPARSE not in rows or not others:
         return []
     log = rows[SPARSE]
@@ -133,12 +133,12 @@ def exchange_seconds(config: Config, method: Method, log: Sequence[Row]) -> floa
 
 
 def plot(config: Config, rows: Rows, path: Path, title: str) -> None:
-    """Each method's final validation loss, and the bytes that it sent."""
+    """Each method's final validation loss, and the bytes that it sent; baselines are gray."""
     from matplotlib.ticker import EngFormatter, LogLocator
 
     figure, ((loss, sent),) = make_panels(1, 2, 1.2 + 0.36 * len(rows), sharey=True)
     names, ends = list(rows), [log[-1] for log in rows.values()]
-    colours = [colour_of(1) if config.method(name).sparse else colour_of(0) for name in names]
+    colours = [GREY if name.startswith(SYNCHRONOUS) else colour_of(0) for name in names]
     losses, sizes = ([end[key] for end in ends] for key in ("val_loss", "bytes_sent"))
     loss.scatter(losses, names, c=colours, zorder=3)
     sent.barh(names, sizes, color=colours, height=0.6, log=min(sizes) > 0)

@@ -4,6 +4,7 @@ python experiments/local_sgd/run.py --help
 """
 
 import dataclasses
+import math
 import runpy
 import sys
 from pathlib import Path
@@ -47,7 +48,7 @@ def compare(config: Config, mesh: Mesh, console: Console) -> dict[str, list[Row]
     for name in config.methods:
         method = config.method(name)
         rows[name] = train(task, method, config.folder(name, method), name, console)
-        if rows[name][-1]["step"] < config.steps:
+        if rows[name][-1]["step"] < config.steps_of(method):
             console.print(
                 f"Stopped and saved in {config.out}; run the same command again to continue."
             )
@@ -72,12 +73,17 @@ class Task(NamedTuple):
         return (
             f"{self.corpus.name}: {self.corpus.tokens.size:,} bytes; "
             f"{config.model.num_params:,} parameters; {config.workers} workers of "
-            f"{config.batch // config.workers} × {config.seq_len} bytes a step"
+            f"{config.batch_size // config.workers} × {config.seq_len} bytes a step"
         )
 
 
 def make_task(config: Config, mesh: Mesh) -> Task:
     """Reads the text and creates the model."""
+    if config.warmup_steps >= config.steps:
+        raise ValueError(
+            f"--warmup-steps {config.warmup_steps} must be less than --steps {config.steps}; pass "
+            f"--warmup-steps {config.steps // 10}."
+        )
     corpus = read_corpus(config.data)
     shape = dataclasses.replace(config.model, vocab_size=corpus.vocab_size)
     model = nnx.jit(lambda: Transformer(shape, rngs=nnx.Rngs(config.seed)))()
@@ -86,7 +92,11 @@ def make_task(config: Config, mesh: Mesh) -> Task:
 
 def make_chain(config: Config, method: Method) -> optax.GradientTransformation:
     """The method around clipping and its inner optimizer."""
-    rate = optax.warmup_cosine_decay_schedule(0.0, method.peak, config.warmup_steps, config.steps)
+    num_steps = config.steps_of(method)
+    warmup_steps = config.warmup_steps
+    if method.large_batch:  # a warm-up that is H times shorter ends at a much higher loss
+        warmup_steps = min(warmup_steps, num_steps // 3)
+    rate = optax.warmup_cosine_decay_schedule(0.0, method.peak, warmup_steps, num_steps)
     clip = optax.clip_by_global_norm(config.clip)
     return chain(method, clip, inner(method, rate, config.weight_decay))
 
@@ -101,29 +111,35 @@ def train(task: Task, method: Method, folder: Path, name: str, console: Console)
     config = task.config
     text, held_out = task.corpus.split(config.holdout)
     # Worker k takes part k of each batch, so every method uses the same samples.
-    batches = Batches(text, config.batch, config.seq_len, config.seed)
-    valid = Batches(held_out, config.batch, config.seq_len, shuffle=False)
+    batches = Batches(text, method.batch_factor * config.batch_size, config.seq_len, config.seed)
+    valid = Batches(held_out, config.batch_size, config.seq_len, shuffle=False)
     validation = list(valid.one_epoch(config.eval_batches))
     trainer = jdml.Trainer(
         task.model,
         loss_fn,
         make_chain(config, method),
-        validation[0],
+        batches.batch_at(0),
         mesh=task.mesh,
         key=config.seed,
+        loss_per_part=True,  # so that only the optimizer exchanges anything
         console=console,
     )
-    rounds = method.every or 1
-    return trainer.fit(
+    # Evaluations take place at the end of a round, when most methods have one model.
+    steps_per_round = method.every or 1
+    eval_every = max(1, round(config.eval_every / steps_per_round)) * steps_per_round
+    rows = trainer.fit(
         batches,
         folder,
-        config.steps,
+        config.steps_of(method),
         validation=validation,
-        # The mean of the workers' models, at the end of a round, when most methods have one model.
-        eval_every=max(1, round(config.eval_every / rounds)) * rounds,
-        save_every=config.save_every,
+        eval_every=eval_every // method.batch_factor,
+        save_every=math.ceil(config.save_every / method.batch_factor),
         keep=1,
         config=config.identity() | method.identity(),
         defaults_of=config,
         name=name,
     ).rows
+    if rows[-1]["step"] < config.steps_of(method):
+        return rows
+    # A run that finished earlier may have logged its loss with another --eval-batches.
+    return [*rows[:-1], rows[-1] | {"val_loss": trainer.evaluate(validation)["loss"]}]

@@ -60,7 +60,7 @@ def main(config: Config) -> None:
             except NotFiniteError:  # the learning rate is too high
                 losses[label] = math.inf
                 continue
-            if rows[-1]["step"] < config.steps:
+            if rows[-1]["step"] < config.steps_of(method):
                 sys.exit(STOPPED)
             losses[label] = rows[-1]["val_loss"]
         for label, loss in losses.items():

@@ -11,14 +11,21 @@ from rich.console import Console
 
 from experiments.local_sgd import run
 from experiments.local_sgd.config import Config, SmallConfig, is_small, slug
-from experiments.local_sgd.methods import DILOCO, METHODS, SMALL_METHODS, SPARSE, SYNCHRONOUS
+from experiments.local_sgd.methods import (
+    DILOCO,
+    LARGE_BATCH,
+    METHODS,
+    SMALL_METHODS,
+    SPARSE,
+    SYNCHRONOUS,
+)
 from experiments.local_sgd.report import bits, exchanged, summarise
 from experiments.local_sgd.search import candidates
 from jdml.recipes.options import parse
 from jdml.sharding import make_mesh
 from tests.experiments.running import assert_reported, read_rows, run_experiment
 
-CHOSEN = (SYNCHRONOUS, DILOCO)
+CHOSEN = (SYNCHRONOUS, LARGE_BATCH, DILOCO)
 SMALL = """
 --model.num-layers 1 --model.embed-dim 16 --model.num-heads 2 --model.num-kv-heads 2
 --model.head-dim 8 --model.mlp-dim 32 --model.remat none --workers 2 --steps 20 --batch 4
@@ -60,8 +67,9 @@ def test_bytes_are_those_of_the_rounds(config):
     for name in CHOSEN:
         assert bits(config, config.method(name), rows[name]) == 32
     assert exchanged(config, rows[SYNCHRONOUS]) == steps * model
-    assert exchanged(config, rows[DILOCO]) == 2 * model
-    for name in CHOSEN:
+    assert exchanged(config, rows[DILOCO]) == exchanged(config, rows[LARGE_BATCH]) == 2 * model
+    assert [row["step"] for row in rows[LARGE_BATCH] if "val_loss" in row] == [1, 2]
+    for name in (SYNCHRONOUS, DILOCO):
         evaluated = [row["step"] for row in rows[name] if "val_loss" in row]
         assert evaluated == [10, 20]
         assert rows[name][-1]["val_loss"] < rows[name][9]["val_loss"] < rows[name][0]["loss"]
@@ -84,6 +92,11 @@ def test_a_second_call_reads_what_is_finished(config):
     # difference.
     with pytest.raises(ValueError, match="clip"):
         run.compare(dataclasses.replace(config, clip=2.0), mesh, Console(quiet=True))
+    # With other validation batches, the finished run is evaluated again.
+    other = dataclasses.replace(config, eval_batches=1, methods=(DILOCO,))
+    last = run.compare(other, mesh, Console(quiet=True))[DILOCO][-1]
+    assert last["seconds"] == rows[DILOCO][-1]["seconds"]
+    assert last["val_loss"] != rows[DILOCO][-1]["val_loss"]
 
 
 def test_the_rates_are_those_of_the_search_or_of_the_plain_method():
@@ -115,8 +128,19 @@ def test_commands_and_folders_of_the_small_task_keep_its_defaults(tmp_path):
         assert run.make_chain(small, method).init
 
 
+def test_every_worker_gets_a_sequence():
+    assert [Config(workers=n).batch_size for n in (2, 4, 8, 16, 32)] == [8, 8, 8, 16, 32]
+    assert Config().identity() == Config(batch=8).identity()
+    assert SmallConfig().batch_size == 32
+
+
 @pytest.mark.parametrize(
-    ("change", "message"), [({"steps": 0}, "--steps must be"), ({"methods": ("H=3",)}, "'H=3'")]
+    ("change", "message"),
+    [
+        ({"steps": 0}, "--steps must be"),
+        ({"methods": ("H=3",)}, "'H=3'"),
+        ({"batch": 8, "workers": 16}, "--batch 8 must be a multiple of --workers 16"),
+    ],
 )
 def test_bad_options(change, message):
     with pytest.raises(ValueError, match=message):
