@@ -121,7 +121,9 @@ def train(task: Task, method: Method, folder: Path, name: str, console: Console)
         batches.batch_at(0),
         mesh=task.mesh,
         key=config.seed,
-        loss_per_part=True,  # so that only the optimizer exchanges anything
+        # On CPUs, one loss on a large batch exchanges activations. Per-worker losses give the same
+        # gradient, unless dropout draws other masks for them.
+        loss_per_part=config.model.dropout == 0,
         console=console,
     )
     # Evaluations take place at the end of a round, when most methods have one model.
