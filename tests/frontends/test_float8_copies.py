@@ -88,7 +88,8 @@ def test_minibatches_start_at_the_old_policy(loop, old_policy):
 def test_a_rollout_rounds_as_the_loss_does_and_its_simulator_is_exact(loop, actor):
     def other_code(weights, x):
         hidden = jnp.tanh(jnp.tanh(x @ weights[0]) @ weights[1])
-        return jax.vmap(lambda row: weights[3].T @ jnp.tanh(row @ weights[2]))(hidden)
+        # Only an fp8 layer is transposed: in bfloat16, that changes the last bit on some CPUs.
+        return jax.vmap(lambda row: jnp.tanh(weights[2].T @ row) @ weights[3])(hidden)
 
     def train_step(weights, passed, transition, states):
         def advance(states, _):
