@@ -7,7 +7,6 @@ starts, and names the changed option as the command line does::
     trainer.fit(batches, config.out / "exact", config.steps, **keywords)
 """
 
-import dataclasses
 from collections.abc import Collection, Mapping
 from pathlib import Path
 from typing import Any, NoReturn
@@ -17,6 +16,7 @@ from rich.console import Console
 from experiments.refusal import RefusalError
 from jdml.runtime.messages import run_on_rank0
 from jdml.train.saving.reading import newest_record
+from jdml.train.saving.record import config_to_json
 
 
 def check_same_options(
@@ -41,7 +41,7 @@ def check_same_options(
     Raises:
       RefusalError: the runs have other options, or more steps.
     """
-    options = dataclasses.asdict(config)
+    options = config_to_json(config) or {}  # tuples and paths, as a checkpoint stores them
     del options["out"], options[length]
     records = run_on_rank0(lambda: [_read_step_and_options(folder) for folder in runs])
     is_finished = True
@@ -86,4 +86,6 @@ def _format_option(name: str, value: Any) -> str:
     flag = name.replace("_", "-")
     if isinstance(value, bool):
         return f"--{flag}" if value else f"--no-{flag}"
+    if isinstance(value, list):
+        value = " ".join(map(str, value))
     return f"--{flag} {value}"

@@ -99,6 +99,9 @@ METHODS: dict[str, Method] = {
     "DGC, 1 %": Method(
         lambda: optax.chain(dgc("data", sparsity=0.99), optax.sgd(SGD)), "velocity, unsent"
     ),
+    "synchronous, Adam": Method(
+        lambda: optax.chain(mean_gradients("data"), optax.adam(ADAM, eps=EPSILON))
+    ),
     "1-bit Adam": Method(lambda: one_bit_adam("data", ADAM, 36, eps=EPSILON), "residual"),
     "0/1 Adam": Method(
         lambda: zero_one_adam("data", ADAM, 36, eps=EPSILON), "progress, anchor, residual"

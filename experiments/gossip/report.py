@@ -173,7 +173,10 @@ def plot_training(rows: Rows, path: Path) -> None:
             if min(ys) < ROUNDING:  # all workers have the same model
                 continue
             colour = colour_of(number + 3)  # black for the first, which is all-reduce
-            style = ".--" if name.startswith("local SGD") else ".-"
+            style = ".-"
+            if name.startswith("local SGD"):
+                colour = "red"  # the palette has too few colors
+                style = ".--"
             panel.plot([group[0][x] for group in at], ys, style, color=colour, lw=1.2, ms=4)
             lines.append(Named(name, colour, ys[-1]))
         plain_log_scale(panel)

@@ -21,10 +21,10 @@ class Config(Options):
     learning_rate: Positive = 0.03
     """Learning rate of SGD with momentum."""
     every: Count = 10
-    """Local steps of ADMM from one exchange to the next."""
+    """Local steps of ADMM and local SGD from one exchange to the next."""
     rho: Positive = 0.1
     """Penalty of ADMM."""
     seed: Seed = 0
     """Seed of the initial model and of the batches."""
     large_batch_rate: Positive = 0.3
-    """Learning rate of ADMM's baseline, an all-reduce whose steps join the batches of a round."""
+    """Learning rate of the all-reduce whose steps join the batches of a round."""

@@ -1,4 +1,4 @@
-"""Trains a plain Flax model with ``jdml.Trainer``, with three ways to combine the workers.
+"""Trains a plain Flax model with ``jdml.Trainer``, with several ways to combine the workers.
 
 Copy this folder, and replace ``Model``, ``loss_fn`` and ``read_data``.
 
@@ -26,7 +26,7 @@ from experiments.digits import read_digits
 from experiments.results import make_console
 from experiments.same_options import check_same_options
 from experiments.your_model.config import Config
-from jdml.aggregate import consensus_admm, mean_gradients
+from jdml.aggregate import average_params, consensus_admm, mean_gradients
 from jdml.communicate import error_feedback
 from jdml.communicate.codecs import int8
 from jdml.runtime.pictures import colour_of, make_panels, plain_log_scale, write_figure
@@ -66,7 +66,14 @@ def read_data() -> tuple[Batch, Batch]:
 def main(config: Config) -> None:
     if jdml.initialize().num_processes == 1:
         jax.config.update("jax_num_cpu_devices", config.simulate)  # accelerators ignore it
+    num_workers = jax.device_count()
+    if config.batch % num_workers:
+        raise ValueError(
+            f"--batch {config.batch} must be a multiple of the {num_workers} devices; pass --batch "
+            f"{num_workers * math.ceil(config.batch / num_workers)}."
+        )
     trained, held_out = read_data()
+    num_examples = len(jax.tree.leaves(trained)[0])
     console = make_console()
 
     def batch_at(step: int, num_joined: int) -> Batch:
@@ -74,11 +81,11 @@ def main(config: Config) -> None:
         rows = []
         for number in range(step * num_joined, (step + 1) * num_joined):
             generator = np.random.default_rng([config.seed, number])
-            rows.extend(generator.choice(len(trained["label"]), config.batch))
+            rows.extend(generator.choice(num_examples, config.batch))
         return {name: x[rows] for name, x in trained.items()}
 
-    # The baseline of ADMM has the same images and as many exchanges, in fewer and larger steps.
-    batches_per_step = {"exact": 1, "int8": 1, "admm": 1, "large-batch": config.every}
+    # The last two are ADMM's baselines: they have its examples, and as many exchanges.
+    batches_per_step = {"exact": 1, "int8": 1, "admm": 1, "local": 1, "large-batch": config.every}
     num_steps = {name: math.ceil(config.steps / x) for name, x in batches_per_step.items()}
     runs = {config.out / name: x for name, x in num_steps.items()}
     stored_options = check_same_options(config, runs, console)
@@ -90,6 +97,7 @@ def main(config: Config) -> None:
         "admm": consensus_admm(
             sgd, "data", config.rho, config.every, from_consensus=from_consensus
         ),
+        "local": optax.chain(sgd, average_params("data", config.every)),
         "large-batch": optax.sgd(config.large_batch_rate, momentum=0.9),
     }
     logs = {}
@@ -111,30 +119,30 @@ def main(config: Config) -> None:
         )
         if not result.finished:  # Ctrl-C, or SIGTERM before a preemption
             sys.exit(jdml.train.STOPPED)
-        images_per_step = config.batch * batches_per_step[name]
+        examples_per_step = config.batch * batches_per_step[name]
         evaluations = [row for row in result.rows if "val_loss" in row]
-        logs[name] = [row | {"images": row["step"] * images_per_step} for row in evaluations]
+        logs[name] = [row | {"examples": row["step"] * examples_per_step} for row in evaluations]
     if jax.process_index() == 0:
         report(logs, config.out / "comparison.png")
 
 
 def report(logs: dict[str, Rows], picture: Path) -> None:
-    """Prints the last evaluations, and draws the validation loss against images and bytes."""
-    figure, ((by_images, by_bytes),) = make_panels(1, 2, height=2.8, sharey=True)
+    """Prints the last evaluations, and draws the validation loss against examples and bytes."""
+    figure, ((by_examples, by_bytes),) = make_panels(1, 2, height=2.8, sharey=True)
     print()
     for number, (name, rows) in enumerate(logs.items()):
         losses = [row["val_loss"] for row in rows]
         megabytes = [row["bytes_sent"] / 1e6 for row in rows]
         style = {"color": colour_of(number), "linestyle": ("-", "--")[number % 2]}
-        by_images.plot([row["images"] for row in rows], losses, label=name, **style)
+        by_examples.plot([row["examples"] for row in rows], losses, label=name, **style)
         by_bytes.plot(megabytes, losses, **style)
-        print(
-            f"{name}: validation loss {losses[-1]:.3f}, accuracy {rows[-1]['val_accuracy']:.1%}, "
-            f"{megabytes[-1]:.1f} MB sent by each device"
-        )
-    plain_log_scale(by_images)
-    by_images.set(xlabel="training images", ylabel="validation loss")
+        result = f"{name}: validation loss {losses[-1]:.3f}"
+        if "val_accuracy" in rows[-1]:
+            result += f", accuracy {rows[-1]['val_accuracy']:.1%}"
+        print(f"{result}, {megabytes[-1]:.3g} MB sent by each device")
+    plain_log_scale(by_examples)
+    by_examples.set(xlabel="training examples", ylabel="validation loss")
     by_bytes.set(xlabel="MB sent by each device")
-    by_images.legend(frameon=False)
+    by_examples.legend(frameon=False)
     write_figure(figure, picture, dpi=120)
     print(f"\nWrote to {picture.parent}: {picture.name}, and a folder for each run")

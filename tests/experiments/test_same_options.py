@@ -1,6 +1,7 @@
 """A folder shows only the results of its own options, and one of jdml 0.9 still resumes."""
 
 import dataclasses
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -41,6 +42,19 @@ def test_only_options_that_continue_a_run_may_change(tmp_path):
     longer = dataclasses.replace(config, epochs=3, patience=5, simulate=4)
     save(config, 48, check(longer))
     assert check(longer)["config"]["patience"] == 5
+
+
+def test_tuples_and_paths_equal_their_stored_values(tmp_path):
+    @dataclasses.dataclass(frozen=True)
+    class Copied(Config):
+        widths: tuple[int, ...] = (16, 16)
+        data: Path = Path("digits.npz")
+
+    config = Copied(out=tmp_path)
+    save(config, 16, check(config))
+    assert check(config)["config"]["widths"] == [16, 16]
+    with pytest.raises(RefusalError, match=r"Got --widths 8, but .* with --widths 16 16;"):
+        check(config, widths=(8,))
 
 
 def test_a_folder_without_options_resumes_with_a_note(tmp_path, capsys):

@@ -18,8 +18,9 @@ def test_all_methods_learn_and_send_what_they_should(tmp_path, capsys, monkeypat
     exact, int8, admm = (rows[-1]["bytes_sent"] for rows in logs.values())
     assert exact / int8 > 2.5  # 4, less the scales and the padding of small arrays
     assert exact / admm == pytest.approx(10, rel=0.02)  # it also sends its residuals' norms
-    baseline = read_rows(tmp_path / "large-batch/metrics.jsonl")[-1]
-    assert baseline["bytes_sent"] == pytest.approx(admm, rel=0.02)
+    for baseline in ("local", "large-batch"):
+        last = read_rows(tmp_path / baseline / "metrics.jsonl")[-1]
+        assert last["bytes_sent"] == pytest.approx(admm, rel=0.02)
     assert "admm: validation loss" in capsys.readouterr().out
     assert (tmp_path / "comparison.png").stat().st_size > 10_000
 
