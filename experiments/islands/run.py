@@ -31,10 +31,13 @@ MESHES = {
     "home": "--simulate 1",
     "spot": "--simulate 2 --mesh.data 2 --mesh.model 1",
     "late": "--simulate 2 --mesh.data 1 --mesh.model 2",
-    "alone": "--simulate 1",
 }
-BASELINE = "alone"
-"""The job that takes as many steps as the islands, without any of them."""
+BATCH = 16
+BASELINES = {"alone": BATCH, "doubled": 2 * BATCH}
+"""The batches of two plain jobs that take as many steps as the islands.
+
+Two islands are at work on average, so twice the batch gives about as many tokens as theirs.
+"""
 
 
 class Islands:
@@ -46,14 +49,16 @@ class Islands:
         self._running: dict[str, subprocess.Popen[bytes]] = {}
 
     def start(self, name: str) -> None:
-        """Prints the command of an island or of the baseline, and starts it."""
+        """Prints the command of an island or of a baseline, and starts it."""
         config = self._config
+        mesh = MESHES["home" if name in BASELINES else name]
+        batch = BASELINES.get(name, BATCH)
         arguments = [
-            *f"train {MODEL} {MESHES[name]} --batch 16 --seq-len 64 --sample-tokens 0".split(),
+            *f"train {MODEL} {mesh} --batch {batch} --seq-len 64 --sample-tokens 0".split(),
             *f"--steps {config.steps} --eval-every {5 * config.every}".split(),
             *("--out", str(self._folder / name)),
         ]
-        if name != BASELINE:
+        if name not in BASELINES:
             arguments += [
                 *("--islands.store", str(self.store)),
                 *f"--islands.name {name} --islands.every {config.every}".split(),
@@ -152,16 +157,18 @@ def main(config: Config) -> None:
         show("islands", "status", islands.store)
         islands.start("spot")
         islands.wait_for_end()
-        print("For comparison, one job takes as many steps alone.")
-        islands.start(BASELINE)
+        print("For comparison, two plain jobs take as many steps, one with twice the batch.")
+        for name in BASELINES:
+            islands.start(name)
         islands.wait_for_end()
     print(comeback(Job.open(islands.store), "spot"))
     show("islands", "status", islands.store, "--picture", config.out / "islands.png")
     show("islands", "verify", islands.store)
     show("islands", "export", islands.store, "--out", folder / "model")
     show("generate", folder / "model", "def ", "--tokens", 60)
+    losses = {name: final_validation_loss(folder / name) for name in ("home", *BASELINES)}
     print(
-        f"Validation loss after {config.steps} steps: {final_validation_loss(folder / 'home'):.3f} "
-        f"for the islands, {final_validation_loss(folder / BASELINE):.3f} for one job alone."
+        f"Validation loss after {config.steps} steps: {losses['home']:.3f} for the islands, "
+        f"{losses['alone']:.3f} for one job alone, {losses['doubled']:.3f} with twice its batch."
     )
     print(f"Wrote to {config.out}: islands.png, and {folder.name} with the store, logs and model")

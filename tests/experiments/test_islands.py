@@ -36,10 +36,13 @@ def test_three_islands_end_with_the_model_that_is_exported(tmp_path, monkeypatch
     assert not verify(job).problems
     assert {x.name: x.life for x in job.members()} == {"home": 1, "late": 1, "spot": 2}
     assert mean_loss(records[-1]) < mean_loss(records[0]) - 1
-    # The baseline has taken as many steps, outside the job.
-    alone = read_rows(folder / "alone/report/metrics.jsonl")[-1]
-    assert alone["step"] == 40
-    assert f"{alone['val_loss']:.3f} for one job alone" in capsys.readouterr().out
+    # The baselines have taken as many steps, outside the job.
+    alone, doubled = (read_rows(folder / x / "report/metrics.jsonl")[-1] for x in run.BASELINES)
+    assert alone["step"] == doubled["step"] == 40
+    assert doubled["epoch"] == pytest.approx(2 * alone["epoch"], rel=0.01)
+    printed = capsys.readouterr().out
+    assert f"{alone['val_loss']:.3f} for one job alone" in printed
+    assert f"{doubled['val_loss']:.3f} with twice its batch" in printed
     mesh, expected = make_mesh({"data": -1, "fsdp": 1, "model": 1}), job.arrays(job.newest())
     for place in (".", "home", "spot", "late"):
         model = load_pretrained(folder / place / "model", mesh, presets.fsdp_tensor())
