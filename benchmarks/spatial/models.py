@@ -46,7 +46,7 @@ class Bottleneck(nn.Module):
         batch_size, *_, width = x.shape
         x = Residual(width, self.pin)(x)
         pixels = nn.GroupNorm(32)(x).reshape(batch_size, -1, width)
-        x += nn.SelfAttention(num_heads=1)(pixels).reshape(x.shape)
+        x += nn.MultiHeadDotProductAttention(num_heads=1)(pixels).reshape(x.shape)
         return Residual(width, self.pin)(x)
 
 
