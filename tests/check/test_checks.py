@@ -1,7 +1,6 @@
 """Every comparison of ``jdml check`` passes on CPUs, and fails with a fault of its kind."""
 
 import dataclasses
-import functools
 import types
 
 import jax
@@ -144,13 +143,19 @@ def test_the_speeds_follow_from_the_time(monkeypatch):
     clock = iter(np.arange(0, 1, 0.01))
     monkeypatch.setattr(speed, "time", types.SimpleNamespace(perf_counter=lambda: next(clock)))
     monkeypatch.setattr(speed, "can_estimate", lambda device: True)
-    estimate = functools.partial(replay_schedule, chip=CHIPS["h100"])
+    estimates = []
+
+    def estimate(compiled):
+        estimates.append(replay_schedule(compiled, chip=CHIPS["h100"]))
+        return estimates[-1]
+
     monkeypatch.setattr(speed, "estimate_step_time", estimate)
     product, links, step = (check.run() for check in speed.checks(TWO, "float16"))
     assert product == ("slow", "0.0002 TFLOP/s per device, 20% of the peak")
     assert links.text.startswith("4.00 MB in 10 ms, 400.00 MB/s")
     assert step.text.startswith("20,000 tokens/s")
-    assert "; measured 10 ms, estimated step time 0." in step.text
+    assert estimates[0].seconds > 0
+    assert step.text.endswith(f"; measured 10 ms, {estimates[0]}")
 
 
 def test_gpus_that_jax_does_not_use_fail(monkeypatch):
