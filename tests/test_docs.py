@@ -14,6 +14,8 @@ import shutil
 import textwrap
 from pathlib import Path
 
+import jax
+import numpy as np
 import pytest
 import yaml
 
@@ -139,6 +141,19 @@ def test_an_island_whose_partner_fails_or_never_comes_is_ended(monkeypatch):
     monkeypatch.setattr(shell_blocks, "PATIENCE", 0.2)
     with pytest.raises(AssertionError, match="hung"):
         shell_blocks.run_together([island])
+
+
+def test_a_block_waits_for_running_programs_and_sets_only_its_own_variables(monkeypatch):
+    """Otherwise XLA's threads may read the environment while it moves, and crash."""
+    monkeypatch.setenv("CHANGED", "old")
+    before = dict(os.environ)
+    result = jax.jit(lambda x: x @ x @ x)(np.ones((1024, 1024), np.float32))
+    calls = []
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "putenv", lambda name, _: calls.append((name, result.is_ready())))
+        shell_blocks.follow("export ADDED=new CHANGED=new")
+    assert calls == [(b"ADDED", True), (b"CHANGED", True), (b"CHANGED", True)]
+    assert dict(os.environ) == before
 
 
 def test_the_settings_of_glibc_are_those_of_the_commands():

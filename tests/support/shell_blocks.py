@@ -26,6 +26,7 @@ from jdml.cli import launch
 from jdml.cli.main import main
 from jdml.recipes import options
 from tests.support.compiling import assert_no_full_rematerialization, child_environment
+from tests.support.environment import restoring_environment
 from tests.support.pretrained_folder import write_model
 
 ROOT = Path(__file__).parents[2]
@@ -192,7 +193,7 @@ def _environment():
     before = signal.getsignal(signal.SIGINT)
     try:
         with (
-            mock.patch.dict(os.environ),
+            restoring_environment(),
             mock.patch("huggingface_hub.constants.HF_HUB_OFFLINE", True),
         ):
             yield

@@ -1,8 +1,6 @@
 """A node of a two-node cluster is lost, with a worker and a shard of the server."""
 
 import contextlib
-import os
-from unittest import mock
 
 import pytest
 
@@ -25,6 +23,7 @@ from tests.communicate.pace.ray_backend.watching import (
     notes,
     run_during,
 )
+from tests.support.environment import restoring_environment
 from tests.support.waiting import PATIENCE
 
 
@@ -35,7 +34,7 @@ def two_nodes():
     from ray.cluster_utils import Cluster
 
     node = {"node_ip_address": LOOPBACK, "object_store_memory": 100_000_000}
-    with mock.patch.dict(os.environ, ENVIRONMENT), contextlib.ExitStack() as stack:
+    with restoring_environment(**ENVIRONMENT), contextlib.ExitStack() as stack:
         stack.enter_context(forks_expected())
         cluster = Cluster(shutdown_at_exit=False)
         stack.callback(cluster.shutdown)

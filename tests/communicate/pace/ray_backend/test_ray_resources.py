@@ -5,7 +5,6 @@ import os
 import subprocess
 import sys
 import types
-from unittest import mock
 
 import pytest
 
@@ -20,6 +19,7 @@ from jdml.communicate.pace.ray_backend.session import (
 from jdml.communicate.pace.ray_backend.worker_handle import with_gpus
 from tests.communicate.pace.problems import start
 from tests.communicate.pace.ray_backend.tasks import NotingGpus
+from tests.support.environment import restoring_environment
 
 
 def nodes(*gpus):
@@ -60,7 +60,7 @@ def installed():
 
 @pytest.mark.slow
 def test_workers_see_the_gpus_that_ray_has_reserved(installed, tmp_path):
-    with mock.patch.dict(os.environ, ENVIRONMENT), contextlib.ExitStack() as stack:
+    with restoring_environment(**ENVIRONMENT), contextlib.ExitStack() as stack:
         os.environ.pop("CUDA_VISIBLE_DEVICES", None)
         stack.enter_context(forks_expected())
         stack.callback(installed.shutdown)
