@@ -15,6 +15,7 @@ from jdml.communicate import all_reduce_mean
 from jdml.communicate import codecs as public_codecs
 from jdml.compiler.costs.chips.hardware import CHIPS
 from jdml.compiler.costs.schedule.estimate import replay_schedule
+from jdml.compiler.costs.schedule.rates import LAUNCH_SECONDS
 from jdml.models.transformer import forms
 from jdml.train import Checkpointer
 
@@ -154,7 +155,9 @@ def test_the_speeds_follow_from_the_time(monkeypatch):
     assert product == ("slow", "0.0002 TFLOP/s per device, 20% of the peak")
     assert links.text.startswith("4.00 MB in 10 ms, 400.00 MB/s")
     assert step.text.startswith("20,000 tokens/s")
-    assert estimates[0].seconds > 0
+    # The number of kernels depends on JAX's version, and their launches dominate so small a step.
+    launch_seconds = estimates[0].num_launches * LAUNCH_SECONDS
+    assert 0 < estimates[0].seconds - launch_seconds < 1e-3
     assert step.text.endswith(f"; measured 10 ms, {estimates[0]}")
 
 
