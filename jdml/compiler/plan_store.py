@@ -17,6 +17,7 @@ import jaxlib
 from etils import epath
 
 from jdml import __version__
+from jdml.runtime import bounded_json
 from jdml.runtime.messages import all_gather
 from jdml.runtime.optimizing import SWITCH
 from jdml.runtime.switches import is_switched_on
@@ -113,8 +114,8 @@ def _serialize(record: Record, name: str) -> str:
 
 def _read(path: epath.Path) -> Record | None:
     try:
-        text = path.read_text()
-        stored = json.loads(text)
+        text = bounded_json.read_bytes(path).decode()
+        stored = bounded_json.parse(text, path)
         record = stored["plan"]
         is_known = stored["format"] in (FORMAT, record.get("format"))
     except Exception:  # The file is missing or damaged, or its bucket cannot be reached.

@@ -21,7 +21,7 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from jdml.runtime import storage
+from jdml.runtime import bounded_json, storage
 from jdml.runtime.storage import read_between
 from jdml.text.encoded import Sample, num_counted
 from jdml.text.tokenizing import COUNTS
@@ -61,8 +61,7 @@ def write_record(folder: Path, name: str, fields: dict[str, Any]) -> dict[str, A
 def read_record(folder: Path, name: str) -> dict[str, Any] | None:
     """The content of a ``.json`` file; None if it does not exist."""
     try:
-        with storage.open_file(folder / name) as file:
-            record = json.load(file)
+        record = bounded_json.read(folder / name)
     except FileNotFoundError:
         return None
     except ValueError:

@@ -4,7 +4,6 @@ Readers begin at a model's *entry file*: its only ``.safetensors`` file, or the 
 A folder may hold *variants* of a model, such as ``model.fp16.safetensors``.
 """
 
-import json
 import math
 import re
 from collections.abc import Collection, Iterable
@@ -12,6 +11,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from jdml.runtime import bounded_json
 from jdml.runtime.storage import list_folder, scheme_of
 from jdml.weight_files.safetensors import DTYPES, Entry, fetch_slice, read_header, read_slice
 from jdml.weight_files.sub_byte import is_sub_byte
@@ -23,6 +23,7 @@ PYTORCH_SUFFIXES = (".bin", ".pt", ".pth")
 MODEL, ABOUT, SPECIAL = "tokenizer.json", "tokenizer_config.json", "special_tokens_map.json"
 TEMPLATE, GENERATION = "chat_template.jinja", "generation_config.json"
 CHAT_FILES = (MODEL, ABOUT, SPECIAL, TEMPLATE, GENERATION)
+NAMED_TEMPLATES = "additional_chat_templates"  # a folder with NAME.jinja, such as tool_use.jinja
 
 LIBRARY_STEMS = {
     "model": CONFIG,  # transformers and timm
@@ -33,6 +34,7 @@ LIBRARY_STEMS = {
 }
 """The stems of the entry files that libraries look for, each with the library's configuration."""
 
+_NAME_IN_FOLDER = re.compile(r"(?!\.\.?$)[^/\\\x00-\x1f]{1,255}")
 _SHARD_NUMBER = re.compile(r"-\d+-of-\d+")
 # diffusers has put the variant of an index both before and after the word "index".
 _INDEX_NAME = re.compile(r"(.+)\.safetensors(?:\.(\w+))?\.index(?:\.(\w+))?\.json")
@@ -75,12 +77,9 @@ def read_json(path: Any) -> dict[str, Any]:
     """Reads a JSON object from a file.
 
     Raises:
-      ValueError: the file has no JSON object; names the file.
+      ValueError: the file has no JSON object, or passes a limit; names the file.
     """
-    try:
-        found = json.loads(path.read_text("utf-8"))
-    except ValueError as error:
-        raise ValueError(f"{path}: not valid JSON ({error})") from None
+    found = bounded_json.read(path)
     if not isinstance(found, dict):
         raise ValueError(f"{path}: expected a JSON object, got {type(found).__name__}")
     return found
@@ -89,10 +88,21 @@ def read_json(path: Any) -> dict[str, Any]:
 def parse_json(data: bytes) -> dict[str, Any]:
     """Parses a JSON object; returns an empty dict if the data is anything else."""
     try:
-        fields = json.loads(data)
+        fields = bounded_json.parse(data, "a file")
     except ValueError:
         return {}
     return fields if isinstance(fields, dict) else {}
+
+
+def read_weight_map(index: Any) -> dict[str, str]:
+    """Returns the name of each tensor's file; raises ``ValueError`` for a damaged index."""
+    weight_map = read_json(index).get("weight_map")
+    if not isinstance(weight_map, dict) or not weight_map:
+        raise ValueError(f"{index}: its weight_map names no files")
+    for name in weight_map.values():
+        if not isinstance(name, str) or not _NAME_IN_FOLDER.fullmatch(name):
+            raise ValueError(f"{index}: {name!r:.200} is not the name of a file in this folder")
+    return weight_map
 
 
 def weight_files(folder: Any) -> list[Any]:
@@ -115,12 +125,8 @@ def weight_files(folder: Any) -> list[Any]:
 def shards_of(index: Any) -> list[Any]:
     """The files that an index names; raises ``ValueError`` if one is missing."""
     folder = index.parent
-    names = sorted(set(read_json(index).get("weight_map", {}).values()))
-    if not names:
-        raise ValueError(f"{index}: its weight_map names no files")
+    names = sorted(set(read_weight_map(index).values()))
     for name in names:
-        if "/" in name or "\\" in name or name in ("", ".", ".."):
-            raise ValueError(f"{index}: {name!r} is not the name of a file in this folder")
         if not (folder / name).exists():
             raise ValueError(f"{index}: it names {name}, which is not in the folder; copy it too")
     return [folder / name for name in names]
@@ -132,7 +138,7 @@ def list_tensors(files: Iterable[Any], index: Any = None) -> list[tuple[str, Pla
     Of the copies of a tensor in several files, only the one that ``index`` assigns is listed.
     """
     headers = {file: read_header(file) for file in files}
-    weight_map = {} if index is None else read_json(index).get("weight_map", {})
+    weight_map = {} if index is None else read_weight_map(index)
     assigned = {
         name
         for file, header in headers.items()

@@ -18,7 +18,8 @@ from typing import IO, Any, BinaryIO, NamedTuple, TypeVar
 import jax.numpy as jnp
 import numpy as np
 
-from jdml.runtime import storage
+from jdml.runtime import bounded_json, storage
+from jdml.runtime.printable import printable
 from jdml.weight_files import sub_byte
 
 DTYPES: dict[str, Any] = {
@@ -44,7 +45,7 @@ RARE_DTYPES: dict[str, Any] = {
 """The dtypes that many readers of the format do not know."""
 DTYPES |= RARE_DTYPES
 _NAMES = {np.dtype(dtype): name for name, dtype in DTYPES.items()}
-_MAX_HEADER = 10**8  # bytes
+_MAX_DIMS = 64  # of a NumPy array
 _RUN = 4096  # bytes; for shorter runs it is faster to read the data in between as well
 _BLOCK = 16 * 2**20  # bytes that are read at a time for short runs, and written at a time
 _Tensor = TypeVar("_Tensor", bound=Any)
@@ -65,32 +66,34 @@ def read_header(path: Any) -> dict[str, Entry]:
       path: ``etils.epath.Path``.
 
     Raises:
-      ValueError: the file has another format, or is truncated.
+      ValueError: the file has another format, is truncated, or has an inconsistent header.
     """
-    header, header_length, size = _header(path)
+    header, data_start, size = _header(path)
     header.pop("__metadata__", None)
-    entries, end = {}, 0
     for name, entry in header.items():
-        if not _is_entry(entry):
-            raise ValueError(
-                f"{path}: its header gives {name} no dtype, shape and data_offsets: the file is "
-                "damaged; copy it again"
-            )
-        begin, stop = entry["data_offsets"]
-        dtype = DTYPES.get(entry["dtype"])
-        if dtype and stop - begin != sub_byte.count_bytes(math.prod(entry["shape"]), dtype):
-            raise ValueError(
-                f"{path}: its header gives {name} {stop - begin:,} bytes, which does not match "
-                f"{entry['dtype']} {entry['shape']}: the file is damaged; copy it again"
-            )
-        entries[name] = Entry(entry["dtype"], tuple(entry["shape"]), 8 + header_length + begin)
-        end = max(end, 8 + header_length + stop)
+        _check_entry(path, name, entry)
+    # The format gives each byte of the data to exactly one tensor.
+    end = data_start
+    for name in sorted(header, key=lambda name: header[name]["data_offsets"]):
+        begin, stop = header[name]["data_offsets"]
+        if data_start + begin != end:
+            fault = "bytes of another tensor" if data_start + begin < end else "a gap before it"
+            raise _damaged(path, name, fault)
+        end = data_start + stop
     if size < end:
         raise ValueError(
             f"{path}: the file is incomplete: it has {size:,} of the {end:,} bytes that its header "
             "lists; copy it again"
         )
-    return entries
+    if size > end:
+        raise ValueError(
+            f"{path}: the file is damaged: it has {size:,} bytes, but its header lists {end:,}; "
+            "copy it again"
+        )
+    return {
+        name: Entry(entry["dtype"], tuple(entry["shape"]), data_start + entry["data_offsets"][0])
+        for name, entry in header.items()
+    }
 
 
 def read_metadata(path: Any) -> dict[str, str]:
@@ -102,25 +105,21 @@ def read_metadata(path: Any) -> dict[str, str]:
 
 
 def _header(path: Any) -> tuple[dict[str, Any], int, int]:
-    """The header, its length, and the size of the file."""
+    """The header, the offset of the data after it, and the size of the file."""
     size = path.stat().length
     start = _read_between(path, 0, min(8, size))
     length = int.from_bytes(start, "little")
     if len(start) < 8 or not 2 <= length <= size - 8:
         raise ValueError(f"{path}: not a safetensors file, or an incomplete one ({size} bytes)")
-    if length > _MAX_HEADER:
-        raise ValueError(
-            f"{path}: not a safetensors file: its header has {length:,} bytes; the format "
-            f"allows {_MAX_HEADER:,}"
-        )
-    text = _read_between(path, 8, 8 + length)
-    try:
-        header = json.loads(text)
-    except (ValueError, RecursionError):
-        header = None
+    where = f"{path}: its safetensors header"
+    bounded_json.check_size(length, where)
+    header = bounded_json.parse(_read_between(path, 8, 8 + length), where)
     if not isinstance(header, dict):
-        raise ValueError(f"{path}: not a safetensors file: its header is not a JSON object")
-    return header, length, size
+        raise ValueError(f"{where} is not a JSON object")
+    metadata = header.get("__metadata__") or {}
+    if not isinstance(metadata, dict) or not all(isinstance(x, str) for x in metadata.values()):
+        raise _damaged(path, "__metadata__", "something other than an object of strings")
+    return header, 8 + length, size
 
 
 def _read_between(path: Any, start: int, stop: int) -> bytes:
@@ -131,11 +130,27 @@ def _read_between(path: Any, start: int, stop: int) -> bytes:
         return file.read(stop - start)
 
 
-def _is_entry(entry: Any) -> bool:
+def _check_entry(path: Any, name: str, entry: Any) -> None:
+    """Raises ``ValueError`` unless the entry describes an array that fills its range of bytes."""
     match entry:
-        case {"dtype": str(), "shape": [*shape], "data_offsets": [begin, stop]}:
-            return all(isinstance(n, int) and n >= 0 for n in (*shape, begin, stop))
-    return False
+        case {"dtype": str(dtype), "shape": list(shape), "data_offsets": [begin, stop]} if (
+            all(type(n) is int and n >= 0 for n in (*shape, begin, stop)) and begin <= stop
+        ):
+            pass
+        case _:
+            raise _damaged(path, name, "no dtype, shape and data_offsets")
+    # The product of many large numbers would take minutes.
+    if len(shape) > _MAX_DIMS or max(shape, default=0) >= 2**63:
+        raise _damaged(path, name, f"more than {_MAX_DIMS} dims, or a dim of 2^63 or more")
+    if dtype in DTYPES and stop - begin != sub_byte.count_bytes(math.prod(shape), DTYPES[dtype]):
+        raise _damaged(path, name, f"{stop - begin:,} bytes, which does not match {dtype} {shape}")
+
+
+def _damaged(path: Any, name: str, fault: str) -> ValueError:
+    return ValueError(
+        f"{path}: its header gives {printable(name[:200])} {fault}: the file is damaged; copy it "
+        "again"
+    )
 
 
 def fetch_slice(

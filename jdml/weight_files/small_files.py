@@ -7,6 +7,7 @@ import re
 from collections.abc import Callable, Collection, Iterator
 from typing import Any
 
+from jdml.runtime import bounded_json
 from jdml.runtime.storage import list_folder
 from jdml.weight_files.folder import (
     ABOUT,
@@ -14,6 +15,7 @@ from jdml.weight_files.folder import (
     CONFIG,
     LIBRARY_STEMS,
     MODEL,
+    NAMED_TEMPLATES,
     PIPELINE,
     parse_json,
 )
@@ -77,7 +79,7 @@ _SETTINGS = (
 )
 _OTHER_TOKENIZERS = re.compile(r"[^/]+\.tiktoken|tokenizer\.model\.v\w+")
 # The numbered folders hold the pooling and further layers of sentence-transformers.
-_SUBFOLDER = re.compile(r"additional_chat_templates|\d+_(Pooling|Dense|Normalize|LayerNorm)")
+_SUBFOLDER = re.compile(rf"{NAMED_TEMPLATES}|\d+_(Pooling|Dense|Normalize|LayerNorm)")
 _IN_SUBFOLDER = re.compile(rf"({_SUBFOLDER.pattern})/[^/\\]+\.(json|jinja|safetensors)")
 
 
@@ -109,9 +111,23 @@ def read_small_files(folder: Any, stem: str) -> dict[str, bytes]:
     """Returns the contents of a folder's files that :func:`select_small_files` selects."""
 
     def read(name: str) -> bytes:
-        return bytes((folder / name).read_bytes())
+        return read_small_file(folder / name)
 
     return {name: read(name) for name in select_small_files(list(_list_paths(folder)), stem, read)}
+
+
+def read_small_file(file: Any) -> bytes:
+    """Returns a file's content; raises ``ValueError`` for JSON that is too large."""
+    return bounded_json.read_bytes(file) if file.suffix == ".json" else bytes(file.read_bytes())
+
+
+def list_named_templates(folder: Any) -> list[str]:
+    """Returns the paths of a folder's chat templates other than the default, relative to it."""
+    try:
+        files = list_folder(folder / NAMED_TEMPLATES)
+    except FileNotFoundError:
+        return []
+    return [f"{NAMED_TEMPLATES}/{file.name}" for file in files if file.suffix == ".jinja"]
 
 
 def _list_paths(folder: Any) -> Iterator[str]:

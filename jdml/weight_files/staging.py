@@ -14,6 +14,7 @@ import jax
 import numpy as np
 from etils import epath
 
+from jdml.runtime import bounded_json
 from jdml.sharding import barrier
 from jdml.weight_files import safetensors
 from jdml.weight_files.folder import parse_json
@@ -74,7 +75,8 @@ def destination(path: Any, caller: str, description: str, field: str) -> epath.P
     folder = epath.Path(path)
     if folder.exists() and not folder.is_dir():
         raise ValueError(f"{caller}: {folder} is a file; expected the path of a folder")
-    if (file := folder / description).exists() and field not in parse_json(file.read_bytes()):
+    file = folder / description
+    if file.exists() and field not in parse_json(bounded_json.read_bytes(file)):
         raise ValueError(
             f"{caller}: {file} has no {field}, so it is not part of an earlier export and is not "
             "replaced; move it, or choose another folder"

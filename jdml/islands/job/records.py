@@ -20,6 +20,7 @@ from typing import Any, Literal, NamedTuple, TypeVar
 
 from jdml.islands.data.division import Readings, Report
 from jdml.islands.store import DamagedError, Store
+from jdml.runtime import bounded_json
 
 T = TypeVar("T")
 
@@ -363,6 +364,6 @@ def create(store: Store, key: str, value: Any, parse: Callable[[Any], T]) -> T:
 
 def _parsed(store: Store, key: str, data: bytes, parse: Callable[[Any], T]) -> T:
     try:
-        return parse(json.loads(data))
+        return parse(bounded_json.parse(data, "its content"))
     except (ValueError, TypeError, KeyError, AttributeError) as error:
         raise DamagedError(f"{store.name}/{key} is damaged ({error})") from error

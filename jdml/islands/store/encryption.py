@@ -19,7 +19,7 @@ import secrets
 from pathlib import Path
 
 from jdml.islands.store.base import DamagedError, Store
-from jdml.runtime import storage
+from jdml.runtime import bounded_json, storage
 from jdml.runtime.extras import require
 
 KeyFile = str | os.PathLike[str]
@@ -137,7 +137,7 @@ def with_key(store: Store, file: KeyFile | None, *, create: bool = False) -> Sto
         }
         header = store.create(HEADER, json.dumps(fields).encode())
     try:
-        fields = json.loads(header)
+        fields = bounded_json.parse(header, HEADER)
         if fields["format"] != FORMAT:
             raise ValueError
         encrypted.cipher = Cipher(key, fields["job"], store.name)

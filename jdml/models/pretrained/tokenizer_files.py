@@ -12,7 +12,18 @@ from etils import epath
 from jdml.models.pretrained.chat_template import from_transformers
 from jdml.models.pretrained.companions import ids_of
 from jdml.models.pretrained.gguf_file import read_tokenizer
-from jdml.weight_files.folder import ABOUT, CONFIG, GENERATION, MODEL, SPECIAL, TEMPLATE, read_json
+from jdml.runtime import bounded_json
+from jdml.weight_files.folder import (
+    ABOUT,
+    CONFIG,
+    GENERATION,
+    MODEL,
+    NAMED_TEMPLATES,
+    SPECIAL,
+    TEMPLATE,
+    read_json,
+)
+from jdml.weight_files.small_files import list_named_templates, read_small_file
 
 _READ = (MODEL, ABOUT, TEMPLATE, CONFIG, SPECIAL, "added_tokens.json")
 
@@ -97,9 +108,13 @@ def _load(folder: Any, about: Mapping[str, Any]) -> Any:
         # transformers cannot read from a bucket, so the files are copied to the local disk.
         if "://" in local:
             local = copy
-            for name in _READ:
+            Path(copy, NAMED_TEMPLATES).mkdir()
+            for name in (*_READ, *list_named_templates(folder)):
                 if (folder / name).exists():
-                    Path(copy, name).write_bytes((folder / name).read_bytes())
+                    Path(copy, name).write_bytes(read_small_file(folder / name))
+        for file in (Path(local, name) for name in _READ if name.endswith(".json")):
+            if file.exists():  # transformers parses them without limits
+                bounded_json.check_limits(bounded_json.read_bytes(file), folder / file.name)
         try:
             return loader.from_pretrained(local, trust_remote_code=False, **untyped)
         except Exception as error:  # the packages raise nothing more specific

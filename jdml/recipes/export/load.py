@@ -40,6 +40,7 @@ from jdml.recipes.export.run_folder import Checkpoint, Run, find_run, run_around
 from jdml.recipes.export.save import Files, Record, read_record, sum_of_bits
 from jdml.recipes.options import CountOrNone, Options
 from jdml.recipes.privacy.statement import guarantee_of_job
+from jdml.runtime import bounded_json
 from jdml.runtime.storage import as_path
 from jdml.sharding import Rules
 from jdml.sharding.paths import leaves_with_paths
@@ -108,7 +109,7 @@ class Trained:
                 "jdml.models.generate with token ids."
             )
         if origin and (config := epath.Path(origin.path) / CONFIG).exists():
-            files[CONFIG] = config.read_bytes()
+            files[CONFIG] = bounded_json.read_bytes(config)
         with tempfile.TemporaryDirectory(prefix="jdml-") as place:
             for name, data in files.items():
                 Path(place, name).write_bytes(data)

@@ -32,6 +32,7 @@ from jdml.models.pretrained.quantized_shapes import FrozenDtype, frozen_dtype_of
 from jdml.models.pretrained.save import model_contents
 from jdml.recipes.parse import upgrade
 from jdml.recipes.privacy.statement import card, loss_of, remove_card
+from jdml.runtime import bounded_json
 from jdml.runtime.storage import as_path, list_folder, scheme_of
 from jdml.sharding.paths import leaves_with_paths
 from jdml.train import Checkpointer
@@ -210,7 +211,7 @@ def why_needed(folder: Path, inputs: Iterable[Location] = ()) -> str | None:
     if _resolved(folder) in folders_with_weights(inputs):
         return f"{folder} holds weights that this model is made from"
     for file in (x for x in list_folder(folder) if x.name.startswith(_MARK)):
-        user = parse_json(file.read_bytes()).get(_BASE_OF)
+        user = parse_json(bounded_json.read_bytes(file)).get(_BASE_OF)
         # A bucket counts as existing, because this machine may have no access to it.
         if user and (scheme_of(user) or Path(user).exists()):
             return f"{folder} holds the weights that {user} started from, as {file.name} records"
@@ -236,7 +237,7 @@ def read_record(folder: Path) -> Record | None:
     place = epath.Path(folder)
     try:
         file = place / TENSORS if (place / TENSORS).exists() else weight_files(place)[0]
-        fields = upgrade.result_fields(json.loads(read_metadata(file)[_RESULT]))
+        fields = upgrade.result_fields(bounded_json.parse(read_metadata(file)[_RESULT], file))
         return Record(**{x.name: fields[x.name] for x in dataclasses.fields(Record)})
     except (OSError, ValueError, KeyError, TypeError):
         return None
@@ -259,7 +260,7 @@ def kept_tokenizer(run: Path) -> dict[str, bytes] | None:
     names = read_json(folder / _LISTING).get(_TOKENIZER) if (folder / _LISTING).exists() else None
     if names is None:
         return None
-    return {x.name: x.read_bytes() for x in (folder / Path(name).name for name in names)}
+    return {x.name: bounded_json.read_bytes(x) for x in (folder / Path(n).name for n in names)}
 
 
 def params_digest(checkpoint: Mapping[str, Any]) -> str:

@@ -10,7 +10,8 @@ import jax
 from jax.sharding import PartitionSpec as P
 
 from jdml._typing import PyTree
-from jdml.runtime.storage import as_path, replace_text
+from jdml.runtime import bounded_json
+from jdml.runtime.storage import replace_text
 from jdml.sharding.paths import as_pytree, broadcast_specs, leaves_with_paths
 
 FORMAT = "jdml.specs.1"
@@ -59,7 +60,7 @@ def load_specs(file: str | os.PathLike[str], params: PyTree) -> PyTree:
       ValueError: the file has a different format, or its paths do not match ``params``.
     """
     try:
-        stored = json.loads(as_path(file).read_text(encoding="utf-8"))
+        stored = bounded_json.parse(bounded_json.read_bytes(file), "its content")
         if stored["format"] != FORMAT:
             raise ValueError(f"its format is {stored['format']!r}")
         by_path = {path: _parse_spec(entries) for path, entries in stored["specs"].items()}

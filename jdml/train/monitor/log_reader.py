@@ -1,7 +1,6 @@
 """Reads parts of a metrics log, a file with one JSON record per line."""
 
 import bisect
-import json
 import os
 import weakref
 import zlib
@@ -9,7 +8,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from jdml.runtime import storage
+from jdml.runtime import bounded_json, storage
 from jdml.train.monitor.log_files import COMPARED_BYTES
 
 Row = dict[str, Any]
@@ -39,14 +38,20 @@ class LogReader:
         """Yields the offset and the text of each line that lies entirely within a range.
 
         Raises:
-          ValueError: the file has a single unfinished line, which is not the start of a record.
+          ValueError: a line is too long; or the file has a single unfinished line, which is not the
+            start of a record.
         """
-        offset, rest = max(start - 1, 0), b""  # the byte before shows whether a line begins
+        offset = max(start - 1, 0)  # the byte before shows whether a line begins
+        rest = bytearray()
         for position in range(offset, stop, block):
             end = min(position + block, stop)
             data = self._read(position, end)
-            *lines, rest = (rest + data).split(b"\n")
-            for line in lines:
+            lines = data.split(b"\n")
+            rest += lines[0]
+            bounded_json.check_size(len(rest), f"a line of {self.path}")
+            if len(lines) > 1:
+                lines[0], rest = bytes(rest), bytearray(lines[-1])
+            for line in lines[:-1]:
                 if offset >= start:
                     yield offset, line + b"\n"
                 offset += len(line) + 1
@@ -54,7 +59,7 @@ class LogReader:
                 break
         # A crash can leave a part of a record, possibly filled with zeros.
         if start == offset == 0 and not b'{"step": '.startswith(rest.rstrip(b"\0")[:9]):
-            raise self._not_a_log(rest)
+            raise self._not_a_log(bytes(rest))
 
     def read_tail(self, stop: int, step: float, size: int = 0) -> tuple[list[Row], list[int]]:
         """Reads the last records before ``stop``: back to ``step``, and at least ``size`` bytes.
@@ -90,12 +95,13 @@ class LogReader:
     def parse(self, line: bytes) -> Row:
         """Returns the record of a line; raises ``ValueError`` if it has none."""
         try:
-            row = json.loads(line.decode())
+            row = bounded_json.parse(line, self.path)
         except ValueError:
             row = None
-        if not isinstance(row, dict) or "step" not in row:
-            raise self._not_a_log(line)
-        return row
+        match row:
+            case {"step": int(step) | float(step)} if abs(step) < 2**63:
+                return row
+        raise self._not_a_log(line)
 
     def _not_a_log(self, line: bytes) -> ValueError:
         return ValueError(

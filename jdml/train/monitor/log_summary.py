@@ -11,7 +11,7 @@ import math
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
-from jdml.runtime import storage
+from jdml.runtime import bounded_json, storage
 from jdml.train.monitor.log_reader import TAIL_BYTES, LogReader, Row
 
 _FORMAT = "jdml.log-summary.1"
@@ -45,7 +45,7 @@ def summarize_file(reader: LogReader, stop: int, updates_cache: bool) -> LogSumm
     cache = reader.path.with_name(f".{reader.path.name}.summary")
     summary, cached_size = LogSummary(), 0
     with contextlib.suppress(OSError, ValueError, KeyError, TypeError):
-        stored = json.loads(storage.read_between(cache, 0, storage.size_of(cache) or 0))[_FORMAT]
+        stored = bounded_json.read(cache)[_FORMAT]
         if stored["checksum"] == reader.checksum(stored["size"]):
             summary, cached_size = LogSummary(**stored["summary"]), stored["size"]
     rows = _read_scalars(reader, cached_size, stop)

@@ -13,6 +13,7 @@ from collections.abc import Collection, Mapping
 from typing import Any
 
 from jdml._checks import abridged
+from jdml.runtime import bounded_json
 
 FORMAT = "jdml.checkpoint.1"
 RECORD_FILE = "record.json"
@@ -34,9 +35,9 @@ def unseal(text: bytes) -> Json:
       ValueError: the text is damaged or has another format. The message says which.
     """
     try:
-        sealed = json.loads(text)
+        sealed = bounded_json.parse(text, RECORD_FILE)
         record, digest = sealed["record"], sealed["digest"]
-        intact = _digest(record) == digest
+        intact = isinstance(record, dict) and _digest(record) == digest
     except (ValueError, KeyError, TypeError) as error:
         raise ValueError(f"its record cannot be read ({error})") from error
     if not intact:

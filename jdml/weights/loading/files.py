@@ -6,7 +6,6 @@ for ``load`` and for ``export(like=...)``.
 
 import abc
 import functools
-import json
 import re
 import types
 from collections.abc import Mapping, Sequence
@@ -20,7 +19,7 @@ from etils import epath
 
 from jdml._checks import abridged
 from jdml.models.adapters import own_model
-from jdml.runtime import storage
+from jdml.runtime import bounded_json, storage
 from jdml.runtime.messages import raising_in_all
 from jdml.train.privacy import guarantee
 from jdml.train.saving.folder import LOCK
@@ -89,7 +88,7 @@ class SliceableSource(WeightSource):
     def read_config(self) -> dict[str, Any]:
         if self.folder is None or not (self.folder / CONFIG).exists():
             return {}
-        return parse_json((self.folder / CONFIG).read_bytes())
+        return parse_json(bounded_json.read_bytes(self.folder / CONFIG))
 
     def read(self, requests: Sequence[TensorRequest]) -> list[jax.Array]:
         return raising_in_all(lambda: self._read_shards(requests), "reading weights")
@@ -147,11 +146,12 @@ class SafetensorsSource(SliceableSource):
         # A metadata entry whose value names a tensor declares an alias, as for tied weights.
         self.aliases = {alias: name for alias, name in metadata.items() if name in self.tensors}
         self.is_privacy_void = guarantee.FORMAT in metadata
-        self.stage_layers = json.loads(metadata.get(STAGE_LAYERS, "[]"))
+        where = f"{self.description}: its metadata"
+        self.stage_layers = bounded_json.parse(metadata.get(STAGE_LAYERS, "[]"), where)
         if metadata.get("version") == own_model.VERSION:
-            self.adapters = json.loads(metadata["adapters"])
+            self.adapters = bounded_json.parse(metadata.get("adapters", ""), where)
         elif own_model.VERSION in metadata:  # an export
-            self.adapters = json.loads(metadata[own_model.VERSION])
+            self.adapters = bounded_json.parse(metadata[own_model.VERSION], where)
 
     def read_slice(self, name: str, shape: tuple[int, ...], index: tuple[slice, ...]) -> np.ndarray:
         return self._places[name].read_part(shape, index)

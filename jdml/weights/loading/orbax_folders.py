@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from jdml._checks import abridged
-from jdml.runtime import storage
+from jdml.runtime import bounded_json, storage
 from jdml.weights.loading.runs import StepChoice
 
 TREE_METADATA = "_METADATA"
@@ -120,7 +120,7 @@ def _is_finished(folder: Path) -> bool:
     if storage.scheme_of(folder):
         return False
     if (folder / _STEP_METADATA).exists():
-        metadata = (folder / _STEP_METADATA).read_bytes()  # empty while Orbax rewrites it
+        metadata = bounded_json.read_bytes(folder / _STEP_METADATA)  # empty while it is rewritten
         return bool(metadata) and b'"commit_timestamp_nsecs": null' not in metadata
     if (folder / _V1_MARKER).exists():  # v1 writes this file first, and the metadata at the end
         return False

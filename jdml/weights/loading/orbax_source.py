@@ -6,7 +6,6 @@ neither the classes nor the mesh of the saved tree, and converts layouts and dty
 """
 
 import contextlib
-import json
 import math
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -18,6 +17,7 @@ import orbax.checkpoint as ocp
 import tensorstore as ts
 
 from jdml._internals.checkpoints import get_kvstore_spec_builder
+from jdml.runtime import bounded_json
 from jdml.train.saving import folder as folders
 from jdml.train.saving import orbax
 from jdml.weight_files.blocks import Index
@@ -108,7 +108,7 @@ def _get_array_specs(item: Path) -> Iterator[tuple[Keys, Any]]:
     """Yields each array's path and TensorStore spec, or None if it is stored with MessagePack."""
     folder = orbax.to_orbax_path(folders.absolute(item))
     build_kvstore_spec = get_kvstore_spec_builder()  # after to_orbax_path has adapted it to S3
-    metadata = json.loads((folder / TREE_METADATA).read_text())
+    metadata = bounded_json.read(item / TREE_METADATA)
     use_ocdbt = ocp.type_handlers.is_ocdbt_checkpoint(folder)
     options = {
         "driver": "zarr3" if metadata.get("use_zarr3") else "zarr",

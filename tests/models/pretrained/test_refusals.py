@@ -109,7 +109,7 @@ def test_a_tied_model_keeps_a_head_of_its_own(folder, load):
         ("gpt_neox", b'{"mask":{"dtype":"U8","shape":[0],"data_offsets":[0,0]}}', 0, "gpt_neox"),
         ("llama", b"[]", 0, "model.safetensors: .* header is not a JSON object"),
         ("llama", b'{"x":[]}', 0, "model.safetensors: its header gives x no dtype"),
-        ("llama", b"{}", 4 * 10**8, "its header has 400,000,000 bytes"),
+        ("llama", b"{}", 4 * 10**8, "its safetensors header: too large"),
     ],
 )
 def test_the_real_cause_is_named(family, header, length, message, tmp_path, load):
