@@ -15,7 +15,6 @@ program can still set JAX's environment after it.
 
 from typing import TYPE_CHECKING
 
-from jdml._deprecation import paths as _old_paths
 from jdml._on_demand import import_on_demand
 from jdml.runtime import compilation_cache as _compilation_cache
 from jdml.runtime.warning_categories import (
@@ -54,7 +53,6 @@ if TYPE_CHECKING:
     from jdml.trainer import Trainer
     from jdml.weights import export, load
 
-_old_paths.install()
 _compilation_cache.keep_bucket_from_xla()  # a script may compile before it uses any other name
 
 __version__ = "0.10.0"

@@ -1,4 +1,8 @@
-"""Lazy imports for packages: a submodule is imported on first use of its names (PEP 562)."""
+"""Lazy imports for packages: a submodule is imported on first use of its names (PEP 562).
+
+The package ``lazy_loader`` serves only names from a package's own modules, whereas ``jdml.trainer``
+and others gather theirs from other folders.
+"""
 
 import dis
 import importlib
@@ -16,7 +20,7 @@ def import_on_demand(package: str) -> None:
     """Serves the names of ``__all__`` that an ``__init__`` imports only under ``TYPE_CHECKING``.
 
     Each needs a statement ``from module import name``, which is read from the caller's bytecode.
-    Submodules at any depth become lazy attributes too. Call this after ``serve_deprecated``.
+    Submodules at any depth become lazy attributes too.
     """
     public_names = sys.modules[package].__all__
     homes = {}
@@ -52,7 +56,7 @@ class _LazyPackage(ModuleType):
 
 def _make_lazy(package: ModuleType, homes: Mapping[str, str]) -> None:
     exports = vars(package)
-    own_getattr = exports.get("__getattr__")  # for deprecated names
+    own_getattr = exports.get("__getattr__")  # as ``jdml.runtime`` has
 
     def get_attribute(name: str) -> Any:
         if homes.get(name, package.__name__) != package.__name__:

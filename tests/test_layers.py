@@ -8,11 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from jdml._moved import MOVED, MOVED_PACKAGES, REMAINING
-
 ROOT = Path(__file__).resolve().parent.parent
 
-_SHARED = {"_behavior", "_checks", "_deprecation", "_internals", "_moved", "_on_demand", "_typing"}
+_SHARED = {"_behavior", "_checks", "_internals", "_on_demand", "_typing"}
 _BASE = {"runtime", "tracing", "migrations", "sharding"}
 _MODULES = {"partition", "optimize", "communicate"}
 _COMPILING = _BASE | _MODULES | {"aggregate", "compiler"}
@@ -26,9 +24,7 @@ _JOBS = _FRONT | _PUBLIC | {"text", "choose", "plan", "frontends"}
 ALLOWED: dict[str, set[str]] = {
     "_behavior": set(),
     "_checks": set(),
-    "_deprecation": set(),
     "_internals": set(),
-    "_moved": set(),
     "_on_demand": {"runtime"},
     "_typing": set(),
     "": _JOBS | {"estimators", "testing", "weights"},
@@ -82,8 +78,6 @@ INNER_LAYERS = {
 }
 # The only upward references: ``jdml.sharding`` imports these names when they are first used.
 SERVED_BY_SHARDING = {"Explanation", "explain_specs", "infer_specs", "jit_step"}
-OLD_PATHS = MOVED | MOVED_PACKAGES
-PUBLIC_PACKAGES = {f"jdml.{package}" for package in (*REMAINING, "sharding")}
 NOT_INSTALLED = {"examples", "experiments", "tests", "benchmarks"}
 # The links in the root are for readers. If they were imported, modules would be loaded twice.
 LINKS = {"sharding", "models"}
@@ -163,13 +157,7 @@ def violations(source: str, module: str, is_package: bool = False) -> list[str]:
     broken = []
     for line, name in imported_names(source, module, is_package):
         imported_top, there = name.split(".")[0], part_of(name)
-        moved = [old for old in OLD_PATHS if f"{name}.".startswith(f"jdml.{old}.")]
-        # An exported function may have the name of a moved module, as ``describe`` has.
-        is_public = name in PUBLIC_PACKAGES or name.rpartition(".")[0] in PUBLIC_PACKAGES
-        # The tests of released programs also run on old releases.
-        if moved and not is_public and not module.startswith("tests.released."):
-            wrong = f"it has moved to {OLD_PATHS[moved[0]]}"
-        elif imported_top in LINKS:
+        if imported_top in LINKS:
             wrong = f"write jdml.{imported_top}"
         elif imported_top in NOT_INSTALLED - {"benchmarks"} and top == "jdml":
             wrong = "the library imports nothing that is not installed"
@@ -317,7 +305,6 @@ def test_the_table_has_no_way_back():
         ("jdml.runtime.hosts", "from jdml.sharding import make_mesh"),
         ("jdml.islands.store", "from jdml.models import Transformer"),
         ("jdml.recipes.options", "import jdml.cli.launch"),
-        ("jdml.train.running.loop", "from jdml.sharding.hosts import initialize"),
         ("jdml.models.mlp", "from jdml.train import make_step"),
         ("jdml.models.mlp", "from jdml.optimize import proximal"),
         ("jdml.train.step.make", "from jdml.models import transformer"),
@@ -341,7 +328,6 @@ def test_the_table_has_no_way_back():
         ("jdml.compiler.loss_passes.remat", "from jdml.compiler.costs import roofline"),
         ("jdml.compiler.novelty", "from jdml.compiler.costs import roofline"),
         ("jdml.partition.samples", "from jdml.partition.pipeline import gpipe"),
-        ("jdml.islands.island", "from jdml.train.data import Batches"),
         ("jdml.train.running.loop", "from sharding import make_mesh"),
         ("experiments.train_lm.run", "import models.transformer"),
         ("experiments.train_lm.run", "from tests.train import problems"),

@@ -36,7 +36,7 @@ class Processes:
         special: Mapping[int, Mapping[str, str]] | None = None,
         **environment: str,
     ) -> list[Any]:
-        """Starts the processes of one run, which connect to each other as under ``jdml.launch``.
+        """Starts the processes of one run, which connect to each other as under ``jdml launch``.
 
         Args:
           folder: The run's folder, or one for each process.

@@ -30,11 +30,11 @@ def mistyped() -> list[tuple[str, list[str]]]:
         found += [(script, [option, value]) for option, value in _of(config, "--")]
         found += [(script, ["--stpes", "3"]), (script, ["--out"]), (script, ["surplus"])]
     found += [
-        ("jdml.plan", line.split())
+        ("jdml", ["plan", *line.split()])
         for line in ("--chip nonsense", "--model nowhere", "--batch x", "--batch -1", "--nonsense")
     ]
     found += [
-        ("jdml.checkpoint", line.split())
+        ("jdml", ["checkpoint", *line.split()])
         for line in (
             "list",
             "list /nowhere",
@@ -44,7 +44,7 @@ def mistyped() -> list[tuple[str, list[str]]]:
         )
     ]
     found += [
-        ("jdml.launch", line.split())
+        ("jdml", ["launch", *line.split()])
         for line in ("-n 0 -- x.py", "-n x -- x.py", "-n 2 -- /nowhere.py", "-n 2", "--restarts -1")
     ]
     return found

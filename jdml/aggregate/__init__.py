@@ -15,7 +15,6 @@ Codecs such as ``int8()`` come from :mod:`jdml.communicate.codecs`.
 
 from typing import TYPE_CHECKING
 
-from jdml._deprecation.names import serve_deprecated
 from jdml._on_demand import import_on_demand
 
 if TYPE_CHECKING:
@@ -87,23 +86,6 @@ __all__ = [
     "Resume",
     # Not in the reference: types of arguments and results, errors, and what pages mention
     "consensus_distance",
-    # Not in the reference: deprecated
-    "AverageParamsState",
-    "BackupWorkersState",
-    "ChocoState",
-    "ConsensusADMMState",
-    "DgcResidual",
-    "DgcState",
-    "ElasticAverageState",
-    "GossipState",
-    "MeanGradientsState",
-    "OneBitAdamState",
-    "ParameterServerState",
-    "PushSumState",
-    "SparseLoCoState",
-    "StreamingDiLoCoState",
-    "ZeroOneAdamState",
 ]
 
-serve_deprecated(__name__)
 import_on_demand(__name__)

@@ -5,7 +5,6 @@ Most programs need only a codec of :mod:`jdml.communicate.codecs`, and perhaps
 :mod:`jdml.communicate.pace` has asynchronous training.
 """
 
-from jdml._deprecation.names import serve_deprecated
 from jdml.communicate import branch, codecs, topology
 from jdml.communicate.collectives import all_gather, all_reduce_mean, reduce_scatter_mean
 from jdml.communicate.cost import Cost, Link, collective_cost
@@ -45,12 +44,4 @@ __all__ = [
     "topology",
     "Cost",
     "ErrorFeedback",
-    # Not in the reference: deprecated
-    "all_to_all",
-    "broadcast",
-    "per_worker",
-    "predict",
-    "varies",
 ]
-
-serve_deprecated(__name__)

@@ -14,13 +14,7 @@ from jdml.communicate.collectives.from_root import num_pieces
 from jdml.communicate.collectives.payloads import Uncompressed
 from jdml.communicate.compression import Compression, default_topology, split_feedback
 
-__all__ = [
-    "Link",
-    "Cost",
-    "collective_cost",
-    # Deprecated
-    "predict",  # noqa: F822
-]
+__all__ = ["Link", "Cost", "collective_cost"]
 
 
 @dataclass(frozen=True)

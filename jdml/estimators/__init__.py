@@ -4,7 +4,6 @@ Parameters have the same meaning as in scikit-learn, and the estimators pass its
 Each docstring gives the objective that is minimized. The package needs the extra ``estimators``.
 """
 
-from jdml._deprecation.names import serve_deprecated
 from jdml.runtime import extras as _extras
 
 try:
@@ -27,8 +26,4 @@ __all__ = [
     "Lasso",
     "ElasticNet",
     "PoissonRegressor",
-    # Not in the reference: deprecated
-    "install_command",
 ]
-
-serve_deprecated(__name__)

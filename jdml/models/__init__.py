@@ -9,7 +9,6 @@
 
 from typing import TYPE_CHECKING
 
-from jdml._deprecation.names import serve_deprecated
 from jdml._on_demand import import_on_demand
 
 if TYPE_CHECKING:
@@ -70,12 +69,6 @@ __all__ = [
     "ConvNetConfig",
     "ResNetConfig",
     "VisionTransformerConfig",
-    # Not in the reference: deprecated
-    "MLP",
-    "MLPConfig",
-    "pretrained_config",
-    "token_losses",
 ]
 
-serve_deprecated(__name__)
 import_on_demand(__name__)

@@ -1,6 +1,5 @@
 """Solvers for convex problems on one worker, primal and dual."""
 
-from jdml._deprecation.names import serve_deprecated
 from jdml.optimize.base import Method, Problem
 from jdml.optimize.dual.newton import dual_newton
 from jdml.optimize.dual.sdca import cyclic_dual_ascent, sdca
@@ -49,8 +48,4 @@ __all__ = [
     "Method",
     "Problem",
     "History",
-    # Not in the reference: deprecated
-    "methods_for",
 ]
-
-serve_deprecated(__name__)

@@ -4,7 +4,6 @@
 # indices into batches. sources reads samples from files and arrays, or draws them from a
 # distribution. tokens reads files of token ids.
 
-from jdml._deprecation.names import serve_deprecated
 from jdml.partition.choose import Choice, choose_partition
 from jdml.partition.divisions import contiguous, shuffle_split, stratified, with_replacement
 from jdml.partition.features import (
@@ -40,9 +39,4 @@ __all__ = [
     "separability",
     "Sampler",
     "Subnets",
-    # Not in the reference: deprecated
-    "block_order",
-    "visits",
 ]
-
-serve_deprecated(__name__)

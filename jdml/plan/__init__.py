@@ -12,7 +12,6 @@ The command does both::
 
 from typing import TYPE_CHECKING
 
-from jdml._deprecation.names import serve_deprecated
 from jdml._on_demand import import_on_demand
 from jdml.compiler.costs.algorithm import Algorithm
 from jdml.compiler.costs.chips.topology import Topology, parse_topology, topology_of
@@ -48,11 +47,7 @@ __all__ = [
     "DoesNotFit",
     "Prediction",
     "Topology",
-    # Not in the reference: deprecated
-    "layouts",
-    "parse_algorithm",
 ]
 
-serve_deprecated(__name__)
 # These are imported lazily, because the Trainer does not need them.
 import_on_demand(__name__)

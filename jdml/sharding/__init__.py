@@ -14,7 +14,6 @@ creates the model in shards, and :func:`jit_step` takes the place of ``nnx.jit``
 
 from typing import TYPE_CHECKING
 
-from jdml._deprecation.names import serve_deprecated
 from jdml._on_demand import import_on_demand
 from jdml.runtime.hosts import barrier, initialize
 from jdml.runtime.numbering import Host
@@ -115,17 +114,7 @@ __all__ = [
     "ASYNCHRONOUS_ON_TPU",
     "Overlap",
     "FullGather",
-    # Not in the reference: deprecated
-    "WholeMove",
-    "Without",
-    "broadcast_from_first",
-    "check_fingerprint",
-    "program_flops",
-    "unpad",
-    "whole_moves",
-    "zero_specs",
 ]
 
-serve_deprecated(__name__)
 import_on_demand(__name__)
 cache_guard.install()

@@ -1,6 +1,5 @@
 """Batches from text, conversations and token files, in a resumable order, placed on a mesh."""
 
-from jdml._deprecation.names import serve_deprecated
 from jdml.text.batches import Batches
 from jdml.text.contents import Document
 from jdml.text.corpus import Corpus, read_corpus
@@ -34,10 +33,4 @@ __all__ = [
     "DataWarning",
     "Summary",
     "LongDocuments",
-    # Not in the reference: deprecated
-    "read_text",
-    "read_tokens",
-    "standard_library",
 ]
-
-serve_deprecated(__name__)

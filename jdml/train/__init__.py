@@ -14,7 +14,6 @@ checkpoints and metrics to a folder.
 
 from typing import TYPE_CHECKING
 
-from jdml._deprecation.names import serve_deprecated
 from jdml._on_demand import import_on_demand
 
 if TYPE_CHECKING:
@@ -85,5 +84,4 @@ __all__ = [
     "Step",
 ]
 
-serve_deprecated(__name__)
 import_on_demand(__name__)

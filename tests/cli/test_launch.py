@@ -23,7 +23,7 @@ def write(tmp_path, text):
 
 def launched(*arguments, env=None):
     return subprocess.run(
-        [sys.executable, "-m", "jdml.launch", *arguments],
+        [sys.executable, "-m", "jdml", "launch", *arguments],
         cwd=ROOT,
         env=os.environ | (env or {}),
         capture_output=True,
@@ -127,7 +127,7 @@ def test_stopping_the_launcher_stops_all(tmp_path, sent, code):
         pytest.skip("only Linux ends the children of a killed process")
     script = write(tmp_path, "print(os.getpid(), flush=True)\ntime.sleep(600)\n")
     launcher = subprocess.Popen(
-        [sys.executable, "-m", "jdml.launch", "-n", "2", "--", script],
+        [sys.executable, "-m", "jdml", "launch", "-n", "2", "--", script],
         cwd=ROOT,
         stdout=subprocess.PIPE,
         stderr=subprocess.DEVNULL,
@@ -153,7 +153,7 @@ def test_who_cannot_save_alone_is_not_waited_for(tmp_path):
         "print('ready', flush=True)\ntime.sleep(600)\n",
     )
     launcher = subprocess.Popen(
-        [sys.executable, "-m", "jdml.launch", "-n", "2", "--grace", "600", "--", script],
+        [sys.executable, "-m", "jdml", "launch", "-n", "2", "--grace", "600", "--", script],
         cwd=ROOT,
         stdout=subprocess.PIPE,
         stderr=subprocess.DEVNULL,

@@ -66,20 +66,7 @@ def test_an_unknown_command_gets_the_nearest(capsys, name, said):
     assert said in line
 
 
-def test_importing_the_library_leaves_ctrl_c_alone(tmp_path, monkeypatch):
-    """``python -m package`` imports the package while ``sys.argv[0]`` is still ``-m``."""
-    (tmp_path / "mine").mkdir()
-    (tmp_path / "mine/__init__.py").write_text(
-        "import signal\nsignal.signal(signal.SIGINT, print)\nimport jdml\n"
-    )
-    (tmp_path / "mine/__main__.py").write_text(
-        "import signal\nassert signal.getsignal(signal.SIGINT) is print\n"
-    )
-    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=":")
-    python("-m", "mine", "jdml.plan", check=True)
-
-
-@pytest.mark.parametrize("words", ["jdml plan", "jdml.plan", slow("jdml.generate")])
+@pytest.mark.parametrize("words", ["jdml plan", slow("jdml generate")])
 def test_ctrl_c_while_a_command_imports_leaves_no_trace(tmp_path, monkeypatch, words):
     (tmp_path / "jax.py").write_text("import signal\nsignal.raise_signal(signal.SIGINT)\n")
     monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=":")

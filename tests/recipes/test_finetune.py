@@ -149,7 +149,7 @@ def test_a_run_and_its_resume_by_two_processes(tmp_path_factory, tmp_path):
 
     shutil.copytree(first, second)
     shutil.rmtree(second / "checkpoints/6")
-    launch = ("-m", "jdml.launch", "-n", "2", "--devices-per-process", "4", "--")
+    launch = ("-m", "jdml", "launch", "-n", "2", "--devices-per-process", "4", "--")
     done = run(tmp_path, "--out", str(second), launch=launch)
     assert done.returncode == 0, done.stderr
     assert "resumed at step 3 of 6" in done.stdout

@@ -40,7 +40,7 @@ def test_two_processes_that_shard_the_weights_resume_a_run_in_nf4(tmp_path, monk
     shutil.copytree(first, second)
     shutil.rmtree(second / "checkpoints/6")
     options += ("--out", str(second), "--mesh.fsdp", "2", "--save-dtype", "bfloat16")
-    launch = ("-m", "jdml.launch", "-n", "2", "--devices-per-process", "1", "--")
+    launch = ("-m", "jdml", "launch", "-n", "2", "--devices-per-process", "1", "--")
     done = run(tmp_path, *options, launch=launch)
     assert done.returncode == 0, done.stderr
     assert "resumed at step 3 of 6" in done.stdout

@@ -10,7 +10,6 @@ import json
 import signal
 import sys
 import tempfile
-import warnings
 from pathlib import Path
 
 import jax
@@ -18,13 +17,11 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 from flax import nnx
-
-with warnings.catch_warnings(action="ignore"):  # the path that the old release has too
-    from jdml.train.settings import HookResult
 from rich.console import Console
 
 import jdml
 from jdml.aggregate import consensus_admm
+from jdml.train.running.settings import HookResult
 
 STOPPED_AT, NUM_STEPS = 3, 6
 # With AVX-512, NumPy rounds a power in float32 differently, and the cosine shows that.

@@ -122,7 +122,7 @@ def two_processes(tmp_path, mode):
     script = tmp_path / "script.py"
     script.write_text(SCRIPT)
     return subprocess.run(
-        f"{sys.executable} -m jdml.launch -n 2 --devices-per-process 2 -- {script} {mode}".split(),
+        f"{sys.executable} -m jdml launch -n 2 --devices-per-process 2 -- {script} {mode}".split(),
         cwd=ROOT,
         capture_output=True,
         text=True,

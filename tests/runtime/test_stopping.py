@@ -58,7 +58,7 @@ def started(tmp_path, text, *arguments):
     script = tmp_path / "script.py"
     script.write_text(text)
     return subprocess.Popen(
-        [sys.executable, "-m", "jdml.launch", "-n", "2", "--", str(script), *arguments],
+        [sys.executable, "-m", "jdml", "launch", "-n", "2", "--", str(script), *arguments],
         cwd=ROOT,
         stdout=subprocess.PIPE,
         stderr=subprocess.DEVNULL,
@@ -91,7 +91,7 @@ def test_if_one_process_is_told_all_save_the_same_step(tmp_path):
 def test_every_loop_of_a_job_stops(tmp_path, jax_use):
     program = [*RENUMBERED, Path(__file__).with_name("stops_program.py"), tmp_path, jax_use]
     done = subprocess.run(
-        [sys.executable, "-m", "jdml.launch", "-n", "2", "--", *program],
+        [sys.executable, "-m", "jdml", "launch", "-n", "2", "--", *program],
         cwd=ROOT,
         env=child_environment(),
         capture_output=True,
@@ -152,7 +152,7 @@ def test_a_job_that_lost_a_process_goes_on_without_it(tmp_path):
     script.write_text(RESUME.replace("4, mesh.size)", "8 // mesh.size, mesh.size)"))
     done = subprocess.run(
         [
-            *(sys.executable, "-m", "jdml.launch", "-n", "2", "--restarts", "1"),
+            *(sys.executable, "-m", "jdml", "launch", "-n", "2", "--restarts", "1"),
             *("--min-processes", "1", "--", str(script), str(tmp_path / "run")),
         ],
         cwd=ROOT,
@@ -187,7 +187,7 @@ time.sleep(600)
     script = tmp_path / "script.py"
     script.write_text(text)
     done = subprocess.run(
-        [sys.executable, "-m", "jdml.launch", "-n", "2", "--", str(script)],
+        [sys.executable, "-m", "jdml", "launch", "-n", "2", "--", str(script)],
         cwd=ROOT,
         env=os.environ | {"JDML_STALL_SECONDS": "3"},
         capture_output=True,

@@ -84,7 +84,17 @@ train("stopped", local, 10**6, before=interrupt)
 def out(tmp_path_factory):
     folder = tmp_path_factory.mktemp("runs")
     (folder / "program.py").write_text(PROGRAM)
-    command = [sys.executable, "-m", "jdml.launch", "-n", "2", "--", folder / "program.py", folder]
+    command = [
+        sys.executable,
+        "-m",
+        "jdml",
+        "launch",
+        "-n",
+        "2",
+        "--",
+        folder / "program.py",
+        folder,
+    ]
     root = Path(__file__).parents[2]
     done = subprocess.run(
         command, cwd=root, env=child_environment(), capture_output=True, text=True, timeout=900

@@ -1,6 +1,5 @@
 """Gradient compression: codecs that encode floats as packed bytes, and decode them."""
 
-from jdml._deprecation.names import serve_deprecated
 from jdml.communicate.codecs.base import Codec, Encoded, Payload, Reducer
 from jdml.communicate.codecs.block_int import BlockInt, int2, int4, int8
 from jdml.communicate.codecs.e3m0 import E3M0, E3M0Row, e3m0, e3m0_row
@@ -53,5 +52,3 @@ __all__ = [
     "TopK",
     "identity",
 ]
-
-serve_deprecated(__name__)

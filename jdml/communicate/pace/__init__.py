@@ -28,7 +28,6 @@ Some rules::
 #   in real time, failures.py handles failures, and run_state.py collects checkpoints' states.
 # ../arrivals.py has models of computing times, which synchronous methods also use.
 
-from jdml._deprecation.names import serve_deprecated
 from jdml.communicate.arrivals import Arrivals, by_worker, constant, heavy_tailed, log_normal
 from jdml.communicate.pace.errors import Closed, Evicted, PaceError, StaleTimeout
 from jdml.communicate.pace.failures import OnFailure
@@ -153,16 +152,4 @@ __all__ = [
     "StatefulTask",
     "Task",
     "Worker",
-    # Not in the reference: deprecated
-    "Connection",
-    "RememberingTask",
-    "Towards",
-    "dc_asgd_adaptive",
-    "elastic_centre",
-    "masked",
-    "optimise",
-    "pausing",
-    "recorded",
 ]
-
-serve_deprecated(__name__)

@@ -1,6 +1,5 @@
 """Communication graphs and mixing matrices for decentralized training."""
 
-from jdml._deprecation.names import serve_deprecated
 from jdml.communicate.topology.graph import Graph
 from jdml.communicate.topology.graphs import (
     complete,
@@ -33,8 +32,4 @@ __all__ = [
     # Not in the reference: types of arguments and results, errors, and what pages mention
     "neighbour_sum",
     "Permutation",
-    # Not in the reference: deprecated
-    "random_regular",
 ]
-
-serve_deprecated(__name__)

@@ -20,7 +20,6 @@ from typing import Any, NamedTuple
 
 from jax.extend.core import JaxprEqn, Var
 
-from jdml._deprecation.names import serve_deprecated
 from jdml.tracing.dataflow import filter_variables, find_dependents
 from jdml.tracing.primitives import (
     CONTROL_FLOW,
@@ -255,6 +254,3 @@ def find_largest_remat(by_equation: Iterable[Sequence[Residual]]) -> list[Residu
     """
     groups = ([x for x in residuals if x.is_recomputed] for residuals in by_equation)
     return max(groups, key=lambda xs: sum(x.copies * num_bytes(x.variable) for x in xs), default=[])
-
-
-serve_deprecated(__name__)

@@ -71,10 +71,6 @@ class Layout:
         """Number of runs of consecutive layers on each stage; above 1 if interleaved."""
         return parse_schedule(self.schedule).chunks
 
-    # Released programs use these names.
-    samples = num_batch_shards
-    chunks = segments_per_stage
-
     def has_sizes(self, sizes: Mapping[str, int]) -> bool:
         return all(getattr(self, axis) == size for axis, size in sizes.items())
 

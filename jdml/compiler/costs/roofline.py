@@ -96,8 +96,6 @@ class Prediction:
         """The time of the kernels, or of the exchanges that overlap with them if that is longer."""
         return max(self.kernel_seconds, self.hidden_seconds)
 
-    beside_seconds = overlapped_seconds  # Released programs use this name.
-
     @property
     def kernel_seconds(self) -> float:
         """The time of all kernels."""

@@ -10,7 +10,6 @@ ring attention, all-to-all attention (Ulysses), and gathered keys.
 # and in cudnn and fused for GPUs. The replacements for JAX and Flax are in drop_in, which builds on
 # the modules whole, derivatives, choice, implementations, masked_kernels, bias, strips and visible.
 
-from jdml._deprecation.names import serve_deprecated
 from jdml.models.attention.context_parallel import attention_on_shards, divided_attention
 from jdml.models.attention.drop_in import dot_product_attention, flax_attention
 from jdml.models.attention.order import unzigzag, zigzag
@@ -22,13 +21,4 @@ __all__ = [
     "attention_on_shards",
     "zigzag",
     "unzigzag",
-    # Not in the reference: deprecated
-    "KEPT",
-    "attention_axis_size",
-    "check_segments",
-    "places_in_segments",
-    "plain_attention",
-    "positions",
 ]
-
-serve_deprecated(__name__)

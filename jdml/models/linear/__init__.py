@@ -1,6 +1,5 @@
 """Linear models: losses, penalties, data matrices, and the optimization problem."""
 
-from jdml._deprecation.names import serve_deprecated
 from jdml.models.linear.losses import hinge, logistic, multinomial, squared
 from jdml.models.linear.penalties import elastic_net, l1, l1_ball, l2
 from jdml.models.linear.problem import LinearProblem, Weights
@@ -27,14 +26,4 @@ __all__ = [
     "Dense",
     "Sparse",
     "as_rows",
-    # Not in the reference: deprecated
-    "box",
-    "non_negative",
-    "none",
-    "poisson",
-    "simplex",
-    "smoothed_hinge",
-    "squared_hinge",
 ]
-
-serve_deprecated(__name__)

@@ -1,6 +1,5 @@
 """Pipeline parallelism: the layers of a network are split across the stages of a mesh axis."""
 
-from jdml._deprecation.names import serve_deprecated
 from jdml.compiler.pipeline.blocks import LayerKind
 from jdml.compiler.pipeline.pipeline import Pipeline, pipeline
 from jdml.compiler.pipeline.schedule import Schedule, gpipe, interleaved, one_f_one_b, zero_bubble
@@ -22,9 +21,4 @@ __all__ = [
     # Not in the reference: types of arguments and results, errors, and what pages mention
     "Schedule",
     "Timeline",
-    # Not in the reference: deprecated
-    "Block",
 ]
-
-serve_deprecated(__name__)
-serve_deprecated("jdml.compiler.pipeline")

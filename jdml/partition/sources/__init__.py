@@ -2,7 +2,6 @@
 
 # base.py defines the interface of a source. stream.py reads files larger than memory.
 
-from jdml._deprecation.names import serve_deprecated
 from jdml.partition.sources.base import PlacedBatches, Source
 from jdml.partition.sources.libsvm import Examples, read_libsvm
 from jdml.partition.sources.minibatches import StreamBatches, padded_rows
@@ -43,11 +42,4 @@ __all__ = [
     "Chunk",
     "NpyStream",
     "Stream",
-    # Not in the reference: deprecated
-    "gaussian_linear",
-    "map_npy",
-    "read_tokens",
-    "scan_libsvm",
 ]
-
-serve_deprecated(__name__)

@@ -14,7 +14,6 @@ import jax
 from flax import nnx
 from jax.sharding import AbstractMesh, AxisType, Mesh
 
-from jdml._deprecation.names import serve_deprecated
 from jdml.compiler.costs.layout import Layout, get_pipeline_codecs, parse_schedule
 from jdml.compiler.pipeline.pipeline import Pipeline, pipeline
 from jdml.compiler.stages.layer_assignment import LayerAssignment, assign_layers
@@ -161,6 +160,3 @@ def _compute_weight_shards(
         gathered_over = tuple(axis for axis in fsdp_dim_axes if axis in axes)
         shards.append(WeightShard(path, size // num_shards, axes, is_in_layers, gathered_over))
     return tuple(shards)
-
-
-serve_deprecated(__name__)

@@ -8,7 +8,6 @@ import math
 from dataclasses import dataclass
 from functools import cached_property
 
-from jdml._deprecation.names import serve_deprecated
 from jdml.compiler.costs.algorithm import Algorithm
 from jdml.compiler.costs.chips.hardware import CHIPS, JAX_MEMORY_FRACTION
 from jdml.compiler.costs.chips.topology import Topology
@@ -155,6 +154,3 @@ class ChipStep:
     def head_gradient_itemsize(self) -> int:
         """Bytes of an element in the results of the head's backward matmuls."""
         return self.itemsize if self.topology.is_gpu and self.num_head_chunks is None else 4
-
-
-serve_deprecated(__name__)

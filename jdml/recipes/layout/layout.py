@@ -24,7 +24,6 @@ from jdml.compiler.costs.chips.device_memory import MemoryBudget, get_memory_bud
 from jdml.compiler.costs.chips.hardware import find_chip
 from jdml.compiler.costs.chips.topology import describe_bandwidth
 from jdml.compiler.gradient_passes.frozen import FrozenSelector
-from jdml.compiler.stages.staged_loss import StagedLoss
 from jdml.models import Transformer, TransformerConfig
 from jdml.models.transformer.config import Remat
 from jdml.plan.decoder.sharding import has_equal_stages, make_decoder_rules
@@ -37,16 +36,15 @@ from jdml.recipes.layout.sizes import (
     with_micro_batches,
     with_pipeline,
 )
-from jdml.recipes.layout.training import DecoderProgram, Training, program_of
+from jdml.recipes.layout.training import DecoderProgram, program_of
 from jdml.recipes.parse.unset import as_given
 from jdml.runtime.wording import format_bytes
-from jdml.sharding import Rules, make_mesh, overlap_options
+from jdml.sharding import Rules, make_mesh
 from jdml.sharding.mesh import get_batch_axes
 from jdml.sharding.platforms import first_device, platform
 from jdml.sharding.user_mesh.explicit import get_array_spec
-from jdml.train import Privacy, make_evaluate
+from jdml.train import Privacy
 from jdml.train.loss_scale import with_loss_scale
-from jdml.train.step.assembly import assemble_step
 from jdml.trainer import Trainer
 
 
@@ -230,7 +228,18 @@ class DeviceLayout:
 
     def trainer_options(self, program: DecoderProgram) -> dict[str, Any]:
         """The keywords with which ``jdml.Trainer`` runs a program on this layout."""
-        return self._step_options(program) | {
+        rules = self.step_rules
+        if self.options.fsdp_codec != "none":
+            rules = compress_fsdp(rules, getattr(codecs, self.options.fsdp_codec)())
+        return {
+            "rules": rules,
+            "zero": self.options.zero,
+            "accumulate": self.options.accumulate * self.padding,
+            # Micro-batches are weighted by token count. Each draws random numbers and routes to
+            # experts independently.
+            "loss_per_part": True,
+            "frozen": program.frozen,
+            "privacy": self.privacy,
             "mesh": self.mesh,
             "specs": jax.tree.map(get_array_spec, program.params),
             # The decoder's config controls fusion and remat, and fit_to_memory checks the memory.
@@ -252,56 +261,6 @@ class DeviceLayout:
             tx = with_loss_scale(tx, self.workers)
         options = self.trainer_options(program) | options
         return Trainer(program.params, program.loss_fn, tx, self.shapes_of(batch), **options)
-
-    def _step_options(self, program: DecoderProgram) -> dict[str, Any]:
-        rules = self.step_rules
-        if self.options.fsdp_codec != "none":
-            rules = compress_fsdp(rules, getattr(codecs, self.options.fsdp_codec)())
-        return {
-            "rules": rules,
-            "zero": self.options.zero,
-            "accumulate": self.options.accumulate * self.padding,
-            # Micro-batches are weighted by token count. Each draws random numbers and routes to
-            # experts independently.
-            "loss_per_part": True,
-            "frozen": program.frozen,
-            "privacy": self.privacy,
-        }
-
-    def training(
-        self,
-        model: Transformer,
-        tx: optax.GradientTransformation,
-        *,
-        frozen: FrozenSelector | None = None,
-        skip_not_finite: bool = False,
-        local_steps: bool = False,
-    ) -> Training:
-        """The step and the evaluation of :meth:`program`, for a loop without the Trainer.
-
-        A model that computes in float16 gets a dynamic loss scale, unless ``tx`` has one. The
-        workers agree on it in every step, so ``local_steps`` then has no effect.
-
-        Args:
-          model: With ``changes``, and placed by ``rules``; or its shapes with shardings.
-          tx, frozen, skip_not_finite, local_steps: As for :func:`jdml.train.make_step`.
-        """
-        program = self.program(model, frozen)
-        if model.config.dtype == "float16":
-            tx, local_steps = with_loss_scale(tx, self.workers), False
-        step_fns = assemble_step(
-            program.loss_fn,
-            tx,
-            self.mesh,
-            has_workers=True,
-            mapping=StagedLoss.mapping if self.sizes.stage > 1 else None,
-            skip_not_finite=skip_not_finite,
-            local_steps=local_steps,
-            compiler_options=overlap_options(self.mesh),
-            **self._step_options(program),
-        )
-        evaluate = make_evaluate(program.loss_fn, self.mesh, self.step_rules)
-        return Training(step_fns, program.params, evaluate, program.graphdef, program.stages)
 
 
 def choose_layout(

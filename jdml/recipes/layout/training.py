@@ -30,8 +30,6 @@ from jdml.models.attention import unzigzag, zigzag
 from jdml.partition.pipeline import Pipeline
 from jdml.plan.decoder.sharding import decoder_pipeline, has_equal_stages
 from jdml.sharding.constrain import manual_axes, remove_spec_axes
-from jdml.train import Step
-from jdml.train.evaluate import Evaluator
 
 
 class UnequalStages:
@@ -155,29 +153,6 @@ class DecoderProgram:
 
         With unequal stages the frozen parameters move into the model, so no step can follow.
         """
-        return nnx.merge(self.graphdef, self.stages.for_model(params) if self.stages else params)
-
-
-@dataclasses.dataclass(frozen=True)
-class Training:
-    """The result of ``DeviceLayout.training``.
-
-    Attributes:
-      step_fns: The result of ``make_step``.
-      params: The model's parameters, for ``step_fns.init``.
-      evaluate: ``(params, batches) -> {"val_loss": …}``, for all parameters without a worker dim.
-      graphdef: The model without its parameters.
-      stages: Converts frozen parameters, if the stages of a pipeline are unequal.
-    """
-
-    step_fns: Step
-    params: PyTree
-    evaluate: Evaluator
-    graphdef: nnx.GraphDef[Transformer]
-    stages: UnequalStages | None = None
-
-    def model_of(self, params: PyTree) -> Transformer:
-        """See :meth:`DecoderProgram.model_of`."""
         return nnx.merge(self.graphdef, self.stages.for_model(params) if self.stages else params)
 
 

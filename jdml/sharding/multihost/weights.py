@@ -62,7 +62,7 @@ def sync_across_hosts(
         raise ValueError(
             f"{caller}: {abridged(unclear, 3)} differs between the processes, and could be either "
             "examples or weights. Name the dim of examples in sample_dims=; make weights equal, "
-            "with one seed or jdml.sharding.broadcast_from_first."
+            "with one seed or multihost_utils.broadcast_one_to_all."
         )
     if differing_local:
         with jax.set_mesh(None):
@@ -119,7 +119,7 @@ def check_same_on_hosts(caller: str, tree: PyTree, mesh: Mesh) -> None:
     if table and not vote(table, what)() and (lines := differences(table, what)):
         raise ValueError(
             f"{caller}: the processes pass different arrays ({abridged(lines, 2, ' | ')}). For "
-            "weights, use one seed or broadcast_from_first; to join each process's own examples, "
+            "weights, use one seed or broadcast_one_to_all; to join each process's own examples, "
             "use global_batch."
         )
 

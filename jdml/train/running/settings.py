@@ -13,7 +13,6 @@ import jax
 from rich.console import Console
 
 from jdml._checks import check_choice, check_int
-from jdml._deprecation.names import serve_deprecated
 from jdml._typing import PyTree
 from jdml.runtime.console import default_console, print_message
 from jdml.train.monitor.metrics_log import Row
@@ -253,6 +252,3 @@ def group_options(caller: str, options: RunKeywords) -> dict[str, Any]:
         "monitoring": group(MonitorSettings),
     }
     return groups | rest
-
-
-serve_deprecated(__name__)

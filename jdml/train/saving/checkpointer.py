@@ -28,7 +28,6 @@ from jax.sharding import Mesh
 
 from jdml import __version__
 from jdml._checks import abridged, check_choice, check_int, quoted
-from jdml._deprecation.names import serve_deprecated
 from jdml._internals.processes import call_before_threads_end
 from jdml._typing import PyTree
 from jdml.runtime.hosts import join_launched_job
@@ -855,6 +854,3 @@ def _warn(message: str) -> None:
 
 def _warn_of_change(message: str) -> None:
     warn_once_per_job(f"restore: {message}.", CheckpointWarning)
-
-
-serve_deprecated(__name__)

@@ -21,7 +21,6 @@ import jax.numpy as jnp
 import numpy as np
 from jax.sharding import Mesh, NamedSharding
 
-from jdml._deprecation.names import serve_deprecated
 from jdml._internals.tracing import is_outside_of_traces
 from jdml._typing import PyTree
 from jdml.aggregate.admm_monitor import WATCHED_METRICS, DivergenceMonitor, make_monitor
@@ -218,10 +217,6 @@ class TrainStep:
     def sample_dims(self) -> PyTree:
         """The dim of the samples in the leaves of one step's batch; see :func:`make_step`."""
         return self._config.sample_dims
-
-    def ask_for_micro_batches(self, count_for: Callable[[PyTree], int]) -> None:
-        """Deprecated: lets a function choose ``accumulate`` for each new shape of a batch."""
-        self._program.count_for = count_for
 
     def place(self, batch: PyTree) -> PyTree:
         """Returns the global batch, given this process's batch. Every process must call it."""
@@ -621,6 +616,3 @@ def make_gradient_reporting_step(
     program = kind(step._config)
     reporting = TrainStep(program, 1, step.compiler_options.passed)
     return Init(program, reporting), reporting
-
-
-serve_deprecated(__name__)

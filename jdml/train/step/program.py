@@ -67,8 +67,6 @@ class StepProgram:
 
     def __init__(self, config: StepConfig) -> None:
         self.config = config
-        # Maps a batch to its number of micro-batches; ``ask_for_micro_batches`` replaces it.
-        self.count_for: Callable[[PyTree], int] = lambda _: config.accumulate
         self._loss: WorkerLoss | None = None
         self._warns_of_uneven_batch = config.warns_of_uneven_batch
 
@@ -414,8 +412,6 @@ class StepProgram:
         up to a divisor of the per-device batch size, and capped at that size.
         """
         config = self.config
-        if (requested := self.count_for(batch)) != config.accumulate:
-            return requested
         if config.accumulate == 1 or config.is_pipeline or not config.wants_whole_batch:
             return config.accumulate
         batch_size = batch_size_gcd(batch, config.sample_dims)

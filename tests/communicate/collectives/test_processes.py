@@ -14,7 +14,7 @@ ROOT = Path(__file__).parents[3]
 def test_every_topology_and_collective_among_four_processes():
     worker = "tests.communicate.collectives.worker"
     done = subprocess.run(
-        [sys.executable, "-m", "jdml.launch", "-n", "4", "--", "-m", worker],
+        [sys.executable, "-m", "jdml", "launch", "-n", "4", "--", "-m", worker],
         cwd=ROOT,
         env=os.environ | {"JAX_PLATFORMS": "cpu"},
         capture_output=True,

@@ -1,6 +1,6 @@
 """One of four processes that compares every topology and collective over Gloo with NumPy.
 
-``test_processes.py`` runs it with ``jdml.launch``.
+``test_processes.py`` runs it with ``jdml launch``.
 """
 
 import jax

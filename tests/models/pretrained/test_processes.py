@@ -72,7 +72,7 @@ def test_each_reads_and_holds_its_part_and_a_tensor(tmp_path):
     script = tmp_path / "script.py"
     script.write_text(textwrap.dedent(PROGRAM))
     done = subprocess.run(
-        [sys.executable, "-m", "jdml.launch", "-n", "2", "--", str(script), str(tmp_path)],
+        [sys.executable, "-m", "jdml", "launch", "-n", "2", "--", str(script), str(tmp_path)],
         cwd=ROOT,
         env={**os.environ, "PYTHONPATH": str(ROOT)},
         capture_output=True,

@@ -291,7 +291,7 @@ print("found", sample.rows[sample.present].tolist(), state.params.addressable_da
 @pytest.mark.slow
 def test_all_processes_have_the_same_sample_and_noise(tmp_path):
     (script := tmp_path / "script.py").write_text(TWO_PROCESSES)
-    command = f"{sys.executable} -m jdml.launch -n 2 --devices-per-process 1 -- {script}".split()
+    command = f"{sys.executable} -m jdml launch -n 2 --devices-per-process 1 -- {script}".split()
     done = subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
     first, second = (x.partition("found")[2] for x in done.stdout.splitlines() if "found" in x)

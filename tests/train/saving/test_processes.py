@@ -235,7 +235,7 @@ def test_a_folder_that_is_not_shared_is_named_by_every_process(tmp_path):
     script = tmp_path / "script.py"
     script.write_text(NOT_SHARED)
     done = subprocess.run(
-        [sys.executable, "-m", "jdml.launch", "-n", "2", "--", str(script), str(tmp_path)],
+        [sys.executable, "-m", "jdml", "launch", "-n", "2", "--", str(script), str(tmp_path)],
         cwd=ROOT,
         env={**os.environ, "PYTHONPATH": str(ROOT)},
         capture_output=True,

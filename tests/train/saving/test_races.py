@@ -86,7 +86,7 @@ def test_a_step_that_is_replaced_during_a_read_is_not_damaged(
 @pytest.mark.slow
 def test_two_checkpointers_do_not_meet_in_each_others_barriers(tmp_path):
     (program := tmp_path / "program.py").write_text(TWO_CHECKPOINTERS)
-    command = [sys.executable, "-m", "jdml.launch", "-n", "2", "--", program, tmp_path]
+    command = [sys.executable, "-m", "jdml", "launch", "-n", "2", "--", program, tmp_path]
     done = subprocess.run(
         command, env=child_environment(), capture_output=True, text=True, timeout=300
     )

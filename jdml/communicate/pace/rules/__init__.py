@@ -60,7 +60,4 @@ __all__ = [
     "partial_barrier",
     "stale_synchronous",
     "synchronous",
-    # Deprecated
-    "elastic_centre",
-    "optimise",
 ]

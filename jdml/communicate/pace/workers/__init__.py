@@ -27,7 +27,4 @@ __all__ = [
     "StatefulTask",
     "Task",
     "Worker",
-    # Deprecated
-    "RememberingTask",
-    "Towards",
 ]

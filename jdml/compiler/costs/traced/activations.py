@@ -20,7 +20,6 @@ from collections.abc import Hashable, Iterable
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from jdml._deprecation.names import serve_deprecated
 from jdml.compiler.analysis.graph import DataflowGraph, GraphArray
 from jdml.compiler.analysis.residuals import Residual, num_bytes
 from jdml.compiler.costs.layout import Layout
@@ -295,6 +294,3 @@ class ActivationMemory:
         is_gathered = not is_stacked and array in self.blocks.matmul_inputs
         is_sharded = not is_gathered and self.is_sequence_parallel(array)
         return self.shard_bytes(array) / (self.layout.model if is_sharded else 1)
-
-
-serve_deprecated(__name__)

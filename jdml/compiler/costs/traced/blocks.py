@@ -15,7 +15,6 @@ from typing import Any, NamedTuple
 
 from jax.extend.core import JaxprEqn, Var
 
-from jdml._deprecation.names import serve_deprecated
 from jdml.compiler.analysis.graph import DataflowGraph, MatmulOp
 from jdml.compiler.analysis.remat_blocks import split_weights_and_data
 from jdml.compiler.analysis.residuals import (
@@ -211,20 +210,6 @@ class RecomputableBlocks:
             for group, fraction_by_policy, _ in self.list_checkpoints(remat_fraction)
         )
 
-    # Deprecated members of jdml 0.8
-
-    @property
-    def with_dots(self) -> "RecomputableBlocks":
-        return self.with_policies(self.policy, "dots")
-
-    @property
-    def dots_of(self) -> dict[RematGroup, list[Residual]]:
-        return {group: kept["dots"] for group, kept in self.kept_by_group.items()}
-
-    def shares(self, fraction: float) -> Iterator[tuple[RematGroup, float, float]]:
-        for group, shares, _ in self.list_checkpoints(fraction):
-            yield group, shares.get("full", 0), shares.get("dots", 0)
-
 
 def _sum_flops(matmuls: Iterable[MatmulOp]) -> float:
     return sum(matmul.flops for matmul in matmuls)
@@ -272,6 +257,3 @@ def _group_residuals(
         if owner := next(filter(None, map(owners.get, call_paths)), None):
             by_group[owner].append(x)
     return by_group
-
-
-serve_deprecated(__name__)
