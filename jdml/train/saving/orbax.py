@@ -28,6 +28,7 @@ from jdml.runtime.warn import log_once_per_job
 
 _log = logging.getLogger(__name__)
 _S3 = re.compile(r"s3:/+")
+_AMAZON = re.compile(r"https://s3(\.[\w-]+)*\.amazonaws\.com")
 # The beginnings of the error messages from requests that Orbax abandons after a failure.
 ABANDONED = (
     "Event loop is closed",
@@ -204,11 +205,12 @@ def _to_s3_spec(spec: Any) -> Any:
         return {key: _to_s3_spec(value) for key, value in spec.items()}
     bucket, _, path = spec["path"].lstrip("/").partition("/")
     s3_spec: dict[str, Any] = {"driver": "s3", "bucket": bucket, "path": path}
-    endpoint = os.environ.get("AWS_ENDPOINT_URL_S3") or os.environ.get("AWS_ENDPOINT_URL")
-    if endpoint:  # from the same variables as Amazon's clients
-        s3_spec["endpoint"] = endpoint
-    configured = os.environ.get("AWS_REGION") or os.environ.get("AWS_DEFAULT_REGION")
-    if region := _get_bucket_region(bucket) or configured:
+    # Amazon's client has resolved the variables, the profile and fsspec's configuration.
+    client = file_system(f"s3://{bucket}")[0].s3.meta
+    if not _AMAZON.fullmatch(client.endpoint_url):  # there the bucket's region decides
+        s3_spec["endpoint"] = client.endpoint_url.rstrip("/")
+    region = _get_bucket_region(bucket) or os.environ.get("AWS_REGION") or client.region_name
+    if region and region != "aws-global":
         s3_spec["aws_region"] = region
     if "AWS_ACCESS_KEY_ID" in os.environ:  # otherwise it searches files first, with long logs
         s3_spec["aws_credentials"] = {"type": "environment"}
