@@ -41,7 +41,7 @@ ALLOWED: dict[str, set[str]] = {
     "compiler": _BASE | {"communicate", "aggregate", "models"},
     "train": _COMPILING,
     "estimators": {"models", "optimize", "runtime"},
-    "text": {"partition", "runtime"},
+    "text": {"migrations", "partition", "runtime"},
     "islands": _TRAINING | {"text"},
     "testing": _TRAINING,
     "plan": _TRAINING | {"models"},

@@ -112,7 +112,6 @@ class Documents(Iterator[Document]):
     """An iterator over the documents of a source; ``read_documents`` returns one.
 
     Attributes:
-      keeps_spaces: Whether spaces after the delimiters of a CSV file are always text, as in 0.4.
       trusts_names: Whether a word such as "test" in a text's path holds it out without a ``split``.
       summary: What has been skipped or not used so far.
     """
@@ -123,7 +122,6 @@ class Documents(Iterator[Document]):
     columns: Mapping[str, str] | None = None
     split: str | None = None
     subset: str | None = None
-    keeps_spaces: bool = False
     trusts_names: bool = False
 
     def __post_init__(self) -> None:
@@ -183,13 +181,7 @@ class Documents(Iterator[Document]):
             # The files by which ``datasets`` marks a folder of its ``save_to_disk``.
             if not ("dataset_dict.json" in names or {"state.json", "dataset_info.json"} <= names):
                 return FileSource(
-                    name,
-                    files,
-                    self.split,
-                    self.subset,
-                    self.summary,
-                    self.keeps_spaces,
-                    self.trusts_names,
+                    name, files, self.split, self.subset, self.summary, self.trusts_names
                 )
             rows = _from_disk(os.path.expanduser(name))
         elif isinstance(rows, Mapping) and self.split is None:
@@ -229,10 +221,8 @@ class FileSource:
         split: str | None,
         subset: str | None,
         summary: Summary,
-        keeps_spaces: bool,
         trusts_names: bool,
     ) -> None:
-        self._keeps_spaces = keeps_spaces
         splits = by_split(files, subset, summary)
         if not splits:
             others = f"; it has {', '.join(file.name for file in files[:3])}" if files else ""
@@ -273,7 +263,7 @@ class FileSource:
         """Yields ``(location for messages, row)``; a text file is one ``LongText``."""
         for file in self._files:
             name = printable(file.path)
-            if rows := TableFile(file.path, encoding, forms, self._keeps_spaces).rows():
+            if rows := TableFile(file.path, encoding, forms).rows():
                 for place, row in rows:
                     yield f"{name}, {place}", row
             else:

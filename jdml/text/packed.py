@@ -19,6 +19,7 @@ from typing import Any
 import jax
 import numpy as np
 
+from jdml.migrations.text import has_new_tokens, migrate_position
 from jdml.partition.samples import check_state
 from jdml.runtime.extras import import_optional
 from jdml.text.batches import Batch, BatchPlacement, Order
@@ -30,8 +31,8 @@ BINS = 32
 """Minimum number of rows that are filled at the same time; more rows mean less padding."""
 
 VERSION = 6
-"""The version of the iterator state; version 1 does not store it. Increase it when the same input
-gives different tokens, and mark such input with ``Summary.note_new_rule``.
+"""The version of the iterator state. Increase it when the same input gives different tokens, and
+mark such input with ``Summary.note_new_rule``; see ``jdml.migrations.text``.
 """
 
 TIGHT = "tight.1"
@@ -222,38 +223,18 @@ class PackedBatches(Iterator[Batch]):
             sequence length. The message names each difference, and the position stays unchanged.
         """
         names = " and ".join(part.name for part in self.parts)
-        version = state.get("version", 1)
+        parts = _retokenize_with_dates(self.parts, state.get("dates", ()))
+        state = migrate_position(state, parts)
+        version = state["version"]
         if version not in range(1, VERSION + 1):
             raise ValueError(f"the saved state of the data has version {version}; update jdml.")
         saved = {k: x for k, x in state.items() if k not in ("grain", "version", "dates")}
         # check_state reports any other packing as a difference.
         if is_tight := saved.get("packing") == TIGHT:
             del saved["packing"]
-        parts = _retokenize_with_dates(self.parts, state.get("dates", ()))
-        current: dict[str, Any] = {
-            **self._about,
-            "documents": self._fingerprints,
-            "step": self.step,
-        }
-        if version == 1:
-            current["documents"] = [part.in_memory().fingerprint() for part in parts]
-        elif parts != self.parts:
-            current["documents"] = [part.fingerprint() for part in parts]
-        # The state counts documents, so it stays valid if a newer jdml tokenizes them differently.
-        # A hash cannot distinguish that from different data. So a mismatch is accepted only if a
-        # reading rule that applies to these documents has changed since the save. Most rules
-        # changed after version 1.
-        hashes = saved.get("documents", ())
-        changed = [
-            x for x, a, b in zip(parts, hashes, current["documents"], strict=False) if a != b
-        ]
-        accepts_new_tokens = (
-            len(hashes) == len(parts)
-            and bool(changed)
-            and all(
-                x.summary and (version == 1 or x.summary.has_rule_after(version)) for x in changed
-            )
-        )
+        hashes = self._fingerprints if parts == self.parts else [x.fingerprint() for x in parts]
+        current = {**self._about, "documents": hashes, "step": self.step}
+        accepts_new_tokens = has_new_tokens(saved.get("documents", []), hashes, version, parts)
         if accepts_new_tokens:
             current |= {name: saved.get(name) for name in ("documents", "max_counted")}
         step = check_state(
@@ -265,21 +246,14 @@ class PackedBatches(Iterator[Batch]):
             ),
         )
         if accepts_new_tokens:
-            warnings.warn(
-                f"{names}: the tokens differ from those with which an earlier jdml began this run. "
-                "Either the files have changed, or this version reads them differently, for "
-                "example more of their fields and marks. The run resumes after the same number of "
-                "documents.",
-                DataWarning,
-                stacklevel=2,
-            )
+            warn_of_new_tokens(parts)
         if parts != self.parts or is_tight != self._is_tight:
             self._is_tight = is_tight
             self._use(parts)
-        # If the tokens still match, keep the saved version (except 1). They may have been prepared
-        # by that version, and a later resume must accept them being prepared again by newer rules.
         self.step = step
-        self._version = VERSION if accepts_new_tokens or version == 1 else version
+        # Tokens that still match may come from the shards of the saved version, and a later resume
+        # must accept that they are prepared again.
+        self._version = VERSION if accepts_new_tokens else version
         self._iterator.restore(state["grain"])
 
     def _use(self, parts: list[TokenizedDocuments]) -> None:
@@ -340,6 +314,18 @@ class _Source:
     def __getitem__(self, number: int) -> Entry:
         size = self._starts[number + 1] - self._starts[number] - 1
         return Entry(self._part, int(number), int(size), int(self._counted[number]))
+
+
+def warn_of_new_tokens(parts: Sequence[TokenizedDocuments]) -> None:
+    """Warns that a run resumes on other tokens than it began with."""
+    names = " and ".join(part.name for part in parts)
+    warnings.warn(
+        f"{names}: the tokens differ from those with which this run began. Either the files have "
+        "changed, or jdml now reads them differently, for example more of their fields and marks. "
+        "The run resumes after the same number of documents.",
+        DataWarning,
+        stacklevel=3,
+    )
 
 
 def _retokenize_with_dates(

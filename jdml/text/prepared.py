@@ -42,7 +42,6 @@ TOKENIZATION_VERSION = 5
 same input gives different tokens, or is batched into different jobs by ``tokenize``.
 """
 
-_VERSION_WITH_SPACES = 3  # the last that kept the space after each delimiter of a CSV file
 _REQUESTS = 16
 _SECONDS_BETWEEN_REPORTS = 10
 
@@ -128,7 +127,7 @@ def prepare_documents(
     progress: Callable[[str], object] | None = lambda line: print(line, file=sys.stderr),
     max_seq_len: int | None = None,
     scratch: Path | None = None,
-    preferred_rules: int = TOKENIZATION_VERSION,
+    stored_versions: Sequence[int] = (),
 ) -> PreparedDocuments:
     """Tokenizes documents into shards, unless they are there already.
 
@@ -147,8 +146,8 @@ def prepare_documents(
       progress: Is called with a line every ten seconds; by default it is printed.
       max_seq_len: The model's context length; errors do not suggest a longer window than this.
       scratch: Where to write instead, if ``folder`` does not have these shards.
-      preferred_rules: The ``TOKENIZATION_VERSION`` whose cached shards are used, if they exist.
-        Up to 3, missing shards are written by the rules of version 3, those of jdml 0.4.
+      stored_versions: Other values of ``TOKENIZATION_VERSION`` whose shards are used if ``folder``
+        has them, for a run that must keep its tokens.
 
     Raises:
       ValueError: as for ``read_documents`` and ``encode_documents``; or a shard is damaged.
@@ -160,21 +159,14 @@ def prepare_documents(
         )
     title, root = name or documents.name, as_path(os.path.expanduser(folder))
     _check_outside(root, documents.source)
-    keeps_spaces = documents.keeps_spaces or preferred_rules <= _VERSION_WITH_SPACES
-    version = _VERSION_WITH_SPACES if keeps_spaces else TOKENIZATION_VERSION
 
     def open_or_write(tokenizer: Any, dated: TemplateDate | None) -> PreparedDocuments:
-        reader = dataclasses.replace(documents, keeps_spaces=keeps_spaces)
+        reader = dataclasses.replace(documents)  # a copy, which starts at the beginning
         key = [tokenizing.JOB_SIZE, SHARD_TOKENS, reader.stamp(), reader.summary.to_json()]
         key += [tokenizer.fingerprint(), seq_len, long, vocab_size]
-        current_folder = (scratch or root) / _subfolder(version, key)
-        # Use the first complete cache: of the preferred version, of the version that would be
-        # written, or in the scratch folder.
-        candidates = (
-            root / _subfolder(min(preferred_rules, version), key),
-            root / current_folder.name,
-            current_folder,
-        )
+        current_folder = (scratch or root) / _subfolder(TOKENIZATION_VERSION, key)
+        candidates = [root / _subfolder(x, key) for x in (*stored_versions, TOKENIZATION_VERSION)]
+        candidates.append(current_folder)
         cache_folder = next((x for x in candidates if shards.read_record(x, shards.INDEX)), None)
         if cache_folder is None:
             windows = Windows(seq_len, long, vocab_size, max_seq_len)

@@ -36,7 +36,7 @@ class TableFile:
     """A file that may be a table.
 
     A CSV file whose header has a space after each delimiter is read without the spaces before its
-    fields, unless ``keeps_spaces`` is set. Spaces inside quotation marks always stay.
+    fields. Spaces inside quotation marks always stay.
 
     ``forms.num_known(cells)`` counts the cells that are recognized names of document columns.
     ``forms.summary`` collects notes for the user. Its ``note_new_rule(n)`` records that the file
@@ -46,7 +46,6 @@ class TableFile:
     path: str
     encoding: str | None
     forms: FormatDetector
-    keeps_spaces: bool = False
 
     def rows(self) -> Rows | None:
         """``("line 3", row)`` for each row; None for a file of plain text.
@@ -131,7 +130,7 @@ class TableFile:
             first_lines[0], delimiter = "", stated[1]
         header = self._find_header([self._cells(line, delimiter) for line in first_lines])
         delimiter = delimiter or max(_DELIMITERS, key=first_lines[header].count)
-        skips_spaces = self._skips_spaces(first_lines[header], delimiter)
+        skips_spaces = _is_spaced(first_lines[header], delimiter)
         if skips_spaces:
             what = "files with a space after each delimiter, read without spaces before fields"
             self.forms.summary.note(what, self.path, expected=True)
@@ -142,14 +141,11 @@ class TableFile:
         numbered = enumerate(self._lines(header), header + 1)
         return ((f"line {n}", _split_at_tabs(line, skips_spaces)) for n, line in numbered)
 
-    def _skips_spaces(self, header: str, delimiter: str) -> bool:
-        return not self.keeps_spaces and _is_spaced(header, delimiter)
-
     def _cells(self, line: str, delimiter: str | None = None) -> list[str]:
         """The cells of a line that may be a header, by default at its most frequent delimiter."""
         line = line.partition("\r")[0][: csv.field_size_limit()]
         delimiter = delimiter or max(_DELIMITERS, key=line.count)
-        skips = self._skips_spaces(line, delimiter)
+        skips = _is_spaced(line, delimiter)
         return next(csv.reader([line], delimiter=delimiter, skipinitialspace=skips))
 
     def _quoted(self, start: int, delimiter: str, skips_spaces: bool) -> Records:

@@ -255,10 +255,10 @@ def _marked(tokenizer: Any, content: Any, where: str, summary: Summary) -> list[
         summary.note(f"conversations in which the chat template leaves out {what}", where)
     if not all(getattr(x, "follows_prompts", True) for x in samples):  # not known for a TextEncoder
         summary.note(_UNPROMPTED, where)
-    if getattr(tokenizer, "chat_version", 1) > 1 and (
+    if not isinstance(tokenizer, _UnbatchedEncoder) and (
         samples[1:] or _THINKS.search(samples[0].text)
     ):
-        summary.note_new_rule(3)  # These tokens were different before packed.VERSION 3.
+        summary.note_new_rule(3)
     for _ in samples[1:]:
         summary.note(
             "further samples, for earlier answers that the template rewrites", expected=True

@@ -6,14 +6,13 @@ import shutil
 import pytest
 
 from jdml.recipes import pipeline
-from jdml.recipes.data.documents import TextRules
 from jdml.recipes.finetune import FinetuneOptions, finetune
 from jdml.recipes.layout.devices import start_devices
 from jdml.recipes.options import parse
 from jdml.recipes.pretrain import PretrainOptions, pretrain
 from jdml.train import read_metrics
 from tests.recipes.trained_runs import use_devices
-from tests.support.pretrained_folder import TEMPLATE, write_model
+from tests.support.pretrained_folder import write_model
 
 pytestmark = pytest.mark.slow
 
@@ -73,12 +72,7 @@ def test_a_fine_tuning_keeps_what_it_chose(tmp_path, monkeypatch, capsys):
         finetune(parse(FinetuneOptions, words.split()))
 
     common = "--model base --out run --samples 0 --codec none --targets q_proj,v_proj "
-    # The run began before answers were learned after this prompt, and keeps its tokens.
-    (tmp_path / "own.jinja").write_text(TEMPLATE + "{{ 'So: ' if add_generation_prompt }}")
-    common += "--template own.jinja "
-    with monkeypatch.context() as earlier:
-        earlier.setattr("jdml.recipes.resolve.run_metadata.TextRules", lambda: TextRules(chat=1))
-        tune(common + "--data rows.jsonl --steps 2 --batch 16 --lr 0.01")
+    tune(common + "--data rows.jsonl --steps 2 --batch 16 --lr 0.01")
     config = json.loads((out / "adapters/adapter_config.json").read_text())
     assert config["target_modules"] == ["self_attn.q_proj", "self_attn.v_proj"]
     assert "Nothing was held out" in capsys.readouterr().out

@@ -8,9 +8,10 @@ import pickle
 import numpy as np
 import pytest
 
-from jdml._behavior import CommandBehavior
+from jdml.migrations.text import migrate_chat_version
+from jdml.models import TransformerConfig
 from jdml.models.pretrained import Tokenizer, fragments
-from jdml.recipes.resolve.run_metadata import RunMetadata, text_rules_of
+from jdml.recipes.data import documents as recipe
 from jdml.runtime import decoding
 from jdml.text import (
     DataWarning,
@@ -296,24 +297,46 @@ def test_processes_give_the_same_shards_and_errors(data, monkeypatch):
         prepare(data, processes=1)
 
 
-def test_shards_of_earlier_rules_are_taken_only_on_request(data, monkeypatch):
-    with monkeypatch.context() as earlier:
-        earlier.setattr(prepared, "TOKENIZATION_VERSION", 2)
-        old = prepare(data).folder
-    assert prepare(data, preferred_rules=2).folder == old
-    assert prepare(data).folder != old
-    again = prepare(data, folder="other", preferred_rules=2)
-    assert again.folder.name == prepare(data, preferred_rules=3).folder.name
-
-
-def test_only_a_run_that_began_with_the_spaces_of_a_csv_file_keeps_them(tmp_path):
+@pytest.fixture
+def tokenize_for_run(tmp_path, monkeypatch):
+    """Tokenizes a CSV file with spaces as a command does for a run with this stored metadata."""
     (file := tmp_path / "a.csv").write_text("question, answer\nQ, a\n")
-    earlier, now = (
-        text_rules_of(RunMetadata({}, rules=x)).reading
-        for x in (3, CommandBehavior.latest().version)
-    )
-    new = prepare(file, preferred_rules=now)
-    with pytest.warns(DataWarning, match="kept as text"):
-        old = prepare(file, preferred_rules=earlier)
-    assert old.num_tokens - 1 == new.num_tokens == prepare(file).num_tokens
-    assert "without spaces" in str(new.summary)
+    monkeypatch.setattr(recipe, "load_tokenizer", lambda *_, **__: byte_tokenizer())
+    options = recipe.TextOptions(tmp_path / "run", data=(file,), seq_len=48)
+
+    def tokenize(metadata, **keywords):
+        rules = migrate_chat_version(metadata)["rules"]
+        shape = TransformerConfig(vocab_size=512, max_seq_len=48)
+        return recipe.tokenize_dataset(options, shape, print, rules=rules, **keywords).trained[0]
+
+    return tokenize
+
+
+@pytest.mark.parametrize(("rules", "version"), [(1, 2), (2, 3), (3, 3)])
+def test_only_a_private_run_keeps_its_old_shards(rules, version, tokenize_for_run, monkeypatch):
+    with monkeypatch.context() as earlier:
+        earlier.setattr(prepared, "TOKENIZATION_VERSION", version)
+        old = tokenize_for_run({"rules": 4}).folder
+    new = tokenize_for_run({"rules": rules}).folder
+    assert new != old
+    assert tokenize_for_run({"rules": rules}, is_private=True).folder == old
+    assert tokenize_for_run({"rules": 4}, is_private=True).folder == new
+
+
+@pytest.mark.parametrize(
+    ("metadata", "text", "resumes"),
+    [
+        ({"rules": 3, "chat_version": 2}, "question, answer\nQ, a\n", True),
+        ({"rules": 3, "chat_version": 2}, "question,answer\nQ,a\n", False),
+        ({"rules": 1, "chat_version": 1}, "question,answer\nQ,a\n", True),
+        ({"rules": 4}, "question, answer\nQ, a\n", False),
+    ],
+)
+def test_a_run_that_a_later_release_continued_with_its_old_tokens_resumes(
+    metadata, text, resumes, tokenize_for_run, tmp_path
+):
+    (tmp_path / "a.csv").write_text(text)
+    batches = PackedBatches(tokenize_for_run(metadata), 2, 48)
+    refused = pytest.raises(ValueError, match="documents: saved")
+    with pytest.warns(DataWarning, match="tokens differ") if resumes else refused:
+        batches.restore(batches.state() | {"documents": ["of other tokens"]})

@@ -15,7 +15,6 @@ import re
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from jdml._behavior import ChatBehavior
 from jdml.models.pretrained import chat_template
 from jdml.models.pretrained.answers import (
     Render,
@@ -210,8 +209,7 @@ class Chat:
         if tokenizer.date is not None and tokenizer.writes_date:
             template = chat_template.on_date(template, tokenizer.date)
         variables = {**tokenizer.tokens, **self._variables, "add_generation_prompt": answer_follows}
-        behavior = ChatBehavior(tokenizer.chat_version)
-        if behavior.reasoning_parts and _takes_reasoning_in_parts(template):
+        if _takes_reasoning_in_parts(template):
             messages = [_with_thinking_part(message) for message in messages]
         tags = tags and _TAG.search(template) is not None
         return chat_template.render(template, messages, variables, tags=tags)
@@ -272,8 +270,7 @@ class Chat:
     def _split_by_prompts(self, messages: Sequence[Message], whole: Rendered) -> Iterable[Sample]:
         # Rendering every prompt takes most of the time, and most conversations do not need it.
         is_plain = not self._variables and all(x.keys() <= _PLAIN_FIELDS for x in messages)
-        behavior = ChatBehavior(self._tokenizer.chat_version)
-        if not behavior.answers_follow_prompts or (is_plain and self._keeps_prompts):
+        if is_plain and self._keeps_prompts:
             return [Sample(messages, whole.text)]
         return prompted_samples(self.text, messages, whole.text)
 

@@ -21,7 +21,6 @@ import numpy as np
 import numpy.typing as npt
 from etils import epath
 
-from jdml._behavior import ChatBehavior
 from jdml.models.pretrained import tokenizer_files
 from jdml.models.pretrained.chat_template import Message, Span, TemplateError
 from jdml.models.pretrained.companions import ids_of
@@ -32,9 +31,7 @@ from jdml.weight_files.hub import local_path
 
 Ids = npt.NDArray[np.int32]
 
-CHAT_VERSION = ChatBehavior.latest().version
-"""The latest behavior version for tokenizing conversations; see ``Tokenizer.chat_version``."""
-
+_FINGERPRINT_VERSION = 2  # another value makes every run prepare its text again
 _AT_ONCE = 1 << 18  # characters per batch; the tokenizer needs hundreds of bytes per token
 
 
@@ -61,8 +58,6 @@ class Tokenizer:
       tool_template: the template for conversations with tools, if the model has a separate one.
       date: the day that a template writes as today; None reads the clock.
       generation: the fields of the model's ``generation_config.json``.
-      chat_version: the behavior version. Version 1 reproduces the tokens of older runs: an answer
-        stays in the text of the whole conversation, even if its prompt differs at inference.
     """
 
     model: Any
@@ -72,7 +67,6 @@ class Tokenizer:
     tool_template: str | None = None
     date: datetime.date | None = None
     generation: dict[str, Any] = dataclasses.field(default_factory=dict)
-    chat_version: int = CHAT_VERSION
 
     @property
     def vocab_size(self) -> int:
@@ -129,9 +123,7 @@ class Tokenizer:
         """Hash of everything that determines the ids of a document, as 16 hex digits."""
         date = str(self.date) if self.writes_date else None
         parts = [self.model.to_str(), self.template, self.tool_template, self.tokens, self.stop]
-        behavior = ChatBehavior(self.chat_version)
-        version = [behavior.version] if behavior.version_in_fingerprint else []
-        text = json.dumps([*parts, date, *version], sort_keys=True)
+        text = json.dumps([*parts, date, _FINGERPRINT_VERSION], sort_keys=True)
         return hashlib.blake2b(text.encode(), digest_size=8).hexdigest()
 
     def encode(self, text: str) -> Ids:
@@ -303,8 +295,7 @@ class Tokenizer:
         ids, mask = encoding.ids, _in_spans(encoding, part, spans)
         # At inference the newline that ends a prompt is tokenized without the answer. Here it may
         # share a token with a newline of the answer, as in the empty thinking block of Qwen3.5.
-        splits_at_answers = ChatBehavior(self.chat_version).answers_follow_prompts
-        starts = [start - part.start for start, _ in spans] if splits_at_answers else []
+        starts = [start - part.start for start, _ in spans]
         # Split each such token in two. Going backward keeps the earlier token indices valid.
         for boundary in reversed(starts):
             if boundary < 1 or part.text[boundary - 1 : boundary] != "\n":

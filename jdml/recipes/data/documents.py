@@ -16,8 +16,9 @@ from typing import Annotated, Any, Literal, NamedTuple
 import jax
 import numpy as np
 
+from jdml.migrations.text import began_with_other_tokens, list_shard_versions
 from jdml.models import TransformerConfig, load_tokenizer
-from jdml.models.pretrained.tokenizer import CHAT_VERSION, Tokenizer
+from jdml.models.pretrained.tokenizer import Tokenizer
 from jdml.recipes.data.docstrings import docstring_conversations
 from jdml.recipes.options import Count, Folder, NameOrPath, Options, Positive, Within
 from jdml.recipes.parse.unset import auto_default, fixed_default, is_unset
@@ -37,8 +38,7 @@ from jdml.text import (
     read_documents,
 )
 from jdml.text.folders import usual_name
-from jdml.text.packed import BINS
-from jdml.text.prepared import TOKENIZATION_VERSION
+from jdml.text.packed import BINS, VERSION
 from jdml.text.tokenizing import CONVERSATIONS, PAIRS
 
 HOLDOUT = 0.05
@@ -122,17 +122,6 @@ class TextOptions(HoldoutOptions):
                 "such as prompt=problem completion=solution."
             )
         return names
-
-
-class TextRules(NamedTuple):
-    """The versions of chat templating and of file parsing. A resumed run may need older ones.
-
-    A resumed run has also decided which files it holds out, so their names need no confirmation.
-    """
-
-    chat: int = CHAT_VERSION
-    reading: int = TOKENIZATION_VERSION
-    is_resumed: bool = False
 
 
 class TokenizedDataset(NamedTuple):
@@ -284,7 +273,8 @@ def tokenize_dataset(
     log: Callable[[str], object],
     *,
     max_length: int | None = None,
-    rules: TextRules = TextRules(),  # noqa: B008
+    rules: int | None = None,
+    is_private: bool = False,
     scratch: Path | None = None,
     default_template: str | None = None,
 ) -> TokenizedDataset:
@@ -293,6 +283,9 @@ def tokenize_dataset(
     Nothing is held out yet. Sequences have ``max_length`` tokens, by default :func:`max_length_of`.
     With a ``scratch`` folder, nothing is written elsewhere. ``default_template`` replaces the
     model's chat template unless ``--template`` does.
+
+    ``rules`` is ``RunMetadata.rules`` of a run that resumes. If it is private, it keeps the shards
+    that it has prepared, because their tokens decide which documents it holds out.
 
     Raises:
       ValueError: a document is not suitable for training; the message names it.
@@ -306,12 +299,12 @@ def tokenize_dataset(
     tokenizer = load_tokenizer(
         options.model, template=default_template if template is None else template
     )
-    tokenizer = dataclasses.replace(tokenizer, chat_version=rules.chat)
+    stored_versions = list_shard_versions(rules) if is_private and rules is not None else ()
     with _first_process_first(), warnings.catch_warnings():
         warnings.simplefilter("ignore", DataWarning)  # the run prints every summary
         tokenizer = _pin_template_date(tokenizer, options, may_write=scratch is None)
         dataset = TokenizedDataset(tokenizer, [], [], [], max_length, [])
-        for documents, use in _sources(options, rules.is_resumed):
+        for documents, use in _sources(options, is_resumed=rules is not None):
             prepared = prepare_documents(
                 documents,
                 tokenizer,
@@ -323,8 +316,10 @@ def tokenize_dataset(
                 progress=log,
                 max_seq_len=shape.max_seq_len,
                 scratch=scratch,
-                preferred_rules=rules.reading,
+                stored_versions=stored_versions,
             )
+            if rules is not None and began_with_other_tokens(rules, prepared.summary):
+                prepared.summary.note_new_rule(VERSION + 1)  # newer than any position
             dataset.read.append(prepared)
             if use == "both":
                 dataset.unsplit.append(len(dataset.trained))
@@ -356,6 +351,8 @@ def _sources(options: TextOptions, is_resumed: bool) -> Iterator[tuple[Documents
     Validation data comes from ``--validation`` if given. Otherwise a source's validation split is
     used, unless ``--holdout`` is set or ``--split`` trains on that split. The remaining sources are
     ``"both"``: ``with_holdout`` splits them later.
+
+    A resumed run has decided which files it holds out, so their names need no confirmation.
     """
 
     def read(source: Any, split: str | None, subset: str | None = options.subset) -> Documents:

@@ -28,7 +28,7 @@ from jdml.recipes.parse.unset import is_unset
 from jdml.recipes.resolve import defaults
 from jdml.recipes.resolve.defaults import MOST_HELD_OUT, finetuning_rate, round_up
 from jdml.recipes.resolve.jobs import CommandDefaults
-from jdml.recipes.resolve.run_metadata import newest_record, saved_options, text_rules_of
+from jdml.recipes.resolve.run_metadata import newest_record, saved_options
 from jdml.weight_files.folder import TEMPLATE
 
 FEWEST_STEPS = 30
@@ -127,7 +127,8 @@ class FinetuneDefaults(CommandDefaults[FinetuneOptions]):
             config,
             self.log,
             max_length=self.max_length,
-            rules=text_rules_of(begun),
+            rules=begun.rules if begun else None,
+            is_private=self.hides_data,
             scratch=scratch,
             default_template=template,
         )

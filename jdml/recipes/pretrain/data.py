@@ -10,12 +10,7 @@ from etils import epath
 from jdml.models import load_tokenizer
 from jdml.models.pretrained.companions import read_companions
 from jdml.partition.tokens import holds_tokens
-from jdml.recipes.data.documents import (
-    TextOptions,
-    TextRules,
-    require_text,
-    tokenize_dataset,
-)
+from jdml.recipes.data.documents import TextOptions, require_text, tokenize_dataset
 from jdml.recipes.data.token_stream import Dataset, TokenStream
 from jdml.recipes.export.byte_tokenizer import ByteTokenizer
 from jdml.recipes.parse.unset import as_given
@@ -27,14 +22,15 @@ from jdml.weight_files.hub import local_path
 def read_data(
     options: PretrainOptions,
     log: Callable[[str], object],
-    rules: TextRules,
+    rules: int | None,
     scratch: Path | None,
     *,
-    one_row_each: bool = False,
+    is_private: bool = False,
 ) -> tuple[Dataset, int, dict[str, Any]]:
     """Returns the data before any holdout, the vocabulary size, and the tokenizer's files.
 
-    ``one_row_each`` truncates a long document, which is otherwise split into several sequences.
+    ``rules`` is as for ``tokenize_dataset``. A private run truncates a long document, which is
+    otherwise split into several sequences.
 
     Raises:
       ValueError: the data cannot be read, or an option does not apply to it.
@@ -71,10 +67,12 @@ def read_data(
         data_encoding=options.data_encoding,
         seq_len=as_given(options.seq_len),
         prepared=options.prepared,
-        long="cut" if one_row_each else "split",
+        long="cut" if is_private else "split",
     )
     model_config = dataclasses.replace(options.model, vocab_size=vocab_size)
-    data = tokenize_dataset(text, model_config, log, rules=rules, scratch=scratch)
+    data = tokenize_dataset(
+        text, model_config, log, rules=rules, is_private=is_private, scratch=scratch
+    )
     return data, vocab_size, files
 
 

@@ -33,7 +33,6 @@ from jdml.recipes.resolve.run_metadata import (
     first_method_in,
     newest_record,
     read_metadata,
-    text_rules_of,
 )
 
 _CODEC_OPTIONS = ("block", "fraction", "levels", "rank", "error_feedback", "topology")
@@ -101,9 +100,9 @@ class PretrainDefaults(CommandDefaults[PretrainOptions]):
 
     def read_data(self, scratch: Path | None) -> None:
         options = self.resolver.options
-        rules = text_rules_of(self.begun)
+        rules = self.begun.rules if self.begun else None
         self.data, size, self.files = read_data(
-            options, self.log, rules, scratch, one_row_each=self.hides_data
+            options, self.log, rules, scratch, is_private=self.hides_data
         )
         self.model_config = dataclasses.replace(options.model, vocab_size=size)
 

@@ -11,7 +11,6 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Generic
 
-from jdml._behavior import CommandBehavior
 from jdml.models import TransformerConfig
 from jdml.recipes.data.documents import TokenizedDataset
 from jdml.recipes.data.token_stream import Dataset, passes_per_step, validation_fingerprint
@@ -23,10 +22,11 @@ from jdml.recipes.layout.sizes import batch_multiple
 from jdml.recipes.privacy.extension import PrivacyExtension
 from jdml.recipes.resolve import defaults
 from jdml.recipes.resolve.run_metadata import (
+    RULES,
     RunMetadata,
     check_folder,
+    newest_record,
     read_metadata,
-    text_rules_of,
 )
 
 
@@ -122,8 +122,7 @@ class CommandDefaults(abc.ABC, Generic[OptionsT]):
         metadata = dataclasses.replace(
             RunMetadata.of_options(options, num_steps, resolver.reasons),
             max_length=self.max_length,
-            chat_version=text_rules_of(self.begun).chat,
-            rules=self.begun.rules if self.begun else CommandBehavior.latest().version,
+            rules=self.begun.rules if self.begun else RULES,
             validation=validation_fingerprint(data),
             before=self.begun.before if self.begun else None,
         )
@@ -149,8 +148,12 @@ class CommandDefaults(abc.ABC, Generic[OptionsT]):
         return [job, *baselines]
 
     def _packed_data(self) -> Dataset:
-        """Enables tight packing, except for older runs, the built-in data and private runs."""
-        packs_tightly = self.begun is None or self.begun.behavior.tight_packing
+        """Enables tight packing, except for the built-in data and private runs.
+
+        A resumed run keeps the packing of its position, on which its number of steps depends.
+        """
+        position = (self.begun and newest_record(self.folder)["data"]) or {}
+        packs_tightly = "grain" not in position or "packing" in position
         may_change = self.has_own_data() and packs_tightly and not self.hides_data
         if may_change and isinstance(self.data, TokenizedDataset):
             return self.data.packed_tightly()

@@ -12,8 +12,8 @@ from pathlib import Path
 from typing import Any
 
 from jdml._behavior import CommandBehavior
+from jdml.migrations.text import migrate_chat_version
 from jdml.recipes.config_file import read_config, write_config
-from jdml.recipes.data.documents import TextRules
 from jdml.recipes.job.options import JobOptions
 from jdml.recipes.methods import MethodOptions, run_name
 from jdml.recipes.methods.options import OUTER
@@ -31,6 +31,9 @@ KEPT = (
 )
 """Options restored on resume: they affect the result, and have data- or device-based defaults."""
 
+RULES = 4
+"""The ``rules`` of a new run; see :class:`RunMetadata`."""
+
 METADATA_KEY = "begun"
 """The key of :class:`RunMetadata` in the configuration of a checkpoint."""
 
@@ -45,8 +48,7 @@ class RunMetadata:
       options: The values of the :data:`KEPT` options that the run uses.
       chosen: The options that the command chose.
       max_length: The length for which the text was tokenized; 0 for a run of version 0.1.
-      chat_version: The version of the rules by which conversations were tokenized.
-      rules: The behavior version with which the run was started; see :attr:`behavior`.
+      rules: The :data:`RULES` with which the run began, which select its migrations.
       best, early_stopping: These options at the last start.
       validation: The fingerprint of the validation data at the last start.
       before: The evaluation of a pretrained model before the first step, and its answers unless
@@ -56,7 +58,6 @@ class RunMetadata:
     options: Mapping[str, Any]
     chosen: Collection[str] = ()
     max_length: int = 0
-    chat_version: int = 1
     rules: int = 1
     best: bool = False
     early_stopping: int = 0
@@ -100,16 +101,7 @@ def read_metadata(folder: Path, options: JobOptions) -> RunMetadata | None:
         # Checkpoints of jdml 0.1 have no such entry, so it is reconstructed.
         defaults = RunMetadata.of_options(type(options)(options.out), 0, ()).options
         fields = upgrade.metadata_of_0_1(record, defaults)
-    return RunMetadata(**fields)
-
-
-def text_rules_of(begun: RunMetadata | None) -> TextRules:
-    """Returns the chat and file parsing versions of a resumed run, or the latest for a new one."""
-    if begun is None:
-        return TextRules()
-    if begun.behavior.skips_csv_spaces:
-        return TextRules(begun.chat_version, is_resumed=True)
-    return TextRules(begun.chat_version, 3 if begun.behavior.tokenization_3 else 2, is_resumed=True)
+    return RunMetadata(**migrate_chat_version(fields))
 
 
 def check_folder(options: JobOptions, folder: Path, results: Path) -> None:

@@ -123,12 +123,6 @@ def test_each_answer_follows_its_prompt(template, before):
     assert samples(template, messages) == ([last], True)
 
 
-def test_the_first_version_keeps_its_tokens_apart():
-    wanted = "[user]A?<end>[assistant]«b<end>»[user]C?<end>[assistant]«d<end>»"
-    assert samples(CLOSED, chat("A?", "b", "C?", "d"), chat_version=1)[0] == [wanted]
-    assert byte_tokenizer(chat_version=1).fingerprint() != byte_tokenizer().fingerprint()
-
-
 def test_an_answer_that_cannot_continue_its_prompt_stays_in_the_conversation():
     opens = turns("{{ m.content }}<end>", ASK.replace("]", "]<think>"))
     assert samples(opens, chat("A?", "b", "C?", "Hm.</think>d")) == (

@@ -1,0 +1,61 @@
+"""Migrates the positions in packed text, and the prepared shards, of earlier releases.
+
+Only today's tokenization exists. A position counts documents, so it stays valid if they now get
+other tokens. Its fingerprints cannot tell that from other data. The readers therefore mark the
+documents whose tokens have changed, with ``Summary.note_new_rule`` and the first version of the
+position that has the change.
+
+``rules`` is the entry of that name in the metadata of a run of ``jdml train`` or ``jdml finetune``.
+It is below 4 for a run that began before jdml 0.5. Later releases continued such a run with its old
+tokens, so the version of its position says nothing about them.
+"""
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+
+def migrate_position(state: Mapping[str, Any], parts: Sequence[Any]) -> Mapping[str, Any]:
+    """Returns today's form of a position in ``parts``, which are ``TokenizedDocuments``.
+
+    jdml 0.1 stored no version, and the fingerprints of the documents in memory.
+    """
+    if "version" in state:
+        return state
+    if state.get("documents") != [part.in_memory().fingerprint() for part in parts]:
+        return {**state, "version": 1}
+    return {**state, "version": 2, "documents": [part.fingerprint() for part in parts]}
+
+
+def has_new_tokens(
+    saved: Sequence[str], current: Sequence[str], version: int, parts: Sequence[Any]
+) -> bool:
+    """Whether the ``saved`` fingerprints of ``parts`` differ, and rules after ``version`` say why.
+
+    Most rules changed after version 1, without a mark.
+    """
+    if len(saved) != len(current) or saved == current:
+        return False
+    changed = [part for part, old, new in zip(parts, saved, current, strict=True) if old != new]
+    return all(x.summary and (version == 1 or x.summary.has_rule_after(version)) for x in changed)
+
+
+def migrate_chat_version(metadata: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns a run's metadata without ``chat_version``; that of jdml 0.1 becomes ``rules`` 0."""
+    fields = dict(metadata)
+    if fields.pop("chat_version", None) == 1:
+        fields["rules"] = 0
+    return fields
+
+
+def began_with_other_tokens(rules: int, summary: Any) -> bool:
+    """Whether a run may have trained on other tokens of the documents with this ``Summary``."""
+    if rules == 0 and summary.count("conversations"):
+        return True
+    return rules < 4 and summary.has_rule_after(2 if rules < 2 else 4)
+
+
+def list_shard_versions(rules: int) -> tuple[int, ...]:
+    """Returns each earlier ``TOKENIZATION_VERSION`` with which a run may have prepared its text."""
+    if rules < 2:
+        return (2, 3)
+    return (3,) if rules < 4 else ()
