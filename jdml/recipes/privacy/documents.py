@@ -10,11 +10,12 @@ from typing import Any
 import jax
 import numpy as np
 
+from jdml.migrations.text import has_new_tokens
 from jdml.partition.samples import check_state
 from jdml.recipes.data.documents import HoldoutOptions, TokenizedDataset
 from jdml.text import shards
 from jdml.text.batches import BatchPlacement
-from jdml.text.packed import fill_rows
+from jdml.text.packed import VERSION, fill_rows, warn_of_new_tokens
 from jdml.train import PoissonSample, PoissonSampler
 
 FEWEST_DOCUMENTS = 10
@@ -106,4 +107,12 @@ class PrivateBatches:
     def restore(self, state: Mapping[str, Any]) -> None:
         """Restores the step count. Raises ``ValueError`` if the state is for other documents."""
         hint = "Resume with the same text and --batch, or start a new run in another folder."
-        self._sampler.step = check_state(state, self.state(), hint)
+        current = self.state()
+        saved = state.get("documents", [])
+        # The guarantee depends on the number of documents, which is compared, not on their tokens.
+        accepts_new_tokens = has_new_tokens(saved, self._fingerprints, VERSION, self._parts)
+        if accepts_new_tokens:
+            current["documents"] = saved
+        self._sampler.step = check_state(state, current, hint)
+        if accepts_new_tokens:
+            warn_of_new_tokens(self._parts)
