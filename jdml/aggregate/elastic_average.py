@@ -9,7 +9,6 @@ import optax
 from jdml._checks import check_number
 from jdml._typing import PyTree
 from jdml.aggregate.description import MethodDescription, Resume, described
-from jdml.aggregate.look_ahead import look_ahead
 from jdml.aggregate.transformation import if_due, transformation
 from jdml.communicate import Wire, exchange_mean, init_exchange, note_new_params
 from jdml.communicate.branch import first_branch
@@ -93,7 +92,7 @@ def elastic_average(
             center=jax.tree.map(jnp.copy, params),  # the parameters' own buffers are donated
             residual=init_exchange(codec, params),
             metrics={} if every == 1 else first_branch("elastic_average"),
-            velocity=jax.tree.map(jnp.zeros_like, params) if momentum or look_ahead() else (),
+            velocity=jax.tree.map(jnp.zeros_like, params) if momentum else (),
         )
 
     def update(
@@ -107,22 +106,14 @@ def elastic_average(
                 f"{num_workers} = {0.9 / num_workers:.3g}."
             )
 
-        # With momentum, ``params`` is the look-ahead point x + delta v, so recover x.
-        # ``look_ahead()`` is the Nesterov momentum of a preceding optimizer, or 0; older programs
-        # select EAMSGD in that way.
         position, velocity = params, state.velocity
-        if delta := momentum or look_ahead():
-            position = jax.tree.map(lambda y, v: y - delta * v, params, velocity)
         if momentum:
-            new_velocity = jax.tree.map(
-                lambda v, u: (delta * v + u).astype(v.dtype), velocity, updates
-            )
-            updates = jax.tree.map(lambda u, v: u + delta * v, updates, new_velocity)
-            velocity = new_velocity
-        elif delta:  # Nesterov's momentum made the updates v' + delta (v' - v)
+            # ``params`` is the look-ahead point x + delta v, so recover x.
+            position = jax.tree.map(lambda y, v: y - momentum * v, params, velocity)
             velocity = jax.tree.map(
-                lambda v, u: ((u + delta * v) / (1 + delta)).astype(v.dtype), velocity, updates
+                lambda v, u: (momentum * v + u).astype(v.dtype), velocity, updates
             )
+            updates = jax.tree.map(lambda u, v: u + momentum * v, updates, velocity)
         new_params = optax.apply_updates(params, updates)
 
         def exchange() -> tuple[PyTree, PyTree, PyTree, PyTree]:

@@ -140,15 +140,6 @@ class PlanOptions(abc.ABC):
             return attached.issuperset(self.mesh.devices.flat)
         return attached.issuperset(self.devices or ())
 
-    @property
-    def fingerprint_fields(self) -> dict[str, Any]:
-        """The fields by name. Unset ones that earlier releases lack are left out, as there."""
-        fields = dict(vars(self))
-        for name in ("bandwidth", "kept_workers"):
-            if getattr(self, name) is None:
-                fields.pop(name, None)
-        return fields
-
     def topology(self, devices: Sequence[Any]) -> Topology:
         """Returns the devices' topology on the user's network; its memory is a placeholder."""
         return topology_of(devices, memory=1).with_bandwidth(self.bandwidth)

@@ -41,8 +41,7 @@ class PlanEntry(NamedTuple):
             return
         try:
             self.path.parent.mkdir(parents=True, exist_ok=True)
-            # A record's own format names the file's too, so releases that lack it see no entry.
-            self.path.write_text(_serialize(record, record.get("format", FORMAT)))
+            self.path.write_text(_serialize(record))
         except Exception as error:  # Each file system has errors of its own.
             warn_once_per_job(
                 f"A restart will plan again, because {self.path.parent} cannot be written "
@@ -108,16 +107,14 @@ def _describe_platform(devices: Sequence[Any]) -> Any:
     return versions, flags, devices[0].device_kind, places, num_processes
 
 
-def _serialize(record: Record, name: str) -> str:
-    return json.dumps({"format": name, "digest": digest(json.dumps(record)), "plan": record})
+def _serialize(record: Record) -> str:
+    return json.dumps({"format": FORMAT, "digest": digest(json.dumps(record)), "plan": record})
 
 
 def _read(path: epath.Path) -> Record | None:
     try:
         text = bounded_json.read_bytes(path).decode()
-        stored = bounded_json.parse(text, path)
-        record = stored["plan"]
-        is_known = stored["format"] in (FORMAT, record.get("format"))
+        record = bounded_json.parse(text, path)["plan"]
     except Exception:  # The file is missing or damaged, or its bucket cannot be reached.
         return None
-    return record if is_known and text == _serialize(record, stored["format"]) else None
+    return record if text == _serialize(record) else None

@@ -88,7 +88,7 @@ def get_decision_source(is_given: object) -> DecisionSource:
 class RematLevel(NamedTuple):
     """An amount of rematerialization, given as the arguments of ``remat_blocks``.
 
-    Stored plans list the fields in this order. Those of release 0.8 end before ``policy``.
+    Stored plans list the fields in this order.
 
     Attributes:
       fraction: The fraction of layers that are recomputed in the backward pass.

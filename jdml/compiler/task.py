@@ -118,8 +118,8 @@ class LossTask(abc.ABC):
         return self.has_workers
 
     @property
-    def had_unchecked_steps(self) -> bool:
-        """Whether release 0.9 ran this task's step without measuring it, if its estimate is low."""
+    def trusts_low_estimates(self) -> bool:
+        """Whether a step with a low estimate runs even if the compiler finds it too large."""
         return False
 
     @property

@@ -17,6 +17,6 @@ Terms, here and in ``planning``:
 - A *fraction* lies between 0 and 1. A *share* is the fraction of a data sheet's speed that a chip
   is assumed to reach.
 
-Released names keep their words: ``Schedule.chunks`` counts segments, ``in_pieces`` computes chunks,
+Three public names differ: ``Schedule.chunks`` counts segments, ``in_pieces`` computes chunks,
 and ``dtype_shares`` are fractions.
 """

@@ -35,8 +35,8 @@ REJECTED_SIZE = 3.0
 MIN_SAVING = 1.05
 """If nothing fits, sizes within this factor count as equal, and the faster step runs."""
 
-UNCHECKED_FRACTION = 1 / 3
-"""Release 0.9's Trainer ran any step whose estimate was below this part of the budget."""
+LOW_ESTIMATE_FRACTION = 1 / 3
+"""The Trainer refuses no step whose estimate is below this part of the budget."""
 
 MIN_LOGITS_FRACTION = 0.05
 """Chunks cannot save time if the logits are a smaller part of the activations than this."""

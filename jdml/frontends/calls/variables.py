@@ -129,21 +129,21 @@ def find_shared_variable(results: PyTree, variables: PyTree) -> str | None:
 
 
 def warn_of_write_back(caller: str, function: str, name: str, way_to_keep: str) -> None:
-    """Warns that bare variables of the argument ``name`` change, which they did not up to 0.7."""
+    """Warns that bare variables of the argument ``name`` change, unlike in JAX."""
     warn_once_per_job(
         f"{caller}: {function} changes variables of {name!r} without returning them, so the "
-        "caller's variables change too, as in NNX. To leave those unchanged, as JAX and jdml 0.7 "
-        f"do, begin {function} with {name} = nnx.clone({name}). To keep the changes, "
+        "caller's variables change too, as in NNX. To leave those unchanged, as JAX does, "
+        f"begin {function} with {name} = nnx.clone({name}). To keep the changes, "
         f"{way_to_keep}.",
         ResultWarning,
     )
 
 
 def warn_of_shared_result(caller: str, function: str, path: str, way_to_keep: str) -> None:
-    """Warns that a returned variable follows its object, of which it was a snapshot up to 0.7."""
+    """Warns that a returned variable follows its object, of which JAX gives a snapshot."""
     warn_once_per_job(
         f"{caller}: {function} returns a variable of its arguments at {path!r}, so that result "
-        "changes with every later update, as in NNX. For a snapshot, as in JAX and jdml 0.7, "
+        "changes with every later update, as in NNX. For a snapshot, as in JAX, "
         f"return nnx.clone(...) of it. To keep sharing the variable, {way_to_keep}.",
         ResultWarning,
     )

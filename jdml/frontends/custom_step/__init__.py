@@ -20,8 +20,8 @@ Reading order:
    missing one. ``fast_path`` recognizes repeated calls. ``creation`` creates the state, and
    ``processes`` supports several processes.
 8. ``api``, ``step`` and ``stages`` are the public interface. ``options`` and ``checks`` validate
-   its arguments, and ``messages`` describes the plan for ``step_log`` to print. ``donation`` and
-   ``nnx_warnings`` give further advice.
+   its arguments, and ``messages`` describes the plan for ``step_log`` to print. ``donation``
+   gives further advice.
 9. ``debugging`` and ``nans`` support JAX's debugging tools, and ``verify`` compares a step with
    one device.
 """

@@ -60,13 +60,11 @@ class TracedLoss(HiddenJaxpr):
       jaxpr: Maps ``(*params, *closed_over)`` to ``(loss, *aux)``.
       num_params: The number of leading arguments that are differentiated.
       paths: The path of each of them within its argument of the user's loss.
-      non_params: The positions of those that only Flax's tree mode differentiates.
     """
 
     jaxpr: ClosedJaxpr
     num_params: int
     paths: tuple[str, ...] = ()
-    non_params: tuple[int, ...] = ()
 
     def __repr__(self) -> str:
         return f"TracedLoss(num_params={self.num_params})"

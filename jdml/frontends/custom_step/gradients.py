@@ -29,7 +29,6 @@ from jdml.frontends.custom_step.gradient_call import (
     recording,
 )
 from jdml.frontends.custom_step.graph_mode import GraphMode, resolve_graph_mode
-from jdml.frontends.custom_step.nnx_warnings import warning_of_gradients
 from jdml.frontends.custom_step.obstacles import (
     NOT_REAL,
     READS_REF,
@@ -199,9 +198,8 @@ class _Gradient:
                 scope = jax.named_scope(recorded.as_scope())
             elif recorded is not None:
                 return recorded
-        observed = warning_of_gradients(loss, _name_non_params(loss))
         differentiate = jax.value_and_grad(
-            observed, has_aux=True, holomorphic=self.holomorphic, allow_int=self.allow_int
+            loss, has_aux=True, holomorphic=self.holomorphic, allow_int=self.allow_int
         )
         with recording(False), scope:
             return differentiate(loss.params)
@@ -212,15 +210,6 @@ def _needs_filter(loss: PureLoss) -> bool:
     non_params = loss.find_non_params()
     leaves = jax.tree.leaves(loss.params) if non_params else []
     return any(_lacks_gradient(leaves[index]) for index in non_params)
-
-
-def _name_non_params(loss: PureLoss) -> dict[int, str]:
-    """Returns leaf index → path, for the floating-point leaves of ``find_non_params``."""
-    if not (non_params := loss.find_non_params()):
-        return {}
-    _, paths = loss.describe()
-    leaves = jax.tree.leaves(loss.params)
-    return {index: paths[index] for index in non_params if is_float(leaves[index])}
 
 
 def _lacks_gradient(leaf: Any) -> bool:
@@ -279,7 +268,7 @@ def _record_gradient(loss: PureLoss) -> tuple[Any, PyTree] | RecordingObstacle |
         paths += [path for path, _ in leaves_with_paths(tree)]
     loss_jaxpr = jax.make_jaxpr(without_closure)(params, closed_over)
     loss_jaxpr, closed_over = _drop_unread_arrays(loss_jaxpr, closed_over)
-    recorded = TracedLoss(loss_jaxpr, len(params), tuple(paths), tuple(loss.find_non_params()))
+    recorded = TracedLoss(loss_jaxpr, len(params), tuple(paths))
     results = gradient_p.bind(*params, *closed_over, loss=recorded)
     grads = results[: len(params)]
     outputs = results[len(params) :]

@@ -25,7 +25,7 @@ from jdml.compiler.planning.loop.forward import ForwardRefusal, ForwardSpace
 from jdml.compiler.planning.loop.measure import Compilable
 from jdml.compiler.planning.loop.run import Choice, StepSpace, find_fastest_step
 from jdml.compiler.planning.loop.single import UNLIMITED, SingleStepSpace, needs_trial
-from jdml.compiler.planning.loop.stored import LATER_MICRO_BATCHES, StoredPlan, read_stored_plan
+from jdml.compiler.planning.loop.stored import StoredPlan, read_stored_plan
 from jdml.compiler.planning.loop.training import TrainingSpace, get_chosen_step
 from jdml.compiler.planning.memory_errors import StepTooLargeError
 from jdml.compiler.planning.mesh import format_mesh
@@ -51,6 +51,9 @@ _SMALLER_STEP = (
 _NOT_CHECKED = "the memory is not checked"
 
 _OTHER_READING = "other reading"
+
+_LATER_MICRO_BATCHES = "later micro-batches"
+"""The variant of a step whose micro-batches begin after the code that prepares its batch."""
 
 _Build = Callable[[ProgramSignature, MemoryPolicy], CustomProgram]
 
@@ -243,7 +246,7 @@ class _Variants:
             not analysis.is_training and analysis.inner_batch_size != analysis.batch_size
         )
         if layout.merged.has_changed or has_inner_batch:
-            variants[LATER_MICRO_BATCHES] = self._make_later_micro_batches
+            variants[_LATER_MICRO_BATCHES] = self._make_later_micro_batches
         if self._replan is not None and signature.num_readings > 1:
             variants[_OTHER_READING] = self._make_other_reading
         return variants
@@ -255,7 +258,7 @@ class _Variants:
             signature = dataclasses.replace(signature, layout=with_written_losses(signature.layout))
         else:
             signature = dataclasses.replace(signature, splits_inner_batch=True)
-        return self.make_space(signature, LATER_MICRO_BATCHES)
+        return self.make_space(signature, _LATER_MICRO_BATCHES)
 
     def _make_other_reading(self) -> StepSpace:
         assert self._replan is not None

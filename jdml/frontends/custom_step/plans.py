@@ -46,7 +46,6 @@ from jdml.frontends.custom_step.creation import PlannedState, TracedState
 from jdml.frontends.custom_step.debugging import with_short_tracebacks
 from jdml.frontends.custom_step.memory import FittedProgram, Replan, fit_in_memory
 from jdml.frontends.custom_step.meshes import check_worker_axis, find_given_mesh, get_planner_mesh
-from jdml.frontends.custom_step.nnx_warnings import warn_of_nnx_behavior
 from jdml.frontends.custom_step.options import CALLER, JitOptions
 from jdml.frontends.custom_step.planner import plan_step, plan_workers
 from jdml.frontends.custom_step.program import CustomProgram, ProgramSignature
@@ -377,8 +376,10 @@ class StepPlans:
 
         warn_without_network(signature.layout.analysis.step.options, mesh.value)
         checks.warn_of_new_types(signature)
-        warn_of_nnx_behavior(signature.layout.analysis)
-        user = signature.layout.analysis.step.tracer.user or signature.user_mesh
+        step = signature.layout.analysis.step
+        if not step.options.graph_mode.is_explicit:
+            step.pure.warn_of_shared_variables("pass graph=True")
+        user = step.tracer.user or signature.user_mesh
         if self.newest_mesh is None or self.newest_mesh.value != user:
             self.newest_mesh = Decision(user, mesh.chosen_by, mesh.reason)
             # An evaluation usually runs where its weights are, and training has logged that mesh.

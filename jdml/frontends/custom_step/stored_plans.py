@@ -34,8 +34,7 @@ def _digest_step(analysis: StepAnalysis, options: JitOptions) -> str:
         programs.append(fingerprint(program, with_consts=False))
         programs += map(digest_constant, filter(_is_small_array, program.consts))
         programs += digest_custom_derivatives(program)
-    fields = options.fingerprint_fields
-    settings = {name: x for name, x in fields.items() if name not in _COVERED_OPTIONS}
+    settings = {name: x for name, x in vars(options).items() if name not in _COVERED_OPTIONS}
     return digest(programs, settings, analysis.step.infos, sorted(analysis.batch_dims.items()))
 
 

@@ -24,7 +24,6 @@ import optax
 
 from jdml._typing import PyTree
 from jdml.aggregate.description import MethodInit, PlacedMethod, locate_methods, recording_inits
-from jdml.aggregate.look_ahead import may_look_ahead, with_look_ahead
 from jdml.communicate.wire import OneMessage
 from jdml.compiler.gradient_passes.frozen import (
     filter_like_trainable,
@@ -111,12 +110,6 @@ def _trace_chain(config: StepConfig, shapes: PyTree, wire_specs: WireSpecs) -> T
         tx = with_mean_gradients(tx, plain_axes)
         chain = dataclasses.replace(chain, after_backward=tx)
     opt_state, params_flags, opt_flags = _trace_state_and_flags(chain, shapes)
-    # elastic_average may have to take over the Nesterov momentum of the optimizer before it. That
-    # can change the state, so the chain is traced again.
-    if may_look_ahead(opt_state, filter_trainable(shapes)):
-        chain = dataclasses.replace(chain, after_backward=with_look_ahead(tx))
-        opt_state, params_flags, opt_flags = _trace_state_and_flags(chain, shapes)
-        methods, inits = _list_methods(chain, shapes)
     lockstep = _find_lockstep(chain, shapes, params_flags)
     overridden = _check_order(chain, shapes, config) if methods else frozenset()
     overridden |= _find_frozen_after_schedule_free(

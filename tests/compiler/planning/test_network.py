@@ -180,10 +180,6 @@ def test_a_plan_is_stored_for_its_bandwidth(searches, tmp_path, monkeypatch):
     assert find_advice(restarted) == find_advice(first) != []
 
 
-def test_plans_without_a_bandwidth_keep_their_key():
-    assert "bandwidth" not in jdml.jit(loss_fn)._options.fingerprint_fields
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("entry_point", "mesh", "bandwidth", "remedy"),

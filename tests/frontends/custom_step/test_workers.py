@@ -337,12 +337,6 @@ def test_a_right_order_is_accepted_in_a_second_update():
     step.abstract_state(create, make_batch(0))
 
 
-def test_nesterov_momentum_before_elastic_averaging_warns():
-    create, function = pytree(METHODS["EASGD"].make(optax.sgd(0.1, 0.9, nesterov=True)))
-    with pytest.warns(UserWarning, match="momentum=0.9"):
-        jit(function, DATA).abstract_state(create, make_batch(0))
-
-
 def test_an_optimizer_that_was_initialized_elsewhere_is_refused():
     create, function = pytree(METHODS["EASGD"].make(SGD))
     state = create()

@@ -6,7 +6,7 @@ No stored setting changes a result, so it is always safe to ignore a record.
 """
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 from jax.sharding import Mesh
@@ -20,12 +20,6 @@ from jdml.compiler.planning.mesh import build_mesh
 from jdml.compiler.step_plan import Decision, MemoryPolicy, RematLevel
 
 FORMAT = "jdml.plan.3"
-
-LATER_MICRO_BATCHES = "later micro-batches"
-"""The variant of a custom step whose micro-batches begin after the code that prepares its batch.
-
-It is named here, because records of release 0.9 call it ``is_alternative``.
-"""
 
 
 class StoredPlan(NamedTuple):
@@ -81,47 +75,15 @@ class StoredPlan(NamedTuple):
 
 
 def read_stored_plan(record: Record | None) -> StoredPlan | None:
-    """Reads a record of any release; returns None if it is empty or has an unknown format."""
-    if not record:
+    """Returns None if the record is empty, or has another format or an unknown setting."""
+    if not record or record.get("format") != FORMAT:
         return None
-    if record.get("format") == FORMAT:
-        fields = record["candidate"]
-        if not fields["policy"].keys() <= set(MemoryPolicy._fields):  # from a later release
-            return None
-        mesh = tuple(map(tuple, fields["mesh"]))
-        candidate = Candidate(_read_policy(fields["policy"]), mesh, fields["variant"])
-        return StoredPlan(
-            **{name: record[name] for name in StoredPlan._fields} | {"candidate": candidate}
-        )
-    if record.get("format") == "jdml.plan.2":
-        return _read_trainer_plan(record)
-    if "is_alternative" in record:
-        return _read_jit_plan(record)
-    return None
-
-
-def _read_trainer_plan(record: Record) -> StoredPlan:
-    """Reads the record of a Trainer up to release 0.9."""
-    fields = {name: record[name]["value"] for name in ("accumulate", "remat")}
-    fields["num_chunks"] = record["pieces"]["value"]
-    fields["stores_scores"] = record.get("stores_scores", False)
-    policy = _read_policy(fields)
-    mesh = record["mesh"]
-    reason = mesh["reason"] if mesh["chosen_by"] == "jdml" else None
-    candidate = Candidate(policy, tuple(mesh["value"].items()))
-    memory = record["memory"]
-    return StoredPlan(record["program"], candidate, memory["size"], memory["least_budget"], reason)
-
-
-def _read_jit_plan(record: Record) -> StoredPlan:
-    """Reads the record that ``jdml.jit`` has kept in a ``jdml.search.1`` entry up to 0.9."""
-    fields = dict(record["policy"])
-    fields["num_chunks"] = fields.pop("pieces")
-    variant = LATER_MICRO_BATCHES if record["is_alternative"] else ""
-    candidate = Candidate(_read_policy(fields), variant=variant)
-    return StoredPlan("", candidate, record["size"], min_budget=0)
-
-
-def _read_policy(fields: Mapping[str, Any]) -> MemoryPolicy:
-    """Converts a policy from JSON. A field that the record lacks gets its default."""
-    return MemoryPolicy(**fields)._replace(remat=RematLevel(*fields["remat"]))
+    fields = record["candidate"]
+    if not fields["policy"].keys() <= set(MemoryPolicy._fields):
+        return None
+    remat = RematLevel(*fields["policy"]["remat"])
+    policy = MemoryPolicy(**fields["policy"])._replace(remat=remat)
+    candidate = Candidate(policy, tuple(map(tuple, fields["mesh"])), fields["variant"])
+    return StoredPlan(
+        **{name: record[name] for name in StoredPlan._fields} | {"candidate": candidate}
+    )

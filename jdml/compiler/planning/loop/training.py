@@ -188,7 +188,7 @@ class TrainingSpace(StepSpace, Generic[PlannedStepT]):
 
     @property
     def runs_if_too_large(self) -> bool:
-        """True wherever release 0.9 may have run such a step, since programs rely on that."""
+        """True if the user has chosen the savings, or if the estimate is far below the limit."""
         if not fits_by_estimate(self.first.step.plan.mesh):
             return False
         if self.options.remat != "auto":
@@ -197,10 +197,10 @@ class TrainingSpace(StepSpace, Generic[PlannedStepT]):
         return self._is_small(whole) or self._is_small(whole._replace(stores_scores=False))
 
     def _is_small(self, policy: MemoryPolicy) -> bool:
-        """Checks whether a step has so low an estimate that release 0.9 did not measure it."""
-        if not self.first.step.task.had_unchecked_steps or self._unestimated:
+        """Checks whether a step has a reliable estimate that is far below the limit."""
+        if not self.first.step.task.trusts_low_estimates or self._unestimated:
             return False
-        max_bytes = factors.UNCHECKED_FRACTION * self.budget.usable
+        max_bytes = factors.LOW_ESTIMATE_FRACTION * self.budget.usable
         return self.first.estimate(policy).peak_bytes <= max_bytes
 
 

@@ -1,9 +1,9 @@
 """Checks for distributed training *methods*, such as ADMM, that a custom step uses wrongly.
 
 A method is an Optax transformation that communicates between data-parallel replicas (*workers*).
-The checks cover its position in the chain, whether ``step.init`` has found its state, and Nesterov
-momentum before ``elastic_average``. To find the position, the step is traced with a *stub* in place
-of each method, which only marks the updates that pass through it.
+The checks cover its position in the chain, and whether ``step.init`` has found its state. To find
+the position, the step is traced with a *stub* in place of each method, which only marks the updates
+that pass through it.
 """
 
 import itertools
@@ -12,11 +12,9 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
-from jax.extend.core import Literal
 
 from jdml._typing import PyTree
 from jdml.aggregate.description import MethodDescription, PlacedMethod, recording_updates
-from jdml.frontends.custom_step.analysis.roles import StepAnalysis
 from jdml.frontends.custom_step.options import CALLER
 from jdml.frontends.custom_step.program import ProgramSignature
 from jdml.frontends.custom_step.workers.step_slices import (
@@ -25,9 +23,8 @@ from jdml.frontends.custom_step.workers.step_slices import (
     trace_with_stubs,
 )
 from jdml.runtime.warn import warn_once_per_job
-from jdml.runtime.warning_categories import NoEffectWarning, ResultWarning
+from jdml.runtime.warning_categories import NoEffectWarning
 from jdml.sharding.mesh import WORKERS
-from jdml.tracing.primitives import get_primitive_name
 from jdml.train.step.chain_order import check_order
 
 
@@ -44,7 +41,6 @@ def check_methods(signature: ProgramSignature, initialized: Sequence[PlacedMetho
     for method in called_methods:
         if method.name not in names_with_state:
             _report_missing_state(method)
-        _check_look_ahead(signature.layout.analysis, method)
     return overridden
 
 
@@ -93,34 +89,3 @@ def check_step_order(signature: ProgramSignature) -> set[int]:
     with jax.set_mesh(None):  # The trace only binds the workers' axis.
         jax.make_jaxpr(check, axis_env=[(WORKERS, num_workers)])()
     return overridden
-
-
-def _check_look_ahead(analysis: StepAnalysis, method: MethodDescription) -> None:
-    """Warns of a chain that ``make_step`` runs as EAMSGD; see ``aggregate.look_ahead``."""
-    if method.name != "elastic_average" or method.settings.get("momentum"):
-        return
-    if momentum := _find_nesterov_momentum(analysis):
-        warn_once_per_job(
-            f"{CALLER}: elastic_average follows an optimizer with Nesterov momentum, so it "
-            "averages the look-ahead points. For EAMSGD, use optax.sgd(lr) and "
-            f"elastic_average(..., momentum={momentum:g}).",
-            ResultWarning,
-        )
-
-
-def _find_nesterov_momentum(analysis: StepAnalysis) -> float | None:
-    """Returns the constant by which ``optax.trace`` multiplies both its old and its new state."""
-    jaxpr = analysis.trace.jaxpr.jaxpr
-    factor_by_id = {}
-    for equation in jaxpr.eqns:
-        if get_primitive_name(equation) == "mul":
-            factor, variable = equation.invars
-            if isinstance(factor, Literal):
-                factor_by_id[id(variable)] = float(factor.val)
-    for index, result_index in analysis.successors.items():
-        old_factor = factor_by_id.get(id(jaxpr.invars[index]))
-        new_factor = factor_by_id.get(id(jaxpr.outvars[result_index]))
-        is_momentum = "trace" in analysis.step.infos[index].path.split("/")
-        if is_momentum and old_factor and old_factor == new_factor:
-            return old_factor
-    return None

@@ -24,7 +24,7 @@ _UNHASHED_OPTIONS = ("key", "frozen", "mesh", "axis_roles", "devices", "specs", 
 def fingerprint(built: BuiltStep) -> str:
     """Hashes the step's shapes, operations, options and devices. Every process must call this."""
     task, options, mesh = built.task, built.task.options, built.mesh
-    fields = options.fingerprint_fields | {"micro_batches": get_micro_batches(task, built.plan)}
+    fields = vars(options) | {"micro_batches": get_micro_batches(task, built.plan)}
     parts = (
         (__version__, jax.__version__, os.environ.get("XLA_FLAGS"), task.behavior.version),
         (first_device(mesh).device_kind, mesh.shape_tuple, options.budget([*mesh.devices.flat])),

@@ -179,7 +179,7 @@ class Task(LossTask):
         return remedies
 
     @property
-    def had_unchecked_steps(self) -> bool:
+    def trusts_low_estimates(self) -> bool:
         return not self.has_annotated_specs and self.options.privacy is None
 
     def for_mesh_search(self, num_devices: int) -> Self:

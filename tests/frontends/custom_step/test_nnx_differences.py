@@ -1,4 +1,4 @@
-"""Where NNX's behavior differs from that of jdml 0.7, a warning names the change for each."""
+"""Where NNX's behavior differs from JAX's, jdml follows NNX, and offers the other."""
 
 import contextlib
 import functools
@@ -132,7 +132,9 @@ FROZEN_NORM = functools.partial(nnx.BatchNorm, 4, use_running_average=True)
     ],
     ids=["dropout", "zero gradient", "unused gradient"],
 )
-def test_the_tree_mode_is_silent_where_it_trains_as_before(make_layer, returns_norm, set_mode):
+def test_the_tree_mode_trains_as_the_graph_mode_if_no_statistic_has_a_used_gradient(
+    make_layer, returns_norm, set_mode
+):
     expected = train(nnx, nnx.jit, make_layer, returns_norm)
     with set_mode(False):
         np.testing.assert_allclose(train(jdml, jdml.jit, make_layer, returns_norm), expected, 1e-3)
@@ -144,8 +146,7 @@ def test_a_gradient_of_statistics_in_tree_mode(set_mode, jit):
     of_params = train(nnx, nnx.jit, FROZEN_NORM)
     with set_mode(False):
         of_all = train(nnx, nnx.jit, FROZEN_NORM)
-        with warns_once("the gradient includes '.*mean'"):
-            np.testing.assert_allclose(train(jdml, jit, FROZEN_NORM), of_all, 1e-4)
+        np.testing.assert_allclose(train(jdml, jit, FROZEN_NORM), of_all, 1e-4)
         np.testing.assert_allclose(train(jdml, jit, FROZEN_NORM, graph_updates=False), of_all, 1e-4)
         filtered = train(jdml, jit, FROZEN_NORM, graph=True, graph_updates=True)
     np.testing.assert_allclose(filtered, of_params, 1e-4)
