@@ -23,7 +23,8 @@ from typing import Any
 import yaml
 
 from jdml import __version__
-from jdml.recipes.parse import fields, option_names, upgrade, yaml_nodes
+from jdml.migrations.run_options import list_open_options
+from jdml.recipes.parse import fields, option_names, yaml_nodes
 from jdml.recipes.parse.fields import Key, alternatives, group_of, hints_of, is_inside, spelled
 from jdml.recipes.parse.overrides import NULL, TRUTH, Entry, Overrides, value_of
 from jdml.recipes.parse.unset import as_given
@@ -68,7 +69,11 @@ def read_config(kind: type, path: str | os.PathLike[str], also: type | None = No
             f"{file}:{yaml_nodes.line_of(root)}: expected options such as steps: 100, one per "
             "line, with a space after the colon."
         )
-    return upgrade.config_entries(entries, file)
+    if root is not None:
+        values = {key: entry.value for key, entry in entries.items()}
+        for key in list_open_options(root.start_mark.buffer, values):
+            del entries[key]
+    return entries
 
 
 def _add(found: Overrides, key: Key, entry: Entry, hint: Any) -> None:

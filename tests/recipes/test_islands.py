@@ -64,10 +64,6 @@ def test_a_weight_that_does_little_is_named(rule, expected):
     assert [line.split()[0] for line in lines] == expected
 
 
-def test_an_earlier_config_without_a_store_has_the_earlier_defaults():
-    assert IslandOptions(every=30, rule="local").store is None
-
-
 @pytest.fixture
 def options(tmp_path):
     """Parses the options of an island whose text has 1,000 sequences."""

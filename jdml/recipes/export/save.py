@@ -22,6 +22,7 @@ import numpy as np
 from etils import epath
 from flax import nnx
 
+from jdml.migrations.run_options import migrate_result
 from jdml.models import Transformer
 from jdml.models.adapters.lora import TRAINED, adapted_layers
 from jdml.models.adapters.peft.names import CONFIG as ADAPTER_CONFIG
@@ -30,7 +31,6 @@ from jdml.models.adapters.peft.save import adapter_contents
 from jdml.models.pretrained.companions import as_json, replaceable
 from jdml.models.pretrained.quantized_shapes import FrozenDtype, frozen_dtype_of
 from jdml.models.pretrained.save import model_contents
-from jdml.recipes.parse import upgrade
 from jdml.recipes.privacy.statement import card, loss_of, remove_card
 from jdml.runtime import bounded_json
 from jdml.runtime.storage import as_path, list_folder, scheme_of
@@ -237,7 +237,7 @@ def read_record(folder: Path) -> Record | None:
     place = epath.Path(folder)
     try:
         file = place / TENSORS if (place / TENSORS).exists() else weight_files(place)[0]
-        fields = upgrade.result_fields(bounded_json.parse(read_metadata(file)[_RESULT], file))
+        fields = migrate_result(bounded_json.parse(read_metadata(file)[_RESULT], file))
         return Record(**{x.name: fields[x.name] for x in dataclasses.fields(Record)})
     except (OSError, ValueError, KeyError, TypeError):
         return None

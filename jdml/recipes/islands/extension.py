@@ -22,7 +22,7 @@ from jdml.islands.encoding.layout import FlatVectorMap, usual_part_bytes
 from jdml.islands.encoding.rules import Rule
 from jdml.islands.inspection import costs
 from jdml.islands.island import Clock
-from jdml.islands.job import FORMAT, FORMATS, find_job
+from jdml.islands.job import FORMAT, find_job
 from jdml.islands.protocol.joining import retry
 from jdml.islands.store import open_store
 from jdml.islands.store.encryption import with_key
@@ -30,6 +30,7 @@ from jdml.islands.store.link import measure_link
 from jdml.islands.training.run import order_of
 from jdml.islands.training.start import add_files, check_may_join
 from jdml.islands.training.weights import describe_leaves
+from jdml.migrations.run_options import has_seed_per_island
 from jdml.models import TransformerConfig
 from jdml.recipes.islands.info import job_info
 from jdml.recipes.islands.options import LOCKSTEP_EVERY, IslandOptions
@@ -179,8 +180,7 @@ class IslandExtension(Extension):
             takes_every_step=False,
         )
         spec = self.stored.spec if self.stored else {}
-        # In the first store format, each island shuffles its data with a different seed.
-        if spec.get("format") == FORMATS[0]:
+        if has_seed_per_island(spec):
             job = dataclasses.replace(job, seed=job.options.islands.seed(job.seed))
         # An island without conversations saves its model with the chat template of the others.
         if self.stored and options.fine_tuning and not job.files:

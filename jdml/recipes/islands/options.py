@@ -16,7 +16,6 @@ from jdml import islands
 from jdml.aggregate.outer_settings import LEAST_EVERY, outer_advice
 from jdml.islands.encoding.rules import CodecName
 from jdml.recipes.options import Count, CountOrNone, Positive, Within
-from jdml.recipes.parse.upgrade import EARLIER_ISLAND_DEFAULTS
 
 LOCKSTEP_EVERY = 30
 """The steps of a round with ``--islands.delay``."""
@@ -71,8 +70,7 @@ class IslandOptions:
     def __post_init__(self) -> None:
         def reject_if_set(names: list[str], why: str) -> None:
             for field in dataclasses.fields(self):
-                defaults = field.default, EARLIER_ISLAND_DEFAULTS.get(field.name, field.default)
-                if field.name in names and getattr(self, field.name) not in defaults:
+                if field.name in names and getattr(self, field.name) != field.default:
                     raise ValueError(f"--islands.{field.name.replace('_', '-')} {why}")
 
         if self.store is None:

@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from jdml.compiler.costs.chips.device_memory import get_memory_budget
+from jdml.migrations.run_options import migrate_options
 from jdml.models import TransformerConfig
 from jdml.recipes.data.documents import HOLDOUT, TokenizedDataset
 from jdml.recipes.data.token_stream import Dataset
@@ -28,7 +29,6 @@ from jdml.recipes.layout.options import MeshConfig
 from jdml.recipes.layout.sizes import batch_multiple
 from jdml.recipes.methods.options import OUTER, usual_outer_step
 from jdml.recipes.methods.table import METHODS
-from jdml.recipes.parse import upgrade
 from jdml.recipes.parse.unset import as_given, is_unset
 from jdml.recipes.resolve.resolver import ConfigResolver
 from jdml.recipes.resolve.run_metadata import RunMetadata
@@ -76,7 +76,7 @@ def resolver_for(given: OptionsT, begun: RunMetadata | None) -> ConfigResolver[O
     """Returns a resolver, prefilled with the recorded options if the run is being resumed."""
     if begun is None:
         return ConfigResolver(given)
-    resolver = ConfigResolver(upgrade.options_of_run(given, begun.options, begun.max_length))
+    resolver = ConfigResolver(migrate_options(given, begun.options, begun.max_length))
     # None selects the fixed outer optimizer defaults. It also replaces values recorded for another
     # method, so that the checkpoint check reports the method itself as the mismatch.
     taken = METHODS[given.method].settings

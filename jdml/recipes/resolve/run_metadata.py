@@ -12,13 +12,13 @@ from pathlib import Path
 from typing import Any
 
 from jdml._behavior import CommandBehavior
+from jdml.migrations.run_options import infer_metadata
 from jdml.migrations.text import migrate_chat_version
 from jdml.recipes.config_file import read_config, write_config
 from jdml.recipes.job.options import JobOptions
 from jdml.recipes.methods import MethodOptions, run_name
 from jdml.recipes.methods.options import OUTER
-from jdml.recipes.parse import upgrade
-from jdml.recipes.parse.unset import is_unset
+from jdml.recipes.parse.unset import as_given, is_unset
 from jdml.runtime import storage
 from jdml.train import Checkpointer
 from jdml.train.running.runs import check_resume
@@ -47,7 +47,7 @@ class RunMetadata:
     Attributes:
       options: The values of the :data:`KEPT` options that the run uses.
       chosen: The options that the command chose.
-      max_length: The length for which the text was tokenized; 0 for a run of version 0.1.
+      max_length: The length for which the text was tokenized; 0 if it is unknown.
       rules: The :data:`RULES` with which the run began, which select its migrations.
       best, early_stopping: These options at the last start.
       validation: The fingerprint of the validation data at the last start.
@@ -98,9 +98,8 @@ def read_metadata(folder: Path, options: JobOptions) -> RunMetadata | None:
         return None
     fields = (record["config"] or {}).get(METADATA_KEY)
     if fields is None:
-        # Checkpoints of jdml 0.1 have no such entry, so it is reconstructed.
         defaults = RunMetadata.of_options(type(options)(options.out), 0, ()).options
-        fields = upgrade.metadata_of_0_1(record, defaults)
+        fields = infer_metadata(record, {name: as_given(x) for name, x in defaults.items()})
     return RunMetadata(**migrate_chat_version(fields))
 
 
