@@ -53,10 +53,10 @@ def check_same_options(
             )
         is_finished &= step == num_steps
     stored = [stored_options for step, stored_options in records if step]
-    if None in stored:
+    if None in stored:  # `fit` would refuse to resume such a run with `config=`
         console.print(
-            f"{config.out} was begun by jdml 0.9 or earlier, which stored no options. Its results "
-            "are those of the options that it was trained with; for others, pass a new --out.",
+            f"{config.out} has no stored options. Its results are those of the options that it was "
+            "trained with; for others, pass a new --out.",
             soft_wrap=True,
         )
         return {}

@@ -206,7 +206,3 @@ def _bytes(leaf: record.Json) -> int:
 
 def command(arguments: Sequence[str] | None = None) -> None:
     run(main, Command, prog="jdml checkpoint", arguments=arguments)  # type: ignore[arg-type]
-
-
-if __name__ == "__main__":
-    command()

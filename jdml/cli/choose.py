@@ -146,7 +146,3 @@ def _table(found: list[Estimate]) -> Table:
 
 def command(arguments: Sequence[str] | None = None) -> None:
     options.run(main, Options, prog="jdml choose", arguments=arguments)
-
-
-if __name__ == "__main__":
-    command()

@@ -128,7 +128,3 @@ def _write(config: Config) -> None:
 
 def command(arguments: Sequence[str] | None = None) -> None:
     run(main, Config, prog="jdml generate", arguments=arguments)
-
-
-if __name__ == "__main__":
-    command()

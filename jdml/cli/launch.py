@@ -104,7 +104,3 @@ _seconds = _number(float, 0, math.inf, "seconds, 0 or more")
 
 def command(arguments: Sequence[str] | None = None) -> None:
     sys.exit(main(arguments))
-
-
-if __name__ == "__main__":
-    command()

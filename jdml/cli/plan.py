@@ -179,7 +179,3 @@ def _config_from_fields(fields: dict[str, Any], file: Path) -> TransformerConfig
 
 def command(arguments: Sequence[str] | None = None) -> None:
     run(main, Options, prog="jdml plan", arguments=arguments)
-
-
-if __name__ == "__main__":
-    command()

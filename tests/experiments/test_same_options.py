@@ -1,4 +1,4 @@
-"""A folder shows only the results of its own options, and one of jdml 0.9 still resumes."""
+"""A folder shows only the results of its own options."""
 
 import dataclasses
 from pathlib import Path
@@ -61,4 +61,4 @@ def test_a_folder_without_options_resumes_with_a_note(tmp_path, capsys):
     config = Config(out=tmp_path)
     save(config, 16, {})
     assert check(config) == {}
-    assert "stored no options" in capsys.readouterr().out
+    assert "no stored options" in capsys.readouterr().out
