@@ -15,6 +15,7 @@ class Failure(enum.Enum):
     # XLA passes its status to Python only as text.
     DEADLINE = r"DEADLINE_EXCEEDED"
     BARRIER_DEADLINE = r"DEADLINE_EXCEEDED|timed out"
+    KEY_EXISTS = r"ALREADY_EXISTS"
     EXHAUSTED = r"RESOURCE_EXHAUSTED"
     # XLA's allocator; and CUDA, cuBLAS, cuDNN and NCCL, which allocate beside it.
     ALLOCATION = r"(?i)RESOURCE_EXHAUSTED: .*(allocat|memory|hbm)|out.of.memory|STATUS_ALLOC_FAILED"

@@ -202,6 +202,23 @@ def agree(
         )
 
 
+def first_proposal(name: str, value: str) -> str:
+    """Returns the first value that any process of the job has proposed under this name.
+
+    Unlike the other functions here, it waits for no process, and only some may call it. A process
+    that is not connected gets its own value.
+    """
+    client, key = connection().client, f"jdml/proposals/{name}"
+    if client is None:
+        return value
+    try:
+        client.key_value_set(key, value)
+    except jax.errors.JaxRuntimeError as error:
+        if not Failure.KEY_EXISTS.matches(error):
+            raise
+    return str(client.blocking_key_value_get(key, LONGEST_WAIT * 1000))
+
+
 def run_on_rank0(function: Callable[[], Any]) -> Any:
     """Calls a function in process 0; all get its JSON result, ``ValueError`` or ``OSError``."""
     me, num_processes = this_host()

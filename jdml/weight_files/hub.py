@@ -1,35 +1,38 @@
 """Downloads models by name from a hub: huggingface.co, or the address in ``HF_ENDPOINT``.
 
 The package ``huggingface_hub`` stores files in a cache that all processes of a host share. One
-process downloads a file, and the others wait for it.
+process downloads a file, and the others wait for it. All processes of a job use one commit of a
+model, but none waits for another host, so a single process may load a tokenizer.
 """
 
-import contextlib
 import functools
 import re
 from collections.abc import Collection
 from pathlib import Path
 from typing import Any, NamedTuple
-from urllib.parse import urlsplit
+from urllib.parse import quote, urlsplit
 
 from etils import epath
 
 from jdml._checks import abridged
 from jdml.runtime.extras import import_optional
+from jdml.runtime.messages import first_proposal
+from jdml.runtime.printable import printable
 from jdml.weight_files.folder import (
     CHAT_FILES,
     CONFIG,
     INDEX,
     LIBRARY_STEMS,
+    NAMED_TEMPLATES,
     ONE_FILE,
     PIPELINE,
     PYTORCH_SUFFIXES,
     choose_entry_file,
     list_entry_files,
     parse_weights_name,
-    read_json,
+    read_weight_map,
 )
-from jdml.weight_files.small_files import PROCESSING_FILES, select_small_files
+from jdml.weight_files.small_files import PROCESSING_FILES, read_small_file, select_small_files
 
 # Captures owner/name, a path in that repository, and the revision after "@".
 _NAME = re.compile(r"(\w[\w.-]*/\w[\w.-]*)((?:/\w[\w.-]*)*)(?:@([^\s@]+))?", re.ASCII)
@@ -59,15 +62,19 @@ class _Repository(NamedTuple):
     files: Collection[str]
     is_cache_only: bool
 
+    @property
+    def commit(self) -> str:
+        return self.folder.name
+
     def download(self, file: str) -> Path:
         """Downloads a file unless it is in the cache, and returns its path."""
-        return _download(self.model, file, self.folder.name)
+        return _download(self.model, file, self.commit)
 
     def download_weights(self, entry: str) -> Path:
         """Downloads an entry file, and its shards if it is an index."""
         file = self.download(entry)
         if file.suffix == ".json":
-            for shard in sorted(set(read_json(file).get("weight_map", {}).values())):
+            for shard in sorted(set(read_weight_map(file).values())):
                 self.download(entry.removesuffix(file.name) + shard)
         return file
 
@@ -106,7 +113,8 @@ def local_path(path: Any, *, weights: bool = False) -> Any:
       weights: whether to download the weights as well, and not only the small files.
 
     Raises:
-      ValueError: the path is local and missing, or the hub lacks this model or denies access.
+      ValueError: the path is local and missing, or the hub lacks this model or denies access; or
+        this process has used another commit than the others, before they were connected.
       ConnectionError: the hub cannot be reached, and the model is not in the cache.
       ImportError: the package ``huggingface_hub`` is not installed.
     """
@@ -118,10 +126,11 @@ def local_path(path: Any, *, weights: bool = False) -> Any:
             f"{model.name}: there is no such folder in {Path.cwd()}. Check that the run has "
             "started there, and has been exported"
         )
-    repository = _open_repository(model)
+    repository = _open_checked(model)
     repository.download(CONFIG)
-    for file in (INDEX, *(PROCESSING_FILES if weights else CHAT_FILES)):
-        if file in repository.files:
+    wanted = (INDEX, *(PROCESSING_FILES if weights else CHAT_FILES))
+    for file in repository.files:
+        if file in wanted or (file.startswith(f"{NAMED_TEMPLATES}/") and file.endswith(".jinja")):
             repository.download(file)
     if weights:
         repository.download_weights(INDEX if INDEX in repository.files else ONE_FILE)
@@ -135,7 +144,7 @@ def download_model(model: HubName, path: str) -> DownloadedWeights:
       model: The repository.
       path: A subfolder or an entry file in it; empty for its root.
     """
-    repository = _open_repository(model)
+    repository = _open_checked(model)
     entry = path if parse_weights_name(path) else _choose_weights(repository, path)
     name = entry.rpartition("/")[2]
     prefix = entry.removesuffix(name)
@@ -143,7 +152,7 @@ def download_model(model: HubName, path: str) -> DownloadedWeights:
     assert meaning is not None
 
     def read(name: str) -> bytes:
-        return repository.download(prefix + name).read_bytes()
+        return read_small_file(repository.download(prefix + name))
 
     for small_file in select_small_files(_list_below(repository, prefix), meaning.stem, read):
         repository.download(prefix + small_file)
@@ -180,72 +189,90 @@ def _choose_weights(repository: _Repository, subfolder: str) -> str:
     raise ValueError(f"{where} is not a single model; give one of {abridged(choices, 8)}")
 
 
+def _open_checked(model: HubName) -> _Repository:
+    """Opens the job's commit; raises if this process had opened another before it was connected."""
+    repository = _open_repository(model)
+    if (commit := _agree_on_commit(repository)) != repository.commit:
+        raise ValueError(
+            f"{model.name}: this process read the commit {repository.commit} before it joined the "
+            f"others, which use {commit}; call jdml.initialize() first, or give {model.name}@COMMIT"
+        )
+    return repository
+
+
 @functools.cache  # weights and tokenizer must come from the same commit
 def _open_repository(model: HubName) -> _Repository:
-    """Lists a model's files on the hub, or else those in the cache."""
+    """Opens the commit that the first process of the job has found."""
+    found = _list_files(model, model.revision or "main")
+    commit = _agree_on_commit(found)
+    return found if commit == found.commit else _list_files(model, commit)
+
+
+def _agree_on_commit(found: _Repository) -> str:
+    name, revision = found.model
+    return first_proposal(f"hub/{name}@{revision or 'main'}", found.commit)
+
+
+def _list_files(model: HubName, revision: str) -> _Repository:
+    """Lists a revision's files; if the hub does not answer, those in the cache."""
     hub = _package(model)
+    cached = _list_cached_files(model, revision)
+    # The listings of HfApi and snapshot_download lack the retries or the time limit of a download.
+    url = f"{hub.constants.ENDPOINT}/api/models/{model.name}/revision/{quote(revision, safe='')}"
+    options = {
+        "headers": hub.utils.build_hf_headers(),
+        "timeout": hub.constants.HF_HUB_ETAG_TIMEOUT,
+    }
+    if cached:
+        options["retry_on_exceptions"] = ()
     try:
-        info = hub.HfApi().model_info(model.name, revision=model.revision)
+        response = hub.utils.http_backoff("GET", url, **options)
+        hub.utils.hf_raise_for_status(response)
+        info = hub.ModelInfo(**response.json())
     except Exception as error:  # the type depends on the package's HTTP client
-        return _open_cached(model, error)
+        if cached:
+            return cached
+        raise _refusal(model, "its list of files", error) from None
     files = [file.rfilename for file in info.siblings or ()]
     # A download by the revision's name records its commit in the cache, for use without the hub.
     first = min(
         files, key=lambda x: (x != CONFIG, not x.endswith((".json", ".md"))), default=CONFIG
     )
-    folder = _download(model, first, model.revision).parents[first.count("/")]
-    return _Repository(model, folder, files, is_cache_only=False)
+    snapshot = _download(model, first, revision).parents[first.count("/")]
+    return _Repository(model, snapshot.with_name(info.sha), files, is_cache_only=False)
 
 
-def _open_cached(model: HubName, reason: Exception) -> _Repository:
-    """Opens the cached files of a model that the hub has not listed for this reason."""
-    hub = _package(model)
-    with contextlib.suppress(hub.errors.LocalEntryNotFoundError):
-        # Without the patterns, this fails unless all files of the repository are cached.
-        snapshot = hub.snapshot_download(
-            model.name, revision=model.revision, local_files_only=True, allow_patterns=[]
-        )
-        folder = Path(snapshot)
-        files = [x.relative_to(folder).as_posix() for x in folder.rglob("*") if x.is_file()]
-        if set(files) - {CONFIG}:
-            return _Repository(model, folder, files, is_cache_only=True)
-    raise _refusal(model, CONFIG, reason) from None
-
-
-def _download(model: HubName, file: str, revision: str | None) -> Path:
+def _list_cached_files(model: HubName, revision: str) -> _Repository | None:
     hub = _package(model)
     try:
-        return Path(hub.hf_hub_download(model.name, file, revision=revision))
+        # Without the patterns, this fails unless all files of the repository are cached.
+        snapshot = hub.snapshot_download(
+            model.name, revision=revision, local_files_only=True, allow_patterns=[]
+        )
+    except hub.errors.LocalEntryNotFoundError:
+        return None
+    folder = Path(snapshot)
+    files = [x.relative_to(folder).as_posix() for x in folder.rglob("*") if x.is_file()]
+    return _Repository(model, folder, files, is_cache_only=True) if set(files) - {CONFIG} else None
+
+
+def _download(model: HubName, file: str, revision: str) -> Path:
+    try:
+        return Path(_package(model).hf_hub_download(model.name, file, revision=revision))
     except Exception as error:  # the type depends on the package's HTTP client
         raise _refusal(model, file, error) from None
 
 
-def _refusal(model: HubName, file: str, error: Exception) -> Exception:
-    """Converts the error of a failed download to one with a helpful message."""
-    from huggingface_hub import constants, errors
-
-    host = urlsplit(constants.ENDPOINT).netloc
-    name = model.name
-    status = getattr(getattr(error.__cause__ or error, "response", None), "status_code", None)
-    if isinstance(error, errors.GatedRepoError):
-        return ValueError(
-            f"{name}: access requires accepting the owners' terms at {constants.ENDPOINT}/{name}; "
-            "then log in with: hf auth login"
-        )
-    if isinstance(error, errors.RevisionNotFoundError):
-        return ValueError(f"{name}: {host} has no revision {model.revision!r} of this model")
-    if isinstance(error, errors.RepositoryNotFoundError) or status in (401, 404):
-        if file != CONFIG or isinstance(error, errors.RemoteEntryNotFoundError):
-            hint = "; load it with its library and save it again" if file == ONE_FILE else ""
-            return ValueError(f"{name}: {host} has no {file} of this model, which is needed{hint}")
-        return ValueError(
-            f"{name}: there is no such folder here, and {host} has no public model of this name "
-            f"(status {status}); for a private one, log in with: hf auth login"
-        )
-    reason = (str(error.__cause__ or error).splitlines() or [type(error).__name__])[0]
-    return ConnectionError(
-        f"{name}: there is no such folder here, and {host} did not return {file} ({reason}); try "
-        "again, or pass the folder of a model on this machine"
+def _refusal(model: HubName, what: str, error: Exception) -> Exception:
+    """Quotes the package's error in one line: as ``ValueError`` if a retry cannot help."""
+    hub = _package(model)
+    status = getattr(getattr(error, "response", None), "status_code", None)
+    is_final = isinstance(error, hub.errors.GatedRepoError) or status in (401, 404)
+    reason = " ".join(str(error if is_final else error.__cause__ or error).split())
+    host = urlsplit(hub.constants.ENDPOINT).netloc
+    return (ValueError if is_final else ConnectionError)(
+        f"{model.name}: there is no such folder here, and {host} did not return {what}: "
+        f"{printable(reason) or type(error).__name__}"
     )
 
 

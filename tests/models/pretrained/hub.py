@@ -4,7 +4,7 @@ import hashlib
 import http.server
 import json
 import threading
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -25,6 +25,8 @@ REFUSED = {
 class _Handler(http.server.BaseHTTPRequestHandler):
     folder: Path
     asked: list[str]
+    commits: Sequence[str]
+    faults: list[int | None]
 
     def log_message(self, *_: object) -> None:
         pass
@@ -42,31 +44,45 @@ class _Handler(http.server.BaseHTTPRequestHandler):
         self.asked.append(f"{self.command} {self.path}")
         parts = self.path.strip("/").removeprefix("api/models/").split("/")
         name, rest = "/".join(parts[:2]), parts[2:]
-        if name != MODEL:
+        commit = rest[1] if rest and rest[1] != "main" else self.commits[0]
+        folder = self.folder / commit if len(self.commits) > 1 else self.folder
+        if self.faults:
+            if status := self.faults.pop(0):
+                self._answer(status, Retry_After="0")
+            else:
+                self.rfile.read()  # until the client gives up
+        elif name != MODEL:
             status, code = REFUSED.get(name, (404, ""))
             self._answer(status, X_Error_Code=code)
-        elif rest and rest[1] not in ("main", COMMIT):
+        elif rest and rest[1] not in ("main", *self.commits):
             self._answer(404, X_Error_Code="RevisionNotFound")
         elif self.path.startswith("/api/"):
-            paths = (x.relative_to(self.folder) for x in self.folder.rglob("*") if x.is_file())
+            paths = (x.relative_to(folder) for x in folder.rglob("*") if x.is_file())
             files = [{"rfilename": path.as_posix()} for path in paths]
-            about = {"id": MODEL, "modelId": MODEL, "sha": COMMIT, "siblings": files}
+            about = {"id": MODEL, "modelId": MODEL, "sha": commit, "siblings": files}
             self._answer(200, json.dumps(about).encode(), Content_Type="application/json")
-        elif not (file := self.folder.joinpath(*rest[2:])).exists():
+        elif not (file := folder.joinpath(*rest[2:])).exists():
             self._answer(404, X_Error_Code="EntryNotFound")
         else:
             body = file.read_bytes()
             tag = f'"{hashlib.sha1(body).hexdigest()}"'
-            self._answer(200, body, ETag=tag, X_Repo_Commit=COMMIT)
+            self._answer(200, body, ETag=tag, X_Repo_Commit=commit)
 
     do_HEAD = do_GET
 
 
 @contextmanager
-def serving(folder: Path) -> Iterator[tuple[str, list[str]]]:
-    """``(address, requests so far)`` of a hub in which ``somebody/small`` has these files."""
+def serving(
+    folder: Path, commits: Sequence[str] = (COMMIT,), faults: list[int | None] | None = None
+) -> Iterator[tuple[str, list[str]]]:
+    """``(address, requests so far)`` of a hub in which ``somebody/small`` has these files.
+
+    Several ``commits`` each have a subfolder, and the first is the newest. The next requests take
+    their statuses from ``faults``, where None is no answer at all.
+    """
     asked: list[str] = []
     handler = type("Handler", (_Handler,), {"folder": folder, "asked": asked})
+    handler.commits, handler.faults = commits, faults
     with http.server.ThreadingHTTPServer(("127.0.0.1", 0), handler) as server:
         thread = threading.Thread(target=server.serve_forever, kwargs={"poll_interval": 0.01})
         thread.start()

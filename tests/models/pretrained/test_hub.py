@@ -2,7 +2,9 @@
 
 import json
 import sys
+import time
 from pathlib import Path
+from unittest import mock
 
 import jax
 import pytest
@@ -10,10 +12,11 @@ import pytest
 from jdml.models import add_lora, load_pretrained, load_tokenizer, save_adapters, write_text
 from jdml.models.pretrained.load import pretrained_config
 from jdml.sharding import make_mesh, presets, use_rules
-from jdml.weight_files.hub import _open_repository, local_path
+from jdml.weight_files.hub import HubName, _open_repository, download_model, local_path
 from tests.models.pretrained.hub import MODEL, serving
 from tests.models.pretrained.reference import HERE, write_folder
 from tests.support.pretrained_folder import write_tokenizer
+from tests.support.two_processes import launch
 
 constants = pytest.importorskip("huggingface_hub.constants")
 
@@ -39,12 +42,12 @@ def test_a_model_by_its_name(tmp_path, ask, monkeypatch):
         number = len(asked)
         assert local_path(MODEL, weights=True) == found
         assert len(asked) == number
-        with pytest.raises(ValueError, match=r"^somebody/small: 127[^/]* has no revision 'v2' of"):
+        with pytest.raises(ValueError, match=r"^somebody/small: .* Revision Not Found .*/v2"):
             local_path(f"{MODEL}@v2")
         _open_repository.cache_clear()
         monkeypatch.setattr(constants, "HF_HUB_OFFLINE", True)
         assert local_path(MODEL, weights=True) == found
-        with pytest.raises(ConnectionError, match=r"did not return config.json \(.*offline"):
+        with pytest.raises(ConnectionError, match=r"did not return its list of files: .*offline"):
             local_path("somebody/else")
     Path(MODEL).mkdir(parents=True)
     assert local_path(MODEL) == MODEL
@@ -53,10 +56,10 @@ def test_a_model_by_its_name(tmp_path, ask, monkeypatch):
 @pytest.mark.parametrize(
     ("name", "message"),
     [
-        ("somebody/private", "no such folder here, and 127.* has no public model .* with: hf"),
-        ("somebody/gated", "access requires accepting the owners' terms at http"),
-        ("somebody/none", r"no such folder here, and 127.* of this name \(status 404\)"),
-        (MODEL, "127.* has no config.json of this model"),
+        ("somebody/private", "no such folder here, and 127.* make sure you are authenticated"),
+        ("somebody/gated", "Cannot access gated repo"),
+        ("somebody/none", "no such folder here, and 127.* Repository Not Found"),
+        (MODEL, "127.* did not return config.json: 404"),
     ],
 )
 def test_a_model_that_the_hub_does_not_give(name, message, ask, tmp_path):
@@ -64,6 +67,52 @@ def test_a_model_that_the_hub_does_not_give(name, message, ask, tmp_path):
         ask(address)
         with pytest.raises(ValueError, match=f"^{name}: .*{message}"):
             local_path(name)
+
+
+def test_the_listing_outlasts_a_busy_hub_and_a_cached_model_a_silent_one(
+    ask, tmp_path, monkeypatch
+):
+    monkeypatch.setattr(
+        "huggingface_hub.utils._http.time", mock.Mock(wraps=time, sleep=mock.Mock())
+    )
+    (tmp_path / "hub").mkdir()
+    folder = write_folder(tmp_path / "hub", json.loads(HERE.read_text())["llama"])
+    write_tokenizer(folder)
+    faults = [429, 503]
+    with serving(folder, faults=faults) as (address, asked):
+        ask(address)
+        found = local_path(MODEL)
+        # The cache lacks the weights, so it must not stand in for a busy hub.
+        faults.append(429)
+        _open_repository.cache_clear()
+        assert not download_model(HubName(MODEL, None), "").is_cache_only
+        monkeypatch.setattr(constants, "HF_HUB_ETAG_TIMEOUT", 0.01)
+        faults.append(None)
+        _open_repository.cache_clear()
+        assert local_path(MODEL, weights=True) == found
+        assert not [request for request in asked if request.endswith("/main/model.safetensors")]
+        faults += [503] * 6
+        with pytest.raises(ConnectionError, match="503"):
+            local_path("somebody/else")
+
+
+@pytest.mark.slow
+def test_a_tokenizer_has_all_its_templates_by_name(ask, tmp_path):
+    folder = tmp_path / "hub"
+    (folder / "additional_chat_templates").mkdir(parents=True)
+    write_tokenizer(folder)
+    (folder / "config.json").write_text("{}")
+    (folder / "chat_template.jinja").write_text("{{ messages }}")
+    (folder / "additional_chat_templates/tool_use.jinja").write_text("{{ tools }}{{ messages }}")
+    with serving(folder) as (address, _):
+        ask(address)
+        assert load_tokenizer(MODEL).tool_template == "{{ tools }}{{ messages }}"
+
+
+@pytest.mark.slow
+def test_all_processes_load_one_commit(tmp_path):
+    pytest.importorskip("transformers")
+    launch(str(Path(__file__).with_name("hub_program.py")), str(tmp_path))
 
 
 def test_a_missing_run_is_not_sent_to_the_hub(ask, tmp_path):
