@@ -28,7 +28,7 @@ from jdml.aggregate import average_params, mean_gradients
 from jdml.communicate import all_gather, all_reduce_mean, reduce_scatter_mean
 from jdml.communicate.codecs import Codec
 from jdml.communicate.codecs.base import Reducer
-from jdml.communicate.collectives import all_to_all, broadcast
+from jdml.communicate.collectives import all_to_all
 from jdml.communicate.compression import split_feedback
 from jdml.communicate.exchange import init_exchange
 from jdml.sharding import collectives
@@ -41,7 +41,6 @@ _COLLECTIVES: dict[str, Callable[..., Any]] = {
     "reduce_scatter": reduce_scatter_mean,
     "gather": all_gather,
     "all_to_all": all_to_all,
-    "broadcast": broadcast,
 }
 
 

@@ -42,7 +42,7 @@ _CODECS: dict[str, Callable[[], Compression]] = {
 }
 
 
-PATTERNS = (*TOPOLOGIES, "reduce_scatter", "gather", "all_to_all", "broadcast")
+PATTERNS = (*TOPOLOGIES, "reduce_scatter", "gather", "all_to_all")
 """The topologies of ``all_reduce_mean``, and the other collectives. ``gather`` is ``all_gather``,
 because this name is a topology that computes a mean."""
 

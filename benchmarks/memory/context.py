@@ -19,8 +19,8 @@ from jax.sharding import PartitionSpec as P
 from rich.table import Table
 
 from benchmarks.harness.machine import console_of_tables, machine
+from benchmarks.zoo.plain_attention import plain_attention
 from jdml.models.attention import divided_attention
-from jdml.models.attention.context_parallel import plain_attention
 from jdml.sharding import Rules, bytes_per_axis, collectives, make_mesh, no_mesh, use_rules
 
 RULES = Rules(batch=None, heads=None, kv_heads=None, seq="seq")

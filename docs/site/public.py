@@ -20,7 +20,7 @@ FIRST = (
 )
 UNLISTED = "Not in the reference"
 # Methods of TrainStep that only jdml's loop and checkpoints call; the reference leaves them out.
-INTERNAL_METHODS = ("for_caller", "initial_leaves", "initial_scale")
+INTERNAL_METHODS = ("for_caller", "initial_leaves")
 
 
 class Entry(NamedTuple):

@@ -5,7 +5,6 @@ equal times on every worker. Times may have any unit.
 """
 
 import functools
-import math
 from collections.abc import Callable, Iterable, Mapping
 
 import jax
@@ -58,31 +57,6 @@ def heavy_tailed(
     )
 
 
-def pausing(arrivals: Arrivals, probability: Mapping[int, float], pause: float) -> Arrivals:
-    """Adds pauses at random steps to the times of some workers.
-
-    Args:
-      arrivals: The times without pauses.
-      probability: Probability of a pause in a step: ``{worker: probability}``, in [0, 1].
-      pause: Length of a pause, > 0.
-    """
-    probability = dict(probability)
-    if not pause > 0 or not all(k >= 0 and 0 <= p <= 1 for k, p in probability.items()):
-        raise ValueError(
-            f"pausing({probability}, {pause}): expected {{worker >= 0: 0 <= probability <= 1}} and "
-            "a pause > 0."
-        )
-
-    def draw(key: jax.Array, step: jax.Array, num_workers: int) -> jax.Array:
-        _check_workers("pausing", probability, num_workers)
-        chances = np.array([probability.get(k, 0) for k in range(num_workers)], np.float32)
-        pause_key = jax.random.fold_in(jax.random.fold_in(key, 1), step)
-        pauses = jax.random.uniform(pause_key, (num_workers,)) < chances
-        return arrivals(key, step, num_workers) + jnp.where(pauses, pause, 0.0)
-
-    return draw
-
-
 def by_worker(arrivals: Arrivals, others: Mapping[int, Arrivals]) -> Arrivals:
     """Uses separate models for the workers in ``others``, and ``arrivals`` for all the rest."""
     others = dict(others)
@@ -95,47 +69,6 @@ def by_worker(arrivals: Arrivals, others: Mapping[int, Arrivals]) -> Arrivals:
         return times
 
     return draw
-
-
-def recorded(times: np.ndarray) -> Arrivals:
-    """Replays measured times, ``[num_steps, num_workers]``; step t uses row ``t mod num_steps``.
-
-    Args:
-      times: Floats >= 0; ``inf`` for a result that never arrives.
-    """
-    trace = np.asarray(times, np.float32)
-    if trace.ndim != 2 or trace.shape[0] == 0 or not (trace >= 0).all():
-        raise ValueError(
-            f"recorded: expected times >= 0 as [num_steps, num_workers], got shape "
-            f"{list(trace.shape)}."
-        )
-    return _replay("recorded", trace)
-
-
-def masked(mask: np.ndarray) -> Arrivals:
-    """Times from a mask: results of marked workers arrive immediately, all others never.
-
-    Args:
-      mask: bool ``[num_steps, num_workers]``; step t uses row ``t mod num_steps``.
-    """
-    mask = np.asarray(mask)
-    if mask.ndim != 2 or mask.dtype != np.bool_ or mask.shape[0] == 0:
-        raise ValueError(
-            f"masked: expected a bool array [num_steps, num_workers], got {mask.dtype}"
-            f"{list(mask.shape)}."
-        )
-    return _replay("masked", np.where(mask, 0, math.inf).astype(np.float32))
-
-
-def _replay(name: str, times: np.ndarray) -> Arrivals:
-    num_steps, columns = times.shape
-
-    def arrivals(key: jax.Array, step: jax.Array, num_workers: int) -> jax.Array:
-        if columns != num_workers:
-            raise ValueError(f"{name}: {columns} columns, but there are {num_workers} workers.")
-        return jnp.asarray(times)[step % num_steps]
-
-    return arrivals
 
 
 def _scaled(

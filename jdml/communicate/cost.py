@@ -10,11 +10,13 @@ from jdml.communicate.codecs import Codec
 from jdml.communicate.codecs.base import Reducer
 from jdml.communicate.codecs.names import format_codec
 from jdml.communicate.collectives.checks import check_codec
-from jdml.communicate.collectives.from_root import num_pieces
 from jdml.communicate.collectives.payloads import Uncompressed
 from jdml.communicate.compression import Compression, default_topology, split_feedback
 
 __all__ = ["Link", "Cost", "collective_cost"]
+
+_MIN_CHUNK_BYTES = 1 << 15
+"""Smallest size of a chunk in a pipelined broadcast."""
 
 
 @dataclass(frozen=True)
@@ -206,10 +208,21 @@ def _scatter(k: int, d: int, codec: Codec | None) -> _AxisCost:
     return _AxisCost(k - 1, sent, sent, 2 * d if k > 1 else 0)
 
 
+def _count_broadcast_chunks(num_bytes: int, num_workers: int) -> int:
+    """Returns the number of chunks for a pipelined broadcast; 0 if a binomial tree is better."""
+    pieces = min(8 * (num_workers - 2), num_bytes // _MIN_CHUNK_BYTES)
+    if pieces < 1:
+        return 0
+    # Compare durations in units of one chunk's transfer. The tree sends all chunks on each of its
+    # ceil(log2 K) levels; the chain needs pieces + K - 2 transfers.
+    tree_depth = (num_workers - 1).bit_length()
+    return pieces if pieces + num_workers - 2 < tree_depth * pieces else 0
+
+
 def _broadcast(k: int, d: int, codec: Codec | None) -> _AxisCost:
     """Returns the cost of a binomial tree, or of a chain that pipelines a long vector in chunks."""
     message_bytes = _row_bytes(codec, d)
-    num_chunks = num_pieces(message_bytes, k)
+    num_chunks = _count_broadcast_chunks(message_bytes, k)
     hops = (k - 1).bit_length()  # ceil(log2(k))
     if num_chunks:
         hops = num_chunks + k - 2

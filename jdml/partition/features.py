@@ -15,7 +15,6 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from jdml._checks import check_choice, check_number
 from jdml.partition.divisions import Indices, check_partition_args, contiguous, validate_weights
 from jdml.partition.samples import permutation
 
@@ -138,26 +137,6 @@ def coordinate_blocks(
         return np.array_split(np.arange(num_coordinates, dtype=np.int64), num_blocks)
     parts = np.array_split(permutation(num_coordinates, seed, 0), num_blocks)
     return [np.sort(part) for part in parts]
-
-
-def block_order(num_blocks: int, epoch: int, seed: int = 0, order: str = "cyclic") -> Indices:
-    """Returns the order in which a Gauss-Seidel epoch updates the blocks, int64 ``[num_blocks]``.
-
-    Args:
-      num_blocks: B >= 1.
-      epoch: >= 0.
-      seed: ``0 <= seed < 2**64``.
-      order: ``"cyclic"`` for 0 … B-1; ``"permuted"`` for a new random permutation in each epoch.
-
-    Raises:
-      ValueError: an argument is out of range.
-    """
-    check_number("block_order", "num_blocks", num_blocks, least=1)
-    check_number("block_order", "epoch", epoch)
-    check_choice("block_order", "order", order, ("cyclic", "permuted"))
-    if order == "cyclic":
-        return np.arange(num_blocks, dtype=np.int64)
-    return permutation(num_blocks, seed, epoch)
 
 
 def separability(rows: Any, blocks: list[Indices]) -> int:

@@ -29,7 +29,6 @@ from jdml.sharding.multihost.weights import (
     sync_across_hosts,
 )
 from jdml.sharding.paths import (
-    as_pytree,
     broadcast_specs,
     holds_modules,
     leaves_with_paths,
@@ -180,21 +179,6 @@ def init_shapes(
 
     with nnx.use_eager_sharding(False):
         return call_on_auto_axes(trace, with_auto_axes(mesh), *args, explicit=True)()
-
-
-def unpad(tree: PyTree, like: PyTree) -> PyTree:
-    """Removes the zeros that ``on_indivisible="pad"`` appended.
-
-    Args:
-      tree: padded arrays.
-      like: a tree with the same structure and the original shapes.
-    """
-    tree, like = as_pytree(tree), as_pytree(like)
-
-    def trim(x: Any, target: Any) -> Any:
-        return x[tuple(slice(size) for size in get_leaf_shape(target))] if x.ndim else x
-
-    return jax.tree.map(trim, tree, like)
 
 
 def _compile_init(

@@ -8,7 +8,6 @@ import pytest
 
 from jdml.aggregate import backup_workers, mean_gradients
 from jdml.communicate import error_feedback
-from jdml.communicate.arrivals import masked
 from jdml.communicate.codecs import int8
 from jdml.communicate.pace import heavy_tailed, log_normal
 from jdml.sharding import make_mesh
@@ -74,9 +73,9 @@ def test_no_backups_is_synchronous_sgd():
 @pytest.mark.slow
 def test_a_late_workers_debt_waits():
     """The residual of a late worker does not change."""
-    mask = np.array([[True] * 4, [True, True, False, True]])
+    times = jnp.array([[0, 0, 0, 0], [0, 0, jnp.inf, 0]])
     feedback = error_feedback(int8(4), two_sided=False)
-    tx = backup_workers("data", 0, masked(mask), feedback)
+    tx = backup_workers("data", 0, lambda key, step, num_workers: times[step % 2], feedback)
     state, step = linear_step(tx, K, size=16)
     gradients = np.random.default_rng(0).normal(size=(K, 16)).astype(np.float32)
     residuals = []
@@ -121,7 +120,5 @@ def test_refuses_what_cannot_work():
         log_normal(-1.0)
     with pytest.raises(ValueError, match="shape > 0"):
         heavy_tailed(0.0)
-    with pytest.raises(ValueError, match="bool array"):
-        masked(np.ones(3))
     with pytest.raises(ValueError, match="factor > 0"):
         log_normal(1.0, slower={0: 0.0})

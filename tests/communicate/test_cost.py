@@ -14,7 +14,7 @@ from jdml.communicate import (
     reduce_scatter_mean,
 )
 from jdml.communicate.codecs import int8, power_sgd, top_k
-from jdml.communicate.collectives import all_to_all, broadcast
+from jdml.communicate.collectives import all_to_all
 from jdml.communicate.collectives.all_reduce import TOPOLOGIES
 from jdml.sharding import collectives, make_mesh
 
@@ -24,7 +24,6 @@ COLLECTIVES = {
     "all_gather": all_gather,
     "reduce_scatter": reduce_scatter_mean,
     "all_to_all": all_to_all,
-    "broadcast": broadcast,
 }
 SLOW_AND_FAST = {2: (2, 1), 3: (1, 3), 4: (2, 2), 8: (4, 2)}
 

@@ -10,8 +10,8 @@ import numpy as np
 import pytest
 from flax import nnx
 
+from benchmarks.zoo.plain_attention import plain_attention
 from jdml.models import TransformerConfig, next_token_loss
-from jdml.models.attention.context_parallel import plain_attention
 from jdml.models.attention.splash import splash_attention
 from jdml.models.transformer import forms, scores
 from jdml.models.transformer.rotary import rotary

@@ -9,7 +9,6 @@ from flax import nnx
 
 from jdml.aggregate import mean_gradients
 from jdml.models.loss import token_losses
-from jdml.models.multilayer import MLP, MLPConfig
 from jdml.models.residual import ResNet, ResNetConfig
 from jdml.models.vision_transformer import VisionTransformer, VisionTransformerConfig
 from jdml.sharding import init, make_mesh, presets, specs
@@ -24,7 +23,6 @@ MODELS = {
     "vit": (VisionTransformer, VIT),
     "resnet, group norm": (ResNet, RESNET),
     "resnet, batch norm": (ResNet, ResNetConfig(**vars(RESNET) | {"norm": "batch"})),
-    "mlp": (MLP, MLPConfig(inputs=64, widths=(32, 16), num_outputs=4)),
 }
 
 
@@ -38,7 +36,7 @@ def test_the_loss_falls(name):
     draws = np.random.default_rng(0)
     images = draws.normal(size=(16, 8, 8, 1))
     batch = {
-        "x": jnp.float32(images.reshape(16, -1) if kind is MLP else images),
+        "x": jnp.float32(images),
         "label": jnp.asarray(draws.integers(0, 4, 16)),
     }
 

@@ -12,7 +12,6 @@ from jdml.optimize.base import known_methods
 SOLVERS = [method.name for method in known_methods()]
 NOT_DEFAULT = {
     "sgd": optimize.sgd(optax.sgd(0.1)),
-    "cocoa, sdna": together.cocoa(local=together.LocalSDNA(8)),
     "sdca, replace": optimize.sdca(replace=True),
     "quasi_newton": optimize.quasi_newton(batch_size=8, hessian_batch=16),
 }

@@ -7,7 +7,7 @@ import pytest
 
 from jdml.models.linear import LinearProblem, l1, l1_ball, l2, squared
 from jdml.models.linear.losses import poisson
-from jdml.models.linear.penalties import box, none, simplex
+from jdml.models.linear.penalties import box, none
 from jdml.optimize import (
     accelerated,
     frank_wolfe,
@@ -120,7 +120,7 @@ def test_lasso_satisfies_its_conditions():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("constraint", [box(-0.4, 0.4), simplex(1.5)], ids=str)
+@pytest.mark.parametrize("constraint", [box(-0.4, 0.4), l1_ball(1.5)], ids=str)
 def test_constrained_methods_agree(constraint):
     problem = LinearProblem(X, Y, squared(), constraint)
     by_projection = solve(problem, projected(), tol=1e-9, max_steps=20000)

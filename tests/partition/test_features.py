@@ -14,7 +14,6 @@ from jdml.partition import (
     safe_damping,
     separability,
 )
-from jdml.partition.features import block_order
 
 RANDOM = np.random.default_rng(1)
 COUNTS = (RANDOM.pareto(1.2, 200) * 10).astype(int)
@@ -119,14 +118,6 @@ def test_damping_between_one_block_and_all():
     assert safe_damping(4, 10, 4) == pytest.approx(1 / 2)
 
 
-def test_visits():
-    assert block_order(4, epoch=7).tolist() == [0, 1, 2, 3]
-    orders = [block_order(5, epoch, seed=2, order="permuted") for epoch in range(10)]
-    assert all(sorted(o.tolist()) == list(range(5)) for o in orders)
-    assert len({tuple(o.tolist()) for o in orders}) > 1
-    assert np.array_equal(orders[3], block_order(5, 3, seed=2, order="permuted"))
-
-
 @pytest.mark.parametrize(
     ("make", "message"),
     [
@@ -139,8 +130,6 @@ def test_visits():
         (lambda: separability(np.ones((2, 3)), [np.array([0, 1, 1])]), "each of 3 columns"),
         (lambda: safe_damping(5, 4), "omega=5"),
         (lambda: safe_damping(0, 4), "omega=0"),
-        (lambda: block_order(3, 0, order="random"), "order='random'"),
-        (lambda: block_order(0, 0), "num_blocks=0"),
         (lambda: nonzeros_of_columns(np.zeros(3)), r"shape \(3,\)"),
     ],
 )

@@ -20,7 +20,6 @@ from jdml.communicate.pace import (
     delayed_nesterov,
     elastic_center,
 )
-from jdml.communicate.pace.rules.applies import dc_asgd_adaptive
 
 K, SIZE, RATE = 4, 6, 0.2
 DRAW = np.random.default_rng(2)
@@ -62,17 +61,6 @@ def compensated():
     return lambda w, g, base: w - RATE * (g + 0.04 * g * g * (w - base))
 
 
-def adaptively_compensated():
-    """``λ = λ0 / √(MS + 1e-7)``, ``MS <- m MS + (1 - m) g²``."""
-    squares = np.zeros(SIZE)
-
-    def change(w, g, base):
-        squares[:] = 0.95 * squares + 0.05 * g * g
-        return w - RATE * (g + 0.2 / np.sqrt(squares + 1e-7) * g * g * (w - base))
-
-    return change
-
-
 def with_momentum():
     """An optimizer on the server (Dean et al. 2012), here SGD with momentum."""
     v = np.zeros(SIZE)
@@ -108,7 +96,6 @@ def step(k, w):
 RULES = {
     "asynchronous SGD": (add(-RATE), lambda: lambda w, g, base: w - RATE * g, gradient, 1e-12),
     "DC-ASGD": (dc_asgd(RATE), compensated, gradient, 1e-12),
-    "DC-ASGD, adaptive": (dc_asgd_adaptive(RATE, 0.2), adaptively_compensated, gradient, 1e-12),
     # Optax computes in f32.
     "momentum at the server": (
         apply_optimizer(optax.sgd(RATE, momentum=0.5)),

@@ -14,7 +14,6 @@ from jax.sharding import PartitionSpec as P
 
 from jdml.sharding import Rules, check, infer_fsdp, init, lower_init, make_mesh, shard, specs
 from jdml.sharding.paths import leaves_with_paths
-from jdml.sharding.place import unpad
 from tests.support.sharded import assert_weights_split
 
 RULES = Rules(embed="fsdp", mlp="model", layers=None)
@@ -97,13 +96,13 @@ def test_shard_refuses_what_does_not_divide_or_match(mesh):
         shard({"w": np.ones(4), "v": np.ones(4)}, mesh, {"w": P()})
 
 
-def test_pad_appends_zeros_and_unpad_takes_them_off(mesh, caplog):
+def test_pad_appends_zeros(mesh, caplog):
     tree = {"table": np.arange(21.0).reshape(7, 3)}
     placed = shard(tree, mesh, {"table": P(("fsdp", "model"), None)}, on_indivisible="pad")
     assert placed["table"].shape == (8, 3)
     assert "padded from 7 to 8" in caplog.text
     np.testing.assert_array_equal(np.asarray(placed["table"])[7], 0.0)
-    np.testing.assert_array_equal(unpad(placed, tree)["table"], tree["table"])
+    np.testing.assert_array_equal(np.asarray(placed["table"])[:7], tree["table"])
     whole = shard(tree, mesh, {"table": P(("fsdp", "model"))}, on_indivisible="replicate")
     assert whole["table"].shape == (7, 3)
     assert whole["table"].sharding.is_fully_replicated

@@ -7,7 +7,7 @@ inserts the necessary all-reduces.
 """
 
 from jdml.aggregate.linear.by_feature import feature_cocoa, gauss_seidel, jacobi
-from jdml.aggregate.linear.cocoa import LocalSDCA, LocalSDNA, cocoa
+from jdml.aggregate.linear.cocoa import LocalSDCA, cocoa
 from jdml.aggregate.linear.consensus import consensus
 from jdml.aggregate.linear.newton import dane, giant
 from jdml.aggregate.linear.sharing import sharing
@@ -25,5 +25,4 @@ __all__ = [
     "sharing",
     # Not in the reference: types of arguments and results, errors, and what pages mention
     "LocalSDCA",
-    "LocalSDNA",
 ]

@@ -27,7 +27,6 @@ from jdml.optimize.base import Stochastic, divided_refusal, dot
 from jdml.optimize.dual import gap
 from jdml.optimize.dual.ascent import Samples, kappa_of, samples_of, soft
 from jdml.optimize.dual.sdca import local_sdca
-from jdml.optimize.dual.sdna import ascend_blocks
 
 SPREAD = 0x85EBCA6B
 """Difference between the seeds of consecutive workers; it is odd, so that all seeds differ."""
@@ -58,30 +57,6 @@ class LocalSDCA:
 
     def __call__(self, loss, samples, weight, alpha, u, seed, sigma):
         return local_sdca(loss, samples, alpha, u, self.passes * len(alpha), seed, sigma)
-
-
-@dataclasses.dataclass(frozen=True)
-class LocalSDNA:
-    """SDNA with ``passes`` passes over the worker's samples, in blocks of ``block`` samples.
-
-    If a worker has at most ``block`` samples, this solves its subproblem exactly.
-    """
-
-    block: int = 32
-    passes: int = 1
-
-    def __post_init__(self) -> None:
-        check_int("LocalSDNA", "passes", self.passes)
-        check_int("LocalSDNA", "block", self.block)
-
-    def __call__(self, loss, samples, weight, alpha, u, seed, sigma):
-        scaled = samples._replace(scale=sigma * samples.scale, q=sigma * samples.q)
-        n, size = len(alpha), min(self.block, len(alpha))
-        # Each of the ceil(n / size) rows indexes one block. The last block wraps around.
-        order = jnp.resize(jnp.arange(n), (-(-n // size), size))
-        order = jnp.tile(order, (self.passes, 1))
-        new_alpha, new_u = ascend_blocks(loss, scaled, weight, alpha, u, order)
-        return new_alpha - alpha, (new_u - u) / sigma
 
 
 class CoCoAState(NamedTuple):

@@ -102,39 +102,6 @@ def star(n: int) -> Graph:
     return _metropolis(n, [(0, i) for i in range(1, n)], f"star({n})")
 
 
-def random_regular(n: int, degree: int, seed: int) -> Graph:
-    """A random connected graph in which every worker has ``degree`` neighbors.
-
-    Equal seeds give equal graphs. All weights are ``1 / (1 + degree)``. With degree 3 or more, such
-    graphs are expanders: the gap hardly decreases with n.
-
-    Raises:
-      ValueError: ``n * degree`` is odd, ``degree`` is not below ``n``, or ``degree`` is too small
-        for a connected graph.
-
-    Reference: Steger & Wormald, "Generating Random Regular Graphs Quickly", 1999.
-    """
-    check_int("random_regular", "n", n)
-    name = f"random_regular({n}, {degree}, {seed})"
-    min_degree = 0 if n == 1 else 1 if n == 2 else 2
-    if not is_int(degree) or not min_degree <= degree < n or n * degree % 2:
-        raise ValueError(
-            f"{name}: {n} workers cannot all have {degree!r} neighbors and be connected; expected "
-            f"{min_degree} <= degree <= {n - 1} with n * degree even."
-        )
-    check_int("random_regular", "seed", seed, 0, 2**64 - 1)
-    rng = np.random.Generator(np.random.Philox(key=np.array([seed, degree], np.uint64)))
-    # For a dense graph, draw its complement, which is sparse and therefore easier.
-    complement_degree = n - 1 - degree
-    for _ in range(1000):
-        edges = _pair(n, min(degree, complement_degree), rng)
-        if complement_degree < degree:
-            edges = {(i, j) for i in range(n) for j in range(i + 1, n)} - edges
-        if _connected(n, sorted(edges)):
-            return _metropolis(n, sorted(edges), name)
-    raise ValueError(f"{name}: 1000 random draws gave no connected graph; use a larger degree.")
-
-
 def random_pairs(n: int, period: int, seed: int) -> Graph:
     """Randomized gossip: in every round workers exchange in random pairs; 1 payload per round.
 
@@ -255,28 +222,6 @@ def _powers(n: int) -> list[int]:
 
 def _ascending(i: int, j: int) -> Edge:
     return (i, j) if i < j else (j, i)
-
-
-def _pair(n: int, degree: int, rng: np.random.Generator) -> set[Edge]:
-    """Draws random edges, ``degree`` for each of ``n`` workers.
-
-    Each worker has ``degree`` stubs (edge ends), which are paired at random. Stubs that would form
-    a self-loop or a repeated edge are shuffled again. After 100 shuffles the draw starts over.
-    """
-    while True:
-        edges: set[Edge] = set()
-        stubs = np.repeat(np.arange(n), degree)
-        for _ in range(100):
-            rng.shuffle(stubs)
-            unpaired = []
-            for i, j in stubs.reshape(-1, 2).tolist():
-                if i == j or _ascending(i, j) in edges:
-                    unpaired += [i, j]
-                else:
-                    edges.add(_ascending(i, j))
-            if not unpaired:
-                return edges
-            stubs = np.array(unpaired)
 
 
 def _connected(n: int, edges: Sequence[Edge]) -> bool:

@@ -2,14 +2,12 @@
 
 ``attention_on_shards`` is for use in your own ``shard_map``, and ``divided_attention`` uses the
 current sharding rules. Both have a custom backward pass. Each device stores its queries, keys,
-values, output and the log-sum-exp of each query, and recomputes the scores. ``plain_attention``
-computes all scores at once; it is their reference.
+values, output and the log-sum-exp of each query, and recomputes the scores.
 
 A *form* is the algorithm by which the devices exchange their shards (``FORMS``). ``Limits`` holds
 the segment ids and the sliding window, and a ``Region`` holds the current mesh and sharding rules.
 """
 
-import functools
 from dataclasses import asdict
 from typing import Any, Literal
 
@@ -35,35 +33,6 @@ from jdml.sharding.trees.divisibility import entry_to_axes
 
 FormName = Literal["ring", "ulysses", "gather"]
 FORMS: dict[str, type[ShardedAttention]] = {"ring": Ring, "ulysses": Ulysses, "gather": Gathered}
-
-
-def plain_attention(
-    query: jax.Array, key: jax.Array, value: jax.Array, *, causal: bool = True
-) -> jax.Array:
-    """``softmax(q kᵀ / sqrt(head_dim)) v``, the softmax in float32.
-
-    As the reference it multiplies float32 arrays in full precision, also on GPUs and TPUs.
-
-    Args:
-      query: [batch, heads, seq, head_dim].
-      key, value: [batch, kv_heads, seq, head_dim]; query head h uses key head
-        ``h // (heads / kv_heads)``.
-      causal: whether a query attends only to its own and earlier positions.
-
-    Returns:
-      [batch, heads, seq, head_dim] in the dtype of the query.
-    """
-    batch, heads, seq, head_dim = query.shape
-    kv_heads = key.shape[1]
-    grouped = query.reshape(batch, kv_heads, heads // kv_heads, seq, head_dim)
-    product = functools.partial(jnp.einsum, precision=jax.lax.Precision.HIGHEST)
-    scores = product("bkgtd,bksd->bkgts", grouped, key, preferred_element_type=jnp.float32)
-    scores = scores * head_dim**-0.5
-    if causal:
-        visible = jnp.tril(jnp.ones((seq, key.shape[2]), bool))
-        scores = jnp.where(visible, scores, jnp.finfo(jnp.float32).min)
-    weights = jax.nn.softmax(scores, axis=-1).astype(query.dtype)
-    return product("bkgts,bksd->bkgtd", weights, value).reshape(query.shape)
 
 
 def attention_on_shards(

@@ -13,7 +13,6 @@ from jdml.models.experts.capacity import kept_in_documents as kept_in_documents
 from jdml.models.experts.capacity import places as places
 from jdml.models.experts.dropless import evaluate_dropless as evaluate_dropless
 from jdml.models.experts.kernels import Kernels as Kernels
-from jdml.models.experts.kernels import evaluate_densely as evaluate_densely
 from jdml.models.experts.routing import Balance as Balance
 from jdml.models.experts.routing import Routing as Routing
 from jdml.models.experts.routing import balance_of as balance_of

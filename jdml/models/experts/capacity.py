@@ -106,7 +106,7 @@ def evaluate_with_capacity(
 ) -> jax.Array:
     """Computes the mixture for all choices that have a slot.
 
-    The result equals that of ``evaluate_densely`` up to rounding, at a much lower cost. Call it
+    The result equals that of applying all experts up to rounding, at a much lower cost. Call it
     inside ``use_rules`` or ``no_mesh``. Experts are sharded over the mesh axis of the logical name
     ``experts``.
 

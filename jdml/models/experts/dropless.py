@@ -62,7 +62,7 @@ def evaluate_dropless(
 ) -> jax.Array:
     """Computes the mixture without dropping tokens.
 
-    The result equals that of ``evaluate_densely`` up to rounding, but only the selected experts are
+    The result equals that of applying all experts up to rounding, but only the selected experts are
     computed. Call it inside ``use_rules`` or ``no_mesh``. Experts are sharded over the mesh axis of
     the logical name ``experts``.
 

@@ -206,21 +206,6 @@ class L1Ball(_Constraint):
         return jnp.zeros_like(flat).at[at].set(corner).reshape(gradient.shape)
 
 
-@_pytree
-class Simplex(_Constraint):
-    radius: float | jax.Array
-    name = "simplex"
-    separable = False
-
-    def project(self, v):
-        return projections.projection_simplex(v, self.radius).astype(v.dtype)
-
-    def lmo(self, gradient):
-        flat = gradient.ravel()
-        corner = jnp.zeros_like(flat).at[jnp.argmin(flat)].set(self.radius)
-        return corner.reshape(gradient.shape)
-
-
 def none() -> NoPenalty:
     """No penalty: ``R = 0``."""
     return NoPenalty()
@@ -260,11 +245,6 @@ def l1_ball(radius: float) -> L1Ball:
     in High Dimensions", ICML 2008.
     """
     return L1Ball(_radius("l1_ball", radius))
-
-
-def simplex(radius: float = 1.0) -> Simplex:
-    """The constraint ``w >= 0`` and ``Σ w = radius``; reference as for ``l1_ball``."""
-    return Simplex(_radius("simplex", radius))
 
 
 def _strength(name: str, strength: float) -> float:

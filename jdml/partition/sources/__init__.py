@@ -4,7 +4,7 @@
 
 from jdml.partition.sources.base import PlacedBatches, Source
 from jdml.partition.sources.libsvm import Examples, read_libsvm
-from jdml.partition.sources.minibatches import StreamBatches, padded_rows
+from jdml.partition.sources.minibatches import StreamBatches
 from jdml.partition.sources.npy import NpyRows, SharedArrays, share
 from jdml.partition.sources.offline import Offline
 from jdml.partition.sources.online import Online, gaussian_logistic
@@ -35,7 +35,6 @@ __all__ = [
     "PlacedBatches",
     "Source",
     "Examples",
-    "padded_rows",
     "NpyRows",
     "SharedArrays",
     "ArrayStream",

@@ -4,7 +4,6 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 import numpy as np
-import numpy.typing as npt
 import scipy.sparse
 
 from jdml.partition.divisions import shuffle_worker_samples
@@ -111,30 +110,6 @@ class StreamBatches:
         start = int(np.searchsorted(ends, rows_consumed, side="right"))
         skip = rows_consumed - (int(ends[start - 1]) if start else 0)
         return _iterate_shuffled(self.stream, groups, start, skip, self.batch, (self.seed, epoch))
-
-
-def padded_rows(
-    rows: scipy.sparse.csr_array, width: int
-) -> tuple[npt.NDArray[np.int32], npt.NDArray[Any]]:
-    """Converts sparse rows to ``(columns, values)``, both ``[num_rows, width]``.
-
-    All batches then have the same shape, as compiled programs require.
-    ``x_iᵀw = Σ_j values[i, j] w[columns[i, j]]``. Rows with fewer entries are padded with column 0
-    and value 0.
-
-    Raises:
-      ValueError: a row has more entries than ``width``.
-    """
-    counts = np.diff(rows.indptr)
-    if np.max(counts, initial=0) > width:
-        raise ValueError(
-            f"padded_rows(width={width}): row {int(np.argmax(counts))} has {np.max(counts)} "
-            "entries; use the largest number of entries in a row of the stream (most_row_entries)."
-        )
-    columns, values = (np.zeros((len(counts), width), dtype) for dtype in (np.int32, rows.dtype))
-    filled = np.arange(width) < counts[:, None]
-    columns[filled], values[filled] = rows.indices, rows.data
-    return columns, values
 
 
 def _iterate_shuffled(

@@ -1,7 +1,7 @@
 """Online data: new samples from the true distribution in every step, drawn on the devices.
 
-``Online`` turns a sampling function into a data source. ``gaussian_linear`` and
-``gaussian_logistic`` take the true parameters of a linear model, and return such a function:
+``Online`` turns a sampling function into a data source. ``gaussian_logistic`` takes the true
+parameters of a linear model, and returns such a function:
 ``draw(key) -> {"x": [batch, d], "y": [batch]}``.
 """
 
@@ -91,38 +91,6 @@ def _to_uint32(value: Any) -> Any:
     return np.uint32(value) if isinstance(value, (int, np.integer)) else value
 
 
-def gaussian_linear(
-    w: npt.ArrayLike, batch: int, *, b: float = 0.0, noise: float = 1.0, scale: npt.ArrayLike = 1.0
-) -> Draw:
-    """Returns a function that draws batches from a linear regression model.
-
-    ``x ~ N(0, diag(scale²))``, ``y = xᵀw + b + noise · N(0, 1)``.
-
-    The expected squared loss ``E (xᵀv + c - y)²`` has its minimum ``noise²`` at (w, b). At any
-    other (v, c) it is higher by ``Σ_j scale_j² (v_j - w_j)² + (c - b)²``.
-
-    Args:
-      w: True weights, ``[d]``.
-      batch: Number of samples per draw.
-      b: True intercept.
-      noise: Standard deviation >= 0 of the label noise.
-      scale: Standard deviations of the features, a number or ``[d]``.
-
-    Raises:
-      ValueError: an argument is out of range.
-    """
-    w, scale = _validate_args("gaussian_linear", w, batch, scale)
-    check_number("gaussian_linear", "noise", noise)
-
-    def draw(key: jax.Array) -> dict[str, jax.Array]:
-        x_key, y_key = jax.random.split(key)
-        x = scale * jax.random.normal(x_key, (batch, w.shape[0]), w.dtype)
-        margins = jnp.matmul(x, w, precision="highest") + b
-        return {"x": x, "y": margins + noise * jax.random.normal(y_key, (batch,), w.dtype)}
-
-    return draw
-
-
 def gaussian_logistic(
     w: npt.ArrayLike, batch: int, *, b: float = 0.0, scale: npt.ArrayLike = 1.0
 ) -> Draw:
@@ -141,7 +109,7 @@ def gaussian_logistic(
     Raises:
       ValueError: an argument is out of range.
     """
-    w, scale = _validate_args("gaussian_logistic", w, batch, scale)
+    w, scale = _validate_args(w, batch, scale)
 
     def draw(key: jax.Array) -> dict[str, jax.Array]:
         x_key, y_key = jax.random.split(key)
@@ -154,7 +122,7 @@ def gaussian_logistic(
 
 
 def _validate_args(
-    caller: str, w: npt.ArrayLike, batch: int, scale: npt.ArrayLike
+    w: npt.ArrayLike, batch: int, scale: npt.ArrayLike
 ) -> tuple[jax.Array, jax.Array]:
     weights = jnp.asarray(w)
     if not jnp.issubdtype(weights.dtype, jnp.floating):
@@ -162,8 +130,8 @@ def _validate_args(
     stddev = jnp.asarray(scale, weights.dtype)
     if weights.ndim != 1 or not weights.shape[0] or stddev.shape not in ((), weights.shape):
         raise ValueError(
-            f"{caller}: w of shape {weights.shape} and scale of shape {stddev.shape}; expected [d] "
-            "for w, and a number or [d] for scale."
+            f"gaussian_logistic: w of shape {weights.shape} and scale of shape {stddev.shape}; "
+            "expected [d] for w, and a number or [d] for scale."
         )
-    check_number(caller, "batch", batch, least=1)
+    check_number("gaussian_logistic", "batch", batch, least=1)
     return weights, stddev

@@ -10,9 +10,6 @@ from jdml.recipes.options import Choice, Count, Options, Positive, Within
 from jdml.recipes.parse.unset import auto_default, is_unset
 from jdml.sharding.programs.gpus import KNOWN_GPUS
 
-NOT_IN_IDENTITY = frozenset({"mesh", "simulate", "zero", "pipeline", "seq_attention", "fsdp_codec"})
-"""The options that may change when a run resumes."""
-
 # A GPU name with an optional count, such as "t4" or "h100:8".
 _GPUS = rf"({'|'.join(KNOWN_GPUS)})(:[1-9][0-9]*)?"
 

@@ -21,7 +21,6 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
-import optax
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from jdml._typing import PyTree
@@ -34,7 +33,7 @@ from jdml.sharding.batches.counts import multiply_by_weight, split_count, with_c
 from jdml.sharding.batches.samples import batch_size_gcd
 from jdml.sharding.trees.divisibility import count_shards, entry_to_axes
 from jdml.tracing.scopes import UPDATE_SCOPE
-from jdml.train.loss_scale import DynamicLossScaleState, all_finite
+from jdml.train.loss_scale import all_finite
 from jdml.train.state import TrainState, strip_weak_type
 from jdml.train.step.chain import WorkerChain, get_chain_metrics
 from jdml.train.step.config import StepConfig
@@ -164,18 +163,6 @@ class StepProgram:
             on_worker, (params, model_state), input_flags, flags
         )
         return TrainState(jnp.zeros((), jnp.int32), params, opt_state, model_state, jnp.copy(key))
-
-    def initial_scale(self) -> DynamicLossScaleState:
-        """Returns only the loss scale's initial state; XLA eliminates the rest as dead code."""
-        flags = self.layout.flags.opt_state._replace(inner=())
-
-        def on_worker() -> DynamicLossScaleState:
-            params = optax.tree.zeros_like(self.layout.traced.shapes)
-            return self.chain.init_state(params)._replace(inner=())
-
-        shardings = self.layout.opt_shardings._replace(inner=())
-        make = functools.partial(self.config.region.run, on_worker, (), (), flags)
-        return jax.jit(make, out_shardings=shardings)()
 
     def step(
         self, state: TrainState, batch: PyTree, *extra_args: Any

@@ -8,7 +8,7 @@ import pytest
 import scipy.sparse
 from sklearn.datasets import load_breast_cancer, load_diabetes
 
-from jdml.aggregate.linear import LocalSDCA, LocalSDNA, cocoa
+from jdml.aggregate.linear import LocalSDCA, cocoa
 from jdml.communicate import error_feedback
 from jdml.communicate.codecs import int8
 from jdml.models.linear import LinearProblem, divide, elastic_net, hinge, l1, l2, logistic, squared
@@ -16,6 +16,7 @@ from jdml.models.linear.losses import poisson, smoothed_hinge
 from jdml.optimize import newton_cholesky, sdca, solve
 from jdml.optimize.dual.gap import dual_to_primal, duality_gap
 from jdml.sharding import bytes_per_axis, collectives, make_mesh
+from tests.support.local_sdna import LocalSDNA
 
 LAM = 0.01
 

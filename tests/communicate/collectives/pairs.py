@@ -3,15 +3,10 @@
 import functools
 
 import jax
-import jax.numpy as jnp
 import numpy as np
 
 from jdml.communicate import all_gather, all_reduce_mean, reduce_scatter_mean
-from jdml.communicate.collectives import all_to_all, broadcast
-
-
-def _from_worker_1(x, axis):
-    return jax.lax.psum(jnp.where(jax.lax.axis_index(axis) == 1, x, 0), axis)
+from jdml.communicate.collectives import all_to_all
 
 
 def _scattered_mean(x, axis):
@@ -32,13 +27,12 @@ PAIRS = {
         functools.partial(all_to_all, split_dim=1, join_dim=0),
         functools.partial(jax.lax.all_to_all, split_axis=1, concat_axis=0, tiled=True),
     ),
-    "broadcast": (functools.partial(broadcast, root=1), _from_worker_1),
 }
 
 
 def with_varying_result(name):
     """The collective of jdml, with ``to="varying"`` if it has this argument."""
-    options = {} if name in ("scatter", "all_to_all", "broadcast") else {"to": "varying"}
+    options = {} if name in ("scatter", "all_to_all") else {"to": "varying"}
     return functools.partial(PAIRS[name][0], **options)
 
 

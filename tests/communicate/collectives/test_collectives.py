@@ -8,11 +8,11 @@ from jax.sharding import PartitionSpec as P
 
 from jdml.communicate import all_gather, error_feedback, reduce_scatter_mean
 from jdml.communicate.codecs import int8, power_sgd, random_k
-from jdml.communicate.collectives import all_to_all, broadcast
+from jdml.communicate.collectives import all_to_all
 from jdml.sharding import collectives, make_mesh
 
 K = 4
-COLLECTIVES = {f.__name__: f for f in (all_gather, all_to_all, broadcast, reduce_scatter_mean)}
+COLLECTIVES = {f.__name__: f for f in (all_gather, all_to_all, reduce_scatter_mean)}
 BLOCK = 8
 
 
@@ -47,14 +47,10 @@ def dense(name, x, dim=0):
         return [np.concatenate(x, axis=dim)] * K
     if name == "all_to_all":
         return [np.concatenate([p[k] for p in parts], axis=dim) for k in range(K)]
-    if name == "broadcast":
-        return [x[2]] * K
     return [np.mean([p[k] for p in parts], axis=0) for k in range(K)]
 
 
 def arguments(name, dim=0):
-    if name == "broadcast":
-        return {"root": 2}
     return {"split_dim": dim, "join_dim": dim} if name == "all_to_all" else {"dim": dim}
 
 
@@ -83,7 +79,7 @@ def test_int8_is_within_its_bound_and_what_is_shared_is_equal(name):
     out = run(lambda x, _: COLLECTIVES[name](x, "data", int8(BLOCK), **arguments(name)), x)
     for got, want in zip(out, dense(name, x), strict=True):
         assert 0 < np.abs(got - want).max() <= np.abs(x).max() / 254 * 1.001
-        if name in ("all_gather", "broadcast"):
+        if name == "all_gather":
             np.testing.assert_array_equal(got, out[0])
 
 
@@ -93,8 +89,6 @@ def test_the_residual_is_what_was_not_said(name):
     """The received value is ``x + e`` minus the new residual, also in a second round."""
     x, codec = {"a": leaves()["a"], "b": leaves()["b"]}, error_feedback(int8(BLOCK))
     rest = jax.tree.map(np.zeros_like, x)
-    if name == "broadcast":
-        x = jax.tree.map(lambda a: np.broadcast_to(a[2], a.shape), x)  # only the root sends
     for _ in range(2):
         said = jax.tree.map(np.add, x, rest)
         out, rest = run(
@@ -156,17 +150,7 @@ def test_several_axes_in_any_order(name):
     np.testing.assert_allclose(out[order], np.stack(dense(name, x[order])), atol=1e-6)
 
 
-@pytest.mark.quick("3-*")
-@pytest.mark.parametrize("size", [5, 40_000, 160_001])
-@pytest.mark.parametrize("root", [0, 3])
-def test_broadcast_down_the_tree_and_down_the_chain(size, root):
-    """160,001 elements are sent in 16 pieces, the last of them shorter; 40,000 in 4 pieces."""
-    x = np.random.default_rng(0).standard_normal((K, size), np.float32)
-    out = run(lambda x, _: broadcast(x, "data", root=root), x)
-    np.testing.assert_array_equal(out, np.broadcast_to(x[root], x.shape))
-
-
-@pytest.mark.quick("broadcast-None")
+@pytest.mark.quick("all_gather-None")
 @pytest.mark.parametrize("codec", [None, int8(BLOCK)])
 @pytest.mark.parametrize("name", COLLECTIVES)
 def test_small_leaves_share_a_message_and_bytes_stay_bytes(name, codec):
@@ -179,13 +163,13 @@ def test_small_leaves_share_a_message_and_bytes_stay_bytes(name, codec):
         out_specs=P("data") if name in ("all_to_all", "reduce_scatter_mean") else P(),
     )
     found = collectives(jax.jit(mapped).lower(x).compile(), mesh)
-    assert len(found) == (2 if name == "broadcast" else 1)  # two levels of the tree
+    assert len(found) == 1
     sums = codec is None and name == "reduce_scatter_mean"
     assert {c.dtype for c in found} <= ({"f32"} if sums else {"u8", "s8"})
 
 
 @pytest.mark.quick(
-    "all_gather-None", "all_to_all-None", "broadcast-None", "reduce_scatter_mean-None"
+    "all_gather-None", "all_to_all-None", "all_gather-None", "reduce_scatter_mean-None"
 )
 @pytest.mark.parametrize("codec", [None, int8(BLOCK)])
 @pytest.mark.parametrize("name", COLLECTIVES)
@@ -248,5 +232,3 @@ def test_refuses_dims_and_roots_that_are_not_there():
         run(lambda x, _: all_gather(x, "data", dim=2), np.ones((K, 4, 4), np.float32))
     with pytest.raises(ValueError, match="reshape it to"):
         run(lambda x, _: all_gather(x, "data"), np.ones(K, np.float32))
-    with pytest.raises(ValueError, match=", 0 to 3"):
-        run(lambda x, _: broadcast(x, "data", root=4), np.ones((K, 4), np.float32))

@@ -57,8 +57,6 @@ def test_the_backward_exchange_is_quantized(name, check_vma):
     ours = functools.partial(with_varying_result(name) if check_vma else ours, codec=int8())
     compiled = gradient(ours, check_vma).lower(X).compile()
     assert_close_in_int8(compiled(X), gradient(exact, check_vma)(X))
-    if name == "broadcast":  # Its result is invariant, and its transpose sends more than itself.
-        return
     forward = collectives(jax.jit(mapped(loss_of(ours), check_vma)).lower(X).compile())
     both = collectives(compiled)
     dtypes = {"u8", "f32"} if name == "hierarchical" else {"u8"}
@@ -126,7 +124,7 @@ def test_along_an_axis_of_vmap(name):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["tree", "gather", "all_to_all", "broadcast"])
+@pytest.mark.parametrize("name", ["tree", "gather", "all_to_all"])
 def test_bfloat16_without_a_codec(name):
     found, expected = (gradient(f)(X.astype(jnp.bfloat16)) for f in PAIRS[name])
     assert found.dtype == jnp.bfloat16

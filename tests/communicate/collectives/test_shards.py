@@ -68,7 +68,7 @@ def test_sends_a_quarter_of_its_shard(name, kind):
     assert not any("tp" in axes for axes in sent)
     # The bytes of f32, in shards.
     shards = {"all_gather": 3, "gather": 3, "tree": 2, "scatter": 0.75, "all_to_all": 0.75}
-    shards |= {"hierarchical": 0.5, "broadcast": 2}
+    shards |= {"hierarchical": 0.5}
     assert sent[("dp",)] <= 0.255 * shards.get(name, 1.5) * X[0].nbytes / 2
 
 

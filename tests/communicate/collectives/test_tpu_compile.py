@@ -9,7 +9,6 @@ from jax.sharding import PartitionSpec as P
 
 from jdml.communicate import Link, all_gather, all_reduce_mean, collective_cost, reduce_scatter_mean
 from jdml.communicate.codecs import int8
-from jdml.communicate.collectives import broadcast
 from jdml.sharding import collectives, make_mesh
 
 pytestmark = [
@@ -40,7 +39,6 @@ def all_reduce(topology):
         ("hierarchical", all_reduce("hierarchical")),
         ("all_gather", all_gather),
         ("reduce_scatter", reduce_scatter_mean),
-        ("broadcast", broadcast),
     ],
 )
 def test_carries_the_bytes_predicted(describe, pattern, exchange, codec):

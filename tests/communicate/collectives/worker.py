@@ -9,7 +9,7 @@ from jax.sharding import PartitionSpec as P
 
 from jdml.communicate import all_gather, all_reduce_mean, error_feedback, reduce_scatter_mean
 from jdml.communicate.codecs import int8
-from jdml.communicate.collectives import all_to_all, broadcast
+from jdml.communicate.collectives import all_to_all
 from jdml.communicate.collectives.all_reduce import TOPOLOGIES
 from jdml.sharding import collectives, initialize, make_mesh
 
@@ -51,11 +51,9 @@ def main() -> None:
         (lambda v: reduce_scatter_mean(v, AXES), parts[:, me].mean(0), 1e-6),
         (lambda v: all_gather(v, AXES), x.reshape(-1), 0),
         (lambda v: all_to_all(v, AXES), parts[:, me].reshape(-1), 0),
-        (lambda v: broadcast(v, AXES, root=2), x[2], 0),
         (lambda v: reduce_scatter_mean(v, AXES, int8()), parts[:, me].mean(0), 0.02),
         (lambda v: all_gather(v, AXES, int8()), x.reshape(-1), 0.02),
         (lambda v: all_to_all(v, AXES, int8()), parts[:, me].reshape(-1), 0.02),
-        (lambda v: broadcast(v, AXES, int8(), root=2), x[2], 0.02),
     ]:
         np.testing.assert_allclose(run(f, local), expected, rtol=0, atol=tolerance)
 

@@ -25,7 +25,6 @@ from jdml.communicate.pace import (
     stale_synchronous,
     synchronous,
 )
-from jdml.communicate.pace.rules.applies import dc_asgd_adaptive
 from jdml.communicate.pace.rules.arithmetic import all_moved, moved
 from tests.communicate.pace.problems import Quadratic, sgd_workers, start
 
@@ -126,10 +125,9 @@ def test_backups_take_the_first_and_refuse_the_late():
 
 def test_dc_asgd_without_compensation_is_asynchronous_sgd():
     task = Quadratic(K, noise=0.3, gradients=True)
-    for rule in (dc_asgd(0.1, 0.0), dc_asgd_adaptive(0.1, 0.0)):
-        plain, _ = run(Rule(asynchronous(), add(-0.1)), sgd_workers(task, K), num_versions=80)
-        server, _ = run(Rule(asynchronous(), rule), sgd_workers(task, K), num_versions=80)
-        np.testing.assert_array_equal(server.params["w"], plain.params["w"])
+    plain, _ = run(Rule(asynchronous(), add(-0.1)), sgd_workers(task, K), num_versions=80)
+    server, _ = run(Rule(asynchronous(), dc_asgd(0.1, 0.0)), sgd_workers(task, K), num_versions=80)
+    np.testing.assert_array_equal(server.params["w"], plain.params["w"])
 
 
 def test_dc_asgd_is_its_formula():
@@ -140,18 +138,6 @@ def test_dc_asgd_is_its_formula():
     expected = replayed(
         done.trace, task, lambda w, g, base: w - 0.1 * (g + 0.5 * g * g * (w - base))
     )
-    np.testing.assert_allclose(server.params["w"], expected, rtol=1e-12)
-    server, done = run(
-        Rule(asynchronous(), dc_asgd_adaptive(0.1, 0.7, 0.9)), sgd_workers(task, K), num_versions=80
-    )
-    ms = np.zeros(3)
-
-    def adaptive(w, g, base):
-        nonlocal ms
-        ms = 0.9 * ms + (1 - 0.9) * g * g
-        return w - 0.1 * (g + 0.7 / np.sqrt(ms + 1e-7) * g * g * (w - base))
-
-    expected = replayed(done.trace, task, adaptive)
     np.testing.assert_allclose(server.params["w"], expected, rtol=1e-12)
 
 
@@ -325,7 +311,6 @@ def test_refuses_rates_out_of_range():
     for make in (
         lambda: dc_asgd(0.0),
         lambda: dc_asgd(0.1, -1.0),
-        lambda: dc_asgd_adaptive(0.1, decay=1.0),
         lambda: delayed_nesterov(0.7, 1.0),
         lambda: delayed_nesterov(0.7, buffer_size=0),
         lambda: delayed_nesterov(0.7, buffer_size=4, activation=0.3),

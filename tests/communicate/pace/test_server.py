@@ -24,7 +24,6 @@ from jdml.communicate.pace import (
     stale_synchronous,
     synchronous,
 )
-from jdml.communicate.pace.rules.applies import dc_asgd_adaptive
 from jdml.communicate.pace.runner import Connection
 from tests.support.waiting import PATIENCE
 
@@ -280,7 +279,6 @@ RULES = {
     "synchronous": Rule(synchronous(), average()),
     "backup": Rule(backup(1), average()),
     "dc_asgd": Rule(asynchronous(), dc_asgd(0.1)),
-    "dc_asgd_adaptive": Rule(asynchronous(), dc_asgd_adaptive(0.1)),
     "delayed_nesterov": Rule(asynchronous(), delayed_nesterov(0.7, 0.9, 3, 0.1)),
     "elastic": Rule(stale_synchronous(2), elastic_center(0.2)),
     "admm": async_admm(2, 2),

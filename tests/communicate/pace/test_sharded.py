@@ -19,12 +19,12 @@ from jdml.communicate.pace import (
     async_admm,
     asynchronous,
     backup,
+    dc_asgd,
     delayed_nesterov,
     simulate,
     stale_synchronous,
     synchronous,
 )
-from jdml.communicate.pace.rules.applies import dc_asgd_adaptive
 from jdml.communicate.pace.sharded import equal_shares
 
 K = 3
@@ -81,7 +81,7 @@ def sharded(params, rule, num_workers, **options):
     "rule",
     [
         Rule(synchronous(), add(1 / K)),
-        Rule(stale_synchronous(2), dc_asgd_adaptive(0.1)),
+        Rule(stale_synchronous(2), dc_asgd(0.1)),
         Rule(asynchronous(), delayed_nesterov(0.7, 0.9, K)),
         Rule(backup(1), add()),
         async_admm(2, 3),

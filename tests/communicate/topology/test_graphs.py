@@ -14,9 +14,15 @@ from jdml.communicate.topology import (
     star,
     torus,
 )
-from jdml.communicate.topology.graphs import random_regular
 
 SIZES = range(1, 10)
+
+
+def circulant(n, distances):
+    edges = {tuple(sorted((i, (i + distance) % n))) for i in range(n) for distance in distances}
+    return from_edges(n, sorted(edges))
+
+
 EACH_SIZE = {
     "ring": ring,
     "exponential": exponential,
@@ -25,7 +31,6 @@ EACH_SIZE = {
     "star": star,
     "torus 2": lambda n: torus(2, n),
     "torus 3": lambda n: torus(n, 3),
-    "random_regular 2": lambda n: random_regular(n, min(2, n - 1), 0),
     "random_pairs": lambda n: random_pairs(n, 6, 0),
 }
 SYMMETRIC = [name for name in EACH_SIZE if "exponential" not in name]
@@ -111,7 +116,7 @@ def test_spectral_gaps_in_closed_form(n):
     assert torus(3, n).spectral_gap == pytest.approx(1 - max(values))
 
 
-@pytest.mark.parametrize("graph", [ring(8), star(5), exponential(8), random_regular(10, 3, 1)])
+@pytest.mark.parametrize("graph", [ring(8), star(5), exponential(8), torus(2, 5)])
 def test_disagreement_shrinks_by_the_gap(graph):
     x = np.random.default_rng(0).normal(size=graph.num_workers)
     mean, factor = x.mean(), 1 - graph.spectral_gap
@@ -140,16 +145,6 @@ def test_one_peer_exponential_is_the_mean_after_a_period(k):
     for step in range(k):
         assert all(np.count_nonzero(row) == 2 for row in graph.at(step))
     assert one_peer_exponential(6).spectral_gap < 1
-
-
-@pytest.mark.parametrize(("n", "degree"), [(8, 3), (10, 4), (10, 8), (7, 6), (30, 3), (20, 2)])
-def test_random_regular_graphs(n, degree):
-    graph = random_regular(n, degree, seed=3)
-    assert {np.count_nonzero(row) for row in graph.weights} == {degree + 1}
-    assert graph == random_regular(n, degree, seed=3)
-    assert len(graph.edges) == n * degree // 2
-    others = {random_regular(n, degree, seed) for seed in range(4)}
-    assert len(others) == (1 if degree == n - 1 else 4)
 
 
 def matchings(workers):
@@ -234,8 +229,8 @@ COUNTS = {
     "exponential": (exponential(8), 3),
     "complete": (complete(5), 4),
     "star": (star(6), 5),
-    "regular": (random_regular(12, 3, 0), 3),
-    "dense": (random_regular(11, 6, 0), 6),
+    "regular": (circulant(12, [1, 6]), 3),
+    "dense": (circulant(11, [1, 2, 4]), 6),
     "path": (from_edges(5, [(0, 1), (1, 2), (2, 3), (3, 4)]), 2),
     "directed": (from_edges(4, [(0, 1), (0, 2), (1, 3), (2, 3), (3, 0)], directed=True), 2),
 }
@@ -316,10 +311,6 @@ PULL = np.array([[0.5, 0.5, 0.0], [0.0, 0.5, 0.5], [1.0, 0.0, 0.0]])
         (lambda: torus(3, 0), r"torus\(cols=0"),
         (lambda: exponential(-1), r"exponential\(n=-1"),
         (lambda: one_peer_exponential("8"), "n='8'"),
-        (lambda: random_regular(5, 3, 0), r"n \* degree even"),
-        (lambda: random_regular(4, 4, 0), r"2 <= degree <= 3"),
-        (lambda: random_regular(6, 1, 0), r"2 <= degree"),
-        (lambda: random_regular(6, 2, -1), "seed=-1"),
         (lambda: random_pairs(0, 2, 0), r"random_pairs\(n=0"),
         (lambda: random_pairs(4, 0, 0), r"random_pairs\(period=0\): expected an int >= 1"),
         (lambda: random_pairs(4, 1, 0), "1 rounds did not connect 4 workers.*longer period"),

@@ -24,7 +24,6 @@ from jdml.communicate.topology import (
     star,
     torus,
 )
-from jdml.communicate.topology.graphs import random_regular
 from jdml.sharding import collectives, make_mesh
 
 GRAPHS = {
@@ -32,7 +31,6 @@ GRAPHS = {
     "torus": torus(2, 4),
     "exponential": exponential(8),
     "star": star(8),
-    "regular": random_regular(8, 3, 0),
     "directed": from_edges(
         8, [(i, (i + 1) % 8) for i in range(8)] + [(0, 3), (0, 5), (2, 7)], directed=True
     ),
@@ -237,7 +235,7 @@ def found(mesh, graph, tree, codec=None, step=None, dynamic=False):
 
 @pytest.mark.each_value
 @pytest.mark.quick("None-*")
-@pytest.mark.parametrize("name", ["ring", "torus", "exponential", "star", "regular", "pair"])
+@pytest.mark.parametrize("name", ["ring", "torus", "exponential", "star", "pair"])
 @pytest.mark.parametrize("codec", [None, int8(16)])
 def test_one_permute_per_permutation_with_the_bytes_stated(name, codec):
     graph = GRAPHS[name]

@@ -5,7 +5,7 @@ import functools
 import jax
 import pytest
 
-from jdml.models.attention.context_parallel import plain_attention
+from benchmarks.zoo.plain_attention import plain_attention
 from tests.models.attention.passes import with_gradients
 from tests.support.random_weights import normal
 

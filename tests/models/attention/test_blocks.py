@@ -9,9 +9,9 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 
+from benchmarks.zoo.plain_attention import plain_attention
 from jdml.models.attention import divided_attention
 from jdml.models.attention.blocks import all_pairs, block_size, causal_pairs
-from jdml.models.attention.context_parallel import plain_attention
 from jdml.models.attention.gathered import Gathered
 from jdml.models.attention.order import positions
 from jdml.models.attention.ulysses import Ulysses

@@ -8,12 +8,12 @@ from jdml.models.experts import (
     Kernels,
     balance_of,
     capacity_of,
-    evaluate_densely,
     evaluate_dropless,
     evaluate_with_capacity,
     places,
     route,
 )
+from tests.models.experts.dense import evaluate_densely
 from tests.support.random_weights import normal
 
 BATCH, SEQ, EMBED, HIDDEN, EXPERTS, CHOICES = 8, 6, 5, 12, 8, 2

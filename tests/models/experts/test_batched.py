@@ -5,10 +5,11 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 
-from jdml.models.experts import Routing, dropless, evaluate_densely
+from jdml.models.experts import Routing, dropless
 from jdml.models.experts.batched import FEW_ROWS, Blocks, blocks_of, in_blocks
 from jdml.models.experts.placed import BlockSizes, sizes_of
 from jdml.sharding import no_mesh
+from tests.models.experts.dense import evaluate_densely
 from tests.models.experts.on_a_mesh import mesh_of, on_mesh
 from tests.models.experts.problem import EMBED, EXPERTS, assert_equal, gradients_of, operands
 from tests.support.random_weights import normal

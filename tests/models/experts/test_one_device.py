@@ -7,7 +7,6 @@ import pytest
 
 from jdml.models.experts import (
     capacity_of,
-    evaluate_densely,
     evaluate_dropless,
     evaluate_with_capacity,
     places,
@@ -15,6 +14,7 @@ from jdml.models.experts import (
 )
 from jdml.models.experts.products import block_size, grouped, product
 from jdml.models.experts.rows import collect, places_of, spread
+from tests.models.experts.dense import evaluate_densely
 from tests.models.experts.problem import (
     CHOICES,
     DENSE,

@@ -15,11 +15,10 @@ from jdml.models.linear.penalties import (
     l2,
     non_negative,
     none,
-    simplex,
 )
 
 PENALTIES = [none(), l2(0.7), l1(0.4), elastic_net(0.3, 0.5)]
-CONSTRAINTS = [box(-0.5, 0.8), non_negative(), l1_ball(1.1), simplex(1.3)]
+CONSTRAINTS = [box(-0.5, 0.8), non_negative(), l1_ball(1.1)]
 RANDOM = np.random.default_rng(0)
 POINTS = RANDOM.standard_normal((3, 6))
 
@@ -78,7 +77,7 @@ def test_gradient_of_the_smooth(penalty):
 
 
 @pytest.mark.quick("box")
-@pytest.mark.parametrize("constraint", [box(-0.5, 0.8), l1_ball(1.1), simplex(1.3)], ids=name)
+@pytest.mark.parametrize("constraint", [box(-0.5, 0.8), l1_ball(1.1)], ids=name)
 def test_lmo_is_least_of_all_feasible(constraint):
     draws = np.random.default_rng(2)
     for gradient in POINTS:
@@ -90,7 +89,7 @@ def test_lmo_is_least_of_all_feasible(constraint):
 
 
 def test_constraints_are_infinite_outside():
-    outside = {"box": -0.6, "l1_ball": 0.2, "simplex": 0.3}
+    outside = {"box": -0.6, "l1_ball": 0.2}
     for constraint in CONSTRAINTS:
         if constraint.name in outside:
             assert np.isinf(call(constraint, "value", np.full(6, outside[constraint.name])))
@@ -125,7 +124,6 @@ def test_strengths_are_leaves_of_one_program():
         (lambda: elastic_net(0.1, -1.0), "elastic_net's l2"),
         (lambda: box(1.0, 0.0), "low <= high"),
         (lambda: l1_ball(0.0), "l1_ball"),
-        (lambda: simplex(-1.0), "simplex"),
         (lambda: l2(1.0).project(POINTS[0]), "not a constraint"),
         (lambda: l1(1.0).lmo(POINTS[0]), "no linear minimization oracle"),
     ],

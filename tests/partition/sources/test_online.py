@@ -9,7 +9,6 @@ import pytest
 from jax.sharding import PartitionSpec as P
 
 from jdml.partition.sources import Online, gaussian_logistic
-from jdml.partition.sources.online import gaussian_linear
 from jdml.sharding import make_mesh
 
 W = np.array([1.0, -2.0, 0.5], np.float32)
@@ -78,17 +77,6 @@ def test_it_goes_on_from_a_saved_position(mesh):
         Online(SOURCE.draw, 8).batches(mesh).restore(batches.state())
 
 
-def test_the_linear_distribution_has_its_moments():
-    n, scale = 40_000, np.array([1.0, 2.0, 0.5], np.float32)
-    batch = Online(gaussian_linear(W, n, b=3.0, noise=0.5, scale=scale))(0, 0)
-    x, y = np.asarray(batch["x"], np.float64), np.asarray(batch["y"], np.float64)
-    np.testing.assert_allclose(np.cov(x.T), np.diag(scale**2), atol=0.1)  # five standard deviations
-    residual = y - x @ W - 3
-    assert abs(residual.mean()) < 5 * 0.5 / np.sqrt(n)
-    assert residual.var() == pytest.approx(0.25, rel=5 * np.sqrt(2 / n))
-    assert abs(np.corrcoef(residual, x[:, 0])[0, 1]) < 5 / np.sqrt(n)
-
-
 @pytest.mark.slow
 def test_the_truth_is_the_logistic_optimum():
     """E x (σ(xᵀw + b) - [y = 1]) = 0, so the gradient of the expected loss is zero."""
@@ -110,10 +98,9 @@ def test_the_truth_is_the_logistic_optimum():
         (lambda: Online(SOURCE.draw, 2**32), "seed=4294967296"),
         (lambda: SOURCE(-1, 0), "worker -1"),
         (lambda: SOURCE(0, 2**32), "step 4294967296"),
-        (lambda: gaussian_linear(W, 0), "batch=0"),
-        (lambda: gaussian_linear(W[None], 3), r"w of shape \(1, 3\)"),
+        (lambda: gaussian_logistic(W, 0), "batch=0"),
+        (lambda: gaussian_logistic(W[None], 3), r"w of shape \(1, 3\)"),
         (lambda: gaussian_logistic(W, 3, scale=[1.0, 2.0]), r"scale of shape \(2,\)"),
-        (lambda: gaussian_linear(W, 3, noise=-1), "noise=-1"),
         (lambda: SOURCE.batches(make_mesh({"data": 8}), "rows"), r"the mesh has the axes \['data'"),
     ],
 )

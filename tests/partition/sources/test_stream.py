@@ -21,7 +21,6 @@ from jdml.partition.sources import (
     StreamedRows,
     accumulate,
     libsvm,
-    padded_rows,
 )
 from jdml.partition.sources.stream import read_ahead
 from tests.support.waiting import PATIENCE, wait_until
@@ -244,14 +243,6 @@ def test_batches_that_are_dropped_keep_nothing():
         assert kept() is None
     finally:
         gc.enable()
-
-
-def test_padded_rows():
-    columns, values = padded_rows(SPARSE, 7)
-    w = np.random.default_rng(1).standard_normal(D)
-    np.testing.assert_allclose((values * w[columns]).sum(1), X @ w, atol=1e-6)
-    with pytest.raises(ValueError, match=r"width=1\): row \d+ has"):
-        padded_rows(SPARSE, 1)
 
 
 def test_progress_is_shown(streams, capsys):

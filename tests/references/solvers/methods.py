@@ -21,7 +21,6 @@ from jdml.aggregate.linear import (
     jacobi,
     sharing,
 )
-from jdml.aggregate.linear.cocoa import LocalSDNA
 from jdml.models.linear import LinearProblem, hinge, l1_ball, l2, logistic
 from jdml.models.linear.losses import smoothed_hinge, squared_hinge
 from jdml.optimize import (
@@ -44,6 +43,7 @@ from jdml.optimize.stochastic.batch import batch_curvature
 from tests.references.solvers import divided, draws, dual, primal
 from tests.references.solvers.draws import SEED
 from tests.references.solvers.problem import Linear, largest_curvature, uneven
+from tests.support.local_sdna import LocalSDNA
 
 ROUNDING = 1e-9
 """Of f64 over dozens of steps, on features of sizes from 0.01 to 30."""

@@ -24,6 +24,7 @@ from jdml.communicate.pace import (
     async_admm,
     asynchronous,
     average,
+    dc_asgd,
     delayed_nesterov,
     elastic_center,
     log_normal,
@@ -32,7 +33,6 @@ from jdml.communicate.pace import (
     stale_synchronous,
     synchronous,
 )
-from jdml.communicate.pace.rules.applies import dc_asgd_adaptive
 from jdml.communicate.pace.run_state import load_whole_state, whole_state
 from jdml.train.saving.asynchronous_runs import load_run, save_run
 from jdml.train.saving.checkpointer import Checkpointer, CheckpointWarning
@@ -61,7 +61,7 @@ METHODS = {
         sgd,
         {},
     ),
-    "dc-asgd": (Rule(synchronous(), dc_asgd_adaptive(0.1)), sgd, {"gradients": True}),
+    "dc-asgd": (Rule(synchronous(), dc_asgd(0.1)), sgd, {"gradients": True}),
     "elastic": (
         Rule(synchronous(), elastic_center(0.3)),
         lambda k, task: ElasticWorker(k, task, 2, 0.3),
