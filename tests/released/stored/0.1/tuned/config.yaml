@@ -1,0 +1,109 @@
+# All options of a run of jdml 0.1.0. --config with this file repeats it.
+out: /sample/tuned
+model: /sample/base
+data: [/sample/notes.jsonl]
+mix: null
+validation: []
+holdout: 0.05
+seq-len: 32
+long: refuse
+column: null
+columns: []
+template: null
+split: null
+subset: null
+data-encoding: null
+prepared: null
+resume: auto
+dry-run: false
+steps: 6
+epochs: null
+batch: 4
+seed: 0
+eval-every: null
+eval-batches: 4
+best: false
+save-every: 2
+keep: 1
+if-not-finite: stop
+tensorboard: false
+wandb: null
+profile: 0
+method: sync
+every: null
+optimizer: adamw
+schedule:
+  peak: 0.001
+  warmup-steps: 4
+  decay: cosine
+  final-fraction: 0.0
+weight-decay: 0.0
+clip: 1.0
+momentum: null
+codec: auto
+block: null
+fraction: 0.01
+levels: 7
+codec-rank: 4
+error-feedback: true
+topology: null
+residual: sum
+outer-rate: null
+outer-momentum: null
+fragments: null
+delay: null
+mixing: null
+density: null
+elasticity: null
+rho: null
+graph: null
+gamma: null
+backups: null
+freeze-step: null
+mesh:
+  data: -1
+  fsdp: 1
+  model: 1
+  stage: 1
+  seq: 1
+  expert: 1
+  slices: null
+  auto: false
+  memory: null
+simulate: 2
+accumulate: 1
+zero: 0
+pipeline:
+  schedule: 1f1b
+  micro-batches: null
+  codec: 'none'
+seq-attention: null
+fsdp-codec: 'none'
+islands:
+  store: null
+  name: null
+  every: 30
+  min: 1
+  rule: local
+  codec: null
+  density: null
+  outer-rate: null
+  outer-momentum: null
+  delay: null
+  grace: 30.0
+  patience: 1800.0
+  max-age: 4
+  anchor-every: null
+  keep-all: false
+rank: 2
+targets: ^(?!head)
+alpha: null
+dropout: 0.0
+adapter: null
+dtype: null
+remat: null
+frozen-dtype: float32
+save-dtype: null
+samples: 0
+sample-tokens: 32
+show: 0

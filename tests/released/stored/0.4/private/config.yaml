@@ -1,0 +1,173 @@
+# All options of a run of jdml 0.4.0. --config with this file repeats it.
+holdout-from: random
+out: /sample/private
+resume: auto
+dry-run: false
+steps: 6
+epochs: null
+batch: 16
+seed: 0
+eval-every: 50
+eval-batches: 8
+best: false
+early-stopping: 0
+save-every: 2
+keep: 1
+if-not-finite: stop
+tensorboard: false
+wandb: null
+profile: 0
+method: sync
+every: null
+optimizer: adamw
+schedule:
+  peak: 0.0078
+  warmup-steps: 3
+  decay: cosine
+  final-fraction: 0.0
+weight-decay: 0.1
+clip: 1.0
+momentum: null
+codec: 'none'
+block: null
+fraction: 0.01
+levels: 7
+codec-rank: 4
+error-feedback: true
+topology: null
+residual: sum
+outer-rate: null
+outer-momentum: null
+outer-warmup: null
+fragments: null
+delay: null
+mixing: null
+density: null
+elasticity: null
+rho: null
+graph: null
+gamma: null
+backups: null
+freeze-step: null
+mesh:
+  data: -1
+  fsdp: 1
+  model: 1
+  stage: 1
+  seq: 1
+  expert: 1
+  slices: null
+  auto: false
+  memory: null
+simulate: 2
+gpus: null
+accumulate: 4
+zero: 0
+pipeline:
+  schedule: 1f1b
+  micro-batches: null
+  codec: 'none'
+seq-attention: null
+fsdp-codec: 'none'
+islands:
+  store: null
+  name: null
+  every: auto
+  min: 1
+  rule: auto
+  codec: null
+  density: null
+  outer-rate: null
+  outer-momentum: null
+  delay: null
+  grace: 30.0
+  patience: 1800.0
+  max-age: 4
+  anchor-every: null
+  keep-all: false
+  key: null
+  weight: null
+  require-privacy: false
+privacy:
+  epsilon: 2.0
+  delta: 1.0e-05
+  clip-norm: 0.1
+data: /sample/spaced.csv
+validation: /sample/notes.jsonl
+seq-len: 24
+tokenizer: /sample/base
+column: null
+prepared: null
+data-dtype: null
+data-encoding: null
+vocab-size: null
+preset: null
+published: null
+model:
+  vocab-size: 257
+  num-layers: 1
+  embed-dim: 8
+  num-heads: 2
+  num-kv-heads: 2
+  head-dim: 32
+  mlp-dim: 8
+  max-seq-len: 2048
+  norm: rms
+  post-norms: false
+  query-key-norm: false
+  positions: rotary
+  mlp: swiglu
+  num-experts: null
+  experts-per-token: 2
+  capacity-factor: null
+  shared-experts: 0
+  shared-gate: false
+  router: top_k_then_softmax
+  balance-weight: 0.01
+  importance-weight: 0.0
+  z-weight: 0.001
+  bias: false
+  attention-bias: null
+  causal: true
+  attention: auto
+  seq-order: contiguous
+  attention-block: 512
+  window: null
+  window-layers: [true]
+  attention-scale: null
+  attention-softcap: null
+  logit-softcap: null
+  rope-base: 10000.0
+  rope-scaling: null
+  rope-layers: [true]
+  window-rope-base: null
+  scale-embeddings: false
+  norm-epsilon: 1.0e-06
+  tie-embeddings: false
+  dropout: 0.0
+  dtype: float32
+  matmul: dtype
+  remat: dots
+  unroll: false
+  flatten-tokens: true
+  init-std: null
+  parts:
+    pre-norms: true
+    norm-across-heads: false
+    value-norm: false
+    rope-share: 1.0
+    dense-mlp-dim: null
+    layer-embed-dim: null
+    output-scale: false
+    attention-gate: false
+  multipliers:
+    embedding: 1.0
+    residual: 1.0
+    logits: 1.0
+  global-heads: null
+  shared-keys: null
+  delta: null
+compare: false
+rank: 4
+sample-tokens: 0
+prompt: 'def '
