@@ -60,7 +60,9 @@ class ScriptChanges:
     ) -> None:
         if inputs.step.rules_version is not None:  # a Trainer's step
             metadata = migrate_training_state(metadata, wanted)
-        if reason := inputs.describe_trainable_mismatch(metadata):
+        if reason := inputs.describe_trainable_mismatch(metadata) or inputs.describe_other_base(
+            metadata
+        ):
             raise CheckpointMismatch(reason)
         self._metadata, self._wanted, self._inputs = metadata, wanted, inputs
         # match.sources maps current paths to saved leaves, and match.initial lists the paths to
@@ -125,10 +127,11 @@ class ScriptChanges:
                 "the checkpoint belongs to another optimizer: "
                 f"{', '.join([*new_entries, _RESTORED])}"
             )
-        if frozen := inputs.describe_changed_frozen(metadata):
+        if frozen := inputs.describe_unverified_frozen(metadata):
             warn_once_per_job(
-                f"The {name} was trained with other values of the frozen weights {frozen}. The run "
-                "continues with the given ones; if that is not intended, pass the former weights.",
+                f"The {name} was trained with other values of the frozen weights {frozen}, and "
+                "does not record whether only their rounding differs. The run continues with the "
+                "given ones; if that is not intended, pass the former weights.",
                 CheckpointWarning,
             )
         for message in (*messages, *inputs.describe_overridden_inputs(metadata)):

@@ -8,6 +8,7 @@ The checkpoint's metadata therefore has an optional entry ``inputs``:
 - ``frozen``: the checksum (digest) of each frozen weight;
 - ``frozen_sums``: its shape, and an order-independent digest that survives a different split into
   pipeline stages;
+- ``frozen_sketches``: its ``Sketch``, which tells other values from those that are rounded anew;
 - ``initial``: the digests of the initial trainable weights and model state, and of the function
   with which a Trainer created them;
 - ``settings``: the initial values of the hyperparameters and float scalars in the optimizer state;
@@ -28,6 +29,7 @@ from jax.sharding import Mesh
 from jdml._checks import abridged, quoted
 from jdml._typing import PyTree
 from jdml.aggregate.description import PlacedMethod, result_trees
+from jdml.sharding.multihost.sketches import Sketch, sketch_arrays
 from jdml.sharding.paths import leaves_with_paths
 from jdml.sharding.trees.divisibility import count_shards
 from jdml.train.saving.digest import digest_inputs
@@ -121,6 +123,7 @@ class ScriptInputs:
         self._frozen = digest_inputs(frozen)
         sums = digest_inputs(frozen, ordered=False)
         self._frozen_sums = {path: (list(x.shape), sums[path]) for path, x in frozen.items()}
+        self._frozen_sketches = sketch_arrays(frozen)
         self.settings = step.initial_leaves(_setting_paths(step.abstract_state.opt_state))
 
     @property
@@ -140,6 +143,7 @@ class ScriptInputs:
             **({} if version is None else {"rules": version}),
             "frozen": self._frozen,
             "frozen_sums": self._frozen_sums,
+            "frozen_sketches": {path: list(x) for path, x in self._frozen_sketches.items()},
             "initial": self._initial,
             "settings": settings,
             "per_worker": [path for path, flag in leaves_with_paths(self.step.per_worker) if flag],
@@ -161,19 +165,43 @@ class ScriptInputs:
             "start a new run in another folder from this run's parameters."
         )
 
-    def describe_changed_frozen(self, metadata: Json) -> str | None:
-        """Lists the frozen weights whose values differ from the checkpoint's, or returns None."""
+    def describe_other_base(self, metadata: Json) -> str | None:
+        """Returns an error message if frozen weights differ by more than rounding, else None."""
+        if not (saved := _get_recorded_input(metadata, "frozen_sketches")):
+            return None
+        sketches = self._frozen_sketches
+        other = [
+            path
+            for path in self._find_changed_frozen(metadata)
+            if path not in saved.keys() & sketches.keys()
+            or Sketch(*saved[path]).differs_from(sketches[path])
+        ]
+        if not other:
+            return None
+        return (
+            f"was trained with other values of the frozen weights {quoted(other)}. Pass the former "
+            "weights (random ones need a fixed seed), or start a new run in another folder."
+        )
+
+    def describe_unverified_frozen(self, metadata: Json) -> str | None:
+        """Lists the frozen weights whose bits have changed, if the checkpoint has no sketches."""
+        if _get_recorded_input(metadata, "frozen_sketches"):
+            return None
+        changed = self._find_changed_frozen(metadata)
+        return quoted(changed) if changed else None
+
+    def _find_changed_frozen(self, metadata: Json) -> list[str]:
+        """Returns the frozen weights whose bits differ from the checkpoint's."""
         before = _get_recorded_input(metadata, "frozen")
         if not self._frozen or not before:
-            return None
+            return []
         for path, (shape, total) in _get_recorded_input(metadata, "frozen_sums").items():
             new_shape, new_total = self._frozen_sums.get(path, (shape, None))
             if new_shape != shape and new_total == total:  # only the pipeline split changed
                 before[path] = self._frozen[path]
         # A run started by jdml 0.4 freezes the LoRA adapters that it lacked. They have no effect.
         paths = {**before, **{p: x for p, x in self._frozen.items() if "/lora/" not in p}}
-        changed = [path for path in paths if before.get(path) != self._frozen.get(path)]
-        return quoted(changed) if changed else None
+        return [path for path in paths if before.get(path) != self._frozen.get(path)]
 
     def describe_overridden_inputs(self, metadata: Json) -> list[str]:
         """Returns a message for each changed input that the checkpoint overrides."""

@@ -110,8 +110,10 @@ def test_clipping_keeps_the_moments_and_the_schedule_also_after_a_rollback(tmp_p
 
 def test_other_frozen_weights_initial_weights_and_keys_are_named(tmp_path):
     train(tmp_path, 1, optax.sgd(1.0))
-    with pytest.warns(UserWarning, match="other values of the frozen weights 'params/backbone'"):
-        head, said = train(tmp_path, 1, optax.sgd(1.0), backbone=2, head=5, key=1)
+    with pytest.raises(ValueError, match="other values of the frozen weights 'params/backbone'"):
+        train(tmp_path, 2, optax.sgd(1.0), backbone=2)
+    rounded = np.nextafter(np.float32(1), np.float32(2))
+    head, said = train(tmp_path, 1, optax.sgd(1.0), backbone=rounded, head=5, key=1)
     assert head == 1
     assert "overrides the initial weights, changed since the last start in 'params/head'" in said
     assert "random key overrides" in said
