@@ -34,7 +34,7 @@ def build_optimizer(
     workers: Workers,
     num_workers: int,
     *,
-    log_norm: bool = False,
+    log_norm: bool = True,
 ) -> optax.GradientTransformation:
     """The transformation for ``make_step``: exchange, clipping and optimizer.
 
@@ -50,7 +50,8 @@ def build_optimizer(
     clip = clip_by_scaling(options.clip)
     if log_norm and method in ("dgc", "server"):  # these clip inside their exchange
         return optax.chain(
-            _logging_norm(), build_optimizer(options, num_steps, workers, num_workers)
+            _logging_norm(),
+            build_optimizer(options, num_steps, workers, num_workers, log_norm=False),
         )
     if log_norm:
         clip = optax.chain(_logging_norm(), clip)

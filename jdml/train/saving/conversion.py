@@ -38,11 +38,12 @@ class RestorePlan:
     Attributes:
       saved: The shape and dtype of each saved leaf, by path.
       wanted: The leaves to produce, as ``{path: abstract leaf with a sharding}``.
-      sources: The saved source of each wanted leaf. A leaf without a source is set to zeros.
+      sources: The saved source of each wanted leaf that has one.
       residuals: The paths of the wanted leaves that are residuals.
       policy: The policy for restoring residuals.
       model_weight: The path of the saved per-worker weights for averaging the models, if any.
       params: The paths of the saved parameters, or of subtrees that consist of them.
+      filled: The number with which to fill a leaf without a source; by default 0.
     """
 
     saved: record.Json
@@ -52,6 +53,7 @@ class RestorePlan:
     policy: ResidualPolicy
     model_weight: str | None = None
     params: Collection[str] = ("params",)
+    filled: Mapping[str, float] = dataclasses.field(default_factory=dict)
 
     def leaves_to_read(self) -> dict[str, Any]:
         """Returns the abstract leaves to read, by their paths in the checkpoint."""
@@ -113,7 +115,7 @@ class RestorePlan:
         """
         like, source = self.wanted[path], self.sources.get(path)
         if source is None:
-            return jnp.zeros(like.shape, like.dtype)
+            return jnp.full(like.shape, self.filled.get(path, 0), like.dtype)
         x, saved, target = read[source.path], source.saved, source.target
         if not source.is_redistributed:
             return jnp.copy(x).astype(like.dtype)

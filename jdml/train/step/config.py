@@ -188,6 +188,11 @@ class StepConfig:
         return count_shards(self.workers, self.mesh)
 
     @property
+    def rules_version(self) -> int | None:
+        """The version that a Trainer's checkpoints record."""
+        return None if self.behavior is None else self.behavior.version
+
+    @property
     def allows_one_message(self) -> bool:
         """Whether two workers may exchange compressed values in one message (``OneMessage``).
 
