@@ -8,29 +8,46 @@ The keys are the command's options, with dashes or underscores, nested or with d
       peak: 1e-3
     mesh.fsdp: 2
 
-As on the command line, relative paths begin at the working directory. ``--epochs`` overrides a
-file's ``steps``, and ``--validation`` its ``holdout``. A file may be a pipe. It may have at most
-2 MB and 32 levels of nesting, also after its aliases are expanded.
+The type of an option decides what its text means; YAML's own rules would make ``1e-3`` a string,
+``no`` a boolean and ``010`` the number 8. As on the command line, relative paths begin at the
+working directory, and ``~`` and ``$NAME`` in a path are expanded; ``$$`` is a dollar sign.
+``--epochs`` overrides a file's ``steps``, and ``--validation`` its ``holdout``. A file may be a
+pipe.
 """
 
 import dataclasses
 import glob
+import json
+import math
 import os
+import re
 from collections.abc import Collection
 from pathlib import Path, PurePath
-from typing import Any
+from typing import Any, get_args, get_origin
 
 import yaml
 
 from jdml import __version__
 from jdml.migrations.run_options import list_open_options
-from jdml.recipes.parse import fields, option_names, yaml_nodes
-from jdml.recipes.parse.fields import Key, alternatives, group_of, hints_of, is_inside, spelled
-from jdml.recipes.parse.overrides import NULL, TRUTH, Entry, Overrides, value_of
+from jdml.recipes.parse import fields, option_names
+from jdml.recipes.parse.fields import Key, group_of, hints_of, is_inside, spelled
+from jdml.recipes.parse.overrides import Entry, Overrides
 from jdml.recipes.parse.unset import as_given
+from jdml.recipes.parse.values import TRUTH, describe, find_choice, value_of
 from jdml.runtime import storage
+from jdml.runtime.yaml_limits import MAX_SIZE, compose_within_limits
 
 __all__ = ["write_config"]
+
+_TAG = "tag:yaml.org,2002:"
+_NULL = ("", "~", "null", "Null", "NULL")
+# Three alternatives: (1) a quoted string, captured so that it stays unchanged; (2) blanks at the
+# start of a line or after ':', ',' or '-'; (3) blanks before a comment or the end of a line.
+_SPACING = re.compile(
+    r"""(?<![^\s\[{,:])("(?:[^"\\\n]|\\.)*"|'[^'\n]*')|(?<![^\n:,-])[ \t\xa0]+"""
+    r"|(?<![ \t\xa0])[ \t\xa0]+(?=#|\r?$)",
+    re.MULTILINE,
+)
 
 
 def read_config(kind: type, path: str | os.PathLike[str], also: type | None = None) -> Overrides:
@@ -42,54 +59,80 @@ def read_config(kind: type, path: str | os.PathLike[str], also: type | None = No
       ValueError: an unknown or repeated key, or a value of another type; with file and line.
     """
     file = storage.as_path(path)
-    option_types = (fields.options_of(also) if also else {}) | fields.options_of(kind)
+    known = (fields.options_of(also) if also else {}) | fields.options_of(kind)
     entries: Overrides = {}
 
-    def read_group(mapping: Any, prefix: Key) -> None:
+    def read_group(mapping: yaml.Node, prefix: str) -> None:
         """Adds a YAML mapping's options to ``entries``; ``prefix`` names the enclosing groups."""
         for name, node in mapping.value:
-            place = f"{file}:{yaml_nodes.line_of(name)}"
+            place = f"{file}:{name.start_mark.line + 1}"
             try:
                 if not isinstance(name, yaml.ScalarNode):
                     raise ValueError("expected the name of an option before the colon.")
-                written_key = (*prefix, *option_names.key_of(name.value))
-                key = option_names.resolved(written_key, option_types)
-                if not (group_of(option_types[key]) and isinstance(node, yaml.MappingNode)):
-                    _add(entries, key, Entry(node, spelled(*written_key), place), option_types[key])
+                written = spelled(prefix + name.value)
+                key = option_names.resolve(written, known)
+                if not (group_of(known[key]) and isinstance(node, yaml.MappingNode)):
+                    _add(entries, key, Entry(node, written, place), known[key])
                     continue
             except ValueError as error:
                 raise ValueError(f"{place}: {error}") from None
             # Recurse outside of the try block, so that an error gets only its own location.
-            read_group(node, key)
+            read_group(node, f"{written}.")
 
-    if isinstance(root := yaml_nodes.read(file), yaml.MappingNode):
-        read_group(root, ())
-    elif root is not None:
+    text = _read_text(file)
+    if root := _compose(text, file):
+        read_group(root, "")
+    for key in list_open_options(text, {key: entry.value for key, entry in entries.items()}):
+        del entries[key]
+    return entries
+
+
+def _read_text(file: Path) -> str:
+    try:
+        with storage.fetched(file) as local, local.open("rb") as stream:
+            data = stream.read(MAX_SIZE + 1)
+        if len(data) > MAX_SIZE:
+            raise ValueError(f"--config {file}: more than {MAX_SIZE:,} bytes.")
+        text = data.decode(json.detect_encoding(data))  # YAML has the encodings of JSON
+    except OSError as error:
+        raise ValueError(f"--config {file}: {error.strerror or error}.") from None
+    except UnicodeDecodeError:
+        raise ValueError(f"--config {file}: not UTF-8 or UTF-16; save it as UTF-8.") from None
+    # Editors and web pages insert tabs and no-break spaces, which YAML rejects.
+    return _SPACING.sub(lambda x: x[1] or x[0].replace("\t", "    ").replace("\xa0", " "), text)
+
+
+def _compose(text: str, file: Path) -> yaml.Node | None:
+    """Returns the mapping of a file's options, or None if the file is empty."""
+    try:
+        roots = [root for root in compose_within_limits(text) if root.value]
+    except yaml.MarkedYAMLError as error:
+        # For an error inside a token, such as an unclosed quote, report where the token starts.
+        is_in_token = error.context_mark and "scanning" in str(error.context)
+        mark: Any = error.context_mark if is_in_token else error.problem_mark
         raise ValueError(
-            f"{file}:{yaml_nodes.line_of(root)}: expected options such as steps: 100, one per "
+            f"{file}:{mark.line + 1}: not YAML ({error.problem}); expected lines such as steps: "
+            "100, with the same indentation in a group, and single quotes around odd text."
+        ) from None
+    except (yaml.YAMLError, ValueError, OverflowError) as error:  # the last two for "\UFFFFFFFF"
+        raise ValueError(f"--config {file}: {str(error).splitlines()[0]}.") from None
+    if len(roots) > 1:
+        line = roots[1].start_mark.line + 1
+        raise ValueError(f"{file}:{line}: a second document begins; remove the ---.")
+    if roots and not isinstance(roots[0], yaml.MappingNode):
+        raise ValueError(
+            f"{file}:{roots[0].start_mark.line + 1}: expected options such as steps: 100, one per "
             "line, with a space after the colon."
         )
-    if root is not None:
-        values = {key: entry.value for key, entry in entries.items()}
-        for key in list_open_options(root.start_mark.buffer, values):
-            del entries[key]
-    return entries
+    return roots[0] if roots else None
 
 
 def _add(found: Overrides, key: Key, entry: Entry, hint: Any) -> None:
     """Converts an entry's YAML node to the type ``hint``, and adds the entry to ``found``."""
-    node, group = entry.value, group_of(hint)
-    is_null = isinstance(node, yaml.ScalarNode) and not node.style and node.value in NULL
-    if group and not (is_null and type(None) in alternatives(hint)):
-        if is_null and not node.value:  # a group whose lines are all comments
-            return
-        inner = ", ".join(map(spelled, list(hints_of(group))[:8]))
-        raise ValueError(
-            f"{entry.name} is a group of options ({inner}); expected them on indented lines below "
-            f"it, got {yaml_nodes.shown(node)}."
-        )
+    if group_of(hint) and not fields.is_optional(hint) and entry.value.value == "":
+        return  # a group whose lines are all comments
     try:
-        entry = entry._replace(value=value_of(node, hint))
+        entry = entry._replace(value=_convert(entry.value, hint))
     except ValueError as error:
         raise ValueError(f"{entry.name}: {error}") from None
     option_names.check_same(entry, found.get(key))
@@ -97,6 +140,61 @@ def _add(found: Overrides, key: Key, entry: Entry, hint: Any) -> None:
         if first.name == entry.name or is_inside(key, other) or is_inside(other, key):
             raise ValueError(f"{entry.name} is already set in {first.place}; keep one.")
     found[key] = entry
+
+
+def _convert(node: yaml.Node, hint: Any) -> Any:
+    """Returns the value of type ``hint`` that a node stands for."""
+    if isinstance(node, yaml.ScalarNode) and not node.style:  # without quotes
+        if fields.is_optional(hint) and _means_none(node.value, hint):
+            return None
+        if node.value in _NULL and not group_of(hint):
+            raise ValueError(f"has no value; expected {describe(hint)}, or remove the line.")
+    if group := group_of(hint):
+        inner = ", ".join(map(spelled, list(hints_of(group))[:8]))
+        raise ValueError(f"expected its options ({inner}) on indented lines below it.")
+    kind = fields.types_of(hint)[0]
+    items = [node]
+    if isinstance(node, yaml.SequenceNode) and get_origin(kind) in (tuple, list):
+        items = node.value
+        if any(isinstance(item, yaml.SequenceNode) for item in items):
+            return get_origin(kind)(_convert(item, get_args(kind)[0]) for item in items)
+    for item in (node, *items):
+        if not item.tag.startswith(_TAG) or "python/" in item.tag:
+            raise ValueError(f"the tag {item.tag} is not supported; write the value itself.")
+    if not all(isinstance(item, yaml.ScalarNode) for item in items):
+        raise ValueError(f"expected {describe(hint)}, got a list or a group.")
+    words = [item.value for item in items]
+    return value_of(list(map(_expand_path, words)) if fields.is_path(hint) else words, hint)
+
+
+def _means_none(word: str, hint: Any) -> bool:
+    """Whether a word without quotes leaves an optional value unset."""
+    if word in (*_NULL, "None"):
+        return True
+    if find_choice(word, hint):
+        return False
+    is_text = fields.types_of(hint)[-1] in (str, Path)
+    if is_text and (word.lower() in TRUTH or word == "none"):
+        raise ValueError(
+            f"{word} could be a name or a switch; write null for no value, or '{word}' in quotes "
+            "for this text."
+        )
+    return word.lower() == "none" and not is_text
+
+
+def _expand_path(text: str) -> str:
+    """Expands a path as a shell would, unless it exists as it is written."""
+    if os.path.exists(text):
+        return text
+    if not os.path.isabs(text) and not storage.scheme_of(text):
+        # In double quotes, a backslash and the next letter may have become a control character.
+        if os.name != "nt" and re.search(r"^[A-Za-z]:[\\/]|^\\\\|[\0-\x1f]", text):
+            raise ValueError(f"{text} is a Windows path; give the path on this machine.")
+        text = text.replace("\\", "/")
+    parts = [os.path.expandvars(part) for part in text.split("$$")]
+    if unset := re.search(r"\$\{\w+\}|\$[A-Z_]+", " ".join(parts)):
+        raise ValueError(f"the environment variable {unset[0]} is not set.")
+    return os.path.expanduser("$".join(parts))
 
 
 def write_config(options: Any, path: str | os.PathLike[str], *, omit: Collection[str] = ()) -> None:
@@ -112,7 +210,7 @@ def write_config(options: Any, path: str | os.PathLike[str], *, omit: Collection
       omit: Options to leave out.
     """
     values = {name: x for name, x in _plain(options).items() if name not in map(spelled, omit)}
-    text = yaml.dump(values, Dumper=_Dumper, sort_keys=False, allow_unicode=True)
+    text = yaml.dump(values, Dumper=_Dumper, sort_keys=False, allow_unicode=True, width=math.inf)
     header = f"# All options of a run of jdml {__version__}. --config with this file repeats it.\n"
     storage.replace_text(path, header + text)
 
@@ -132,12 +230,12 @@ def _plain(value: Any, hint: Any = None) -> Any:
     if not (may_be_path or isinstance(value, PurePath)):
         return value
     if storage.scheme_of(value):
-        return str(storage.as_path(value))
+        return str(storage.as_path(value)).replace("$", "$$")
     text = os.path.expanduser(value)
     # Output paths (the types Folder and NewFile) have validation rules, and need not exist yet.
     is_written = not may_be_path and fields.rules(hint)
     is_local = is_written or os.path.exists(text) or glob.glob(text, recursive=True)
-    return str(Path(text).absolute()) if is_local else text
+    return (str(Path(text).absolute()) if is_local else text).replace("$", "$$")
 
 
 class _Dumper(yaml.SafeDumper):
@@ -150,10 +248,10 @@ def _represent_text(dumper: Any, text: str) -> Any:
         style = '"'
     elif text in ("none", "None") or text.lower() in TRUTH:
         style = "'"
-    return dumper.represent_scalar("tag:yaml.org,2002:str", text, style)
+    return dumper.represent_scalar(f"{_TAG}str", text, style)
 
 
 _Dumper.add_representer(str, _represent_text)
 _Dumper.add_representer(
-    list, lambda dumper, items: dumper.represent_sequence("tag:yaml.org,2002:seq", items, True)
+    list, lambda dumper, items: dumper.represent_sequence(f"{_TAG}seq", items, True)
 )

@@ -26,6 +26,8 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Annotated, Any, TypeVar, get_type_hints
 
+import tyro
+
 from jdml.recipes.config_file import read_config
 from jdml.recipes.parse import command_line, fields, usage
 from jdml.recipes.parse.overrides import Overrides, created, merged
@@ -253,7 +255,7 @@ def _parsed(
 
     The command line overrides the config files, a later file overrides an earlier one, and all
     override ``default``. Options are keyed by their field paths, such as ``("schedule", "peak")``.
-    If tyro has to read the command line, ``amend`` is not applied.
+    ``amend`` is applied only if all types are plain.
     """
     if dataclasses.is_dataclass(default):
         kind = type(default)  # a subclass has further options
@@ -265,9 +267,7 @@ def _parsed(
         given = merged(given, read_config(kind, file, files_of))
     if unused := dict.fromkeys(fields.spelled(key[0]) for key in given if key[:1] not in known):
         print(f"Not needed by {prog}: {', '.join(unused)}.", file=sys.stderr)
-    if fields.needs_tyro(kind):
-        import tyro
-
+    if not fields.is_plain(kind):
         default = created(kind, default, given) if given else default
         keywords: dict[str, Any] = {} if default is None else {"default": default}
         return tyro.cli(kind, args=words, prog=prog, **keywords)
@@ -297,9 +297,9 @@ def run(
     """Runs a command with its options, from ``arguments`` or the command line; see :func:`parse`.
 
     Options are numbers, text, paths, switches, ``Literal``s, tuples and lists of these, or nested
-    dataclasses. If a field has another type, or a tyro marker other than ``Positional``, tyro reads
-    the command line. A class variable ``main_options``, such as ``("steps", "schedule.peak")``,
-    shortens ``--help`` to these options.
+    dataclasses. If a field has another type, or a tyro marker other than ``Positional``, the
+    command line and ``--help`` are those of ``tyro.cli``. A class variable ``main_options``, such
+    as ``("steps", "schedule.peak")``, shortens ``--help`` to these options.
 
     Errors that a user can correct, raised by the code of jdml or of the script, print one line, and
     a traceback with ``JDML_TRACEBACK=1``. The exit status is 2, or 1 if a file, another process

@@ -11,9 +11,9 @@ from typing import Any, NamedTuple
 import yaml
 
 from jdml.runtime import storage
-from jdml.runtime.bounded_yaml import BoundedLoader
 from jdml.runtime.data_files import without_compression
 from jdml.runtime.decoding import SUFFIXES, text_blocks
+from jdml.runtime.yaml_limits import compose_within_limits
 from jdml.text.summary import Summary
 from jdml.text.tables import TABLES, as_list
 
@@ -181,7 +181,8 @@ def _card_patterns(files: list[File], subset: str | None) -> list[tuple[str, str
     configs: list[dict[str, Any]] = []
     if header and "data_files" in header[1]:
         try:
-            configs = list(yaml.load(header[1], BoundedLoader).get("configs", ()))
+            compose_within_limits(header[1])
+            configs = list(yaml.safe_load(header[1]).get("configs", ()))
         except (yaml.YAMLError, AttributeError, TypeError, ValueError) as error:
             reason = " ".join(str(error).split())
             raise ValueError(f"{card}: its header cannot be read as YAML ({reason}).") from None

@@ -55,9 +55,7 @@ class Config:
         "--name=--batch --rates=-1 -2e-3 -inf",
         "--size 2 3 text --pairs 1 a 2 b",
         "--files a -- --help",
-        "schedule.scaling:scaling",
-        "--files a --batch 1 text schedule.scaling:scaling --schedule.scaling.factor 2",
-        "schedule.scaling:None",
+        "--files a --batch 1 text",
     ],
 )
 def test_a_line_means_what_it_means_to_tyro(line):
@@ -69,6 +67,9 @@ def test_further_spellings():
     schedule = Schedule(0.5, 4, scaling=Scaling(math.inf))
     assert found == Config("- a list", dry_run=True, schedule=schedule)
     assert not parse(Schedule, ["--restart", "false"]).restart
+    assert parse(Config, ["--maybe", "--dry-run", "no"]) == Config("no", dry_run=True, maybe=True)
+    assert parse(Config, ["--maybe", "--maybe", "None"]).maybe is None
+    assert parse(Config, ["--", "--dry-run"]) == Config("--dry-run")
 
 
 def test_only_what_is_not_given_stays_open(tmp_path):
@@ -94,12 +95,20 @@ def test_usual_names_work_on_the_line_and_in_files(tmp_path):
     [
         ("--lr 1 --schedule.peak 2", "same option"),
         ("--config twice.yaml", "twice.yaml:2: batch 1 and batch-size 2"),
-        ("--per_device_train_batch_size 2", "--batch, the global batch size"),
+        ("--per_device_train_batch_size 2", "is not an option"),
         ("--warmup_steps 2", "meant --schedule.warmup-steps"),
         ("--learning-rat 2", "meant --learning-rate"),
         ("--max-length 2", "not an option"),
         ("--usual 2", "not an option"),
         ("--derived 2", "not an option"),
+        ("--dry-run=maybe", "--dry-run: expected true or false"),
+        ("--no-dry-run=true", "not an option"),
+        ("--no-batch", "not an option"),
+        ("--size 1 --batch 2", "--size lacks a value"),
+        ("--schedule.scaling", "--schedule.scaling lacks a value"),
+        ("--schedule.scaling.factor 2 --schedule.scaling None", "contradict"),
+        ("a --prompt b", "same option"),
+        ("a -x", "'-x' belongs to no option"),
     ],
 )
 def test_other_names_are_refused(capsys, tmp_path, monkeypatch, line, said):
@@ -127,6 +136,6 @@ def test_tyro_reads_other_types(tmp_path):
         steps: Annotated[int, tyro.conf.arg(aliases=["-n"])] = 1
         seed: int = 0
 
-    (tmp_path / "a.yaml").write_text("seed: 3")
-    words = ["--colour", "blue", "-n", "2", "--config", str(tmp_path / "a.yaml")]
+    (tmp_path / "a.yaml").write_text("seed: 3\ncolour: blue")
+    words = ["-n", "2", "--config", str(tmp_path / "a.yaml")]
     assert parse(Other, words) == Other(Colour.blue, 2, 3)

@@ -2,6 +2,7 @@
 
 import dataclasses
 import json
+import random
 from pathlib import Path
 from typing import Literal
 
@@ -41,6 +42,7 @@ class Config(Options):
     model: NameOrPath = "owner/model"
     data: tuple[Path, ...] = ()
     mix: tuple[Positive, ...] | None = None
+    pairs: tuple[tuple[int, int], ...] = ()
     out: Folder = Path("runs")
     schedule: Schedule = dataclasses.field(default_factory=lambda: Schedule(warmup_steps=4))
 
@@ -51,6 +53,7 @@ class Config(Options):
 
 
 LAUGHS = "a0: &0 ha\n" + "".join(f"a{n + 1}: &{n + 1} [{f'*{n}, ' * 10}]\n" for n in range(9))
+WIDE = f"data: [&a {'a' * 10_000}{', *a' * 200}]"
 CHAIN = "a0: &0 [ha]\n" + "".join(f"a{n + 1}: &{n + 1} [*{n}]\n" for n in range(99))
 
 
@@ -91,6 +94,8 @@ def read(text, *words):
         ("codec: None", {"codec": None}),
         ("prompt: 1\xa0km", {"prompt": "1\xa0km"}),
         ("data: a b.txt\nmix: 1", {"data": (Path("a b.txt"),), "mix": (1.0,)}),
+        ("pairs: [[1, 2], [3, 4]]", {"pairs": ((1, 2), (3, 4))}),
+        ("data: [-a, --b, $$HOME]", {"data": (Path("-a"), Path("--b"), Path("$HOME"))}),
         ("data: [~/a, $HOME/b]", {"data": (Path("/home/me/a"), Path("/home/me/b"))}),
         (json.dumps({"data": ["ä"], "block": None}), {"data": (Path("ä"),)}),
     ],
@@ -106,11 +111,11 @@ def test_a_file_from_windows_reads_the_same(encoding):
         "schedule:",
         "\tpeak: 2",
         "\twarmup-steps:\xa03",
-        r"""data: [data\a.txt, "data\new", "data\my\Users", "data\\b", 'data\c']""",
+        r"""data: [data\a.txt, "data\\b", 'data\c']""",
         r"model: .\models\small",
         "prompt: 'a\tb'",
     ]
-    names = ("a.txt", "new", "my/Users", "b", "c")
+    names = ("a.txt", "b", "c")
     assert read("\r\n".join(lines).encode(encoding)) == Config(
         steps=20,
         schedule=Schedule(2, 3),
@@ -135,21 +140,18 @@ def test_a_file_from_windows_reads_the_same(encoding):
         ("codec: no", "1: codec: expected one of int8, int4, none, got 'no'."),
         ("compare: 2", "1: compare: expected true or false, got '2'."),
         ("wandb: off", "1: wandb: off could be a name or a switch; write null for no value"),
-        ("schedule: cosine", "1: schedule is a group of options (peak, warmup-steps,"),
-        ("prompt: [a]", "1: prompt: expected text, got a list."),
+        ("schedule: cosine", "1: schedule: expected its options (peak, warmup-steps,"),
+        ("prompt: [a]", "1: prompt: expected text, got a list or a group."),
         ("prompt: !include a", "1: prompt: the tag !include is not supported"),
-        ('prompt: "\\d"', '1: prompt: "\\d" has a backslash that is not a valid YAML escape'),
+        ('prompt: "\\d"', "1: not YAML (found unknown escape character"),
         ("out: C:\\runs", "1: out: C:\\runs is a Windows path"),
+        ('out: "runs\\first"', "1: out: runs\\x0cirst is a Windows path"),
+        ("pairs: [[1, 2, 3], [4]]", "1: pairs: expected [a whole number, a whole number], got"),
         ("out: $NOT_SET/x", "1: out: the environment variable $NOT_SET is not set."),
-        pytest.param("data: " + "[" * 2000, "1: more than 32 levels", id="deep"),
-        pytest.param(LAUGHS, "7: aliases that expand to more than", id="laughs"),
-        pytest.param(CHAIN, "32: aliases that expand to more than", id="deep by aliases"),
-        ("data: &a [*a]", "1: an alias inside its own anchor"),
         ("? |\n a\n b\n: 1", "1: a\\nb\\n is not an option"),
         ("steps=3", "1: expected options such as steps: 100"),
         ("steps: 5\nblock:3\nout: x", "2: not YAML"),
         ("steps: 5\n---\nblock: 3", "3: a second document begins"),
-        ("\nprompt: größer".encode("cp1252"), "2: not UTF-8 or UTF-16"),
     ],
 )
 def test_one_line_names_file_and_line(capsys, text, said):
@@ -158,6 +160,27 @@ def test_one_line_names_file_and_line(capsys, text, said):
     assert leaving.value.code == 2
     (line,) = capsys.readouterr().err.splitlines()
     assert line.startswith(f"run.yaml:{said}")
+
+
+@pytest.mark.parametrize(
+    ("text", "said"),
+    [
+        pytest.param("#" * 2_000_001, "more than 2,000,000 bytes", id="large"),
+        pytest.param("data: " + "[" * 40 + "]" * 40, "more than 32 levels", id="deep"),
+        pytest.param("- " * 2000, "more than 32 levels", id="deeper than the stack"),
+        pytest.param(CHAIN, "more than 32 levels", id="deep by aliases"),
+        pytest.param(WIDE, "aliases that expand to more than", id="long aliases"),
+        pytest.param(LAUGHS, "aliases that expand", id="laughs", marks=pytest.mark.slow),
+        ("data: &a [*a]", "more than 32 levels"),
+        ("prompt: größer".encode("cp1252"), "not UTF-8 or UTF-16"),
+        ("prompt: \0", "unacceptable character"),
+    ],
+)
+def test_a_file_is_refused_as_a_whole(capsys, text, said):
+    with pytest.raises(SystemExit, match="2"):
+        read(text)
+    (line,) = capsys.readouterr().err.splitlines()
+    assert line.startswith(f"--config run.yaml: {said}")
 
 
 @pytest.mark.parametrize(
@@ -211,3 +234,58 @@ def test_the_written_file_serves_in_any_working_directory(tmp_path, monkeypatch)
         data=(tmp_path / "small", *data[1:]),
         out=tmp_path / "runs",
     )
+
+
+PIECES = [
+    *" \t\n\r\xa0\u3000\x85\u2028\udc80'\"\\$~#:,-[]{}&*!|>=?%ä01",
+    *(
+        "$HOME",
+        "${HOME}",
+        "$NOT_SET",
+        "$$",
+        "None",
+        "none",
+        "null",
+        "yes",
+        "1e9",
+        "a long name " * 8,
+    ),
+]
+
+
+def draw_text(rng, pieces):
+    return "".join(rng.choices(pieces, k=rng.randint(1, 6)))
+
+
+@pytest.mark.parametrize("seed", [0, *(pytest.param(n, marks=pytest.mark.slow) for n in (1, 2))])
+def test_any_text_and_any_path_survive_the_written_file(tmp_path, seed):
+    rng = random.Random(seed)
+    for _ in range(100 if seed else 15):
+        text = draw_text(rng, PIECES)
+        path = tmp_path / draw_text(rng, [piece[:40] for piece in PIECES])
+        if rng.random() < 0.5:
+            path.mkdir(exist_ok=True)
+        options = Config(prompt=text, wandb=text, model=str(path), data=(path, path), out=path)
+        write_config(options, "config.yaml")
+        assert parse(Config, ["--config", "config.yaml"]) == options
+
+
+@pytest.mark.parametrize("seed", [0, *(pytest.param(n, marks=pytest.mark.slow) for n in (1, 2))])
+def test_any_input_gives_options_or_one_line(capsys, seed):
+    rng = random.Random(seed)
+    names = [field.name for field in dataclasses.fields(Config)]
+    names += ["schedule.scaling", "schedule.scaling.factor", "lr", "no-compare", "config", ""]
+    for _ in range(300 if seed else 30):
+        text = ""
+        words = []
+        for name in rng.choices(names, k=rng.randint(1, 2)):
+            value = draw_text(rng, PIECES)
+            if rng.random() < 0.5:
+                text += f"{name}: {value}\n"
+            else:
+                words += rng.choice([[f"--{name}", value], [f"--{name}={value}"], [f"--{name}"]])
+        try:
+            read(text.encode(errors="surrogateescape"), *words)
+        except SystemExit as leaving:
+            status = leaving.code
+            assert (status, capsys.readouterr().err.count("\n")) == (2, 1), (text, words)

@@ -1,21 +1,22 @@
-"""Parses command-line arguments into overrides for a dataclass of options.
+"""Reads a command line into overrides for a dataclass of options, with tyro.
 
-``known`` maps each option's path, such as ``("mesh", "fsdp")``, to its type hint. A group is a
-nested dataclass, and a switch is a boolean flag.
+tyro gets the options as a flat dictionary, so that it returns only those that were given, and does
+not create the dataclass, whose checks need the options of ``--config`` too. ``known`` maps each
+option's path, such as ``("mesh", "fsdp")``, to its type hint.
 """
 
+import contextlib
+import io
 import re
-from typing import Any
+from types import GenericAlias
+from typing import Annotated, Any, TypedDict
 
-import yaml
+import tyro
 
 from jdml.recipes.parse import fields, option_names
-from jdml.recipes.parse.fields import Key, alternatives, group_of, spelled
-from jdml.recipes.parse.overrides import TRUTH, Entry, Overrides, value_of
-from jdml.recipes.parse.yaml_nodes import TAG
-
-# Matches -x, --name and --name=value, but not the numbers -inf, -infinity and -nan.
-_OPTION = re.compile(r"(?!-(inf|infinity|nan)$)--?[a-z][\w.-]*(=.*)?", re.IGNORECASE | re.DOTALL)
+from jdml.recipes.parse.fields import Key, is_inside, spelled
+from jdml.recipes.parse.overrides import Entry, Overrides
+from jdml.recipes.parse.values import TRUTH, value_of
 
 
 def take(words: list[str], *names: str) -> list[str]:
@@ -33,81 +34,81 @@ def take(words: list[str], *names: str) -> list[str]:
     return values
 
 
-def read(line: list[str], known: dict[Key, Any]) -> Overrides:
+def read(words: list[str], known: dict[Key, Any]) -> Overrides:
     """Parses the arguments. If an option is repeated under the same name, the last value wins."""
-    positional = [key for key, hint in known.items() if fields.is_positional(hint)]
-    overrides: Overrides = {}
-    leftover: list[str] = []
-    for option, words in _split(line, known):
-        name, equals, value = option.partition("=")
-        words = ([value] if equals else []) + words
-        if name:
-            # A switch has a value if it is given with "=", or if a word such as "true" follows and
-            # the command has no positional arguments.
-            has_truth = bool(equals or (words and words[0].lower() in TRUTH and not positional))
-            key, entry, words = _option(name, words, has_truth, known)
-            option_names.check_same(entry, overrides.get(key))
-            overrides[key] = entry
-        leftover += words
-    for key in positional:
-        if leftover and key not in overrides:
-            overrides[key], leftover = _entry(fields.typed(key, known[key]), leftover, known[key])
+    keys = {f"--{name}": key for name, key in option_names.names_of(known).items()}
+    keys |= {fields.typed(key, hint): key for key, hint in known.items()}
+    hints = {name: known[key] for name, key in keys.items()}
+    given, leftover = _split(_give_switches_values(words, known), hints)
     if leftover:
-        raise ValueError(f"{leftover[0]!r} belongs to no option; put text with spaces in quotes.")
+        if leftover[0].startswith("--"):
+            option_names.resolve(leftover[0].partition("=")[0], known)
+        raise ValueError(
+            f"{leftover[0]!r} belongs to no option; put text with spaces in quotes, and -- before "
+            "an argument that begins with a dash."
+        )
+    overrides: Overrides = {}
+    for name, own_words in given.items():
+        entry = Entry(_convert(name, list(own_words), hints[name]), name)
+        option_names.check_same(entry, overrides.get(keys[name]))
+        for key, other in overrides.items():
+            if is_inside(key, keys[name]) or is_inside(keys[name], key):
+                raise ValueError(f"{other.name} and {name} contradict each other; give one.")
+        overrides[keys[name]] = entry
     return overrides
 
 
-def _split(words: list[str], known: dict[Key, Any]) -> list[tuple[str, list[str]]]:
-    """Groups arguments as ``(option, following words)``, with ``""`` where no option precedes."""
-    parts: list[tuple[str, list[str]]] = [("", [])]
-    for number, word in enumerate(words):
-        if word == "--":
-            return [*parts, ("", words[number + 1 :])]
-        group, colon, choice = word.partition(":")
-        if _OPTION.fullmatch(word):
-            parts.append((word, []))
-        elif colon and group_of(known.get(option_names.key_of(group))):
-            # An optional group as tyro selects it: model.rope-scaling:rope-scaling, or :None.
-            parts += [(f"--{group}" + ("=None" if choice == "None" else ""), []), ("", [])]
-        else:
-            parts[-1][1].append(word)
-    return parts
+def _give_switches_values(words: list[str], known: dict[Key, Any]) -> list[str]:
+    """Rewrites ``--best`` and ``--no-best``; tyro's own switches would refuse ``--best None``."""
+    has_positionals = any(map(fields.is_positional, known.values()))
+    end = words.index("--") if "--" in words else len(words)
+    rewritten = words.copy()
+    for index, word in enumerate(words[:end]):
+        if not word.startswith("--"):
+            continue
+        key = option_names.key_of(word)
+        switch = (*key[:-1], key[-1].removeprefix("no_"))
+        following = "".join(words[index + 1 : index + 2]).lower()
+        if fields.is_switch(known.get(key)):
+            # After a switch with two values, "yes" may be a positional argument.
+            may_have_value = fields.is_optional(known[key]) or not has_positionals
+            if not (may_have_value and following in (*TRUTH, "none")):
+                rewritten[index] = f"{word}=true"
+        elif key not in known and fields.is_switch(known.get(switch)):
+            rewritten[index] = f"--{spelled(*switch)}=false"
+    return rewritten
 
 
-def _option(
-    name: str, words: list[str], has_truth: bool, known: dict[Key, Any]
-) -> tuple[Key, Entry, list[str]]:
-    """Parses one option, and returns its key, its entry and the unconsumed words.
-
-    ``has_truth`` indicates that a boolean flag is followed by an explicit value.
-    """
-    key = option_names.key_of(name)
-    # --no-x turns off the switch x, unless an option is itself called no_x.
-    switch = (*key[:-1], key[-1].removeprefix("no_"))
-    if key not in known and fields.is_switch(known.get(switch)):
-        return switch, Entry(False, f"--{spelled(*switch)}"), words
-    key = option_names.resolved(key, known, "--")
-    name, hint = f"--{spelled(*option_names.key_of(name))}", known[key]
-    if words and type(None) in alternatives(hint):  # an optional switch has three values
-        has_truth |= words[0].lower() in (*TRUTH, "none")
-    if fields.is_switch(hint) and not has_truth:
-        return key, Entry(True, name), words
-    if group_of(hint) and not (type(None) in alternatives(hint) and words in ([], ["None"])):
-        raise ValueError(f"{name} is a group of options; --help {spelled(*key)}. lists them.")
-    if group_of(hint) and not words:
-        return (*key, ""), Entry(None), words  # any entry inside a group switches it on
-    return key, *_entry(name, words, hint)
-
-
-def _entry(name: str, words: list[str], hint: Any) -> tuple[Entry, list[str]]:
-    """Parses a value of type ``hint``, and returns its entry and the unconsumed words."""
-    count = fields.num_words(hint)
-    if count and not words:
-        raise ValueError(f"{name} needs a value; write {name}=-x for one that begins with a dash.")
-    # The shell has removed the quotes, so every word but None is text as it stands.
-    nodes = [yaml.ScalarNode(TAG, x, style=None if x == "None" else "'") for x in words[:count]]
+def _split(words: list[str], hints: dict[str, Any]) -> tuple[dict[str, Any], list[str]]:
+    """Returns the words of each option that was given, and the words that belong to none."""
+    # tyro takes time for each option that it knows, and a command has hundreds.
+    mentioned = {spelled(word.partition("=")[0]) for word in words}
+    kinds = {}
+    for name, hint in hints.items():
+        count = fields.num_words(hint)
+        kind: Any = list[str] if count is None else GenericAlias(tuple, (str,) * count)
+        if not name.startswith("--"):
+            kinds[name] = Annotated[kind, tyro.conf.Positional]
+        elif name in mentioned:
+            kinds[name] = Annotated[kind, tyro.conf.arg(name=name[2:])]
+    options: Any = TypedDict("options", kinds, total=False)  # type: ignore[misc]
     try:
-        value = value_of(nodes[0] if len(nodes) == 1 else yaml.SequenceNode(TAG, nodes), hint)
+        with contextlib.redirect_stderr(io.StringIO()) as message:
+            return tyro.cli(options, args=words, return_unknown_args=True, add_help=False)
+    except SystemExit:
+        # All values are text, so tyro can only miss some. Its message is a box of several lines.
+        name = next(iter(re.findall(r"--\w[\w.-]*", message.getvalue())), "An option")
+        raise ValueError(
+            f"{name} lacks a value; write one that begins with a dash after an equals sign."
+        ) from None
+
+
+def _convert(name: str, words: list[str], hint: Any) -> Any:
+    if words == ["None"] and fields.is_optional(hint):
+        return None
+    if fields.group_of(hint):
+        raise ValueError(f"{name} is a group of options; --help {name[2:]}. lists them.")
+    try:
+        return value_of(words, hint)
     except ValueError as error:
         raise ValueError(f"{name}: {error}") from None
-    return Entry(value, name), words[len(nodes) :]

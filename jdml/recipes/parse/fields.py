@@ -63,6 +63,12 @@ def alternatives(hint: Any) -> list[Any]:
     return [hint]
 
 
+def types_of(hint: Any) -> list[Any]:
+    """The alternatives other than None; text and paths are last, because they accept any word."""
+    kinds = [kind for kind in alternatives(hint) if kind is not type(None)]
+    return sorted(kinds, key=lambda kind: kind in (str, Path))
+
+
 def group_of(hint: Any) -> Any:
     """The dataclass of a group of options, such as ``--mesh.*``; None for a single option."""
     return next(filter(dataclasses.is_dataclass, alternatives(hint)), None)
@@ -82,13 +88,25 @@ def rules(hint: Any) -> tuple[Any, ...]:
     return tuple(one for one in annotations(hint) if hasattr(one, "refusal"))
 
 
-def names_among(hint: Any) -> list[str]:
-    """The names that an ``Among`` in the type allows."""
-    return [name for rule in rules(hint) for name in getattr(rule, "names", ())]
+def choices_of(hint: Any) -> list[str]:
+    """The names that the ``Literal``s and ``Among``s in a type allow."""
+    if get_origin(hint) is Literal:
+        return list(map(str, get_args(hint)))
+    inner = [name for one in get_args(hint) for name in choices_of(one)]
+    return [*getattr(hint, "names", ()), *inner]
 
 
 def is_switch(hint: Any) -> bool:
-    return set(alternatives(hint)) - {type(None)} == {bool}
+    return types_of(hint) == [bool]
+
+
+def is_optional(hint: Any) -> bool:
+    return type(None) in alternatives(hint)
+
+
+def is_path(hint: Any) -> bool:
+    """Whether a type is a path, text that may be one, or a list of these."""
+    return hint is Path or hint is MAY_BE_PATH or any(map(is_path, get_args(hint)))
 
 
 def is_positional(hint: Any) -> bool:
@@ -108,22 +126,21 @@ def num_words(hint: Any) -> int | None:
     return 1
 
 
-def needs_tyro(hint: Any) -> bool:
-    """Whether a type is beyond jdml's parser, such as an enum, or has other markers of tyro."""
+def is_plain(hint: Any) -> bool:
+    """Whether a type has only the kinds of options that ``options.run`` lists, and no markers."""
     markers = {str(one) for one in annotations(hint) if type(one).__module__.startswith("tyro")}
-    if markers - {POSITIONAL}:
-        return True
-    kinds = [kind for kind in alternatives(hint) if kind not in (..., type(None))]
+    if markers - {POSITIONAL} or hasattr(group_of(hint), "__tyro_markers__"):
+        return False
+    kinds = types_of(hint)
     if group := group_of(hint):
-        is_plain = len(kinds) == 1 and not hasattr(group, "__tyro_markers__")
-        return not is_plain or any(map(needs_tyro, hints_of(group).values()))
-    # The parser handles the basic types, literals, and lists or tuples of them, but not of groups.
-    return any(
-        any(group_of(one) or needs_tyro(one) for one in get_args(kind))
-        if get_origin(kind) in (tuple, list)
-        else kind not in (bool, int, float, str, Path) and get_origin(kind) is not Literal
-        for kind in kinds
-    )
+        return len(kinds) == 1 and all(map(is_plain, hints_of(group).values()))
+    for kind in kinds:
+        if get_origin(kind) in (tuple, list):
+            if any(group_of(item) or not is_plain(item) for item in get_args(kind)):
+                return False
+        elif kind not in (bool, int, float, str, Path, ...) and get_origin(kind) is not Literal:
+            return False
+    return True
 
 
 def typed(key: Key, hint: Any) -> str:

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any, Literal, NamedTuple, get_args, get_origin
 
 from jdml.recipes.parse import fields, option_names
-from jdml.recipes.parse.fields import Key, alternatives, group_of, spelled
+from jdml.recipes.parse.fields import Key, group_of, spelled
 from jdml.recipes.parse.overrides import Overrides
 from jdml.recipes.parse.unset import is_unset
 
@@ -109,16 +109,16 @@ def _rows(kind: Any, default: Any, given: Overrides, prefix: Key = ()) -> Iterat
 
 def _value(hint: Any) -> str:
     """Returns the placeholder for a value of this type, such as ``N``, ``a|b`` or ``PATH …``."""
+    choices = fields.choices_of(hint)
     words: list[str] = []
-    for kind in alternatives(hint):
+    for kind in fields.types_of(hint):
         if get_origin(kind) is Literal:
-            words += map(str, get_args(kind))
+            words += fields.choices_of(kind)
         elif get_origin(kind) in (tuple, list):
-            names = "|".join(fields.names_among(hint))
-            inner = [names or _value(one) for one in get_args(kind) if one is not ...]
+            inner = ["|".join(choices) or _value(one) for one in get_args(kind) if one is not ...]
             words.append(" ".join(inner) + " …" * (fields.num_words(kind) is None))
-        elif kind is not type(None):
-            words += fields.names_among(hint) or [_NAMES.get(kind, "True|False")]
+        else:
+            words += choices if kind is str and choices else [_NAMES.get(kind, "True|False")]
     return "|".join(words)
 
 
