@@ -194,9 +194,8 @@ class TrainStep:
 
     @property
     def rules_version(self) -> int | None:
-        """The behavior version that a ``Trainer``'s checkpoints record; None for ``make_step``."""
-        behavior = self._config.behavior
-        return None if behavior is None else behavior.version
+        """The version that a ``Trainer``'s checkpoints record; None for ``make_step``."""
+        return self._config.rules_version
 
     @property
     def mesh(self) -> Mesh:

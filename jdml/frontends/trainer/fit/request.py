@@ -14,7 +14,6 @@ from jdml.frontends.trainer.fit.evaluations import EvaluationCallback
 from jdml.frontends.trainer.planning.planner import StepPlanner
 from jdml.frontends.trainer.state.lineage import checkpoint_folder, num_checkpoints_to_keep
 from jdml.frontends.trainer.state.trainer_state import TrainerState
-from jdml.frontends.trainer.task.task import get_run_behavior
 from jdml.sharding.mesh import WORKERS
 from jdml.sharding.multihost.arrays import axes_across_processes
 from jdml.train.running.settings import RunKeywords, group_options
@@ -134,7 +133,7 @@ class FitRequest:
         # A delayed checkpoint means more repeated steps after a crash, which cost a private run
         # part of its budget. Islands have their own rounds.
         can_wait = planner.task.options.privacy is None and self.island is None
-        default = "wait" if can_wait and planner.task.behavior.waits_for_round_end else "take"
+        default = "wait" if can_wait else "take"
         return groups | {
             name: dataclasses.replace(groups[name], in_round="log" if is_given else default)
             for name, is_given in (
@@ -147,18 +146,14 @@ class FitRequest:
         """Checks whether checkpoints are scheduled by time, the default without ``save_every``.
 
         They are scheduled by step if their timing can affect the result: when a run rolls back
-        after a NaN, spends privacy budget on repeated steps, or uploads steps as an island. A run
-        from jdml 0.4 also keeps its interval of 100 steps.
+        after a NaN, spends privacy budget on repeated steps, or uploads steps as an island.
         """
-        if (
+        return not (
             "save_every" in self.options
             or self.options.get("if_not_finite") == "back"
             or planner.task.options.privacy is not None
             or self.island is not None
-        ):
-            return False
-        record = newest_record(checkpoint_folder(self.settings_folder))
-        return get_run_behavior(record).saves_by_clock
+        )
 
     def _step_metrics(self, step: int) -> Mapping[str, float]:
         """Returns the epoch of a step, and the values of the user's ``of_step``, for the log."""

@@ -3,7 +3,7 @@
 ``step`` and ``fit`` advance the state. ``restore``, ``load`` and a ``fit`` in another run's folder
 replace it with a state built by :mod:`.transitions`. Each state has a *planner*, which plans and
 builds its training step. There can be several planners, because the loss may be retraced and
-resumed runs keep their number of workers and the behavior of their release.
+resumed runs keep their number of workers.
 """
 
 import contextlib
