@@ -62,7 +62,7 @@ help:
 	@echo 'Options: PYTHON=python3.12 selects the interpreter. ARGS="..." is passed to the program:'
 	@echo 'make train ARGS=--help lists the options of training.'
 
-train: $(VENV)/installed-plots
+train: $(VENV)/installed-core
 	$(BIN)/python experiments/train_lm/run.py $(ARGS)
 
 finetune: $(VENV)/installed-experiments
@@ -185,7 +185,7 @@ LARGE := jax jaxlib flax optax orbax numpy scipy sklearn matplotlib _pytest
 # cores compile the large packages that the tests use; other modules are compiled when they are imported.
 $(VENV)/installed-%: pyproject.toml $(PINS) $(BIN)/python
 	@$(BIN)/python -m pip --version >/dev/null 2>&1 || $(PYTHON) -m venv --clear $(VENV)
-	$(BIN)/python -m pip install --no-compile --editable '.[$*]'
+	$(BIN)/python -m pip install --no-compile --editable '.$(if $(filter-out core,$*),[$*])'
 	$(if $(filter test,$*),$(BIN)/python -m compileall -q -j 0 -x '/tests/|_test.py' \
 		$(addprefix $(VENV)/lib/python$(VERSION)/site-packages/,$(LARGE)))
 	@touch $@

@@ -11,6 +11,7 @@ it::
 import numbers
 import os
 import re
+import sys
 import tempfile
 import time
 import uuid
@@ -177,6 +178,9 @@ class WeightsAndBiases:
     repeated after a resume appears with both values. A metric with several values becomes
     ``name/0``, ….
 
+    If the script has called ``wandb.init`` for this project, its run gets the records, and stays
+    open. Otherwise the tracker starts a run and finishes it, as failed if an exception ends it.
+
     Args:
       project: Name of the project at Weights & Biases.
       folder: Folder of this run, in which the run's id is stored.
@@ -195,29 +199,63 @@ class WeightsAndBiases:
             import wandb
         except ImportError as error:
             raise ImportError("Weights & Biases needs a package: pip install wandb") from error
-        self._wandb, self._folder = wandb, as_path(folder)
-        self._arguments: dict[str, Any] = {"project": project, "name": name, "config": config}
+        self._wandb = wandb
+        self._project = project
+        self._folder = as_path(folder)
+        self._name = name
+        self._config = config
         self._run: Any = None
+        self._owns_run = False
+        self._outer_error: BaseException | None = None  # as when a script retries in ``except``
 
     @accepts_lazy_rows
     def begin(self, rows: Sequence[Row]) -> None:
         if self._run is not None:
             return
-        self._folder.mkdir(parents=True, exist_ok=True)
-        id_file = self._folder / "wandb-run-id"
-        run_id = id_file.read_text().strip() if rows and id_file.exists() else None
-        local_dir = tempfile.gettempdir() if scheme_of(self._folder) else str(self._folder)
-        self._run = self._wandb.init(
-            dir=local_dir, id=run_id, resume="allow" if run_id else None, **self._arguments
-        )
+        self._outer_error = sys.exception()
+        active_run = self._wandb.run
+        self._owns_run = active_run is None or active_run.project != self._project
+        if self._owns_run:
+            self._run = self._start_run(is_resumed=bool(rows))
+        else:
+            self._run = active_run
+            self._run.config.update(self._config or {}, allow_val_change=True)
+            if self._name is not None:
+                self._run.name = self._name
         # The service drops records whose built-in step decreases, so the step is logged as a
         # metric.
         self._run.define_metric("step")
         self._run.define_metric("*", step_metric="step")
-        replace_text(id_file, f"{self._run.id}\n")
 
     def append(self, row: Row) -> None:
         self._run.log(dict(_flatten_scalars(row)))
 
     def close(self) -> None:
-        self._run.finish()
+        run, self._run = self._run, None
+        if run is not None and self._owns_run:
+            error = sys.exception()
+            run.finish(exit_code=0 if error is self._outer_error else _get_exit_code(error))
+
+    def _start_run(self, is_resumed: bool) -> Any:
+        self._folder.mkdir(parents=True, exist_ok=True)
+        id_file = self._folder / "wandb-run-id"
+        run_id = id_file.read_text().strip() if is_resumed and id_file.exists() else None
+        run = self._wandb.init(
+            project=self._project,
+            name=self._name,
+            config=self._config,
+            dir=tempfile.gettempdir() if scheme_of(self._folder) else str(self._folder),
+            id=run_id,
+            resume="allow" if run_id else None,
+            # Without an active run, this one should become the target of ``wandb.log``.
+            reinit="default" if self._wandb.run is None else "create_new",
+        )
+        replace_text(id_file, f"{run.id}\n")
+        return run
+
+
+def _get_exit_code(error: BaseException | None) -> int:
+    """Returns 1 if this exception means a failure, and otherwise 0."""
+    if isinstance(error, SystemExit):
+        return int(bool(error.code))
+    return int(error is not None)

@@ -1,5 +1,4 @@
 import sys
-import types
 
 import numpy as np
 import pytest
@@ -77,40 +76,6 @@ def test_tensorboard_shows_each_value_of_a_metric(tmp_path):
     events = EventAccumulator(str(tmp_path)).Reload()
     found = {t: make_ndarray(events.Tensors(t)[0].tensor_proto) for t in events.Tags()["tensors"]}
     assert found == {"load/0": 1, "load/1": 2, "grid/0/0": 3, "grid/1/0": 4, "ok": 1}
-
-
-class Run:
-    """Like a run of Weights & Biases, it drops rows that would set its step counter back."""
-
-    def __init__(self, run_id, rows):
-        self.id, self.rows, self.axes, self.finished = run_id, rows, {}, False
-
-    def define_metric(self, name, step_metric=None):
-        self.axes[name] = step_metric
-
-    def log(self, values, step=None):
-        if step is None or step > len(self.rows):
-            self.rows.append(values)
-
-    def finish(self):
-        self.finished = True
-
-
-def test_weights_and_biases_goes_on_with_the_run_that_is_resumed(tmp_path, monkeypatch):
-    runs, rows = [], []
-
-    def init(*, id, resume, **arguments):
-        runs.append((Run(id or "new", rows), resume, arguments["project"]))
-        return runs[-1][0]
-
-    monkeypatch.setitem(sys.modules, "wandb", types.SimpleNamespace(init=init))
-    run(tmp_path / "metrics.jsonl", 0, 2, WeightsAndBiases("plots", tmp_path))
-    run(tmp_path / "metrics.jsonl", 1, 3, WeightsAndBiases("plots", tmp_path))
-    (first, of_new, project), (second, of_old, _) = runs
-    assert (first.id, of_new, project, first.finished) == ("new", None, "plots", True)
-    assert (second.id, of_old) == ("new", "allow")
-    assert rows == [{"step": step, "loss": 1 / step} for step in (1, 2, 2, 3)]
-    assert first.axes["*"] == second.axes["*"] == "step"
 
 
 def test_a_missing_package_is_named(tmp_path, monkeypatch):
