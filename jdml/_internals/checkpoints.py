@@ -1,8 +1,8 @@
 """The private parts of Orbax with which checkpoints are written and read.
 
 ``ChunkWriter`` and ``make_first_process_store`` raise ``ImportError`` if Orbax lacks a name. Their
-callers then use Orbax's default handler. The builder of TensorStore specs has no replacement, but
-only S3 and other programs' checkpoints need it.
+callers then use Orbax's default handler. The builders of TensorStore's specs and contexts have no
+replacement.
 """
 
 import dataclasses
@@ -121,3 +121,17 @@ def set_kvstore_spec_builder(build: Callable[..., Any]) -> None:
     from orbax.checkpoint._src.serialization import tensorstore_utils
 
     tensorstore_utils.build_kvstore_tspec = build
+
+
+def make_tensorstore_context() -> Any:
+    """Returns a new TensorStore context, like the one with which Orbax reads and writes arrays."""
+    from orbax.checkpoint._src.serialization import tensorstore_utils
+
+    return tensorstore_utils.get_ts_context(use_ocdbt=True)
+
+
+def set_tensorstore_resource(name: str, spec: Mapping[str, Any]) -> None:
+    """Adds a resource to the contexts of :func:`make_tensorstore_context` in the whole process."""
+    from orbax.checkpoint._src.serialization import tensorstore_utils
+
+    tensorstore_utils._DEFAULT_OCDBT_TS_CONTEXT[name] = spec

@@ -1,14 +1,15 @@
 """One type of path for files on disks and in buckets (``gs://…``, ``s3://…``).
 
-The path of a bucket is an ``etils.epath.Path``, which has the methods of ``pathlib.Path`` and uses
-fsspec. Buckets have two limits: an object can only be written as a whole, and renaming a folder is
-not atomic.
+The path of a bucket is a ``BucketPath``, which has the methods of ``pathlib.Path``. Buckets have
+two limits: an object can only be written as a whole, and renaming a folder is not atomic.
+
+A path is absent only if the storage says so, by an error in ``MISSING``. Any other ``OSError`` is a
+failure of the storage, from which nothing follows about the file.
 """
 
 import contextlib
 import importlib.util
 import io
-import logging
 import os
 import re
 import shutil
@@ -18,16 +19,21 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any, Literal, TypeVar
 
+from jdml.runtime import bucket_requests
+from jdml.runtime.bucket_requests import PACKAGES as PACKAGES
+from jdml.runtime.bucket_requests import READ_AHEAD as READ_AHEAD
+from jdml.runtime.bucket_requests import StorageError as StorageError
+from jdml.runtime.bucket_requests import explained as explained
+from jdml.runtime.bucket_requests import file_system as file_system
+from jdml.runtime.bucket_requests import scheme_of as scheme_of
+from jdml.runtime.bucket_requests import url_of as url_of
 from jdml.runtime.drafts import lock_draft, name_draft, remove_abandoned_drafts
 
 if TYPE_CHECKING:
     from etils import epath
 
-PACKAGES = {"gs": "gcsfs", "s3": "s3fs"}
-"""The package that fsspec needs for each scheme."""
-
-READ_AHEAD = 4 << 20
-"""Number of bytes to prefetch when an object in a bucket is read sequentially."""
+MISSING = (FileNotFoundError, NotADirectoryError, IsADirectoryError)
+"""The errors which show that a path does not lead to a file."""
 
 UPLOAD_PART = 64 << 20
 """Number of bytes in each request of an upload. S3 allows 10,000 of them for one object."""
@@ -36,8 +42,6 @@ CommitHook = Callable[[], contextlib.AbstractContextManager[object]]
 _AnyPath = TypeVar("_AnyPath", Path, "epath.Path")
 
 _VERSIONS = ("generation", "ETag", "mtime", "created")  # metadata that changes with the content
-# Matches "gs://", and also the "gs:/" that pathlib makes of it, but not a drive such as "C:/".
-_SCHEME = re.compile(r"([A-Za-z][A-Za-z0-9+.-]+):/+(?=[^/])")
 
 # If TensorFlow is installed, as on Colab, etils gives it all buckets, although it cannot reach S3.
 # etils reads the variable once, when the first path is used.
@@ -51,7 +55,7 @@ def as_path(path: str | os.PathLike[str]) -> Path:
       ValueError: the path has a scheme that is not in ``PACKAGES``.
     """
     text = os.fspath(path)
-    match = _SCHEME.match(text)
+    match = bucket_requests.SCHEME.match(text)
     if match is None or (match[1] not in PACKAGES and os.path.exists(text)):
         return Path(path)
     scheme, rest = match[1], text[match.end() :]
@@ -61,40 +65,24 @@ def as_path(path: str | os.PathLike[str]) -> Path:
             f"{scheme}://{rest}: unknown scheme {scheme!r}; give a folder of this machine, or one "
             f"in a bucket ({known})."
         )
-    from etils import epath
+    from jdml.runtime.bucket_path import BucketPath  # etils takes a while to import
 
-    bucket_path: Any = epath.Path(f"{scheme}://{rest}")
+    bucket_path: Any = BucketPath(f"{scheme}://{rest}")
     return bucket_path
 
 
-def scheme_of(path: str | os.PathLike[str]) -> str | None:
-    """Returns ``"gs"`` or ``"s3"`` for a path in a bucket, and ``None`` for a local path."""
-    match = _SCHEME.match(os.fspath(path))
-    return match[1] if match and match[1] in PACKAGES else None
+def as_epath(path: str | os.PathLike[str]) -> "epath.Path":
+    """Replaces ``epath.Path(path)``, whose paths in buckets take a failed request for an answer."""
+    from etils import epath
 
-
-def url_of(path: str | os.PathLike[str]) -> str | None:
-    """The URL of a path in a bucket, also if ``pathlib`` removed a slash; ``None`` for a disk."""
-    return os.fspath(as_path(path)) if scheme_of(path) else None
-
-
-def file_system(path: str | os.PathLike[str], **options: Any) -> tuple[Any, str]:
-    """Returns a bucket's fsspec file system, without a listings cache, and the path within it."""
-    import fsspec
-
-    url = url_of(path) or os.fspath(path)
-    files, name = fsspec.core.url_to_fs(url, use_listings_cache=False, **options)
-    return files, name.rstrip("/")
+    return epath.Path(as_path(path) if scheme_of(path) else path)
 
 
 def open_file(path: str | os.PathLike[str], read_ahead: int = READ_AHEAD) -> IO[bytes]:
     """Opens a file for reading; for a bucket, about ``read_ahead`` bytes are buffered."""
     if scheme_of(path) is None:
         return open(path, "rb")
-    with explained(path):
-        files, name = file_system(path)
-        file: IO[bytes] = files.open(name, "rb", block_size=read_ahead, cache_type="readahead")
-        return file
+    return bucket_requests.open_object(path, read_ahead)
 
 
 def read_between(path: str | os.PathLike[str], start: int, stop: int) -> bytes:
@@ -103,9 +91,24 @@ def read_between(path: str | os.PathLike[str], start: int, stop: int) -> bytes:
         with open(path, "rb") as file:
             file.seek(start)
             return file.read(stop - start)
-    with explained(path):
-        files, name = file_system(path)
-        return bytes(files.cat_file(name, start=start, end=stop)) if start < stop else b""
+    try:
+        with explained(path):
+            files, name = file_system(path)
+            data = bytes(files.cat_file(name, start=start, end=stop)) if start < stop else b""
+    except OSError:
+        _check_has_ranges(path)
+        raise
+    if len(data) != max(stop - start, 0):
+        _check_has_ranges(path)
+    return data
+
+
+def _check_has_ranges(path: str | os.PathLike[str]) -> None:
+    if scheme_of(path) == "gs" and bucket_requests.is_gzip_encoded(bucket_requests.read_info(path)):
+        raise OSError(
+            f"{url_of(path)} has Content-Encoding: gzip, so it cannot be read in parts; upload it "
+            "without -Z."
+        )
 
 
 def read_blocks(path: Path, start: int, stop: int) -> Iterator[bytes]:
@@ -120,52 +123,58 @@ def read_blocks(path: Path, start: int, stop: int) -> Iterator[bytes]:
 def size_of(url: str | os.PathLike[str]) -> int | None:
     """The size of a file on a disk or in a bucket; None if there is no such file."""
     if scheme_of(url) is None:
-        return os.path.getsize(url) if os.path.isfile(url) else None
-    with explained(url), contextlib.suppress(FileNotFoundError):
-        files, name = file_system(url)
-        info = files.info(name)
-        return info["size"] if info["type"] == "file" else None
-    return None
+        return os.path.getsize(url) if Path(url).is_file() else None
+    info = bucket_requests.read_info(url)
+    return bucket_requests.content_size(url, info) if info.get("type") == "file" else None
 
 
 def list_folder(folder: _AnyPath) -> list[_AnyPath]:
-    """Returns a folder's files and subfolders, sorted. Use it in place of ``iterdir``.
-
-    Web consoles and gcsfuse represent a bucket's folder by an empty object ``NAME/``, which
-    ``iterdir`` reports as an entry of that folder.
-    """
-    if scheme_of(folder) is None:
-        return sorted(folder.iterdir())
-    files, name = file_system(folder)
-    entries = {entry.rstrip("/") for entry in files.ls(name, detail=False)}
-    entries.discard(name)
-    return sorted(folder / entry.rpartition("/")[2] for entry in entries)
+    """Returns a folder's files and subfolders, sorted."""
+    return sorted(folder.iterdir())
 
 
 def list_files(url: str) -> dict[str, tuple[int, str]]:
-    """Returns ``{relative path: (size, version)}`` for all files below a URL.
+    """Returns ``{relative path: (stored size, version)}`` for all files below a URL.
 
     If the URL is itself a file, the only key is ``""``.
     """
+    return {
+        name: (info["size"], str(next(filter(None, map(info.get, _VERSIONS)), "")))
+        for name, info in _find_objects(url).items()
+    }
+
+
+def _find_objects(url: str | os.PathLike[str]) -> dict[str, dict[str, Any]]:
+    if (info := bucket_requests.read_info(url)).get("type") == "file":
+        return {"": info}
     with explained(url):
         files, name = file_system(url)
-        info_by_path = (
-            {name: files.info(name)} if files.isfile(name) else files.find(name, detail=True)
-        )
+        info_by_path = files.find(name, detail=True)
     return {
-        path[len(name) + 1 :]: (
-            info["size"],
-            str(next(filter(None, map(info.get, _VERSIONS)), "")),
-        )
+        path[len(name) + 1 :]: info
         for path, info in info_by_path.items()
         if info["type"] == "file" and not path.endswith("/")
     }
 
 
-def refresh(path: Path) -> None:
-    """Clears fsspec's cache of a bucket's folders, which other processes may have changed."""
-    if scheme_of(path) and (cached := getattr(path._backend, "fs", None)):  # type: ignore[attr-defined]
-        cached(path).invalidate_cache()
+def refresh(folder: Path) -> None:
+    """Makes an NFS client revalidate its cache of a folder's entries. Buckets have no such cache.
+
+    The client trusts cached entries, including "no such file", until the folder's cached attributes
+    expire, which takes up to a minute. Opening the folder refreshes the attributes (close-to-open
+    consistency; see nfs(5)).
+    """
+    if scheme_of(folder):
+        return
+    for is_first in (True, False):
+        try:
+            os.close(os.open(folder, os.O_RDONLY | getattr(os, "O_DIRECTORY", 0)))
+            return
+        except FileNotFoundError:  # the folder's own absence may be cached
+            if is_first and folder != folder.parent:
+                refresh(folder.parent)
+        except (PermissionError, NotADirectoryError):  # the request itself tells if this matters
+            return
 
 
 def rename(folder: Path, target: Path) -> None:
@@ -173,36 +182,29 @@ def rename(folder: Path, target: Path) -> None:
     if scheme_of(folder) is None:
         folder.rename(target)
         return
-    (files, source), (_, destination) = file_system(folder), file_system(target)
-    try:
-        for name in files.find(source):
-            if not name.endswith("/"):  # s3fs cannot copy the object that represents a folder
-                files.cp_file(name, destination + name[len(source) :])
-    except NotImplementedError:  # Google's zonal buckets cannot copy, but can rename a folder
-        files.mv(source, destination, recursive=True)
-    else:
-        files.rm(source, recursive=True)
+    with explained(folder):
+        (files, source), (_, destination) = file_system(folder), file_system(target)
+        try:
+            for name in files.find(source):
+                if not name.endswith("/"):  # s3fs cannot copy the object that represents a folder
+                    files.cp_file(name, destination + name[len(source) :])
+        except NotImplementedError:  # Google's zonal buckets cannot copy, but can rename a folder
+            files.mv(source, destination, recursive=True)
+            return
+    remove(folder)
 
 
 def remove(folder: Path) -> None:
     """Removes a folder and its content, if it exists."""
     if scheme_of(folder) is None:
         shutil.rmtree(folder, ignore_errors=True)
-        return
-    files, name = file_system(folder)
-    if files.exists(name):
-        files.rm(name, recursive=True)
+    else:
+        as_epath(folder).rmtree(missing_ok=True)
 
 
 def remove_file(path: Path) -> None:
     """Removes a file, if it exists."""
-    if scheme_of(path) is None:
-        path.unlink(missing_ok=True)
-        return
-    with explained(path), contextlib.suppress(FileNotFoundError):
-        files, name = file_system(path)
-        files.rm_file(name)
-    refresh(path)
+    as_path(path).unlink(missing_ok=True)
 
 
 def concatenate(parts: Sequence[Path], target: Path) -> None:
@@ -217,7 +219,6 @@ def concatenate(parts: Sequence[Path], target: Path) -> None:
             files.merge(name, [file_system(part)[1] for part in parts])
         except NotImplementedError:
             _concatenate_locally(parts, target)
-    refresh(target)
 
 
 def _concatenate_locally(parts: Sequence[Path], target: Path) -> None:
@@ -262,7 +263,6 @@ class _Upload(io.RawIOBase):
                 self._remote.write(self._buffer)
                 self._remote.close()
                 self._remote = None
-        refresh(self._target)
 
     def close(self) -> None:
         if self._remote is not None and not self.closed:
@@ -361,11 +361,10 @@ def check_writable(folder: Path) -> None:
     check_name(folder)
     if scheme_of(folder) == "gs" and "#" in os.fspath(folder):
         raise OSError(f"{folder}: Orbax would save to the path before the #; use a name without it")
-    probe = folder / f".probe-{uuid.uuid4().hex[:12]}"
     with explained(folder, writing=True):
-        probe.write_bytes(b"\0")
-        refresh(folder)
-        probe.unlink()
+        files, probe = file_system(folder / f".probe-{uuid.uuid4().hex[:12]}")
+        files.pipe_file(probe, b"\0")
+        files.rm_file(probe)
 
 
 def check_name(folder: Path) -> None:
@@ -375,54 +374,6 @@ def check_name(folder: Path) -> None:
         raise OSError(f"{folder}: {scheme}:// needs a package: pip install {PACKAGES[scheme]}")
     if wildcard := re.search(r"[*?[]", os.fspath(folder)):
         raise OSError(f"{folder}: {wildcard[0]} is a wildcard in a bucket; use a name without it")
-
-
-@contextlib.contextmanager
-def explained(
-    path: str | os.PathLike[str], *, writing: bool = False, refused: type[OSError] | None = None
-) -> Iterator[None]:
-    """Converts errors of fsspec and cloud clients to a one-line ``OSError``, without their logs.
-
-    Args:
-      path: The file or folder in a bucket.
-      writing: Whether the context creates what it needs, so that only the bucket can be missing.
-      refused: The exception type for permanent errors (not found, no credentials or permission),
-        so that callers can tell them from errors that are worth a retry.
-    """
-
-    def drop_record(record: logging.LogRecord) -> bool:  # one filter per call, for thread safety
-        return False
-
-    log = logging.getLogger(PACKAGES[scheme_of(path) or "gs"])
-    log.addFilter(drop_record)
-    try:
-        yield
-    except Exception as error:  # the type depends on the scheme
-        url = str(url_of(path))
-        missing = f"bucket {'/'.join(url.split('/')[:3])}" if writing else "such file or folder"
-        text = f"{type(error).__name__}: {' '.join(str(error).split())[:200]}"
-        permanent_reason = _refusal(error, text, missing)
-        default_type = FileNotFoundError if isinstance(error, FileNotFoundError) else OSError
-        error_type = refused if permanent_reason and refused else default_type
-        raise error_type(f"{url}: {permanent_reason or text}") from error
-    finally:
-        log.removeFilter(drop_record)
-
-
-def _refusal(error: Exception, text: str, missing: str) -> str | None:
-    """Explains a not-found, credentials or permission error; returns None for other errors."""
-    # Find the HTTP status codes 401, 403 and 404, but not such digits in an address or a key.
-    status = re.findall(r"(?<![\w:/.-])40[134](?![\w/])", text)
-    if isinstance(error, FileNotFoundError) or "404" in status or "NoSuchBucket" in text:
-        return f"there is no {missing}, or this account may not see it"
-    if "credentials" in text.lower() or "401" in status or "Anonymous" in text:
-        return (
-            "no credentials were found; log in (gcloud auth application-default login, aws "
-            f"configure), or run on a machine with a service account ({text})"
-        )
-    if isinstance(error, PermissionError) or "403" in status:
-        return f"this account does not have permission ({text})"
-    return None
 
 
 @contextlib.contextmanager
@@ -440,14 +391,19 @@ def fetched(path: str | os.PathLike[str]) -> Iterator[Path]:
         return
     with tempfile.TemporaryDirectory(prefix="jdml-") as place:
         copy = Path(place) / source.name
-        names = list_files(os.fspath(source))
+        found = _find_objects(source)
+        encoded = {name for name, info in found.items() if bucket_requests.is_gzip_encoded(info)}
+        names = sorted(found.keys() - encoded)
+        for name in encoded:
+            bucket_requests.download_decoded(source / name, copy / name)
         with explained(source):
-            if not names:
+            if not found:
                 raise FileNotFoundError
             files, remote = file_system(source)
             # Given two lists, fsspec does not expand wildcards in the names.
             objects = [f"{remote}/{name}".rstrip("/") for name in names]
-            files.get(objects, [os.fspath(copy / name) for name in names])
+            if objects:
+                files.get(objects, [os.fspath(copy / name) for name in names])
         try:
             yield copy
         except (OSError, ValueError) as error:
@@ -468,5 +424,6 @@ def staged(folder: str | os.PathLike[str]) -> Iterator[Path]:
         try:
             yield Path(place)
         finally:
-            files, remote = file_system(target)
-            files.put(f"{place}/", f"{remote}/", recursive=True)
+            with explained(target, writing=True):
+                files, remote = file_system(target)
+                files.put(f"{place}/", f"{remote}/", recursive=True)

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from fsspec.implementations.local import LocalFileSystem
 
-from jdml.runtime import storage
+from jdml.runtime import bucket_requests, storage
 from jdml.runtime.storage import (
     as_path,
     check_writable,
@@ -66,13 +66,18 @@ class ZonalBucket(LocalFileSystem):
 
     merge = cp_file
 
+    def _open(self, path, mode="rb", **options):
+        file = super()._open(path, mode, **options)
+        file.details = {}
+        return file
+
 
 def test_a_zonal_bucket_renames_and_concatenates(tmp_path, monkeypatch):
     def file_system(path):
         return ZonalBucket(), str(path).replace("gs://bucket", str(tmp_path))
 
     monkeypatch.setattr(storage, "file_system", file_system)
-    monkeypatch.setattr(storage, "refresh", lambda path: None)
+    monkeypatch.setattr(bucket_requests, "file_system", file_system)
     monkeypatch.setattr(storage, "UPLOAD_PART", 2)
     (tmp_path / "old").mkdir()
     (tmp_path / "old/a").write_text("first ")

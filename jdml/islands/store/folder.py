@@ -57,7 +57,7 @@ class FolderStore(Store):
     def _current(self, key: str) -> Path:
         """The path of a key, after refreshing this machine's cache of its folder."""
         self._check_there()
-        _revalidate((self._root / key).parent)
+        storage.refresh((self._root / key).parent)
         return self._root / key
 
     def _get(self, key: str) -> bytes | None:
@@ -108,21 +108,3 @@ class FolderStore(Store):
     def _delete(self, key: str) -> None:
         with contextlib.suppress(FileNotFoundError, NotADirectoryError):
             self._current(key).unlink()
-
-
-def _revalidate(folder: Path) -> None:
-    """Makes an NFS client revalidate its cache of a folder's entries.
-
-    The client trusts cached entries, including "no such file", until the folder's cached attributes
-    expire, which takes up to a minute. Opening the folder refreshes the attributes (close-to-open
-    consistency; see nfs(5)).
-    """
-    for is_first in (True, False):
-        try:
-            os.close(os.open(folder, os.O_RDONLY | getattr(os, "O_DIRECTORY", 0)))
-            return
-        except FileNotFoundError:  # the folder's own absence may be cached
-            if is_first and folder != folder.parent:
-                _revalidate(folder.parent)
-        except (PermissionError, NotADirectoryError):  # the request itself tells if this matters
-            return

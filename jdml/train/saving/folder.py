@@ -7,6 +7,7 @@ folders cannot be renamed atomically; there a step is complete when it contains 
 Orbax writes last.
 """
 
+import contextlib
 import errno
 import itertools
 import os
@@ -23,7 +24,7 @@ import jax
 from jdml._checks import abridged
 from jdml._internals.processes import has_opened_devices
 from jdml.runtime import storage
-from jdml.runtime.messages import all_gather
+from jdml.runtime.messages import all_gather, run_on_rank0
 from jdml.runtime.numbering import this_host
 from jdml.train.saving.record import FORMAT, RECORD_FILE
 
@@ -33,6 +34,13 @@ LOCK = ".in-use"
 _UNFINISHED = ".orbax-checkpoint-tmp"
 _COMMITTED = "commit_success.txt"
 _STEP_ENTRIES = {"state", "record", "metrics", "_CHECKPOINT_METADATA", _COMMITTED}
+
+_NO_FAILURE = (None, errno.ENOENT, errno.ENOTDIR, errno.EISDIR)
+# TensorStore's message for a failed request. 404 means a missing object, and 416 a short one.
+_FAILED_READ = re.compile(
+    r"^(UNAVAILABLE|DEADLINE_EXCEEDED|ABORTED|CANCELLED|PERMISSION_DENIED|UNAUTHENTICATED"
+    r"|RESOURCE_EXHAUSTED): |curl_code=|http_response_code='(?!404|416)[345]"
+)
 
 VISIBILITY_TIMEOUT = 20.0
 """Time limit for a new file to appear on other machines of a network file system."""
@@ -66,16 +74,11 @@ def absolute(folder: str | os.PathLike[str]) -> Path:
 
 def check_only_checkpoints(folder: Path) -> None:
     """Raises ``ValueError`` if the folder contains anything but checkpoints of this library."""
-    storage.refresh(folder)
-    if folder.exists() and not folder.is_dir():
-        raise NotADirectoryError(
-            errno.ENOTDIR, "checkpoints need a folder, and this is a file", str(folder)
-        )
-    if not folder.exists() or (folder / _MARKER).is_file():
+    names = _list_names(folder)
+    if not names or _MARKER in names:
         return
     ours = {str(step) for step in complete_steps(folder)}  # copied without the marker file
-    names = [e.name for e in storage.list_folder(folder) if not e.name.startswith(".")]
-    names = [name for name in names if name not in ours]
+    names = [name for name in names if name not in ours and not name.startswith(".")]
     if names and not (folder / _MARKER).is_file():  # process 0 may have written it meanwhile
         raise ValueError(
             f"{folder} contains other files than checkpoints of jdml: {abridged(names, 5)}. "
@@ -83,29 +86,51 @@ def check_only_checkpoints(folder: Path) -> None:
         )
 
 
+def _list_names(folder: Path) -> list[str]:
+    """Returns the names in a folder, and none if the storage reports that it is missing."""
+    storage.refresh(folder)
+    try:
+        return sorted(entry.name for entry in folder.iterdir())
+    except FileNotFoundError:
+        return []
+    except NotADirectoryError:
+        if not folder.is_file():  # the path is below a file
+            return []
+        message = "checkpoints need a folder, and this is a file"
+        raise NotADirectoryError(errno.ENOTDIR, message, str(folder)) from None
+
+
 def probe(folder: Path) -> None:
-    """Creates the folder and tests, with a small file, that it is writable before training starts.
+    """Creates the folder, and saves and reads a tiny array there before training starts.
+
+    Each process does this on its own, because hosts may differ in their mounts and accounts.
 
     Raises:
       OSError: the folder cannot be created or written, or the disk is full. The error has the path.
     """
+    storage.check_writable(folder)
     # Asking for the rank would open the devices, after which the processes could not connect.
     has_rank = has_opened_devices() or jax.distributed.is_initialized()
     writes_marker = not has_rank or this_host().process_id == 0
-    if storage.scheme_of(folder):
-        storage.check_writable(folder)
-        if writes_marker and not (folder / _MARKER).is_file():
-            (folder / _MARKER).write_text(_MARKER_TEXT)
-        return
-    file = folder / f".probe-{uuid.uuid4().hex[:12]}"
     try:
-        folder.mkdir(parents=True, exist_ok=True)
-        storage.replace_text(file, "\0" * 65536)
-        file.unlink()
+        _save_trial(folder / f".probe-{uuid.uuid4().hex[:12]}")
         if writes_marker and not (folder / _MARKER).is_file():
             storage.replace_text(folder / _MARKER, _MARKER_TEXT)
-    except OSError as error:
+    except (OSError, ValueError) as error:  # TensorStore raises ValueError for every failure
         raise make_os_error(error, "cannot write checkpoints", folder) from error
+
+
+def _save_trial(path: Path) -> None:
+    from jdml.train.saving import orbax  # Orbax takes half a second to import.
+
+    try:
+        orbax.write_trial_array(path)
+        if not storage.scheme_of(path):  # as Orbax commits a step there
+            path = path.rename(f"{path}-finished")
+        orbax.check_trial_array(path)
+    finally:
+        with contextlib.suppress(OSError):  # a hidden folder does no harm
+            storage.remove(path)
 
 
 def complete_steps(folder: Path, limit: int | None = None) -> list[int]:
@@ -178,9 +203,7 @@ def foreign_files(folder: Path, step: int) -> list[str]:
 
 def list_step_numbers(folder: Path) -> list[int]:
     """Returns the numbers of all entries that are named like a step, in ascending order."""
-    storage.refresh(folder)
-    names = [entry.name for entry in storage.list_folder(folder)] if folder.is_dir() else []
-    return sorted(int(name) for name in names if re.fullmatch("0|[1-9][0-9]*", name))
+    return sorted(int(name) for name in _list_names(folder) if re.fullmatch("0|[1-9][0-9]*", name))
 
 
 def is_finished(folder: Path, step: int) -> bool:
@@ -237,7 +260,6 @@ def remove_interrupted(folder: Path) -> None:
     for step in _list_later_steps(folder):
         if not is_finished(folder, step) and not foreign_files(folder, step):
             storage.remove(folder / str(step))
-    storage.refresh(folder)
 
 
 def check_shared(folder: Path) -> None:
@@ -250,13 +272,18 @@ def check_shared(folder: Path) -> None:
     """
     if jax.process_count() == 1 or storage.scheme_of(folder):
         return
-    # All processes use the random name that process 0 has drawn.
-    file = folder / all_gather(f".seen-{secrets.token_hex(8)}")[0]
-    if jax.process_index() == 0:
-        file.touch()
+
+    def create_file() -> str:
+        name = f".seen-{secrets.token_hex(8)}"
+        (folder / name).touch()
+        return name
+
+    # The others look only when the file exists, because NFS remembers that a file was missing.
+    file = folder / run_on_rank0(create_file)
     deadline = time.monotonic() + VISIBILITY_TIMEOUT
     while not (seen := file.exists()) and time.monotonic() < deadline:
         time.sleep(0.2)
+        storage.refresh(folder)
     ranks = [str(rank) for rank, sees in enumerate(all_gather(seen)) if not sees]
     if jax.process_index() == 0:
         file.unlink(missing_ok=True)
@@ -272,7 +299,7 @@ def make_os_error(error: Exception, what: str, path: Path) -> OSError:
     """Returns an ``OSError`` for ``path`` with the message ``what`` and the root cause's errno."""
     cause = root_cause(error)
     number = _error_number(cause)
-    if number is None:
+    if number is None or storage.scheme_of(path):  # a service's message says more than an errno
         return OSError(errno.EIO, f"{what}: {format_error(cause)}", str(path))
     hint = f"; {HINTS[number]}" if number in HINTS else ""
     return OSError(number, f"{what}: {os.strerror(number)}{hint}", str(path))
@@ -283,10 +310,33 @@ def root_cause(error: BaseException) -> BaseException:
 
     Orbax wraps the errors that explain a failure in errors of its own.
     """
+    chain = _list_causes(error)
+    return next((e for e in chain if _error_number(e) is not None), chain[-1])
+
+
+def _list_causes(error: BaseException) -> list[BaseException]:
     chain = [error]
     while (inner := chain[-1].__cause__ or chain[-1].__context__) and inner not in chain:
         chain.append(inner)
-    return next((e for e in chain if _error_number(e) is not None), chain[-1])
+    return chain
+
+
+def find_storage_failure(
+    error: BaseException, handled: BaseException | None = None
+) -> BaseException | None:
+    """Returns the cause of a failed read, if it is that the storage has refused or not answered.
+
+    Only other errors show that files are missing, or that their bytes are wrong. ``handled`` is an
+    unrelated error that the caller was handling when the read began.
+    """
+    causes = itertools.takewhile(lambda cause: cause is not handled, _list_causes(error))
+    return next(filter(_is_storage_failure, causes), None)
+
+
+def _is_storage_failure(error: BaseException) -> bool:
+    if isinstance(error, OSError):
+        return not isinstance(error, storage.MISSING)
+    return bool(_FAILED_READ.search(str(error))) or _error_number(error) not in _NO_FAILURE
 
 
 def format_error(error: BaseException) -> str:

@@ -19,16 +19,18 @@ from typing import Any, Self
 import jax
 import numpy as np
 import orbax.checkpoint as ocp
+import tensorstore
 from etils import epath
 from etils.epath import gpath
 
 from jdml._internals import checkpoints
-from jdml.runtime.storage import file_system, scheme_of
+from jdml.runtime.storage import as_epath, file_system, scheme_of
 from jdml.runtime.warn import log_once_per_job
 
 _log = logging.getLogger(__name__)
 _S3 = re.compile(r"s3:/+")
 _AMAZON = re.compile(r"https://s3(\.[\w-]+)*\.amazonaws\.com")
+_TRIAL_ARRAY = np.arange(1, 9, dtype=np.int32)
 # The beginnings of the error messages from requests that Orbax abandons after a failure.
 ABANDONED = (
     "Event loop is closed",
@@ -41,7 +43,14 @@ class _LiteralPath(gpath.PosixGPath):
     """A local path that ``glob`` treats literally, even if it looks like ``runs/lr[1e-4]``.
 
     Orbax finds the files of a save with ``glob``, for which etils joins the path and the pattern.
+    Unlike etils, it does not take an error of the file system for a missing file.
     """
+
+    def exists(self) -> bool:
+        return Path(self).exists()
+
+    def is_dir(self) -> bool:
+        return Path(self).is_dir()
 
     def glob(self, pattern: str) -> Iterator[Self]:
         return map(type(self), Path(self).glob(pattern))
@@ -51,7 +60,33 @@ def to_orbax_path(path: Path) -> epath.Path:
     """Converts a path on a disk or in a bucket to one that Orbax accepts."""
     if scheme_of(path) == "s3":
         _enable_s3()
-    return epath.Path(path) if scheme_of(path) else _LiteralPath(path)
+    if scheme_of(path):
+        return as_epath(path)
+    # By default TensorStore needs the operating system's locks, which Lustre and NFS may lack.
+    checkpoints.set_tensorstore_resource("file_io_locking", {"mode": "lockfile"})
+    return _LiteralPath(path)
+
+
+def write_trial_array(folder: Path) -> None:
+    """Writes a tiny array with the drivers and settings of a save, but without JAX's devices."""
+    to_orbax_path(folder).mkdir(parents=True, exist_ok=True)
+    options = {"create": True, "dtype": _TRIAL_ARRAY.dtype, "shape": _TRIAL_ARRAY.shape}
+    with tensorstore.Transaction(atomic=True) as transaction:
+        _open_trial_array(folder, transaction=transaction, **options).write(_TRIAL_ARRAY).result()
+
+
+def check_trial_array(folder: Path) -> None:
+    """Raises ``OSError`` or ``ValueError`` unless the array can be read as it was written."""
+    if not np.array_equal(_open_trial_array(folder).read().result(), _TRIAL_ARRAY):
+        raise OSError("an array has changed after it was written")
+
+
+def _open_trial_array(folder: Path, **options: Any) -> Any:
+    store = checkpoints.get_kvstore_spec_builder()(str(folder), "trial", use_ocdbt=True)
+    context = checkpoints.make_tensorstore_context()
+    return tensorstore.open(
+        {"driver": "zarr", "kvstore": store}, context=context, **options
+    ).result()
 
 
 def hide_abandoned_requests() -> None:

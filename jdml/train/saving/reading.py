@@ -2,6 +2,9 @@
 
 It matches the requested leaves against the checkpoint's JSON metadata (its *record*), reads the
 arrays, verifies their checksums (digests), and converts them to the requested state.
+
+Only missing files and wrong bytes make a checkpoint *damaged*. If the storage refuses a read or
+does not answer, all processes raise ``OSError``, and no older checkpoint is tried.
 """
 
 import contextlib
@@ -19,10 +22,12 @@ from jdml._checks import abridged, quoted
 from jdml._typing import PyTree
 from jdml.aggregate.admm_penalty import ChosenPenaltyState
 from jdml.aggregate.elastic_average import ElasticAverageState
-from jdml.runtime import fingerprint
+from jdml.runtime import bounded_json, fingerprint
 from jdml.runtime.garbage import collecting_rarely
 from jdml.runtime.messages import all_gather
+from jdml.runtime.numbering import this_host
 from jdml.runtime.out_of_memory import failed_allocation
+from jdml.runtime.storage import MISSING, StorageError
 from jdml.runtime.warn import warn_once_per_job
 from jdml.runtime.warning_categories import CheckpointWarning
 from jdml.sharding.paths import drop_paths, leaves_with_paths
@@ -42,6 +47,9 @@ T = TypeVar("T")
 _Changes = ScriptChanges | WorkerChanges
 
 _READ_ATTEMPTS = 5
+
+DAMAGE = (*MISSING, ValueError)
+"""The errors which show that a file is missing or has wrong bytes."""
 
 
 class DamagedCheckpoint(Exception):
@@ -67,9 +75,23 @@ def retry_if_removed(read: Callable[[], T]) -> T:
     return read()
 
 
+def gather_reads(read: Callable[[], Any], what: str) -> list[Any]:
+    """Returns the JSON result of ``read`` in each process; if one gets an ``OSError``, all do."""
+    try:
+        result = read()
+    except OSError as error:
+        all_gather([None, f"Process {this_host().process_id}: {error}"], what)
+        raise
+    results, failures = zip(*all_gather([result, None], what), strict=True)
+    if any(failures):
+        raise StorageError(next(filter(None, failures)))
+    return list(results)
+
+
 def agreed_steps(folder: Path, limit: int | None = None) -> list[int]:
     """Returns the same complete steps in all processes, even while another job saves."""
-    steps: list[int] = all_gather(folders.complete_steps(folder, limit), "listing checkpoints")[0]
+    list_steps = functools.partial(folders.complete_steps, folder, limit)
+    steps: list[int] = gather_reads(list_steps, "listing checkpoints")[0]
     return steps
 
 
@@ -86,32 +108,35 @@ def read_record(folder: Path, step: int) -> record.Json:
 
     Raises:
       CheckpointRemoved: there is no such step.
-      OSError, ValueError: its record is missing or damaged.
+      FileNotFoundError, ValueError: its record is missing or damaged; see ``DAMAGE``.
+      OSError: the storage has failed.
     """
     path = folders.record_path(folder, step)
-    with contextlib.suppress(OSError):
-        return record.unseal(path.read_bytes())
+    with contextlib.suppress(*MISSING):
+        return record.unseal(bounded_json.read_bytes(path))
     if not folders.is_finished(folder, step):
         raise _make_removed_error(folder, step)
-    return record.unseal(path.read_bytes())  # the step may have been saved again
+    return record.unseal(bounded_json.read_bytes(path))  # the step may have been saved again
 
 
 def read_agreed_record(folder: Path, step: int) -> record.Json:
     """Returns the same record in all processes.
 
     Raises:
-      CheckpointRemoved, DamagedCheckpoint: in all processes, if one of them cannot read it.
+      CheckpointRemoved, DamagedCheckpoint, OSError: in all processes, if one cannot read it.
     """
     metadata: record.Json = {}
-    version = damage = None
-    try:
-        metadata = read_record(folder, step)
-        version = fingerprint.summary(metadata["digests"])
-    except CheckpointRemoved:
-        pass
-    except (OSError, ValueError) as error:
-        damage = str(error)
-    versions, damages = zip(*all_gather([version, damage], "reading a checkpoint"), strict=True)
+
+    def read() -> list[str | None]:
+        try:
+            metadata.update(read_record(folder, step))
+        except CheckpointRemoved:
+            return [None, None]
+        except DAMAGE as error:
+            return [None, str(error)]
+        return [fingerprint.summary(metadata["digests"]), None]
+
+    versions, damages = zip(*gather_reads(read, "reading a checkpoint"), strict=True)
     if any(damages):
         raise DamagedCheckpoint(next(filter(None, damages)))
     if None in versions or len(set(versions)) > 1:
@@ -129,7 +154,7 @@ def newest_record(folder: Path) -> record.Json:
                     return read_record(folder, step) | {"step": step}
                 except CheckpointRemoved:
                     raise
-                except (OSError, ValueError):
+                except DAMAGE:
                     continue  # restore() warns about the damage
         return {}
 
@@ -258,12 +283,12 @@ def read_saved_arrays(
     """Reads arrays of a step, and verifies them against its record.
 
     Raises:
-      CheckpointRemoved, DamagedCheckpoint: in all processes, if one of them fails.
+      CheckpointRemoved, DamagedCheckpoint, OSError: in all processes, if one of them fails.
     """
     try:
         return _read_verified(folders.arrays_path(folder, step), requested, metadata)
     except DamagedCheckpoint:
-        if any(all_gather(_is_removed(folder, step, metadata))):
+        if any(gather_reads(lambda: _is_removed(folder, step, metadata), "reading a checkpoint")):
             raise _make_removed_error(folder, step) from None
         raise
 
@@ -275,7 +300,7 @@ def _is_removed(folder: Path, step: int, metadata: record.Json) -> bool:
             not folders.is_finished(folder, step)
             or read_record(folder, step)["digests"] != metadata["digests"]
         )
-    except (OSError, ValueError) as error:
+    except DAMAGE as error:
         return isinstance(error, CheckpointRemoved)
 
 
@@ -286,24 +311,22 @@ def _read_verified(
     """Reads arrays, and raises ``DamagedCheckpoint`` in all processes if a digest differs."""
     from jdml.train.saving import orbax  # Orbax takes half a second to import.
 
+    arrays: dict[str, jax.Array] = {}
     handled = sys.exception()
-    try:
-        arrays = orbax.read_arrays(path, requested)
-        reason = orbax.first_mismatch(arrays, requested)
-    except (MemoryError, jax.errors.JaxRuntimeError):
-        raise  # a problem of the machine, not a damaged checkpoint
-    except Exception as error:
-        if failed_allocation(error):
-            raise
-        cause = folders.root_cause(error)
-        # Orbax wraps Ctrl-C like any other error. Re-raise it, unless it is an earlier interrupt
-        # that the caller is already handling.
-        if isinstance(cause, KeyboardInterrupt | SystemExit) and cause is not handled:
-            raise cause from None
-        reason = f"its arrays cannot be read ({folders.format_error(cause)})"
+
+    def read() -> str | None:
+        try:
+            arrays.update(orbax.read_arrays(path, requested))
+            return orbax.first_mismatch(arrays, requested)
+        except Exception as error:
+            _raise_unless_damaged(error, handled, path)
+            return f"its arrays cannot be read ({folders.format_error(folders.root_cause(error))})"
+
     # The digests take a collective, so either all processes compute them or none.
-    if any(all_gather(reason)):
-        raise DamagedCheckpoint(reason or "its arrays cannot be read by another process")
+    reasons = gather_reads(read, "reading a checkpoint's arrays")
+    if any(reasons):
+        own_reason = reasons[this_host().process_id]
+        raise DamagedCheckpoint(own_reason or "its arrays cannot be read by another process")
     found = digest_checkpoint(copy_to_host(arrays))
     changed = found.unequal or record.digest_differences(found._asdict(), metadata)
     if changed:
@@ -311,6 +334,22 @@ def _read_verified(
             f"{quoted(changed)}: the data differ from those that were saved (digests differ)"
         )
     return arrays
+
+
+def _raise_unless_damaged(error: Exception, handled: BaseException | None, path: Path) -> None:
+    """Raises if Orbax's error is one of the machine or the storage, or an interrupt."""
+    if isinstance(error, MemoryError | jax.errors.JaxRuntimeError) or failed_allocation(error):
+        raise error
+    cause = folders.root_cause(error)
+    # Orbax wraps Ctrl-C like any other error. Re-raise it, unless it is an earlier interrupt that
+    # the caller is already handling.
+    if isinstance(cause, KeyboardInterrupt | SystemExit) and cause is not handled:
+        raise cause from None
+    if failure := folders.find_storage_failure(error, handled):
+        raise StorageError(
+            f"{path} cannot be read now; start again when the storage works "
+            f"({folders.format_error(failure)})"
+        ) from None
 
 
 def filter_leaves(named: Mapping[str, Any], patterns: str | Iterable[str]) -> dict[str, Any]:

@@ -4,7 +4,6 @@ import contextlib
 from pathlib import Path
 from typing import NamedTuple
 
-from jdml.runtime.messages import all_gather
 from jdml.sharding.mesh import WORKERS
 from jdml.train.saving import folder as folders
 from jdml.train.saving import reading
@@ -25,16 +24,19 @@ class SavedMesh(NamedTuple):
 
 def read_saved_mesh(folder: Path, step: int | None = None) -> SavedMesh:
     """Returns the mesh of a step, by default the newest. Every process must call this."""
-    saved = SavedMesh({}, None)
-    with contextlib.suppress(OSError, ValueError):  # Restoring reports the damage.
-        if step is None:
-            record = reading.newest_record(folder)
-        else:
-            record = reading.read_record(folder, step) | {"step": step}
-        if record:
-            saved = SavedMesh(_read_sizes(folder, record), _count_workers(record))
-    # If a read fails on one host, all must still build the same mesh.
-    return SavedMesh(*all_gather(list(saved), "reading the run's mesh")[0])
+
+    def read() -> SavedMesh:
+        with contextlib.suppress(*reading.DAMAGE):  # Restoring reports the damage.
+            if step is None:
+                record = reading.newest_record(folder)
+            else:
+                record = reading.read_record(folder, step) | {"step": step}
+            if record:
+                return SavedMesh(_read_sizes(folder, record), _count_workers(record))
+        return SavedMesh({}, None)
+
+    # If the hosts find different steps, all must still build the same mesh.
+    return SavedMesh(*reading.gather_reads(lambda: list(read()), "reading the run's mesh")[0])
 
 
 def _count_workers(record: Json) -> int | None:
@@ -55,9 +57,14 @@ def _read_sizes(folder: Path, record: Json) -> dict[str, int]:
     from jdml.train.saving.orbax import to_orbax_path
 
     path = to_orbax_path(folders.arrays_path(folder, record["step"]))
-    with contextlib.suppress(OSError, ValueError, KeyError):
-        for array in ocp.PyTreeCheckpointHandler().metadata(path).tree.values():
-            names = getattr(array.sharding, "axis_names", ())
-            if WORKERS in names:  # Values from the host are saved on another mesh.
-                return dict(zip(names, map(int, array.sharding.shape), strict=True))
+    try:
+        arrays = ocp.PyTreeCheckpointHandler().metadata(path).tree.values()
+    except (OSError, ValueError, KeyError) as error:
+        if folders.find_storage_failure(error):
+            raise folders.make_os_error(error, "cannot read the checkpoint", folder) from None
+        return {}
+    for array in arrays:
+        names = getattr(array.sharding, "axis_names", ())
+        if WORKERS in names:  # Values from the host are saved on another mesh.
+            return dict(zip(names, map(int, array.sharding.shape), strict=True))
     return {}

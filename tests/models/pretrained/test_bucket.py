@@ -1,66 +1,27 @@
 """Exports and loads in a bucket; emulators run in a network without other hosts."""
 
 import contextlib
-import http.client
-import http.server
-import os
 import subprocess
 import sys
-import threading
 from pathlib import Path
 
 import pytest
 
 from tests.support.compiling import child_environment
 from tests.support.marks import with_emulators
+from tests.support.proxy import Proxy, start_proxies
 
 pytestmark = with_emulators
 
 ROOT = Path(__file__).parents[3]
 
 
-class Counter(http.server.BaseHTTPRequestHandler):
-    """Passes requests on to an emulator, and notes the bytes of each answer."""
-
-    answers = []  # noqa: RUF012
-
-    def forward(self):
-        body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
-        with contextlib.closing(http.client.HTTPConnection(self.server.emulator)) as connection:
-            connection.request(self.command, self.path, body, dict(self.headers))
-            answer = connection.getresponse()
-            content = answer.read()
-        self.answers.append(len(content))
-        self.send_response_only(answer.status)
-        for name, value in answer.getheaders():
-            self.send_header(name, value)
-        self.end_headers()
-        with contextlib.suppress(ConnectionError):  # TensorStore cancels some requests
-            self.wfile.write(content)
-
-    do_GET = do_HEAD = do_PUT = do_POST = do_PATCH = do_DELETE = forward
-    protocol_version = "HTTP/1.1"
-
-    def log_message(self, *_):
-        pass
-
-
-def count_requests():
-    """Puts a ``Counter`` between each client and its emulator."""
-    http.server.ThreadingHTTPServer.request_queue_size = 128
-    for name in ("STORAGE_EMULATOR_HOST", "TENSORSTORE_GCS_HTTP_URL", "AWS_ENDPOINT_URL"):
-        server = http.server.ThreadingHTTPServer(("127.0.0.1", 0), Counter)
-        server.emulator = os.environ[name].removeprefix("http://")
-        threading.Thread(target=server.serve_forever, daemon=True).start()
-        os.environ[name] = f"http://127.0.0.1:{server.server_port}"
-
-
 @contextlib.contextmanager
 def fetching_once(what, num_tensors, size):
     """A request for each tensor, besides those that find the files and read their headers."""
-    Counter.answers.clear()
+    Proxy.answers.clear()
     yield
-    requests, fetched = len(Counter.answers), sum(Counter.answers)
+    requests, fetched = len(Proxy.answers), sum(Proxy.answers)
     print(
         f"{what}: {requests} requests for {num_tensors} tensors, {fetched / size:.2f} of the bytes"
     )
@@ -209,7 +170,7 @@ if __name__ == "__main__":
 
     stay_alone()
     with emulators():
-        count_requests()
+        start_proxies()
         from fsspec.asyn import AsyncFileSystem
         from gcsfs.core import GCSFileSystem
 
