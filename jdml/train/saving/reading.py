@@ -20,8 +20,8 @@ import jax
 
 from jdml._checks import abridged, quoted
 from jdml._typing import PyTree
-from jdml.aggregate.admm_penalty import ChosenPenaltyState
 from jdml.aggregate.elastic_average import ElasticAverageState
+from jdml.migrations.checkpoints import migrate_record, migrate_tree
 from jdml.runtime import bounded_json, fingerprint
 from jdml.runtime.garbage import collecting_rarely
 from jdml.runtime.messages import all_gather
@@ -112,11 +112,13 @@ def read_record(folder: Path, step: int) -> record.Json:
       OSError: the storage has failed.
     """
     path = folders.record_path(folder, step)
-    with contextlib.suppress(*MISSING):
-        return record.unseal(bounded_json.read_bytes(path))
-    if not folders.is_finished(folder, step):
-        raise _make_removed_error(folder, step)
-    return record.unseal(bounded_json.read_bytes(path))  # the step may have been saved again
+    try:
+        content = bounded_json.read_bytes(path)
+    except OSError:
+        if not folders.is_finished(folder, step):
+            raise _make_removed_error(folder, step) from None
+        content = bounded_json.read_bytes(path)  # the step may have been saved again
+    return migrate_record(record.unseal(content))
 
 
 def read_agreed_record(folder: Path, step: int) -> record.Json:
@@ -235,8 +237,7 @@ def _plan_plain_tree(
 ) -> conversion.RestorePlan:
     """Returns the restore plan for a pytree that has no training step attached."""
     saved = metadata["leaves"]
-    # Elastic averaging had no velocity in the first release, and later releases added one by
-    # guessing, so either side may lack it.
+    # Either side may lack the velocity of elastic averaging, which depends on its momentum=.
     if dropped := _find_velocity_paths(tree, saved, in_tree=False):
         saved = drop_paths(saved, dropped)
         warn_once_per_job(
@@ -247,8 +248,8 @@ def _plan_plain_tree(
     to_read = drop_paths(
         wanted, _find_velocity_paths(tree, wanted.keys() - saved.keys(), in_tree=True)
     )
-    if unsaved := _find_penalty_paths(tree, wanted.keys() - saved.keys()):
-        to_read = drop_paths(to_read, unsaved)  # zeros disable the automatic choice of rho
+    filled = migrate_tree(metadata, wanted)["filled"]
+    to_read = drop_paths(to_read, filled)
     # A request that lacks some top-level entries is a partial restore (`<` tests for a proper
     # subset). Any other request must have all leaves of the checkpoint.
     if set(map(_top_level_key, to_read)) < set(map(_top_level_key, saved)):
@@ -259,11 +260,7 @@ def _plan_plain_tree(
     plan = conversion.plan_tree_restore(
         metadata | {"leaves": saved}, to_read, residual_paths, policy, per_worker, optimizers
     )
-    if unsaved:  # Only now is it known that the checkpoint has the rest of ADMM's state.
-        warn_once_per_job(
-            f"The {name} has a fixed rho of consensus_admm, which is kept.", CheckpointWarning
-        )
-    return dataclasses.replace(plan, wanted=wanted)
+    return dataclasses.replace(plan, wanted=wanted, filled=filled)
 
 
 def _check_empty_lists(tree: PyTree, saved: record.Json) -> None:
@@ -287,7 +284,7 @@ def read_saved_arrays(
     """
     try:
         return _read_verified(folders.arrays_path(folder, step), requested, metadata)
-    except DamagedCheckpoint:
+    except (DamagedCheckpoint, OSError):  # On NFS, reading a removed file is a failure.
         if any(gather_reads(lambda: _is_removed(folder, step, metadata), "reading a checkpoint")):
             raise _make_removed_error(folder, step) from None
         raise
@@ -383,10 +380,3 @@ def _find_velocity_paths(tree: PyTree, paths: Iterable[str], *, in_tree: bool) -
         if isinstance(node, ElasticAverageState) and bool(jax.tree.leaves(node.velocity)) == in_tree
     )
     return frozenset(path for path in paths if f"{path}/".startswith(fields))
-
-
-def _find_penalty_paths(tree: PyTree, paths: Iterable[str]) -> frozenset[str]:
-    """Selects the paths in ADMM's automatic penalty state, which jdml 0.5 and older lack."""
-    nodes = leaves_with_paths(tree, lambda x: isinstance(x, ChosenPenaltyState))
-    fields = tuple(f"{path}/" for path, node in nodes if isinstance(node, ChosenPenaltyState))
-    return frozenset(path for path in paths if path.startswith(fields))

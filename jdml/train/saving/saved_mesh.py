@@ -48,7 +48,7 @@ def _count_workers(record: Json) -> int | None:
 
 
 def _read_sizes(folder: Path, record: Json) -> dict[str, int]:
-    """Only recent Trainers record their mesh. For other checkpoints, Orbax's metadata has it."""
+    """Only Trainers record their mesh. For other checkpoints, Orbax's metadata has it."""
     if "layout" in record:
         return dict(record["layout"]["mesh"])
     # Orbax is imported only when a checkpoint is used.
