@@ -51,7 +51,7 @@ def checkpoints(root: str) -> None:
         assert [str(w.message) for w in caught if "step 3 in" in str(w.message)]
         for step in (3, 4):
             checkpointer.save(step, state(step), wait=True)
-        assert checkpointer.steps() == [2, 3, 4]
+        assert checkpointer.steps() == [3, 4]
         assert checkpointer.restore(state(0)).step == 4
     names = {path.name for path in as_path(f"{root}/run").iterdir()}
     assert {"damaged-3", "3", "4"} <= names
@@ -76,7 +76,8 @@ def other_files(root: str) -> None:
     files.pipe_file(f"{inside}/9/state/half", b"of an interrupted save")
     with Checkpointer(root, keep=1) as checkpointer:
         with pytest.warns(CheckpointWarning, match="step 3 in"):
-            checkpointer.save(2, state, wait=True)
+            checkpointer.restore(state)
+        checkpointer.save(2, state, wait=True)
         checkpointer.save(3, state, wait=True)
         assert checkpointer.steps() == [1, 3]
     assert not files.exists(f"{inside}/9")
