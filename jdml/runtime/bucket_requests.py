@@ -1,8 +1,8 @@
 """Makes requests to buckets through fsspec, so that a failed one is never taken for an answer.
 
 ``FileNotFoundError`` means that the service has reported a missing object. Every other failure is
-a ``StorageError`` of one line. Do not call fsspec's ``isdir``, ``isfile``, ``glob`` or ``walk``: they
-return False or nothing when a request fails.
+a ``StorageError`` of one line. Do not call fsspec's ``isdir``, ``isfile``, ``glob`` or ``walk``:
+they return False or nothing when a request fails.
 """
 
 import contextlib
