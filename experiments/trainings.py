@@ -19,6 +19,7 @@ folder of checkpoints. Their name holds a digest of the options, so other option
 
 import contextlib
 import dataclasses
+import functools
 import hashlib
 import json
 import re
@@ -82,11 +83,15 @@ class Progress:
         stored = run_on_rank0(self._read)
         self.record = Record(**stored) if stored else record
 
+    @functools.cached_property
+    def _checkpointer(self) -> Checkpointer:
+        return Checkpointer(self._folder, keep=2)
+
     def restore(self, state: PyTree) -> tuple[PyTree, int]:
         """Returns the newest checkpoint's state and step, or else the given state and 0."""
         step = 0
         if self.record.num_rows_at:
-            with Checkpointer(self._folder, read_only=True) as checkpoints:
+            with self._checkpointer as checkpoints:
                 state, _, step = checkpoints.restore(state, missing_ok=True)
         self._resume_from(step)
         return state, step
@@ -104,7 +109,7 @@ class Progress:
         """
 
         def save() -> None:
-            with Checkpointer(self._folder, keep=2) as checkpoints:
+            with self._checkpointer as checkpoints:
                 checkpoints.save(step, state)
 
         self._save_if_due(step, save, must_stop)

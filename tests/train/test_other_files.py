@@ -17,6 +17,7 @@ def test_a_step_with_other_files_is_not_removed(tmp_path, caplog):
             file.parent.mkdir(exist_ok=True)
             file.write_text("precious")
     with Checkpointer(tmp_path, keep=1, best_metric="loss") as checkpointer:
+        checkpointer.restore(state)
         for step in (2, 3):
             checkpointer.save(step, state, metrics={"loss": 1 / step}, wait=True)
         assert checkpointer.steps() == [1, 3]

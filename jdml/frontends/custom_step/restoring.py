@@ -16,12 +16,7 @@ from jdml.frontends.custom_step.options import JitOptions
 from jdml.frontends.custom_step.step_log import StepLog
 from jdml.runtime.hosts import initialize
 from jdml.sharding.paths import leaves_with_paths
-from jdml.train.saving.checkpointer import (
-    Checkpointer,
-    Restored,
-    continue_from_restored,
-    get_restore_choice,
-)
+from jdml.train.saving.checkpointer import Checkpointer, Restored
 from jdml.train.saving.rewinding import find_chosen_step
 from jdml.train.saving.saved_mesh import SavedMesh, read_saved_mesh
 from jdml.train.saving.target import RestoreTarget
@@ -37,7 +32,7 @@ class RestoredState:
 
     def __init__(self, checkpointer: Checkpointer, state: Any) -> None:
         self._checkpointer = weakref.ref(checkpointer)
-        self._choice = get_restore_choice(checkpointer)
+        self._choice = checkpointer.rewinding.choice
         self._array_by_id: weakref.WeakValueDictionary[int, jax.Array]
         self._array_by_id = weakref.WeakValueDictionary()
         if self._choice is not None:  # Training the newest state rewinds nothing.
@@ -49,7 +44,7 @@ class RestoredState:
     def is_pending(self) -> bool:
         """Whether training this state could still rewind the run."""
         checkpointer = self._checkpointer()
-        has_choice = checkpointer is not None and get_restore_choice(checkpointer) is not None
+        has_choice = checkpointer is not None and checkpointer.rewinding.choice is not None
         return has_choice and bool(self._array_by_id)
 
     def report_training(self, analysis: StepAnalysis, leaves: Sequence[Any]) -> None:
@@ -59,7 +54,7 @@ class RestoredState:
             return
         self._array_by_id.clear()
         if (checkpointer := self._checkpointer()) is not None and self._choice is not None:
-            continue_from_restored(checkpointer, self._choice)
+            checkpointer.rewinding.continue_from(self._choice)
 
 
 def _find_trained_leaves(analysis: StepAnalysis) -> set[int]:

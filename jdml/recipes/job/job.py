@@ -121,10 +121,7 @@ class Job(Generic[OptionsT]):
     def optimizer(self) -> optax.GradientTransformation:
         """Returns the Optax chain of exchange and optimizer, with loss scaling for float16."""
         workers, num_workers = self.layout.workers, self.layout.num_workers
-        log_norm = self.metadata.behavior.logs_gradient_norm
-        chain = build_optimizer(
-            self.options, self.num_steps, workers, num_workers, log_norm=log_norm
-        )
+        chain = build_optimizer(self.options, self.num_steps, workers, num_workers)
         return with_loss_scale(chain, workers) if self._scales_loss else chain
 
     @property

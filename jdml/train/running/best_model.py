@@ -12,7 +12,7 @@ from pathlib import Path
 import jax
 
 from jdml._typing import PyTree
-from jdml.migrations.checkpoints import list_best_model_leaves
+from jdml.migrations.checkpoints import migrate_best_model
 from jdml.runtime.messages import all_gather, raising_in_all
 from jdml.train.monitor.log_rows import find_row, rows_from, summarize
 from jdml.train.monitor.metrics_log import Row
@@ -148,6 +148,8 @@ class BestModelKeeper:
             self._remove_steps_from(step)
             data = {"position": live.position(), "since": self._first_comparable_step}
             data["mode"] = self._mode
+            # The folder's model is this run's, although the run has not restored from it.
+            self._checkpointer.ancestry.add(newest_record(self._checkpointer.folder))
             self._checkpointer.save(step, model, data, {self._metric: value}, wait=True)
 
     def _get_metric(self, metrics: Mapping[str, float]) -> float:
@@ -181,7 +183,8 @@ class BestModelKeeper:
     def _read_model(self, like: PyTree, step: int) -> PyTree:
         """Reads a saved model, with the structure and the types of ``like``."""
         arrays = by_path(like)
-        stored = list_best_model_leaves(self._checkpointer.metadata(step), arrays)
+        stored, substitutes = migrate_best_model(self._checkpointer.metadata(step), arrays)
+        arrays |= substitutes
         target = jax.tree.unflatten(jax.tree.structure(like), map(stored.get, arrays))
         for path, x in by_path(self._checkpointer.restore(target, step).state).items():
             dtype = arrays[path].dtype

@@ -56,9 +56,9 @@ def split_progress(stored: Any) -> tuple[Any, DataProgress]:
 def gather_iterator_states(local_state: Any) -> Any:
     """Returns an iterator's state for a checkpoint, including every process's if they differ."""
     states = all_gather(local_state, "the position of its data")
-    if isinstance(local_state, dict) and any(state != states[0] for state in states):
-        return {**states[0], _PER_PROCESS_KEY: states}
-    return local_state
+    if all(state == states[0] for state in states):
+        return local_state
+    return (states[0] if isinstance(local_state, dict) else {}) | {_PER_PROCESS_KEY: states}
 
 
 def advance_position(position: Any, num_steps: int) -> Any:

@@ -6,6 +6,7 @@ additional fields that are set internally.
 
 import dataclasses
 from collections.abc import Callable, Collection, Mapping, Sequence
+from pathlib import Path
 from types import MappingProxyType
 from typing import Any, Literal, NamedTuple, TypedDict, get_args
 
@@ -21,6 +22,7 @@ from jdml.train.running.loaders import IfResharded
 from jdml.train.running.recovery import IfNotFinite
 from jdml.train.saving.best_step import BestMode
 from jdml.train.saving.residuals import ResidualPolicy
+from jdml.train.saving.retention import read_newest
 from jdml.train.state import TrainState
 
 
@@ -230,6 +232,11 @@ class RunKeywords(TypedDict, total=False):
     keep_every: int | None
     restart_data: bool | None
     skip_batches: int
+
+
+def find_num_kept(checkpoints: Path) -> int:
+    """Returns the ``keep=`` that a run's checkpoints remember, or its default for a new run."""
+    return int(read_newest(checkpoints).get("keep", 2))
 
 
 def group_options(caller: str, options: RunKeywords) -> dict[str, Any]:

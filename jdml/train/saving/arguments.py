@@ -15,9 +15,7 @@ from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
 from jdml._checks import refuse
-from jdml._typing import PyTree
 from jdml.sharding.multihost.arrays import is_global, is_key, put_local_shards
-from jdml.train.saving import leaves
 
 
 def to_step_number(caller: str, step: Any) -> int:
@@ -54,9 +52,8 @@ def to_step_number_without_waiting(caller: str, step: Any) -> int | None:
     return None if isinstance(step, jax.Array) else to_step_number(caller, step)
 
 
-def to_arrays(state: PyTree) -> dict[str, jax.Array]:
+def to_arrays(named: Mapping[str, Any]) -> dict[str, jax.Array]:
     """Returns the arrays to save by their paths; those of a host become arrays of all processes."""
-    named = leaves.by_path(leaves.remove_leaves(state, leaves.find_static_paths(state)))
     with jax.set_mesh(None):
         return {path: _to_array(f"leaf {path!r} of the state", x) for path, x in named.items()}
 
@@ -83,7 +80,6 @@ def _to_array(name: str, leaf: Any) -> jax.Array:
             f"{name} is sharded over the devices of this process alone; place it on the mesh of "
             "all processes (jax.device_put with a NamedSharding)."
         )
-    # The writer warns if the processes' values differ.
     return put_local_shards(leaf, NamedSharding(Mesh(np.array(jax.devices()), "devices"), P()))
 
 
@@ -96,9 +92,16 @@ def _copy_to_device(name: str, values: np.ndarray) -> jax.Array:
     dtype = jax.dtypes.canonicalize_dtype(values.dtype)
     # This copies, so the loop may overwrite its array while the checkpoint is being written.
     converted = values.astype(dtype)
-    if values.dtype.kind in "iu" and not np.array_equal(converted, values):
+    if converted.dtype != values.dtype and _holds_counts(values) and (converted != values).any():
         raise ValueError(f"{name} does not fit JAX's {dtype}; pass it as `data` instead.")
     return jnp.asarray(converted)
+
+
+def _holds_counts(values: np.ndarray) -> bool:
+    """Checks for whole numbers, which must not be rounded. The record has scalar floats exactly."""
+    if values.dtype.kind != "f" or values.ndim == 0:
+        return values.dtype.kind in "iu"
+    return bool(np.all((values == np.round(values)) & (np.abs(values) <= 2**53)))
 
 
 def to_json(data: Any) -> Any:

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Literal
 
 from jdml._checks import abridged
+from jdml.migrations.checkpoints import has_unrecorded_best_step
 from jdml.runtime.messages import run_on_rank0
 from jdml.train.saving import folder as folders
 from jdml.train.saving import reading
@@ -89,10 +90,7 @@ def _find_best_step(folder: Path) -> int:
             raise make_error(f"the record of step {step} cannot be read") from None
     rule = records[max(records)].get("best")
     if rule is None:
-        raise make_error(
-            "its newest checkpoint was saved without Checkpointer(best_metric=), or by a version "
-            "of jdml that did not record it"
-        )
+        raise make_error("its newest checkpoint was saved without a record of best_metric=")
     metric = rule["metric"]
     ranking = []
     for step, record in records.items():
@@ -121,7 +119,7 @@ def find_improved_metrics(folder: Path) -> dict[str, bool]:
         with contextlib.suppress(ValueError):  # A damaged record is reported if it is loaded.
             records.append(reading.read_record(folder, step))
     # Beside the best step of such a rule are later, worse ones, which may look like a trend too.
-    possible_modes = [] if _has_unrecorded_rule(records) else ["min", "max"]
+    possible_modes = [] if has_unrecorded_best_step(records) else ["min", "max"]
     improved = {}
     for name in records[-1]["metrics"] if records else ():
         values = [record["metrics"][name] for record in records if name in record["metrics"]]
@@ -131,15 +129,3 @@ def find_improved_metrics(folder: Path) -> dict[str, bool]:
         scores_by_mode = [[to_score(value, mode) for value in values] for mode in modes]
         improved[name] = any(scores == sorted(scores) for scores in scores_by_mode)
     return improved
-
-
-def _has_unrecorded_rule(records: list[Json]) -> bool:
-    """Checks for a step that only ``best_metric`` can have kept; jdml 0.7 did not record that."""
-    if not records or "keep" not in (newest := records[-1]):
-        return False
-    major, minor = map(int, newest["jdml"].split(".")[:2])
-    if (major, minor) >= (0, 8):
-        return False
-    keep_every = newest.get("keep_every")
-    older_steps = [record["step"] for record in records[: -newest["keep"]]]
-    return any(not keep_every or step % keep_every for step in older_steps)

@@ -9,13 +9,14 @@ module adds:
   before any array is read;
 - errors that name the original cause and the path;
 - a check that the folder holds nothing but checkpoints of this library.
+
+``contents.py`` collects what a save stores, ``background.py`` follows it to its end, and
+``retention.py`` removes old steps. ``reading.py`` reads one step, and ``damage.py`` finds an intact
+one. ``rewinding.py`` and ``repeated.py`` handle a save that does not follow the newest step.
 """
 
 import copy
 import errno
-import hashlib
-import json
-import logging
 import os
 import shutil
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
@@ -27,14 +28,13 @@ from flax import nnx
 from jax.sharding import Mesh
 
 from jdml import __version__
-from jdml._checks import abridged, check_choice, check_int, quoted
-from jdml._internals.processes import call_before_threads_end
+from jdml._checks import check_choice, check_int, quoted
 from jdml._typing import PyTree
 from jdml.runtime.hosts import join_launched_job
 from jdml.runtime.messages import all_gather, run_on_rank0
 from jdml.runtime.preemption import PreemptionChecks
 from jdml.runtime.storage import scheme_of
-from jdml.runtime.warn import warn, warn_once_per_job
+from jdml.runtime.warn import warn_once_per_job
 from jdml.runtime.warning_categories import CheckpointWarning as CheckpointWarning
 from jdml.runtime.watchdog import set_status
 from jdml.runtime.wording import format_bytes
@@ -42,31 +42,34 @@ from jdml.sharding.mesh import Sizes
 from jdml.sharding.multihost.example_order import known_orders
 from jdml.train.saving import (
     arguments,
+    contents,
+    damage,
     leaves,
     method_records,
     reading,
     record,
+    repeated,
     residuals,
+    retention,
     rewinding,
 )
 from jdml.train.saving import file_lock as claims
 from jdml.train.saving import folder as folders
-from jdml.train.saving.best_step import describe_rule, get_default_mode
+from jdml.train.saving.ancestry import Ancestry
+from jdml.train.saving.background import BackgroundSaves
 from jdml.train.saving.inputs import (
     PreparedStep,
     ScriptInputs,
     describe_kept_hyperparameters,
     get_train_step,
 )
-from jdml.train.saving.repeated import find_unsaved_changes
 from jdml.train.saving.residuals import ResidualPolicy as ResidualPolicy
-from jdml.train.saving.retention import RetentionPolicy
 from jdml.train.saving.target import RestoreTarget, with_shardings, with_shared_variables
 from jdml.train.saving.worker_states import WorkerState, find_worker_state, follow_worker_state
 
 T = TypeVar("T")
 
-_log = logging.getLogger(__name__)
+_preemption = PreemptionChecks()
 
 
 class Restored(NamedTuple):
@@ -74,7 +77,7 @@ class Restored(NamedTuple):
 
     Attributes:
       state: The pytree of arrays, with the requested shardings.
-      data: The small JSON part (the position in the training data), or ``None``.
+      data: The JSON value that this process has saved (its position in the data), or ``None``.
       step: The step at which the checkpoint was saved.
     """
 
@@ -88,6 +91,10 @@ class Checkpointer:
 
     Every process of a job creates a ``Checkpointer`` and makes the same calls on it. The folder
     must be visible to all of them.
+
+    Only the run's own checkpoints are removed: those of the folder if this object has restored or
+    saved the newest one, and otherwise only those that it saves from then on. The folder remembers
+    ``keep``, ``keep_every``, ``keep_best``, ``best_metric`` and ``best_mode`` for later scripts.
 
     Examples:
       >>> import tempfile, jax.numpy as jnp
@@ -113,22 +120,20 @@ class Checkpointer:
         mapping with the defaults.
       may_change: Keys of ``config`` that are saved, but may differ when the run is resumed;
         nested ones as ``"model.remat"``.
-      keep: Number of latest checkpoints to keep. An older one is removed after a newer one is
-        complete, unless other files were put into its folder.
+      keep: Number of latest checkpoints to keep; 3 in a new folder. An older one is removed after
+        a newer one is complete, unless other files were put into its folder.
       keep_every: Checkpoints whose step is a multiple of this number are kept too; 0 keeps none.
-        By default it is the value with which the folder's newest checkpoint was saved.
-      best_metric: Name of a metric by which the best checkpoints are kept as well. By default it
-        is the one that the run has used so far, with its mode, and ``save`` may then omit it.
+      best_metric: Name of a metric by which the best checkpoints are kept as well. If it is given,
+        each ``save`` needs it.
       best_mode: Whether the smallest (``"min"``) or largest (``"max"``) value of the metric is
         best. It is needed unless the metric is a loss, or the folder has stored its mode.
-      keep_best: Number of best checkpoints to keep.
+      keep_best: Number of best checkpoints to keep; 1 in a new folder.
       read_only: If True, the folder is neither created nor tested for writing, and ``save`` raises.
 
     Attributes:
-      last_record: The record of the last save of this object, unless it has failed; or ``{}``.
-        Its ``digests`` are computed in the background, and may be empty until :meth:`wait`.
       restored_record: The record of the checkpoint that ``restore`` has read last, or ``{}``.
-      has_failed: Whether this process has seen its last save fail.
+      ancestry: The checkpoints that the run has restored or saved.
+      rewinding: The checkpoint from which the loop continues, if that may not be the newest.
       damaged: The steps that ``restore`` has skipped. The next save renames their folders.
       rewound_to: The last ``step=`` of a restore from which the run has continued, or ``None``.
         Checkpoints record it, so a restarted script can tell that it has already rewound.
@@ -149,42 +154,31 @@ class Checkpointer:
         folder: str | os.PathLike[str],
         config: Any = None,
         *,
-        keep: int = 3,
+        keep: int | None = None,
         best_metric: str | None = None,
         best_mode: str | None = None,
-        keep_best: int = 1,
+        keep_best: int | None = None,
         read_only: bool = False,
         defaults_of: Any = None,
         may_change: Collection[str] = (),
         keep_every: int | None = None,
     ) -> None:
-        if keep_every is not None:
-            check_int("Checkpointer", "keep_every", keep_every, 0, hint="it counts steps")
-        if keep < 1 or keep_best < 1:
-            raise ValueError(f"keep and keep_best must be at least 1, got {keep} and {keep_best}.")
-        if best_mode not in (None, "min", "max"):
-            raise ValueError(f'best_mode must be "min" or "max", got {best_mode!r}.')
-        # This imports Orbax. The first save would be too late, because it may follow a stop signal.
-        from jdml.train.saving.writing import CheckpointWriter
-
-        self._make_writer = CheckpointWriter
+        self._retention = retention.Retention(keep, keep_best, keep_every, best_metric, best_mode)
         self.folder = folders.absolute(folder)
         self.read_only = read_only
         self._config = record.config_to_json(config)
         config_defaults = None if isinstance(config, Mapping) else config
         self._defaults_of = config_defaults if defaults_of is None else defaults_of
         self._may_change = may_change
-        self._keep = arguments.to_json(keep)
         self._required_metric = best_metric
-        # `save` opens the writer on demand. `close` and a failed save discard it.
-        self._writer: CheckpointWriter | None = None
-        # The step of the background save, from `save` until `wait` has seen its outcome.
-        self._saving: int | None = None
-        self.last_record: record.Json = {}
+        self._saves = BackgroundSaves(self.folder)
         self.restored_record: record.Json = {}
-        self.has_failed = False
+        # The record that `restore` has read as the newest, unless the run has been rewound since.
+        self._resumed_record: record.Json = {}
+        self._restored_arrays = repeated.RestoredArrays()
+        self.ancestry = Ancestry()
+        self.rewinding = rewinding.RewindState()
         self._claimed = False
-        self._has_warned_of_data = False
         # The run's inputs that `track` has recorded.
         self._inputs: ScriptInputs | None = None
         # The state of `jdml.jit(workers=)` in the tree that was last saved or restored.
@@ -196,28 +190,26 @@ class Checkpointer:
         folders.check_only_checkpoints(self.folder)
         if newest := reading.newest_record(self.folder):
             self._check_config(newest["step"], newest)
-        self.keep_every: int = newest.get("keep_every", 0) if keep_every is None else keep_every
-        stored_rule = newest.get("best", {})
-        if best_metric is None and stored_rule:  # Otherwise the best step would be removed.
-            best_metric, best_mode = stored_rule["metric"], None
-        if best_mode is None and best_metric is not None:
-            is_stored = best_metric == stored_rule.get("metric")
-            best_mode = (
-                stored_rule["mode"] if is_stored else get_default_mode("Checkpointer", best_metric)
-            )
-        self._best = best_metric, best_mode or "min", keep_best
+        settings = self._retention.to_record(newest)
+        self._keep: int = settings["keep"]
+        self.keep_every: int = settings["keep_every"]
         self.rewound_to: int | str | None = newest.get("rewound_to")
-        # The record that `restore` has read as the newest, unless the run has been rewound since.
-        self._resumed_record: record.Json = {}
-        # The step that `restore` was asked for, until the next save.
-        self._chosen_step: int | None = None
-        self._has_chosen_best = False
-        # The newest step that this object has saved or read, unless the loop has gone back since.
-        self._held_step = -1
-        self._has_explained_rewind = False
         if not read_only:
             join_launched_job()
             folders.probe(self.folder)
+
+    @property
+    def last_record(self) -> record.Json:
+        """The record of this object's last save, unless it has failed; or ``{}``.
+
+        Its ``digests`` are computed in the background, and may be empty until :meth:`wait`.
+        """
+        return self._saves.last_record
+
+    @property
+    def has_failed(self) -> bool:
+        """Whether this process has seen its last save fail."""
+        return self._saves.has_failed
 
     def steps(self) -> list[int]:
         """Returns the steps that have a complete checkpoint, in ascending order."""
@@ -302,30 +294,31 @@ class Checkpointer:
 
         If the previous save is still running, this call waits for it, as does the end of the
         program. Hashing and writing run in the background, and the processes that hold a replicated
-        array share its writing. If their copies differ, the first replica is saved, and a
-        ``CheckpointWarning`` follows when the save has ended.
+        array share its writing.
 
         Args:
           step: An integer, or a counter such as ``state.step`` or ``optimizer.step``. It must be
             greater than that of every saved checkpoint. The newest step may be repeated if this
-            object has saved or restored it: nothing is written, and a warning names any new values.
+            object has saved or restored it, with the same state and any ``data`` and ``metrics``.
             After ``restore(state, step=N)``, any step from N on is allowed, and those after N
             are first moved to a subfolder such as ``abandoned-1``; see :meth:`rewind`.
-          state: Any pytree of arrays, random keys and numbers, on devices or on the host. Host
-            values get JAX's dtypes, so 32 bits by default. It may hold NNX objects, as
-            ``(model, optimizer)`` does. Functions and the other static leaves of Equinox modules
-            are not saved; :meth:`restore` takes them from its argument.
+          state: Any pytree of arrays, random keys and numbers, on devices or on the host. It may
+            hold NNX objects, as ``(model, optimizer)`` does. Host values get JAX's dtypes, so 32
+            bits by default; a scalar that this would round comes back as ``np.float64``. Functions
+            and the other static leaves of Equinox modules are not saved; :meth:`restore` takes them
+            from its argument.
           data: A small value that JSON can represent, such as ``state()`` of the training data.
-            If it differs between processes, that of process 0 is saved, with a warning.
+            :meth:`restore` returns to each process its own. If the number of processes has changed,
+            using a part that differed between them raises ``ValueError``.
           metrics: Numbers to store with the checkpoint, taken from process 0. They must include
             ``best_metric`` if set.
           wait: Whether to return only when the checkpoint is on disk.
-          per_process_data: Whether to save every process's ``data``. :meth:`restore` then returns
-            a list in the order of ``jax.process_index()``, even for a single process.
+          per_process_data: Whether :meth:`restore` returns the list of every process's ``data``
+            instead, in the order of ``jax.process_index()``.
 
         Raises:
-          ValueError: the step is not greater than the saved ones, a leaf is not numeric, a metric
-            is not a number, or JSON cannot represent ``data``.
+          ValueError: the step is not greater than the saved ones, a leaf is not numeric or differs
+            between processes, a metric is not a number, or JSON cannot represent ``data``.
           OSError: this save or the previous one failed. The error has the path and says what to do.
         """
         self._check_writable()
@@ -333,74 +326,27 @@ class Checkpointer:
         check_int("save", "step", step, 0)
         set_status(f"saving step {step}", rare=True)
         self._wait_for_folder()
-        arrays = arguments.to_arrays(state)
-        metric_values = arguments.to_metrics(metrics)
-        data = self._gather_data(step, arguments.to_json(data), per_process_data)
-        self._rewind_if_needed(step, arrays, metric_values)
+        given = contents.collect(step, state, data, metrics, per_process_data)
+        self._rewind_if_needed(step, given)
         if saved := self._find_own_record(step):
-            if changes := find_unsaved_changes(saved, arrays, data, metric_values):
-                warn_once_per_job(
-                    f"save: step {step} already has a checkpoint, so the new values of "
-                    f"{abridged(changes, 3)} are not saved. Pass a greater step to save them.",
-                    CheckpointWarning,
-                )
+            self._save_again(saved, given)
             return
-        self._check_has_best_metric(metric_values)
-        # Lock the folder, and clean up after interrupted saves and damaged checkpoints.
+        self._check_has_best_metric(given)
         self.claim()
-        if self._writer is None:
-            if jax.process_index() == 0:
-                folders.remove_interrupted(self.folder)
-            all_gather(None)  # no process lists the folder before the removal
-            self._find_broken()
-            all_gather(None)  # all have listed the folder before a step is renamed
-        self._set_damaged_aside()
+        if not self._saves.is_open:
+            damage.clean_up(self.folder, self.damaged)
+        damage.set_aside(self.folder, self.damaged)
         newest = self.latest_step()
         if newest is not None and step <= newest:
             raise ValueError(
                 f"cannot save step {step} in {self.folder}: steps must increase, and the newest "
                 f"checkpoint there is step {newest}. Resume from it, or use another folder."
             )
-        metadata = {
-            "format": record.FORMAT,
-            "step": step,
-            "config": self._config,
-            "leaves": leaves.get_leaf_infos(arrays),
-            "digests": {},
-            "upper_digests": {},
-            "residuals": sorted(residuals.residual_paths(state)),
-            "data": data,
-            "metrics": metric_values,
-            "keep": self._keep,
-            "jax": jax.__version__,
-            "jdml": __version__,
-        }
-        if self.rewound_to is not None:
-            metadata["rewound_to"] = self.rewound_to
-        if self.keep_every:
-            metadata["keep_every"] = int(self.keep_every)
-        best_metric, best_mode, _ = self._best
-        if best_metric is not None:
-            previous = reading.newest_record(self.folder)
-            metadata["best"] = describe_rule(best_metric, best_mode, previous)
-        if self._inputs is not None:
-            metadata["inputs"] = self._inputs.as_json()
-            metadata["methods"] = method_records.as_json(self._inputs)
-        elif worker_state := self._find_worker_state(state):
-            metadata |= worker_state.as_json()
-        metadata |= copy.deepcopy(self.about_model)  # the record is written in the background
-        self._saving, self.has_failed = step, False
-        try:
-            if self._writer is None:
-                self._writer = self._make_writer(
-                    RetentionPolicy(self.folder, self._keep, self.keep_every, *self._best)
-                )
-            self._writer.start_saving(step, arrays, metadata)
-        except Exception as error:
-            raise self._handle_save_failure(error) from None
-        self.last_record = metadata
-        self._held_step = step
-        _still_saving.add(self)
+        metadata = self._describe_state(step, state) | given.entries
+        metadata |= self._describe_retention(step, newest)
+        self._saves.start(given.arrays, metadata)
+        self.ancestry.add(metadata)
+        self.rewinding.held_step = step
         if wait:
             self.wait()
 
@@ -418,16 +364,15 @@ class Checkpointer:
         check_int("rewind", "step", step, 0)
         self._wait_for_folder()
         self.claim()
-        self._set_damaged_aside()
+        self._retention = self._retention.inherit(retention.read_newest(self.folder))
+        damage.set_aside(self.folder, self.damaged)
         rewinding.set_later_steps_aside(self.folder, step)
+        self.ancestry.add(reading.newest_record(self.folder))
         if self.last_record.get("step", -1) > step:
-            self.last_record = {}
+            self._saves.last_record = {}
         if self._resumed_record.get("step", -1) > step:
             self._resumed_record = {}
-        self._held_step = min(self._held_step, step)
-        is_best = self._has_chosen_best and step == self._chosen_step
-        self.rewound_to = "best" if is_best else step
-        self._chosen_step = None
+        self.rewound_to = self.rewinding.finish_rewind(step)
 
     def until_preemption(self, batches: Iterable[T]) -> Iterator[T]:
         """Yields the batches until a SIGTERM, and then ends after the same one in all processes.
@@ -466,8 +411,7 @@ class Checkpointer:
           step: The step that has just been taken, as for :meth:`save`.
         """
         number = arguments.to_step_number_without_waiting("reached_preemption", step)
-        if self._chosen_step is not None and number == self._chosen_step + 1 < self._held_step:
-            self._held_step = self._chosen_step  # The loop continues from the chosen step.
+        self.rewinding.notice_step(number)
         return _preemption.is_reached(self, number)
 
     def check(self) -> None:
@@ -478,29 +422,16 @@ class Checkpointer:
         Raises:
           OSError: the last save failed. The error has the path and says what to do.
         """
-        if self._writer is not None and not self._writer.is_saving():
-            self.wait()
+        self._saves.check()
 
     def wait(self) -> None:
         """Waits until the last save is on disk.
 
         Raises:
           OSError: the save failed. The error has the path and says what to do.
+          ValueError: the processes hold different values of a replicated array.
         """
-        _still_saving.discard(self)
-        if self._writer is None or self._saving is None:
-            return
-        try:
-            unequal_paths = self._writer.wait()
-        except Exception as error:
-            raise self._handle_save_failure(error) from None
-        step, self._saving = self._saving, None
-        if unequal_paths:
-            _warn(
-                f"The processes hold different values of {quoted(unequal_paths)}, which should be "
-                f"replicated. The checkpoint of step {step} has the first replica. Create the "
-                "state from the same values in all processes."
-            )
+        self._saves.wait()
 
     def close(self) -> None:
         """Waits for the last save, ends the background threads, and releases the folder's lock.
@@ -508,11 +439,8 @@ class Checkpointer:
         After :meth:`reached_preemption`, it also restores the handler of SIGTERM.
         """
         try:
-            self.wait()
+            self._saves.close()
         finally:
-            writer, self._writer = self._writer, None
-            if writer is not None:
-                writer.close()
             if self._claimed:
                 self._claimed = False
                 claims.release(self.folder / folders.LOCK)
@@ -565,8 +493,8 @@ class Checkpointer:
         also converted to another number of workers and to new settings of its methods.
 
         A constant of ``optax.inject_hyperparams`` takes the script's value if that has changed, and
-        otherwise keeps one that a hook has set. Checkpoints of jdml 0.3 do not record the script's
-        values, and neither do those of a custom loop, so the saved values are used and reported.
+        otherwise keeps one that a hook has set. A custom loop's checkpoints do not record the
+        script's values, so the saved values are used and reported.
 
         Args:
           abstract_state: The state, its shapes, or a function without arguments that creates it,
@@ -610,7 +538,7 @@ class Checkpointer:
         if missing_ok:
             target.check_has_values()
         if rewinding.means_newest(step):
-            self._find_broken()
+            damage.add_broken_steps(self.folder, self.damaged)
         steps = reading.agreed_steps(self.folder, limit=1)
         inputs: ScriptInputs | WorkerState | None = self._find_worker_state(target.given)
         if missing_ok and not steps:
@@ -640,47 +568,40 @@ class Checkpointer:
             target.initial_leaves,
         )
 
-        def read(number: int) -> Restored:
+        def read(number: int) -> tuple[PyTree, record.Json]:
             metadata = reading.read_agreed_record(self.folder, number)
             self._check_config(number, metadata)
             state = reading.read_step(self.folder, number, metadata, *read_args)
-            state = leaves.replace_leaves(shapes, leaves.by_path(state)) if static else state
-            self.restored_with[number], self.restored_record = residual, metadata
-            if abstract_state is not None:
-                self._chosen_step = chosen
-                self._has_chosen_best = isinstance(step, str) and step == "best"
-                if chosen is None:
-                    self._resumed_record = metadata
-                if chosen in (None, steps[-1]):
-                    self._held_step = number
-            if abstract_state is not None and train_step is None:
-                for message in describe_kept_hyperparameters(state, target.initial_leaves):
-                    say(message)
-            if isinstance(inputs, WorkerState):
-                follow_worker_state(jax.tree.leaves(target.given), jax.tree.leaves(state))
-            return Restored(with_shared_variables(state, shapes), metadata["data"], number)
+            return state, metadata | {"step": number}
 
-        restored = reading.retry_if_removed(lambda: self._read_first_intact(read, chosen))
-        known_orders.add_state(restored.state)
-        return restored
-
-    def _read_first_intact(self, read: Callable[[int], Restored], step: int | None) -> Restored:
-        """Reads the given step, or else tries the checkpoints from newest to oldest."""
-        reasons = []
-        for candidate in reading.agreed_steps_from_newest(self.folder) if step is None else [step]:
-            try:
-                return read(candidate)
-            except reading.DamagedCheckpoint as reason:
-                reasons.append(f"step {candidate}: {reason}")
-                if step is None:
-                    self.damaged.add(candidate)
-                    _warn(f"Checkpoint of step {candidate} in {self.folder} skipped: {reason}.")
-        raise OSError(
-            errno.EIO,
-            f"no checkpoint could be restored:{record.format_list(reasons)}\nRestore another copy "
-            "of the folder, or start a new run in another folder",
-            str(self.folder),
+        state, metadata = reading.retry_if_removed(
+            lambda: damage.read_first_intact(self.folder, read, chosen, self.damaged)
         )
+        number = metadata["step"]
+        state = leaves.replace_leaves(shapes, leaves.by_path(state)) if static else state
+        self.restored_with[number], self.restored_record = residual, metadata
+        if only is None:
+            self.ancestry.add(metadata)
+        if abstract_state is not None:
+            is_best = isinstance(step, str) and step == "best"
+            self.rewinding.choice = (
+                None if chosen is None else rewinding.ChosenStep(chosen, is_best)
+            )
+            if chosen is None:
+                self._resumed_record = metadata
+            if chosen in (None, steps[-1]):
+                self.rewinding.held_step = number
+            self._restored_arrays.add(number, state)
+        if abstract_state is not None and train_step is None:
+            for message in describe_kept_hyperparameters(state, target.initial_leaves):
+                say(message)
+        if isinstance(inputs, WorkerState):
+            follow_worker_state(jax.tree.leaves(target.given), jax.tree.leaves(state))
+        if train_step is None:
+            state = contents.with_exact_scalars(state, metadata)
+        state = with_shared_variables(state, shapes)
+        known_orders.add_state(state)
+        return Restored(state, contents.get_own_data(metadata), number)
 
     def metadata(self, step: int) -> dict[str, Any]:
         """Returns the checkpoint's record: leaves, configuration, data, metrics and versions.
@@ -697,57 +618,83 @@ class Checkpointer:
                 "save."
             )
 
-    def _check_has_best_metric(self, metrics: Mapping[str, float]) -> None:
+    def _check_has_best_metric(self, given: contents.Contents) -> None:
+        metrics = given.entries["metrics"]
         if self._required_metric is not None and self._required_metric not in metrics:
             raise ValueError(
                 f"save() needs metrics with {self._required_metric!r}, which selects the best "
                 f"checkpoints; got {sorted(metrics)}."
             )
 
-    def _rewind_if_needed(
-        self, step: int, arrays: Mapping[str, jax.Array], metrics: Mapping[str, float]
-    ) -> None:
+    def _describe_state(self, step: int, state: PyTree) -> record.Json:
+        """Returns the entries of a new record on the state's structure and on the script."""
+        metadata = {
+            "format": record.FORMAT,
+            "step": step,
+            "config": self._config,
+            "digests": {},
+            "upper_digests": {},
+            "residuals": sorted(residuals.residual_paths(state)),
+            "jax": jax.__version__,
+            "jdml": __version__,
+        }
+        if self.rewound_to is not None:
+            metadata["rewound_to"] = self.rewound_to
+        if self._inputs is not None:
+            metadata["inputs"] = self._inputs.as_json()
+            metadata["methods"] = method_records.as_json(self._inputs)
+        elif worker_state := self._find_worker_state(state):
+            metadata |= worker_state.as_json()
+        return metadata | copy.deepcopy(self.about_model)  # the record is written in the background
+
+    def _describe_retention(self, step: int, newest: int | None) -> record.Json:
+        """Returns the entries on retention of the record that follows the step ``newest``."""
+        previous = self.last_record
+        # Another run may have saved to the folder at any time at which this one had no lock.
+        if not self._saves.is_open or previous.get("step") != newest:
+            previous = retention.read_newest(self.folder)
+        is_own = previous.get("step") == newest and self.ancestry.includes(previous)
+        first_step = retention.find_first_step(self.folder, step, previous, is_own)
+        return self._retention.to_record(previous) | {"first_step": first_step}
+
+    def _rewind_if_needed(self, step: int, given: contents.Contents) -> None:
         """Abandons the later checkpoints if the loop continues from an earlier one."""
-        chosen = self._chosen_step
-        if chosen is None or step < chosen:
+        if self.rewinding.choice is None or step < (chosen := self.rewinding.choice.step):
             return
         own = self._find_own_record(step)
-        if own and (step == chosen or not find_unsaved_changes(own, arrays, None, {})):
+        if own and (step == chosen or not self._restored_arrays.find_changed(own, given)):
             return  # The loop only repeats the newest save.
-        self._check_has_best_metric(metrics)
+        self._check_has_best_metric(given)
         newest = max(reading.agreed_steps(self.folder, limit=1), default=-1)
-        if step > newest and self._held_step > chosen:
+        if step > newest and self.rewinding.held_step > chosen:
             # The loop has had the newest state too, and may have only evaluated the other.
-            if not self._has_explained_rewind:
-                rewinding.log_kept_steps(chosen, self._held_step)
-            self._has_explained_rewind = True
+            self.rewinding.explain_kept_steps(chosen)
         elif newest > chosen or not (self.last_record or self._resumed_record):
             self.rewind(chosen)
-        self._chosen_step = None
+        self.rewinding.choice = None
 
     def _find_own_record(self, step: int) -> record.Json | None:
         """Returns the record of ``step`` if it is the newest, and this object saved or read it."""
         own = self.last_record or self._resumed_record or self.restored_record
         if own.get("step") != step or step in self.damaged:
             return None
-        intact = set(reading.agreed_steps(self.folder)) - self.damaged
-        return own if step == max(intact, default=None) else None
+        if step != max(set(reading.agreed_steps(self.folder)) - self.damaged, default=None):
+            return None
+        saved: record.Json = run_on_rank0(lambda: reading.read_record(self.folder, step))
+        return saved if saved["digests"] == own["digests"] else None
 
-    def _gather_data(self, step: int, data: Any, per_process: bool) -> Any:
-        """Returns the data to save. As a save's first message, it also detects a lone caller."""
-        if per_process:
-            return all_gather(data, f"Checkpointer.save({step}, per_process_data=True)")
-        digest = hashlib.sha256(json.dumps(data, sort_keys=True).encode()).hexdigest()
-        digests = all_gather(digest, f"Checkpointer.save({step})")
-        if len(set(digests)) > 1 and not self._has_warned_of_data:
-            self._has_warned_of_data = True
-            warn(
-                "save: the processes pass different `data`, and only that of process 0 is saved. "
-                "To save all, pass per_process_data=True, and use data[jax.process_index()] after "
-                "restoring.",
-                CheckpointWarning,
+    def _save_again(self, saved: record.Json, given: contents.Contents) -> None:
+        """Stores any new data and metrics of the newest step, whose record is ``saved``."""
+        if changed := self._restored_arrays.find_changed(saved, given):
+            raise ValueError(
+                f"save: step {saved['step']} in {self.folder} already has a checkpoint, with other "
+                f"values of {quoted(changed)}. Pass a greater step to save them."
             )
-        return data
+        amended = repeated.amend_record(saved, given.entries)
+        if all_gather(amended is not None, "saving a step again")[0]:
+            self.claim()
+            self._saves.close()  # It has cached the metrics.
+            run_on_rank0(lambda: repeated.replace_record(self.folder, amended or saved))
 
     def _find_worker_state(self, tree: PyTree) -> WorkerState | None:
         found = find_worker_state(tree, self._worker_state)
@@ -755,15 +702,9 @@ class Checkpointer:
         return found
 
     def _wait_for_folder(self) -> None:
-        """Waits for this process's pending saves to the folder, including other checkpointers'.
-
-        Checkpointers in one process share the folder's lock, as when a notebook cell runs twice.
-        Without waiting, a new one would delete a save in progress as the leftovers of a killed run.
-        A read-only checkpointer does not wait for others.
-        """
-        for other in list(_still_saving):
-            if other.folder == self.folder and not self.read_only:
-                other.wait()
+        """Waits for the last save and, unless this object only reads, for other checkpointers'."""
+        if not self.read_only:
+            self._saves.wait_for_others()
         self.wait()
 
     def _check_config(self, step: int, metadata: record.Json) -> None:
@@ -779,77 +720,6 @@ class Checkpointer:
                 f"configuration:{record.format_list(differences)}\nResume with the saved values, "
                 "or start a new run in another folder. Nothing was written."
             )
-
-    def _find_broken(self) -> None:
-        """Warns once about steps whose record is missing; all processes find the same steps."""
-        broken = set(folders.broken_steps(self.folder)) - self.damaged
-        for step in sorted(broken):
-            _warn(
-                f"The folder of step {step} in {self.folder} is skipped: its record is missing, so "
-                "the checkpoint is incomplete. It is renamed, not removed, when the run saves "
-                "again."
-            )
-        self.damaged |= broken
-
-    def _set_damaged_aside(self) -> None:
-        if not self.damaged:
-            return
-        if jax.process_index() == 0:
-            folders.set_aside(self.folder, self.damaged)
-        self.damaged.clear()
-        all_gather(None)  # no process lists the folder before the steps are renamed
-
-    def _handle_save_failure(self, error: Exception) -> OSError:
-        """Discards the writer, which is unreliable after an error, and its partial files."""
-        step, self._saving, self.last_record = self._saving, None, {}
-        self.has_failed = True
-        writer, self._writer = self._writer, None
-        try:
-            if writer is not None:
-                writer.close(has_failed=True)
-        except Exception as second:
-            _log.debug("closing after a failed save: %s", folders.format_error(second))
-        if jax.process_index() == 0 and step is not None:
-            folders.remove_unfinished(self.folder, step)
-        return folders.make_os_error(
-            error, f"the checkpoint of step {step} was not saved", self.folder
-        )
-
-
-# This process's checkpointers that have started a save and not yet waited for it.
-_still_saving: set[Checkpointer] = set()
-_preemption = PreemptionChecks()
-
-
-def get_restore_choice(checkpointer: Checkpointer) -> rewinding.ChosenStep | None:
-    """Returns the step that the last restore has chosen, if any, until the next save."""
-    step = checkpointer._chosen_step
-    return None if step is None else rewinding.ChosenStep(step, checkpointer._has_chosen_best)
-
-
-def continue_from_restored(checkpointer: Checkpointer, choice: rewinding.ChosenStep) -> None:
-    """Records that the loop trains this restored state, so that its next save rewinds the run."""
-    if checkpointer._chosen_step is not None:
-        # A later restore may have read another step, as a frozen reference.
-        checkpointer._chosen_step, checkpointer._has_chosen_best = choice
-        checkpointer._held_step = min(checkpointer._held_step, choice.step)
-
-
-def _finish_saves() -> None:
-    for checkpointer in list(_still_saving):
-        try:
-            checkpointer.wait()
-        except OSError as error:  # raising it would keep Python from ending the other threads
-            _log.error("%s", error)
-
-
-# Orbax needs pools of threads, which Python shuts down before it calls the functions of `atexit`.
-call_before_threads_end(_finish_saves)
-
-
-def _warn(message: str) -> None:
-    _log.error(message)
-    warn(message, CheckpointWarning)
 
 
 def _warn_of_change(message: str) -> None:

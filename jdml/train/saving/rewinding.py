@@ -4,6 +4,7 @@ Restoring changes nothing. When the loop then saves, the checkpoints after the r
 a subfolder, which can be read like any other.
 """
 
+import dataclasses
 import errno
 import itertools
 import logging
@@ -28,6 +29,52 @@ class ChosenStep(NamedTuple):
     is_best: bool
 
 
+@dataclasses.dataclass
+class RewindState:
+    """What a ``Checkpointer`` knows of the checkpoint from which its loop continues.
+
+    Attributes:
+      choice: The step that ``restore`` was asked for, until the next save.
+      held_step: The newest step that it has saved or read, unless the loop has gone back since.
+      has_explained: Whether it has said that a restore was not taken for a rewind.
+    """
+
+    choice: ChosenStep | None = None
+    held_step: int = -1
+    has_explained: bool = False
+
+    def continue_from(self, choice: ChosenStep) -> None:
+        """Records that the loop trains this restored state, so that its next save rewinds."""
+        if self.choice is not None:
+            self.choice = choice  # A later restore may have read another step, as a reference.
+            self.held_step = min(self.held_step, choice.step)
+
+    def notice_step(self, number: int | None) -> None:
+        """Concludes from the step that the loop has just taken whether it has gone back."""
+        if self.choice is not None and number == self.choice.step + 1 < self.held_step:
+            self.held_step = self.choice.step
+
+    def finish_rewind(self, step: int) -> int | str:
+        """Records a rewind to ``step``, and returns the new value of ``rewound_to``."""
+        is_best = self.choice == ChosenStep(step, is_best=True)
+        self.held_step = min(self.held_step, step)
+        self.choice = None
+        return "best" if is_best else step
+
+    def explain_kept_steps(self, restored: int) -> None:
+        """Says once that a restore of an earlier step was not taken for a rewind."""
+        if not self.has_explained:
+            log_once_per_job(
+                _log,
+                "Step %d was restored after step %d, and the checkpoints after it are kept. If the "
+                "loop continues from it, call saver.rewind(%d) after restoring.",
+                restored,
+                self.held_step,
+                restored,
+            )
+        self.has_explained = True
+
+
 def means_newest(step: Any) -> bool:
     """Checks whether the ``step=`` of a restore, which may be an array, is None or ``"last"``."""
     return step is None or (isinstance(step, str) and step == "last")
@@ -47,18 +94,6 @@ def find_chosen_step(folder: Path, step: Any) -> int | None:
         message = f"no checkpoint of step {number}; there are {steps or 'none'}"
         raise FileNotFoundError(errno.ENOENT, message, str(folder))
     return number
-
-
-def log_kept_steps(restored: int, held: int) -> None:
-    """Says that a restore of an earlier step was not taken for a rewind."""
-    log_once_per_job(
-        _log,
-        "Step %d was restored after step %d, and the checkpoints after it are kept. If the loop "
-        "continues from it, call saver.rewind(%d) after restoring.",
-        restored,
-        held,
-        restored,
-    )
 
 
 def set_later_steps_aside(folder: Path, step: int) -> None:

@@ -74,6 +74,7 @@ def save(run: Path, params: PyTree, loaded: Digests) -> None:
     arrays = select(params, loaded)
     number = run_on_rank0(lambda: max(folders.complete_steps(folder), default=-1) + 1)
     with Checkpointer(folder, keep=2) as checkpointer:
+        checkpointer.ancestry.add(reading.newest_record(folder))  # these are the run's too
         checkpointer.check_room(arrays)
         checkpointer.save(number, arrays, wait=True)
 

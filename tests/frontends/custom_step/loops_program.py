@@ -13,7 +13,6 @@ import jdml
 from jdml.aggregate import consensus_admm, mean_gradients
 from jdml.sharding import global_batch, jit_step, to_host
 from jdml.train import Checkpointer
-from jdml.train.saving.checkpointer import CheckpointWarning
 from tests.frontends.custom_step.programs import SGD, assert_close, normal, update
 
 jax.config.update("jax_num_cpu_devices", 2)
@@ -105,8 +104,9 @@ def one_process_logs_and_all_save(folder, tx, place):
         assert number == 1
         assert restored["key"] == saved["key"]
         assert restored["rate"] == 0.5
-        with pytest.warns(CheckpointWarning, match="different values of 'key'"):
-            saver.save(2, saved | {"key": jax.random.key(rank)}, wait=True)
+        with pytest.raises(ValueError, match="different values of 'key'"):
+            saver.save(2, saved | {"key": jax.random.key(rank)})
+        assert saver.steps() == [1]
 
 
 results_go_into_the_next_step_for_any_batch_size()

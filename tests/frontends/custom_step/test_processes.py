@@ -65,9 +65,11 @@ with Checkpointer(sys.argv[1] + "-positions") as saver:
         all_gather(None) if me else saver.save(1, state)
     with pytest.raises(ValueError, match="process 0 is at locking the checkpoint folder"):
         all_gather(None) if me else saver.claim()
-    with pytest.warns(UserWarning, match="pass per_process_data=True"):
+    for _ in range(2):
         saver.save(1, state, {"rank": me})
-    assert saver.restore(state).data == {"rank": 0}
+        assert saver.restore(state).data == {"rank": me}
+    saver.save(1, state, {"rank": 2 * me})
+    assert saver.restore(state).data == {"rank": 2 * me}
     saver.save(2, state, {"rank": me}, per_process_data=True)
     assert saver.restore(state).data == [{"rank": 0}, {"rank": 1}]
 """

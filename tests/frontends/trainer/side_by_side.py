@@ -106,11 +106,14 @@ class Folder:
 
     saved: list[Plain] = dataclasses.field(default_factory=list)
     keep: int = 2
+    num_foreign: int = 0
 
-    def add(self, state, keep=None):
+    def add(self, state, keep=None, is_other_run=False):
         if not self.saved or state.number > self.saved[-1].number:
             self.keep = keep or self.keep
-            self.saved = [*self.saved, state][-self.keep :]
+            self.num_foreign = len(self.saved) if is_other_run else self.num_foreign
+            own = [*self.saved[self.num_foreign :], state]
+            self.saved = self.saved[: self.num_foreign] + own[-self.keep :]
 
 
 def raising(error):
@@ -186,9 +189,7 @@ class SideBySide:
             self.trainer.save(self.root / name)
         if not error:
             is_other_run = folder.saved and not any(map(folder.saved[-1].equals, self.ancestors))
-            folder.add(
-                self.plain, max(folder.keep, len(folder.saved) + 1) if is_other_run else None
-            )
+            folder.add(self.plain, is_other_run=is_other_run)
             self.ancestors = [*self.ancestors, self.plain]
             self.of_run = [*self.of_run, self.plain]
 

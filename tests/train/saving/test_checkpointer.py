@@ -227,6 +227,7 @@ def test_the_latest_and_the_best_stay(tmp_path):
         assert checkpointer.steps() == [1, 2, 3]
     # The next run still knows the best step.
     with Checkpointer(tmp_path, keep=2, best_metric="loss") as checkpointer:
+        checkpointer.restore(state)
         for step, loss in list(enumerate(losses))[4:]:
             checkpointer.save(step, state, metrics={"loss": loss})
         checkpointer.wait()
@@ -401,6 +402,7 @@ def test_a_step_without_a_record_is_neither_counted_nor_outranked(tmp_path, opti
         for step in (1, 2, 3):
             checkpointer.save(step, [jnp.ones(2)], metrics={"loss": step})
     with Checkpointer(tmp_path, **options) as checkpointer:
+        checkpointer.restore([jnp.ones(2)])
         (tmp_path / "2/record/record.json").unlink()
         checkpointer.save(4, [jnp.ones(2)], metrics={"loss": 4})
     assert checkpointer.steps() == [1, 3, 4]
@@ -551,7 +553,7 @@ def test_an_unknown_scheme_is_refused():
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
-        ({"keep": 0}, "keep and keep_best must be at least 1"),
+        ({"keep": 0}, r"keep=0\): expected an int >= 1"),
         ({"best_mode": "least"}, 'best_mode must be "min" or "max"'),
         ({"config": [1]}, "config must be a mapping"),
     ],
@@ -613,9 +615,7 @@ def test_a_loop_saves_host_values_and_repeats_its_last_step(tmp_path, to_step):
         checkpointer.save(to_step(3), state, {"position": np.int64(2**40)})
         checkpointer.save(3, state)
         state["seen"][0] = 7
-        with pytest.warns(
-            CheckpointWarning, match="of the array 'seen', the metric 'loss' are not"
-        ):
+        with pytest.raises(ValueError, match="other values of 'seen'"):
             checkpointer.save(3, state, metrics={"loss": 1.0})
     with Checkpointer(tmp_path) as checkpointer:
         with pytest.raises(ValueError, match="cannot save step 3"):  # It may be another run's.
@@ -646,6 +646,7 @@ def test_only_a_loss_needs_no_mode(tmp_path, metric):
 def test_a_folder_keeps_its_mode(tmp_path):
     for step, (accuracy, mode) in enumerate([(0.9, "max"), (0.1, None), (0.5, None)]):
         with Checkpointer(tmp_path, keep=1, best_metric="accuracy", best_mode=mode) as saver:
+            saver.restore([0], missing_ok=True)
             saver.save(step, [0], metrics={"accuracy": accuracy})
     assert saver.steps() == [0, 2]
 

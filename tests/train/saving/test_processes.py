@@ -88,6 +88,7 @@ ONE_OF_TWO = """
         f"127.0.0.1:{port}", 2, index, coordinator_bind_address=f"127.0.0.1:{port}"
     )
     import numpy as np
+    import pytest
     from jax.sharding import NamedSharding, PartitionSpec
     from jdml.sharding import make_mesh
     from jdml.train.saving.checkpointer import Checkpointer, CheckpointWarning
@@ -141,17 +142,14 @@ ONE_OF_TWO = """
             got = checkpointer.restore(None).state
             assert all(np.array_equal(got[str(n)], x) for n, x in enumerate(parts))
 
-    # Replicas that differ between the processes: the first one is saved, with a warning.
+    # Replicas that differ between the processes are an error.
     copies = [jax.device_put(np.full(2**18, index, "f4"), d) for d in jax.local_devices()]
     replicated = NamedSharding(mesh, PartitionSpec())
     differing = jax.make_array_from_single_device_arrays((2**18,), replicated, copies)
     unequal = state(0) | {"d": differing}
     with Checkpointer(folder + "-unequal") as checkpointer:
-        with warnings.catch_warnings(record=True) as caught:
-            warnings.simplefilter("always")
+        with pytest.raises(ValueError, match="different values of 'd', which"):
             checkpointer.save(0, unequal, wait=True)
-        (said,) = (str(w.message) for w in caught if w.category is CheckpointWarning)
-        assert "different values of 'd', which" in said, said
         assert not np.asarray(checkpointer.restore(unequal).state["d"]).any()
 
     # Inputs on the host, which differ between the processes, count as those of process 0.

@@ -1,8 +1,7 @@
 """Tracks which checkpoints a training state descends from, and saves the state safely.
 
 The lineage tells ``fit`` whether to continue from the state in memory or to resume from the folder,
-and keeps ``save`` from overwriting an unrelated run. A checkpoint is identified by the step and the
-array digests in its *record* (its JSON metadata), so a run's folder may be moved or copied.
+and keeps ``save`` from overwriting an unrelated run. A *record* is a checkpoint's JSON metadata.
 """
 
 import dataclasses
@@ -14,9 +13,10 @@ from jdml.frontends.trainer.state.rewinding import RewindOrigin
 from jdml.train import Checkpointer
 from jdml.train.running import recovery
 from jdml.train.running.live_state import LiveState
-from jdml.train.running.settings import SaveSettings
+from jdml.train.running.settings import find_num_kept
 from jdml.train.saving import folder as folders
 from jdml.train.saving import leaves
+from jdml.train.saving.ancestry import Ancestry
 from jdml.train.saving.digest import digest_inputs
 from jdml.train.saving.reading import newest_record
 from jdml.train.saving.record import Json
@@ -33,6 +33,7 @@ class CheckpointLineage:
       best_step: The step of a run's best model, if the state was created from that model.
       origin: The checkpoint selected by ``restore(folder, step=)``, until ``fit`` saves the state.
         Such a state is called *rewound*.
+      ancestry: All checkpoints that were passed to :meth:`add`.
     """
 
     config: Any = None
@@ -40,44 +41,34 @@ class CheckpointLineage:
     damaged: dict[Path, set[int]] = dataclasses.field(default_factory=dict)
     best_step: int | None = None
     origin: RewindOrigin | None = None
-    # The ids of all checkpoints passed to ``add``; ``descends_from`` reads them.
-    _ancestors: set[int] = dataclasses.field(default_factory=set)
-    # The subset that ``restrict_to_run`` has not dropped; ``continues`` reads it.
-    _current_run_ancestors: set[int] = dataclasses.field(default_factory=set)
-    # The records passed to ``add`` that have no id yet, because saves hash in the background.
-    _pending: list[Json] = dataclasses.field(default_factory=list)
+    ancestry: Ancestry = dataclasses.field(default_factory=Ancestry)
+    # The checkpoints that ``restrict_to_run`` has not dropped; ``continues`` reads them.
+    _in_current_run: Ancestry = dataclasses.field(default_factory=Ancestry)
 
     def add(self, record: Json) -> None:
         """Records a checkpoint that the state was restored from, or is being saved to."""
-        self._pending.append(record)
-        self._add_pending()
+        self.ancestry.add(record)
+        self._in_current_run.add(record)
         self.config = record["config"]
-
-    def _add_pending(self) -> None:
-        # A save has its digests before its checkpoint appears, so nothing needs to wait for them.
-        for record in [x for x in self._pending if x["digests"]]:
-            self._pending.remove(record)
-            self._ancestors.add(_checkpoint_id(record))
-            self._current_run_ancestors.add(_checkpoint_id(record))
 
     def restrict_to_run(self, checkpoints: Path) -> None:
         """Ties the state to this run after ``fit``; copies elsewhere then count as other runs."""
         newest = newest_record(checkpoints)
-        self._add_pending()
-        self._current_run_ancestors &= {_checkpoint_id(newest)} if newest else set()
+        is_own = self._in_current_run.includes(newest)
+        self._in_current_run = Ancestry()
+        if is_own:
+            self._in_current_run.add(newest)
         if newest:
             self.started_in = self.origin = None
 
     def descends_from(self, record: Json) -> bool:
         """Checks whether the state equals this checkpoint, or was trained further from it."""
-        self._add_pending()
-        return bool(record) and _checkpoint_id(record) in self._ancestors
+        return self.ancestry.includes(record)
 
     def continues(self, checkpoints: Path) -> bool:
         """Checks whether the state belongs to this run, and is not behind its newest checkpoint."""
         if newest := newest_record(checkpoints):
-            self._add_pending()
-            return _checkpoint_id(newest) in self._current_run_ancestors
+            return self._in_current_run.includes(newest)
         if self.origin is not None:  # a rewound state continues in any empty folder
             return True
         # The state may have started this run and failed to save. If the log is missing too, the
@@ -98,10 +89,6 @@ class CheckpointLineage:
             )
 
 
-def _checkpoint_id(record: Json) -> int:
-    return hash((record["step"], *sorted(record["digests"].items())))
-
-
 def checkpoint_folder(folder: Path) -> Path:
     """Returns the absolute path of a run's ``checkpoints/``."""
     return folders.absolute(folder / "checkpoints")
@@ -115,31 +102,16 @@ def best_record(folder: Path) -> Json:
 def num_checkpoints_to_keep(folder: Path) -> int:
     """Returns the ``keep=`` setting of the run in this folder."""
     saved = Checkpointer(checkpoint_folder(folder), read_only=True)  # Rejects unrelated files.
-    if keep := newest_record(saved.folder).get("keep"):
-        return int(keep)
-    # Up to jdml 0.4, records lack this setting. If there are more checkpoints than the default,
-    # assume that they were kept on purpose.
-    count = len(saved.steps())
-    return count + 1 if count > SaveSettings.keep else SaveSettings.keep
+    return find_num_kept(saved.folder)
 
 
 def open_for_saving(
     folder: Path, step_number: int, lineage: CheckpointLineage, log: Callable[[str], None]
 ) -> Checkpointer:
-    """Opens a checkpointer with the settings of the folder's run, to save ``step_number``."""
-    checkpoints, keep = checkpoint_folder(folder), num_checkpoints_to_keep(folder)
-    newest = newest_record(checkpoints)
-    is_related = lineage.descends_from(newest) or newest.get("step") in lineage.damaged.get(
-        checkpoints, ()
-    )
-    if newest and newest["step"] < step_number and not is_related:
-        # Do not remove any checkpoint of the unrelated run.
-        keep = max(keep, len(folders.complete_steps(checkpoints)) + 1)
-        log(
-            f"this state was not trained from step {newest['step']} in {folder}, but becomes that "
-            "run's newest checkpoint; if it is another run, give it a folder of its own"
-        )
-    checkpointer = Checkpointer(checkpoints, newest.get("config", lineage.config), keep=keep)
+    """Opens a checkpointer with the settings of the folder's run."""
+    checkpoints = checkpoint_folder(folder)
+    config = newest_record(checkpoints).get("config", lineage.config)
+    checkpointer = Checkpointer(checkpoints, config, keep=find_num_kept(checkpoints))
     checkpointer.damaged = lineage.damaged.get(checkpoints, set())
     return checkpointer
 
@@ -158,6 +130,7 @@ def save(
     """
     number, folder = live.number, checkpointer.folder.parent
     checkpointer.wait()
+    checkpointer.ancestry = lineage.ancestry
     damaged = checkpointer.damaged
     latest = folders.complete_steps(checkpointer.folder, limit=len(damaged) + 1)
     newest = max(set(latest) - damaged, default=-1)

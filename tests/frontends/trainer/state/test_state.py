@@ -105,14 +105,16 @@ def test_ctrl_c_while_a_checkpoint_is_read_is_not_taken_for_damage(tmp_path, mon
     assert weight(trainer) == 0.75
 
 
-def test_saving_into_another_run_removes_nothing_and_says_so(tmp_path, capsys):
+def test_saving_into_another_run_removes_nothing_and_says_so(tmp_path, caplog):
     make().fit([rows(1)], tmp_path, 1, keep=1)
     other = make()
     for _ in range(2):
         other.step(rows(5))
     other.save(tmp_path)
     assert saved_steps(tmp_path) == [1, 2]
-    assert "was not trained from step 1" in capsys.readouterr().out
+    assert "was not restored from step 1" in caplog.text
+    other.fit([rows(5)], tmp_path, 3)
+    assert saved_steps(tmp_path) == [1, 3]
 
 
 MOMENTUM = optax.sgd(0.1, momentum=0.5)
