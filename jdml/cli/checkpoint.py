@@ -19,7 +19,7 @@ from jdml.train import Checkpointer
 from jdml.train.privacy.guarantee import VOID_MESSAGE, is_privacy_void
 from jdml.train.saving import orbax, record
 from jdml.train.saving.folder import arrays_path
-from jdml.train.saving.reading import CheckpointRemoved, filter_leaves
+from jdml.train.saving.reading import DAMAGE, CheckpointRemoved, filter_leaves
 from jdml.weight_files.write_arrays import write_npz
 
 Folder = Annotated[Path, POSITIONAL]
@@ -40,7 +40,7 @@ class List:
                 info = saved.metadata(step)
             except CheckpointRemoved:
                 continue
-            except (OSError, ValueError) as error:
+            except DAMAGE as error:
                 print(f"{step}: damaged: {error}")
                 continue
             size = sum(_bytes(leaf) for leaf in info["leaves"].values())

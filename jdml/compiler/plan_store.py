@@ -20,6 +20,7 @@ from jdml import __version__
 from jdml.runtime import bounded_json
 from jdml.runtime.messages import all_gather
 from jdml.runtime.optimizing import SWITCH
+from jdml.runtime.storage import as_epath
 from jdml.runtime.switches import is_switched_on
 from jdml.runtime.warn import warn_once_per_job
 from jdml.runtime.warning_categories import PerformanceWarning
@@ -68,7 +69,7 @@ class PlanStore(NamedTuple):
         key = path = record = None
         if folder := _get_folder():
             key = digest(_describe_platform(devices), self.describe_program(), inputs)
-            path = epath.Path(folder) / f"jdml-plan-{key}.json"
+            path = as_epath(folder) / f"jdml-plan-{key}.json"
             record = _read(path) if jax.process_index() == 0 else None
         found = all_gather([key, record], "looking for a stored plan")
         if any(other_key != key for other_key, _ in found):

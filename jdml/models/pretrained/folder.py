@@ -10,9 +10,8 @@ from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
-from etils import epath
 
-from jdml.runtime.storage import scheme_of
+from jdml.runtime.storage import as_epath, scheme_of
 from jdml.weight_files.folder import CONFIG, INDEX, Place, list_tensors, read_json, weight_files
 from jdml.weight_files.safetensors import FLOATS
 
@@ -93,7 +92,7 @@ def open_folder(path: Any) -> Folder:
     Raises:
       ValueError: a file is missing, truncated or in another format; names the file.
     """
-    folder = epath.Path(path)
+    folder = as_epath(path)
     if not folder.is_dir():
         raise ValueError(f"{folder}: there is no such folder; expected one with {CONFIG}")
     if not (folder / CONFIG).exists():

@@ -19,13 +19,13 @@ from typing import Any, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
-from etils import epath
 
 from jdml.models.pretrained import tokenizer_files
 from jdml.models.pretrained.chat_template import Message, Span, TemplateError
 from jdml.models.pretrained.companions import ids_of
 from jdml.models.pretrained.conversations import Chat, MarkedText
 from jdml.models.pretrained.fragments import Fragment, fragments
+from jdml.runtime.storage import as_epath
 from jdml.weight_files.folder import GENERATION, TEMPLATE
 from jdml.weight_files.hub import local_path
 
@@ -359,7 +359,7 @@ def load_tokenizer(
     path = local_path(path)
     if str(path).endswith(".gguf"):
         return Tokenizer(**tokenizer_files.read_gguf(path) | overrides)
-    return Tokenizer(**tokenizer_files.read_folder(epath.Path(path)) | overrides)
+    return Tokenizer(**tokenizer_files.read_folder(as_epath(path)) | overrides)
 
 
 def _in_spans(encoding: Any, part: Fragment, spans: list[Span]) -> npt.NDArray[np.bool_]:

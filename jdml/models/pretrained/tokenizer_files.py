@@ -7,12 +7,11 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from etils import epath
-
 from jdml.models.pretrained.chat_template import from_transformers
 from jdml.models.pretrained.companions import ids_of
 from jdml.models.pretrained.gguf_file import read_tokenizer
 from jdml.runtime import bounded_json
+from jdml.runtime.storage import as_epath
 from jdml.weight_files.folder import (
     ABOUT,
     CONFIG,
@@ -79,7 +78,7 @@ def read_template(template: str | os.PathLike[str]) -> str | None:
     """Returns a template's source, given either the source or a file path; None for ``""``."""
     if isinstance(template, str) and (not template or "{{" in template or "{%" in template):
         return template or None
-    file = epath.Path(template).expanduser()
+    file = as_epath(template).expanduser()
     if not file.exists() or file.is_dir():
         raise ValueError(f"{file}: there is no such file; expected a chat template in Jinja")
     source = (

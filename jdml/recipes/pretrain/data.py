@@ -5,8 +5,6 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from etils import epath
-
 from jdml.models import load_tokenizer
 from jdml.models.pretrained.companions import read_companions
 from jdml.partition.tokens import holds_tokens
@@ -15,6 +13,7 @@ from jdml.recipes.data.token_stream import Dataset, TokenStream
 from jdml.recipes.export.byte_tokenizer import ByteTokenizer
 from jdml.recipes.parse.unset import as_given
 from jdml.recipes.pretrain.options import PretrainOptions
+from jdml.runtime.storage import as_epath
 from jdml.text import read_corpus
 from jdml.weight_files.hub import local_path
 
@@ -46,7 +45,7 @@ def read_data(
     if source is not None:
         require_text("jdml train with a tokenizer")
         tokenizer = load_tokenizer(source)
-        files = read_companions(epath.Path(local_path(source)))
+        files = read_companions(as_epath(local_path(source)))
         default_vocab_size = max(default_vocab_size, tokenizer.vocab_size)
     vocab_size = options.vocab_size or (0 if is_bytes else default_vocab_size)
     if source is None or has_ids:

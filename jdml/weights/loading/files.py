@@ -124,7 +124,7 @@ class SafetensorsSource(SliceableSource):
         self._is_in_bucket = any(map(storage.scheme_of, paths))
         self._places: dict[str, Place] = {}
         self.tensors, metadata = {}, dict[str, str]()
-        groups = [_find_weight_files(caller, epath.Path(path)) for path in paths]
+        groups = [_find_weight_files(caller, storage.as_epath(path)) for path in paths]
         for name, place in (item for group in groups for item in list_tensors(*group)):
             if name in self._places:
                 raise ValueError(
