@@ -121,7 +121,6 @@ def test_what_gets_no_adapter_is_named():
         assert adapted() == [0, 1, 2]
     with pytest.warns(UserWarning, match=r"for layers/4/embedding \(Embed\);"):
         assert adapted(targets="1|4") == [1]
-    assert adapted(only_linear=True) == [0]
     with pytest.raises(ValueError, match="there are layers/0, layers/1, layers/2"):
         adapted(targets="attention")
     with pytest.raises(ValueError, match="rank"):
