@@ -116,9 +116,9 @@ def _status(command: Status, job: Job) -> None:
         }
         print(json.dumps(dataclasses.asdict(job_status) | (privacy_fields or {})))
     else:
-        print(job_status)
+        print(printable(str(job_status)))
         if guarantee:
-            print(*promise(guarantee), sep="\n")
+            print(*map(printable, promise(guarantee)), sep="\n")
             print("A private island's tokens are nominal, so it has no tokens/s.")
     if command.picture:
         draw(job, command.picture)
@@ -132,7 +132,7 @@ def _verify(command: Verify, job: Job) -> None:
             verdict = verify(job, lambda done, total: bar.update(task, completed=done, total=total))
         except DamagedError as error:  # without all records nothing else can be checked
             verdict = Verdict(rounds=0, replayed=[], anchors=[], problems=[str(error)])
-    print(verdict)
+    print(printable(str(verdict)))
     if verdict.problems:
         sys.exit(1)
 

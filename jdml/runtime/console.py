@@ -8,11 +8,11 @@ from rich.console import Console, ConsoleOptions, RenderableType
 from rich.segment import Segment
 
 from jdml.runtime.full_disk import TolerantStream
-from jdml.runtime.printable import encodable
+from jdml.runtime.printable import encodable, printable
 
 
 class PortableConsole(Console):
-    """Replaces the characters that its stream cannot encode, where rich would raise an error."""
+    """Escapes control characters, and replaces the characters that its stream cannot encode."""
 
     @property
     def file(self) -> IO[str]:
@@ -28,7 +28,8 @@ class PortableConsole(Console):
     ) -> Iterable[Segment]:
         encoding = self.encoding
         for segment in super().render(renderable, options):
-            yield segment._replace(text=encodable(segment.text, encoding))
+            text = segment.text if segment.control else printable(segment.text)
+            yield segment._replace(text=encodable(text, encoding))
 
 
 def default_console() -> Console:
@@ -38,4 +39,5 @@ def default_console() -> Console:
 
 def print_message(console: Console | None, message: str, name: str = "jdml") -> None:
     """Prints ``name: message`` on one line, by default to :func:`default_console`."""
-    (console or default_console()).print(f"{name}: {message}", markup=False, soft_wrap=True)
+    line = printable(f"{name}: {message}")
+    (console or default_console()).print(line, markup=False, soft_wrap=True)

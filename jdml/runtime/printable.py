@@ -1,8 +1,10 @@
 """Makes users' text safe to print: a terminal obeys control characters instead of showing them."""
 
 import codecs
+import contextlib
 import re
 import sys
+from collections.abc import Iterator
 
 # C0 without tab and newline, DEL, C1, the embeddings, overrides and isolates of bidirectional
 # text, and halves of surrogate pairs, which no encoding can write.
@@ -26,6 +28,16 @@ def printable(text: str) -> str:
       hidden\r\x1b[2Kshown
     """
     return _CONTROL.sub(lambda found: ascii(found[0])[1:-1], text)
+
+
+@contextlib.contextmanager
+def printable_errors() -> Iterator[None]:
+    """Escapes the message of a ``ValueError``, which may quote names from somebody else's file."""
+    try:
+        yield
+    except ValueError as error:
+        error.args = tuple(printable(x) if isinstance(x, str) else x for x in error.args)
+        raise
 
 
 def encodable(text: str, encoding: str | None) -> str:

@@ -9,6 +9,7 @@ from types import FrameType
 import jax
 
 from jdml._internals.processes import has_opened_devices
+from jdml.runtime.printable import printable
 from jdml.runtime.warning_categories import JdmlWarning
 
 _LIBRARIES = {"jdml", "jax", "jaxlib", "flax", "optax", "equinox", *sys.stdlib_module_names}
@@ -22,7 +23,7 @@ def warn(message: str, category: type[JdmlWarning]) -> None:
     frame = _user_frame(sys._getframe()) or _user_frame(main) or sys._getframe(1)
     names = frame.f_globals
     warnings.warn_explicit(
-        message,
+        printable(message),
         category,
         frame.f_code.co_filename,
         frame.f_lineno,

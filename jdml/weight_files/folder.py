@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from jdml.runtime import bounded_json
+from jdml.runtime.printable import printable
 from jdml.runtime.storage import list_folder, scheme_of
 from jdml.weight_files.safetensors import DTYPES, Entry, fetch_slice, read_header, read_slice
 from jdml.weight_files.sub_byte import is_sub_byte
@@ -34,7 +35,7 @@ LIBRARY_STEMS = {
 }
 """The stems of the entry files that libraries look for, each with the library's configuration."""
 
-_NAME_IN_FOLDER = re.compile(r"(?!\.\.?$)[^/\\\x00-\x1f]{1,255}")
+_NAME_IN_FOLDER = re.compile(r"(?!\.\.?$)[^/\\\x00]{1,255}")
 _SHARD_NUMBER = re.compile(r"-\d+-of-\d+")
 # diffusers has put the variant of an index both before and after the word "index".
 _INDEX_NAME = re.compile(r"(.+)\.safetensors(?:\.(\w+))?\.index(?:\.(\w+))?\.json")
@@ -128,7 +129,9 @@ def shards_of(index: Any) -> list[Any]:
     names = sorted(set(read_weight_map(index).values()))
     for name in names:
         if not (folder / name).exists():
-            raise ValueError(f"{index}: it names {name}, which is not in the folder; copy it too")
+            raise ValueError(
+                f"{index}: it names {printable(name)}, which is not in the folder; copy it too"
+            )
     return [folder / name for name in names]
 
 

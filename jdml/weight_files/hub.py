@@ -12,12 +12,11 @@ from pathlib import Path
 from typing import Any, NamedTuple
 from urllib.parse import quote, urlsplit
 
-from etils import epath
-
 from jdml._checks import abridged
 from jdml.runtime.extras import import_optional
 from jdml.runtime.messages import first_proposal
 from jdml.runtime.printable import printable
+from jdml.runtime.storage import as_epath
 from jdml.weight_files.folder import (
     CHAT_FILES,
     CONFIG,
@@ -100,7 +99,7 @@ def hub_name(path: Any) -> HubName | None:
 def parse_hub_path(path: Any) -> tuple[HubName, str] | None:
     """Like :func:`hub_name`, but also parses and returns the ``vae`` of ``owner/name/vae``."""
     found = _NAME.fullmatch(str(path))
-    if found is None or found[1].endswith(".gguf") or epath.Path(path).exists():
+    if found is None or found[1].endswith(".gguf") or as_epath(path).exists():
         return None
     return HubName(found[1], found[3]), found[2].removeprefix("/")
 

@@ -45,9 +45,9 @@ class Rule:
     momentum: float | None
 
     def __post_init__(self) -> None:
-        if self.kind == "dense" and self.codec not in _CODECS:
+        if self.kind != "sparse" and self.codec not in _CODECS:
             raise ValueError(f"codec={self.codec!r}: expected one of {', '.join(_CODECS)}.")
-        if self.kind == "sparse":
+        if self.kind == "sparse" or self.density is not None:
             check_number("", "density", self.density, above=0, most=1)
         check_number("", "decay", self.decay, most=1)
         if self.rate is not None:

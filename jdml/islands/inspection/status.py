@@ -108,7 +108,7 @@ class Status:
             rate = "-" if x.rate is None else f"{x.rate:,.0f}"
             own = "-" if x.val_loss is None else f"{x.val_loss:.4f} ({x.val_round})"
             numbers = (str(x.starts), str(x.rounds), rate, f"{x.share:.1%}", own)
-            rows.append((x.name, x.state, _ago(x.seen), *numbers, x.version or "-", x.note))
+            rows.append((x.name, x.state, _ago(x.seen), *numbers, str(x.version or "-"), x.note))
         widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
         # Each "<" or ">" aligns one column to the left or to the right.
         table = [

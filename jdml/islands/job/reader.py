@@ -30,14 +30,16 @@ from jdml.islands.encoding.rules import Rule
 from jdml.islands.encoding.vectors import Scratch, Vector, patched
 from jdml.islands.hosts.partition import ParamPartition
 from jdml.islands.hosts.rpc import LocalGroup
-from jdml.islands.job import keys, outer, upgrade
+from jdml.islands.job import keys, outer
+from jdml.islands.job.fields import check_spec
 from jdml.islands.job.outer import ChangeParts, GlobalModel, OuterStep, digest_of
 from jdml.islands.job.records import ChangeKey, Heartbeat, PseudoGradient, Record, create, read
 from jdml.islands.store import DamagedError, MissingError, Store, open_store
 from jdml.islands.store.encryption import with_key
+from jdml.migrations import islands as migrations
 
 FORMAT = "jdml.islands.3"
-FORMATS = ("jdml.islands.1", "jdml.islands.2", FORMAT)
+FORMATS = (*migrations.EARLIER_FORMATS, FORMAT)
 
 MOST_ROUNDS = 2000
 """The limit on a job's rounds with ``every="auto"``, because records are never deleted."""
@@ -89,7 +91,7 @@ class Job:
                 f"{store.name}/run.json has the format {spec.get('format')!r}, but this version of "
                 f"jdml reads up to {FORMAT!r}; use another store, or the version that wrote it."
             )
-        spec = upgrade.spec(spec)
+        spec = migrations.migrate_spec(spec)
         self.store, self.spec, self.scratch = store, spec, scratch or Scratch(None)
         self.rule = Rule(**spec["rule"])
         shapes = [tuple(shape) for _, shape, _ in spec["leaves"]]
@@ -184,13 +186,15 @@ class Job:
 
     def parse_record(self, fields: dict[str, Any]) -> Record:
         """The record of a JSON object in any format."""
-        return Record.parse(upgrade.record(fields, self.spec, len(self.parts)))
+        return Record.parse(migrations.migrate_record(fields, self.spec, len(self.parts)))
 
     def offer(self, key: ChangeKey) -> PseudoGradient | None:
         """The change that an offer announces; None if the offer has been removed."""
 
         def parse(fields: dict[str, Any]) -> PseudoGradient:
-            return PseudoGradient.parse(upgrade.change(fields["change"], len(self.parts)))
+            return PseudoGradient.parse(
+                migrations.migrate_change(fields["change"], len(self.parts))
+            )
 
         return read(self.store, keys.offer_key(*key), parse)
 
@@ -240,7 +244,9 @@ class Job:
         """An island's heartbeat; None if it has none that can be read."""
         with contextlib.suppress(DamagedError):  # the next one replaces it
             return read(
-                self.store, keys.member_key(name), lambda x: Heartbeat(**upgrade.heartbeat(x))
+                self.store,
+                keys.member_key(name),
+                lambda x: Heartbeat(**migrations.migrate_heartbeat(x)),
             )
         return None
 
@@ -375,7 +381,7 @@ class Job:
         key = keys.change_key(change.round, change.name, change.life, part)
         size = self.layout.part_bytes(part)
         data = self._required(key, size)
-        if not change.digest:  # in jdml.islands.1, only the whole change has a digest
+        if not change.digest:  # otherwise its parts have no checksums
             data = self._with_zeros(key, part, self.rule.format, self._checked(key, data))
         if len(data) != size:
             raise self._damaged(key, "size")
@@ -548,8 +554,14 @@ def change_keys(names: Sequence[str]) -> list[ChangeKey]:
 
 def find_job(store: Store, scratch: Scratch | None = None) -> Job | None:
     """The job in a store; None if no island has created one."""
-    spec = read(store, "run.json", dict)
+    spec = read(store, "run.json", _parse_spec)
     return None if spec is None else Job(store, spec, scratch)
+
+
+def _parse_spec(fields: dict[str, Any]) -> dict[str, Any]:
+    if fields.get("format") in FORMATS:  # Job explains any other
+        check_spec(migrations.migrate_spec(fields))
+    return fields
 
 
 def replay_checked(job: Job, model: GlobalModel, record: Record) -> GlobalModel:

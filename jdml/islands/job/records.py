@@ -7,7 +7,7 @@ the weights, and a *sweep* is a series of rounds that covers the model once.
 ``Heartbeat`` an island's state. The weights themselves are stored separately, in *parts*: ranges of
 the flattened model with one object each. An *offer* announces an uploaded update.
 
-The field names are the stored keys; :mod:`.upgrade` fills in the fields that earlier formats lack.
+The field names are the stored keys; ``jdml.migrations.islands`` fills in those that are missing.
 Wall times are only for display, and never decide a round.
 """
 
@@ -19,6 +19,7 @@ from collections.abc import Callable, Container, Sequence
 from typing import Any, Literal, NamedTuple, TypeVar
 
 from jdml.islands.data.division import Readings, Report
+from jdml.islands.job.fields import check_fields
 from jdml.islands.store import DamagedError, Store
 from jdml.runtime import bounded_json
 
@@ -62,7 +63,7 @@ class PseudoGradient:
       val_loss: The island's newest validation loss of the global model, if any.
       began: Wall time at which the work began.
       ended: Wall time at which it was submitted for upload.
-      digest: The digest of its parts, in ``jdml.islands.1``; later parts carry checksums.
+      digest: The digest of its parts; empty if they carry checksums.
       norm: Its Euclidean norm; None if it is not finite, and then no round reads it.
       weight: Its factor in the merged change, which the record's author sets.
       clip: A further factor that limits its norm.
@@ -175,8 +176,8 @@ class Record:
       round: Its number, from 1.
       author: The island that created the record.
       time: The author's wall time.
-      digest: The digest of the global model after the round. Only ``jdml.islands.1`` stores it
-        here; ``Job.record`` fills it in.
+      digest: The digest of the global model after the round. If it is stored apart from the
+        record, ``Job.record`` fills it in.
       changes: The accepted changes, in the order in which they are added.
       left_out: The rejected changes.
       bytes: The size of the accepted changes, before all-zero rows are dropped.
@@ -295,7 +296,7 @@ class Heartbeat:
       archiving: Whether it uploads a model.
       val_loss: Its newest validation loss of the global model.
       val_round: The round after which the model was evaluated.
-      position: The position of its data, in ``jdml.islands.1``; later formats have it in offers.
+      position: The position of its data, unless its offers have it.
       stream: A digest of its first batch.
       requests: Its requests to the store in this incarnation.
       bytes_up: The bytes that it has written.
@@ -364,6 +365,9 @@ def create(store: Store, key: str, value: Any, parse: Callable[[Any], T]) -> T:
 
 def _parsed(store: Store, key: str, data: bytes, parse: Callable[[Any], T]) -> T:
     try:
-        return parse(bounded_json.parse(data, "its content"))
-    except (ValueError, TypeError, KeyError, AttributeError) as error:
+        value = parse(bounded_json.parse(data, "its content"))
+        if dataclasses.is_dataclass(value):
+            check_fields(value)
+    except (ValueError, TypeError, LookupError, AttributeError, ArithmeticError) as error:
         raise DamagedError(f"{store.name}/{key} is damaged ({error})") from error
+    return value

@@ -21,6 +21,7 @@ from jdml.models.transformer.config import TransformerConfig
 from jdml.models.transformer.decoder import Origin, Transformer
 from jdml.models.transformer.quantised import Quantised
 from jdml.models.transformer.shapes import check_padding
+from jdml.runtime.printable import printable_errors
 from jdml.runtime.warn import warn_once_per_job
 from jdml.runtime.warning_categories import WeightsWarning
 from jdml.sharding import Rules
@@ -34,6 +35,7 @@ from jdml.weight_files.tensor_layout import Tensors, at_path
 _TOKENS = ("bos_token_id", "eos_token_id", "pad_token_id")
 
 
+@printable_errors()
 def load_pretrained(
     path: Any,
     mesh: Mesh,
@@ -132,6 +134,7 @@ def load_pretrained(
     return model
 
 
+@printable_errors()
 def pretrained_config(
     path: Any, *, ignore: tuple[str, ...] = (), **changes: Any
 ) -> TransformerConfig:

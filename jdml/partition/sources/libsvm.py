@@ -26,6 +26,8 @@ PARSED_AT_ONCE = 1 << 19
 """Bytes of text that are parsed at a time. Parsing takes about 15 times as much memory, and larger
 blocks are not faster."""
 
+MAX_LINE_BYTES = 100_000_000
+
 
 class Examples(NamedTuple):
     """Rows and their labels.
@@ -195,17 +197,19 @@ def read_block(
 def _parse_blocks(path: str | os.PathLike[str]) -> Iterator[tuple[int, int, int, ParsedRows]]:
     """Yields ``(start offset, end offset, first line number, parsed rows)`` for each block."""
     with opened_utf8(existing(path, "LIBSVM file")) as file:
-        rest, offset, line, has_rows = b"", file.tell(), 0, False
-        while True:
-            data = file.read(PARSED_AT_ONCE)
-            text = rest + data
-            if not text:
-                break
-            # An incomplete last line is left for the next block, except at the end of the file.
-            block_end = text.rfind(b"\n") + 1 if data else len(text)
-            text, rest = text[:block_end], text[block_end:]
-            if not block_end:  # the line is longer than one read
+        rest, offset, line, has_rows = bytearray(), file.tell(), 0, False
+        while (data := file.read(PARSED_AT_ONCE)) or rest:
+            rest += data
+            if data and b"\n" not in data:  # the line is longer than one read
+                if len(rest) > MAX_LINE_BYTES:
+                    raise ValueError(
+                        f"{path}, line {line + 1}: longer than {MAX_LINE_BYTES:,} bytes; expected "
+                        "one row per line."
+                    )
                 continue
+            # An incomplete last line is left for the next block, except at the end of the file.
+            block_end = rest.rfind(b"\n") + 1 if data else len(rest)
+            text, rest = bytes(rest[:block_end]), rest[block_end:]
             parsed = _parse_block(path, text, line)
             yield offset, offset + block_end, line, parsed
             offset, line = offset + block_end, line + parsed.num_lines

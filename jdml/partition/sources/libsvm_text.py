@@ -191,13 +191,13 @@ def _parse_line_by_line(text: bytes) -> ParsedRows:
         last = -1
         for word in words:
             index, colon, value = word.partition(b":")
-            if not colon or not index.isdigit() or not int(index) < 2**53:
+            if not colon or not index.isdigit() or not float(index) < 2**53:
                 raise MalformedLine(number, f"expected index:value, got {_quote_word(word)}")
-            if int(index) <= last:
+            previous, last = last, int(float(index))  # int() refuses thousands of leading zeros
+            if last <= previous:
                 raise MalformedLine(
-                    number, f"index {int(index)} follows {last}; the indices of a row must increase"
+                    number, f"index {last} follows {previous}; the indices of a row must increase"
                 )
-            last = int(index)
             indices.append(last)
             values.append(_parse_number(value, number, f"the value of index {last}"))
         sizes.append(len(words))

@@ -76,8 +76,11 @@ def load_specs(file: str | os.PathLike[str], params: PyTree) -> PyTree:
 
 
 def _parse_spec(entries: list[str | list[str] | None]) -> P:
-    if not isinstance(entries, list) or not all(
-        isinstance(x, str) for x in jax.tree.leaves(entries)
-    ):
+    if not isinstance(entries, list) or not all(map(_is_entry, entries)):
         raise ValueError(f"{entries!r} is not a list of axes")
     return P(*(tuple(entry) if isinstance(entry, list) else entry for entry in entries))
+
+
+def _is_entry(entry: object) -> bool:
+    axes = entry if isinstance(entry, list) else [entry]
+    return entry is None or all(isinstance(axis, str) for axis in axes)

@@ -8,6 +8,7 @@ import contextlib
 import itertools
 import json
 import math
+import sys
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
@@ -65,7 +66,11 @@ def _read_scalars(reader: LogReader, start: int, stop: int) -> Iterator[Row]:
             row = reader.parse(line)
         except ValueError:  # a damaged old line must not end the run
             continue
-        yield {name: x for name, x in row.items() if isinstance(x, (int, float))}
+        yield {name: x for name, x in row.items() if _is_scalar(x)}
+
+
+def _is_scalar(value: object) -> bool:
+    return isinstance(value, float) or (isinstance(value, int) and abs(value) <= sys.float_info.max)
 
 
 def _select_outline(rows: Sequence[Row]) -> list[Row]:

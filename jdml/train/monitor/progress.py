@@ -12,6 +12,7 @@ from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn
 from rich.table import Column
 
+from jdml.runtime.printable import printable
 from jdml.runtime.wording import format_bytes as format_bytes
 
 LINES_PER_RUN = 20
@@ -37,7 +38,7 @@ class ProgressDisplay:
         self, console: Console, name: str, first_step: int, num_steps: int, eval_every: int = 0
     ):
         self._console = console
-        self._name = name
+        self._name = printable(name)
         self._every = max(1, num_steps // LINES_PER_RUN)
         self._num_steps = num_steps
         self._first_step = first_step
@@ -127,7 +128,7 @@ class ProgressDisplay:
             parts.append(f"{format_bytes(row['bytes_sent'])} sent")
         if seconds_left:
             parts.append(f"{datetime.timedelta(seconds=round(seconds_left))} left")
-        text = "  ".join(parts)
+        text = printable("  ".join(parts))
         if self._progress is not None:
             self._progress.update(self._task, completed=step, text=text)
             self._shown_at = time.perf_counter()

@@ -15,6 +15,7 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec
 from jdml._checks import abridged, check_choice, is_int, refuse
 from jdml._typing import PyTree
 from jdml.runtime.messages import agree, all_gather, raising_in_all
+from jdml.runtime.printable import printable_errors
 from jdml.runtime.watchdog import set_status
 from jdml.sharding.user_mesh.explicit import restore_axis_types, with_auto_axes
 from jdml.train.privacy.guarantee import inherit_guarantee
@@ -62,6 +63,7 @@ class WeightLoader:
       keeps_some_params: Whether any parameter keeps some of its current values.
     """
 
+    @printable_errors()
     def __init__(
         self,
         options: LoadOptions,

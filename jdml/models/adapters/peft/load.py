@@ -35,6 +35,8 @@ from jdml.models.adapters.tokens import attach_rows, check_token_ids
 from jdml.models.pretrained.fields import Fields
 from jdml.models.pretrained.folder import OTHER_MEDIA, Folder
 from jdml.models.transformer.decoder import Transformer
+from jdml.runtime.printable import printable_errors
+from jdml.runtime.storage import as_epath
 from jdml.runtime.warn import warn_once_per_job
 from jdml.runtime.warning_categories import WeightsWarning
 from jdml.weight_files import safetensors
@@ -52,6 +54,7 @@ revision runtime_config target_modules task_type
 _INITIALISATIONS = (True, False, None, "gaussian", "eva", "orthogonal")
 
 
+@printable_errors()
 def load_adapters(model: Model, path: Any, *, dropout: float = 0.0) -> Model:
     """Returns a copy of a model with saved adapters, which shares the model's weights.
 
@@ -79,7 +82,7 @@ def load_adapters(model: Model, path: Any, *, dropout: float = 0.0) -> Model:
 
 
 def _load_peft(model: Transformer, path: Any) -> Transformer:
-    folder = epath.Path(path)
+    folder = as_epath(path)
     for name in (CONFIG, TENSORS):
         if not (folder / name).exists():
             raise ValueError(f"load_adapters: {folder} has no {name}")
