@@ -42,7 +42,9 @@ export SRUN_CPUS_PER_TASK=${SLURM_CPUS_PER_TASK:-1}
 # whether the job is queued again: a preempted job is, a canceled one is not.
 ended=
 trap 'ended=1' TERM
-srun bash -c "$task" task "${PYTHON:-.venv/bin/python}" "$@"
+# A cluster's KillOnBadExit or WaitTime would kill the other processes soon after the first one exits,
+# although they may still be saving or exporting. jdml itself ends them after a failure.
+srun --kill-on-bad-exit=0 --wait=0 bash -c "$task" task "${PYTHON:-.venv/bin/python}" "$@"
 status=$?
 if [ "$status" -eq 75 ] && [ -z "$ended" ]; then # stopped and saved: continue in a new allocation
   scontrol requeue "$SLURM_JOB_ID"

@@ -177,6 +177,7 @@ create_tpus() {
     --zone) refuse "The other commands would not know of --zone; export ZONE instead." ;;
     --project) refuse "The other commands would not know of --project; export CLOUDSDK_CORE_PROJECT instead." ;;
     --topology) accelerator= ;; # gcloud takes only one of the two
+    --type) [[ $flag == --type=v[234] ]] || gcloud=(gcloud alpha) ;; # only alpha knows later chips
     --autocheckpoint-enabled | --best-effort | --max-run-duration | --network-config | \
       --provisioning-model | --reservation | --workload-type) gcloud=(gcloud alpha) ;;
     esac

@@ -9,6 +9,7 @@ import tomllib
 from pathlib import Path
 
 import pytest
+import yaml
 
 from jdml.train import DIVERGED, STOPPED
 from tests.support.waiting import PATIENCE
@@ -18,6 +19,7 @@ DEPLOY = ROOT / "deploy"
 
 SRUN = """#!/bin/bash
 set -m # the task gets a process group
+while [[ $1 == --* ]]; do shift; done
 "$@" &
 if [ -n "$SIGNAL" ]; then
   until [ -s "$LOG" ]; do sleep 0.05; done
@@ -140,23 +142,42 @@ def test_the_image():
     assert {".git", *(x.strip("/") for x in (ROOT / ".gitignore").read_text().split())} <= left_out
 
 
-def test_kubernetes_manifest():
-    yaml = pytest.importorskip("yaml")
-    service, job = yaml.safe_load_all((DEPLOY / "kubernetes.yaml").read_text(encoding="utf-8"))
-    spec, pod = job["spec"], job["spec"]["template"]["spec"]
-    name = service["metadata"]["name"]
-    assert service["spec"]["selector"] == {"job-name": job["metadata"]["name"]}
-    assert pod["subdomain"] == name
+JOB_SET = yaml.safe_load((DEPLOY / "kubernetes.yaml").read_text(encoding="utf-8"))
+(HOSTS,) = JOB_SET["spec"]["replicatedJobs"]
+JOB = HOSTS["template"]["spec"]
+
+
+def test_the_pods_of_kubernetes_find_each_other_and_get_sigterm():
+    name, pod = JOB_SET["metadata"]["name"], JOB["template"]["spec"]
     variables = {one["name"]: one.get("value") for one in pod["containers"][0]["env"]}
-    assert variables["JDML_COORDINATOR"].startswith(f"{job['metadata']['name']}-0.{name}:")
-    assert int(variables["JDML_NUM_PROCESSES"]) == spec["completions"] == spec["parallelism"]
+    assert variables["JDML_COORDINATOR"].startswith(f"{name}-{HOSTS['name']}-0-0.{name}:")
+    assert int(variables["JDML_NUM_PROCESSES"]) == JOB["completions"] == JOB["parallelism"]
     assert variables["PYTHONHASHSEED"] == "0"
-    rules = {
-        rule["action"]: rule["onExitCodes"]["values"]
-        for rule in reversed(spec["podFailurePolicy"]["rules"])
-        if "onExitCodes" in rule
-    }
-    assert rules == {"FailJob": [2, DIVERGED], "Ignore": [STOPPED]}
+    assert pod["shareProcessNamespace"]
+
+
+@pytest.mark.parametrize(
+    ("code", "action"),
+    [
+        (2, "FailJobSet"),
+        (DIVERGED, "FailJobSet"),
+        (STOPPED, "RestartJobSetAndIgnoreMaxRestarts"),
+        (1, "RestartJobSet"),
+    ],
+)
+def test_kubernetes_restarts_by_the_exit_code(code, action):
+    """The reasons and the message are those of the Job controller of Kubernetes 1.34."""
+    reason, message = "BackoffLimitExceeded", "Job has reached the specified backoff limit"
+    if code in JOB["podFailurePolicy"]["rules"][0]["onExitCodes"]["values"]:
+        reason = "PodFailurePolicy"
+        message = f"Container train for pod default/p failed with exit code {code} matching FailJob"
+    actions = [
+        rule["action"]
+        for rule in JOB_SET["spec"]["failurePolicy"]["rules"]
+        if reason in rule.get("onJobFailureReasons", [reason])
+        if any(re.search(x, message) for x in rule.get("onJobFailureMessagePatterns", [""]))
+    ]
+    assert [*actions, "RestartJobSet"][0] == action
 
 
 def test_shell_scripts_are_clean():

@@ -113,7 +113,8 @@ def test_create(tpus):
         "--node-id=run --zone=zone",
         f"alpha {create} --accelerator-type=v6e-8 --runtime-version=v2-alpha-tpuv6e "
         "--node-count=2 --node-prefix=run --spot --zone=zone --autocheckpoint-enabled",
-        f"{create} --runtime-version=mine --node-id=run --zone=zone --type=v5p --topology=2x2x2",
+        f"alpha {create} --runtime-version=mine --node-id=run --zone=zone "
+        "--type=v5p --topology=2x2x2",
     ]
 
 
