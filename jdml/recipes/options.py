@@ -188,6 +188,8 @@ def _check(name: str, value: Any, rules: tuple[Any, ...]) -> None:
     elif value is not None:
         if isinstance(value, float) and not math.isfinite(value):
             rules = (*rules, Within())
+        if rules and isinstance(value, Path) and os.path.expanduser(value).startswith("~"):
+            raise ValueError(f"{name} {value} is not in a known user's home; give the full path.")
         for rule in rules:
             if refusal := rule.refusal(value):
                 raise ValueError(f"{name} {refusal}")

@@ -28,7 +28,7 @@ def compose_within_limits(text: str) -> list[yaml.Node]:
         if size > MAX_SIZE:
             raise yaml.YAMLError(f"aliases that expand to more than {MAX_SIZE:,} characters")
         if depth > MAX_DEPTH:
-            raise yaml.YAMLError(f"more than {MAX_DEPTH} levels")
+            raise yaml.YAMLError(f"more than {MAX_DEPTH} levels, counting those of aliases")
         if isinstance(node, yaml.SequenceNode):
             pending += [(item, depth + 1) for item in node.value]
         elif isinstance(node, yaml.MappingNode):

@@ -260,11 +260,11 @@ def draw_text(rng, pieces):
 @pytest.mark.parametrize("seed", [0, *(pytest.param(n, marks=pytest.mark.slow) for n in (1, 2))])
 def test_any_text_and_any_path_survive_the_written_file(tmp_path, seed):
     rng = random.Random(seed)
-    for _ in range(100 if seed else 15):
+    for number in range(100 if seed else 15):
         text = draw_text(rng, PIECES)
-        path = tmp_path / draw_text(rng, [piece[:40] for piece in PIECES])
+        path = tmp_path / f"{seed}-{number}" / draw_text(rng, [piece[:40] for piece in PIECES])
         if rng.random() < 0.5:
-            path.mkdir(exist_ok=True)
+            path.mkdir(parents=True)
         options = Config(prompt=text, wandb=text, model=str(path), data=(path, path), out=path)
         write_config(options, "config.yaml")
         assert parse(Config, ["--config", "config.yaml"]) == options

@@ -67,6 +67,7 @@ class Config(Options):
         ("--kinds a c", "--kinds 'c' is not one of a, b."),
         ("--pairs 1 1 0 1", "--pairs must be at least 1, got 0."),
         ("--out hdfs://host/x", "--out hdfs://host/x: unknown scheme 'hdfs'; give a folder of"),
+        ("--out ~no-such-user/x", "--out ~no-such-user/x is not in a known user's home"),
         ("--out /dev/null/x", "--out /dev/null/x is not a folder: /dev/null is a file."),
         ("--picture /nowhere/x.png", "--picture /nowhere/x.png: there is no folder /nowhere."),
     ],

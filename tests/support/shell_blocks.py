@@ -249,7 +249,9 @@ def _only_parsing():
 
     def ending_after(parser):
         def parse(*arguments, **keywords):
-            parser(*arguments, **keywords)
+            found = parser(*arguments, **keywords)
+            if keywords.get("return_unknown_args"):  # only the first part of `options.parse`
+                return found
             sys.exit(0)
 
         return parse

@@ -95,7 +95,9 @@ def _split(words: list[str], hints: dict[str, Any]) -> tuple[dict[str, Any], lis
     try:
         with contextlib.redirect_stderr(io.StringIO()) as message:
             return tyro.cli(options, args=words, return_unknown_args=True, add_help=False)
-    except SystemExit:
+    except SystemExit as leaving:
+        if not leaving.code:  # after --tyro-print-completion
+            raise
         # All values are text, so tyro can only miss some. Its message is a box of several lines.
         name = next(iter(re.findall(r"--\w[\w.-]*", message.getvalue())), "An option")
         raise ValueError(
