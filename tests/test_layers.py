@@ -10,7 +10,7 @@ import pytest
 
 ROOT = Path(__file__).resolve().parent.parent
 
-_SHARED = {"_behavior", "_checks", "_internals", "_on_demand", "_typing"}
+_SHARED = {"_checks", "_internals", "_on_demand", "_typing"}
 _BASE = {"runtime", "tracing", "migrations", "sharding"}
 _MODULES = {"partition", "optimize", "communicate"}
 _COMPILING = _BASE | _MODULES | {"aggregate", "compiler"}
@@ -22,7 +22,6 @@ _JOBS = _FRONT | _PUBLIC | {"text", "choose", "plan", "frontends"}
 # The parts that each part may import besides itself and _SHARED. "" is jdml/__init__.py, which
 # imports its parts only when they are used.
 ALLOWED: dict[str, set[str]] = {
-    "_behavior": set(),
     "_checks": set(),
     "_internals": set(),
     "_on_demand": {"runtime"},

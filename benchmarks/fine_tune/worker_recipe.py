@@ -40,7 +40,7 @@ class Worker(JaxTrainer):
         model = load_pretrained(path, layout.mesh, layout.rules, **changes | layout.changes)
         if self.rank:
             model = load_adapters(model, self.problem.adapters)
-        tx = build_optimizer(options, num_steps, layout.workers, layout.num_workers, log_norm=True)
+        tx = build_optimizer(options, num_steps, layout.workers, layout.num_workers)
         program = layout.program(model, all_but(TRAINED) if self.rank else None)
         self.mesh = layout.mesh
         self.trainer = layout.trainer(program, tx, self.place(self.problem.train[0]))

@@ -44,13 +44,11 @@ class ChosenPenaltyState(NamedTuple):
     """State of the automatic penalty, the same on every worker.
 
     Attributes:
-      is_used: bool; False in a run that was started with a fixed ρ and keeps that value.
       sizes: f32 ``[3]``, the sums of :func:`rate_terms` over all workers, accumulated over the
         rounds with exponential decay.
       factor: f32, a power of 2: the ratio of ρ to the base value derived from the learning rate.
     """
 
-    is_used: jax.Array
     sizes: jax.Array
     factor: jax.Array
 
@@ -58,7 +56,7 @@ class ChosenPenaltyState(NamedTuple):
 def init_penalty() -> ChosenPenaltyState:
     """The state before the first measurement."""
     one = jnp.ones((), jnp.float32)
-    return ChosenPenaltyState(jnp.ones((), bool), jnp.zeros(3, jnp.float32), one)
+    return ChosenPenaltyState(jnp.zeros(3, jnp.float32), one)
 
 
 def rate_terms(update: jax.Array, gradient: jax.Array) -> tuple[jax.Array, ...]:
@@ -124,4 +122,4 @@ def choose_penalty(
     change = jnp.where(apart > limit, 2.0, jnp.where(apart <= limit / 2, 0.5, 1.0))
     # The upper limit is the largest power of 2 that is at most H.
     factor = jnp.clip(state.factor * change, 1, 2 ** (every.bit_length() - 1))
-    return jnp.where(state.is_used, factor * base, rho), state._replace(sizes=sizes, factor=factor)
+    return factor * base, ChosenPenaltyState(sizes, factor)

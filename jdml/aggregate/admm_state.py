@@ -71,18 +71,6 @@ def resume_admm(
         if "rho" not in resume.changed_settings:  # Otherwise the change was already logged.
             resume.say(f"consensus_admm resumes with rho={rho:g} instead of {saved_rho:g}")
         return _with_rho(state, rho)
-    chosen = state.chosen
-    assert chosen is not None
-    # Up to jdml 0.5, the default was a fixed penalty and checkpoints stored no method settings.
-    if "chosen" in resume.new_fields and saved.get("rho") is None:
-        chosen = chosen._replace(is_used=jnp.zeros((), bool))
-    if not chosen.is_used:
-        resume.say(
-            f"consensus_admm keeps rho={saved_rho:g} and its old starting point for each round, "
-            "because this run was started before jdml chose them automatically; a run in a new "
-            "folder gets the new defaults"
-        )
-        return state._replace(chosen=chosen)
     # If the round length has changed, keep rho * every constant. A rho of 0 is not estimated yet.
     if saved_rho and saved.get("every", every) != every:
         return _with_rho(state, saved_rho * saved["every"] / every)

@@ -216,12 +216,7 @@ def consensus_admm(
             new = update_consensus(old.state, local, frozen, wire)
             if not starts_from_z(state.inner, params):
                 return _Iterate(new, local.moves, local.x)
-            start = updates_to(new.z, old.x, local.moves), new.z
-            if new.chosen is not None and from_consensus is None:
-                # In a run that was started when the default was a fixed rho, each worker continues
-                # from its local parameters.
-                start = optax.tree.where(new.chosen.is_used, start, (local.moves, local.x))
-            return _Iterate(new, *start)
+            return _Iterate(new, updates_to(new.z, old.x, local.moves), new.z)
 
         steps: jax.Array = optax.safe_increment(state.steps)
         state = state._replace(steps=steps, metrics={name: state.metrics[name] for name in METRICS})

@@ -92,8 +92,7 @@ def _itemsize(leaf: Json) -> int:
 def _data_axis_size(record: Json) -> int:
     """Returns the size of the ``data`` axis.
 
-    jdml 0.5 and earlier did not record the mesh, so the size is then read from the leading dim of
-    the per-worker arrays.
+    Only a Trainer records its mesh. Otherwise the size is the leading dim of the per-worker arrays.
     """
     if "layout" in record:
         return record["layout"]["mesh"].get("data", 1)

@@ -66,8 +66,7 @@ class OneMessage:
     """Permission to replace a two-phase all-reduce between two workers with one all-gather.
 
     It applies to compressed exchanges without an explicit topology. The two algorithms round
-    differently, so a step allows it only with the behavior flag ``one_message_exchange``. Older
-    runs then resume with unchanged results.
+    differently.
 
     Attributes:
       is_used: Whether tracing the Optax chain has made such a replacement.

@@ -14,7 +14,7 @@ training that the islands do together is a *job*.
 #   island.py     the settings of one island
 #   data/         splits a shared corpus among the islands
 #   hosts/        lets the hosts of one island share its work
-#   job/          the keys and records in a store, their older formats, and Job, which reads them
+#   job/          the keys and records in a store, and Job, which reads them
 #   protocol/     joining, sending changes, committing and applying rounds; it uses no device
 #   training/     connects the protocol to a run and its devices; islands.run is here
 #   inspection/   status, verify, export and costs, without taking part

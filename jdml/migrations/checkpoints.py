@@ -24,7 +24,12 @@ _FORMER_DEFAULTS = {("TransformerConfig", "attention"): "full"}
 
 def migrate_record(record: Record) -> Record:
     """Returns today's form of a checkpoint's record."""
-    return {"upper_digests": {}} | record
+    # From 0.6 to 0.10, ADMM had a leaf that told whether the run began with a fixed penalty.
+    leaves = dict(record["leaves"])
+    for path in record["leaves"]:
+        if path.endswith("chosen/factor"):
+            leaves.pop(path.removesuffix("factor") + "is_used", None)
+    return {"upper_digests": {}} | record | {"leaves": leaves}
 
 
 def migrate_tree(record: Record, paths: Collection[str]) -> Record:
@@ -75,7 +80,7 @@ def _start_admm_penalty(record: Record, missing: Collection[str]) -> dict[str, f
     """Up to 0.5, ADMM's default penalty was fixed. The automatic one now starts from it."""
     filled: dict[str, float] = {}
     for path in missing:
-        for field, value in (("chosen/is_used", 0), ("chosen/sizes", 0), ("chosen/factor", 1)):
+        for field, value in (("chosen/sizes", 0), ("chosen/factor", 1)):
             if path.endswith(field) and path.removesuffix(field) + "rho" in record["leaves"]:
                 filled[path] = value
     return filled
@@ -148,11 +153,6 @@ def infer_frozen_by_chain(record: Record) -> set[str]:
     return {path for path, digest in initial.items() if record["digests"].get(path) == digest}
 
 
-def infer_keep(num_checkpoints: int, default: int) -> int:
-    """Up to 0.4, no record has ``keep``. More checkpoints than the default were kept on purpose."""
-    return num_checkpoints + 1 if num_checkpoints > default else default
-
-
 def has_unrecorded_best_step(records: Sequence[Record]) -> bool:
     """Checks for a step that only ``best_metric`` can have kept, which 0.7 did not record."""
     if not records or "keep" not in (newest := records[-1]) or _get_release(newest) >= (0, 8):
@@ -160,31 +160,3 @@ def has_unrecorded_best_step(records: Sequence[Record]) -> bool:
     keep_every = newest.get("keep_every")
     older_steps = [record["step"] for record in records[: -newest["keep"]]]
     return any(not keep_every or step % keep_every for step in older_steps)
-
-
-def migrate_training_state(record: Record, paths: Collection[str]) -> Record:
-    """Returns today's form of a checkpoint's record, for a training state with these leaf paths.
-
-    It may have two more entries. ``added`` lists the weights that the script must supply, and
-    ``cast`` the leaves that may be converted to another dtype.
-    """
-    inputs = record.get("inputs", {})
-    if not record or inputs.get("rules", 1) > 1:
-        return record
-    frozen = inputs.get("frozen", {})
-    still_frozen = {path: digest for path, digest in frozen.items() if path not in paths}
-    return record | {
-        "inputs": inputs | {"frozen": still_frozen},
-        "added": [path for path in frozen if path in paths],
-        "cast": [path for path in record["leaves"] if path.startswith("model_state/")],
-    }
-
-
-def list_best_model_leaves(record: Record, model: Mapping[str, Any]) -> dict[str, Any]:
-    """Returns the arrays of ``model``, by path, that a run's best model has, in its dtypes."""
-    stored = {}
-    for path, leaf in model.items():
-        if (info := record["leaves"].get(path)) is not None:
-            has_same_dtype = info["dtype"] == str(leaf.dtype)
-            stored[path] = leaf if has_same_dtype else leaf.astype(info["dtype"])
-    return stored

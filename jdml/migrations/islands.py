@@ -13,6 +13,16 @@ Fields = dict[str, Any]
 EARLIER_FORMATS = ("jdml.islands.1", "jdml.islands.2")
 
 
+def hashes_all_elements(format: int) -> bool:
+    """A first-format record contains its digest, which hashes the model and not its checksums."""
+    return format == 1
+
+
+def is_weighted_by_tokens(format: int) -> bool:
+    """In a first-format record, a change's weight is exactly its share of the tokens."""
+    return format == 1
+
+
 def migrate_spec(fields: Fields) -> Fields:
     """Migrates the contents of ``run.json``."""
     sizes = {"part_bytes": 1 << 21, "even_parts": False, "object_size": 1 << 20}

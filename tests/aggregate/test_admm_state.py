@@ -58,7 +58,6 @@ def restored(folder, **options):
 def test_the_unscaled_duals_survive_another_penalty(tmp_path, before, after, rho):
     old, (new, said) = saved(tmp_path, **before), restored(tmp_path, **after)
     assert new.rho == new.metrics["admm_rho"] == pytest.approx(rho)
-    assert "rho" in after or new.chosen.is_used
     assert "overrides" not in said
     assert np.abs(old.dual).min() > 0
     np.testing.assert_allclose(new.rho * new.dual, old.rho * old.dual, rtol=1e-6)
@@ -73,24 +72,11 @@ def test_other_workers_keep_the_mean_dual_and_hear_of_the_objective(tmp_path):
     assert "Multiply its strength by 0.5" in said
 
 
-@pytest.mark.slow
-def test_a_plain_tree_with_the_former_default_keeps_it(tmp_path):
-    former, now = (consensus_admm(optax.sgd(0.1), "data", rho) for rho in (1.0, None))
+def test_in_a_plain_tree_the_automatic_penalty_starts_from_a_fixed_one(tmp_path):
+    fixed, automatic = (consensus_admm(optax.sgd(0.1), "data", rho) for rho in (1.0, None))
     start = jax.numpy.zeros(4)
-
-    def train(optimizer, state):
-        def on_worker(x):
-            def step(carry, _):
-                w, state = carry
-                updates, state = optimizer.update(jax.grad(loss_fn)(w, x), state, w)
-                return (w + updates, state), None
-
-            return jax.lax.scan(step, (start, state), length=5)[0][0]
-
-        return jax.jit(jax.vmap(on_worker, axis_name="data"))(X.reshape(2, 8, 4))
-
     with Checkpointer(tmp_path) as checkpointer:
-        checkpointer.save(1, {"opt_state": former.init(start)})
-        with pytest.warns(UserWarning, match="fixed rho"):
-            state = checkpointer.restore({"opt_state": now.init(start)}).state["opt_state"]
-    np.testing.assert_array_equal(train(now, state), train(former, former.init(start)))
+        checkpointer.save(1, {"opt_state": fixed.init(start)})
+        state = checkpointer.restore({"opt_state": automatic.init(start)}).state["opt_state"]
+    assert state.rho == 1
+    jax.tree.map(np.testing.assert_array_equal, state.chosen, automatic.init(start).chosen)

@@ -95,7 +95,7 @@ def test_the_bytes_are_those_of_the_steps_of_a_run(given, tmp_path):
     dtype = given.pop("dtype", "float32")
     shape = TransformerConfig(num_layers=1, embed_dim=16, mlp_dim=16, head_dim=4, dtype=dtype)
     layout = two_workers(shape)
-    tx = build_optimizer(MethodOptions(**given), 10, "data", 2, log_norm=True)
+    tx = build_optimizer(MethodOptions(**given), 10, "data", 2)
     make = lambda: Transformer(shape, rngs=nnx.Rngs(0))  # noqa: E731
     stated = re.findall(r": (.*)", dry_run(layout, make, tx, BATCH)[1])
     trainer = layout.trainer(layout.program(init(make, layout.mesh, layout.rules)), tx, BATCH)

@@ -7,7 +7,7 @@ working directory, which needs ``base`` and ``notes.jsonl`` of ``stored/0.2``. E
 ========================  ============================================================
 sample                    content
 ========================  ============================================================
-``0.1/trained``           ``jdml train`` with two workers that have local steps
+``0.1/trained``           ``jdml train`` with local steps and error feedback
 ``0.1/tuned``             ``jdml finetune``
 ``0.1/estimators.pickle`` fitted estimators, with their predictions; also of 0.3
 ``0.4/adapted``           LoRA, which did not reach ``nnx.LinearGeneral``

@@ -26,7 +26,6 @@ import optax
 from flax import nnx
 from flax.training.train_state import TrainState
 from rich.console import Console
-from safetensors.numpy import save_file
 
 import jdml
 from jdml.aggregate import consensus_admm, mean_gradients
@@ -59,21 +58,18 @@ class Model(nnx.Module):
         self.norm = nnx.BatchNorm(4, momentum=0.5, rngs=nnx.Rngs(0))
         self.drop = nnx.Dropout(0.25, rngs=nnx.Rngs(1))
 
-    @property
-    def params(self):
-        return {"up": self.up[...], "down": self.down[...]}
-
     def loss(self, x):
-        return mlp_loss(self.params, self.drop(self.norm(x)))
+        params = {"up": self.up[...], "down": self.down[...]}
+        return mlp_loss(params, self.drop(self.norm(x)))
 
 
-def nnx_program(tx, value_and_grad=jdml.value_and_grad):
+def nnx_program(tx):
     def create():
         model = Model()
         return model, nnx.Optimizer(model, tx, wrt=nnx.Param)
 
     def train_step(model, optimizer, x):
-        loss, grads = value_and_grad(Model.loss)(model, x)
+        loss, grads = jdml.value_and_grad(Model.loss)(model, x)
         optimizer.update(model, grads)
         return (model, optimizer), loss
 
@@ -107,7 +103,7 @@ LOOPS = {
 
 
 def run_loop(name, folder, num_steps):
-    """Resumes from the folder, and returns the final weights and the losses of the steps it ran."""
+    """Resumes from the folder, and returns the losses of the steps it ran."""
     (create, train_step), options = LOOPS[name]
     step = jdml.jit(train_step, **options, donate_argnums=0, console=Console(quiet=True))
     losses = []
@@ -117,7 +113,7 @@ def run_loop(name, folder, num_steps):
             state, loss = step(*state, get_batch(number))
             losses.append(float(loss.mean()))
         saver.save(num_steps, state)
-    return jax.device_get(step.consensus(state)[0].params), losses
+    return losses
 
 
 def write_loops(folder):
@@ -125,8 +121,7 @@ def write_loops(folder):
     for name in LOOPS:
         run_loop(name, folder / name, STOPPED_AT)
         with tempfile.TemporaryDirectory() as uninterrupted:
-            params, expected[name] = run_loop(name, uninterrupted, NUM_STEPS)
-        save_file(params, folder / f"{name}.safetensors")
+            expected[name] = run_loop(name, uninterrupted, NUM_STEPS)
     (folder / "expected.json").write_text(json.dumps(expected, indent=1) + "\n", "utf-8")
 
 

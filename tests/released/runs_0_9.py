@@ -8,7 +8,6 @@ sample            content
 ================  ====================================================================
 ``annotated``     the Trainer's rules 5: annotations that decide an 8-bit codec's blocks
 ``planned``       the Trainer under a memory limit; its plan has three ``remat`` entries
-``plans``         the ``jdml.search.1`` entries of ``jdml.jit``, likewise
 ``experiment``    the ``trainings`` of the aggregation experiment (``jdml.training.1``):
                   one has finished, and one has stopped after its first round
 ================  ====================================================================
@@ -34,8 +33,7 @@ from experiments.trainings import Progress
 from jdml.aggregate import mean_gradients
 from jdml.communicate.codecs import int8
 from tests.experiments.running import run_experiment
-from tests.released import runs_0_8
-from tests.released.runs_0_8 import LARGE_BATCH, QUIET
+from tests.released.runs_0_8 import QUIET
 from tests.released.trainer_runs import write
 from tests.released.trainer_runs_0_6 import (
     ADAMW,
@@ -47,6 +45,8 @@ from tests.released.trainer_runs_0_6 import (
     mlp_loss,
     remove_machine_details,
 )
+
+LARGE_BATCH = np.tile(FULL_BATCHES[0], (4096, 1))
 
 
 class Annotated(nnx.Module):
@@ -110,6 +110,5 @@ if __name__ == "__main__":
     jax.config.update("jax_num_cpu_devices", 8)
     destination = Path(sys.argv[1]).absolute()
     write(destination, ["annotated", "planned"], fit, STOPPED_AT)
-    runs_0_8.write_plans(destination / "plans")
     write_experiment(destination)
     remove_machine_details(destination)

@@ -27,8 +27,7 @@ from jdml.sharding import make_mesh
 from jdml.text import Batches, Corpus, open_prepared
 from jdml.train import make_step, read_metrics
 from tests.islands.stored_job import stored_job
-
-STORED = Path(__file__).with_name("stored")
+from tests.released.checkpoints import STORED, resuming_whole
 
 # The commands that have written the samples, in the folder ``stored/0.2``.
 ENCRYPTED = (
@@ -198,7 +197,8 @@ def test_a_private_run_is_exported_and_goes_on_with_its_spent_budget(samples, ca
     with pytest.raises(SystemExit):
         jdml("train --config moved.yaml --steps 9")
     assert "--privacy.epsilon" in capsys.readouterr().err
-    jdml(PRIVATE)
+    with resuming_whole("private/exact"):
+        jdml(PRIVATE)
     spent = [row["epsilon"] for row in read_metrics("private/exact/metrics.jsonl")]
     assert len(spent) == 6
     assert spent == sorted(set(spent))

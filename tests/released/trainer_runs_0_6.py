@@ -27,7 +27,6 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 from rich.console import Console
-from safetensors.numpy import save_file
 
 import jdml
 from jdml.aggregate import consensus_admm, mean_gradients
@@ -130,7 +129,7 @@ def trainer_step_loop(folder, num_steps):
     start = trainer.restore(folder, missing_ok=True)
     losses = [float(trainer.step(get_batch(n))["loss"]) for n in range(start, num_steps)]
     trainer.save(folder)
-    return trainer.model, losses
+    return losses
 
 
 def jit_step_loop(folder, num_steps):
@@ -143,10 +142,10 @@ def jit_step_loop(folder, num_steps):
             state, loss = step(state, get_batch(number))
             losses.append(float(loss))
         checkpointer.save(num_steps, state)
-    return state[0], losses
+    return losses
 
 
-# Each resumes from its folder, and returns the final weights and the losses of the steps it ran.
+# Each resumes from its folder, and returns the losses of the steps it ran.
 LOOPS = {"trainer_step": trainer_step_loop, "jit_step": jit_step_loop}
 
 
@@ -155,8 +154,7 @@ def write_loops(folder):
     for name, loop in LOOPS.items():
         loop(folder / name, STOPPED_AT)
         with tempfile.TemporaryDirectory() as uninterrupted:
-            params, expected[name] = loop(uninterrupted, NUM_STEPS)
-        save_file(jax.device_get(params), folder / f"{name}.safetensors")
+            expected[name] = loop(uninterrupted, NUM_STEPS)
     (folder / "expected.json").write_text(json.dumps(expected, indent=1) + "\n", "utf-8")
 
 

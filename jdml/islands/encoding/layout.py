@@ -66,7 +66,7 @@ class FlatVectorMap:
     """Places leaves of these shapes in a vector: one after the other, each in blocks or tiles.
 
     A part ends with the row that brings it to ``part_bytes`` encoded bytes. Without
-    ``even_parts``, as in the store's first two formats, it extends to the end of the row's piece.
+    ``even_parts``, it extends to the end of the row's piece.
 
     Attributes:
       shapes: The leaves' shapes.

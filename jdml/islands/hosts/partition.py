@@ -91,7 +91,7 @@ class ParamPartition:
         return self.group.create(self._local_vector, where or slice(0, self._layout.size))
 
     def vectors(self, count: int, where: slice | None = None) -> Sequence[Vector]:
-        """Allocates ``count`` vectors. Small, full ones are rows of one array, as in jdml 0.1."""
+        """Allocates ``count`` vectors. Small, full ones are rows of one array."""
         size = self._layout.size
         is_small = self.group.size == 1 and 4 * size <= vectors.LARGEST_IN_MEMORY
         if is_small and where in (None, slice(0, size)):

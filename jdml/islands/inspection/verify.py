@@ -14,6 +14,7 @@ from jdml.islands.job.outer import digest_of
 from jdml.islands.job.reader import SMALL_AT_ONCE, replay_checked
 from jdml.islands.job.records import Heartbeat, PseudoGradient, Record, read
 from jdml.islands.store import DamagedError, MissingError
+from jdml.migrations.islands import hashes_all_elements, is_weighted_by_tokens
 
 
 @dataclasses.dataclass(frozen=True)
@@ -116,7 +117,7 @@ def _required_keys(
     starts = {(x.name, x.life) for x in heartbeats}
     for round, record in enumerate(records, 1):
         starts |= {(x.name, x.life) for x in record.changes}
-        if record.format > 1 and (round <= applied or round < len(records)):
+        if not hashes_all_elements(record.format) and (round <= applied or round < len(records)):
             proven.add(keys.digest_key(round))
         if record.num_steps > job.spec["num_steps"]:
             proven.add(f"lengths/{record.num_steps}")
@@ -149,7 +150,7 @@ def _check_small_objects(job: Job, proven: set[str]) -> list[str]:
 
 
 def _check_changes(job: Job, changes: Sequence[PseudoGradient]) -> None:
-    """Reads and checks all parts; ``jdml.islands.1`` has one digest per change, not checksums."""
+    """Reads and checks all parts, and the digest of each change that has one."""
     for x in changes:
         digest = digest_of(digest_of([job.change_part(x, part)]).encode() for part in x.numbers)
         if x.digest not in ("", digest):
@@ -195,7 +196,7 @@ def contradictions(records: Sequence[Record]) -> Iterator[str]:
                 yield f"{where} was made for round {x.round}"
             elif not 0 <= x.weight <= 1:
                 yield f"{where} has the weight {x.weight:g}"
-            elif record.format == 1 and not math.isclose(
+            elif is_weighted_by_tokens(record.format) and not math.isclose(
                 x.weight, x.tokens / (total or 1), rel_tol=1e-6
             ):
                 yield f"{where} has the weight {x.weight:g}, but {x.tokens} of {total} tokens"

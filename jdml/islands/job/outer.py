@@ -24,6 +24,7 @@ from jdml.islands.encoding.rules import outer_step, weighted_mean
 from jdml.islands.encoding.vectors import Vector
 from jdml.islands.job.records import PseudoGradient, Record
 from jdml.islands.store import DamagedError
+from jdml.migrations.islands import hashes_all_elements
 
 ChangeParts = Sequence[tuple[PseudoGradient, bytes]]
 """Changes, each with its bytes of one part."""
@@ -67,9 +68,9 @@ def digest_of_model(
     format: int,
     read: Callable[[Vector, slice], Floats] = operator.getitem,
 ) -> str:
-    """The digest of a global model in a record of this format. Format 1 hashes all elements."""
+    """The digest of a global model in a record of this format."""
     parts = range(len(layout.parts))
-    if format == 1:
+    if hashes_all_elements(format):
         return digest_of(read(vector, layout.span(part)) for vector in values for part in parts)
     return digest_of(checksum_of_part(part, layout, values).encode() for part in parts)
 
@@ -114,7 +115,7 @@ class OuterStep:
     def from_changes(self, part: int, changes: ChangeParts) -> str:
         try:
             return self._step(part, mean_of_part(self.layout, part, changes))
-        except IndexError as error:  # sparse parts of jdml.islands.1 have no checksum
+        except IndexError as error:  # a sparse part may have no checksum
             raise DamagedError(f"a change of round {self.record.round} is damaged") from error
 
     def from_merged(self, part: int, merged: bytes) -> str:

@@ -346,8 +346,8 @@ class Job:
     ) -> GlobalModel:
         """The global model with these values; the ``checksums`` that are not given are computed."""
         partition = self.partition
-        if record.format == 1:
-            digest = outer.digest_of_model(values, self.layout, 1, partition.gather)
+        if migrations.hashes_all_elements(record.format):
+            digest = outer.digest_of_model(values, self.layout, record.format, partition.gather)
             return GlobalModel(record.round, values, digest)
         unknown = [part for part in self.parts if part not in checksums]
         computed = partition.map(lambda i: partition.call(i, self._checksum, values), unknown, 1)

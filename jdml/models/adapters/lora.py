@@ -55,7 +55,6 @@ def add_lora(
     key: jax.Array | int = 0,
     dropout: float = 0.0,
     tokens: Sequence[int] = (),
-    only_linear: bool = False,
 ) -> Model:
     """Adds an adapter to each linear layer whose path matches ``targets``.
 
@@ -96,8 +95,6 @@ def add_lora(
         is called with a key.
       tokens: ids whose rows in a decoder's embedding and head are trained too, such as those of
         added tokens. A head with an adapter gets no such rows.
-      only_linear: whether of Flax's layers only the class ``nnx.Linear`` itself is adapted, as in
-        jdml 0.4. Needed to resume a run from that version whose model has other linear layers.
 
     Raises:
       ValueError: the rank is below 1, no linear layer matches, or the model already has adapters.
@@ -109,7 +106,7 @@ def add_lora(
         raise ValueError(f"add_lora: rank must be a positive integer, got {rank!r}")
     scale = 2.0 if alpha is None else alpha / rank
     model = without_adapters(model, "add_lora")
-    layers = list(targeted_layers(model, targets, only_linear).values())
+    layers = list(targeted_layers(model, targets).values())
     key = jax.random.key(key) if isinstance(key, int) else key
     shapes = [factor_shapes(layer, rank) for layer in layers]
 

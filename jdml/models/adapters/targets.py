@@ -10,7 +10,6 @@ from jdml._checks import abridged
 from jdml.models.adapters.layers import can_adapt, modules_of
 from jdml.models.pretrained.families import FAMILIES
 from jdml.models.transformer.decoder import Transformer
-from jdml.models.transformer.layers import Dense
 from jdml.runtime.warn import warn_once_per_job
 from jdml.runtime.warning_categories import NoEffectWarning
 
@@ -28,15 +27,13 @@ _PEFT_NAMES = {
 }
 
 
-def targeted_layers(model: nnx.Module, targets: str, only_linear: bool) -> dict[str, Any]:
+def targeted_layers(model: nnx.Module, targets: str) -> dict[str, Any]:
     """The layers that get an adapter, by their paths; the arguments are those of ``add_lora``."""
     if not isinstance(targets, str):
         raise ValueError(
             f"add_lora: targets is {targets!r}; expected one string, such as 'query,value'"
         )
     layers = {path: layer for path, layer in modules_of(model) if can_adapt(layer)}
-    if only_linear:
-        layers = {path: x for path, x in layers.items() if type(x) in (Dense, nnx.Linear)}
     patterns = _patterns(layers, targets, _PEFT_NAMES | _names_in_family(model))
     if isinstance(model, Transformer):
         if model.head is None and "head" in targets and re.search(targets, "head"):
@@ -45,7 +42,7 @@ def targeted_layers(model: nnx.Module, targets: str, only_linear: bool) -> dict[
                 "is tied to the embedding",
                 NoEffectWarning,
             )
-    elif not only_linear and (skipped := _skipped(model, patterns)):
+    elif skipped := _skipped(model, patterns):
         warn_once_per_job(
             f"add_lora: no adapter for {abridged(skipped, 5)}; only the matrices of nnx.Linear, "
             "LinearGeneral and Einsum get one, stacked along leading dims at most. To train these "

@@ -160,7 +160,7 @@ class TransformerConfig:
     bias: bool = False
     attention_bias: AttentionBias | None = None
     causal: bool = True
-    attention: Attention = field(default="auto", metadata={"formerly": "full"})
+    attention: Attention = "auto"
     seq_order: SeqOrder = "contiguous"
     attention_block: int = 512
     window: int | None = None

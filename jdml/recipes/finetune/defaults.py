@@ -14,6 +14,7 @@ from typing import Any
 import jax
 import numpy as np
 
+from jdml.migrations import run_options
 from jdml.models import TransformerConfig
 from jdml.models.adapters.tokens import check_token_ids
 from jdml.models.pretrained.load import pretrained_config
@@ -111,7 +112,7 @@ class FinetuneDefaults(CommandDefaults[FinetuneOptions]):
         # The chat template is that of --template, else of the islands' job, else of --adapter, else
         # of the model.
         template = None
-        uses_adapter_template = begun is None or begun.behavior.adapter_chat_template
+        uses_adapter_template = begun is None or run_options.uses_adapter_template(begun.rules)
         if options.adapter and options.template is None and uses_adapter_template:
             template = template_of(options.adapter)
         job_template = next((x.chat_template for x in self.extensions if x.chat_template), None)

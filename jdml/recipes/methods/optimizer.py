@@ -33,28 +33,34 @@ def build_optimizer(
     num_steps: int,
     workers: Workers,
     num_workers: int,
-    *,
-    log_norm: bool = True,
 ) -> optax.GradientTransformation:
     """The transformation for ``make_step``: exchange, clipping and optimizer.
+
+    Steps report ``grad_norm``, before clipping.
 
     Args:
       options: The method, the codec, the optimizer and their settings.
       num_steps: Steps of the whole run, over which the learning rate schedule extends.
       workers: The worker axis or axes, as in ``make_step``.
       num_workers: The product of their sizes.
-      log_norm: Whether steps report ``grad_norm``, before clipping. The state then holds it.
     """
+    clip = clip_by_scaling(options.clip)
+    if options.method in ("dgc", "server"):  # these clip inside their exchange
+        chain = _build_chain(options, num_steps, workers, num_workers, clip)
+        return optax.chain(_logging_norm(), chain)
+    clip = optax.chain(_logging_norm(), clip)
+    return _build_chain(options, num_steps, workers, num_workers, clip)
+
+
+def _build_chain(
+    options: MethodOptions,
+    num_steps: int,
+    workers: Workers,
+    num_workers: int,
+    clip: optax.GradientTransformation,
+) -> optax.GradientTransformation:
     method, every = options.method, options.interval
     rate = learning_rate(options.schedule, num_steps)
-    clip = clip_by_scaling(options.clip)
-    if log_norm and method in ("dgc", "server"):  # these clip inside their exchange
-        return optax.chain(
-            _logging_norm(),
-            build_optimizer(options, num_steps, workers, num_workers, log_norm=False),
-        )
-    if log_norm:
-        clip = optax.chain(_logging_norm(), clip)
     momentum = 0.9 if options.momentum is None else options.momentum
     inner = inner_optimizer(options, rate, momentum)
 

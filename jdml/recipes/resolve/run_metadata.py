@@ -11,7 +11,6 @@ from collections.abc import Collection, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-from jdml._behavior import CommandBehavior
 from jdml.migrations.run_options import infer_metadata
 from jdml.migrations.text import migrate_chat_version
 from jdml.recipes.config_file import read_config, write_config
@@ -63,11 +62,6 @@ class RunMetadata:
     early_stopping: int = 0
     validation: str = ""
     before: Mapping[str, Any] | None = None
-
-    @property
-    def behavior(self) -> CommandBehavior:
-        """The flags of the release that started the run."""
-        return CommandBehavior(self.rules)
 
     @classmethod
     def of_options(

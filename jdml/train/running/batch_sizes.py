@@ -56,4 +56,4 @@ class BatchSizes:
 
     def restore(self, state: Mapping[str, Any]) -> None:
         self.reset(state["rows"])
-        self.varies = bool(state.get("size_varies"))
+        self.varies = state["size_varies"]

@@ -18,6 +18,7 @@ import jax
 import numpy as np
 
 from jdml._typing import PyTree
+from jdml.migrations.positions import migrate_loader_position
 from jdml.runtime.messages import all_gather
 from jdml.sharding.multihost.arrays import compute_checksum, is_global
 from jdml.sharding.user_mesh.caller import call_in_callers_mesh
@@ -33,7 +34,7 @@ from jdml.train.running.sources import (
 from jdml.train.saving.pack import pack, unpack
 
 FORMAT = "jdml.loader.2"
-"""The format of a saved position. Version 1 lacks the example count and the fingerprints."""
+"""The format of a saved position."""
 
 IfResharded = Literal["refuse", "restart", "continue"]
 
@@ -149,7 +150,7 @@ class ResumableLoader(EpochReader):
 
         A source whose ``state_dict`` was not saved, or is of no use, is resumed by rereading.
         """
-        if state.get("format") not in (FORMAT, "jdml.loader.1"):
+        if state.get("format") != FORMAT:
             return False
         if not self._has_state_dict or state["kind"] not in ("state_dict", "plain"):
             return bool(state["kind"] == self.kind)
@@ -163,6 +164,7 @@ class ResumableLoader(EpochReader):
         Raises:
           ValueError: the position belongs to another kind of source, or to other data shards.
         """
+        state = migrate_loader_position(state)
         is_same_kind = self.adopt_kind(state)
         # Trainer.save stores only the step if a custom training loop has read the batches.
         may_start_again = self.kind in ("index", "plain") or state.keys() == {"step"}
@@ -184,7 +186,7 @@ class ResumableLoader(EpochReader):
     def _restore_by_count(self, state: Mapping[str, Any], if_resharded: IfResharded) -> None:
         """Resumes a stateless source by starting its saved epoch and skipping consumed batches."""
         saved = state["processes"]
-        positions = [(x["epoch"], x.get("batches", 0)) for x in saved]
+        positions = [(x["epoch"], x["batches"]) for x in saved]
         is_resharded = len(saved) != jax.process_count()
         epoch, count = min(positions) if is_resharded else positions[jax.process_index()]
         entry = saved[positions.index((epoch, count)) if is_resharded else jax.process_index()]
@@ -194,7 +196,7 @@ class ResumableLoader(EpochReader):
             self._num_in_epoch = self._num_examples = 0
         was_same = state.get("same_batches", False)
         has_other_shards = is_resharded and not (was_same and self.is_same_in_all_processes())
-        if has_other_shards and all(x.get("batches") == x.get("length", 0) for x in saved):
+        if has_other_shards and all(x["batches"] == x["length"] for x in saved):
             epoch, count = epoch + 1, 0
         elif has_other_shards and count and if_resharded != "continue":
             self._restart_resharded(saved, if_resharded, can_continue=True)
@@ -230,9 +232,9 @@ class ResumableLoader(EpochReader):
         self._set_source_state(_unpack_source_state(saved))
 
     def _load_counts(self, saved: Mapping[str, Any]) -> None:
-        self._epoch, self._num_in_epoch = saved["epoch"], saved.get("batches", 0)
-        self._num_examples = saved.get("examples", self._num_in_epoch * saved["rows"])
-        self.first = BatchFingerprint(*saved["first"]) if saved.get("first") else None
+        self._epoch, self._num_in_epoch = saved["epoch"], saved["batches"]
+        self._num_examples = saved["examples"]
+        self.first = BatchFingerprint(*saved["first"]) if saved["first"] else None
         self.start = saved.get("start", self.start)
         self.sizes.restore(saved)
 
@@ -267,7 +269,7 @@ class ResumableLoader(EpochReader):
         """Starts the saved epoch again on other shards, if the user has asked for that."""
         epoch = min(x["epoch"] for x in saved)
         count_text = "the batches"
-        if "batches" in saved[0] and all(x["epoch"] == epoch for x in saved):
+        if any(x["batches"] for x in saved) and all(x["epoch"] == epoch for x in saved):
             least, most = min(x["batches"] for x in saved), max(x["batches"] for x in saved)
             count_text = (
                 f"the {least} batches" if least == most else f"the {least} to {most} batches"

@@ -15,7 +15,7 @@ import jax.numpy as jnp
 from jdml._checks import quoted
 from jdml._typing import PyTree
 from jdml.aggregate.description import MethodDescription, Resume
-from jdml.migrations.checkpoints import migrate_training_state
+from jdml.migrations.checkpoints import migrate_trainer_state, migrate_tree
 from jdml.runtime.warn import warn_once_per_job
 from jdml.runtime.warning_categories import CheckpointWarning
 from jdml.sharding.paths import drop_paths, leaves_with_paths
@@ -59,7 +59,9 @@ class ScriptChanges:
         policy: ResidualPolicy,
     ) -> None:
         if inputs.step.rules_version is not None:  # a Trainer's step
-            metadata = migrate_training_state(metadata, wanted)
+            metadata = migrate_trainer_state(metadata, wanted)
+        else:
+            metadata = migrate_tree(metadata, wanted)
         if reason := inputs.describe_trainable_mismatch(metadata) or inputs.describe_other_base(
             metadata
         ):
@@ -78,6 +80,7 @@ class ScriptChanges:
             match.residuals,
             policy,
             match.model_weight,
+            filled=metadata["filled"],
         )
         self._saved_workers = match.saved_workers or inputs.num_workers
 
@@ -98,6 +101,7 @@ class ScriptChanges:
             )
             arrays |= self._place(transfer.rescale_second_moment(on_device))
         messages = [
+            *metadata["notes"],
             *change_messages.describe_worker_changes(
                 self.conversion, self._saved_workers, inputs.num_workers
             ),

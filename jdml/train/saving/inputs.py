@@ -15,7 +15,7 @@ The checkpoint's metadata therefore has an optional entry ``inputs``:
 - ``per_worker``: the paths of the leaves that have a leading dim with one entry per worker;
 - ``results``: the paths of the subtrees in which distributed training methods store the model;
 - ``overridden``: the parameters, if any, that are not read from these subtrees;
-- ``rules``: for a Trainer's run, its behavior version; 1 if missing.
+- ``rules``: for a Trainer's run, the version of its state.
 """
 
 from collections.abc import Collection, Mapping
@@ -29,6 +29,7 @@ from jax.sharding import Mesh
 from jdml._checks import abridged, quoted
 from jdml._typing import PyTree
 from jdml.aggregate.description import PlacedMethod, result_trees
+from jdml.migrations.checkpoints import infer_per_worker_paths
 from jdml.sharding.multihost.sketches import Sketch, sketch_arrays
 from jdml.sharding.paths import leaves_with_paths
 from jdml.sharding.trees.divisibility import count_shards
@@ -159,7 +160,7 @@ class ScriptInputs:
         changes = [f"{quoted(unfrozen)} frozen, now trained"] if unfrozen else []
         changes += [f"{quoted(newly_frozen)} trained, now frozen"] if newly_frozen else []
         if not changes:
-            return _describe_missing_adapters(metadata["leaves"], trained)
+            return _describe_missing_adapters(metadata["leaves"] | metadata["filled"], trained)
         return (
             f"was saved with {', and '.join(changes)}. Resume with the same frozen weights, or "
             "start a new run in another folder from this run's parameters."
@@ -199,7 +200,7 @@ class ScriptInputs:
             new_shape, new_total = self._frozen_sums.get(path, (shape, None))
             if new_shape != shape and new_total == total:  # only the pipeline split changed
                 before[path] = self._frozen[path]
-        # A run started by jdml 0.4 freezes the LoRA adapters that it lacked. They have no effect.
+        # A frozen LoRA adapter that the run began without has no effect.
         paths = {**before, **{p: x for p, x in self._frozen.items() if "/lora/" not in p}}
         return [path for path in paths if before.get(path) != self._frozen.get(path)]
 
@@ -301,10 +302,7 @@ def get_per_worker_paths(metadata: Json) -> frozenset[str]:
     """Returns the paths of a checkpoint's leaves that may have a worker dim."""
     if (recorded := metadata.get("inputs", {}).get("per_worker")) is not None:
         return frozenset(recorded)
-    # Checkpoints up to jdml 0.4 lack the list. Methods with per-worker models have a `steps` field.
-    paths = metadata["leaves"]
-    has_local_models = any(x.startswith("opt_state/") and x.endswith("/steps") for x in paths)
-    return frozenset(x for x in paths if has_local_models or x.startswith("model_state/"))
+    return infer_per_worker_paths(metadata)
 
 
 def _describe_missing_adapters(saved: Json, trained: Json) -> str | None:
@@ -316,9 +314,8 @@ def _describe_missing_adapters(saved: Json, trained: Json) -> str | None:
     if not (saved_adapters and saved_adapters < model_adapters):
         return None
     return (
-        f"lacks the adapters {quoted(sorted(model_adapters - saved_adapters))}. If jdml 0.4 or "
-        "older began this run, pass add_lora(..., only_linear=True); otherwise pass the targets "
-        "with which it began."
+        f"lacks the adapters {quoted(sorted(model_adapters - saved_adapters))}. Pass add_lora the "
+        "targets with which the run began."
     )
 
 

@@ -6,7 +6,7 @@ removing it, and the other process takes it over. Clocks of different machines a
 
 The object has three lines: a description of the owner, a unique id with a renewal count, and the
 owner's PID with its PID namespace. The PID identifies a dead owner on the same machine without
-waiting. Leases written by older versions lack it, so they are always observed.
+waiting. Any other lease is observed.
 """
 
 import atexit

@@ -5,7 +5,7 @@ description lets a restore locate its state and detect changed settings.
 
 The descriptions are in the optional ``methods`` entry of the checkpoint's metadata, which has a
 ``format``, the number of ``workers``, and the list ``described`` of :class:`SavedMethod`. The entry
-is missing up to jdml 0.5, and if the training loop did not call ``Checkpointer.track``.
+is missing if the training loop did not call ``Checkpointer.track``.
 
 A state of ``jdml.jit(workers=)`` has no fixed structure, so its entry also has ``params``. That
 maps the path of each parameter of a method to that of its trained value, which may be the same.

@@ -13,6 +13,7 @@ from collections.abc import Collection, Mapping
 from typing import Any
 
 from jdml._checks import abridged
+from jdml.migrations.checkpoints import is_former_default
 from jdml.runtime import bounded_json
 
 FORMAT = "jdml.checkpoint.1"
@@ -82,10 +83,6 @@ def format_config(config: Any) -> list[str]:
 def fill_defaults(saved: Json, given: Json, dataclass: Any) -> Json:
     """Returns the saved configuration, with defaults for fields that were added after it was saved.
 
-    If the ``metadata`` of a field has an entry ``formerly``, that was the field's default in
-    earlier versions, and has the same effect as the current default. A saved value equal to it is
-    replaced by the current default, provided that ``given`` has this default too.
-
     Args:
       saved: The configuration in the checkpoint.
       given: The current configuration, from :func:`config_to_json`. Fields that it lacks are not
@@ -106,7 +103,7 @@ def fill_defaults(saved: Json, given: Json, dataclass: Any) -> Json:
     full = dict(saved)
     for field in dataclasses.fields(dataclass):
         name = field.name
-        if "formerly" in field.metadata and saved.get(name) == field.metadata["formerly"]:
+        if is_former_default(dataclass, name, saved.get(name)):
             if given.get(name) == field.default:
                 full[name] = given[name]
             continue
@@ -155,8 +152,7 @@ def leaf_differences(saved: Json, given: Json) -> list[str]:
 
 def digest_differences(one: Json, other: Json) -> list[str]:
     """Returns the paths in the first record whose arrays have other values in the second."""
-    # Records of earlier versions have no digests of the upper bits.
-    upper, other_upper = one.get("upper_digests", {}), other.get("upper_digests", {})
+    upper, other_upper = one["upper_digests"], other["upper_digests"]
     return [
         path
         for path, digest in one["digests"].items()

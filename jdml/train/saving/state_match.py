@@ -65,10 +65,18 @@ class StateMatch:
         self.saved_methods = [x.path for x in all_saved_methods if x.path]
         self.is_described = "methods" in metadata
         self.residuals = residual_paths(abstract)
-        self._metadata, self._wanted = metadata, wanted
+        self._metadata = metadata
         reset = conversion.find_reset_leaves(metadata, self.residuals, policy)
-        reset.update(metadata.get("added", ()))  # They are zeros until the Trainer sets them.
-        entries = chain.list_entries(abstract.opt_state, abstract.params)
+        copied = metadata.get("copied", {})
+        # Leaves from the script are zeros until the Trainer sets them.
+        unsaved = {*metadata["filled"], *metadata.get("from_script", ()), *copied}
+        self._wanted = drop_paths(wanted, unsaved)
+        entries = [
+            entry._replace(
+                fields=frozenset(x for x in entry.fields if entry.path + x not in unsaved)
+            )
+            for entry in chain.list_entries(abstract.opt_state, abstract.params)
+        ]
 
         # Step 1 of the module docstring: methods. ``found`` is a SourceMap that each step extends.
         found = methods.match_fields(self.pairs, saved, entries, self._matcher)
@@ -101,6 +109,9 @@ class StateMatch:
         self.new_entries = [x for x in entries if x.fields and self.initial.issuperset(x.leaves)]
         self.sources = {path: x for path, x in found.items() if x and path not in reset}
         self.sources |= self._find_merged_param_sources()
+        for path, saved_path in copied.items():
+            if source := self._matcher.find_source(path, saved_path):
+                self.sources[path] = source
 
     @property
     def saved_workers(self) -> int | None:

@@ -14,7 +14,6 @@ import jax
 import optax
 from jax.sharding import Mesh
 
-from jdml._behavior import TrainerBehavior
 from jdml._checks import check_choice, check_int
 from jdml._typing import PyTree
 from jdml.compiler.gradient_passes.differentiation import WorkerAxis
@@ -60,7 +59,7 @@ class StepConfig:
       shares_keys: Whether each worker's local model state gets the random keys that it would have
         with ``model_state="mean"``.
       caller: The prefix of the step's warnings.
-      behavior: The behavior flags of a ``Trainer``'s run; None for ``make_step``.
+      rules_version: The version that a ``Trainer``'s checkpoints record; None for ``make_step``.
       overlaps_scans: Whether a scanned layer's gradients are sent during the next layer.
       is_optimized: Whether the step may have jdml's kernels.
     """
@@ -98,7 +97,7 @@ class StepConfig:
     passes_empty_state: bool = False
     shares_keys: bool = False
     caller: str = "make_step"
-    behavior: TrainerBehavior | None = None
+    rules_version: int | None = None
     overlaps_scans: bool = False
     is_optimized: bool = True
 
@@ -186,25 +185,6 @@ class StepConfig:
     def num_workers(self) -> int:
         """The number of workers; one program on the global batch counts as one."""
         return count_shards(self.workers, self.mesh)
-
-    @property
-    def rules_version(self) -> int | None:
-        """The version that a Trainer's checkpoints record."""
-        return None if self.behavior is None else self.behavior.version
-
-    @property
-    def allows_one_message(self) -> bool:
-        """Whether two workers may exchange compressed values in one message (``OneMessage``).
-
-        This changes the rounding, so it is off for ``make_step``, which has no behavior version and
-        cannot know whether it resumes an older run.
-        """
-        return self.behavior is not None and self.behavior.one_message_exchange
-
-    @property
-    def shards_large_state(self) -> bool:
-        """Whether optimizer state of any shape is sharded; ``make_step`` only follows its specs."""
-        return self.behavior is not None and self.behavior.shards_large_state
 
     @property
     def piggybacks_metrics(self) -> bool:

@@ -163,8 +163,6 @@ def _choose_optimizer_specs(
 ) -> tuple[PyTree, dict[str, PartitionSpec]]:
     """Returns ``opt_specs`` and ``large_state_specs`` of :class:`StateShardings`."""
     mirrored = optimizer_specs(traced.opt_state, traced.shapes, param_specs, mesh=config.mesh)
-    if not config.shards_large_state:
-        return mirrored, {}
     # A method lays out its own state. Without a path, that may be anywhere in the chain's.
     method_paths = tuple(f"{method.path or 'opt_state'}/" for method in traced.methods)
     leaves = leaves_with_specs(traced.opt_state, mirrored)

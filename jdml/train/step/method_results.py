@@ -15,6 +15,7 @@ from jax.sharding import NamedSharding, PartitionSpec
 
 from jdml._typing import PyTree
 from jdml.aggregate.description import PlacedMethod, result_trees
+from jdml.migrations.checkpoints import infer_result_trees
 from jdml.sharding.paths import leaves_with_paths
 from jdml.train.saving.method_records import find_worker_weights, get_subtree, to_saved_method
 from jdml.train.saving.record import Json
@@ -35,16 +36,7 @@ def find_saved_result_paths(record: Json) -> dict[str, str]:
     paths, inputs = record["leaves"], record.get("inputs", {})
     if (recorded := inputs.get("results")) is not None:
         return _match_param_paths(recorded, set(paths).difference(inputs.get("overridden", ())))
-    # Checkpoints of jdml 0.5 and earlier do not record their results. Only ADMM and elastic
-    # averaging had one, and each is recognized by a sibling field in its state.
-    result_by_sibling = {"metrics/admm_rho": "z", "steps": "center"}
-    trees = [
-        path.removesuffix(field) + result
-        for path in paths
-        for field, result in result_by_sibling.items()
-        if path.startswith("opt_state/") and path.endswith(f"/{field}")
-    ]
-    return _match_param_paths(trees, paths)
+    return _match_param_paths(infer_result_trees(record), paths)
 
 
 def _match_param_paths(trees: Iterable[str], paths: Collection[str]) -> dict[str, str]:

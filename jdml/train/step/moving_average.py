@@ -33,18 +33,16 @@ class MovingAverage:
     """Pure functions that maintain the average inside a ``model_state`` dict.
 
     The dict's keys are ``"model"`` (the model's own state), ``"average"`` (averaged parameters),
-    ``"statistics"`` (averaged state) and, with warm-up, ``"steps"``.
+    ``"statistics"`` (averaged state) and ``"steps"`` (the number of updates).
 
     Attributes:
       decay: The weight of the old average in each update.
       params_split, state_split: Select the leaves to average; leaves marked frozen are skipped.
-      warms_up: Whether the decay starts small.
     """
 
     decay: float
     params_split: FrozenSplit
     state_split: FrozenSplit
-    warms_up: bool
 
     def init(self, params: PyTree, state: PyTree) -> dict[str, PyTree]:
         """Returns the initial dict, with averages in at least float32 so small updates survive."""
@@ -52,21 +50,18 @@ class MovingAverage:
         def upcast(x: jax.Array) -> jax.Array:
             return x.astype(jnp.promote_types(x.dtype, jnp.float32))
 
-        steps = {"steps": jnp.zeros((), jnp.int32)} if self.warms_up else {}
         return {
             "model": state,
             **jax.tree.map(upcast, self._select_averaged(params, state)),
-            **steps,
+            "steps": jnp.zeros((), jnp.int32),
         }
 
     def update(self, params: PyTree, model_state: dict[str, PyTree]) -> dict[str, PyTree]:
         """Returns ``model_state`` with the averages moved towards the current values."""
-        rate: Any = 1 - self.decay
-        new = dict(model_state)
-        if self.warms_up:
-            # The rate is 1 - d_t, and 1 - (1 + t) / (10 + t) = 9 / (10 + t).
-            rate = jnp.maximum(rate, 9 / (10 + model_state["steps"].astype(jnp.float32)))
-            new["steps"] = model_state["steps"] + 1
+        steps = model_state["steps"]
+        # The rate is 1 - d_t, and 1 - (1 + t) / (10 + t) = 9 / (10 + t).
+        rate = jnp.maximum(1 - self.decay, 9 / (10 + steps.astype(jnp.float32)))
+        new = model_state | {"steps": steps + 1}
 
         def interpolate(average: jax.Array, x: jax.Array) -> jax.Array:
             x, step = x.astype(average.dtype), jnp.asarray(rate, average.dtype)
@@ -95,9 +90,8 @@ class MovingAverage:
             return dict(new.model_state)
         model_state = dict(new.model_state)
         for name, moves in {"statistics": is_first, "average": is_last, "steps": is_last}.items():
-            if name in model_state:
-                select = functools.partial(jnp.where, moves)
-                model_state[name] = jax.tree.map(select, model_state[name], old.model_state[name])
+            select = functools.partial(jnp.where, moves)
+            model_state[name] = jax.tree.map(select, model_state[name], old.model_state[name])
         return model_state
 
     def current_average(

@@ -22,6 +22,7 @@ import jax.numpy as jnp
 from jax.sharding import Mesh, Sharding
 
 from jdml._typing import PyTree
+from jdml.migrations.checkpoints import infer_frozen_by_chain
 from jdml.sharding.paths import leaves_with_paths
 from jdml.sharding.programs.byte_counting import call_and_count_bytes
 from jdml.train.saving.inputs import get_per_worker_paths
@@ -122,11 +123,7 @@ def find_saved_weights(record: Json) -> ScheduleFreeWeights:
         return ScheduleFreeWeights({}, ISLAND_OBSTACLE)
     per_worker = get_per_worker_paths(record)
     shapes = {path: tuple(x["shape"][int(path in per_worker) :]) for path, x in leaves.items()}
-    frozen = set(inputs.get("overridden", ()))
-    # Up to jdml 0.8, a weight that the chain freezes is known only by its unchanged value.
-    for path, digest in inputs.get("initial", {}).items():
-        if record["digests"].get(path) == digest:
-            frozen.add(path)
+    frozen = {*inputs.get("overridden", ()), *infer_frozen_by_chain(record)}
     return find_weights(shapes, frozen, bool(inputs.get("results")))
 
 

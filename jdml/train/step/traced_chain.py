@@ -89,7 +89,7 @@ def trace_chain(config: StepConfig, shapes: PyTree, wire_specs: WireSpecs) -> Tr
     That takes a second for a few hundred leaves. Steps that exist at the same time and differ only
     in their loss, like the candidates of a ``Trainer``, therefore share the result.
     """
-    chain_id = id(config.tx), id(config.in_backward), config.allows_one_message
+    chain_id = id(config.tx), id(config.in_backward)
     key = *chain_id, config.separate_models, config.region, jnp.result_type(float)
     traced = _TRACE_CACHE.get(key)
     if traced is None or not traced.is_valid_for(shapes, wire_specs):
@@ -99,8 +99,7 @@ def trace_chain(config: StepConfig, shapes: PyTree, wire_specs: WireSpecs) -> Tr
 
 def _trace_chain(config: StepConfig, shapes: PyTree, wire_specs: WireSpecs) -> TracedChain:
     tx = optax.with_extra_args_support(config.tx)
-    one_message = OneMessage() if config.allows_one_message else None
-    chain = WorkerChain(config.in_backward, tx, config.region, wire_specs, one_message)
+    chain = WorkerChain(config.in_backward, tx, config.region, wire_specs, OneMessage())
     methods, inits = _list_methods(chain, shapes)
     plain_axes: tuple[str, ...] = ()
     has_method_on_only_axis = methods and len(config.worker_axes) == 1

@@ -64,7 +64,7 @@ def _find_best_in(folder: Path) -> int | None:
     newest = agreed_steps(folder)[-1]
     if run_on_rank0(lambda: _is_best_model_of_fit(folder)):
         return newest
-    # Older runs, and loops that save when they improve, are known only by the folder's name.
+    # Loops that save when they improve are known only by the folder's name.
     if run_on_rank0(lambda: folder.name != "best"):
         return None
     improved = run_on_rank0(lambda: retry_if_removed(lambda: find_improved_metrics(folder)))

@@ -203,7 +203,8 @@ class CheckpointSource(WeightSource):
         get = functools.partial(self._model.compute, arrays)
         value, average = self._paths[name]
         if average and self._decay:
-            steps = get(_EMA_STEPS_PATH) if _EMA_STEPS_PATH in arrays else None
+            has_count = _EMA_STEPS_PATH in arrays
+            steps = get(_EMA_STEPS_PATH) if has_count else jnp.asarray(self._saved.record["step"])
             return _update_average(get(average), get(value), self._decay, steps)
         return get(average or value)
 
@@ -244,7 +245,7 @@ def _find_per_worker_paths(saved: SavedStep) -> frozenset[str]:
     paths = get_per_worker_paths(record) if may_have_workers else frozenset()
     if not paths or "per_worker" in record.get("inputs", {}):
         return paths
-    # For checkpoints of jdml 0.4 and earlier, infer this from the saved shardings.
+    # A record that does not list them leaves only the saved shardings to go by.
     from jdml.train.saving import orbax  # Orbax takes half a second to import.
 
     axes = orbax.find_per_worker_candidates(
@@ -253,13 +254,9 @@ def _find_per_worker_paths(saved: SavedStep) -> frozenset[str]:
     return frozenset(path for path in paths if WORKERS in axes.get(path, ()))
 
 
-def _update_average(
-    average: jax.Array, x: jax.Array, decay: float, steps: jax.Array | None
-) -> jax.Array:
+def _update_average(average: jax.Array, x: jax.Array, decay: float, steps: jax.Array) -> jax.Array:
     """Adds the saved step's weights to the saved average, which lags one step behind."""
     single_leaf = FrozenSplit(jax.tree.structure(x), (False,))
     no_leaves = FrozenSplit(jax.tree.structure(()), ())
     state = {"model": (), "average": average, "statistics": (), "steps": steps}
-    return MovingAverage(decay, single_leaf, no_leaves, warms_up=steps is not None).current_average(
-        x, state
-    )[0]
+    return MovingAverage(decay, single_leaf, no_leaves).current_average(x, state)[0]

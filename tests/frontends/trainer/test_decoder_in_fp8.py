@@ -1,4 +1,4 @@
-"""The built-in decoder's fp8 is causal, also in a run that began with one scale per tensor."""
+"""The built-in decoder's fp8 is causal."""
 
 import dataclasses
 
@@ -27,13 +27,7 @@ def make_trainer():
 
 
 @pytest.mark.slow
-def test_no_token_sees_other_tokens(tmp_path, monkeypatch):
-    trainer = make_trainer()
-    with monkeypatch.context() as patch:
-        patch.setattr("jdml.train.step.compiled.TrainStep.rules_version", 5)
-        assert trainer.fit([TOKENS], tmp_path, 1).rows[-1]["change"] == 0
-    assert trainer.evaluate(TOKENS)["change"] == 0
-
+def test_no_token_sees_other_tokens(tmp_path):
     trainer = make_trainer()
     assert trainer.fit([TOKENS], tmp_path, 2).rows[-1]["change"] == 0
     assert trainer.evaluate(TOKENS)["change"] == 0

@@ -8,7 +8,6 @@ import pytest
 
 import jdml
 from jdml.aggregate import average_params, mean_gradients
-from tests.support.old_behavior import with_latest_behavior
 from tests.support.plans import step_of
 
 pytestmark = pytest.mark.slow
@@ -95,12 +94,9 @@ def test_a_method_keeps_the_layout_of_its_state():
     assert path == "0/0/trace"
 
 
-@pytest.mark.parametrize("version", [5, 6])
-def test_a_run_resumes_with_its_own_layout(version, tmp_path, capsys):
-    with with_latest_behavior(version):
-        make(SHAMPOO, {"fsdp": 4}).fit([X], tmp_path / "stopped", 1)
-        whole = make(SHAMPOO, {"fsdp": 4}).fit([X], tmp_path / "whole", 3)
-    assert ("state of any shape is sharded" in capsys.readouterr().out) == (version == 6)
+def test_a_run_resumes_with_its_sharded_state(tmp_path, capsys):
+    make(SHAMPOO, {"fsdp": 4}).fit([X], tmp_path / "stopped", 1)
+    whole = make(SHAMPOO, {"fsdp": 4}).fit([X], tmp_path / "whole", 3)
+    assert "state of any shape is sharded" in capsys.readouterr().out
     resumed = make(SHAMPOO, {"fsdp": 4}).fit([X], tmp_path / "stopped", 3)
-    assert ("resumes as it was started" in capsys.readouterr().out) == (version == 5)
     assert resumed.rows[-1]["loss"] == whole.rows[-1]["loss"]

@@ -11,11 +11,9 @@ import pytest
 from rich.console import Console
 
 import jdml
-from jdml._behavior import TrainerBehavior
 from jdml.aggregate import average_params, consensus_admm, mean_gradients
 from jdml.communicate import delayed, error_feedback
 from jdml.communicate.codecs import int4, int8, power_sgd, top_k
-from jdml.frontends.trainer.compilation.step import build_step
 from jdml.sharding import collectives, make_mesh
 from jdml.train import make_step
 from tests.support.plans import step_of
@@ -145,28 +143,8 @@ def test_other_exchanges_keep_their_topology(codec, workers):
 
 
 @pytest.mark.slow
-def test_make_step_keeps_two_phases():
+def test_make_step_sends_one_message_too():
     mesh = make_mesh({"data": 2}, devices=jax.devices()[:2])
     init_state, step = make_step(lambda w, x, _: (loss_fn(w, x), {}), METHODS["int8"](None), mesh)
     found = of_codec(step.lower(init_state.abstract(WEIGHTS), X), mesh)
-    assert [x.kind for x in found] == ["all-to-all", "all-gather"]
-
-
-@pytest.mark.slow
-def test_a_run_of_local_steps_that_has_begun_keeps_two_phases(tmp_path, monkeypatch):
-    def fit(topology, folder, steps):
-        trainer, said = trainer_of(METHODS["local"](topology))
-        trainer.fit([X], tmp_path / folder, steps, plot=False)
-        return np.asarray(trainer.model["kernel"]), said.getvalue()
-
-    with monkeypatch.context() as patch:  # a run of 0.5
-        patch.setattr(
-            "jdml.frontends.trainer.planning.layout.build_step",
-            lambda task, plan: build_step(task.replace(behavior=TrainerBehavior(2)), plan),
-        )
-        fit(None, "old", 1)
-    for steps in (3, 4):  # the second start reads a checkpoint of this version
-        found, said = fit(None, "old", steps)
-        assert "resumes as it was started: the exchange has two phases" in said
-        assert "one message" not in said
-    np.testing.assert_array_equal(found, fit("two_phase", "new", 4)[0])
+    assert [x.kind for x in found] == ["all-gather"]

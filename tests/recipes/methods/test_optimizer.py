@@ -140,7 +140,7 @@ def test_equal_options_give_the_same_program():
 @pytest.mark.slow
 def test_the_logged_norm_is_that_of_the_mean_gradient_before_clipping():
     options = MethodOptions(codec="none", clip=1e-3)
-    tx = build_optimizer(options, STEPS, "data", WORKERS, log_norm=True)
+    tx = build_optimizer(options, STEPS, "data", WORKERS)
     init, step = make_step(loss_fn, tx, make_mesh({"data": WORKERS}, devices=jax.devices()[:4]))
     batch = np.random.default_rng(1).normal(size=(8, 8)).astype("f4")
     expected = optax.tree.norm(jax.grad(loss_fn, has_aux=True)(start(), batch, None)[0])

@@ -37,7 +37,7 @@ def pairs(method):
 
 def trace(method, wrap=lambda tx: tx, **given):
     options = MethodOptions(method=method, optimizer=METHODS[method].optimizers[0], **given)
-    tx = wrap(build_optimizer(options, 100, "data", 4, log_norm=True))
+    tx = wrap(build_optimizer(options, 100, "data", 4))
     mesh = make_mesh({"data": 4, "model": 2})
     state = make_step(lambda *_: (jnp.zeros(()), {}), tx, mesh).init.abstract(PARAMS)
     assert state.params["w"].shape in [(16, 16), (4, 16, 16)]

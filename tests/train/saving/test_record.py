@@ -6,13 +6,12 @@ from pathlib import Path
 
 import pytest
 
+from jdml.models import TransformerConfig
 from jdml.train.saving.record import (
     FORMAT,
     config_differences,
     config_to_json,
     fill_defaults,
-    format_list,
-    leaf_differences,
     seal,
     unseal,
 )
@@ -123,37 +122,12 @@ def test_fields_that_are_younger_than_the_checkpoint_had_their_defaults():
     assert differences(Run(), {"old": 1}) == ["old: saved 1, given (nothing)"]
 
 
-@dataclasses.dataclass(frozen=True)
-class Attending:
-    form: str = dataclasses.field(default="auto", metadata={"formerly": "full"})
+def test_a_former_default_with_the_same_results_is_no_difference():
+    def differences(saved: str, given: str) -> list[str]:
+        config = {"attention": given}
+        filled = fill_defaults({"attention": saved}, config, TransformerConfig())
+        return config_differences(filled, config)
 
-
-def test_a_default_of_before_with_the_same_numbers_is_no_difference():
-    def differences(saved: str, given: Attending) -> list[str]:
-        config = config_to_json(given)
-        return config_differences(fill_defaults({"form": saved}, config, given), config)
-
-    assert differences("full", Attending()) == []
-    assert differences("full", Attending("ring")) == ["form: saved 'full', given 'ring'"]
-    assert differences("ring", Attending()) == ["form: saved 'ring', given 'auto'"]
-
-
-def test_differing_leaves_are_named_with_shape_and_dtype():
-    saved = {"same": leaf([2]), "shape": leaf([2, 3]), "dtype": leaf([]), "gone": leaf([1], "int8")}
-    given = {
-        "same": leaf([2]),
-        "shape": leaf([3, 2]),
-        "dtype": leaf([], "key<fry>"),
-        "new": leaf([]),
-    }
-    assert leaf_differences(saved, given) == [
-        "leaf 'shape': saved float32[2, 3], given float32[3, 2]",
-        "leaf 'dtype': saved float32[], given key<fry>[]",
-        "leaf 'new' (float32[]) is not in the checkpoint",
-        "leaf 'gone' (int8[1]) is only in the checkpoint",
-    ]
-
-
-def test_long_lists_are_cut():
-    assert format_list(["a", "b"]) == "\n  a\n  b"
-    assert format_list([str(i) for i in range(20)]).endswith("\n  7\n  … and 12 more")
+    assert differences("full", "auto") == []
+    assert differences("full", "ring") == ["attention: saved 'full', given 'ring'"]
+    assert differences("ring", "auto") == ["attention: saved 'ring', given 'auto'"]

@@ -26,7 +26,7 @@ from jdml.compiler.planning.planned_step import (
 from jdml.compiler.stages.staged_loss import StagedLoss
 from jdml.compiler.step_plan import StepPlan
 from jdml.compiler.xla_options import CompilerOptions
-from jdml.frontends.trainer.task.task import Task
+from jdml.frontends.trainer.task.task import RULES_VERSION, Task
 from jdml.sharding.mesh import WORKERS
 from jdml.sharding.paths import leaves_with_paths, path_str
 from jdml.sharding.platforms import first_device
@@ -136,7 +136,7 @@ def build_step(task: Task, plan: StepPlan) -> BuiltStep:
         in_backward=None,
         diagnostics=True,
         caller="Trainer",
-        behavior=task.behavior,
+        rules_version=RULES_VERSION,
         warns_of_uneven_batch=task.is_for_example,
         frozen=options.frozen,
         privacy=options.privacy,

@@ -112,8 +112,6 @@ def _with_state_specs(task: Task, annotations: ModelAnnotations, mesh: Mesh) -> 
 
 def _find_obstacle(task: Task, mesh: Mesh, specs: Sequence[P]) -> str:
     """Returns the reason why these specs must not replace the inferred ones, or ``""``."""
-    if not task.behavior.keeps_annotations:
-        return f"this run was started without them; {_ASK_FOR_ANNOTATIONS}"
     if task.options.fsdp_codec is not None or has_user_codec(task):
         return f"the result of FSDP's codec depends on the specs; {_ASK_FOR_ANNOTATIONS}"
     if task.has_workers:

@@ -38,7 +38,6 @@ def with_local_steps(task: Task, built: BuiltStep) -> Task:
 def _find_sync_reason(task: Task, num_workers: int) -> SyncReason | None:
     """Returns the first reason why the workers must synchronize in every step, or None."""
     given = {
-        SyncReason.OLD_RUN: not task.behavior.auto_local_steps,
         SyncReason.PRIVACY: task.options.privacy is not None,
         SyncReason.LOSS_SCALE: task.scales_loss,
         SyncReason.SKIPS: task.options.skip_not_finite,

@@ -1,7 +1,7 @@
 """Reports when two workers exchange their compressed values in a single message.
 
 A compressed all-reduce normally has two phases, but exactly two workers can simply swap their
-payloads. New runs do so by default, while runs started with jdml 0.5 keep both phases.
+payloads.
 """
 
 from jdml.frontends.trainer.compilation.step import BuiltStep

@@ -26,7 +26,7 @@ def fingerprint(built: BuiltStep) -> str:
     task, options, mesh = built.task, built.task.options, built.mesh
     fields = vars(options) | {"micro_batches": get_micro_batches(task, built.plan)}
     parts = (
-        (__version__, jax.__version__, os.environ.get("XLA_FLAGS"), task.behavior.version),
+        (__version__, jax.__version__, os.environ.get("XLA_FLAGS")),
         (first_device(mesh).device_kind, mesh.shape_tuple, options.budget([*mesh.devices.flat])),
         {name: x for name, x in fields.items() if name not in _UNHASHED_OPTIONS},
         (options.privacy is None, task.has_workers, task.loss_per_worker),

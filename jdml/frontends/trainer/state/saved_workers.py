@@ -17,8 +17,10 @@ from jdml.compiler.step_plan import Decision
 from jdml.frontends.trainer.plan_messages import describe_layout
 from jdml.frontends.trainer.planning.planner import StepPlanner
 from jdml.frontends.trainer.state.lineage import checkpoint_folder
-from jdml.frontends.trainer.state.old_runs import RunPlanners
+from jdml.frontends.trainer.state.resumable import check_resumable
 from jdml.sharding.mesh import WORKERS
+from jdml.train.saving.reading import newest_record
+from jdml.train.saving.record import Json
 from jdml.train.saving.saved_mesh import read_saved_mesh
 
 
@@ -32,9 +34,8 @@ class WorkerPlanners:
     def __init__(self, new: StepPlanner, log: Callable[[str], None]) -> None:
         self.new = new
         self._log = log
-        self._planned = RunPlanners(new, log)
-        # A number of workers that cannot be kept maps to `_planned`.
-        self._by_num_workers: dict[int, RunPlanners] = {}
+        # A number of workers that cannot be kept maps to `new`.
+        self._by_num_workers: dict[int, StepPlanner] = {}
 
     def for_folder(
         self, folder: Path, step: int | None, arrays: Callable[[], PyTree]
@@ -45,27 +46,40 @@ class WorkerPlanners:
           folder: The run's folder.
           step: The checkpoint from which the run continues; None is the newest.
           arrays: Returns the Trainer's arrays, which are not deducted from the memory budget.
+
+        Raises:
+          ValueError: the run cannot resume with this task.
         """
+        record = newest_record(checkpoint_folder(folder))
+        check_resumable(self.new.task, record, folder)
+        saved_plan = record.get("plan", {})
+        planner = self._choose(folder, step, saved_plan, arrays)
+        planner.use_saved_plan(saved_plan)
+        return planner
+
+    def _choose(
+        self, folder: Path, step: int | None, saved_plan: Json, arrays: Callable[[], PyTree]
+    ) -> StepPlanner:
         task = self.new.task
         if not (task.has_workers and kept_workers.plans_workers(task.options)):
-            return self._planned.for_folder(folder)
+            return self.new
         sizes, num_workers = read_saved_mesh(checkpoint_folder(folder), step)
         plan = self.new.current.plan
         has_same_workers = num_workers == plan.mesh.value.shape[WORKERS]
         suits_run = has_same_workers and not kept_workers.adds_sharded_rows(plan, sizes)
         if num_workers is None or suits_run:
-            return self._planned.for_folder(folder)
+            return self.new
         if not jax.sharding.get_abstract_mesh().empty:  # JAX rejects a step on another mesh.
             self._log(kept_workers.describe_not_kept(num_workers, "jax.set_mesh has set the mesh"))
-            return self._planned.for_folder(folder)
+            return self.new
         if num_workers not in self._by_num_workers:
-            self._by_num_workers[num_workers] = self._plan(folder, sizes, num_workers, arrays())
-        return self._by_num_workers[num_workers].for_folder(folder)
+            self._by_num_workers[num_workers] = self._plan(saved_plan, sizes, num_workers, arrays())
+        return self._by_num_workers[num_workers]
 
     def _plan(
-        self, folder: Path, sizes: dict[str, int], num_workers: int, arrays: PyTree
-    ) -> RunPlanners:
-        """Returns the planners of the first mesh with these workers on which the step fits."""
+        self, saved_plan: Json, sizes: dict[str, int], num_workers: int, arrays: PyTree
+    ) -> StepPlanner:
+        """Returns the planner of the first mesh with these workers on which the step fits."""
         task = self.new.task_without_mesh
         devices = list(task.options.devices or jax.devices())
         obstacle: str | ValueError | None
@@ -82,19 +96,19 @@ class WorkerPlanners:
             except ValueError as error:
                 obstacle = error
                 continue
-            planners = RunPlanners(planner, self._log)
             self._log_changes(planner)
+            planner.use_saved_plan(saved_plan)
             try:
-                planners.for_folder(folder).finalize(arrays)
+                planner.finalize(arrays)
             except StepTooLargeError as error:
                 obstacle = error
                 continue
-            return planners
+            return planner
         assert obstacle is not None
         self._log(kept_workers.describe_not_kept(num_workers, obstacle))
         if isinstance(obstacle, StepTooLargeError):  # Another mesh may have been announced.
             self._log(describe_mesh(self.new.current.plan.mesh))
-        return self._planned
+        return self.new
 
     def _search_mesh(self, num_workers: int, arrays: PyTree) -> Decision[Mesh]:
         task = self.new.task_without_mesh

@@ -19,7 +19,7 @@ from jdml.frontends.trainer.state import rewinding
 from jdml.frontends.trainer.state.held import HeldTrainState, HeldWeights, select_leaves
 from jdml.frontends.trainer.state.lineage import CheckpointLineage
 from jdml.frontends.trainer.task.loss import Weights
-from jdml.migrations.checkpoints import migrate_training_state
+from jdml.migrations.checkpoints import migrate_trainer_state
 from jdml.runtime.garbage import collecting_rarely
 from jdml.runtime.messages import all_gather
 from jdml.sharding.multihost.arrays import put_local_shards
@@ -47,9 +47,8 @@ def convert_weights(planner: StepPlanner, held: HeldState, weights: Weights) -> 
     if planner is held.planner:
         return weights
     weights = _move_to_mesh(planner, held, weights)
-    # A retraced loss has the same behavior version, and usually the same state layout.
-    tasks = planner.task, held.planner.task
-    new, old = ((x.behavior, jax.tree.flatten(x.model_state)) for x in tasks)
+    # A retraced loss usually has the same state layout.
+    new, old = (jax.tree.flatten(x.task.model_state) for x in (planner, held.planner))
     if new == old:
         return weights
     params, model_state = weights
@@ -176,7 +175,7 @@ def from_checkpoint(
         path for path, digest in saved_digests.items() if loaded_digests.get(path) != digest
     ]
     needs_frozen = step.frozen_shapes and (differing_paths or not step.frozen)
-    added_paths = migrate_training_state(target_record, by_path(abstract)).get("added", ())
+    added_paths = migrate_trainer_state(target_record, by_path(abstract)).get("from_script", ())
     if compares_initial or needs_frozen or added_paths:
         params, model_state = convert_weights(planner, held, held.weights())
         if saved_frozen and differing_paths:

@@ -20,7 +20,6 @@ from typing import Any
 
 import jax
 
-from jdml._behavior import TrainerBehavior
 from jdml._checks import abridged
 from jdml._internals.errors import is_of_unbound_axis
 from jdml._typing import PyTree
@@ -41,7 +40,7 @@ from jdml.frontends.trainer.task.frozen import select_frozen, without_gradients
 from jdml.frontends.trainer.task.loss import ModelLoss
 from jdml.frontends.trainer.task.loss_call import LossCall
 from jdml.frontends.trainer.task.masks import MaskChoice, choose_paths
-from jdml.frontends.trainer.task.optimizer import OptimizerCall, PathStyle, find_optimizer_call
+from jdml.frontends.trainer.task.optimizer import PathStyle, find_optimizer_call
 from jdml.frontends.trainer.task.per_worker_loss import PerWorkerLossReason, find_per_worker_reason
 from jdml.frontends.trainer.task.static_fields import trace_with_static_fields
 from jdml.frontends.trainer.task.task import Task
@@ -62,7 +61,7 @@ def make_task(
     options: TrainerOptions,
     tracer: ModelTracer,
 ) -> Task:
-    """Returns the task for a new run, given the arguments of ``Trainer``.
+    """Returns the task, given the arguments of ``Trainer``.
 
     Raises:
       ValueError: the loss or the optimizer does not work with this model.
@@ -135,9 +134,22 @@ def _trace_task(
         else:
             effects, per_worker_reason = effects_with([]), None
     averaged = _leaf_paths(optimized) | tied
-    loss = _make_model_loss(call, params, averaged, effects, options, TrainerBehavior.latest())
+    loss = _make_model_loss(call, params, averaged, effects, options)
+    # Frozen parameters are normally left out of the training state. A frozen parameter that the
+    # loss overwrites must stay in it, and is only hidden from the optimizer.
+    constant = frozen.difference(loss.written, tied)
+    settings = get_option_settings(options)
+    rewritten = loss.apply_rewrite(lambda function: run_loss_passes(function, settings))
     return Task(
-        **_derive_task_fields(loss, params, state, frozen, tied, chain, options),
+        model_loss=loss,
+        loss=without_gradients(rewritten, tied),
+        model_state=jax.eval_shape(loss.initial_state, params, state),
+        frozen=frozen,
+        tied=tied,
+        trained=_freeze_all_but(params, _leaf_paths(params) - constant).trained(params),
+        masks=MaskChoice(chain),
+        optimizer=chain.for_step(frozen - constant),
+        options=dataclasses.replace(options, frozen=constant.__contains__ if constant else None),
         params=params,
         initial_state=state,
         batch=reader.example,
@@ -171,34 +183,6 @@ def _find_worker_effects(
     return effects_with([WORKERS]), PerWorkerLossReason.NAMES_AXIS
 
 
-def with_behavior(task: Task, behavior: TrainerBehavior, new_adapters: frozenset[str]) -> Task:
-    """Returns the task with which a run of an earlier release resumes.
-
-    Args:
-      task: The task of a new run.
-      behavior: The flags of the earlier release.
-      new_adapters: Paths of adapters that the run was started without; they are frozen.
-    """
-    params, chain, optimized, loss = task.params, task.masks.used, task.optimized, task.model_loss
-    if new_adapters:
-        optimized = _freeze_all_but(params, _leaf_paths(optimized) - new_adapters).trained(params)
-        chain = dataclasses.replace(chain, full_paths_jaxpr=None)
-    if not behavior.ema_warmup:
-        effects = dataclasses.replace(task.effects, statistics=())
-        averaged = _leaf_paths(optimized) | task.tied
-        loss = _make_model_loss(loss.call, params, averaged, effects, task.options, behavior)
-    frozen = task.frozen | new_adapters
-    return task.replace(
-        **_derive_task_fields(
-            loss, params, task.initial_state, frozen, task.tied, chain, task.options
-        ),
-        optimized=optimized,
-        has_auto_local_steps=False,  # the planner decides this again
-        behavior=behavior,
-        notes=(),
-    )
-
-
 def with_optimizer_paths(task: Task, num_workers: int) -> Task:
     """Returns the task with the style of parameter paths that the optimizer's masks expect.
 
@@ -212,23 +196,12 @@ def with_optimizer_paths(task: Task, num_workers: int) -> Task:
     return task.replace(masks=masks, optimizer=optimizer).with_notes(*masks.messages)
 
 
-def find_unsaved_adapters(task: Task, saved: Collection[str]) -> frozenset[str]:
-    """Returns the paths of trained LoRA weights that are missing from the ``saved`` leaf paths.
-
-    The result is empty if the checkpoint has none of the adapters.
-    """
-    adapters = frozenset(path for path in _leaf_paths(task.optimized) if "/lora/" in path)
-    lacking = frozenset(path for path in adapters if f"params/{path}" not in saved)
-    return lacking if lacking < adapters else frozenset()
-
-
 def _make_model_loss(
     call: LossCall,
     params: PyTree,
     averaged: Collection[str],
     effects: LossEffects,
     options: TrainerOptions,
-    behavior: TrainerBehavior,
 ) -> ModelLoss:
     is_private = options.privacy is not None
     average = None
@@ -243,36 +216,8 @@ def _make_model_loss(
             _freeze_all_but(params, averaged),
             _freeze_all_but(effects.state, effects.statistics),
         )
-        average = MovingAverage(options.ema, *splits, warms_up=behavior.ema_warmup)
+        average = MovingAverage(options.ema, *splits)
     return ModelLoss(call, effects.trace, effects.state, effects.written, average, is_private)
-
-
-def _derive_task_fields(
-    loss: ModelLoss,
-    params: PyTree,
-    state: PyTree,
-    frozen: frozenset[str],
-    tied: frozenset[str],
-    chain: OptimizerCall,
-    options: TrainerOptions,
-) -> dict[str, Any]:
-    """Returns the ``Task`` fields that depend on the pure loss and on the frozen parameters."""
-    # Frozen parameters are normally left out of the training state. A frozen parameter that the
-    # loss overwrites must stay in it, and is only hidden from the optimizer.
-    constant = frozen.difference(loss.written, tied)
-    settings = get_option_settings(options)
-    rewritten = loss.apply_rewrite(lambda function: run_loss_passes(function, settings))
-    return {
-        "model_loss": loss,
-        "loss": without_gradients(rewritten, tied),
-        "model_state": jax.eval_shape(loss.initial_state, params, state),
-        "frozen": frozen,
-        "tied": tied,
-        "trained": _freeze_all_but(params, _leaf_paths(params) - constant).trained(params),
-        "masks": MaskChoice(chain),
-        "optimizer": chain.for_step(frozen - constant),
-        "options": dataclasses.replace(options, frozen=constant.__contains__ if constant else None),
-    }
 
 
 def describe_loss(task: Task) -> list[str]:
@@ -285,7 +230,7 @@ def describe_loss(task: Task) -> list[str]:
         lines.append("all weights are trained; for adapters alone, pass frozen=all_but('lora')")
     if loss.written:
         lines.append(f"the step keeps what the loss writes to {abridged(loss.written, 3)}")
-    if loss.average is not None and loss.average.warms_up:
+    if loss.average is not None:
         decay = loss.average.decay
         lines.append(f"the moving average's decay in update t is min({decay}, (1 + t) / (10 + t))")
     if loss.call.takes_average:

@@ -11,7 +11,6 @@ import enum
 class SyncReason(enum.Enum):
     """A reason to synchronize. Its value follows "the workers wait ..., because" in a message."""
 
-    OLD_RUN = "the run was started that way"
     PRIVACY = "privacy= sums the metrics of all workers"
     LOSS_SCALE = "they agree on the loss scale; bfloat16 needs none"
     SKIPS = (

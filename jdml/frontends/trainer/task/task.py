@@ -17,7 +17,6 @@ import jax
 import optax
 from jax.sharding import AbstractMesh, AxisType, PartitionSpec
 
-from jdml._behavior import TrainerBehavior
 from jdml._typing import PyTree
 from jdml.aggregate.description import (
     MethodDescription,
@@ -40,17 +39,12 @@ from jdml.frontends.trainer.task.per_worker_loss import PerWorkerLossReason
 from jdml.frontends.trainer.task.sync_reason import SyncReason
 from jdml.frontends.trainer.user_mesh.model_tracer import ModelTracer
 from jdml.sharding.mesh import WORKERS
-from jdml.train.saving.record import Json
 from jdml.train.state import WorkerRegion
 from jdml.train.step.moving_average import MovingAverage
 from jdml.train.step.offload import HOST
 
-
-def get_run_behavior(record: Json) -> TrainerBehavior:
-    """Returns the behavior stored in a checkpoint's record, or the latest for an empty record."""
-    if not record:
-        return TrainerBehavior.latest()
-    return TrainerBehavior(record.get("inputs", {}).get("rules", 1))
+RULES_VERSION = 6
+"""The version of a Trainer's state, which its checkpoints record. A higher one is refused."""
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True, eq=False)
@@ -70,7 +64,6 @@ class Task(LossTask):
       per_worker_reason: Why each worker computes a separate loss; None if there is one global loss.
       is_batch_placed: Whether the example batch, and so each later batch, is already on a mesh.
       custom_pipeline: The user's loss, if it is itself a ``Pipeline``.
-      behavior: The flags of the release that started the run.
       state_specs: The specs of the arrays in ``initial_state`` that annotations shard, by path.
       has_rounds: Whether several workers have separate weights and exchange only in some steps.
       has_auto_local_steps: Whether ``local_steps="auto"`` has turned local steps on.
@@ -93,7 +86,6 @@ class Task(LossTask):
     per_worker_reason: PerWorkerLossReason | None
     is_batch_placed: bool
     custom_pipeline: Pipeline | None
-    behavior: TrainerBehavior = dataclasses.field(default_factory=TrainerBehavior.latest)
     state_specs: Mapping[str, PartitionSpec] = dataclasses.field(default_factory=dict)
     has_rounds: bool = False
     has_auto_local_steps: bool = False

@@ -68,22 +68,19 @@ class StateStacker:
     Args:
       abstract: The shapes and shardings of the state.
       stacks: The parameters that the loss stacks.
-      stacks_large_state: Whether to stack also large optimizer state whose paths go on after the
-        parameter's, such as ``statistics/up/0``.
 
     Attributes:
       persistent_stacks: The stacks that stay stacked between steps. A stack is excluded if one of
         its weights occurs twice or is frozen, or if its layers have different optimizers.
-      large_state_paths: The leaves of the optimizer's state that ``stacks_large_state`` has added.
+      large_state_paths: The stacked large leaves of the optimizer's state whose paths go on after
+        the parameter's, such as ``statistics/up/0``.
     """
 
-    def __init__(
-        self, abstract: TrainState, stacks: Sequence[StackedWeight], stacks_large_state: bool
-    ) -> None:
+    def __init__(self, abstract: TrainState, stacks: Sequence[StackedWeight]) -> None:
         self._leaves, self._structure = jax.tree.flatten(abstract)
         uses = collections.Counter(path for stack in stacks for path in stack.paths)
         mirrors = _find_mirroring_leaves(abstract)
-        large_state = _find_large_state(abstract) if stacks_large_state else {}
+        large_state = _find_large_state(abstract)
         paths = [path.removeprefix("opt_state/") for path, _ in leaves_with_paths(abstract)]
         self.large_state_paths: list[str] = []
         self.persistent_stacks: set[StackedWeight] = set()
@@ -188,7 +185,7 @@ def make_stacker(program: StepProgram) -> StateStacker | None:
     if not (is_plain and isinstance(config.loss_fn, StagedLoss)):
         return None
     stacks = program.loss.place_pipeline(config.loss_fn).stacks
-    stacking = StateStacker(program.layout.abstract, stacks, config.shards_large_state)
+    stacking = StateStacker(program.layout.abstract, stacks)
     return stacking if stacking.persistent_stacks else None
 
 

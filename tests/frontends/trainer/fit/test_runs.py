@@ -85,25 +85,17 @@ def test_the_export_is_read_without_jdml(tmp_path):
 
 
 @pytest.mark.slow
-def test_a_run_of_0_4_goes_on_without_the_adapters_that_it_lacks(tmp_path, monkeypatch):
+def test_a_run_does_not_resume_with_more_adapters(tmp_path):
     x = np.ones((2, 4), np.float32)
 
-    def trainer(only_linear):
+    def trainer(targets):
         rngs = nnx.Rngs(0)
         model = nnx.Sequential(nnx.LinearGeneral(4, 4, rngs=rngs), nnx.Linear(4, 4, rngs=rngs))
-        model, frozen = add_lora(model, 2, only_linear=only_linear), all_but("lora")
+        model, frozen = add_lora(model, 2, targets=targets), all_but("lora")
         return jdml.Trainer(
             model, lambda m, x: (m(x) ** 2).mean(), optax.adam(0.1), x, mesh={}, frozen=frozen
         )
 
-    old = trainer(True)
-    old.step(x)
-    old.save(tmp_path / "new")
-    with monkeypatch.context() as patch:
-        patch.setattr(jdml.train.TrainStep, "rules_version", None)  # as 0.4 wrote its records
-        old.save(tmp_path / "old")
-    for num_steps in 2, 3:
-        rows = trainer(False).fit([x], tmp_path / "old", num_steps, plot=False).rows
-        np.testing.assert_allclose(rows[-1]["loss"], old.step(x)["loss"], rtol=1e-6)
+    trainer("layers/1").save(tmp_path)
     with pytest.raises(ValueError, match="lacks the adapters"):
-        trainer(False).restore(tmp_path / "new")
+        trainer("layers").restore(tmp_path)

@@ -17,9 +17,7 @@ from jdml.frontends.trainer.planning.saved_plan import fingerprint
 from jdml.models import Transformer, TransformerConfig, training_loss
 from jdml.models.adapters.lora import add_lora
 from jdml.sharding import Rules
-from jdml.train.saving.reading import newest_record
 from tests.compiler.annotated_models import SGD, NnxModel, X, get_kernel, make_program, plain_loss
-from tests.support.old_behavior import with_latest_behavior
 from tests.support.two_processes import launch
 
 pytestmark = pytest.mark.usefixtures("without_pictures")
@@ -59,27 +57,6 @@ def test_a_run_gives_the_result_of_a_plain_loop(framework, has_workers, tmp_path
     assert resumed.evaluate(X)["loss"] == plain_loss(framework, 3)
     assert get_kernel(resumed.model).sharding.spec[0] == "model"
     assert "are kept" in str(resumed.explain())
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("frozen", [None, "up/"])
-def test_a_run_of_0_8_resumes_with_inferred_specs(frozen, tmp_path, capsys):
-    with with_latest_behavior(4):
-        make(frozen=frozen).fit([X], tmp_path / "old", 1)
-        uninterrupted = make(frozen=frozen).fit([X], tmp_path / "whole", 3)
-    capsys.readouterr()
-
-    trainer = make(frozen=frozen)
-    trainer.evaluate(X)  # places the weights by their annotations
-    assert trainer.restore(tmp_path / "old") == 1
-    assert "resumes as it was started: the specs are inferred" in capsys.readouterr().out
-    assert get_kernel(trainer.specs) == INFERRED
-    assert trainer.fit([X], tmp_path / "old", 3).rows[-1]["loss"] == uninterrupted.rows[-1]["loss"]
-    assert get_kernel(trainer.model).sharding.spec == INFERRED
-    assert newest_record(tmp_path / "old" / "checkpoints")["inputs"]["rules"] == 4
-
-    trainer.fit([X], tmp_path / "new", 1)
-    assert get_kernel(trainer.model).sharding.spec[0] == "model"
 
 
 @pytest.mark.slow
@@ -150,7 +127,6 @@ import sys
 import jax, numpy as np
 jax.config.update("jax_num_cpu_devices", 2)
 import jdml
-from tests.support.old_behavior import with_latest_behavior
 from jdml.runtime.hosts import initialize
 from tests.compiler.annotated_models import SGD, X, get_kernel, make_program, plain_loss
 initialize()
