@@ -117,7 +117,7 @@ def _is_data(file: File, has_tables: bool, summary: Summary) -> bool:
     if has_tables:
         return False
     try:
-        is_text = "\0" not in next(text_blocks(file.path))
+        is_text = "\0" not in next(text_blocks(file.path), "")
     except (ValueError, FileNotFoundError):  # The latter is a link to nothing.
         return False
     if is_text:
@@ -182,7 +182,7 @@ def _card_patterns(files: list[File], subset: str | None) -> list[tuple[str, str
     if header and "data_files" in header[1]:
         try:
             compose_within_limits(header[1])
-            configs = list(yaml.safe_load(header[1]).get("configs", ()))
+            configs = [dict(config) for config in yaml.safe_load(header[1]).get("configs", ())]
         except (yaml.YAMLError, AttributeError, TypeError, ValueError) as error:
             reason = " ".join(str(error).split())
             raise ValueError(f"{card}: its header cannot be read as YAML ({reason}).") from None
