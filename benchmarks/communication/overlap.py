@@ -239,7 +239,7 @@ def show_gpus() -> None:
     """Prints the megabytes that overlap with products, for each chip and exchange."""
     if not gpus.has_cuda_plugin():
         print(
-            f"benchmarks.overlap: skipped, JAX's CUDA plugin is not installed: {gpus.INSTALL_HINT}"
+            f"benchmarks.overlap: skipped, JAX's CUDA plugin is missing: {gpus.describe_install()}"
         )
         return
     jax.config.update("jax_platforms", "cpu")

@@ -178,7 +178,7 @@ def main() -> None:
     if unknown := set(arguments.cases) - set(cases):
         parser.error(f"unknown case {min(unknown)!r}; expected one of {', '.join(cases)}")
     if not gpus.has_cuda_plugin():
-        print(f"trainer_overlap: skipped, JAX's CUDA plugin is not installed: {gpus.INSTALL_HINT}")
+        print(f"trainer_overlap: skipped, JAX's CUDA plugin is missing: {gpus.describe_install()}")
         return
     jax.config.update("jax_platforms", "cpu")
     for case in arguments.cases or cases:

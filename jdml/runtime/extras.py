@@ -6,18 +6,13 @@ A command therefore names the packages themselves, with the bounds in jdml's met
 
 import importlib.metadata
 import importlib.util
-import re
 import shlex
 import sys
-import tomllib
-from collections.abc import Iterable, Iterator
-from pathlib import Path
-from typing import Any
+from collections.abc import Iterable
+from typing import TYPE_CHECKING, Any
 
-_PROJECT = Path(__file__).resolve().parents[2] / "pyproject.toml"
-_REQUIREMENT = re.compile(r"(?P<name>[\w.-]+)(\[(?P<extras>.*)\])?(?P<bounds>.*)")
-_ALWAYS = ""
-"""Stands for an extra's name, for the requirements that are always installed."""
+if TYPE_CHECKING:
+    from packaging.requirements import Requirement
 
 
 def install_command(*extras: str) -> str:
@@ -25,11 +20,11 @@ def install_command(*extras: str) -> str:
 
     If all their packages are there, one may be too old or broken, and the command names all.
     """
-    wanted = dict(_packages(extras, _declared()))
+    wanted = [x for extra in extras for x in _list_requirements(extra)]
     # A requirement such as jax[tpu] always counts as missing, since jax may lack that extra.
-    missing = [text for text, name in wanted.items() if "[" in text or not installed_version(name)]
-    packages = missing or list(wanted) or [f"path/to/jdml[{','.join(extras)}]"]
-    return pip_command("install", *packages)
+    missing = [x for x in wanted if x.extras or not installed_version(x.name)]
+    packages = list(dict.fromkeys(map(_format_requirement, missing or wanted)))
+    return pip_command("install", *(packages or [f"path/to/jdml[{','.join(extras)}]"]))
 
 
 def pip_command(action: str, *packages: str) -> str:
@@ -63,39 +58,26 @@ def import_optional(name: str, purpose: str, extra: str = "text") -> Any:
 
 
 def get_requirement(package: str) -> str:
-    """A dependency with jdml's bounds, such as ``jax>=0.10,<=0.12``; only its name if unknown."""
-    requirements = {name: text for text, name in _packages([_ALWAYS], _declared())}
-    return requirements.get(package, package)
+    """A dependency with jdml's bounds, such as ``jax<=0.12,>=0.10``; only its name if unknown."""
+    return next((str(x) for x in _list_requirements(None) if x.name == package), package)
 
 
-def _declared() -> dict[str, list[str]]:
-    """The requirements of each extra: of the clone if jdml runs from one, else as installed."""
-    if _PROJECT.is_file():
-        project = tomllib.loads(_PROJECT.read_text(encoding="utf-8")).get("project", {})
-        if project.get("name") == "jdml":
-            return {_ALWAYS: project["dependencies"], **project["optional-dependencies"]}
-    by_extra: dict[str, list[str]] = {}
-    for line in (importlib.metadata.requires("jdml") or []) if installed_version("jdml") else []:
-        # Matches lines such as: package>=1.0; extra == "text"
-        if marked := re.fullmatch(r"(.*?)\s*; extra == ['\"](.*)['\"]", line):
-            by_extra.setdefault(marked[2], []).append(marked[1])
-        elif ";" not in line:
-            by_extra.setdefault(_ALWAYS, []).append(line)
-    return by_extra
+def _list_requirements(extra: str | None) -> list["Requirement"]:
+    """The requirements of an extra, or those without one; none if jdml is not installed."""
+    from packaging.requirements import Requirement  # only error messages need it
+
+    lines = importlib.metadata.requires("jdml") if installed_version("jdml") else None
+    requirements = map(Requirement, lines or [])
+    if extra is None:
+        return [x for x in requirements if x.marker is None]
+    return [x for x in requirements if x.marker and x.marker.evaluate({"extra": extra})]
 
 
-def _packages(extras: Iterable[str], declared: dict[str, list[str]]) -> Iterator[tuple[str, str]]:
-    """Each requirement of the extras, with the name of its package."""
-    for text in (text for extra in extras for text in declared.get(extra, ())):
-        parts = _REQUIREMENT.fullmatch(text)
-        assert parts is not None
-        name = parts["name"]
-        if name == "jdml":
-            yield from _packages(parts["extras"].split(","), declared)
-        elif not parts["bounds"] and (version := installed_version(name)):
-            yield f"{text}=={version}", name  # jax[tpu]: the plugin for this JAX, not another JAX
-        else:
-            yield text, name
+def _format_requirement(requirement: "Requirement") -> str:
+    text = str(requirement).partition(";")[0]
+    if not requirement.specifier and (version := installed_version(requirement.name)):
+        return f"{text}=={version}"  # jax[tpu]: the plugin for this JAX, not another JAX
+    return text
 
 
 def installed_version(package: str) -> str | None:

@@ -4,13 +4,15 @@ from pathlib import Path
 
 import pytest
 
-from jdml.sharding.programs.gpus import INSTALL_HINT, compiling_without_gpus, has_cuda_plugin
+from jdml.sharding.programs.gpus import compiling_without_gpus, describe_install, has_cuda_plugin
 from tests.support.compiling import compiling_lightly
 
 
 @pytest.hookimpl(tryfirst=True)  # before -m selects by marker
 def pytest_collection_modifyitems(items):
-    missing = pytest.mark.skipif(not has_cuda_plugin(), reason=f"make test-gpu, or {INSTALL_HINT}")
+    missing = pytest.mark.skipif(
+        not has_cuda_plugin(), reason=f"make test-gpu, or {describe_install()}"
+    )
     for item in items:
         if item.path.is_relative_to(Path(__file__).parent):
             item.add_marker("gpu_compile")

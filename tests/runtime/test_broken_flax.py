@@ -61,7 +61,7 @@ def test_the_line_names_the_reason_and_the_versions(tmp_path, monkeypatch):
     with pytest.raises(FlaxImportError) as raised, explaining_flax_errors():
         importlib.import_module("flax.next_nnx")
     (line,) = str(raised.value).splitlines()
-    for part in ("(jax 0.", "a_name_that_jax_has_removed", "install", "'jax>=", "'flax>="):
+    for part in ("(jax 0.", "a_name_that_jax_has_removed", "install", "'jax<=", "'flax<="):
         assert part in line
 
 

@@ -1,6 +1,5 @@
 """The install command in messages about a missing package."""
 
-import importlib.metadata
 import importlib.util
 import shlex
 import sys
@@ -22,7 +21,7 @@ def installed(monkeypatch):
 
 def test_the_missing_packages_are_named_with_their_bounds(installed):
     words = shlex.split(install_command("experiments"))
-    assert {"transformers>=5.27,<6", "grain>=0.2.19,<0.3", "scikit-learn>=1.5"} <= set(words)
+    assert {"transformers<6,>=5.27", "grain<0.3,>=0.2.19", "scikit-learn>=1.5"} <= set(words)
     assert not [word for word in words if word.startswith(("jdml", "jinja2"))]
 
 
@@ -39,16 +38,14 @@ def test_a_package_that_is_there_may_be_too_old(installed):
     assert install_command("estimators").endswith(" 'scikit-learn>=1.6'")
 
 
-def test_without_a_clone_the_metadata_is_read(installed, monkeypatch):
-    lines = ["numpy>=2.0", "ray<2.62,>=2.50; extra == 'ray'", 's3fs>=2026.1 ; extra == "s3"']
-    monkeypatch.setattr(extras, "_PROJECT", Path("/nowhere"))
-    monkeypatch.setattr(importlib.metadata, "requires", lambda name: lines)
-    assert install_command("ray", "s3").endswith(" 'ray<2.62,>=2.50' 's3fs>=2026.1'")
+def test_a_clone_that_is_not_installed_names_its_extras(installed):
+    del installed["jdml"]
+    assert install_command("ray", "s3").endswith(" 'path/to/jdml[ray,s3]'")
 
 
 def test_several_missing_packages_get_one_line(installed):
     require("training", ["jax"], "text")
-    with pytest.raises(ImportError, match=r"^text needs grain, gguf: .*'gguf>=.*'grain>="):
+    with pytest.raises(ImportError, match=r"^text needs grain, gguf: .*'gguf>=.*'grain<"):
         require("text", ["jax", "grain", "gguf"], "pretrained", "text")
 
 

@@ -23,7 +23,6 @@ from jdml._internals.kernels import opaque_cudnn
 from jdml.runtime.extras import install_command
 from jdml.sharding.platforms import first_device
 
-INSTALL_HINT = f"{install_command('cuda')} (Linux, 4 GB; no GPU is needed to compile)"
 GPUS_PER_NODE = 8
 """Number of GPUs in a node."""
 GPUS_PER_RACK = 72
@@ -90,6 +89,11 @@ def count_gpus_per_domain(num_gpus: int, capacity: int) -> int:
     return capacity
 
 
+def describe_install() -> str:
+    """Returns the command that installs JAX's CUDA plugin, for a message."""
+    return f"{install_command('cuda')} (Linux, 4 GB; no GPU is needed to compile)"
+
+
 def has_cuda_plugin() -> bool:
     """Checks whether JAX's CUDA plugin is installed, without loading it."""
     plugins = importlib.metadata.entry_points(group="jax_plugins")
@@ -122,7 +126,7 @@ def gpu_devices(chip: str = "h100", num_gpus: int = GPUS_PER_NODE) -> list[jax.D
         raise ValueError(f"num_gpus: expected racks of {gpu.per_domain} or 64, got {num_gpus}")
     if not has_cuda_plugin():
         raise ValueError(
-            f"cannot compile for GPUs: JAX's CUDA plugin is not installed. {INSTALL_HINT}"
+            f"cannot compile for GPUs: JAX's CUDA plugin is not installed. {describe_install()}"
         )
     # NVLink domains × hosts in each × GPUs in each host
     per_host = min(num_gpus, gpu.per_host)
