@@ -16,7 +16,6 @@ from collections.abc import Sequence
 from jdml import __version__
 from jdml.cli import environment
 from jdml.runtime.broken_flax import FlaxImportError, explaining_flax_errors
-from jdml.runtime.printable import IN_ASCII
 
 # Each is a module of this package with a function ``command(arguments)``.
 SUBCOMMANDS = {
@@ -45,7 +44,7 @@ def program() -> None:
         os.environ.update(environment.for_compilation_cache(os.environ))
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper):  # its encoding may be ASCII
-            stream.reconfigure(errors=IN_ASCII)
+            stream.reconfigure(errors="backslashreplace")
     if name == "generate" and isinstance(sys.stdin, io.TextIOWrapper):
         sys.stdin.reconfigure(errors="surrogateescape")  # for ``decoding.as_typed``
     # A user of the command needs the message, and not the line of jdml that it came from.

@@ -1,6 +1,5 @@
 """Makes users' text safe to print: a terminal obeys control characters instead of showing them."""
 
-import codecs
 import contextlib
 import re
 import sys
@@ -9,14 +8,6 @@ from collections.abc import Iterator
 # C0 without tab and newline, DEL, C1, the embeddings, overrides and isolates of bidirectional
 # text, and halves of surrogate pairs, which no encoding can write.
 _CONTROL = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069\ud800-\udfff]")
-
-IN_ASCII = "jdml.in_ascii"
-"""The codec error handler of :func:`encodable`; also usable as a stream's ``errors``."""
-
-_SYMBOLS = {
-    **{"×": "x", "…": "...", "·": "*", "±": "+-", "→": "->", "≤": "<=", "≥": ">=", "–": "-"},
-    **{"⟦": "[[", "⟧": "]]", "µ": "u", "ε": "epsilon", "δ": "delta", "σ": "sigma"},
-}
 
 
 def printable(text: str) -> str:
@@ -41,26 +32,17 @@ def printable_errors() -> Iterator[None]:
 
 
 def encodable(text: str, encoding: str | None) -> str:
-    r"""The text with ASCII in place of the characters that an encoding lacks; None is UTF-8.
+    r"""The text with escapes for the characters that an encoding lacks; None is UTF-8.
 
     Examples:
       >>> from jdml.runtime.printable import encodable
-      >>> print(encodable("2 × café…", "ascii"))
-      2 x caf\xe9...
+      >>> print(encodable("café", "ascii"))
+      caf\xe9
     """
     encoding = encoding or "utf-8"
-    return text.encode(encoding, IN_ASCII).decode(encoding)
+    return text.encode(encoding, "backslashreplace").decode(encoding)
 
 
 def for_print(text: str) -> str:
     """Replaces the characters that ``sys.stdout`` cannot encode."""
     return encodable(text, getattr(sys.stdout, "encoding", None))
-
-
-def _in_ascii(error: UnicodeError) -> tuple[str, int]:
-    assert isinstance(error, UnicodeEncodeError)
-    lacking = error.object[error.start : error.end]
-    return "".join(_SYMBOLS.get(x) or ascii(x)[1:-1] for x in lacking), error.end
-
-
-codecs.register_error(IN_ASCII, _in_ascii)

@@ -21,7 +21,7 @@ def python(*words, **options):
 @pytest.mark.slow
 def test_a_command_prints_in_ascii():
     environment = os.environ | {"PYTHONIOENCODING": "ascii"}
-    assert "[[...]]" in python("-m", "jdml", "data", "show", "--help", env=environment).stdout
+    assert r"\u27e6" in python("-m", "jdml", "data", "show", "--help", env=environment).stdout
 
 
 def test_help_names_every_command_and_imports_no_jax():

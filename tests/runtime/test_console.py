@@ -11,7 +11,7 @@ from jdml.train.running.settings import MonitorSettings
 
 @pytest.mark.parametrize(
     ("encoding", "expected"),
-    [("ascii", r"2 x \xe9..."), ("latin-1", "2 × é..."), ("utf-8", "2 × é…")],
+    [("ascii", r"2 \xd7 \xe9\u2026"), ("latin-1", r"2 × é\u2026"), ("utf-8", "2 × é…")],
 )
 def test_only_what_the_stream_lacks_is_replaced(encoding, expected):
     with contextlib.redirect_stdout(io.TextIOWrapper(io.BytesIO(), encoding)) as stream:

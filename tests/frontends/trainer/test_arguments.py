@@ -209,4 +209,4 @@ def test_its_lines_and_its_explanation_print_under_an_ascii_locale(monkeypatch):
     mesh = {"data": 4, "fsdp": 2}
     trainer = jdml.Trainer(LINEAR.create, LINEAR.loss_fn, optax.sgd(1), batch_at(0), mesh=mesh)
     print(trainer.explain(), flush=True)
-    assert written.getvalue().count(b"data=4 x fsdp=2") == 2
+    assert written.getvalue().count(rb"data=4 \xd7 fsdp=2") == 2
