@@ -7,9 +7,9 @@ import bz2
 import contextlib
 import errno
 import gzip
-import io
 import lzma
 import os
+import sys
 import zlib
 from collections.abc import Iterator
 from pathlib import Path
@@ -20,59 +20,25 @@ import numpy as np
 from jdml.runtime import storage
 from jdml.runtime.extras import import_optional
 
+_ZSTD = "compression.zstd" if sys.version_info >= (3, 14) else "backports.zstd"
 
-class _Zstd(io.RawIOBase):
-    """A zstd reader that detects truncated files, unlike the reader of ``zstandard``."""
 
-    def __init__(self, file: IO[bytes]) -> None:
-        zstandard = import_optional("zstandard", "a file compressed by zstd")
-        self._error = zstandard.ZstdError
-        # A file is a sequence of frames, and each frame needs a new decompressor.
-        self._new_frame = zstandard.ZstdDecompressor(max_window_size=2**31).decompressobj
-        self._frame = self._new_frame()
-        self._ready = io.BytesIO()  # Decompressed bytes that wait to be read.
-        self._position = 0  # The offset in the decompressed content.
-        self._file = file
-
-    def readable(self) -> bool:
-        return True
-
-    def readinto(self, buffer: Any) -> int:
-        while not (size := self._ready.readinto(buffer)):
-            # Read little at a time, because each byte can expand to 32 KB.
-            # Input left over from a finished frame is the start of the next frame.
-            data = (self._frame.eof and self._frame.unused_data) or self._file.read(2048)
-            if not data and self._frame.eof:
-                break
-            if not data:
-                raise EOFError("it ends within a frame")
-            if self._frame.eof:
-                self._frame = self._new_frame()
-            try:
-                self._ready = io.BytesIO(self._frame.decompress(data))
-            except self._error as error:
-                raise EOFError(str(error)) from None
-        self._position += size
-        return size
-
-    def seekable(self) -> bool:
-        return True
-
-    def seek(self, offset: int, whence: int = os.SEEK_SET) -> int:
-        """Seeks forward by decompressing and discarding data."""
-        target = offset + (self._position if whence == os.SEEK_CUR else 0)
-        if whence == os.SEEK_END or target < self._position:
-            raise io.UnsupportedOperation("a file compressed by zstd can only be read forward")
-        while self._position < target and self.read(min(target - self._position, 1 << 20)):
-            pass
-        return self._position
+@contextlib.contextmanager
+def _open_zstd(file: IO[bytes]) -> Iterator[IO[bytes]]:
+    # The reader of ``zstandard`` accepts a truncated file, and Arrow's refuses ``zstd --long``.
+    zstd = import_optional(_ZSTD, "a file compressed by zstd")
+    try:
+        with zstd.open(file, options={zstd.DecompressionParameter.window_log_max: 31}) as content:
+            yield content
+    except zstd.ZstdError as error:
+        raise EOFError(str(error)) from None
 
 
 _COMPRESSED: dict[bytes, Any] = {
     b"\x1f\x8b\x08": gzip.open,
     b"BZh": bz2.open,
     b"\xfd7zXZ\x00": lzma.open,
-    b"\x28\xb5\x2f\xfd": lambda file: io.BufferedReader(_Zstd(file)),
+    b"\x28\xb5\x2f\xfd": _open_zstd,
 }
 COMPRESSED_SUFFIXES = (".gz", ".bz2", ".xz", ".zst", ".zstd")
 

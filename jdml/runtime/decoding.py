@@ -5,9 +5,10 @@ Files that are not text, such as archives or images, raise an error that names t
 
 import codecs
 import contextlib
+import functools
 import io
 import os
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from typing import IO
 
 from jdml.runtime.data_files import NPY, first_bytes, is_compressed, opened
@@ -78,55 +79,36 @@ def text_blocks(path: str | os.PathLike[str], encoding: str | None = None) -> It
     Raises:
       ValueError: the file is not text, is damaged, or has another encoding; names the line.
     """
-    with opened(path) as file:
-        data = file.read(_BLOCK)
-        encoding = _marked_encoding(path, data[:4096]) or encoding or "UTF-8"
+    with opened(path) as raw, io.BufferedReader(raw) as file:
+        encoding = _choose_encoding(path, file.peek(), encoding) or "UTF-8"
+        blocks = iter(functools.partial(file.read, _BLOCK), b"")
+        line = 1
         try:
-            decoder = codecs.getincrementaldecoder(encoding)()
-        except LookupError:
-            raise ValueError(
-                f"{path}: unknown encoding {encoding!r}; expected one such as cp1252."
-            ) from None
-        num_bytes, line = 0, 1
-        while True:
-            num_bytes += len(data)
-            try:
-                text = decoder.decode(data, final=not data)
-            except UnicodeDecodeError as error:
-                line += error.object[: error.start].count(b"\n")
-                raise ValueError(
-                    f"{path} is not valid {encoding}: byte "
-                    f"{num_bytes - len(error.object) + error.start}, line {line}, {error.reason}. "
-                    "Save it as UTF-8, or name its encoding (--data-encoding), such as cp1252."
-                ) from None
-            line += text.count("\n")
-            yield text
-            if not data:
-                return
-            data = file.read(_BLOCK)
+            for text in codecs.iterdecode(blocks, encoding):
+                yield text
+                line += text.count("\n")
+        except UnicodeError as error:
+            raise _not_valid(path, encoding, line, error) from None
 
 
-def lines(blocks: Iterable[str], path: str | os.PathLike[str]) -> Iterator[str]:
-    """Yields the lines of a text that arrives in blocks, including their line endings.
+def lines(path: str | os.PathLike[str], encoding: str | None, newline: str) -> Iterator[str]:
+    """Yields the lines of a text file with their endings; ``newline`` is as for ``open``.
 
     Raises:
-      ValueError: a line has more than ``MAX_LINE`` characters.
+      ValueError: as for :func:`text_blocks`; or a line has more than ``MAX_LINE`` characters.
     """
-    pending: list[str] = []  # the fragments of the current, unfinished line
-    line_length, line_number = 0, 1
-    for block in blocks:
-        # Not splitlines(), which also splits at U+2028; JSON strings may contain that character.
-        *complete, rest = block.split("\n")
-        line_length += len(complete[0] if complete else rest)
-        if line_length > MAX_LINE:
-            raise too_long(f"{path}, line {line_number}")
-        if complete:
-            complete[0] = "".join([*pending, complete[0]])
-            pending, line_length, line_number = [], len(rest), line_number + len(complete)
-            yield from (line + "\n" for line in complete)
-        pending.append(rest)
-    if line_length:
-        yield "".join(pending)
+    with opened(path) as raw, io.BufferedReader(raw) as file:
+        encoding = _choose_encoding(path, file.peek(), encoding) or "UTF-8"
+        number = 1
+        try:
+            with io.TextIOWrapper(file, encoding, newline=newline) as text:
+                while line := text.readline(MAX_LINE + len("\r\n")):
+                    if len(line) > MAX_LINE and len(line.rstrip("\r\n")) > MAX_LINE:
+                        raise too_long(f"{path}, line {number}")
+                    yield line
+                    number += 1
+        except UnicodeError as error:
+            raise _not_valid(path, encoding, number, error) from None
 
 
 def too_long(where: str) -> ValueError:
@@ -137,29 +119,53 @@ def too_long(where: str) -> ValueError:
     )
 
 
+def _not_valid(
+    path: str | os.PathLike[str], encoding: str, line: int, error: UnicodeError
+) -> ValueError:
+    """The error for bytes that cannot be decoded, in a block that begins within ``line``."""
+    if isinstance(error, UnicodeDecodeError):
+        line += error.object[: error.start].count(b"\n")
+    return ValueError(
+        f"{path} is not valid {encoding}: line {line}, {getattr(error, 'reason', error)}. Save it "
+        "as UTF-8, or name its encoding (--data-encoding), such as cp1252."
+    )
+
+
 def _utf8_start(path: str | os.PathLike[str], encoding: str | None) -> int | None:
     """The length of the byte-order mark of UTF-8, or 0; None if the file is to be decoded."""
-    marked = _marked_encoding(path, first_bytes(path))
-    if marked == "utf-8-sig":
+    start = first_bytes(path)
+    encoding = _choose_encoding(path, start, encoding)
+    if start.startswith(codecs.BOM_UTF8):
         return len(codecs.BOM_UTF8)
-    return None if marked or encoding else 0
+    return None if encoding else 0
 
 
-def _marked_encoding(path: str | os.PathLike[str], start: bytes) -> str | None:
-    """Returns the encoding given by the byte-order mark in ``start``, or None without a mark.
+def _choose_encoding(
+    path: str | os.PathLike[str], start: bytes, encoding: str | None
+) -> str | None:
+    """Returns the encoding of the byte-order mark in ``start``, or else ``encoding``.
 
     Raises:
-      ValueError: the file is not text, or looks like UTF-16 without a byte-order mark.
+      ValueError: the file is not text, or looks like UTF-16 without a mark; or ``encoding`` is
+        unknown.
     """
     if os.fspath(path).lower().endswith((".xlsx", ".xlsm", ".ods", ".docx", ".odt")):  # zip files
         raise ValueError(f"{path} is an office document; save it as .csv or .txt.")
     for magic, what in _NO_TEXT.items():
         if start.startswith(magic):
             raise ValueError(f"{path} is not a text file: it is {what}.")
-    encoding = next((name for mark, name in _MARKS.items() if start.startswith(mark)), None)
+    for mark, marked_encoding in _MARKS.items():
+        if start.startswith(mark):
+            return marked_encoding
+    try:
+        is_wide = b"\0" in "a".encode(encoding or "UTF-8")
+    except LookupError:
+        raise ValueError(
+            f"{path}: unknown encoding {encoding!r}; expected one such as cp1252."
+        ) from None
     # In UTF-16, ASCII characters have zeros in either the even or the odd bytes.
-    zeros = [half.count(0) / max(1, len(half)) for half in (start[::2], start[1::2])]
-    if encoding is None and len(start) > 8 and max(zeros) > 0.5 and min(zeros) < 0.05:
+    zeros = [half.count(0) / max(1, len(half)) for half in (start[:4096:2], start[1:4096:2])]
+    if not is_wide and len(start) > 8 and max(zeros) > 0.5 and min(zeros) < 0.05:
         raise ValueError(
             f"{path} looks like UTF-16 without a byte-order mark: every other byte is 0. "
             "Save it as UTF-8 (iconv -f UTF-16LE -t UTF-8)."

@@ -113,7 +113,6 @@ class FormatDetector:
         if isinstance(content, Messages):
             if not is_unwanted:
                 check_messages(content, lambda what: self.summary.note(what, where))
-            # 3 and 4 are the values of ``packed.VERSION`` at which such rows got new tokens.
             if row.has_messages_as_text or has_new_rule(row.peek(*CONVERSATIONS), content):
                 self.summary.note_new_rule(3)
             # Arguments, schemas and Gemini's name of the system prompt were once not converted.
@@ -390,7 +389,8 @@ def _tokenized(row: _Row) -> Content | None:
     ids = lists["input_ids"]
     for name, values in lists.items():
         is_list = isinstance(values, list) and all(isinstance(x, int) for x in values)
-        if not is_list or len(values) != len(ids) or not 0 <= min(ids) <= max(ids) < 2**31:
+        has_ids = is_list and bool(values) and len(values) == len(ids)
+        if not has_ids or not 0 <= min(ids) <= max(ids) < 2**31:
             raise ValueError(
                 f"{row.where}: expected an integer for each token in {name}, got {shown(values)}."
             )
@@ -416,7 +416,7 @@ _FORMS: list[tuple[Sequence[str], Callable[[_Row], Content | None]]] = [
 
 def _with_system_and_variables(row: _Row, messages: list[Message], tools: Any = None) -> Messages:
     """The conversation with the row's system prompt, and with its variables for the template."""
-    if messages[0]["role"] not in ("system", "developer"):
+    if not messages or messages[0]["role"] not in ("system", "developer"):
         if system := row.text(*_SYSTEM):
             messages = [make_message("system", system), *messages]
     elif row.peek(*_SYSTEM) == messages[0]["content"]:

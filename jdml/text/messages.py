@@ -26,7 +26,7 @@ _ROLES = {
     **dict.fromkeys(("gpt", "chatgpt", "bing", "bard", "bot", "ai", "model"), "assistant"),
     **dict.fromkeys(("observation", "function", "function_response", "tool_response"), "tool"),
 }
-_NEW_ROLES = ("prompter", "chatgpt", "bing", "bard", "ai", "tool_response")  # since version 0.2
+_NEW_ROLES = ("prompter", "chatgpt", "bing", "bard", "ai", "tool_response")
 _CALLS = ("function_call", "tool_call")  # ShareGPT's roles for a message that is a call
 _WEIGHTS = ("weight", "loss_weight", "train", "training")
 # The marks of ms-swift and torchtune, with the value that means "learn". Other values than 0 and 1
@@ -103,7 +103,10 @@ def check_messages(messages: list[Message], note: Callable[[str], object]) -> No
 
 
 def has_new_rule(given: Any, messages: list[Message]) -> bool:
-    """Whether version 0.1 may have read a conversation differently; ``given`` is its column."""
+    """Whether a conversation may have new tokens since ``packed.VERSION`` 3.
+
+    ``given`` is its column.
+    """
     fields = (x for x in as_list(given) if isinstance(x, Mapping))
     roles = {str(x.get("role", x.get("from"))).lower() for x in fields}
     is_marked = any("unlearnt" in x or x.get("weight") == 0 for x in messages)

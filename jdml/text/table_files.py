@@ -1,9 +1,11 @@
 """Detects a file's table format and reads its rows, for ``read_documents``.
 
-CSV, TSV and Excel files are parsed here, which includes finding the header and the delimiter. JSON,
+CSV, TSV and Excel files are parsed by ``csv`` and ``openpyxl``. This module finds the header and
+the delimiter, because ``csv.Sniffer`` finds none in a table of one column, or below a title. JSON,
 Parquet and Arrow files are passed to ``tables``.
 """
 
+import collections
 import contextlib
 import csv
 import dataclasses
@@ -14,6 +16,7 @@ import re
 import statistics
 import zipfile
 from collections.abc import Iterable, Iterator
+from typing import Any
 
 from jdml.runtime import decoding
 from jdml.runtime.data_files import opened, without_compression
@@ -24,6 +27,11 @@ from jdml.text.tables import Rows, TextRow, arrow_rows, json_rows
 
 Records = Iterator[tuple[str, list[str]]]
 """The cells of each row, with its place in the file."""
+
+MAX_WORKBOOK_BYTES = 1 << 31
+"""The maximum size of an Excel file's content, unpacked."""
+MAX_CELLS = 50_000_000
+"""The maximum number of cells in a workbook, up to the last used row and column of each sheet."""
 
 _DELIMITERS = ",;\t|"
 _FIRST_LINES = 20  # the number of lines that are searched for the header
@@ -68,7 +76,7 @@ class TableFile:
 
     def _format_of_text(self) -> str:
         """Returns ``".json"`` or ``".csv"`` if the text starts like a known table; else ``""``."""
-        start = next(decoding.text_blocks(self.path, self.encoding)).lstrip()
+        start = next(decoding.text_blocks(self.path, self.encoding), "").lstrip()
         with contextlib.suppress(ValueError):  # it only resembles a table
             # This matches the start of a JSON object, or of a list of objects.
             if re.match(r'(\[\s*)?\{\s*"', start):
@@ -84,7 +92,8 @@ class TableFile:
     def _with_names(self, records: Records) -> Rows:
         """The rows after the first one, whose cells name the columns."""
         place, names = next(records, ("", []))
-        if twice := [name for name in names if name and names.count(name) > 1]:
+        counts = collections.Counter(filter(None, names))
+        if twice := [name for name, count in counts.items() if count > 1]:
             raise self._error(place, f"two columns are called {printable(twice[0])}; rename one")
         for place, cells in records:
             # Spreadsheets write empty rows, and empty cells after the last column.
@@ -113,9 +122,8 @@ class TableFile:
 
     def _lines(self, start: int = 0) -> Iterator[str]:
         """Returns the lines from index ``start`` on; a lone carriage return also ends a line."""
-        found = decoding.lines(decoding.text_blocks(self.path, self.encoding), self.path)
-        split = (io.StringIO(x, newline="") if "\r" in x[:-2] else [x] for x in found)
-        return itertools.islice(itertools.chain.from_iterable(split), start, None)
+        lines = decoding.lines(self.path, self.encoding, newline="")
+        return itertools.islice(lines, start, None)
 
     def _csv(self) -> Records:
         """Returns the records of a CSV or TSV file, starting with the header.
@@ -153,7 +161,12 @@ class TableFile:
         lines_of_row: list[str] = []
 
         def source() -> Iterator[str]:
+            size = 0  # of the row so far
             for line in self._lines(start):
+                size = size + len(line) if lines_of_row else len(line)
+                if lines_of_row and size > decoding.MAX_LINE:
+                    reason = f"a row may have at most {decoding.MAX_LINE:,} characters"
+                    raise self._error(place, f"{reason}; close each quotation mark")
                 lines_of_row.append(line)
                 yield line
             if lines_of_row:  # the file ends in the middle of a row
@@ -183,13 +196,7 @@ class TableFile:
 
     def _workbook(self) -> Rows:
         """The rows of all sheets that have known columns, or else of the first."""
-        openpyxl = import_optional("openpyxl", f"reading {self.path}")
-        with opened(self.path) as file:
-            try:
-                book = openpyxl.load_workbook(file, data_only=True)
-            except (zipfile.BadZipFile, KeyError, SyntaxError) as error:
-                reason = f"not a workbook that can be read ({error}); save it as .csv"
-                raise ValueError(f"{self.path}: {reason}.") from None
+        book = self._load_workbook()
         sheets = {x.title: [list(map(_as_text, row)) for row in x.values] for x in book.worksheets}
         titles = [x for x in sheets if any(map(self.forms.num_known, sheets[x][:_FIRST_LINES]))]
         titles = titles or list(sheets)[:1]
@@ -200,6 +207,22 @@ class TableFile:
                 yield from self._with_names(self._sheet(title, rows))
             elif rows:
                 self._note("sheets without known columns, skipped", f"sheet {title}")
+
+    def _load_workbook(self) -> Any:
+        openpyxl = import_optional("openpyxl", f"reading {self.path}")
+        with opened(self.path) as file:  # zipfile would report a failed read as damage
+            content = io.BytesIO(file.read())
+        try:
+            size = sum(part.file_size for part in zipfile.ZipFile(content).infolist())
+            if size > MAX_WORKBOOK_BYTES:
+                raise ValueError(f"it unpacks to more than {MAX_WORKBOOK_BYTES:,} bytes")
+            book = openpyxl.load_workbook(content, data_only=True)
+            if sum(sheet.max_row * sheet.max_column for sheet in book.worksheets) > MAX_CELLS:
+                raise ValueError(f"its sheets extend over more than {MAX_CELLS:,} cells")
+        except Exception as error:  # openpyxl and zipfile raise many types
+            reason = f"not a workbook that can be read ({error}); save it as .csv"
+            raise ValueError(f"{self.path}: {reason}.") from None
+        return book
 
     def _sheet(self, title: str, rows: list[list[str]]) -> Records:
         for number in range(self._find_header(rows[:_FIRST_LINES]), len(rows)):

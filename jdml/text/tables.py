@@ -30,11 +30,17 @@ class TextRow(dict[str, str]):
 
 def json_rows(path: str, encoding: str | None, suffix: str) -> Rows:
     """The rows of a ``.json`` or ``.jsonl`` file."""
-    blocks = text_blocks(path, encoding)
-    first = next(blocks, "")
-    blocks = itertools.chain([first], blocks)
-    is_json = suffix == ".json" or re.match(r"\s*\[\s*\n", first)  # an indented list as .jsonl
-    return _JsonValues(path, blocks).rows() if is_json else _json_lines(path, blocks)
+    if suffix == ".json":
+        yield from _JsonValues(path, text_blocks(path, encoding)).rows()
+        return
+    is_first = True
+    for number, line in enumerate(lines(path, encoding, newline="\n"), 1):
+        if is_first and line.strip() == "[":  # an indented list as .jsonl
+            yield from json_rows(path, encoding, ".json")
+            return
+        if not line.isspace():
+            is_first = False
+            yield f"line {number}", parse_json(line, f"{path}, line {number}")
 
 
 def parse_json(text: str, where: str, what: str = "") -> Any:
@@ -86,14 +92,12 @@ def _too_deep(where: str) -> ValueError:
     )
 
 
-def _json_lines(path: str, blocks: Iterable[str]) -> Rows:
-    for number, line in enumerate(lines(blocks, path), 1):
-        if not line.isspace():
-            yield f"line {number}", parse_json(line, f"{path}, line {number}")
-
-
 class _JsonValues:
-    """Rows of a ``.json`` file: a list of rows, one row, or one row per line as in ``.jsonl``."""
+    """Rows of a ``.json`` file: a list of rows, one row, or one row per line as in ``.jsonl``.
+
+    Each row is parsed by ``json``. ``ijson`` would refuse the ``NaN`` that Python writes, change
+    half of a character to "?", and set no limit on a row.
+    """
 
     def __init__(self, path: str, blocks: Iterator[str]) -> None:
         self._path, self._blocks = path, blocks
@@ -143,6 +147,8 @@ class _JsonValues:
                 is_cut_off = chars_left < 16 or error.msg.startswith("Unterminated string")
                 if not (is_cut_off and self._read_more()):
                     raise self._invalid(error.msg, len(self._text) - chars_left) from None
+            except ValueError as error:  # an integer with thousands of digits
+                raise self._invalid(str(error), self._at) from None
             else:
                 self._advance(end)
                 return value
@@ -175,8 +181,8 @@ class _JsonValues:
 def arrow_rows(path: str, suffix: str) -> Rows:
     """The rows of a ``.parquet`` or ``.arrow`` file."""
     pyarrow = import_optional("pyarrow", f"reading {path}")
-    try:
-        with opened(path) as file:
+    with opened(path) as file:
+        try:
             parts = (
                 batch.slice(first, _ROWS_AT_ONCE).to_pylist()
                 for batch in _record_batches(file, suffix)
@@ -184,9 +190,12 @@ def arrow_rows(path: str, suffix: str) -> Rows:
             )
             for number, row in enumerate(itertools.chain.from_iterable(parts), 1):
                 yield f"row {number}", without_nulls(row)
-    except pyarrow.ArrowException as error:
-        kind = "a Parquet" if suffix == ".parquet" else "an Arrow"
-        raise ValueError(f"{path}: not {kind} table, or an incomplete one ({error}).") from None
+        except (pyarrow.ArrowException, ValueError, OverflowError, MemoryError) as error:
+            kind = "a Parquet" if suffix == ".parquet" else "an Arrow"
+            reason = str(error) or "it asks for too much memory"
+            raise ValueError(
+                f"{path}: not {kind} table, or an incomplete one ({reason})."
+            ) from None
 
 
 def _record_batches(file: Any, suffix: str) -> Iterable[Any]:
@@ -198,6 +207,11 @@ def _record_batches(file: Any, suffix: str) -> Iterable[Any]:
     is_stream = file.read(6) != b"ARROW1"
     file.seek(0)
     if is_stream:
-        return ipc.open_stream(file)
+        return map(_validate, ipc.open_stream(file))
     reader = ipc.open_file(file)
-    return map(reader.get_batch, range(reader.num_record_batches))
+    return map(_validate, map(reader.get_batch, range(reader.num_record_batches)))
+
+
+def _validate(batch: Any) -> Any:
+    batch.validate(full=True)  # Arrow trusts the offsets in a file, and crashes on damaged ones.
+    return batch

@@ -40,7 +40,7 @@ def test_code_pages_are_asked_for(tmp_path):
     assert bytes(read_text(file, encoding="cp1252")) == TEXT.encode()
     with pytest.warns(UserWarning, match=r"a\.txt is not valid UTF-8 from byte 1 on"):
         assert bytes(read_text(file)) == TEXT.encode("cp1252")
-    with pytest.raises(ValueError, match="is not valid ascii: byte 1"):
+    with pytest.raises(ValueError, match="is not valid ascii: line 1"):
         read_text(file, encoding="ascii")
 
 

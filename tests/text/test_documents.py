@@ -44,7 +44,7 @@ def test_tables_as_programs_write_them(tmp_path):
     assert contents(tmp_path / "a.jsonl") == ["one", "t\u2028wo"]
     (tmp_path / "b.csv").write_bytes('id;text\r\n1;"a ""b""\r\nc"\r\n2;Käse\r\n'.encode("cp1252"))
     assert contents(tmp_path / "b.csv", encoding="cp1252") == ['a "b"\r\nc', "Käse"]
-    with pytest.raises(ValueError, match=r"b\.csv is not valid UTF-8: byte 28, .* such as cp1252"):
+    with pytest.raises(ValueError, match=r"b\.csv is not valid UTF-8: line 4, .* such as cp1252"):
         contents(tmp_path / "b.csv")
     (tmp_path / "c.csv").write_text("id\ttext\n1\tx,y\n", encoding="utf-16")
     assert contents(tmp_path / "c.csv") == ["x,y"]

@@ -5,7 +5,7 @@ import tracemalloc
 
 import pytest
 
-from jdml.runtime import decoding
+from jdml.runtime import data_files, decoding
 from jdml.text import DataWarning, read_documents
 
 ROWS = [{"text": f'Buoy "{n}" é', "id": [n, True, None, 1.5]} for n in range(20)]
@@ -59,6 +59,9 @@ def test_the_first_row_does_not_read_the_file(tmp_path, name):
         ("a.jsonl", "[" * 90_000 + "]" * 90_000, "line 1: .* at most 64 levels"),
         ("a.jsonl", '{"text": "a", "b": ' + "[" * 65 + "]" * 65 + "}", "line 1: .* at most 64"),
         ("a.csv", 'text\na\n"b\nc\nd\n', "line 3: a quotation mark is not closed"),
+        ("a.csv", "text\n" + '"a\n",' * 50_000, "line 2: a row may have at most 200,000 char"),
+        ("a.json", '[\n{"id": ' + "9" * 5000 + "}]", "line 2: not valid JSON"),
+        ("a.jsonl", '{"input_ids": "[]"}', "line 1: expected an integer for each token"),
         ("a.csv", "text,text\na,b\n", "line 1: two columns are called text"),
     ],
     ids=lambda value: value[:30],
@@ -76,13 +79,32 @@ def test_empty_rows_of_a_spreadsheet(tmp_path):
 
 
 def test_zstd(tmp_path):
-    compress = pytest.importorskip("zstandard").compress
-    data = compress(b'"one"\n' * 9000) + compress(b'"two"\n')
+    zstd = pytest.importorskip(data_files._ZSTD)
+    long = zstd.ZstdCompressor(options={zstd.CompressionParameter.window_log: 28})
+    data = zstd.compress(b'"one"\n' * 9000) + long.compress(b'"two"\n') + long.flush()
     (tmp_path / "a.jsonl.zst").write_bytes(data)
     assert contents(tmp_path) == ["one"] * 9000 + ["two"]
-    (tmp_path / "a.jsonl.zst").write_bytes(data[:-3])
-    with pytest.raises(ValueError, match=r"a\.jsonl\.zst is a compressed file that is incomplete"):
-        contents(tmp_path)
+    for damaged in data[:-3], data[:4] + bytes([255] * 9):
+        (tmp_path / "a.jsonl.zst").write_bytes(damaged)
+        with pytest.raises(ValueError, match=r"jsonl\.zst is a compressed file that is incomplete"):
+            contents(tmp_path)
+
+
+@pytest.mark.parametrize("name", ["a.jsonl", "a.json", "a.txt"])
+def test_a_byte_of_another_encoding_is_named_with_its_line(tmp_path, name):
+    (tmp_path / name).write_bytes(b'"tide"\n' * 30_000 + b'"caf\xe9"\n')
+    with pytest.raises(ValueError, match="is not valid UTF-8: line 30001,"):
+        contents(tmp_path / name)
+
+
+def test_utf16_without_a_mark_is_read_if_it_is_named(tmp_path):
+    (tmp_path / "a.jsonl").write_bytes('"a"\n"b\u2028é"\r\n"c"\n'.encode("utf-16-le"))
+    assert contents(tmp_path, encoding="utf-16-le") == ["a", "b\u2028é", "c"]
+
+
+def test_an_indented_list_with_the_nan_that_python_writes(tmp_path):
+    write(tmp_path, {"a.jsonl": json.dumps([{"text": "a", "id": float("nan")}], indent=1)})
+    assert contents(tmp_path) == ["a"]
 
 
 def test_test_and_validation_files_are_not_trained_on(tmp_path):
