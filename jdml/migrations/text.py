@@ -6,12 +6,16 @@ documents whose tokens have changed, with ``Summary.note_new_rule`` and the firs
 position that has the change.
 
 ``rules`` is the entry of that name in the metadata of a run of ``jdml train`` or ``jdml finetune``.
-It is below 4 for a run that began before jdml 0.5. Later releases continued such a run with its old
-tokens, so the version of its position says nothing about them.
+It is 4 for a run that began in jdml 0.5 to 0.10, and lower for earlier ones. Later releases
+continued those with their old tokens, so the version of the position says nothing about them.
 """
 
 from collections.abc import Mapping, Sequence
 from typing import Any
+
+# By a run's ``rules``: the version of the position that has its tokens, and those of its shards.
+_POSITION_VERSIONS = {0: 2, 1: 2, 2: 4, 3: 4, 4: 5}
+_SHARD_VERSIONS = {0: (2, 3), 1: (2, 3), 2: (3,), 3: (3,), 4: (4,)}
 
 
 def migrate_position(state: Mapping[str, Any], parts: Sequence[Any]) -> Mapping[str, Any]:
@@ -51,11 +55,9 @@ def began_with_other_tokens(rules: int, summary: Any) -> bool:
     """Whether a run may have trained on other tokens of the documents with this ``Summary``."""
     if rules == 0 and summary.count("conversations"):
         return True
-    return rules < 4 and summary.has_rule_after(2 if rules < 2 else 4)
+    return rules in _POSITION_VERSIONS and summary.has_rule_after(_POSITION_VERSIONS[rules])
 
 
 def list_shard_versions(rules: int) -> tuple[int, ...]:
     """Returns each earlier ``TOKENIZATION_VERSION`` with which a run may have prepared its text."""
-    if rules < 2:
-        return (2, 3)
-    return (3,) if rules < 4 else ()
+    return _SHARD_VERSIONS.get(rules, ())

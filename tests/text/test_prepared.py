@@ -12,6 +12,7 @@ from jdml.migrations.text import migrate_chat_version
 from jdml.models import TransformerConfig
 from jdml.models.pretrained import Tokenizer, fragments
 from jdml.recipes.data import documents as recipe
+from jdml.recipes.resolve.run_metadata import RULES
 from jdml.runtime import decoding
 from jdml.text import (
     DataWarning,
@@ -312,15 +313,15 @@ def tokenize_for_run(tmp_path, monkeypatch):
     return tokenize
 
 
-@pytest.mark.parametrize(("rules", "version"), [(1, 2), (2, 3), (3, 3)])
+@pytest.mark.parametrize(("rules", "version"), [(1, 2), (2, 3), (3, 3), (4, 4)])
 def test_only_a_private_run_keeps_its_old_shards(rules, version, tokenize_for_run, monkeypatch):
     with monkeypatch.context() as earlier:
         earlier.setattr(prepared, "TOKENIZATION_VERSION", version)
-        old = tokenize_for_run({"rules": 4}).folder
+        old = tokenize_for_run({"rules": RULES}).folder
     new = tokenize_for_run({"rules": rules}).folder
     assert new != old
     assert tokenize_for_run({"rules": rules}, is_private=True).folder == old
-    assert tokenize_for_run({"rules": 4}, is_private=True).folder == new
+    assert tokenize_for_run({"rules": RULES}, is_private=True).folder == new
 
 
 @pytest.mark.parametrize(
