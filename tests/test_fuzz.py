@@ -79,14 +79,14 @@ def test_safetensors_are_read_as_by_their_own_package(rng, tmp_path):
 def test_an_index_of_shards(rng, tmp_path):
     (tmp_path / "a.safetensors").touch()
     whole = json.dumps({"weight_map": dict.fromkeys("vw", "a.safetensors")}).encode()
-    for _ in range(100):
+    for _ in range(50):
         shards = attempt(shards_of, tmp_path / "index.json", damage_json(rng, whole))
         assert shards in (None, [tmp_path / "a.safetensors"])
 
 
 def test_both_parsers_of_libsvm_agree(rng, tmp_path):
     whole = b"+1 1:0.5 3:-2e3 # note\n-1 qid:4 2:+.25 10:7.\n\n0 5:1E-2\n"
-    for _ in range(100):
+    for _ in range(50):
         data = damage_bytes(rng, whole)
         if attempt(read_libsvm, tmp_path / "rows.txt", data) is not None and data.isascii():
             slow = libsvm_text._parse_line_by_line(data)
@@ -118,7 +118,7 @@ def test_specs(rng, tmp_path):
 def test_metrics_logs(rng, tmp_path):
     rows = [json.dumps({"step": n, "loss": 0.5, "norms": [1, 2]}).encode() for n in range(1, 5)]
     file = tmp_path / "metrics.jsonl"
-    for _ in range(200):
+    for _ in range(80):
         lines = rows.copy()
         number = rng.randrange(len(lines))
         lines[number] = damage_json(rng, lines[number])

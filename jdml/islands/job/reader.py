@@ -151,7 +151,7 @@ class Job:
     def expected_rounds(self, last: Record) -> int:
         """The number of rounds in the job, if those after ``last`` have the usual length."""
         round_steps = last.step / last.round if self.is_automatic and last.step else last.every
-        return last.round + math.ceil((self.num_steps - last.step) / round_steps)
+        return last.round + math.ceil((self.num_steps - last.step) / (round_steps or 1))
 
     def is_sharded(self, num_changes: int, num_parts: float = math.inf) -> bool:
         """Checks whether a sharded merge moves fewer bytes than every island merging everything.
