@@ -50,7 +50,7 @@ class Island:
         authenticated, and all islands need the same key.
       weight: The factor by which this island's tokens count in a merge. By default 1, or 4 /
         passes if the job reads its ``Batches`` or ``PackedBatches`` more than four times.
-      require_privacy: Whether the job rejects islands whose steps are not private.
+      require_privacy: Whether the job rejects islands without noise and a privacy budget.
 
     Raises:
       ValueError: a setting is out of range.

@@ -22,7 +22,7 @@ class NoEffectWarning(JdmlWarning):
 
 
 class PrivacyWarning(JdmlWarning):
-    """A differentially private run exceeds its budget or loses its guarantee."""
+    """Weights have lost their privacy guarantee, or others can read a private run."""
 
 
 class CheckpointWarning(JdmlWarning):

@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from jdml.train.monitor.report import write_report
     from jdml.train.monitor.trackers import TensorBoard, WeightsAndBiases
     from jdml.train.parameter_groups import decay_mask, muon_dimensions, parameter_kinds
+    from jdml.train.privacy.access import WithPrivateMetrics
     from jdml.train.privacy.accounting import PrivateSteps, epsilon_curve, epsilon_of, noise_for
     from jdml.train.privacy.sampler import PoissonSample, PoissonSampler
     from jdml.train.privacy.settings import Privacy
@@ -61,6 +62,7 @@ __all__ = [
     "epsilon_of",
     "epsilon_curve",
     "noise_for",
+    "WithPrivateMetrics",
     # Checkpoints
     "Checkpointer",
     "save_run",

@@ -64,7 +64,7 @@ def test_a_command_line_resolves_as_recorded(line, folder, monkeypatch):
     monkeypatch.chdir(folder)
     # The accountant would take most of this file's time, and decides no option.
     monkeypatch.setattr("jdml.recipes.privacy.extension.noise_for", lambda *_, **__: 50.0)
-    monkeypatch.setattr("jdml.train.privacy.budget.DPConfig.most_steps", lambda _, steps: steps)
+    monkeypatch.setattr("jdml.train.privacy.terms.DPConfig.most_steps", lambda _, n, before: n)
     command, *words = line.split()
     words = ["--mesh.memory", "4", *words]  # so that the machine decides nothing
     if command == "train":

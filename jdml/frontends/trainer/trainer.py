@@ -36,6 +36,7 @@ from jdml.frontends.trainer.fit import stopped
 from jdml.frontends.trainer.fit.epochs import compute_run_length
 from jdml.frontends.trainer.fit.fit_run import FitRun
 from jdml.frontends.trainer.fit.input_scales import warn_about_input_scales
+from jdml.frontends.trainer.fit.private_runs import check_enforce_budget
 from jdml.frontends.trainer.fit.request import FitRequest
 from jdml.frontends.trainer.options import OptimizerPaths, TrainerOptions
 from jdml.frontends.trainer.plan_messages import describe_layout
@@ -382,7 +383,7 @@ class Trainer:
         on_evaluation: Callable[["Trainer"], Mapping[str, Any] | None] | None = None,
         patience: int | None = None,
         metric_prefix: str = "val_",
-        enforce_budget: bool = False,
+        enforce_budget: bool | None = None,
         job_info: "islands.JobInfo | None" = None,
         plot: bool = True,
         **options: Unpack[RunKeywords],
@@ -422,8 +423,8 @@ class Trainer:
           patience: Finishes the run after this many evaluations in a row without a new best value
             of the metric ``best``, by default ``val_loss``. The trainer then has the best weights.
           metric_prefix: The prefix for the names of evaluation metrics.
-          enforce_budget: Whether a private run counts its steps in the folder, including steps
-            repeated after a crash, logs ``epsilon``, and finishes before it exceeds its ε.
+          enforce_budget: True requires that ``privacy=`` has a budget. A run with one always logs
+            ``epsilon``, and finishes before it exceeds its ε.
           job_info: The description of the job that an island writes to the shared store.
           plot: Whether ``loss.png`` is drawn.
           options: Options of :func:`jdml.train.run`, such as ``save_every``, ``eval_every``,
@@ -441,6 +442,7 @@ class Trainer:
         """
         self._state.check_not_fitting("fit")
         arguments.check_fit_arguments(options, validation, on_evaluation, patience, island)
+        check_enforce_budget(enforce_budget, self._state.task.options.privacy)
         folder = absolute(arguments.as_folder("fit", folder))
         stopped.exit_if_other_run_stopped(folder, self._log)
         data = self._reader.for_fit(
@@ -463,7 +465,6 @@ class Trainer:
             patience=patience or 0,
             island=island,
             job_info=job_info,
-            enforce_budget=enforce_budget,
             options=self._boundary.convert_run_options(options),
         )
         self._state.retrace_if_changed(self._retrace)

@@ -162,7 +162,7 @@ def check_is_needed(job: Job, name: str, corpus: str | None) -> None:
     """Raises a ``ValueError`` if a finished job was not trained on this island's ``corpus``."""
     lives = job.lives()
     known = {x.get("corpus") for x in lives}
-    # Private islands, and those of version 0.1, do not log what they have read.
+    # Some islands, such as private ones, do not log what they have read.
     is_unknown = any(x["name"] == name and not x.get("corpus") for x in lives)
     if corpus and corpus not in known and not is_unknown:
         raise ValueError(
@@ -408,7 +408,8 @@ def _check_privacy(who: str, before: dict[str, Any] | None, now: Mapping[str, An
             f"The island {who} is private, and one step without noise would void its guarantee; "
             f"give --privacy.epsilon {before['epsilon']:g}."
         )
-    if now and not before:
+    # An island that resumes private steps may have taken them without declaring a budget.
+    if now and not before and not now.get("resumes"):
         raise ValueError(
             f"The island {who} was started without privacy, which later steps cannot restore; "
             "start a new job."

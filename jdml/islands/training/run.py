@@ -8,8 +8,8 @@ import contextlib
 import dataclasses
 import math
 import os
-from collections.abc import Callable, Mapping
-from typing import Any, NamedTuple, Unpack
+from collections.abc import Mapping
+from typing import Any, Unpack
 
 import jax
 import numpy as np
@@ -32,31 +32,18 @@ from jdml.sharding.paths import leaves_with_paths
 from jdml.sharding.platforms import first_device, platform
 from jdml.text import Batches, PackedBatches
 from jdml.train import Step
+from jdml.train.privacy.ledger import RunFolders
+from jdml.train.privacy.resuming import continue_run
 from jdml.train.running import runs
 from jdml.train.running.settings import (
     EvalSettings,
     MonitorSettings,
     RunKeywords,
     SaveSettings,
-    StepHook,
     group_options,
 )
 from jdml.train.saving.digest import digest_arrays, digest_shard
-
-
-class Private(NamedTuple):
-    """The extra settings of an island that trains with differential privacy.
-
-    Attributes:
-      tokens_per_step: The weight of a step in a round, which must not depend on the data.
-      declared: JSON for the record of this start: ``epsilon``, ``delta``, a name for the ``start``,
-        and the names of the ``earlier`` ones whose steps it counts.
-      around: Wraps the island's step hook, to count the steps.
-    """
-
-    tokens_per_step: int
-    declared: Mapping[str, Any]
-    around: Callable[[StepHook], StepHook]
+from jdml.train.saving.folder import absolute
 
 
 def run(
@@ -88,7 +75,7 @@ def run(
 
     With a private step (:class:`jdml.train.Privacy`) the store gets no loss, no digest of a batch
     and no position of the data. ``config``, ``about``, ``files`` and ``tokens_per_step`` are stored
-    as they are, and the program itself must count its steps for ε, also those that it repeats.
+    as they are. An island with a privacy budget needs its ``folder`` to resume, for the spent ε.
 
     Each record of the log also has ``island_round``; the seconds that training has spent waiting
     (``island_waited``) and copying (``island_copied``); and ``island_requests``,
@@ -150,7 +137,7 @@ def run_with(
     key: jax.Array | int = 0,
     model_state: PyTree = (),
     donate: bool = False,
-    private: Private | None = None,
+    private_weight: int = 0,
     pooled: Mapping[str, Any] | None = None,
     begin: runs.StartFn | None = None,
     has_trained: bool = False,
@@ -161,7 +148,8 @@ def run_with(
     With ``pooled``, a job that this island creates counts the steps of all islands that have its
     data, in units of this island's steps. The JSON goes into ``run.json``; its ``fewest`` is the
     minimum number of sequential steps. ``has_trained`` means that ``params`` are not the job's
-    initial weights, but come from the run in ``folder``.
+    initial weights, but come from the run in ``folder``. ``private_weight`` is the weight of a step
+    in a round if the step has a privacy budget.
 
     The function checks the settings, describes this launch in a ``Start``, joins the job, and
     then runs the ordinary training loop with an ``IslandHook``.
@@ -175,15 +163,20 @@ def run_with(
         raise ValueError("islands.run: leave out keep_every; an island skips step numbers.")
     saving = dataclasses.replace(saving, restart_data=False)
     shared = _plain(config if shared is None else shared)
+    privacy = made.step.privacy
+    budget = None if privacy is None else privacy.budget
     if island.require_privacy:
-        if made.step.privacy is None:
-            raise ValueError("islands.run: require_privacy needs a step with privacy=.")
-        shared["require_privacy"] = True  # here, because every version compares these settings
+        if budget is None:
+            raise ValueError(
+                "islands.run: require_privacy needs noise and a budget; pass "
+                "privacy=sampler.privacy(epsilon=...)."
+            )
+        shared["require_privacy"] = True
     run_on_rank0(lambda: _check_key(island))
     log = dataclasses.replace(monitoring, name=f"island {island.name}").log
     batches = runs.make_resumable(batches)
     weights = DeviceWeights(made, params, model_state, island.rule)
-    privacy = made.step.privacy
+    continue_run("islands.run", RunFolders.of_run(absolute(folder)), privacy)
     # Identify the data: by its `order` if islands can split it, else by a digest of its first
     # batch, and not at all under privacy. `tokens` is the weight of a step in a merge.
     order = None if privacy else order_of(batches)
@@ -193,10 +186,8 @@ def run_with(
         batch_digest, samples = _first_batch(batches)
         tokens = monitoring.tokens_per_step or getattr(batches, "tokens_per_batch", samples)
     else:
-        batch_digest, tokens = (
-            "",
-            private.tokens_per_step if private else monitoring.tokens_per_step,
-        )
+        batch_digest = ""
+        tokens = (private_weight if budget else 0) or monitoring.tokens_per_step
         tokens = tokens or math.ceil(privacy.expected_batch_size)
     folder_path = storage.as_path(folder)
     scratch = Scratch(None if storage.scheme_of(folder_path) else folder_path)
@@ -204,7 +195,7 @@ def run_with(
     mesh = weights.mesh
     axes = " × ".join(f"{axis}={size}" for axis, size in mesh.shape.items())
     launch_info: dict[str, Any] = {"devices": f"{first_device(mesh).device_kind} as {axes}"}
-    launch_info |= {"privacy": private.declared} if private else {}
+    launch_info |= {"privacy": budget.join()} if budget else {}
     launch_info |= {"corpus": order.corpus, "order": order.name} if order else {}
     cores = usable_cores() if platform(mesh) == "cpu" else None
     start = Start(
@@ -251,7 +242,7 @@ def run_with(
             monitoring=monitoring,
             key=island_key,
             model_state=model_state,
-            between=private.around(hook) if private else hook,
+            between=hook,
             donate=donate,
             begin=begin,
             is_island=True,
@@ -259,7 +250,9 @@ def run_with(
         )
         if hook.error is not None:
             raise hook.error
-        if result.finished:
+        # A spent budget ends only this island's part of the job.
+        is_spent = budget is not None and budget.steps_left < made.step.steps_per_call
+        if result.finished and not (is_spent and result.step < num_steps):
             run_on_rank0(lambda: hook.runner.finish())
     return result
 

@@ -43,7 +43,7 @@ from jdml.recipes.resolve.resolver import ConfigResolver
 from jdml.recipes.resolve.run_metadata import newest_record
 from jdml.runtime.messages import run_on_rank0
 from jdml.train import RunResult
-from jdml.train.privacy.budget import read_ledger
+from jdml.train.privacy.ledger import read_ledger
 from jdml.weight_files.folder import TEMPLATE
 
 PROBE_TIMEOUT = 10.0

@@ -19,6 +19,7 @@ from jdml.recipes.options import Count, CountOrNone, Folder, Options, Positive, 
 from jdml.recipes.parse.unset import auto_default, fixed_default, is_unset
 from jdml.recipes.privacy.options import PrivacyOptions, refuse_uncovered
 from jdml.train.monitor.trackers import TensorBoard, Tracker, WeightsAndBiases
+from jdml.train.privacy.access import WithPrivateMetrics
 from jdml.train.running.settings import Resume
 
 
@@ -151,7 +152,9 @@ class JobOptions(LayoutOptions, MethodOptions, RunOptions, HoldoutOptions):
         """Further destinations of a run's metrics; raises an error if a package is missing."""
         trackers: list[Tracker] = []
         if self.tensorboard:
-            trackers.append(TensorBoard(folder / "tensorboard"))
+            board = TensorBoard(folder / "tensorboard")
+            # These files are in the run's folder, and as protected as its log.
+            trackers.append(WithPrivateMetrics(board) if self.is_private else board)
         if self.wandb:
             config = json.loads(json.dumps(dataclasses.asdict(self), default=str))
             trackers.append(WeightsAndBiases(self.wandb, folder, name, config))

@@ -32,7 +32,9 @@ from jdml.recipes.resolve.run_metadata import newest_record
 from jdml.runtime.extras import require
 from jdml.runtime.messages import run_on_rank0
 from jdml.train import PoissonSampler, Privacy, RunResult, noise_for
-from jdml.train.privacy.budget import PrivacyBudget, PrivacyLedger, read_ledger
+from jdml.train.privacy.access import restrict_to_owner
+from jdml.train.privacy.budget import PrivacyBudget
+from jdml.train.privacy.ledger import PrivacyLedger, read_ledger
 from jdml.train.privacy.terms import DPConfig
 
 CLIP_NORM = 0.1
@@ -69,6 +71,8 @@ class PrivacyExtension(Extension):
         self._is_island = given.islands.store is not None
 
     def choose_first(self, resolver: ConfigResolver[Any], model_config: TransformerConfig) -> None:
+        if not self._given.is_preview:  # The tokenized text is written before the run starts.
+            run_on_rank0(lambda: restrict_to_owner(self._given.out))
         if saved := read_ledger(self._folder).config:
             kept = {"privacy.delta": saved.delta, "privacy.clip_norm": saved.clip_norm}
             resolver.keep(kept | {"batch": saved.batch}, "as when the run began")
@@ -131,7 +135,8 @@ class PrivacyExtension(Extension):
             )
         ledger = read_ledger(job.folder)
         dp_config = _resolve_dp_config(job, num_documents, ledger)
-        self.budget = budget = PrivacyBudget(job.folder, dp_config, ledger, job.num_steps)
+        self.budget = budget = PrivacyBudget(dp_config, job.num_steps)
+        budget.include(ledger)
         _check_budget(job, budget)
         if is_unset(self._given.accumulate):
             job = _with_small_micro_batches(job)
@@ -148,7 +153,7 @@ class PrivacyExtension(Extension):
             dp_config.clip_norm,
             dp_config.batch,
             per_worker=per_worker,
-            budget=dp_config,
+            budget=budget,
         )
         layout = dataclasses.replace(
             job.layout, privacy=privacy, padding=sampler.size // job.layout.batch
@@ -168,10 +173,9 @@ class PrivacyExtension(Extension):
 
     def wrap(self, fit: Fit, job: Job[Any]) -> Fit:
         def private_fit(**options: Any) -> RunResult:
-            result, terms = fit(**options, enforce_budget=True), self.budget.config
-            self.budget.spent = spent = read_ledger(job.folder).steps
+            result, terms = fit(**options), self.budget.config
             if self._is_island:  # it does not take each of the job's steps
-                passes = spent * terms.batch / terms.num_documents
+                passes = self.budget.spent * terms.batch / terms.num_documents
                 job.console.print(f"This island has read its data about {passes:.2f} times.")
             if not self.budget.steps_left and result.step < job.num_steps:
                 job.console.print(

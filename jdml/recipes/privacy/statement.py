@@ -16,12 +16,13 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from jdml.islands.job import FORMATS, Job
+from jdml.islands.job import Job
+from jdml.migrations.privacy import list_unrecorded_islands
 from jdml.train.privacy.guarantee import FORMAT as LOST
 
 CARD, _TITLE = "PRIVACY.md", "# Differential privacy of this model\n"
 
-_TERMS = ("noise_multiplier", "sampling_rate", "steps")  # version 0.2 did not record these
+_TERMS = ("noise_multiplier", "sampling_rate", "steps")  # absent if they have changed in a run
 
 LIMITS = (
     "ε is the whole budget, and so an upper bound also for an intermediate model. It was computed "
@@ -110,7 +111,7 @@ def guarantee_of_job(job: Job, round: int) -> dict[str, Any] | None:
     update. So a lost or damaged object, or a stale listing, can only take a guarantee away.
     """
     islands = {}
-    others = ["islands of jdml 0.1"] if job.spec["format"] == FORMATS[0] else []
+    others = list_unrecorded_islands(job.spec)
     for name, last in sorted(job.committed(round).settled.items()):
         declared = [job.life(name, n + 1).get("privacy") or {} for n in range(last.life)]
         # An island is private only if each of its launches has declared a budget.

@@ -12,13 +12,14 @@ import os
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from jdml.runtime import storage
+from jdml.runtime import bounded_json, storage
 from jdml.train.monitor.log_files import LogFile, open_log_file
 from jdml.train.monitor.log_reader import TAIL_BYTES, LogReader
 from jdml.train.monitor.log_reader import Row as Row
 from jdml.train.monitor.log_rows import LazyRows, as_list, call_with_rows
 from jdml.train.monitor.log_summary import summarize_file
 from jdml.train.monitor.trackers import Tracker
+from jdml.train.privacy import access
 from jdml.train.saving.file_lock import acquire, release
 
 _log = logging.getLogger(__name__)
@@ -39,7 +40,8 @@ class MetricsLog:
         it.
       trackers: Objects that also get every record, such as
         :class:`jdml.train.monitor.trackers.TensorBoard`. After their initial ``begin``, their
-        errors are logged once instead of raised.
+        errors are logged once instead of raised. For a private run, see
+        :class:`WithPrivateMetrics`.
 
     Raises:
       ValueError: the file has other contents. It is not changed.
@@ -72,8 +74,11 @@ class MetricsLog:
                 self._file = open_log_file(self.path, self._offsets[-1])
             self._remove_after(resume_step)
         self._summarized = self._offsets[0]
+        self._is_private = False
+        if any(map(access.is_of_private_step, self._get_recent_rows())):
+            self._keep_private()
         for tracker in self._trackers:
-            call_with_rows(tracker.begin, self.lazy_rows)
+            self._begin(tracker)
 
     @property
     def rows(self) -> list[Row]:
@@ -87,8 +92,33 @@ class MetricsLog:
 
     def append(self, row: Row) -> None:
         """Adds a record and writes it to the file."""
+        if not self._is_private and access.is_of_private_step(row):
+            self._keep_private()
         self._add(row)
-        self._call_trackers(lambda tracker: tracker.append(row))
+        self._call_trackers(lambda tracker: tracker.append(self._select_for(tracker, row)))
+
+    def _keep_private(self) -> None:
+        """Keeps the metrics of a private run from trackers, and the file from other users."""
+        self._is_private = True
+        if self.path is not None and self._file is not None:
+            access.restrict_to_owner(self.path)
+        if any(map(self._is_restricted, self._trackers)):
+            _log.warning(
+                "Trackers get no metric of private data, unless they are wrapped in "
+                "jdml.train.WithPrivateMetrics."
+            )
+
+    def _is_restricted(self, tracker: Tracker) -> bool:
+        return self._is_private and not isinstance(tracker, access.WithPrivateMetrics)
+
+    def _select_for(self, tracker: Tracker, row: Row) -> Row:
+        return access.select_public_metrics(row) if self._is_restricted(tracker) else row
+
+    def _begin(self, tracker: Tracker) -> None:
+        if self._is_restricted(tracker):
+            tracker.begin([access.select_public_metrics(row) for row in self.lazy_rows])
+        else:
+            call_with_rows(tracker.begin, self.lazy_rows)
 
     def flush(self) -> None:
         """Writes any buffered records. ``fit`` calls this before it saves a checkpoint."""
@@ -101,7 +131,7 @@ class MetricsLog:
         if isinstance(self.lazy_rows, list):
             self.lazy_rows = self.lazy_rows.copy()  # the caller may have kept the earlier list
         self._remove_after(step)
-        self._call_trackers(lambda tracker: call_with_rows(tracker.begin, self.lazy_rows))
+        self._call_trackers(self._begin)
 
     @property
     def _last_offset(self) -> int:
@@ -196,8 +226,9 @@ def read_metrics(path: str | os.PathLike[str]) -> list[Row]:
       ValueError: the file has other contents.
     """
     reader, size = LogReader(storage.as_path(path)), storage.size_of(path) or 0
-    # A single read is consistent even while a run truncates the file.
-    return [reader.parse(line) for _, line in reader.lines(0, size, block=size + 1)]
+    # Most logs take a single read, which is consistent even while a run truncates the file.
+    lines = list(reader.lines(0, size, block=bounded_json.MAX_BYTES))
+    return [reader.parse(line) for _, line in lines]
 
 
 def open_metrics(path: Path) -> Sequence[Row]:

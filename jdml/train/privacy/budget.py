@@ -1,193 +1,183 @@
-"""Enforces the privacy budget of a DP-SGD run across restarts, by stopping before ε is exceeded.
+"""Counts the steps of DP-SGD, and refuses the first one that would exceed ε.
 
-The noise and the sampling rate never change, so the budget amounts to a fixed number of steps. Each
-launch of the script, called a *start*, has a ledger file in the run's ``privacy/`` folder. It
-records steps there before their results are saved or sent, so a step that is repeated after a crash
-counts twice.
+A budget counts every step of its ``Privacy``, in any folder or in none, and those of each ledger
+that it is given. Steps are written to the ledger before they run, so a step that is repeated after
+a crash counts twice.
 """
 
-import contextlib
+import collections
 import dataclasses
-import json
-import os
-import uuid
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from jdml.runtime import storage
-from jdml.runtime.messages import run_on_rank0
-from jdml.train.privacy.accounting import epsilon_curve
+from jdml.runtime.messages import all_gather
+from jdml.train.privacy.accounting import PrivateSteps, epsilon_curve
+from jdml.train.privacy.ledger import (
+    LedgerEntry,
+    PrivacyLedger,
+    RunFolders,
+    new_start_id,
+    write_entries,
+)
 from jdml.train.privacy.terms import DPConfig
-from jdml.train.running.settings import HookResult, StepHook
-from jdml.train.state import TrainState
-
-FORMAT = "jdml.privacy.1"
 
 _WRITES_PER_RUN = 100
 """Steps are reserved in about this many blocks per run. A crash wastes the rest of a block."""
 
 
 @dataclasses.dataclass(frozen=True)
-class PrivacyLedger:
-    """The steps that all starts of a run have recorded.
+class _Allowance:
+    """What a budget allows.
 
     Attributes:
-      starts: The ids of all starts.
-      steps: The total number of steps that they took or reserved.
-      config: The settings of the start with the largest ε; None before the first step.
+      unlike: The earlier steps that had another noise or sampling rate.
+      num_alike: The number of the other earlier steps.
+      max_steps: The most steps with the budget's own settings, including these.
+      curve: An upper bound on ε, by the number of such steps.
     """
 
-    starts: list[str]
-    steps: int
-    config: DPConfig | None
-
-
-def read_ledger(run: Path) -> PrivacyLedger:
-    """Reads the ledger in a run's folder. All processes must call this.
-
-    Raises:
-      ValueError: an entry is damaged, so the spent budget is unknown.
-    """
-
-    def read_entries() -> dict[str, Any]:
-        storage.refresh(folder := run / "privacy")
-        files = storage.list_folder(folder) if folder.is_dir() else []
-        return {file.stem: _read_entry(file) for file in files if file.suffix == ".json"}
-
-    entries = run_on_rank0(read_entries)
-    used = [DPConfig(**config) for steps, config in entries.values() if steps]
-    config = max(used, key=lambda x: x.epsilon, default=None)
-    return PrivacyLedger(sorted(entries), sum(steps for steps, _ in entries.values()), config)
-
-
-def _read_entry(file: Path) -> tuple[int, dict[str, Any]]:
-    with contextlib.suppress(ValueError, TypeError, KeyError):
-        fields = json.loads(file.read_bytes())
-        if fields["format"] == FORMAT and fields["steps"] >= 0:
-            return int(fields["steps"]), vars(DPConfig(**fields["terms"]))
-    raise ValueError(
-        f"{file} is damaged, or has a later format than {FORMAT}, so the run cannot know what it "
-        "has spent; restore the file."
-    )
+    unlike: tuple[PrivateSteps, ...]
+    num_alike: int
+    max_steps: int
+    curve: Callable[[int], float]
 
 
 class PrivacyBudget:
-    """The budget of the current start. All processes make the same calls, and process 0 writes.
+    """The ε that a ``Privacy`` may spend. All processes make the same calls.
 
-    The hook from :meth:`wrap_hook` counts the steps. To avoid a write per step, it reserves blocks
-    of steps in the ledger ahead of time. :meth:`release_unused` refunds the rest of the last block.
-
-    Attributes:
-      config: The privacy settings.
-      spent: The number of steps charged so far, including those of earlier starts.
-      max_steps: The number of steps that the budget allows.
+    Args:
+      config: The budget, and the settings of the steps.
+      num_steps: The number of steps for which the noise was chosen.
     """
 
-    def __init__(self, run: Path, config: DPConfig, ledger: PrivacyLedger, num_steps: int) -> None:
-        self._folder, self._ledger, self._num_steps = run, ledger, num_steps
-        self.config, self.spent = config, ledger.steps
-        self.max_steps: int = run_on_rank0(lambda: config.most_steps(num_steps))
-        self._start_id: str = run_on_rank0(lambda: uuid.uuid4().hex[:12])
-        self._curve = epsilon_curve(config.steps(min(num_steps, self.max_steps)), config.delta)
-        # The total in the ledger files, including reserved steps. self._ledger is never updated.
-        self._recorded = ledger.steps
+    def __init__(self, config: DPConfig, num_steps: int) -> None:
+        self.config = config
+        self._num_steps = num_steps
+        self._earlier = PrivacyLedger({})  # the entries of all other starts
+        self._known_allowance: _Allowance | None = None
+        self._start_id = ""  # chosen with the first folder
+        self._num_taken = 0
+        self._num_reserved = 0
+        self._folders: list[RunFolders] = []
+        self._written: dict[Path, PrivacyLedger] = {}  # what each folder's ledger holds
+
+    @property
+    def spent(self) -> int:
+        """The number of steps so far, including those of earlier starts."""
+        return self._earlier.steps + self._num_taken
 
     @property
     def steps_left(self) -> int:
         """The number of steps that may still be taken."""
-        return max(0, self.max_steps - self.spent)
+        allowance = self._allowance
+        return max(0, allowance.max_steps - allowance.num_alike - self._num_taken)
 
     @property
     def epsilon(self) -> float:
         """An upper bound on the ε spent so far."""
-        return min(self._curve(self.spent), self.config.epsilon)
+        allowance = self._allowance
+        count = allowance.num_alike + self._num_taken
+        if count < allowance.max_steps:
+            return allowance.curve(count)
+        return self.config.epsilon_after(count, allowance.unlike)
+
+    @property
+    def _allowance(self) -> _Allowance:
+        if self._known_allowance is None:
+            config = self.config
+            counts = collections.Counter[PrivateSteps]()
+            for entry in self._earlier.entries.values():
+                counts[entry.config.steps(0)] += entry.steps
+            num_alike = counts.pop(config.steps(0), 0)
+            unlike = tuple(dataclasses.replace(x, num_steps=n) for x, n in counts.items() if n)
+            max_steps = config.most_steps(max(1, self._num_steps), unlike)
+            planned = config.steps(min(self._num_steps, max_steps))
+            curve = epsilon_curve(planned, config.delta, unlike)
+            self._known_allowance = _Allowance(
+                unlike, num_alike, max_steps, lambda count: min(curve(count), config.epsilon)
+            )
+        return self._known_allowance
 
     def guarantee(self) -> dict[str, float]:
         """Returns the privacy parameters to publish with checkpoints, exports and island jobs."""
-        steps = self.config.steps(self.max_steps)
-        return {
-            "epsilon": self.config.epsilon,
-            "delta": self.config.delta,
+        budget = {"epsilon": self.config.epsilon, "delta": self.config.delta}
+        if self._allowance.unlike:
+            return budget
+        steps = self.config.steps(self._allowance.max_steps)
+        return budget | {
             # Three digits suffice for a check, and reveal less about the dataset size.
             "noise_multiplier": float(f"{steps.noise_multiplier:.3g}"),
             "sampling_rate": float(f"{steps.sampling_rate:.3g}"),
             "steps": steps.num_steps,
         }
 
+    def include(self, ledger: PrivacyLedger) -> None:
+        """Counts the steps of a ledger, except those that are counted already."""
+        others = {start: x for start, x in ledger.entries.items() if start != self._start_id}
+        merged = self._earlier.merge(PrivacyLedger(others))
+        if merged != self._earlier:
+            self._earlier = merged
+            self._known_allowance = None
+
+    def record_in(self, folders: RunFolders, ledger: PrivacyLedger, is_home: bool) -> None:
+        """Writes later steps to a run's ledger, which now holds ``ledger``.
+
+        A script resumes either where it started (its *home*) or where it saved last, so the steps
+        are written to both.
+        """
+        self._start_id = self._start_id or new_start_id()
+        home = [] if is_home else self._folders[:1]
+        self._folders = [x for x in home if x.checkpoints != folders.checkpoints] + [folders]
+        self._written[folders.checkpoints] = ledger
+        self._num_reserved = self._num_taken
+
+    def is_recorded_in(self, folders: RunFolders) -> bool:
+        """Returns whether steps are written to this run's ledger."""
+        return any(x.checkpoints == folders.checkpoints for x in self._folders)
+
     def join(self) -> dict[str, Any]:
         """Records this start, and returns its entry for a ``jdml.islands`` job's shared store."""
-        self._record_steps(self.spent)
-        return self.guarantee() | {"start": self._start_id, "earlier": self._ledger.starts}
+        earlier = self._earlier.merge(self._written[self._folders[0].checkpoints]).starts
+        self.settle()
+        start = {"start": self._start_id, "earlier": earlier, "resumes": self.spent > 0}
+        return self.guarantee() | start
 
-    def wrap_hook(
-        self, inner: StepHook | None, before_message: Callable[[], None] = lambda: None
-    ) -> StepHook:
-        """Wraps a hook to count the steps, log ``epsilon``, and stop when the budget is spent.
-
-        ``before_message`` is called before the processes wait for each other after a step.
-        """
-
-        def between(
-            state: TrainState,
-            number: int,
-            metrics: Mapping[str, Any] | None,
-            stopping: Callable[[], int],
-        ) -> HookResult:
-            if metrics is None:  # the call before the first step
-                self._begin()
-            else:
-                self.spent += 1
-                # Reserve the next block of steps. The first step is only recorded now, before its
-                # result is used, so a start that is killed while compiling spends nothing.
-                if self.spent >= self._recorded:
-                    before_message()
-                    block_size = max(1, self._num_steps // _WRITES_PER_RUN)
-                    self._record_steps(self.spent + min(self.steps_left, block_size))
-            result = None if inner is None else inner(state, number, metrics, stopping)
-            result = result or HookResult(state, number)
-            continues = metrics is None or (result.step < self._num_steps and not result.stop)
-            row = {**result.row, "epsilon": self.epsilon}
-            return result._replace(row=row, stop=result.stop or (continues and not self.steps_left))
-
-        return between
-
-    def release_unused(self) -> None:
-        """After a clean exit, refunds the steps that were reserved but not taken."""
-        if self._recorded > self.spent:
-            self._record_steps(self.spent)
-
-    def _begin(self) -> None:
-        # The ledger was read before the folder was locked, so it may have changed since.
-        if read_ledger(self._folder).steps != self._recorded:
-            raise ValueError(f"Another start has trained in {self._folder} meanwhile; start again.")
-        if not self.steps_left:
+    def check_left(self, num_steps: int) -> None:
+        """Raises ``ValueError`` unless the budget allows this many further steps."""
+        if self.steps_left < num_steps:
             raise ValueError(
-                f"The privacy budget of {self._folder}, ε = {self.config.epsilon:g}, is spent; "
-                "only a larger ε allows further steps."
+                f"The privacy budget, ε = {self.config.epsilon:g}, is spent after {self.spent} "
+                "steps, which include those that were lost or taken in other folders. Further "
+                "steps need sampler.privacy(...) with a larger epsilon=."
             )
-        # Write now, so that an unwritable ledger fails before the first step.
-        self._record_steps(self.spent)
 
-    def _record_steps(self, total: int) -> None:
-        """Durably writes this start's ledger file, so that all starts add up to ``total`` steps."""
-        entry = {"format": FORMAT, "steps": total - self._ledger.steps, "terms": vars(self.config)}
+    def spend(self, num_steps: int, before_message: Callable[[], None] = lambda: None) -> None:
+        """Counts steps that are about to run, or raises ``ValueError`` if they exceed the budget.
 
-        def write() -> None:
-            (folder := self._folder / "privacy").mkdir(parents=True, exist_ok=True)
-            storage.replace_text(folder / f"{self._start_id}.json", json.dumps(entry) + "\n")
-            if storage.scheme_of(folder) is None:
-                _fsync_folder(folder)
+        To avoid a write per step, it reserves blocks of steps in the ledger. ``before_message`` is
+        called before the processes wait for such a write.
+        """
+        self.check_left(num_steps)
+        if self._folders and self._num_taken + num_steps > self._num_reserved:
+            before_message()
+            block_size = max(num_steps, self._num_steps // _WRITES_PER_RUN)
+            self._write(self._num_taken + min(block_size, self.steps_left))
+        self._num_taken += num_steps
 
-        run_on_rank0(write)
-        self._recorded = total
+    def settle(self) -> None:
+        """Writes the exact number of steps, which refunds the rest of a reserved block."""
+        if self._folders:
+            # After an error, the processes may have taken different numbers of local steps.
+            self._num_taken = max(all_gather(self._num_taken, "its private steps"))
+            self._write(self._num_taken)
 
-
-def _fsync_folder(folder: Path) -> None:
-    """Makes a rename in ``folder`` survive a power loss, if the file system supports that."""
-    with contextlib.suppress(OSError):
-        descriptor = os.open(folder, os.O_RDONLY)
-        try:
-            os.fsync(descriptor)
-        finally:
-            os.close(descriptor)
+    def _write(self, num_steps: int) -> None:
+        self._num_reserved = self._num_taken  # in case a write fails
+        entries = {**self._earlier.entries, self._start_id: LedgerEntry(num_steps, self.config)}
+        for folders in self._folders:
+            written = self._written[folders.checkpoints].entries
+            if changed := {start: x for start, x in entries.items() if written.get(start) != x}:
+                write_entries(folders.ledgers[0], changed)
+                self._written[folders.checkpoints] = PrivacyLedger(entries)
+        self._num_reserved = num_steps

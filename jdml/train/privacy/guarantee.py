@@ -1,15 +1,17 @@
 """Tracks whether a run's differential privacy guarantee still holds.
 
-If a private run is resumed without ``privacy=``, its later steps add no noise, and the guarantee is
-*void* from then on. Checkpoints and exports record this, so that loading such weights warns.
+A private run does not continue without noise. Weights whose checkpoint or export records such steps
+have a *void* guarantee. They pass this mark on, and loading them warns.
 """
 
 import dataclasses
 from pathlib import Path
+from typing import NoReturn
 
+from jdml.migrations.privacy import migrate_guarantee
 from jdml.runtime.warn import warn_once_per_job
 from jdml.runtime.warning_categories import PrivacyWarning
-from jdml.train.privacy.settings import Privacy
+from jdml.train.privacy.settings import Privacy, adds_noise
 from jdml.train.saving.record import Json
 
 FORMAT = "jdml.guarantee.1"
@@ -37,10 +39,8 @@ class PrivacyGuarantee:
     @classmethod
     def from_record(cls, record: Json) -> "PrivacyGuarantee":
         """Reads the guarantee from checkpoint metadata; a newer format raises ``ValueError``."""
-        if (entry := record.get("guarantee")) is None:
-            # Up to jdml 0.5, a private run can only be recognized by its sampler's saved state.
-            position = record.get("data")
-            return cls(isinstance(position, dict) and {"num_rows", "sampling_rate"} <= {*position})
+        if (entry := migrate_guarantee(record).get("guarantee")) is None:
+            return cls()
         if entry["format"] != FORMAT:
             raise ValueError(f"jdml {record['jdml']} has saved this private run; upgrade to it.")
         return cls(entry["is_private"], entry["last_step"])
@@ -59,7 +59,7 @@ class PrivacyGuarantee:
         """Returns the guarantee if the run continues from ``step`` with this ``privacy``."""
         if self.is_void(step):
             return self
-        if privacy is not None and privacy.noise_multiplier > 0:
+        if adds_noise(privacy):
             return PrivacyGuarantee(is_private=True)
         return PrivacyGuarantee(True, step) if self.is_private else self
 
@@ -68,18 +68,31 @@ class PrivacyGuarantee:
         if self.is_void(step):
             warn_once_per_job(f"{caller}: {VOID_MESSAGE}.", PrivacyWarning)
 
-    def warn_on_resume(self, caller: str, folder: Path, step: int, privacy: Privacy | None) -> None:
-        """Warns if a run that resumes at ``step`` has lost its guarantee, or is about to."""
+    def check_continuation(
+        self, caller: str, folder: Path, step: int, privacy: Privacy | None
+    ) -> None:
+        """Checks that the run may continue from ``step`` with this ``privacy``.
+
+        Raises:
+          ValueError: its steps would void the guarantee, or their budget would promise a void one.
+        """
         if self.is_void(step):
-            self.warn_if_void(caller, step)
-        elif self.continue_from(step, privacy).last_step is not None:
-            warn_once_per_job(
-                f"{caller}: {folder} holds a private run, but this "
-                f"{'Trainer' if caller == 'fit' else 'step'} has no privacy=. Any further step on "
-                "the private data voids the guarantee; to keep it, pass the sampler and the "
-                "privacy= with which the run began.",
-                PrivacyWarning,
-            )
+            if privacy is not None and privacy.budget is not None:
+                raise ValueError(
+                    f"{caller}: {VOID_MESSAGE}, whatever the budget of further steps. Begin in a "
+                    "new folder from weights that had only private steps."
+                )
+        elif self.is_private and not adds_noise(privacy):
+            refuse_without_noise(caller, str(folder))
+
+
+def refuse_without_noise(caller: str, subject: str) -> NoReturn:
+    """Raises the error for a step without noise in a private run."""
+    raise ValueError(
+        f"{caller}: {subject} holds a private run, whose guarantee any step without noise would "
+        "void. Pass the privacy= with which it began; for public data, begin a new run from its "
+        "weights."
+    )
 
 
 def inherit_guarantee(are_void: bool) -> PrivacyGuarantee:

@@ -15,13 +15,17 @@ from jdml._checks import check_number
 from jdml._typing import PyTree
 from jdml.partition.samples import check_state
 from jdml.train.privacy.accounting import PrivateSteps, noise_for
+from jdml.train.privacy.budget import PrivacyBudget
+from jdml.train.privacy.draws import NEGLIGIBLE_CUT, SampleKind, record_draw
 from jdml.train.privacy.secret import SecretKeys
 from jdml.train.privacy.settings import Privacy
 from jdml.train.privacy.terms import DPConfig
 
 
 class PoissonSample(NamedTuple):
-    """The batch of a private step. ε holds only for unmodified :class:`PoissonSampler` output.
+    """The batch of a private step, from a :class:`PoissonSampler`.
+
+    A program may transform each example in ``rows`` by itself, and must keep ``present`` as it is.
 
     Attributes:
       rows: The examples, as ``loss_fn`` expects its batch: a pytree of arrays ``[size, ...]``.
@@ -69,7 +73,7 @@ class PoissonSampler(Iterator[PoissonSample]):
         expected_batch_size: float,
         *,
         multiple_of: int = 1,
-        cut_probability: float = 1e-18,
+        cut_probability: float = NEGLIGIBLE_CUT,
         insecure_seed: int | None = None,
     ) -> None:
         from scipy.stats import binom
@@ -108,11 +112,15 @@ class PoissonSampler(Iterator[PoissonSample]):
         clip_norm: float = 1.0,
         per_worker: bool = False,
     ) -> Privacy:
-        """Returns settings with which ``num_steps`` steps on these samples spend at most (ε, δ)."""
+        """Returns settings whose noise spends (ε, δ) in ``num_steps`` steps on these samples.
+
+        No step with them exceeds that budget, in one run or in several.
+        """
         rate, cut = self.sampling_rate, self.cut_probability
         noise = noise_for(epsilon, delta, rate, num_steps, cut_probability=cut)
         size = self.expected_batch_size
-        budget = DPConfig(epsilon, delta, clip_norm, size, self.num_rows, noise, cut)
+        config = DPConfig(epsilon, delta, clip_norm, size, self.num_rows, noise, cut)
+        budget = PrivacyBudget(config, num_steps)
         return Privacy(noise, clip_norm, size, per_worker=per_worker, budget=budget)
 
     def steps(self, noise_multiplier: float, num_steps: int) -> PrivateSteps:
@@ -127,6 +135,7 @@ class PoissonSampler(Iterator[PoissonSample]):
         indices = np.zeros(self.size, np.int64)
         indices[present] = rng.choice(self.num_rows, count, replace=False)
         self.step += 1
+        record_draw(SampleKind(self.sampling_rate, self.cut_probability, self.size), present)
         return PoissonSample(jax.tree.map(lambda x: x[indices], self._data), present)
 
     def state(self) -> dict[str, Any]:

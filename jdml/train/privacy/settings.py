@@ -3,7 +3,7 @@
 import dataclasses
 
 from jdml._checks import check_number
-from jdml.train.privacy.terms import DPConfig
+from jdml.train.privacy.budget import PrivacyBudget
 
 
 @dataclasses.dataclass(frozen=True)
@@ -41,7 +41,9 @@ class Privacy:
         steps, gossip or a codec can save traffic. ε is the same, but the mean of K workers has √K
         times the noise.
       insecure_seed: Fixes the noise, for tests. Whoever knows it can subtract the noise.
-      budget: The ε and δ for which ``PoissonSampler.privacy`` has chosen the noise.
+      budget: Set by ``PoissonSampler.privacy``. It counts all steps with this object, refuses those
+        beyond ε and other batches than new samples, and has ``steps_left`` and the spent
+        ``epsilon``. Without it, accounting is up to the program (:func:`epsilon_of`).
 
     Reference: Abadi et al., "Deep Learning with Differential Privacy", 2016.
     """
@@ -52,12 +54,23 @@ class Privacy:
     _: dataclasses.KW_ONLY
     per_worker: bool = False
     insecure_seed: int | None = None
-    budget: DPConfig | None = dataclasses.field(default=None, compare=False, repr=False)
+    budget: PrivacyBudget | None = dataclasses.field(default=None, compare=False, repr=False)
 
     def __post_init__(self) -> None:
         check_number("Privacy", "noise_multiplier", self.noise_multiplier)
         check_number("Privacy", "clip_norm", self.clip_norm, above=0)
         check_number("Privacy", "expected_batch_size", self.expected_batch_size, above=0)
+        least_noise = 0 if self.budget is None else self.budget.config.noise_multiplier
+        if self.noise_multiplier < least_noise:
+            raise ValueError(
+                f"Privacy: the budget is for noise_multiplier={least_noise:g}, not "
+                f"{self.noise_multiplier:g}; for steps without its ε, pass budget=None."
+            )
+
+
+def adds_noise(privacy: Privacy | None) -> bool:
+    """Returns whether a step with these settings is private."""
+    return privacy is not None and privacy.noise_multiplier > 0
 
 
 _UNSUPPORTED = {

@@ -13,7 +13,7 @@ _MAX_EXACT_EPSILON = 1000
 
 @dataclasses.dataclass(frozen=True)
 class DPConfig:
-    """The settings of a private run. On a resume only ``epsilon`` may change, and only upward.
+    """The budget of a private run, and the settings of its steps.
 
     The run's privacy ledger stores the field names as JSON keys.
 
@@ -39,27 +39,27 @@ class DPConfig:
         rate = self.batch / self.num_documents
         return PrivateSteps(rate, self.noise_multiplier, number, self.cut_probability)
 
-    def epsilon_after(self, number: int) -> float:
-        """Returns the ε that ``number`` steps spend."""
+    def epsilon_after(self, number: int, before: tuple[PrivateSteps, ...] = ()) -> float:
+        """Returns the ε that ``number`` steps spend, together with the steps ``before``."""
         steps = self.steps(number)
         rate, noise = steps.sampling_rate, self.noise_multiplier
         # If ε is far above any budget, the accountant would need gigabytes. Use the cheaper bound
         # from the Rényi divergence of order 2 (Mironov, "Rényi Differential Privacy", 2017).
         if number * (rate / noise) ** 2 > max(_MAX_EXACT_EPSILON, 10 * self.epsilon):
             return number * math.log1p(rate**2 * math.expm1(noise**-2)) - math.log(self.delta)
-        return _cached_epsilon(steps, self.delta)
+        return _cached_epsilon((*before, steps), self.delta)
 
-    def most_steps(self, guess: int) -> int:
+    def most_steps(self, guess: int, before: tuple[PrivateSteps, ...] = ()) -> int:
         """Returns the largest number of steps within the budget, searching from ``guess``."""
+        epsilon_after = functools.partial(self.epsilon_after, before=before)
         low, high = 0, guess
         # Each try takes the accountant some time, so the distance from the guess doubles from 1.
-        while self.epsilon_after(high) <= self.epsilon:
+        while epsilon_after(high) <= self.epsilon:
             low, high = high, high + max(1, high - guess)
-        between = range(low + 1, high)
-        return low + bisect.bisect_right(between, self.epsilon, key=self.epsilon_after)
+        return low + bisect.bisect_right(range(low + 1, high), self.epsilon, key=epsilon_after)
 
 
 @functools.lru_cache(maxsize=64)
-def _cached_epsilon(steps: PrivateSteps, delta: float) -> float:
+def _cached_epsilon(steps: tuple[PrivateSteps, ...], delta: float) -> float:
     """Returns ε, cached because a run needs it for its checks, at its start and in its report."""
-    return epsilon_of([steps], delta)
+    return epsilon_of(steps, delta)

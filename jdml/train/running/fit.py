@@ -9,6 +9,8 @@ from rich.console import Console
 
 from jdml.runtime.console import default_console
 from jdml.train.monitor.metrics_log import MetricsLog
+from jdml.train.privacy.ledger import RunFolders
+from jdml.train.privacy.resuming import continue_run
 from jdml.train.running.live_state import LiveState
 from jdml.train.running.loaders import IfResharded, make_resumable
 from jdml.train.running.loop import TrainingLoop
@@ -65,7 +67,7 @@ def fit(
     if_resharded: IfResharded = "refuse",
     restart_data: bool | None = None,
 ) -> FitResult:
-    """Trains from ``state`` until ``state.step == num_steps``.
+    """Trains from ``state`` until ``state.step == num_steps``, or a privacy budget is spent.
 
     The metrics log gets one record per step, with:
 
@@ -154,6 +156,8 @@ def fit(
         peak_tokens_per_second=peak_tokens_per_second,
         counted_axes=counted_axes,
     )
+    if checkpointer is not None:
+        continue_run("fit", RunFolders.of_checkpointer(checkpointer.folder), step.privacy)
     live, progress = LiveState(step, state), DataProgress()
     if hasattr(data, "__next__") and hasattr(data, "state"):
         saving.reject_data_seeking("batches with state() are read from where they are")

@@ -41,7 +41,9 @@ from jdml.train.monitor.progress import ProgressDisplay
 from jdml.train.monitor.step_logger import CallRecord, StepLogger
 from jdml.train.monitor.time_breakdown import TimeBreakdown
 from jdml.train.monitor.trace import profile_calls
+from jdml.train.privacy.resuming import before_step, mark_counter
 from jdml.train.running import save_clock
+from jdml.train.running.budget_hook import with_budget
 from jdml.train.running.call_groups import GroupSizeTuner, TimingTotals
 from jdml.train.running.evaluator import RunEvaluator
 from jdml.train.running.feed import BatchFeed, PlacedBatch
@@ -101,6 +103,10 @@ class TrainingLoop:
     def __post_init__(self) -> None:
         live, log = self.live, self.monitoring.log
         self._saved_step = live.number  # the step of the newest checkpoint
+        self._budget = None if self.step.privacy is None else self.step.privacy.budget
+        if self._budget is not None:
+            per_call = self.step.steps_per_call
+            self.between = with_budget(self.between, self._budget, per_call)
         self._times = TimeBreakdown(compiling=live.seconds_waited)
         self._evaluator = RunEvaluator(self.evaluation, live, self.metrics_log, self._times, log)
         self._rounds = RoundTracker(self.step, self.metrics_log)
@@ -137,6 +143,12 @@ class TrainingLoop:
             if failure := skips.nothing_trained(name, first_step):
                 raise NotFiniteError(f"{failure}. {skips.advice} Begin again in a new folder.")
             return True
+        if self.step.stacking is None:
+            before_step(name, live.read().step, self.step.privacy)
+        if first_step and self._ends_with_budget():
+            return True
+        if self._budget is not None:
+            self._budget.check_left(self.step.steps_per_call)
         self._rollback = Rollback(
             self.saving.if_not_finite, self.checkpointer, self.monitoring.console
         )
@@ -169,17 +181,31 @@ class TrainingLoop:
             self.monitoring.log(f"the stop signal came with an error: {describe_error(error)}")
         set_status(f"the end of {name}")
         live.replace(self.step.for_caller(live.read()), live.number)
+        mark_counter(live.read().step, self.step.privacy)
+        if self._budget is not None:
+            self._budget.settle()
         if self.step.placer.is_active:
             self._times.gather_longest_wait()
         if summary := self._times.format_summary(live.number - first_step):
             self.monitoring.log(summary)
         has_ended = live.number == self.num_steps or self._evaluator.stops_early()
+        has_ended = has_ended or self._ends_with_budget()
         if error is not None or not has_ended:  # An error may have cost the last evaluation.
             live.stop_signal = stop_signal
             return False
         self._round_messages.after_run(live.number)
         if stop_signal:  # the run is complete, so the signal applies to the process
             signal.raise_signal(stop_signal)
+        return True
+
+    def _ends_with_budget(self) -> bool:
+        """Returns whether the privacy budget allows no further call, and says so."""
+        if self._budget is None or self._budget.steps_left >= self.step.steps_per_call:
+            return False
+        self.monitoring.log(
+            f"the privacy budget, ε = {self._budget.config.epsilon:g}, is spent after "
+            f"{self._budget.spent} steps, so the run ends before step {self.num_steps}"
+        )
         return True
 
     def _take_steps(self, last_record: Row | None) -> tuple[int, BaseException | None]:
@@ -352,6 +378,7 @@ class TrainingLoop:
                         self._compile(batch)
                 if self.step.stacking is not None:
                     self._prepare_state()
+                self.step.spend_budget(batch)
                 # Within a group, the state may hold a NaN that no process has seen yet.
                 metrics = advance(programs.call, batch, self._feed.mark_used, may_copy=i == 0)
                 if self._local_steps is not None:
@@ -491,6 +518,7 @@ class TrainingLoop:
         live = self.live
         self.metrics_log.flush()  # a resumed run needs all records up to its checkpoint
         if self.checkpointer.last_record.get("step") != live.number:  # a hook may have saved it
+            mark_counter(live.read().step, self.step.privacy)
             self.checkpointer.save(live.number, live.read(), data=live.position())
         if self.saving.on_save is not None:
             self.saving.on_save()

@@ -116,7 +116,8 @@ class CompiledSteps:
         return state, metrics
 
     def _call(self, program: FlatStep, state: AnyState | FlatState, batch: PyTree) -> Any:
-        call = functools.partial(program, state, convert_axis_types(batch), *self._step.extra_args)
+        extra_args = self._step.make_extra_args()
+        call = functools.partial(program, state, convert_axis_types(batch), *extra_args)
         results = call_on_auto_axes(call, self._step.mesh)
         program.has_run = True
         return results

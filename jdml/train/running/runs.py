@@ -26,6 +26,8 @@ from jdml.sharding.paths import leaves_with_paths
 from jdml.train.monitor.log_rows import call_with_rows
 from jdml.train.monitor.metrics_log import MetricsLog, Row, open_metrics
 from jdml.train.privacy.guarantee import PrivacyGuarantee
+from jdml.train.privacy.ledger import RunFolders
+from jdml.train.privacy.resuming import continue_run
 from jdml.train.running import recovery
 from jdml.train.running.best_model import BestModelKeeper, find_mode, get_model
 from jdml.train.running.live_state import LiveState
@@ -124,7 +126,8 @@ def run(
         shards of a loader's data than those whose positions were saved. ``"refuse"``, the default,
         raises an error that explains what would be repeated; ``"restart"`` begins the epoch again;
         ``"continue"`` gives all processes the saved position, if all had the same.
-      trackers: Further destinations of the metrics.
+      trackers: Further destinations of the metrics. In a private run they get none that depend on
+        the data, unless they are wrapped in :class:`WithPrivateMetrics`.
       profile: Number of calls of the step that JAX's profiler traces into ``profile/``.
       tokens_per_step: See :func:`fit`; by default ``batches.tokens_per_batch``, if it has that.
       donate: Whether to delete the trained arrays of ``params`` once the run has copied them, which
@@ -197,6 +200,7 @@ def run_with_settings(
             )
         )
         checkpointer.claim()
+        continue_run("run", RunFolders.of_run(checkpointer.folder.parent), step.privacy)
         if begin is None:
             live, messages = _restore_or_init(step_fns, checkpointer, saving, donate, **init_args)
         else:
@@ -327,7 +331,8 @@ def _restore_or_init(
         intact = set(checkpointer.steps()) - checkpointer.damaged
         guarantee = PrivacyGuarantee.from_record(checkpointer.metadata(max(intact)))
     live = LiveState(step, state, position)
-    guarantee.warn_on_resume("run", checkpointer.folder.parent, live.number, step.privacy)
+    guarantee.check_continuation("run", checkpointer.folder.parent, live.number, step.privacy)
+    guarantee.warn_if_void("run", live.number)
     checkpointer.about_model = guarantee.continue_from(live.number, step.privacy).to_record(
         step.privacy
     )

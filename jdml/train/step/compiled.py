@@ -39,7 +39,9 @@ from jdml.sharding.multihost.weights import check_same_on_hosts, sync_across_hos
 from jdml.sharding.paths import leaves_with_paths
 from jdml.sharding.platforms import platform
 from jdml.sharding.user_mesh.explicit import has_explicit_axes, on_auto_axes, restore_axis_types
-from jdml.train.loss_scale import DynamicLossScaleState
+from jdml.train.privacy.budget import PrivacyBudget
+from jdml.train.privacy.draws import use_draws
+from jdml.train.privacy.resuming import before_step, mark_counter
 from jdml.train.privacy.settings import Privacy
 from jdml.train.saving.inputs import AbstractStepCounter
 from jdml.train.state import TrainState
@@ -88,9 +90,11 @@ class Init:
         shardings = jax.tree.map(lambda x: x.sharding, step._prepare(**inputs))
         initializer = jax.jit(self._program.initial_state, out_shardings=shardings)
         trained = self._program.trained(inputs["params"])
-        return step.for_caller(
+        state = step.for_caller(
             step._run_initializer(initializer, trained, inputs["key"], inputs["model_state"])
         )
+        mark_counter(state.step, step.privacy)
+        return state
 
     def abstract(
         self, params: PyTree, key: jax.Array | int = 0, model_state: PyTree = ()
@@ -241,6 +245,21 @@ class TrainStep:
         return self._config.privacy
 
     @property
+    def _budget(self) -> PrivacyBudget | None:
+        return None if self.privacy is None else self.privacy.budget
+
+    def spend_budget(self, batch: PyTree) -> None:
+        """Counts the next call towards the privacy budget, if there is one.
+
+        Raises:
+          ValueError: the budget is spent, or the global batch is not a sample that it covers.
+        """
+        if (budget := self._budget) is not None:
+            budget.check_left(self.steps_per_call)
+            use_draws(batch, budget.config)
+            budget.spend(self.steps_per_call, self.placer.check_used_batches)
+
+    @property
     def cut(self) -> CutReport | None:
         """A report on the micro-batches of the last trace, unless they were averaged."""
         return self._program.loss.stage.split_report
@@ -360,10 +379,6 @@ class TrainStep:
             check_same_program("the optimizer's init", self._on_auto_axes(make.lower, *args))
         return self._on_auto_axes(make, *args)
 
-    def initial_scale(self) -> DynamicLossScaleState:
-        """Returns the initial ``dynamic_loss_scale`` state, with ``()`` as its inner state."""
-        return self.for_caller(self._on_auto_axes(self._program.initial_scale))
-
     def stacked(self, state: AnyState) -> AnyState:
         """Returns the state with the layers of ``pipeline_layers`` stacked on their stages.
 
@@ -396,9 +411,12 @@ class TrainStep:
                 f"step: the parameter {path!r} was deleted, because an earlier step reused its "
                 "memory. Pass the state that it returned, or a copy (jax.tree.map(jnp.copy, ...))."
             )
+        before_step("step", unstacked.step, self.privacy)
         with self._auto_axes(state, batch) as (state, batch):
             results = self._call(state, batch)
-        return self.for_caller(results)
+        state, metrics = self.for_caller(results)
+        mark_counter(get_unstacked_part(state).step, self.privacy)
+        return state, metrics
 
     @property
     def _is_explicit(self) -> bool:
@@ -427,7 +445,7 @@ class TrainStep:
         compare the programs of all processes, and look for excessive communication.
         """
         jitted = self.jitted_for(batch)
-        extra_args = self.extra_args
+        extra_args = self.make_extra_args()
         checks = self._checks
         self._check_trace(jitted, state, batch, extra_args)
         set_status("a step")
@@ -442,6 +460,7 @@ class TrainStep:
             check_no_leaked_tracer(jitted.program.config.caller, traced)
             jitted.check_traffic(lambda: traced.lower().compile())
             checks.has_seen_call = True
+        self.spend_budget(batch)
         if self.placer.is_active:
             order.count_step("a step")
         self.monitor_before_call()
@@ -497,11 +516,19 @@ class TrainStep:
         """Arguments of the compiled step after state and batch: the frozen parameters, if any.
 
         A private step also takes secret keys, which are new each time. Read this once for each
-        call, in every process.
+        call, in every process: it counts that call towards the privacy budget.
 
         Raises:
-          ValueError: there are frozen parameters, but ``init_state`` got only their shapes.
+          ValueError: there are frozen parameters, but ``init_state`` got only their shapes; or the
+            privacy budget is spent.
         """
+        extra_args = self.make_extra_args()
+        if (budget := self._budget) is not None:
+            budget.spend(self.steps_per_call, self.placer.check_used_batches)
+        return extra_args
+
+    def make_extra_args(self) -> tuple[Any, ...]:
+        """Returns :attr:`extra_args` for a call that :meth:`spend_budget` counts."""
         if self.frozen_shapes and not self.frozen:
             raise ValueError(
                 "step: the frozen parameters are missing, because init_state.abstract got shapes. "

@@ -23,8 +23,8 @@ from jdml.recipes.privacy.documents import PrivateBatches
 from jdml.sharding import make_mesh, presets, use_rules
 from jdml.train import Privacy, PrivateSteps, epsilon_of, read_metrics
 from jdml.train.privacy import accounting
-from jdml.train.privacy.budget import read_ledger
 from jdml.train.privacy.guarantee import VOID_MESSAGE, PrivacyGuarantee
+from jdml.train.privacy.ledger import read_ledger
 from jdml.train.saving import record
 from tests.recipes.trained_runs import resolve
 from tests.support.pretrained_folder import write_model
@@ -86,15 +86,16 @@ def test_the_budget_survives_a_kill_and_changed_options(base, tmp_path, monkeypa
         patch.setattr(PrivateBatches, "__next__", draw_until_killed)
         with pytest.raises(Killed):
             tune(private)
-    assert read_ledger(out).steps == 7
-    tune(private)  # from step 4, with the one step that is left
-    assert "ends at step 5 of 8" in capsys.readouterr().out
+    assert read_ledger(out).steps == 6
+    assert out.stat().st_mode & 0o777 == 0o700
+    tune(private)  # from step 4, with the two steps that are left
+    assert "ends at step 6 of 8" in capsys.readouterr().out
     last = read_metrics(out / "report/metrics.jsonl")[-1]
-    assert last["step"] == 5
+    assert last["step"] == 6
     assert f"{last['val_loss']:.3f} nats" in (out / "report/summary.txt").read_text()
     rows, terms = read_metrics(out / "metrics.jsonl"), read_ledger(out).config
     rate, noise = 32 / terms.num_documents, terms.noise_multiplier
-    expected = [epsilon_of([PrivateSteps(rate, noise, n)], 1e-5) for n in (1, 2, 3, 4, 8)]
+    expected = [epsilon_of([PrivateSteps(rate, noise, n)], 1e-5) for n in (1, 2, 3, 4, 7, 8)]
     # A thousandth of δ is set aside for cut samples.
     np.testing.assert_allclose([row["epsilon"] for row in rows], expected, rtol=1e-3)
     assert 0.99 < rows[-1]["epsilon"] <= 1
@@ -112,7 +113,7 @@ def test_the_budget_survives_a_kill_and_changed_options(base, tmp_path, monkeypa
     tune(private, "--dry-run")
     assert f"noise multiplier {noise:.3f}" in capsys.readouterr().out
     tune("--config", out / "config.yaml", "--privacy.epsilon 2")
-    assert (read_ledger(out).steps, read_ledger(out).config.noise_multiplier) == (11, noise)
+    assert (read_ledger(out).steps, read_ledger(out).config.noise_multiplier) == (10, noise)
     main(["export", str(out), "--out", str(export := tmp_path / "export")])
     for folder in (out / "model", out / "adapters", export, export / "adapters"):
         assert read_record(folder).privacy["epsilon"] == 2

@@ -1,4 +1,4 @@
-"""The refusals, the ledger and the documents of a private run, without training."""
+"""The refusals and the documents of a private run, without training."""
 
 import dataclasses
 import json
@@ -17,8 +17,7 @@ from jdml.recipes.privacy.extension import needed_for
 from jdml.recipes.privacy.statement import guarantee_of_job, promise
 from jdml.text import prepare_documents, read_documents
 from jdml.train import PoissonSampler
-from jdml.train.privacy.budget import DPConfig, PrivacyBudget, read_ledger
-from jdml.train.running.settings import HookResult
+from jdml.train.privacy.terms import DPConfig
 from tests.islands.stored_job import rewrite, stored_job
 from tests.support.pretrained_folder import byte_tokenizer
 
@@ -48,38 +47,6 @@ def test_what_is_not_covered_is_refused_by_name(given, capsys):
     assert capsys.readouterr().err.startswith(given.split()[0])
 
 
-def test_steps_are_entered_before_their_results_are_used_and_end_within_the_budget(tmp_path):
-    terms = dataclasses.replace(TERMS, epsilon=TERMS.epsilon_after(300))
-    taken, epsilons = 0, []
-
-    def send(state, number, *_):
-        assert taken <= read_ledger(tmp_path).steps
-        return HookResult(state, number)
-
-    for killed_at in (4, None, 5, 1000):  # None: a signal after the first step
-        budget = PrivacyBudget(tmp_path, terms, read_ledger(tmp_path), 300)
-        between = budget.wrap_hook(send)
-        turn = between(None, 0, None, int)
-        assert read_ledger(tmp_path).steps == budget.spent  # an end while compiling is free
-        while not turn.stop and turn.step != (killed_at or 1):
-            taken += 1
-            turn = between(None, turn.step + 1, {}, int)
-            epsilons.append(turn.row["epsilon"])
-        if killed_at is None:
-            budget.release_unused()
-    # Steps are entered three ahead, so the kills cost 7 each, and the signal 1.
-    assert (turn.step, read_ledger(tmp_path).steps) == (300 - 15, 300)
-    assert epsilons == sorted(epsilons)
-    assert epsilons[-1] == terms.epsilon < terms.epsilon_after(301)
-    with pytest.raises(ValueError, match="is spent"):
-        PrivacyBudget(tmp_path, terms, read_ledger(tmp_path), 300).wrap_hook(None)(
-            None, 0, None, int
-        )
-    next((tmp_path / "privacy").iterdir()).write_text("{")
-    with pytest.raises(ValueError, match="cannot know"):
-        read_ledger(tmp_path)
-
-
 def test_the_epsilon_of_any_number_of_steps_is_named():
     terms = dataclasses.replace(TERMS, batch=100, cut_probability=1e-9)
     named = [needed_for(terms, steps).split(",") for steps in (100, 10**4, 10**12)]
@@ -92,7 +59,7 @@ def test_the_epsilon_of_any_number_of_steps_is_named():
 @pytest.mark.parametrize("second_start", ["private", "lost", "all lost", b"{", b'{"pid": 1}'])
 def test_a_job_is_called_private_only_if_every_start_is_known_to_be(second_start, tmp_path):
     job = stored_job(tmp_path / "job")
-    rewrite(job, 5, settled={"fast": Settled(1, 5, True), "slow": Settled(2, 5, True)})
+    rewrite(job, 5, settled={"fast": Settled(1, 5, "accepted"), "slow": Settled(2, 5, "accepted")})
     for start, epsilon in {"fast/1": 1, "slow/1": 2, "slow/2": 8}.items():
         declared = {"privacy": {"epsilon": epsilon, "delta": 1e-5}}
         job.store.put(f"lives/{start}.json", json.dumps(declared).encode())

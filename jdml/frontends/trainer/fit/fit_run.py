@@ -1,8 +1,8 @@
 """Runs one call of ``Trainer.fit``, using the training loop of ``jdml.train``.
 
-``FitRun`` connects that loop to the Trainer's state, and enforces the differential privacy budget,
-if any. With ``island=``, it uses the loop of ``jdml.islands`` instead, in which independent jobs
-(*islands*) train one model through a shared store.
+``FitRun`` connects that loop to the Trainer's state. With ``island=``, it uses the loop of
+``jdml.islands`` instead, in which independent jobs (*islands*) train one model through a shared
+store.
 """
 
 import contextlib
@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import jax
 
-from jdml.frontends.trainer.fit.private_runs import check_guarantee, check_sampler, make_run_budget
+from jdml.frontends.trainer.fit.private_runs import check_sampler
 from jdml.frontends.trainer.fit.request import FitRequest
 from jdml.frontends.trainer.fit.worker_means import HOOK_MESSAGE, WorkerMeans
 from jdml.frontends.trainer.planning.batch_shapes import count_repeats
@@ -20,9 +20,10 @@ from jdml.frontends.trainer.state.held import HeldTrainState
 from jdml.frontends.trainer.state.lineage import checkpoint_folder
 from jdml.frontends.trainer.state.overflow import has_float16
 from jdml.frontends.trainer.state.trainer_state import TrainerState
-from jdml.train import Checkpointer, NotFiniteError, PoissonSampler, RunResult
-from jdml.train.privacy.budget import PrivacyBudget
+from jdml.train import Checkpointer, NotFiniteError, RunResult
 from jdml.train.privacy.guarantee import PrivacyGuarantee, inherit_guarantee
+from jdml.train.privacy.ledger import RunFolders
+from jdml.train.privacy.resuming import check_ledger
 from jdml.train.running import runs
 from jdml.train.running.live_state import LiveState
 from jdml.train.running.loaders import ResumableLoader
@@ -45,9 +46,11 @@ class FitRun:
     def __init__(self, state: TrainerState, planner: StepPlanner, request: FitRequest) -> None:
         self._state, self._planner, self._request = state, planner, request
         self._folder, self._num_steps = request.folder, request.length.num_steps
-        self._budget = make_run_budget(
-            planner.task.options.privacy, self._folder, self._num_steps, request.enforce_budget
-        )
+        privacy = planner.task.options.privacy
+        guarantee, step = self._initial_guarantee()
+        guarantee.check_continuation("fit", self._folder, step, privacy)
+        guarantee.warn_if_void("fit", step)
+        check_ledger("fit", RunFolders.of_run(self._folder), privacy)
         settings = self._settings = request.settings(state, planner)
         settings["count_repeats"] = lambda size: count_repeats(planner.current, size)
         self._donates = settings.pop("donate", False)
@@ -61,10 +64,7 @@ class FitRun:
         state, task = self._state, self._planner.task
         if isinstance(batches, ResumableLoader):
             batches.counts_epochs = self._request.length.epochs is not None
-        check_guarantee(
-            *self._initial_guarantee(), task.options.privacy, self._budget, self._folder
-        )
-        check_sampler(batches, task.options.privacy, self._budget)
+        check_sampler(batches, task.options.privacy)
         try:
             with state.running(self._folder, self._donates):
                 result = self._run(batches)
@@ -74,8 +74,6 @@ class FitRun:
             raise
         assert isinstance(state.held, HeldTrainState)
         self.stop_signal = state.held.live().stop_signal
-        if self._budget is not None:
-            result = self._settle_budget(self._budget, result)
         state.announce_converted_model()
         weights = result.params, result.model_state
         if self._donates:
@@ -97,7 +95,7 @@ class FitRun:
         """Runs the training loop, which calls ``begin`` to get its initial or restored state.
 
         The setting ``between`` is a hook that runs between steps. It is wrapped to average the
-        workers' models (with automatic local steps), and to enforce the privacy budget.
+        workers' models (with automatic local steps).
         """
         step_fns = self._state.step_fns(
             self._planner, reuse_current=self._state.belongs_to(self._folder)
@@ -106,7 +104,7 @@ class FitRun:
 
         def begin(checkpointer: Checkpointer, key: jax.Array | int) -> tuple[LiveState, list[str]]:
             has_steps = (checkpointer.latest_step() or 0) < self._num_steps
-            live, notes = self._state.begin_run(
+            return self._state.begin_run(
                 self._planner,
                 step_fns,
                 checkpointer,
@@ -115,12 +113,6 @@ class FitRun:
                 donates=self._donates,
                 first_batch_matches=has_steps and self._request.first_batch_matches,
             )
-            # Weights without a privacy guarantee were trained on plain batches, so their data
-            # position is not a sampler's. Start the sampler at the current step.
-            if isinstance(batches, PoissonSampler) and self._state.held.is_privacy_void:
-                position = batches.state() | {"step": live.number}
-                live.position = lambda: position
-            return live, notes
 
         if self._request.island is not None:
             return self._run_as_island(step_fns, begin, batches, self._request.island)
@@ -132,12 +124,6 @@ class FitRun:
             settings = settings | {
                 "between": WorkerMeans(step_fns.step).wrap_hook(settings["between"])
             }
-        if (budget := self._budget) is not None:
-            settings = settings | {
-                "between": budget.wrap_hook(settings.get("between"), placer.check_used_batches)
-            }
-            if not budget.steps_left:  # The budget is spent, so return the last checkpoint.
-                num_steps = newest_record(checkpoint_folder(self._folder)).get("step") or num_steps
         args = batches, self._folder, num_steps
         with placer.allow_waiting() if averages_for_hook else contextlib.nullcontext():
             return runs.run_with_settings(
@@ -161,21 +147,8 @@ class FitRun:
         settings = {name: x for name, x in self._settings.items() if name != "between"}
         settings["has_trained"] = self._state.belongs_to(self._folder)
         settings |= {name: getattr(info, name) for name in ("shared", "about", "files", "pooled")}
-        if (budget := self._budget) is not None:
-            weight = info.private_weight or settings["monitoring"].tokens_per_step
-            settings["private"] = island_runs.Private(weight, budget.join(), budget.wrap_hook)
+        settings["private_weight"] = info.private_weight
         settings |= {"island": island, "model_state": model_state, "begin": after_joining}
         return island_runs.run_with(
             step_fns, params, batches, self._folder, self._num_steps, **settings
         )
-
-    def _settle_budget(self, budget: PrivacyBudget, result: RunResult) -> RunResult:
-        """Releases unused reserved steps, and marks the run finished if its budget is spent."""
-        budget.release_unused()
-        if budget.steps_left or self._state.held.step_number >= self._num_steps:
-            return result
-        self._state.log(
-            f"the privacy budget, ε = {budget.config.epsilon:g}, is spent, so the run ends before "
-            f"step {self._num_steps}"
-        )
-        return replace_fields(result, finished=True)

@@ -46,7 +46,6 @@ class FitRequest:
     patience: int
     island: "Island | None"
     job_info: "JobInfo | None"
-    enforce_budget: bool
     options: RunKeywords
 
     def __post_init__(self) -> None:

@@ -21,7 +21,6 @@ from jdml._typing import PyTree
 from jdml.compiler.gradient_passes.differentiation import Metrics
 from jdml.frontends.trainer.compilation.step import BuiltStep
 from jdml.frontends.trainer.debug.nan_search import NanSearch
-from jdml.frontends.trainer.fit.private_runs import check_not_private
 from jdml.frontends.trainer.inference.evaluator import InferencePrograms
 from jdml.frontends.trainer.planning.planner import StepPlanner
 from jdml.frontends.trainer.state import lineage, rewinding, transitions
@@ -32,11 +31,13 @@ from jdml.frontends.trainer.task.batches import BatchReader
 from jdml.frontends.trainer.task.loss import Weights
 from jdml.frontends.trainer.task.task import Task
 from jdml.runtime.garbage import collecting_rarely
-from jdml.runtime.messages import all_gather
-from jdml.runtime.warn import warn_once_per_job
-from jdml.runtime.warning_categories import PrivacyWarning
+from jdml.runtime.messages import all_gather, run_on_rank0
 from jdml.train import Checkpointer
 from jdml.train.monitor.progress import log_if_slow
+from jdml.train.privacy.access import restrict_to_owner
+from jdml.train.privacy.guarantee import PrivacyGuarantee, refuse_without_noise
+from jdml.train.privacy.ledger import RunFolders
+from jdml.train.privacy.resuming import check_ledger, continue_run, mark_counter
 from jdml.train.running import recovery
 from jdml.train.running.history import StepHistory
 from jdml.train.running.live_state import LiveState
@@ -319,11 +320,7 @@ class TrainerState:
                 "new optimizer state; restore() gives the run's last state instead"
             )
         if training.step_number == training.guarantee.last_step:
-            warn_once_per_job(
-                "step: this is the state of a private run, but this Trainer has no privacy=, so "
-                "the step voids the guarantee. To keep it, restore the run with its privacy=.",
-                PrivacyWarning,
-            )
+            refuse_without_noise("step", "this Trainer")
         return training.take_step(batch, self.history)
 
     def save(self, folder: Path) -> None:
@@ -331,6 +328,7 @@ class TrainerState:
         training = self._ensure_train_state()
         training.check_not_lost()
         training.step.placer.check_used_batches()  # a hook may call this between two rounds
+        mark_counter(training.live().read().step, training.step.privacy)
         if (
             self._run_checkpointer is not None
             and self._run_checkpointer.folder == checkpoint_folder(folder)
@@ -338,14 +336,15 @@ class TrainerState:
             lineage.save(self._run_checkpointer, training.live(), training.lineage, self.log)
             return
         training.lineage.protect_other_runs("save", checkpoint_folder(folder))
-        if self.task.options.privacy is None:
-            check_not_private("save", folder)
+        check_ledger("save", RunFolders.of_run(folder), self.task.options.privacy)
         with lineage.open_for_saving(
             folder, training.step_number, training.lineage, self.log
         ) as opened:
             opened.about_model = training.model_metadata
             lineage.save(opened, training.live(), training.lineage, self.log)
             self._save_frozen(opened)
+        if training.guarantee.is_private:
+            run_on_rank0(lambda: restrict_to_owner(opened.folder.parent))
 
     def load(self, options: LoadOptions) -> None:
         """Replaces the state with the weights of a source, at step 0."""
@@ -360,6 +359,7 @@ class TrainerState:
         with Checkpointer(checkpoint_folder(folder), read_only=True) as checkpointer:
             if checkpointer.latest_step() is None:
                 if missing_ok:
+                    self._continue_budget(checkpointer)
                     return
                 raise FileNotFoundError(
                     f"Trainer: {folder} holds no checkpoint to resume from. restore() takes a "
@@ -372,8 +372,16 @@ class TrainerState:
             self._held, notes = transitions.from_checkpoint(
                 self._held, planner, self.step_fns(planner), checkpointer, self.key, number=step
             )
+            if PrivacyGuarantee.from_record(checkpointer.restored_record).is_private:
+                self._continue_budget(checkpointer)
         for note in notes:
             self.log(note)
+
+    def _continue_budget(self, checkpointer: Checkpointer) -> None:
+        """Counts a run's steps towards the privacy budget, and records later ones in its folder."""
+        privacy = self.task.options.privacy
+        if privacy is not None and privacy.budget is not None:
+            continue_run("restore", RunFolders.of_run(checkpointer.folder.parent), privacy)
 
     def _ensure_train_state(self) -> HeldTrainState:
         """Returns the training state, initializing the optimizer if only weights are held."""

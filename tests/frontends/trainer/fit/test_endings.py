@@ -20,6 +20,7 @@ from jdml.cli import checkpoint
 from jdml.train import DIVERGED, NotFiniteError, PoissonSampler, make_step, run
 from jdml.train.privacy.guarantee import PrivacyGuarantee, is_privacy_void
 from jdml.train.running.skips import SkipCounter
+from jdml.train.saving import record
 from jdml.train.saving.reading import newest_record
 from jdml.weight_files.safetensors import read_metadata
 from tests.support.compiling import child_environment
@@ -44,15 +45,19 @@ def private():
 @pytest.mark.slow
 def test_a_run_that_has_lost_its_privacy_says_so_for_ever(tmp_path, capsys):
     (sampler, privacy), folder = private(), tmp_path / "run"
-    make(privacy=privacy).fit(sampler, folder, 2)
-    with pytest.warns(UserWarning, match="holds a private run, but this Trainer has no privacy="):
-        make().fit([rows(1)], folder, 5, save_every=1)
+    make().fit([rows(1)], folder, 2)
+    for file in folder.glob("checkpoints/*/record/record.json"):
+        about = record.unseal(file.read_bytes()) | PrivacyGuarantee(True, 1).to_record(None)
+        file.write_text(json.dumps(record.seal(about)))
 
-    trainer = make(privacy=privacy)
-    with pytest.raises(ValueError, match=f"{VOID}, and no budget can be enforced"):
-        trainer.fit(sampler, folder, 8, enforce_budget=True)
+    with pytest.raises(ValueError, match=VOID):
+        make(privacy=privacy).fit(sampler, folder, 8)
     with pytest.warns(UserWarning, match=f"fit: .*{VOID}"):
-        assert "epsilon" not in trainer.fit(sampler, folder, 8, save_every=1).rows[-1]
+        (trainer := make()).fit([rows(1)], folder, 3)
+    tx = optax.chain(mean_gradients("data"), SGD)
+    made = make_step(lambda w, x, key: (loss_fn(w, x), {}), tx, trainer.mesh)
+    with pytest.warns(UserWarning, match=f"run: .*{VOID}"):
+        run(made, {"w": jnp.zeros(1)}, [rows(1)], folder, 3)
     with pytest.warns(UserWarning, match=f"save: .*{VOID}"):
         trainer.save(tmp_path / "copy")
     with pytest.warns(UserWarning, match=f"restore: .*{VOID}"):
@@ -70,43 +75,9 @@ def test_a_run_that_has_lost_its_privacy_says_so_for_ever(tmp_path, capsys):
     with pytest.warns(UserWarning, match=f"load: .*{VOID}"):
         (trainer := make(privacy=privacy)).load(tmp_path / "model.safetensors")
     with pytest.raises(ValueError, match=VOID):
-        trainer.fit(sampler, tmp_path / "loaded", 1, enforce_budget=True)
+        trainer.fit(sampler, tmp_path / "loaded", 1)
     checkpoint.List(tmp_path / "new").execute()
     assert VOID in capsys.readouterr().err
-
-
-@pytest.mark.slow
-def test_only_a_step_without_privacy_voids_the_guarantee(tmp_path):
-    sampler, privacy = private()
-    make(privacy=privacy).fit(sampler, tmp_path / "run", 2, enforce_budget=True)
-    (trainer := make()).restore(tmp_path / "run")
-    trainer.save(tmp_path / "copy")
-    assert "jdml.guarantee.1" not in metadata_of(trainer.export(tmp_path))
-    result = make(privacy=privacy).fit(sampler, tmp_path / "copy", 3, enforce_budget=True)
-    assert result.rows[-1]["epsilon"] > 0
-
-    with pytest.warns(UserWarning, match="the step voids the guarantee"):
-        trainer.step(rows(1))
-    trainer.step(rows(1))
-    with pytest.warns(UserWarning, match=VOID):
-        trainer.save(tmp_path / "own")
-    tx = optax.chain(mean_gradients("data"), SGD)
-    made = make_step(lambda w, x, key: (loss_fn(w, x), {}), tx, trainer.mesh)
-    with pytest.warns(UserWarning, match=f"run: .*{VOID}"):
-        run(made, {"w": jnp.zeros(1)}, [rows(1)], tmp_path / "own", 5)
-    assert is_privacy_void(newest_record(tmp_path / "own/checkpoints"))
-
-
-def test_a_private_run_of_0_5_is_known_by_its_sampler():
-    old = PrivacyGuarantee.from_record(
-        {"data": {"step": 4, "num_rows": 32, "sampling_rate": 0.125}}
-    )
-    entries = json.loads(json.dumps(old.continue_from(4, None).to_record(None)))
-    assert [is_privacy_void(entries | {"step": step}) for step in (4, 5)] == [False, True]
-    assert (
-        PrivacyGuarantee.from_record({"data": {"step": 4}}).continue_from(4, None).to_record(None)
-        == {}
-    )
 
 
 @pytest.mark.parametrize(

@@ -1,6 +1,5 @@
 """Epochs, patience and the user's evaluations, beside plain loops; and beginners' mistakes."""
 
-import shutil
 import signal
 
 import jax
@@ -12,7 +11,6 @@ from flax import nnx
 import jdml
 from jdml.aggregate import mean_gradients
 from jdml.models import add_lora
-from jdml.train import PoissonSampler
 from jdml.train.running.settings import HookResult
 from tests.support.one_weight import SGD, make, rows, saved_steps, weight
 
@@ -103,31 +101,6 @@ def test_a_donating_run_leaves_only_its_result_on_the_devices(tmp_path):
     assert trainer.step_number == 2
     with pytest.raises(ValueError, match="freed the optimizer's state"):
         trainer.step(rows(1))
-
-
-@pytest.mark.slow
-def test_steps_that_a_kill_repeats_count_towards_the_privacy_budget(tmp_path):
-    sampler = PoissonSampler(np.ones((32, 1), np.float32), 4, multiple_of=2)
-    privacy = sampler.privacy(epsilon=1.0, delta=1e-3, num_steps=4)
-    with pytest.raises(ValueError, match="no PoissonSampler"):
-        make(privacy=privacy).fit([next(sampler)], tmp_path, 3, enforce_budget=True)
-    make(privacy=privacy).fit(sampler, tmp_path, 3, save_every=2, enforce_budget=True)
-    shutil.rmtree(tmp_path / "checkpoints" / "3")
-    with pytest.raises(ValueError, match="holds a private run"):
-        make().fit(sampler, tmp_path, 4)
-    with pytest.raises(ValueError, match=r"save: .* holds a private run"):
-        make().save(tmp_path)
-    with pytest.raises(ValueError, match="the step is not private"):
-        make().fit(sampler, tmp_path / "plain", 4)
-    trainer = make(privacy=privacy)
-    result = trainer.fit(sampler, tmp_path, 4)
-    assert (result.finished, result.step) == (True, 3)
-    assert 0.95 < result.rows[-1]["epsilon"] <= 1
-    with pytest.warns(UserWarning, match="8 steps spend ε = 1"):
-        trainer.fit(sampler, tmp_path / "other", 8)
-    forgotten = "holds a private run, but this Trainer has no privacy="
-    with pytest.warns(UserWarning, match=forgotten), pytest.raises(ValueError, match="not private"):
-        make().fit(sampler, tmp_path / "other", 9)
 
 
 def generate():

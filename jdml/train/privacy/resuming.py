@@ -1,0 +1,159 @@
+"""Connects a step's privacy to the folder of its run: checks it, and continues its budget.
+
+``Trainer.fit`` and ``run`` know both the step and the folder. In a custom loop, only the training
+state passes between the step and a ``Checkpointer``, so each side remembers the step counters that
+it has returned.
+"""
+
+import weakref
+from pathlib import Path
+from typing import Any, NamedTuple, TypeVar
+
+import jax
+
+from jdml._typing import PyTree
+from jdml.migrations.privacy import count_steps_without_ledger
+from jdml.runtime.messages import run_on_rank0
+from jdml.train.monitor.metrics_log import open_metrics
+from jdml.train.privacy.access import restrict_to_owner
+from jdml.train.privacy.budget import PrivacyBudget
+from jdml.train.privacy.guarantee import PrivacyGuarantee, refuse_without_noise
+from jdml.train.privacy.ledger import (
+    LedgerEntry,
+    PrivacyLedger,
+    RunFolders,
+    new_start_id,
+    read_ledger,
+)
+from jdml.train.privacy.settings import Privacy, adds_noise
+from jdml.train.saving.reading import newest_record
+from jdml.train.saving.record import Json
+
+_Value = TypeVar("_Value")
+
+
+def check_ledger(caller: str, folders: RunFolders, privacy: Privacy | None) -> None:
+    """Raises ``ValueError`` if the run has a budget, but ``privacy`` has none."""
+    if (privacy is None or privacy.budget is None) and read_ledger(folders).steps:
+        raise ValueError(
+            f"{caller}: {folders.root} holds a private run, whose steps need noise and a budget. "
+            "Pass the privacy=sampler.privacy(...) with which it began, or use another folder."
+        )
+
+
+def continue_run(
+    caller: str, folders: RunFolders, privacy: Privacy | None, is_home: bool = True
+) -> None:
+    """Prepares steps with this ``privacy`` in a new or existing run. Every process must call it.
+
+    Raises:
+      ValueError: such steps would void the run's guarantee.
+    """
+    check_ledger(caller, folders, privacy)
+    if privacy is None:
+        return
+    run_on_rank0(lambda: restrict_to_owner(folders.root))
+    if privacy.budget is not None:
+        privacy.budget.record_in(folders, count_spent(folders, privacy.budget), is_home)
+
+
+def count_spent(folders: RunFolders, budget: PrivacyBudget) -> PrivacyLedger:
+    """Adds the steps of a run to a budget, and returns the run's ledger."""
+    ledger = read_ledger(folders)
+    budget.include(ledger)
+    if ledger.steps:
+        return ledger
+
+    def count_steps() -> int:
+        rows = open_metrics(folders.root / "metrics.jsonl")
+        return count_steps_without_ledger(newest_record(folders.checkpoints), rows)
+
+    if (missing := run_on_rank0(count_steps) - budget.spent) > 0:
+        budget.include(PrivacyLedger({new_start_id(): LedgerEntry(missing, budget.config)}))
+    return ledger
+
+
+# Custom loops
+
+
+class _Origin(NamedTuple):
+    """The checkpoint that a state was restored from; ``record`` is empty if there was none."""
+
+    folders: RunFolders
+    record: Json
+    is_read_only: bool
+
+
+# These map the ids of living step counters.
+_privacy_by_counter: dict[int, Privacy] = {}
+_origin_by_counter: dict[int, _Origin] = {}
+
+
+def _remember(table: dict[int, _Value], counter: Any, value: _Value) -> None:
+    if isinstance(counter, jax.Array):
+        table[id(counter)] = value
+        weakref.finalize(counter, table.pop, id(counter), None)
+
+
+def mark_counter(counter: Any, privacy: Privacy | None) -> None:
+    """Remembers that the state with this step counter belongs to a private step."""
+    if privacy is not None:
+        _remember(_privacy_by_counter, counter, privacy)
+
+
+def before_step(caller: str, counter: Any, privacy: Privacy | None) -> None:
+    """Continues the run of the state with this step counter, if it is private or was restored.
+
+    Raises:
+      ValueError: a step with this ``privacy`` would void the run's guarantee.
+    """
+    was_private = adds_noise(_privacy_by_counter.get(id(counter)))
+    if was_private and not adds_noise(privacy) and int(counter) > 0:
+        refuse_without_noise(caller, "this state")
+    if (origin := _origin_by_counter.get(id(counter))) is None:
+        return
+    folders, record, is_read_only = origin
+    guarantee = PrivacyGuarantee.from_record(record)
+    guarantee.check_continuation(caller, folders.root, record.get("step", 0), privacy)
+    if privacy is None or (privacy.budget and privacy.budget.is_recorded_in(folders)):
+        return
+    if record and not guarantee.is_private and not read_ledger(folders).steps:
+        return  # A public run only supplies the initial state.
+    if not is_read_only:
+        continue_run(caller, folders, privacy)
+    elif privacy.budget is not None:
+        count_spent(folders, privacy.budget)
+
+
+def after_restore(
+    folder: Path, is_read_only: bool, record: Json, given: PyTree, restored: PyTree
+) -> None:
+    """Remembers the origin of a state that a ``Checkpointer`` returns for the state ``given``."""
+    origin = _Origin(RunFolders.of_checkpointer(folder), record, is_read_only)
+    for leaf in jax.tree.leaves(restored):
+        if getattr(leaf, "shape", None) == ():
+            _remember(_origin_by_counter, leaf, origin)
+    if (privacy := _find_privacy(given)) is not None and privacy.budget is not None:
+        count_spent(origin.folders, privacy.budget)  # the loop may read steps_left before a step
+
+
+def before_save(folder: Path, state: PyTree, restored_record: Json) -> Json:
+    """Updates the ledger if ``state`` is a private step's; returns entries for its record."""
+    if (privacy := _find_privacy(state)) is None:
+        return {}
+    folders, budget = RunFolders.of_checkpointer(folder), privacy.budget
+    if budget is None or not budget.is_recorded_in(folders):
+        continue_run("save", folders, privacy, is_home=False)
+    if budget is not None:
+        budget.settle()
+    guarantee = PrivacyGuarantee.from_record(restored_record)
+    return guarantee.continue_from(restored_record.get("step", 0), privacy).to_record(privacy)
+
+
+def _find_privacy(tree: PyTree) -> Privacy | None:
+    """Returns the privacy of a state in ``tree``, which may be from ``init_state.abstract``."""
+    for leaf in jax.tree.leaves(tree):
+        abstract_privacy = getattr(getattr(leaf, "train_step", None), "privacy", None)
+        if privacy := _privacy_by_counter.get(id(leaf), abstract_privacy):
+            return privacy
+    return None
