@@ -26,7 +26,7 @@ from jdml.train.privacy.ledger import (
     read_ledger,
 )
 from jdml.train.privacy.settings import Privacy, adds_noise
-from jdml.train.saving.reading import newest_record
+from jdml.train.saving.reading import agreed_steps, newest_record
 from jdml.train.saving.record import Json
 
 _Value = TypeVar("_Value")
@@ -125,6 +125,15 @@ def before_step(caller: str, counter: Any, privacy: Privacy | None) -> None:
         count_spent(folders, privacy.budget)
 
 
+def on_track(folder: Path, step: Any) -> None:
+    """Records a step's budget in the folder of a ``Checkpointer``, before its first checkpoint."""
+    privacy, folders = getattr(step, "privacy", None), RunFolders.of_checkpointer(folder)
+    if privacy is None or privacy.budget is None or privacy.budget.is_recorded_in(folders):
+        return
+    if not agreed_steps(folder, limit=1):
+        continue_run("track", folders, privacy, is_home=False)
+
+
 def after_restore(
     folder: Path, is_read_only: bool, record: Json, given: PyTree, restored: PyTree
 ) -> None:
@@ -144,6 +153,8 @@ def before_save(folder: Path, state: PyTree, restored_record: Json) -> Json:
     folders, budget = RunFolders.of_checkpointer(folder), privacy.budget
     if budget is None or not budget.is_recorded_in(folders):
         continue_run("save", folders, privacy, is_home=False)
+    else:  # The folder may have been removed and created again.
+        run_on_rank0(lambda: restrict_to_owner(folder))
     if budget is not None:
         budget.settle()
     guarantee = PrivacyGuarantee.from_record(restored_record)
