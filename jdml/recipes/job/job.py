@@ -150,9 +150,8 @@ class Job(Generic[OptionsT]):
             "steps": self.num_steps,
             METADATA_KEY: self.metadata,
         }
-        return RunKeywords(
+        keywords = RunKeywords(
             save_every=options.save_every or 0,
-            keep=options.keep,
             resume=options.resume,
             residual=options.residual,
             config={**self.identity, **run_config},
@@ -160,6 +159,9 @@ class Job(Generic[OptionsT]):
             may_change=(*_SAME_RESULT, *self.may_change),
             if_not_finite="back" if options.if_not_finite == "back" else "stop",
         )
+        if options.keep is not None:
+            keywords["keep"] = options.keep
+        return keywords
 
 
 class Extension:

@@ -62,8 +62,8 @@ class RunOptions(Options):
     save_every: CountOrNone | None = None
     """Steps from one checkpoint to the next; 0 saves only at the end. By default about a twentieth
     of the run, and at most 500."""
-    keep: Count = 2
-    """Number of checkpoints to keep."""
+    keep: Count | None = None
+    """Number of checkpoints to keep; by default as many as the run has kept so far, or 2."""
     if_not_finite: Literal["stop", "skip", "back"] = "stop"
     """After a loss that is not finite: stop the run; skip the step; or go back to the newest
     checkpoint and continue with later batches."""

@@ -43,6 +43,7 @@ from jdml.train.running.settings import (
     RunKeywords,
     SaveSettings,
     StepHook,
+    find_num_kept,
     group_options,
 )
 from jdml.train.running.short_batches import RepeatCounter
@@ -102,7 +103,7 @@ def run(
         state, that is its second argument.
       eval_every: Steps between evaluations; 0, the default, evaluates only at the end.
       save_every: Steps between checkpoints, by default 100; 0 saves only when the run ends.
-      keep: Number of checkpoints to keep; by default 2.
+      keep: Number of checkpoints to keep; by default 2. A resumed run keeps its value.
       keep_every: Also saves at the multiples of this number of steps, and never removes those
         checkpoints. A resumed run keeps its value; 0 turns it off.
       restart_data: True starts the data at its first batch, and keeps the training state. False
@@ -194,9 +195,10 @@ def run_with_settings(
     with contextlib.ExitStack() as stack:
         # 2. Lock the folder, and restore or initialize the state. `live` holds the current training
         # state, and `live.number` is the number of completed steps.
+        keep = find_num_kept(root / "checkpoints") if saving.keep is None else saving.keep
         checkpointer = stack.enter_context(
             _open_checkpointer(
-                root / "checkpoints", saving, keep=saving.keep, keep_every=saving.keep_every
+                root / "checkpoints", saving, keep=keep, keep_every=saving.keep_every
             )
         )
         checkpointer.claim()

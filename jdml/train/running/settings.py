@@ -112,7 +112,7 @@ class SaveSettings:
     every: int = 100
     by_clock: bool = False
     in_round: MidRoundPolicy = "take"
-    keep: int = 2
+    keep: int | None = None
     keep_every: int | None = None
     restart_data: bool | None = None
     skip_batches: int = 0

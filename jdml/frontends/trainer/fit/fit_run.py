@@ -16,6 +16,7 @@ from jdml.frontends.trainer.fit.request import FitRequest
 from jdml.frontends.trainer.fit.worker_means import HOOK_MESSAGE, WorkerMeans
 from jdml.frontends.trainer.planning.batch_shapes import count_repeats
 from jdml.frontends.trainer.planning.planner import StepPlanner
+from jdml.frontends.trainer.state import objectives
 from jdml.frontends.trainer.state.held import HeldTrainState
 from jdml.frontends.trainer.state.lineage import checkpoint_folder
 from jdml.frontends.trainer.state.overflow import has_float16
@@ -54,8 +55,9 @@ class FitRun:
         settings = self._settings = request.settings(state, planner)
         settings["count_repeats"] = lambda size: count_repeats(planner.current, size)
         self._donates = settings.pop("donate", False)
+        self._on_start, self._first_step = settings["saving"].on_start, 0
         settings["saving"] = dataclasses.replace(
-            settings["saving"], on_save=state.on_checkpoint_saved
+            settings["saving"], on_start=self._start, on_save=state.on_checkpoint_saved
         )
         self.stop_signal = 0
 
@@ -68,6 +70,8 @@ class FitRun:
         try:
             with state.running(self._folder, self._donates):
                 result = self._run(batches)
+                if result.finished and state.held.step_number == self._first_step:
+                    self._check_finished_run()  # It had stopped early.
         except NotFiniteError as error:
             if FLOAT16_ADVICE not in str(error) and not task.scales_loss and has_float16(task):
                 error.add_note(FLOAT16_ADVICE)
@@ -81,6 +85,22 @@ class FitRun:
             return result
         params, model_state = state.finish_run(weights, result.step, self._folder)
         return replace_fields(result, params=params, model_state=model_state)
+
+    def _start(self) -> None:
+        """Runs when the folder's state has been accepted, before anything is written."""
+        self._first_step = self._state.held.step_number
+        if self._first_step >= self._request.length.last_step:
+            self._check_finished_run()
+        if self._on_start is not None:
+            self._on_start()
+
+    def _check_finished_run(self) -> None:
+        """Raises if the weights of a run without further steps come from another objective."""
+        held = self._state.held
+        assert isinstance(held, HeldTrainState)
+        # With may_change=, the run's config says what may differ.
+        if self._request.island is None and not self._settings["saving"].may_change:
+            objectives.check_unchanged(checkpoint_folder(self._folder), held.objective)
 
     def _initial_guarantee(self) -> tuple[PrivacyGuarantee, int]:
         """Returns the privacy guarantee and the step of the state that the run will start from."""

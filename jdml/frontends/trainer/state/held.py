@@ -20,12 +20,14 @@ from jdml.compiler.gradient_passes.differentiation import Metrics
 from jdml.frontends.trainer.fit.worker_means import WorkerMeans
 from jdml.frontends.trainer.planning.planner import StepPlanner
 from jdml.frontends.trainer.state.lineage import CheckpointLineage
+from jdml.frontends.trainer.state.objectives import describe_objective
 from jdml.frontends.trainer.state.overflow import SkippedStepMonitor
 from jdml.frontends.trainer.task.loss import Weights
 from jdml.frontends.trainer.task.task import Task
 from jdml.runtime.garbage import collecting_rarely
 from jdml.runtime.warn import warn_once_per_job
 from jdml.runtime.warning_categories import ResultWarning
+from jdml.sharding.mesh import WORKERS
 from jdml.sharding.paths import leaves_with_paths, path_str
 from jdml.sharding.platforms import fast_compile_options
 from jdml.sharding.trees.host_copy import HostCopy, offload_to_host, restore_to_devices
@@ -178,11 +180,18 @@ class HeldTrainState:
         """The arrays that this object holds on the devices."""
         return self._live.arrays, self._live.step.frozen
 
+    @functools.cached_property
+    def objective(self) -> Json:
+        """Identifies the loss and the optimizer that train this state."""
+        return describe_objective(self.planner.task, self.step.mesh.shape.get(WORKERS, 1))
+
     @property
     def model_metadata(self) -> Json:
         """The metadata that a checkpoint's readers need in addition to its arrays."""
         task = self.planner.task
+        earlier = [x for x in self.lineage.objectives if x != self.objective]
         metadata = {
+            "objectives": [*earlier, self.objective],
             "ema": task.average and float(task.average.decay),
             "adapters": task.model_loss.structure.adapters,
             "plan": self.planner.record,

@@ -9,6 +9,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from jdml.frontends.trainer.state.objectives import get_objectives
 from jdml.frontends.trainer.state.rewinding import RewindOrigin
 from jdml.train import Checkpointer
 from jdml.train.running import recovery
@@ -28,6 +29,7 @@ class CheckpointLineage:
 
     Attributes:
       config: The ``config=`` of the state's run, which is also saved with copies in other folders.
+      objectives: The losses and optimizers that have trained the last of these checkpoints.
       started_in: The checkpoint folder of the run that created the state, until its first save.
       damaged: For each checkpoint folder, the damaged steps that a restore skipped.
       best_step: The step of a run's best model, if the state was created from that model.
@@ -37,6 +39,7 @@ class CheckpointLineage:
     """
 
     config: Any = None
+    objectives: list[Json | None] = dataclasses.field(default_factory=list)
     started_in: Path | None = None
     damaged: dict[Path, set[int]] = dataclasses.field(default_factory=dict)
     best_step: int | None = None
@@ -50,6 +53,7 @@ class CheckpointLineage:
         self.ancestry.add(record)
         self._in_current_run.add(record)
         self.config = record["config"]
+        self.objectives = get_objectives(record)
 
     def restrict_to_run(self, checkpoints: Path) -> None:
         """Ties the state to this run after ``fit``; copies elsewhere then count as other runs."""
@@ -105,9 +109,7 @@ def num_checkpoints_to_keep(folder: Path) -> int:
     return find_num_kept(saved.folder)
 
 
-def open_for_saving(
-    folder: Path, step_number: int, lineage: CheckpointLineage, log: Callable[[str], None]
-) -> Checkpointer:
+def open_for_saving(folder: Path, lineage: CheckpointLineage) -> Checkpointer:
     """Opens a checkpointer with the settings of the folder's run."""
     checkpoints = checkpoint_folder(folder)
     config = newest_record(checkpoints).get("config", lineage.config)

@@ -23,7 +23,7 @@ from jdml.frontends.trainer.compilation.step import BuiltStep
 from jdml.frontends.trainer.debug.nan_search import NanSearch
 from jdml.frontends.trainer.inference.evaluator import InferencePrograms
 from jdml.frontends.trainer.planning.planner import StepPlanner
-from jdml.frontends.trainer.state import lineage, rewinding, transitions
+from jdml.frontends.trainer.state import lineage, objectives, rewinding, transitions
 from jdml.frontends.trainer.state.held import HeldTrainState, HeldWeights, map_unfrozen
 from jdml.frontends.trainer.state.lineage import CheckpointLineage, checkpoint_folder
 from jdml.frontends.trainer.state.saved_workers import WorkerPlanners
@@ -337,9 +337,7 @@ class TrainerState:
             return
         training.lineage.protect_other_runs("save", checkpoint_folder(folder))
         check_ledger("save", RunFolders.of_run(folder), self.task.options.privacy)
-        with lineage.open_for_saving(
-            folder, training.step_number, training.lineage, self.log
-        ) as opened:
+        with lineage.open_for_saving(folder, training.lineage) as opened:
             opened.about_model = training.model_metadata
             lineage.save(opened, training.live(), training.lineage, self.log)
             self._save_frozen(opened)
@@ -470,11 +468,13 @@ class TrainerState:
             # Case 3: resume from the folder's newest checkpoint.
             with self._compile_in_background(planner, first_batch_matches):
                 resumed, notes = read_checkpoint(residual, compares_initial=True)
-            # Once a checkpoint is restored, untrained weights are not worth a rollback.
+            # Once a checkpoint is restored, untrained weights are rarely worth a rollback.
             if isinstance(held, HeldTrainState):
                 self._previous = held
                 if held.lineage.origin is None:  # A rerun script that rewinds expects this.
                     notes.append(_describe_replaced_state(held, resumed.step_number))
+            elif objectives.find_changes(resumed.lineage.objectives, resumed.objective):
+                self._previous = held  # If the run is finished, it refuses this script.
             self._held = resumed
         self._previous = None if donates else self._previous
         training = self._ensure_train_state()
