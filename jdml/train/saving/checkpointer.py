@@ -40,6 +40,7 @@ from jdml.runtime.watchdog import set_status
 from jdml.runtime.wording import format_bytes
 from jdml.sharding.mesh import Sizes
 from jdml.sharding.multihost.example_order import known_orders
+from jdml.train.privacy import resuming as private_runs
 from jdml.train.saving import (
     arguments,
     contents,
@@ -342,7 +343,8 @@ class Checkpointer:
                 f"cannot save step {step} in {self.folder}: steps must increase, and the newest "
                 f"checkpoint there is step {newest}. Resume from it, or use another folder."
             )
-        metadata = self._describe_state(step, state) | given.entries
+        metadata = private_runs.before_save(self.folder, state, self.restored_record)
+        metadata |= self._describe_state(step, state) | given.entries
         metadata |= self._describe_retention(step, newest)
         self._saves.start(given.arrays, metadata)
         self.ancestry.add(metadata)
@@ -542,7 +544,9 @@ class Checkpointer:
         steps = reading.agreed_steps(self.folder, limit=1)
         inputs: ScriptInputs | WorkerState | None = self._find_worker_state(target.given)
         if missing_ok and not steps:
-            return Restored(target.initial_state(), None, 0)
+            state = target.initial_state()
+            private_runs.after_restore(self.folder, self.read_only, {}, target.given, state)
+            return Restored(state, None, 0)
         shapes = target.shapes()
         if static := leaves.find_static_paths(shapes):
             # jax.jit turns a module's Python numbers into arrays, which are saved.
@@ -601,6 +605,7 @@ class Checkpointer:
             state = contents.with_exact_scalars(state, metadata)
         state = with_shared_variables(state, shapes)
         known_orders.add_state(state)
+        private_runs.after_restore(self.folder, self.read_only, metadata, target.given, state)
         return Restored(state, contents.get_own_data(metadata), number)
 
     def metadata(self, step: int) -> dict[str, Any]:
