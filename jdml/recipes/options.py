@@ -37,7 +37,7 @@ from jdml.runtime.printable import printable
 from jdml.runtime.switches import wants_traceback
 
 __all__ = ["run"]
-# Released too, but not shown in the reference.
+# For the options of scripts; not shown in the reference.
 __all__ += ["Options", "Among", "Within", "Count", "CountOrNone", "Folder", "Fraction"]
 __all__ += ["NotNegative", "Positive", "Seed", "Share"]
 
