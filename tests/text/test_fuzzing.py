@@ -35,6 +35,7 @@ PIECES = [
     *(b'"', b",", b";", b"\t", b"\r", b"\n", b" ", b"\0", b"\xff", b"\\", b"sep=", b"\xef\xbb\xbf"),
     *(b"[", b"]", b"{", b"}", b"<", b"NaN", b"\\ud800", b"9" * 5000, b"[" * 5000),
 ]
+SLOW = [pytest.param(suffix, marks=pytest.mark.slow) for suffix in (".xlsx", ".parquet")]
 
 
 def mutate_bytes(data, draws):
@@ -116,13 +117,13 @@ def naming_its_fault(place):
 
 @pytest.mark.parametrize(
     "suffix",
-    [".csv", ".tsv", ".txt", ".json", ".jsonl", ".jsonl.gz", ".xlsx", ".parquet", ".arrow"],
+    [".csv", ".tsv", ".txt", ".json", ".jsonl", ".jsonl.gz", ".arrow", *SLOW],
 )
 def test_damaged_files(suffix, tmp_path):
     draws = random.Random(0)
     sample = write_sample(suffix)
     file = tmp_path / f"rows{suffix}"
-    for _ in range(15 if suffix == ".xlsx" else 60):
+    for _ in range(60):
         file.write_bytes(mutate_file(sample, suffix, draws))
         with naming_its_fault(file.name):
             list(read_documents(file))

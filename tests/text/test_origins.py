@@ -169,6 +169,9 @@ configs:
     (tmp_path / "README.md").write_text(f"---\na0: &0 {{data_files: x}}\n{merges}---\n")
     with pytest.raises(ValueError, match="aliases"):
         contents(tmp_path)
+    (tmp_path / "README.md").write_text("---\nconfigs: [data_files]\n---\n")
+    with pytest.raises(ValueError, match="its header cannot be read"):
+        contents(tmp_path)
 
 
 @pytest.mark.slow
