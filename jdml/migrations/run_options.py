@@ -8,8 +8,10 @@ Key = tuple[str, ...]
 
 _HEADER = "# All options of a run of jdml "
 _HOLDOUT_OF_0_1 = 0.05
-_ISLAND_DEFAULTS_OF_0_1 = {("islands", "every"): 30, ("islands", "rule"): "local"}
-_OPEN_SIZES_OF_0_1 = {("mesh", axis): 1 for axis in ("fsdp", "stage", "seq", "expert")}
+_ISLAND_DEFAULTS_OF_0_1: dict[Key, Any] = {("islands", "every"): 30, ("islands", "rule"): "local"}
+_OPEN_SIZES_OF_0_1: dict[Key, Any] = {
+    ("mesh", axis): 1 for axis in ("fsdp", "stage", "seq", "expert")
+}
 
 
 def list_open_options(text: str, values: Mapping[Key, Any]) -> list[Key]:

@@ -16,7 +16,6 @@ if TYPE_CHECKING:
     from jdml.compiler.loss_passes.ragged_dot.group import group_ragged_dots
     from jdml.compiler.loss_passes.remat import remat_blocks, remat_options
     from jdml.compiler.pipeline.automatic.loss import LayerPipeline, pipeline_layers
-    from jdml.rewrite import attention as attention
 
 __all__ = [
     "remat_blocks",

@@ -73,7 +73,7 @@ def check_limits(data: bytes, where: object) -> None:
         )
     # Brackets beyond these can only close more than was opened, where the parser stops.
     steps = np.where(is_opening[: 2 * MAX_CONTAINERS], np.int32(1), np.int32(-1))
-    if steps.cumsum(dtype=np.int32).max(initial=0) > MAX_DEPTH:
+    if np.max(steps.cumsum(dtype=np.int32), initial=0) > MAX_DEPTH:
         raise ValueError(f"{where}: nested too deeply; jdml reads JSON of up to {MAX_DEPTH} levels")
 
 

@@ -9,7 +9,7 @@ import functools
 import io
 import os
 from collections.abc import Iterator
-from typing import IO
+from typing import IO, cast
 
 from jdml.runtime.data_files import NPY, first_bytes, is_compressed, opened
 
@@ -79,7 +79,7 @@ def text_blocks(path: str | os.PathLike[str], encoding: str | None = None) -> It
     Raises:
       ValueError: the file is not text, is damaged, or has another encoding; names the line.
     """
-    with opened(path) as raw, io.BufferedReader(raw) as file:
+    with _opened_for_peeking(path) as file:
         encoding = _choose_encoding(path, file.peek(), encoding) or "UTF-8"
         blocks = iter(functools.partial(file.read, _BLOCK), b"")
         line = 1
@@ -97,7 +97,7 @@ def lines(path: str | os.PathLike[str], encoding: str | None, newline: str) -> I
     Raises:
       ValueError: as for :func:`text_blocks`; or a line has more than ``MAX_LINE`` characters.
     """
-    with opened(path) as raw, io.BufferedReader(raw) as file:
+    with _opened_for_peeking(path) as file:
         encoding = _choose_encoding(path, file.peek(), encoding) or "UTF-8"
         number = 1
         try:
@@ -109,6 +109,12 @@ def lines(path: str | os.PathLike[str], encoding: str | None, newline: str) -> I
                     number += 1
         except UnicodeError as error:
             raise _not_valid(path, encoding, number, error) from None
+
+
+@contextlib.contextmanager
+def _opened_for_peeking(path: str | os.PathLike[str]) -> Iterator[io.BufferedReader]:
+    with opened(path) as raw, io.BufferedReader(cast(io.RawIOBase, raw)) as file:
+        yield file
 
 
 def too_long(where: str) -> ValueError:

@@ -49,7 +49,8 @@ def check_spec(spec: dict[str, Any]) -> None:
 
 def check_fields(value: Any) -> None:
     """Raises ``ValueError`` if a field of a dataclass instance lacks its annotated type."""
-    for name, annotation in _annotations(type(value)).items():
+    kind: type = type(value)
+    for name, annotation in _annotations(kind).items():
         if not _has_type(getattr(value, name), annotation):
             raise ValueError(f"{name} has a wrong type")
 

@@ -9,7 +9,7 @@ import contextlib
 import io
 import re
 from types import GenericAlias
-from typing import Annotated, Any, TypedDict
+from typing import Annotated, Any, TypedDict, cast
 
 import tyro
 
@@ -91,7 +91,7 @@ def _split(words: list[str], hints: dict[str, Any]) -> tuple[dict[str, Any], lis
             kinds[name] = Annotated[kind, tyro.conf.Positional]
         elif name in mentioned:
             kinds[name] = Annotated[kind, tyro.conf.arg(name=name[2:])]
-    options: Any = TypedDict("options", kinds, total=False)  # type: ignore[misc]
+    options = cast(Any, TypedDict)("options", kinds, total=False)
     try:
         with contextlib.redirect_stderr(io.StringIO()) as message:
             return tyro.cli(options, args=words, return_unknown_args=True, add_help=False)
