@@ -276,6 +276,60 @@ def region(root: str) -> None:
     assert (os.environ["AWS_REGION"], store["aws_region"]) == ("us-east-1", "eu-west-1")
 
 
+def profile(root: str) -> None:
+    """Everything goes to the service that the AWS profile names. This must be the first check."""
+    import tempfile
+
+    from orbax.checkpoint._src.serialization import tensorstore_utils
+
+    from jdml.runtime.storage import as_path
+    from jdml.train import Checkpointer
+    from jdml.train.saving.orbax import to_orbax_path
+
+    endpoint = os.environ["AWS_ENDPOINT_URL"]
+    names = ("AWS_ENDPOINT_URL", "AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_REGION")
+    lines = [f"{name.lower()} = {os.environ.pop(name)}" for name in names]
+    text = "\n".join(["[profile mine]", *lines, ""])
+    with tempfile.NamedTemporaryFile("w") as config:
+        config.write(text.replace("aws_endpoint", "endpoint").replace("aws_region", "region"))
+        config.flush()
+        os.environ.update(AWS_CONFIG_FILE=config.name, AWS_PROFILE="mine")
+        # Check the address before any array is sent.
+        folder = str(to_orbax_path(as_path(root)))
+        assert tensorstore_utils.build_kvstore_tspec(folder)["base"]["endpoint"] == endpoint
+        with Checkpointer(root) as checkpointer:
+            checkpointer.save(1, [7])
+            assert checkpointer.restore([0]).state == [7]
+
+
+def prefix_policy(root: str) -> None:
+    """An account that may use only the run's own prefix trains, resumes and exports there."""
+    from urllib.parse import parse_qs, unquote, urlsplit
+
+    import jdml
+    from jdml.train import Checkpointer
+    from tests.support.one_weight import make, rows, weight
+    from tests.support.proxy import Proxy, start_proxies
+
+    def refuse(method, url):
+        path, query = urlsplit(url).path, parse_qs(urlsplit(url).query, keep_blank_values=True)
+        key = unquote(path).removeprefix("/bucket").lstrip("/") or query.get("prefix", [""])[0]
+        return None if key.startswith("prefix_policy/") or "delete" in query else 403
+
+    start_proxies()
+    Proxy.refuse = refuse
+    for num_steps, value in ((1, 8), (2, 0)):
+        trainer = make(mesh={})
+        trainer.fit([rows(value)] * 2, root, num_steps, plot=False)
+    assert weight(trainer) == 2
+    assert jdml.load(trainer.model, trainer.export(f"{root}/export"))["w"] == 2
+
+    # If only TensorStore is refused, that shows before the first step.
+    Proxy.refuse = lambda method, url: 403 if ".ocdbt" in url else None
+    with pytest.raises(OSError, match=r"cannot write checkpoints: .*AccessDenied"):
+        Checkpointer(f"{root}/other")
+
+
 def rewind(root: str) -> None:
     """A loop that continues from an earlier step keeps the later ones."""
     from jdml.train import Checkpointer

@@ -37,6 +37,11 @@ def test_checkpoints_other_files_and_locks_in_a_bucket(scheme, more):
     run(*(f"{scheme}:{name}" for name in names))
 
 
+@pytest.mark.parametrize("name", ["profile", "prefix_policy"])
+def test_the_settings_of_an_s3_account_are_followed(name):
+    run(f"s3:{name}")
+
+
 def test_a_missing_bucket_is_refused_by_the_options():
     lines = run("gs:no_bucket", "s3:no_bucket").splitlines()
     for scheme, line in zip(("gs", "s3"), lines, strict=True):
