@@ -130,7 +130,7 @@ def make_tensorstore_context() -> Any:
     return tensorstore_utils.get_ts_context(use_ocdbt=True)
 
 
-def set_tensorstore_resource(name: str, spec: Mapping[str, Any]) -> None:
+def set_tensorstore_resource(name: str, spec: Any) -> None:
     """Adds a resource to the contexts of :func:`make_tensorstore_context` in the whole process."""
     from orbax.checkpoint._src.serialization import tensorstore_utils
 

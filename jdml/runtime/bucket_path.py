@@ -63,12 +63,18 @@ class BucketPath(gpath.PosixGPath):
                 if fnmatch.fnmatchcase(entry.name, first):
                     yield from entry.glob(rest) if rest else [entry]
 
-    def open(self, mode: str = "r", **options: Any) -> IO[Any]:
+    def open(
+        self,
+        mode: str = "r",
+        encoding: str | None = None,
+        errors: str | None = None,
+        **options: Any,
+    ) -> IO[Any]:
         if mode == "rb":
             return open_object(self)
         if mode == "r":
-            return io.TextIOWrapper(open_object(self), options.get("encoding") or "utf-8")
-        return super().open(mode, **options)
+            return io.TextIOWrapper(open_object(self), encoding or "utf-8", errors)
+        return super().open(mode, encoding=encoding, errors=errors, **options)
 
     def write_bytes(self, data: bytes) -> int:
         with explained(self, writing=True):

@@ -71,8 +71,9 @@ def write_trial_array(folder: Path) -> None:
     """Writes a tiny array with the drivers and settings of a save, but without JAX's devices."""
     to_orbax_path(folder).mkdir(parents=True, exist_ok=True)
     options = {"create": True, "dtype": _TRIAL_ARRAY.dtype, "shape": _TRIAL_ARRAY.shape}
-    with tensorstore.Transaction(atomic=True) as transaction:
-        _open_trial_array(folder, transaction=transaction, **options).write(_TRIAL_ARRAY).result()
+    transaction = tensorstore.Transaction(atomic=True)
+    _open_trial_array(folder, transaction=transaction, **options).write(_TRIAL_ARRAY).result()
+    transaction.commit_sync()  # not by `with`, whose end would wait forever after an error
 
 
 def check_trial_array(folder: Path) -> None:

@@ -66,6 +66,19 @@ def load_split_in_all_ways(root):
         jax.tree.map(np.testing.assert_array_equal, found, tensors)
 
 
+def load_tokenizer_with_named_templates(root):
+    from jdml.models import load_tokenizer
+    from jdml.runtime.storage import as_path, staged
+    from tests.support.pretrained_folder import write_tokenizer
+
+    folder = as_path(root)
+    with staged(folder) as local:
+        write_tokenizer(local)
+    assert load_tokenizer(root).tool_template is None
+    (folder / "additional_chat_templates/tool_use.jinja").write_text("{{ tools }}{{ messages }}")
+    assert load_tokenizer(root).tool_template == "{{ tools }}{{ messages }}"
+
+
 def load_decoder_and_adapters(root):
     import jax
     import numpy as np
@@ -179,3 +192,4 @@ if __name__ == "__main__":
         load_run_and_export(f"{sys.argv[1]}://bucket")
         load_split_in_all_ways(f"{sys.argv[1]}://bucket")
         load_decoder_and_adapters(f"{sys.argv[1]}://bucket/decoder")
+        load_tokenizer_with_named_templates(f"{sys.argv[1]}://bucket/tokenizer")

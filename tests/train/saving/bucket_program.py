@@ -140,8 +140,9 @@ def requests(root: str) -> None:
 
     files, inside = fsspec.core.url_to_fs(root, use_listings_cache=False)
     with Checkpointer(root) as checkpointer:
-        checkpointer.save(19, [jnp.ones(4)])
-    for step in range(19):  # stand-ins for old checkpoints, which are never read
+        for step in (0, 19):
+            checkpointer.save(step, [jnp.ones(4)])
+    for step in range(1, 19):  # stand-ins for old checkpoints, which are never read
         for name in ("commit_success.txt", "record/record.json"):
             files.pipe_file(f"{inside}/{step}/{name}", b"{}")
     with (
@@ -150,7 +151,7 @@ def requests(root: str) -> None:
         ) as spy,
         Checkpointer(root, keep=20) as checkpointer,
     ):
-        checkpointer.restore(None)
+        checkpointer.restore([jnp.ones(4)])
         checkpointer.save(20, [jnp.ones(4)])
     steps = set(map(int, re.findall(r"requests/(\d+)", unquote(str(spy.call_args_list)))))
     assert {0, 19, 20} <= steps <= {0, *range(16, 21)}, steps
