@@ -83,9 +83,7 @@ class ExchangeCheck:
       suspects: The entries of the gradients whose errors exceed the limit.
     """
 
-    def __init__(
-        self, mesh: Mesh, one_message: OneMessage | None, tolerance: float | None = None
-    ) -> None:
+    def __init__(self, mesh: Mesh, one_message: OneMessage, tolerance: float | None = None) -> None:
         self._exchange = functools.partial(_exchange, mesh, one_message)
         self._tolerance = tolerance or 0.0
         self.errors: dict[str, ExchangeError] = {}
@@ -123,7 +121,7 @@ class ExchangeCheck:
 
 def _exchange(
     mesh: Mesh,
-    one_message: OneMessage | None,
+    one_message: OneMessage,
     mean: CompressedMean,
     wire_specs: WireSpecs,
     gradients: Gradients,

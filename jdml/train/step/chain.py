@@ -45,14 +45,14 @@ class WorkerChain:
       after_backward: The rest of the chain, which is ``make_step``'s ``tx``.
       region: The ``shard_map`` over the workers.
       wire_specs: The specs in which the parameters or their gradients are exchanged.
-      one_message: If not None, two workers may exchange compressed values in a single all-gather.
+      one_message: Lets two workers exchange compressed values in a single all-gather.
     """
 
     in_backward: optax.GradientTransformation | None
     after_backward: optax.GradientTransformationExtraArgs
     region: WorkerRegion
     wire_specs: WireSpecs
-    one_message: OneMessage | None
+    one_message: OneMessage
 
     @property
     def tx(self) -> optax.GradientTransformationExtraArgs:

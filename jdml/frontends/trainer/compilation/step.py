@@ -70,8 +70,7 @@ class BuiltStep(PlannedStep):
     @property
     def sends_one_message(self) -> bool:
         """Whether jdml lets two workers exchange compressed values in one phase instead of two."""
-        one_message = self.step.program.chain.one_message
-        return one_message is not None and one_message.is_used
+        return self.step.program.chain.one_message.is_used
 
     @property
     def large_state_paths(self) -> list[str]:
