@@ -587,15 +587,10 @@ class Checkpointer:
         if only is None:
             self.ancestry.add(metadata)
         if abstract_state is not None:
-            is_best = isinstance(step, str) and step == "best"
-            self.rewinding.choice = (
-                None if chosen is None else rewinding.ChosenStep(chosen, is_best)
-            )
+            self.rewinding.notice_restore(step, chosen, number, newest=steps[-1])
+            self._restored_arrays.add(number, state)
             if chosen is None:
                 self._resumed_record = metadata
-            if chosen in (None, steps[-1]):
-                self.rewinding.held_step = number
-            self._restored_arrays.add(number, state)
         if abstract_state is not None and train_step is None:
             for message in describe_kept_hyperparameters(state, target.initial_leaves):
                 say(message)
@@ -686,7 +681,7 @@ class Checkpointer:
         if step != max(set(reading.agreed_steps(self.folder)) - self.damaged, default=None):
             return None
         saved: record.Json = run_on_rank0(lambda: reading.read_record(self.folder, step))
-        return saved if saved["digests"] == own["digests"] else None
+        return saved | {"step": step} if saved["digests"] == own["digests"] else None
 
     def _save_again(self, saved: record.Json, given: contents.Contents) -> None:
         """Stores any new data and metrics of the newest step, whose record is ``saved``."""

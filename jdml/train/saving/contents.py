@@ -43,7 +43,7 @@ def collect(step: int, state: PyTree, data: Any, metrics: Any, as_list: bool) ->
         entries["scalars"] = scalars
     bounded_json.check_limits(json.dumps({"record": entries}).encode(), "save: data")
     if jax.process_count() > 1:
-        _check_equal({path: x for path, x in arrays.items() if not is_global(named[path])})
+        _check_equal({path: x for path, x in arrays.items() if not is_global(named[path])}, scalars)
     return Contents(arrays, entries)
 
 
@@ -69,12 +69,18 @@ def _find_rounded_scalars(named: Mapping[str, Any], arrays: Mapping[str, jax.Arr
     return scalars
 
 
-def _check_equal(local_arrays: Mapping[str, jax.Array]) -> None:
-    """Raises if the processes have different values in arrays that each has created by itself."""
-    if local_arrays and (paths := digest_checkpoint(copy_to_host(local_arrays)).unequal):
+def _check_equal(local_arrays: Mapping[str, jax.Array], scalars: Json) -> None:
+    """Raises if the processes have different values in leaves that each has created by itself."""
+    if not local_arrays:
+        return
+    paths = set(digest_checkpoint(copy_to_host(local_arrays)).unequal)
+    first, *others = all_gather(scalars, "comparing the state's numbers")
+    for other in others:
+        paths.update(path for path, _ in first.items() ^ other.items())
+    if paths:
         raise ValueError(
-            f"save: the processes hold different values of {quoted(paths)}, but a checkpoint has "
-            "one. Create them from the same values in all processes, or pass them as `data`."
+            f"save: the processes hold different values of {quoted(sorted(paths))}, but a "
+            "checkpoint has one. Use the same values in all processes, or pass them as `data`."
         )
 
 

@@ -43,6 +43,13 @@ class RewindState:
     held_step: int = -1
     has_explained: bool = False
 
+    def notice_restore(self, given: Any, chosen: int | None, step: int, newest: int) -> None:
+        """Records that ``restore(step=given)``, which has meant ``chosen``, has read ``step``."""
+        is_best = isinstance(given, str) and given == "best"
+        self.choice = None if chosen is None else ChosenStep(chosen, is_best)
+        if chosen in (None, newest):
+            self.held_step = step
+
     def continue_from(self, choice: ChosenStep) -> None:
         """Records that the loop trains this restored state, so that its next save rewinds."""
         if self.choice is not None:

@@ -106,6 +106,8 @@ def one_process_logs_and_all_save(folder, tx, place):
         assert restored["rate"] == 0.5
         with pytest.raises(ValueError, match="different values of 'key'"):
             saver.save(2, saved | {"key": jax.random.key(rank)})
+        with pytest.raises(ValueError, match="different values of 'rate'"):
+            saver.save(2, saved | {"rate": 0.5 + 1e-12 * rank})
         assert saver.steps() == [1]
 
 
