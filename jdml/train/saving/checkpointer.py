@@ -257,6 +257,8 @@ class Checkpointer:
         custom training loop calls it in every process, after ``init_state`` or its ``abstract``.
         ``digests`` are recorded with those of the initial weights.
         """
+        if not self.read_only:
+            private_runs.on_track(self.folder, step)
         is_tracked = self._inputs is not None and self._inputs.covers(step)
         if not is_tracked or jax.tree.leaves((params, key, model_state)):
             self._inputs = ScriptInputs(step, params, key, model_state, digests)
