@@ -211,8 +211,11 @@ def test_the_steps_of_a_trainer_count_across_restarts(tmp_path):
 def test_the_steps_of_a_custom_loop_count_across_restarts(target, tmp_path):
     sampler = new_sampler()
     init, step = new_step(new_privacy())
-    state, _ = step(init(START), next(sampler))
+    state = init(START)
     with Checkpointer(tmp_path) as checkpointer:
+        checkpointer.track(step)
+        state, _ = step(state, next(sampler))
+        assert read_ledger(RunFolders.of_checkpointer(tmp_path)).steps == 1
         checkpointer.save(1, {"state": state})
         step(state, next(sampler))  # lost
     assert owner_only(tmp_path)
