@@ -112,7 +112,9 @@ def lines(path: str | os.PathLike[str], encoding: str | None, newline: str) -> I
 
 
 @contextlib.contextmanager
-def _opened_for_peeking(path: str | os.PathLike[str]) -> Iterator[io.BufferedReader]:
+def _opened_for_peeking(
+    path: str | os.PathLike[str],
+) -> Iterator["io.BufferedReader[io.RawIOBase]"]:
     with opened(path) as raw, io.BufferedReader(cast(io.RawIOBase, raw)) as file:
         yield file
 
