@@ -306,7 +306,7 @@ def like_a_script_of_its_own():
     Nor may the next test's checkpoints be described by the workers of an earlier one.
     """
     yield
-    if stopped := sys.modules.get("jdml.frontends.trainer.fit.stopped"):
-        stopped._unacknowledged.clear()
+    if stopped := sys.modules.get("jdml.runtime.stopped_runs"):
+        stopped.unacknowledged.clear()
     if worker_states := sys.modules.get("jdml.train.saving.worker_states"):
         worker_states._registry.clear()

@@ -1,13 +1,13 @@
 """Replaces the files of an earlier export, once the new ones are complete.
 
 New files are written to a hidden folder inside the destination, and then moved. The file that
-describes the export (``config.json``) is removed first and moved last, so that a mixture of old and
-new weights can never be loaded.
+describes the export (``config.json``) is set aside first and moved last, so that a mixture of old
+and new weights can never be loaded. If a move fails, the earlier moves are undone.
 """
 
 import contextlib
 import math
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import jax
@@ -15,12 +15,14 @@ import numpy as np
 from etils import epath
 
 from jdml.runtime import bounded_json
+from jdml.runtime.storage import as_epath
 from jdml.sharding import barrier
 from jdml.weight_files import safetensors
 from jdml.weight_files.folder import parse_json
 from jdml.weight_files.progress import with_progress_bar
 
 PARTIAL = ".jdml-partial"
+_EARLIER = ".earlier"  # its subfolder for the files that are being replaced
 
 
 class Tensor(NamedTuple):
@@ -72,7 +74,7 @@ def destination(path: Any, caller: str, description: str, field: str) -> epath.P
     Raises:
       ValueError: ``path`` is a file, or holds another kind of file named ``description``.
     """
-    folder = epath.Path(path)
+    folder = as_epath(path)
     if folder.exists() and not folder.is_dir():
         raise ValueError(f"{caller}: {folder} is a file; expected the path of a folder")
     file = folder / description
@@ -87,7 +89,7 @@ def destination(path: Any, caller: str, description: str, field: str) -> epath.P
 def write_folders(*folders: Contents, before_moving: Callable[[], object] = lambda: None) -> None:
     """Writes all new files, and then moves them into place.
 
-    An error before the moves leaves the earlier files intact. Call it on every process. Only the
+    An error leaves a folder's earlier files intact. Call it on every process. Only the
     first one writes and calls ``before_moving``; all return when the files are in place, however
     long that takes.
     """
@@ -116,13 +118,14 @@ def _write(contents: Contents, partial: epath.Path | None) -> None:
             barrier("export/file", timeout=None)  # an upload may outlast a collective's time limit
     if partial is not None:
         for name, data in contents.small.items():
+            (partial / name).parent.mkdir(exist_ok=True)
             (partial / name).write_bytes(data)
 
 
 @contextlib.contextmanager
 def _moved_at_exit(contents: Contents) -> Iterator[epath.Path]:
     """Yields a staging folder, and moves its files into place if the block succeeds."""
-    folder, description = contents.folder, contents.description
+    folder = contents.folder
     partial = folder / PARTIAL
     partial.rmtree(missing_ok=True)  # left over from an export that was killed
     partial.mkdir(parents=True, exist_ok=True)
@@ -131,10 +134,37 @@ def _moved_at_exit(contents: Contents) -> Iterator[epath.Path]:
     except BaseException:
         partial.rmtree(missing_ok=True)
         raise
-    names = {*contents.weights, *contents.small} - {description}
-    (folder / description).unlink(missing_ok=True)
-    for name in [*names, description]:
-        (partial / name).replace(folder / name)
+    names = {*contents.weights, *contents.small}
+    _move_into_place(partial, folder, sorted(names, key=lambda x: x == contents.description))
     for name in set(contents.earlier) - names:
         (folder / name).unlink(missing_ok=True)
     partial.rmtree(missing_ok=True)
+
+
+def _move_into_place(partial: epath.Path, folder: epath.Path, names: Sequence[str]) -> None:
+    """Sets the earlier files aside in reverse order, and moves the new ones; or does neither."""
+    moves = [(partial / name, folder / name) for name in names]
+    if len(names) > 1:  # one file is replaced in one action
+        earlier = [name for name in reversed(names) if (folder / name).exists()]
+        moves = [(folder / name, partial / _EARLIER / name) for name in earlier] + moves
+    done = []
+    try:
+        for source, target in moves:
+            target.parent.mkdir(parents=True, exist_ok=True)
+            source.replace(target)
+            done.append((source, target))
+    except BaseException:
+        with contextlib.suppress(OSError):  # the first error is the one to report
+            for source, target in reversed(done):
+                target.replace(source)
+            partial.rmtree(missing_ok=True)
+        raise
+
+
+def check_finite(name: str, values: np.ndarray) -> np.ndarray:
+    """Returns the values of a tensor that is being saved; raises ``ValueError`` unless finite."""
+    if not np.isfinite(values).all():
+        raise ValueError(
+            f"{name} is not finite, so nothing was saved. Restore an earlier checkpoint."
+        )
+    return values

@@ -1,14 +1,9 @@
 """Converts weights between dtypes when they are loaded or exported, and detects overflow."""
 
-from collections.abc import Collection
 from typing import Any
 
 import jax.numpy as jnp
 import numpy as np
-
-from jdml._checks import abridged
-from jdml.runtime.warn import warn
-from jdml.runtime.warning_categories import NumericalWarning
 
 
 def convert_dtype(values: np.ndarray, dtype: np.dtype) -> tuple[np.ndarray, bool]:
@@ -38,13 +33,3 @@ def is_lossless(old: Any, new: Any) -> bool:
 
 def _are_floats(*dtypes: Any) -> bool:
     return all(jnp.issubdtype(dtype, jnp.floating) for dtype in dtypes)
-
-
-def warn_of_overflow(caller: str, names: Collection[str], remedy: str) -> None:
-    """Warns of the tensors in ``names``, if any, each given as ``"name (target dtype)"``."""
-    if names:
-        warn(
-            f"{caller}: the conversion overflows for {abridged(sorted(names), 3)}, so some values "
-            f"are not finite or wrong. {remedy}",
-            NumericalWarning,
-        )

@@ -98,7 +98,7 @@ def test_an_unchanged_model_goes_round_with_the_same_bits(stored, own, tmp_path,
     trainer.load(source, **TABLE)
     file = trainer.export(tmp_path / "out", like=source, **TABLE)
     assert bits(load_file(file)) == bits(tensors)
-    assert safe_open(file, "numpy").metadata() == {"format": "pt"}
+    assert safe_open(file, "numpy").metadata()["format"] == "pt"
     assert {x.name for x in file.parent.iterdir()} == {file.name, "config.json", "vocab.txt"}
     assert (file.parent / "config.json").read_text() == (source / "config.json").read_text()
 
@@ -113,8 +113,10 @@ def test_trained_weights_and_new_heads_get_the_layouts_of_the_source(tmp_path, c
     trainer.load(source, **table)
     trainer.step(ONES)
     options = {"new_names": {"^head/kernel": "classifier.weight"}, "config": {"num_labels": 3}}
-    with pytest.warns(jdml.WeightsWarning, match="will ignore head/bias, which"):
-        file = trainer.export(tmp_path / "out", like=source, **table, **options)
+    with pytest.raises(ValueError, match="would ignore head/bias, which"):
+        trainer.export(tmp_path / "out", like=source, **table, **options)
+    options["new_names"]["head/bias"] = "head/bias"
+    file = trainer.export(tmp_path / "out", like=source, **table, **options)
     expected = {name: np.float64(np.float32(x) + 1) for name, x in tensors.items()}
     expected["count"] = tensors["count"]
     expected["pooler.weight"] = np.float64(drawn(8, 2).T + 1)
@@ -183,7 +185,9 @@ def test_the_configuration_always_matches_the_weights(tmp_path, monkeypatch):
             config_of(untied)
         assert {file: file.read_bytes() for file in out.iterdir()} == earlier
     with monkeypatch.context() as patch:
-        patch.setattr("jdml.weights.exporting.export.write_files", lambda *_: 1 / 0)
+        patch.setattr(
+            "jdml.weights.exporting.export.set_hiding_files_aside", lambda *_, **__: 1 / 0
+        )
         with pytest.raises(ZeroDivisionError):
             config_of(untied)
     assert not (out / "config.json").exists()
@@ -209,13 +213,6 @@ def test_adapters_are_merged_for_a_source_without_them(tmp_path):
         np.testing.assert_allclose(array, found[name], atol=1e-6)
 
 
-def test_an_export_that_overflows_warns(tmp_path):
-    trainer = trainer_of({"w": np.float32([1e5, 1])}, **ONE_DEVICE)
-    with pytest.warns(UserWarning, match=r"overflows for w \(float16\)") as caught:
-        trainer.export(tmp_path, like={"w": np.ones(2, np.float16)})
-    assert caught[0].filename == __file__
-
-
 @pytest.mark.parametrize(
     ("options", "words"),
     [
@@ -226,7 +223,7 @@ def test_an_export_that_overflows_warns(tmp_path):
         ({"new_names": {"b": "bias", "^haed/": "fc."}}, "'.haed/' changes no name"),
         ({"new_names": {"b": "w"}}, "both w and b"),
         ({"drop": "head"}, "matches no weight"),
-        ({"config": {"num_labels": 3}}, "none to copy"),
+        ({"config": {"num_labels": 3}, "drop": "b"}, "none to copy"),
         ({"config": {"dtype": np.float32}}, "a dict of fields"),
     ],
 )
@@ -269,8 +266,8 @@ def test_any_model_is_exported_without_a_trainer(create, name, place, tmp_path):
     source = {"theirs": drawn(4, 2).T}
     file = jdml.export(model, tmp_path, like=source, rename={"theirs": name}, transpose=name)
     assert bits(load_file(file)) == bits(source)
-    with pytest.warns(UserWarning, match=f"not finite ..{name}"):
-        jdml.export(create(place(rounded * np.inf)), tmp_path)
+    with pytest.raises(ValueError, match=f"'{name}' have NaNs"):
+        jdml.export(create(place(rounded * np.nan)), tmp_path)
 
 
 def test_anything_but_one_model_with_values_is_refused(tmp_path):

@@ -91,22 +91,26 @@ def test_earlier_weights_do_not_hide_an_export(tmp_path):
     source = write(tmp_path / "source", {FILE: OLD, "config.json": "{}"})
     earlier = in_shards(f"{FILE}.index.json", NAME + "{}.safetensors")
     out = write(tmp_path / "out", earlier | {"model.safetensors": NEW, FP16: NEW})
-    with pytest.warns(jdml.WeightsWarning, match=f"also holds {FP16}"):
-        jdml.export(OLD, out, like=source)
+    jdml.export(OLD, out, like=source)
+    assert FP16 not in paths_in(out)
     np.testing.assert_equal(jdml.load(NEW, out), OLD)
 
 
-def test_the_tokenizer_of_an_earlier_export_gets_a_warning(tmp_path):
-    source = write(tmp_path / "source", {"model.safetensors": OLD, "vocab.txt": ""})
-    out = write(tmp_path / "out", {"model.safetensors": NEW, "tokenizer.json": "{}"})
+def test_the_tokenizer_of_an_earlier_export_goes_and_that_of_the_user_stays(tmp_path):
+    first = write(tmp_path / "first", {"model.safetensors": OLD, "tokenizer.json": "{}"})
+    second = write(tmp_path / "second", {"model.safetensors": OLD, "vocab.txt": ""})
+    out = jdml.export(OLD, tmp_path / "out", like=first).parent
+    jdml.export(OLD, out, like=second)
+    assert paths_in(out) == paths_in(second)
+    write(out, {"tokenizer.json": "{}"})
     with pytest.warns(jdml.WeightsWarning, match="also holds tokenizer.json, which readers"):
-        jdml.export(OLD, out, like=source)
+        jdml.export(OLD, out, like=second)
 
 
-def test_weights_from_two_folders_get_a_warning(tmp_path):
+def test_weights_from_two_folders_are_refused(tmp_path):
     files = {"model.safetensors": A, "config.json": "{}", "2_Dense/model.safetensors": B}
     source = write(tmp_path / "source", files)
-    with pytest.warns(jdml.WeightsWarning, match="2_Dense are written to"):
+    with pytest.raises(ValueError, match="2_Dense would be written to"):
         jdml.export(NEW, tmp_path / "out", like=[source, source / "2_Dense"])
 
 

@@ -66,7 +66,8 @@ def test_the_next_export_removes_what_a_killed_one_has_left(tmp_path):
     source, out = save_folder(tmp_path / "source", {"w": drawn(2)}, {"size": 1}), tmp_path / "out"
     jdml.export({"w": drawn(2)}, out, like=source)
     assert run("-c", KILLED, out, source).returncode == -signal.SIGKILL
-    assert {x.suffix for x in out.iterdir()} == {".safetensors", ".draft", ".before-export"}
+    suffixes = {".safetensors", ".draft", ".before-export", ".after-export"}
+    assert {x.suffix for x in out.iterdir()} == suffixes
     np.testing.assert_array_equal(load_file(out / "model.safetensors")["w"], drawn(2))
     with replacing(out / "notes.txt") as other_writer:
         jdml.export({"w": drawn(2)}, out / "next.safetensors")

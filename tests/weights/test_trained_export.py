@@ -1,5 +1,6 @@
-"""Readers of an export get all that was trained, or there is a warning."""
+"""Readers of an export get all that was trained, or it is refused."""
 
+import contextlib
 import json
 
 import jax
@@ -65,16 +66,21 @@ def shared_kernel():
 @pytest.mark.parametrize(
     ("create", "options", "words"),
     [
-        (lambda: lora_linear(Scaled), {}, "will ignore q/lora/lora_a, q/lora/lora_b"),
-        (shared_kernel, {}, "will ignore q/lora/lora_a"),
-        (lora_linear, {"drop": "lora"}, "drop= selects the adapters"),
-        (lora_linear, {"new_names": {"/lora/": "."}}, "new_names= selects the adapters"),
+        (lambda: lora_linear(Scaled), {}, "would ignore q/lora/lora_a, q/lora/lora_b"),
+        (shared_kernel, {}, "would ignore q/lora/lora_a"),
+        (lora_linear, {"drop": "lora"}, "drop= selects the adapter"),
     ],
 )
-def test_adapters_that_are_not_merged_get_a_warning(create, options, words, tmp_path):
-    model = create()
-    with pytest.warns(jdml.WeightsWarning, match=words):
-        file = jdml.export(model, tmp_path, like=LINEAR, **table_for(), **options)
+def test_adapters_that_would_be_lost_are_refused(create, options, words, tmp_path):
+    with pytest.raises(ValueError, match=words):
+        jdml.export(create(), tmp_path, like=LINEAR, **table_for(), **options)
+    assert not list(tmp_path.iterdir())
+
+
+def test_adapters_that_get_new_names_stay_apart(tmp_path):
+    model = lora_linear()
+    file = jdml.export(model, tmp_path, like=LINEAR, **table_for(), new_names={"/lora/": "."})
+    assert load_file(file).keys() == {*LINEAR, "q.lora_a", "q.lora_b"}
     np.testing.assert_array_equal(load_file(file)["q.weight"], model["q"].kernel[...].T)
 
 
@@ -89,14 +95,16 @@ def test_adapters_that_the_source_has_stay_apart(tmp_path):
     [
         ({}, True),
         ({"new_names": {"head": "classifier"}}, True),
-        ({"new_names": {"head/w": "classifier.kernel"}}, True),
-        ({"new_names": {"head/w": "classifier.weight"}}, False),
+        ({"new_names": {"head/": "classifier."}}, True),
+        ({"new_names": {"head/kernel": "classifier.kernel"}}, False),
+        ({"new_names": {"head/kernel": "classifier.weight"}}, False),
         ({"drop": "head"}, False),
     ],
 )
-def test_a_new_weight_needs_a_name_that_readers_know(options, is_ignored, tmp_path, recwarn):
-    jdml.export(LINEAR | {"head/w": drawn(2)}, tmp_path, like=LINEAR, **options)
-    assert ["will ignore" in str(x.message) for x in recwarn] == [True] * is_ignored
+def test_a_new_weight_needs_a_name_that_readers_know(options, is_ignored, tmp_path):
+    refused = pytest.raises(ValueError, match="would ignore")
+    with refused if is_ignored else contextlib.nullcontext():
+        jdml.export(LINEAR | {"head/kernel": drawn(2)}, tmp_path, like=LINEAR, **options)
 
 
 def test_both_copies_of_a_tied_weight_get_the_trained_values(tmp_path):
@@ -121,13 +129,20 @@ def test_a_copy_of_unclear_meaning_is_kept_with_a_warning(second, tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("name", "config"),
-    [("lm_head.weight", {"d_kv": 2}), ("decoder.embed_tokens.weight", {})],
+    ("name", "config", "outcome"),
+    [
+        ("lm_head.weight", {"d_kv": 2}, pytest.raises),
+        ("decoder.embed_tokens.weight", {"is_encoder_decoder": True}, pytest.raises),
+        ("second_tower.embed.weight", {}, pytest.warns),
+    ],
 )
-def test_a_tie_that_no_configuration_undoes_gets_a_warning(name, config, tmp_path):
+def test_a_tie_that_no_configuration_undoes_is_reported(name, config, outcome, tmp_path):
     table = drawn(4, 2)
     source = save_folder(tmp_path / "source", {"shared.weight": table, name: table}, config)
     jdml.export({"shared.weight": -table, name: -table}, tmp_path / "out", like=source)
-    with pytest.warns(jdml.WeightsWarning, match=f"{name}.* differ in the model"):
+    with outcome(
+        ValueError if outcome is pytest.raises else UserWarning,
+        match=f"{name}.* differ in the model",
+    ):
         jdml.export({"shared.weight": table, name: -table}, tmp_path / "out", like=source)
     assert json.loads((tmp_path / "out/config.json").read_text()) == config

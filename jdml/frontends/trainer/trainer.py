@@ -56,10 +56,11 @@ from jdml.runtime.garbage import collecting_rarely
 from jdml.runtime.hosts import initialize
 from jdml.runtime.messages import run_on_rank0
 from jdml.runtime.warn import warn_once_per_job
-from jdml.runtime.warning_categories import ResultWarning, WeightsWarning
+from jdml.runtime.warning_categories import ResultWarning
 from jdml.sharding import Rules
 from jdml.sharding.multihost.batches import HostBatch
 from jdml.sharding.multihost.examples import warn_of_plain_evaluation
+from jdml.sharding.paths import leaves_with_paths
 from jdml.sharding.trees.optimizer import ZeroStage
 from jdml.sharding.user_mesh.caller import call_in_callers_mesh
 from jdml.sharding.user_mesh.explicit import get_array_spec
@@ -340,8 +341,6 @@ class Trainer:
         self._state = TrainerState(HeldWeights(initial, planner), self._reader, key, self._log)
         self._state.on_new_mesh = self._boundary.move_to
         self._retrace = functools.partial(retrace_task, loss_fn, optimizer, self._reader, frozen)
-        # Describes the last fit if a signal stopped it, so that export can warn about the model.
-        self._stop: stopped.StoppedRun | None = None
 
     @property
     def mesh(self) -> Mesh:
@@ -470,18 +469,14 @@ class Trainer:
         self._state.retrace_if_changed(self._retrace)
         planner = self._state.planner_for(request.settings_folder, origin.step if origin else None)
         fitting = FitRun(self._state, planner, request)
+        stopped.acknowledge(folder)
         result = fitting.run(data)
         params, model_state = self._boundary.to_user((result.params, result.model_state))
         result = replace_fields(result, params=params, model_state=model_state)
         if fitting.stop_signal:
-            self._stop = stopped.StoppedRun(
-                folder, result.step, length.last_step, fitting.stop_signal
-            )
-            self._log(f"{self._stop}, and saved; the same call resumes from there")
-            result = self._stop.watch_result(result)
-        else:
-            self._stop = None
-            stopped.acknowledge(folder)
+            stop = stopped.StoppedRun(folder, result.step, length.last_step, fitting.stop_signal)
+            self._log(f"{stop}, and saved; the same call resumes from there")
+            result = stopped.watch_result(stop, result)
         rows = get_lazy_rows(result)
         if rows and planner.task.scales_loss and (record := rows[-1]).get("skipped_steps"):
             self._log(
@@ -606,6 +601,11 @@ class Trainer:
         task = self._state.task
         user = self._boundary.result_mesh
         weights = task.tracer.with_own_types(user.to_user((params, state)), user.mesh)
+        if task.model_loss.structure.adapters:  # save_adapters must not leave out a trained head
+            from jdml.models.adapters.base import mark_trained
+
+            trained = {path for path, _ in leaves_with_paths(task.trained)}
+            mark_trained(weights[0], [x for p, x in leaves_with_paths(weights[0]) if p in trained])
         return task.model_loss.structure.merge(*weights)
 
     def _for_user(self, weights: tuple[PyTree, PyTree]) -> tuple[PyTree, PyTree]:
@@ -677,12 +677,6 @@ class Trainer:
             rename, skip, transpose, reshape, missing_ok, "export", grow
         )
         options = ExportOptions(like, translation, new_names, drop, config)
-        if (stop := self._stop) and stop.is_unacknowledged and stop.step == self.step_number:
-            warn_once_per_job(
-                f"export: {stop}, so {target} gets a model that is not fully trained. Check the "
-                "result's `finished` first.",
-                WeightsWarning,
-            )
         task = self._state.task
         params, state = task.model_loss.evaluation_weights(*self._state.weights())
         self._warn_of_weights("export")

@@ -1,7 +1,8 @@
 """Saves and loads the LoRA adapters of a user-defined NNX model, as one ``safetensors`` file.
 
 Tensors have the names of ``Trainer.export``, such as ``attention/query/lora/a``. The metadata has
-the ``version``, and ``adapters``: JSON with the ``rank`` and ``alpha`` of each layer's path.
+the ``version``, and ``adapters``: JSON with the ``rank`` and ``alpha`` of each layer's path. It
+also describes the weights that the file lacks; see ``base.py``.
 """
 
 import functools
@@ -15,14 +16,16 @@ from etils import epath
 from flax import nnx
 
 from jdml._checks import abridged
-from jdml.models.adapters import lora
+from jdml.models.adapters import base, lora
 from jdml.models.adapters.layers import can_adapt, modules_of
 from jdml.models.adapters.tokens import TokenRows
 from jdml.models.pretrained.companions import check_names
+from jdml.runtime import bounded_json
+from jdml.runtime.storage import as_epath
 from jdml.sharding.multihost.arrays import is_key, to_host
 from jdml.weight_files import safetensors
 from jdml.weight_files.folder import Place
-from jdml.weight_files.staging import Contents, Tensor
+from jdml.weight_files.staging import Contents, Tensor, check_finite
 
 FILE = "adapters.safetensors"
 VERSION = "jdml.adapters.1"
@@ -44,12 +47,23 @@ def contents(
     lora.check_factors(model, "save_adapters")
     check_names(files, "save_adapters")
     header = _header(model, metadata)
+    variables = _saved_variables(model, include)
+    header |= base.describe_base(model, variables)
     tensors = {
-        name: Tensor(x.shape, x.dtype, functools.partial(to_host, x.get_value()))
-        for name, x in _saved_variables(model, include).items()
+        name: Tensor(x.shape, x.dtype, functools.partial(_fetch, name, x))
+        for name, x in variables.items()
     }
     small = {name: x.encode() if isinstance(x, str) else x for name, x in files.items()}
     return Contents(file.parent, file.name, small, {file.name: tensors}, header)
+
+
+def _fetch(name: str, variable: nnx.Variable) -> np.ndarray:
+    values = to_host(variable.get_value())
+    if lora.TRAINED in f"/{name}":
+        return check_finite(name, values)
+    if isinstance(variable, nnx.Param) and np.isnan(values).any():  # a mask may be infinite
+        return check_finite(name, values)
+    return values
 
 
 def settings_of(model: nnx.Module) -> dict[str, dict[str, float]]:
@@ -78,7 +92,7 @@ def _header(model: nnx.Module, metadata: Mapping[str, str]) -> dict[str, str]:
 
 
 def _saved_variables(model: nnx.Module, include: str | None) -> dict[str, nnx.Variable]:
-    """Returns the adapters, the variables that match ``include``, and the batch statistics.
+    """Returns the adapters, other trained weights, matches of ``include``, and batch statistics.
 
     Batch statistics are saved because they change even if all weights are frozen.
     """
@@ -98,6 +112,7 @@ def _saved_variables(model: nnx.Module, include: str | None) -> dict[str, nnx.Va
         raise ValueError(
             f"save_adapters: include={include!r} matches none of {abridged(list(variables), 8)}"
         )
+    included.update(base.find_trained(model))
     return {
         name: x
         for name, x in variables.items()
@@ -105,7 +120,7 @@ def _saved_variables(model: nnx.Module, include: str | None) -> dict[str, nnx.Va
     }
 
 
-def load(model: lora.Model, path: Any) -> lora.Model:
+def load(model: lora.Model, path: Any, check_base: bool) -> lora.Model:
     """A copy of the model with the file's adapters, and with its other tensors."""
     model = lora.without_adapters(model, "load_adapters")
     file = _file_of(path)
@@ -119,6 +134,8 @@ def load(model: lora.Model, path: Any) -> lora.Model:
         factor_shapes = lora.factor_shapes(layers[layer_path], adapters[layer_path]["rank"])
         expected_shapes.update(zip(_factor_names(layer_path), factor_shapes, strict=True))
     _check_shapes(file, {name: x.shape for name, x in entries.items()}, expected_shapes)
+    if check_base:
+        base.check_same_base(model, file)
 
     def read(name: str) -> np.ndarray:
         return Place(file, entries[name]).read()
@@ -128,6 +145,7 @@ def load(model: lora.Model, path: Any) -> lora.Model:
         lora.attach_factors(layers[layer_path], a, b, settings["alpha"] / settings["rank"])
     for name, x in other_variables.items():
         x.set_value(lora.placed(read(name).astype(x.dtype), lora.mesh_sharding(x)))
+    base.mark_trained((), [x.get_value() for x in other_variables.values()])
     return model
 
 
@@ -142,7 +160,7 @@ def _read_adapters(file: epath.Path) -> dict[str, Any]:
             f"load_adapters: {file} has the version {metadata.get('version')!r}, but this jdml "
             f"reads {VERSION!r}; upgrade jdml"
         )
-    return json.loads(metadata["adapters"])
+    return bounded_json.parse(metadata["adapters"], file)
 
 
 def _check_shapes(file: epath.Path, saved: dict[str, Any], wanted: dict[str, Any]) -> None:
@@ -160,7 +178,7 @@ def _check_shapes(file: epath.Path, saved: dict[str, Any], wanted: dict[str, Any
 
 
 def _file_of(path: Any) -> epath.Path:
-    path = epath.Path(path)
+    path = as_epath(path)
     return path if path.suffix == ".safetensors" else path / FILE
 
 

@@ -20,11 +20,21 @@ from etils import epath
 
 from jdml.models.pretrained.gguf_file import read_tokenizer
 from jdml.models.transformer.decoder import Origin
+from jdml.runtime.console import print_message
+from jdml.runtime.storage import as_epath
 from jdml.runtime.warn import warn
 from jdml.runtime.warning_categories import WeightsWarning
 from jdml.weight_files import safetensors
-from jdml.weight_files.folder import ABOUT, GENERATION, MODEL, SPECIAL, TEMPLATE, parse_json
-from jdml.weight_files.small_files import PROCESSING_FILES
+from jdml.weight_files.folder import (
+    ABOUT,
+    GENERATION,
+    MODEL,
+    NAMED_TEMPLATES,
+    SPECIAL,
+    TEMPLATE,
+    parse_json,
+)
+from jdml.weight_files.small_files import PROCESSING_FILES, list_named_templates, read_small_file
 
 _DIGESTS = "jdml.companions.1"
 
@@ -44,8 +54,9 @@ def with_changes(
     files = {**source, **given}
     if not source or TEMPLATE not in given:
         return files, None
-    if "chat_template.json" not in given:
-        files.pop("chat_template.json", None)
+    # Readers would prefer these to the new template.
+    for name in {"chat_template.json", f"{NAMED_TEMPLATES}/tool_use.jinja"} - given.keys():
+        files.pop(name, None)
     config = _fields(source, ABOUT)
     template = given[TEMPLATE].decode()
     texts = {x["id"]: x["content"] for x in _fields(files, MODEL).get("added_tokens", ())}
@@ -117,8 +128,8 @@ def as_json(fields: Mapping[str, Any]) -> bytes:
 def read_companions(source: epath.Path) -> dict[str, bytes]:
     """The small files of a model's folder, or those that hold the tokenizer of a GGUF file."""
     if not source.name.endswith(".gguf"):
-        files = (source / name for name in PROCESSING_FILES)
-        return {file.name: file.read_bytes() for file in files if file.exists()}
+        names = (*PROCESSING_FILES, *list_named_templates(source))
+        return {name: read_small_file(source / name) for name in names if (source / name).exists()}
     try:
         parts = read_tokenizer(source)
     except ValueError as error:
@@ -137,7 +148,7 @@ def companions_of(
     origin: Origin | None, given: Mapping[str, str | bytes]
 ) -> tuple[dict[str, bytes], int | None]:
     """Reads the small files from the model's source, and applies :func:`with_changes`."""
-    source = read_companions(epath.Path(origin.path)) if origin else {}
+    source = read_companions(as_epath(origin.path)) if origin else {}
     encoded = {name: x.encode() if isinstance(x, str) else x for name, x in given.items()}
     return with_changes(source, encoded)
 
@@ -145,7 +156,11 @@ def companions_of(
 def check_names(files: Iterable[str], caller: str, *reserved: str) -> None:
     """Raises ``ValueError`` for a file name that has a slash, is reserved, or is for weights."""
     for name in files:
-        if "/" in name or name in reserved or name.endswith(".safetensors"):
+        if (
+            "/" in name.removeprefix(f"{NAMED_TEMPLATES}/")
+            or name in reserved
+            or name.endswith(".safetensors")
+        ):
             raise ValueError(
                 f"{caller}: files has {name!r}; expected names without a folder, other than "
                 "those of the configuration and the weights"
@@ -154,7 +169,13 @@ def check_names(files: Iterable[str], caller: str, *reserved: str) -> None:
 
 def metadata_of(files: Mapping[str, bytes]) -> dict[str, str]:
     """Returns the ``safetensors`` metadata that lists the digests of these files."""
-    return {_DIGESTS: json.dumps({name: _digest(data) for name, data in sorted(files.items())})}
+    return {_DIGESTS: json.dumps({name: digest_of(data) for name, data in sorted(files.items())})}
+
+
+def read_digests(weights: epath.Path) -> dict[str, str] | None:
+    """Returns the digests that :func:`metadata_of` has listed in a file, or None."""
+    listed = safetensors.read_metadata(weights).get(_DIGESTS)
+    return None if listed is None else parse_json(listed.encode())
 
 
 def replaceable(
@@ -168,35 +189,37 @@ def replaceable(
       files: name → content of the new files.
 
     Returns:
-      The subset of ``files`` that may be written, and the names of the earlier export's files that
-      are unmodified, and may therefore be removed.
+      The files to write, and the names of the earlier export's files that are unmodified, and may
+      therefore be removed. An edited file of another model is written with the suffix ``.old``.
 
     Warns:
       WeightsWarning: a file is kept, because someone else wrote or changed it.
     """
-    listed = safetensors.read_metadata(folder / weights[0]).get(_DIGESTS) if weights else "{}"
-    if listed is None:  # a model without digests is replaced with its tokenizer
+    digests = read_digests(folder / weights[0]) if weights else {}
+    if digests is None:  # a model without digests is replaced with its tokenizer
         return dict(files), []
-    digests = json.loads(listed)
-    existing = {
-        name: _digest((folder / name).read_bytes())
-        for name in {*PROCESSING_FILES, *files}
-        if (folder / name).exists()
-    }
-    unchanged = [name for name, digest in existing.items() if digests.get(name) == digest]
-    kept = [
-        x
-        for x in files
-        if x in existing and x not in unchanged and existing[x] != _digest(files[x])
-    ]
+    names = {*PROCESSING_FILES, *list_named_templates(folder), *files}
+    existing = {name: read_small_file(folder / name) for name in names if (folder / name).exists()}
+    unchanged = [name for name, data in existing.items() if digests.get(name) == digest_of(data)]
+    to_write, kept = dict(files), []
+    for name, data in files.items():
+        if name in unchanged or existing.get(name, data) == data:
+            continue
+        if name in digests and digests[name] != digest_of(data):
+            to_write[f"{name}.old"] = existing[name]
+            print_message(None, f"{folder / name} belongs to another model, and becomes {name}.old")
+        else:
+            del to_write[name]
+            kept.append(name)
     if kept:
         warn(
             f"save_pretrained: {folder} keeps its {', '.join(kept)}, which jdml did not write; to "
             "get those of the model, remove them and save again",
             WeightsWarning,
         )
-    return {name: data for name, data in files.items() if name not in kept}, unchanged
+    return to_write, unchanged
 
 
-def _digest(data: bytes) -> str:
+def digest_of(data: bytes) -> str:
+    """Returns the digest of a small file's content."""
     return hashlib.sha256(data).hexdigest()[:32]

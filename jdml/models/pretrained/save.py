@@ -36,12 +36,14 @@ from jdml.models.transformer.decoder import Transformer
 from jdml.models.transformer.quantised import Quantised
 from jdml.models.transformer.shapes import check_no_worker_dim, check_padding
 from jdml.runtime.attendance import require_all_processes
+from jdml.runtime.stopped_runs import exit_if_stopped
+from jdml.runtime.storage import StorageError
 from jdml.runtime.warn import warn
 from jdml.runtime.warning_categories import WeightsWarning
 from jdml.runtime.wording import format_bytes
-from jdml.weight_files.folder import CONFIG, INDEX, ONE_FILE, Place, weight_files
+from jdml.weight_files.folder import CONFIG, INDEX, ONE_FILE, Place, list_tensors, weight_files
 from jdml.weight_files.safetensors import DTYPES
-from jdml.weight_files.staging import Contents, Tensor, destination, write_folders
+from jdml.weight_files.staging import Contents, Tensor, check_finite, destination, write_folders
 from jdml.weight_files.tensor_layout import Path, Stored, at_path
 
 _DTYPES: dict[str, Any] = {"float32": np.float32, "bfloat16": jnp.bfloat16, "float16": np.float16}
@@ -81,7 +83,8 @@ def save_pretrained(
       dtype: ``"float32"``, ``"bfloat16"`` or ``"float16"``. None selects the narrowest dtype that
         represents every parameter exactly; a bfloat16 model that was not trained stays bfloat16.
         ``model.origin.dtype`` is that of the files from which the model was loaded. The decay
-        rates and norms of delta-rule layers stay float32 rather than be rounded.
+        rates and norms of delta-rule layers stay float32 rather than be rounded, and so does a
+        tensor that overflows float16.
       max_file_bytes: larger models are split into several files, with an index.
       merge_adapters: whether to add the adapters to each tensor as it is written. Unlike
         ``merge_lora``, this needs no second copy of the model. Quantized kernels are saved with the
@@ -93,12 +96,13 @@ def save_pretrained(
 
     Raises:
       ValueError: no family of ``transformers`` supports the decoder (names the fields), ``path`` is
-        a file, the dtype is unknown, or the parameters have a dim for the workers.
+        a file, the dtype is unknown, or the parameters are not finite or have a worker dim.
 
     Warns:
       WeightsWarning: the source can no longer be read, or other programs need an option.
     """
     require_all_processes("save_pretrained")
+    exit_if_stopped("save_pretrained")
     contents = model_contents(model, path, dtype, files, metadata, merge_adapters, max_file_bytes)
     write_folders(contents)
 
@@ -115,16 +119,25 @@ def model_contents(
     """Returns the files that ``save_pretrained`` writes; their tensors are gathered lazily."""
     folder, family, config = _checked(model, path, dtype, "save_pretrained")
     check_names(files or (), "save_pretrained", CONFIG, INDEX)
+    may_overflow = dtype == "float16"
     dtype, tensors = _tensors(model, family, dtype, merge_adapters)
+    if may_overflow and (wide := [name for name, x in tensors.items() if _overflows(x)]):
+        tensors |= {name: tensors[name]._replace(dtype=np.float32) for name in wide}
+        dtype = "float32"  # readers convert all tensors to the dtype of the configuration
     # The other processes write nothing, but take part in gathering each tensor.
     if jax.process_index() != 0:
         return Contents(folder, CONFIG, {}, _files(tensors, max_file_bytes))
     config, tensors = _as_published(model, family, config, tensors)
     set_field(config, ("dtype", "torch_dtype"), dtype)  # the second name is the older one
-    small_files, files_to_remove, eos_token_id = _companions(model, folder, files or {})
+    earlier_weights = _list_earlier_weights(folder)
+    _check_keeps_media(model, folder, earlier_weights, tensors)
+    companions, eos_token_id = companions_of(model.origin, files or {})
     if eos_token_id is not None:
         set_field(config, ("eos_token_id",), eos_token_id)
-    header = {**(metadata or {}), **metadata_of(small_files)}
+    small_files, unchanged = replaceable(folder, earlier_weights, companions)
+    # A model that brings no tokenizer keeps the one in the folder.
+    files_to_remove = [*earlier_weights, INDEX, ONE_FILE, *(unchanged if companions else ())]
+    header = {**(metadata or {}), **metadata_of(companions)}
     small_files[CONFIG] = as_json(config)
     if len(weights := _files(tensors, max_file_bytes)) > 1:
         size = sum(x.nbytes for x in tensors.values())
@@ -206,7 +219,7 @@ def _tensors(
         name: Tensor(
             parts[0].stored.shape,
             np.float32 if parts[0].path in float32_paths else _DTYPES[dtype],
-            functools.partial(_gather, model, parts),
+            functools.partial(_gather_finite, model, name, parts),
         )
         for name, parts in parts_by_tensor.items()
     }
@@ -220,6 +233,8 @@ def _as_published(
     try:
         if source := _open_source(model):
             return update_config(source.config, model.config), _named_as_in(source, tensors)
+    except StorageError:
+        raise
     except (OSError, ValueError) as error:
         notes.append(
             f"The format of the source model cannot be preserved ({error}). The export is a new "
@@ -274,18 +289,35 @@ def _files(tensors: dict[str, Tensor], limit: int) -> dict[str, dict[str, Tensor
     return {f"model-{n + 1:05}-of-{total:05}.safetensors": g for n, g in enumerate(groups)}
 
 
-def _companions(
-    model: Transformer, folder: epath.Path, given: Mapping[str, str | bytes]
-) -> tuple[dict[str, bytes], list[str], int | None]:
-    """Returns the small files to write, the old files to remove, and a new end token or None."""
+def _overflows(tensor: Tensor) -> bool:
+    with np.errstate(over="ignore"):
+        return not np.isfinite(tensor.fetch().astype(tensor.dtype)).all()
+
+
+def _list_earlier_weights(folder: epath.Path) -> list[str]:
     try:
-        weights = [file.name for file in weight_files(folder)] if folder.exists() else []
+        return [file.name for file in weight_files(folder)] if folder.exists() else []
     except ValueError:  # there is no complete model
-        weights = []
-    files, end = companions_of(model.origin, given)
-    allowed, earlier = replaceable(folder, weights, files)
-    # A model that brings no tokenizer keeps the one in the folder.
-    return allowed, [*weights, INDEX, ONE_FILE, *(earlier if files else ())], end
+        return []
+
+
+def _check_keeps_media(
+    model: Transformer, folder: epath.Path, earlier_weights: list[str], tensors: Iterable[str]
+) -> None:
+    """Raises if a multimodal model would be replaced by its decoder, for lack of the source."""
+    origin = model.origin
+    if origin is None or origin.part is None or any(map(OTHER_MEDIA.search, tensors)):
+        return
+    earlier = list_tensors(folder / name for name in earlier_weights)
+    if lost := [name for name, _ in earlier if OTHER_MEDIA.search(name)]:
+        raise ValueError(
+            f"save_pretrained: the model in {folder} would lose tensors such as {lost[0]}, which "
+            f"cannot be copied from {origin.path}; restore that source, or choose another folder"
+        )
+
+
+def _gather_finite(model: Transformer, name: str, parts: list[_Part]) -> np.ndarray:
+    return check_finite(name, _gather(model, parts))
 
 
 def _gather(model: Transformer, parts: list[_Part]) -> np.ndarray:

@@ -14,7 +14,6 @@ from pathlib import Path
 from typing import Any
 
 import jax
-from etils import epath
 from flax import nnx
 from jax.sharding import Mesh
 
@@ -28,8 +27,10 @@ from jdml.models import (
     load_pretrained,
     load_tokenizer,
 )
+from jdml.models.adapters.base import find_other_weights
 from jdml.models.adapters.lora import TRAINED, adapted_layers
 from jdml.models.adapters.peft.names import CONFIG as ADAPTER_CONFIG
+from jdml.models.adapters.peft.names import TENSORS
 from jdml.models.pretrained.companions import companions_of, read_companions
 from jdml.models.pretrained.load import pretrained_config
 from jdml.models.pretrained.quantized_shapes import FrozenDtype, abstract_decoder
@@ -41,7 +42,7 @@ from jdml.recipes.export.save import Files, Record, read_record, sum_of_bits
 from jdml.recipes.options import CountOrNone, Options
 from jdml.recipes.privacy.statement import guarantee_of_job
 from jdml.runtime import bounded_json
-from jdml.runtime.storage import as_path
+from jdml.runtime.storage import StorageError, as_epath, as_path
 from jdml.sharding import Rules
 from jdml.sharding.paths import leaves_with_paths
 from jdml.train.saving.digest import digest_arrays
@@ -108,10 +109,11 @@ class Trained:
                 f"The model has {self.model.config.vocab_size} token ids, but no tokenizer; use "
                 "jdml.models.generate with token ids."
             )
-        if origin and (config := epath.Path(origin.path) / CONFIG).exists():
+        if origin and (config := as_epath(origin.path) / CONFIG).exists():
             files[CONFIG] = bounded_json.read_bytes(config)
         with tempfile.TemporaryDirectory(prefix="jdml-") as place:
             for name, data in files.items():
+                Path(place, name).parent.mkdir(exist_ok=True)
                 Path(place, name).write_bytes(data)
             return self._tokenizer_in(Path(place))
 
@@ -200,7 +202,7 @@ class _Loader:
         config, record = read_json(path / ADAPTER_CONFIG), read_record(path)
         run = run_around(path)
         notes, options = _describe_saved_step(path, record, run), run.options if run else {}
-        files: Files = read_companions(epath.Path(path))
+        files: Files = read_companions(as_epath(path))
         if run and record is None:  # earlier versions saved the adapters alone
             weights = None if options.get("adapter") else run.newest.config.get("weights")
             record = Record(frozen_dtype=run.newest.config.get("frozen_dtype"), base=weights)
@@ -210,8 +212,9 @@ class _Loader:
         base, placed = self._base(
             initial_options, self._resolve_frozen_dtype(record.frozen_dtype, path)
         )
-        model = load_adapters(base, path)
-        if record.base not in (None, sum_of_bits(model, adapters=False)):
+        model = load_adapters(base, path, check_base=False)
+        is_other = record.base not in (None, sum_of_bits(model, adapters=False))
+        if is_other or find_other_weights(base, as_epath(path / TENSORS)):
             raise _changed_base_error(model, path)
         if run and not files:
             files = run.tokenizer_files(model)
@@ -249,6 +252,8 @@ class _Loader:
             return self._load_checkpoint(run, checkpoint)
         try:
             return self._load_checkpoint(run, checkpoint)
+        except StorageError:
+            raise
         except (OSError, ValueError) as error:
             return load_saved(f"{message}, because the checkpoint cannot be used: {error}")
 
@@ -335,7 +340,8 @@ class _Loader:
         try:
             base, placed = self._pretrained(path, dtype, shape)
             adapter = choice.adapter or began.get("adapter")
-            return load_adapters(base, adapter) if adapter else base, placed
+            # The caller compares both with the checksum of the training's initial weights.
+            return load_adapters(base, adapter, check_base=False) if adapter else base, placed
         except (OSError, ValueError) as error:
             names = [f"--{name} {began[name]}" for name in ("model", "adapter") if began.get(name)]
             raise ValueError(

@@ -11,7 +11,6 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import jax
-from etils import epath
 from flax import nnx
 
 from jdml.models import Transformer, load_tokenizer
@@ -23,7 +22,7 @@ from jdml.recipes.finetune.options import FinetuneOptions
 from jdml.recipes.pretrain.options import PretrainOptions
 from jdml.recipes.privacy.statement import of_island
 from jdml.recipes.resolve.run_metadata import first_method_in, saved_options
-from jdml.runtime.storage import list_folder, scheme_of
+from jdml.runtime.storage import as_epath, list_folder, scheme_of
 from jdml.sharding.paths import leaves_with_paths
 from jdml.train import Checkpointer
 from jdml.train.privacy.guarantee import FORMAT, VOID_MESSAGE, is_privacy_void
@@ -164,10 +163,10 @@ class Run:
         if model.origin is None:
             if source := options.get("tokenizer") or options.get("published"):
                 load_tokenizer(source)  # Raises an error that names what is missing.
-                return read_companions(epath.Path(local_path(source)))
+                return read_companions(as_epath(local_path(source)))
             has_ids = options.get("data") is not None and holds_tokens(options["data"])
             return ByteTokenizer.files() if options and not has_ids else {}
-        if saved := read_companions(epath.Path(self.results / "model")):
+        if saved := read_companions(as_epath(self.results / "model")):
             return {name: saved[name] for name in (TEMPLATE, GENERATION) if name in saved}
         if str(template := options.get("template")) == "none":
             return {}

@@ -19,7 +19,6 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 import numpy as np
-from etils import epath
 from flax import nnx
 
 from jdml.migrations.run_options import migrate_result
@@ -28,12 +27,12 @@ from jdml.models.adapters.lora import TRAINED, adapted_layers
 from jdml.models.adapters.peft.names import CONFIG as ADAPTER_CONFIG
 from jdml.models.adapters.peft.names import TENSORS
 from jdml.models.adapters.peft.save import adapter_contents
-from jdml.models.pretrained.companions import as_json, replaceable
+from jdml.models.pretrained.companions import as_json, check_names, replaceable
 from jdml.models.pretrained.quantized_shapes import FrozenDtype, frozen_dtype_of
 from jdml.models.pretrained.save import model_contents
 from jdml.recipes.privacy.statement import card, loss_of, remove_card
 from jdml.runtime import bounded_json
-from jdml.runtime.storage import as_path, list_folder, scheme_of
+from jdml.runtime.storage import MISSING, as_epath, as_path, list_folder, scheme_of
 from jdml.sharding.paths import leaves_with_paths
 from jdml.train import Checkpointer
 from jdml.train.privacy import guarantee
@@ -147,7 +146,7 @@ def save_model(
         remove_card(folder)
         remove_card(adapters)
         if not has_adapters and record.is_export and (adapters / TENSORS).exists():
-            companions = replaceable(epath.Path(adapters), [TENSORS], {})[1]
+            companions = replaceable(as_epath(adapters), [TENSORS], {})[1]
             for name in (ADAPTER_CONFIG, *companions, TENSORS):
                 (adapters / name).unlink(missing_ok=True)
 
@@ -234,12 +233,12 @@ def dtype_to_save(model: Transformer, given: str | None) -> str | None:
 
 def read_record(folder: Path) -> Record | None:
     """The record of a model or of adapters; None if they have none, or if there are neither."""
-    place = epath.Path(folder)
+    place = as_epath(folder)
     try:
         file = place / TENSORS if (place / TENSORS).exists() else weight_files(place)[0]
         fields = migrate_result(bounded_json.parse(read_metadata(file)[_RESULT], file))
         return Record(**{x.name: fields[x.name] for x in dataclasses.fields(Record)})
-    except (OSError, ValueError, KeyError, TypeError):
+    except (*MISSING, ValueError, KeyError, TypeError):
         return None
 
 
@@ -251,7 +250,7 @@ def keep_tokenizer(run: Path, files: Files) -> None:
     """
     contents = {name: x.encode() if isinstance(x, str) else x for name, x in files.items()}
     contents[_LISTING] = as_json({_TOKENIZER: sorted(files)})
-    write_folders(Contents(epath.Path(run / "tokenizer"), _LISTING, contents))
+    write_folders(Contents(as_epath(run / "tokenizer"), _LISTING, contents))
 
 
 def kept_tokenizer(run: Path) -> dict[str, bytes] | None:
@@ -260,7 +259,8 @@ def kept_tokenizer(run: Path) -> dict[str, bytes] | None:
     names = read_json(folder / _LISTING).get(_TOKENIZER) if (folder / _LISTING).exists() else None
     if names is None:
         return None
-    return {x.name: bounded_json.read_bytes(x) for x in (folder / Path(n).name for n in names)}
+    check_names(names, str(folder / _LISTING))
+    return {name: bounded_json.read_bytes(folder / name) for name in names}
 
 
 def params_digest(checkpoint: Mapping[str, Any]) -> str:

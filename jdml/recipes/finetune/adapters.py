@@ -10,12 +10,14 @@ from pathlib import Path
 import numpy as np
 
 from jdml.models import Transformer
-from jdml.models.adapters.peft.names import CONFIG
+from jdml.models.adapters.base import find_other_weights
+from jdml.models.adapters.peft.names import CONFIG, TENSORS
 from jdml.models.adapters.tokens import rows_of
 from jdml.models.pretrained.quantized_shapes import frozen_dtype_of
 from jdml.models.pretrained.save import host_copy
 from jdml.recipes.data.documents import TokenizedDataset
 from jdml.recipes.export.save import Record, read_record, sum_of_bits
+from jdml.runtime.storage import as_epath
 from jdml.weight_files.folder import TEMPLATE, read_json
 
 _SAMPLE = 2000  # Sample size for each source's documents, and for the embedding table's rows.
@@ -44,17 +46,20 @@ def base_of(adapters: Path) -> str | None:
 def check_base(model: Transformer, adapters: Path, log: Callable[[str], object]) -> None:
     """Raises ``ValueError`` if the adapters record that they were trained for other weights."""
     record = read_record(adapters) or Record()
-    if record.base is None:
-        return
-    if record.frozen_dtype != frozen_dtype_of(model):
-        log(
-            f"{adapters} was trained with --frozen-dtype {record.frozen_dtype}; give the same "
-            "value, so that the run can check that --model has the same weights."
-        )
-    elif record.base != sum_of_bits(model, adapters=False):
+    is_exact = record.base is not None and record.frozen_dtype == frozen_dtype_of(model)
+    if is_exact:
+        is_other = record.base != sum_of_bits(model, adapters=False)
+    else:
+        is_other = bool(find_other_weights(model, as_epath(adapters / TENSORS)))
+    if is_other:
         raise ValueError(
             f"--model has different weights from those for which {adapters} was trained; give the "
             "--model of that run, and not its merged model."
+        )
+    if record.base is not None and not is_exact:
+        log(
+            f"{adapters} was trained with --frozen-dtype {record.frozen_dtype}; give the same "
+            "value, so that the run can check that --model has exactly the same weights."
         )
 
 

@@ -35,7 +35,7 @@ def first_model(job: Job[FinetuneOptions]) -> tuple[Job[FinetuneOptions], Transf
     )
     barrier("loaded", timeout=None)  # a host's download may outlast a collective's time limit
     if options.adapter is not None:
-        model = load_adapters(model, options.adapter, dropout=options.dropout)
+        model = load_adapters(model, options.adapter, dropout=options.dropout, check_base=False)
         # A resumed run checks the weights against its checkpoint's checksum instead.
         if not newest_record(job.folder):
             check_base(model, options.adapter, job.console.print)

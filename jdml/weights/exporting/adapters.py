@@ -9,7 +9,6 @@ from typing import Any, NamedTuple
 import jax
 from flax import nnx
 
-from jdml._checks import abridged
 from jdml._typing import PyTree
 from jdml.models.adapters import merge_lora
 from jdml.models.adapters.layers import KernelDims, merged_kernel
@@ -39,25 +38,25 @@ def merge_adapters(
     source: WeightSource,
     match: TensorMatch,
     options: ExportOptions,
-) -> tuple[Mapping[str, jax.Array], list[str]]:
-    """Merges the adapters that the source lacks; returns the model's arrays, and warnings."""
+) -> Mapping[str, jax.Array]:
+    """Returns the model's arrays, after merging the adapters that the source lacks."""
     model = form.merge(*weights)
     if form.adapters and not source.adapters:
         arrays = _merge_own_adapters(model, arrays)
-    matches = zip(leaves, match.matches, strict=True)
-    new = {leaf.name for leaf, tensors in matches if leaf.name in arrays and not tensors}
+    matches = {leaf.name: tensors for leaf, tensors in zip(leaves, match.matches, strict=True)}
+    new = {name for name, tensors in matches.items() if name in arrays and not tensors}
     adapters = [x for x in _find_flax_adapters(model, leaves) if {x.a, x.b} <= new]
-    factors = sorted(name for adapter in adapters for name in (adapter.a, adapter.b))
-    # Options that are meant for the factors need them to stay apart.
-    is_dropped = selects(options.drop, factors)
-    is_renamed = options.find_unused_new_name(new.difference(factors)) is not None
-    if factors and (is_dropped or is_renamed):
-        option = "drop" if is_dropped else "new_names"
-        return arrays, [
-            f"{option}= selects the adapters {abridged(factors, 2)}, so they are not merged, and "
-            f"the kernels lack what they have learned. Remove them from {option}= to merge them."
-        ]
-    return _merge_flax_adapters(arrays, adapters), []
+    factors = {name for adapter in adapters for name in (adapter.a, adapter.b)}
+    for kernel, a, b in adapters:
+        if selects(options.drop, [a, b]) and not selects(options.drop, [kernel, *matches[kernel]]):
+            raise ValueError(
+                f"export: drop= selects the adapter {a}, so {kernel} would lack what it has "
+                "learned. Remove it from drop=; it is then merged."
+            )
+    # Factors for which new_names is meant have readers that apply them.
+    if options.find_unused_new_name(new - factors) is not None:
+        adapters = [x for x in adapters if not options.gives_new_name(x.a)]
+    return _merge_flax_adapters(arrays, adapters)
 
 
 def _merge_own_adapters(model: Any, arrays: Mapping[str, jax.Array]) -> dict[str, jax.Array]:

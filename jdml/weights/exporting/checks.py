@@ -2,23 +2,28 @@
 
 import collections
 import os
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
+from pathlib import Path
 from typing import Any
 
 import jax
 import numpy as np
+from etils import epath
 from flax import nnx
 
 from jdml._checks import quoted
 from jdml._internals.tracing import is_outside_of_traces
-from jdml.runtime.messages import agree, all_gather
+from jdml.runtime.messages import agree, all_gather, run_on_rank0
+from jdml.runtime.storage import as_epath
 from jdml.runtime.warn import warn_once_per_job
-from jdml.runtime.warning_categories import NumericalWarning, WeightsWarning
+from jdml.runtime.warning_categories import NumericalWarning
 from jdml.sharding.multihost.arrays import compute_checksum, format_array_type, is_global
 from jdml.sharding.paths import as_pytree, leaves_with_paths
 from jdml.train.running.recovery import find_non_finite_paths
 from jdml.train.saving.worker_states import has_worker_dim
 from jdml.train.state import TrainState
+from jdml.weight_files import safetensors
+from jdml.weight_files.folder import Place
 from jdml.weights.model_structure import is_array
 
 
@@ -99,34 +104,67 @@ def _check_has_no_optimizer(model: Any) -> None:
 
 
 def compare_between_processes(arrays: Mapping[str, Any]) -> None:
-    """Raises if the processes have different models, and warns if only their own copies differ."""
+    """Raises if the processes have different models, or different copies of an array."""
     if jax.process_count() == 1:
         return
     agree("export", "weights", {name: format_array_type(x) for name, x in arrays.items()})
     checksums = {name: compute_checksum(x) for name, x in arrays.items() if not is_global(x)}
     by_process = all_gather(checksums, "its weights")
     if differing := [name for name in checksums if len({x[name] for x in by_process}) > 1]:
-        warn_once_per_job(
-            f"export: the processes have different values of {quoted(differing)}; the file gets "
-            "those of process 0.",
-            WeightsWarning,
+        raise ValueError(
+            f"export: the processes have different values of {quoted(differing)}. Average them, or "
+            "choose those of process 0 with multihost_utils.broadcast_one_to_all."
         )
 
 
-def warn_of_non_finite(params: Mapping[str, Any]) -> None:
-    """Warns if any of these parameters has an infinity or a NaN."""
+def check_values(arrays: Mapping[str, Any], params: Collection[str]) -> list[str]:
+    """Raises if a parameter has a NaN; returns the arrays whose values may or may not be intended.
+
+    These are infinite parameters, as which a plain pytree also holds its masks, and state with a
+    NaN. Infinite state, such as a running minimum, is ordinary.
+    """
+    suspects = _find_non_finite({name: x for name, x in arrays.items() if name in params}, "params")
+    if broken := _find_non_finite({name: arrays[name] for name in suspects}, "state"):
+        raise ValueError(
+            f"export: the weights {quoted(broken)} have NaNs, so nothing was written. Restore an "
+            "earlier checkpoint, or keep these weights with a Checkpointer."
+        )
+    state = {name: x for name, x in arrays.items() if name not in params}
+    return suspects + _find_non_finite(state, "state")
+
+
+def _find_non_finite(arrays: Mapping[str, Any], kind: str) -> list[str]:
+    """Returns the arrays that have a NaN, or an infinity if ``kind`` is ``"params"``."""
     names = []
     # One program can check only arrays that are on the same devices.
     by_placement: dict[Any, dict[str, jax.Array]] = collections.defaultdict(dict)
-    for name, array in params.items():
+    for name, array in arrays.items():
         if isinstance(array, jax.Array):
             by_placement[getattr(array.sharding, "mesh", array.sharding)][name] = array
-        elif not np.isfinite(array).all():
+        elif (~np.isfinite(array) if kind == "params" else np.isnan(array)).any():
             names.append(name)
-    for arrays in by_placement.values():
-        paths = find_non_finite_paths({"params": arrays})
-        names += [path.removeprefix("params/") for path in paths]
-    if names:
-        warn_once_per_job(
-            f"export: some weights are not finite ({quoted(names)}).", NumericalWarning
+    for group in by_placement.values():
+        names += [path.removeprefix(f"{kind}/") for path in find_non_finite_paths({kind: group})]
+    return names
+
+
+def check_replaces_no_finite(file: Path, suspects: Collection[str]) -> None:
+    """Raises if tensors that are not finite would replace finite ones, and otherwise warns."""
+    if not suspects:
+        return
+    if lost := run_on_rank0(lambda: _find_finite_tensors(as_epath(file), suspects)):
+        raise ValueError(
+            f"export: {quoted(lost)} are finite in {file}, but not in the model, so the file was "
+            "not replaced. If the values are intended, remove it or choose another path."
         )
+    warn_once_per_job(
+        f"export: some weights are not finite ({quoted(list(suspects))}).", NumericalWarning
+    )
+
+
+def _find_finite_tensors(file: epath.Path, names: Collection[str]) -> list[str]:
+    try:
+        entries = safetensors.read_header(file)
+    except (FileNotFoundError, ValueError):  # there is no good file to lose
+        return []
+    return [x for x in names if x in entries and np.isfinite(Place(file, entries[x]).read()).all()]

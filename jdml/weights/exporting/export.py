@@ -5,9 +5,10 @@ the names, layouts and dtypes of a *source*, usually the pretrained weights that
 that the source's library can read it. Every process must make the same calls.
 """
 
+import contextlib
 import dataclasses
 import json
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 
 import jax
@@ -15,25 +16,34 @@ import jax
 from jdml._checks import abridged
 from jdml._typing import PyTree
 from jdml.models.adapters import own_model
+from jdml.models.pretrained.companions import metadata_of
 from jdml.runtime.messages import agree, raising_in_all, run_on_rank0
+from jdml.runtime.printable import printable_errors
+from jdml.runtime.stopped_runs import exit_if_stopped
 from jdml.runtime.warn import warn_once_per_job
 from jdml.runtime.warning_categories import WeightsWarning
 from jdml.train.privacy import guarantee
 from jdml.weight_files.folder import CONFIG, ONE_FILE
 from jdml.weight_files.write_arrays import Tensor, tensor_of, write_safetensors
-from jdml.weights.conversion import warn_of_overflow
 from jdml.weights.exporting.adapters import merge_adapters
-from jdml.weights.exporting.checks import compare_between_processes, warn_of_non_finite
+from jdml.weights.exporting.checks import (
+    check_replaces_no_finite,
+    check_values,
+    compare_between_processes,
+)
 from jdml.weights.exporting.folder import (
     check_keeps_originals,
+    check_readers_agree,
+    find_stale_files,
     get_folder_warnings,
     read_config_files,
-    remove_leftovers,
-    set_hiding_files_aside,
-    setting_config_aside,
-    write_files,
 )
 from jdml.weights.exporting.options import ExportOptions
+from jdml.weights.exporting.replacing import (
+    remove_leftovers,
+    replacing_small_files,
+    set_hiding_files_aside,
+)
 from jdml.weights.exporting.source_format import SourceFormatExport
 from jdml.weights.loading.files import STAGE_LAYERS, SliceableSource
 from jdml.weights.loading.matching import TensorMatch
@@ -42,6 +52,7 @@ from jdml.weights.model_structure import ModelStructure
 from jdml.weights.names import NamedLeaf, name_leaves
 
 
+@printable_errors()
 def export_weights(
     form: ModelStructure,
     weights: tuple[PyTree, PyTree],
@@ -67,29 +78,36 @@ def export_weights(
       is_privacy_void: Whether the weights have lost their differential privacy guarantee.
         This is marked in the metadata as ``jdml.guarantee.1``.
     """
+    exit_if_stopped("export")
     leaves = name_leaves("export", *weights, form.shared)
     arrays = _get_arrays_by_name(leaves, weights, omitted_fields)
     compare_between_processes(arrays)
-    warn_of_non_finite({x.name: arrays[x.name] for x in leaves if x.is_param and x.name in arrays})
+    suspects = check_values(arrays, {leaf.name for leaf in leaves if leaf.is_param})
     metadata = {STAGE_LAYERS: json.dumps(stage_layers)} if stage_layers else {}
     if is_privacy_void:
         metadata[guarantee.FORMAT] = guarantee.VOID_MESSAGE
     if options.like is None:
         metadata = _make_model_metadata(form, leaves) | metadata
-        file, messages = _export_own_names(arrays, path, metadata)
+        file, messages = _export_own_names(arrays, suspects, path, metadata)
     else:
-        file, messages = _export_like(form, weights, leaves, arrays, path, options, metadata)
+        file, messages = _export_like(
+            form, weights, leaves, arrays, suspects, path, options, metadata
+        )
     for message in messages:
         log(message)
     return file
 
 
 def _export_own_names(
-    arrays: Mapping[str, jax.Array], path: Path, metadata: Mapping[str, str]
+    arrays: Mapping[str, jax.Array],
+    suspects: Collection[str],
+    path: Path,
+    metadata: Mapping[str, str],
 ) -> tuple[Path, list[str]]:
     """Writes the arrays under the model's names; returns the file, and messages for the user."""
     file = path if path.suffix == ".safetensors" else path / ONE_FILE
     run_on_rank0(lambda: check_keeps_originals(path, file, None))
+    check_replaces_no_finite(file, suspects)
     config = file.parent / CONFIG
     messages = []
     if file.name == ONE_FILE and run_on_rank0(lambda: file.exists() and config.exists()):
@@ -107,13 +125,20 @@ def _write(
     tensors: Mapping[str, Tensor],
     metadata: Mapping[str, str],
     files: Mapping[str, bytes],
+    stale: Sequence[str] = (),
 ) -> list[str]:
     """Writes the weights and process 0's small files, and returns messages for the user."""
+    messages = [f"removed the earlier export's {abridged(stale, 4)}"] if stale else []
+
+    @contextlib.contextmanager
+    def around_commit() -> Iterator[None]:
+        with replacing_small_files(file, files, stale):
+            yield
+            messages.extend(set_hiding_files_aside(file, path, has_small_files=bool(files)))
+
     is_replaced = run_on_rank0(file.exists)
     run_on_rank0(lambda: remove_leftovers(file, files))
-    write_safetensors(file, tensors, metadata, lambda: setting_config_aside(file, files))
-    messages = run_on_rank0(lambda: set_hiding_files_aside(file, path))
-    run_on_rank0(lambda: write_files(file.parent, files))
+    write_safetensors(file, tensors, metadata, around_commit)
     return messages + ([f"the export has replaced {file}"] if is_replaced else [])
 
 
@@ -147,6 +172,7 @@ def _export_like(
     weights: tuple[PyTree, PyTree],
     leaves: Sequence[NamedLeaf],
     arrays: Mapping[str, jax.Array],
+    suspects: Collection[str],
     path: Path,
     options: ExportOptions,
     metadata: Mapping[str, str],
@@ -171,29 +197,31 @@ def _export_like(
     run_on_rank0(lambda: check_keeps_originals(path, file, source))
     agree("export", "sources", {"tensors": {x: str(info) for x, info in source.tensors.items()}})
     match.check_unambiguous(form.merge(*weights))
-    merged, warnings = merge_adapters(form, weights, leaves, arrays, source, match, options)
+    merged = merge_adapters(form, weights, leaves, arrays, source, match, options)
     export = SourceFormatExport(source, match, leaves, merged, options)
+    check_replaces_no_finite(file, export.find_tensors(suspects))
     untied = export.find_untied_tables()
     files: dict[str, bytes] = {}  # only process 0 has them
 
     def read_files() -> list[str]:
-        files.update(read_config_files(path, source, options.config, untied, export.is_dequantized))
+        files.update(read_config_files(path, source, options.config, untied, export))
+        check_readers_agree(file, source, files, untied, options.config or {})
         return list(files)
 
     copied = run_on_rank0(read_files)
-    warnings += export.get_warnings()
-    warnings += run_on_rank0(lambda: get_folder_warnings(file, source, files, untied))
+    stale = run_on_rank0(lambda: find_stale_files(file, source, files))
+    warnings = export.get_warnings()
+    warnings += run_on_rank0(lambda: get_folder_warnings(file, source, files, untied, stale))
     for warning in warnings:
         warn_once_per_job(f"export: {warning}", WeightsWarning)
 
-    messages = export.get_messages()
-    messages += _write(path, file, export.tensors(), export.metadata() | dict(metadata), files)
-    remedy = "Load the source in a wider dtype, and export like that."
-    warn_of_overflow("export", run_on_rank0(lambda: sorted(export.overflowed)), remedy)
-    if rounded := export.rounded - export.overflowed:
+    header = export.metadata() | (metadata_of(files) if files else {}) | dict(metadata)
+    messages = export.get_messages() + _write(path, file, export.tensors(), header, files, stale)
+    if export.rounded:
         warn_once_per_job(
-            f"export: the source's dtype rounds away most changes of {abridged(sorted(rounded), 3)}"
-            f". {remedy}",
+            "export: the source's dtype rounds away most changes of "
+            f"{abridged(sorted(export.rounded), 3)}. Load the source in a wider dtype, and export "
+            "like that.",
             WeightsWarning,
         )
     summary = f"exported {export.formatted_count} to {file}, like {source.description}"

@@ -1,27 +1,24 @@
-"""Manages the files next to exported weights: configuration, tokenizer and shard index.
+"""Chooses and checks the files next to exported weights, such as configuration and tokenizer.
 
 The *source* is the pretrained model given to ``export(like=...)``, whose configuration and
 tokenizer are copied into the export. Only process 0 calls these functions.
 """
 
-import contextlib
 import json
 import os
-import shutil
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 from etils import epath
 
 from jdml._checks import abridged, refuse
+from jdml.models.pretrained.companions import digest_of, read_digests
 from jdml.runtime import storage
 from jdml.weight_files.folder import (
     ABOUT,
     CONFIG,
-    INDEX,
     LIBRARY_STEMS,
-    ONE_FILE,
     WeightsName,
     list_entry_files,
     parse_json,
@@ -35,11 +32,11 @@ from jdml.weight_files.small_files import (
     VOCABULARY_FILES,
     read_small_files,
 )
+from jdml.weights.exporting.source_format import SourceFormatExport
 from jdml.weights.exporting.tied import OUTPUT_HEAD
 from jdml.weights.loading.files import SliceableSource
 from jdml.weights.loading.quantization import CONFIG_FIELDS
 
-_EARLIER_CONFIG = f"{CONFIG}.before-export"
 _PRECISIONS = (None, "fp32", "bf16", "fp16")  # the variants that hold the same model
 
 
@@ -69,7 +66,7 @@ def read_config_files(
     source: SliceableSource,
     changes: Mapping[str, Any] | None,
     untied: Sequence[tuple[str, str]],
-    is_dequantized: bool,
+    export: SourceFormatExport,
 ) -> dict[str, bytes]:
     """Returns the contents of the source's configuration and tokenizer files, by relative path.
 
@@ -78,7 +75,7 @@ def read_config_files(
       source: The source.
       changes: Fields to override in ``config.json``.
       untied: The pairs of embedding tables and output heads that are no longer tied.
-      is_dequantized: Whether the source's quantization no longer applies.
+      export: The tensors, to which the source's quantization or dtype may no longer apply.
 
     Raises:
       ValueError: ``changes`` is given but there is no configuration, or copying would overwrite a
@@ -93,12 +90,19 @@ def read_config_files(
             "the export's, but there is none to copy. Give both as folders, or leave it out."
         )
     has_own_head = any(OUTPUT_HEAD.search(first) for first, _ in untied)
-    if source.folder is not None and CONFIG in files and (changes or has_own_head):
-        fields = _update_config(read_json(source.folder / CONFIG), changes or {}, has_own_head)
+    if (
+        source.folder is not None
+        and CONFIG in files
+        and (changes or has_own_head or export.needs_float32)
+    ):
+        fields = read_json(source.folder / CONFIG)
+        for level in (fields, fields.get("text_config") or {}) if export.needs_float32 else ():
+            level.update(dict.fromkeys(level.keys() & {"dtype", "torch_dtype"}, "float32"))
+        fields = _update_config(fields, changes or {}, has_own_head)
         files[CONFIG] = _format_json(fields)
-    if is_dequantized:
+    if export.is_dequantized:
         files = _without_quantization(files)
-    holds_model = bool(files) and any(x.stem in LIBRARY_STEMS for x in _list_models(path).values())
+    holds_model = bool(files) and any(x.stem in LIBRARY_STEMS for x in list_models(path).values())
     for name, data in files.items():
         if not holds_model and (path / name).exists() and (path / name).read_bytes() != data:
             raise ValueError(
@@ -108,7 +112,7 @@ def read_config_files(
     return files
 
 
-def _list_models(folder: Path) -> dict[str, WeightsName]:
+def list_models(folder: Path) -> dict[str, WeightsName]:
     """Returns the entry files in a folder, which need not exist."""
     return list_entry_files(x.name for x in storage.list_folder(folder)) if folder.exists() else {}
 
@@ -129,32 +133,80 @@ def _without_quantization(files: Mapping[str, bytes]) -> dict[str, bytes]:
     return kept
 
 
+def check_readers_agree(
+    file: Path,
+    source: SliceableSource,
+    files: Mapping[str, bytes],
+    untied: Sequence[tuple[str, str]],
+    changes: Mapping[str, Any],
+) -> None:
+    """Raises ``ValueError`` if readers of the folder would not compute what the model does.
+
+    ``file`` gets the weights, and the other arguments are as for :func:`read_config_files`.
+    """
+    if not files:
+        return
+    if others := sorted({str(x.parent) for x in source.files if x.parent != source.folder}):
+        raise ValueError(
+            f"export: the tensors of {abridged(others, 2)} would be written to {file}, where "
+            "readers of that folder do not look. Export the part of the model in each folder "
+            "separately."
+        )
+    config = parse_json(files.get(CONFIG, b""))
+    for first, second in _list_still_tied(untied, config):
+        if changes.get("tie_word_embeddings") is False and OUTPUT_HEAD.search(first):
+            continue
+        # Two stored tables may also be equal because they were initialized alike.
+        if _is_encoder_decoder(config) or not {first, second} <= source.tensors.keys():
+            raise ValueError(
+                f"export: {first} and {second} differ in the model, but the source ties them, so "
+                "its readers would ignore one of the two. Tie them in the model, or export to a "
+                ".safetensors file, which gets no configuration."
+            )
+
+
+def _is_encoder_decoder(config: Mapping[str, Any]) -> bool:
+    return "d_kv" in config or bool(config.get("is_encoder_decoder"))
+
+
+def _list_still_tied(
+    untied: Sequence[tuple[str, str]], config: Mapping[str, Any]
+) -> list[tuple[str, str]]:
+    """Returns the pairs that the exported configuration does not untie."""
+    # The field unties only the head, and in an encoder-decoder model it has further effects.
+    unties_head = config.get("tie_word_embeddings") is False and not _is_encoder_decoder(config)
+    return [(a, b) for a, b in untied if not (unties_head and OUTPUT_HEAD.search(a))]
+
+
+def find_stale_files(file: Path, source: SliceableSource, files: Mapping[str, bytes]) -> list[str]:
+    """Returns the small files that the earlier export wrote, and that the new one does not have."""
+    digests = read_digests_of(file) if files and not source.may_lack_files else None
+    if not digests or digests.keys() <= files.keys():
+        return []
+    existing = read_small_files(file.parent, source.file_name.stem)
+    return [x for x in existing if x not in files and digests.get(x) == digest_of(existing[x])]
+
+
+def read_digests_of(file: Path) -> dict[str, str] | None:
+    """Returns the digests of the small files that were exported with these weights, if any."""
+    return read_digests(storage.as_epath(file)) if file.exists() else None
+
+
 def get_folder_warnings(
     file: Path,
     source: SliceableSource,
     files: Mapping[str, bytes],
     untied: Sequence[tuple[str, str]],
+    stale: Collection[str],
 ) -> list[str]:
-    """Returns the reasons for which readers of the folder may not compute what the model does.
-
-    ``file`` gets the weights, and the other arguments are as for :func:`read_config_files`.
-    """
+    """Returns what may keep readers from computing what the model does, but may be intended."""
     if not files:
         return []
     warnings = []
-    config = parse_json(files.get(CONFIG, b""))
-    # The field unties only the head, and in an encoder-decoder model it has further effects.
-    unties_head = config.get("tie_word_embeddings") is False
-    unties_head &= not ("d_kv" in config or config.get("is_encoder_decoder"))
-    if tied := [f"{a} and {b}" for a, b in untied if not (unties_head and OUTPUT_HEAD.search(a))]:
+    if tied := _list_still_tied(untied, parse_json(files.get(CONFIG, b""))):
         warnings.append(
-            f"{abridged(tied, 2, '; ')} differ in the model, but the source ties them, and its "
-            "readers may ignore one of the two. Tie them in the model."
-        )
-    if others := sorted({str(x.parent) for x in source.files if x.parent != source.folder}):
-        warnings.append(
-            f"the tensors of {abridged(others, 2)} are written to {file}, where readers of that "
-            "folder do not look. Export the part of the model in each folder separately."
+            f"{' and '.join(tied[0])} differ in the model, but are equal in the source. If its "
+            "readers tie them, they ignore one of the two; then tie them in the model."
         )
     has_vocabulary = not files.keys().isdisjoint(VOCABULARY_FILES)
     if source.may_lack_files and ABOUT in files and not has_vocabulary:
@@ -162,26 +214,31 @@ def get_folder_warnings(
             f"the hub cannot be reached, and its cache has no vocabulary of {source.description}, "
             "so the folder gets none. Export again with a connection."
         )
-    if foreign := _list_foreign_files(file.parent, files):
+    if foreign := _list_foreign_files(file.parent, {*files, *stale}):
         warnings.append(
             f"{file.parent} also holds {abridged(foreign, 4)}, which readers will use, but which "
             "the source does not have. Remove what does not belong to this model."
         )
-    own = source.file_name
-    if stale := [
-        name
-        for name, x in _list_models(file.parent).items()
-        if x.stem == own.stem and x.variant != own.variant and x.variant in _PRECISIONS
-    ]:
+    if variants := [x for x in find_other_variants(file) if read_digests_of(file.parent / x)]:
         warnings.append(
-            f"{file.parent} also holds {abridged(stale, 3)}, which keeps its earlier weights. "
-            "Remove it, or readers of that variant will ignore the export."
+            f"{file.parent} also holds {abridged(variants, 3)}, which keeps the weights of an "
+            "earlier export. Export it again or remove it."
         )
     return warnings
 
 
-def _list_foreign_files(folder: Path, files: Mapping[str, bytes]) -> list[str]:
-    """Returns the tokenizer's and other settings that may be left from another model's export."""
+def find_other_variants(file: Path) -> list[str]:
+    """Returns the entry files beside ``file`` that hold the same model in another precision."""
+    own = parse_weights_name(file.name)
+    return [
+        name
+        for name, x in list_models(file.parent).items()
+        if own and x.stem == own.stem and x.variant != own.variant and x.variant in _PRECISIONS
+    ]
+
+
+def _list_foreign_files(folder: Path, files: Collection[str]) -> list[str]:
+    """Returns the tokenizer's and other settings in a folder that are not among ``files``."""
     existing = {path.name for path in storage.list_folder(folder)} if folder.exists() else set()
     return sorted(existing.intersection([*PROCESSING_FILES, MODULES]).difference(files))
 
@@ -206,82 +263,3 @@ def _update_config(
     elif "num_labels" in changes and changes["num_labels"] != len(fields.get("id2label") or ()):
         fields = {name: x for name, x in fields.items() if name not in ("id2label", "label2id")}
     return fields | dict(changes)
-
-
-@contextlib.contextmanager
-def setting_config_aside(weights: Path, files: Mapping[str, bytes]) -> Iterator[None]:
-    """Renames an earlier ``config.json``, unless all small files stay as they are.
-
-    Until :func:`write_files` is done, readers then cannot combine new weights with old files. If
-    the context fails without having replaced ``weights``, the file is moved back.
-    """
-    folder = weights.parent
-    is_same = all((folder / x).exists() and (folder / x).read_bytes() == files[x] for x in files)
-    if is_same or CONFIG not in files or not (folder / CONFIG).exists():
-        yield
-        return
-    version = _read_version(weights)
-    _move(folder / CONFIG, folder / _EARLIER_CONFIG)
-    try:
-        yield
-    except BaseException:
-        with contextlib.suppress(OSError):  # the first error is the one to report
-            # Ctrl-C, or the loss of a bucket's reply, can follow a successful replacement.
-            if _read_version(weights) == version:
-                _move(folder / _EARLIER_CONFIG, folder / CONFIG)
-        raise
-
-
-def _read_version(file: Path) -> object:
-    """Returns a value that changes when the file is created or replaced."""
-    if url := storage.url_of(file):
-        return storage.list_files(url)
-    return (file.stat().st_ino, file.stat().st_mtime_ns) if file.exists() else None
-
-
-def write_files(folder: Path, files: Mapping[str, bytes]) -> None:
-    """Writes small files, and ``config.json`` last."""
-    for name in sorted(files, key=lambda name: name == CONFIG):
-        if "/" in name:
-            (folder / name).parent.mkdir(exist_ok=True)
-        with storage.replacing(folder / name, "wb") as file:
-            file.write(files[name])
-    if CONFIG in files:
-        storage.remove_file(folder / _EARLIER_CONFIG)
-
-
-def remove_leftovers(file: Path, files: Mapping[str, bytes]) -> None:
-    """Removes what a killed export has left where this one writes ``file`` and ``files``."""
-    storage.remove_drafts([file, *(file.parent / name for name in files)])
-    # Its config.json may belong to other weights than the folder's, so it is not moved back.
-    if (earlier := file.parent / _EARLIER_CONFIG).exists():
-        storage.remove_file(earlier)
-
-
-def _move(source: Path, target: Path) -> None:
-    if storage.scheme_of(source) is None:
-        source.replace(target)  # unlike a copy, this works on a full disk
-        return
-    with storage.replacing(target, "wb") as file, storage.open_file(source) as original:
-        shutil.copyfileobj(original, file)
-    storage.remove_file(source)
-
-
-def set_hiding_files_aside(file: Path, path: Path) -> list[str]:
-    """Renames the files that readers would prefer to ``file``; returns messages for the user.
-
-    These are a stale shard index, and an earlier export of another name in the folder ``path``.
-    """
-    own = parse_weights_name(file.name)
-    if own is None or own.stem not in LIBRARY_STEMS:
-        return []
-    # Adapters may lie beside their base model.
-    replaces_model = path != file and own.stem != "adapter_model"
-    messages = []
-    for name, other in _list_models(file.parent).items():
-        is_own_index = other == own._replace(is_index=True)
-        if is_own_index or (replaces_model and name in {ONE_FILE, INDEX} - {file.name}):
-            _move(file.parent / name, file.parent / f"{name}.old")
-            message = f"{file.parent / name} would hide the export, and is now {name}.old"
-            messages.append(message + ("; its shards are unchanged" if other.is_index else ""))
-    return messages

@@ -43,9 +43,9 @@ def export(
     merged, all copies of a tied weight get its values, and dequantized weights stay dequantized.
 
     Every process of a job makes the same call; if only process 0 does, the job ends with an error.
-    Process 0 writes the file in blocks, so the model need not fit on one host. An earlier file
-    stays until the new one is complete. An existing ``model.safetensors.index.json`` gets the
-    suffix ``.old``, so that readers load no stale shards.
+    Process 0 writes the file in blocks, so the model need not fit on one host. An earlier export
+    stays until the new one is checked and complete. An existing ``model.safetensors.index.json``
+    gets the suffix ``.old``, so that readers load no stale shards.
 
     Examples:
       >>> import tempfile, jdml
@@ -68,7 +68,8 @@ def export(
       reshape: As it was given to ``load``.
       grow: As it was given to ``load``. A grown weight is written in its new size.
       new_names: Like ``rename``, but from the model's names to the file's, for the weights that
-        the source lacks. By default they keep the model's names.
+        the source lacks. Each such parameter needs a name, unless the source has the model's
+        own names.
       drop: Patterns, or a function, for names in the file that are to be left out.
       config: Fields that replace those of the source's ``config.json``. A new ``num_labels`` or
         ``id2label`` removes the label fields that conflict with it.
@@ -78,12 +79,13 @@ def export(
       The file.
 
     Raises:
-      ValueError: ``model`` is not a single model with values, or does not fit ``like``.
+      ValueError: ``model`` is not a single model with values, has NaN parameters, differs between
+        processes or does not fit ``like``; or the readers of ``like`` would ignore a weight.
+      SystemExit: a signal has stopped ``fit``, and the script has not read ``result.finished``.
       OSError: the source cannot be read, or the file cannot be written.
 
     Warns:
-      JdmlWarning: a parameter is not finite, a conversion overflows, the processes have different
-        copies of an array, or the readers of ``like`` would ignore a weight.
+      JdmlWarning: a parameter is infinite, or the readers of ``like`` may misread the folder.
     """
     # Imported lazily, because it imports the code for pretrained models.
     from jdml.weights.exporting.export import export_weights

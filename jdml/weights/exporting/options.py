@@ -66,6 +66,11 @@ class ExportOptions:
             return self.new_names(name) != name
         return selects(list(self.new_names or ()), [name])
 
+    def spells(self, text: str) -> bool:
+        """Checks whether a replacement of ``new_names`` contains the text."""
+        replacements = () if callable(self.new_names) else (self.new_names or {}).values()
+        return any(text in x for x in replacements if isinstance(x, str))
+
     def find_unused_new_name(self, names: Collection[str]) -> str | None:
         """Returns the ``repr`` of the first pattern of ``new_names`` that matches none of these.
 

@@ -10,6 +10,7 @@ This implements ``export(like=source)``, the inverse of loading that *source*. B
 | only in the source | the source's values |
 | only in the model | the model's values and dtype, under the name that ``new_names`` gives |
 
+A tensor whose values overflow the source's dtype keeps that of the model.
 If the model has dequantized FP8 weights, the export has no scales, and no FP8 weight that needs
 one. Quantizing again would round most of the training away.
 """
@@ -66,12 +67,13 @@ class SourceFormatExport:
       options: The arguments of the export.
 
     Attributes:
-      overflowed: In process 0, the tensors whose conversion has overflowed while they were written.
+      widened: The tensors that keep the model's dtype, because they overflow the source's.
       rounded: In process 0, the tensors that have lost precision to a float of at most 8 bits.
       is_dequantized: Whether the source has scales that the export does not.
 
     Raises:
-      ValueError: two weights would get one name, or a tensor cannot be written.
+      ValueError: two weights would get one name, a tensor cannot be written, or the source's
+        readers would ignore a parameter.
     """
 
     def __init__(
@@ -85,7 +87,6 @@ class SourceFormatExport:
         self._source, self._options = source, options
         self._from_model: dict[str, _ModelTensor] = {}  # by exported name
         self._untied: list[str] = []  # aliases in the source that become separate tensors
-        self.overflowed: set[str] = set()
         self.rounded: set[str] = set()
         present = {n: leaf for n, leaf in enumerate(leaves) if leaf.name in arrays}
         # Each entry is (leaf, name in the source, name in the model).
@@ -115,6 +116,8 @@ class SourceFormatExport:
         self._tied: dict[str, str] = {}  # a copy in the source → the tensor whose values it gets
         self._maybe_tied: list[str] = []
         self._add_tied_copies()
+        self._check_all_read()
+        self.widened = self._widen_overflowing()
 
     def _choose_scales(self, quantization: Quantization, matched: Collection[str]) -> set[str]:
         """Dequantizes all FP8 weights, or none; returns the tensors to leave out."""
@@ -149,6 +152,33 @@ class SourceFormatExport:
             )
             self._tied[name] = originals[0]
             self._copied.remove(name)
+
+    def _widen_overflowing(self) -> list[str]:
+        """Gives the model's dtype to the tensors that overflow the source's, and returns them."""
+        found = []
+        for name in filter(self._from_model.__contains__, self._names):
+            _, x, _, dtype = self._from_model[name]
+            if is_lossless(x.dtype, dtype):
+                continue
+            # All processes must gather all blocks, even after an overflow.
+            if sum(convert_dtype(block, dtype)[1] for block in blocks_of(x, range(x.ndim))):
+                found.append(name)
+        widened: list[str] = run_on_rank0(lambda: found)
+        for name in widened:
+            entry = self._from_model[name]
+            self._from_model[name] = entry._replace(dtype=entry.array.dtype)
+        return widened
+
+    @property
+    def needs_float32(self) -> bool:
+        """Whether readers must not convert the widened tensors to the source's dtype again."""
+        dtypes = (self._source.tensors[x].dtype for x in self.widened if x in self._source.tensors)
+        return np.dtype(np.float16) in dtypes
+
+    def find_tensors(self, model_names: Collection[str]) -> list[str]:
+        """Returns the exported names of these arrays of the model."""
+        written = filter(self._from_model.__contains__, self._names)
+        return [name for name in written if self._get_model_name(name) in model_names]
 
     def _get_model_name(self, name: str) -> str:
         return self._from_model[name].name
@@ -250,9 +280,7 @@ class SourceFormatExport:
     def _convert(self, name: str, entry: _ModelTensor) -> Iterator[np.ndarray]:
         # Merging dims does not move any value, so the blocks keep the model's dims.
         for block in blocks_of(entry.array, np.argsort(entry.stored.places).tolist()):
-            values, overflows = convert_dtype(block, entry.dtype)
-            if overflows:
-                self.overflowed.add(f"{name} ({entry.dtype})")
+            values, _ = convert_dtype(block, entry.dtype)
             if is_narrow_float(entry.dtype) and (values.astype(block.dtype) != block).any():
                 self.rounded.add(f"{name} ({entry.dtype})")
             yield values
@@ -287,6 +315,7 @@ class SourceFormatExport:
             "new, under the given names": [name for name in self._new if name not in not_renamed],
             "tied in the source, but no longer equal and written apart": self._untied,
             "copies of tied weights get the model's values too": list(self._tied),
+            "in the model's dtype, because they overflow the source's": self.widened,
         }
         messages, written = [], set(self._names)
         for heading, group in groups.items():
@@ -297,15 +326,8 @@ class SourceFormatExport:
         return messages
 
     def get_warnings(self) -> list[str]:
-        """Returns warnings for weights that readers would ignore or misread."""
+        """Returns warnings for weights that readers may ignore or misread."""
         warnings = self._get_layout_warnings()
-        if unread := self._find_unread():
-            warnings.append(
-                f"readers of {self._source.description} will ignore {abridged(unread, 4)}, which "
-                "it does not have. Give them the readers' whole names with new_names=, such as "
-                "classifier.weight, or leave them out with drop=. Adapters are merged only if you "
-                "pass the module."
-            )
         if self._maybe_tied:
             warnings.append(
                 f"{abridged(self._maybe_tied, 3)} in the source equal weights of the model, but "
@@ -314,23 +336,32 @@ class SourceFormatExport:
             )
         return warnings
 
-    def _find_unread(self) -> list[str]:
-        """Returns the new parameters whose names the source's library cannot know."""
+    def _check_all_read(self) -> None:
+        """Raises for new parameters whose names the source's library cannot know."""
+        if self._source.metadata.get("format") == "flax":  # jdml.load ignores no tensor
+            return
         unread = []
         for name in filter(set(self._names).__contains__, self._new):
             model_name = self._get_model_name(name)
             is_named = self._options.gives_new_name(model_name) or OUTPUT_HEAD.search(name)
             if model_name in self._params and (not is_named or self._looks_like_flax(name)):
                 unread.append(name)
-        return unread
+        if unread:
+            raise ValueError(
+                f"export: readers of {self._source.description} would ignore {abridged(unread, 4)}"
+                ", which it does not have. Spell out their names for the readers with new_names=, "
+                "such as classifier.weight, or leave them out with drop=. Adapters are merged only "
+                "if you pass the module."
+            )
 
     def _looks_like_flax(self, name: str) -> bool:
-        """Checks for a slash, or an ending such as ``kernel``, that no name in the source has."""
-        names = self._source.tensors
-        if "/" in name and not any("/" in other for other in names):
+        """Checks for a slash, or an ending like ``kernel``, in neither source nor ``new_names``."""
+        names, spells = self._source.tensors, self._options.spells
+        if "/" in name and not spells("/") and not any("/" in other for other in names):
             return True
-        ending = _FLAX_ENDING.search(name)
-        return ending is not None and not any(other.endswith(ending[0]) for other in names)
+        if (ending := _FLAX_ENDING.search(name)) is None or spells(ending[0]):
+            return False
+        return not any(other.endswith(ending[0]) for other in names)
 
     def _get_layout_warnings(self) -> list[str]:
         """Returns warnings for resized matrices, such as a new head, that look transposed."""

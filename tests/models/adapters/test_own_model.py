@@ -140,7 +140,9 @@ def test_the_file_has_adapters_statistics_and_included_weights(tmp_path):
     assert metadata["version"] == "jdml.adapters.1"
     assert json.loads(metadata["adapters"]) == {x: {"rank": 2, "alpha": 3} for x in layers}
 
-    before, again = arrays(base), load_adapters(base, tmp_path)
+    with pytest.raises(ValueError, match="other values of blocks/attention"):
+        load_adapters(base, tmp_path)
+    before, again = arrays(base), load_adapters(base, tmp_path, check_base=False)
     np.testing.assert_equal(arrays(again), before | {x: arrays(adapted)[x] for x in names})
     np.testing.assert_equal(arrays(base), before)
     assert again.last.lora.scale == 1.5
@@ -152,6 +154,27 @@ def test_the_file_has_adapters_statistics_and_included_weights(tmp_path):
         save_adapters(base, tmp_path)
     with pytest.raises(ValueError, match="include='tail' matches none"):
         save_adapters(adapted, tmp_path, include="tail")
+
+
+@pytest.mark.slow
+def test_a_head_that_was_trained_is_saved_or_missed(tmp_path):
+    def create():
+        rngs = nnx.Rngs(0)
+        return nnx.Dict(body=nnx.Linear(4, 4, rngs=rngs), head=nnx.Linear(4, 2, rngs=rngs))
+
+    def loss_fn(model, x):
+        return (model["head"](model["body"](x)) ** 2).mean()
+
+    options = {"mesh": {"data": 1}, "frozen": all_but("/lora/|^head/")}
+    trainer = jdml.Trainer(add_lora(create(), 2), loss_fn, optax.sgd(0.1), X, **options)
+    trainer.step(X)
+    save_adapters(trainer.model, tmp_path)
+    save_adapters(load_adapters(create(), tmp_path), tmp_path)
+    assert "body/kernel" not in safe_open(tmp_path / "adapters.safetensors", "numpy").keys()  # noqa: SIM118
+    np.testing.assert_equal(arrays(load_adapters(create(), tmp_path)), arrays(trainer.model))
+    save_adapters(jax.tree.map(jnp.copy, trainer.model), tmp_path)  # as from a custom loop
+    with pytest.raises(ValueError, match="other values of head/bias, head/kernel"):
+        load_adapters(create(), tmp_path)
 
 
 @pytest.mark.slow

@@ -1,18 +1,25 @@
 """An export replaces only an earlier export, and only once it is complete."""
 
 import dataclasses
+import itertools
 import json
+import re
 import shutil
 import types
 
 import jax
 import numpy as np
+import optax
 import pytest
+from etils import epath
 from flax import nnx
+from safetensors.numpy import load_file
 
+import jdml
 from jdml.models import (
     add_lora,
     check_export,
+    load_adapters,
     load_pretrained,
     merge_lora,
     save_adapters,
@@ -21,7 +28,9 @@ from jdml.models import (
 from jdml.models.pretrained.from_hf_config import read_config
 from jdml.models.pretrained.to_hf_config import update_config
 from jdml.sharding import make_mesh, presets
+from jdml.train import all_but
 from jdml.weight_files import safetensors
+from jdml.weight_files.folder import NAMED_TEMPLATES
 from tests.models.pretrained.comparing import tensors
 from tests.models.pretrained.reference import HERE, weights, write_folder
 from tests.models.random_adapters import randomised
@@ -68,6 +77,91 @@ def test_a_failed_export_leaves_the_earlier_one(save, model, adapted, tmp_path, 
     assert content(tmp_path) == before
 
 
+@pytest.mark.parametrize("failing", range(8))
+def test_a_failed_move_is_undone(failing, model, tmp_path, monkeypatch):
+    save_pretrained(model, tmp_path, dtype="float32")
+    before, calls, path_class = content(tmp_path), itertools.count(), type(epath.Path(tmp_path))
+    replace = path_class.replace
+
+    def replace_or_fail(source, target):
+        if next(calls) == failing:
+            raise OSError("unavailable")
+        return replace(source, target)
+
+    monkeypatch.setattr(path_class, "replace", replace_or_fail)
+    with pytest.raises(OSError, match="unavailable"):
+        save_pretrained(model, tmp_path, dtype="bfloat16")
+    assert content(tmp_path) == before
+
+
+def filled(model, pattern, value):
+    """A copy of the model in which the matching parameters have this value."""
+    model = nnx.clone(model)
+    for path, x in nnx.to_flat_state(nnx.state(model)):
+        if re.search(pattern, "/".join(map(str, path))):
+            x.set_value(jax.device_put(np.full(x.shape, value, "f4"), x.get_value().sharding))
+    return model
+
+
+@pytest.mark.parametrize("save", [save_pretrained, save_adapters])
+def test_weights_that_are_not_finite_replace_no_export(save, model, adapted, tmp_path):
+    given = model if save is save_pretrained else adapted
+    save(given, tmp_path)
+    before = content(tmp_path)
+    with pytest.raises(ValueError, match=r"q_proj.* is not finite"):
+        save(filled(given, "query", np.nan), tmp_path)
+    assert content(tmp_path) == before
+
+
+def test_a_tensor_that_overflows_float16_is_widened(model, tmp_path):
+    save_pretrained(filled(model, "query", 1e5), tmp_path, dtype="float16")
+    for name, x in load_file(tmp_path / "model.safetensors").items():
+        assert (x == 1e5).all() if "q_proj" in name else x.dtype == np.float16
+    assert b"float16" not in content(tmp_path)["config.json"]
+
+
+def test_adapters_are_refused_on_another_base(model, adapted, tmp_path):
+    save_adapters(adapted, tmp_path)
+    mesh = model.embed.embedding.get_value().sharding.mesh
+    for dtype in ("float32", "bfloat16", "nf4"):
+        same = load_pretrained(model.origin.path, mesh, presets.tensor(), frozen_dtype=dtype)
+        load_adapters(same, tmp_path)
+    merged = merge_lora(randomised(nnx.clone(adapted)))
+    with pytest.raises(ValueError, match="other values of layers/attention/query/kernel"):
+        load_adapters(merged, tmp_path)
+    load_adapters(merged, tmp_path, check_base=False)
+
+
+@pytest.mark.slow
+def test_peft_files_hold_a_trained_head_or_are_refused(model, adapted, tmp_path):
+    def trained(pattern):
+        loss_fn = lambda model, x: model.head.kernel[...].sum() * x.mean()  # noqa: E731
+        x, frozen = np.ones(2, "f4"), all_but(f"/lora/|{pattern}")
+        trainer = jdml.Trainer(adapted, loss_fn, optax.sgd(1), x, mesh={"data": 1}, frozen=frozen)
+        trainer.step(x)
+        return trainer.model
+
+    save_adapters(trained("^head/"), tmp_path)
+    head = load_adapters(model, tmp_path).head.kernel[...]
+    np.testing.assert_array_equal(head, model.head.kernel[...] - 1)
+    with pytest.raises(ValueError, match=r"cannot hold the trained .*norm"):
+        save_adapters(trained("^head/|norm"), tmp_path)
+
+
+def test_named_templates_are_exported_unless_a_new_template_replaces_them(tmp_path):
+    model, out, name = (
+        load(tmp_path / "base"),
+        tmp_path / "out",
+        f"{NAMED_TEMPLATES}/tool_use.jinja",
+    )
+    (tmp_path / "base" / NAMED_TEMPLATES).mkdir()
+    (tmp_path / "base" / name).write_text("tools")
+    save_pretrained(model, out, dtype="float32")
+    assert (out / name).read_text() == "tools"
+    save_pretrained(model, out, dtype="float32", files={"chat_template.jinja": "new"})
+    assert not (out / name).exists()
+
+
 def test_parameters_of_several_workers_are_refused(model, adapted, tmp_path):
     def of_two_workers(model, part):
         graphdef, state = nnx.split(model)
@@ -89,9 +183,11 @@ def test_files_of_others_stay_and_those_of_the_earlier_export_go(model, tmp_path
     for name, data in mine.items():
         (out / name).write_bytes(data)
     with pytest.warns(UserWarning, match="keeps its tokenizer.json, which jdml did not write"):
-        save_pretrained(load(tmp_path / "other", tokenizer="2"), out)
-    assert content(out).keys() == {*mine, "config.json", "model.safetensors"}
+        save_pretrained(model, out)
     assert content(out).items() >= mine.items()
+    save_pretrained(load(tmp_path / "other", tokenizer="2"), out)
+    assert content(out).keys() == {*mine, "config.json", "model.safetensors", "tokenizer.json.old"}
+    assert (content(out)["tokenizer.json"], content(out)["tokenizer.json.old"]) == (b"2", b"edited")
 
     (out / "config.json").write_text('{"learning_rate": 0.1}')
     with pytest.raises(ValueError, match=r"config.json has no model_type.*not replaced"):
@@ -124,6 +220,9 @@ def test_an_export_has_the_form_and_the_other_parts_of_its_source(with_vision, t
         assert json.loads((out / name).read_text()) == json.loads((source / name).read_text())
 
     shutil.rmtree(source)
+    with pytest.warns(jdml.WeightsWarning), pytest.raises(ValueError, match="would lose tensors"):
+        save_pretrained(with_vision, out, dtype="float32")
+    out = tmp_path / "decoder"
     with pytest.warns(UserWarning, match="source model cannot be preserved.*new Gemma3ForCausalLM"):
         save_pretrained(with_vision, out, dtype="float32")
     assert tensors((out / "model.safetensors").read_bytes()).keys() == set(

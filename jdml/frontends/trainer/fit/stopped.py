@@ -6,8 +6,6 @@ with the status ``STOPPED``, so that a scheduler restarts it.
 """
 
 import atexit
-import dataclasses
-import signal
 import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -16,40 +14,21 @@ from typing import Any
 import jax
 
 from jdml.runtime.exit_on_failure import is_interactive, set_exit_status
+from jdml.runtime.stopped_runs import StoppedRun, acknowledge, unacknowledged
 from jdml.runtime.warn import warn_once_per_job
 from jdml.runtime.warning_categories import WeightsWarning
 from jdml.train import STOPPED, RunResult
 from jdml.train.running.result import LazyResult, get_stored_fields
 
-# Stopped runs by folder. This is global because the exit status belongs to the whole process.
-_unacknowledged: dict[Path, "StoppedRun"] = {}
 
-
-@dataclasses.dataclass(frozen=True)
-class StoppedRun:
-    """A run that a signal has stopped at ``step`` of ``num_steps``."""
-
-    folder: Path
-    step: int
-    num_steps: int
-    signal: int
-
-    def __str__(self) -> str:
-        return f"the run in {self.folder} was stopped at step {self.step} of {self.num_steps}"
-
-    @property
-    def is_unacknowledged(self) -> bool:
-        """Whether the script has neither read ``finished`` nor continued the run."""
-        return self.folder in _unacknowledged
-
-    def watch_result(self, result: RunResult) -> RunResult:
-        """Wraps the result so that the process exits with ``STOPPED`` unless it is acknowledged."""
-        _unacknowledged[self.folder] = self
-        atexit.unregister(_set_exit_status)
-        atexit.register(_set_exit_status, verbose=jax.process_index() == 0)
-        watched = StoppedResult(**get_stored_fields(result))
-        watched.folder = self.folder
-        return watched
+def watch_result(stop: StoppedRun, result: RunResult) -> RunResult:
+    """Wraps the result so that the process exits with ``STOPPED`` unless it is acknowledged."""
+    unacknowledged[stop.folder] = stop
+    atexit.unregister(_set_exit_status)
+    atexit.register(_set_exit_status, verbose=jax.process_index() == 0)
+    watched = StoppedResult(**get_stored_fields(result))
+    watched.folder = stop.folder
+    return watched
 
 
 @jax.tree_util.register_pytree_with_keys_class
@@ -68,20 +47,14 @@ class StoppedResult(LazyResult):
         return super().__iter__()
 
 
-def acknowledge(folder: Path | None) -> None:
-    """Marks the stopped run in this folder as handled, so it no longer affects the exit status."""
-    if folder is not None:
-        _unacknowledged.pop(folder, None)
-
-
 def exit_if_other_run_stopped(folder: Path, log: Callable[[str], None]) -> None:
     """Exits before a new run if any Trainer has an unacknowledged stop in another folder.
 
     The new run might save the other run's half-trained weights, and resume from them after the
     restart. After Ctrl-C in an interactive session, this only warns.
     """
-    for stop in [x for x in _unacknowledged.values() if x.folder != folder]:
-        if stop.signal == signal.SIGTERM or not is_interactive():
+    for stop in [x for x in unacknowledged.values() if x.folder != folder]:
+        if stop.ends_script:
             log(f"{stop}, so the script ends before the run in {folder}")
             sys.exit(STOPPED)
         acknowledge(stop.folder)
@@ -94,9 +67,9 @@ def exit_if_other_run_stopped(folder: Path, log: Callable[[str], None]) -> None:
 
 def _set_exit_status(verbose: bool = True) -> None:
     # An uncaught exception has its own status.
-    if not _unacknowledged or hasattr(sys, "last_value") or is_interactive():
+    if not unacknowledged or hasattr(sys, "last_value") or is_interactive():
         return
     if verbose:
-        folders = ", ".join(sorted(map(str, _unacknowledged)))
+        folders = ", ".join(sorted(map(str, unacknowledged)))
         print(f"jdml: the run in {folders} is not finished; exit status {STOPPED}", file=sys.stderr)
     set_exit_status(STOPPED)

@@ -15,7 +15,7 @@ import numpy as np
 from etils import epath
 from flax import nnx
 
-from jdml.models.adapters import own_model
+from jdml.models.adapters import base, own_model
 from jdml.models.adapters.lora import Model, attach_values, with_dropout, without_adapters
 from jdml.models.adapters.peft.names import (
     BEFORE,
@@ -55,7 +55,9 @@ _INITIALISATIONS = (True, False, None, "gaussian", "eva", "orthogonal")
 
 
 @printable_errors()
-def load_adapters(model: Model, path: Any, *, dropout: float = 0.0) -> Model:
+def load_adapters(
+    model: Model, path: Any, *, dropout: float = 0.0, check_base: bool = True
+) -> Model:
     """Returns a copy of a model with saved adapters, which shares the model's weights.
 
     A user-defined model reads the file of ``save_adapters``, and a ``Transformer`` PEFT's format.
@@ -68,20 +70,23 @@ def load_adapters(model: Model, path: Any, *, dropout: float = 0.0) -> Model:
       model: the model for which they were trained, without adapters.
       path: as for ``save_adapters``.
       dropout: as for ``add_lora``; the rate in the folder's configuration is not used.
+      check_base: whether to compare the model's weights with those that the adapters were saved
+        with. Another dtype or quantization passes. Files of PEFT itself and traced models cannot be
+        checked. If the model is sharded over several processes, all must make the call.
 
     Raises:
       ValueError: a file is missing or truncated, an option is not supported (such as DoRA, PiSSA or
-        activated LoRA), or a tensor is missing, unknown or has another shape. The message names the
-        file.
+        activated LoRA), a tensor is missing, unknown or has another shape, or the model has other
+        weights. The message names the file.
 
     Warns:
       WeightsWarning: there are adapters for a vision or audio part, which the decoder lacks.
     """
     load: Any = _load_peft if isinstance(model, Transformer) else own_model.load
-    return with_dropout(load(model, path), dropout)
+    return with_dropout(load(model, path, check_base), dropout)
 
 
-def _load_peft(model: Transformer, path: Any) -> Transformer:
+def _load_peft(model: Transformer, path: Any, check_base: bool) -> Transformer:
     folder = as_epath(path)
     for name in (CONFIG, TENSORS):
         if not (folder / name).exists():
@@ -105,6 +110,8 @@ def _load_peft(model: Transformer, path: Any) -> Transformer:
             f"{file.where}: trainable_token_indices together with a saved or adapted head or "
             "embedding is not supported; merge the adapters in PEFT (merge_and_unload)"
         )
+    if check_base:
+        base.check_same_base(model, folder / TENSORS)
     _replace_ends(model, file, stored, fully_saved, needs_head=HEAD in adapters)
     for where, (a, b, scale) in adapters.items():
         attach_values(at_path(model, where[:-1]), a, b, scale)

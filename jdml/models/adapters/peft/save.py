@@ -8,8 +8,9 @@ import jax
 import numpy as np
 from flax import nnx
 
-from jdml.models.adapters import own_model
-from jdml.models.adapters.layers import AdaptedDense
+from jdml._checks import abridged
+from jdml.models.adapters import base, own_model
+from jdml.models.adapters.layers import AdaptedDense, modules_of
 from jdml.models.adapters.lora import adapted_layers
 from jdml.models.adapters.peft.names import (
     BEFORE,
@@ -38,7 +39,8 @@ from jdml.models.transformer.decoder import Transformer
 from jdml.models.transformer.layers import dropping
 from jdml.models.transformer.shapes import check_no_worker_dim
 from jdml.runtime.attendance import require_all_processes
-from jdml.weight_files.staging import Contents, Tensor, destination, write_folders
+from jdml.runtime.stopped_runs import exit_if_stopped
+from jdml.weight_files.staging import Contents, Tensor, check_finite, destination, write_folders
 from jdml.weight_files.tensor_layout import Tensors, at_path
 
 
@@ -53,7 +55,8 @@ def save_adapters(
     """Writes the adapters of a model, for use with the original model.
 
     A user-defined model gets one file, ``adapters.safetensors``, which also has its batch
-    statistics. A ``Transformer`` gets PEFT's format.
+    statistics. A ``Transformer`` gets PEFT's format. Of ``trainer.model``, other weights that are
+    not frozen are saved too.
 
     Some families have several projections in one layer, such as queries, keys and values in GPT-2
     and Phi. Their adapters become one, whose rank is the sum of theirs. All adapters are padded
@@ -66,14 +69,16 @@ def save_adapters(
         ones are complete. For a user-defined model also a file that ends in ``.safetensors``.
       files: as for ``save_pretrained``. Unless it is None, the model's tokenizer is saved too.
       metadata: as for ``save_pretrained``.
-      include: for a user-defined model, a regular expression for the paths of other weights that
-        were trained, such as ``"^head/"``.
+      include: for a user-defined model, a regular expression for the paths of other weights to
+        save, such as ``"^head/"`` if a custom loop has trained the head.
 
     Raises:
-      ValueError: there are no adapters, they have a dim for the workers, or no family of
-        ``transformers`` supports the decoder.
+      ValueError: there are no adapters, they are not finite or have a dim for the workers, no
+        family of ``transformers`` supports the decoder, or PEFT's format cannot hold a weight that
+        was trained.
     """
     require_all_processes("save_adapters")
+    exit_if_stopped("save_adapters")
     if not isinstance(model, Transformer):
         write_folders(own_model.contents(model, path, files or {}, metadata or {}, include))
     elif include is None:
@@ -129,8 +134,9 @@ def adapter_contents(
         targets += [suffix] if all(is_adapted.values()) else filter(is_adapted.get, is_adapted)
     config = _config(model, targets, rank, scale)
 
-    # Add the full weights that load_adapters replaced.
-    for param_path in model.origin.replaced if model.origin else ():
+    # Add the full weights that were trained, or that load_adapters replaced.
+    whole = _list_whole_weights(model)
+    for param_path in whole:
         layout = stored[tuple(param_path.split("/"))]
         module = module_of(layout.name, model)
         if module in targets:
@@ -147,19 +153,37 @@ def adapter_contents(
             config.setdefault("trainable_token_indices", {})[module.rpartition(".")[2]] = tokens.ids
             tensors[BEFORE + module + TOKEN_ROWS] = host_copy(tokens.rows.get_value())
 
+    for name, values in tensors.items():
+        check_finite(name, values)
+
     # Collect the files besides the weights, and the files of an earlier export to remove.
     small_files: dict[str, bytes] = {}
-    header = dict(metadata or {})
+    header = dict(metadata or {}) | base.describe_base(model, whole)
     removable = list[str]()
     if files is not None and jax.process_index() == 0:
         existing = [TENSORS] if (folder / TENSORS).exists() else []
-        small_files, removable = replaceable(
-            folder, existing, companions_of(model.origin, files)[0]
-        )
-        header |= metadata_of(small_files)
+        companions = companions_of(model.origin, files)[0]
+        small_files, removable = replaceable(folder, existing, companions)
+        header |= metadata_of(companions)
     small_files[CONFIG] = as_json(config)
     weights = {name: Tensor(x.shape, np.float32, x.view) for name, x in tensors.items()}
     return Contents(folder, CONFIG, small_files, {TENSORS: weights}, header, removable)
+
+
+def _list_whole_weights(model: Transformer) -> list[str]:
+    """Returns the paths of the weights that the file must hold besides the adapters."""
+    replaced = model.origin.replaced if model.origin else ()
+    trained = [path for path in base.find_trained(model) if path not in replaced]
+    if len({*replaced, *trained}) == len(base.get_weights(model)):
+        return list(replaced)  # without frozen=, the optimizer may have frozen any of them
+    has_rows = any(isinstance(x, TokenRows) for _, x in modules_of(model))
+    ends = () if model.head is None or has_rows else ("/".join(EMBEDDING), "/".join(HEAD))
+    if unsaved := [path for path in trained if path not in ends]:
+        raise ValueError(
+            f"save_adapters: PEFT's format cannot hold the trained {abridged(unsaved, 3)}; use "
+            "save_pretrained(..., merge_adapters=True)"
+        )
+    return [*replaced, *trained]
 
 
 def _name_in_decoder(tensor: str) -> str:
@@ -202,7 +226,7 @@ def _joined(model: Transformer, kernels: Tensors) -> Adapter | None:
 def _config(model: Transformer, modules: list[str], rank: int, scale: float) -> dict[str, Any]:
     """The fields of ``adapter_config.json``."""
     origin = model.origin
-    base, revision = (origin.hub or (origin.path, None)) if origin else (None, None)
+    source, revision = (origin.hub or (origin.path, None)) if origin else (None, None)
     targets: list[str] | str = sorted(modules)
     if origin and origin.part:  # the other parts have layers of the same names
         # In a multimodal model, match the targets only at the top level or inside the decoder.
@@ -210,7 +234,7 @@ def _config(model: Transformer, modules: list[str], rank: int, scale: float) -> 
     return {
         "peft_type": "LORA",
         "task_type": "CAUSAL_LM",
-        "base_model_name_or_path": base,
+        "base_model_name_or_path": source,
         "revision": revision,
         "r": rank,
         "lora_alpha": scale * rank,

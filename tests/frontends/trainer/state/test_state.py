@@ -76,7 +76,7 @@ def test_after_a_nan_the_trainer_goes_back_and_says_so(tmp_path):
         trainer.fit(batches, tmp_path, 5, save_every=2)
     assert (trainer.step_number, weight(trainer)) == (2, 0.875)
     trainer.step(rows(np.nan))
-    with pytest.warns(UserWarning, match=r"not finite \('w'\)"):
+    with pytest.raises(ValueError, match="'w' have NaNs"):
         trainer.export(tmp_path)
 
 
@@ -224,8 +224,6 @@ def test_endless_validation_is_refused(tmp_path, monkeypatch):
 def test_a_stop_that_the_script_overlooks_is_not_taken_for_the_end(tmp_path):
     trainer = make()
     result = trainer.fit(preempted, tmp_path / "first", 9)
-    with pytest.warns(UserWarning, match="stopped at step 2 of 9"):
-        trainer.export(tmp_path)
     with pytest.raises(SystemExit, match="75"):
         trainer.fit(rows, tmp_path / "second", 1)
     assert not result.finished
