@@ -86,7 +86,7 @@ def train(folder: str) -> bool:
             if stop:
                 return False
     model, _ = step.consensus(state)
-    new_names = {"^norm/": "norm."}
+    new_names = {"^norm/": "norm.", "scale": "weight"}
     jdml.export(model, f"{folder}/export", like=f"{folder}/source", new_names=new_names, **_TABLE)
     return True
 

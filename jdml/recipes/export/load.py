@@ -19,6 +19,7 @@ from jax.sharding import Mesh
 
 from jdml.islands import Job, with_weights
 from jdml.islands.store.encryption import HEADER
+from jdml.migrations.exports import infer_adapter_record, may_hold_step
 from jdml.models import (
     Transformer,
     TransformerConfig,
@@ -203,9 +204,8 @@ class _Loader:
         run = run_around(path)
         notes, options = _describe_saved_step(path, record, run), run.options if run else {}
         files: Files = read_companions(as_epath(path))
-        if run and record is None:  # earlier versions saved the adapters alone
-            weights = None if options.get("adapter") else run.newest.config.get("weights")
-            record = Record(frozen_dtype=run.newest.config.get("frozen_dtype"), base=weights)
+        if run and record is None:
+            record = Record(**infer_adapter_record(options, run.newest.config))
         record = record or Record()
         name, revision = config.get("base_model_name_or_path"), config.get("revision")
         initial_options = {"model": f"{name}@{revision}" if name and revision else name}
@@ -246,7 +246,7 @@ class _Loader:
             message = f"Using {checkpoint}, from {saved}"
             if not prefer_checkpoint and not self._needs_quantised_base(checkpoint):
                 return load_saved(f"{message}.")
-        elif may_use_saved and is_last and record is None:  # as earlier versions saved it
+        elif may_use_saved and may_hold_step(record, is_last):
             message = f"Using {saved}, which records no step and may be older than {checkpoint}"
         else:
             return self._load_checkpoint(run, checkpoint)

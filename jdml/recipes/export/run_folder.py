@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 import jax
 from flax import nnx
 
+from jdml.migrations import exports
 from jdml.models import Transformer, load_tokenizer
 from jdml.models.pretrained.companions import read_companions
 from jdml.partition.tokens import holds_tokens
@@ -157,20 +158,19 @@ class Run:
         """The tokenizer's files with which the run saves its model."""
         if (kept := kept_tokenizer(self.folder)) is not None:
             return kept
-        # Earlier versions of jdml did not store these files, so they are reconstructed: from the
-        # options if the model has no pretrained origin, else from the saved model or the origin.
-        options = self.options
+        saved = read_companions(as_epath(self.results / "model"))
         if model.origin is None:
-            if source := options.get("tokenizer") or options.get("published"):
-                load_tokenizer(source)  # Raises an error that names what is missing.
-                return read_companions(as_epath(local_path(source)))
-            has_ids = options.get("data") is not None and holds_tokens(options["data"])
-            return ByteTokenizer.files() if options and not has_ids else {}
-        if saved := read_companions(as_epath(self.results / "model")):
-            return {name: saved[name] for name in (TEMPLATE, GENERATION) if name in saved}
-        if str(template := options.get("template")) == "none":
-            return {}
-        return load_tokenizer(model.origin.path, template=template).files()
+            kind, name = exports.find_pretraining_tokenizer(self.options, holds_tokens)
+        else:
+            kind, name = exports.find_fine_tuning_tokenizer(self.options, bool(saved))
+        if kind == "folder":
+            load_tokenizer(name)  # Raises an error that names what is missing.
+            return read_companions(as_epath(local_path(name)))
+        if kind == "saved":
+            return {file: saved[file] for file in (TEMPLATE, GENERATION) if file in saved}
+        if kind == "template" and model.origin:
+            return load_tokenizer(model.origin.path, template=name).files()
+        return ByteTokenizer.files() if kind == "bytes" else {}
 
 
 def find_run(path: Path) -> Run | None:
@@ -196,8 +196,7 @@ def find_run(path: Path) -> Run | None:
     newest = _checkpoint(saved, saved.steps()[-1])
     if "weights" in newest.config:  # only a fine-tuning has a base model
         return Run(folder, folder, saved_options(folder, FinetuneOptions), newest, tuple(others))
-    # Earlier versions of jdml train wrote config.yaml only into --out.
-    options = saved_options(folder, PretrainOptions) or saved_options(out, PretrainOptions)
+    options = exports.read_method_options(folder, out, lambda x: saved_options(x, PretrainOptions))
     is_first = first_method_in(out, PretrainOptions) == folder.name
     is_owner = is_first and not (folder / "model").exists()
     return Run(folder, out if is_owner else folder, options, newest, tuple(others))

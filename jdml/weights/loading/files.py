@@ -18,6 +18,7 @@ import numpy as np
 from etils import epath
 
 from jdml._checks import abridged
+from jdml.migrations.exports import is_hidden_export
 from jdml.models.adapters import own_model
 from jdml.runtime import bounded_json, storage
 from jdml.runtime.messages import raising_in_all
@@ -205,10 +206,10 @@ def _have_common_tensors(files: Sequence[epath.Path]) -> bool:
 
 
 def _check_hides_no_export(caller: str, folder: epath.Path) -> None:
-    """Exports by jdml 0.5 and earlier left a stale shard index in place, which hides them."""
+    """Raises if a stale shard index hides an export in the same folder."""
     single = folder / ONE_FILE
     is_hidden = single not in weight_files(folder) and single.exists()
-    if is_hidden and safetensors.read_metadata(single).get("format") == "flax":
+    if is_hidden and is_hidden_export(safetensors.read_metadata(single)):
         raise ValueError(
             f"{caller}: {folder} holds two models, an export and the shards of an index; give "
             f"{single} or {folder / INDEX}."
