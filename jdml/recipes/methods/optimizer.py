@@ -119,8 +119,7 @@ def clip_by_scaling(max_norm: float) -> optax.GradientTransformation:
 def _logging_norm() -> optax.GradientTransformation:
     """Returns an identity transformation that records the global gradient norm.
 
-    It overrides the norm that the step computes, because it can be placed after the exchange and
-    because existing checkpoints contain its state.
+    It overrides the norm that the step computes, because it can be placed after the exchange.
     """
 
     def state(norm: Any) -> GradientNormState:
