@@ -18,8 +18,7 @@ decided, and logs what is new. Planning has two phases:
 import contextlib
 import dataclasses
 import functools
-import types
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import jax
@@ -84,11 +83,6 @@ class StepPlans:
       monitors: For each plan with workers, the monitors that warn if its methods diverge.
     """
 
-    # The defaults are here, because older pickles lack them.
-    monitors: Mapping[ProgramSignature, list[StepMonitor]] = types.MappingProxyType({})
-    is_mesh_in_use = False
-    _fallback_reason = ""
-
     def __init__(
         self, function: Callable[..., Any], options: JitOptions, runners: RunnerCache, log: StepLog
     ) -> None:
@@ -98,6 +92,9 @@ class StepPlans:
         self._log = log
         self._parameters = parameter_positions(function)
         self.newest_mesh: Decision[UserMesh] | None = None
+        self.monitors: dict[ProgramSignature, list[StepMonitor]] = {}
+        self.is_mesh_in_use = False
+        self._fallback_reason = ""
         # Later plans inherit a mesh only from a plan that trains. A call with a static
         # `train=False`, for example, may get a mesh on which the gradients would not fit.
         self._newest_training_mesh: Decision[Mesh] | None = None
@@ -336,7 +333,7 @@ class StepPlans:
         check_workers(worker_step)
         worker_step.register()
         self._worker_steps_kept_alive.append(worker_step)
-        self.monitors = {**self.monitors, signature: find_monitors(worker_step)}
+        self.monitors[signature] = find_monitors(worker_step)
         return signature
 
     def _make_flat_step(self, call: CallArguments) -> FlatStep:

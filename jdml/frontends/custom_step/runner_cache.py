@@ -59,13 +59,11 @@ class RunnerCache:
       newest: The runner that was added last, if any.
     """
 
-    # The most recently used comes first. The default is here, because older pickles lack it.
-    _fast_paths: Sequence[FastPath] = ()
-
     def __init__(self, options: JitOptions, log: StepLog) -> None:
         self._options = options
         self._log = log
         self._by_structure: dict[CallStructure, _RunnerGroup] = {}
+        self._fast_paths: Sequence[FastPath] = ()  # the most recently used comes first
         self.newest: StepRunner | None = None
 
     def find_repeated(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> RepeatedCall | None:

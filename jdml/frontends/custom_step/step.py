@@ -58,9 +58,6 @@ class CustomStep:
     all must call the step and its methods in the same order.
     """
 
-    # The states from earlier checkpoints. The default is here, because older pickles lack it.
-    _earlier_states: Sequence["RestoredState"] = ()
-
     def __init__(
         self, fun: Callable[..., Any], options: JitOptions, console: Console | None
     ) -> None:
@@ -79,6 +76,7 @@ class CustomStep:
         self._plans = StepPlans(fun, options, self._runners, self._log)
         self._consensus: WorkerConsensus | None = None
         self._num_calls = 0
+        self._earlier_states: list[RestoredState] = []  # restored from earlier checkpoints
 
     def __get__(self, instance: Any, owner: type | None = None) -> Any:
         """Binds the step as a method when it is a class attribute, as ``jax.jit`` does."""
