@@ -42,7 +42,7 @@ def fit(seed, num_steps):
         optax.sgd(0.1),
         batch,
         mesh={"fsdp": -1},
-        specs={"layers/0/kernel": P("fsdp")},
+        specs=P("fsdp"),
         frozen=all_but("/lora/"),
     )
     trainer.fit([batch], folder / "run", num_steps, plot=False)

@@ -144,7 +144,8 @@ def adapter_contents(
         else:
             config.setdefault("modules_to_save", []).append(module.rpartition(".")[2])
         value = host_copy(at_path(model, tuple(param_path.split("/"))).get_value())
-        tensors[f"{BEFORE}{module}.weight"] = value.transpose(layout.places)
+        without_padding = tuple(slice(layout.split[dim]) for dim in layout.places)
+        tensors[f"{BEFORE}{module}.weight"] = value[without_padding].transpose(layout.places)
 
     # Add the trained rows of individual tokens.
     for table, layer in (EMBEDDING, model.embed), (HEAD, model.head):
