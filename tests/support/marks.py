@@ -18,7 +18,7 @@ expects_idle_axis = pytest.mark.filterwarnings(
 )
 """For a test that leaves a mesh axis without work on purpose."""
 
-expects_nnx_behavior = pytest.mark.filterwarnings("ignore:.*jdml 0.7:jdml.ResultWarning")
+expects_nnx_behavior = pytest.mark.filterwarnings("ignore:.*as in NNX:jdml.ResultWarning")
 """For a test that shares the variables of a ``State``, or differentiates statistics, on purpose."""
 
 with_emulators = [

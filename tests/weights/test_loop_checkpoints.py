@@ -22,7 +22,7 @@ def load_best(path):
 
 
 @pytest.mark.parametrize("name", ["loop", "best", "checkpoints"])
-@pytest.mark.parametrize("best_metric", ["loss", None])  # None gives the records of jdml 0.7
+@pytest.mark.parametrize("best_metric", ["loss", None])  # With None, no record names the rule.
 def test_the_best_step_is_never_another_one(name, best_metric, tmp_path):
     with Checkpointer(tmp_path / name, best_metric=best_metric) as saver:
         for number, loss in enumerate([3.0, 1.0, 9.0]):
