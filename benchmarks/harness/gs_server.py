@@ -22,8 +22,10 @@ def main() -> None:
     # By itself it takes one connection at a time, and its storage is not made for several.
     http.server.ThreadingHTTPServer.request_queue_size = 128
     http.server.HTTPServer = http.server.ThreadingHTTPServer  # type: ignore[misc]
-    from gcp_storage_emulator import server  # type: ignore[import-untyped]
+    from gcp_storage_emulator import server, storage  # type: ignore[import-untyped]
 
+    # After each change it would serialize all that it has ever held, which it never reads again.
+    storage.Storage._write_config_to_file = lambda self: None
     server.HANDLERS = tuple(
         (path, {method: with_generations(handler) for method, handler in handlers.items()})
         for path, handlers in server.HANDLERS

@@ -5,6 +5,9 @@ process ends, even by a crash. A second file names the owner, for error messages
 nobody else read or write a locked file. Threads and objects of the same process share the lock. On
 file systems without locks nothing is locked. Buckets have no locks either; there a lease is used
 instead (``lease.py``).
+
+The package ``filelock`` is not used. Without ``flock`` it takes an existing file for a held lock,
+so a run could not resume; and it needs write access to a lock file that another user has created.
 """
 
 import contextlib
@@ -14,7 +17,7 @@ import socket
 import time
 from pathlib import Path
 
-from jdml.runtime.storage import scheme_of
+from jdml.runtime.storage import explained, scheme_of
 from jdml.train.saving.lease import BucketLease
 
 try:
@@ -50,7 +53,8 @@ def acquire(lock: Path, what: str) -> None:
         return
     holder = BucketLease(lock) if scheme_of(lock) else _OsFileLock(lock)
     since = time.strftime("%Y-%m-%d %H:%M:%S")
-    who = holder.acquire(f"process {os.getpid()} on {socket.gethostname()} since {since}")
+    with explained(lock, writing=True) if scheme_of(lock) else contextlib.nullcontext():
+        who = holder.acquire(f"process {os.getpid()} on {socket.gethostname()} since {since}")
     if who is not None:
         raise _make_in_use_error(what, who)
     _held[lock] = holder, 1

@@ -15,6 +15,7 @@ import functools
 import itertools
 import json
 import logging
+import re
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any
@@ -121,7 +122,8 @@ class CheckpointWriter:
         are logged at debug level.
         """
         error = record.exc_info[1] if record.exc_info else None
-        is_ours = error is not None and str(self._folder) in f"{record.getMessage()} {error}"
+        name = re.sub(r"^s3://[^/]+/", "", str(self._folder))  # TensorStore omits S3's bucket
+        is_ours = error is not None and name in f"{record.getMessage()} {error}"
         # Neither a write to an open file nor an abandoned one names its path.
         if not (is_ours or is_full(error) or str(error).startswith(ABANDONED)):
             return True

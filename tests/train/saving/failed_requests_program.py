@@ -1,7 +1,7 @@
 """Fails requests of an operation on an emulated bucket, one per trial, and checks each outcome.
 
-``failed_requests_program.py s3 resume save`` fails each request in turn, once by itself, and once
-together with all later ones. The errors are those that no client repeats.
+``failed_requests_program.py s3 resume save`` fails each request in turn, by itself
+(``--lasting 0``) and with all later ones (``--lasting 1``). No client repeats such a request.
 """
 
 import argparse
@@ -51,8 +51,8 @@ def make_weights(seed: int) -> dict[str, np.ndarray]:
     return {"w": np.random.default_rng(seed).normal(size=600).astype(np.float32)}
 
 
-def save_steps(root: str, *steps: int, keep: int = 2) -> None:
-    with Checkpointer(root, keep=keep) as checkpointer:
+def save_steps(root: str, *steps: int) -> None:
+    with Checkpointer(root) as checkpointer:
         for step in steps:
             checkpointer.save(step, make_weights(step), {"position": step})
 
@@ -73,11 +73,16 @@ def resume() -> Operation:
 
 
 def save() -> Operation:
+    def run(root):
+        with Checkpointer(root, keep=1) as checkpointer:
+            assert checkpointer.restore(make_weights(0), missing_ok=True).step == 1
+            checkpointer.save(2, make_weights(2), {"position": 2})  # This also removes step 1.
+
     def check(root, has_succeeded):
         assert restore_step(root) in ((2,) if has_succeeded else (1, 2))
         assert not any(name.startswith("damaged") for name in list_files(root))
 
-    return Operation(lambda root: save_steps(root, 1), lambda x: save_steps(x, 2, keep=1), check)
+    return Operation(lambda root: save_steps(root, 1), run, check)
 
 
 def export() -> Operation:
@@ -189,13 +194,13 @@ def run_trials(root: str, operation: Operation, options: argparse.Namespace) -> 
 
     contents = {key: as_path(f"{root}/{key}").read_bytes() for key in list_files(root)}
     num_requests = try_copy(sys.maxsize, False)
-    trials = list(itertools.product(range(num_requests), (False, True)))
+    trials = list(itertools.product(range(num_requests), options.lasting))
     if options.trials:
         trials = random.Random(options.seed).sample(trials, min(options.trials, len(trials)))
     num_wrong = 0
     for first, is_lasting in trials:
         try:
-            try_copy(first, is_lasting)
+            try_copy(first, bool(is_lasting))
         except Exception:
             num_wrong += 1
             print(f"{root}: request {first}, {is_lasting=}\n{traceback.format_exc(-4)}")
@@ -208,6 +213,7 @@ if __name__ == "__main__":
     parser.add_argument("scheme", choices=["gs", "s3"])
     parser.add_argument("operations", nargs="+", choices=list(OPERATIONS))
     parser.add_argument("--trials", type=int, help="how many to draw; by default all")
+    parser.add_argument("--lasting", type=int, nargs="+", choices=[0, 1], default=[0, 1])
     parser.add_argument("--seed", type=int, default=0)
     options = parser.parse_args()
     stay_alone()
