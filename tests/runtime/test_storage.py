@@ -42,6 +42,13 @@ def test_an_unknown_scheme_is_named(path):
         as_path(path)
 
 
+def test_no_module_makes_a_path_that_takes_a_failed_request_for_an_answer():
+    """Use ``storage.as_epath`` instead."""
+    sources = Path(storage.__file__).parents[1].rglob("*.py")
+    found = [path.name for path in sources if "epath.Path(" in path.read_text("utf-8")]
+    assert found == ["storage.py"]
+
+
 def test_a_missing_package_is_named(monkeypatch):
     monkeypatch.setattr(importlib.util, "find_spec", lambda name: None)
     with pytest.raises(OSError, match=r"s3://bucket/x: s3:// needs a package: pip install s3fs"):
