@@ -55,6 +55,7 @@ from jdml.runtime.console import default_console, print_message
 from jdml.runtime.garbage import collecting_rarely
 from jdml.runtime.hosts import initialize
 from jdml.runtime.messages import run_on_rank0
+from jdml.runtime.stopped_runs import StoppedRun, acknowledge
 from jdml.runtime.warn import warn_once_per_job
 from jdml.runtime.warning_categories import ResultWarning
 from jdml.sharding import Rules
@@ -469,12 +470,12 @@ class Trainer:
         self._state.retrace_if_changed(self._retrace)
         planner = self._state.planner_for(request.settings_folder, origin.step if origin else None)
         fitting = FitRun(self._state, planner, request)
-        stopped.acknowledge(folder)
+        acknowledge(folder)
         result = fitting.run(data)
         params, model_state = self._boundary.to_user((result.params, result.model_state))
         result = replace_fields(result, params=params, model_state=model_state)
         if fitting.stop_signal:
-            stop = stopped.StoppedRun(folder, result.step, length.last_step, fitting.stop_signal)
+            stop = StoppedRun(folder, result.step, length.last_step, fitting.stop_signal)
             self._log(f"{stop}, and saved; the same call resumes from there")
             result = stopped.watch_result(stop, result)
         rows = get_lazy_rows(result)
