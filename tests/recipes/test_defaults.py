@@ -115,9 +115,11 @@ def test_an_epoch_ends_with_its_last_document_and_an_earlier_run_keeps_its_rows(
         unread -= set(batches.read()[1])
     assert not unread
 
-    begun = dataclasses.replace(job.metadata, rules=2)
-    monkeypatch.setattr("jdml.recipes.resolve.jobs.read_metadata", lambda *_: begun)
-    monkeypatch.setattr("jdml.recipes.finetune.defaults.newest_record", lambda _: {"config": {}})
+    loose_position = {name: x for name, x in batches.state().items() if name != "packing"}
+    record = {"config": {}, "data": loose_position}
+    monkeypatch.setattr("jdml.recipes.resolve.jobs.read_metadata", lambda *_: job.metadata)
+    monkeypatch.setattr("jdml.recipes.resolve.jobs.newest_record", lambda _: record)
+    monkeypatch.setattr("jdml.recipes.finetune.defaults.newest_record", lambda _: record)
     earlier, _ = resolved([200], "--epochs 1 --seed 3")
     assert "packing" not in earlier.batches().state()
     assert earlier.num_steps > job.num_steps
