@@ -1,7 +1,8 @@
 """Migrates the records of differentially private runs.
 
 Up to jdml 0.5, checkpoints did not say whether a run is private. Up to jdml 0.10, a run had a
-ledger of its steps only if its script asked for one.
+ledger of its steps only if its script asked for one, and a ``Checkpointer`` did not record that a
+custom loop is private.
 """
 
 import itertools
@@ -19,12 +20,19 @@ def migrate_guarantee(record: Record) -> Record:
     return {**record, "guarantee": guarantee}
 
 
+def may_be_private_loop(record: Record) -> bool:
+    """Checks for a checkpoint that is no Trainer's, and from before such loops recorded privacy."""
+    return bool(record) and "first_step" not in record and "rules" not in record.get("inputs", {})
+
+
 def count_steps_without_ledger(record: Record, rows: Sequence[Record]) -> int:
     """Returns a run's private steps, from its newest checkpoint's record and its metrics log."""
     saved_step = record.get("step", 0)
     lost = itertools.takewhile(lambda row: row["step"] > saved_step, reversed(rows))
     num_lost = sum("rows_not_finite" in row for row in lost)  # only private steps log this
-    if not migrate_guarantee(record).get("guarantee", {}).get("is_private"):
+    is_private = migrate_guarantee(record).get("guarantee", {}).get("is_private")
+    # A log would tell. Without one, a loop that continues with a budget is taken to have had it.
+    if not (is_private or (not rows and may_be_private_loop(record))):
         return num_lost
     # An island's step number can exceed the number of its samples.
     return min(saved_step, _get_position(record).get("step", saved_step)) + num_lost

@@ -132,8 +132,10 @@ def test_trained_weights_and_new_heads_get_the_layouts_of_the_source(tmp_path, c
     ]
     file = trainer.export(tmp_path / "out", like=source, **table, drop=["^head/", "count"])
     assert load_file(file).keys() == tensors.keys() - {"count"}
-    trainer.export(tmp_path / "out")
-    assert "config.json is unchanged, but the weights now have" in capsys.readouterr().out
+    earlier = file.read_bytes()
+    with pytest.raises(ValueError, match=r"holds a model that its config\.json describes"):
+        trainer.export(tmp_path / "out")
+    assert file.read_bytes() == earlier
 
 
 class Tied(nnx.Module):

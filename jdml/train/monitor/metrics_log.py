@@ -62,7 +62,7 @@ class MetricsLog:
         self._offsets = array.array("q", [0])
         self._checkpoint_offset: int | None = None  # of the last record before the last flush
         self._lock: Path | None = None
-        self._trackers = trackers if write else ()
+        self.trackers = trackers if write else ()
         self._failed: set[type] = set()  # the tracker classes whose failure has been logged
         self._has_warned = False  # about a failed write
         if self.path is not None:
@@ -77,7 +77,7 @@ class MetricsLog:
         self._is_private = False
         if any(map(access.is_of_private_step, self._get_recent_rows())):
             self._keep_private()
-        for tracker in self._trackers:
+        for tracker in self.trackers:
             self._begin(tracker)
 
     @property
@@ -102,7 +102,7 @@ class MetricsLog:
         self._is_private = True
         if self.path is not None and self._file is not None:
             access.restrict_to_owner(self.path)
-        if any(map(self._is_restricted, self._trackers)):
+        if any(map(self._is_restricted, self.trackers)):
             _log.warning(
                 "Trackers get no metric of private data, unless they are wrapped in "
                 "jdml.train.WithPrivateMetrics."
@@ -193,7 +193,7 @@ class MetricsLog:
 
     def _call_trackers(self, call: Callable[[Tracker], object]) -> None:
         """Applies ``call`` to each tracker. Errors only warn, since the log has every record."""
-        for tracker in self._trackers:
+        for tracker in self.trackers:
             try:
                 call(tracker)
             except Exception as error:
@@ -204,7 +204,7 @@ class MetricsLog:
     def close(self) -> None:
         """Closes the file and the trackers."""
         self._call_trackers(lambda tracker: tracker.close())
-        self._trackers = ()
+        self.trackers = ()
         self._write(lambda file: self._settle(file, self._checkpoint_offset or self._last_offset))
         self._write(lambda file: file.close())
         self._file = None

@@ -204,6 +204,7 @@ class WeightsAndBiases:
         self._folder = as_path(folder)
         self._name = name
         self._config = config
+        self._settings: dict[str, Any] = {}
         self._run: Any = None
         self._owns_run = False
         self._outer_error: BaseException | None = None  # as when a script retries in ``except``
@@ -236,6 +237,10 @@ class WeightsAndBiases:
             error = sys.exception()
             run.finish(exit_code=0 if error is self._outer_error else _get_exit_code(error))
 
+    def _leave_out_console(self) -> None:
+        """Keeps the printed lines out of the runs that this tracker starts."""
+        self._settings["console"] = "off"
+
     def _start_run(self, is_resumed: bool) -> Any:
         self._folder.mkdir(parents=True, exist_ok=True)
         id_file = self._folder / "wandb-run-id"
@@ -244,6 +249,7 @@ class WeightsAndBiases:
             project=self._project,
             name=self._name,
             config=self._config,
+            settings=self._settings,
             dir=tempfile.gettempdir() if scheme_of(self._folder) else str(self._folder),
             id=run_id,
             resume="allow" if run_id else None,
@@ -252,6 +258,23 @@ class WeightsAndBiases:
         )
         replace_text(id_file, f"{run.id}\n")
         return run
+
+
+def keep_console_from_wandb(trackers: Sequence[Tracker]) -> None:
+    """Keeps wandb from uploading the printed lines; call it before the trackers begin.
+
+    Raises:
+      ValueError: a run of wandb is active, and uploads them.
+    """
+    active_run = getattr(sys.modules.get("wandb"), "run", None)
+    if active_run is not None and active_run.settings.console != "off":
+        raise ValueError(
+            "The active run of wandb uploads all printed lines, which show metrics of private "
+            'data. Start it with wandb.init(settings={"console": "off"}), or WANDB_CONSOLE=off.'
+        )
+    for tracker in trackers:
+        if isinstance(tracker, WeightsAndBiases):
+            tracker._leave_out_console()
 
 
 def _get_exit_code(error: BaseException | None) -> int:

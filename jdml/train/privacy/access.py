@@ -10,7 +10,7 @@ from jdml.runtime.warn import warn
 from jdml.runtime.warning_categories import PrivacyWarning
 from jdml.train.monitor.log_reader import Row
 from jdml.train.monitor.log_rows import accepts_lazy_rows, call_with_rows
-from jdml.train.monitor.trackers import Tracker
+from jdml.train.monitor.trackers import Tracker, WeightsAndBiases, keep_console_from_wandb
 
 _PUBLIC_METRICS = ("step", "epoch", "learning_rate", "epsilon")
 _OTHER_USERS = stat.S_IRWXG | stat.S_IRWXO
@@ -48,6 +48,13 @@ def is_of_private_step(row: Row) -> bool:
 def select_public_metrics(row: Row) -> Row:
     """Returns the entries of a private run's record that do not depend on its data."""
     return {name: row[name] for name in _PUBLIC_METRICS if name in row}
+
+
+def keep_console_private(trackers: Sequence[Tracker]) -> None:
+    """Keeps the progress lines from wandb, unless the user gives it the private metrics anyway."""
+    informed = [x.tracker for x in trackers if isinstance(x, WithPrivateMetrics)]
+    if not any(isinstance(tracker, WeightsAndBiases) for tracker in informed):
+        keep_console_from_wandb(trackers)
 
 
 def restrict_to_owner(path: Path) -> None:

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple, TypeVar
 import jax
 
 from jdml._typing import PyTree
-from jdml.migrations.privacy import count_steps_without_ledger
+from jdml.migrations.privacy import count_steps_without_ledger, may_be_private_loop
 from jdml.runtime.messages import run_on_rank0
 from jdml.train.monitor.metrics_log import open_metrics
 from jdml.train.privacy.access import restrict_to_owner
@@ -117,12 +117,19 @@ def before_step(caller: str, counter: Any, privacy: Privacy | None) -> None:
     guarantee.check_continuation(caller, folders.root, record.get("step", 0), privacy)
     if privacy is None or (privacy.budget and privacy.budget.is_recorded_in(folders)):
         return
-    if record and not guarantee.is_private and not read_ledger(folders).steps:
-        return  # A public run only supplies the initial state.
+    if _is_public(origin):
+        return  # Such a run only supplies the initial state.
     if not is_read_only:
         continue_run(caller, folders, privacy)
     elif privacy.budget is not None:
         count_spent(folders, privacy.budget)
+
+
+def _is_public(origin: _Origin) -> bool:
+    folders, record, is_read_only = origin
+    if not record or PrivacyGuarantee.from_record(record).is_private:
+        return False
+    return (is_read_only or not may_be_private_loop(record)) and not read_ledger(folders).steps
 
 
 def on_track(folder: Path, step: Any) -> None:
@@ -142,7 +149,8 @@ def after_restore(
     for leaf in jax.tree.leaves(restored):
         if getattr(leaf, "shape", None) == ():
             _remember(_origin_by_counter, leaf, origin)
-    if (privacy := _find_privacy(given)) is not None and privacy.budget is not None:
+    privacy = _find_privacy(given)
+    if privacy is not None and privacy.budget is not None and not _is_public(origin):
         count_spent(origin.folders, privacy.budget)  # the loop may read steps_left before a step
 
 

@@ -8,7 +8,9 @@ from jax.sharding import Mesh
 from rich.console import Console
 
 from jdml.runtime.console import default_console
+from jdml.runtime.messages import run_on_rank0
 from jdml.train.monitor.metrics_log import MetricsLog
+from jdml.train.privacy.access import keep_console_private
 from jdml.train.privacy.ledger import RunFolders
 from jdml.train.privacy.resuming import continue_run
 from jdml.train.running.live_state import LiveState
@@ -156,6 +158,8 @@ def fit(
         peak_tokens_per_second=peak_tokens_per_second,
         counted_axes=counted_axes,
     )
+    if step.privacy is not None:
+        run_on_rank0(lambda: keep_console_private(() if log is None else log.trackers))
     if checkpointer is not None:
         continue_run("fit", RunFolders.of_checkpointer(checkpointer.folder), step.privacy)
     live, progress = LiveState(step, state), DataProgress()

@@ -408,6 +408,8 @@ class TrainingLoop:
         result = self.between(user_state, self.live.number, metrics, stop_signal)
         if result is None:  # the hook changed nothing
             return None
+        if not isinstance(result, HookResult):
+            raise ValueError(f"between= must return None or a HookResult, not {result!r:.40}.")
         self.live.replace(
             state if result.state is state else convert_axis_types(result.state), result.step
         )

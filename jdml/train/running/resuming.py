@@ -14,6 +14,7 @@ import jax
 from jdml.runtime.messages import all_gather, raising_in_all
 from jdml.runtime.wording import counted
 from jdml.train.monitor.progress import log_if_slow
+from jdml.train.privacy.sampler import PoissonSampler
 from jdml.train.running.epoch_reader import make_order_error
 from jdml.train.running.live_state import LiveState
 from jdml.train.running.loaders import FORMAT, ResumableLoader
@@ -85,6 +86,8 @@ def resume_data(
         elif restarted_for not in (None, saved_progress.restarted_for):
             if has_steps:
                 messages.append("restart_data=True: the data starts at its first batch")
+        elif isinstance(data, PoissonSampler) and _is_after_private_steps(position, live):
+            data.step = position["step"]
         elif not isinstance(data, ResumableLoader | NumberedBatches):
             restore_position(data, position, saving.if_resharded)  # the iterator validates it
         elif has_steps and (saved := _get_comparable_position(data, position)) is not None:
@@ -121,6 +124,12 @@ def resume_data(
 
 def _has_source_info(position: Any) -> bool:
     return isinstance(position, dict) and position.get("format") == FORMAT
+
+
+def _is_after_private_steps(position: Any, live: LiveState) -> bool:
+    """Checks for a position of ``Trainer.step``, which knows no sampler, in a run with a budget."""
+    budget = live.step.privacy and live.step.privacy.budget
+    return bool(budget and budget.spent) and set(position) == {"step"}
 
 
 def _epoch_lengths(

@@ -25,6 +25,7 @@ from jdml.sharding.multihost.weights import sync_across_hosts
 from jdml.sharding.paths import leaves_with_paths
 from jdml.train.monitor.log_rows import call_with_rows
 from jdml.train.monitor.metrics_log import MetricsLog, Row, open_metrics
+from jdml.train.privacy.access import keep_console_private
 from jdml.train.privacy.guarantee import PrivacyGuarantee
 from jdml.train.privacy.ledger import RunFolders
 from jdml.train.privacy.resuming import continue_run
@@ -184,6 +185,8 @@ def run_with_settings(
     # 1. Validate the options and the folder before anything is written.
     _check_processes(step, saving, evaluation)
     _check_saving(step, saving)
+    if step.privacy is not None:
+        run_on_rank0(lambda: keep_console_private(monitoring.trackers))
     init_args = {"params": params, "key": key, "model_state": model_state}
     # This is also needed on a resume, because frozen parameters are not in the checkpoint.
     init_args = sync_across_hosts("run", init_args, step.mesh)

@@ -23,7 +23,7 @@ from jdml.runtime.stopped_runs import exit_if_stopped
 from jdml.runtime.warn import warn_once_per_job
 from jdml.runtime.warning_categories import WeightsWarning
 from jdml.train.privacy import guarantee
-from jdml.weight_files.folder import CONFIG, ONE_FILE
+from jdml.weight_files.folder import ONE_FILE
 from jdml.weight_files.write_arrays import Tensor, tensor_of, write_safetensors
 from jdml.weights.exporting.adapters import merge_adapters
 from jdml.weights.exporting.checks import (
@@ -32,6 +32,7 @@ from jdml.weights.exporting.checks import (
     compare_between_processes,
 )
 from jdml.weights.exporting.folder import (
+    check_keeps_configured_model,
     check_keeps_originals,
     check_readers_agree,
     find_stale_files,
@@ -107,16 +108,10 @@ def _export_own_names(
     """Writes the arrays under the model's names; returns the file, and messages for the user."""
     file = path if path.suffix == ".safetensors" else path / ONE_FILE
     run_on_rank0(lambda: check_keeps_originals(path, file, None))
+    run_on_rank0(lambda: check_keeps_configured_model(file))
     check_replaces_no_finite(file, suspects)
-    config = file.parent / CONFIG
-    messages = []
-    if file.name == ONE_FILE and run_on_rank0(lambda: file.exists() and config.exists()):
-        messages.append(
-            f"{config} is unchanged, but the weights now have your model's own names; pass like= "
-            "for a folder that transformers reads"
-        )
     tensors = {name: tensor_of(name, x) for name, x in arrays.items()}
-    return file, messages + _write(path, file, tensors, metadata, {})
+    return file, _write(path, file, tensors, metadata, {})
 
 
 def _write(

@@ -15,10 +15,12 @@ from etils import epath
 from jdml._checks import abridged, refuse
 from jdml.models.pretrained.companions import digest_of, read_digests
 from jdml.runtime import storage
+from jdml.weight_files import safetensors
 from jdml.weight_files.folder import (
     ABOUT,
     CONFIG,
     LIBRARY_STEMS,
+    ONE_FILE,
     WeightsName,
     list_entry_files,
     parse_json,
@@ -54,6 +56,19 @@ def check_keeps_originals(path: Path, file: Path, source: SliceableSource | None
         raise ValueError(
             f"export: {file} is a link into the cache of downloaded models, which would be "
             "overwritten; choose another folder."
+        )
+
+
+def check_keeps_configured_model(file: Path) -> None:
+    """Raises ``ValueError`` if a model's own names would replace those that a config describes."""
+    folder = file.parent
+    if file.name != ONE_FILE or not file.exists() or not (folder / CONFIG).exists():
+        return
+    framework = safetensors.read_metadata(storage.as_epath(file)).get("format", "flax")
+    if framework != "flax" or read_digests_of(file) is not None:
+        raise ValueError(
+            f"export: {folder} holds a model that its {CONFIG} describes, and could not be loaded "
+            "with your model's own names. Pass like=, or choose another folder."
         )
 
 

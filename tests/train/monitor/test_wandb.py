@@ -2,9 +2,11 @@
 
 import contextlib
 
+import numpy as np
 import pytest
 
-from jdml.train import MetricsLog, WeightsAndBiases
+from jdml.train import MetricsLog, PoissonSampler, WeightsAndBiases, WithPrivateMetrics
+from tests.support.one_weight import make
 
 pytestmark = pytest.mark.slow
 
@@ -15,7 +17,6 @@ def wandb(tmp_path_factory):
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("WANDB_MODE", "offline")
         patch.setenv("WANDB_ERROR_REPORTING", "false")
-        patch.setenv("WANDB_CONSOLE", "off")
         for name in ("WANDB_DIR", "WANDB_CACHE_DIR", "WANDB_CONFIG_DIR", "WANDB_DATA_DIR"):
             patch.setenv(name, folder)
         module = pytest.importorskip("wandb")
@@ -89,3 +90,27 @@ def test_a_retry_after_an_error_succeeds(finished, tmp_path):
     except MemoryError:
         train(WeightsAndBiases("plots", tmp_path), tmp_path, 0, 1)
     assert [code for *_, code in finished] == [0]
+
+
+def fit_privately(folder, *trackers):
+    sampler = PoissonSampler(np.ones((32, 1), np.float32), 4, multiple_of=2)
+    trainer = make(privacy=sampler.privacy(epsilon=1.0, delta=1e-3, num_steps=2))
+    trainer.fit(sampler, folder, 2, trackers=trackers, plot=False)
+
+
+@pytest.mark.parametrize("is_informed", [False, True])
+def test_wandb_stores_private_metrics_only_on_request(wandb, tmp_path, is_informed):
+    tracker = WeightsAndBiases("plots", tmp_path / "plots")
+    fit_privately(tmp_path / "run", WithPrivateMetrics(tracker) if is_informed else tracker)
+    (run,) = (tmp_path / "plots/wandb").glob("offline-run-*")
+    stored = b"".join(x.read_bytes() for x in (*run.glob("*.wandb"), *run.glob("files/*.log")))
+    assert b"epsilon" in stored
+    assert (b"clipped" in stored) == is_informed
+
+
+def test_a_private_run_does_not_print_into_the_scripts_run(wandb, tmp_path):
+    with wandb.init(project="plots"), pytest.raises(ValueError, match="WANDB_CONSOLE=off"):
+        fit_privately(tmp_path / "refused")
+    assert not (tmp_path / "refused").exists()
+    with wandb.init(project="plots", settings={"console": "off"}):
+        fit_privately(tmp_path / "run")

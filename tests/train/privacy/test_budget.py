@@ -207,6 +207,17 @@ def test_the_steps_of_a_trainer_count_across_restarts(tmp_path):
 
 
 @pytest.mark.slow
+def test_fit_continues_the_saved_steps_of_a_trainer(tmp_path):
+    sampler = new_sampler()
+    trainer = make(privacy=new_privacy())
+    trainer.step(next(sampler))
+    trainer.save(tmp_path)
+    result = make(privacy=new_privacy()).fit(new_sampler(), tmp_path, 4)
+    assert [row["step"] for row in result.rows] == [2, 3, 4]
+    assert read_ledger(tmp_path).steps == 4
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("target", ["state", "abstract", "shapes"])
 def test_the_steps_of_a_custom_loop_count_across_restarts(target, tmp_path):
     sampler = new_sampler()

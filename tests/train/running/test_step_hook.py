@@ -3,6 +3,7 @@ import io
 import jax.numpy as jnp
 import numpy as np
 import optax
+import pytest
 from rich.console import Console
 
 from jdml.sharding import make_mesh
@@ -40,3 +41,5 @@ def test_a_function_between_steps_moves_and_stops_the_run():
     assert [(row["step"], row["seen"]) for row in log.rows] == [(3, 3), (7, 4), (8, 8), (9, 9)]
     assert [row["step"] for row in log.rows if "val_loss" in row] == [7]
     assert log.rows[-1]["bytes_sent"] == 4 * log.rows[0]["bytes_per_step"] >= 40
+    with pytest.raises(ValueError, match="must return None or a HookResult, not False"):
+        fit(step, init(jnp.ones(())), Ones(), 1, mesh=mesh, between=lambda *_: False)
