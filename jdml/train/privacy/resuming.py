@@ -1,15 +1,12 @@
 """Connects a step's privacy to the folder of its run: checks it, and continues its budget.
 
-``Trainer.fit`` and ``run`` know both the step and the folder. In a custom loop, only the training
-state passes between the step and a ``Checkpointer``, so each side remembers the step counters that
-it has returned.
+``Trainer.fit`` and ``run`` know both the step and the folder. A custom loop reaches this module
+through its ``Checkpointer``; see ``counters``.
 """
 
-import weakref
+import functools
 from pathlib import Path
-from typing import Any, NamedTuple, TypeVar
-
-import jax
+from typing import Any, NamedTuple
 
 from jdml._typing import PyTree
 from jdml.migrations.privacy import count_steps_without_ledger, may_be_private_loop
@@ -17,7 +14,8 @@ from jdml.runtime.messages import run_on_rank0
 from jdml.train.monitor.metrics_log import open_metrics
 from jdml.train.privacy.access import restrict_to_owner
 from jdml.train.privacy.budget import PrivacyBudget
-from jdml.train.privacy.guarantee import PrivacyGuarantee, refuse_without_noise
+from jdml.train.privacy.counters import find_privacy, mark_restored
+from jdml.train.privacy.guarantee import PrivacyGuarantee
 from jdml.train.privacy.ledger import (
     LedgerEntry,
     PrivacyLedger,
@@ -25,11 +23,9 @@ from jdml.train.privacy.ledger import (
     new_start_id,
     read_ledger,
 )
-from jdml.train.privacy.settings import Privacy, adds_noise
+from jdml.train.privacy.settings import Privacy
 from jdml.train.saving.reading import agreed_steps, newest_record
 from jdml.train.saving.record import Json
-
-_Value = TypeVar("_Value")
 
 
 def check_ledger(caller: str, folders: RunFolders, privacy: Privacy | None) -> None:
@@ -84,34 +80,8 @@ class _Origin(NamedTuple):
     is_read_only: bool
 
 
-# These map the ids of living step counters.
-_privacy_by_counter: dict[int, Privacy] = {}
-_origin_by_counter: dict[int, _Origin] = {}
-
-
-def _remember(table: dict[int, _Value], counter: Any, value: _Value) -> None:
-    if isinstance(counter, jax.Array):
-        table[id(counter)] = value
-        weakref.finalize(counter, table.pop, id(counter), None)
-
-
-def mark_counter(counter: Any, privacy: Privacy | None) -> None:
-    """Remembers that the state with this step counter belongs to a private step."""
-    if privacy is not None:
-        _remember(_privacy_by_counter, counter, privacy)
-
-
-def before_step(caller: str, counter: Any, privacy: Privacy | None) -> None:
-    """Continues the run of the state with this step counter, if it is private or was restored.
-
-    Raises:
-      ValueError: a step with this ``privacy`` would void the run's guarantee.
-    """
-    was_private = adds_noise(_privacy_by_counter.get(id(counter)))
-    if was_private and not adds_noise(privacy) and int(counter) > 0:
-        refuse_without_noise(caller, "this state")
-    if (origin := _origin_by_counter.get(id(counter))) is None:
-        return
+def _continue_from(origin: _Origin, caller: str, privacy: Privacy | None) -> None:
+    """Prepares a step on a restored state; raises ``ValueError`` if it would void the guarantee."""
     folders, record, is_read_only = origin
     guarantee = PrivacyGuarantee.from_record(record)
     guarantee.check_continuation(caller, folders.root, record.get("step", 0), privacy)
@@ -146,17 +116,15 @@ def after_restore(
 ) -> None:
     """Remembers the origin of a state that a ``Checkpointer`` returns for the state ``given``."""
     origin = _Origin(RunFolders.of_checkpointer(folder), record, is_read_only)
-    for leaf in jax.tree.leaves(restored):
-        if getattr(leaf, "shape", None) == ():
-            _remember(_origin_by_counter, leaf, origin)
-    privacy = _find_privacy(given)
+    mark_restored(restored, functools.partial(_continue_from, origin))
+    privacy = find_privacy(given)
     if privacy is not None and privacy.budget is not None and not _is_public(origin):
         count_spent(origin.folders, privacy.budget)  # the loop may read steps_left before a step
 
 
 def before_save(folder: Path, state: PyTree, restored_record: Json) -> Json:
     """Updates the ledger if ``state`` is a private step's; returns entries for its record."""
-    if (privacy := _find_privacy(state)) is None:
+    if (privacy := find_privacy(state)) is None:
         return {}
     folders, budget = RunFolders.of_checkpointer(folder), privacy.budget
     if budget is None or not budget.is_recorded_in(folders):
@@ -167,12 +135,3 @@ def before_save(folder: Path, state: PyTree, restored_record: Json) -> Json:
         budget.settle()
     guarantee = PrivacyGuarantee.from_record(restored_record)
     return guarantee.continue_from(restored_record.get("step", 0), privacy).to_record(privacy)
-
-
-def _find_privacy(tree: PyTree) -> Privacy | None:
-    """Returns the privacy of a state in ``tree``, which may be from ``init_state.abstract``."""
-    for leaf in jax.tree.leaves(tree):
-        abstract_privacy = getattr(getattr(leaf, "train_step", None), "privacy", None)
-        if privacy := _privacy_by_counter.get(id(leaf), abstract_privacy):
-            return privacy
-    return None

@@ -41,7 +41,7 @@ from jdml.train.monitor.progress import ProgressDisplay
 from jdml.train.monitor.step_logger import CallRecord, StepLogger
 from jdml.train.monitor.time_breakdown import TimeBreakdown
 from jdml.train.monitor.trace import profile_calls
-from jdml.train.privacy.resuming import before_step, mark_counter
+from jdml.train.privacy.counters import before_step, mark_counter
 from jdml.train.running import save_clock
 from jdml.train.running.budget_hook import with_budget
 from jdml.train.running.call_groups import GroupSizeTuner, TimingTotals

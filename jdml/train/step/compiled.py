@@ -40,8 +40,8 @@ from jdml.sharding.paths import leaves_with_paths
 from jdml.sharding.platforms import platform
 from jdml.sharding.user_mesh.explicit import has_explicit_axes, on_auto_axes, restore_axis_types
 from jdml.train.privacy.budget import PrivacyBudget
+from jdml.train.privacy.counters import before_step, mark_counter
 from jdml.train.privacy.draws import use_draws
-from jdml.train.privacy.resuming import before_step, mark_counter
 from jdml.train.privacy.settings import Privacy
 from jdml.train.saving.inputs import AbstractStepCounter
 from jdml.train.state import TrainState

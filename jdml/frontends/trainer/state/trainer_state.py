@@ -35,9 +35,10 @@ from jdml.runtime.messages import all_gather, run_on_rank0
 from jdml.train import Checkpointer
 from jdml.train.monitor.progress import log_if_slow
 from jdml.train.privacy.access import restrict_to_owner
+from jdml.train.privacy.counters import mark_counter
 from jdml.train.privacy.guarantee import PrivacyGuarantee, refuse_without_noise
 from jdml.train.privacy.ledger import RunFolders
-from jdml.train.privacy.resuming import check_ledger, continue_run, mark_counter
+from jdml.train.privacy.resuming import check_ledger, continue_run
 from jdml.train.running import recovery
 from jdml.train.running.history import StepHistory
 from jdml.train.running.live_state import LiveState
