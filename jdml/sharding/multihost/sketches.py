@@ -97,19 +97,25 @@ def _sum_block(values: np.ndarray, starts: Sequence[int]) -> np.ndarray:
     if np.iscomplexobj(values):
         values = values.real + values.imag
     values = values.astype(np.float64)
-    if not np.isfinite(squares := np.vdot(values, values)):
+    if not np.isfinite(squares := _sum_squares(values)):
         # The square of a float64 mask, such as finfo.min, overflows too.
         values[~(np.abs(values) < 1e100)] = 0
-        squares = np.vdot(values, values)
+        squares = _sum_squares(values)
     # The sign of an element is the product of one sign for each of its indices.
     *leading, last = (
         _signs(dim)[np.arange(start, start + size) % _PERIOD]
         for dim, (start, size) in enumerate(zip(starts, values.shape, strict=True))
     )
-    products = values @ last
+    products = np.einsum("...i,ki->...k", values, np.ascontiguousarray(last.T))
     for signs in reversed(leading):
         products = (products * signs).sum(axis=-2)
     return np.array([squares, values.sum(), *products])
+
+
+def _sum_squares(values: np.ndarray) -> float:
+    # Unlike a matmul, einsum uses no threads of BLAS, which spin for long on a busy host.
+    flat = values.ravel()
+    return float(np.einsum("i,i->", flat, flat))
 
 
 @functools.cache
