@@ -25,6 +25,7 @@ ROUNDING = 1e-4
 _NUM_PRODUCTS = 8
 _PERIOD = 4093  # the signs of a dim repeat after this many indices
 _BLOCK = 2**17  # elements that are converted to float64 at a time
+_LONGEST_ROW = 8192  # For longer rows or a matmul, BLAS uses threads, which spin on a busy host.
 
 
 class Sketch(NamedTuple):
@@ -89,8 +90,9 @@ def _sum_local_shards(x: Any) -> np.ndarray:
 
 def _sum_block(values: np.ndarray, starts: Sequence[int]) -> np.ndarray:
     """Returns the terms of a block, whose first element has the index ``starts`` in its array."""
-    if values.size > _BLOCK:
-        dim = next(dim for dim, size in enumerate(values.shape) if size > 1)
+    has_long_rows = values.shape[-1] > _LONGEST_ROW
+    if has_long_rows or values.size > _BLOCK:
+        dim = values.ndim - 1 if has_long_rows else int(np.argmax(np.greater(values.shape, 1)))
         first, second = np.array_split(values, 2, dim)
         later = [*starts[:dim], starts[dim] + first.shape[dim], *starts[dim + 1 :]]
         return _sum_block(first, starts) + _sum_block(second, later)
@@ -102,20 +104,22 @@ def _sum_block(values: np.ndarray, starts: Sequence[int]) -> np.ndarray:
         values[~(np.abs(values) < 1e100)] = 0
         squares = _sum_squares(values)
     # The sign of an element is the product of one sign for each of its indices.
-    *leading, last = (
-        _signs(dim)[np.arange(start, start + size) % _PERIOD]
-        for dim, (start, size) in enumerate(zip(starts, values.shape, strict=True))
-    )
-    products = np.einsum("...i,ki->...k", values, np.ascontiguousarray(last.T))
+    *leading, last = map(_get_signs, range(values.ndim), starts, values.shape)
+    products = np.vecdot(values[..., None, :], last)
     for signs in reversed(leading):
-        products = (products * signs).sum(axis=-2)
+        products = (products * signs.T).sum(axis=-2)
     return np.array([squares, values.sum(), *products])
 
 
 def _sum_squares(values: np.ndarray) -> float:
-    # Unlike a matmul, einsum uses no threads of BLAS, which spin for long on a busy host.
-    flat = values.ravel()
-    return float(np.einsum("i,i->", flat, flat))
+    with np.errstate(over="ignore"):
+        return float(np.vecdot(values, values).sum())
+
+
+@functools.lru_cache(maxsize=16)
+def _get_signs(dim: int, start: int, size: int) -> np.ndarray:
+    """Returns the signs for a range of a dim's indices, as ``[_NUM_PRODUCTS, size]``."""
+    return np.ascontiguousarray(_signs(dim)[np.arange(start, start + size) % _PERIOD].T)
 
 
 @functools.cache
