@@ -17,7 +17,7 @@ import json
 import logging
 import re
 from collections.abc import Callable, Mapping, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor, wait
 from typing import Any
 
 import jax
@@ -41,6 +41,7 @@ from jdml.train.saving.record import RECORD_FILE, Json, seal
 from jdml.train.saving.retention import RetentionPolicy
 
 _log = logging.getLogger(__name__)
+_REMINDER_SECONDS = 60
 _LOGGERS = ("absl", "asyncio")
 _writer_counter = itertools.count()  # all processes create their writers in the same order
 
@@ -85,6 +86,9 @@ class CheckpointWriter:
     def wait(self) -> list[str]:
         """Waits for the save; returns the arrays whose replicas differ between processes."""
         if self._finished is not None:
+            # During an outage of a bucket, TensorStore repeats its requests in silence.
+            while wait([self._finished], timeout=_REMINDER_SECONDS).not_done:
+                _log.warning("The checkpoint is still being written to %s.", self._folder)
             self._finished.result()
         return self._unequal
 
