@@ -24,7 +24,6 @@ TPU_METHODS = (
     "int8 ring",
     "int8 tree",
     "int8 hierarchical",
-    "int8 broadcast",
     "int4 reduce_scatter",
     "top 1 % + int8 all_gather",
     "power_sgd 4",
@@ -54,8 +53,8 @@ def test_the_program_for_tpu_sends_what_the_formula_says(name):
 def test_interfaces_count_the_formula_and_its_framing(network, tmp_path):
     # The tests above compare the programs with the formulas. This test measures the bytes that Gloo
     # sends for each kind of collective, with floats and with bytes.
-    names = ["int8", "int8 ring", "int8 broadcast"]
-    names += ["exact", "exact reduce_scatter", "exact all_to_all", "exact broadcast"]
+    names = ["int8", "int8 ring", "int8 tree"]
+    names += ["exact", "exact reduce_scatter", "exact all_to_all", "exact tree"]
     file = tmp_path / "rows.json"
     status = wire_audit.main(wire_audit.Options(methods=tuple(names), tpu=False, json=file))
     rows = [Row(**row) for row in json.loads(file.read_text())["rows"]]
