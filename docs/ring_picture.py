@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from jdml.models.attention.order import ORDERS, Order, positions
+from jdml.kernels.attention.order import ORDERS, Order, positions
 from jdml.runtime.pictures import FONT, WIDTH
 
 if TYPE_CHECKING:

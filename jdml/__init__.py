@@ -6,8 +6,8 @@ learning: ``partition`` (partitioning of data and models), ``optimize`` (optimiz
 worker), ``communicate`` (communication) and ``aggregate`` (aggregation). ``sharding`` places arrays
 on devices and does not depend on these four. ``models`` contains Flax models that use it. ``train``
 has the compiled step, the loop and the checkpoints, ``rewrite`` transforms a loss, and ``plan``
-predicts time and memory. ``compiler`` plans and rewrites a step for the entry points in
-``frontends``, and ``weights`` loads and exports their models.
+predicts time and memory. ``step`` and ``compiler`` plan and compile a step for both entry points,
+and ``weights`` loads and exports their models.
 
 Each name is imported when it is first used, so that ``import jdml`` does not import JAX, and a
 program can still set JAX's environment after it.
@@ -31,7 +31,6 @@ from jdml.runtime.warning_categories import (
 
 if TYPE_CHECKING:
     from jdml import aggregate as aggregate
-    from jdml import choose as choose
     from jdml import communicate as communicate
     from jdml import custom_step as custom_step
     from jdml import estimators as estimators

@@ -34,8 +34,8 @@ model = create()
 step(model, nnx.Optimizer(model, optax.sgd(0.1), wrt=nnx.Param), x)
 assert_not_imported(
     "jdml.aggregate.gossip",
-    "jdml.frontends.custom_step.verify",
-    "jdml.frontends.trainer",
+    "jdml.custom_step.verify",
+    "jdml.trainer",
     "jdml.train.monitor",
     "jdml.train.saving.checkpointer",
     "jdml.weight_files",

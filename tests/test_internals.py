@@ -29,8 +29,8 @@ from jdml._internals import (
 from jdml._internals.equations import traced_equations, with_results
 from jdml._internals.errors import Failure
 from jdml.communicate import all_reduce_mean
-from jdml.models.attention import splash
-from jdml.models.attention.visible import Band
+from jdml.kernels.attention import splash
+from jdml.kernels.attention.visible import Band
 from jdml.train.saving.checkpointer import Checkpointer
 
 X = np.ones(2, np.float32)

@@ -13,12 +13,13 @@ ROOT = Path(__file__).resolve().parent.parent
 _SHARED = {"_checks", "_internals", "_on_demand", "_typing"}
 _BASE = {"runtime", "tracing", "migrations", "sharding"}
 _MODULES = {"partition", "optimize", "communicate"}
-_COMPILING = _BASE | _MODULES | {"aggregate", "compiler"}
-_TRAINING = _COMPILING | {"train"}
-_FRONT = _TRAINING | {"weight_files", "models", "islands"}
-# These packages only export names of the compiler and its entry points.
-_PUBLIC = {"custom_step", "partition.pipeline", "rewrite", "trainer"}
-_JOBS = _FRONT | _PUBLIC | {"text", "choose", "plan", "frontends"}
+_COMPILING = _BASE | _MODULES | {"kernels", "aggregate", "compiler"}
+_TRAINING = _COMPILING | {"step", "train"}
+_MODELS = {"weight_files", "models"}
+_ENTRY_POINTS = {"custom_step", "trainer"}
+_JOBS = _TRAINING | _MODELS | _ENTRY_POINTS | {"islands", "text", "plan", "weights"}
+# These packages only export names of the compiler.
+_PUBLIC = {"partition.pipeline", "rewrite"}
 # The parts that each part may import besides itself and _SHARED. "" is jdml/__init__.py, which
 # imports its parts only when they are used.
 ALLOWED: dict[str, set[str]] = {
@@ -26,34 +27,33 @@ ALLOWED: dict[str, set[str]] = {
     "_internals": set(),
     "_on_demand": {"runtime"},
     "_typing": set(),
-    "": _JOBS | {"estimators", "testing", "weights"},
+    "": _JOBS | _PUBLIC | {"estimators", "testing"},
     "runtime": set(),
     "tracing": set(),
     "migrations": set(),
     "sharding": {"runtime", "tracing"},
     "weight_files": _BASE,
-    "models": _BASE | {"weight_files"},
+    "kernels": _BASE,
     "partition": _BASE,
     "optimize": _BASE,
     "communicate": _BASE,
+    "models": _BASE | {"weight_files", "kernels"},
     "aggregate": _BASE | _MODULES,
-    "compiler": _BASE | {"communicate", "aggregate", "models"},
-    "train": _COMPILING,
     "estimators": {"models", "optimize", "runtime"},
     "text": {"migrations", "partition", "runtime"},
+    "compiler": _BASE | {"communicate", "aggregate", "kernels"},
+    "step": _COMPILING,
+    "train": _COMPILING | {"step"},
     "islands": _TRAINING | {"text"},
     "testing": _TRAINING,
     "plan": _TRAINING | {"models"},
-    "weights": _FRONT,
-    "frontends": _FRONT | {"weights"},
+    "weights": _TRAINING | _MODELS,
+    "custom_step": _TRAINING | {"weights"},
+    "trainer": _TRAINING | {"weights", "islands", "models"},
     "rewrite": {"compiler"},
     "partition.pipeline": {"compiler"},
-    "custom_step": {"frontends"},
-    "trainer": {"frontends", "compiler", "weights"},
-    "choose": {"communicate", "runtime", "train"},
-    "recipes": _JOBS,
-    "check": _JOBS | {"recipes"},
-    "cli": _JOBS | {"recipes", "check"},
+    "recipes": _JOBS | _PUBLIC,
+    "cli": _JOBS | _PUBLIC | {"recipes"},
     "__main__": {"cli"},
 }
 # In these parts, a folder or a file imports only those of later rows.
@@ -73,7 +73,6 @@ INNER_LAYERS = {
         {"stages", "analysis", "plan_store", "xla_options", "fallback"},
         {"float8_dot"},
     ],
-    "frontends": [{"custom_step", "trainer", "jit_step"}, {"verification", "calls"}],
 }
 # The only upward references: ``jdml.sharding`` imports these names when they are first used.
 SERVED_BY_SHARDING = {"Explanation", "explain_specs", "infer_specs", "jit_step"}
@@ -321,9 +320,9 @@ def test_the_table_has_no_way_back():
         ("jdml.estimators.base", "from jdml.train.step.make import make_step"),
         ("jdml.train.running.loop", "from jdml.text import Batches"),
         ("jdml.train.running.loop", "from jdml import Trainer"),
-        ("jdml.frontends.custom_step.step", "from jdml.frontends.trainer.options import x"),
-        ("jdml.frontends.trainer.trainer", "from jdml.custom_step import jit"),
-        ("jdml.compiler.task", "from jdml.frontends.trainer.task.task import Task"),
+        ("jdml.custom_step.step", "from jdml.trainer.options import x"),
+        ("jdml.trainer.trainer", "from jdml.custom_step import jit"),
+        ("jdml.compiler.task", "from jdml.trainer.task.task import Task"),
         ("jdml.compiler.loss_passes.remat", "from jdml.compiler.costs import roofline"),
         ("jdml.compiler.novelty", "from jdml.compiler.costs import roofline"),
         ("jdml.partition.samples", "from jdml.partition.pipeline import gpipe"),

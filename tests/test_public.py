@@ -37,7 +37,7 @@ def test_the_lists_are_read_as_python_reads_them():
 
 def test_a_package_exports_only_what_its_source_writes_out():
     """So an import that is added to an ``__init__`` does not become public."""
-    for package in ("jdml", "jdml.choose", "jdml.recipes.layout", *packages()):
+    for package in ("jdml", "jdml.plan.choose", "jdml.recipes.layout", *packages()):
         [written] = (
             ast.literal_eval(node.value)
             for node in source_of(package)[1].body

@@ -31,9 +31,9 @@ _TABLE: dict[str, Any] = {
 _MODULE_OF_PHASE = {
     "export": "jdml.weights.exporting",
     "load": "jdml.weights.loading.loader",
-    "restore": "jdml.frontends.custom_step.restoring",
+    "restore": "jdml.custom_step.restoring",
     "save": "jdml.train.saving.writing",
-    "step": "jdml.frontends.custom_step",
+    "step": "jdml.custom_step",
 }
 
 

@@ -15,10 +15,10 @@ from typing import NamedTuple
 
 from benchmarks.time_to_loss.results import Results
 from benchmarks.time_to_loss.worker import Setting
-from jdml import choose
-from jdml.choose.measured import MeasuredMethod
-from jdml.choose.rank import estimate
 from jdml.communicate import Link, codecs
+from jdml.plan import choose
+from jdml.plan.choose.measured import MeasuredMethod
+from jdml.plan.choose.rank import estimate
 
 _CODECS = {"int8": codecs.int8(), "int4": codecs.int4(), "int2": codecs.int2()}
 

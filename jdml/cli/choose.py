@@ -9,11 +9,11 @@ from rich import box
 from rich.console import Console
 from rich.table import Table
 
-from jdml.choose.assumptions import assumptions, link_of
-from jdml.choose.from_run import MeasuredRun, read_run
-from jdml.choose.measured import Task
-from jdml.choose.program import program_for
-from jdml.choose.rank import Estimate, Setting, best, rank
+from jdml.plan.choose.assumptions import assumptions, link_of
+from jdml.plan.choose.from_run import MeasuredRun, read_run
+from jdml.plan.choose.measured import Task
+from jdml.plan.choose.program import program_for
+from jdml.plan.choose.rank import Estimate, Setting, best, rank
 from jdml.recipes import options
 from jdml.recipes.options import Count, NewFile, NotNegative, Positive, Within
 from jdml.recipes.parse.fields import POSITIONAL, spelled
@@ -92,7 +92,7 @@ def main(options: Options) -> None:
     console.print(f"\nTake {chosen.method.name}: {chosen.method.code}\n", soft_wrap=True)
     console.print(program_for(chosen.method, setting.workers), end="", soft_wrap=True)
     if options.map is not None:
-        from jdml.choose.picture import draw
+        from jdml.plan.choose.picture import draw
 
         draw(setting, options.max_loss / 100, options.map)
 

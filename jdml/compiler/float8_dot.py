@@ -24,7 +24,7 @@ import numpy as np
 from jax.extend import core
 from jax.interpreters import ad, batching, mlir, xla
 
-from jdml.models.float8 import (
+from jdml.kernels.float8 import (
     FORWARD,
     GRADIENT,
     UNIT_SCALE,

@@ -2,6 +2,31 @@
 
 Inside such a step, :func:`value_and_grad` and :func:`grad` replace those of JAX or NNX, so that
 jdml sees each loss before it is differentiated. ``import jdml`` provides all three functions.
+
+The rewrites must see a loss before it is differentiated. Inside ``jdml.jit``,
+``jdml.value_and_grad`` therefore only records its loss in one equation, a *gradient call*. After
+planning, each call is replaced with the sharded gradient of the rewritten loss.
+
+Reading order:
+
+1. ``gradients``, ``pure_loss`` and ``gradient_call`` record the losses.
+2. ``arguments`` flattens a call, and traces the step.
+3. ``analysis`` finds its batch, weights and state. ``passed_batch`` and ``mixed_batches`` do so
+   before processes join the batch, or workers divide it.
+4. ``planner`` chooses the mesh and the shardings, through ``tasks``, ``layout`` and ``specs``.
+   ``meshes`` and ``pins`` read those that the user gives. ``outer_code`` first moves a teacher or a
+   mask into the loss that it feeds.
+5. ``program`` builds the jitted program with ``planned_gradient`` and ``optimizer_matrices``, and
+   ``memory`` makes it fit.
+6. ``workers`` runs the step once per worker, for methods such as ADMM.
+7. ``runner`` calls a program, ``runner_cache`` finds the runner for a call, and ``plans`` makes a
+   missing one. ``fast_path`` recognizes repeated calls. ``creation`` creates the state, and
+   ``processes`` supports several processes.
+8. ``api``, ``step`` and ``stages`` are the public interface. ``options`` and ``checks`` validate
+   its arguments, and ``messages`` describes the plan for ``step_log`` to print. ``donation``
+   gives further advice.
+9. ``debugging`` and ``nans`` support JAX's debugging tools, and ``verify`` compares a step with
+   one device.
 """
 
 from typing import TYPE_CHECKING
@@ -9,9 +34,9 @@ from typing import TYPE_CHECKING
 from jdml._on_demand import import_on_demand
 
 if TYPE_CHECKING:
-    from jdml.frontends.custom_step.api import jit
-    from jdml.frontends.custom_step.gradients import grad, value_and_grad
-    from jdml.frontends.custom_step.step import CustomStep
+    from jdml.custom_step.api import jit
+    from jdml.custom_step.gradients import grad, value_and_grad
+    from jdml.custom_step.step import CustomStep
 
 __all__ = ["jit", "value_and_grad", "grad", "CustomStep"]
 

@@ -4,8 +4,7 @@
 :func:`add_lora` gives it adapters, and :func:`generate` samples from it.
 """
 
-# The models are built on jdml.sharding alone. Each name is imported when it is first used, because
-# the Trainer needs only attention and experts.
+# The models are built on jdml.sharding and jdml.kernels. Each name is imported when first used.
 
 from typing import TYPE_CHECKING
 

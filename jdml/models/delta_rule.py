@@ -23,7 +23,7 @@ import jax
 import jax.numpy as jnp
 from jax.ad_checkpoint import checkpoint_name
 
-from jdml.models.attention.form import KEPT
+from jdml.kernels.attention.form import KEPT
 from jdml.sharding.operations.region import unify_varying_axes
 
 CHUNK = 64

@@ -44,7 +44,7 @@ from jdml.sharding.trees.spec_trees import load_specs, replace_specs, save_specs
 if TYPE_CHECKING:
     from jdml.compiler.gradient_passes.auto_sharding.explain import Explanation, explain_specs
     from jdml.compiler.gradient_passes.auto_sharding.infer import infer_specs
-    from jdml.frontends.jit_step.step import jit_step
+    from jdml.custom_step.jit_step.step import jit_step
     from jdml.sharding.inspection.describe import Description, describe
     from jdml.sharding.inspection.draw import describe_mesh, show
     from jdml.sharding.operations.layer_scan import scan_layers

@@ -8,8 +8,8 @@ from flax import nnx
 
 import jdml
 from jdml.sharding import Rules
-from tests.frontends.trainer.programs import assert_same
-from tests.frontends.trainer.small_models import X, trainer_of
+from tests.trainer.programs import assert_same
+from tests.trainer.small_models import X, trainer_of
 
 pytestmark = pytest.mark.slow
 

@@ -12,8 +12,8 @@ from jax.sharding import PartitionSpec as P
 
 import jdml
 from jdml.aggregate import mean_gradients
+from jdml.kernels.attention.fused import MAX_MASKED
 from jdml.models.attention import attention_on_shards, divided_attention, dot_product_attention
-from jdml.models.attention.fused import MAX_MASKED
 from jdml.plan import Layout
 from jdml.sharding import Rules, bytes_per_axis, collectives, launches, use_rules
 from tests.gpu.programs import (
@@ -26,7 +26,7 @@ from tests.gpu.programs import (
     planned_step,
     repeated_waits,
 )
-from tests.models.attention.passes import with_gradients
+from tests.kernels.attention.passes import with_gradients
 from tests.support.marks import slow
 
 LAYERS = SMALL.num_layers

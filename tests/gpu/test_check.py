@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from jdml.check import attention, codecs, parallelism, speed
+from jdml.cli.check import attention, codecs, parallelism, speed
 from jdml.compiler.costs.chips.hardware import CHIPS
 from jdml.sharding import gpu_devices
 from tests.gpu.programs import calls_of, compile_quickly

@@ -11,9 +11,9 @@ from jax.sharding import PartitionSpec as P
 from benchmarks.memory import ragged
 from jdml.compiler.costs.schedule.estimate import estimate_step_time
 from jdml.compiler.planning.mesh import mesh_to_layout
-from jdml.models.experts.batched import blocks_of
-from jdml.models.experts.dropless import SLACK
-from jdml.models.experts.placed import sizes_of
+from jdml.kernels.experts.batched import blocks_of
+from jdml.kernels.experts.dropless import SLACK
+from jdml.kernels.experts.placed import sizes_of
 from jdml.models.transformer.experts import Experts
 from jdml.plan import Layout
 from jdml.sharding import collectives, launches, presets, specs, use_rules

@@ -6,7 +6,7 @@ import pytest
 from jax.sharding import PartitionSpec as P
 
 from jdml.compiler.costs.chips.hardware import find_chip
-from jdml.models.attention import cudnn
+from jdml.kernels.attention import cudnn
 from jdml.sharding import collectives, gpu_devices, launches, overlap
 from jdml.sharding.programs.flops import program_flops
 from jdml.sharding.programs.gpus import KNOWN_GPUS

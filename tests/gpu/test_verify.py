@@ -12,18 +12,18 @@ import jdml
 from benchmarks.memory.models import Llama, padded_cross_entropy
 from jdml.compiler.costs.chips.device_memory import get_memory_budget
 from jdml.compiler.costs.compiled.program import compile_for_mesh, count_device_bytes
-from jdml.frontends.custom_step.verify.memory import fit_reference
-from jdml.frontends.custom_step.verify.tapped_program import TappedProgram
-from jdml.frontends.trainer.compilation.step import build_step
-from jdml.frontends.trainer.debug import verify as trainer_verify
-from jdml.frontends.trainer.debug.reference import ReferenceInputs
-from jdml.frontends.trainer.task.loss_call import LossExtras
-from jdml.frontends.verification.memory import ComparisonMemory, count_copied_bytes
-from jdml.frontends.verification.outcome import StepOutcome, compute_distances, relative_errors
+from jdml.custom_step.verify.memory import fit_reference
+from jdml.custom_step.verify.tapped_program import TappedProgram
 from jdml.sharding import gpu_devices
 from jdml.sharding.programs.memory import peak_bytes
+from jdml.step.verify.memory import ComparisonMemory, count_copied_bytes
+from jdml.step.verify.outcome import StepOutcome, compute_distances, relative_errors
 from jdml.train.step.assembly import lower_for_shapes
 from jdml.train.step.compiled import make_gradient_reporting_step
+from jdml.trainer.compilation.step import build_step
+from jdml.trainer.debug import verify as trainer_verify
+from jdml.trainer.debug.reference import ReferenceInputs
+from jdml.trainer.task.loss_call import LossExtras
 
 pytestmark = pytest.mark.slow
 

@@ -11,13 +11,13 @@ import pytest
 from flax import nnx
 
 from benchmarks.zoo.plain_attention import plain_attention
+from jdml.kernels.attention.splash import splash_attention
 from jdml.models import TransformerConfig, next_token_loss
-from jdml.models.attention.splash import splash_attention
 from jdml.models.transformer import forms, scores
 from jdml.models.transformer.rotary import rotary
 from jdml.plan.decoder.sharding import abstract_model
 from jdml.sharding import no_mesh
-from tests.models.attention.stand_in import cudnn_on_cpu
+from tests.kernels.attention.stand_in import cudnn_on_cpu
 from tests.models.tiny import TINY
 from tests.support.marks import slow
 from tests.support.random_weights import normal

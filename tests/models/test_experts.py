@@ -10,8 +10,8 @@ import pytest
 from flax import nnx
 
 from jdml.aggregate import mean_gradients
+from jdml.kernels.experts import Balance
 from jdml.models import Transformer, TransformerConfig, generate, next_token_loss, training_loss
-from jdml.models.experts import Balance
 from jdml.models.transformer.objective import with_balance
 from jdml.models.transformer.presets import mixtral
 from jdml.sharding import (

@@ -5,9 +5,9 @@ import numpy as np
 import pytest
 from flax import nnx
 
+from jdml.kernels.attention.order import places_in_segments
 from jdml.models import next_token_loss
 from jdml.models.attention import zigzag
-from jdml.models.attention.order import places_in_segments
 from jdml.sharding import no_mesh
 from tests.models.packed_rows import DOCUMENTS, SEGMENTS
 from tests.support.marks import slow

@@ -9,7 +9,7 @@ import pytest
 from jax._src.interpreters import mlir
 from jax._src.lib.mlir.dialects import hlo
 
-from jdml.frontends.verification import rounding
+from jdml.step.verify import rounding
 
 MANTISSA_BITS = {"tpu": 7, "gpu": 10}
 

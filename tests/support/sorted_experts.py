@@ -7,7 +7,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jdml.models.experts import batched, placed
+from jdml.kernels.experts import batched, placed
 from jdml.rewrite import group_ragged_dots
 
 

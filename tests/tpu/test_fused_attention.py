@@ -11,9 +11,9 @@ from rich.console import Console
 
 import jdml
 from jdml.aggregate import mean_gradients
+from jdml.kernels.attention.visible import Band, Masks
+from jdml.kernels.attention.whole import Pass, attend
 from jdml.models.attention import dot_product_attention
-from jdml.models.attention.visible import Band, Masks
-from jdml.models.attention.whole import Pass, attend
 from jdml.sharding import make_mesh
 from tests.tpu.lowering import SPLASH, kernels
 

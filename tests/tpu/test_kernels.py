@@ -8,7 +8,7 @@ from jax.sharding import PartitionSpec as P
 from jdml.communicate import all_reduce_mean
 from jdml.communicate.codecs import e3m0, fp8, int4, int8
 from jdml.communicate.kernels import blocks
-from jdml.models.attention.splash import splash_attention
+from jdml.kernels.attention.splash import splash_attention
 from jdml.sharding import make_mesh, presets, use_rules
 from tests.tpu.lowering import kernels
 

@@ -10,8 +10,8 @@ from jax.sharding import PartitionSpec as P
 import jdml
 from jdml.communicate import all_reduce_mean
 from jdml.communicate.codecs import int8
+from jdml.kernels.experts.dropless import exchange
 from jdml.models.attention import dot_product_attention
-from jdml.models.experts.dropless import exchange
 from jdml.sharding import make_mesh
 from tests.tpu.lowering import kernels
 

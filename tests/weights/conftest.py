@@ -1,4 +1,4 @@
 """Fixtures that these tests share with others."""
 
-from tests.frontends.trainer.conftest import small_weights_sharded, without_pictures  # noqa: F401
 from tests.models.pretrained.hub import ask  # noqa: F401
+from tests.trainer.conftest import small_weights_sharded, without_pictures  # noqa: F401

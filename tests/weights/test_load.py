@@ -25,7 +25,7 @@ from jdml.compiler.costs.chips.device_memory import MemoryBudget
 from jdml.models import add_lora, save_adapters
 from jdml.train import all_but
 from jdml.weight_files.hub import DownloadedWeights
-from tests.frontends.trainer.programs import EQUINOX, LINEAR, NNX, WIDTH, arrays_of, batch_at, make
+from tests.trainer.programs import EQUINOX, LINEAR, NNX, WIDTH, arrays_of, batch_at, make
 from tests.weights.tensors import drawn, error_of, pasted, trainer_of
 
 pytestmark = pytest.mark.usefixtures("without_pictures")

@@ -31,7 +31,7 @@ from jdml.compiler.analysis.residuals import activation_bytes
 from jdml.compiler.float8_dot import Float8Policy
 from jdml.compiler.loss_passes.calls import Function, with_rewritten_jaxpr
 from jdml.compiler.stages.staged_loss import StagedLoss
-from jdml.models.attention.form import KEPT
+from jdml.kernels.attention.form import KEPT
 from jdml.runtime.warn import log_once_per_job
 from jdml.sharding.mesh import Sizes, as_mesh
 from jdml.sharding.operations.layer_scan import is_scan_overridden

@@ -8,7 +8,7 @@ from jdml.compiler.float8_dot import is_float8_dot
 from jdml.compiler.loss_passes.float8 import Exemption, find_layers
 from jdml.compiler.loss_passes.float8_copies import find_copies_in_loss
 from jdml.compiler.options import PlanOptions
-from jdml.models.float8 import has_fp8_products
+from jdml.kernels.float8 import has_fp8_products
 from jdml.runtime.warn import warn_once_per_job
 from jdml.runtime.warning_categories import NoEffectWarning
 from jdml.runtime.wording import counted

@@ -5,14 +5,9 @@ the full score matrix. For sequences that are sharded over a mesh axis there are
 ring attention, all-to-all attention (Ulysses), and gathered keys.
 """
 
-# Reading order: blocks (scores in tiles), mask, order (the positions on each device), ring,
-# gathered, ulysses, context_parallel (the public functions). The kernels are in splash for TPUs,
-# and in cudnn and fused for GPUs. The replacements for JAX and Flax are in drop_in, which builds on
-# the modules whole, derivatives, choice, implementations, masked_kernels, bias, strips and visible.
-
-from jdml.models.attention.context_parallel import attention_on_shards, divided_attention
-from jdml.models.attention.drop_in import dot_product_attention, flax_attention
-from jdml.models.attention.order import unzigzag, zigzag
+from jdml.kernels.attention.context_parallel import attention_on_shards, divided_attention
+from jdml.kernels.attention.drop_in import dot_product_attention, flax_attention
+from jdml.kernels.attention.order import unzigzag, zigzag
 
 __all__ = [
     "dot_product_attention",

@@ -13,7 +13,7 @@ import jax
 from flax import nnx
 from jax.ad_checkpoint import checkpoint_name
 
-from jdml.models.experts import Balance
+from jdml.kernels.experts import Balance
 from jdml.models.transformer.attention import Attention, LayerCache, Slot
 from jdml.models.transformer.config import TransformerConfig
 from jdml.models.transformer.delta import GatedDeltaNet

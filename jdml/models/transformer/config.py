@@ -7,7 +7,7 @@ from typing import Any, Literal, get_args, get_origin, get_type_hints
 import jax.numpy as jnp
 
 from jdml._checks import check_number
-from jdml.models.experts.routing import Order
+from jdml.kernels.experts.routing import Order
 from jdml.models.transformer import counts
 from jdml.models.transformer.rotary import RopeScaling
 from jdml.models.transformer.stacks import Stack, stacks_of

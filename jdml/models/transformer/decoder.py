@@ -21,9 +21,9 @@ import jax.numpy as jnp
 from flax import nnx
 from jax.sharding import PartitionSpec as P
 
+from jdml.kernels.attention.mask import check_segments
+from jdml.kernels.experts import Balance
 from jdml.models.attention import zigzag
-from jdml.models.attention.mask import check_segments
-from jdml.models.experts import Balance
 from jdml.models.products import head_product
 from jdml.models.transformer.attention import LayerCache
 from jdml.models.transformer.block import Block as Block

@@ -17,7 +17,7 @@ import jax
 import jax.numpy as jnp
 from flax import nnx
 
-from jdml.models.attention.context_parallel import attention_axis_size
+from jdml.kernels.attention.context_parallel import attention_axis_size
 from jdml.models.delta_rule import gated_delta_rule, short_convolution
 from jdml.models.transformer.attention import Slot
 from jdml.models.transformer.config import TransformerConfig

@@ -17,7 +17,7 @@ import jax.numpy as jnp
 from flax import nnx
 
 from jdml._typing import PyTree
-from jdml.models.experts import Balance
+from jdml.kernels.experts import Balance
 from jdml.models.transformer.attention import Slot
 from jdml.models.transformer.block import Block
 from jdml.models.transformer.config import TransformerConfig

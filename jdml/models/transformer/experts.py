@@ -1,7 +1,7 @@
 """A mixture of experts, which replaces the MLP of a layer.
 
     logits = x @ router                       [batch, seq, experts], float32
-    k experts of each token, their weights    jdml.models.experts.routing
+    k experts of each token, their weights    jdml.kernels.experts.routing
     y = Σ_k weight_k · expert_k(x) + shared(x)
 
 The experts can be sharded over a mesh axis (the logical name ``experts``), which must also shard
@@ -19,8 +19,7 @@ import jax
 import jax.numpy as jnp
 from flax import nnx
 
-from jdml.models.attention import unzigzag, zigzag
-from jdml.models.experts import (
+from jdml.kernels.experts import (
     Balance,
     Kernels,
     Routing,
@@ -32,7 +31,8 @@ from jdml.models.experts import (
     places,
     route,
 )
-from jdml.models.experts.kernels import DOWN_NAMES, UP_NAMES, GeluKernels
+from jdml.kernels.experts.kernels import DOWN_NAMES, UP_NAMES, GeluKernels
+from jdml.models.attention import unzigzag, zigzag
 from jdml.models.transformer.config import TransformerConfig
 from jdml.models.transformer.layers import Factors, RMSNorm, make_norm, param, truncated_normal
 from jdml.models.transformer.mlp import FeedForward, gather_positions

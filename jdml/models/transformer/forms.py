@@ -22,12 +22,13 @@ from typing import Any, Literal
 import jax
 import jax.numpy as jnp
 
-from jdml.models.attention import cudnn, divided_attention
-from jdml.models.attention.choice import Needs, choose_implementation
-from jdml.models.attention.context_parallel import attention_axis_size
-from jdml.models.attention.form import Arrays
-from jdml.models.attention.splash import TILE, largest_block, padded_length, splash_attention
-from jdml.models.attention.visible import padded
+from jdml.kernels.attention import cudnn
+from jdml.kernels.attention.choice import Needs, choose_implementation
+from jdml.kernels.attention.context_parallel import attention_axis_size
+from jdml.kernels.attention.form import Arrays
+from jdml.kernels.attention.splash import TILE, largest_block, padded_length, splash_attention
+from jdml.kernels.attention.visible import padded
+from jdml.models.attention import divided_attention
 from jdml.models.transformer.config import TransformerConfig
 from jdml.models.transformer.scores import MIN_STRIP, attend, attend_below_diagonal, attend_by_jax
 from jdml.runtime.optimizing import requested_kernel

@@ -25,7 +25,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
-from jdml.models.float8 import (
+from jdml.kernels.float8 import (
     FORWARD,
     GRADIENT,
     UNIT_SCALE,

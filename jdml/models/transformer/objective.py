@@ -5,7 +5,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
-from jdml.models.experts.routing import Balance
+from jdml.kernels.experts.routing import Balance
 from jdml.models.loss import loss_of_hidden, without_padding
 from jdml.models.transformer.config import TransformerConfig
 from jdml.models.transformer.decoder import Transformer
@@ -68,7 +68,7 @@ def training_loss(
 
     Returns:
       The loss, and metrics for ``make_step``: the count, and with experts ``next_token_loss`` and
-      the fields of ``jdml.models.experts.Balance`` under ``experts.``.
+      the fields of ``jdml.kernels.experts.Balance`` under ``experts.``.
 
     Raises:
       ValueError: as ``next_token_loss``.

@@ -19,7 +19,7 @@ import jax.numpy as jnp
 from flax import nnx
 
 from jdml._typing import PyTree
-from jdml.models.experts.routing import Balance
+from jdml.kernels.experts.routing import Balance
 from jdml.models.lookup import SMALL_VOCABULARY
 from jdml.models.loss import CHUNK_SIZE
 from jdml.models.transformer.attention import LayerCache

@@ -11,9 +11,9 @@ from typing import NamedTuple
 import jax
 import jax.numpy as jnp
 
+from jdml.kernels.attention.context_parallel import attention_axis_size
+from jdml.kernels.attention.order import places_in_segments, positions
 from jdml.models.attention import unzigzag, zigzag
-from jdml.models.attention.context_parallel import attention_axis_size
-from jdml.models.attention.order import places_in_segments, positions
 from jdml.models.transformer.config import TransformerConfig
 from jdml.models.transformer.rotary import Rotary, rotary
 from jdml.sharding import constrain

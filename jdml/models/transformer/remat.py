@@ -20,7 +20,7 @@ from typing import Any
 
 import jax
 
-from jdml.models.attention.form import KEPT
+from jdml.kernels.attention.form import KEPT
 from jdml.models.transformer.config import DIVIDED, TransformerConfig
 from jdml.sharding.platforms import memory_kinds
 

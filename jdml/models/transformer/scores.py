@@ -3,7 +3,7 @@
 ``attend_below_diagonal`` splits the queries into blocks of consecutive positions (*strips*). A
 strip is multiplied only with the keys up to its last position, so that n strips compute
 ``(n + 1) / 2n`` of all scores. This saves time, whereas the loop of
-``jdml.models.attention.strips`` computes all scores twice to save memory.
+``jdml.kernels.attention.strips`` computes all scores twice to save memory.
 
 Passes over the scores cost a CPU as much as the matmuls. Scale and normalization are therefore
 applied to queries and results, which are smaller. The mask is added instead of selected, because
@@ -16,7 +16,7 @@ import jax
 import jax.numpy as jnp
 from jax.ad_checkpoint import checkpoint_name
 
-from jdml.models.attention.form import KEPT
+from jdml.kernels.attention.form import KEPT
 
 MIN_STRIP, MAX_STRIPS = 64, 4
 """Narrower or more strips save no further time, and take longer to compile."""

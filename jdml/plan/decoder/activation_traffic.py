@@ -16,7 +16,7 @@ values are f32 and take G = 4 B / w bytes. The traffic over each mesh axis is:
 - ``expert``, of size n: each token sends one activation vector (a *row*) to each of its experts,
   and (n - 1) / n of the rows leave the chip. Rows are sent there and back in each pass, and once
   more with ``remat="full"``. A program reserves space for twice the balanced load
-  (``jdml.models.experts.dropless``), or for the capacity limit if there is one. Without a limit,
+  (``jdml.kernels.experts.dropless``), or for the capacity limit if there is one. Without a limit,
   an axis that spans GPU nodes sends all rows to every node.
 
 Gradients of parameters that are replicated over ``seq`` or ``expert`` are summed over that axis.
@@ -30,11 +30,11 @@ from jdml.compiler.costs.layout import Layout, get_pipeline_codecs
 from jdml.compiler.costs.ticks import get_pipeline_ticks
 from jdml.compiler.pipeline.activation_codec import token_bytes
 from jdml.compiler.pipeline.end_params import make_broadcast_rounds
+from jdml.kernels.attention.context_parallel import FORMS
+from jdml.kernels.attention.pieces import InPieces
+from jdml.kernels.experts.dropless import SLACK, rows_of_round
+from jdml.kernels.experts.placed import sizes_of
 from jdml.models import TransformerConfig
-from jdml.models.attention.context_parallel import FORMS
-from jdml.models.attention.pieces import InPieces
-from jdml.models.experts.dropless import SLACK, rows_of_round
-from jdml.models.experts.placed import sizes_of
 from jdml.plan.decoder.flops import expert_rows_per_token
 from jdml.plan.decoder.layers import count_kv_shards, mean_head_dim
 from jdml.plan.decoder.sharding import adapt_config

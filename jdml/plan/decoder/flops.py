@@ -15,9 +15,9 @@ rule. The logits are recomputed if the head is gathered in chunks.
 from dataclasses import dataclass
 
 from jdml.compiler.costs.layout import Layout
+from jdml.kernels.attention.blocks import block_size
+from jdml.kernels.experts.capacity import capacity_of
 from jdml.models import TransformerConfig
-from jdml.models.attention.blocks import block_size
-from jdml.models.experts.capacity import capacity_of
 from jdml.models.transformer.config import AT_ONCE, DIVIDED
 from jdml.plan.decoder.layers import (
     count_kv_shards,

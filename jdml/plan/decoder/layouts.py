@@ -19,9 +19,9 @@ from jdml.compiler.costs.layout import (
     find_size_conflict,
     parse_schedule,
 )
+from jdml.kernels.attention.blocks import block_size
+from jdml.kernels.attention.order import check_divides
 from jdml.models import TransformerConfig
-from jdml.models.attention.blocks import block_size
-from jdml.models.attention.order import check_divides
 from jdml.models.transformer.config import DIVIDED
 from jdml.plan.decoder.layers import tensor_parallel_sizes
 from jdml.plan.decoder.sharding import adapt_config

@@ -24,10 +24,10 @@ from jdml.compiler.costs.chips.topology import Topology
 from jdml.compiler.costs.layout import Layout
 from jdml.compiler.costs.memory import Memory
 from jdml.compiler.costs.ticks import get_pipeline_ticks
+from jdml.kernels.experts.dropless import SLACK, rows_of_round
+from jdml.kernels.experts.placed import sizes_of
 from jdml.models import TransformerConfig
 from jdml.models.delta_rule import CHUNK
-from jdml.models.experts.dropless import SLACK, rows_of_round
-from jdml.models.experts.placed import sizes_of
 from jdml.models.transformer.config import AT_ONCE
 from jdml.plan.decoder.layers import (
     count_kv_shards,

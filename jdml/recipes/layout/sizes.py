@@ -15,9 +15,9 @@ import jax
 
 from jdml import plan
 from jdml.compiler.costs.layout import AXES, parse_schedule
+from jdml.kernels.attention.blocks import block_size
+from jdml.kernels.attention.order import check_divides
 from jdml.models import TransformerConfig
-from jdml.models.attention.blocks import block_size
-from jdml.models.attention.order import check_divides
 from jdml.models.transformer.config import DIVIDED
 from jdml.plan.decoder.layers import count_kv_shards, tensor_parallel_sizes
 from jdml.plan.decoder.sharding import has_equal_stages

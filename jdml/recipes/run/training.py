@@ -9,7 +9,6 @@ from typing import Any
 import jax
 import numpy as np
 
-from jdml.frontends.trainer.trainer import describe_new_exchange
 from jdml.recipes.data.documents import TokenizedDataset
 from jdml.recipes.export.save import keep_tokenizer
 from jdml.recipes.job import StoppedError
@@ -23,6 +22,7 @@ from jdml.train.running.recovery import NotFiniteError, with_advice
 from jdml.train.running.result import get_lazy_rows
 from jdml.train.running.settings import RunKeywords
 from jdml.trainer import Trainer
+from jdml.trainer.trainer import describe_new_exchange
 
 
 def evaluate(job: Job[Any], trainer: Trainer) -> dict[str, float]:

@@ -32,6 +32,7 @@ from jdml.compiler.gradient_passes.frozen import (
 )
 from jdml.sharding.batches.samples import resolve_sample_dims
 from jdml.sharding.trees.divisibility import count_shards, entry_to_axes
+from jdml.step.state.offload import fetch_from_host, send_to_host
 from jdml.tracing.scopes import UPDATE_SCOPE
 from jdml.train.privacy.clipping import NOT_FINITE, make_clipped_sum
 from jdml.train.privacy.sampler import PoissonSample
@@ -42,7 +43,6 @@ from jdml.train.step.config import StepConfig
 from jdml.train.step.layout import StateShardings
 from jdml.train.step.loss.worker_weighting import average_worker_metrics
 from jdml.train.step.loss.workers import run_on_workers
-from jdml.train.step.offload import fetch_from_host, send_to_host
 from jdml.train.step.program import StepProgram
 from jdml.train.step.validate import check_batch
 

@@ -17,6 +17,7 @@ from jdml.runtime.exit_on_failure import DIVERGED as DIVERGED
 from jdml.runtime.messages import all_gather
 from jdml.runtime.optimizing import SWITCH, is_optimizing
 from jdml.sharding.paths import drop_paths, leaves_with_paths
+from jdml.step.state.offload import HOST
 from jdml.train.running.live_state import LiveState
 from jdml.train.running.skips import FLOAT16_ADVICE
 from jdml.train.saving import residuals
@@ -24,7 +25,6 @@ from jdml.train.saving.checkpointer import Checkpointer
 from jdml.train.saving.inputs import AbstractStepCounter
 from jdml.train.state import TrainState
 from jdml.train.step.make import TrainStep
-from jdml.train.step.offload import HOST
 
 IfNotFinite = Literal["stop", "back"]
 

@@ -20,6 +20,7 @@ from jdml.runtime.warn import warn_once_per_job
 from jdml.runtime.warning_categories import CheckpointWarning
 from jdml.sharding.paths import drop_paths, leaves_with_paths
 from jdml.sharding.user_mesh.explicit import call_on_auto_axes
+from jdml.step.state.offload import fetch_eagerly
 from jdml.train.saving import change_messages
 from jdml.train.saving.conversion import CheckpointMismatch, RestorePlan
 from jdml.train.saving.inputs import ScriptInputs
@@ -28,7 +29,6 @@ from jdml.train.saving.methods import MethodPair, fields_below
 from jdml.train.saving.record import Json
 from jdml.train.saving.residuals import ResidualPolicy
 from jdml.train.saving.state_match import StateMatch
-from jdml.train.step.offload import fetch_eagerly
 
 Arrays = dict[str, jax.Array]
 

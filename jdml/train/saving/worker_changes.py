@@ -17,6 +17,7 @@ from jdml._typing import PyTree
 from jdml.aggregate.description import MethodInit, Resume
 from jdml.communicate import Wire
 from jdml.sharding.paths import drop_paths, leaves_with_paths
+from jdml.step.workers.region import WorkerRegion, find_per_worker_leaves
 from jdml.train.saving import change_messages, leaves
 from jdml.train.saving.changes import Arrays, run_converter
 from jdml.train.saving.conversion import RestorePlan
@@ -26,7 +27,6 @@ from jdml.train.saving.methods import MethodPair, fields_below
 from jdml.train.saving.record import Json
 from jdml.train.saving.worker_layouts import LeafSource, WorkerDistribution, infer_layout, is_below
 from jdml.train.saving.worker_states import WorkerMethod, WorkerState, join_paths
-from jdml.train.state import WorkerRegion, find_per_worker_leaves
 
 
 def has_worker_state(metadata: Json) -> bool:

@@ -25,9 +25,9 @@ from jdml.sharding.platforms import platform
 from jdml.sharding.trees.divisibility import count_shards, entry_to_axes
 from jdml.sharding.trees.optimizer import ZeroStage
 from jdml.sharding.user_mesh.explicit import with_auto_axes
+from jdml.step.state.offload import OptimizerMemory, check_memory
+from jdml.step.workers.region import WorkerRegion
 from jdml.train.privacy.settings import Privacy
-from jdml.train.state import WorkerRegion
-from jdml.train.step.offload import OptimizerMemory, check_memory
 from jdml.train.step.validate import check_axes, reject_local_steps
 
 WorkerMapping = Literal["vmap", "shard_map"]

@@ -29,15 +29,15 @@ from jdml.runtime.optimizing import traced_without_optimizations
 from jdml.sharding.operations.gathered import warn_of_unused_codec
 from jdml.sharding.platforms import platform
 from jdml.sharding.programs.unreadable import skipped_if_unreadable
+from jdml.step.state.offload import constrain_on_device
+from jdml.step.workers.traffic import log_heavy_loss_traffic
 from jdml.tracing.scopes import UPDATE_SCOPE
 from jdml.train.loss_scale import check_float16
 from jdml.train.state import TrainState
 from jdml.train.step import unused_axes
 from jdml.train.step.layers.stacked import AnyState, StackedState, StateStacker, make_stacker
-from jdml.train.step.offload import constrain_on_device
 from jdml.train.step.program import StepProgram
 from jdml.train.step.validate import check_batches
-from jdml.train.step.worker_traffic import log_heavy_loss_traffic
 
 
 class JittedStep:

@@ -26,12 +26,14 @@ from jdml.sharding.trees.large_state import choose_large_state_specs
 from jdml.sharding.trees.optimizer import zero_specs
 from jdml.sharding.trees.state_specs import extend_specs_to_copies
 from jdml.sharding.user_mesh.explicit import get_array_spec
+from jdml.step.state.offload import HOST, with_host_memory
+from jdml.step.workers.chain import WireSpecs, get_chain_metrics
+from jdml.step.workers.errors import explain_chain_errors
+from jdml.step.workers.region import stack_shapes
 from jdml.train.loss_scale import DynamicLossScaleState, check_outermost
-from jdml.train.state import TrainState, stack_shapes
+from jdml.train.state import TrainState
 from jdml.train.step import validate
-from jdml.train.step.chain import WireSpecs, get_chain_metrics
 from jdml.train.step.config import StepConfig
-from jdml.train.step.offload import HOST, with_host_memory
 from jdml.train.step.traced_chain import TracedChain, trace_chain
 
 
@@ -126,7 +128,7 @@ def find_layout(
 
     # result_type maps NumPy's float64 to float32, unless 64-bit mode is enabled.
     shapes = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, jnp.result_type(x)), trained)
-    with validate.explain_chain_errors(config.workers, trained):
+    with explain_chain_errors(config.workers, trained):
         traced = trace_chain(config, shapes, _get_wire_specs(sharded_specs))
     _check_chain(config, traced)
 

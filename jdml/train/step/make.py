@@ -27,6 +27,7 @@ from jdml.sharding import Rules
 from jdml.sharding.mesh import Sizes, as_mesh
 from jdml.sharding.multihost.batches import HostBatch
 from jdml.sharding.trees.optimizer import ZeroStage
+from jdml.step.state.offload import OptimizerMemory
 from jdml.train.privacy.program import PrivateProgram
 from jdml.train.privacy.settings import Privacy
 from jdml.train.step.compiled import Init as Init
@@ -34,7 +35,6 @@ from jdml.train.step.compiled import Step as Step
 from jdml.train.step.compiled import TrainStep as TrainStep
 from jdml.train.step.config import StepConfig, WorkerMapping
 from jdml.train.step.layers.in_backward import InBackwardProgram
-from jdml.train.step.offload import OptimizerMemory
 from jdml.train.step.program import StepProgram
 from jdml.train.step.validate import normalize_axes
 

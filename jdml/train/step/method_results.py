@@ -17,10 +17,10 @@ from jdml._typing import PyTree
 from jdml.aggregate.description import PlacedMethod, result_trees
 from jdml.migrations.checkpoints import infer_result_trees
 from jdml.sharding.paths import leaves_with_paths
+from jdml.step.state.offload import fetch_from_host
 from jdml.train.saving.method_records import find_worker_weights, get_subtree, to_saved_method
 from jdml.train.saving.record import Json
 from jdml.train.state import TrainState
-from jdml.train.step.offload import fetch_from_host
 
 
 def find_result_paths(methods: Iterable[PlacedMethod], paths: Collection[str]) -> dict[str, str]:

@@ -32,10 +32,12 @@ from jdml.compiler.step_passes.whole_matrices.optimizer import MatrixSettings
 from jdml.sharding.batches.counts import multiply_by_weight, split_count, with_count
 from jdml.sharding.batches.samples import batch_size_gcd
 from jdml.sharding.trees.divisibility import count_shards, entry_to_axes
+from jdml.step.state.offload import fetch_from_host, send_to_host
+from jdml.step.workers.chain import WorkerChain, get_chain_metrics
+from jdml.step.workers.region import strip_weak_type
 from jdml.tracing.scopes import UPDATE_SCOPE
 from jdml.train.loss_scale import all_finite
-from jdml.train.state import TrainState, strip_weak_type
-from jdml.train.step.chain import WorkerChain, get_chain_metrics
+from jdml.train.state import TrainState
 from jdml.train.step.config import StepConfig
 from jdml.train.step.consensus import mean_over_dim_0
 from jdml.train.step.diagnostics import (
@@ -54,7 +56,6 @@ from jdml.train.step.loss.step_number import with_step_number
 from jdml.train.step.loss.worker_loss import WorkerLoss
 from jdml.train.step.loss.worker_weighting import average_worker_metrics
 from jdml.train.step.loss.workers import run_on_workers, use_worker_rules
-from jdml.train.step.offload import fetch_from_host, send_to_host
 
 
 class StepProgram:

@@ -13,7 +13,7 @@ from jdml.compiler.loss_passes.attention.fuse import replace_cudnn_calls
 from jdml.rewrite import fuse_attention
 from jdml.tracing.primitives import get_primitive_name
 from jdml.tracing.walk import get_bodies, get_shape, walk_equations
-from tests.models.attention.stand_in import cudnn_on_cpu, splash_on_cpu
+from tests.kernels.attention.stand_in import cudnn_on_cpu, splash_on_cpu
 from tests.support.random_weights import normal
 
 LENGTH, LOWEST = 10, np.finfo(np.float32).min

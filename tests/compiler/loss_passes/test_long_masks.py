@@ -11,8 +11,8 @@ from flax import linen
 from jax import lax
 
 from jdml.compiler.loss_passes.attention.constants import ConstantEvaluator
-from jdml.models.attention import splash
-from jdml.models.attention.visible import Band
+from jdml.kernels.attention import splash
+from jdml.kernels.attention.visible import Band
 from jdml.rewrite import fuse_attention
 from jdml.tracing.primitives import get_primitive_name
 from jdml.tracing.walk import walk_equations

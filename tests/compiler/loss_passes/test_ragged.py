@@ -10,7 +10,7 @@ import pytest
 from jax.sharding import PartitionSpec as P
 
 from jdml.compiler.loss_passes.ragged_dot.group import find_ragged_dots
-from jdml.models.experts import batched
+from jdml.kernels.experts import batched
 from jdml.rewrite import group_ragged_dots
 from jdml.sharding import make_mesh
 from jdml.tracing.walk import walk_equations

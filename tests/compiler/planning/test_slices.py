@@ -5,7 +5,7 @@ import dataclasses
 import numpy as np
 import pytest
 
-from jdml.check.report import all_checks
+from jdml.cli.check.report import all_checks
 from jdml.compiler.costs.chips.topology import parse_topology
 from jdml.compiler.costs.layout import Layout, find_size_conflict
 from jdml.compiler.planning.mesh import build_mesh, resolve_mesh

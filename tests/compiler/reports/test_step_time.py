@@ -16,7 +16,7 @@ import jdml
 from jdml.compiler.costs.chips.hardware import CHIPS
 from jdml.compiler.costs.schedule.step_time import Communication, Kernel, StepTime
 from jdml.compiler.reports import compiled_step, step_time
-from jdml.frontends.trainer import explain as trainer_explain
+from jdml.trainer import explain as trainer_explain
 
 WIDTH = 2048
 

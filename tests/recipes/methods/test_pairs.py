@@ -6,11 +6,11 @@ import jax
 import jax.numpy as jnp
 import pytest
 
-from jdml.frontends.trainer.task.optimizer import find_optimizer_call
 from jdml.recipes.methods import MethodOptions, build_optimizer
 from jdml.recipes.methods.table import CODECS, METHODS
 from jdml.sharding import make_mesh
 from jdml.train import dynamic_loss_scale, make_step
+from jdml.trainer.task.optimizer import find_optimizer_call
 from jdml.weights.model_structure import split_model
 
 TOPOLOGIES = ("two_phase", "ring", "tree", "all_gather")

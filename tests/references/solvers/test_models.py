@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 from flax import nnx
 
+from jdml.kernels.experts import balance_of, route
 from jdml.models import ResNet, ResNetConfig, Transformer
-from jdml.models.experts import balance_of, route
 from jdml.models.transformer.presets import gpt2
 
 TOKENS, EXPERTS, WIDTH = 40, 5, 3

@@ -10,7 +10,8 @@ import pytest
 
 from benchmarks.zoo import ZOO
 from jdml.aggregate import mean_gradients
-from jdml.models.attention import dot_product_attention, whole
+from jdml.kernels.attention import whole
+from jdml.models.attention import dot_product_attention
 from jdml.rewrite import explain_attention, fuse_attention
 from jdml.sharding import infer_specs, jit_step, make_mesh, scan_layers, shard
 from jdml.train import PoissonSample, Privacy, make_step

@@ -9,7 +9,6 @@ import jax
 import numpy as np
 import pytest
 
-from jdml.frontends.trainer.fit.stopped import StoppedResult
 from jdml.recipes.pipeline import Outcome
 from jdml.recipes.run.training import has_risen
 from jdml.train import MetricsLog, read_metrics
@@ -17,6 +16,7 @@ from jdml.train.monitor.log_reader import LogReader
 from jdml.train.monitor.log_rows import find_row, summarize
 from jdml.train.monitor.metrics_log import copy_metrics, open_metrics
 from jdml.train.running.result import RunResult, get_stored_fields, make_result
+from jdml.trainer.fit.stopped import StoppedResult
 from tests.weights.tensors import ONES, trainer_of
 
 ROWS = [

@@ -43,7 +43,7 @@ PRIVATE_RUN = "holds a private run"
 
 @pytest.fixture(autouse=True)
 def without_pictures(monkeypatch):
-    monkeypatch.setattr("jdml.frontends.trainer.trainer.plot_losses", lambda *_: None)
+    monkeypatch.setattr("jdml.trainer.trainer.plot_losses", lambda *_: None)
 
 
 def new_sampler(num_rows=32, multiple_of=2):

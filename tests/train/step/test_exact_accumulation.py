@@ -23,10 +23,10 @@ from tests.compiler.gradient_passes.accumulation.losses import (
     net,
 )
 from tests.compiler.loss_passes.layered import MODELS
-from tests.frontends.trainer import sequences
-from tests.frontends.trainer.programs import assert_same
 from tests.support.sharded import assert_step_split, assert_trainer_split
 from tests.train.step.small_steps import SYNCHRONOUS, mesh_of, shares_loss
+from tests.trainer import sequences
+from tests.trainer.programs import assert_same
 
 
 def assert_is_plain(loss_fn, params, batch, step_fns):

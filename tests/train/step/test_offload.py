@@ -15,8 +15,8 @@ from jdml.aggregate import average_params, mean_gradients
 from jdml.communicate import error_feedback
 from jdml.communicate.codecs import int8
 from jdml.sharding import make_mesh
+from jdml.step.state import offload as host
 from jdml.train import Checkpointer, make_step
-from jdml.train.step import offload as host
 from tests.train.problems import make_batch, pytree_problem
 
 CHAINS = {

@@ -92,7 +92,7 @@ class Links:
     def _without_empty_slots(self, ragged: Collective, output_bytes: int) -> Collective:
         """Returns an all-to-all with the traffic of a ragged one whose smaller buffer is full.
 
-        In ``jdml.models.experts.placed``, two ragged all-to-alls together move each row once. One
+        In ``jdml.kernels.experts.placed``, two ragged all-to-alls together move each row once. One
         connects the rows with blocks of 1.25 slots per row, and the other with overflow blocks of
         0.25. The first is charged for all rows. If the experts span nodes, XLA enlarges the
         buffers, and the bytes within nodes are too high.

@@ -14,10 +14,10 @@ from jdml.compiler.costs.chips.topology import Topology
 from jdml.compiler.costs.traced.activations import ActivationMemory
 from jdml.compiler.costs.traced.mixtures import Mixture, is_bias_lookup
 from jdml.compiler.gradient_passes.auto_sharding.experts import is_grouped_dot
-from jdml.models.experts.batched import blocks_of
-from jdml.models.experts.dropless import SLACK, rows_of_round
-from jdml.models.experts.placed import sizes_of
-from jdml.models.experts.products import block_size
+from jdml.kernels.experts.batched import blocks_of
+from jdml.kernels.experts.dropless import SLACK, rows_of_round
+from jdml.kernels.experts.placed import sizes_of
+from jdml.kernels.experts.products import block_size
 
 
 class RaggedOverhead(NamedTuple):

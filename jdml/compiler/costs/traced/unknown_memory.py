@@ -15,7 +15,7 @@ from jax.extend.core import ClosedJaxpr, JaxprEqn, jaxpr_as_fun
 
 from jdml._internals.equations import files_of_derivative
 from jdml.compiler.analysis.ragged import GROUPED_DOT, RAGGED_DOT
-from jdml.models.experts import products
+from jdml.kernels.experts import products
 from jdml.tracing.primitives import (
     CONTROL_FLOW,
     CUSTOM_DERIVATIVES,

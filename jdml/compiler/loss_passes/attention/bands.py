@@ -18,7 +18,7 @@ from jdml.compiler.loss_passes.attention.constants import ConstantMatrix
 from jdml.compiler.loss_passes.attention.dim_labels import AttentionDims, DimLabels
 from jdml.compiler.loss_passes.attention.mask_expressions import is_among
 from jdml.compiler.loss_passes.attention.mask_views import MaskCondition, MaskView, split_condition
-from jdml.models.attention.visible import Band
+from jdml.kernels.attention.visible import Band
 
 _INFINITE_DISTANCE = 2**30
 """A sentinel that exceeds any distance between two positions."""

@@ -35,7 +35,7 @@ from jdml.compiler.loss_passes.attention.masks import StructuredMask, classify_c
 from jdml.compiler.loss_passes.attention.replacement import AttentionMatch, FusedAttentionSpec
 from jdml.compiler.loss_passes.attention.report import CannotFuseError, FusionObstacle, require
 from jdml.compiler.loss_passes.attention.scores import ScoreOp
-from jdml.models.attention.visible import Band
+from jdml.kernels.attention.visible import Band
 from jdml.tracing.interpret import evaluate, trace_replacement
 from jdml.tracing.primitives import get_primitive_name
 from jdml.tracing.walk import get_bodies, get_dtype, get_shape, get_size

@@ -50,7 +50,7 @@ from jdml.compiler.loss_passes.attention.report import (
     suggest_change,
 )
 from jdml.compiler.loss_passes.attention.scores import SoftmaxStage, TrackedScores
-from jdml.models.attention.whole import MIN_LENGTH
+from jdml.kernels.attention.whole import MIN_LENGTH
 from jdml.tracing.dataflow import collect_inputs, remove_dead_code
 from jdml.tracing.interpret import get_constants, is_plain_call
 from jdml.tracing.primitives import (

@@ -18,7 +18,7 @@ import jax.numpy as jnp
 
 from jdml.compiler.loss_passes.attention.dim_labels import AttentionDims, flatten_labels
 from jdml.compiler.loss_passes.attention.mask_views import MaskCondition, MaskView
-from jdml.models.attention.visible import Span
+from jdml.kernels.attention.visible import Span
 from jdml.sharding.operations.region import unify_varying_axes
 
 

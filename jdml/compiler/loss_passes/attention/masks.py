@@ -20,7 +20,7 @@ from jdml.compiler.loss_passes.attention.mask_expressions import (
     and_masks,
 )
 from jdml.compiler.loss_passes.attention.mask_views import MaskCondition, MaskView
-from jdml.models.attention.visible import Band, Masks
+from jdml.kernels.attention.visible import Band, Masks
 
 
 class StructuredMask(NamedTuple):

@@ -34,7 +34,7 @@ from jdml.compiler.loss_passes.attention.report import CannotFuseError, FusionOb
 from jdml.compiler.loss_passes.attention.scores import TrackedScores
 from jdml.compiler.loss_passes.attention.unfused_fallback import UnfusedFallback
 from jdml.compiler.loss_passes.attention.upcasts import ScalarFinder, find_upcast
-from jdml.models.attention.whole import MIN_LENGTH, may_be_blind
+from jdml.kernels.attention.whole import MIN_LENGTH, may_be_blind
 from jdml.tracing.walk import Atom, get_aval, get_dtype, get_shape, get_size
 
 

@@ -22,9 +22,9 @@ from jdml.compiler.loss_passes.attention.mask_expressions import MaskExpression,
 from jdml.compiler.loss_passes.attention.mask_views import MaskView
 from jdml.compiler.loss_passes.attention.masks import StructuredMask
 from jdml.compiler.loss_passes.attention.unfused_fallback import UnfusedFallback
-from jdml.models.attention.choice import NO_KERNELS, Choice
-from jdml.models.attention.implementations import loop_tile, touched_blocks
-from jdml.models.attention.whole import Pass, attend, with_auto_axes
+from jdml.kernels.attention.choice import NO_KERNELS, Choice
+from jdml.kernels.attention.implementations import loop_tile, touched_blocks
+from jdml.kernels.attention.whole import Pass, attend, with_auto_axes
 from jdml.runtime.optimizing import is_optimizing
 from jdml.sharding.operations.kernel_exchange import DISTINCT_KEYS, RepeatedKeys
 from jdml.tracing.walk import Atom

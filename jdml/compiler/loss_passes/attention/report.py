@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from jax.extend.core import JaxprEqn
 
-from jdml.models.attention.choice import NO_KERNELS, Choice
+from jdml.kernels.attention.choice import NO_KERNELS, Choice
 from jdml.runtime.wording import format_bytes
 from jdml.tracing.walk import get_frames, is_in_package
 

@@ -26,12 +26,12 @@ import jax.numpy as jnp
 
 from jdml.compiler.loss_passes.attention.mask_expressions import MaskExpression, MaskInputs
 from jdml.compiler.loss_passes.attention.masks import StructuredMask
-from jdml.models.attention.bias import Bias, from_operand, to_operand
-from jdml.models.attention.derivatives import AttentionKernel, Floats, call_attention
-from jdml.models.attention.form import Arrays
-from jdml.models.attention.implementations import HUGE, Saved
-from jdml.models.attention.visible import Band, Masks, Span
-from jdml.models.attention.whole import Pass
+from jdml.kernels.attention.bias import Bias, from_operand, to_operand
+from jdml.kernels.attention.derivatives import AttentionKernel, Floats, call_attention
+from jdml.kernels.attention.form import Arrays
+from jdml.kernels.attention.implementations import HUGE, Saved
+from jdml.kernels.attention.visible import Band, Masks, Span
+from jdml.kernels.attention.whole import Pass
 from jdml.sharding.operations.kernel_exchange import RepeatedKeys
 from jdml.sharding.operations.region import unify_varying_axes
 from jdml.tracing.scopes import QUERY_BLOCKS_SCOPE

@@ -14,9 +14,9 @@ import jax
 import jax.numpy as jnp
 
 from jdml.compiler.analysis.ragged import GROUP, PARTIAL, ROW, IndexNames, RaggedIndices
-from jdml.models.experts import arrangements
-from jdml.models.experts.arrangements import Arrays, Buffer
-from jdml.models.experts.products import dtype_of_sums
+from jdml.kernels.experts import arrangements
+from jdml.kernels.experts.arrangements import Arrays, Buffer
+from jdml.kernels.experts.products import dtype_of_sums
 
 
 @dataclasses.dataclass(frozen=True)
@@ -36,7 +36,7 @@ class Backend:
 
         ``matmul(left, right, **params)`` computes the primitive on arrays with the buffer's rows,
         and ``is_filled`` marks the places that are no padding. The other arguments and the results
-        are those of :func:`jdml.models.experts.arrangements.map_rows`.
+        are those of :func:`jdml.kernels.experts.arrangements.map_rows`.
         """
 
         def on_buffer(buffer: Buffer, rows: Arrays) -> tuple[Arrays, Arrays]:

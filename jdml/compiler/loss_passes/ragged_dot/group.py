@@ -31,7 +31,7 @@ from jdml.compiler.loss_passes.ragged_dot.support import (
     make_grouped_dot,
 )
 from jdml.compiler.stages.staged_loss import StagedLoss
-from jdml.models.attention.whole import with_auto_axes
+from jdml.kernels.attention.whole import with_auto_axes
 from jdml.sharding.operations.region import varying_axes
 from jdml.sharding.platforms import first_device
 from jdml.tracing.interpret import trace_replacement

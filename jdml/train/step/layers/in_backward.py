@@ -47,6 +47,7 @@ from jdml.sharding.operations.layer_scan import LayerFn, override_scan, plain_sc
 from jdml.sharding.paths import leaves_with_paths
 from jdml.sharding.platforms import platform
 from jdml.sharding.trees.divisibility import entry_to_axes
+from jdml.step.state.offload import fetch_from_host
 from jdml.tracing.scopes import UPDATE_SCOPE
 from jdml.train.state import TrainState
 from jdml.train.step.config import StepConfig
@@ -58,7 +59,6 @@ from jdml.train.step.layers.backward_scan import (
 from jdml.train.step.layers.layer_update import LayerUpdate
 from jdml.train.step.loss.worker_weighting import average_worker_metrics
 from jdml.train.step.loss.workers import run_on_workers
-from jdml.train.step.offload import fetch_from_host
 from jdml.train.step.program import StepProgram, make_step_keys
 
 StackLeaves = tuple[int, ...]

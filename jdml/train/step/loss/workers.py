@@ -22,8 +22,8 @@ from jdml.sharding import use_rules
 from jdml.sharding.batches.counts import split_count
 from jdml.sharding.platforms import platform
 from jdml.sharding.trees.divisibility import entry_to_axes
+from jdml.step.workers.errors import explain_axis_errors
 from jdml.train.step.config import StepConfig
-from jdml.train.step.validate import explain_axis_errors
 
 _log = logging.getLogger("jdml.train")
 

@@ -12,8 +12,8 @@ import jdml
 from jdml.plan import Layout, LossCase, make_plan, parse_topology, topology_of
 from jdml.plan.report.tables import compiled_bytes_by_axis, predicted_bytes_by_axis
 from jdml.train import with_count
-from tests.frontends.trainer import sequences
 from tests.support.planned_mlp import case_of, floats, layer
+from tests.trainer import sequences
 
 STAGES = Layout(data=2, stage=4, micro_batches=8)
 

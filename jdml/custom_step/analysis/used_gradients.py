@@ -1,0 +1,75 @@
+"""Finds the gradients that a step discards, such as those of weights that Optax freezes.
+
+XLA removes an unused gradient, unless it shares a compressed message or a barrier with a used one.
+Such gradients must therefore be left out before the exchange is built.
+"""
+
+import collections
+
+from jax.extend.core import ClosedJaxpr, Jaxpr, Var
+from jax.interpreters.partial_eval import dce_jaxpr
+
+from jdml._internals.equations import get_checkpoint_name
+from jdml.aggregate.description import EXCHANGED_PREFIX
+from jdml.custom_step.equation_paths import walk_paths
+from jdml.custom_step.gradient_call import TracedLoss, gradient_p
+from jdml.tracing.dataflow import filter_variables
+from jdml.tracing.walk import AnyJaxpr, get_bodies, get_name_stack, open_jaxpr, walk_equations
+
+
+def find_used_gradients(step: ClosedJaxpr) -> dict[TracedLoss, set[int]]:
+    """Returns, for any loss of the step, the positions of the gradients that affect a result."""
+    live = _remove_dead_code(step)
+    read = _find_read_variables(live)
+    used = collections.defaultdict(set)
+    for equation in walk_equations(live):
+        if equation.primitive is not gradient_p:
+            continue
+        loss = equation.params["loss"]
+        for position, gradient in enumerate(equation.outvars[: loss.num_params]):
+            if gradient in read:
+                used[loss].add(position)
+    return used
+
+
+def find_exchanged_paths(step: AnyJaxpr) -> frozenset[str]:
+    """Returns the paths of the gradients that methods such as ``mean_gradients`` exchange."""
+    paths = set()
+    for equation in walk_equations(step):
+        name = get_checkpoint_name(equation)
+        if name.startswith(EXCHANGED_PREFIX):
+            paths.add(name.removeprefix(EXCHANGED_PREFIX))
+    return frozenset(paths)
+
+
+def find_ignored_paths(step: ClosedJaxpr) -> frozenset[str]:
+    """Returns the exchanged paths whose means affect no result, for ``Wire.ignored``."""
+    # A name marks only the mean itself, so it does not show whether a derivative of it is used.
+    if _differentiates_exchange(step):
+        return frozenset()
+    return find_exchanged_paths(step) - find_exchanged_paths(_remove_dead_code(step))
+
+
+def _differentiates_exchange(step: ClosedJaxpr) -> bool:
+    for path in walk_paths(step):
+        if not get_checkpoint_name(path[-1]).startswith(EXCHANGED_PREFIX):
+            continue
+        for equation in path:
+            if equation.primitive is gradient_p or "jvp(" in get_name_stack(equation):
+                return True
+    return False
+
+
+def _remove_dead_code(step: ClosedJaxpr) -> Jaxpr:
+    live, _ = dce_jaxpr(step.jaxpr, [True] * len(step.out_avals), instantiate=True)
+    return live
+
+
+def _find_read_variables(jaxpr: Jaxpr) -> set[Var]:
+    """Returns the operands and the results of a jaxpr and of all its nested ones."""
+    atoms = list(jaxpr.outvars)
+    for equation in walk_equations(jaxpr):
+        atoms += equation.invars
+        for body in get_bodies(equation):
+            atoms += open_jaxpr(body.jaxpr).outvars
+    return set(filter_variables(atoms))

@@ -1,0 +1,125 @@
+"""Keeps jdml out of the way of JAX's debugging tools. ``nans`` finds the origin of a NaN."""
+
+import contextlib
+import functools
+import traceback
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any, ParamSpec, TypeVar
+
+import jax
+import jax.numpy as jnp
+from jax.extend.core import ClosedJaxpr, JaxprEqn
+from jax.sharding import Mesh
+from jax.sharding import PartitionSpec as P
+
+from jdml._internals.debugging import hide_frames, needs_one_device, remove_hidden_frames
+from jdml.custom_step.gradient_call import find_gradient_calls
+from jdml.custom_step.options import CALLER
+from jdml.sharding.constrain import manual_axes
+from jdml.sharding.trees.divisibility import count_shards
+from jdml.tracing.interpret import bind, trace_replacement
+from jdml.tracing.primitives import get_primitive_name
+from jdml.tracing.walk import (
+    describe_location,
+    get_bodies,
+    is_user_file,
+    rewrite_jaxpr,
+    walk_equation_paths,
+)
+
+Parameters = ParamSpec("Parameters")
+Result = TypeVar("Result")
+
+# The code between the call of a step and the user's functions. Models and methods stay visible.
+_HIDDEN = (
+    "compiler/costs",
+    "compiler/drivers/forward.py",
+    "compiler/drivers/loss.py",
+    "compiler/planning",
+    "compiler/task.py",
+    "custom_step",
+    "step/calls/function.py",
+    "sharding/constrain.py",
+    "sharding/user_mesh",
+    "tracing/call.py",
+    "tracing/rule_results.py",
+)
+
+
+@functools.cache
+def hide_own_frames() -> None:
+    """Makes JAX treat the frames that trace a step like its own.
+
+    ``jax.debug.breakpoint`` needs this: it captures the tracers of all visible frames, and jdml's
+    differ from one trace of the step to the next.
+    """
+    for path in _HIDDEN:
+        hide_frames(Path(__file__).parents[1] / path)
+
+
+@contextlib.contextmanager
+def without_nan_checks() -> Iterator[None]:
+    """Turns off ``jax_debug_nans`` and ``jax_debug_infs``."""
+    with jax.debug_nans(False), jax.debug_infs(False):
+        yield
+
+
+def with_short_tracebacks(function: Callable[Parameters, Result]) -> Callable[Parameters, Result]:
+    """Removes the hidden frames from errors in the user's code. Other errors keep them."""
+
+    @functools.wraps(function)
+    def call(*args: Parameters.args, **kwargs: Parameters.kwargs) -> Result:
+        try:
+            return function(*args, **kwargs)
+        except Exception as error:
+            frames = traceback.extract_tb(error.__traceback__)
+            if any(is_user_file(frame.filename) for frame in frames):
+                remove_hidden_frames(error)
+            raise
+
+    return call
+
+
+def check_ordered_effects(jaxpr: ClosedJaxpr, num_devices: int) -> None:
+    """Raises ``ValueError`` with the line of an ordered print, if there are several devices."""
+    if num_devices == 1 or not jaxpr.effects:
+        return
+    for call in find_gradient_calls(jaxpr):
+        check_ordered_effects(call.params["loss"].jaxpr, num_devices)
+    for path in walk_equation_paths(jaxpr):
+        # A loop or a call has the effects of its body, which has the better line.
+        if needs_one_device(path[-1]) and not get_bodies(path[-1]):
+            raise ValueError(
+                f"{CALLER}: the call at {describe_location(*path)} has ordered=True, which JAX "
+                f"supports only on one device, but the step runs on {num_devices}. Leave out "
+                "ordered=True, or debug with devices=jax.devices()[:1]."
+            )
+
+
+def with_one_callback_per_worker(jaxpr: ClosedJaxpr, mesh: Mesh) -> ClosedJaxpr:
+    """Moves the prints and breakpoints of a worker with several devices to the first of them.
+
+    JAX does so itself, but fails if the worker has more than one mesh axis.
+    """
+    inner_axes = tuple(axis for axis in mesh.axis_names if axis not in manual_axes())
+    if not inner_axes or not jaxpr.effects:
+        return jaxpr
+
+    def replace(equation: JaxprEqn) -> list[JaxprEqn]:
+        if get_primitive_name(equation) not in ("debug_callback", "debug_print"):
+            return [equation]
+
+        @jax.shard_map(
+            in_specs=(P(inner_axes), P()), out_specs=[], axis_names=set(inner_axes), check_vma=False
+        )
+        def call_if(flags: jax.Array, operands: tuple[Any, ...]) -> Any:
+            return jax.lax.cond(flags[0], lambda: bind(equation, operands, equation.params), list)
+
+        def on_first_device(*operands: Any) -> Any:
+            # With `axis_index`, the region might have no operand, and XLA would then reject it.
+            return call_if(jnp.arange(count_shards(inner_axes, mesh)) == 0, operands)
+
+        return trace_replacement(on_first_device, equation)
+
+    return rewrite_jaxpr(jaxpr, replace, skip=lambda call: get_primitive_name(call) == "shard_map")

@@ -1,0 +1,349 @@
+"""``jdml.value_and_grad`` and ``jdml.grad``, which show ``jdml.jit`` the losses of a step.
+
+Each call first makes the loss a pure function of its parameters. Inside ``jdml.jit`` that function
+is recorded in a primitive (see ``gradient_call``), to be rewritten and differentiated later.
+Otherwise JAX differentiates it at once.
+"""
+
+import contextlib
+import dataclasses
+import functools
+import itertools
+from collections.abc import Callable, Sequence
+from typing import Any, Never, SupportsIndex
+
+import jax
+import jax.numpy as jnp
+from flax import nnx
+from jax.extend.core import ClosedJaxpr
+from jax.interpreters.partial_eval import dce_jaxpr
+
+from jdml._checks import refuse
+from jdml._internals.tracing import is_only_staged
+from jdml._typing import PyTree
+from jdml.custom_step.gradient_call import (
+    TracedLoss,
+    gradient_p,
+    is_recording,
+    recording,
+)
+from jdml.custom_step.graph_mode import GraphMode, resolve_graph_mode
+from jdml.custom_step.obstacles import (
+    NOT_REAL,
+    READS_REF,
+    RULE_WITH_CLOSURE,
+    RecordingObstacle,
+    describe_failed_gradient,
+)
+from jdml.custom_step.pure_loss import CALLER, PureLoss
+from jdml.sharding.paths import leaves_with_paths
+from jdml.step.calls.leaves import release_flax_cache
+from jdml.tracing.call import TracedCall, replace_leaves, trace_call
+from jdml.tracing.custom_derivatives import trace_custom_derivative
+from jdml.tracing.interpret import read_values, run_equations
+from jdml.tracing.rule_results import (
+    DifferingCalls,
+    find_differing_calls,
+    trace_as_differentiated,
+    using_rule_results,
+)
+from jdml.tracing.trace_cache import has_user_derivative
+from jdml.tracing.walk import is_float, walk_equations
+
+Argnums = int | nnx.DiffState | Sequence[int | nnx.DiffState]
+
+
+def value_and_grad(
+    fun: Callable[..., Any] | None = None,
+    argnums: Argnums = 0,
+    has_aux: bool = False,
+    *,
+    allow_int: bool = False,
+    holomorphic: bool = False,
+    reduce_axes: Sequence[Never] = (),
+    graph: bool | None = None,
+    graph_updates: bool | None = None,
+) -> Callable[..., Any]:
+    """Returns a function that evaluates both ``fun`` and its gradient.
+
+    It replaces ``jax.value_and_grad``, ``nnx.value_and_grad`` and ``eqx.filter_value_and_grad``,
+    and has their results. Inside :func:`jdml.jit`, the loss also gets the step's fused attention,
+    rematerialization, gradient accumulation, precision and codec.
+
+    Examples:
+      >>> import jdml
+      >>> loss, grads = jdml.value_and_grad(lambda w, x: (w * x) ** 2)(3.0, 2.0)
+      >>> print(loss, grads)
+      36.0 24.0
+
+    Args:
+      fun: Returns a scalar loss. It may close over the batch and over other networks, and may
+        update the NNX variables among its arguments.
+      argnums: The positions of the arguments to differentiate. For an NNX module the gradient is
+        that of its ``nnx.Param`` variables, unless an ``nnx.DiffState`` selects others. For an
+        Equinox module it is that of its floating-point arrays.
+      has_aux: Whether ``fun`` returns ``(loss, aux)``.
+      allow_int, holomorphic, reduce_axes: As for ``jax.grad``, where the last must be empty.
+      graph, graph_updates: As for ``nnx.grad``, and by default Flax's current settings. If either
+        is False, the gradient of an NNX module has its type and covers all of its arrays, as under
+        ``jax.grad``. If only Flax's setting is False, and the module has variables without a
+        gradient, such as dropout's counter, the gradient is still that of its parameters.
+
+    Returns:
+      A function with the arguments of ``fun`` that returns ``(loss, grads)``, or with ``has_aux``
+      ``((loss, aux), grads)``. Without ``fun``, a decorator that returns one.
+    """
+    mode = _choose_mode(argnums, graph, graph_updates)
+    gradient = _Gradient(argnums, has_aux, allow_int, holomorphic, reduce_axes, mode)
+    return gradient.with_value if fun is None else gradient.with_value(fun)
+
+
+def grad(
+    fun: Callable[..., Any] | None = None,
+    argnums: Argnums = 0,
+    has_aux: bool = False,
+    *,
+    allow_int: bool = False,
+    holomorphic: bool = False,
+    reduce_axes: Sequence[Never] = (),
+    graph: bool | None = None,
+    graph_updates: bool | None = None,
+) -> Callable[..., Any]:
+    """Returns a function that evaluates the gradient of ``fun``; see :func:`value_and_grad`.
+
+    With ``has_aux``, that function returns ``(grads, aux)``.
+    """
+    mode = _choose_mode(argnums, graph, graph_updates)
+    gradient = _Gradient(argnums, has_aux, allow_int, holomorphic, reduce_axes, mode)
+    return gradient.without_value if fun is None else gradient.without_value(fun)
+
+
+def _list_selectors(argnums: Argnums) -> list[int | nnx.DiffState]:
+    selectors = list(argnums) if isinstance(argnums, Sequence) else [argnums]
+    if not all(isinstance(selector, SupportsIndex | nnx.DiffState) for selector in selectors):
+        raise ValueError(
+            f"{CALLER}: argnums is a {type(argnums).__name__}; expected a position, an "
+            "nnx.DiffState, or a tuple of these."
+        )
+    return selectors
+
+
+def _choose_mode(argnums: Argnums, graph: bool | None, graph_updates: bool | None) -> GraphMode:
+    mode = resolve_graph_mode(CALLER, graph, graph_updates)
+    if not any(isinstance(selector, nnx.DiffState) for selector in _list_selectors(argnums)):
+        return mode
+    if False in (graph, graph_updates):
+        raise ValueError(
+            f"{CALLER}: an nnx.DiffState in argnums needs graph=True and graph_updates=True. Pass "
+            "those, or differentiate one of the states of nnx.split(model, filter, ...)."
+        )
+    # Only this mode has filters, so Flax's settings do not apply.
+    return mode._replace(is_graph=True, updates_graphs=True)
+
+
+@dataclasses.dataclass(frozen=True)
+class _Gradient:
+    """The options of a gradient function. Its public methods decorate a loss."""
+
+    argnums: Argnums
+    has_aux: bool
+    allow_int: bool
+    holomorphic: bool
+    reduce_axes: Sequence[Never]
+    mode: GraphMode
+
+    def __post_init__(self) -> None:
+        if self.reduce_axes:
+            refuse(CALLER, "reduce_axes", self.reduce_axes, "()", "apply jax.lax.psum instead")
+
+    def with_value(self, fun: Callable[..., Any]) -> Callable[..., Any]:
+        if not callable(fun):
+            refuse(CALLER, "fun", fun, "the loss function", "pass a decorator's options by keyword")
+        selectors = _list_selectors(self.argnums)
+
+        @functools.wraps(fun)
+        def call(*args: Any, **kwargs: Any) -> tuple[Any, Any]:
+            release_flax_cache()
+            loss = PureLoss(fun, args, kwargs, selectors, self.has_aux, self.mode)
+            if not self.allow_int and _needs_filter(loss):
+                mode = self.mode._replace(is_graph=True, updates_graphs=True)
+                loss = PureLoss(fun, args, kwargs, selectors, self.has_aux, mode)
+            (value, (aux, changes)), grads = self._differentiate(loss)
+            aux, grads = loss.finish(aux, changes, grads)
+            grads = tuple(grads) if isinstance(self.argnums, Sequence) else grads[0]
+            return (value, aux) if self.has_aux else value, grads
+
+        return call
+
+    def without_value(self, fun: Callable[..., Any]) -> Callable[..., Any]:
+        differentiate = self.with_value(fun)
+
+        @functools.wraps(fun)
+        def call(*args: Any, **kwargs: Any) -> Any:
+            outputs, grads = differentiate(*args, **kwargs)
+            if not self.has_aux:
+                return grads
+            _, aux = outputs
+            return grads, aux
+
+        return call
+
+    def _differentiate(self, loss: PureLoss) -> tuple[Any, PyTree]:
+        if not self.allow_int:
+            _check_differentiable(loss.params)
+        scope: contextlib.AbstractContextManager[None] = contextlib.nullcontext()
+        if is_recording():
+            recorded = NOT_REAL if self.holomorphic else _record_gradient(loss)
+            if isinstance(recorded, RecordingObstacle):
+                scope = jax.named_scope(recorded.as_scope())
+            elif recorded is not None:
+                return recorded
+        differentiate = jax.value_and_grad(
+            loss, has_aux=True, holomorphic=self.holomorphic, allow_int=self.allow_int
+        )
+        with recording(False), scope:
+            return differentiate(loss.params)
+
+
+def _needs_filter(loss: PureLoss) -> bool:
+    """Checks whether the tree mode has selected variables that cannot have a gradient."""
+    non_params = loss.find_non_params()
+    leaves = jax.tree.leaves(loss.params) if non_params else []
+    return any(_lacks_gradient(leaves[index]) for index in non_params)
+
+
+def _lacks_gradient(leaf: Any) -> bool:
+    if hasattr(leaf, "dtype"):
+        return not jnp.issubdtype(leaf.dtype, jnp.inexact)
+    return isinstance(leaf, int | str) or callable(leaf)  # JAX decides about other types.
+
+
+def _check_differentiable(params: list[PyTree]) -> None:
+    """Raises ``TypeError`` for a leaf without a gradient; unlike JAX's error, it names the leaf."""
+    for path, leaf in itertools.chain(*map(leaves_with_paths, params)):
+        if not _lacks_gradient(leaf):
+            continue
+        kind = getattr(leaf, "dtype", type(leaf).__name__)
+        raise TypeError(
+            f"{CALLER}: a gradient requires real- or complex-valued inputs, but {path} has the "
+            f"type {kind}. Move it to another argument with nnx.split(model, nnx.Param, ...) or "
+            "eqx.partition, or for an integer pass allow_int=True."
+        )
+
+
+def _record_gradient(loss: PureLoss) -> tuple[Any, PyTree] | RecordingObstacle | None:
+    """Emits a gradient call, and returns what ``jax.value_and_grad(loss, has_aux=True)`` would.
+
+    If JAX must differentiate the loss immediately, it returns the reason. It returns None under
+    another transformation, and for a loss about which JAX will raise an error.
+    """
+    params, structure = jax.tree.flatten(loss.params)
+    # Under another transformation, such as vmap or an outer grad, the gradient is needed now.
+    if not params or not all(map(is_only_staged, params)):
+        return None
+    if not all(map(is_float, params)):
+        return NOT_REAL
+    with recording(False):  # A gradient inside the loss, as in a penalty, is part of that loss.
+        traced = _trace_loss(loss)
+    jaxpr = traced.jaxpr
+    loss_type, _ = traced.rebuild(jaxpr.out_avals)
+    is_scalar = isinstance(loss_type, jax.core.ShapedArray) and loss_type.shape == ()
+    if not is_scalar or not jnp.issubdtype(loss_type.dtype, jnp.floating):
+        return None
+    if obstacle := _find_obstacle(jaxpr):
+        return obstacle
+
+    # The step's arrays that the loss closes over, such as the batch, become operands of the call.
+    is_traced = [isinstance(constant, jax.core.Tracer) for constant in jaxpr.consts]
+    closed_over = list(itertools.compress(jaxpr.consts, is_traced))
+
+    def without_closure(params: list[Any], closed_over: list[Any]) -> list[Any]:
+        constants = replace_leaves(jaxpr.consts, is_traced, closed_over)
+        inputs = (*jaxpr.jaxpr.constvars, *jaxpr.jaxpr.invars)
+        values = dict(zip(inputs, (*constants, *params), strict=True))
+        return read_values(run_equations(jaxpr.eqns, values), jaxpr.jaxpr.outvars)
+
+    paths = []
+    for tree in loss.params:
+        paths += [path for path, _ in leaves_with_paths(tree)]
+    loss_jaxpr = jax.make_jaxpr(without_closure)(params, closed_over)
+    loss_jaxpr, closed_over = _drop_unread_arrays(loss_jaxpr, closed_over)
+    recorded = TracedLoss(loss_jaxpr, len(params), tuple(paths))
+    results = gradient_p.bind(*params, *closed_over, loss=recorded)
+    grads = results[: len(params)]
+    outputs = results[len(params) :]
+    return traced.rebuild(outputs), jax.tree.unflatten(structure, grads)
+
+
+def _trace_loss(loss: PureLoss) -> TracedCall:
+    """Traces the loss with the results that it has under ``jax.value_and_grad``."""
+
+    def trace(calls: DifferingCalls) -> TracedCall:
+        def run(params: list[PyTree]) -> Any:
+            with using_rule_results(calls):
+                return loss(params)
+
+        return trace_call(run, loss.params, reported_as=loss.describe())
+
+    is_differentiated = [True] * len(jax.tree.leaves(loss.params))
+    return trace_as_differentiated(
+        trace, lambda: find_differing_calls(loss, [loss.params], is_differentiated)
+    )
+
+
+def _drop_unread_arrays(loss: ClosedJaxpr, closed_over: list[Any]) -> tuple[ClosedJaxpr, list[Any]]:
+    """Removes the closed-over arrays that a loss only passes to a call which ignores them.
+
+    A jitted method takes its whole ``TrainState``. The planner would take Adam's moments for frozen
+    weights of the loss.
+    """
+    if not any(map(is_float, closed_over)):
+        return loss, closed_over
+    if any(map(has_user_derivative, walk_equations(loss))):  # JAX would rewrite such a rule.
+        return loss, closed_over
+    num_params = len(loss.in_avals) - len(closed_over)
+    is_required = [True] * num_params + [False] * len(closed_over)
+    jaxpr, is_read = dce_jaxpr(loss.jaxpr, [True] * len(loss.out_avals), instantiate=is_required)
+    unread = [aval for aval, read in zip(loss.in_avals, is_read, strict=True) if not read]
+    if not any(map(is_float, unread)):
+        return loss, closed_over
+    read_arrays = itertools.compress(closed_over, is_read[num_params:])
+    return ClosedJaxpr(jaxpr, loss.consts), list(read_arrays)
+
+
+def _find_obstacle(loss: ClosedJaxpr) -> RecordingObstacle | None:
+    """Checks that a loss needs nothing from the current trace except its closed-over arrays.
+
+    A custom derivative is Python code that runs only under ``grad``, and may close over a tracer.
+    """
+    if any(isinstance(constant, jax.Ref) for constant in loss.consts):
+        return READS_REF
+    for equation in filter(has_user_derivative, walk_equations(loss)):
+        rule = trace_custom_derivative(equation)
+        if rule is None:  # Only the whole gradient shows whether and how this rule is called.
+            return _find_obstacle_in_gradient(loss)
+        if _has_tracer([*rule.forward.consts, *rule.backward.consts]):
+            return RULE_WITH_CLOSURE
+    return None
+
+
+def _find_obstacle_in_gradient(loss: ClosedJaxpr) -> RecordingObstacle | None:
+    num_params = len(loss.in_avals)
+    is_traced = [isinstance(constant, jax.core.Tracer) for constant in loss.consts]
+    closed_over = list(itertools.compress(loss.consts, is_traced))
+
+    def differentiate(params: list[Any], closed_over: list[Any]) -> list[Any]:
+        constants = replace_leaves(loss.consts, is_traced, closed_over)
+        return TracedLoss(ClosedJaxpr(loss.jaxpr, constants), num_params).differentiate(*params)
+
+    try:
+        gradient = jax.make_jaxpr(differentiate)(loss.in_avals, closed_over)
+    except jax.errors.UnexpectedTracerError:
+        return RULE_WITH_CLOSURE
+    except Exception as error:  # If tracing is not the cause, JAX's own gradient raises it again.
+        return describe_failed_gradient(error)
+    return RULE_WITH_CLOSURE if _has_tracer(gradient.consts) else None
+
+
+def _has_tracer(constants: Sequence[Any]) -> bool:
+    return any(isinstance(constant, jax.core.Tracer) for constant in constants)

@@ -1,0 +1,335 @@
+"""Describes the plan of a custom step, in log messages and in the report of ``explain``."""
+
+import collections
+import dataclasses
+from collections.abc import Callable, Iterator
+
+import jax
+from jax.sharding import Mesh
+from jax.sharding import PartitionSpec as P
+
+from jdml._checks import abridged
+from jdml._typing import PyTree
+from jdml.communicate.codecs.names import format_codec
+from jdml.compiler.costs.compiled.program import count_device_bytes
+from jdml.compiler.gradient_passes.auto_sharding.explain import Explanation, explain_graph
+from jdml.compiler.gradient_passes.auto_sharding.traffic import total_bytes
+from jdml.compiler.planning.network import describe_network
+from jdml.compiler.planning.spatial import describe_rows
+from jdml.compiler.reports.compiled_step import COMPILING_MESSAGE, describe_compiled_step
+from jdml.compiler.reports.messages import (
+    describe_mesh,
+    describe_rewrites,
+    describe_unfused_attention,
+    describe_unused_fsdp,
+    is_large_attention,
+)
+from jdml.compiler.reports.report import Report, describe_compiler_options, describe_setup
+from jdml.compiler.reports.unrolled_layers import describe_unrolled_layers
+from jdml.custom_step.analysis.roles import StepAnalysis
+from jdml.custom_step.analysis.used_gradients import find_used_gradients
+from jdml.custom_step.donation import describe_donation, list_leaves_to_donate
+from jdml.custom_step.memory import FittedProgram
+from jdml.custom_step.planned_gradient import PlannedGradient
+from jdml.custom_step.program import CustomProgram, ProgramSignature
+from jdml.custom_step.specs import count_batch_shards
+from jdml.custom_step.workers.finite_guards import has_agreed_guards
+from jdml.runtime.wording import counted, format_bytes
+from jdml.sharding import collectives as find_collectives
+from jdml.sharding.mesh import WORKERS, get_batch_axes
+from jdml.sharding.programs.unreadable import describe_if_readable
+from jdml.sharding.trees.divisibility import count_shards
+
+_NOTABLE_BYTES = 1e8
+"""Avoidable copies are logged if they take at least this much memory on a device."""
+
+
+def describe_step_mesh(signature: ProgramSignature) -> list[str]:
+    """Returns the messages on the mesh, its network, and how the user's own axes are read."""
+    step = signature.layout.analysis.step
+    network = describe_network(step.options, signature.mesh.value)
+    return [describe_mesh(signature.mesh), *step.tracer.describe(), *network]
+
+
+def describe_layout(signature: ProgramSignature) -> list[str]:
+    """Returns the other messages of the first phase of planning."""
+    lines = []
+    if signature.workers:
+        workers = counted(signature.mesh.value.shape[WORKERS], "worker")
+        lines.append(f"the step runs on each of {workers}; {_describe_batch(signature)}")
+        if has_agreed_guards(signature.layout.analysis.trace.jaxpr):
+            lines.append(
+                "optax.apply_if_finite wraps a method, so the workers compare their tests in every "
+                "step, and all skip it if any has a gradient that is not finite"
+            )
+    lines += signature.layout.notes
+    weight_specs = [loss.plan.specs.value for loss in signature.layout.losses]
+    lines += describe_unused_fsdp(signature.mesh, weight_specs)
+    lines += _describe_replicated_evaluation(signature)
+    lines += _describe_unplanned_gradients(signature.layout.analysis)
+    lines += _describe_avoidable_copies(signature)
+    lines += _describe_unused_donation(signature)
+    lines += _describe_copied_arguments(signature.layout.analysis)
+    lines += _describe_deep_loop(signature)
+    return list(dict.fromkeys(lines))
+
+
+def _describe_replicated_evaluation(signature: ProgramSignature) -> Iterator[str]:
+    """Names the batch of a step without gradients, if the devices cannot share any of it."""
+    analysis = signature.layout.analysis
+    if analysis.is_training or signature.workers or not analysis.batch_dims:
+        return
+    num_shards = count_batch_shards(signature.mesh.value)
+    sizes = [analysis.leaves[index].shape[dim] for index, dim in analysis.batch_dims.items()]
+    if all(size % num_shards for size in sizes):
+        yield f"{analysis.step.name} replicates its batch; {analysis.describe_examples()}"
+
+
+def _describe_unplanned_gradients(analysis: StepAnalysis) -> Iterator[str]:
+    if analysis.unplanned_lines:
+        yield (
+            f"the loss at {abridged(analysis.unplanned_lines, 2)} has no batch, or is "
+            "differentiated with respect to its examples, so it gets no rematerialization, "
+            "gradient accumulation, precision or codec"
+        )
+    if analysis.plain_gradient_lines:
+        reason = "; these need jdml.value_and_grad, outside of vmap and of other gradients"
+        if obstacle := analysis.recording_obstacle:
+            reason = f", because {obstacle}"
+        yield (
+            f"the gradient at {abridged(analysis.plain_gradient_lines, 2)} is sharded, but gets no "
+            f"fused attention, rematerialization or gradient accumulation{reason}"
+        )
+
+
+def _describe_avoidable_copies(signature: ProgramSignature) -> Iterator[str]:
+    """Yields advice on a large state that is not donated, and on large constants."""
+    analysis = signature.layout.analysis
+    undonated = list_leaves_to_donate(analysis)
+    undonated_bytes = count_device_bytes([signature.abstract_leaves[index] for index in undonated])
+    if undonated_bytes >= _NOTABLE_BYTES:
+        yield describe_donation(analysis, undonated, f"{format_bytes(undonated_bytes)} on a device")
+
+    constants = list(analysis.trace.jaxpr.consts)
+    for site in analysis.sites:
+        constants += site.loss.jaxpr.consts
+    bytes_by_id = {id(constant): getattr(constant, "nbytes", 0) for constant in constants}
+    constant_bytes = sum(bytes_by_id.values())
+    if constant_bytes >= _NOTABLE_BYTES:
+        yield (
+            f"the step reads {format_bytes(constant_bytes)} of global or closed-over arrays, which "
+            "jdml cannot shard; pass them as arguments"
+        )
+
+
+def _describe_unused_donation(signature: ProgramSignature) -> Iterator[str]:
+    infos = signature.layout.analysis.step.infos
+    reused_arguments = {infos[index].argument for index in signature.donated}
+    names = {}
+    for info in infos:
+        if info.is_donated and info.argument not in reused_arguments:
+            names[info.argument] = info.path.partition("/")[0]
+    if names:
+        yield (
+            f"donating {abridged(names.values(), 4)} saves no memory; that needs a returned new "
+            "value, or for an NNX object an update in place, as with nnx.update"
+        )
+
+
+def _describe_copied_arguments(analysis: StepAnalysis) -> Iterator[str]:
+    if names := sorted(analysis.step.pure.copied_arguments):
+        yield (
+            f"the step returns a tree like {abridged(names, 2)}, so its changes do not reach the "
+            "original, as under jax.jit; for nnx.jit's behavior, pass graph=True"
+        )
+
+
+def _describe_deep_loop(signature: ProgramSignature) -> list[str]:
+    """Returns the advice to scan for the first loss that needs it, or else for the whole step."""
+    analysis = signature.layout.analysis
+    mesh = signature.mesh.value
+    for site in analysis.sites:
+        lines = describe_unrolled_layers(site.loss.jaxpr, mesh, is_loss=True)
+        if lines:
+            return lines
+    return describe_unrolled_layers(analysis.trace.jaxpr, mesh, is_loss=False)
+
+
+def describe_program(fitted: FittedProgram) -> list[str]:
+    """Returns the messages of the second phase: rewrites, memory and the codec."""
+    program = fitted.program
+    _ = program.traced  # Tracing fills in the reports of the gradients.
+    lines = []
+    for gradient in program.gradients:
+        lines += describe_rewrites(gradient.plan)
+    lines += _describe_forward_rows(program)
+    lines += describe_outer_attention(program)
+    lines += describe_forward_policy(program)
+    lines += fitted.lines
+    for gradient in program.gradients:
+        lines += _describe_gradient_stage(gradient)
+    return list(dict.fromkeys(lines))
+
+
+def _describe_forward_rows(program: CustomProgram) -> list[str]:
+    """Describes the sharded rows of a step without a loss, such as a prediction."""
+    if program.gradients or not program.shards_rows:
+        return []
+    analysis = program.signature.layout.analysis
+    graph = analysis.build_marked_graph(sorted(analysis.weights))
+    return describe_rows(graph, [P()] * len(graph.weights), program.mesh)
+
+
+def describe_outer_attention(program: CustomProgram) -> list[str]:
+    """Describes the large attention outside of the losses, as in an evaluation or a rollout."""
+    _ = program.traced  # Tracing fills in the report.
+    report = program.outer_passes.report
+    num_devices = program.signature.layout.mesh.value.size
+    lines = []
+    for site in (*report.replaced, *report.kept):
+        if is_large_attention(site, num_devices):
+            lines.append(site.describe(num_devices))
+    return lines
+
+
+def describe_forward_policy(program: CustomProgram) -> list[str]:
+    """Describes how a step without gradients saves memory."""
+    analysis = program.signature.layout.analysis
+    if analysis.is_training:
+        return []
+    policy = program.policy
+    lines = []
+    if policy.accumulate > 1:
+        batch_size = program.signature.forward_batch_size
+        lines.append(
+            f"{analysis.step.name} takes {batch_size} examples in {policy.accumulate} "
+            "micro-batches, with the same result"
+        )
+    if policy.num_chunks > 1:
+        lines.append(
+            f"{analysis.step.name} computes huge arrays in up to {policy.num_chunks} chunks"
+        )
+    return lines
+
+
+def _describe_gradient_stage(gradient: PlannedGradient) -> Iterator[str]:
+    loss = f"the loss at {gradient.task.site.line}"
+    report = gradient.stage.split_report
+    if report and not report.is_exact:
+        yield f"{loss} runs on the whole batch, because {report.reason}"
+    if gradient.uses_codec:
+        line = f"the all-reduce over {WORKERS!r} uses {format_codec(gradient.task.options.codec)}"
+        if gradient.uncompressed:
+            line += f", except for {abridged(gradient.uncompressed.values(), 4)}"
+        yield line
+    if gradient.share_summed_before_codec >= 0.01:
+        yield (
+            f"{gradient.share_summed_before_codec:.0%} of the gradient of {loss} is also summed "
+            "without the codec, because it is not provably a sum over the examples"
+        )
+
+
+def explain(fitted: FittedProgram, log: Callable[[str], None]) -> Report:
+    """Returns the report of ``CustomStep.explain``."""
+    program = fitted.program
+    signature = program.signature
+    lines = describe_step_mesh(signature) + describe_layout(signature)
+    if not signature.workers:  # The line on the workers already names the batch.
+        lines.append(_describe_batch(signature))
+    analysis = signature.layout.analysis
+    used = find_used_gradients(analysis.trace.jaxpr)
+    for site, gradient in zip(analysis.sites, program.gradients, strict=True):
+        trained = [site.loss.jaxpr.in_avals[position] for position in used[site.loss]]
+        lines += _explain_loss(gradient, trained)
+    if program.gradients and (outer_layers := signature.layout.merged.describe_outer_layers()):
+        lines.append(outer_layers)
+    if program.gradients and signature.layout.analysis.params:
+        lines.append("the table omits optimizer state and EMAs, which are sharded like the weights")
+    elif program.gradients:
+        lines.append("the step creates its own weights, so only its losses are planned and sharded")
+    lines += describe_program(fitted)
+    lines += describe_if_readable("what a step sends", lambda: _describe_traffic(program))
+    lines += _describe_schedule(program, log)
+    lines += describe_compiler_options(program.compiler_options, program.mesh)
+    setup = describe_setup(program.lower, program.compiler_options, program.mesh)
+    return Report(tuple(dict.fromkeys(lines)), _explain_weights(signature), setup)
+
+
+def _explain_loss(gradient: PlannedGradient, trained: PyTree) -> list[str]:
+    task = gradient.task
+    plan = gradient.plan
+    shards = counted(_count_batch_shards(task.batch_size, plan.mesh.value), "shard")
+    sizes = (
+        f"the loss at {task.site.line} trains {_count_elements(trained):,} of its "
+        f"{_count_elements(task.params):,} weights, on {task.site.format_batch_sizes()} examples "
+        f"in {shards}"
+    )
+    return [sizes, *describe_unfused_attention(plan), *plan.fsdp_exchange.effects]
+
+
+def _count_elements(weights: PyTree) -> int:
+    return sum(weight.size for weight in jax.tree.leaves(weights))
+
+
+def _describe_traffic(program: CustomProgram) -> list[str]:
+    """Returns the compiled step's bytes by mesh axes, if the devices are attached."""
+    if not program.signature.layout.analysis.step.options.has_attached_devices:
+        return []
+    by_axes = collections.defaultdict(list)
+    for collective in find_collectives(program.lower().compile(), program.mesh):
+        axes = " × ".join(collective.axes or ("other groups",))
+        by_axes[axes].append(collective)
+    if not by_axes:
+        return []
+    sent = [f"{format_bytes(total_bytes(by_axes[axes]))} over {axes}" for axes in sorted(by_axes)]
+    return [f"in a step, a device sends up to {', '.join(sent)}"]
+
+
+def _describe_schedule(program: CustomProgram, log: Callable[[str], None]) -> list[str]:
+    """Describes the overlap and the estimated step time."""
+    options = program.signature.layout.analysis.step.options
+
+    def compile_step() -> jax.stages.Compiled:
+        if not options.has_attached_devices:  # Otherwise it has been compiled for its traffic.
+            log(COMPILING_MESSAGE)
+        return program.lower().compile()
+
+    losses = [(gradient.task, gradient.plan) for gradient in program.gradients]
+    xla_options = program.compiler_options
+    return describe_compiled_step(compile_step, program.mesh, options, xla_options, losses)
+
+
+def _count_batch_shards(batch_size: int, mesh: Mesh) -> int:
+    count = count_shards(get_batch_axes(mesh), mesh)
+    return 1 if batch_size % count else count
+
+
+def _describe_batch(signature: ProgramSignature) -> str:
+    if not signature.batch_dims:
+        return "no argument has examples"
+    names = []
+    for index, dim in sorted(signature.batch_dims.items()):
+        path = signature.layout.analysis.step.infos[index].path
+        names.append(f"dim {dim} of {path!r}" if dim else repr(path))
+    return f"the examples are in {abridged(names, 8)}"
+
+
+def _explain_weights(signature: ProgramSignature) -> Explanation:
+    """Returns the table of specs, for the weights of all networks, but not their copies."""
+    layout = signature.layout
+    analysis = layout.analysis
+    param_keys = {analysis.get_dims_key(analysis.leaves[index]) for index in analysis.params}
+    listed = []
+    specs = collections.OrderedDict()  # JAX would sort the keys of a plain dict.
+    for index in sorted(analysis.weights):
+        follows_param = analysis.get_dims_key(analysis.leaves[index]) in param_keys
+        if index in analysis.params or not follows_param:
+            listed.append(index)
+            specs[analysis.step.infos[index].path] = layout.specs[index]
+    # This graph is the whole step's, in which inference may differ from that in a loss.
+    graph = analysis.build_marked_graph(listed)
+    table = explain_graph(
+        graph, specs, layout.mesh.value, specs, origin="given, or planned for a loss"
+    )
+    # Its lower bounds on the traffic assume one loss that trains all of these weights.
+    return dataclasses.replace(table, floor_bytes={})

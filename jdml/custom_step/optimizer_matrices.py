@@ -1,0 +1,72 @@
+"""Divides an optimizer's matrix operations, such as Muon's, among the devices of a custom step.
+
+This module finds the operations, and ``jdml.compiler.step_passes.whole_matrices`` rewrites them.
+They are those that read no examples, unlike the matmuls of a target network.
+
+A *gradient call* is the equation in which ``jdml.value_and_grad`` records its loss.
+"""
+
+import functools
+from typing import Any
+
+import jax
+from jax.extend.core import ClosedJaxpr, JaxprEqn
+from jax.sharding import Mesh
+
+from jdml.compiler.step_passes.whole_matrices.operations import get_matrix_sizes
+from jdml.compiler.step_passes.whole_matrices.optimizer import MatrixSettings
+from jdml.custom_step.analysis.roles import StepAnalysis
+from jdml.custom_step.gradient_call import FlatFunction, TracedLoss, gradient_p
+from jdml.custom_step.layout import StepPlacement
+from jdml.custom_step.outer_code.examples import ExampleFlow
+from jdml.sharding.mesh import WORKERS
+from jdml.tracing.primitives import OpKind, get_op_kind
+from jdml.tracing.scopes import UPDATE_SCOPE
+from jdml.tracing.walk import walk_equation_paths
+
+
+def get_matrix_settings(
+    jaxpr: ClosedJaxpr, layout: StepPlacement, mesh: Mesh, hidden: dict[TracedLoss, FlatFunction]
+) -> MatrixSettings | None:
+    """Returns the settings of the pass, or None if the step's optimizer has no such operations.
+
+    The pass hides the distributed code from the passes for activations, in gradient calls that
+    differentiate nothing. It adds their replacements to ``hidden``.
+    """
+    find_operations = functools.partial(_find_optimizer_operations, analysis=layout.analysis)
+    if not find_operations(jaxpr):
+        return None
+
+    def hide(function: FlatFunction) -> FlatFunction:
+        def call(*operands: Any) -> list[Any]:
+            code = TracedLoss(jax.make_jaxpr(function)(*operands), num_params=0)
+            hidden[code] = jax.named_scope(UPDATE_SCOPE)(code.evaluate)
+            return list(gradient_p.bind(*operands, loss=code))
+
+        return call
+
+    # A codec shows that the network between the replicas is slow.
+    slow_axes = () if layout.analysis.step.options.codec is None else (WORKERS,)
+    return MatrixSettings(mesh, layout.specs, find_operations, slow_axes, hide)
+
+
+def _find_optimizer_operations(jaxpr: ClosedJaxpr, analysis: StepAnalysis) -> set[JaxprEqn]:
+    """Returns the optimizer's matrix operations, and the equations that enclose them."""
+    matrix_paths = []
+    around_gradients: set[JaxprEqn] = set()
+    for path in walk_equation_paths(jaxpr):
+        if path[-1].primitive is gradient_p:
+            around_gradients.update(path)
+        elif get_matrix_sizes(path[-1]):
+            matrix_paths.append(path)
+    if not matrix_paths or not around_gradients:
+        return set()
+    # Calls, branches and loops over steps may enclose the optimizer, but a loop over layers not.
+    in_model = set()
+    for equation in ExampleFlow(jaxpr, analysis).readers - around_gradients:
+        if get_op_kind(equation) not in (OpKind.CALL, OpKind.COND):
+            in_model.add(equation)
+    operations: set[JaxprEqn] = set()
+    for path in filter(in_model.isdisjoint, matrix_paths):
+        operations.update(path)
+    return operations

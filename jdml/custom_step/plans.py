@@ -1,0 +1,406 @@
+"""Makes each new plan of a ``jdml.jit`` step, consistently with the step's earlier plans.
+
+A *plan* (``ProgramSignature``) holds the mesh and the shardings for one kind of arguments. The
+functions in ``planner`` compute a single plan. ``StepPlans`` passes them what earlier plans have
+decided, and logs what is new. Planning has two phases:
+
+1. ``plan_call`` plans for arguments that exist, and ``plan_state`` for a state that ``step.init``
+   is about to create. Both cache a *runner*, the object that calls the planned program.
+2. ``fit`` chooses the program's *memory policy*, such as micro-batches and rematerialization. This
+   compiles the step, so it is deferred until the program is needed. It may revise a mesh that the
+   first phase has just chosen. A call therefore runs it before its arguments move to that mesh, and
+   so does ``plan_state`` if the mesh is in doubt.
+
+*Leaves* are the arrays of the flattened arguments. With ``workers=``, each data-parallel replica
+(*worker*) has its own copy of the state, and *methods* such as local SGD synchronize the copies.
+"""
+
+import contextlib
+import dataclasses
+import functools
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import jax
+from jax.sharding import Mesh
+
+from jdml.compiler.planning.loop.stored import StoredPlan
+from jdml.compiler.planning.memory_errors import StepTooLargeError
+from jdml.compiler.planning.network import warn_without_network
+from jdml.compiler.planning.sharding_plan import store_mesh
+from jdml.compiler.step_plan import (
+    Decision,
+    MemoryPolicy,
+    SearchedMesh,
+    fits_by_estimate,
+    is_in_doubt,
+    is_revisable,
+)
+from jdml.custom_step import checks, messages
+from jdml.custom_step.arguments import FlatStep, flatten_call
+from jdml.custom_step.creation import PlannedState, TracedState
+from jdml.custom_step.debugging import with_short_tracebacks
+from jdml.custom_step.memory import FittedProgram, Replan, fit_in_memory
+from jdml.custom_step.meshes import check_worker_axis, find_given_mesh, get_planner_mesh
+from jdml.custom_step.options import CALLER, JitOptions
+from jdml.custom_step.planner import plan_step, plan_workers
+from jdml.custom_step.program import CustomProgram, ProgramSignature
+from jdml.custom_step.runner import StepRunner
+from jdml.custom_step.runner_cache import RunnerCache, RunnerMatch
+from jdml.custom_step.state_drafts import (
+    StateDraft,
+    draft_with_most_workers,
+    draft_with_saved_workers,
+)
+from jdml.custom_step.step_log import StepLog
+from jdml.custom_step.workers.checks import check_workers
+from jdml.custom_step.workers.divergence import StepMonitor, find_monitors
+from jdml.custom_step.workers.loss_collectives import FlatWorkerStep
+from jdml.custom_step.workers.method_checks import check_methods, check_step_order
+from jdml.custom_step.workers.state_lookup import find_state_in_call
+from jdml.custom_step.workers.state_variation import (
+    StateArray,
+    WorkerStep,
+    register_state_arrays,
+)
+from jdml.runtime.garbage import collecting_rarely
+from jdml.runtime.hosts import initialize
+from jdml.sharding.mesh import WORKERS
+from jdml.sharding.paths import holds_modules
+from jdml.sharding.user_mesh.roles import UserMesh
+from jdml.step.calls.arguments import CallArguments, parameter_positions
+from jdml.step.calls.leaves import list_nodes
+from jdml.step.calls.reader import CallStructure
+from jdml.train.saving.saved_mesh import SavedMesh
+
+
+class StepPlans:
+    """Plans one step, and adds the results to ``runners``. All processes must make the same calls.
+
+    Attributes:
+      newest_mesh: The mesh of the newest plan, which users see as ``step.mesh``.
+      is_mesh_in_use: Whether the user has arrays on that mesh, so that it must stay.
+      monitors: For each plan with workers, the monitors that warn if its methods diverge.
+    """
+
+    def __init__(
+        self, function: Callable[..., Any], options: JitOptions, runners: RunnerCache, log: StepLog
+    ) -> None:
+        self._function = function
+        self._options = options
+        self._runners = runners
+        self._log = log
+        self._parameters = parameter_positions(function)
+        self.newest_mesh: Decision[UserMesh] | None = None
+        self.monitors: dict[ProgramSignature, list[StepMonitor]] = {}
+        self.is_mesh_in_use = False
+        self._fallback_reason = ""
+        # Later plans inherit a mesh only from a plan that trains. A call with a static
+        # `train=False`, for example, may get a mesh on which the gradients would not fit.
+        self._newest_training_mesh: Decision[Mesh] | None = None
+        self._logged_policies: set[MemoryPolicy] = set()
+        self._has_logged_attention = False
+        # With workers, the arrays of the state that `plan_state` has traced.
+        self._state_array_by_path: dict[str, StateArray] = {}
+        # Later plans are checked together with these. The state refers to them only weakly.
+        self._worker_steps_kept_alive: list[WorkerStep] = []
+
+    def parse(self, args: Sequence[Any], kwargs: dict[str, Any]) -> CallArguments:
+        """Splits the NNX objects and the static values off the arguments of a call."""
+        mode = self._options.graph_mode
+        # Without graph updates, a step can only return new variables, as for a State of weights.
+        keeps_identity = mode.shares_bare_variables and mode.updates_graphs
+        return CallArguments.from_call(
+            tuple(args),
+            kwargs,
+            self._parameters,
+            self._options.static,
+            by_node=True,
+            updates_graphs=mode.updates_graphs,
+            holds_nodes=list_nodes if keeps_identity else holds_modules,
+        )
+
+    @with_short_tracebacks
+    @collecting_rarely()
+    def plan_call(
+        self, call: CallArguments, leaves: Sequence[Any], structure: CallStructure
+    ) -> RunnerMatch:
+        """Plans a call for which the cache has no runner, and returns the new runner."""
+        has_trained = self._newest_training_mesh is not None
+        runner = StepRunner(self._plan_arguments(call, leaves), leaves)
+        if not has_trained and _can_replan(runner.signature):
+            fitted = self._fit_on_any_mesh(runner.signature, call, leaves)
+            if _has_moved(runner.signature, fitted):
+                runner = StepRunner(fitted.program.signature, leaves)
+            self._accept(runner, fitted)
+        self._runners.add(runner, call, leaves, structure)
+        return runner, runner.find_misplaced(leaves)
+
+    @with_short_tracebacks
+    @collecting_rarely()
+    def plan_state(
+        self,
+        create: Callable[[], Any],
+        rest: Sequence[Any],
+        kwargs: dict[str, Any],
+        saved: SavedMesh | None = None,
+    ) -> PlannedState:
+        """Plans the call ``step(*create(), *rest, **kwargs)`` without allocating the state.
+
+        If the number of workers is open, it keeps that of the checkpoint with the mesh ``saved``,
+        or else chooses the largest with which the step fits in memory and the batch divides evenly.
+        """
+        initialize()
+        given = find_given_mesh(self._options)
+        make_draft = functools.partial(self._draft_state, create, rest, kwargs)
+        draft = draft_with_most_workers(make_draft, self._options, given or self.newest_mesh)
+        if saved is not None and given is None:
+            kept = draft_with_saved_workers(
+                make_draft, self._options, draft, saved, self.is_mesh_in_use, self._log
+            )
+            if kept is not None:
+                self._runners.clear()  # They are for the planner's mesh.
+                draft = kept
+        return self._accept_state(draft)
+
+    def fit(self, runner: StepRunner, leaves: Sequence[Any]) -> FittedProgram:
+        """Plans the memory of a runner's program, unless that has been done."""
+        if runner.fitted is not None:
+            return runner.fitted
+        with collecting_rarely(), _closing_traces(runner.signature):
+            fitted = self._fit(runner.signature, leaves, checked=runner.checked)
+        self._accept(runner, fitted)
+        return fitted
+
+    def note_fallback(self, fitted: FittedProgram | None) -> None:
+        """Turns optimizations off for later programs, if this one has fallen back."""
+        if fitted and fitted.stored and fitted.stored.fallback_reason:
+            self._fallback_reason = fitted.stored.fallback_reason
+
+    def _fit(
+        self,
+        signature: ProgramSignature,
+        leaves: Sequence[Any],
+        replan: Replan | None = None,
+        checked: StoredPlan | None = None,
+    ) -> FittedProgram:
+        fitted = fit_in_memory(signature, leaves, self._log, replan, checked, self._fallback_reason)
+        self.note_fallback(fitted)
+        return fitted
+
+    def _accept(self, runner: StepRunner, fitted: FittedProgram) -> None:
+        """Gives a runner its program, and logs what is new about it."""
+        with collecting_rarely(), _closing_traces(runner.signature):
+            checks.warn_of_unused_donation(runner.signature)
+            if not self._logged_policies:
+                checks.warn_of_unused_axes(fitted.program)
+            if not runner.signature.layout.analysis.is_training:
+                self._log_evaluation(fitted.program)
+            elif fitted.policy not in self._logged_policies:
+                self._log(*messages.describe_program(fitted))
+                self._logged_policies.add(fitted.policy)
+        runner.fitted = fitted
+
+    def _fit_on_any_mesh(
+        self, signature: ProgramSignature, call: CallArguments, leaves: Sequence[Any]
+    ) -> FittedProgram:
+        """Plans the memory of the first training program, and keeps the mesh on which that ends."""
+
+        def replan(mesh: Decision[Mesh] | None, reading: int) -> ProgramSignature:
+            step = self._make_flat_step(call)
+            return plan_step(step, leaves, find_given_mesh(self._options), mesh, reading)
+
+        fitted = self._fit(signature, leaves, replan)
+        final = fitted.program.signature
+        if _has_moved(signature, fitted):
+            self._log_plan_and_keep_mesh(final)
+        searched = signature.mesh
+        if isinstance(searched, SearchedMesh) and final.reading == signature.reading:
+            store_mesh(searched.entry, final.mesh)
+        return fitted
+
+    def fit_newest(self) -> FittedProgram:
+        """Returns the program of the newest plan."""
+        if self._runners.newest is None:
+            raise ValueError(
+                f"{CALLER}: the step has no plan yet. Call it first, or pass its arguments to "
+                "explain."
+            )
+        # Live arrays reduce the memory budget unless they are the step's arguments. Those are
+        # unknown here, so all live arrays count as arguments.
+        return self.fit(self._runners.newest, jax.live_arrays())
+
+    def _plan_arguments(self, call: CallArguments, leaves: Sequence[Any]) -> ProgramSignature:
+        initialize()
+        step = self._make_flat_step(call)
+        if self._options.workers:
+            mesh, state = find_state_in_call(
+                step, call, leaves, self.newest_mesh, self._state_array_by_path
+            )
+            num_workers = mesh.value.planner_mesh.shape[WORKERS]
+            signature = self._plan_with_workers(step, leaves, state, num_workers, mesh)
+            if not self._state_array_by_path and signature.layout.analysis.is_training:
+                check_step_order(signature)  # Another step's init has checked only that step.
+        else:
+            checks.check_not_worker_state(step, leaves)
+            given = find_given_mesh(self._options)
+            signature = plan_step(step, leaves, given, self._newest_training_mesh)
+        self._log_plan_and_keep_mesh(signature)
+        return signature
+
+    def _draft_state(
+        self,
+        create: Callable[[], Any],
+        rest: Sequence[Any],
+        kwargs: dict[str, Any],
+        mesh: Decision[UserMesh] | None,
+        num_workers: int | None,
+        is_saved: bool = False,
+    ) -> StateDraft:
+        user = _get_own_mesh(mesh)
+        check_worker_axis(self._options, user)
+        traced = TracedState(create, num_workers, user)
+        abstract_state = traced.rebuild(traced.types)  # the step's leading arguments
+        checks.check_init_arguments(self._function, abstract_state, rest, kwargs)
+        call = self.parse((*abstract_state, *rest), kwargs)
+        step = self._make_flat_step(call)
+        leaves, _ = flatten_call(call)
+        index_by_id = {id(leaf): index for index, leaf in enumerate(leaves)}
+        state_indices = [index_by_id[id(leaf)] for leaf in traced.types]
+
+        array_by_path = {}
+        if num_workers is None:
+            previous = get_planner_mesh(mesh) if is_saved else self._newest_training_mesh
+            signature = plan_step(step, leaves, find_given_mesh(self._options), previous)
+        else:
+            arrays = dict(zip(state_indices, register_state_arrays(traced), strict=True))
+            signature = self._plan_with_workers(step, leaves, arrays, num_workers, mesh)
+            array_by_path = {step.infos[index].path: arrays[index] for index in arrays}
+        return StateDraft(traced, signature, call, state_indices, array_by_path)
+
+    def _accept_state(self, draft: StateDraft) -> PlannedState:
+        """Makes a draft the step's newest plan, and logs what is new about it."""
+        traced, signature, call, state_indices, self._state_array_by_path = draft
+        leaves, structure = flatten_call(call)
+        has_trained = self._newest_training_mesh is not None
+        self._log_plan_and_keep_mesh(signature)
+        checked = None
+        is_uncertain = is_in_doubt(signature.mesh) or signature.num_readings > 1
+        should_fit = fits_by_estimate(signature.layout.mesh)
+        if not has_trained and _can_replan(signature) and is_uncertain:
+            try:
+                fitted = self._fit_on_any_mesh(signature, call, leaves)
+            except StepTooLargeError:
+                if not should_fit:  # Otherwise the first call rejects it, as on any other mesh.
+                    raise
+            else:
+                checked = fitted.stored
+                if _has_moved(signature, fitted):
+                    signature = fitted.program.signature
+        elif not should_fit:  # A refusal must come before the state is created.
+            checked = self._fit(signature, leaves).stored
+        if signature.traces:
+            signature.traces.forget()
+        for method in traced.methods:
+            self._log(*method.description.notes)
+        runner = StepRunner(signature, leaves)
+        runner.checked = checked
+        self._runners.add(runner, call, leaves, structure)
+        # These are the parameters that the step changes after a method, such as by a projection.
+        overridden = check_methods(signature, traced.methods) if signature.workers else set()
+        return PlannedState(traced, signature, state_indices, overridden)
+
+    def _plan_with_workers(
+        self,
+        step: FlatStep,
+        leaves: Sequence[Any],
+        state: dict[int, StateArray],
+        num_workers: int,
+        mesh: Decision[UserMesh] | None,
+    ) -> ProgramSignature:
+        """Plans and checks a step with workers, given leaf index → array for its state."""
+        is_first_plan = self.newest_mesh is None
+        signature = plan_workers(
+            step.on_mesh(_get_own_mesh(mesh)),
+            leaves,
+            set(state),
+            num_workers,
+            get_planner_mesh(mesh),
+            is_first_plan,
+        )
+        checks.check_written_back(signature)
+        worker_step = WorkerStep(signature, state)
+        check_workers(worker_step)
+        worker_step.register()
+        self._worker_steps_kept_alive.append(worker_step)
+        self.monitors[signature] = find_monitors(worker_step)
+        return signature
+
+    def _make_flat_step(self, call: CallArguments) -> FlatStep:
+        """Returns the user's step as a function of this call's leaves."""
+        options = self._options
+        if options.donate != "none":
+            # The first argument may be passed by keyword, after another one.
+            positions = self._parameters
+            names = sorted(call.names, key=lambda name: positions.get(name, len(positions)))
+            options = dataclasses.replace(options, donated=options.select_donated(names))
+        # Processes that have passed different examples once are assumed to do so for new shapes.
+        if self._runners.has_seen_local_batches():
+            options = dataclasses.replace(options, host_batch="local")
+        if options.workers:
+            return FlatWorkerStep(self._function, options, call)
+        return FlatStep(self._function, options, call)
+
+    def _log_evaluation(self, program: CustomProgram) -> None:
+        # A sampler may be planned for many lengths, each of which would give another message.
+        if not self._has_logged_attention:
+            lines = messages.describe_outer_attention(program)
+            self._log(*lines)
+            self._has_logged_attention = bool(lines)
+        self._log(*messages.describe_forward_policy(program))
+
+    def _log_plan_and_keep_mesh(self, signature: ProgramSignature) -> None:
+        checks.check_model_meshes(signature)
+        mesh = signature.mesh
+        is_training = signature.layout.analysis.is_training
+        if is_training:
+            is_first_training_plan = self._newest_training_mesh is None
+            if is_first_training_plan:
+                checks.warn_about_layout(signature)
+            elif repeated_work := checks.describe_repeated_work(signature):
+                self._log(repeated_work)
+            self._newest_training_mesh = mesh
+
+        warn_without_network(signature.layout.analysis.step.options, mesh.value)
+        checks.warn_of_new_types(signature)
+        step = signature.layout.analysis.step
+        if not step.options.graph_mode.is_explicit:
+            step.pure.warn_of_shared_variables("pass graph=True")
+        user = step.tracer.user or signature.user_mesh
+        if self.newest_mesh is None or self.newest_mesh.value != user:
+            self.newest_mesh = Decision(user, mesh.chosen_by, mesh.reason)
+            # An evaluation usually runs where its weights are, and training has logged that mesh.
+            evaluates_on_existing_mesh = not is_training and mesh.chosen_by != "jdml"
+            if not evaluates_on_existing_mesh or user.axes_without_role:
+                self._log(*messages.describe_step_mesh(signature))
+        self._log(*messages.describe_layout(signature))
+
+
+def _can_replan(signature: ProgramSignature) -> bool:
+    """Checks whether the planner's loop may choose another mesh, or another batch."""
+    return not signature.workers and (is_revisable(signature.mesh) or signature.num_readings > 1)
+
+
+def _has_moved(signature: ProgramSignature, fitted: FittedProgram) -> bool:
+    final = fitted.program.signature
+    return final.mesh.value != signature.mesh.value or final.reading != signature.reading
+
+
+def _closing_traces(signature: ProgramSignature) -> contextlib.AbstractContextManager[Any]:
+    traces = signature.traces
+    return contextlib.closing(traces) if traces else contextlib.nullcontext()
+
+
+def _get_own_mesh(mesh: Decision[UserMesh] | None) -> UserMesh | None:
+    """Returns the mesh, unless the planner has chosen it."""
+    return mesh.value if mesh and mesh.chosen_by == "user" else None

@@ -1,0 +1,432 @@
+"""Builds the jitted program of a custom step, for a layout and a memory policy.
+
+The step is traced again, unless the planner's trace is valid on the mesh. Before the compiler's
+step passes run, its losses get their final form: code around a loss, such as a teacher, moves into
+it, layers that cannot move get ``precision``, and gradient calls without a plan become JAX's
+gradients.
+
+The pass ``gradient_calls`` calls back into this module. It treats the code outside of the remaining
+calls as a function without gradients, and then replaces each call with its ``PlannedGradient``.
+
+A *gradient call* is the equation in which ``jdml.value_and_grad`` records its loss. A *leaf* is an
+array of the step's flattened arguments, and its *successor* is the result that holds its new value.
+"""
+
+import dataclasses
+import functools
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+from jax.extend.core import ClosedJaxpr
+from jax.sharding import Mesh, NamedSharding
+from jax.sharding import PartitionSpec as P
+
+from jdml.compiler import dumps
+from jdml.compiler.drivers.activations import ActivationSharder
+from jdml.compiler.drivers.forward import ForwardPasses, run_in_micro_batches
+from jdml.compiler.drivers.loss import get_option_settings
+from jdml.compiler.gradient_passes.auto_sharding.spatial_dims import is_convolutional
+from jdml.compiler.loss_passes.attention.report import AttentionReport
+from jdml.compiler.passes import LossSettings, StepSettings, run_step_passes
+from jdml.compiler.planning.attention import MIN_LENGTH
+from jdml.compiler.planning.fsdp_exchange import choose_exact_exchange
+from jdml.compiler.planning.planned_step import get_compile_context, get_compiler_options
+from jdml.compiler.step_passes.overlap.barriers import OverlapSettings, can_overlap
+from jdml.compiler.step_passes.overlap.scans import can_overlap_scans
+from jdml.compiler.step_plan import Decision, FusedAttention, MemoryPolicy
+from jdml.compiler.xla_options import CompilerOptions
+from jdml.custom_step.analysis.sites import LossSite
+from jdml.custom_step.analysis.used_gradients import (
+    find_exchanged_paths,
+    find_used_gradients,
+)
+from jdml.custom_step.debugging import (
+    check_ordered_effects,
+    with_one_callback_per_worker,
+    without_nan_checks,
+)
+from jdml.custom_step.gradient_call import (
+    FlatFunction,
+    TracedLoss,
+    find_gradient_calls,
+    replace_gradient_calls,
+)
+from jdml.custom_step.layout import StepPlacement, find_retyped_weight
+from jdml.custom_step.optimizer_matrices import get_matrix_settings
+from jdml.custom_step.options import CALLER
+from jdml.custom_step.outer_code.float8 import Float8Alignment
+from jdml.custom_step.outer_code.inner_batch import cut_at_inner_batch
+from jdml.custom_step.outer_code.precision import cast_outer_layers
+from jdml.custom_step.planned_gradient import PlannedGradient
+from jdml.custom_step.tasks import list_updated_leaves
+from jdml.custom_step.trace_reuse import TraceReuse
+from jdml.custom_step.workers.draws import with_independent_draws
+from jdml.custom_step.workers.mapping import WorkerMapping
+from jdml.custom_step.workers.method_wires import connect_methods
+from jdml.runtime.optimizing import traced_without_optimizations
+from jdml.sharding.mesh import SEQ, WORKERS
+from jdml.sharding.trees.divisibility import count_shards
+from jdml.sharding.user_mesh.caller import choose_result_mesh
+from jdml.sharding.user_mesh.roles import UserMesh, rename_spec
+from jdml.step.workers.traffic import log_heavy_loss_traffic
+from jdml.tracing.call import trace_call
+from jdml.tracing.interpret import evaluate
+from jdml.tracing.walk import get_shape
+from jdml.train.step.assembly import get_step_axes
+
+
+@dataclasses.dataclass(frozen=True, eq=False)
+class ProgramSignature:
+    """The inputs and outputs of a step's program, which no memory policy changes.
+
+    Attributes:
+      layout: The plan of the step, or with ``workers`` that of one worker.
+      types: The global type of each leaf.
+      workers: The map over the workers, if there are any.
+      sets_mesh: Whether the model is traced with a current mesh, for its own constraints.
+      splits_inner_batch: Whether the micro-batches of a step without gradients divide the input of
+        its first layer, instead of its arguments.
+      traces: Shares the trace of a step without workers among its programs.
+      reading, num_readings: Which of the ways to tell the batch from other data was taken.
+    """
+
+    layout: StepPlacement
+    types: Sequence[jax.ShapeDtypeStruct]
+    workers: WorkerMapping | None
+    sets_mesh: bool
+    splits_inner_batch: bool = False
+    traces: TraceReuse | None = None
+    reading: int = 0
+    num_readings: int = 1
+
+    @property
+    def forward_batch_size(self) -> int:
+        """The number of examples that the micro-batches of a step without gradients divide."""
+        analysis = self.layout.analysis
+        return analysis.inner_batch_size if self.splits_inner_batch else analysis.batch_size
+
+    @property
+    def mesh(self) -> Decision[Mesh]:
+        """The mesh of the whole step."""
+        return (self.workers or self.layout).mesh
+
+    @functools.cached_property
+    def user_mesh(self) -> UserMesh:
+        """Pairs the mesh with that of the arrays that the user passes and gets back."""
+        step = self.layout.analysis.step
+        user = step.tracer.user or UserMesh(self.mesh.value, self.mesh.value)
+        needs_types = step.tracer.needs_explicit_axes or step.options.has_pins
+        # Programs for jdml's own axis names rely on getting planned layouts with Auto axes.
+        keeps_types = step.has_explicit_arguments and (
+            user.is_renamed or not find_retyped_weight(self.layout, user)
+        )
+        return choose_result_mesh(user, needs_types or keeps_types)
+
+    @property
+    def batch_dims(self) -> dict[int, int]:
+        """Leaf index → batch dim, for the leaves of the global batch."""
+        return dict(self.workers.split_dims) if self.workers else self.layout.analysis.batch_dims
+
+    @functools.cached_property
+    def shardings(self) -> list[NamedSharding]:
+        """The sharding of each leaf."""
+        if self.workers:
+            return list(map(self.workers.get_sharding, range(len(self.types))))
+        return [NamedSharding(self.mesh.value, spec) for spec in self.layout.specs]
+
+    @functools.cached_property
+    def abstract_leaves(self) -> list[jax.ShapeDtypeStruct]:
+        """The type of each leaf, with its sharding."""
+        return [x.update(sharding=s) for x, s in zip(self.types, self.shardings, strict=True)]
+
+    @functools.cached_property
+    def donated(self) -> list[int]:
+        """The leaves whose memory the program reuses."""
+        analysis = self.layout.analysis
+        updated = (i for i in list_updated_leaves(analysis) if self._keeps_type(i))
+        return [i for i in updated if analysis.step.infos[i].is_donated]
+
+    @functools.cached_property
+    def retained(self) -> list[int]:
+        """The other leaves."""
+        return sorted(set(range(len(self.types))) - set(self.donated))
+
+    @functools.cached_property
+    def result_shardings(self) -> dict[int, NamedSharding | None]:
+        """Result index → sharding, or None if XLA chooses. Reused leaves are not returned."""
+        analysis = self.layout.analysis
+        chosen = {}
+        for result, spec in self.layout.result_specs.items():
+            if self.workers:
+                spec = P(WORKERS, *spec)
+            chosen[result] = NamedSharding(self.mesh.value, spec)
+        for leaf, result in analysis.successors.items():
+            if self._keeps_type(leaf):
+                chosen[result] = self.shardings[leaf]
+        for result, spec in analysis.trace.pinned_results.items():
+            spec = rename_spec(spec, self.user_mesh.planner_names)
+            chosen[result] = NamedSharding(self.mesh.value, spec)
+        results = range(len(analysis.graph.results))
+        return {j: chosen.get(j) for j in results if j not in analysis.reused}
+
+    def group_leaves(self, leaves: Sequence[Any]) -> tuple[list[Any], list[Any]]:
+        """Returns the program's two arguments: the donated leaves, and the others."""
+        return [leaves[i] for i in self.donated], [leaves[i] for i in self.retained]
+
+    def ungroup_leaves(self, donated: list[Any], retained: list[Any]) -> list[Any]:
+        """Reverses :meth:`group_leaves`."""
+        by_index = dict(zip(self.donated + self.retained, donated + retained, strict=True))
+        return [by_index[index] for index in sorted(by_index)]
+
+    def _keeps_type(self, index: int) -> bool:
+        """Checks that the successor of a leaf does not gain a worker dim."""
+        return self.workers is None or index in self.workers.stacked
+
+
+class CustomProgram:
+    """The jitted step, as a function of :meth:`ProgramSignature.group_leaves`.
+
+    Attributes:
+      gradients: The planned gradient of each loss, in the order of the layout.
+      outer_passes: Rewrites the code outside of these losses.
+    """
+
+    def __init__(self, signature: ProgramSignature, policy: MemoryPolicy) -> None:
+        self.signature = signature
+        self.mesh = signature.mesh.value
+        self._analysis = signature.layout.analysis
+        self._options = self._analysis.step.options
+        self.policy = policy
+        tasks = [loss.task for loss in signature.layout.losses]
+        xla_options = get_compiler_options(self._options, self.mesh, policy, tasks)
+        self.compiler_options = CompilerOptions(xla_options, self.mesh)
+        overlaps_scans = can_overlap_scans(xla_options)
+        self.gradients: list[PlannedGradient] = []
+        for loss in signature.layout.losses:
+            exchange = choose_exact_exchange(loss.task, self.mesh)
+            plan = dataclasses.replace(loss.plan.with_policy(policy), fsdp_exchange=exchange)
+            self.gradients.append(PlannedGradient(loss.task, plan, self.mesh, overlaps_scans))
+        _, self._batch_axes = get_step_axes(self.mesh, bool(signature.workers))
+        self._outer_activations = ActivationSharder(
+            self.mesh, self._batch_axes, self._options.rules
+        )
+        # In a training step, `cast_outer_layers` casts the layers, but not the optimizer.
+        is_training = self._analysis.is_training
+        settings = LossSettings() if is_training else get_option_settings(self._options)
+        fusion = self._choose_outer_fusion()
+        self.outer_passes = ForwardPasses(settings, fusion, self.mesh, self.shards_rows)
+
+    @functools.cached_property
+    def jitted(self) -> Any:
+        """The function that returns the results in ``signature.result_shardings``, as a list."""
+        signature = self.signature
+        returned = list(signature.result_shardings)
+
+        def step(donated: list[Any], retained: list[Any]) -> list[Any]:
+            leaves = signature.ungroup_leaves(donated, retained)
+            if signature.workers:
+                results = signature.workers.run(self._compute_results, leaves, returned)
+            else:
+                results = self._compute_results(leaves)
+            return [results[index] for index in returned]
+
+        step.__name__ = self._analysis.step.name  # for profiles and logs
+        function = step if self.policy.is_optimized else traced_without_optimizations(step)
+        return jax.jit(
+            dumps.as_program(function, step.__name__),
+            out_shardings=list(signature.result_shardings.values()),
+            donate_argnums=0,
+            compiler_options=self.compiler_options.passed or None,
+        )
+
+    @functools.cached_property
+    def traced(self) -> jax.stages.Traced:
+        """The trace for the signature's types. Calls reuse it, and its compiled program."""
+        # Under `jax_debug_nans`, JAX would ignore the donation that the plan relies on.
+        with get_compile_context(self.mesh), without_nan_checks():
+            return self.jitted.trace(*self.signature.group_leaves(self.signature.abstract_leaves))
+
+    def lower(self) -> jax.stages.Lowered:
+        """Lowers the step for the signature's types."""
+        with get_compile_context(self.mesh):
+            return self.traced.lower()
+
+    def check_hosts(self) -> None:
+        """Raises ``ValueError`` in every process unless all would compile this program."""
+        self.compiler_options.check_hosts(CALLER, self.lower)
+
+    def check_traffic(self) -> bool:
+        """Reports excessive communication; returns True if a complete check has found none."""
+        compile = functools.cache(lambda: self.lower().compile())
+        compressed = [gradient for gradient in self.gradients if gradient.uses_codec]
+        if compressed:
+            log_heavy_loss_traffic(compile(), compressed[0].stage, f"workers={WORKERS!r}")
+        # The least possible traffic is known only if a single pass has seen all matmuls once.
+        if not self.gradients:
+            # A short last batch is not sharded, and after a loop the pass has seen only the end.
+            num_shards = count_shards(self._batch_axes, self.mesh)
+            is_short = self._analysis.batch_dims and self._analysis.batch_size % num_shards
+            if self.policy.accumulate == 1 and not is_short:
+                return self._outer_activations.check(compile)
+        elif len(self._analysis.calls) == 1 and not self._analysis.outer_contractions:
+            (gradient,) = self.gradients
+            if not gradient.task.site.is_in_loop:
+                stage = gradient.stage
+                is_usual = stage.activations.check(compile, micro_batches=stage.num_micro_batches)
+                return is_usual and not compressed
+        return False
+
+    @property
+    def _can_overlap(self) -> bool:
+        num_replicas = self.mesh.shape.get(WORKERS, 1)
+        return can_overlap(num_replicas, self.policy.accumulate, self.compiler_options.passed)
+
+    def trace_step(self, leaves: list[Any]) -> ClosedJaxpr:
+        """Traces the user's step again, and checks that the plan still describes it."""
+        mesh = self.mesh if self.signature.sets_mesh else None
+        jaxpr = self._analysis.step.trace(leaves, mesh).jaxpr
+        if _list_planned_shapes(jaxpr) != _list_planned_shapes(self._analysis.trace.jaxpr):
+            raise ValueError(
+                f"{CALLER}: two traces of the step have different losses or results. Let its "
+                "Python code depend only on its arguments, and pass settings that change as "
+                "static ones."
+            )
+        return jaxpr
+
+    def _compute_results(self, leaves: list[Any]) -> dict[int, Any]:
+        """Traces and evaluates the step, or that of one worker, whose methods do the exchange."""
+        if not self.signature.workers:
+            assert self.signature.traces is not None
+            return self._run(self.signature.traces.get(leaves, self.trace_step), leaves)
+        with connect_methods(self.signature.workers, leaves):
+            jaxpr = self.trace_step(leaves)
+        jaxpr = with_independent_draws(jaxpr, self._analysis)
+        overlap = None
+        if self._can_overlap and find_exchanged_paths(jaxpr):
+            has_fsdp = self.mesh.shape.get("fsdp", 1) > 1
+            overlap = OverlapSettings(has_collectives=True, delays_small_gradients=has_fsdp)
+        return self._run(jaxpr, leaves, overlap)
+
+    def _run(
+        self, jaxpr: ClosedJaxpr, leaves: list[Any], overlap: OverlapSettings | None = None
+    ) -> dict[int, Any]:
+        """Evaluates the step with all passes, and returns its results by index."""
+        check_ordered_effects(jaxpr, self.mesh.size)
+        jaxpr, sites = self.signature.layout.merged.apply(jaxpr)
+        aligned = Float8Alignment(cast_outer_layers(jaxpr, self._analysis), self._analysis, sites)
+        jaxpr = aligned.step
+        replacements = self._plan_gradient_calls(jaxpr, aligned.sites)
+
+        def differentiate_unplanned(loss: TracedLoss) -> FlatFunction | None:
+            return None if loss in replacements else loss.differentiate
+
+        jaxpr = replace_gradient_calls(jaxpr, differentiate_unplanned)
+        matrices = get_matrix_settings(jaxpr, self.signature.layout, self.mesh, replacements)
+
+        def expand_gradient_calls(step: Callable[..., list[Any]]) -> Callable[..., dict[int, Any]]:
+            # Tracing is slow, and only the pass for matrices has changed the step so far.
+            current = jax.make_jaxpr(step)(jaxpr.in_avals) if matrices else jaxpr
+            return functools.partial(self._evaluate_with_gradients, current, replacements)
+
+        settings = StepSettings(
+            matrices=matrices, expand_gradient_calls=expand_gradient_calls, overlap=overlap
+        )
+        return run_step_passes(functools.partial(evaluate, jaxpr), settings)(leaves)
+
+    def _evaluate_with_gradients(
+        self, jaxpr: ClosedJaxpr, replacements: dict[TracedLoss, FlatFunction], leaves: list[Any]
+    ) -> dict[int, Any]:
+        traced = trace_call(functools.partial(self._evaluate_outside_losses, jaxpr), leaves)
+        jaxpr = replace_gradient_calls(traced.jaxpr, replacements.get)
+        if self.signature.workers:
+            jaxpr = with_one_callback_per_worker(jaxpr, self.mesh)
+        results = traced.rebuild(evaluate(jaxpr, traced.inputs))
+        return {index: results[index] for index in self.signature.result_shardings}
+
+    def _plan_gradient_calls(
+        self, jaxpr: ClosedJaxpr, sites: dict[TracedLoss, LossSite]
+    ) -> dict[TracedLoss, FlatFunction]:
+        """Returns the replacement for each loss in a new trace that has a plan."""
+        if not self.gradients:
+            return {}
+        by_site = {gradient.task.site: gradient for gradient in self.gradients}
+        used = find_used_gradients(jaxpr)
+        # Workers exchange their gradients after the call, so their whole step gets the barriers.
+        overlaps = self._can_overlap and not self.signature.workers
+        replacements: dict[TracedLoss, FlatFunction] = {}
+        for loss, site in sites.items():
+            replacements[loss] = functools.partial(
+                by_site[site], loss=loss, used=used[loss], overlaps=overlaps
+            )
+        return replacements
+
+    def _evaluate_outside_losses(self, jaxpr: ClosedJaxpr, leaves: list[Any]) -> list[Any]:
+        """Evaluates the step with the passes for the code outside of its planned losses."""
+        analysis = self._analysis
+        # The passes take the weights as the first argument, and the batch as the second.
+        others = dict(enumerate(leaves))
+        weights = {index: others.pop(index) for index in sorted(analysis.weights)}
+        batch = {index: others.pop(index) for index in sorted(analysis.batch_dims)}
+        specs = [self.signature.layout.specs[index] for index in weights]
+        if self.signature.splits_inner_batch:
+            preparation, jaxpr = cut_at_inner_batch(jaxpr, analysis)
+            dims = [analysis.batch_dims[index] for index in batch]
+            inner_batch = self._outer_activations.call(
+                _take_groups(preparation), weights, batch, others, specs=specs, sample_dims=dims
+            )
+            others |= batch
+            batch = dict(enumerate(inner_batch, start=len(leaves)))
+        policy = self.policy
+        if analysis.is_training:  # The micro-batches and the chunks are for the losses.
+            policy = MemoryPolicy(stores_scores=policy.stores_scores)
+        step = _take_groups(jaxpr)
+        if analysis.outer_contractions and not analysis.plain_gradient_lines:
+            step = self.outer_passes.apply(step, policy)
+        if policy.accumulate > 1 and not batch:
+            # For a step that draws its examples, this unused array tells their number.
+            batch = {len(leaves): jnp.zeros(self.signature.forward_batch_size, bool)}
+        return run_in_micro_batches(
+            step,
+            (weights, batch, others),
+            policy.accumulate,
+            self._outer_activations,
+            specs,
+            sample_dims=[analysis.batch_dims.get(index, 0) for index in batch],
+        )
+
+    @functools.cached_property
+    def shards_rows(self) -> bool:
+        """Whether ``seq`` shards a spatial dim, and so needs no fused attention."""
+        if self.mesh.shape.get(SEQ, 1) == 1:
+            return False
+        if losses := self.signature.layout.losses:
+            return losses[0].plan.sequence.value == "rows"
+        analysis = self._analysis
+        return is_convolutional(analysis.build_marked_graph(sorted(analysis.weights)))
+
+    def _choose_outer_fusion(self) -> FusedAttention:
+        if not self._options.fuse_attention:
+            return FusedAttention(None, AttentionReport())
+        # The axis `seq` can shard only fused attention, however short.
+        shards_sequence = self.mesh.shape.get(SEQ, 1) > 1 and not self.shards_rows
+        min_length = 0 if shards_sequence else MIN_LENGTH
+        return FusedAttention(min_length, AttentionReport())
+
+
+def _take_groups(jaxpr: ClosedJaxpr) -> FlatFunction:
+    """Returns a function that takes the jaxpr's arguments in three dicts, by their index."""
+
+    def step(weights: dict[int, Any], batch: dict[int, Any], others: dict[int, Any]) -> list[Any]:
+        by_index = weights | batch | others
+        return evaluate(jaxpr, [by_index[index] for index in range(len(jaxpr.in_avals))])
+
+    return step
+
+
+def _list_planned_shapes(step: ClosedJaxpr) -> list[list[tuple[int, ...]]]:
+    """Returns the shapes of each gradient call's operands, and then of the step's results."""
+    groups = [call.invars for call in find_gradient_calls(step)]
+    groups.append(step.jaxpr.outvars)
+    return [list(map(get_shape, variables)) for variables in groups]

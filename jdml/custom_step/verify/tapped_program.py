@@ -1,0 +1,116 @@
+"""The step's side of ``verify``: its planned program, which also returns its gradients."""
+
+import functools
+from collections.abc import Collection
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+from jax.extend.core import ClosedJaxpr
+from jax.sharding import Mesh
+
+from jdml.compiler.step_passes.overlap.barriers import OverlapSettings
+from jdml.custom_step.gradient_call import TracedLoss
+from jdml.custom_step.planned_gradient import Gradients, PlannedGradient
+from jdml.custom_step.program import CustomProgram
+from jdml.custom_step.tasks import Arrays
+from jdml.custom_step.verify.taps import (
+    Taps,
+    evaluate_with_taps,
+    find_untappable_sites,
+    mark,
+    select,
+)
+from jdml.tracing.call import trace_call
+from jdml.tracing.walk import is_float
+
+_TAPS = -1  # The taps are returned under an index that no result of the step has.
+
+
+class TappedProgram(CustomProgram):
+    """A program with the same plan and passes, which donates nothing.
+
+    Attributes:
+      untappable: The indices of the losses whose gradients cannot be returned.
+      has_exact_matmuls: Whether it is used under ``jax.default_matmul_precision("highest")``.
+    """
+
+    def __init__(self, program: CustomProgram, has_exact_matmuls: bool = False) -> None:
+        super().__init__(program.signature, program.policy)
+        self.has_exact_matmuls = has_exact_matmuls
+        self.untappable = find_untappable_sites(self._analysis)
+        for site, gradient in enumerate(self.gradients):
+            if site in self.untappable:
+                self.gradients[site] = _ExactGradient(gradient.task, gradient.plan, self.mesh)
+            else:
+                self.gradients[site] = _TappedGradient(gradient, self.mesh, site)
+
+    @property
+    def perturbed_leaves(self) -> list[int]:
+        """The indices of the leaves whose last bits a probe changes."""
+        types = self.signature.types
+        # In a step without weights, the data must show the effect of rounding.
+        indices = sorted(self._analysis.weights) or range(len(types))
+        return [index for index in indices if is_float(types[index])]
+
+    @functools.cached_property
+    def with_taps(self) -> Any:
+        """A jitted function from the leaves to ``(results by index, taps)``."""
+        signature = self.signature
+
+        def step(leaves: list[Any]) -> tuple[dict[int, Any], Taps]:
+            if signature.workers:
+                returned = [*signature.result_shardings, _TAPS]
+                results = signature.workers.run(self._compute_results, leaves, returned)
+            else:
+                results = self._compute_results(leaves)
+            taps = results.pop(_TAPS)
+            return results, taps
+
+        return jax.jit(
+            step,
+            out_shardings=(signature.result_shardings, None),
+            compiler_options=self.compiler_options.passed or None,
+        )
+
+    def _run(
+        self, jaxpr: ClosedJaxpr, leaves: list[Any], overlap: OverlapSettings | None = None
+    ) -> dict[int, Any]:
+        traced = trace_call(functools.partial(super()._run, jaxpr, overlap=overlap), leaves)
+        results, taps = evaluate_with_taps(traced.jaxpr, traced.inputs, {})
+        for tap, partials in select(taps, "sent").items():
+            # The worker dim moves before those of any scans. The gradient is the workers' mean.
+            weight = self.gradients[tap.site].task.params[tap.position]
+            partials = jnp.moveaxis(partials, -weight.ndim - 1, 0)
+            taps[tap] = partials * len(partials)
+        return {**traced.rebuild(results), _TAPS: taps}
+
+
+class _TappedGradient(PlannedGradient):
+    """Marks the loss, the gradients that the step uses, and what it gives to ``codec=``."""
+
+    def __init__(self, gradient: PlannedGradient, mesh: Mesh, site: int) -> None:
+        super().__init__(gradient.task, gradient.plan, mesh, gradient.overlaps_scans)
+        self._site = site
+
+    def __call__(
+        self, *operands: Any, loss: TracedLoss, used: Collection[int], overlaps: bool
+    ) -> Arrays:
+        results = list(super().__call__(*operands, loss=loss, used=used, overlaps=overlaps))
+        for position in sorted(used):
+            results[position] = mark(results[position], "gradient", self._site, position)
+        results[loss.num_params] = mark(results[loss.num_params], "loss", self._site)
+        return results
+
+    def _exchange(self, partials: Gradients, loss: jax.Array) -> Gradients:
+        marked = dict(partials)
+        for position in sorted(partials.keys() - self.uncompressed.keys()):
+            marked[position] = mark(partials[position], "sent", self._site, position)
+        return super()._exchange(marked, loss)
+
+
+class _ExactGradient(PlannedGradient):
+    """Leaves out ``codec=``, whose error would look like a fault where it cannot be measured."""
+
+    def _exchange(self, partials: Gradients, loss: jax.Array) -> Gradients:
+        return {position: partial.sum(0) for position, partial in partials.items()}

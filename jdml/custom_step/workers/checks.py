@@ -1,0 +1,139 @@
+"""Refuses a step whose workers can deadlock, or do not train one device's model.
+
+Workers are in *lockstep* if their gradients reach the weights only through an exchange, as with
+``mean_gradients``. Their weights are then meant to stay equal, unlike those of ADMM or local SGD.
+
+A *worker* is one data-parallel replica. The *labels* of a value are the reasons why it may differ
+between workers, such as ``{Source.LOSS}``; a value without labels is equal on all of them.
+"""
+
+from typing import NoReturn
+
+from jdml.aggregate.description import METHOD_SCOPE
+from jdml.custom_step.equation_paths import walk_paths
+from jdml.custom_step.options import CALLER
+from jdml.custom_step.workers.finite_guards import is_from_optax
+from jdml.custom_step.workers.objective import check_no_split_graph, check_objective
+from jdml.custom_step.workers.state_variation import (
+    StateVariation,
+    WorkerStep,
+    find_state_variation,
+)
+from jdml.custom_step.workers.variation import (
+    DivergentBranch,
+    Source,
+    get_main_source,
+    is_worker_collective,
+)
+from jdml.sharding.mesh import WORKERS
+from jdml.tracing.dataflow import Labels
+from jdml.tracing.walk import describe_location, get_name_stack
+
+
+def check_workers(step: WorkerStep) -> None:
+    """Checks a new step together with the other steps that use its state.
+
+    Raises:
+      ValueError: only some of the workers might run a collective; or they do not train one model
+        on the loss of the whole batch, and neither a method nor an option asks for that.
+    """
+    if step.signature.mesh.value.shape[WORKERS] == 1:
+        return
+    steps = step.list_steps_of_state()
+    variation = find_state_variation(steps)
+    if variation.divergent_branches:
+        _refuse_branch(variation.divergent_branches[0])
+    options = step.analysis.step.options
+    methods = next((array.methods for array in step.state.values()), [])
+    # A method that exchanges weights asks for a model and a loss per worker.
+    has_local_models = any(method.exchanges == "weights" for method in methods)
+    if not (has_local_models or options.separate_models):
+        _check_drift(steps, variation)
+        if not methods and _trains_separate_models(steps, variation):
+            raise ValueError(
+                f"{CALLER}: the workers exchange neither gradients nor weights, so each would "
+                "train a separate model. Leave out workers=, or put a method such as "
+                f"jdml.aggregate.mean_gradients({options.workers!r}) first in the Optax chain. For "
+                "an ensemble, or if another step combines the models, pass separate_models=True."
+            )
+    if options.has_separate_losses:
+        return
+    if not has_local_models and _is_lockstep(_get_trained_weight_labels(step, variation)):
+        check_objective(step.signature)
+    else:
+        check_no_split_graph(step.signature)
+
+
+def _trains_separate_models(steps: list[WorkerStep], variation: StateVariation) -> bool:
+    """Checks whether the first step trains weights that no step exchanges."""
+    if not steps[0].analysis.is_training or variation.exchanges_weights:
+        return False
+    if _takes_local_steps(_get_trained_weight_labels(steps[0], variation)):
+        return True
+    # The exchange of a scalar weight looks like that of a statistic, so any collective counts.
+    paths = (path for step in steps for path in walk_paths(step.analysis.trace.jaxpr))
+    if any(is_worker_collective(path[-1]) for path in paths):
+        return False
+    trained = steps[0].state.keys() & (steps[0].analysis.params or steps[0].analysis.weights)
+    return any(variation.labels[steps[0].state[index]] for index in trained)
+
+
+def _get_trained_weight_labels(step: WorkerStep, variation: StateVariation) -> dict[str, Labels]:
+    """Returns path → labels. It omits scalars, whose gradients look like statistics."""
+    analysis = step.analysis
+    if not analysis.is_training:
+        return {}
+    labels = {}
+    for index in sorted(analysis.params or analysis.weights):
+        if index in step.state and analysis.leaves[index].size > 1:
+            labels[analysis.step.infos[index].path] = variation.labels[step.state[index]]
+    return labels
+
+
+def _takes_local_steps(weight_labels: dict[str, Labels]) -> bool:
+    return any(Source.GRADIENT in labels for labels in weight_labels.values())
+
+
+def _is_lockstep(weight_labels: dict[str, Labels]) -> bool:
+    return bool(weight_labels) and not _takes_local_steps(weight_labels)
+
+
+def _check_drift(steps: list[WorkerStep], variation: StateVariation) -> None:
+    """Checks the weights of all steps, because an evaluation may set a training step's rate."""
+    for step in steps:
+        weight_labels = _get_trained_weight_labels(step, variation)
+        differing_paths = [path for path, labels in weight_labels.items() if labels]
+        is_intended = step.analysis.step.options.separate_models
+        if differing_paths and _is_lockstep(weight_labels) and not is_intended:
+            path = differing_paths[0]
+            source = get_main_source(weight_labels[path])
+            raise ValueError(
+                f"{CALLER}: the workers exchange their gradients, but {path} also depends on each "
+                f"worker's own {source.value}, so their weights can drift apart. "
+                f"{_advise_on_agreement(source)} If they should differ, pass separate_models=True."
+            )
+
+
+def _refuse_branch(branch: DivergentBranch) -> NoReturn:
+    source = get_main_source(branch.predicate)
+    subject = "the condition"
+    advice = _advise_on_agreement(source)
+    if any(METHOD_SCOPE in get_name_stack(equation) for equation in branch.path):
+        subject = "the state that tells the method when to communicate"
+    elif is_from_optax(branch.path[-1]):
+        subject = "the condition of an Optax wrapper"
+        advice = "Wrap only the optimizer, and put that after mean_gradients or inside the method."
+    raise ValueError(
+        f"{CALLER}: at {describe_location(*branch.path)}, {subject} depends on each worker's own "
+        f"{source.value}, so some workers could skip a collective over {WORKERS!r} while the "
+        f"others wait forever. {advice}"
+    )
+
+
+def _advise_on_agreement(source: Source) -> str:
+    if source is Source.LOSS:
+        return f'Add loss = jax.lax.pmean(loss, "{WORKERS}") before the step uses the loss.'
+    return (
+        f'Make the workers agree first, with ok = jax.lax.pmin(ok, "{WORKERS}") for a condition, '
+        f'or value = jax.lax.pmean(value, "{WORKERS}") for a number.'
+    )

@@ -1,0 +1,92 @@
+"""Gives each worker its own per-example random numbers, although all store the same keys::
+
+    mask = bernoulli(key, 0.9, activations.shape)    # has a batch dim: key = fold_in(key, worker)
+    noise = normal(key, gradient.shape)              # has none: equal on all workers
+
+The dataflow decides which draws have a batch dim, so the two may have the same shape. Draws inside
+a method, such as PowerSGD's, or inside a ``shard_map`` are never changed.
+"""
+
+import collections
+import itertools
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+from jax.extend.core import ClosedJaxpr, JaxprEqn
+
+from jdml.aggregate.description import METHOD_SCOPE
+from jdml.custom_step.analysis.roles import StepAnalysis
+from jdml.custom_step.equation_paths import EquationPath, replace_at_paths, walk_paths
+from jdml.custom_step.gradient_call import gradient_p
+from jdml.sharding.mesh import WORKERS
+from jdml.tracing.interpret import trace_replacement
+from jdml.tracing.primitives import OpKind, get_op_kind, get_primitive_name
+from jdml.tracing.walk import get_name_stack, get_shape
+
+_DRAWS = ("random_bits", "random_gamma", "random_poisson")
+"""The primitives that draw numbers from the keys in their first operand."""
+
+
+def with_independent_draws(jaxpr: ClosedJaxpr, analysis: StepAnalysis) -> ClosedJaxpr:
+    """Gives each worker its own per-example draws, in a step and in its losses."""
+    return replace_at_paths(jaxpr, find_per_example_draws(jaxpr, analysis), _fold_in_worker)
+
+
+def find_per_example_draws(jaxpr: ClosedJaxpr, analysis: StepAnalysis) -> set[EquationPath]:
+    """Returns the draws with a batch dim in ``jaxpr``, which is any trace of the analyzed step.
+
+    The n-th draw of a shape in that trace corresponds to the n-th of that shape in the analysis.
+    """
+    analyzed_per_example = _find_in_analysis(analysis)
+    if not analyzed_per_example:
+        return set()
+    analyzed_draws = _list_draws_by_shape(analysis.graph.jaxpr)
+    weight_shapes = {analysis.leaves[index].shape for index in analysis.weights}
+    per_example: set[EquationPath] = set()
+    for shape, draws in _list_draws_by_shape(jaxpr).items():
+        is_per_example = [draw in analyzed_per_example for draw in analyzed_draws.get(shape, ())]
+        if not any(is_per_example):
+            continue
+        # The counts differ if a model runs other code on a mesh, or if a backward pass redraws.
+        if len(draws) == len(is_per_example):
+            per_example.update(itertools.compress(draws, is_per_example))
+        elif all(is_per_example) or shape not in weight_shapes:
+            per_example.update(draws)
+        else:  # A draw outside of the losses may be the optimizer's.
+            per_example.update(filter(_is_in_loss, draws))
+    return per_example
+
+
+def _find_in_analysis(analysis: StepAnalysis) -> set[EquationPath]:
+    """Returns the draws with a batch dim in the jaxpr of the analysis's graph."""
+    nodes = [node for node in analysis.graph.nodes if node.name in _DRAWS]
+    batch_dims = analysis.find_batch_dims([node.results[0] for node in nodes])
+    return {node.equations for node, dim in zip(nodes, batch_dims, strict=True) if dim is not None}
+
+
+def _list_draws_by_shape(jaxpr: ClosedJaxpr) -> dict[tuple[int, ...], list[EquationPath]]:
+    draws = collections.defaultdict(list)
+    for path in walk_paths(jaxpr):
+        equation = path[-1]
+        if get_primitive_name(equation) in _DRAWS and not any(map(_keeps_its_keys, path)):
+            draws[get_shape(equation.outvars[0])].append(path)
+    return draws
+
+
+def _keeps_its_keys(equation: JaxprEqn) -> bool:
+    return METHOD_SCOPE in get_name_stack(equation) or get_op_kind(equation) is OpKind.SHARD_MAP
+
+
+def _is_in_loss(path: EquationPath) -> bool:
+    return any(equation.primitive is gradient_p for equation in path)
+
+
+def _fold_in_worker(equation: JaxprEqn) -> list[JaxprEqn]:
+    def draw(keys: jax.Array, *others: Any) -> jax.Array:
+        worker = jax.lax.axis_index(WORKERS)
+        fold_in = jnp.vectorize(lambda key: jax.random.fold_in(key, worker))
+        return equation.primitive.bind(fold_in(keys), *others, **equation.params)
+
+    # As a single equation, the draw is merged into a loss like the one that the planner has seen.
+    return trace_replacement(jax.jit(draw), equation)

@@ -1,0 +1,91 @@
+"""Checks for distributed training *methods*, such as ADMM, that a custom step uses wrongly.
+
+A method is an Optax transformation that communicates between data-parallel replicas (*workers*).
+The checks cover its position in the chain, and whether ``step.init`` has found its state. To find
+the position, the step is traced with a *stub* in place of each method, which only marks the updates
+that pass through it.
+"""
+
+import itertools
+from collections.abc import Sequence
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+
+from jdml._typing import PyTree
+from jdml.aggregate.description import MethodDescription, PlacedMethod, recording_updates
+from jdml.custom_step.options import CALLER
+from jdml.custom_step.program import ProgramSignature
+from jdml.custom_step.workers.step_slices import (
+    evaluate_with_gradient,
+    make_zeros,
+    trace_with_stubs,
+)
+from jdml.runtime.warn import warn_once_per_job
+from jdml.runtime.warning_categories import NoEffectWarning
+from jdml.sharding.mesh import WORKERS
+from jdml.step.workers.chain_order import check_order
+
+
+def check_methods(signature: ProgramSignature, initialized: Sequence[PlacedMethod]) -> set[int]:
+    """Checks the methods of a step with workers, given those that ``create`` has initialized.
+
+    Returns:
+      The indices of the parameters for which the step overrides a method's result, for example by a
+      projection; see ``jdml.step.workers.result_flow``.
+    """
+    with recording_updates() as called_methods:
+        overridden = check_step_order(signature)
+    names_with_state = {placed.description.name for placed in initialized if placed.path}
+    for method in called_methods:
+        if method.name not in names_with_state:
+            _report_missing_state(method)
+    return overridden
+
+
+def _report_missing_state(method: MethodDescription) -> None:
+    problem = f"{CALLER}: the state of {method.name} was not found"
+    remedy = "Initialize the optimizer in the function that you pass to init, outside of jit."
+    if method.result or method.model_weight:
+        raise ValueError(f"{problem}, but the trained model is computed from it. {remedy}")
+    if method.convert or method.sliced:
+        warn_once_per_job(
+            f"{problem}, so a resumed run cannot adapt it to new settings. {remedy}",
+            NoEffectWarning,
+        )
+
+
+def check_step_order(signature: ProgramSignature) -> set[int]:
+    """Runs the Trainer's check on the step, as a function from its gradients to its parameters.
+
+    Returns:
+      The overridden parameters, as :func:`check_methods` does.
+    """
+    analysis = signature.layout.analysis
+    num_workers = signature.mesh.value.shape[WORKERS]
+    types = analysis.trace.jaxpr.in_avals
+    updated_params = [index for index in analysis.successors if index in analysis.params]
+    overridden: set[int] = set()
+
+    def chain(
+        gradient: jax.Array, params: dict[int, Any], state: dict[int, Any]
+    ) -> tuple[PyTree, PyTree]:
+        leaves = make_zeros(types)
+        for index, leaf in (params | state).items():
+            leaves[index] = leaf
+        step = trace_with_stubs(signature, types, "markers")
+        results = evaluate_with_gradient(step, gradient, *leaves)
+        new_params = [results[analysis.successors[index]] for index in updated_params]
+        return new_params, {index: results[analysis.successors[index]] for index in state}
+
+    def check() -> None:
+        params = {index: types[index] for index in analysis.params}
+        state = {index: types[index] for index in analysis.successors if index not in params}
+        gradient = jnp.zeros(())
+        is_overridden = check_order(CALLER, chain, gradient, params, state, num_workers > 1)
+        overridden.update(itertools.compress(updated_params, is_overridden))
+
+    with jax.set_mesh(None):  # The trace only binds the workers' axis.
+        jax.make_jaxpr(check, axis_env=[(WORKERS, num_workers)])()
+    return overridden

@@ -1,0 +1,1 @@
+"""The step compiler, which both entry points and the commands use."""

@@ -1,0 +1,202 @@
+"""Rules out the large errors of a codec that do not harm training.
+
+:mod:`.exchange_errors` finds the gradients with a large error, or with many lost entries. Three
+kinds are harmless, and are recognized by running the single-device reference with other inputs:
+
+- A gradient or an entry may be zero except for rounding, like that of a bias before a
+  normalization. It then changes completely if the weights change in their last bits.
+- A gradient may be small by chance, as if the residuals of this batch happen to sum to zero. It is
+  then much larger for a batch that is drawn from the same examples with replacement.
+- An entry may be small because the loss has nothing to gain from it, like that of an improbable
+  class in a softmax, and not because of its units. Dividing an input by s divides both its
+  gradient's variance and the loss's curvature along its weights by s². Their ratio is thus the same
+  in all units, whereas for a class of probability p it is about p times smaller. For saturated
+  units, even a Newton step would not change the loss.
+"""
+
+import functools
+from collections.abc import Callable, Collection
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+
+from jdml._typing import PyTree
+from jdml.sharding.batches.samples import resolve_sample_dims
+from jdml.sharding.multihost.arrays import put_local_shards, to_host
+from jdml.step.verify.exchange_errors import Entries, ExchangeCheck, Gradients
+from jdml.step.verify.result import ExchangeError
+
+_ROUNDING_MARGIN = 4
+"""A value counts as zero up to this multiple of its largest change in a probe of rounding."""
+
+_SEEDS = range(1, 5)
+"""One seed for each probe of rounding, and for each resampled batch."""
+
+_NEGLIGIBLE = 0.01
+"""Lost entries do not count if their variance per curvature is below this part of the others'."""
+
+_MAX_CURVATURE_PROBES = 8
+"""The number of step sizes to try for one curvature. Two or three are usually enough."""
+
+
+class _PerCurvature(NamedTuple):
+    """The mean variance and mean square of some entries of a gradient, over their mean curvature.
+
+    Both have the units of the loss. ``square`` is about what a Newton step gains from one entry.
+    """
+
+    variance: float
+    square: float
+
+
+class GradientProbes(NamedTuple):
+    """The reference's gradients, and functions that compute them for other inputs.
+
+    Attributes:
+      gradients, loss: The gradients by path, and the value that they are the derivatives of.
+      batch, sample_dims: The batch, and the batch dimension of each of its leaves.
+      with_rounding: Takes a seed, and gives the weights other last bits.
+      with_batch: Takes another batch.
+      with_offset: Takes the path of a weight, and a float32 array to add to it.
+    """
+
+    gradients: Gradients
+    loss: float
+    batch: PyTree
+    sample_dims: PyTree
+    with_rounding: Callable[[int], Gradients]
+    with_batch: Callable[[PyTree], Gradients]
+    with_offset: Callable[[str, jax.Array], Gradients]
+
+
+def drop_harmless_errors(exchange: ExchangeCheck, probes: GradientProbes) -> None:
+    """Sets those of a codec's large errors to zero, in place, that do not harm training."""
+    harm = _HarmFilter(probes, exchange.suspects)
+    for path, entries in exchange.suspects.items():
+        sharding: Any = probes.gradients[path].sharding
+        placed = jax.tree.map(functools.partial(put_local_shards, sharding=sharding), entries)
+        exchange.errors[path] = harm.apply(path, exchange.errors[path], placed)
+
+
+class _HarmFilter:
+    """Sets the harmless parts of a codec's errors to zero, for the weights at ``paths``."""
+
+    def __init__(self, probes: GradientProbes, paths: Collection[str]) -> None:
+        def select(gradients: Gradients) -> Gradients:
+            return {path: gradients[path] for path in paths}
+
+        self._with_offset = probes.with_offset
+        self._gradients = gradients = select(probes.gradients)
+        self._last_bit = abs(probes.loss) * 2.0**-24
+        # For each entry, its largest change in a probe of rounding.
+        self._rounding: dict[str, Any] = dict.fromkeys(paths, np.float32(0))
+        norms = [to_host(_norms(gradients))]
+        for seed in _SEEDS:
+            self._rounding = _widen(self._rounding, gradients, select(probes.with_rounding(seed)))
+            batch = _resample(probes.batch, probes.sample_dims, seed)
+            norms.append(to_host(_norms(select(probes.with_batch(batch)))))
+        # The norm of each gradient, followed by its norms for the resampled batches.
+        self._norms = {path: [float(x[path]) for x in norms] for path in paths}
+
+    def apply(self, path: str, error: ExchangeError, entries: Entries) -> ExchangeError:
+        """Returns what remains of the error of the gradient at ``path``."""
+        is_lost, *numbers = _without_rounding(self._gradients[path], self._rounding[path], entries)
+        is_zero, num_lost, lost = to_host(numbers)
+        if is_zero:
+            return error._replace(error=0.0, lost=0.0)
+        size, *resampled = self._norms[path]
+        # If examples affect each other, repeated ones may give a gradient that is not finite.
+        if error.error * size <= error.max_error * np.mean(resampled) < np.inf:
+            error = error._replace(error=0.0) if error.error > error.max_error else error
+        if lost > error.max_lost:
+            of_lost = self._per_curvature(path, is_lost, entries.variance)
+            of_others = self._per_curvature(path, ~entries.is_lost, entries.variance)
+            # Each comparison is false if a curvature could not be measured.
+            is_saturated = any(x.square * num_lost < self._last_bit for x in (of_lost, of_others))
+            if is_saturated or of_lost.variance < _NEGLIGIBLE * of_others.variance:
+                lost = 0.0
+        return error._replace(lost=float(lost))
+
+    def _per_curvature(self, path: str, mask: jax.Array, variance: jax.Array) -> _PerCurvature:
+        """Measures the loss's curvature along some entries; the result is NaN if that fails.
+
+        The entries move with random signs, so that the terms outside the Hessian's diagonal cancel
+        (Hutchinson's estimator). The step must change their gradient by about its own size: less
+        could be rounding, and more would leave the range in which the loss is quadratic.
+        """
+        size = 1e-3
+        direction = _with_random_signs(mask)
+        for _ in range(_MAX_CURVATURE_PROBES):
+            new = self._with_offset(path, size * direction)[path]
+            change, *ratios = to_host(_respond(direction, self._gradients[path], new, variance))
+            if 0.1 < change < 1:
+                return _PerCurvature(*(size * float(x) for x in ratios))
+            # A change that is not finite means that the step was too large.
+            size *= 0.3 / float(np.clip(np.nan_to_num(change, nan=np.inf), 0.01, 30))
+        return _PerCurvature(np.nan, np.nan)
+
+
+def _resample(batch: PyTree, sample_dims: PyTree, seed: int) -> PyTree:
+    """Draws a batch of the same shapes from the examples, with replacement."""
+
+    def resample(x: jax.Array, dim: int | None) -> jax.Array:
+        if dim is None:
+            return x
+        rows = np.random.default_rng(seed).integers(x.shape[dim], size=x.shape[dim], dtype=np.int32)
+        return jax.block_until_ready(jax.device_put(_take(x, rows, axis=dim), x.sharding))
+
+    leaves, structure = jax.tree.flatten(batch)
+    dims = resolve_sample_dims("verify", batch, sample_dims)
+    return jax.tree.unflatten(structure, map(resample, leaves, dims))
+
+
+_take = jax.jit(jnp.take, static_argnames="axis")
+
+
+@jax.jit
+def _norms(gradients: Gradients) -> Gradients:
+    return {path: _norm(x.astype(jnp.float32)) for path, x in gradients.items()}
+
+
+@jax.jit
+def _widen(largest: Gradients, expected: Gradients, probe: Gradients) -> Gradients:
+    def widen(x: jax.Array, old: jax.Array, new: jax.Array) -> jax.Array:
+        return jnp.maximum(x, jnp.abs(new - old).astype(jnp.float32))
+
+    return jax.tree.map(widen, largest, expected, probe)
+
+
+@jax.jit
+def _without_rounding(
+    gradient: jax.Array, rounding: jax.Array, entries: Entries
+) -> tuple[Any, ...]:
+    """Returns ``(lost entries beyond rounding, whether all is rounding, their number, share)``."""
+    gradient, margin = jnp.abs(gradient.astype(jnp.float32)), _ROUNDING_MARGIN * rounding
+    is_lost = entries.is_lost & (gradient > margin)
+    count = jnp.sum(is_lost, dtype=float)
+    share = count / jnp.maximum(jnp.sum(gradient > 0, dtype=float), 1)
+    return is_lost, _norm(gradient) <= _norm(margin), count, share
+
+
+@jax.jit
+def _with_random_signs(mask: jax.Array) -> jax.Array:
+    return jnp.where(mask, jax.random.rademacher(jax.random.key(0), mask.shape, jnp.float32), 0)
+
+
+@jax.jit
+def _respond(
+    direction: jax.Array, old: jax.Array, new: jax.Array, variance: jax.Array
+) -> tuple[jax.Array, ...]:
+    """Returns the moved entries' relative change, and a ``_PerCurvature`` for a step of size 1."""
+    old, new, variance = (
+        jnp.where(direction != 0, x.astype(jnp.float32), 0) for x in (old, new, variance)
+    )
+    spread, curvature = jnp.sum(variance), jnp.abs(jnp.sum(direction * (new - old)))
+    square = spread + _norm(old) ** 2
+    return _norm(new - old) / jnp.sqrt(square), spread / curvature, square / curvature
+
+
+def _norm(x: jax.Array) -> jax.Array:
+    return jnp.sqrt(jnp.sum(jnp.square(x)))

@@ -1,0 +1,1 @@
+"""Workers: data-parallel replicas that communicate only through their Optax chain."""

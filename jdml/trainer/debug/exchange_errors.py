@@ -1,0 +1,79 @@
+"""Finds the codecs in the Trainer's optimizer, and makes its step return what they compress."""
+
+import jax
+import jax.numpy as jnp
+from jax.interpreters.partial_eval import dce_jaxpr
+
+from jdml._typing import PyTree
+from jdml.aggregate.description import recording_inits, standing_in
+from jdml.aggregate.mean_gradients import is_compressed_mean, read_settings
+from jdml.communicate.codecs import Codec
+from jdml.communicate.compression import split_feedback
+from jdml.communicate.exchange import has_masks
+from jdml.communicate.uncompressed import is_selected
+from jdml.compiler.gradient_passes.differentiation import Metrics
+from jdml.compiler.gradient_passes.frozen import filter_trainable
+from jdml.sharding.mesh import WORKERS
+from jdml.sharding.paths import leaves_with_paths
+from jdml.step.verify.exchange_errors import CompressedMean
+from jdml.train import TrainState
+from jdml.train.step.program import GradientReportingProgram
+from jdml.trainer.compilation.step import BuiltStep
+
+
+class WorkerGradientsProgram(GradientReportingProgram):
+    """A step that also returns each worker's gradients, as the metric ``WORKERS_KEY``."""
+
+    WORKERS_KEY = "jdml.worker_gradients"
+
+    def _finish_step(
+        self, old: TrainState, new: TrainState, gradients: PyTree, loss: jax.Array, metrics: Metrics
+    ) -> tuple[TrainState, Metrics]:
+        state, metrics = super()._finish_step(old, new, gradients, loss, metrics)
+        return state, metrics | {self.WORKERS_KEY: gradients}
+
+
+def has_compressed_mean(planned: BuiltStep) -> bool:
+    """Checks, without tracing, whether several workers send plain gradients through a codec."""
+    has_codec = any(is_compressed_mean(x.description) for x in planned.step.methods)
+    return has_codec and planned.mesh.shape[WORKERS] > 1 and planned.task.options.privacy is None
+
+
+def find_compressed_means(planned: BuiltStep) -> list[CompressedMean]:
+    """Lists the chain's ``mean_gradients`` with a codec, wherever they are nested.
+
+    Weights whose gradients the chain ignores are left out. So are reducers such as PowerSGD, which
+    approximate the mean itself, so that no error is too large for them.
+    """
+    if not has_compressed_mean(planned):
+        return []
+    layout = planned.step.program.layout
+    chain, means = layout.traced.chain, []
+
+    def on_worker(params: PyTree) -> None:
+        trained = filter_trainable(params)
+        with recording_inits() as calls:
+            opt_state = chain.init_state(params)
+
+        def update(gradients: PyTree) -> PyTree:
+            with standing_in(lambda _, updates: updates):
+                return chain.update(gradients, params, opt_state, jnp.zeros(()), jax.random.key(0))
+
+        leaves = leaves_with_paths(trained)
+        is_used = [True] * len(leaves)
+        if has_masks(opt_state):
+            jaxpr = jax.make_jaxpr(update)(trained).jaxpr
+            is_used = dce_jaxpr(jaxpr, [True] * len(jaxpr.outvars))[1]
+        # A method may see short paths, or only some of the weights, but it gets the same arrays.
+        paths = {id(x): path for (path, x), used in zip(leaves, is_used, strict=True) if used}
+        for call in (x for x in calls if is_compressed_mean(x.description)):
+            compression, topology, selector = read_settings(call)
+            sent = [paths[id(x)] for x in jax.tree.leaves(call.params) if id(x) in paths]
+            exempt = [path for path in sent if is_selected(selector, path)]
+            compressed = [path for path in sent if path not in exempt]
+            if isinstance(codec := split_feedback(compression)[0], Codec) and compressed:
+                means.append(CompressedMean(codec, topology, compressed, exempt))
+
+    arguments = (layout.traced.shapes,)
+    chain.region.trace(on_worker, arguments, jax.tree.map(lambda _: False, arguments))
+    return means

@@ -1,0 +1,247 @@
+"""The reference for ``Trainer.verify``: one step of an ordinary single-device training loop.
+
+It differentiates the user's loss with ``nnx.grad`` or ``jax.grad``, and applies the user's Optax
+chain. Any ``mean_gradients`` is skipped, because one device already has the full gradient.
+
+To be an independent check, it shares only two things with the Trainer's step: rebuilding the model
+from arrays, and selecting the loss's arguments. It must not use ``ModelLoss``, ``make_step`` or the
+step's adapted optimizer. Code for the user's own mesh is differentiated on that mesh, and only the
+resulting trace is translated.
+"""
+
+import dataclasses
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import optax
+from flax import nnx
+
+from jdml._internals.errors import is_of_unbound_axis
+from jdml._typing import PyTree
+from jdml.aggregate.mean_gradients import MeanGradientsSettings
+from jdml.communicate import Wire
+from jdml.communicate.compression import Compression
+from jdml.compiler.gradient_passes.differentiation import mix_into_keys
+from jdml.compiler.gradient_passes.fp8_scales import get_fp8_scales
+from jdml.sharding.batches.counts import split_count
+from jdml.sharding.batches.samples import resolve_sample_dims
+from jdml.sharding.mesh import WORKERS
+from jdml.sharding.paths import as_pytree, holds_modules, leaves_with_paths, path_str
+from jdml.step.verify.outcome import StepOutcome
+from jdml.train.loss_scale import DynamicLossScaleState
+from jdml.train.step.consensus import mean_over_dim_0
+from jdml.trainer.task.loss_call import LossExtras, LossResults
+from jdml.trainer.task.optimizer import OptimizerCall
+from jdml.trainer.user_mesh.model_tracer import ModelTracer
+from jdml.weights.model_structure import ModelStructure
+
+
+class ReferenceInputs(NamedTuple):
+    """The inputs of the reference step.
+
+    Attributes:
+      params, state: The model's arrays.
+      opt_state: The leaves of the optimizer state; None before the first step.
+      batch: The global batch.
+      keys: The loss's random key for each worker.
+      update_key: The optimizer's random key.
+      scale: The step's loss scale, or 1.
+      gradients: The gradients of the Trainer's step, by path. The reference optimizer uses these,
+        because Adam amplifies the rounding error of a near-zero gradient to a full-size update.
+      extras: The step number and the moving average, if the loss takes them.
+    """
+
+    params: PyTree
+    state: PyTree
+    opt_state: list[jax.Array] | None
+    batch: PyTree
+    keys: jax.Array
+    update_key: jax.Array
+    scale: jax.Array
+    gradients: dict[str, jax.Array]
+    extras: LossExtras
+
+
+@dataclasses.dataclass(frozen=True, eq=False)
+class ReferenceStep:
+    """A callable that computes the expected outcome of one training step.
+
+    Attributes:
+      structure: Rebuilds the model from arrays.
+      loss_fn: Calls the user's loss with ``(model, batch, key, extras)``.
+      tracer: Traces the loss and its gradient on the user's mesh, if they need that.
+      trained: The shapes of the trained parameters, with None for the others.
+      optimizer: The user's chain; None skips the update.
+      num_workers: The number of workers to emulate with ``vmap``; None for a single global loss.
+      sample_dims: The batch dimension of each leaf of the batch.
+    """
+
+    structure: ModelStructure
+    loss_fn: Callable[[Any, PyTree, jax.Array, LossExtras], LossResults]
+    tracer: ModelTracer
+    trained: PyTree
+    optimizer: OptimizerCall | None
+    num_workers: int | None
+    sample_dims: PyTree
+
+    def __call__(self, start: ReferenceInputs) -> StepOutcome:
+        opt_state = self._opt_state(start)
+        if isinstance(opt_state, DynamicLossScaleState):
+            opt_state = opt_state._replace(loss_scale=start.scale)
+        if self.num_workers is None:
+            outcome = self._differentiate(start, start.batch, start.keys[0])
+        else:
+            outcome = self._average_over_workers(start, self.num_workers)
+        metrics = dict(leaves_with_paths(split_count(outcome.metrics)[0]))
+        return outcome._replace(
+            metrics=metrics, weights=self._apply_optimizer(start, outcome, opt_state)
+        )
+
+    def _differentiate(self, start: ReferenceInputs, batch: PyTree, key: jax.Array) -> StepOutcome:
+        """Returns the outcome before the optimizer update.
+
+        Its ``weights`` and ``state`` include any changes that the loss made to the model. Its
+        gradients are still multiplied by the loss scale.
+        """
+        others = key, start.extras, start.scale
+        return self.tracer.call_model(self._call_grad, start.params, start.state, batch, *others)
+
+    def _call_grad(
+        self,
+        params: PyTree,
+        state: PyTree,
+        batch: PyTree,
+        key: jax.Array,
+        extras: LossExtras,
+        scale: jax.Array,
+    ) -> StepOutcome:
+        trained = _select_leaves(params, self.trained)
+
+        def objective(model: Any) -> tuple[jax.Array, Any]:
+            loss, metrics, returned_model = self.loss_fn(model, batch, key, extras)
+            arrays = dict(
+                leaves_with_paths(as_pytree(model if returned_model is None else returned_model))
+            )
+            state_and_weights = (
+                dict(leaves_with_paths(_replace_leaves(x, arrays))) for x in (state, params)
+            )
+            outcome = StepOutcome(loss, metrics, {}, *state_and_weights)
+            return scale * jnp.float32(loss), jax.tree.map(jnp.asarray, outcome)
+
+        if holds_modules(model := self.structure.merge(params, state)):
+            wanted = nnx.DiffState(0, lambda keys, _: "/".join(map(str, keys)) in trained)
+            gradients, outcome = nnx.compat.grad(objective, argnums=wanted, has_aux=True)(model)
+            return outcome._replace(gradients=dict(leaves_with_paths(gradients)))
+
+        def array_objective(trained: PyTree, scales: PyTree) -> tuple[jax.Array, Any]:
+            return objective(
+                self.structure.merge(
+                    _replace_leaves(params, trained), _replace_leaves(state, scales)
+                )
+            )
+
+        # The "gradient" of an fp8 scale is its new value.
+        differentiate = jax.grad(array_objective, (0, 1), has_aux=True)
+        (gradients, scales), outcome = differentiate(trained, get_fp8_scales(state))
+        return outcome._replace(gradients=gradients, state=outcome.state | scales)
+
+    def _average_over_workers(self, start: ReferenceInputs, count: int) -> StepOutcome:
+        """Averages the outcomes of ``count`` batch shards, each with its worker's random keys."""
+        leaves, structure = jax.tree.flatten(start.batch)
+        dims = resolve_sample_dims("verify", start.batch, self.sample_dims)
+        shards = [
+            jnp.stack([x] * count if dim is None else jnp.split(x, count, dim))
+            for x, dim in zip(leaves, dims, strict=True)
+        ]
+
+        def on_worker(shard: list[jax.Array], key: jax.Array) -> StepOutcome:
+            inputs = start._replace(state=mix_into_keys(key, start.state)) if count > 1 else start
+            outcome = self._differentiate(inputs, jax.tree.unflatten(structure, shard), key)
+            weight = split_count(outcome.metrics)[1]
+            weight = jnp.float32(1 if weight is None else weight)
+            share = weight / jax.lax.pmean(weight, WORKERS)
+            # outcome[:3] is (loss, metrics, gradients).
+            weighted = jax.tree.map(lambda x: x.astype(jnp.float32) * share, outcome[:3])
+            return StepOutcome(*weighted, outcome.state, {})  # type: ignore[call-arg]
+
+        outcomes = jax.vmap(on_worker, axis_name=WORKERS)(shards, start.keys[:count])
+        return jax.tree.map(mean_over_dim_0, outcomes)
+
+    def _opt_state(self, start: ReferenceInputs) -> PyTree:
+        if self.optimizer is None:
+            return None
+        new = self.optimizer.tx.init(
+            self._optimizer_view(_select_leaves(start.params, self.trained))
+        )
+        leaves, structure = jax.tree.flatten(new)
+        # Without a matching state of the step, the comparison starts from a fresh one.
+        if list(map(jnp.shape, leaves)) != list(map(jnp.shape, start.opt_state or ())):
+            return new
+        return jax.tree.unflatten(structure, start.opt_state or ())
+
+    def _apply_optimizer(
+        self, start: ReferenceInputs, outcome: StepOutcome, opt_state: PyTree
+    ) -> dict[str, jax.Array]:
+        if (optimizer := self.optimizer) is None:
+            return {}
+        params = self._optimizer_view(outcome.weights)
+        gradients = self._optimizer_view(start.gradients)
+        keywords = optimizer.keywords(_single_device_wire(start.update_key), outcome.loss)
+        updates, _ = optimizer.tx.update(gradients, opt_state, params, **keywords)
+        new = jax.tree.leaves(optax.apply_updates(params, updates))
+        return outcome.weights | dict(
+            zip(_select_leaves(start.params, self.trained), new, strict=True)
+        )
+
+    def _optimizer_view(self, arrays: dict[str, jax.Array]) -> PyTree:
+        assert self.optimizer is not None
+        return self.optimizer.optimizer_view(_replace_leaves(self.trained, arrays))
+
+
+class MeanGradientsCall(NamedTuple):
+    """A ``mean_gradients`` in the chain; ``is_first`` means that it gets unmodified gradients."""
+
+    codec: Compression
+    is_first: bool
+
+
+def find_mean_gradients(
+    optimizer: OptimizerCall, trained: PyTree
+) -> list[MeanGradientsCall] | None:
+    """Lists the chain's ``mean_gradients`` calls; None if it also communicates in other ways."""
+    means: list[MeanGradientsCall] = []
+
+    def update(params: PyTree) -> PyTree:
+        def record(settings: MeanGradientsSettings, gradients: PyTree) -> None:
+            input_ids, received_ids = (
+                set(map(id, jax.tree.leaves(x))) for x in (params, gradients)
+            )
+            means.append(MeanGradientsCall(settings.codec, is_first=received_ids <= input_ids))
+
+        keywords = optimizer.keywords(_single_device_wire(jax.random.key(0), record), jnp.zeros(()))
+        return optimizer.tx.update(params, optimizer.tx.init(params), params, **keywords)
+
+    try:
+        jax.eval_shape(update, optimizer.optimizer_view(trained))
+    except Exception as error:  # a method may wrap JAX's error in one of its own
+        if not is_of_unbound_axis(error):
+            raise
+        return None
+    return means
+
+
+def _single_device_wire(key: jax.Array, note: Callable[..., None] = lambda *_: None) -> Wire:
+    """Returns a ``Wire`` with which ``mean_gradients`` calls ``note`` instead of communicating."""
+    return Wire(key, has_workers=False, skip_mean=note)
+
+
+def _select_leaves(tree: PyTree, like: PyTree) -> dict[str, jax.Array]:
+    """Returns the leaves of ``tree`` whose paths also occur in ``like``, by path."""
+    arrays = dict(leaves_with_paths(tree))
+    return {path: arrays[path] for path, _ in leaves_with_paths(like)}
+
+
+def _replace_leaves(tree: PyTree, arrays: dict[str, Any]) -> PyTree:
+    return jax.tree.map_with_path(lambda path, x: arrays.get(path_str(path), x), tree)

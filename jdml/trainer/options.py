@@ -1,0 +1,119 @@
+"""The keyword arguments of ``Trainer``, validated and collected in one dataclass.
+
+Only checks that are independent of the model are made here. The rest follow during planning.
+"""
+
+import dataclasses
+import re
+from typing import Any, Literal, get_args
+
+import jax
+from flax import nnx
+
+from jdml._checks import check_choice, check_number, is_int, refuse
+from jdml.communicate.codecs import Codec
+from jdml.communicate.fsdp import check_fsdp_codec
+from jdml.compiler.loss_passes.precision import Precision
+from jdml.compiler.options import PlanOptions
+from jdml.compiler.pipeline.schedule import Schedule
+from jdml.sharding.trees.optimizer import ZeroStage
+from jdml.step.state.offload import OptimizerMemory
+from jdml.train import Privacy
+
+OptimizerPaths = Literal["auto", "short", "full"]
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True, eq=False)
+class TrainerOptions(PlanOptions):
+    """The planner's options, and those that only ``Trainer`` has.
+
+    Raises:
+      ValueError: an option is invalid, or two options are incompatible.
+    """
+
+    key: jax.Array | int = 0
+    privacy: Privacy | None = None
+    ema: float | None = None
+    optimizer_paths: OptimizerPaths = "auto"
+    skip_not_finite: bool = False
+    optimizer_memory: OptimizerMemory = "device"
+    local_steps: bool | Literal["auto"] = "auto"
+    # The pipeline
+    micro_batches: int | None = None
+    schedule: Schedule | None = None
+    stage_codec: Codec | None = None
+    ends_codec: Codec | None = None
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        self._check_values()
+        self._check_combinations()
+
+    @property
+    def caller(self) -> str:
+        return "Trainer"
+
+    @property
+    def allows_inexact_accumulation(self) -> bool:
+        return True
+
+    @property
+    def asks_for_local_steps(self) -> bool:
+        """Whether the user has passed ``local_steps=True``."""
+        return self.local_steps not in ("auto", False)
+
+    def _check_values(self) -> None:
+        choices = {
+            "optimizer_paths": get_args(OptimizerPaths),
+            "zero": get_args(ZeroStage),
+            "local_steps": ("auto", True, False),
+            "optimizer_memory": get_args(OptimizerMemory),
+        }
+        for name, allowed in choices.items():
+            check_choice(self.caller, name, getattr(self, name), allowed)
+        if self.precision not in (None, *get_args(Precision)):
+            expected = "'bfloat16', 'float16', 'float8', or None for the model's own"
+            refuse(self.caller, "precision", self.precision, expected)
+        hint = "it is the decay"
+        check_number(self.caller, "ema", self.ema, above=0, below=1, optional=True, hint=hint)
+        if not (is_int(self.key) or isinstance(self.key, jax.Array)):
+            refuse(self.caller, "key", self.key, "an int, or a key of jax.random")
+        if not isinstance(self.privacy, Privacy | None):
+            expected = "a jdml.train.Privacy, as from sampler.privacy(...)"
+            refuse(self.caller, "privacy", self.privacy, expected)
+        if self.fsdp_codec is not None:
+            check_fsdp_codec("Trainer(fsdp_codec=)", self.fsdp_codec)
+        _check_frozen(self.frozen)
+
+    def _check_combinations(self) -> None:
+        if self.privacy is not None and self.ema is not None:
+            raise ValueError(
+                "Trainer: ema= does not work with privacy, whose step has no model state."
+            )
+        if self.privacy is not None and self.fsdp_codec is not None:
+            raise ValueError(
+                "Trainer: fsdp_codec= does not work with privacy, whose bound on an example's "
+                "influence needs exact sums. Leave one of them out."
+            )
+        given = {"privacy": self.privacy is not None, "local_steps": self.asks_for_local_steps}
+        for other, is_given in given.items():
+            if self.precision == "float16" and is_given:
+                raise ValueError(
+                    f"Trainer: precision='float16' needs a loss scale, which does not work with "
+                    f"{other}=. Use 'bfloat16', or leave one of them out."
+                )
+
+
+def _check_frozen(frozen: Any) -> None:
+    expected = "a regular expression such as '^encoder/', or a function of such a path"
+    if isinstance(frozen, str):
+        try:
+            re.compile(frozen)
+        except re.error as error:
+            refuse("Trainer", "frozen", frozen, expected, f"this one is invalid: {error}")
+    # NNX filters are callable too, but they do not accept a path alone.
+    elif isinstance(frozen, type) or type(frozen).__module__ == nnx.filterlib.__name__:
+        hint = "to train only adapters, pass jdml.train.all_but('lora')"
+        refuse("Trainer", "frozen", frozen, expected, hint)
+    elif not (frozen is None or callable(frozen)):
+        refuse("Trainer", "frozen", frozen, expected)

@@ -1,0 +1,113 @@
+"""Selects the log messages for the Trainer's plan, and adds those on its workers.
+
+The Trainer logs them as planning proceeds: the layout in its constructor, then the rewrites and the
+memory policy before the first step. ``Trainer.explain`` shows all of them.
+"""
+
+import jax
+from jax.sharding import Mesh
+
+from jdml._checks import abridged
+from jdml._typing import PyTree
+from jdml.compiler.costs.chips.device_memory import MemoryBudget
+from jdml.compiler.planning.network import describe_network
+from jdml.compiler.reports.messages import (
+    describe_attention,
+    describe_memory,
+    describe_mesh,
+    describe_optimizations,
+    describe_positions,
+    describe_unused_fsdp,
+)
+from jdml.compiler.reports.unrolled_layers import describe_unrolled_layers
+from jdml.compiler.step_plan import StepPlan
+from jdml.sharding.mesh import WORKERS
+from jdml.sharding.multihost.arrays import format_array_type
+from jdml.sharding.paths import leaves_with_paths
+from jdml.trainer.compilation.step import BuiltStep
+from jdml.trainer.task.task import Task
+
+_QUIET_FRACTION = 1 / 3
+"""A step's size is logged if it exceeds this fraction of the budget."""
+
+
+def describe_layout(built: BuiltStep) -> list[str]:
+    """Returns the constructor's messages: mesh, workers, notes on the task, and layers."""
+    task, plan, mesh = built.task, built.plan, built.mesh
+    worker_lines = [_describe_workers(task, mesh)] if task.has_workers else []
+    worker_lines += [line for method in built.step.methods for line in method.description.notes]
+    mesh_line = describe_mesh(plan.mesh)
+    lines = [
+        mesh_line,
+        *task.tracer.describe(),
+        *describe_network(task.options, mesh),
+        *worker_lines,
+    ]
+    lines += [*describe_rounds(task), *task.notes, *plan.stages.effects]
+    if not task.options.zero:  # ZeRO shards the state further than the plan's specs do.
+        lines += describe_unused_fsdp(plan.mesh, plan.specs.value)
+    if paths := built.large_state_paths:
+        lines.append(f"large optimizer state of any shape is sharded too: {abridged(paths, 3)}")
+    if plan.stages.value is None:  # A pipeline stacks the layers itself.
+        lines += describe_unrolled_layers(task.jaxpr, mesh, is_loss=True)
+    return lines
+
+
+def describe_rounds(task: Task) -> list[str]:
+    """Reports whether ``local_steps="auto"`` lets workers skip communication between rounds."""
+    if task.sync_reason is not None:
+        return [f"the workers wait for each other in every step, because {task.sync_reason.value}"]
+    if task.has_auto_local_steps:
+        return ["between their rounds the workers exchange nothing, not even their losses"]
+    return []
+
+
+def _describe_workers(task: Task, mesh: Mesh) -> str:
+    count = mesh.shape[WORKERS]
+    if count == 1:
+        line = f"{WORKERS!r} has size 1: there is one worker, so the optimizer exchanges nothing"
+        if mesh.shape.get("fsdp", 1) > 1 and task.options.fsdp_codec is None:
+            line += "; to compress what FSDP sends, pass fsdp_codec="
+        return line
+    line = f"the optimizer exchanges over {WORKERS!r}, so there are {count} workers"
+    if task.per_worker_reason is None:
+        return f"{line}; the loss is that of the whole batch"
+    return (
+        f"{line}; each has a loss on its part of the batch, because {task.per_worker_reason.value}"
+    )
+
+
+def describe_memory_search(plan: StepPlan, budget: MemoryBudget | None) -> list[str]:
+    """Returns the messages on the memory policy and on ``fsdp_codec``.
+
+    For a step with ample memory and without recomputation, only micro-batches are reported.
+    """
+    lines = list(plan.accumulate.effects)
+    if plan.memory is not None and budget is not None:
+        is_small = plan.memory.size <= _QUIET_FRACTION * budget.usable
+        if plan.policy.savings - {"accumulate"} or not is_small:
+            lines = describe_memory(plan)
+    lines += describe_optimizations(plan)
+    exchange = plan.fsdp_exchange
+    has_codec = exchange.chosen_by == "user" and exchange.value is not None
+    return [*lines, *exchange.effects] if has_codec else lines
+
+
+def describe_step(plan: StepPlan) -> list[str]:
+    """Returns all messages for ``Trainer.explain`` that :func:`describe_layout` omits."""
+    unknown = plan.memory and plan.memory.unknown
+    return [
+        *describe_positions(plan),
+        *describe_attention(plan),
+        *describe_memory(plan),
+        *describe_optimizations(plan),
+        *([f"only the compiler knows the memory of the {unknown}"] if unknown else []),
+        *plan.fsdp_exchange.effects,
+    ]
+
+
+def format_shapes(batch: PyTree) -> str:
+    """Formats the shapes of a batch, as in ``x: float32[8, 4], y: int32[8]``."""
+    if not isinstance(batch, jax.ShapeDtypeStruct):
+        return ", ".join(f"{path}: {format_array_type(x)}" for path, x in leaves_with_paths(batch))
+    return format_array_type(batch)

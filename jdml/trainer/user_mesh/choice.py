@@ -1,0 +1,208 @@
+"""Finds the user's own mesh, and traces the Trainer's task for it.
+
+``mesh=`` decides if it is given. Otherwise the *ambient* mesh is a candidate: that of
+``jax.set_mesh``, or the one that the weights are on. The Trainer adopts it if the program needs it,
+or if it suits the program and cannot change its result. In other cases the mesh is planned.
+"""
+
+import dataclasses
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+import jax
+from jax.sharding import Mesh
+from jax.sharding import PartitionSpec as P
+
+from jdml._typing import PyTree
+from jdml.compiler.pipeline.pipeline import Pipeline
+from jdml.compiler.planning.costs import TaskCosts
+from jdml.compiler.planning.mesh_search import plan_mesh
+from jdml.compiler.planning.sharding_plan import infer_param_specs, resolve_user_mesh
+from jdml.compiler.planning.user_mesh import read_user_mesh, translate_options
+from jdml.compiler.step_plan import Decision
+from jdml.sharding.constrain import remove_spec_axes
+from jdml.sharding.mesh import WORKERS
+from jdml.sharding.paths import broadcast_specs
+from jdml.sharding.user_mesh.caller import get_callers_context
+from jdml.sharding.user_mesh.roles import UserMesh, rename_spec
+from jdml.trainer.options import TrainerOptions
+from jdml.trainer.task.batches import BatchReader
+from jdml.trainer.task.make import make_task
+from jdml.trainer.task.task import Task
+from jdml.trainer.user_mesh.boundary import hiding_user_mesh
+from jdml.trainer.user_mesh.model_tracer import ModelTracer
+from jdml.weights.initial import InitialWeights
+
+
+class MeshChoice(NamedTuple):
+    """A task, and the planner's view of the user's mesh; None if the mesh is to be planned."""
+
+    task: Task
+    mesh: Decision[Mesh] | None
+
+
+class MeshChooser:
+    """Chooses the mesh for the arguments of ``Trainer``.
+
+    Attributes:
+      initial: The model's initial weights.
+      reader: Converts the user's batches.
+    """
+
+    def __init__(
+        self,
+        model: Any,
+        loss_fn: Callable[..., Any],
+        optimizer: Any,
+        batch: PyTree,
+        options: TrainerOptions,
+        log: Callable[[str], None],
+    ) -> None:
+        self._loss_fn = loss_fn
+        self._optimizer = optimizer
+        self._options = options
+        self._may_adopt = options.mesh is None and options.devices is None
+        self._given = read_user_mesh(options)
+        self._current = None
+        if self._may_adopt and not (mesh := get_callers_context().concrete).empty:
+            self._current = UserMesh.from_roles(options.caller, mesh, options.axis_roles)
+        user = self._given or self._current
+        with hiding_user_mesh(user):
+            self.initial = InitialWeights(model, log, user=user)
+            self.reader = BatchReader(batch, options.host_batch, options.sample_dims, log)
+
+    def choose(self) -> MeshChoice:
+        """Returns the task with its mesh."""
+        if user := self._given:
+            reason = resolve_user_mesh(translate_options(self._options, user)).reason
+            return self._take(user, reason)
+        ambient = self._current or self._find_weights_mesh()
+        if ambient is None:
+            return MeshChoice(self._trace(None), None)
+        reason = "the mesh of jax.set_mesh" if self._current else "the weights are already on it"
+        task = None if self._options.axis_roles else self._try_without_mesh()
+        if task is None or self._prefers(ambient, task):
+            return self._take(ambient, reason)
+        if self._current or ambient.needs_translation:
+            sizes = dict(ambient.mesh.shape)
+            task = task.with_notes(f"to train on your own mesh, {sizes}, pass it as mesh=")
+        return MeshChoice(task, None)
+
+    def _find_weights_mesh(self) -> UserMesh | None:
+        shardings = self.initial.layout.shardings.values()
+        if not self._may_adopt or not shardings:
+            return None
+        mesh = min(shardings, key=lambda sharding: sharding.is_fully_replicated).mesh
+        if not isinstance(mesh, Mesh):  # The shapes from eval_shape have no devices.
+            return None
+        return UserMesh.from_roles(self._options.caller, mesh, self._options.axis_roles)
+
+    def _make_tracer(self, user: UserMesh | None) -> ModelTracer:
+        return ModelTracer(user, self.initial.layout, self.reader, self._options)
+
+    def _trace(self, user: UserMesh | None) -> Task:
+        options = self._options
+        if user is not None and options.mesh is None:
+            options = dataclasses.replace(options, mesh=user.mesh)
+        options = translate_options(options, user)
+        tracer = self._make_tracer(user)
+        with hiding_user_mesh(user):
+            return make_task(
+                self.initial, self._loss_fn, self._optimizer, self.reader, options, tracer
+            )
+
+    def _try_without_mesh(self) -> Task | None:
+        try:
+            return self._trace(None)
+        except Exception:  # An error that has nothing to do with the mesh is raised again.
+            return None
+
+    def _take(self, user: UserMesh, reason: str) -> MeshChoice:
+        _check_custom_pipeline(self._loss_fn, user)
+        task = self._trace(user)
+        if task.has_workers and WORKERS not in user.user_names:
+            raise ValueError(
+                f"Trainer: the optimizer's workers need an axis with the role {WORKERS!r}, but the "
+                f"mesh is {dict(user.mesh.shape)}. Add one, or name it in axis_roles=."
+            )
+        # With jdml's own axes in mesh=, the arrays' shardings do not count. The planner then
+        # applies the annotations, as on a planned mesh.
+        if user.needs_translation or self._options.axis_roles or not self._given:
+            with hiding_user_mesh(user):
+                task = _with_own_specs(task, user)
+        return MeshChoice(task, Decision(user.planner_mesh, "user", reason))
+
+    def _prefers(self, ambient: UserMesh, task: Task) -> bool:
+        """Decides whether to adopt the ambient mesh for a task that can be traced without it."""
+        has_all_devices = ambient.mesh.size == jax.device_count()
+        # While a mesh with Auto axes is set, JAX rejects other devices and other worker axes.
+        is_set_with_auto_axes = self._current is not None and not ambient.mesh.explicit_axes
+        if is_set_with_auto_axes and (task.has_workers or not has_all_devices):
+            return True
+        # The sizes of the axes determine the result of workers and of FSDP's codec.
+        if task.has_workers or self._options.fsdp_codec is not None:
+            return False
+        try:
+            own_specs = self._make_tracer(ambient).read_own_specs(skips_misfits=False)
+        except ValueError:  # The rules or the annotations are for another mesh.
+            return False
+        named_axes = set(jax.tree.leaves(list(map(tuple, own_specs.values()))))
+        if not named_axes.issubset(ambient.mesh.axis_names):
+            return False
+        has_stages = ambient.planner_mesh.shape.get("stage", 1) > 1  # They may change the result.
+        if task.model_loss.refers_to_mesh and not has_stages:
+            return True
+        # Weights on jdml's own axes usually come from jdml.load, or from another Trainer.
+        if not self._current and not (ambient.needs_translation and named_axes and has_all_devices):
+            return False
+        if named_axes and not has_stages:
+            return True
+        return not ambient.axes_without_role and _could_be_planned(ambient, task)
+
+
+def _check_custom_pipeline(loss_fn: Any, user: UserMesh) -> None:
+    """The step runs a ``Pipeline`` itself, so the tracer cannot translate its stages."""
+    if not isinstance(loss_fn, Pipeline):
+        return
+    if user.user_names.get("stage", "stage") != "stage" or loss_fn.mesh.explicit_axes:
+        raise ValueError(
+            "Trainer: a pipeline of your own needs Auto axes, with its stages on one named "
+            "'stage'. Create its mesh with jdml.make_mesh, or pass the loss for one device."
+        )
+
+
+def _could_be_planned(user: UserMesh, task: Task) -> bool:
+    """Checks whether the mesh suits the batch and has enough memory, by the planner's estimate."""
+    sizes = {axis: size for axis, size in user.planner_mesh.shape.items() if size > 1}
+    options = dataclasses.replace(task.options, mesh=sizes)
+    devices = list(user.mesh.devices.flat)
+    with hiding_user_mesh(None):
+        costs = TaskCosts(task.replace(options=options), devices, options.remat)
+        try:
+            return plan_mesh(costs, options.budget(devices)).fits_by_estimate
+        except ValueError:
+            return False
+
+
+def _with_own_specs(task: Task, user: UserMesh) -> Task:
+    """Sets ``specs=`` to the layout that the user gave the weights, and infers the rest."""
+    tracer = task.tracer
+    if not tracer.own_specs:
+        return task
+    structure: Any = jax.tree.structure(task.params)
+    indices = range(structure.num_leaves)
+    defaults = P()
+    if not tracer.fixes_types and not tracer.own_specs.keys() >= set(indices):
+        defaults = infer_param_specs(task, user.planner_mesh)
+    specs = broadcast_specs(defaults, task.params)
+    reserved_axes: frozenset[str] = frozenset()
+    if not tracer.has_given_specs:
+        reserved_axes = frozenset(task.reserved_roles)
+        note = "weights that are sharded on your mesh, or annotated for it, keep their layout"
+        if task.has_workers:
+            note += " within each worker"
+        task = task.with_notes(note)
+    for index in tracer.own_specs.keys() & indices:
+        spec = rename_spec(tracer.own_specs[index], user.planner_names)
+        specs[index] = remove_spec_axes(spec, reserved_axes)
+    return task.replace(options=dataclasses.replace(task.options, specs=structure.unflatten(specs)))
