@@ -14,11 +14,13 @@ from jax.sharding import Mesh
 from jdml._checks import check_choice, check_int, check_number, refuse
 from jdml._typing import PyTree
 from jdml.communicate.codecs import Codec
+from jdml.communicate.fsdp import check_fsdp_codec
 from jdml.compiler.costs.chips.device_memory import MemoryBudget, get_memory_budget
 from jdml.compiler.costs.chips.topology import Topology, check_bandwidth, topology_of
 from jdml.compiler.costs.traced.case import Remat
 from jdml.compiler.gradient_passes.frozen import FrozenSelector
 from jdml.compiler.loss_passes.precision import Precision
+from jdml.compiler.pipeline.schedule import Schedule
 from jdml.compiler.xla_options import check_compiler_options
 from jdml.runtime.messages import all_gather
 from jdml.sharding import Rules
@@ -28,7 +30,7 @@ from jdml.sharding.trees.optimizer import ZeroStage
 from jdml.sharding.user_mesh.roles import AxisRoles, check_axis_roles
 
 MeshSizes = Mapping[str, int | Literal["auto"]]
-
+OptimizerMemory = Literal["device", "pinned_host"]
 
 _TPU_OPTIONS = dict.fromkeys(itertools.chain(ASYNCHRONOUS_ON_TPU, *OPTIONS_BY_TPU.values()))
 FLOAT8 = {"xla_allow_excess_precision": False}
@@ -50,8 +52,7 @@ _DEFAULT_COMPILER_OPTIONS = (
 class PlanOptions(abc.ABC):
     """The options that the planner reads. See ``jdml.Trainer`` for the meaning of each field.
 
-    Users of ``jdml.jit`` cannot set the fields with a default, except for ``axis_roles`` and
-    ``bandwidth``.
+    ``jdml.jit`` has no ``frozen``, ``privacy``, ``specs`` or ``constrain_activations``.
 
     Raises:
       ValueError: an option is invalid, or two options are incompatible.
@@ -79,6 +80,12 @@ class PlanOptions(abc.ABC):
     remat: Remat
     accumulate: int | Literal["auto"]
     fuse_attention: bool
+    optimizer_memory: OptimizerMemory = "device"
+    # The pipeline
+    micro_batches: int | None = None
+    schedule: Schedule | None = None
+    stage_codec: Codec | None = None
+    ends_codec: Codec | None = None
     # Communication
     bandwidth: float | None = None
     fsdp_codec: Codec | None = None
@@ -90,6 +97,9 @@ class PlanOptions(abc.ABC):
         check_axis_roles(self.caller, self.axis_roles)
         check_choice(self.caller, "remat", self.remat, get_args(Remat))
         check_choice(self.caller, "fuse_attention", self.fuse_attention, (True, False))
+        check_choice(self.caller, "zero", self.zero, get_args(ZeroStage))
+        memories = get_args(OptimizerMemory)
+        check_choice(self.caller, "optimizer_memory", self.optimizer_memory, memories)
         if self.accumulate != "auto":
             hint = "it counts the micro-batches, or is 'auto'"
             check_int(self.caller, "accumulate", self.accumulate, hint=hint)
@@ -103,6 +113,8 @@ class PlanOptions(abc.ABC):
                 "'dots', or a finite memory=."
             )
         check_bandwidth(self.caller, self.bandwidth)
+        if self.fsdp_codec is not None:
+            check_fsdp_codec(f"{self.caller}(fsdp_codec=)", self.fsdp_codec)
         _check_compiler_options(self.caller, self.compiler_options)
 
     @property
@@ -124,6 +136,12 @@ class PlanOptions(abc.ABC):
     def limits_memory(self) -> bool:
         """Whether memory use is estimated or measured; ``memory=math.inf`` turns that off."""
         return self.memory != math.inf
+
+    @property
+    def pipeline_options(self) -> list[str]:
+        """The names of the given options that need a ``stage`` axis."""
+        names = ("micro_batches", "schedule", "stage_codec", "ends_codec")
+        return [name for name in names if getattr(self, name) is not None]
 
     @property
     def plans_mesh(self) -> bool:

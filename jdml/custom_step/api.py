@@ -12,13 +12,15 @@ from jdml._typing import PyTree
 from jdml.communicate.codecs import Codec
 from jdml.communicate.uncompressed import PathSelector
 from jdml.compiler.costs.traced.case import Remat
-from jdml.compiler.options import MeshSizes, get_dtype_name
+from jdml.compiler.options import MeshSizes, OptimizerMemory, get_dtype_name
+from jdml.compiler.pipeline.schedule import Schedule
 from jdml.custom_step import checks
 from jdml.custom_step.graph_mode import resolve_graph_mode
 from jdml.custom_step.options import CALLER, Donate, JitOptions, read_selectors
 from jdml.custom_step.step import CustomStep
 from jdml.sharding import Rules
 from jdml.sharding.multihost.batches import HostBatch
+from jdml.sharding.trees.optimizer import ZeroStage
 from jdml.sharding.user_mesh.roles import AxisRoles
 
 
@@ -53,6 +55,13 @@ def jit(
     out_shardings: PyTree = None,
     bandwidth: float | None = None,
     separate_models: bool = False,
+    zero: ZeroStage = 0,
+    optimizer_memory: OptimizerMemory = "device",
+    fsdp_codec: Codec | None = None,
+    micro_batches: int | None = None,
+    schedule: Schedule | None = None,
+    stage_codec: Codec | None = None,
+    ends_codec: Codec | None = None,
     **unknown: Never,
 ) -> Any:
     """Compiles a single-device step for all devices, within their memory and with the same result.
@@ -127,6 +136,11 @@ def jit(
       separate_models: Declares that the ``workers`` should train different models without a method
         that combines them, as in an ensemble; otherwise that is an error. Without ``workers``, it
         declares that the step means to take a state with its worker dim.
+      zero, optimizer_memory: Where the optimizer's state is stored, as for the Trainer.
+      fsdp_codec: A codec such as ``int8()``, through which each loss gathers its weights over
+        ``fsdp`` and reduces their gradients. The stored weights stay exact.
+      micro_batches, schedule, stage_codec, ends_codec: The options of the pipeline that runs the
+        layers of a loss on the axis ``stage``, as for the Trainer.
 
     Returns:
       A :class:`CustomStep`, or without ``fun`` a decorator that returns one.
@@ -146,6 +160,13 @@ def jit(
         fuse_attention=fuse_attention,
         codec=codec,
         uncompressed=uncompressed,
+        fsdp_codec=fsdp_codec,
+        zero=zero,
+        optimizer_memory=optimizer_memory,
+        micro_batches=micro_batches,
+        schedule=schedule,
+        stage_codec=stage_codec,
+        ends_codec=ends_codec,
         workers=workers,
         has_separate_losses=loss_per_part,
         separate_models=separate_models,

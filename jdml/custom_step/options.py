@@ -93,6 +93,14 @@ class JitOptions(PlanOptions):
                 "get a worker dim. Annotate the weights, or pass rules=, instead."
             )
         self._check_codec()
+        if self.zero:
+            refuse(CALLER, "zero", self.zero, "0")
+        if self.optimizer_memory != "device":
+            refuse(CALLER, "optimizer_memory", self.optimizer_memory, "'device'")
+        for name in self.pipeline_options:
+            refuse(CALLER, name, getattr(self, name), "None")
+        if self.fsdp_codec is not None:
+            refuse(CALLER, "fsdp_codec", self.fsdp_codec, "None")
 
     def select_donated(self, names: Sequence[str]) -> frozenset[int | str]:
         """Returns ``donated``, and what ``donate`` selects from the names of a call's arguments."""
@@ -173,5 +181,6 @@ class JitOptions(PlanOptions):
             "accumulate": self.accumulate not in ("auto", 1),
             "remat": self.remat not in ("auto", "none"),
             "precision": self.precision is not None,
+            "fsdp_codec": self.fsdp_codec is not None,
         }
-        return [name for name in is_given if is_given[name]]
+        return [name for name in is_given if is_given[name]] + self.pipeline_options

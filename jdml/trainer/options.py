@@ -11,13 +11,8 @@ import jax
 from flax import nnx
 
 from jdml._checks import check_choice, check_number, is_int, refuse
-from jdml.communicate.codecs import Codec
-from jdml.communicate.fsdp import check_fsdp_codec
 from jdml.compiler.loss_passes.precision import Precision
 from jdml.compiler.options import PlanOptions
-from jdml.compiler.pipeline.schedule import Schedule
-from jdml.sharding.trees.optimizer import ZeroStage
-from jdml.step.state.offload import OptimizerMemory
 from jdml.train import Privacy
 
 OptimizerPaths = Literal["auto", "short", "full"]
@@ -36,13 +31,7 @@ class TrainerOptions(PlanOptions):
     ema: float | None = None
     optimizer_paths: OptimizerPaths = "auto"
     skip_not_finite: bool = False
-    optimizer_memory: OptimizerMemory = "device"
     local_steps: bool | Literal["auto"] = "auto"
-    # The pipeline
-    micro_batches: int | None = None
-    schedule: Schedule | None = None
-    stage_codec: Codec | None = None
-    ends_codec: Codec | None = None
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -63,14 +52,8 @@ class TrainerOptions(PlanOptions):
         return self.local_steps not in ("auto", False)
 
     def _check_values(self) -> None:
-        choices = {
-            "optimizer_paths": get_args(OptimizerPaths),
-            "zero": get_args(ZeroStage),
-            "local_steps": ("auto", True, False),
-            "optimizer_memory": get_args(OptimizerMemory),
-        }
-        for name, allowed in choices.items():
-            check_choice(self.caller, name, getattr(self, name), allowed)
+        check_choice(self.caller, "optimizer_paths", self.optimizer_paths, get_args(OptimizerPaths))
+        check_choice(self.caller, "local_steps", self.local_steps, ("auto", True, False))
         if self.precision not in (None, *get_args(Precision)):
             expected = "'bfloat16', 'float16', 'float8', or None for the model's own"
             refuse(self.caller, "precision", self.precision, expected)
@@ -81,8 +64,6 @@ class TrainerOptions(PlanOptions):
         if not isinstance(self.privacy, Privacy | None):
             expected = "a jdml.train.Privacy, as from sampler.privacy(...)"
             refuse(self.caller, "privacy", self.privacy, expected)
-        if self.fsdp_codec is not None:
-            check_fsdp_codec("Trainer(fsdp_codec=)", self.fsdp_codec)
         _check_frozen(self.frozen)
 
     def _check_combinations(self) -> None:

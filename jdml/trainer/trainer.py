@@ -23,7 +23,7 @@ from jdml.compiler.costs.traced.case import Remat
 from jdml.compiler.fallback import call_with_fallback
 from jdml.compiler.gradient_passes.frozen import FrozenSelector
 from jdml.compiler.loss_passes.precision import Precision
-from jdml.compiler.options import MeshSizes, get_dtype_name
+from jdml.compiler.options import MeshSizes, OptimizerMemory, get_dtype_name
 from jdml.compiler.pipeline.schedule import Schedule
 from jdml.compiler.planning.joined_batches import check_no_pairing_in_loss
 from jdml.compiler.reports.report import Report
@@ -43,7 +43,6 @@ from jdml.sharding.trees.optimizer import ZeroStage
 from jdml.sharding.user_mesh.caller import call_in_callers_mesh
 from jdml.sharding.user_mesh.explicit import get_array_spec
 from jdml.sharding.user_mesh.roles import AxisRoles, UserMesh
-from jdml.step.state.offload import OptimizerMemory
 from jdml.step.verify.result import Verification
 from jdml.train import Privacy, RunResult, TrainState
 from jdml.train.monitor.log_rows import summarize

@@ -10,16 +10,16 @@ update; here the device does.
 """
 
 import functools
-from typing import Literal, get_args
+from typing import get_args
 
 import jax
 from jax.sharding import Mesh, NamedSharding
 
 from jdml._checks import check_choice
 from jdml._typing import PyTree
+from jdml.compiler.options import OptimizerMemory
 from jdml.sharding.platforms import memory_kinds
 
-OptimizerMemory = Literal["device", "pinned_host"]
 """The memory that holds the optimizer's state between steps."""
 
 HOST = "pinned_host"
