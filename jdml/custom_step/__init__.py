@@ -19,8 +19,8 @@ Reading order:
 5. ``program`` builds the jitted program with ``planned_gradient`` and ``optimizer_matrices``, and
    ``memory`` makes it fit.
 6. ``workers`` runs the step once per worker, for methods such as ADMM.
-7. ``runner`` calls a program, ``runner_cache`` finds the runner for a call, and ``plans`` makes a
-   missing one. ``fast_path`` recognizes repeated calls. ``creation`` creates the state, and
+7. ``calling`` follows one call: ``runner_cache`` finds the ``runner`` of its program, and ``plans``
+   makes a missing one. ``fast_path`` recognizes repeated calls. ``creation`` creates the state, and
    ``processes`` supports several processes.
 8. ``api``, ``step`` and ``stages`` are the public interface. ``options`` and ``checks`` validate
    its arguments, and ``messages`` describes the plan for ``step_log`` to print. ``donation``

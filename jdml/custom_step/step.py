@@ -1,13 +1,6 @@
-"""The step that ``jdml.jit`` returns.
-
-A call flattens its arguments to arrays (*leaves*), and looks up the *runner* that calls the program
-for their shapes. If there is none, the step is planned first. Repeated calls take a shorter way to
-their leaves and their runner (see ``fast_path``).
-"""
+"""The step that ``jdml.jit`` returns, with its methods. ``calling`` has the call itself."""
 
 import functools
-import inspect
-import types
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, Never
 
@@ -15,43 +8,32 @@ import jax
 from jax.sharding import Mesh
 from rich.console import Console
 
-from jdml._checks import refuse
 from jdml._internals.tracing import is_outside_of_traces
 from jdml.compiler.fallback import call_with_fallback
 from jdml.compiler.reports.report import Report
 from jdml.custom_step import checks, messages
 from jdml.custom_step.arguments import flatten_call
+from jdml.custom_step.calling import StepCaller
 from jdml.custom_step.creation import PlannedState
-from jdml.custom_step.first_call import run_first_call
-from jdml.custom_step.gradient_call import is_in_step
-from jdml.custom_step.memory import FittedProgram
 from jdml.custom_step.meshes import hiding_callers_mesh
 from jdml.custom_step.options import CALLER, JitOptions
-from jdml.custom_step.plans import StepPlans
-from jdml.custom_step.program import ProgramSignature
-from jdml.custom_step.runner import StepRunner
-from jdml.custom_step.runner_cache import RunnerCache, RunnerMatch
-from jdml.custom_step.stages import CompiledStep, LoweredStep
+from jdml.custom_step.stages import LoweredStep
 from jdml.custom_step.step_log import StepLog
 from jdml.custom_step.workers.consensus import WorkerConsensus
 from jdml.runtime.warn import warn_once_per_job
 from jdml.runtime.warning_categories import ResultWarning
-from jdml.runtime.watchdog import set_status
-from jdml.sharding.multihost.arrays import is_deleted
 from jdml.sharding.multihost.example_order import known_orders
-from jdml.step.calls.arguments import CallArguments, parameter_positions
+from jdml.step.calls.arguments import parameter_positions
 from jdml.step.calls.function import evaluate_shapes
-from jdml.step.calls.leaves import release_flax_cache, with_copied_objects
-from jdml.step.calls.parameters import check_donated
+from jdml.step.calls.leaves import release_flax_cache
 from jdml.step.verify.result import Verification
 
 if TYPE_CHECKING:  # A step imports the checkpoints and ``verify`` only when it uses them.
-    from jdml.custom_step.restoring import RestoredState
     from jdml.train.saving.checkpointer import Checkpointer, Restored
     from jdml.train.saving.saved_mesh import SavedMesh
 
 
-class CustomStep:
+class CustomStep(StepCaller):
     """The result of :func:`jdml.jit`: a function with the arguments and the results of the step.
 
     Each new combination of shapes is planned and compiled once. In a job with several processes,
@@ -61,94 +43,9 @@ class CustomStep:
     def __init__(
         self, fun: Callable[..., Any], options: JitOptions, console: Console | None
     ) -> None:
-        if not callable(fun):
-            refuse(CALLER, "fun", fun, "the step's function", "pass a mesh as mesh=")
-        check_donated(fun, options.donated, CALLER)
+        super().__init__(fun, options, StepLog(console))
         checks.warn_of_unused_selectors(fun, options)
-        functools.update_wrapper(self, fun, updated=())
-        if inspect.isfunction(fun):  # Its attributes are kept, unless they would hide a method.
-            for name in vars(fun).keys() - dir(self):
-                setattr(self, name, getattr(fun, name))
-        self._function = fun
-        self._options = options
-        self._log = StepLog(console)
-        self._runners = RunnerCache(options, self._log)
-        self._plans = StepPlans(fun, options, self._runners, self._log)
         self._consensus: WorkerConsensus | None = None
-        self._num_calls = 0
-        self._earlier_states: list[RestoredState] = []  # restored from earlier checkpoints
-
-    def __get__(self, instance: Any, owner: type | None = None) -> Any:
-        """Binds the step as a method when it is a class attribute, as ``jax.jit`` does."""
-        return self if instance is None else types.MethodType(self, instance)
-
-    def __call__(self, *args: Any, **kwargs: Any) -> Any:
-        release_flax_cache()
-        if not is_outside_of_traces():
-            return self._call_in_trace(args, kwargs)
-        config: Any = jax.config  # Its attributes are untyped, but far faster than its `values`.
-        if config.jax_disable_jit and not self._options.workers:
-            return self._call_directly(args, kwargs)
-        parse = functools.partial(self._plans.parse, args, kwargs)
-        with hiding_callers_mesh(self._options):
-            if repeated := self._runners.find_repeated(args, kwargs):
-                match = repeated.known.runner, repeated.known.misplaced
-                runner, results = self._execute(match, repeated.arguments.leaves, parse)
-        if not repeated:
-            return self._run(args, kwargs)
-        if repeated.can_finish(runner):
-            return repeated.finish(results)
-        return runner.finish(parse(), results)
-
-    def _run(
-        self, args: Sequence[Any], kwargs: dict[str, Any], compiled: CompiledStep | None = None
-    ) -> Any:
-        """Runs ``compiled``, or else the program for these arguments, which it may first plan."""
-        call = self._plans.parse(args, kwargs)
-        leaves, structure = flatten_call(call)
-        if any(map(is_deleted, leaves)):  # JAX 0.10 may crash instead of raising an error.
-            call.check_not_deleted(CALLER)
-        with hiding_callers_mesh(self._options):
-            cached = compiled.match(call, leaves, is_joined=False) if compiled else None
-            cached = cached or self._runners.find_before_join(call, leaves, structure)
-            match = cached or self._plans.plan_call(call, leaves, structure)
-            runner, results = self._execute(match, leaves, lambda: call, compiled)
-        return runner.finish(call, results)
-
-    def _execute(
-        self,
-        match: RunnerMatch,
-        leaves: list[Any],
-        parse: Callable[[], CallArguments],
-        compiled: CompiledStep | None = None,
-    ) -> tuple[StepRunner, list[Any]]:
-        """Returns the runner that has taken the batch of all processes, and its flat results."""
-        runner, misplaced = match
-        if self._earlier_states:
-            self._report_training(runner.signature, leaves)
-        replicates_scalars = self._may_replicate_scalars(runner, leaves)
-        processes = runner.processes  # Another runner may take the joined batch.
-        if runner.spans_processes:
-            self._report_progress(runner, leaves)
-            runner, leaves = self._join_processes(runner, leaves, parse, compiled)
-            misplaced = runner.find_misplaced(leaves)
-        self._plans.fit(runner, leaves)
-        monitors = self._plans.monitors.get(runner.signature, ())
-        for monitor in monitors:
-            monitor.before_step()
-        self._plans.is_mesh_in_use = True
-        placed = runner.place(leaves, misplaced)
-        if runner.has_run:
-            results = runner.run(placed, replicates_scalars)
-        else:
-            results = run_first_call(runner, placed, replicates_scalars, self._log)
-            self._plans.note_fallback(runner.fitted)
-        if runner.spans_processes:
-            processes.record_results(results)
-        for monitor in monitors:
-            monitor.after_step(results)
-        runner.follow_state(leaves, results)
-        return runner, results
 
     @property
     def trace(self) -> Never:
@@ -327,31 +224,6 @@ class CustomStep:
         with hiding_callers_mesh(self._options):
             return self._consensus(state)
 
-    def _join_processes(
-        self,
-        runner: StepRunner,
-        leaves: list[Any],
-        parse: Callable[[], CallArguments],
-        compiled: CompiledStep | None = None,
-    ) -> tuple[StepRunner, list[Any]]:
-        """Returns the runner for the batch of all processes, and its leaves."""
-        # Join the processes' batches before syncing the state. A process that is planning
-        # also starts with the batch, and all must communicate in the same order.
-        leaves = runner.processes.join_batches(leaves)
-        if not runner.takes_batch(leaves):  # The global batch has another size.
-            call = parse()
-            _, structure = flatten_call(call)
-            cached = compiled.match(call, leaves, is_joined=True) if compiled else None
-            cached = cached or self._runners.find_after_join(call, leaves, structure)
-            runner, _ = cached or self._plans.plan_call(call, leaves, structure)
-        return runner, runner.sync_state(leaves)
-
-    def _fit(self, call: CallArguments) -> tuple[StepRunner, FittedProgram]:
-        leaves, structure = flatten_call(call)
-        cached = self._runners.find_exact(call, leaves, structure)
-        runner, _ = cached or self._plans.plan_call(call, leaves, structure)
-        return runner, self._plans.fit(runner, leaves)
-
     def _plan_state(
         self,
         create: Callable[[], Any],
@@ -364,50 +236,3 @@ class CustomStep:
             planned = self._plans.plan_state(create, rest, kwargs, saved)
         self._consensus = WorkerConsensus(planned) if self._options.workers else None
         return planned
-
-    def _report_training(self, signature: ProgramSignature, leaves: Sequence[Any]) -> None:
-        """Lets the run rewind, if this call trains a state from an earlier checkpoint."""
-        analysis = signature.layout.analysis
-        if analysis.is_training:
-            for state in self._earlier_states:
-                state.report_training(analysis, leaves)
-            self._earlier_states = [state for state in self._earlier_states if state.is_pending]
-
-    def _report_progress(self, runner: StepRunner, leaves: Sequence[Any]) -> None:
-        """Names the call for the watchdog's messages, if the processes wait for each other."""
-        self._num_calls += 1
-        if runner.processes.has_host_data(leaves):
-            set_status(f"call {self._num_calls} of {getattr(self, '__name__', CALLER)}")
-
-    def _may_replicate_scalars(self, runner: StepRunner, leaves: Sequence[Any]) -> bool:
-        """Checks for workers in several processes that wait for each other in this call anyway."""
-        if not runner.worker_scalars.indices:
-            return False
-        if runner.worker_scalars.is_step_synchronous or runner.processes.has_host_data(leaves):
-            return True
-        self._log(
-            "the workers do not wait for each other between rounds, so their results stay in their "
-            "own processes; to log a loss, call jdml.sharding.to_host on it in every process"
-        )
-        return False
-
-    def _call_in_trace(self, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
-        """Inlines the step. Only the plan of an enclosing ``jdml.jit`` then applies."""
-        name = getattr(self, "__name__", "the step")
-        problem = f"{name} is called inside a JAX transformation, such as jit, vmap or scan"
-        if self._options.has_plan_options:
-            raise ValueError(
-                f"{CALLER}: {problem}, where its options cannot apply. Pass them only to the "
-                "outermost function; jdml.value_and_grad works anywhere below it."
-            )
-        if not is_in_step():
-            self._log(
-                f"{problem}, so it is not planned; wrap the outermost one in {CALLER}, and use "
-                "functools.partial instead of nnx.jit_partial"
-            )
-        return self._call_directly(args, kwargs)
-
-    def _call_directly(self, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
-        if not self._options.graph_mode.updates_graphs:
-            args, kwargs = with_copied_objects((args, kwargs))
-        return self._function(*args, **kwargs)
