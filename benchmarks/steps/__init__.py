@@ -1,0 +1,1 @@
+"""A record of many small training steps, to compare before and after a change."""
