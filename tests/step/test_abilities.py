@@ -1,0 +1,198 @@
+"""Each ability gives one device's result in the Trainer and under ``jdml.jit``, and takes effect.
+
+To test a new ability, or a pair of them, add a row to ``ABILITIES``.
+"""
+
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+import pytest
+from rich.console import Console
+
+import jdml
+from jdml.sharding import collectives
+from tests.support.sharded import split_axes
+
+NUM_STEPS = 2
+NUM_LAYERS = 2
+WIDTH = 64
+BATCH_SIZE = 16
+RATE = 0.1
+MOMENTUM = optax.sgd(RATE, momentum=0.9)  # Unlike Adam, it shows a gradient's wrong factor.
+
+
+def draw(seed, *shape):
+    return np.random.default_rng(seed).standard_normal(shape, np.float32)
+
+
+WEIGHTS = {
+    "layers": [
+        {"kernel": draw(layer, WIDTH, WIDTH) / WIDTH**0.5, "bias": draw(layer, WIDTH) / 10}
+        for layer in range(NUM_LAYERS)
+    ]
+}
+BATCH = {"x": draw(10, BATCH_SIZE, WIDTH), "y": draw(11, BATCH_SIZE, WIDTH)}
+
+
+def predict(weights, x):
+    for layer in weights["layers"]:
+        x = x + jnp.tanh(x @ layer["kernel"] + layer["bias"])
+    return x
+
+
+def squared_error(weights, batch):
+    return jnp.mean((predict(weights, batch["x"]) - batch["y"]) ** 2)
+
+
+class Run(NamedTuple):
+    """What an entry point has computed, and how. The shardings are those between two steps."""
+
+    losses: list[float]
+    weights: Any
+    weight_shardings: Any
+    optimizer_shardings: list[jax.NamedSharding]  # without those of scalars
+    lowered: jax.stages.Lowered
+    mesh: jax.sharding.Mesh
+
+    def list_collectives(self, axis):
+        found = collectives(self.lowered.compile(), self.mesh)
+        return [collective for collective in found if axis in collective.axes]
+
+
+class Ability(NamedTuple):
+    """A row of the table.
+
+    Attributes:
+      options: The keywords for both entry points.
+      checks: Each asserts that a ``Run`` shows the ability.
+      tolerance: The error of a loss, and of the weights relative to their change. The default
+        allows for float32 sums in another order.
+      reference_loss: The plain loop's loss, if the ability changes it on purpose.
+      jit_options: Further keywords for ``jdml.jit``.
+    """
+
+    options: dict[str, Any]
+    checks: list[Callable[[Run], None]]
+    tolerance: float = 1e-4
+    loss: Callable[..., jax.Array] = squared_error
+    optimizer: optax.GradientTransformation = MOMENTUM
+    reference_loss: Callable[..., jax.Array] | None = None
+    reference_optimizer: optax.GradientTransformation | None = None
+    jit_options: dict[str, Any] | None = None
+
+
+def shards(*, weights, optimizer):
+    """Returns a check that exactly these axes shard the weights, and the optimizer's state."""
+
+    def check(run):
+        assert split_axes(run.weight_shardings) == set(weights)
+        assert split_axes(run.optimizer_shardings) == set(optimizer)
+
+    return check
+
+
+def multiplies_in(dtype):
+    """Returns a check for a matmul in this dtype, which is in MLIR's notation."""
+
+    def check(run):
+        matmuls = [line for line in run.lowered.as_text().splitlines() if "dot_general" in line]
+        assert any(f"x{dtype}>" in line for line in matmuls)
+
+    return check
+
+
+def sums_gradients(run):
+    assert any(x.kind == "all-reduce" for x in run.list_collectives("data"))
+
+
+DATA = {"data": 2}
+
+ABILITIES = {
+    "data": Ability({"mesh": DATA}, [sums_gradients, shards(weights=[], optimizer=[])]),
+    # bfloat16 rounds to 8 bits.
+    "bfloat16": Ability({"mesh": DATA, "precision": "bfloat16"}, [multiplies_in("bf16")], 3e-2),
+}
+
+
+def list_optimizer_shardings(opt_state):
+    return [leaf.sharding for leaf in jax.tree.leaves(opt_state) if leaf.size >= WIDTH]
+
+
+def run_trainer(ability):
+    options = {"console": Console(quiet=True), **ability.options}
+    trainer = jdml.Trainer(WEIGHTS, ability.loss, ability.optimizer, BATCH, **options)
+    losses = [float(trainer.step(BATCH)["loss"]) for _ in range(NUM_STEPS)]
+    state = trainer.abstract_state
+    return Run(
+        losses,
+        trainer.model,
+        jax.tree.map(lambda leaf: leaf.sharding, state.params),
+        list_optimizer_shardings(state.opt_state),
+        trainer.lower(),
+        trainer.mesh,
+    )
+
+
+def make_train_step(value_and_grad, loss_fn, optimizer):
+    def train_step(weights, opt_state, batch):
+        loss, grads = value_and_grad(loss_fn)(weights, batch)
+        updates, opt_state = optimizer.update(grads, opt_state, weights)
+        return optax.apply_updates(weights, updates), opt_state, loss
+
+    return train_step
+
+
+def run_jit(ability):
+    options = {"console": Console(quiet=True), **ability.options, **(ability.jit_options or {})}
+    train_step = make_train_step(jdml.value_and_grad, ability.loss, ability.optimizer)
+    step = jdml.jit(train_step, donate_argnums=(0, 1), **options)
+    weights, opt_state = step.init(lambda: (WEIGHTS, ability.optimizer.init(WEIGHTS)), BATCH)
+    losses = []
+    for _ in range(NUM_STEPS):
+        weights, opt_state, loss = step(weights, opt_state, BATCH)
+        losses.append(float(np.mean(loss)))  # Workers have a loss each.
+    return Run(
+        losses,
+        step.consensus((weights, opt_state))[0],
+        jax.tree.map(lambda leaf: leaf.sharding, weights),
+        list_optimizer_shardings(opt_state),
+        step.lower(weights, opt_state, BATCH),
+        step.mesh,
+    )
+
+
+def run_on_one_device(ability):
+    optimizer = ability.reference_optimizer or ability.optimizer
+    loss_fn = ability.reference_loss or ability.loss
+    step = jax.jit(make_train_step(jax.value_and_grad, loss_fn, optimizer))
+    weights = WEIGHTS
+    opt_state = optimizer.init(weights)
+    losses = []
+    for _ in range(NUM_STEPS):
+        weights, opt_state, loss = step(weights, opt_state, BATCH)
+        losses.append(float(loss))
+    return losses, weights
+
+
+def flatten(tree):
+    return np.concatenate([np.ravel(leaf) for leaf in jax.tree.leaves(jax.device_get(tree))])
+
+
+@pytest.mark.quick("data-jit")
+@pytest.mark.parametrize("entry_point", [run_trainer, run_jit], ids=["trainer", "jit"])
+@pytest.mark.parametrize("name", ABILITIES)
+def test_an_ability_takes_effect_and_gives_the_result_of_one_device(name, entry_point):
+    ability = ABILITIES[name]
+    run = entry_point(ability)
+    losses, weights = run_on_one_device(ability)
+
+    np.testing.assert_allclose(run.losses, losses, rtol=ability.tolerance)
+    error = np.linalg.norm(flatten(run.weights) - flatten(weights))
+    change = np.linalg.norm(flatten(weights) - flatten(WEIGHTS))
+    assert error < ability.tolerance * change
+    for check in ability.checks:
+        check(run)
