@@ -19,6 +19,7 @@ from jdml.communicate.codecs import Codec
 from jdml.compiler.options import PlanOptions
 from jdml.sharding.batches.samples import batch_size_gcd, describe_examples
 from jdml.sharding.mesh import WORKERS
+from jdml.sharding.paths import leaves_with_paths
 from jdml.tracing.primitives import get_named_axes
 from jdml.tracing.walk import walk_equations
 
@@ -41,6 +42,7 @@ class LossTask(abc.ABC):
       options: The user's options, with ``frozen`` narrowed to the parameters not in ``trained``.
       notes: Messages on behavior that might surprise the user.
       prices_codec: Whether the cost model sends the gradients through :attr:`data_codec`.
+      is_for_example: False if the task is for a batch whose shapes differ from the first one's.
     """
 
     loss: PureLoss
@@ -53,6 +55,7 @@ class LossTask(abc.ABC):
     options: PlanOptions
     notes: tuple[str, ...] = ()
     prices_codec: bool = True
+    is_for_example: bool = True
     # A cache of jaxprs, keyed by loss and then by batch shapes. Copies from ``replace`` share it.
     _traces: MutableMapping[PureLoss, dict[Hashable, ClosedJaxpr]] = dataclasses.field(
         default_factory=weakref.WeakKeyDictionary, repr=False
@@ -94,6 +97,16 @@ class LossTask(abc.ABC):
         return self.options.caller
 
     @property
+    def is_traced(self) -> bool:
+        """Whether ``loss`` evaluates a jaxpr, and so takes only the shapes of ``batch``."""
+        return False
+
+    @property
+    def param_paths(self) -> list[str]:
+        """The user's name for each leaf of ``params``."""
+        return [path for path, _ in leaves_with_paths(self.params)]
+
+    @property
     def allows_stages(self) -> bool:
         """Whether the mesh search may choose a pipeline."""
         return False
@@ -101,7 +114,8 @@ class LossTask(abc.ABC):
     @property
     def plans_micro_batches(self) -> bool:
         """Whether the mesh search may give a pipeline more micro-batches than the default."""
-        return False
+        # The cost model assumes the default schedule.
+        return self.options.micro_batches is None and self.options.schedule is None
 
     @property
     def network_remedies(self) -> Mapping[NetworkRemedy, str]:

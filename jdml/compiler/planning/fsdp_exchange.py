@@ -1,6 +1,6 @@
 """Chooses the collectives with which FSDP gathers weights and reduces gradients.
 
-By default XLA inserts them. With ``Trainer(fsdp_codec=...)``, jdml inserts its own collectives,
+By default XLA inserts them. With ``fsdp_codec=``, jdml inserts its own collectives,
 which compress their values (to int8, for example), and the planned mesh and specs favor FSDP.
 Between CPU processes, jdml's collectives are also used without compression, since they are faster.
 """
@@ -33,7 +33,7 @@ times the bytes of a gather and a reduction in int8.
 
 def mesh_for_codec(task: LossTask, planned: Decision[Mesh]) -> Decision[Mesh]:
     """Moves devices from ``data`` to ``fsdp`` if there is a codec; ``data`` still spans slices."""
-    if task.options.fsdp_codec is None or task.has_workers:  # A distributed method needs `data`.
+    if task.options.fsdp_codec is None or task.prefers_data_parallelism:
         return planned
     mesh = planned.value
     devices = sorted(mesh.devices.flat, key=lambda device: device.id)

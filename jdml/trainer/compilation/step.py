@@ -47,13 +47,11 @@ class BuiltStep(PlannedStep):
       task, plan: The arguments of :func:`build_step`.
       step: The step. It holds no arrays; each training state runs a ``fork`` of it.
       abstract: The shapes and shardings of the training state.
-      gathered: The leaf indices of the weights sent through FSDP's codec, filled in by tracing.
     """
 
     task: Task
     step: TrainStep
     abstract: TrainState
-    gathered: set[int]
 
     @property
     def num_sharing_workers(self) -> int:
@@ -113,11 +111,11 @@ def build_step(task: Task, plan: StepPlan) -> BuiltStep:
       ValueError: options are incompatible, or the batch cannot be split evenly into shards and
         micro-batches.
     """
-    options, mesh, gathered = task.options, plan.mesh.value, set[int]()
+    options, mesh = task.options, plan.mesh.value
     workers, batch_axes = get_step_axes(mesh, task.has_workers)
     has_per_worker_pipeline = task.has_custom_pipeline and task.loss_per_worker
     config = StepConfig(
-        loss_fn=_make_step_loss(task, plan, gathered),
+        loss_fn=_make_step_loss(task, plan),
         tx=task.optimizer,
         given_mesh=mesh,
         workers=workers or (),
@@ -159,7 +157,7 @@ def build_step(task: Task, plan: StepPlan) -> BuiltStep:
     if task.loss_per_worker or task.accumulate > 1 or options.privacy:
         dims = step.placer.get_sample_dims(task.batch)
         check_batch(task.batch, mesh, step.workers, task.accumulate, batch_axes, dims)
-    return BuiltStep(task, plan, step, abstract, gathered)
+    return BuiltStep(task, plan, step, abstract)
 
 
 def _shard_model_state(task: Task, mesh: Mesh) -> PyTree:
@@ -173,12 +171,8 @@ def _shard_model_state(task: Task, mesh: Mesh) -> PyTree:
     return jax.tree.map_with_path(shard, task.model_state)
 
 
-def _make_step_loss(task: Task, plan: StepPlan, gathered: set[int]) -> Any:
+def _make_step_loss(task: Task, plan: StepPlan) -> Any:
     """Returns the rewritten loss, wrapped in the plan's pipeline and FSDP collectives, if any."""
-    if plan.fsdp_exchange.value is not None:
-        reporting = dataclasses.replace(plan.fsdp_exchange.value, report=gathered.update)
-        exchange = dataclasses.replace(plan.fsdp_exchange, value=reporting)
-        plan = dataclasses.replace(plan, fsdp_exchange=exchange)
     settings = get_attention_settings(plan.attention.value, first_device(plan.mesh.value))
     settings = add_training_settings(settings, task, plan, task.custom_pipeline)
     return run_loss_passes(task.loss, settings)

@@ -1,7 +1,7 @@
-"""Completes the compiler's layout with the choices that only the Trainer has.
+"""Chooses the layout of the Trainer's step. Its constructor runs this; nothing is compiled.
 
-These are the pipeline stages, FSDP's codec, and whether workers share a loss or take local steps.
-The Trainer's constructor runs this; nothing is compiled.
+The compiler chooses the mesh, the specs, FSDP's codec and the pipeline. This module adds the
+model's annotations, and whether workers share a loss or take local steps.
 """
 
 import dataclasses
@@ -10,8 +10,10 @@ import jax
 from jax.sharding import Mesh
 
 from jdml._typing import PyTree
+from jdml.compiler.planning import codec
 from jdml.compiler.planning.costs import TaskCosts
 from jdml.compiler.planning.network import warn_without_network
+from jdml.compiler.planning.pipeline import describe_pipeline, with_stages
 from jdml.compiler.planning.sharding_plan import (
     choose_sharding,
 )
@@ -19,10 +21,8 @@ from jdml.compiler.planning.user_mesh import check_same_devices
 from jdml.compiler.step_plan import Decision
 from jdml.sharding.mesh import WORKERS
 from jdml.trainer.compilation.step import BuiltStep, build_step
-from jdml.trainer.planning import codec
 from jdml.trainer.planning.annotations import with_annotations
 from jdml.trainer.planning.local_steps import with_local_steps
-from jdml.trainer.planning.pipeline import describe_pipeline, with_stages
 from jdml.trainer.task.make import describe_loss, with_optimizer_paths
 from jdml.trainer.task.per_worker_loss import PerWorkerLossReason
 from jdml.trainer.task.task import Task
@@ -61,7 +61,9 @@ def choose_layout(
         )
     if (task := with_local_steps(task, built)) is not built.task:
         built = build_step(task, built.plan)  # This reuses the traces from above.
-    stages = dataclasses.replace(built.plan.stages, effects=describe_pipeline(built))
+    resident_stacks = built.step.stacking.persistent_stacks if built.step.stacking else ()
+    effects = describe_pipeline(built.task, built.plan, resident_stacks)
+    stages = dataclasses.replace(built.plan.stages, effects=effects)
     return built.with_explanations(stages=stages), costs
 
 

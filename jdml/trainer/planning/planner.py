@@ -23,6 +23,7 @@ from jdml._typing import PyTree
 from jdml.compiler.costs.chips.device_memory import MemoryBudget
 from jdml.compiler.fallback import retry_without_optimizations
 from jdml.compiler.plan_store import PlanEntry, PlanStore
+from jdml.compiler.planning import codec
 from jdml.compiler.planning.budget import compute_available_budget
 from jdml.compiler.planning.costs import TaskCosts
 from jdml.compiler.planning.loop.baseline import Baseline
@@ -39,7 +40,7 @@ from jdml.train.saving.record import Json
 from jdml.train.step.jitted import JittedStep
 from jdml.trainer.compilation.step import BuiltStep
 from jdml.trainer.plan_messages import describe_layout, describe_memory_search
-from jdml.trainer.planning import codec, saved_plan
+from jdml.trainer.planning import saved_plan
 from jdml.trainer.planning.batch_shapes import compile_with_fallback, plan_step_for_shapes
 from jdml.trainer.planning.layout import choose_layout
 from jdml.trainer.planning.one_message import describe_one_message

@@ -10,12 +10,12 @@ from jax.extend.core import ClosedJaxpr, Jaxpr, Literal
 from jdml import __version__
 from jdml.compiler.plan_store import describe_optimizations, digest
 from jdml.compiler.planning.loop.stored import StoredPlan
+from jdml.compiler.planning.pipeline import get_micro_batches
 from jdml.runtime.messages import all_gather
 from jdml.sharding.platforms import first_device
 from jdml.tracing.primitives import get_primitive_name
 from jdml.tracing.walk import walk_equations
 from jdml.trainer.compilation.step import BuiltStep
-from jdml.trainer.planning.pipeline import get_micro_batches
 
 _UNHASHED_OPTIONS = ("key", "frozen", "mesh", "axis_roles", "devices", "specs", "privacy")
 """Options that do not affect memory, or that are covered by the state's shapes and the mesh."""

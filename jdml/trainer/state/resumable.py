@@ -1,12 +1,12 @@
 """Checks that a task can continue the run in a folder, before anything is planned or read."""
 
+from collections.abc import Sequence
 from pathlib import Path
 
 import jax
 
 from jdml.sharding.paths import leaves_with_paths
 from jdml.train.saving.record import Json
-from jdml.trainer.planning.pipeline import check_stage_boundaries
 from jdml.trainer.task.task import RULES_VERSION, Task
 
 
@@ -34,3 +34,17 @@ def check_resumable(task: Task, record: Json, folder: Path) -> None:
             )
     check_stage_boundaries(task, record.get("stage_layers", ()), f"the run in {folder}")
     task.model_loss.check_resumable(record.get("leaves", ()))
+
+
+def check_stage_boundaries(task: Task, saved: Sequence[int], where: str) -> None:
+    """Raises ``ValueError`` if weights were saved by a custom pipeline with other stage sizes.
+
+    Such weights can have the right shapes, but padding where a layer should be. ``saved`` holds the
+    number of layers per stage, and ``where`` names the source for the message.
+    """
+    if saved and task.stage_layers and list(saved) != task.stage_layers:
+        raise ValueError(
+            f"Trainer: {where} has a pipeline with layers={tuple(saved)}, but the loss has "
+            f"layers={tuple(task.stage_layers)}. Give it those stages. To change them, start a new "
+            "run from new_pipe.arrange(old_pipe.restore(old_trainer.model))."
+        )

@@ -30,11 +30,11 @@ from jdml.train.saving.reading import newest_record
 from jdml.train.saving.record import Json
 from jdml.train.saving.residuals import ResidualPolicy
 from jdml.train.step.compiled import Step
-from jdml.trainer.planning.pipeline import check_stage_boundaries
 from jdml.trainer.planning.planner import StepPlanner
 from jdml.trainer.state import rewinding
 from jdml.trainer.state.held import HeldTrainState, HeldWeights, select_leaves
 from jdml.trainer.state.lineage import CheckpointLineage
+from jdml.trainer.state.resumable import check_stage_boundaries
 from jdml.trainer.task.loss import Weights
 from jdml.weights.loading import frozen
 from jdml.weights.loading.loader import LoadOptions, WeightLoader

@@ -71,7 +71,6 @@ class Task(LossTask):
       has_annotated_specs: Whether annotations have changed any of the inferred specs.
       annotations_need_too_much_memory: Whether the step has turned out not to fit with them.
       has_static_fields: Whether jdml has given arrays None in ``sample_dims``, in place of 0.
-      is_for_example: False if the task is for a batch whose shapes differ from the example batch.
     """
 
     options: TrainerOptions
@@ -93,7 +92,6 @@ class Task(LossTask):
     has_annotated_specs: bool = False
     annotations_need_too_much_memory: bool = False
     has_static_fields: bool = False
-    is_for_example: bool = True
 
     @property
     def tracer(self) -> ModelTracer:
@@ -144,11 +142,6 @@ class Task(LossTask):
         )
         has_scales = self.scales_loss or get_fp8_scales(self.model_state)
         return self.auto_shards_activations and not (has_conflict or has_scales)
-
-    @property
-    def plans_micro_batches(self) -> bool:
-        # The cost model assumes the default schedule.
-        return self.options.micro_batches is None and self.options.schedule is None
 
     @property
     def network_remedies(self) -> Mapping[NetworkRemedy, str]:

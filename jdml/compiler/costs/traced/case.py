@@ -48,7 +48,7 @@ from jdml.compiler.costs.traced.unknown_memory import find_unknown_operation
 from jdml.compiler.gradient_passes.auto_sharding.spatial_dims import is_convolutional
 from jdml.compiler.gradient_passes.frozen import FrozenSelector, filter_trainable, split_frozen
 from jdml.compiler.loss_passes.remat import FractionPolicy, OthersPolicy
-from jdml.compiler.pipeline.automatic.loss import choose_micro_batches
+from jdml.compiler.pipeline.automatic.micro_batches import choose_micro_batches
 from jdml.compiler.step_plan import describe_recomputed
 from jdml.runtime.wording import format_bytes
 from jdml.sharding.batches.samples import batch_size_gcd, resolve_sample_dims

@@ -17,6 +17,7 @@ A model without repeated layers raises an error, and so does one whose layers mi
 Reading order:
 
 - ``loss``: the public function, and the pipelined loss that it returns.
+- ``micro_batches``: chooses their number.
 - ``segmented_model``: traces the loss on one micro-batch and splits it into segments.
 - ``weights``: shards the parameters, between steps and inside the pipeline.
 - ``random_draws``: gives each micro-batch its slice of the global batch's random numbers.

@@ -118,7 +118,7 @@ class GlobalBatchSplit:
         # averaging is better wherever it gives the same results.
         stored = [*(x for x, _ in filter_split_arrays(self._body.outputs)), *self._trained_inputs]
         is_large = sum(map(num_bytes, stored)) > LARGE_FIXED_BYTES
-        if is_large and not any(self._call.find_differences()):
+        if is_large and not self._call.is_traced and not any(self._call.find_differences()):
             return split.describe_mixing(split.epilogue)
         if (call := self._find_weight_derivative_in_stages()) is not None:
             return f"the custom derivative at {describe_location(call)} needs the whole batch"

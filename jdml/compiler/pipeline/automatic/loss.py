@@ -10,12 +10,10 @@ pipeline. If the loss cannot be split in this way, ``obstacle`` gives the reason
 micro-batch computes a separate loss, provided that this changes no result (``averaging``).
 """
 
-import contextlib
 import copy
 import dataclasses
 import functools
-import math
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection
 from typing import Any, Self
 
 import jax
@@ -23,18 +21,26 @@ import jax.numpy as jnp
 from jax.sharding import Mesh
 from jax.sharding import PartitionSpec as P
 
-from jdml._checks import check_int, refuse
+from jdml._checks import refuse
 from jdml._typing import PyTree
 from jdml.communicate.codecs import Codec
 from jdml.compiler.gradient_passes.auto_sharding.infer import infer_specs
 from jdml.compiler.pipeline.activation_codec import check_codec
 from jdml.compiler.pipeline.automatic.averaging import check_averaging, find_sums
 from jdml.compiler.pipeline.automatic.global_batch import GlobalBatchSplit
+from jdml.compiler.pipeline.automatic.micro_batches import (
+    AXIS,
+    BATCH_AXES,
+    adapt_micro_batches,
+    adapt_schedule,
+    choose_micro_batches,
+    resolve_schedule,
+)
 from jdml.compiler.pipeline.automatic.segmented_model import PipelineLossCall, SegmentedModel
 from jdml.compiler.pipeline.automatic.stage_functions import StageFunctions
 from jdml.compiler.pipeline.automatic.weights import StageWeightSpecs
 from jdml.compiler.pipeline.pipeline import pipeline
-from jdml.compiler.pipeline.schedule import RepeatedSchedule, Schedule, ShortGPipe, one_f_one_b
+from jdml.compiler.pipeline.schedule import RepeatedSchedule, Schedule
 from jdml.compiler.stages.layer_assignment import LayerAssignment, assign_layers
 from jdml.compiler.stages.stacked_weights import StackedWeight
 from jdml.compiler.stages.staged_loss import IntraStageShardings, StagedLoss
@@ -46,12 +52,6 @@ from jdml.sharding.constrain import no_mesh, remove_spec_axes
 from jdml.sharding.paths import broadcast_specs, holds_modules
 from jdml.tracing.dataflow import find_needed_equations
 from jdml.tracing.interpret import run_equations
-
-AXIS = "stage"
-_BATCH_AXES = ("data", "fsdp")
-
-_MICRO_BATCHES_PER_STAGE = 4
-"""The default, if the batch size allows it. It keeps the pipeline bubble below 20 %."""
 
 MIN_MEMORY_GAIN = 0.5
 """The fraction of FSDP's parameter memory saving that a worthwhile pipeline must reach."""
@@ -71,6 +71,7 @@ def pipeline_layers(
     model_state: PyTree = None,
     sample_dims: PyTree = 0,
     whole_batch: bool = True,
+    is_traced: bool = False,
 ) -> "LayerPipeline":
     """Returns ``loss_fn`` with its repeated layers pipelined over the mesh axis ``stage``.
 
@@ -110,6 +111,8 @@ def pipeline_layers(
       whole_batch: False lets each micro-batch compute a separate loss, as the Trainer's
         ``loss_per_part=True`` does. Sums over the samples are then added, and other results are
         averaged, weighted by the count if the loss returns one.
+      is_traced: Whether ``loss_fn`` evaluates a jaxpr, and so takes only the shapes of ``batch``.
+        Its equations must then be split exactly, into the given ``micro_batches``.
 
     Raises:
       ValueError: the model has too few repeated layers, the micro-batches do not divide the batch,
@@ -122,20 +125,19 @@ def pipeline_layers(
         refuse("pipeline", "mesh", dict(mesh.shape), f"a mesh with an axis {AXIS!r} of 2 or more")
     if holds_modules(params):
         raise ValueError("pipeline: params is an NNX module; pass its state, or use jdml.Trainer.")
-    schedule = one_f_one_b() if schedule is None else schedule
-    if not isinstance(schedule, Schedule):
-        refuse("pipeline", "schedule", schedule, "one of jdml.partition.pipeline, such as gpipe()")
+    schedule = resolve_schedule(schedule)
     check_codec("codec", codec, mesh.shape[AXIS])
     check_codec("ends_codec", ends_codec, mesh.shape[AXIS])
     dims = resolve_sample_dims("pipeline", batch, sample_dims)
     loss = with_model_state(loss_fn, model_state is not None)
     key = jax.eval_shape(jax.random.key, 0)
-    call = PipelineLossCall(loss, params, model_state, batch, key, dims, mesh.axis_names)
-    micro_batches = choose_micro_batches(call.num_samples, mesh.shape, schedule, micro_batches)
+    call = PipelineLossCall(loss, params, model_state, batch, key, dims, mesh.axis_names, is_traced)
+    if not (is_traced and micro_batches):
+        micro_batches = choose_micro_batches(call.num_samples, mesh.shape, schedule, micro_batches)
     obstacle = second_pass_reason = ""
     with no_mesh():
         if whole_batch:
-            exact_split = GlobalBatchSplit(call, micro_batches)
+            exact_split = _split_batch(call, micro_batches)
             obstacle = exact_split.obstacle
         if whole_batch and not obstacle:
             model = exact_split.segment_body()
@@ -168,6 +170,7 @@ def pipeline_layers(
         specs=jax.tree.unflatten(structure, layout.specs_with_stages(by_layer=True)),
         spread_specs=jax.tree.unflatten(structure, layout.specs_with_stages(by_layer=False)),
         whole_batch=whole_batch,
+        is_traced=is_traced,
         obstacle=obstacle,
         second_pass_reason=second_pass_reason,
         has_weight_rules=any(
@@ -210,6 +213,7 @@ class LayerPipeline(StagedLoss):
     _layout: StageWeightSpecs
     axis: str = AXIS
     whole_batch: bool = True
+    is_traced: bool = False
     obstacle: str = ""
     second_pass_reason: str = ""
     has_weight_rules: bool = False
@@ -234,9 +238,8 @@ class LayerPipeline(StagedLoss):
         *states, batch, key = arguments
         model_state = states[0] if states else None
         dims = resolve_sample_dims("pipeline", batch, self.sample_dims)
-        call = PipelineLossCall(
-            with_model_state(self.loss_fn, bool(states)), params, model_state, batch, key, dims
-        )
+        loss_fn = with_model_state(self.loss_fn, bool(states))
+        call = PipelineLossCall(loss_fn, params, model_state, batch, key, dims, (), self.is_traced)
         loss, (metrics, model_state) = self._run(call)
         return loss, (metrics, model_state) if states else metrics
 
@@ -273,27 +276,17 @@ class LayerPipeline(StagedLoss):
         loss = with_model_state(self.loss_fn, model_state is not None)
         key = jax.eval_shape(jax.random.key, 0)
         call = PipelineLossCall(loss, params, model_state, batch, key, dims, self.mesh.axis_names)
-        batch_size = call.num_samples
-        num_shards = math.prod(self.mesh.shape.get(x, 1) for x in _BATCH_AXES)
-        stages, count = self.division.num_stages, self.micro_batches
-        # If the batch cannot be sharded evenly, the devices of a stage duplicate their work. Use
-        # the smallest possible micro-batches in that case.
-        if batch_size % num_shards:
-            count = batch_size
-        elif batch_size // num_shards < stages:
-            count = batch_size // num_shards
-        elif batch_size % (count * num_shards):
-            # A count above the default was needed for the memory. Only exact results allow any.
-            most = count if self.is_exact else 0
-            count = choose_micro_batches(batch_size, self.mesh.shape, self.schedule, most=most)
+        # A count above the default was needed for the memory. Only exact results allow any.
+        most = self.micro_batches if self.is_exact else 0
+        count = adapt_micro_batches(
+            call.num_samples, self.mesh.shape, self.schedule, self.micro_batches, most
+        )
         with no_mesh():
             if self.is_exact and GlobalBatchSplit(call, count).obstacle:
                 count = 1
         if count == self.micro_batches:
             return self
-        # An interleaved schedule determines the placement of the layers, so it must be kept.
-        is_short = count < stages and self.schedule.chunks == 1
-        schedule = ShortGPipe() if is_short else self.schedule
+        schedule = adapt_schedule(self.schedule, self.division.num_stages, count)
         return dataclasses.replace(self, micro_batches=count, schedule=schedule)
 
     @property
@@ -305,7 +298,7 @@ class LayerPipeline(StagedLoss):
     @property
     def _within(self) -> IntraStageShardings:
         """The sharding over the mesh axes within each stage."""
-        return self.within or IntraStageShardings(self.specs, _BATCH_AXES)
+        return self.within or IntraStageShardings(self.specs, BATCH_AXES)
 
     def _run(self, call: PipelineLossCall) -> tuple[jax.Array, tuple[Any, PyTree]]:
         """Runs the pipeline, with exact global-batch results if requested and possible."""
@@ -316,7 +309,7 @@ class LayerPipeline(StagedLoss):
             )
         count = self.micro_batches
         if self.is_exact:
-            exact_split = GlobalBatchSplit(call, count)
+            exact_split = _split_batch(call, count)
             if not exact_split.obstacle:
 
                 def segment_body() -> SegmentedModel:
@@ -413,42 +406,16 @@ class LayerPipeline(StagedLoss):
         )
 
 
-def choose_micro_batches(
-    num_samples: int,
-    sizes: Mapping[str, int],
-    schedule: Schedule,
-    given: int | None = None,
-    most: int = 0,
-) -> int:
-    """Returns a micro-batch count that suits the batch, the mesh axis ``sizes`` and the schedule.
-
-    It prefers the largest count up to four per stage, or up to ``most`` if that is more.
-
-    Raises:
-      ValueError: No count is valid, or the user's count ``given`` is not.
-    """
-    stages, num_shards = sizes[AXIS], math.prod(sizes.get(axis, 1) for axis in _BATCH_AXES)
-    if given is not None:
-        check_int("pipeline", "micro_batches", given)
-        schedule.check(stages, given)
-    preferred = max(_MICRO_BATCHES_PER_STAGE * stages, most)
-    candidates = (
-        [*range(preferred, 0, -1), *range(preferred + 1, num_samples + 1)]
-        if given is None
-        else [given]
-    )
-    for count in candidates:
-        if num_samples % (count * num_shards) == 0:
-            with contextlib.suppress(ValueError):
-                schedule.check(stages, count)
-                return count
-    least = given or stages
-    devices = f", each split over {num_shards} devices," if num_shards > 1 else ""
-    raise ValueError(
-        f"pipeline: {least} micro-batches{devices} do not divide a batch of {num_samples} samples. "
-        f"Use a multiple of {least * num_shards} samples"
-        f"{', or leave out micro_batches=' * bool(given)}."
-    )
+def _split_batch(call: PipelineLossCall, count: int) -> GlobalBatchSplit:
+    """Splits a loss. An obstacle is an error if the loss cannot be called on a micro-batch."""
+    split = GlobalBatchSplit(call, count)
+    if call.is_traced and split.obstacle:
+        raise ValueError(
+            f"pipeline: {count} micro-batches would change the result of the loss, as far as jdml "
+            f"can tell, because {split.obstacle}. Use FSDP instead of the pipeline, or "
+            "jdml.Trainer, which can compute a separate loss for each micro-batch."
+        )
+    return split
 
 
 def with_model_state(loss_fn: Callable[..., Any], has_state: bool) -> Callable[..., Any]:

@@ -65,6 +65,7 @@ class PipelineLossCall(NamedTuple):
       loss: ``(params, model_state, batch, key) -> (loss, (metrics, model_state))``.
       sample_dims: The batch dim of each leaf of the batch, or None for a leaf without one.
       axis_names: Axes that the loss may use in collectives, besides those of enclosing maps.
+      is_traced: Whether the loss evaluates a jaxpr, and so takes only these shapes.
       is_per_example_body: Whether the loss comes from a ``GlobalBatchSplit``. Such a loss accepts
         only a micro-batch, and takes the micro-batch's index as a fifth argument.
     """
@@ -76,6 +77,7 @@ class PipelineLossCall(NamedTuple):
     key: Any
     sample_dims: Sequence[int | None]
     axis_names: Sequence[str] = ()
+    is_traced: bool = False
     is_per_example_body: bool = False
 
     @property

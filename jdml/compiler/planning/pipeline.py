@@ -1,4 +1,4 @@
-"""Plans pipeline parallelism for a Trainer whose mesh has a ``stage`` axis.
+"""Plans pipeline parallelism for a loss whose mesh has a ``stage`` axis.
 
 Normally :func:`jdml.rewrite.pipeline_layers` splits the layers of the single-device loss into
 stages. If the user's loss already runs a pipeline (a *custom* pipeline), it is left unchanged, and
@@ -6,7 +6,7 @@ only the options are validated.
 """
 
 import dataclasses
-from collections.abc import Sequence
+from collections.abc import Collection
 
 import jax
 from jax.sharding import Mesh
@@ -14,21 +14,26 @@ from jax.sharding import Mesh
 from jdml.communicate.codecs.names import format_codec
 from jdml.compiler.pipeline.activation_codec import check_codec
 from jdml.compiler.pipeline.automatic.loss import LayerPipeline, pipeline_layers
+from jdml.compiler.pipeline.automatic.micro_batches import (
+    adapt_micro_batches,
+    adapt_schedule,
+    choose_micro_batches,
+    resolve_schedule,
+)
+from jdml.compiler.pipeline.schedule import Schedule
 from jdml.compiler.planning.mesh import format_mesh
+from jdml.compiler.stages.stacked_weights import StackedWeight
 from jdml.compiler.step_plan import Decision, SearchedMesh, StepPlan
+from jdml.compiler.task import LossTask
 from jdml.runtime.warn import warn_once_per_job
 from jdml.runtime.warning_categories import NoEffectWarning
 from jdml.runtime.wording import format_bytes
 from jdml.sharding.batches.samples import split_batch_shapes
 from jdml.sharding.paths import leaves_with_specs
 from jdml.sharding.trees.divisibility import entry_to_axes
-from jdml.trainer.compilation.step import BuiltStep
-from jdml.trainer.task.task import Task
-
-_PIPELINE_OPTIONS = ("micro_batches", "schedule", "stage_codec", "ends_codec")
 
 
-def with_stages(task: Task, plan: StepPlan) -> StepPlan:
+def with_stages(task: LossTask, plan: StepPlan) -> StepPlan:
     """Adds a pipeline and its parameter specs to the plan, if the mesh has several stages.
 
     Raises:
@@ -43,94 +48,103 @@ def with_stages(task: Task, plan: StepPlan) -> StepPlan:
         "the axis 'expert'": mesh.shape.get("expert", 1) > 1 and not task.has_custom_pipeline,
         "privacy=": options.privacy is not None,
         "fsdp_codec=": options.fsdp_codec is not None,
+        "precision='float16'": options.precision == "float16",
     }
     if given := [name for name, is_given in conflicts.items() if is_given]:
         raise ValueError(
-            f"Trainer: {given[0]} does not work with a pipeline. Leave it out, or give the "
+            f"{task.caller}: {given[0]} does not work with a pipeline. Leave it out, or give the "
             "devices of 'stage' to 'fsdp'."
         )
     if task.has_custom_pipeline:
         _check_custom_pipeline(task)
         return plan
     check_codec("stage_codec", options.stage_codec, mesh.shape["stage"])
+    # With accumulation, the schedule runs once for each part of the batch.
+    if task.is_traced:
+        batch = task.batch
+        micro_batches, schedule = _choose_schedule(task, plan)
+    else:
+        batch = split_batch_shapes(task.batch, task.sample_dims, task.accumulate)
+        micro_batches, schedule = get_micro_batches(task, plan), options.schedule
     pipeline = pipeline_layers(
         task.loss,
         task.params,
-        split_batch_shapes(task.batch, task.sample_dims, task.accumulate),
+        batch,
         mesh,
-        micro_batches=get_micro_batches(task, plan),
-        schedule=options.schedule,
+        micro_batches=micro_batches,
+        schedule=schedule,
         codec=options.stage_codec,
         ends_codec=options.ends_codec,
         specs=plan.specs.value,
         whole_batch=not options.loss_per_part,
+        is_traced=task.is_traced,
         **task.loss_keywords,
     )
     specs = dataclasses.replace(plan.specs, value=pipeline.specs)
     return dataclasses.replace(plan, specs=specs, stages=Decision(pipeline, plan.mesh.chosen_by))
 
 
-def get_micro_batches(task: Task, plan: StepPlan) -> int | None:
+def get_micro_batches(task: LossTask, plan: StepPlan) -> int | None:
     """Returns the micro-batches from the mesh search or the user; None for the default."""
     planned = plan.mesh.micro_batches if isinstance(plan.mesh, SearchedMesh) else None
     return planned or task.options.micro_batches
 
 
-def _check_no_pipeline_options(task: Task, mesh: Mesh) -> None:
+def _choose_schedule(task: LossTask, plan: StepPlan) -> tuple[int | None, Schedule | None]:
+    """Returns the micro-batches and the schedule. Only the example batch must suit the user's."""
+    sizes = plan.mesh.value.shape
+    schedule = resolve_schedule(task.options.schedule)
+    given = get_micro_batches(task, plan)
+    batch_size = task.batch_size // task.accumulate
+    if task.is_for_example:
+        return choose_micro_batches(batch_size, sizes, schedule, given), schedule
+    count = adapt_micro_batches(batch_size, sizes, schedule, given, most=given or 0)
+    schedule = adapt_schedule(schedule, sizes["stage"], count)
+    schedule.check(sizes["stage"], count)
+    return count, schedule
+
+
+def _check_no_pipeline_options(task: LossTask, mesh: Mesh) -> None:
     """Rejects pipeline options for a mesh without stages; on a single device, only warns."""
-    given = _find_given_options(task, _PIPELINE_OPTIONS)
+    given = task.options.pipeline_options
     hint = " Without stages, accumulate= gives micro-batches." if "micro_batches" in given else ""
     if given and mesh.size == 1:  # the same program should also run on a laptop
         line = f"one device has no pipeline, and so does not use {', '.join(given)}"
-        warn_once_per_job(f"Trainer: {line}.{hint}", NoEffectWarning)
+        warn_once_per_job(f"{task.caller}: {line}.{hint}", NoEffectWarning)
     elif given:
         raise ValueError(
-            f"Trainer: {given[0]}= needs a pipeline, but the mesh is {format_mesh(mesh)}. "
+            f"{task.caller}: {given[0]}= needs a pipeline, but the mesh is {format_mesh(mesh)}. "
             f"Pass one such as mesh={{'stage': 2, 'data': -1}}.{hint}"
         )
 
 
-def _check_custom_pipeline(task: Task) -> None:
-    """Rejects options that would require the Trainer to analyze or modify a custom pipeline."""
-    given = _find_given_options(
-        task, (*_PIPELINE_OPTIONS, "memory") if task.options.limits_memory else _PIPELINE_OPTIONS
-    )
-    given = given + (["remat"] if task.options.remat not in ("auto", "none") else [])
+def _check_custom_pipeline(task: LossTask) -> None:
+    """Rejects options that would require jdml to analyze or modify a custom pipeline."""
+    options = task.options
+    given = options.pipeline_options
+    if options.limits_memory and options.memory is not None:
+        given.append("memory")
+    if options.remat not in ("auto", "none"):
+        given.append("remat")
     if given:
         raise ValueError(
-            f"Trainer: the loss runs a pipeline of its own, so {given[0]}= cannot act on it. Leave "
-            "it out, or pass the loss for one device."
+            f"{task.caller}: the loss runs a pipeline of its own, so {given[0]}= cannot act on it. "
+            "Leave it out, or pass the loss for one device."
         )
 
 
-def check_stage_boundaries(task: Task, saved: Sequence[int], where: str) -> None:
-    """Raises ``ValueError`` if weights were saved by a custom pipeline with other stage sizes.
+def describe_pipeline(
+    task: LossTask, plan: StepPlan, resident_stacks: Collection[StackedWeight] = ()
+) -> tuple[str, ...]:
+    """Describes the stages, their bubble, and any weights that are sent to them in every step.
 
-    Such weights can have the right shapes, but padding where a layer should be. ``saved`` holds the
-    number of layers per stage, and ``where`` names the source for the message.
+    ``resident_stacks`` are the layers of Python loops that the state keeps on their stages.
     """
-    if saved and task.stage_layers and list(saved) != task.stage_layers:
-        raise ValueError(
-            f"Trainer: {where} has a pipeline with layers={tuple(saved)}, but the loss has "
-            f"layers={tuple(task.stage_layers)}. Give it those stages. To change them, start a new "
-            "run from new_pipe.arrange(old_pipe.restore(old_trainer.model))."
-        )
-
-
-def _find_given_options(task: Task, names: Sequence[str]) -> list[str]:
-    return [name for name in names if getattr(task.options, name) is not None]
-
-
-def describe_pipeline(built: BuiltStep) -> tuple[str, ...]:
-    """Describes the stages, their bubble, and any weights that are sent to them in every step."""
-    if (pipeline := built.plan.stages.value) is None:
+    if (pipeline := plan.stages.value) is None:
         line = "the loss runs its own pipeline, which averages the results of its micro-batches"
-        return (line,) if built.task.has_custom_pipeline else ()
-    stacking = built.step.stacking
-    resident_paths = {
-        path for stack in (stacking.persistent_stacks if stacking else ()) for path in stack.paths
-    }
-    leaves = leaves_with_specs(built.task.params, pipeline.specs)
+        return (line,) if task.has_custom_pipeline else ()
+    resident_paths = {path for stack in resident_stacks for path in stack.paths}
+    leaves = leaves_with_specs(task.params, plan.specs.value)
     # A weight is sent in every step if it is stored sharded across all stages, as under FSDP
     # (`spread_specs`), rather than on the stage that uses it.
     moved_bytes = sum(
@@ -156,18 +170,19 @@ def describe_pipeline(built: BuiltStep) -> tuple[str, ...]:
     if moved_bytes:
         lines.append(
             f"{format_bytes(moved_bytes)} of the layers' weights are sent to their stages in every "
-            f"step, because {_why_weights_move(built.task, pipeline)}"
+            f"step, because {_why_weights_move(task, pipeline)}"
         )
     return tuple(lines)
 
 
-def _why_weights_move(task: Task, pipeline: LayerPipeline) -> str:
+def _why_weights_move(task: LossTask, pipeline: LayerPipeline) -> str:
     """Returns the first reason why the layers' weights cannot be stored on their stages."""
     options, has_loop = task.options, bool(pipeline.stacks)
     causes = {
         "their custom derivative runs outside the stages": pipeline.has_weight_rules
         and not has_loop,
         "the stages do not each get one equal slice of the scanned layers": not has_loop,
+        "they are separate arrays; scan over the layers to avoid that": task.is_traced,
         "the step has workers": task.has_workers,
         "the step accumulates gradients": task.accumulate > 1,
         "the optimizer's state is offloaded": options.optimizer_memory != "device",
