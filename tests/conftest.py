@@ -259,6 +259,15 @@ def garbage_collected():
     gc.collect()
 
 
+@pytest.fixture
+def one_device():
+    """Runs a test outside any mesh."""
+    from jdml.sharding import no_mesh
+
+    with no_mesh():
+        yield
+
+
 @pytest.fixture(autouse=True)
 def cache_setting_restored():
     """Some commands switch the compilation cache off, which must not slow down later tests."""

@@ -8,7 +8,6 @@ import pytest
 from flax import nnx
 
 from jdml.models import Transformer, TransformerConfig
-from jdml.sharding import no_mesh
 from tests.models.tiny import TINY
 
 # Options that determine the parameters.
@@ -49,9 +48,3 @@ def forward():
 @pytest.fixture
 def tokens():
     return jax.random.randint(jax.random.key(5), (4, 12), 0, TINY.vocab_size)
-
-
-@pytest.fixture
-def one_device():
-    with no_mesh():
-        yield
