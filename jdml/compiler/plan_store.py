@@ -56,10 +56,14 @@ class PlanStore(NamedTuple):
 
     Attributes:
       describe_program: Returns values whose ``repr`` identifies the program, its shapes and its
-        options. It is called only if the cache is on.
+        options. :meth:`find` calls it only if the cache is on.
     """
 
     describe_program: Callable[[], Any]
+
+    def identify(self, devices: Sequence[Any]) -> str:
+        """Returns a digest of the program, its devices and the versions of the compilers."""
+        return digest(_describe_platform(devices), self.describe_program())
 
     def find(self, devices: Sequence[Any], *inputs: Any) -> PlanEntry:
         """Returns the entry of a search with these further inputs. Every process must call this.
@@ -68,7 +72,7 @@ class PlanStore(NamedTuple):
         """
         key = path = record = None
         if folder := _get_folder():
-            key = digest(_describe_platform(devices), self.describe_program(), inputs)
+            key = digest(self.identify(devices), inputs)
             path = as_epath(folder) / f"jdml-plan-{key}.json"
             record = _read(path) if jax.process_index() == 0 else None
         found = all_gather([key, record], "looking for a stored plan")
@@ -83,7 +87,7 @@ def digest(*parts: Any) -> str:
     return hashlib.sha256(text.encode()).hexdigest()
 
 
-def describe_optimizations(device: Any) -> tuple[Any, ...]:
+def _describe_optimizations(device: Any) -> tuple[Any, ...]:
     """Returns what decides whether a step's optimizations work; nothing for a CPU."""
     if device.platform == "cpu":
         return ()
@@ -101,7 +105,7 @@ def _get_folder() -> str | None:
 def _describe_platform(devices: Sequence[Any]) -> Any:
     versions = FORMAT, __version__, jax.__version__, jaxlib.__version__
     flags: tuple[Any, ...] = os.environ.get("XLA_FLAGS"), os.environ.get("LIBTPU_INIT_ARGS")
-    flags += describe_optimizations(devices[0])
+    flags += _describe_optimizations(devices[0])
     # The numbers of the processes are left out, because a restart may assign them differently.
     places = [(getattr(x, "slice_index", 0), getattr(x, "coords", None)) for x in devices]
     num_processes = len({device.process_index for device in devices})

@@ -263,6 +263,11 @@ class StepPlan:
             is_optimized=Decision(False, "jdml"),
         )
 
+    def after_fallback(self, reason: str) -> "StepPlan":
+        """Returns the plan without optimizations, with the error that they have caused."""
+        is_optimized = Decision(False, "jdml", reason)
+        return dataclasses.replace(self.without_optimizations(), is_optimized=is_optimized)
+
     def with_policy(self, policy: MemoryPolicy) -> "StepPlan":
         """Returns the plan with a new policy, clearing its reasons and the memory check."""
         attention = self.attention.value._replace(stores_scores=policy.stores_scores)

@@ -18,9 +18,8 @@ import jax
 from jdml._checks import refuse
 from jdml._internals.tracing import is_outside_of_traces
 from jdml.custom_step.arguments import flatten_call
-from jdml.custom_step.first_call import run_first_call
 from jdml.custom_step.gradient_call import is_in_step
-from jdml.custom_step.memory import FittedProgram
+from jdml.custom_step.memory import CompiledCustomStep
 from jdml.custom_step.meshes import hiding_callers_mesh
 from jdml.custom_step.options import CALLER, JitOptions
 from jdml.custom_step.plans import StepPlans
@@ -125,17 +124,21 @@ class StepCaller:
             self._report_progress(runner, leaves)
             runner, leaves = self._join_processes(runner, leaves, parse, compiled)
             misplaced = runner.find_misplaced(leaves)
-        self._plans.fit(runner, leaves)
+        fitted = self._plans.fit(runner, leaves)
         monitors = self._plans.monitors.get(runner.signature, ())
         for monitor in monitors:
             monitor.before_step()
         self._plans.is_mesh_in_use = True
         placed = runner.place(leaves, misplaced)
         if runner.has_run:
-            results = runner.run(placed, replicates_scalars)
+            results = runner.run(fitted.step, placed, replicates_scalars)
         else:
-            results = run_first_call(runner, placed, replicates_scalars, self._log)
-            self._plans.note_fallback(runner.fitted)
+            fitted.check_traffic(fitted.step.check_traffic)
+            runner.has_run = True
+            results = fitted.call_first(
+                lambda program: runner.run(program, placed, replicates_scalars), placed
+            )
+            self._plans.note_fallback(fitted)
         if runner.spans_processes:
             processes.record_results(results)
         for monitor in monitors:
@@ -162,7 +165,7 @@ class StepCaller:
             runner, _ = cached or self._plans.plan_call(call, leaves, structure)
         return runner, runner.sync_state(leaves)
 
-    def _fit(self, call: CallArguments) -> tuple[StepRunner, FittedProgram]:
+    def _fit(self, call: CallArguments) -> tuple[StepRunner, CompiledCustomStep]:
         leaves, structure = flatten_call(call)
         cached = self._runners.find_exact(call, leaves, structure)
         runner, _ = cached or self._plans.plan_call(call, leaves, structure)

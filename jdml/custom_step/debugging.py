@@ -39,7 +39,7 @@ _HIDDEN = (
     "compiler/planning",
     "compiler/task.py",
     "custom_step",
-    "step/calls/function.py",
+    "step",
     "sharding/constrain.py",
     "sharding/user_mesh",
     "tracing/call.py",

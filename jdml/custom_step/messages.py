@@ -29,7 +29,7 @@ from jdml.compiler.reports.unrolled_layers import describe_unrolled_layers
 from jdml.custom_step.analysis.roles import StepAnalysis
 from jdml.custom_step.analysis.used_gradients import find_used_gradients
 from jdml.custom_step.donation import describe_donation, list_leaves_to_donate
-from jdml.custom_step.memory import FittedProgram
+from jdml.custom_step.memory import CompiledCustomStep
 from jdml.custom_step.planned_gradient import PlannedGradient
 from jdml.custom_step.program import CustomProgram, ProgramSignature
 from jdml.custom_step.specs import count_batch_shards
@@ -155,9 +155,9 @@ def _describe_deep_loop(signature: ProgramSignature) -> list[str]:
     return describe_unrolled_layers(analysis.trace.jaxpr, mesh, is_loss=False)
 
 
-def describe_program(fitted: FittedProgram) -> list[str]:
+def describe_program(fitted: CompiledCustomStep) -> list[str]:
     """Returns the messages of the second phase: rewrites, memory and the codec."""
-    program = fitted.program
+    program = fitted.step
     _ = program.traced  # Tracing fills in the reports of the gradients.
     lines = []
     for gradient in program.gradients:
@@ -229,9 +229,9 @@ def _describe_gradient_stage(gradient: PlannedGradient) -> Iterator[str]:
         )
 
 
-def explain(fitted: FittedProgram, log: Callable[[str], None]) -> Report:
+def explain(fitted: CompiledCustomStep, log: Callable[[str], None]) -> Report:
     """Returns the report of ``CustomStep.explain``."""
-    program = fitted.program
+    program = fitted.step
     signature = program.signature
     lines = describe_step_mesh(signature) + describe_layout(signature)
     if not signature.workers:  # The line on the workers already names the batch.
@@ -250,8 +250,8 @@ def explain(fitted: FittedProgram, log: Callable[[str], None]) -> Report:
     lines += describe_program(fitted)
     lines += describe_if_readable("what a step sends", lambda: _describe_traffic(program))
     lines += _describe_schedule(program, log)
-    lines += describe_compiler_options(program.compiler_options, program.mesh)
-    setup = describe_setup(program.lower, program.compiler_options, program.mesh)
+    lines += describe_compiler_options(program.xla_options, program.mesh)
+    setup = describe_setup(program.lower, program.xla_options, program.mesh)
     return Report(tuple(dict.fromkeys(lines)), _explain_weights(signature), setup)
 
 
@@ -295,7 +295,7 @@ def _describe_schedule(program: CustomProgram, log: Callable[[str], None]) -> li
         return program.lower().compile()
 
     losses = [(gradient.task, gradient.plan) for gradient in program.gradients]
-    xla_options = program.compiler_options
+    xla_options = program.xla_options
     return describe_compiled_step(compile_step, program.mesh, options, xla_options, losses)
 
 

@@ -27,11 +27,9 @@ from jax.sharding import Mesh
 from jdml.compiler.planning.loop.stored import StoredPlan
 from jdml.compiler.planning.memory_errors import StepTooLargeError
 from jdml.compiler.planning.network import warn_without_network
-from jdml.compiler.planning.sharding_plan import store_mesh
 from jdml.compiler.step_plan import (
     Decision,
     MemoryPolicy,
-    SearchedMesh,
     fits_by_estimate,
     is_in_doubt,
     is_revisable,
@@ -40,7 +38,7 @@ from jdml.custom_step import checks, messages
 from jdml.custom_step.arguments import FlatStep, flatten_call
 from jdml.custom_step.creation import PlannedState, TracedState
 from jdml.custom_step.debugging import with_short_tracebacks
-from jdml.custom_step.memory import FittedProgram, Replan, fit_in_memory
+from jdml.custom_step.memory import CompiledCustomStep, Replan, compile_custom_step
 from jdml.custom_step.meshes import check_worker_axis, find_given_mesh, get_planner_mesh
 from jdml.custom_step.options import CALLER, JitOptions
 from jdml.custom_step.planner import plan_step, plan_workers
@@ -131,7 +129,7 @@ class StepPlans:
         if not has_trained and _can_replan(runner.signature):
             fitted = self._fit_on_any_mesh(runner.signature, call, leaves)
             if _has_moved(runner.signature, fitted):
-                runner = StepRunner(fitted.program.signature, leaves)
+                runner = StepRunner(fitted.step.signature, leaves)
             self._accept(runner, fitted)
         self._runners.add(runner, call, leaves, structure)
         return runner, runner.find_misplaced(leaves)
@@ -163,7 +161,7 @@ class StepPlans:
                 draft = kept
         return self._accept_state(draft)
 
-    def fit(self, runner: StepRunner, leaves: Sequence[Any]) -> FittedProgram:
+    def fit(self, runner: StepRunner, leaves: Sequence[Any]) -> CompiledCustomStep:
         """Plans the memory of a runner's program, unless that has been done."""
         if runner.fitted is not None:
             return runner.fitted
@@ -172,10 +170,9 @@ class StepPlans:
         self._accept(runner, fitted)
         return fitted
 
-    def note_fallback(self, fitted: FittedProgram | None) -> None:
+    def note_fallback(self, fitted: CompiledCustomStep) -> None:
         """Turns optimizations off for later programs, if this one has fallen back."""
-        if fitted and fitted.stored and fitted.stored.fallback_reason:
-            self._fallback_reason = fitted.stored.fallback_reason
+        self._fallback_reason = fitted.fallback_reason or self._fallback_reason
 
     def _fit(
         self,
@@ -183,27 +180,29 @@ class StepPlans:
         leaves: Sequence[Any],
         replan: Replan | None = None,
         checked: StoredPlan | None = None,
-    ) -> FittedProgram:
-        fitted = fit_in_memory(signature, leaves, self._log, replan, checked, self._fallback_reason)
+    ) -> CompiledCustomStep:
+        fitted = compile_custom_step(
+            signature, leaves, self._log, replan, checked, self._fallback_reason
+        )
         self.note_fallback(fitted)
         return fitted
 
-    def _accept(self, runner: StepRunner, fitted: FittedProgram) -> None:
+    def _accept(self, runner: StepRunner, fitted: CompiledCustomStep) -> None:
         """Gives a runner its program, and logs what is new about it."""
         with collecting_rarely(), _closing_traces(runner.signature):
             checks.warn_of_unused_donation(runner.signature)
             if not self._logged_policies:
-                checks.warn_of_unused_axes(fitted.program)
+                checks.warn_of_unused_axes(fitted.step)
             if not runner.signature.layout.analysis.is_training:
-                self._log_evaluation(fitted.program)
-            elif fitted.policy not in self._logged_policies:
+                self._log_evaluation(fitted.step)
+            elif fitted.step.policy not in self._logged_policies:
                 self._log(*messages.describe_program(fitted))
-                self._logged_policies.add(fitted.policy)
+                self._logged_policies.add(fitted.step.policy)
         runner.fitted = fitted
 
     def _fit_on_any_mesh(
         self, signature: ProgramSignature, call: CallArguments, leaves: Sequence[Any]
-    ) -> FittedProgram:
+    ) -> CompiledCustomStep:
         """Plans the memory of the first training program, and keeps the mesh on which that ends."""
 
         def replan(mesh: Decision[Mesh] | None, reading: int) -> ProgramSignature:
@@ -211,15 +210,11 @@ class StepPlans:
             return plan_step(step, leaves, find_given_mesh(self._options), mesh, reading)
 
         fitted = self._fit(signature, leaves, replan)
-        final = fitted.program.signature
         if _has_moved(signature, fitted):
-            self._log_plan_and_keep_mesh(final)
-        searched = signature.mesh
-        if isinstance(searched, SearchedMesh) and final.reading == signature.reading:
-            store_mesh(searched.entry, final.mesh)
+            self._log_plan_and_keep_mesh(fitted.step.signature)
         return fitted
 
-    def fit_newest(self) -> FittedProgram:
+    def fit_newest(self) -> CompiledCustomStep:
         """Returns the program of the newest plan."""
         if self._runners.newest is None:
             raise ValueError(
@@ -296,7 +291,7 @@ class StepPlans:
             else:
                 checked = fitted.stored
                 if _has_moved(signature, fitted):
-                    signature = fitted.program.signature
+                    signature = fitted.step.signature
         elif not should_fit:  # A refusal must come before the state is created.
             checked = self._fit(signature, leaves).stored
         if signature.traces:
@@ -391,8 +386,8 @@ def _can_replan(signature: ProgramSignature) -> bool:
     return not signature.workers and (is_revisable(signature.mesh) or signature.num_readings > 1)
 
 
-def _has_moved(signature: ProgramSignature, fitted: FittedProgram) -> bool:
-    final = fitted.program.signature
+def _has_moved(signature: ProgramSignature, fitted: CompiledCustomStep) -> bool:
+    final = fitted.step.signature
     return final.mesh.value != signature.mesh.value or final.reading != signature.reading
 
 

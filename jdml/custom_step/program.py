@@ -27,6 +27,7 @@ from jdml.compiler import dumps
 from jdml.compiler.drivers.activations import ActivationSharder
 from jdml.compiler.drivers.forward import ForwardPasses, run_in_micro_batches
 from jdml.compiler.drivers.loss import get_option_settings
+from jdml.compiler.gradient_passes.accumulation.split import CutReport
 from jdml.compiler.gradient_passes.auto_sharding.spatial_dims import is_convolutional
 from jdml.compiler.loss_passes.attention.report import AttentionReport
 from jdml.compiler.passes import LossSettings, StepSettings, run_step_passes
@@ -36,6 +37,7 @@ from jdml.compiler.planning.planned_step import get_compile_context, get_compile
 from jdml.compiler.step_passes.overlap.barriers import OverlapSettings, can_overlap
 from jdml.compiler.step_passes.overlap.scans import can_overlap_scans
 from jdml.compiler.step_plan import Decision, FusedAttention, MemoryPolicy
+from jdml.compiler.task import LossTask
 from jdml.compiler.xla_options import CompilerOptions
 from jdml.custom_step.analysis.sites import LossSite
 from jdml.custom_step.analysis.used_gradients import (
@@ -201,7 +203,7 @@ class CustomProgram:
         self.policy = policy
         tasks = [loss.task for loss in signature.layout.losses]
         xla_options = get_compiler_options(self._options, self.mesh, policy, tasks)
-        self.compiler_options = CompilerOptions(xla_options, self.mesh)
+        self.xla_options = CompilerOptions(xla_options, self.mesh)
         overlaps_scans = can_overlap_scans(xla_options)
         self.gradients: list[PlannedGradient] = []
         for loss in signature.layout.losses:
@@ -238,7 +240,7 @@ class CustomProgram:
             dumps.as_program(function, step.__name__),
             out_shardings=list(signature.result_shardings.values()),
             donate_argnums=0,
-            compiler_options=self.compiler_options.passed or None,
+            compiler_options=self.xla_options.passed or None,
         )
 
     @functools.cached_property
@@ -253,9 +255,20 @@ class CustomProgram:
         with get_compile_context(self.mesh):
             return self.traced.lower()
 
+    def with_policy(self, policy: MemoryPolicy) -> "CustomProgram":
+        return CustomProgram(self.signature, policy)
+
+    def get_split_report(self, task: LossTask) -> CutReport | None:
+        """Returns how the trace has split a loss into micro-batches, if it has."""
+        for gradient in self.gradients:
+            report = gradient.stage.split_report
+            if gradient.task is task and report and report.is_exact:
+                return report
+        return None
+
     def check_hosts(self) -> None:
         """Raises ``ValueError`` in every process unless all would compile this program."""
-        self.compiler_options.check_hosts(CALLER, self.lower)
+        self.xla_options.check_hosts(CALLER, self.lower)
 
     def check_traffic(self) -> bool:
         """Reports excessive communication; returns True if a complete check has found none."""
@@ -281,7 +294,7 @@ class CustomProgram:
     @property
     def _can_overlap(self) -> bool:
         num_replicas = self.mesh.shape.get(WORKERS, 1)
-        return can_overlap(num_replicas, self.policy.accumulate, self.compiler_options.passed)
+        return can_overlap(num_replicas, self.policy.accumulate, self.xla_options.passed)
 
     def trace_step(self, leaves: list[Any]) -> ClosedJaxpr:
         """Traces the user's step again, and checks that the plan still describes it."""

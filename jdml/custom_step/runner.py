@@ -11,11 +11,11 @@ from jdml._internals.meshes import relabel_array
 from jdml._internals.pallas import import_mosaic
 from jdml.compiler.planning.loop.stored import StoredPlan
 from jdml.custom_step.arguments import LeafTypes, get_leaf_types
-from jdml.custom_step.memory import FittedProgram
+from jdml.custom_step.memory import CompiledCustomStep
 from jdml.custom_step.nans import run_checked
 from jdml.custom_step.options import CALLER
 from jdml.custom_step.processes import ProcessArguments, WorkerScalars
-from jdml.custom_step.program import ProgramSignature
+from jdml.custom_step.program import CustomProgram, ProgramSignature
 from jdml.custom_step.specs import get_mesh_sharding
 from jdml.runtime import order
 from jdml.sharding.multihost.arrays import is_global, put_local_shards, spans_all_processes
@@ -54,7 +54,7 @@ class StepRunner:
             import_mosaic()
         analysis = signature.layout.analysis
         self.signature = signature
-        self.fitted: FittedProgram | None = None
+        self.fitted: CompiledCustomStep | None = None
         self.checked: StoredPlan | None = None
         self.global_types = get_leaf_types(signature.types)
         self.spans_processes = spans_all_processes(mesh)
@@ -168,14 +168,11 @@ class StepRunner:
     def _was_moved(self, index: int, leaf: Any) -> bool:
         return index in self._moved and self._moved[index].original() is leaf
 
-    def run(self, leaves: Sequence[Any], replicates_scalars: bool) -> list[Any]:
-        """Calls the program on placed leaves, and returns the leaves of the step's results."""
-        assert self.fitted is not None
-        program = self.fitted.program
+    def run(
+        self, program: CustomProgram, leaves: Sequence[Any], replicates_scalars: bool
+    ) -> list[Any]:
+        """Calls a program on placed leaves, and returns the leaves of the step's results."""
         signature = self.signature
-        if not self.has_run:
-            self.fitted.check_traffic()
-            self.has_run = True
         if self.spans_processes:
             order.count_step(f"a call of {CALLER}")
         if self._last_result is not None and not self._last_result.is_deleted():

@@ -43,7 +43,7 @@ class LoweredStep(jax.stages.Lowered):
         run: Callable[[Sequence[Any], dict[str, Any], "CompiledStep"], Any],
     ) -> None:
         assert runner.fitted is not None
-        self._program = runner.fitted.program.lower()
+        self._program = runner.fitted.step.lower()
         copy_stage(self._program, self)
         self.args_info = _describe_arguments(self._program, runner.signature, call, static)
         self._runner = runner
@@ -169,8 +169,9 @@ def _format_type(shape: tuple[int, ...], dtype: Any) -> str:
 def _with_executable(runner: StepRunner, compiled: jax.stages.Compiled) -> StepRunner:
     """Returns a runner that calls this executable, which may have compiler options of its own."""
     assert runner.fitted is not None
-    program = copy.copy(runner.fitted.program)
+    program = copy.copy(runner.fitted.step)
     program.jitted = compiled
     result = copy.copy(runner)
-    result.fitted = runner.fitted._replace(program=program)
+    result.fitted = copy.copy(runner.fitted)
+    result.fitted.step = program
     return result

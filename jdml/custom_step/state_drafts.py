@@ -17,7 +17,7 @@ from jdml.compiler.planning.mesh import get_fixed_sizes
 from jdml.compiler.step_plan import Decision, fits_by_estimate, needs_rows
 from jdml.custom_step.arguments import flatten_call
 from jdml.custom_step.creation import TracedState
-from jdml.custom_step.memory import check_state_fits, fit_in_memory
+from jdml.custom_step.memory import check_state_fits, compile_custom_step
 from jdml.custom_step.meshes import get_planner_mesh
 from jdml.custom_step.options import CALLER, JitOptions
 from jdml.custom_step.passed_batch import IndivisibleBatchError
@@ -120,7 +120,7 @@ def draft_with_saved_workers(
         try:
             if (draft := make()) is None:
                 continue
-            fit_in_memory(draft.signature, flatten_call(draft.call)[0], lambda line: None)
+            compile_custom_step(draft.signature, flatten_call(draft.call)[0], lambda line: None)
         except ValueError as error:
             obstacle = error
         else:

@@ -140,7 +140,7 @@ class CustomStep(StepCaller):
             runner, _ = cached or self._plans.plan_call(call, leaves, structure)
             if runner.spans_processes:
                 runner, leaves = self._join_processes(runner, leaves, lambda: call)
-            program = self._plans.fit(runner, leaves).program
+            program = self._plans.fit(runner, leaves).step
             placed = runner.place(leaves, runner.find_misplaced(leaves))
             placed = runner.signature.user_mesh.to_planner(placed)
             compare = functools.partial(verify_program, program, placed, self._log.repeat)

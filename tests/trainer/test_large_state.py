@@ -8,6 +8,7 @@ import pytest
 
 import jdml
 from jdml.aggregate import average_params, mean_gradients
+from jdml.trainer.planning.roles import declare_roles
 from tests.support.plans import step_of
 
 pytestmark = pytest.mark.slow
@@ -84,7 +85,7 @@ def test_a_device_holds_its_share(tx, mesh, options, num_shards):
     # The rest is the batch, and the statistics of 128 × 128, which are too small to shard.
     assert held < 1.2 * (state_bytes / num_shards + weight_bytes)
     built = step_of(trainer, X)
-    assert built.count_state_and_gradient_bytes()[0] == pytest.approx(held, abs=X.nbytes)
+    assert declare_roles(built, None).state_bytes == pytest.approx(held, abs=X.nbytes)
     assert_trains_like_optax(trainer, tx)
 
 

@@ -134,7 +134,7 @@ def _read_plan(entry_point: Any) -> tuple[MemoryPolicy, list[StepPlan]]:
         plan = entry_point._state.planned_step.plan
         return plan.policy, [plan]
     fitted = entry_point._plans.fit_newest()
-    return fitted.policy, [gradient.plan for gradient in fitted.program.gradients]
+    return fitted.step.policy, [gradient.plan for gradient in fitted.step.gradients]
 
 
 def _describe(program: Program, entry_point: Any, compiled: jax.stages.Compiled) -> Result:

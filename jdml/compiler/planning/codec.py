@@ -13,7 +13,7 @@ from jdml.compiler.planning.fsdp_exchange import (
     has_user_codec,
 )
 from jdml.compiler.planning.mesh import format_mesh
-from jdml.compiler.planning.planned_step import PlannedStepT
+from jdml.compiler.planning.planned_step import PlannedStep
 from jdml.compiler.step_plan import Decision, StepPlan
 from jdml.compiler.task import LossTask
 from jdml.runtime.warn import warn_once_per_job
@@ -69,14 +69,13 @@ def choose_exchange(task: LossTask, plan: StepPlan) -> Decision[QuantizationRequ
     return _QuantizedExchange(request, "user", gathered=gathered)
 
 
-def with_codec_report(step: PlannedStepT) -> PlannedStepT:
-    """Adds :func:`describe_codec`'s message to the step's plan."""
-    exchange = step.plan.fsdp_exchange
-    if not isinstance(exchange, _QuantizedExchange):
-        return step
+def with_codec_report(plan: StepPlan, task: LossTask, step: PlannedStep) -> StepPlan:
+    """Adds :func:`describe_codec`'s message to the plan of a step's loss."""
+    if not isinstance(plan.fsdp_exchange, _QuantizedExchange):
+        return plan
     step.lower()  # The step reuses this trace.
-    effects = describe_codec(step.task, step.plan)
-    return step.with_explanations(fsdp_exchange=dataclasses.replace(exchange, effects=effects))
+    exchange = dataclasses.replace(plan.fsdp_exchange, effects=describe_codec(task, plan))
+    return dataclasses.replace(plan, fsdp_exchange=exchange)
 
 
 def describe_codec(task: LossTask, plan: StepPlan) -> tuple[str, ...]:

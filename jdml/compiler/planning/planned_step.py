@@ -1,13 +1,8 @@
-"""The interface through which the memory search builds and measures candidate steps.
+"""What the planner's loop needs of a step, and the XLA options with which a step is compiled."""
 
-The Trainer's ``BuiltStep`` implements it, and so does the step of ``jdml.jit``.
-"""
-
-import abc
 import contextlib
-import dataclasses
 from collections.abc import Sequence
-from typing import Any, Self, TypeVar
+from typing import Any, Protocol, Self, TypeVar
 
 import jax
 from jax.sharding import Mesh
@@ -18,7 +13,7 @@ from jdml.compiler.gradient_passes.accumulation.split import CutReport
 from jdml.compiler.loss_passes.remat import remat_options
 from jdml.compiler.options import FLOAT8, FLOAT8_ON_GPU, PlanOptions
 from jdml.compiler.planning.scan_overlap import choose_scan_overlap_options
-from jdml.compiler.step_plan import NO_REMAT, Decision, MemoryPolicy, StepPlan
+from jdml.compiler.step_plan import NO_REMAT, MemoryPolicy
 from jdml.compiler.task import LossTask
 from jdml.compiler.xla_options import CompilerOptions
 from jdml.sharding import WITHOUT_GPUS, compiling_without_gpus, overlap_options
@@ -29,47 +24,25 @@ from jdml.tracing.primitives import OpKind, get_op_kind
 from jdml.tracing.walk import walk_equations
 
 
-@dataclasses.dataclass(frozen=True, eq=False)
-class PlannedStep(abc.ABC):
-    """A step that can be lowered from shapes alone, with the task and plan of its loss."""
+class PlannedStep(Protocol):
+    """A step that can be lowered from shapes alone. Its first call reuses the compiled program."""
 
-    task: LossTask
-    plan: StepPlan
+    @property
+    def policy(self) -> MemoryPolicy:
+        """Its memory savings."""
 
-    @abc.abstractmethod
-    def rebuild(self, plan: StepPlan) -> Self:
-        """Builds the same step with another plan."""
+    @property
+    def xla_options(self) -> CompilerOptions | None:
+        """Its options, unless it has none and ``lower`` compares the programs of the processes."""
 
-    @abc.abstractmethod
+    def with_policy(self, policy: MemoryPolicy) -> Self:
+        """Builds the same step with other memory savings."""
+
     def lower(self) -> jax.stages.Lowered:
-        """Lowers the step for the task's shapes."""
+        """Traces and lowers the step."""
 
-    @property
-    @abc.abstractmethod
-    def xla_options(self) -> CompilerOptions:
-        """The options with which it is compiled."""
-
-    @abc.abstractmethod
-    def count_state_and_gradient_bytes(self) -> tuple[int, int]:
-        """Returns the exact bytes per device of the training state, and of one gradient."""
-
-    @abc.abstractmethod
-    def get_split_report(self) -> CutReport | None:
-        """Returns how :meth:`lower` has split the loss into micro-batches, if it has."""
-
-    @property
-    def mesh(self) -> Mesh:
-        return self.plan.mesh.value
-
-    def with_explanations(self, **entries: Any) -> Self:
-        """Replaces plan entries to add reasons or messages; the decided values must not change."""
-        plan = dataclasses.replace(self.plan, **entries)
-        assert plan.policy == self.plan.policy
-        return dataclasses.replace(self, plan=plan)
-
-    def with_fallback_reason(self, reason: str) -> Self:
-        """Records the error because of which the step has no optimizations, if there is one."""
-        return self.with_explanations(is_optimized=Decision(not reason, "jdml", reason))
+    def get_split_report(self, task: LossTask) -> CutReport | None:
+        """Returns how :meth:`lower` has split one of its losses into micro-batches, if it has."""
 
 
 PlannedStepT = TypeVar("PlannedStepT", bound=PlannedStep)

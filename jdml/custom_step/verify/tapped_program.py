@@ -70,7 +70,7 @@ class TappedProgram(CustomProgram):
         return jax.jit(
             step,
             out_shardings=(signature.result_shardings, None),
-            compiler_options=self.compiler_options.passed or None,
+            compiler_options=self.xla_options.passed or None,
         )
 
     def _run(

@@ -13,23 +13,21 @@ import jax
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from jdml._typing import PyTree
-from jdml.compiler.costs.compiled.program import count_device_bytes
 from jdml.compiler.drivers.loss import add_training_settings, get_attention_settings, has_pipeline
 from jdml.compiler.gradient_passes.accumulation.split import CutReport
 from jdml.compiler.passes import run_loss_passes
 from jdml.compiler.planning.joined_batches import check_no_pairing_in_loss
 from jdml.compiler.planning.planned_step import (
-    PlannedStep,
     get_compile_context,
     get_compiler_options,
 )
 from jdml.compiler.stages.staged_loss import StagedLoss
-from jdml.compiler.step_plan import StepPlan
+from jdml.compiler.step_plan import MemoryPolicy, StepPlan
+from jdml.compiler.task import LossTask
 from jdml.compiler.xla_options import CompilerOptions
 from jdml.sharding.mesh import WORKERS
 from jdml.sharding.paths import leaves_with_paths, path_str
 from jdml.sharding.platforms import first_device
-from jdml.step.state.offload import HOST
 from jdml.train.state import TrainState
 from jdml.train.step.assembly import get_step_axes, lower_for_shapes
 from jdml.train.step.compiled import TrainStep
@@ -40,7 +38,7 @@ from jdml.trainer.task.task import RULES_VERSION, Task
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
-class BuiltStep(PlannedStep):
+class BuiltStep:
     """A training step with its task and plan. Calls reuse a program compiled via :meth:`lower`.
 
     Attributes:
@@ -50,8 +48,17 @@ class BuiltStep(PlannedStep):
     """
 
     task: Task
+    plan: StepPlan
     step: TrainStep
     abstract: TrainState
+
+    @property
+    def mesh(self) -> Mesh:
+        return self.plan.mesh.value
+
+    @property
+    def policy(self) -> MemoryPolicy:
+        return self.plan.policy
 
     @property
     def num_sharing_workers(self) -> int:
@@ -89,14 +96,16 @@ class BuiltStep(PlannedStep):
     def rebuild(self, plan: StepPlan) -> "BuiltStep":
         return build_step(self.task, plan)
 
-    def count_state_and_gradient_bytes(self) -> tuple[int, int]:
-        # While the step runs, a pipeline's stage holds only its own layers.
-        held = self.step.stacking.stack(self.abstract) if self.step.stacking else self.abstract
-        state = jax.tree.leaves((held, self.step.frozen_shapes))
-        state_bytes = count_device_bytes([x for x in state if x.sharding.memory_kind != HOST])
-        return state_bytes, count_device_bytes(self.abstract.params)
+    def with_policy(self, policy: MemoryPolicy) -> "BuiltStep":
+        return self.rebuild(self.plan.with_policy(policy))
 
-    def get_split_report(self) -> CutReport | None:
+    def with_explanations(self, **entries: Any) -> "BuiltStep":
+        """Replaces plan entries to add reasons or messages; the decided values must not change."""
+        plan = dataclasses.replace(self.plan, **entries)
+        assert plan.policy == self.plan.policy
+        return dataclasses.replace(self, plan=plan)
+
+    def get_split_report(self, task: LossTask) -> CutReport | None:
         return self.step.cut
 
     @property

@@ -1,7 +1,7 @@
 """Compiles a forward-only function of the model, for evaluation and prediction.
 
 The function gets the same treatment as the training step: mixed precision, fused attention and
-sharding constraints on activations. The planner's loop makes it fit in the memory
+sharding constraints on activations. ``compile_step`` makes it fit in the memory
 that training leaves free.
 """
 
@@ -24,15 +24,17 @@ from jdml.compiler.drivers.forward import (
     run_in_micro_batches,
 )
 from jdml.compiler.drivers.loss import get_option_settings
-from jdml.compiler.fallback import retry_without_optimizations
-from jdml.compiler.planning.loop.forward import ForwardRefusal, ForwardSpace
-from jdml.compiler.planning.loop.measure import Compilable
-from jdml.compiler.planning.loop.run import StepSpace, find_fastest_step
-from jdml.compiler.planning.loop.single import SingleStepSpace, needs_trial
+from jdml.compiler.gradient_passes.accumulation.split import CutReport
+from jdml.compiler.planning.loop.forward import ForwardRefusal
+from jdml.compiler.planning.loop.single import needs_trial
 from jdml.compiler.step_plan import MemoryPolicy, StepPlan
+from jdml.compiler.task import LossTask
 from jdml.runtime.optimizing import without_optimizations
 from jdml.sharding.batches.samples import describe_examples
 from jdml.sharding.trees.divisibility import count_shards
+from jdml.step.compile import CompiledProgram, compile_step
+from jdml.step.options import CompileOptions
+from jdml.step.roles import ForwardRoles
 from jdml.step.state.offload import HOST
 from jdml.train.evaluate import BatchProgram
 from jdml.train.held_out import HeldOutBatch
@@ -87,6 +89,24 @@ class ForwardContext:
         return MemoryBudget(*(max(x - reserved, 0) for x in total))
 
 
+@dataclasses.dataclass(frozen=True, eq=False)
+class _ForwardStep:
+    """A forward program for the shapes of one batch, in the form that ``compile_step`` takes."""
+
+    lower_with: Callable[[MemoryPolicy], jax.stages.Lowered]
+    policy: MemoryPolicy = MemoryPolicy()  # noqa: RUF009
+    xla_options: None = None
+
+    def with_policy(self, policy: MemoryPolicy) -> "_ForwardStep":
+        return dataclasses.replace(self, policy=policy)
+
+    def lower(self) -> jax.stages.Lowered:
+        return self.lower_with(self.policy)
+
+    def get_split_report(self, task: LossTask) -> CutReport | None:
+        return None
+
+
 class ForwardProgram(BatchProgram):
     """A program that runs a function of the model on a series of batches.
 
@@ -117,7 +137,6 @@ class ForwardProgram(BatchProgram):
         self._log_message = functools.cache(lambda line: context.log(f"{caller}: {line}"))
         self._policies: dict[Hashable, MemoryPolicy] = {}
         self._fallback_reason = ""
-        self._has_run = False
         constrains = options.constrain_activations
         self._activations = ActivationSharder(
             mesh, self._batch_axes, rules, constrains, quantizes=False
@@ -131,27 +150,21 @@ class ForwardProgram(BatchProgram):
 
     def _run_batch(self, params: tuple[Weights, PyTree], placed: HeldOutBatch) -> PyTree:
         weights, extra = params
-        run = functools.partial(super()._run_batch, ((weights, self.streams), extra), placed)
-        # Only the first call can show that a program does not load.
-        results, self.streams = run() if self._has_run else self._run_first(run)
-        self._has_run = True
+        arrays = (weights, self.streams), extra
+        run_batch = super()._run_batch
+        key = self._get_key(placed)
+
+        def run(step: _ForwardStep) -> PyTree:
+            self._policies[key] = step.policy
+            return run_batch(arrays, placed)
+
+        if key is None or key in self._policies:
+            results, self.streams = run_batch(arrays, placed)
+            return results
+        compiled = self._compile(arrays, placed)  # It holds the weights, so it is not kept.
+        results, self.streams = compiled.call_first(run)
+        self._fallback_reason = compiled.fallback_reason
         return results
-
-    def _run_first(self, run: Callable[[], PyTree]) -> PyTree:
-        def retry(reason: str) -> PyTree:
-            self._fallback_reason = reason
-            self._policies.clear()
-            return run()
-
-        try:
-            return run()
-        except jax.errors.JaxRuntimeError as error:
-            # Without a policy, the error is from the planner's loop, which has already retried.
-            if not any(policy.is_optimized for policy in self._policies.values()):
-                raise
-            return retry_without_optimizations(
-                error, "Trainer", self._mesh, retry, (), self._caller
-            )
 
     # Tracing
 
@@ -174,47 +187,44 @@ class ForwardProgram(BatchProgram):
 
     # Choosing the memory policy
 
-    def _choose_variant(self, params: PyTree, placed: HeldOutBatch) -> MemoryPolicy:
+    def _get_key(self, placed: HeldOutBatch) -> Hashable:
+        """Returns what the policy for a batch depends on, or None if there is nothing to choose."""
         options = self._context.task.options
         if not options.limits_memory and not needs_trial(options, self._mesh):
-            return MemoryPolicy()
+            return None
         leaves, structure = jax.tree.flatten(placed.batch)
         shapes = structure, placed.samples, *((x.shape, x.dtype) for x in leaves)
         # The policy is chosen again once the plan is final, because the budget then shrinks.
-        key = self._context.planner.is_final, shapes
+        return self._context.planner.is_final, shapes
+
+    def _choose_variant(self, params: PyTree, placed: HeldOutBatch) -> MemoryPolicy:
+        key = self._get_key(placed)
+        if key is None:
+            return MemoryPolicy()
         if key not in self._policies:
-            self._policies[key] = self._choose_policy(params, placed)
+            self._policies[key] = self._compile(params, placed).step.policy
         return self._policies[key]
 
-    def _choose_policy(self, params: PyTree, placed: HeldOutBatch) -> MemoryPolicy:
+    def _compile(self, params: PyTree, placed: HeldOutBatch) -> CompiledProgram[_ForwardStep]:
         """Searches for a policy that fits. The actual call reuses its compiled program."""
         context = self._context
-        options = context.task.options
-
-        def build(policy: MemoryPolicy) -> Compilable:
-            lower = functools.partial(
-                self._check_and_call, self._jitted.lower, params, placed, policy
-            )
-            return Compilable(lower)
-
-        space: StepSpace = SingleStepSpace(build, self._mesh, options, MemoryPolicy())
+        given = context.task.options
         batch_size = math.gcd(*(x.size for x in placed.samples if x)) or 1
-        if options.limits_memory:
-            space = self._make_space(build, placed, batch_size)
-        space.subject = self._caller
-        # What has failed in training is not tried again here.
-        reason = self._fallback_reason or context.plan.is_optimized.reason
-        choice = find_fastest_step(space, lambda line: None, fallback_reason=reason)
-        self._fallback_reason = choice.fallback_reason
-        policy = choice.candidate.policy
-        if policy.accumulate > 1:
-            line = f"takes {batch_size} examples in {policy.accumulate} micro-batches"
-            context.log(f"{self._caller} {line}")
-        return policy
+        lower = functools.partial(self._check_and_call, self._jitted.lower, params, placed)
+        options = CompileOptions(
+            given,
+            context.budget() if given.limits_memory else None,
+            # What has failed in training is not tried again here.
+            fallback_reason=self._fallback_reason or context.plan.is_optimized.reason,
+        )
+        roles = self._declare_roles(placed, batch_size)
+        compiled = compile_step(_ForwardStep(lower), roles, options)
+        self._fallback_reason = compiled.fallback_reason
+        if (count := compiled.step.policy.accumulate) > 1:
+            context.log(f"{self._caller} takes {batch_size} examples in {count} micro-batches")
+        return compiled
 
-    def _make_space(
-        self, build: Callable[[MemoryPolicy], Compilable], placed: HeldOutBatch, batch_size: int
-    ) -> ForwardSpace:
+    def _declare_roles(self, placed: HeldOutBatch, batch_size: int) -> ForwardRoles:
         context = self._context
         # The micro-batches are no larger than those of the training step.
         min_count = batch_size / (context.micro_batch_size or batch_size)
@@ -227,15 +237,12 @@ class ForwardProgram(BatchProgram):
             "if the devices have more memory, give it as memory=. "
             f"Here {describe_examples(placed.batch, sample_dims)}"
         )
-        return ForwardSpace(
-            build,
-            self._mesh,
-            context.task.options,
-            context.budget(),
-            counts,
-            lambda policy: self._passes.could_use_tiles(),
-            ForwardRefusal(
-                f"{self._caller}:", batch_size, "that training leaves on a device", remedy
-            ),
+        whose_memory = "that training leaves on a device"
+        return ForwardRoles(
+            mesh=context.plan.mesh,
+            subject=self._caller,
+            micro_batch_counts=counts,
+            could_use_tiles=lambda step: self._passes.could_use_tiles(),
+            refusal=ForwardRefusal(f"{self._caller}:", batch_size, whose_memory, remedy),
             starts_chunked=context.plan.num_chunks.value > 1,
         )

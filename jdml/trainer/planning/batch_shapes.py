@@ -8,30 +8,23 @@ or causes a batch to be rejected.
 
 import contextlib
 import dataclasses
-import functools
 import math
 from collections.abc import Callable
-from typing import Any
 
 from jdml._typing import PyTree
 from jdml.compiler.costs.chips.device_memory import MemoryBudget
 from jdml.compiler.drivers.gradient_stage import round_up_to_divisor
 from jdml.compiler.planning.costs import TaskCosts
-from jdml.compiler.planning.loop.baseline import make_baseline
-from jdml.compiler.planning.loop.candidates import Measurements
-from jdml.compiler.planning.loop.measure import Compilable
-from jdml.compiler.planning.loop.propose import choose
-from jdml.compiler.planning.loop.run import Choice, Remembered, find_fastest_step
-from jdml.compiler.planning.loop.single import SingleStepSpace, needs_trial
-from jdml.compiler.planning.loop.training import TrainingSpace, get_chosen_step
-from jdml.compiler.reports.messages import describe_memory
-from jdml.compiler.step_plan import Decision, MemoryPolicy, StepPlan
-from jdml.runtime.wording import format_bytes
+from jdml.compiler.planning.loop.stored import StoredPlan
+from jdml.compiler.step_plan import Decision, StepPlan
 from jdml.sharding.batches.samples import split_batch_shapes
 from jdml.sharding.mesh import get_batch_axes
 from jdml.sharding.trees.divisibility import count_shards
+from jdml.step.compile import CompiledProgram, compile_step
+from jdml.step.options import CompileOptions, Variant
 from jdml.trainer.compilation.step import BuiltStep, build_step
 from jdml.trainer.plan_messages import format_shapes
+from jdml.trainer.planning.roles import declare_roles
 from jdml.trainer.task.task import Task
 
 
@@ -78,18 +71,19 @@ def _count_custom_micro_batches(planned: BuiltStep) -> int:
 
 def plan_step_for_shapes(
     planned: BuiltStep,
+    checked: StoredPlan | None,
     costs: TaskCosts,
     batch: PyTree,
     budget: MemoryBudget | None,
     log: Callable[[str], None],
-) -> BuiltStep:
-    """Returns the step for a global batch of these shapes. Every process must call this.
+) -> CompiledProgram[BuiltStep]:
+    """Returns the program for a global batch of these shapes. Every process must call this.
 
     It first compiles the existing memory policy (micro-batches, remat and chunking). If that does
     not fit or would change the result, it searches for a new policy.
 
     Args:
-      planned: The step for the example batch.
+      planned, checked: The step for the example batch, and the result of its search.
       costs: The cost models for the example batch.
       batch: The new shapes.
       budget: The memory per device; None if memory is not checked.
@@ -105,58 +99,22 @@ def plan_step_for_shapes(
     # exactly, and would overwrite the list of such gradients that ``explain`` reports.
     is_reused = plan is planned.plan and not is_uneven_across_workers
     same_policy = dataclasses.replace(planned, task=task) if is_reused else build_step(task, plan)
+    subject = f"a batch of another shape ({format_shapes(batch)})"
+    new_costs = TaskCosts(costs.task.replace(batch=batch), costs.devices, task.options.remat)
+    roles = declare_roles(same_policy, new_costs, later_batch=subject)
+    if checked is not None and (is_even or not plan.has_chosen_micro_batches):
+        checked = checked._replace(candidate=checked.candidate._replace(policy=plan.policy))
+    else:
+        checked = None
+    reason = planned.plan.is_optimized.reason
+    options = CompileOptions(task.options, budget, log, checked=checked, fallback_reason=reason)
     # With per-worker losses, the step itself rejects an uneven batch.
     if task.loss_per_worker and not is_even:
-        return same_policy
-    reason = planned.plan.is_optimized.reason
-    if budget is None:
-        is_tried = needs_trial(task.options, planned.mesh)
-        return compile_with_fallback(same_policy, reason)[0] if is_tried else same_policy
-
-    new_costs = TaskCosts(costs.task.replace(batch=batch), costs.devices, task.options.remat)
-    subject = f"a batch of another shape ({format_shapes(batch)})"
-    space = _OtherShapeSpace(make_baseline(same_policy, new_costs), budget)
-    remembered = None
-    if is_even or not plan.has_chosen_micro_batches:
-        remembered = Remembered("", plan.policy, max(budget.usable, _get_size(planned)))
-    built = get_chosen_step(find_fastest_step(space, log, {}, remembered, reason))
-    if built.plan.policy != plan.policy:
-        log(f"{subject} has a plan of its own: {'; '.join(describe_memory(built.plan))}")
-    return built
-
-
-def compile_with_fallback(step: BuiltStep, fallback_reason: str) -> tuple[BuiltStep, Choice[Any]]:
-    """Compiles a step whose memory is not checked; returns it, or one without optimizations."""
-
-    @functools.cache
-    def get_step(policy: MemoryPolicy) -> BuiltStep:
-        return step if policy == step.plan.policy else step.rebuild(step.plan.with_policy(policy))
-
-    def build(policy: MemoryPolicy) -> Compilable:
-        return Compilable(get_step(policy).lower, get_step(policy).xla_options)
-
-    space = SingleStepSpace(build, step.mesh, step.task.options, step.plan.policy)
-    choice = find_fastest_step(space, lambda line: None, fallback_reason=fallback_reason)
-    return get_step(choice.candidate.policy).with_fallback_reason(choice.fallback_reason), choice
-
-
-class _OtherShapeSpace(TrainingSpace[BuiltStep]):
-    """An automatic choice must not end a run, so a step that is too large only gets a warning."""
-
-    runs_if_too_large = True
-
-    def explain_refusal(self, measurements: Measurements) -> str:
-        chosen = choose(self, measurements) or list(measurements)[-1]
-        return (
-            f"Trainer: a batch of another shape ({format_shapes(self.first.step.task.batch)}) "
-            f"{measurements[chosen].describe()} on a device, which may use "
-            f"{format_bytes(self.budget.limit)}. Give the largest batch as the example."
-        )
-
-
-def _get_size(planned: BuiltStep) -> float:
-    assert planned.plan.memory is not None
-    return planned.plan.memory.size
+        return CompiledProgram(Variant(same_policy, roles), options)
+    compiled = compile_step(same_policy, roles, options)
+    if budget is not None and compiled.step.policy != plan.policy:
+        log(f"{subject} has a plan of its own: {'; '.join(compiled.lines)}")
+    return compiled
 
 
 def _release_micro_batches(task: Task, planned: BuiltStep) -> tuple[Task, StepPlan]:

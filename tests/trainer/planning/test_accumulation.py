@@ -13,8 +13,8 @@ from jdml.aggregate import mean_gradients
 from jdml.compiler.costs.traced.activations import ActivationMemory
 from jdml.compiler.gradient_passes.accumulation.split import CutReport
 from jdml.sharding.programs.memory import peak_bytes
-from jdml.trainer.planning import saved_plan
-from tests.support.plans import plan_of, step_of
+from jdml.trainer.planning import roles
+from tests.support.plans import identify, plan_of, step_of
 from tests.support.sharded import assert_trainer_split
 from tests.trainer.large_batch import (
     MEMORY,
@@ -141,9 +141,9 @@ def test_a_kept_plan_gives_no_micro_batches_to_a_loss_that_they_change(
 
     first, second = trainer(axis=1), trainer(axis=0)
     if is_noticed:
-        assert len({saved_plan.fingerprint(x._state.planner.current) for x in (first, second)}) == 2
+        assert identify(first) != identify(second)
     else:  # the step's own trace proves them again
-        monkeypatch.setattr(saved_plan, "fingerprint", lambda _: "equal")
+        monkeypatch.setattr(roles, "fingerprint", lambda *_, **__: "equal")
     first.save(tmp_path)
     assert plan_of(first).has_chosen_micro_batches
     with pytest.raises(ValueError, match="Micro-batches would change the result"):

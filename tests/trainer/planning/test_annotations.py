@@ -16,8 +16,8 @@ from jdml.communicate.codecs import int4, int8, power_sgd, top_k
 from jdml.models import Transformer, TransformerConfig, training_loss
 from jdml.models.adapters.lora import add_lora
 from jdml.sharding import Rules
-from jdml.trainer.planning.saved_plan import fingerprint
 from tests.compiler.annotated_models import SGD, NnxModel, X, get_kernel, make_program, plain_loss
+from tests.support.plans import identify
 from tests.support.two_processes import launch
 
 pytestmark = pytest.mark.usefixtures("without_pictures")
@@ -103,8 +103,8 @@ def test_a_pipeline_keeps_annotations_within_its_stages(capsys):
 
 @pytest.mark.slow
 def test_stored_plans_tell_annotated_models_apart():
-    annotated, plain = (make(names)._state.planner.current for names in (ROWS, None))
-    assert fingerprint(annotated) != fingerprint(plain)
+    annotated, plain = (make(names) for names in (ROWS, None))
+    assert identify(annotated) != identify(plain)
 
 
 @pytest.mark.slow
@@ -128,6 +128,7 @@ import jax, numpy as np
 jax.config.update("jax_num_cpu_devices", 2)
 import jdml
 from jdml.runtime.hosts import initialize
+from tests.support.plans import identify
 from tests.compiler.annotated_models import SGD, X, get_kernel, make_program, plain_loss
 initialize()
 own_rows = np.split(X, 2)[jax.process_index()]

@@ -13,6 +13,7 @@ from rich.console import Console
 import jdml
 from jdml.compiler.costs.traced.case import TracedRun
 from jdml.compiler.planning.loop.baseline import Baseline
+from jdml.trainer.planning.roles import declare_roles
 from jdml.compiler.step_plan import MemoryPolicy
 from jdml.plan import Memory
 from jdml.sharding.programs.memory import peak_bytes
@@ -192,5 +193,8 @@ def test_without_recomputation_the_estimate_has_activations_and_gradients_at_onc
     )
     # The weights, the activations and the gradients; a layer is 64 bytes short of 1 MB.
     planner = trainer._state.planner
-    estimate = Baseline(planner.current, planner._costs).estimate(MemoryPolicy())
+    roles = declare_roles(planner.current, planner._costs)
+    exact_bytes = roles.state_bytes, roles.gradient_bytes
+    baseline = Baseline(None, roles.mesh.value, roles.task, roles.plan, roles.costs, exact_bytes)
+    estimate = baseline.estimate(MemoryPolicy())
     assert estimate.peak_bytes == pytest.approx(8e6 + 20e6 + 8e6, rel=1e-4)

@@ -3,51 +3,70 @@
 import dataclasses
 import functools
 import math
-from collections.abc import Iterator
-from typing import Generic
+from collections.abc import Callable, Iterator
+
+from jax.sharding import Mesh
 
 from jdml.compiler.costs import factors
-from jdml.compiler.costs.layout import Layout
 from jdml.compiler.costs.traced.memory_costs import TracedMemoryCosts
 from jdml.compiler.drivers.loss import apply_attention_fusion
 from jdml.compiler.planning.chunking import CHUNK_COUNTS, FASTEST_CHUNK_COUNT
 from jdml.compiler.planning.costs import TaskCosts
 from jdml.compiler.planning.loop.candidates import Estimate
 from jdml.compiler.planning.mesh import plan_to_layout
-from jdml.compiler.planning.planned_step import PlannedStepT
-from jdml.compiler.step_plan import MemoryPolicy
+from jdml.compiler.planning.planned_step import PlannedStep
+from jdml.compiler.step_plan import MemoryPolicy, StepPlan
+from jdml.compiler.task import LossTask
 from jdml.runtime.optimizing import traced_without_optimizations
 from jdml.sharding.mesh import SEQ
 from jdml.sharding.platforms import first_device
 
 
-class Baseline(Generic[PlannedStepT]):
+class Baseline:
     """A training step on one mesh, from which the steps of all policies derive.
 
+    Args:
+      build: Returns the step for a policy; always the same object, so that it compiles once.
+      mesh: The mesh of that step.
+      task, plan: Its loss, and the plan of that loss, usually without memory savings.
+      costs: The cost models of the loss, in which attention is fused.
+      exact_bytes: The sizes per device of the training state, and of one gradient.
+
     Attributes:
-      step: That step, usually without memory savings.
-      costs: The cost models of its loss, in which attention is fused.
-      layout: The mesh and the pipeline, for these models.
+      layout: The mesh and the pipeline, for the cost models.
     """
 
-    def __init__(self, step: PlannedStepT, costs: TaskCosts, layout: Layout | None = None) -> None:
-        self.step = step
+    def __init__(
+        self,
+        build: Callable[[MemoryPolicy], PlannedStep],
+        mesh: Mesh,
+        task: LossTask,
+        plan: StepPlan,
+        costs: TaskCosts,
+        exact_bytes: tuple[int, int],
+    ) -> None:
+        self.build = build
+        self.mesh = mesh
+        self.task = task
+        self.plan = plan
         self.costs = costs
-        self.layout = layout or plan_to_layout(step.plan)
-        self._steps = {step.plan.policy: step}
+        self.layout = plan_to_layout(plan)
+        # If the batch is replicated, the estimates omit the batch axes.
+        if task.batch_size % self.layout.num_batch_shards:
+            devices = costs.devices[: len(costs.devices) // self.layout.num_batch_shards]
+            self.costs = TaskCosts(costs.task, devices, task.options.remat)
+            self.layout = dataclasses.replace(self.layout, data=1, fsdp=1, expert=1)
+        self._given_costs = costs
+        self._exact_bytes = exact_bytes
         self._memory_costs: dict[tuple[int, bool], TracedMemoryCosts] = {}
         self._estimates: dict[MemoryPolicy, Estimate] = {}
 
-    def build(self, policy: MemoryPolicy) -> PlannedStepT:
-        """Returns the step for a policy; always the same object, so that it compiles once."""
-        if policy not in self._steps:
-            self._steps[policy] = self.step.rebuild(self.step.plan.with_policy(policy))
-        return self._steps[policy]
-
-    def without_optimizations(self) -> "Baseline[PlannedStepT]":
+    def without_optimizations(self) -> "Baseline":
         """Returns the baseline whose steps have no optimizations. Tiles are priced as a kernel."""
-        step = self.step.rebuild(self.step.plan.without_optimizations())
-        return Baseline(step, self.costs, self.layout)
+        plan = self.plan.without_optimizations()
+        return Baseline(
+            self.build, self.mesh, self.task, plan, self._given_costs, self._exact_bytes
+        )
 
     # Policies
 
@@ -55,9 +74,9 @@ class Baseline(Generic[PlannedStepT]):
     def whole_policy(self) -> MemoryPolicy:
         """The policy with only those memory savings that the user has asked for."""
         policy = MemoryPolicy(
-            self.step.task.accumulate,
+            self.task.accumulate,
             stores_scores=self._can_store_scores,
-            is_optimized=self.step.plan.is_optimized.value,
+            is_optimized=self.plan.is_optimized.value,
         )
         return policy._replace(remat=self.get_memory_costs(policy).remat_levels[0])
 
@@ -99,7 +118,7 @@ class Baseline(Generic[PlannedStepT]):
         """Checks that the micro-batches and the chunks of a policy preserve the step's result."""
         costs = self._get_costs(policy.stores_scores)
         model = costs.chunked_model(policy.num_chunks)
-        if policy.accumulate != self.step.task.accumulate:
+        if policy.accumulate != self.task.accumulate:
             return model.is_exact(self.layout, policy.accumulate)
         count = policy.accumulate * self.layout.micro_batches
         if count == 1 or policy.num_chunks == 1:
@@ -139,7 +158,7 @@ class Baseline(Generic[PlannedStepT]):
             seconds = memory_costs.predict_seconds(policy)
         if self._can_store_scores and not policy.stores_scores:
             seconds *= self._tile_penalty
-        if policy.accumulate > self.step.task.accumulate:
+        if policy.accumulate > self.task.accumulate:
             num_doublings = math.log2(policy.accumulate)
             seconds *= factors.MICRO_BATCH_PENALTY * factors.DOUBLING_PENALTY**num_doublings
         return seconds
@@ -168,13 +187,9 @@ class Baseline(Generic[PlannedStepT]):
         return self._exact_bytes[0]
 
     @functools.cached_property
-    def _exact_bytes(self) -> tuple[int, int]:
-        return self.step.count_state_and_gradient_bytes()
-
-    @functools.cached_property
     def covers_mesh(self) -> bool:
         """Whether the cost models describe the whole mesh, whose axes must divide the batch."""
-        has_all_devices = len(self.costs.devices) == self.step.mesh.size
+        has_all_devices = len(self.costs.devices) == self.mesh.size
         return has_all_devices and not self.costs.model.base_run.refusal(self.layout)
 
     @functools.cached_property
@@ -186,9 +201,9 @@ class Baseline(Generic[PlannedStepT]):
     @property
     def _can_store_scores(self) -> bool:
         """Whether attention would loop over slow tiles, and may instead stay unfused."""
-        plan = self.step.plan
+        plan = self.plan
         # Beside rows, `seq` can shard only fused attention, whether by jdml or by the user's rules.
-        allows_unfused = self.step.mesh.shape.get(SEQ, 1) == 1 or plan.sequence.value == "rows"
+        allows_unfused = self.mesh.shape.get(SEQ, 1) == 1 or plan.sequence.value == "rows"
         return plan.attention.value.report.has_slow_tiles and allows_unfused
 
     def _get_costs(self, stores_scores: bool) -> TaskCosts:
@@ -196,20 +211,9 @@ class Baseline(Generic[PlannedStepT]):
 
     @functools.cached_property
     def _unfused_costs(self) -> TaskCosts:
-        step = self.step
-        attention = step.plan.attention.value._replace(stores_scores=True)
-        loss = apply_attention_fusion(step.task, attention, first_device(step.mesh))
-        if not step.plan.is_optimized.value:
+        attention = self.plan.attention.value._replace(stores_scores=True)
+        loss = apply_attention_fusion(self.task, attention, first_device(self.mesh))
+        if not self.plan.is_optimized.value:
             loss = traced_without_optimizations(loss)
         task = self.costs.task.replace(loss=loss)
-        return TaskCosts(task, self.costs.devices, step.task.options.remat)
-
-
-def make_baseline(step: PlannedStepT, costs: TaskCosts) -> Baseline[PlannedStepT]:
-    """Returns a step's baseline. If its batch is replicated, the estimates omit the batch axes."""
-    layout = plan_to_layout(step.plan)
-    if step.task.batch_size % layout.num_batch_shards:
-        devices = costs.devices[: len(costs.devices) // layout.num_batch_shards]
-        costs = TaskCosts(costs.task, devices, step.task.options.remat)
-        layout = dataclasses.replace(layout, data=1, fsdp=1, expert=1)
-    return Baseline(step, costs, layout)
+        return TaskCosts(task, self.costs.devices, self.task.options.remat)

@@ -17,8 +17,9 @@ from jdml.compiler.costs.chips.device_memory import MemoryBudget
 from jdml.compiler.drivers.forward import InexactSplitError
 from jdml.compiler.options import PlanOptions
 from jdml.compiler.planning.loop.candidates import Candidate, Estimate, Measurements, Tier
-from jdml.compiler.planning.loop.measure import FATAL_ERRORS, Compilable
+from jdml.compiler.planning.loop.measure import FATAL_ERRORS, lower_in_all
 from jdml.compiler.planning.loop.single import SingleStepSpace
+from jdml.compiler.planning.planned_step import PlannedStep
 from jdml.compiler.step_plan import MemoryPolicy
 from jdml.runtime.wording import format_bytes
 
@@ -54,7 +55,7 @@ class ForwardSpace(SingleStepSpace):
 
     def __init__(
         self,
-        build: Callable[[MemoryPolicy], Compilable],
+        build: Callable[[MemoryPolicy], PlannedStep],
         mesh: Mesh,
         options: PlanOptions,
         budget: MemoryBudget,
@@ -105,7 +106,7 @@ class ForwardSpace(SingleStepSpace):
         if not self._obstacle and candidate not in self._traced:
             self._traced.add(candidate)
             try:
-                self.build(candidate).agree_on_options().lower()
+                lower_in_all(self.build(candidate))
             except InexactSplitError as error:
                 self._obstacle = str(error)
             except FATAL_ERRORS:

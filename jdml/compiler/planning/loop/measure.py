@@ -8,7 +8,6 @@ import contextlib
 import dataclasses
 import math
 from collections.abc import Callable, Iterator
-from typing import NamedTuple, Self
 
 import jax
 from jax.sharding import Mesh
@@ -18,7 +17,7 @@ from jdml.compiler.costs.schedule.estimate import can_estimate, replay_schedule
 from jdml.compiler.fallback import summarize_error
 from jdml.compiler.options import PlanOptions
 from jdml.compiler.planning.loop.candidates import Measurement
-from jdml.compiler.xla_options import CompilerOptions
+from jdml.compiler.planning.planned_step import PlannedStep
 from jdml.runtime.exit_on_failure import JobError
 from jdml.runtime.messages import PeerError, all_gather
 from jdml.sharding.multihost.arrays import spans_all_processes
@@ -29,26 +28,15 @@ FATAL_ERRORS = (Warning, JobError, PeerError)
 """The errors that end a search, because no other candidate would fare better."""
 
 
-class Compilable(NamedTuple):
-    """A program that can be compiled from shapes alone. Its first call reuses the result.
-
-    Attributes:
-      lower: Traces and lowers it.
-      xla_options: Its options, unless it has none and ``lower`` compares the processes' programs.
-    """
-
-    lower: Callable[[], jax.stages.Lowered]
-    xla_options: CompilerOptions | None = None
-
-    def agree_on_options(self) -> Self:
-        """Drops the options that any process rejects. Every process must call this first."""
-        if self.xla_options is not None:
-            self.xla_options.drop_in_all()
-        return self
+def lower_in_all(step: PlannedStep) -> None:
+    """Lowers a step without the options that any process rejects. Every process must call this."""
+    if step.xla_options is not None:
+        step.xla_options.drop_in_all()
+    step.lower()
 
 
 def measure(
-    build: Callable[[], Compilable],
+    build: Callable[[], PlannedStep],
     mesh: Mesh,
     options: PlanOptions,
     limit_bytes: float,
@@ -57,14 +45,14 @@ def measure(
     """Returns a program's measurement, and this process's error. Every process must call this."""
     # A process that cannot trace the program must not leave the others waiting in the compiler.
     with _attempt(mesh) as lowering:
-        build().agree_on_options().lower()
+        lower_in_all(build())
     if lowering.measurement.failure:
         return lowering.measurement, lowering.error
-    lower, xla_options = build()
-    if xla_options is not None:
-        xla_options.check_hosts(options.caller, lower)
+    step = build()
+    if step.xla_options is not None:
+        step.xla_options.check_hosts(options.caller, step.lower)
     with _attempt(mesh) as compiling:
-        compiling.measurement = _compile(lower, mesh, options, limit_bytes, needs_time)
+        compiling.measurement = _compile(step.lower, mesh, options, limit_bytes, needs_time)
     return compiling.measurement, compiling.error
 
 

@@ -1,13 +1,13 @@
 """The planner's loop: propose a candidate, compile it, and finally choose among the compiled ones.
 
-Its objective is the shortest estimated step time within the memory limit. Both entry points run it,
+Its objective is the shortest estimated step time within the memory limit. ``compile_step`` runs it,
 for training and for evaluation. Every process must make the same calls.
 """
 
 import abc
 import functools
 from collections.abc import Callable, Iterator, Mapping
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple
 
 from jax.sharding import Mesh
 
@@ -19,9 +19,10 @@ from jdml.compiler.planning.loop.candidates import (
     Measurements,
     SearchSpace,
 )
-from jdml.compiler.planning.loop.measure import FATAL_ERRORS, Compilable, measure
+from jdml.compiler.planning.loop.measure import FATAL_ERRORS, measure
 from jdml.compiler.planning.loop.propose import choose, propose, select_measurements, select_space
 from jdml.compiler.planning.memory_errors import StepTooLargeError
+from jdml.compiler.planning.planned_step import PlannedStep
 from jdml.compiler.step_plan import MemoryPolicy
 from jdml.runtime.deep_calls import with_stack_room
 from jdml.runtime.messages import PeerError
@@ -41,7 +42,7 @@ class StepSpace(SearchSpace):
     subject = "the step"
 
     @abc.abstractmethod
-    def build(self, candidate: Candidate) -> Compilable:
+    def build(self, candidate: Candidate) -> PlannedStep:
         """Returns a candidate's program; always the same one, so that it compiles once."""
 
     @abc.abstractmethod
@@ -70,9 +71,6 @@ class StepSpace(SearchSpace):
         return False
 
 
-SpaceT = TypeVar("SpaceT", bound=StepSpace)
-
-
 class Remembered(NamedTuple):
     """The winner of an earlier search. It wins again if it compiles to at most ``max_bytes``."""
 
@@ -81,7 +79,7 @@ class Remembered(NamedTuple):
     max_bytes: float
 
 
-class Choice(NamedTuple, Generic[SpaceT]):
+class Choice(NamedTuple):
     """The result of the loop.
 
     Attributes:
@@ -89,7 +87,7 @@ class Choice(NamedTuple, Generic[SpaceT]):
       fallback_reason: The error with optimizations, if the candidate has none.
     """
 
-    space: SpaceT
+    space: StepSpace
     candidate: Candidate
     measurement: Measurement
     num_compilations: int
@@ -98,12 +96,12 @@ class Choice(NamedTuple, Generic[SpaceT]):
 
 @with_stack_room
 def find_fastest_step(
-    first: SpaceT,
+    first: StepSpace,
     log: Callable[[str], None],
-    variants: Mapping[str, Callable[[], SpaceT]] | None = None,
+    variants: Mapping[str, Callable[[], StepSpace]] | None = None,
     remembered: Remembered | None = None,
     fallback_reason: str = "",
-) -> Choice[SpaceT]:
+) -> Choice:
     """Returns the fastest candidate that fits, which has been compiled.
 
     Args:
@@ -126,7 +124,7 @@ def find_fastest_step(
     return loop.choose()
 
 
-class _Loop(Generic[SpaceT]):
+class _Loop:
     """The state of one search.
 
     Each variant has a search space, and on accelerators a twin of it without optimizations.
@@ -134,8 +132,8 @@ class _Loop(Generic[SpaceT]):
 
     def __init__(
         self,
-        first: SpaceT,
-        variants: Mapping[str, Callable[[], SpaceT]],
+        first: StepSpace,
+        variants: Mapping[str, Callable[[], StepSpace]],
         log: Callable[[str], None],
         fallback_reason: str,
     ) -> None:
@@ -147,7 +145,7 @@ class _Loop(Generic[SpaceT]):
         self._fallback_reason = fallback_reason
         self._first = first
 
-    def iter_spaces(self) -> Iterator[SpaceT]:
+    def iter_spaces(self) -> Iterator[StepSpace]:
         """Yields the search spaces. Each is created when it is needed, since that takes traces."""
         return filter(None, map(self._get_space, self._variants))
 
@@ -161,7 +159,7 @@ class _Loop(Generic[SpaceT]):
                 return None
             raise
 
-    def confirm(self, remembered: Remembered) -> Choice[SpaceT] | None:
+    def confirm(self, remembered: Remembered) -> Choice | None:
         """Measures an earlier winner, and returns its choice if it wins again."""
         space = self._get_space(remembered.variant)
         if space is None:
@@ -193,7 +191,7 @@ class _Loop(Generic[SpaceT]):
         self.measurements[candidate] = measurement
         return measurement
 
-    def choose(self) -> Choice[SpaceT]:
+    def choose(self) -> Choice:
         """Returns the winner of the first variant that can run, or else the smallest step."""
         winners = []
         for variant_space in self.iter_spaces():
@@ -208,7 +206,7 @@ class _Loop(Generic[SpaceT]):
         first = select_space(next(self.iter_spaces()), self.measurements)
         raise StepTooLargeError(self._explain_refusal(first))
 
-    def _accept(self, space: SpaceT, candidate: Candidate, num_compilations: int) -> Choice[SpaceT]:
+    def _accept(self, space: StepSpace, candidate: Candidate, num_compilations: int) -> Choice:
         """Returns the choice of a winner after any warnings, or raises if it must not run."""
         measurement = self.measurements[candidate]
         if not measurement.can_run(space.budget):
@@ -237,10 +235,10 @@ class _Loop(Generic[SpaceT]):
         failure = self.measurements[simplest].failure
         raise ValueError(f"{self._first.options.caller}: the step does not compile: {failure}")
 
-    def _explain_refusal(self, space: SpaceT) -> str:
+    def _explain_refusal(self, space: StepSpace) -> str:
         return space.explain_refusal(select_measurements(space, self.measurements))
 
-    def _find_space(self, candidate: Candidate) -> SpaceT:
+    def _find_space(self, candidate: Candidate) -> StepSpace:
         space = self._get_space(candidate.variant)
         assert space is not None
         if not space.contains(candidate):
@@ -248,7 +246,7 @@ class _Loop(Generic[SpaceT]):
             assert space is not None
         return space
 
-    def _make_space(self, variant: str) -> SpaceT | None:
+    def _make_space(self, variant: str) -> StepSpace | None:
         if variant not in self._variants:
             return None
         try:

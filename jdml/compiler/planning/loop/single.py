@@ -12,8 +12,8 @@ from jdml.compiler.costs.chips.device_memory import MemoryBudget
 from jdml.compiler.fallback import has_optimizations
 from jdml.compiler.options import PlanOptions
 from jdml.compiler.planning.loop.candidates import Candidate, Estimate, Measurements, Tier
-from jdml.compiler.planning.loop.measure import Compilable
 from jdml.compiler.planning.loop.run import StepSpace
+from jdml.compiler.planning.planned_step import PlannedStep
 from jdml.compiler.step_plan import MemoryPolicy
 from jdml.runtime.wording import format_bytes
 
@@ -32,7 +32,7 @@ class SingleStepSpace(StepSpace):
 
     def __init__(
         self,
-        build: Callable[[MemoryPolicy], Compilable],
+        build: Callable[[MemoryPolicy], PlannedStep],
         mesh: Mesh,
         options: PlanOptions,
         policy: MemoryPolicy,
@@ -66,7 +66,7 @@ class SingleStepSpace(StepSpace):
     def estimate(self, candidate: Candidate) -> Estimate:
         return Estimate(0, 0, 1)
 
-    def build(self, candidate: Candidate) -> Compilable:
+    def build(self, candidate: Candidate) -> PlannedStep:
         return self._build(candidate.policy)
 
     def get_mesh(self, candidate: Candidate) -> Mesh:

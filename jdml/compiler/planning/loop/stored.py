@@ -26,7 +26,7 @@ class StoredPlan(NamedTuple):
     """The winner of a search.
 
     Attributes:
-      program: The Trainer's fingerprint. It is empty for ``jdml.jit``, whose cache key has it.
+      program: In a checkpoint, the digest of the step. In the cache it is part of the key instead.
       size: The winner's bytes per device.
       min_budget: With less usable memory than this, a restart searches again.
       mesh_reason: Why jdml has chosen the mesh; None if the user has.
@@ -41,14 +41,12 @@ class StoredPlan(NamedTuple):
     fallback_reason: str = ""
 
     @classmethod
-    def from_choice(
-        cls, choice: Choice[Any], mesh: Decision[Mesh], program: str = ""
-    ) -> "StoredPlan":
+    def from_choice(cls, choice: Choice, mesh: Decision[Mesh]) -> "StoredPlan":
         reason = mesh.reason if mesh.chosen_by == "jdml" else None
         size = float(choice.measurement.peak_bytes)
         # A winner above its own budget stays, because a new search would find no better one.
         min_budget = min(float(choice.space.budget.usable), size)
-        return cls(program, choice.candidate, size, min_budget, reason, choice.fallback_reason)
+        return cls("", choice.candidate, size, min_budget, reason, choice.fallback_reason)
 
     def to_record(self) -> Record:
         candidate = self.candidate._asdict() | {"policy": self.candidate.policy._asdict()}

@@ -3,7 +3,7 @@
 import dataclasses
 import functools
 from collections.abc import Callable, Iterator, Sequence
-from typing import Generic, Self
+from typing import Self
 
 from jax.sharding import Mesh
 
@@ -14,18 +14,18 @@ from jdml.compiler.planning.costs import find_unestimated_operation
 from jdml.compiler.planning.loop import training_messages
 from jdml.compiler.planning.loop.baseline import Baseline
 from jdml.compiler.planning.loop.candidates import Candidate, Estimate, Measurements, Tier
-from jdml.compiler.planning.loop.measure import Compilable
 from jdml.compiler.planning.loop.propose import choose
 from jdml.compiler.planning.loop.run import Choice, StepSpace
 from jdml.compiler.planning.mesh_search import plan_mesh
-from jdml.compiler.planning.planned_step import PlannedStepT
-from jdml.compiler.step_plan import Decision, MemoryPolicy, fits_by_estimate, is_in_doubt
+from jdml.compiler.planning.planned_step import PlannedStep
+from jdml.compiler.step_plan import Decision, MemoryPolicy, StepPlan, fits_by_estimate, is_in_doubt
 from jdml.runtime.messages import PeerError
+from jdml.runtime.wording import format_bytes
 
 _REVISED_MESH = "it replaces the first choice, whose estimate the compiler has refuted"
 
 
-class TrainingSpace(StepSpace, Generic[PlannedStepT]):
+class TrainingSpace(StepSpace):
     """The search space of a step with a planned loss.
 
     Args:
@@ -33,41 +33,45 @@ class TrainingSpace(StepSpace, Generic[PlannedStepT]):
       budget: The memory per device.
       move_to: Returns the step on another mesh. Without it, the mesh stays.
       variant: The name of the variant.
+      later_batch: Describes the batch, if the run has begun with another shape.
     """
 
     def __init__(
         self,
-        first: Baseline[PlannedStepT],
+        first: Baseline,
         budget: MemoryBudget,
-        move_to: Callable[[Decision[Mesh]], Baseline[PlannedStepT]] | None = None,
+        move_to: Callable[[Decision[Mesh]], Baseline] | None = None,
         variant: str = "",
+        later_batch: str = "",
     ) -> None:
         self.first = first
         self.budget = budget
         self.variant = variant
-        self.options = first.step.task.options
-        self.is_optimized = first.step.plan.is_optimized.value
+        self.options = first.task.options
+        self.is_optimized = first.plan.is_optimized.value
         self._move_to = move_to
-        self._baselines = {first.step.mesh.shape_tuple: first}
+        self._later_batch = later_batch
+        self._baselines = {first.mesh.shape_tuple: first}
         self._baseline_by_scale = {1.0: first}
 
-    def get_baseline(self, candidate: Candidate) -> Baseline[PlannedStepT]:
+    def get_baseline(self, candidate: Candidate) -> Baseline:
         return self._baselines[candidate.mesh]
 
     # What `propose` reads
 
     @functools.cached_property
     def unoptimized(self) -> Self | None:
-        if not self.is_optimized or not has_optimizations(self.first.step.mesh):
+        if not self.is_optimized or not has_optimizations(self.first.mesh):
             return None
         move_to = self._move_to
 
-        def move_unoptimized(mesh: Decision[Mesh]) -> Baseline[PlannedStepT]:
+        def move_unoptimized(mesh: Decision[Mesh]) -> Baseline:
             assert move_to is not None
             return move_to(mesh).without_optimizations()
 
         first = self.first.without_optimizations()
-        return type(self)(first, self.budget, move_unoptimized if move_to else None, self.variant)
+        moves = move_unoptimized if move_to else None
+        return type(self)(first, self.budget, moves, self.variant, self._later_batch)
 
     @functools.cached_property
     def safety_factor(self) -> float:
@@ -78,7 +82,7 @@ class TrainingSpace(StepSpace, Generic[PlannedStepT]):
         if self.first.state_bytes > self.budget.limit and not self.runs_if_too_large:
             return []
         baselines = [self.first]
-        if self._doubts_mesh and self.first.layout.num_batch_shards < self.first.step.mesh.size:
+        if self._doubts_mesh and self.first.layout.num_batch_shards < self.first.mesh.size:
             fastest = self._plan_baseline(activation_scale=0)
             if fastest.layout.num_batch_shards > self.first.layout.num_batch_shards:
                 baselines.insert(0, fastest)
@@ -100,9 +104,9 @@ class TrainingSpace(StepSpace, Generic[PlannedStepT]):
     def is_exact(self, candidate: Candidate) -> bool:
         return self.get_baseline(candidate).is_exact(candidate.policy)
 
-    def _iter_tiers_on(self, baseline: Baseline[PlannedStepT]) -> Iterator[Tier]:
+    def _iter_tiers_on(self, baseline: Baseline) -> Iterator[Tier]:
         def list_candidates(num_chunks: int, has_micro_batches: bool) -> list[Candidate]:
-            mesh = baseline.step.mesh.shape_tuple
+            mesh = baseline.mesh.shape_tuple
             policies = baseline.list_policies(num_chunks, has_micro_batches)
             return [Candidate(policy, mesh, self.variant) for policy in policies]
 
@@ -111,14 +115,14 @@ class TrainingSpace(StepSpace, Generic[PlannedStepT]):
             bounds = functools.partial(baseline.bound_chunked_estimates, has_micro_batches)
             yield Tier(min_seconds, candidates, bounds if num_chunks > 1 else None)
 
-    def _make_whole(self, baseline: Baseline[PlannedStepT]) -> Candidate:
-        return Candidate(baseline.whole_policy, baseline.step.mesh.shape_tuple, self.variant)
+    def _make_whole(self, baseline: Baseline) -> Candidate:
+        return Candidate(baseline.whole_policy, baseline.mesh.shape_tuple, self.variant)
 
     @property
     def _doubts_mesh(self) -> bool:
-        return self._move_to is not None and is_in_doubt(self.first.step.plan.mesh)
+        return self._move_to is not None and is_in_doubt(self.first.plan.mesh)
 
-    def _plan_baseline(self, activation_scale: float) -> Baseline[PlannedStepT]:
+    def _plan_baseline(self, activation_scale: float) -> Baseline:
         """Returns the step on the best mesh for this multiple of the estimated activations."""
         if activation_scale not in self._baseline_by_scale:
             try:
@@ -130,7 +134,7 @@ class TrainingSpace(StepSpace, Generic[PlannedStepT]):
             self._baseline_by_scale[activation_scale] = baseline
         return self._baseline_by_scale[activation_scale]
 
-    def _move_to_best_mesh(self, activation_scale: float) -> Baseline[PlannedStepT]:
+    def _move_to_best_mesh(self, activation_scale: float) -> Baseline:
         if self._move_to is None or not self.first.covers_mesh:
             return self.first
         mesh = plan_mesh(self.first.costs.with_activation_scale(activation_scale), self.budget)
@@ -143,19 +147,18 @@ class TrainingSpace(StepSpace, Generic[PlannedStepT]):
 
     @functools.cached_property
     def _unestimated(self) -> str:
-        return find_unestimated_operation(self.first.step.task)
+        return find_unestimated_operation(self.first.task)
 
     # What the loop calls
 
     def make_candidate(self, policy: MemoryPolicy) -> Candidate:
-        return super().make_candidate(policy)._replace(mesh=self.first.step.mesh.shape_tuple)
+        return super().make_candidate(policy)._replace(mesh=self.first.mesh.shape_tuple)
 
-    def build(self, candidate: Candidate) -> Compilable:
-        step = self.get_baseline(candidate).build(candidate.policy)
-        return Compilable(step.lower, step.xla_options)
+    def build(self, candidate: Candidate) -> PlannedStep:
+        return self.get_baseline(candidate).build(candidate.policy)
 
     def get_mesh(self, candidate: Candidate) -> Mesh:
-        return self.get_baseline(candidate).step.mesh
+        return self.get_baseline(candidate).mesh
 
     def guess_bytes(self, candidate: Candidate) -> float:
         return self.estimate(candidate).peak_bytes
@@ -175,7 +178,20 @@ class TrainingSpace(StepSpace, Generic[PlannedStepT]):
             return []
         return [*lines, training_messages.describe_compilation(candidate.policy)]
 
+    def explain_choice(self, choice: Choice) -> StepPlan:
+        """Returns the winner's plan, with its size and its messages."""
+        baseline = self.get_baseline(choice.candidate)
+        policy = choice.candidate.policy
+        return training_messages.explain_plan(baseline, policy, choice.measurement, self.budget)
+
     def explain_refusal(self, measurements: Measurements) -> str:
+        if self._later_batch:
+            chosen = choose(self, measurements) or list(measurements)[-1]
+            return (
+                f"{self.options.caller}: {self._later_batch} {measurements[chosen].describe()} on "
+                f"a device, which may use {format_bytes(self.budget.limit)}. Give the largest "
+                "batch as the example."
+            )
         sized = [key for key, value in measurements.items() if not value.failure]
         # Of equal sizes, as after rejections without a size, the later has more savings.
         by_size = sorted(reversed(sized), key=lambda key: measurements[key].peak_bytes)
@@ -189,7 +205,9 @@ class TrainingSpace(StepSpace, Generic[PlannedStepT]):
     @property
     def runs_if_too_large(self) -> bool:
         """True if the user has chosen the savings, or if the estimate is far below the limit."""
-        if not fits_by_estimate(self.first.step.plan.mesh):
+        if self._later_batch:  # An automatic choice must not end a run.
+            return True
+        if not fits_by_estimate(self.first.plan.mesh):
             return False
         if self.options.remat != "auto":
             return True
@@ -198,16 +216,7 @@ class TrainingSpace(StepSpace, Generic[PlannedStepT]):
 
     def _is_small(self, policy: MemoryPolicy) -> bool:
         """Checks whether a step has a reliable estimate that is far below the limit."""
-        if not self.first.step.task.trusts_low_estimates or self._unestimated:
+        if not self.first.task.trusts_low_estimates or self._unestimated:
             return False
         max_bytes = factors.LOW_ESTIMATE_FRACTION * self.budget.usable
         return self.first.estimate(policy).peak_bytes <= max_bytes
-
-
-def get_chosen_step(choice: Choice[TrainingSpace[PlannedStepT]]) -> PlannedStepT:
-    """Returns the compiled step of a choice, with its size and its messages in the plan."""
-    space = choice.space
-    baseline = space.get_baseline(choice.candidate)
-    policy = choice.candidate.policy
-    step = training_messages.explain_step(baseline, policy, choice.measurement, space.budget)
-    return step.with_fallback_reason(choice.fallback_reason)

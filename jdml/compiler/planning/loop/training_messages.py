@@ -2,7 +2,6 @@
 
 import dataclasses
 from collections.abc import Mapping
-from typing import Any
 
 from jax.sharding import Mesh
 
@@ -18,11 +17,10 @@ from jdml.compiler.planning.memory_errors import (
     explain_step_too_large,
 )
 from jdml.compiler.planning.mesh import format_mesh
-from jdml.compiler.planning.planned_step import PlannedStep, PlannedStepT
-from jdml.compiler.step_plan import NO_REMAT, MemoryPolicy, StepMemory, fits_by_estimate
+from jdml.compiler.step_plan import NO_REMAT, MemoryPolicy, StepMemory, StepPlan, fits_by_estimate
 from jdml.runtime.wording import format_bytes
 
-Tried = Mapping[Candidate, tuple[Baseline[Any], Measurement]]
+Tried = Mapping[Candidate, tuple[Baseline, Measurement]]
 
 
 def describe_compilation(policy: MemoryPolicy) -> str:
@@ -56,48 +54,46 @@ def describe_revision(
     return line if new_mesh is None else f"{line}, for {format_mesh(new_mesh)}"
 
 
-def explain_step(
-    baseline: Baseline[PlannedStepT],
-    policy: MemoryPolicy,
-    measurement: Measurement,
-    budget: MemoryBudget,
-) -> PlannedStepT:
-    """Returns the step of a policy, with its size and its messages in the plan."""
-    step = baseline.build(policy)
-    plan = step.plan
+def explain_plan(
+    baseline: Baseline, policy: MemoryPolicy, measurement: Measurement, budget: MemoryBudget
+) -> StepPlan:
+    """Returns the plan with a policy that has been compiled, with its size and its messages."""
+    plan = baseline.plan.with_policy(policy)
     memory = StepMemory(
         size=float(measurement.peak_bytes),
         is_measured=not measurement.is_estimated,
         num_blocks=_count_blocks(baseline, policy),
-        unknown=find_unestimated_operation(step.task),
+        unknown=find_unestimated_operation(baseline.task),
     )
     chunk_lines = baseline.costs.chunk_choices.describe(policy.num_chunks)
-    return step.with_explanations(
+    accumulation_lines = _describe_accumulation(baseline, policy)
+    return dataclasses.replace(
+        plan,
         memory=memory,
         remat=dataclasses.replace(plan.remat, reason=measurement.describe_use(budget)),
         num_chunks=dataclasses.replace(plan.num_chunks, effects=chunk_lines),
-        accumulate=dataclasses.replace(plan.accumulate, effects=_describe_accumulation(step)),
+        accumulate=dataclasses.replace(plan.accumulate, effects=accumulation_lines),
     )
 
 
-def _count_blocks(baseline: Baseline[Any], policy: MemoryPolicy) -> int:
+def _count_blocks(baseline: Baseline, policy: MemoryPolicy) -> int:
     if policy.remat.fraction in (0, 1):  # No message needs the number, which takes an analysis.
         return 0
     return baseline.get_memory_costs(policy).get_run().blocks.num_blocks
 
 
-def _describe_accumulation(step: PlannedStep) -> tuple[str, ...]:
+def _describe_accumulation(baseline: Baseline, policy: MemoryPolicy) -> tuple[str, ...]:
     """Describes the step's gradient accumulation, if any, and whether it is exact."""
-    num_micro_batches = step.plan.accumulate.value
+    num_micro_batches = policy.accumulate
     if num_micro_batches == 1:
         return ()
-    report = step.get_split_report()
+    report = baseline.build(policy).get_split_report(baseline.task)
     line = f"the gradients of {num_micro_batches} micro-batches are"
     if report is None:
         return (f"{line} accumulated",)
     if not report.is_exact:
         return (f"{line} averaged, which is not the whole batch's result: {report.reason}",)
-    scope = "each worker's whole part" if step.task.loss_per_worker else "the whole batch"
+    scope = "each worker's whole part" if baseline.task.loss_per_worker else "the whole batch"
     line += f" accumulated, with the result of {scope}"
     if report.passes > 1:
         line += f"; a second forward pass is needed, because {report.reason}"
@@ -105,8 +101,8 @@ def _describe_accumulation(step: PlannedStep) -> tuple[str, ...]:
 
 
 def explain_refusal(
-    first: Baseline[Any],
-    baseline: Baseline[Any],
+    first: Baseline,
+    baseline: Baseline,
     smallest: Candidate,
     tried: Tried,
     budget: MemoryBudget,
@@ -118,8 +114,8 @@ def explain_refusal(
       baseline, smallest: The candidate whose size and remedies the message gives.
       tried: The compiled candidates.
     """
-    advice = attention.memory_advice(baseline.step.plan.attention.value)
-    if not fits_by_estimate(first.step.plan.mesh):
+    advice = attention.memory_advice(baseline.plan.attention.value)
+    if not fits_by_estimate(first.plan.mesh):
         advice = advise_without_mesh(first.costs) + advice
     if len(tried) > 1:
         advice = _list_tried(tried) + advice

@@ -1,0 +1,169 @@
+"""Compiles the step of either entry point, so that it fits the devices and is as fast as it can be.
+
+The caller has laid the step out on a mesh. :func:`compile_step` chooses the rest, the *memory
+policy*: micro-batches, recomputation and chunks. It may also revise a mesh that jdml has chosen. If
+the step fails with jdml's XLA options, kernels and overlap, it *falls back* to one without them.
+"""
+
+import dataclasses
+from collections.abc import Callable
+from typing import Generic, TypeVar
+
+import jax
+
+from jdml._typing import PyTree
+from jdml.compiler.fallback import describe_fallback, retry_without_optimizations
+from jdml.compiler.plan_store import PlanEntry, Record
+from jdml.compiler.planning.loop.single import needs_trial
+from jdml.compiler.planning.loop.stored import StoredPlan
+from jdml.compiler.planning.loop.training import TrainingSpace
+from jdml.compiler.planning.planned_step import PlannedStepT
+from jdml.compiler.reports.messages import describe_memory
+from jdml.compiler.step_plan import StepPlan
+from jdml.step.options import CompileOptions, Variant
+from jdml.step.roles import Roles, TrainingRoles
+from jdml.step.search import Winner, search
+from jdml.step.stored_plans import identify_step, recall_plan, store_plan
+
+T = TypeVar("T")
+
+_NOT_CHECKED = "the memory is not checked"
+
+
+def compile_step(
+    step: PlannedStepT, roles: Roles, options: CompileOptions
+) -> "CompiledProgram[PlannedStepT]":
+    """Returns the fastest form of a step that fits. Every process must call this.
+
+    Args:
+      step: The step with only those memory savings that the user has asked for.
+      roles: What its arguments are.
+      options: The memory budget, the other layouts that the step may take, and earlier plans.
+
+    Raises:
+      StepTooLargeError: the step does not fit under any policy that the user's options allow.
+    """
+    first = Variant(step, roles)
+    if options.budget is None and not needs_trial(options.given, roles.mesh.value):
+        return CompiledProgram(first, options)  # There is no choice, so its first call compiles it.
+    recalled, stored, entry = recall_plan(first, options)
+    if recalled is not first:  # An earlier search has already revised the mesh.
+        options = dataclasses.replace(options, move_to=None)
+    winner = search(recalled, stored, options)
+    compiled = CompiledProgram(recalled, options, entry)
+    compiled.accept(winner)
+    if not compiled.is_recalled:
+        assert compiled.stored is not None
+        compiled.entry = store_plan(compiled.stored, entry, roles, winner.roles, options)
+    return compiled
+
+
+class CompiledProgram(Generic[PlannedStepT]):
+    """The result of :func:`compile_step`. It keeps none of the candidates that have lost.
+
+    Attributes:
+      step: The step to call.
+      roles: Its roles. They differ from the given ones if it has another mesh, or is a variant.
+      plan: The plan of a training step's loss, with its size and the reasons for its policy.
+      lines: The messages on the step's memory and on a fallback.
+      stored: The plan in the form that lets a later search begin with it; None without a search.
+      is_recalled: Whether a stored plan has won, so that no other was compiled.
+      entry: The place of that plan in the compilation cache.
+    """
+
+    def __init__(
+        self,
+        first: Variant[PlannedStepT],
+        options: CompileOptions,
+        entry: PlanEntry = PlanEntry(),  # noqa: B008
+    ) -> None:
+        self.step = first.step
+        self.roles = first.roles
+        self.plan: StepPlan | None = None
+        if isinstance(first.roles, TrainingRoles):
+            self.plan = first.roles.plan
+        self.lines = [_NOT_CHECKED]
+        self.stored: StoredPlan | None = None
+        self.is_recalled = False
+        self.entry = entry
+        self._identified = first.roles
+        # The functions for other layouts are dropped, because they may hold the caller's arrays.
+        self._options = CompileOptions(options.given, options.budget, options.log)
+
+    @property
+    def fallback_reason(self) -> str:
+        """The error with optimizations, if the step has none because of it."""
+        return self.stored.fallback_reason if self.stored else ""
+
+    def accept(self, winner: Winner) -> None:
+        """Continues with the winner of a search."""
+        choice = winner.choice
+        self.step = winner.step
+        self.roles = winner.roles
+        self.stored = StoredPlan.from_choice(choice, winner.roles.mesh)
+        self.is_recalled = choice.num_compilations == 0
+        if not choice.candidate.variant:  # A restart looks for a plan before it takes a variant.
+            self._identified = winner.roles
+        if isinstance(choice.space, TrainingSpace):
+            self.plan = choice.space.explain_choice(choice)
+            self.lines = describe_memory(self.plan)
+        elif self._options.budget is not None:
+            self.lines = [choice.measurement.describe_use(self._options.budget)]
+        else:
+            self.lines = [_NOT_CHECKED]
+        if choice.fallback_reason:
+            self.lines.append(describe_fallback(choice.fallback_reason))
+            if self.plan is not None:
+                self.plan = self.plan.after_fallback(choice.fallback_reason)
+
+    def to_record(self) -> Record:
+        """Returns the plan as JSON, for ``CompileOptions.saved`` of a run that resumes."""
+        if self.stored is None:
+            return {}
+        return self.stored._replace(program=identify_step(self._identified)).to_record()
+
+    def call_first(self, run: Callable[[PlannedStepT], T], arguments: PyTree = ()) -> T:
+        """Returns ``run(self.step)``, and falls back if the compiled step does not load."""
+        try:
+            return run(self.step)
+        except jax.errors.JaxRuntimeError as error:
+            return self.fall_back(error, run, arguments)
+
+    def fall_back(self, error: Exception, run: Callable[[PlannedStepT], T], arguments: PyTree) -> T:
+        """Repeats a first call without optimizations, or raises its error.
+
+        Args:
+          run: Calls a step. The step without optimizations is kept only if that succeeds.
+          arguments: The arrays of the call. If it has consumed any, it cannot be repeated.
+        """
+        if not self.step.policy.is_optimized:
+            raise error
+
+        def retry(reason: str) -> T:
+            assert self.stored is not None
+            failed = Variant(self.step, self.roles)
+            name = self.stored.candidate.variant
+            variants = {name: lambda: failed} if name else {}
+            options = dataclasses.replace(self._options, variants=variants, fallback_reason=reason)
+            winner = search(failed, self.stored, options)
+            results = run(winner.step)
+            self.accept(winner)
+            self._update_entry(self.stored.to_record())
+            return results
+
+        caller = self._options.given.caller
+        return retry_without_optimizations(
+            error, caller, self.roles.mesh.value, retry, arguments, self.roles.subject
+        )
+
+    def check_traffic(self, is_usual: Callable[[], bool]) -> None:
+        """Runs a check for excessive communication, unless this plan has passed it before."""
+        record = self.entry.record or {}
+        if record.get("has_usual_traffic"):
+            return
+        if is_usual() and record:
+            self._update_entry({**record, "has_usual_traffic": True})
+
+    def _update_entry(self, record: Record) -> None:
+        self.entry = self.entry._replace(record=record)
+        self.entry.save(record)

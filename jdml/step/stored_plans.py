@@ -1,0 +1,103 @@
+"""Stores the plan that has won a search, and finds it again, so that a restart needs no search.
+
+A plan is in JAX's compilation cache, under a digest of the step and its memory budget. The Trainer
+also puts it into its checkpoints. A stored plan is only the first candidate: it is compiled and
+measured like any other, and it cannot change a result.
+"""
+
+from typing import Any, NamedTuple
+
+from jdml.compiler.plan_store import PlanEntry
+from jdml.compiler.planning.loop.stored import StoredPlan, read_stored_plan
+from jdml.compiler.planning.sharding_plan import store_mesh
+from jdml.compiler.step_plan import SearchedMesh
+from jdml.runtime.messages import PeerError, all_gather
+from jdml.step.options import CompileOptions, Variant
+from jdml.step.roles import Roles, TrainingRoles
+
+
+class RecalledPlan(NamedTuple):
+    """A stored plan, if there is one, with the step on its mesh and its entry in the cache."""
+
+    variant: Variant[Any]
+    stored: StoredPlan | None
+    entry: PlanEntry
+
+
+def recall_plan(first: Variant[Any], options: CompileOptions) -> RecalledPlan:
+    """Returns the plan of a checkpoint, of an earlier search or of the cache. Compiles nothing.
+
+    Every process must call this.
+    """
+    entry = _find_entry(first.roles, options)
+    checked = options.checked
+    if checked and checked.candidate.variant not in options.variants:
+        # The caller has continued with the variant that has won, which is now the first.
+        checked = checked._replace(candidate=checked.candidate._replace(variant=""))
+    for stored in filter(None, (options.saved, checked, read_stored_plan(entry.record))):
+        variant = _move_to_stored_mesh(first, stored, options)
+        if variant is None:
+            continue
+        if stored is not options.saved or _was_made_for(stored, variant.roles):
+            return RecalledPlan(variant, stored, entry)
+    return RecalledPlan(first, None, entry)
+
+
+def store_plan(
+    stored: StoredPlan, entry: PlanEntry, first: Roles, chosen: Roles, options: CompileOptions
+) -> PlanEntry:
+    """Saves the winner of a search in ``entry``, and returns the entry that a restart will read.
+
+    Every process must call this.
+
+    Args:
+      first, chosen: The roles with which the search has begun, and those of the winner.
+    """
+    record = stored.to_record()
+    entry.save(record)
+    has_moved = not stored.candidate.variant and chosen.mesh.value != first.mesh.value
+    searched = first.mesh
+    is_confirmed = has_moved or chosen.mesh is searched
+    if isinstance(searched, SearchedMesh) and searched.is_revisable and is_confirmed:
+        store_mesh(searched.entry, chosen.mesh)
+    if has_moved:  # A restart that takes the stored mesh looks for the plan of that mesh.
+        entry = _find_entry(chosen, options)
+        entry.save(record)
+    return entry._replace(record=record)
+
+
+def identify_step(roles: Roles) -> str:
+    """Returns the digest by which a checkpoint's plan is recognized."""
+    assert roles.store is not None
+    return roles.store.identify(list(roles.mesh.value.devices.flat))
+
+
+def _find_entry(roles: Roles, options: CompileOptions) -> PlanEntry:
+    if roles.store is None:
+        return PlanEntry()
+    return roles.store.find(list(roles.mesh.value.devices.flat), "memory", options.budget)
+
+
+def _was_made_for(stored: StoredPlan, roles: Roles) -> bool:
+    return all(all_gather(stored.program == identify_step(roles), "reading the plan"))
+
+
+def _move_to_stored_mesh(
+    first: Variant[Any], stored: StoredPlan, options: CompileOptions
+) -> Variant[Any] | None:
+    """Returns the step on the mesh of a stored plan, or None if it cannot go there."""
+    sizes = stored.candidate.mesh
+    if stored.candidate.variant or sizes in ((), first.roles.mesh.value.shape_tuple):
+        return first
+    if options.move_to is None:
+        return None
+    assert isinstance(first.roles, TrainingRoles)
+    mesh = stored.rebuild_mesh(first.roles.costs.devices)
+    if mesh is None:
+        return None
+    try:
+        return options.move_to(mesh)
+    except PeerError:
+        raise
+    except ValueError:  # The options or the batch have changed, and rule out that mesh.
+        return None

@@ -1,0 +1,55 @@
+"""Declares the roles of the Trainer's step for ``compile_step``."""
+
+import functools
+
+import jax
+
+from jdml.compiler.costs.compiled.program import count_device_bytes
+from jdml.compiler.plan_store import PlanStore, digest
+from jdml.compiler.planning.costs import TaskCosts
+from jdml.compiler.planning.pipeline import get_micro_batches
+from jdml.step.roles import TrainingRoles
+from jdml.step.state.offload import HOST
+from jdml.tracing.signature import fingerprint
+from jdml.trainer.compilation.step import BuiltStep
+from jdml.trainer.task.task import Task
+
+_UNHASHED_OPTIONS = ("key", "frozen", "mesh", "axis_roles", "devices", "specs", "privacy")
+"""Options that do not affect memory, or that are covered by the state's shapes and the mesh."""
+
+
+def declare_roles(built: BuiltStep, costs: TaskCosts, later_batch: str = "") -> TrainingRoles:
+    """Returns the roles of a step. The plan for a ``later_batch`` of another shape is not kept."""
+    # While the step runs, a pipeline's stage holds only its own layers.
+    stacking = built.step.stacking
+    held = stacking.stack(built.abstract) if stacking else built.abstract
+    state = jax.tree.leaves((held, built.step.frozen_shapes))
+    task = built.task
+    summary = (
+        built.mesh.shape_tuple,
+        get_micro_batches(task, built.plan),
+        jax.tree.leaves(built.weight_specs),
+        [(x.shape, x.dtype) for x in jax.tree.leaves(built.abstract)],
+    )
+    store = PlanStore(functools.cache(lambda: digest(summary, _digest_task(task))))
+    return TrainingRoles(
+        mesh=built.plan.mesh,
+        store=None if later_batch else store,
+        task=task,
+        plan=built.plan,
+        costs=costs,
+        state_bytes=count_device_bytes([x for x in state if x.sharding.memory_kind != HOST]),
+        gradient_bytes=count_device_bytes(built.abstract.params),
+        later_batch=later_batch,
+    )
+
+
+def _digest_task(task: Task) -> str:
+    """Hashes the options, shapes and operations. Constants affect neither memory nor a rewrite."""
+    options = task.options
+    return digest(
+        {name: value for name, value in vars(options).items() if name not in _UNHASHED_OPTIONS},
+        (options.privacy is None, task.has_workers, task.loss_per_worker),
+        [(x.shape, x.dtype) for x in jax.tree.leaves((task.params, task.batch))],
+        fingerprint(task.jaxpr, with_consts=False),
+    )
