@@ -18,7 +18,6 @@ from jax.sharding import PartitionSpec as P
 from jdml._internals.debugging import get_function_name, is_about_traced_argument, report_as
 from jdml._typing import PyTree
 from jdml.compiler.analysis.shard_statistics import find_shard_statistic
-from jdml.compiler.planning.user_mesh import translate_options
 from jdml.custom_step.debugging import hide_own_frames
 from jdml.custom_step.eager_sharding import keeping_eager_sharding
 from jdml.custom_step.gradient_call import recording
@@ -36,6 +35,7 @@ from jdml.step.calls.function import PureStep
 from jdml.step.calls.leaves import is_static
 from jdml.step.calls.reader import CallStructure
 from jdml.step.calls.variables import flag_nnx_params
+from jdml.step.user_mesh import translate_options
 
 
 def flatten_call(call: CallArguments) -> tuple[list[Any], CallStructure]:

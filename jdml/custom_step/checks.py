@@ -21,7 +21,6 @@ from jdml.compiler.gradient_passes.auto_sharding.unused_axes import (
 )
 from jdml.compiler.loss_passes.precision import apply_precision, plan_precision
 from jdml.compiler.planning.float8 import describe_float8
-from jdml.compiler.planning.user_mesh import check_same_devices, describe_new_types
 from jdml.compiler.step_plan import Decision
 from jdml.custom_step.analysis.roles import StepAnalysis
 from jdml.custom_step.arguments import FlatStep
@@ -39,6 +38,7 @@ from jdml.runtime.warning_categories import (
 )
 from jdml.sharding.mesh import WORKERS, get_batch_axes
 from jdml.step.calls.parameters import find_unknown_selectors, read_parameters
+from jdml.step.user_mesh import check_same_devices, describe_new_types
 from jdml.tracing.walk import walk_equations
 from jdml.train.saving.worker_states import has_worker_dim
 

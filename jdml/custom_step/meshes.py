@@ -1,26 +1,24 @@
-"""Finds the user's own mesh for a step: in ``mesh=``, in ``jax.set_mesh``, or under the state.
+"""Decides whether a ``jdml.jit`` step runs on a mesh of the user's, or on a planned one.
 
-The step is planned and run on the *planner's mesh*, which has the same devices, but Auto axes that
-are named for their roles (see ``jdml.sharding.user_mesh``).
+Either way, it is planned and run on the *planner's mesh*, whose Auto axes are named for their
+roles. ``jdml.step.user_mesh`` finds the candidates, and pairs each with such a mesh.
 """
 
 import contextlib
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
-from jax.sharding import Mesh, NamedSharding
-
 from jdml._internals.meshes import MeshContext
 from jdml.compiler.planning.mesh import get_fixed_sizes
-from jdml.compiler.planning.sharding_plan import resolve_user_mesh
-from jdml.compiler.planning.user_mesh import read_user_mesh, translate_options
 from jdml.compiler.step_plan import Decision
 from jdml.custom_step.options import CALLER, JitOptions
 from jdml.custom_step.pins import find_pinned_mesh
+from jdml.custom_step.specs import get_mesh_sharding
 from jdml.sharding.mesh import WORKERS
-from jdml.sharding.user_mesh.caller import get_callers_context, replacing_callers_mesh
+from jdml.sharding.user_mesh.caller import replacing_callers_mesh
 from jdml.sharding.user_mesh.explicit import with_auto_axes
 from jdml.sharding.user_mesh.roles import COMMON_NAMES, UserMesh
+from jdml.step.user_mesh import find_mesh_of_arrays, find_user_mesh
 
 
 @contextlib.contextmanager
@@ -40,18 +38,10 @@ def hiding_callers_mesh(options: JitOptions) -> Iterator[None]:
 
 def find_given_mesh(options: JitOptions) -> Decision[UserMesh] | None:
     """Returns the mesh from the options or ``jax.set_mesh``; None if it has to be chosen."""
-    if user := read_user_mesh(options):
-        reason = resolve_user_mesh(translate_options(options, user)).reason
-        return _decide(user, reason)
-    if options.mesh is None and options.devices is None and (pinned := find_pinned_mesh(options)):
-        user = UserMesh.from_roles(CALLER, pinned, options.axis_roles)
-        return _decide(user, "the mesh of the given shardings")
-    current = get_callers_context().concrete
-    if options.mesh is None and options.devices is None and not current.empty:
-        user = UserMesh.from_roles(CALLER, current, options.axis_roles)
-        return _decide(user, "the mesh of jax.set_mesh")
-    _check_supported_axes(get_fixed_sizes(options.mesh, CALLER))
-    return None
+    given = find_user_mesh(options, find_pinned_mesh(options))
+    sizes = given.value.planner_mesh.shape if given else get_fixed_sizes(options.mesh, CALLER)
+    _check_supported_axes(sizes)
+    return given
 
 
 def find_state_mesh(
@@ -61,28 +51,17 @@ def find_state_mesh(
 
     With ``accepts_replicated``, a mesh on which they are replicated is the second choice.
     """
-    if options.mesh is not None or options.devices is not None:
+    shardings = [array.sharding for array in state if get_mesh_sharding(array)]
+    found = find_mesh_of_arrays(options, shardings, "the state is already on it")
+    if found is None:
         return None
-    shardings = []
-    for array in state:
-        sharding: Any = getattr(array, "sharding", None)
-        if isinstance(sharding, NamedSharding) and isinstance(sharding.mesh, Mesh):
-            shardings.append(sharding)
-    if not shardings:
-        return None
-    sharding = min(shardings, key=lambda sharding: sharding.is_fully_replicated)
-    user = UserMesh.from_roles(CALLER, sharding.mesh, options.axis_roles)
-    has_idle_axes = user.axes_without_role or user.planner_mesh.shape.get("stage", 1) > 1
-    if sharding.is_fully_replicated and (not accepts_replicated or has_idle_axes):
-        return None
-    return _decide(user, "the state is already on it")
-
-
-def get_planner_mesh(decision: Decision[UserMesh] | None) -> Decision[Mesh] | None:
-    """Returns the same decision for the planner's mesh."""
-    if decision is None:
-        return None
-    return Decision(decision.value.planner_mesh, decision.chosen_by, decision.reason)
+    user = found.value
+    if all(sharding.is_fully_replicated for sharding in shardings):
+        has_idle_axes = user.axes_without_role or user.planner_mesh.shape.get("stage", 1) > 1
+        if has_idle_axes or not accepts_replicated:
+            return None
+    _check_supported_axes(user.planner_mesh.shape)
+    return found
 
 
 def check_worker_axis(options: JitOptions, user: UserMesh | None) -> None:
@@ -93,11 +72,6 @@ def check_worker_axis(options: JitOptions, user: UserMesh | None) -> None:
             f"{CALLER}: workers={options.workers!r} needs a mesh on which that axis has the role "
             f"{WORKERS!r}. Pass that mesh as mesh=, or use workers={WORKERS!r}."
         )
-
-
-def _decide(user: UserMesh, reason: str) -> Decision[UserMesh]:
-    _check_supported_axes(user.planner_mesh.shape)
-    return Decision(user, "user", reason)
 
 
 def _check_supported_axes(sizes: Mapping[str, int]) -> None:

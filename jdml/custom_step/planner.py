@@ -31,7 +31,7 @@ from jdml.custom_step.checks import (
     find_worker_results,
 )
 from jdml.custom_step.layout import StepPlacement, choose_step_layout
-from jdml.custom_step.meshes import find_state_mesh, get_planner_mesh
+from jdml.custom_step.meshes import find_state_mesh
 from jdml.custom_step.options import CALLER, JitOptions
 from jdml.custom_step.passed_batch import (
     SHAPE_ERRORS,
@@ -46,6 +46,7 @@ from jdml.custom_step.workers.mapping import WorkerMapping, get_mesh_of_one_work
 from jdml.sharding.mesh import WORKERS
 from jdml.sharding.multihost.batches import may_be_local
 from jdml.sharding.user_mesh.roles import UserMesh
+from jdml.step.user_mesh import get_planner_mesh
 from jdml.tracing.primitives import get_primitive_name
 from jdml.tracing.walk import walk_equations
 

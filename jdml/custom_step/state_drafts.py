@@ -18,7 +18,6 @@ from jdml.compiler.step_plan import Decision, fits_by_estimate, needs_rows
 from jdml.custom_step.arguments import flatten_call
 from jdml.custom_step.creation import TracedState
 from jdml.custom_step.memory import check_state_fits, compile_custom_step
-from jdml.custom_step.meshes import get_planner_mesh
 from jdml.custom_step.options import CALLER, JitOptions
 from jdml.custom_step.passed_batch import IndivisibleBatchError
 from jdml.custom_step.program import ProgramSignature
@@ -27,6 +26,7 @@ from jdml.custom_step.workers.state_variation import StateArray
 from jdml.sharding.mesh import WORKERS
 from jdml.sharding.user_mesh.roles import UserMesh
 from jdml.step.calls.arguments import CallArguments
+from jdml.step.user_mesh import get_planner_mesh
 from jdml.train.saving.saved_mesh import SavedMesh
 
 

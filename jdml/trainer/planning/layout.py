@@ -17,9 +17,9 @@ from jdml.compiler.planning.pipeline import describe_pipeline, with_stages
 from jdml.compiler.planning.sharding_plan import (
     choose_sharding,
 )
-from jdml.compiler.planning.user_mesh import check_same_devices
 from jdml.compiler.step_plan import Decision
 from jdml.sharding.mesh import WORKERS
+from jdml.step.user_mesh import check_same_devices
 from jdml.trainer.compilation.step import BuiltStep, build_step
 from jdml.trainer.planning.annotations import with_annotations
 from jdml.trainer.planning.local_steps import with_local_steps

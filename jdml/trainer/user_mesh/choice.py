@@ -17,14 +17,18 @@ from jdml._typing import PyTree
 from jdml.compiler.pipeline.pipeline import Pipeline
 from jdml.compiler.planning.costs import TaskCosts
 from jdml.compiler.planning.mesh_search import plan_mesh
-from jdml.compiler.planning.sharding_plan import infer_param_specs, resolve_user_mesh
-from jdml.compiler.planning.user_mesh import read_user_mesh, translate_options
+from jdml.compiler.planning.sharding_plan import infer_param_specs
 from jdml.compiler.step_plan import Decision
 from jdml.sharding.constrain import remove_spec_axes
 from jdml.sharding.mesh import WORKERS
 from jdml.sharding.paths import broadcast_specs
-from jdml.sharding.user_mesh.caller import get_callers_context
 from jdml.sharding.user_mesh.roles import UserMesh, rename_spec
+from jdml.step.user_mesh import (
+    find_mesh_of_arrays,
+    find_user_mesh,
+    get_planner_mesh,
+    translate_options,
+)
 from jdml.trainer.options import TrainerOptions
 from jdml.trainer.task.batches import BatchReader
 from jdml.trainer.task.make import make_task
@@ -61,41 +65,28 @@ class MeshChooser:
         self._loss_fn = loss_fn
         self._optimizer = optimizer
         self._options = options
-        self._may_adopt = options.mesh is None and options.devices is None
-        self._given = read_user_mesh(options)
-        self._current = None
-        if self._may_adopt and not (mesh := get_callers_context().concrete).empty:
-            self._current = UserMesh.from_roles(options.caller, mesh, options.axis_roles)
-        user = self._given or self._current
+        self._set_mesh = find_user_mesh(options)  # by mesh= or by jax.set_mesh
+        user = self._set_mesh.value if self._set_mesh else None
         with hiding_user_mesh(user):
             self.initial = InitialWeights(model, log, user=user)
             self.reader = BatchReader(batch, options.host_batch, options.sample_dims, log)
 
     def choose(self) -> MeshChoice:
         """Returns the task with its mesh."""
-        if user := self._given:
-            reason = resolve_user_mesh(translate_options(self._options, user)).reason
-            return self._take(user, reason)
-        ambient = self._current or self._find_weights_mesh()
-        if ambient is None:
+        options = self._options
+        shardings = self.initial.layout.shardings.values()
+        reason = "the weights are already on it"
+        found = self._set_mesh or find_mesh_of_arrays(options, shardings, reason)
+        if found is None:
             return MeshChoice(self._trace(None), None)
-        reason = "the mesh of jax.set_mesh" if self._current else "the weights are already on it"
-        task = None if self._options.axis_roles else self._try_without_mesh()
-        if task is None or self._prefers(ambient, task):
-            return self._take(ambient, reason)
-        if self._current or ambient.needs_translation:
-            sizes = dict(ambient.mesh.shape)
+        is_required = options.mesh is not None or options.axis_roles
+        task = None if is_required else self._try_without_mesh()
+        if task is None or self._prefers(found.value, task):
+            return self._take(found)
+        if self._set_mesh or found.value.needs_translation:
+            sizes = dict(found.value.mesh.shape)
             task = task.with_notes(f"to train on your own mesh, {sizes}, pass it as mesh=")
         return MeshChoice(task, None)
-
-    def _find_weights_mesh(self) -> UserMesh | None:
-        shardings = self.initial.layout.shardings.values()
-        if not self._may_adopt or not shardings:
-            return None
-        mesh = min(shardings, key=lambda sharding: sharding.is_fully_replicated).mesh
-        if not isinstance(mesh, Mesh):  # The shapes from eval_shape have no devices.
-            return None
-        return UserMesh.from_roles(self._options.caller, mesh, self._options.axis_roles)
 
     def _make_tracer(self, user: UserMesh | None) -> ModelTracer:
         return ModelTracer(user, self.initial.layout, self.reader, self._options)
@@ -117,7 +108,8 @@ class MeshChooser:
         except Exception:  # An error that has nothing to do with the mesh is raised again.
             return None
 
-    def _take(self, user: UserMesh, reason: str) -> MeshChoice:
+    def _take(self, mesh: Decision[UserMesh]) -> MeshChoice:
+        user = mesh.value
         _check_custom_pipeline(self._loss_fn, user)
         task = self._trace(user)
         if task.has_workers and WORKERS not in user.user_names:
@@ -127,16 +119,16 @@ class MeshChooser:
             )
         # With jdml's own axes in mesh=, the arrays' shardings do not count. The planner then
         # applies the annotations, as on a planned mesh.
-        if user.needs_translation or self._options.axis_roles or not self._given:
+        if user.needs_translation or self._options.axis_roles or self._options.mesh is None:
             with hiding_user_mesh(user):
                 task = _with_own_specs(task, user)
-        return MeshChoice(task, Decision(user.planner_mesh, "user", reason))
+        return MeshChoice(task, get_planner_mesh(mesh))
 
     def _prefers(self, ambient: UserMesh, task: Task) -> bool:
         """Decides whether to adopt the ambient mesh for a task that can be traced without it."""
         has_all_devices = ambient.mesh.size == jax.device_count()
         # While a mesh with Auto axes is set, JAX rejects other devices and other worker axes.
-        is_set_with_auto_axes = self._current is not None and not ambient.mesh.explicit_axes
+        is_set_with_auto_axes = self._set_mesh is not None and not ambient.mesh.explicit_axes
         if is_set_with_auto_axes and (task.has_workers or not has_all_devices):
             return True
         # The sizes of the axes determine the result of workers and of FSDP's codec.
@@ -153,7 +145,9 @@ class MeshChooser:
         if task.model_loss.refers_to_mesh and not has_stages:
             return True
         # Weights on jdml's own axes usually come from jdml.load, or from another Trainer.
-        if not self._current and not (ambient.needs_translation and named_axes and has_all_devices):
+        if not self._set_mesh and not (
+            ambient.needs_translation and named_axes and has_all_devices
+        ):
             return False
         if named_axes and not has_stages:
             return True

@@ -11,7 +11,6 @@ from jax.sharding import PartitionSpec as P
 
 from jdml._typing import PyTree
 from jdml.compiler.analysis.shard_statistics import find_shard_statistic
-from jdml.compiler.planning.user_mesh import describe_new_types
 from jdml.runtime.warn import warn_once_per_job
 from jdml.runtime.warning_categories import JdmlWarning
 from jdml.sharding import specs as specs_by_rules
@@ -22,6 +21,7 @@ from jdml.sharding.trees.divisibility import count_shards
 from jdml.sharding.user_mesh.explicit import get_array_spec
 from jdml.sharding.user_mesh.roles import UserMesh, rename_spec
 from jdml.sharding.user_mesh.tracer import UserMeshTracer
+from jdml.step.user_mesh import describe_new_types
 from jdml.trainer.options import TrainerOptions
 from jdml.trainer.task.batches import BatchReader
 from jdml.weights.own_layout import OwnShardings, has_axes_of

@@ -13,13 +13,13 @@ from rich.console import Console
 from jdml._checks import refuse
 from jdml._internals.tracing import is_outside_of_traces
 from jdml._typing import PyTree
-from jdml.compiler.planning.user_mesh import pair_with_planner_mesh
 from jdml.runtime.console import print_message
 from jdml.runtime.hosts import initialize
 from jdml.sharding.multihost.arrays import is_key
 from jdml.sharding.paths import as_pytree
 from jdml.sharding.user_mesh.explicit import convert_axis_types
 from jdml.sharding.user_mesh.roles import AxisRoles, check_axis_roles
+from jdml.step.user_mesh import pair_with_planner_mesh
 from jdml.train.saving.reading import retry_if_removed
 from jdml.train.saving.worker_states import find_worker_state
 from jdml.weights.initial import InitialWeights

@@ -1,34 +1,69 @@
-"""Renames the user's mesh axes in the options to their *roles*, such as ``data`` or ``fsdp``."""
+"""Finds the user's own mesh for either entry point, and translates the options that name its axes.
+
+The planner works on the *planner's mesh*. It has the same devices, but Auto axes that are named for
+their *roles*, such as ``data`` or ``fsdp``. ``jdml.sharding.user_mesh`` converts arrays and traced
+code between the two meshes.
+"""
 
 import dataclasses
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, TypeVar
 
 import jax
-from jax.sharding import Mesh
+from jax.sharding import Mesh, NamedSharding
 
 from jdml.compiler.options import PlanOptions
 from jdml.compiler.planning.mesh import resolve_mesh
+from jdml.compiler.planning.sharding_plan import resolve_user_mesh
+from jdml.compiler.step_plan import Decision
+from jdml.sharding.user_mesh.caller import get_callers_context
 from jdml.sharding.user_mesh.roles import AxisRoles, UserMesh, choose_planner_names, rename_spec
 from jdml.tracing.walk import AnyJaxpr, describe_location, walk_equation_paths
 
 OptionsT = TypeVar("OptionsT", bound=PlanOptions)
 
 
-def describe_new_types(caller: str, path: str) -> str:
-    """Returns the warning for weights that the planner has sharded over Explicit axes."""
-    return (
-        f"{caller}: weights such as {path} are now sharded over Explicit axes, so calling the "
-        "model directly may raise ShardingTypeError. Call it inside jdml.jit, or create the mesh "
-        "with Auto axes, as jdml.make_mesh does."
-    )
+def find_user_mesh(options: PlanOptions, pinned: Mesh | None = None) -> Decision[UserMesh] | None:
+    """Returns the mesh of ``mesh=``, else ``pinned``, else that of ``jax.set_mesh``.
+
+    ``pinned`` is the mesh of any shardings among the options. The result is None if there is no
+    mesh, or if ``mesh=`` or ``devices=`` leaves one to the planner.
+    """
+    if not options.plans_mesh:
+        user = pair_with_planner_mesh(
+            options.caller, options.mesh, options.devices, options.axis_roles
+        )
+        return Decision(user, "user", resolve_user_mesh(translate_options(options, user)).reason)
+    if pinned is not None:
+        return _adopt(options, pinned, "the mesh of the given shardings")
+    current = get_callers_context().concrete
+    return None if current.empty else _adopt(options, current, "the mesh of jax.set_mesh")
 
 
-def read_user_mesh(options: PlanOptions) -> UserMesh | None:
-    """Returns the mesh of ``mesh=``, or None if that leaves a size to the planner."""
-    if options.plans_mesh:
+def find_mesh_of_arrays(
+    options: PlanOptions, shardings: Iterable[Any], reason: str
+) -> Decision[UserMesh] | None:
+    """Returns the mesh of the first sharded array, or else of a replicated one."""
+    # The shapes from `eval_shape` have a mesh without devices.
+    named = [x for x in shardings if isinstance(x, NamedSharding) and isinstance(x.mesh, Mesh)]
+    if not named:
         return None
-    return pair_with_planner_mesh(options.caller, options.mesh, options.devices, options.axis_roles)
+    sharding: Any = min(named, key=lambda sharding: sharding.is_fully_replicated)
+    return _adopt(options, sharding.mesh, reason)
+
+
+def _adopt(options: PlanOptions, mesh: Mesh, reason: str) -> Decision[UserMesh] | None:
+    """Takes a mesh that the user's program already has, unless the options ask for another."""
+    if options.mesh is not None or options.devices is not None:
+        return None
+    return Decision(UserMesh.from_roles(options.caller, mesh, options.axis_roles), "user", reason)
+
+
+def get_planner_mesh(decision: Decision[UserMesh] | None) -> Decision[Mesh] | None:
+    """Returns the same decision for the planner's mesh."""
+    if decision is None:
+        return None
+    return Decision(decision.value.planner_mesh, decision.chosen_by, decision.reason)
 
 
 def pair_with_planner_mesh(
@@ -75,6 +110,15 @@ def translate_options(options: OptionsT, user: UserMesh | None) -> OptionsT:
         mesh=mesh,
         specs=jax.tree.map(lambda spec: rename_spec(spec, names), options.specs),
         rules=options.rules and options.rules.rename_axes(names),
+    )
+
+
+def describe_new_types(caller: str, path: str) -> str:
+    """Returns the warning for weights that the planner has sharded over Explicit axes."""
+    return (
+        f"{caller}: weights such as {path} are now sharded over Explicit axes, so calling the "
+        "model directly may raise ShardingTypeError. Call it inside jdml.jit, or create the mesh "
+        "with Auto axes, as jdml.make_mesh does."
     )
 
 
