@@ -15,6 +15,7 @@
 - ``graphs``: splitting and merging NNX objects with their identities;
 - ``graph_reader``: reading NNX objects whose graph definition is known;
 - ``leaf_pattern``: comparing the types and shardings of many arrays;
+- ``refs``: the array inside a ``jax.Ref``, and jaxprs without Refs;
 - ``axes``: binding the name of an axis without a map;
 - ``meshes``: the mesh of a trace, of an array, and of the types that equations store;
 - ``checkpoints``: Orbax's writer of chunks, its array metadata and its TensorStore specs;

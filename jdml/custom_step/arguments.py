@@ -82,7 +82,7 @@ class LeafInfo:
       argument: The index of its argument.
       path: Its unique path, which starts with the argument's name.
       is_nnx_param: Whether it is the value of an ``nnx.Param``.
-      is_donated: Whether the user has donated its argument.
+      is_donated: Whether the user has donated its argument, or it is in a ``jax.Ref``.
     """
 
     argument: int
@@ -128,6 +128,12 @@ class FlatStep:
         if options.has_pins:
             static = call.select_indices(options.static, parameter_positions(function))
             self._pins = PinReader(options, call, static)
+        ref_leaves = set(self.pure.ref_leaves)
+        if ref_leaves and options.workers:
+            raise ValueError(
+                f"{CALLER}: a jax.Ref does not work with workers=, whose arrays get a worker dim. "
+                "Use arrays, or NNX variables without ref=True."
+            )
         taken_paths: set[str] = set()
         for argument, tree in _list_argument_trees(call):
             name = call.names[argument]
@@ -138,9 +144,8 @@ class FlatStep:
             named_leaves = leaves_with_paths({name: tree})
             for (path, _), is_nnx_param in zip(named_leaves, flag_nnx_params(tree), strict=True):
                 unique_path = make_unique(path, taken_paths)
-                self.infos.append(
-                    LeafInfo(argument, unique_path, is_nnx_param, argument in donated)
-                )
+                is_donated = argument in donated or len(self.infos) in ref_leaves
+                self.infos.append(LeafInfo(argument, unique_path, is_nnx_param, is_donated))
 
     def on_mesh(self, user: UserMesh | None) -> Self:
         """Returns the step for the user's own mesh, with the planner's names in its options."""
@@ -262,11 +267,6 @@ def check_arguments(call: CallArguments, options: JitOptions) -> None:
 
 
 def _check_leaf(path: str, leaf: Any) -> None:
-    if isinstance(leaf, jax.Ref):
-        raise ValueError(
-            f"{CALLER}: {path} is a jax.Ref, which cannot be moved to a planned layout. "
-            "Pass an array and return its new value, or use jdml.sharding.jit_step."
-        )
     if isinstance(leaf, np.ndarray) and leaf.dtype.kind in "OSUMm":  # objects, strings or times
         raise ValueError(
             f"{CALLER}: {path} has the dtype {leaf.dtype}, but JAX takes only numbers; remove it."

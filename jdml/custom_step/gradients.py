@@ -19,6 +19,7 @@ from jax.extend.core import ClosedJaxpr
 from jax.interpreters.partial_eval import dce_jaxpr
 
 from jdml._checks import refuse
+from jdml._internals.refs import discharge_refs
 from jdml._internals.tracing import is_only_staged
 from jdml._typing import PyTree
 from jdml.custom_step.gradient_call import (
@@ -32,6 +33,7 @@ from jdml.custom_step.obstacles import (
     NOT_REAL,
     READS_REF,
     RULE_WITH_CLOSURE,
+    RULE_WITH_REF,
     RecordingObstacle,
     describe_failed_gradient,
 )
@@ -221,6 +223,11 @@ def _lacks_gradient(leaf: Any) -> bool:
 def _check_differentiable(params: list[PyTree]) -> None:
     """Raises ``TypeError`` for a leaf without a gradient; unlike JAX's error, it names the leaf."""
     for path, leaf in itertools.chain(*map(leaves_with_paths, params)):
+        if isinstance(leaf, jax.Ref):
+            raise TypeError(
+                f"{CALLER}: {path} is a jax.Ref, which has no gradient. Differentiate its value: "
+                "ref[...], or nnx.with_vars(params, ref=False)."
+            )
         if not _lacks_gradient(leaf):
             continue
         kind = getattr(leaf, "dtype", type(leaf).__name__)
@@ -267,12 +274,38 @@ def _record_gradient(loss: PureLoss) -> tuple[Any, PyTree] | RecordingObstacle |
     for tree in loss.params:
         paths += [path for path, _ in leaves_with_paths(tree)]
     loss_jaxpr = jax.make_jaxpr(without_closure)(params, closed_over)
+    num_outputs = len(loss_jaxpr.out_avals)
+    loss_jaxpr, closed_over, written_refs = _replace_refs(loss_jaxpr, closed_over)
     loss_jaxpr, closed_over = _drop_unread_arrays(loss_jaxpr, closed_over)
     recorded = TracedLoss(loss_jaxpr, len(params), tuple(paths))
     results = gradient_p.bind(*params, *closed_over, loss=recorded)
     grads = results[: len(params)]
     outputs = results[len(params) :]
-    return traced.rebuild(outputs), jax.tree.unflatten(structure, grads)
+    for ref, value in zip(written_refs, outputs[num_outputs:], strict=True):
+        ref[...] = value
+    return traced.rebuild(outputs[:num_outputs]), jax.tree.unflatten(structure, grads)
+
+
+def _replace_refs(
+    loss: ClosedJaxpr, closed_over: list[Any]
+) -> tuple[ClosedJaxpr, list[Any], list[Any]]:
+    """Lets a loss take the values of the Refs that it closes over, and return those that it writes.
+
+    Returns:
+      The new loss, its closed-over arrays, and the Ref for each of its further results.
+    """
+    refs = [x for x in closed_over if isinstance(x, jax.Ref)]
+    if not refs:
+        return loss, closed_over, []
+    discharged = discharge_refs(loss)
+    jaxpr = discharged.jaxpr
+    is_ref = [isinstance(aval, jax.ref.AbstractRef) for aval in loss.in_avals]
+    old_values = itertools.compress(jaxpr.invars, is_ref)
+    new_values = jaxpr.outvars[-len(refs) :]
+    is_written = [new is not old for old, new in zip(old_values, new_values, strict=True)]
+    jaxpr, _ = dce_jaxpr(jaxpr, [True] * len(loss.out_avals) + is_written, instantiate=True)
+    arrays = [x[...] if isinstance(x, jax.Ref) else x for x in closed_over]
+    return ClosedJaxpr(jaxpr, discharged.consts), arrays, list(itertools.compress(refs, is_written))
 
 
 def _trace_loss(loss: PureLoss) -> TracedCall:
@@ -316,9 +349,12 @@ def _find_obstacle(loss: ClosedJaxpr) -> RecordingObstacle | None:
 
     A custom derivative is Python code that runs only under ``grad``, and may close over a tracer.
     """
-    if any(isinstance(constant, jax.Ref) for constant in loss.consts):
-        return READS_REF
+    for constant in loss.consts:
+        if isinstance(constant, jax.Ref) and not isinstance(constant, jax.core.Tracer):
+            return READS_REF
     for equation in filter(has_user_derivative, walk_equations(loss)):
+        if any(isinstance(x.aval, jax.ref.AbstractRef) for x in equation.invars):
+            return RULE_WITH_REF  # Its backward pass may write to the Ref.
         rule = trace_custom_derivative(equation)
         if rule is None:  # Only the whole gradient shows whether and how this rule is called.
             return _find_obstacle_in_gradient(loss)

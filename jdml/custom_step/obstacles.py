@@ -29,7 +29,8 @@ class RecordingObstacle:
 
 
 NOT_REAL = RecordingObstacle("it is holomorphic, or with respect to integers or Python numbers")
-READS_REF = RecordingObstacle("its loss closes over a jax.Ref")
+READS_REF = RecordingObstacle("its loss closes over a jax.Ref that is no argument of the step")
+RULE_WITH_REF = RecordingObstacle("a custom derivative in its loss takes a jax.Ref")
 RULE_WITH_CLOSURE = RecordingObstacle(
     "a custom derivative in its loss closes over an array of the step, instead of taking it as an "
     "argument"

@@ -41,7 +41,8 @@ class PinReader:
         # Shapes take the place of the arrays, which a plan must not keep alive.
         variables, args = _make_shapes((call.variables, call.args))
         modules = dict.fromkeys(call.modules)
-        self._call = call._replace(modules=modules, variables=variables, args=args, originals=())
+        call = call._replace(modules=modules, originals=(), refs={})
+        self._call = call._replace(variables=variables, args=args)
 
     def read_inputs(self, mesh: Mesh | None) -> dict[int, P]:
         """Returns leaf index → spec, for the arrays that ``in_shardings`` pins."""
@@ -154,8 +155,8 @@ class _Matcher:
                 )
             if entry.memory_kind not in (None, "device"):
                 raise ValueError(
-                    f"{where} is in {entry.memory_kind} memory. Use device memory, or the "
-                    "Trainer's optimizer_memory=."
+                    f"{where} is in {entry.memory_kind} memory. Use device memory, or pass "
+                    "optimizer_memory=."
                 )
             entry = entry.spec
         fit_spec(where, shape, entry, self._mesh, "replicate", [])  # Checks the rank and the names.

@@ -33,6 +33,7 @@ from jdml.step.calls.leaves import (
     wrap_static,
 )
 from jdml.step.calls.parameters import read_parameters
+from jdml.step.state.refs import find_refs, to_ref_values
 
 
 class CallArguments(NamedTuple):
@@ -48,6 +49,7 @@ class CallArguments(NamedTuple):
       originals: The user's value for each entry of ``args``.
       updates_graphs: Whether changes to the objects' attributes reach the user, as with NNX's
         ``graph_updates=True``. Otherwise only changes to their variables do.
+      refs: Leaf index → ``jax.Ref``. In ``(variables, args)``, a ``RefValue`` stands for each.
     """
 
     modules: dict[int, Any]
@@ -58,6 +60,7 @@ class CallArguments(NamedTuple):
     keywords: tuple[str, ...]
     originals: tuple[Any, ...]
     updates_graphs: bool
+    refs: Mapping[int, jax.Ref]
 
     @classmethod
     def from_call(
@@ -93,10 +96,12 @@ class CallArguments(NamedTuple):
             others.append(wrap_static(x))
         nodes = tuple(modules.values())
         graphdef, variables = nnx.split(nodes, graph=True) if nodes else (None, ())
+        arrays = variables, tuple(others)
+        refs = find_refs(arrays) if by_node else {}
+        if refs:
+            arrays = to_ref_values(arrays)
         keywords = tuple(kwargs)
-        return cls(
-            modules, graphdef, variables, tuple(others), names, keywords, originals, updates_graphs
-        )
+        return cls(modules, graphdef, *arrays, names, keywords, originals, updates_graphs, refs)
 
     def cache_key(self) -> tuple[Any, ...]:
         """Returns a key that is equal for calls that can share a compiled program."""
@@ -142,14 +147,16 @@ class CallArguments(NamedTuple):
 
         It relies on ``nnx.split`` returning the objects' own variables, and not copies.
         """
-        pending = [(self.variables.raw_mapping, variables.raw_mapping)]
+        own = nnx.state(tuple(self.modules.values()), graph=True) if self.refs else self.variables
+        pending = [(own.raw_mapping, variables.raw_mapping)]
         while pending:
             old, new = pending.pop()
             if isinstance(old, dict) and old.keys() == new.keys():
                 pending += [(x, new[key]) for key, x in old.items()]
             elif isinstance(old, nnx.Variable) and type(new) is type(old):
                 old.update_from_state(new)
-            else:  # An array outside of a variable can only be replaced through its module.
+            elif not (old is new and isinstance(old, jax.Ref)):
+                # An array outside of a variable can only be replaced through its module.
                 update_objects(tuple(self.modules.values()), variables)
                 return
 

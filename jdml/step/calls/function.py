@@ -11,6 +11,7 @@ from flax import nnx
 
 from jdml._internals.errors import Failure, unbound_axis
 from jdml._internals.graphs import apply_structure, update_objects
+from jdml._internals.refs import set_array
 from jdml._typing import PyTree
 from jdml.runtime.warn import warn_once_per_job
 from jdml.runtime.warning_categories import NoEffectWarning
@@ -35,13 +36,14 @@ from jdml.step.calls.variables import (
     warn_of_write_back,
     write_back,
 )
+from jdml.step.state.refs import call_with_refs, find_ref_values, find_refs, to_refs
 
 
 class PureStep:
     """A function ``(NNX variables, args) -> (new variables, tuple of outputs)``.
 
     The outputs end with one entry for each argument whose bare variables (see ``jit_variables``)
-    must be written back.
+    must be written back. The values of the Refs outside of NNX objects follow, as one more entry.
 
     Args:
       caller: The name that prefixes messages.
@@ -51,7 +53,9 @@ class PureStep:
         existing ones in the result, under the index after that of the last object.
 
     Attributes:
-      written_back: Input index → result index, among the flattened arrays, for those variables.
+      written_back: Input index → result index, among the flattened arrays, for those variables
+        and Refs.
+      ref_leaves: The input indices of all Refs.
       kept: If there are any, the input indices of all other bare variables. The caller of such a
         step keeps using its arguments, so these must survive donation, as under ``nnx.jit``.
       copied_arguments: The changed arguments that are left alone, because a result looks like them.
@@ -84,8 +88,34 @@ class PureStep:
         self._new_structure: Any = None
         self._returned_modules: dict[int, int] = {}
         self._shared_result: str | None = None
+        self.ref_leaves = find_ref_values((call.variables, call.args))
+        num_variables = len(jax.tree.leaves(call.variables))
+        self._bare_refs = [index for index in self.ref_leaves if index >= num_variables]
+        if len(set(map(id, call.refs.values()))) < len(call.refs):
+            raise ValueError(f"{caller}: the arguments hold one jax.Ref twice. Pass it once.")
 
     def __call__(self, *arrays: PyTree) -> tuple[PyTree, Any]:
+        if not self.ref_leaves:
+            return self._call(*arrays)
+        return call_with_refs(self._call_and_return_refs, *arrays)
+
+    def _call_and_return_refs(self, *arrays: PyTree) -> tuple[PyTree, Any]:
+        leaves = jax.tree.leaves(arrays)
+        variables, outputs = self._call(*arrays)
+        if find_refs(outputs):
+            raise ValueError(f"{self._caller}: a step cannot return a jax.Ref. Return ref[...].")
+        if self._new_structure is not None:
+            raise ValueError(
+                f"{self._caller}: a function with a jax.Ref among its arguments cannot change the "
+                "attributes of NNX objects, as eval() does. Change them before the call."
+            )
+        num_results = len(jax.tree.leaves((variables, outputs)))
+        for result, leaf in enumerate(self._bare_refs, start=num_results):
+            self.written_back[leaf] = result
+            self.kept.discard(leaf)
+        return variables, (*outputs, [leaves[index] for index in self._bare_refs])
+
+    def _call(self, *arrays: PyTree) -> tuple[PyTree, Any]:
         # Unwrapping also copies the containers, which a trace that fails may have changed.
         variables = unwrap_static(arrays[0])
         modules = nnx.merge(self._graphdef, variables) if self._graphdef is not None else ()
@@ -182,6 +212,8 @@ class PureStep:
 
     def update_modules(self, call: CallArguments, variables: PyTree) -> None:
         """Applies the step's changes to the caller's NNX objects."""
+        if self.ref_leaves:
+            variables = to_refs(variables, call.refs)
         if self._new_structure is None:
             call.update_modules(variables)
             return
@@ -193,6 +225,11 @@ class PureStep:
 
     def assemble_result(self, call: CallArguments, outputs: Sequence[Any]) -> Any:
         """Converts the outputs to the function's result, after :meth:`update_modules`."""
+        if self.ref_leaves:
+            *outputs, values = outputs
+            for index, value in zip(self._bare_refs, values, strict=True):
+                if index in call.refs:  # A call with shapes has none.
+                    set_array(call.refs[index], value.value)
         nodes = tuple(call.modules.values()) if self._updates_graphs else call.variables
         return self.deliver_outputs(restore_leaves(outputs, nodes), call.modules, call.originals)
 
@@ -252,7 +289,7 @@ def evaluate_shapes(caller: str, function: Callable[..., Any], call: CallArgumen
     variables, outputs = jax.eval_shape(pure, call.variables, call.args)
     copies = nnx.clone(call.modules, graph=True)
     state = nnx.state(tuple(copies.values()), graph=True)
-    call = call._replace(modules=copies, variables=state, originals=call.args)
+    call = call._replace(modules=copies, variables=state, originals=call.args, refs={})
     if copies:
         pure.update_modules(call, variables)
     return pure.assemble_result(call, outputs)

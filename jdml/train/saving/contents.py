@@ -13,6 +13,7 @@ import jax
 import numpy as np
 
 from jdml._checks import quoted
+from jdml._internals.refs import get_array
 from jdml._typing import PyTree
 from jdml.runtime import bounded_json, fingerprint
 from jdml.runtime.messages import all_gather
@@ -33,6 +34,7 @@ class Contents(NamedTuple):
 def collect(step: int, state: PyTree, data: Any, metrics: Any, as_list: bool) -> Contents:
     """Converts the arguments of a save, or raises ``ValueError``. Every process must call it."""
     named = leaves.by_path(leaves.remove_leaves(state, leaves.find_static_paths(state)))
+    named = {path: get_array(x) if isinstance(x, jax.Ref) else x for path, x in named.items()}
     arrays = arguments.to_arrays(named)
     entries: Json = {
         "leaves": leaves.get_leaf_infos(arrays),

@@ -1,0 +1,32 @@
+"""Reads and replaces the array inside a ``jax.Ref``, and removes Refs from a jaxpr."""
+
+from typing import Any
+
+import jax
+from jax.extend.core import ClosedJaxpr
+
+
+def get_array(ref: Any) -> jax.Array:
+    """Returns the array of a Ref. Outside of a trace this is the Ref's own memory, not a copy."""
+    return ref[...] if isinstance(ref, jax.core.Tracer) else ref._refs._buf
+
+
+def set_array(ref: Any, array: jax.Array) -> None:
+    """Makes ``array`` the memory of a Ref. Unlike a write, this also changes its sharding."""
+    ref._aval = ref._refs._aval = ref._aval.update(inner_aval=jax.typeof(array))
+    ref._refs._buf = array
+
+
+def make_ref(array: jax.Array) -> Any:
+    """Works like ``jax.new_ref``, but takes over the array instead of copying it."""
+    from jax._src.core import ArrayRefImpl
+
+    aval = jax.ref.AbstractRef(jax.typeof(array))
+    return jax.Ref(aval, ArrayRefImpl(aval, array))
+
+
+def discharge_refs(jaxpr: ClosedJaxpr) -> ClosedJaxpr:
+    """Returns the jaxpr on arrays. The final value of each Ref argument is a further result."""
+    from jax._src.state.discharge import discharge_state
+
+    return discharge_state(jaxpr)
