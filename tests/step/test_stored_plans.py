@@ -1,10 +1,12 @@
 """What a step reuses: the plans in the compilation cache, and the trace of its function."""
 
+from typing import NamedTuple
 from unittest import mock
 
 import jax
 import jax.numpy as jnp
 import numpy as np
+import optax
 import pytest
 
 import jdml
@@ -57,21 +59,36 @@ def test_processes_with_different_programs_all_search(folder, monkeypatch):
     assert store.find(DEVICES).record is None
 
 
-def start(rows=4096, activation=jnp.tanh, shift=0, **options):
-    """Runs a new step that needs micro-batches; returns its searches and its report."""
+class Start(NamedTuple):
+    has_searched_mesh: bool
+    has_searched_memory: bool
+    report: str
+
+
+def start(entry_point="jit", rows=4096, activation=jnp.tanh, shift=0, **options):
+    """Runs a new step that needs micro-batches; returns what it has searched, and its report."""
 
     def loss_fn(w, x):
         return activation(activation(x @ w[0] + np.full(256, shift, np.float32)) @ w[1]).mean()
 
     w, x = [normal(4, 256), normal(256, 4) / 16], normal(rows, 4)
-    step = jdml.jit(jdml.grad(loss_fn), **{"devices": DEVICES, "memory": 1e6} | options)
+    expected = jax.tree.map(jnp.subtract, w, jax.grad(loss_fn)(w, x))
+    options = {"devices": DEVICES, "memory": 1e6} | options
     with (
         mock.patch.object(sharding_plan, "plan_mesh", wraps=sharding_plan.plan_mesh) as for_mesh,
         mock.patch.object(run, "propose", wraps=run.propose) as for_memory,
         mock.patch("jdml.compiler.planning.budget.count_other_array_bytes", return_value=0),
     ):
-        assert_close(step(w, x), jax.grad(loss_fn)(w, x))
-    return for_mesh.called + for_memory.called, str(step.explain())
+        if entry_point == "jit":
+            step = jdml.jit(
+                lambda w, x: jax.tree.map(jnp.subtract, w, jdml.grad(loss_fn)(w, x)), **options
+            )
+            assert_close(step(w, x), expected)
+        else:
+            step = jdml.Trainer(w, loss_fn, optax.sgd(1.0), x, **options)
+            step.step(x)
+            assert_close(step.model, expected)
+    return Start(for_mesh.called, for_memory.called, str(step.explain()))
 
 
 @pytest.mark.slow
@@ -86,21 +103,24 @@ def test_a_restart_checks_the_traffic_again_only_after_a_warning(folder, finding
 
 
 @pytest.mark.slow
+@pytest.mark.each_value
+@pytest.mark.parametrize("entry_point", ["jit", "trainer"])
 @pytest.mark.parametrize(
     "change",
-    [
-        {"rows": 2048},
-        {"activation": jnp.sin},
-        {"shift": 1},
-        {"remat": "none"},
-        {"devices": jax.devices()[:4]},
-    ],
+    [{"rows": 2048}, {"activation": jnp.sin}, {"remat": "none"}, {"devices": jax.devices()[:4]}],
 )
-def test_a_restart_searches_only_after_a_change(folder, change):
-    first, second = (start() for _ in range(2))
-    assert "micro-batches" in first[1]
-    assert (first[0], second[0], start(**change)[0]) == (2, 0, 2)
-    assert first[1] == second[1]
+def test_a_restart_searches_only_after_a_change(folder, entry_point, change):
+    first, second = (start(entry_point) for _ in range(2))
+    changed = start(entry_point, **change)
+    assert "micro-batches" in first.report
+    assert [x.has_searched_memory for x in (first, second, changed)] == [True, False, True]
+    assert first.report == second.report
+
+
+@pytest.mark.slow
+def test_a_custom_step_also_keeps_its_mesh_unless_a_constant_changes(folder):
+    starts = start(), start(), start(shift=1)
+    assert [x.has_searched_mesh for x in starts] == [True, False, True]
 
 
 @pytest.mark.slow
