@@ -281,7 +281,7 @@ def xla_workarounds(gradient: TracedGradient, settings: GradientSettings) -> Tra
 
 
 # Gradient accumulation splits a gradient into the body of a loop and the code around it, and runs
-# this list on each part (``drivers.gradient_stage``).
+# this list on each part (``jdml.step.gradients.loss_gradient``).
 GRADIENT_PASSES = (
     kernel_sums,
     sharding_constraints,

@@ -214,7 +214,7 @@ def describe_forward_policy(program: CustomProgram) -> list[str]:
 
 def _describe_gradient_stage(gradient: PlannedGradient) -> Iterator[str]:
     loss = f"the loss at {gradient.task.site.line}"
-    report = gradient.stage.split_report
+    report = gradient.loss.split_report
     if report and not report.is_exact:
         yield f"{loss} runs on the whole batch, because {report.reason}"
     if gradient.uses_codec:

@@ -15,7 +15,6 @@ import jax
 import jax.numpy as jnp
 from jax.extend.core import ClosedJaxpr, JaxprEqn
 
-from jdml.compiler.drivers.gradient_stage import GradientStage
 from jdml.custom_step.debugging import without_nan_checks
 from jdml.custom_step.options import CALLER
 from jdml.custom_step.program import CustomProgram
@@ -74,15 +73,7 @@ class _NanSearch(CustomProgram):
         for gradient in self.gradients:
             gradient.uses_codec = False
             gradient.overlaps_scans = False
-            gradient.stage = GradientStage(
-                self.mesh,
-                self._batch_axes,
-                gradient.stage.specs,
-                self._options.rules,
-                num_micro_batches=gradient.stage.num_micro_batches,
-                partial_axes=(),
-                reduces_after_loop=False,
-            )
+            gradient.may_keep_partials = False
 
     def describe_origin(self, leaves: Sequence[Any]) -> list[str]:
         """Repeats the step, and returns the lines of a message about its first invalid value."""

@@ -261,7 +261,7 @@ class CustomProgram:
     def get_split_report(self, task: LossTask) -> CutReport | None:
         """Returns how the trace has split a loss into micro-batches, if it has."""
         for gradient in self.gradients:
-            report = gradient.stage.split_report
+            report = gradient.loss.split_report
             if gradient.task is task and report and report.is_exact:
                 return report
         return None
@@ -275,7 +275,7 @@ class CustomProgram:
         compile = functools.cache(lambda: self.lower().compile())
         compressed = [gradient for gradient in self.gradients if gradient.uses_codec]
         if compressed:
-            log_heavy_loss_traffic(compile(), compressed[0].stage, f"workers={WORKERS!r}")
+            log_heavy_loss_traffic(compile(), compressed[0].loss, f"workers={WORKERS!r}")
         # The least possible traffic is known only if a single pass has seen all matmuls once.
         if not self.gradients:
             # A short last batch is not sharded, and after a loop the pass has seen only the end.
@@ -286,8 +286,8 @@ class CustomProgram:
         elif len(self._analysis.calls) == 1 and not self._analysis.outer_contractions:
             (gradient,) = self.gradients
             if not gradient.task.site.is_in_loop:
-                stage = gradient.stage
-                is_usual = stage.activations.check(compile, micro_batches=stage.num_micro_batches)
+                loss = gradient.loss
+                is_usual = loss.activations.check(compile, micro_batches=loss.config.accumulate)
                 return is_usual and not compressed
         return False
 

@@ -90,7 +90,7 @@ def _describe_schedule(planned: BuiltStep, log: Callable[[str], None]) -> list[s
 def _describe_worker_traffic(planned: BuiltStep) -> list[str]:
     """Describes what workers with a shared loss send, including gradients that bypass the codec."""
     lowered, lines = planned.lower(), []
-    if exact := planned.step.program.loss.stage.exact_gradients:
+    if exact := planned.step.program.loss.exact_gradients:
         lines.append(
             f"the workers sum the gradients of {abridged(exact, 8)} exactly, wholly or in part, "
             "before the optimizer and its codec get them"
@@ -105,7 +105,7 @@ def _describe_worker_traffic(planned: BuiltStep) -> list[str]:
 
 
 def _describe_sent_bytes(compiled: jax.stages.Compiled, planned: BuiltStep) -> str:
-    sent = measure_worker_traffic(compiled, planned.step.program.loss.stage)
+    sent = measure_worker_traffic(compiled, planned.step.program.loss)
     line = (
         f"in a step, a device sends up to {format_bytes(sent.chain_bytes)} over {WORKERS!r} "
         "for the optimizer"

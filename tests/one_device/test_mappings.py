@@ -10,8 +10,8 @@ import pytest
 
 from jdml.aggregate import mean_gradients
 from jdml.sharding import make_mesh
+from jdml.step.gradients.worker_map import _log_fallback
 from jdml.train import make_step
-from jdml.train.step.loss.workers import _log_fallback
 from tests.support.sharded import assert_step_split
 
 _draws = np.random.default_rng(0)

@@ -1,8 +1,8 @@
 """Differentiates the loss on one micro-batch, and averages the results of several.
 
-This is the innermost part of a training step, which ``WorkerLoss`` runs on each worker
-(data-parallel replica). A loss may attach a *count* to its metrics (``with_count``): the number of
-examples or tokens that it averaged over. Micro-batches are then weighted by their counts.
+This is the innermost part of every kind of gradient (``jdml.step.gradients``). A loss may attach a
+*count* to its metrics (``with_count``): the number of examples or tokens that it averaged over.
+Micro-batches are then weighted by their counts.
 """
 
 import dataclasses
@@ -15,7 +15,7 @@ import jax.numpy as jnp
 from jdml._typing import PyTree
 from jdml.compiler.gradient_passes.accumulation.search import LossRewrite
 from jdml.compiler.gradient_passes.fp8_scales import get_fp8_scales, with_fp8_scales
-from jdml.compiler.gradient_passes.frozen import filter_trainable, merge_trainable, unwrap_lookahead
+from jdml.compiler.gradient_passes.frozen import filter_trainable, merge_trainable
 from jdml.sharding.batches.counts import (
     divide_by_count,
     multiply_by_weight,
@@ -35,25 +35,6 @@ Metrics = dict[str, jax.Array]
 GradientResult = tuple[PyTree, jax.Array, Metrics, PyTree]
 """``(gradients, loss, metrics, model_state)``; the metrics keep a count unless it is constant."""
 
-WorkerGradientFn = Callable[..., GradientResult]
-"""A function of one worker's ``(params, model_state, batch, key, shared)``."""
-
-
-class SharedInputs(NamedTuple):
-    """Arguments that are equal on all workers and are not differentiated.
-
-    Attributes:
-      scale: Multiplies the loss before differentiation, but not the returned loss; None means 1.
-      frozen: The parameters that are not trained.
-      key: The step's random key, for random numbers that must be equal on all workers.
-      num_micro_batches: The number of micro-batches that a DP-SGD step reads; None means all.
-    """
-
-    scale: jax.Array | None
-    frozen: tuple[jax.Array, ...] = ()
-    key: jax.Array | None = None
-    num_micro_batches: jax.Array | None = None
-
 
 class LossWeights(NamedTuple):
     """The model's arrays that the loss reads, or their partition specs."""
@@ -63,12 +44,16 @@ class LossWeights(NamedTuple):
     model_state: PyTree
 
 
+GradientFn = Callable[[LossWeights, PyTree, Any, Any], GradientResult]
+"""A function of ``(weights, batch, key, loss scale)``, such as a :class:`DifferentiatedLoss`."""
+
+
 @dataclasses.dataclass(frozen=True, eq=False)
 class DifferentiatedLoss:
     """A function ``(weights, batch, key, scale) -> GradientResult``, written as for one device.
 
     Attributes:
-      loss_fn: The loss function given to ``make_step``.
+      loss_fn: A loss with a signature that ``make_step`` accepts.
       join: Merges trained and frozen parameters into the tree that ``loss_fn`` expects.
       takes_state: Whether ``loss_fn`` takes and returns the model state.
       weighting_axis: A manual mesh axis, or None. If given, a loss with a count is multiplied by
@@ -148,13 +133,12 @@ def check_results(
 
 
 def average_micro_batches(
-    gradient_fn: WorkerGradientFn,
+    gradient_fn: GradientFn,
     accumulate: int,
-    params: PyTree,
-    model_state: PyTree,
+    weights: LossWeights,
     micro_batches: PyTree,
     key: jax.Array,
-    shared: SharedInputs,
+    scale: jax.Array | None,
 ) -> GradientResult:
     """Averages ``gradient_fn`` over ``micro_batches``, whose leaves are ``[accumulate, ...]``.
 
@@ -168,7 +152,8 @@ def average_micro_batches(
 
         If the loss has no count, ``count`` is None and the results are not weighted.
         """
-        gradients, loss, metrics, model_state = gradient_fn(params, model_state, batch, key, shared)
+        current = weights._replace(model_state=model_state)
+        gradients, loss, metrics, model_state = gradient_fn(current, batch, key, scale)
         metrics, count = split_count(metrics)
         means = (gradients, loss, metrics)
         return (means if count is None else multiply_by_weight(means, count), count), model_state
@@ -181,18 +166,18 @@ def average_micro_batches(
         return (totals, model_state), None
 
     first = jax.tree.map(lambda x: x[0], micro_batches)
-    shapes, _ = jax.eval_shape(compute_weighted, model_state, first, key)
+    shapes, _ = jax.eval_shape(compute_weighted, weights.model_state, first, key)
     # Accumulate in at least float32.
     zeros = jax.tree.map(lambda s: jnp.zeros(s.shape, jnp.promote_types(s.dtype, "f4")), shapes)
     ((totals, count), model_state), _ = jax.lax.scan(
-        micro_step, (zeros, model_state), (micro_batches, jnp.arange(accumulate))
+        micro_step, (zeros, weights.model_state), (micro_batches, jnp.arange(accumulate))
     )
     if count is None:
         gradients, loss, metrics = jax.tree.map(lambda x: x / accumulate, totals)
     else:
         gradients, loss, metrics = divide_by_count(totals, count)
         metrics = with_count(metrics, count)
-    trained = filter_trainable(unwrap_lookahead(params))
+    trained = filter_trainable(weights.params)
     gradients = jax.tree.map(lambda g, x: g.astype(x.dtype), gradients, trained)
     return gradients, loss, metrics, model_state
 

@@ -10,7 +10,7 @@ from typing import Any
 
 from jax.extend.core import ClosedJaxpr, JaxprEqn
 
-from jdml.compiler.drivers.gradient_stage import round_up_to_divisor
+from jdml.compiler.gradient_passes.accumulation.planner import round_up_to_divisor
 from jdml.custom_step.analysis.roles import StepAnalysis
 from jdml.custom_step.analysis.sites import LossSite
 from jdml.custom_step.gradient_call import TracedLoss, find_gradient_calls

@@ -102,15 +102,15 @@ class _TappedGradient(PlannedGradient):
         results[loss.num_params] = mark(results[loss.num_params], "loss", self._site)
         return results
 
-    def _exchange(self, partials: Gradients, loss: jax.Array) -> Gradients:
+    def _exchange(self, partials: Gradients, loss: jax.Array, stacks: Any) -> Gradients:
         marked = dict(partials)
         for position in sorted(partials.keys() - self.uncompressed.keys()):
             marked[position] = mark(partials[position], "sent", self._site, position)
-        return super()._exchange(marked, loss)
+        return super()._exchange(marked, loss, stacks)
 
 
 class _ExactGradient(PlannedGradient):
     """Leaves out ``codec=``, whose error would look like a fault where it cannot be measured."""
 
-    def _exchange(self, partials: Gradients, loss: jax.Array) -> Gradients:
+    def _exchange(self, partials: Gradients, loss: jax.Array, stacks: Any) -> Gradients:
         return {position: partial.sum(0) for position, partial in partials.items()}

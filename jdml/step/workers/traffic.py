@@ -11,7 +11,6 @@ from typing import NamedTuple
 
 import jax
 
-from jdml.compiler.drivers.gradient_stage import GradientStage
 from jdml.compiler.gradient_passes.auto_sharding.traffic import total_bytes
 from jdml.runtime.warn import log_once_per_job
 from jdml.runtime.wording import format_bytes
@@ -19,6 +18,7 @@ from jdml.sharding.programs.collectives import collectives
 from jdml.sharding.programs.hlo import get_text
 from jdml.sharding.programs.resharding import find_source_locations
 from jdml.sharding.programs.unreadable import UNCHECKED_TRAFFIC, skipped_if_unreadable
+from jdml.step.gradients.loss_gradient import LossGradient
 from jdml.tracing.scopes import UPDATE_SCOPE
 
 MIN_REPORTED_BYTES = 2**20
@@ -45,10 +45,10 @@ class WorkerTraffic(NamedTuple):
     largest_location: str
 
 
-def measure_worker_traffic(compiled: jax.stages.Compiled, stage: GradientStage) -> WorkerTraffic:
-    """Counts the bytes of a compiled step's collectives over the stage's partial axes."""
-    all_collectives = collectives(compiled, stage.mesh)
-    between_workers = [x for x in all_collectives if set(x.axes or ()) & set(stage.deferred.axes)]
+def measure_worker_traffic(compiled: jax.stages.Compiled, loss: LossGradient) -> WorkerTraffic:
+    """Counts the bytes of a compiled step's collectives over the loss's partial axes."""
+    all_collectives = collectives(compiled, loss.config.mesh)
+    between_workers = [x for x in all_collectives if set(x.axes or ()) & set(loss.deferred.axes)]
     pairs = zip(
         between_workers,
         find_source_locations(get_text(compiled), [x.name for x in between_workers]),
@@ -67,14 +67,14 @@ def measure_worker_traffic(compiled: jax.stages.Compiled, stage: GradientStage) 
 
 @skipped_if_unreadable(UNCHECKED_TRAFFIC)
 def log_heavy_loss_traffic(
-    compiled: jax.stages.Compiled, stage: GradientStage, per_worker_option: str
+    compiled: jax.stages.Compiled, loss: LossGradient, per_worker_option: str
 ) -> None:
     """Logs a message if the loss sends more than half as many bytes as the optimizer."""
-    chain_bytes, loss_bytes, largest = measure_worker_traffic(compiled, stage)
+    chain_bytes, loss_bytes, largest = measure_worker_traffic(compiled, loss)
     if loss_bytes <= max(chain_bytes / 2, MIN_REPORTED_BYTES):
         return
-    weight_axes = jax.tree.leaves([tuple(spec) for spec in stage.specs])
-    shared_axes = [axis for axis in stage.deferred.axes if axis in weight_axes]
+    weight_axes = jax.tree.leaves([tuple(spec) for spec in loss.specs])
+    shared_axes = [axis for axis in loss.deferred.axes if axis in weight_axes]
     if shared_axes:
         cause = (
             f"The weights are sharded over {shared_axes[0]!r}, so each step gathers them. Shard "

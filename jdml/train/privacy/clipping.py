@@ -21,8 +21,8 @@ from jax.extend.core import ClosedJaxpr, JaxprEqn
 
 from jdml._internals.equations import with_results
 from jdml._typing import PyTree
-from jdml.compiler.gradient_passes.differentiation import GradientResult, Metrics, SharedInputs
-from jdml.compiler.gradient_passes.frozen import filter_trainable, unwrap_lookahead
+from jdml.compiler.gradient_passes.differentiation import GradientResult, LossWeights, Metrics
+from jdml.compiler.gradient_passes.frozen import filter_trainable
 from jdml.compiler.gradient_passes.quantized_fsdp.marks import mark_p
 from jdml.sharding.batches.counts import (
     divide_by_count,
@@ -30,6 +30,7 @@ from jdml.sharding.batches.counts import (
     split_count,
     with_count,
 )
+from jdml.step.gradients.interface import Gradients
 from jdml.tracing.primitives import OpKind, get_named_axes, get_op_kind
 from jdml.tracing.walk import Atom, get_aval, get_shape, get_size, walk_equations
 from jdml.train.privacy.sampler import PoissonSample
@@ -55,28 +56,28 @@ def make_clipped_sum(
     clip_norm: float,
     batch_axes: tuple[str, ...],
     example_axes: frozenset[str],
-) -> Callable[..., GradientResult]:
-    """Returns one worker's function ``(params, (), sample, key, shared) -> GradientResult``.
+) -> Callable[..., Gradients]:
+    """Returns one worker's function of ``(weights, sample, key, num_used)``.
 
-    The sample's arrays have shape ``[micro-batches, examples, ...]``, and only the first
-    ``shared.num_micro_batches`` micro-batches are read. The function returns the summed gradients,
-    the mean loss, the mean metrics with their count, and the number of non-finite examples.
+    The sample's arrays have shape ``[micro-batches, examples, ...]``. Only the first ``num_used``
+    micro-batches are read, or all if that is None. The function returns the summed gradients, the
+    mean loss, the mean metrics with their count, and the number of non-finite examples.
 
     Args:
-      grad_fn: Differentiates the loss on a batch. It is called with one example at a time.
+      grad_fn: Differentiates the loss, given ``(weights, batch of one example, key)``.
       clip_norm: The maximum norm of an example's gradient.
       batch_axes: The mesh axes over which a worker's examples are sharded.
       example_axes: All mesh axes along which devices hold different examples.
     """
 
     def worker_sum(
-        params: PyTree, _: PyTree, sample: PoissonSample, key: jax.Array, shared: SharedInputs
-    ) -> GradientResult:
+        weights: LossWeights, sample: PoissonSample, key: jax.Array, num_used: jax.Array | None
+    ) -> Gradients:
         # From the inside out: example_grad returns (gradients, loss, metrics) of one example;
         # factored_grad evaluates it with outer products left as factors; micro_batch_sum vmaps
         # that, clips and sums; and the loop at the end adds up the micro-batches.
         def example_grad(example: PyTree, key: jax.Array) -> PyTree:
-            return grad_fn(params, (), example, key, SharedInputs(None, shared.frozen))[:3]
+            return grad_fn(weights, example, key)[:3]
 
         def factored_grad(
             example: PyTree, key: jax.Array
@@ -114,17 +115,15 @@ def make_clipped_sum(
             zeros = jax.tree.map(
                 lambda x: jnp.zeros(x.shape, x.dtype), jax.eval_shape(micro_batch_sum, jnp.int32(0))
             )
-            num_micro_batches = (
-                len(sample.present)
-                if shared.num_micro_batches is None
-                else shared.num_micro_batches
-            )
+            num_micro_batches = len(sample.present) if num_used is None else num_used
             sums = jax.lax.fori_loop(0, num_micro_batches, add, zeros)
         loss, metrics = divide_by_count((sums.loss, sums.metrics), sums.used)
         gradients = jax.tree.unflatten(
-            jax.tree.structure(filter_trainable(unwrap_lookahead(params))), sums.gradients
+            jax.tree.structure(filter_trainable(weights.params)), sums.gradients
         )
-        return gradients, loss, with_count(metrics, sums.used), sums.not_finite
+        metrics = with_count(metrics, sums.used)
+        summed = {NOT_FINITE: sums.not_finite}
+        return Gradients(gradients, loss, metrics, weights.model_state, summed_metrics=summed)
 
     return worker_sum
 

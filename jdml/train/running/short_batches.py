@@ -29,6 +29,7 @@ from jdml.compiler.stages.staged_loss import StagedLoss
 from jdml.runtime.exit_on_failure import JobError
 from jdml.sharding.batches.samples import resolve_sample_dims
 from jdml.sharding.trees.divisibility import count_shards, entry_to_axes
+from jdml.step.gradients.objective import make_plain_loss
 from jdml.train.running.batch_sizes import get_sizes
 from jdml.train.step.compiled import TrainStep
 
@@ -135,12 +136,7 @@ def _find_loss_difference(step: TrainStep, batch: PyTree) -> AveragingDifference
     config, layout = step.program.config, step.program.layout
 
     def loss(params: PyTree, model_state: PyTree, batch: PyTree, key: jax.Array) -> PyTree:
-        if isinstance(config.loss_fn, StagedLoss):  # which hides the model in a shard_map
-            value, _ = config.loss_fn.without_stages(params, model_state, batch, key)
-        elif config.loss_takes_state:
-            value, _ = config.loss_fn(params, model_state, batch, key)
-        else:
-            value, _ = config.loss_fn(params, batch, key)
+        value, _ = make_plain_loss(config)(params, model_state, batch, key)
         return value, ({}, None)
 
     def get_type(x: Any, has_leading_dim: bool) -> jax.ShapeDtypeStruct:

@@ -55,7 +55,7 @@ from jdml.train.step.layers.stacked import (
 )
 from jdml.train.step.local_metrics import LocalMetrics
 from jdml.train.step.method_results import find_result_paths, get_worker_weights, with_results
-from jdml.train.step.program import GradientReportingProgram, StepProgram
+from jdml.train.step.program import StepProgram
 from jdml.train.step.schedule_free import ScheduleFreeWeights, find_weights, with_evaluation_weights
 from jdml.train.step.validate import check_no_leaked_tracer
 
@@ -262,7 +262,7 @@ class TrainStep:
     @property
     def cut(self) -> CutReport | None:
         """A report on the micro-batches of the last trace, unless they were averaged."""
-        return self._program.loss.stage.split_report
+        return self._program.loss.split_report
 
     @property
     def per_worker(self) -> TrainState:
@@ -421,7 +421,7 @@ class TrainStep:
     @property
     def _is_explicit(self) -> bool:
         """Whether the parameters came with Explicit axes, or the loss needs them."""
-        needs_them = self._program.is_prepared and self._program.loss.needs_explicit
+        needs_them = self._program.is_prepared and self._program.loss.call.needs_explicit
         return self._got_explicit or needs_them
 
     def _auto_axes(self, *args: PyTree) -> contextlib.AbstractContextManager[PyTree]:
@@ -474,7 +474,7 @@ class TrainStep:
             )
         jitted.has_run = True
         self.monitor_after_call(metrics)
-        self._got_explicit |= jitted.program.loss.needs_explicit
+        self._got_explicit |= jitted.program.loss.call.needs_explicit
         return state, metrics
 
     def monitor_before_call(self) -> None:
@@ -501,7 +501,7 @@ class TrainStep:
             extra_args = self._program.extra_shapes(self.frozen or self.frozen_shapes)
             self._check_trace(jitted, state, batch, extra_args)
             lowered = jitted.function(state).lower(state, batch, *extra_args)
-        self._got_explicit |= jitted.program.loss.needs_explicit
+        self._got_explicit |= jitted.program.loss.call.needs_explicit
         return lowered
 
     def check_traffic(self, compiled: jax.stages.Compiled) -> None:
@@ -632,13 +632,11 @@ class _OneTimeChecks:
     is_network: bool = False  # determined only for a step with a monitor
 
 
-def make_gradient_reporting_step(
-    step: TrainStep, kind: type[GradientReportingProgram] = GradientReportingProgram
-) -> tuple[Init, TrainStep]:
-    """Rebuilds a step with a program of this ``kind``, whose metrics include the mean gradients.
+def make_gradient_reporting_step(step: TrainStep, names: tuple[str, ...]) -> tuple[Init, TrainStep]:
+    """Rebuilds a step so that its metrics include the gradients with these ``names``.
 
     The step must use neither privacy nor ``in_backward``.
     """
-    program = kind(step._config)
+    program = StepProgram(dataclasses.replace(step._config, reported_gradients=names))
     reporting = TrainStep(program, 1, step.compiler_options.passed)
     return Init(program, reporting), reporting

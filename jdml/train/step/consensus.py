@@ -23,7 +23,7 @@ from jdml.sharding.trees.divisibility import count_shards, entry_to_axes
 from jdml.sharding.user_mesh.explicit import call_on_auto_axes
 from jdml.step.workers.region import WorkerRegion
 from jdml.train.state import TrainState
-from jdml.train.step.loss.step_number import with_step_number
+from jdml.train.step.step_number import with_step_number
 
 
 def average_workers(

@@ -1,6 +1,8 @@
-"""Computes the gradient norm and learning rate metrics of ``make_step(diagnostics=True)``.
+"""Computes the metrics that a training step adds to those of its loss.
 
-These metrics add nothing to the training state.
+They are the metrics in the optimizer's state, the gradient norm and the learning rate of
+``diagnostics=True``, and the gradients that ``verify`` compares. None adds to the training state. A
+*worker* is one data-parallel replica.
 """
 
 from typing import Any
@@ -8,9 +10,17 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 import optax
+from jax.sharding import PartitionSpec
 
 from jdml._typing import PyTree
 from jdml.compiler.gradient_passes.differentiation import Metrics
+from jdml.sharding.trees.divisibility import count_shards
+from jdml.step.gradients.batch import constrain_on
+from jdml.step.gradients.interface import Gradients
+from jdml.step.workers.chain import get_chain_metrics
+from jdml.train.step.config import StepConfig
+from jdml.train.step.consensus import mean_over_dim_0
+from jdml.train.step.layout import StateShardings
 
 GRAD_NORM, LEARNING_RATE = "grad_norm", "learning_rate"
 
@@ -21,9 +31,12 @@ The norm of the averaged gradient is smaller, but that gradient exists only insi
 To compute its norm, the step would need a second all-reduce of all gradients.
 """
 
+MEAN_GRADIENTS = "jdml.gradients"
+WORKER_GRADIENTS = "jdml.worker_gradients"
+
 
 def is_diagnostic(name: str) -> bool:
-    """Checks whether a metric name is one of the names defined in this module."""
+    """Checks whether a metric name is one of those of ``diagnostics=True``."""
     return name.split("/")[0] in (GRAD_NORM, WORKER_GRAD_NORM, LEARNING_RATE)
 
 
@@ -35,14 +48,68 @@ def global_norm(gradients: PyTree) -> jax.Array:
         return optax.tree.norm(wide)
 
 
-def compute_worker_norms(gradients: PyTree, num_workers: int) -> jax.Array:
+def add_gradient_norm(
+    config: StepConfig, layout: StateShardings, result: Gradients, scale: jax.Array | None
+) -> Gradients:
+    """Adds the norms of the workers' own gradients, unless the loss or the chain reports one."""
+    is_reported = GRAD_NORM in layout.metric_flags or GRAD_NORM in result.metrics
+    if is_reported or result.form not in ("local", "partial"):
+        return result
+    norms = _compute_worker_norms(result.gradients, config.num_workers)
+    norms = norms if scale is None else norms / scale.astype(norms.dtype)
+    are_averaged = count_shards(layout.traced.lockstep.axes, config.mesh) > 1
+    name = WORKER_GRAD_NORM if are_averaged else GRAD_NORM
+    if result.form == "partial":
+        is_float32 = norms.dtype == jnp.float32
+        if config.piggybacks_metrics and is_float32 and name not in result.metrics:
+            return result.replace(partial_metrics=result.partial_metrics | {name: norms})
+        # A worker's gradient is its term times the number of workers, so this is their mean norm.
+        norms = jnp.sum(norms, keepdims=True)
+    return result.replace(metrics={name: norms} | result.metrics)
+
+
+def get_optimizer_metrics(config: StepConfig, layout: StateShardings, opt_state: PyTree) -> Metrics:
+    """Returns the optimizer state's metrics, averaged over workers unless steps are local."""
+    return jax.tree.map(
+        lambda x, per_worker: jnp.mean(x, axis=0) if per_worker and not config.local_steps else x,
+        get_chain_metrics(opt_state),
+        layout.metric_flags,
+    )
+
+
+def get_learning_rate_metrics(
+    config: StepConfig, layout: StateShardings, opt_state: PyTree
+) -> Metrics:
+    """Returns the learning rates, shaped like the loss's metrics."""
+
+    def as_metric(rate: jax.Array, per_worker: bool) -> jax.Array:
+        if not config.local_steps:
+            return jnp.mean(rate, axis=0) if per_worker else rate
+        rate = rate if per_worker else jnp.broadcast_to(rate, (config.num_workers, *rate.shape))
+        return constrain_on(config.mesh, rate, PartitionSpec(config.workers))
+
+    flags = _get_learning_rates(layout.flags.opt_state)
+    return jax.tree.map(as_metric, _get_learning_rates(opt_state), flags)
+
+
+def report_gradients(config: StepConfig, gradients: PyTree) -> Metrics:
+    """Returns the metrics in ``config.reported_gradients``, given each worker's gradients."""
+    reported = {}
+    if MEAN_GRADIENTS in config.reported_gradients:
+        reported[MEAN_GRADIENTS] = jax.tree.map(mean_over_dim_0, gradients)
+    if WORKER_GRADIENTS in config.reported_gradients:
+        reported[WORKER_GRADIENTS] = gradients
+    return reported
+
+
+def _compute_worker_norms(gradients: PyTree, num_workers: int) -> jax.Array:
     """Returns each worker's gradient norm, ``[workers]``, for leaves ``[workers, ...]``."""
     if num_workers == 1:
         return global_norm(jax.tree.map(lambda x: jax.lax.squeeze(x, (0,)), gradients))[None]
     return jax.vmap(global_norm)(gradients)
 
 
-def get_learning_rates(opt_state: PyTree) -> Metrics:
+def _get_learning_rates(opt_state: PyTree) -> Metrics:
     """Returns the learning rates that ``optax.inject_hyperparams`` used last, by metric name.
 
     If there are several, they are named after their labels in ``optax.partition``, or else numbered

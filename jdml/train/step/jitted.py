@@ -125,8 +125,8 @@ class JittedStep:
             elif "stage" in mesh.shape and platform(mesh) == "cpu":
                 check_compiled(compile, mesh, "stage")  # the loss may call a pipeline
         if program.config.partial_axes and program.config.num_workers > 1:
-            log_heavy_loss_traffic(compile(), program.loss.stage, "loss_per_part=True")
-        program.loss.stage.activations.check(compile, self.steps_per_call, program.passes_per_step)
+            log_heavy_loss_traffic(compile(), program.loss, "loss_per_part=True")
+        program.loss.activations.check(compile, self.steps_per_call, program.passes_per_step)
 
 
 def _wants_barriers(program: StepProgram, options: dict[str, Any]) -> bool:
@@ -156,7 +156,7 @@ def _jit_step(
         lambda x: x.sharding, stacking.stack(abstract) if stacking else abstract
     )
     matrices = None
-    if program.may_stack_layers:
+    if program.config.may_stack_layers:
         specs = jax.tree.map(lambda x: x.spec, shardings)
         in_update = functools.partial(find_matrix_operations, scope=UPDATE_SCOPE)
         matrices = MatrixSettings(program.mesh, specs, in_update)

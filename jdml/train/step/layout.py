@@ -80,11 +80,6 @@ class StateShardings:
         """Whether any parameter differs between workers."""
         return any(jax.tree.leaves(self.flags.params))
 
-    @property
-    def weight_flags(self) -> tuple[PyTree, PyTree]:
-        """The flags of the parameters and of the model's state."""
-        return self.flags.params, self.flags.model_state
-
     @functools.cached_property
     def metric_flags(self) -> dict[str, PyTree]:
         """The flags of the metrics in the chain's state."""

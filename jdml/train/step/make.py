@@ -3,7 +3,7 @@
 A *worker* is one position on the worker mesh axis, that is, one data-parallel replica.
 
 1. All workers compute ``value_and_grad(loss)`` in parallel
-   (``jdml.train.step.loss.workers``). The other mesh axes stay automatic.
+   (``jdml.step.gradients.worker_map``). The other mesh axes stay automatic.
 2. The chain's ``update`` runs in a ``shard_map`` that is manual over the worker axis only.
 3. Collectives run in a nested region that is manual over the other axes
    (``jdml.communicate.on_shards``).
@@ -28,13 +28,12 @@ from jdml.sharding import Rules
 from jdml.sharding.mesh import Sizes, as_mesh
 from jdml.sharding.multihost.batches import HostBatch
 from jdml.sharding.trees.optimizer import ZeroStage
-from jdml.train.privacy.program import PrivateProgram
+from jdml.step.gradients.config import WorkerMapping
 from jdml.train.privacy.settings import Privacy
 from jdml.train.step.compiled import Init as Init
 from jdml.train.step.compiled import Step as Step
 from jdml.train.step.compiled import TrainStep as TrainStep
-from jdml.train.step.config import StepConfig, WorkerMapping
-from jdml.train.step.layers.in_backward import InBackwardProgram
+from jdml.train.step.config import StepConfig
 from jdml.train.step.program import StepProgram
 from jdml.train.step.validate import normalize_axes
 
@@ -221,6 +220,7 @@ def make_step(
     workers, batch_axes = normalize_axes(workers, batch_axes)
     config = StepConfig(
         loss_fn=loss_fn,
+        loss_takes_state=model_state is not None,
         tx=tx,
         given_mesh=mesh,
         workers=workers,
@@ -262,12 +262,6 @@ def make_step_from_config(
     check_compiler_options("make_step", compiler_options)
     if can_overlap_scans(compiler_options) and not has_own_loop:
         config = dataclasses.replace(config, overlaps_scans=True)
-    program = _make_program(config)
+    program = StepProgram(config)
     step = TrainStep(program, steps_per_call, compiler_options, host_batch)
     return Step(Init(program, step), step)
-
-
-def _make_program(config: StepConfig) -> StepProgram:
-    if config.privacy is not None:  # PrivateProgram rejects in_backward
-        return PrivateProgram(config, config.privacy)
-    return StepProgram(config) if config.in_backward is None else InBackwardProgram(config)

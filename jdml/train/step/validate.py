@@ -3,7 +3,6 @@
 Each function raises ``ValueError`` with a suggested fix.
 """
 
-import math
 from collections.abc import Sequence
 from typing import Any, NoReturn
 
@@ -18,7 +17,7 @@ from jdml.aggregate.mean_gradients import MeanGradientsState
 from jdml.compiler.gradient_passes.differentiation import WorkerAxis
 from jdml.compiler.gradient_passes.frozen import filter_trainable
 from jdml.sharding.paths import broadcast_specs, holds_modules, leaves_with_paths
-from jdml.sharding.trees.divisibility import count_shards, entry_to_axes, fit_spec
+from jdml.sharding.trees.divisibility import entry_to_axes, fit_spec
 
 
 def normalize_axes(
@@ -173,50 +172,4 @@ def check_batches(batches: PyTree, steps_per_call: int) -> None:
                 f"step: batch leaf {path!r} has shape {shape}; with steps_per_call="
                 f"{steps_per_call} it holds a batch for each step, [{steps_per_call}, batch, ...]. "
                 f"Stack {steps_per_call} batches along a new dim 0."
-            )
-
-
-def check_batch(
-    batch: PyTree,
-    mesh: Mesh,
-    workers: WorkerAxis,
-    accumulate: int,
-    batch_axes: tuple[str, ...],
-    sample_dims: Sequence[int | None] | None = None,
-) -> None:
-    """Checks that every leaf splits evenly over the workers, micro-batches and ``batch_axes``.
-
-    ``sample_dims`` has each leaf's batch dim (0 by default), or None for a leaf without one.
-    """
-    num_workers, shards_per_worker = count_shards(workers, mesh), count_shards(batch_axes, mesh)
-    divisor = num_workers * accumulate * shards_per_worker
-    factors = [f"{num_workers} workers on axis {workers!r}"] if workers else []
-    if accumulate > 1:
-        factors.append(f"{accumulate} micro-batches")
-    if shards_per_worker > 1:
-        factors.append(f"{shards_per_worker} devices on axes {batch_axes}")
-    if not jax.tree.leaves(batch):
-        raise ValueError("step: the batch has no leaves.")
-    leaves = leaves_with_paths(batch)
-    dims = sample_dims or [0] * len(leaves)
-    if all(dim is None for dim in dims):
-        raise ValueError(
-            "step: no leaf of the batch holds samples, because each is a scalar or has None in "
-            "sample_dims. Give the batch a dim of samples."
-        )
-    for (path, x), dim in zip(leaves, dims, strict=True):
-        shape = jnp.shape(x)
-        if dim is not None and (not shape or shape[dim] % divisor or not shape[dim]):
-            size = shape[dim] if shape else "none (a scalar)"
-            alternative = (
-                "another accumulate="
-                if accumulate > 1
-                else f"fewer {'workers' if workers else 'devices'}"
-            )
-            next_multiple = math.ceil((shape[dim] if shape else 1) / divisor) * divisor or divisor
-            raise ValueError(
-                f"step: batch leaf {path!r} has shape {shape}; its dim {dim} ({size}) is not a "
-                f"positive multiple of {divisor} = {' × '.join(factors) or 'one device'}. Use "
-                f"{next_multiple} samples, or {alternative}; for a leaf that all samples share, "
-                "give None in sample_dims."
             )

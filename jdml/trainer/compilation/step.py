@@ -28,12 +28,12 @@ from jdml.compiler.xla_options import CompilerOptions
 from jdml.sharding.mesh import WORKERS
 from jdml.sharding.paths import leaves_with_paths, path_str
 from jdml.sharding.platforms import first_device
+from jdml.step.gradients.batch import check_batch
 from jdml.train.state import TrainState
 from jdml.train.step.assembly import get_step_axes, lower_for_shapes
 from jdml.train.step.compiled import TrainStep
 from jdml.train.step.config import StepConfig
 from jdml.train.step.make import make_step_from_config
-from jdml.train.step.validate import check_batch
 from jdml.trainer.task.task import RULES_VERSION, Task
 
 
@@ -133,10 +133,10 @@ def build_step(task: Task, plan: StepPlan) -> BuiltStep:
         specs=plan.specs.value,
         accumulate=plan.accumulate.value,
         whole_batch=not task.has_custom_pipeline,
-        must_be_exact=plan.has_chosen_micro_batches,
+        if_inexact="raise" if plan.has_chosen_micro_batches else "average",
         given_mapping=StagedLoss.mapping if has_per_worker_pipeline else None,
         model_state=_state_mode(task),
-        passes_empty_state=not has_pipeline(task, plan),
+        loss_takes_state=_state_mode(task) is not None or not has_pipeline(task, plan),
         before_step=None if task.average is None else task.average.update,
         after_update=None if task.average is None else task.average.skip_micro_steps,
         in_backward=None,

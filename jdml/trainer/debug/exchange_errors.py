@@ -11,26 +11,11 @@ from jdml.communicate.codecs import Codec
 from jdml.communicate.compression import split_feedback
 from jdml.communicate.exchange import has_masks
 from jdml.communicate.uncompressed import is_selected
-from jdml.compiler.gradient_passes.differentiation import Metrics
 from jdml.compiler.gradient_passes.frozen import filter_trainable
 from jdml.sharding.mesh import WORKERS
 from jdml.sharding.paths import leaves_with_paths
 from jdml.step.verify.exchange_errors import CompressedMean
-from jdml.train import TrainState
-from jdml.train.step.program import GradientReportingProgram
 from jdml.trainer.compilation.step import BuiltStep
-
-
-class WorkerGradientsProgram(GradientReportingProgram):
-    """A step that also returns each worker's gradients, as the metric ``WORKERS_KEY``."""
-
-    WORKERS_KEY = "jdml.worker_gradients"
-
-    def _finish_step(
-        self, old: TrainState, new: TrainState, gradients: PyTree, loss: jax.Array, metrics: Metrics
-    ) -> tuple[TrainState, Metrics]:
-        state, metrics = super()._finish_step(old, new, gradients, loss, metrics)
-        return state, metrics | {self.WORKERS_KEY: gradients}
 
 
 def has_compressed_mean(planned: BuiltStep) -> bool:

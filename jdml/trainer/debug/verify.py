@@ -60,10 +60,10 @@ from jdml.train import TrainState, TrainStep
 from jdml.train.loss_scale import DynamicLossScaleState, dynamic_loss_scale
 from jdml.train.step.compiled import make_gradient_reporting_step
 from jdml.train.step.consensus import mean_over_dim_0
-from jdml.train.step.program import GradientReportingProgram, make_step_keys
+from jdml.train.step.diagnostics import MEAN_GRADIENTS, WORKER_GRADIENTS
+from jdml.train.step.program import make_step_keys
 from jdml.trainer.compilation.step import BuiltStep, build_step
 from jdml.trainer.debug.exchange_errors import (
-    WorkerGradientsProgram,
     find_compressed_means,
 )
 from jdml.trainer.debug.reference import (
@@ -406,7 +406,7 @@ def _run_step(
     loss, (params, model_state) = state.task.model_loss, state.training_weights()
     init_state, step = make_gradient_reporting_step(
         planned.step,
-        GradientReportingProgram if measure_exchange is None else WorkerGradientsProgram,
+        (MEAN_GRADIENTS,) if measure_exchange is None else (MEAN_GRADIENTS, WORKER_GRADIENTS),
     )
     # Reuse the current optimizer state only if there is one and the updates are compared.
     live = state.held.live().read() if isinstance(state.held, HeldTrainState) else None
@@ -429,13 +429,13 @@ def _run_step(
     keys, update_key = _step_keys(TrainState(new.step - 1, (), (), (), new.key), num_workers)
     new_params, new_state = step.consensus(new)
     if measure_exchange is not None:
-        measure_exchange(metrics.pop(WorkerGradientsProgram.WORKERS_KEY), update_key)
+        measure_exchange(metrics.pop(WORKER_GRADIENTS), update_key)
 
     def place(tree: PyTree) -> PyTree:
         with jax.set_mesh(None):
             return layout.place(tree)
 
-    gradients = _leaves_by_path(place(metrics.pop(GradientReportingProgram.KEY)))
+    gradients = _leaves_by_path(place(metrics.pop(MEAN_GRADIENTS)))
     state_arrays = _leaves_by_path(place(loss.unwrap_state(new_state))) if loss.stores_state else {}
     if num_workers > 1:  # Each worker has different random keys, so keys are not compared.
         state_arrays = {path: x for path, x in state_arrays.items() if not is_key(x)}

@@ -13,7 +13,7 @@ from collections.abc import Callable
 
 from jdml._typing import PyTree
 from jdml.compiler.costs.chips.device_memory import MemoryBudget
-from jdml.compiler.drivers.gradient_stage import round_up_to_divisor
+from jdml.compiler.gradient_passes.accumulation.planner import round_up_to_divisor
 from jdml.compiler.planning.costs import TaskCosts
 from jdml.compiler.planning.loop.stored import StoredPlan
 from jdml.compiler.step_plan import Decision, StepPlan

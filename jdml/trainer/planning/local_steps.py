@@ -9,10 +9,10 @@ import jax
 
 from jdml.sharding.batches.samples import resolve_sample_dims
 from jdml.sharding.mesh import WORKERS
+from jdml.step.gradients.running_totals import find_state_updates
 from jdml.tracing.primitives import OpKind, get_named_axes, get_op_kind
 from jdml.tracing.walk import walk_equations
 from jdml.train.running.rounds import find_method_with_rounds
-from jdml.train.step.loss.running_totals import find_state_updates
 from jdml.trainer.compilation.step import BuiltStep
 from jdml.trainer.task.local_state import find_state_sync_reason
 from jdml.trainer.task.sync_reason import SyncReason

@@ -22,9 +22,9 @@ from jdml.sharding.paths import leaves_with_paths
 from jdml.tracing.primitives import get_primitive_name
 from jdml.tracing.trace_cache import CachedTrace
 from jdml.tracing.walk import walk_equations
-from jdml.train.step.loss.param_writes import with_writes
-from jdml.train.step.loss.step_number import STEP
 from jdml.train.step.moving_average import MovingAverage
+from jdml.train.step.param_writes import with_writes
+from jdml.train.step.step_number import STEP
 from jdml.trainer.task.effects import get_updated_arrays, with_new_arrays
 from jdml.trainer.task.loss_call import (
     LossCall,

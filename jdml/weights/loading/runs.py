@@ -24,8 +24,8 @@ from jdml.train.saving.inputs import get_per_worker_paths
 from jdml.train.saving.method_records import read_saved_methods
 from jdml.train.saving.reading import newest_record
 from jdml.train.saving.trained_model import TrainedModel, find_results, has_custom_workers
-from jdml.train.step.loss.step_number import STEP
 from jdml.train.step.moving_average import MovingAverage
+from jdml.train.step.step_number import STEP
 from jdml.weights.loading import frozen
 from jdml.weights.loading.frozen import SavedStep
 from jdml.weights.loading.loop_names import LoopNames

@@ -16,7 +16,7 @@ from jdml.communicate.codecs import int8, power_sgd
 from jdml.models import Transformer, TransformerConfig, training_loss
 from jdml.sharding import collectives, make_mesh, no_mesh, presets, scan_layers
 from jdml.train import make_step
-from jdml.train.step.layers import in_backward as program
+from jdml.train.step import program
 from tests.support.marks import slow
 
 CONFIG = TransformerConfig(

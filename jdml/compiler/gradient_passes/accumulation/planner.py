@@ -6,7 +6,7 @@ With ``make_step(accumulate=)``, the loss is instead differentiated on the full 
 micro-batches. That package has an example. Because differentiation comes first, its analysis covers
 the backward pass as it will run, including custom derivatives and rematerialization.
 
-If no exact split exists, the ``CutReport`` gives the reason, and ``WorkerLoss`` falls back to
+If no exact split exists, the ``CutReport`` gives the reason, and ``LossGradient`` falls back to
 averaging or raises an error.
 """
 
@@ -92,3 +92,11 @@ class AccumulationPlanner:
 
     def _make_gradient_fn(self, rewrite: LossRewrite | None) -> DifferentiatedLoss:
         return DifferentiatedLoss(self._loss, self._join, takes_state=True, rewrite=rewrite)
+
+
+def round_up_to_divisor(num_micro_batches: int, batch_size: int) -> int:
+    """Returns the next number of micro-batches that divides the batch, and at most its size."""
+    for count in range(num_micro_batches, batch_size):
+        if batch_size % count == 0:
+            return count
+    return batch_size

@@ -1,1 +1,1 @@
-"""Special handling of stacked layers: updates in the backward pass, and pipeline stacks."""
+"""Keeps the layers of a pipeline stacked between steps."""

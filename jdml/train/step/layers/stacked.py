@@ -182,10 +182,10 @@ def make_stacker(program: StepProgram) -> StateStacker | None:
     # Workers run in a shard_map and gradient accumulation in a scan. Both take each layer as a
     # separate operand, so the layers could not stay stacked.
     is_plain = not config.workers and config.accumulate == 1 and config.optimizer_memory == "device"
-    if not (is_plain and isinstance(config.loss_fn, StagedLoss)):
+    pipeline = program.loss.loss_fn
+    if not (is_plain and isinstance(pipeline, StagedLoss)):
         return None
-    stacks = program.loss.place_pipeline(config.loss_fn).stacks
-    stacking = StateStacker(program.layout.abstract, stacks)
+    stacking = StateStacker(program.layout.abstract, pipeline.stacks)
     return stacking if stacking.persistent_stacks else None
 
 

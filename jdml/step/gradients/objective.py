@@ -5,9 +5,9 @@ batch, and the results are averaged. That is correct for ``mean(f(x))``, but not
 a loss that *mixes* examples, such as ``mean(f(x - mean(x)))``, BatchNorm or a contrastive loss. A
 masked mean is correct only if the loss also returns its denominator (see ``with_count``).
 
-``WorkerLoss`` runs these checks in the step's first trace. If they fail, ``StepProgram`` lets the
-workers share one loss where it can. Workers whose weights differ are exempt: a method such as local
-SGD asks for a loss per worker.
+``LossCaller`` runs these checks in the step's first trace. If they fail, ``WorkerGradient`` lets
+the workers share one loss where it can. Workers whose weights differ are exempt: a method such as
+local SGD asks for a loss per worker.
 """
 
 import copy
@@ -31,18 +31,19 @@ from jdml.compiler.gradient_passes.accumulation.averaging_differences import (
 from jdml.compiler.gradient_passes.differentiation import check_results
 from jdml.compiler.stages.staged_loss import StagedLoss
 from jdml.sharding.batches.samples import resolve_sample_dims
+from jdml.step.gradients.batch import get_part_shapes
+from jdml.step.gradients.config import GradientConfig
+from jdml.step.gradients.running_totals import StateUpdates, repeat_batch
 from jdml.tracing.call import trace_call
 from jdml.tracing.primitives import get_named_axes, get_primitive_name
 from jdml.tracing.walk import walk_equations
-from jdml.train.step.config import StepConfig
-from jdml.train.step.loss.running_totals import StateUpdates, repeat_batch
 
 
 class SplitLossError(ValueError):
     """Averaging over workers or micro-batches would change a result of the loss."""
 
 
-def make_plain_loss(config: StepConfig) -> Callable[..., PyTree]:
+def make_plain_loss(config: GradientConfig) -> Callable[..., PyTree]:
     """Returns ``(params, model_state, batch, key) -> (loss, (metrics, model_state))``."""
     if isinstance(config.loss_fn, StagedLoss):  # which hides the model in a shard_map
         return config.loss_fn.plain_results
@@ -55,7 +56,7 @@ def make_plain_loss(config: StepConfig) -> Callable[..., PyTree]:
     return loss
 
 
-def check_micro_batches(config: StepConfig, count: int, arguments: Sequence[PyTree]) -> None:
+def check_micro_batches(config: GradientConfig, count: int, arguments: Sequence[PyTree]) -> None:
     """Raises ``SplitLossError`` if averaging ``count`` micro-batches changes a result.
 
     ``arguments`` are those of :func:`make_plain_loss`, for the batch of one call of the loss.
@@ -66,7 +67,7 @@ def check_micro_batches(config: StepConfig, count: int, arguments: Sequence[PyTr
         pipeline: Any = copy.copy(config.loss_fn)
         pipeline.micro_batches = 1
         unsplit = dataclasses.replace(config, loss_fn=pipeline)
-        batch = _take_part(config, batch, count // config.accumulate)
+        batch = get_part_shapes(config, batch, count // config.accumulate)
     # A pipeline that the user has built is meant to balance the experts in each micro-batch.
     checks_balance = config.whole_batch and count == config.accumulate
     setup = AveragingSetup(is_sequential=config.accumulate > 1, checks_balance=checks_balance)
@@ -83,7 +84,7 @@ def check_micro_batches(config: StepConfig, count: int, arguments: Sequence[PyTr
 
 
 def check_equal_workers(
-    config: StepConfig, arguments: Sequence[PyTree], updates: StateUpdates
+    config: GradientConfig, arguments: Sequence[PyTree], updates: StateUpdates
 ) -> None:
     """Raises ``SplitLossError`` if averaging over workers with equal weights changes a result."""
 
@@ -112,7 +113,7 @@ def check_equal_workers(
 
 
 def check_differing_workers(
-    config: StepConfig, arguments: Sequence[PyTree], updates: StateUpdates
+    config: GradientConfig, arguments: Sequence[PyTree], updates: StateUpdates
 ) -> None:
     """Raises ``SplitLossError`` for what even a loss per worker does not define.
 
@@ -132,7 +133,7 @@ def check_differing_workers(
 
 
 def _find_differences(
-    config: StepConfig, arguments: Sequence[PyTree], setup: AveragingSetup, num_parts: int
+    config: GradientConfig, arguments: Sequence[PyTree], setup: AveragingSetup, num_parts: int
 ) -> list[AveragingDifference]:
     """Analyzes the loss at sizes up to ``num_parts`` times its batch, which one device would get.
 
@@ -151,7 +152,7 @@ def _find_differences(
         return list(find_differences(loss, arguments, dims, setup))
 
 
-def _takes_only_row(config: StepConfig, arguments: Sequence[PyTree]) -> bool:
+def _takes_only_row(config: GradientConfig, arguments: Sequence[PyTree]) -> bool:
     """Checks for a batch with one row per worker, which the loss takes out, as in ``batch[0]``.
 
     Such a loss is written for one worker: on the global batch it would ignore the other rows.
@@ -178,27 +179,13 @@ def _takes_only_row(config: StepConfig, arguments: Sequence[PyTree]) -> bool:
     return False
 
 
-def _take_part(config: StepConfig, batch: PyTree, num_parts: int) -> PyTree:
-    """Returns the shapes of one of ``num_parts`` equal parts of the batch."""
-    leaves, structure = jax.tree.flatten(batch)
-
-    def take(leaf: jax.Array, dim: int | None) -> jax.ShapeDtypeStruct:
-        shape = list(leaf.shape)
-        if dim is not None:
-            shape[dim] = max(shape[dim] // num_parts, 1)
-        return jax.ShapeDtypeStruct(shape, leaf.dtype)
-
-    dims = resolve_sample_dims("step", batch, config.sample_dims)
-    return jax.tree.unflatten(structure, map(take, leaves, dims))
-
-
-def _get_batch_sizes(config: StepConfig, batch: PyTree) -> set[int]:
+def _get_batch_sizes(config: GradientConfig, batch: PyTree) -> set[int]:
     dims = resolve_sample_dims("step", batch, config.sample_dims)
     leaves = zip(jax.tree.leaves(batch), dims, strict=True)
     return {leaf.shape[dim] for leaf, dim in leaves if dim is not None}
 
 
-def _list_collectives(config: StepConfig, loss: ClosedJaxpr) -> set[str]:
+def _list_collectives(config: GradientConfig, loss: ClosedJaxpr) -> set[str]:
     """Returns the names of the loss's primitives that name an axis of the workers."""
     return {
         get_primitive_name(equation)
@@ -208,7 +195,7 @@ def _list_collectives(config: StepConfig, loss: ClosedJaxpr) -> set[str]:
 
 
 def _describe(
-    config: StepConfig, differences: Sequence[AveragingDifference], parts: str, remedy: str
+    config: GradientConfig, differences: Sequence[AveragingDifference], parts: str, remedy: str
 ) -> str:
     first, *others = differences
     if first.path == "loss" and first.description == SampleMixingKind.COUNT.value:

@@ -9,8 +9,8 @@ sharding becomes a constraint without the mapped axes::
     after:  y = with_sharding_constraint(dot(x, w), P(None, "model"))
 
 Only shardings change, not the computation. A dim that cannot be sharded evenly is replicated. A
-loss that also calls ``shard_map`` raises ``ValueError``. ``WorkerLoss.call_loss`` uses this module
-after tracing on Auto axes has failed.
+loss that also calls ``shard_map`` raises ``ValueError``. ``LossCaller`` uses this module after
+tracing on Auto axes has failed.
 """
 
 import itertools
@@ -36,13 +36,13 @@ from jdml.sharding.user_mesh.explicit import (
 )
 from jdml.sharding.user_mesh.replay import Replay
 from jdml.sharding.user_mesh.roles import UserMesh
+from jdml.step.gradients.config import GradientConfig
 from jdml.tracing.primitives import OpKind, get_op_kind
 from jdml.tracing.walk import walk_equations
-from jdml.train.step.config import StepConfig
 
 
 def call_explicit_loss(
-    config: StepConfig,
+    config: GradientConfig,
     gradients: Callable[..., GradientResult],
     arguments: tuple[PyTree, ...],
     specs: LossWeights,

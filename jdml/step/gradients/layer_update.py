@@ -23,10 +23,10 @@ import jax.numpy as jnp
 from jax.extend.core import JaxprEqn
 
 from jdml.compiler.step_passes.overlap.delayed_loop import get_layer
+from jdml.step.gradients.backward_scan import IndexedLeaves
 from jdml.tracing.interpret import bind, interpret
 from jdml.tracing.primitives import OpKind, get_op_kind
 from jdml.tracing.walk import AnyJaxpr, get_bodies, get_shape
-from jdml.train.step.layers.backward_scan import IndexedLeaves
 
 UpdateFn = Callable[[IndexedLeaves, IndexedLeaves, jax.Array], IndexedLeaves]
 """``(state, gradients, loss) -> state``; each gradient is keyed by its parameter's leaf index."""

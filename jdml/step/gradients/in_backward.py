@@ -34,7 +34,7 @@ from jax.sharding import Mesh
 from jdml._typing import PyTree
 from jdml.aggregate.mean_gradients import MeanGradientsState
 from jdml.communicate import Wire
-from jdml.compiler.gradient_passes.differentiation import GradientResult, Metrics, SharedInputs
+from jdml.compiler.gradient_passes.differentiation import DifferentiatedLoss, LossWeights
 from jdml.compiler.gradient_passes.frozen import (
     filter_like_trainable,
     filter_trainable,
@@ -46,20 +46,19 @@ from jdml.runtime.warning_categories import PerformanceWarning
 from jdml.sharding.operations.layer_scan import LayerFn, override_scan, plain_scan
 from jdml.sharding.paths import leaves_with_paths
 from jdml.sharding.platforms import platform
-from jdml.sharding.trees.divisibility import entry_to_axes
-from jdml.step.state.offload import fetch_from_host
-from jdml.tracing.scopes import UPDATE_SCOPE
-from jdml.train.state import TrainState
-from jdml.train.step.config import StepConfig
-from jdml.train.step.layers.backward_scan import (
+from jdml.step.gradients.backward_scan import (
     GradientConsumer,
     IndexedLeaves,
     consuming_scan,
 )
-from jdml.train.step.layers.layer_update import LayerUpdate
-from jdml.train.step.loss.worker_weighting import average_worker_metrics
-from jdml.train.step.loss.workers import run_on_workers
-from jdml.train.step.program import StepProgram, make_step_keys
+from jdml.step.gradients.batch import constrain_on, split_batch
+from jdml.step.gradients.config import GradientConfig
+from jdml.step.gradients.interface import Gradient, GradientInputs, Gradients, WeightLayout
+from jdml.step.gradients.layer_update import LayerUpdate
+from jdml.step.gradients.loss_gradient import LossGradient
+from jdml.step.gradients.worker_map import run_on_workers, split_step_key
+from jdml.step.state.offload import fetch_from_host
+from jdml.step.workers.chain import WorkerChain
 
 StackLeaves = tuple[int, ...]
 """Positions of the parameters of stacked layers among the leaves of the state."""
@@ -67,140 +66,100 @@ StackLeaves = tuple[int, ...]
 _WHOLE_LAYER = sys.maxsize  # a bucket size that never splits a layer
 
 
-class BackwardResult(NamedTuple):
-    """The result of a backward pass with exchanges.
+class OptimizerLayout(NamedTuple):
+    """The optimizer of a step, whose state is the pair ``(exchange's state, the rest's state)``.
 
     Attributes:
-      means: Mean gradients; zeros for layers that are already updated.
-      updated: New leaves of ``(params, optimizer state)`` for these layers, by position.
-      state: The new state of the exchange.
+      chain: The exchange, and the rest of the Optax chain.
+      flags: For ``(params, opt_state)``, True for each leaf with a leading worker dim.
+      shardings: The shardings of ``opt_state``, which may be in host memory.
+      may_update_early: Whether the state is in device memory, and no update is ever undone.
     """
 
-    means: PyTree
-    updated: PyTree
-    state: PyTree
+    chain: WorkerChain
+    flags: tuple[PyTree, PyTree]
+    shardings: PyTree
+    may_update_early: bool
 
 
-class InBackwardProgram(StepProgram):
-    """A step whose workers return the mean gradients, and may already have updated the layers.
+class InBackwardGradient(Gradient):
+    """The workers' mean gradients; zeros for the layers that it has already updated."""
 
-    ``opt_state`` is the pair ``(state of the exchange, state of the rest of the chain)``.
-    """
+    def __init__(
+        self, config: GradientConfig, layout: WeightLayout, optimizer: OptimizerLayout
+    ) -> None:
+        self.config = config
+        self.loss = LossGradient(config, layout)
+        self._layout = layout
+        self._optimizer = optimizer
+        self._update = functools.partial(optimizer.chain.update, tx=optimizer.chain.after_backward)
 
-    def __init__(self, config: StepConfig) -> None:
-        super().__init__(config)
-        if not isinstance(config.in_backward, optax.GradientTransformation):
-            raise ValueError(
-                f"make_step: in_backward={config.in_backward!r}; expected the result of "
-                "mean_gradients, and the rest of the chain as tx."
-            )
-        conflicts = {
-            "accumulate": config.accumulate > 1,
-            "zero": config.zero > 0,
-            "frozen": config.frozen is not None,
-            "a pipeline": config.is_pipeline,
-        }
-        if used := [name for name, is_used in conflicts.items() if is_used]:
-            raise ValueError(
-                f"make_step: in_backward does not work with {used[0]}, because the backward pass "
-                f"exchanges the gradients of each layer once. Leave {used[0]} out, or put the "
-                "exchange into tx."
-            )
-        workers = entry_to_axes(config.workers)
-        other_axes = [
-            axis for axis, n in config.mesh.shape.items() if n > 1 and axis not in workers
-        ]
-        if other_axes or config.mapping == "vmap":
-            what = (
-                f"mesh axes {other_axes} in addition to the workers'"
-                if other_axes
-                else "mapping='vmap'"
-            )
-            raise ValueError(
-                f"make_step: in_backward does not work with {what}, because it needs a region that "
-                "is manual over the whole mesh. Put the exchange into tx."
-            )
-
-    def step(
-        self, state: TrainState, batch: PyTree, *extra_args: Any
-    ) -> tuple[TrainState, Metrics]:
-        config, layout = self.config, self.layout
-        if not can_update_slices_in_place(config.mesh):
-            return super().step(state, batch)  # exchanges after the backward pass instead
-        # A flag is True for a leaf that differs between workers, and so has a leading worker dim.
-        params_flags, (exchange_flags, opt_flags) = (
-            layout.flags.params,
-            layout.flags.opt_state,
+    def __call__(self, inputs: GradientInputs) -> Gradients:
+        config, optimizer = self.config, self._optimizer
+        params, (exchange_state, opt_state) = inputs.optimized
+        params_flags, (exchange_flags, opt_flags) = optimizer.flags
+        keys, update_key = split_step_key(inputs.key, config.num_workers)
+        updates_early = self._can_update_early(params, opt_state, update_key)
+        if not updates_early:
+            opt_state = opt_flags = ()
+        exchange_state = fetch_from_host(exchange_state, optimizer.shardings[0])
+        # The backward pass returns new values as cotangents, so the whole state is differentiated.
+        weights = inputs.weights._replace(params=(params, (exchange_state, opt_state)))
+        flags = self._layout.per_worker._replace(params=(params_flags, (exchange_flags, opt_flags)))
+        batches = split_batch(config, inputs.batch, may_warn=False)
+        result_flags = Gradients((False, exchange_flags), True, True, True, updated=False)
+        result = run_on_workers(
+            config,
+            functools.partial(self._on_worker, updates_early),
+            (weights, batches, keys, update_key),
+            flags,
+            result_flags,
         )
-        keys, update_key = make_step_keys(state, self.config.num_workers)
-        update = functools.partial(self.chain.update, tx=self.chain.after_backward)
-        updates_early = self._may_update_in_backward(state, update)
+        means, exchange_state = result.gradients
+        residuals = enumerate(jax.tree.leaves(exchange_state), len(jax.tree.leaves(params)))
+        constrain = functools.partial(constrain_on, config.mesh)
+        return result.replace(
+            gradients=jax.tree.map(constrain, means, self._layout.gradient_specs),
+            updated=result.updated | dict(residuals),
+            form="mean",
+            running_totals=self.loss.call.running_totals,
+        )
+
+    def _on_worker(
+        self,
+        updates_early: bool,
+        weights: LossWeights,
+        batch: PyTree,
+        key: jax.Array,
+        update_key: jax.Array,
+    ) -> Gradients:
+        """Returns a result whose ``gradients`` are ``(means, the exchange's new state)``."""
+        config, call = self.config, self.loss.call
+        state = weights.params
+        loss_weights = weights._replace(params=unwrap_lookahead(state[0]))
+        call.check_writes(loss_weights, batch, key)
+        call.check_workers(loss_weights, batch, key)
         has_peers = config.num_workers > 1
         exchange = config.in_backward if has_peers else None
+        update = self._update if updates_early else None
+        backward = _BackwardPass(state, config.loss_fn, exchange, update, update_key)
         weighting_axis = config.workers if has_peers else None
-
-        def on_worker(inputs: PyTree, *args: Any) -> GradientResult:
-            key = args[-1].key  # SharedInputs carries the step's key into the shard_map
-            backward = _BackwardPass(
-                inputs, config.loss_fn, exchange, update if updates_early else None, key
-            )
-            cotangents, *others = self.loss.make_gradient_fn(backward.loss, weighting_axis)(
-                backward.old_leaves, *args
-            )
-            return backward.finish(cotangents), *others
-
-        flags = (
-            (params_flags, opt_flags if updates_early else (), exchange_flags),
-            layout.flags.model_state,
+        loss = DifferentiatedLoss(
+            backward.loss, self._layout.join, config.loss_takes_state, weighting_axis
         )
-        out_flags = (
-            BackwardResult(means=False, updated=False, state=exchange_flags),
-            True,
-            True,
-            True,
-        )
-        residual = fetch_from_host(state.opt_state[0], layout.opt_shardings[0])
-        inputs = (state.params, state.opt_state[1] if updates_early else (), residual)
-        # The loss is differentiated with respect to ``params``, so all inputs go in that field.
-        input_state, shared = state._replace(params=inputs), SharedInputs(None, key=update_key)
-        exchanged, losses, metrics, model_state = run_on_workers(
-            config,
-            on_worker,
-            self._make_worker_arguments(config, input_state, batch, keys, shared),
-            flags,
-            out_flags,
-        )
-        loss, metrics, _ = average_worker_metrics(losses, metrics)
-        means = jax.tree.map(self.constrain, exchanged.means, self._gradient_specs(state))
-        old = state._replace(opt_state=fetch_from_host(state.opt_state, layout.opt_shardings))
-        with jax.named_scope(UPDATE_SCOPE):
-            params, opt_state = config.region.run(
-                self.distribute_update(update, layout.opt_specs[1]),
-                (means, old.params, old.opt_state[1], loss, update_key),
-                (jax.tree.map(lambda _: False, means), params_flags, opt_flags, False, False),
-                (params_flags, opt_flags),
-                updated=(1, 2),
-            )
-        # For layers that the backward pass has already updated, use the values computed there.
-        leaves, treedef = jax.tree.flatten((params, opt_state))
-        leaves = [exchanged.updated.get(n, x) for n, x in enumerate(leaves)]
-        params, opt_state = jax.tree.unflatten(treedef, leaves)
-        opt_state = exchanged.state, opt_state
-        new = old._replace(params=params, opt_state=opt_state, model_state=model_state)
-        return self._finish_step(old, new, means, loss, metrics)
+        leaves = weights._replace(params=backward.old_leaves)
+        cotangents, value, metrics, model_state = call(loss, leaves, batch, key, None)
+        means, exchange_state, updated = backward.finish(cotangents)
+        return Gradients((means, exchange_state), value, metrics, model_state, updated=updated)
 
-    def _may_update_in_backward(self, state: TrainState, update: Callable[..., Any]) -> bool:
-        """Checks whether the optimizer may be applied to layers during the backward pass.
-
-        The update must be equal on all workers, never be skipped, keep its state in device memory,
-        and use no collectives.
-        """
-        differ = any(jax.tree.leaves((self.layout.flags.params, self.layout.flags.opt_state[1])))
-        if differ or self.config.skip_not_finite or self.config.optimizer_memory != "device":
+    def _can_update_early(self, params: PyTree, opt_state: PyTree, key: jax.Array) -> bool:
+        """Checks that the optimizer's update is equal on all workers, and uses no collectives."""
+        params_flags, (_, opt_flags) = self._optimizer.flags
+        if any(jax.tree.leaves((params_flags, opt_flags))) or not self._optimizer.may_update_early:
             return False
-        gradients = filter_trainable(unwrap_lookahead(state.params))
+        gradients = filter_trainable(unwrap_lookahead(params))
         try:
-            jax.eval_shape(update, gradients, state.params, state.opt_state[1], 0.0, state.key)
+            jax.eval_shape(self._update, gradients, params, opt_state, 0.0, key)
         except (NameError, ValueError):  # the update needs the worker axis, so it communicates
             return False
         return True
@@ -225,7 +184,7 @@ class _BackwardPass:
     3. ``finish`` exchanges the remaining gradients, and sorts the cotangents into the result.
 
     Args:
-      state: ``(params, optimizer's state, exchange's state)`` of one worker.
+      state: ``(params, (exchange's state, optimizer's state))`` of one worker.
       exchange: The transformation that ``mean_gradients`` returns; None for a single worker.
       update: ``(gradients, params, optimizer's state, loss, key) -> (params, optimizer's state)``;
         None if no layer may be updated during the pass.
@@ -243,7 +202,7 @@ class _BackwardPass:
         self.old_leaves: IndexedLeaves = dict(enumerate(leaves))
         self._loss_fn, self._exchange, self._update, self._key = loss_fn, exchange, update, key
         # These trees have the structure of the state, with each leaf replaced by its position.
-        self._params, self._opt_state, self._exchange_state = jax.tree.unflatten(
+        self._params, (self._exchange_state, self._opt_state) = jax.tree.unflatten(
             treedef, self.old_leaves
         )
         self._gradients = filter_like_trainable(
@@ -268,8 +227,11 @@ class _BackwardPass:
 
         return self._call_loss(scan, leaves, args)
 
-    def finish(self, cotangents: IndexedLeaves) -> BackwardResult:
-        """Exchanges the gradients that no scan has exchanged."""
+    def finish(self, cotangents: IndexedLeaves) -> tuple[PyTree, PyTree, IndexedLeaves]:
+        """Exchanges the gradients that no scan has exchanged.
+
+        Returns the mean gradients, the exchange's new state, and the leaves that are updated.
+        """
         done = {n for stack in self._reached for n in stack}
         rest = {n: cotangents[n] for n in self._trained if n not in done}
         means, residuals = self._exchange_gradients(rest, self.old_leaves, Wire(self._key))
@@ -279,7 +241,7 @@ class _BackwardPass:
                 n: jnp.zeros_like(self.old_leaves[n]) if written else cotangents[n] for n in stack
             }
         state = _fill_tree(self._exchange_state, cotangents | residuals)
-        return BackwardResult(_fill_tree(self._gradients, means), updated, state)
+        return _fill_tree(self._gradients, means), state, updated
 
     def _call_loss(
         self, scan: Callable[..., PyTree], leaves: IndexedLeaves, args: tuple[Any, ...]
@@ -376,7 +338,7 @@ class _BackwardPass:
             new = update(
                 _fill_tree(self._gradients, gradients), *_fill_tree(trees, state), loss, self._key
             )
-            return dict(enumerate(jax.tree.leaves(new)))
+            return dict(zip(jax.tree.leaves(trees), jax.tree.leaves(new), strict=True))
 
         state = {n: self.old_leaves[n] for n in jax.tree.leaves(trees)}
         layer_update = LayerUpdate(update_leaves, state, self._trained, stack)

@@ -1,8 +1,8 @@
 """Computes the gradients on all workers in parallel, using ``vmap`` or ``shard_map``.
 
 A *worker* is one position on the worker mesh axis, that is, one data-parallel replica. Arrays that
-differ between workers have a leading *worker dim*. The training step calls ``run_on_workers`` to
-get each worker's unreduced gradients, which it then passes to the Optax chain.
+differ between workers have a leading *worker dim*. Each kind of gradient that has workers calls
+``run_on_workers`` with the function of one worker.
 """
 
 import contextlib
@@ -12,30 +12,35 @@ from collections.abc import Callable
 from typing import Any
 
 import jax
+import jax.numpy as jnp
 from jax.sharding import Mesh
 from jax.sharding import PartitionSpec as P
 
 from jdml._typing import PyTree
-from jdml.compiler.gradient_passes.differentiation import GradientResult, WorkerGradientFn
+from jdml.compiler.gradient_passes.differentiation import LossWeights
 from jdml.runtime.warn import log_once_per_job
 from jdml.sharding import use_rules
 from jdml.sharding.batches.counts import split_count
 from jdml.sharding.platforms import platform
 from jdml.sharding.trees.divisibility import entry_to_axes
+from jdml.step.gradients.config import GradientConfig
+from jdml.step.gradients.interface import Gradients
 from jdml.step.workers.errors import explain_axis_errors
-from jdml.train.step.config import StepConfig
+
+WorkerFn = Callable[[LossWeights, PyTree, jax.Array, Any], Gradients]
+"""A function of one worker's weights, batch and key, and of a pytree that all workers share."""
 
 _log = logging.getLogger("jdml.train")
 
 
 def run_on_workers(
-    config: StepConfig,
-    gradients: WorkerGradientFn,
+    config: GradientConfig,
+    gradients: WorkerFn,
     arguments: tuple[PyTree, ...],
-    flags: tuple[PyTree, PyTree],
+    flags: LossWeights,
     out_flags: PyTree = True,
     mapped: tuple[str, ...] = (),
-) -> GradientResult:
+) -> Gradients:
     """Runs ``gradients`` on every worker; the results have a leading worker dim.
 
     A single worker is not mapped at all, so its loss may use whatever ``jax.jit`` can compile.
@@ -43,8 +48,8 @@ def run_on_workers(
     Args:
       config: The step's configuration.
       gradients: The function of one worker.
-      arguments: ``(params, model_state, batch, keys, shared)``. Batch and keys have a worker dim.
-      flags: For parameters and model state, True for each leaf that has a leading worker dim.
+      arguments: Those of ``gradients`` for all workers. Batch and keys have a worker dim.
+      flags: True for each leaf of the weights that has a leading worker dim.
       out_flags: A prefix tree of the result, False for outputs that are equal on all workers and
         are returned without a worker dim. Not supported with ``mapping="vmap"``.
       mapped: Further axes that ``gradients`` maps over, and that the loss's rules leave out.
@@ -61,13 +66,19 @@ def run_on_workers(
         results = results or _call_with_axis_names(
             entry_to_axes(config.workers), gradients, arguments
         )
-    grads, loss, metrics, model_state = results
-    metrics, _ = split_count(metrics)  # a single worker needs no weighting
-    return _add_worker_dim((grads, loss, metrics, model_state), out_flags)
+    metrics, _ = split_count(results.metrics)  # a single worker needs no weighting
+    return _add_worker_dim(results.replace(metrics=metrics), out_flags)
+
+
+def split_step_key(key: jax.Array, num_workers: int) -> tuple[jax.Array, jax.Array]:
+    """Returns an array with a random key for each worker's loss, and a key for the Optax chain."""
+    workers_key, update_key = jax.random.split(key)
+    indices = jnp.arange(num_workers)
+    return jax.vmap(lambda index: jax.random.fold_in(workers_key, index))(indices), update_key
 
 
 def use_worker_rules(
-    config: StepConfig, mapped: tuple[str, ...] = ()
+    config: GradientConfig, mapped: tuple[str, ...] = ()
 ) -> contextlib.AbstractContextManager[None]:
     """Activates the logical axis rules for the loss, hiding the worker axes and ``mapped``."""
     if config.rules is None:
@@ -76,8 +87,8 @@ def use_worker_rules(
 
 
 def _map_over_workers(
-    config: StepConfig, gradients: WorkerGradientFn, flags: tuple[PyTree, PyTree], out_flags: PyTree
-) -> Callable[..., GradientResult]:
+    config: GradientConfig, gradients: WorkerFn, flags: LossWeights, out_flags: PyTree
+) -> Callable[..., Gradients]:
     """Returns ``gradients`` mapped over several workers.
 
     Both mappings leave the other mesh axes automatic and give the same numbers:
@@ -96,18 +107,18 @@ def _map_over_workers(
     """
     mesh, axis = config.region
 
-    def on_worker(*arguments: PyTree) -> GradientResult:
+    def on_worker(*arguments: PyTree) -> Gradients:
         return _add_worker_dim(gradients(*_remove_worker_dim(config, arguments, flags)), out_flags)
 
     in_axes = jax.tree.map(lambda flag: 0 if flag else None, flags)
     in_specs = jax.tree.map(lambda flag: P(axis) if flag else P(), flags)
-    by_vmap = _vmap_over(entry_to_axes(axis), mesh, gradients, (*in_axes, 0, 0, None))
+    by_vmap = _vmap_over(entry_to_axes(axis), mesh, gradients, (in_axes, 0, 0, None))
     # check_vma is off: otherwise every loop in the user's loss would have to declare which values
     # vary over the workers. The loss has no communication over this axis, so this is safe.
     by_shard_map = jax.shard_map(
         on_worker,
         mesh=mesh,
-        in_specs=(*in_specs, P(axis), P(axis), P()),
+        in_specs=(in_specs, P(axis), P(axis), P()),
         out_specs=jax.tree.map(lambda per_worker: P(axis) if per_worker else P(), out_flags),
         axis_names=set(entry_to_axes(axis)),
         check_vma=False,
@@ -123,15 +134,15 @@ def _map_over_workers(
 
 
 def _remove_worker_dim(
-    config: StepConfig, arguments: tuple[PyTree, ...], flags: tuple[PyTree, PyTree]
+    config: GradientConfig, arguments: tuple[PyTree, ...], flags: LossWeights
 ) -> tuple[PyTree, ...]:
     """Removes the worker dim, which must have size 1, from one worker's arguments."""
-    params, model_state, batch, keys, shared = arguments
-    weights = config.region.unstack((params, model_state), flags)
-    return *weights, jax.tree.map(lambda x: x[0], batch), keys[0], shared
+    weights, batch, keys, shared = arguments
+    weights = LossWeights(*config.region.unstack(weights, flags))
+    return weights, jax.tree.map(lambda x: x[0], batch), keys[0], shared
 
 
-def _add_worker_dim(results: GradientResult, out_flags: PyTree) -> GradientResult:
+def _add_worker_dim(results: Gradients, out_flags: PyTree) -> Gradients:
     def expand(flag: bool, tree: PyTree) -> PyTree:
         return jax.tree.map(lambda x: jax.lax.expand_dims(x, (0,)), tree) if flag else tree
 
@@ -167,8 +178,8 @@ def _log_fallback(reason: str) -> None:
 
 
 def _call_with_axis_names(
-    axes: tuple[str, ...], gradients: WorkerGradientFn, arguments: tuple[PyTree, ...]
-) -> GradientResult:
+    axes: tuple[str, ...], gradients: WorkerFn, arguments: tuple[PyTree, ...]
+) -> Gradients:
     """Lets the loss use axes of size 1 in collectives, as ``BatchNorm(axis_name=...)`` does.
 
     A ``vmap`` binds their names. Other losses run without it, because it can add a dim to arrays.

@@ -1,0 +1,169 @@
+"""Calls a user's loss with the mesh and the random keys that it needs, and checks it once.
+
+Every kind of gradient calls the loss through a ``LossCaller``. A *worker* is one data-parallel
+replica, and all arguments here are those of one worker.
+"""
+
+import functools
+from collections.abc import Callable
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+
+from jdml._internals.errors import Failure
+from jdml._typing import PyTree
+from jdml.compiler.gradient_passes.differentiation import (
+    GradientFn,
+    GradientResult,
+    LossWeights,
+    mix_into_keys,
+)
+from jdml.sharding.batches.samples import resolve_sample_dims
+from jdml.sharding.constrain import call_in_mesh
+from jdml.step.gradients import objective
+from jdml.step.gradients.batch import get_part_shapes
+from jdml.step.gradients.config import GradientConfig
+from jdml.step.gradients.explicit_loss import call_explicit_loss
+from jdml.step.gradients.interface import WeightLayout
+from jdml.step.gradients.lost_writes import check_no_lost_writes, find_state_in_params
+from jdml.step.gradients.running_totals import StateUpdates, find_state_updates
+
+
+class LossCaller:
+    """Traces functions of one loss. Each check runs only until it has passed.
+
+    Attributes:
+      needs_explicit: Whether a trace has shown that the loss needs Explicit axes.
+      running_totals: The paths of the model state's counters to which each worker adds its own
+        examples. They are known after :meth:`check_workers`.
+    """
+
+    def __init__(self, config: GradientConfig, layout: WeightLayout) -> None:
+        self._config = config
+        self._layout = layout
+        self.needs_explicit = False
+        self.running_totals: frozenset[str] = frozenset()
+        self._has_checked_writes = False
+        self._has_checked_workers = config.num_workers == 1
+        self._has_checked_micro_batches = config.loss_per_part
+
+    def __call__(
+        self,
+        function: GradientFn,
+        weights: LossWeights,
+        batch: PyTree,
+        key: jax.Array,
+        scale: jax.Array | None,
+        *,
+        mapped: tuple[str, ...] = (),
+        use_workarounds: bool = False,
+    ) -> GradientResult:
+        """Calls ``function``, which calls the loss, on Auto or Explicit mesh axes.
+
+        Only a failed trace shows that a loss needs Explicit axes. ``mapped`` and
+        ``use_workarounds`` are then passed to ``call_explicit_loss``.
+        """
+        config = self._config
+        if config.num_workers > 1:  # so that dropout differs between workers
+            weights = weights._replace(model_state=mix_into_keys(key, weights.model_state))
+        arguments = weights, batch, key, scale
+        results = None
+        try:
+            if config.rules is None:
+                results = function(*arguments)
+            else:
+                results = call_in_mesh(function, config.mesh, *arguments)
+        except (ValueError, NotImplementedError) as error:
+            if not Failure.NEEDS_EXPLICIT_AXES.matches(error):
+                raise
+        if results is None:
+            self.needs_explicit = True
+            results = call_explicit_loss(
+                config, function, arguments, self._layout.specs, mapped, use_workarounds
+            )
+        # An evaluated jaxpr returns its constants as Python numbers.
+        return jax.tree.map(lambda x: x if isinstance(x, jax.Array) else jnp.asarray(x), results)
+
+    def accepts(self, weights: LossWeights, batch: PyTree, key: jax.Array) -> bool:
+        """Checks whether the loss takes this batch; it may be written for a micro-batch's size."""
+        loss = objective.make_plain_loss(self._config)
+        try:
+            self._inspect(lambda arguments: loss(*arguments), weights, batch, key)
+        except (TypeError, ValueError, AssertionError):
+            return False
+        return True
+
+    def check_writes(
+        self, weights: LossWeights, batch: PyTree, key: jax.Array, mapped: tuple[str, ...] = ()
+    ) -> None:
+        """Raises ``ValueError`` if the loss updates state that is among its parameters."""
+        if not self._has_checked_writes and (state := find_state_in_params(weights.params)):
+            loss = objective.make_plain_loss(self._config)
+            check = functools.partial(check_no_lost_writes, self._config.caller, loss, state)
+            self._inspect(check, weights, self._get_loss_batch(weights, batch, key), key, mapped)
+        self._has_checked_writes = True
+
+    def check_workers(self, weights: LossWeights, batch: PyTree, key: jax.Array) -> None:
+        """Finds the running totals, and checks that the workers' other results can be averaged."""
+        if not self._has_checked_workers:
+            batch = self._get_loss_batch(weights, batch, key)
+            self._inspect(self._check_workers, weights, batch, key)
+        self._has_checked_workers = True
+
+    def check_micro_batches(
+        self, num_parts: int, weights: LossWeights, batch: PyTree, key: jax.Array
+    ) -> None:
+        """Checks that the results can be averaged over ``num_parts`` parts of ``batch``."""
+        config = self._config
+        if num_parts > 1 and not self._has_checked_micro_batches:
+            check = functools.partial(objective.check_micro_batches, config, num_parts)
+            self._inspect(check, weights, get_part_shapes(config, batch, config.accumulate), key)
+            self._has_checked_micro_batches = True
+
+    def _get_loss_batch(self, weights: LossWeights, batch: PyTree, key: jax.Array) -> PyTree:
+        """Returns the worker's whole batch, or one micro-batch if the loss gets only those."""
+        config = self._config
+        if config.accumulate == 1:
+            return batch
+        if config.wants_whole_batch and self.accepts(weights, batch, key):
+            return batch
+        return get_part_shapes(config, batch, config.accumulate)
+
+    def _check_workers(self, arguments: PyTree) -> None:
+        config = self._config
+        updates = StateUpdates()
+        if not config.has_separate_states:
+            loss = objective.make_plain_loss(config)
+            dims = resolve_sample_dims("step", arguments[2], config.sample_dims)
+            updates = find_state_updates(loss, arguments, dims, config.worker_axes)
+        self.running_totals = updates.totals
+        if config.loss_per_part:
+            return
+        if self._layout.weights_differ:
+            objective.check_differing_workers(config, arguments, updates)
+        else:
+            objective.check_equal_workers(config, arguments, updates)
+
+    def _inspect(
+        self,
+        check: Callable[[PyTree], object],
+        weights: LossWeights,
+        batch: PyTree,
+        key: jax.Array,
+        mapped: tuple[str, ...] = (),
+    ) -> None:
+        """Calls ``check((params, model_state, batch, key))`` where the loss can be traced."""
+        errors: list[objective.SplitLossError] = []
+
+        def call(weights: LossWeights, batch: PyTree, key: jax.Array, scale: None) -> Any:
+            params = self._layout.join(weights.params, weights.frozen)
+            try:
+                check((params, weights.model_state, batch, key))
+            except objective.SplitLossError as error:  # `__call__` would try other shardings.
+                errors.append(error)
+            return ()
+
+        jax.eval_shape(functools.partial(self, call, mapped=mapped), weights, batch, key, None)
+        if errors:
+            raise errors[0]
