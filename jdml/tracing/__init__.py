@@ -3,6 +3,8 @@
 The modules, in reading order:
 
 - ``primitives`` classifies JAX's primitives, and ``linearity`` lists those that are linear.
+- ``dim_links`` says which dims of an equation correspond, by the rules in ``dim_rules``.
+- ``constant_folding`` applies primitives to NumPy arrays at trace time.
 - ``walk``, ``dataflow`` and ``interpret`` traverse, analyze and evaluate a jaxpr.
 - ``inlining`` flattens nested jaxprs, and ``shared_segments`` traces equal layers once.
 - ``origins`` relates results to arguments, and ``signature`` compares equations.

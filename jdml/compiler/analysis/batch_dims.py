@@ -21,6 +21,8 @@ from collections.abc import Iterable
 
 from jdml.compiler.analysis.graph import DataflowGraph, DimId, ExampleOrder, GraphArray, GraphNode
 from jdml.compiler.analysis.pallas_grids import PALLAS_CALL
+from jdml.tracing.dim_links import get_indexed_dims
+from jdml.tracing.dim_rules import get_dim_spans
 from jdml.tracing.primitives import OpKind
 
 
@@ -121,23 +123,18 @@ class BatchDimMarker:
     def _visit_reshape(self, node: GraphNode) -> None:
         """Marks the result dims that overlap a batch dim of the operand.
 
-        Each dim covers a range of the cumulative product of the shape. In ``[time=5, batch=8,
-        width]``, the batch covers 5 to 40. The first dim of ``[40, width]`` covers 1 to 40, so it
-        contains the batch with ``outer = 5``.
+        In ``[time=5, batch=8, width]``, the ``DimSpan`` of the batch is 5 to 40. The first dim of
+        ``[40, width]`` spans 1 to 40, so it contains the batch with ``outer = 5``.
         """
         operand, (result,) = node.operands[0], node.results
-        marked, ranges, start = self._get_layouts(operand), [], 1
-        for position in node.params.get("dimensions") or range(len(operand.dims)):
-            if layout := marked.get(position):
-                first = start * layout.outer
-                ranges.append((first, first * layout.count, layout.is_major))
-            start *= operand.shape[position]
-        for position, dim in enumerate(result.dims):
-            start = math.prod(result.shape[:position])
-            end = start * result.shape[position]
+        spans, ranges = get_dim_spans(operand.shape, node.params["dimensions"]), []
+        for position, layout in self._get_layouts(operand).items():
+            first = spans[position].start * layout.outer
+            ranges.append((first, first * layout.count, layout.is_major))
+        for dim, (start, end) in zip(result.dims, get_dim_spans(result.shape), strict=True):
             overlaps = [
                 (max(first, start), min(last, end), is_major and first >= start)
-                for first, last, is_major in ranges
+                for first, last, is_major in sorted(ranges)
                 if min(last, end) > max(first, start)
             ]
             if overlaps:
@@ -165,7 +162,7 @@ class BatchDimMarker:
     def _visit_gather(self, node: GraphNode) -> None:
         """Marks the rows gathered from a batch dim as examples, even for constant indices."""
         operand, indices = node.operands
-        indexed = node.params["dimension_numbers"].start_index_map
+        indexed = get_indexed_dims(node.equations[-1])
         selects_examples = not self._get_layouts(operand).keys().isdisjoint(indexed)
         if selects_examples and len(indices.dims) > 1 and not self._get_layouts(indices):
             self._mark(indices.dims[0], ExampleOrder(1, indices.shape[0]))
@@ -176,7 +173,7 @@ class BatchDimMarker:
         This covers graph neural networks, which sum the messages of edges into one row per node.
         """
         (result,), updates = node.results, node.operands[2]
-        indexed = node.params["dimension_numbers"].scatter_dims_to_operand_dims
+        indexed = get_indexed_dims(node.equations[-1])
         # Require a scatter of entire rows, because other sizes can match by coincidence: the number
         # of classes or experts in a histogram, or the positions within an example into which the
         # gradient of a sort is scattered.

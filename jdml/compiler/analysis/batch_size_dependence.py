@@ -23,8 +23,8 @@ import numpy as np
 
 from jdml.compiler.analysis import trace
 from jdml.compiler.analysis.graph import DataflowGraph, GraphArray, GraphNode
-from jdml.compiler.analysis.graph_rules import get_mixed_dims
 from jdml.compiler.analysis.ragged import RAGGED_MATMULS
+from jdml.tracing.dim_links import get_mixed_dims
 from jdml.tracing.primitives import OpKind
 from jdml.tracing.scopes import UNCHECKED_SCOPE
 from jdml.tracing.walk import get_frames, get_name_stack, is_user_file
@@ -254,8 +254,7 @@ class _BatchSizeAnalysis:
             return max(num_update_dims - num_target_dims, 0)
         if node.name not in ("reduce_sum", "dot_general"):
             return 0
-        params = node.params
-        summed = params["axes"] if node.name == "reduce_sum" else params["dimension_numbers"][0][0]
+        summed = get_mixed_dims(node.equations[-1])
         return len(set(summed).intersection(self._find_growing_dims(node.operands[0])))
 
     def _reorders_examples(self, node: GraphNode) -> bool:
@@ -265,7 +264,7 @@ class _BatchSizeAnalysis:
         if node.name == "rev" or (
             node.name == "sort" and not self.graph.depends_on_batch(node.results[0])
         ):
-            mixed_dims = set(get_mixed_dims(node))
+            mixed_dims = set(get_mixed_dims(node.equations[-1]))
             return not mixed_dims.isdisjoint(self._find_growing_dims(node.operands[0]))
         if node.name not in ("slice", "concatenate", "dynamic_slice", "dynamic_update_slice"):
             return False

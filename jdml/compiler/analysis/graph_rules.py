@@ -1,24 +1,23 @@
 """Per-primitive rules that build the dataflow graph from which shardings are chosen.
 
 A rule *joins* the operand and result dims that can be sharded together without communication, and
-records the collective that sharding any other dim would cause. For ``y = x.sum(axis=1)``::
+records the collective that sharding any other dim would cause. Most rules read these dims from
+``jdml.tracing.dim_links``, and add the costs. For ``y = x.sum(axis=1)``, the effect is::
 
     op.graph.join([x.dims[0]], [y.dims[0]])   # Sharding the rows of x shards y.
-    op.reduce_if_sharded([x.dims[1]])         # Sharding the columns costs an all-reduce of y.
+    op.reduce_if_sharded([1])                 # Sharding the columns costs an all-reduce of y.
 
 ``x.dims`` holds a graph-wide id for each dim of ``x``. ``join`` pairs up its arguments like
 ``zip``, and skips pairs of unequal size or of size 1. A *scope* holds the graph's records for one
 (nested) jaxpr, and ``scope.repeats`` is the number of times that enclosing loops run that jaxpr.
 
 An unknown primitive joins nothing, and is assumed to all-gather its operands and results. A wrong
-or missing rule can cause extra communication, but it cannot change a value.
-
-To support a new primitive, give it a kind in ``jdml.tracing.primitives``. If the rule in
-``_RULES_BY_KIND`` does not fit, add one to ``_RULES_BY_NAME``.
+cost only causes extra communication. But the joined dims also show where the batch is.
 """
 
+import itertools
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from jax.extend.core import JaxprEqn, Literal
@@ -38,10 +37,12 @@ from jdml.compiler.analysis.graph import (
 from jdml.compiler.analysis.pallas_grids import PALLAS_CALL, analyze_grid
 from jdml.compiler.analysis.ragged import GROUP, ROW, RaggedMatmul, describe_ragged_matmul
 from jdml.compiler.float8_dot import is_float8_dot
+from jdml.tracing.dim_links import dim_links, get_indexed_dims, get_mixed_dims
+from jdml.tracing.dim_rules import DimLink, LinkKind, matmul_rule
 from jdml.tracing.primitives import (
+    PRIMITIVE_KINDS,
     OpKind,
     get_equation_params,
-    get_op_kind,
     get_primitive_name,
     is_full_remat,
 )
@@ -71,8 +72,8 @@ def add_jaxpr(
         operands = [read(variable) for variable in equation.invars]
         results = [graph.new_array(variable.aval) for variable in equation.outvars]
         values.update(zip(equation.outvars, results, strict=True))
-        kind = get_op_kind(equation)
         name = get_primitive_name(equation)
+        kind = PRIMITIVE_KINDS.get(name, OpKind.UNKNOWN)
         params = get_equation_params(equation)
         node = GraphNode(kind, name, params, operands, results, (*enclosing, equation))
         is_entered = kind is OpKind.SHARD_MAP and graph.enters_shard_maps
@@ -108,20 +109,24 @@ class RuleContext(NamedTuple):
     def results(self) -> list[GraphArray]:
         return list(self.node.results)
 
+    @property
+    def arrays(self) -> list[GraphArray]:
+        return [*self.node.operands, *self.node.results]
+
     def make_all_gather(self, array: GraphArray, dim: DimId) -> ImpliedCollective:
         """Returns a record saying that sharding ``dim`` requires an all-gather of ``array``."""
         return ImpliedCollective(dim, array, self.scope.repeats, is_sum=False)
 
     def gather_if_sharded(self, array: GraphArray, dims: Sequence[DimId]) -> None:
         """Records that sharding any of ``dims`` requires an all-gather of ``array``."""
-        self.graph.collectives += [self.make_all_gather(array, dim) for dim in dims]
+        for dim in dims:
+            self.graph.collectives.append(self.make_all_gather(array, dim))
 
-    def reduce_if_sharded(self, dims: Sequence[DimId]) -> None:
-        """Records that sharding any of ``dims`` requires an all-reduce of the first result."""
+    def reduce_if_sharded(self, positions: Sequence[int]) -> None:
+        """Records that sharding these dims of the first operand all-reduces the first result."""
         result, repeats = self.results[0], self.scope.repeats
-        self.graph.collectives += [
-            ImpliedCollective(dim, result, repeats, is_sum=True) for dim in dims
-        ]
+        for dim in _dims_at(self.operands[0], positions):
+            self.graph.collectives.append(ImpliedCollective(dim, result, repeats, is_sum=True))
 
     def add_matmul(
         self,
@@ -179,8 +184,33 @@ def _dims_at(array: GraphArray, positions: Sequence[int]) -> list[DimId]:
     return [array.dims[position] for position in positions]
 
 
-def _dims_except(array: GraphArray, positions: Sequence[int]) -> list[DimId]:
+def _dims_except(array: GraphArray, positions: Sequence[int | None]) -> list[DimId]:
     return [dim for position, dim in enumerate(array.dims) if position not in positions]
+
+
+def _join_links(
+    graph: DataflowGraph, arrays: Sequence[GraphArray], links: Iterable[DimLink]
+) -> None:
+    """Joins the dims of each link with its last dim, which is usually that of a result."""
+    dims, last_dims = [], []
+    for link in links:
+        linked = [x.dims[i] for x, i in zip(arrays, link.dims, strict=True) if i is not None]
+        last_dims += [linked.pop()] * len(linked)
+        dims += linked
+    graph.join(dims, last_dims)
+
+
+def _join_rule(op: RuleContext) -> None:
+    """Handles an operation that needs no communication, such as a transpose or a broadcast."""
+    _join_links(op.graph, op.arrays, dim_links(op.equation))
+
+
+def _join_or_gather_rule(op: RuleContext) -> None:
+    """Handles an operation that needs all of each dim without a link, such as a factorization."""
+    _join_rule(op)
+    links = dim_links(op.equation)
+    for position, array in enumerate(op.arrays):
+        op.gather_if_sharded(array, _dims_except(array, [x.dims[position] for x in links]))
 
 
 # Matmuls, lookups and linear algebra
@@ -189,18 +219,14 @@ def _dims_except(array: GraphArray, positions: Sequence[int]) -> list[DimId]:
 def _dot_rule(op: RuleContext) -> None:
     if groups := describe_ragged_matmul(op.equation):
         return _ragged_dot_rule(op, groups)
-    (left, right, *_), (result,) = op.operands, op.results
+    left, right, *_ = op.operands
     # A ragged matmul only gets here if its ragged dim is a batch dim.
     ragged = op.params.get("ragged_dot_dimension_numbers")
-    contracted, batched = ragged.dot_dimension_numbers if ragged else op.params["dimension_numbers"]
-    op.graph.join(
-        _dims_at(left, (*contracted[0], *batched[0])),
-        _dims_at(right, (*contracted[1], *batched[1])),
-    )
-    output_dims = _dims_at(left, batched[0]) + _dims_except(left, (*contracted[0], *batched[0]))
-    output_dims += _dims_except(right, (*contracted[1], *batched[1]))
-    op.graph.join(output_dims, result.dims)
-    contraction_size = math.prod(left.shape[position] for position in contracted[0])
+    numbers = ragged.dot_dimension_numbers if ragged else op.params["dimension_numbers"]
+    links = matmul_rule((left.shape, right.shape), numbers) if ragged else dim_links(op.equation)
+    _join_links(op.graph, (left, right, *op.results), links)
+    (contracted, _), _ = numbers
+    contraction_size = math.prod(left.shape[position] for position in contracted)
     op.add_matmul(
         "dot",
         contraction_size,
@@ -246,9 +272,9 @@ def _convolution_rule(op: RuleContext) -> None:
     (image, kernel), (result,) = op.operands, op.results
     image_order, kernel_order, result_order = op.params["dimension_numbers"]
     batch, channels, *pixels = _dims_at(image, image_order)
-    kernel_out, kernel_in, *window = _dims_at(kernel, kernel_order)
-    result_batch, result_channels, *_ = _dims_at(result, result_order)
-    op.graph.join((batch, channels, kernel_out), (result_batch, kernel_in, result_channels))
+    kernel_out, _, *window = _dims_at(kernel, kernel_order)
+    _, result_channels, *_ = _dims_at(result, result_order)
+    _join_rule(op)
     # In a grouped convolution, such as a depthwise one or its gradient, each group of inputs only
     # affects the matching group of output channels.
     for dim, count in ((channels, "feature_group_count"), (batch, "batch_group_count")):
@@ -260,32 +286,24 @@ def _convolution_rule(op: RuleContext) -> None:
     op.add_matmul("convolution", kernel.size // max(op.graph.sizes[kernel_out], 1))
 
 
+def _is_embedding_lookup(op: RuleContext) -> bool:
+    """Checks whether a gather or a scatter reads or writes whole rows of one shared table."""
+    window_dims, collapsed_dims, _, batching_dims, _ = op.params["dimension_numbers"]
+    return bool(collapsed_dims and window_dims and not batching_dims)
+
+
 def _gather_rule(op: RuleContext) -> None:
-    (table, indices), (result,) = op.operands, op.results
-    numbers = op.params["dimension_numbers"]
-    indexed, batched = numbers.collapsed_slice_dims, numbers.operand_batching_dims
-    op.graph.join(_dims_except(table, (*indexed, *batched)), _dims_at(result, numbers.offset_dims))
-    op.graph.join(indices.dims[:-1], _dims_except(result, numbers.offset_dims))
-    op.graph.join(_dims_at(table, batched), _dims_at(indices, numbers.start_indices_batching_dims))
-    if indexed and numbers.offset_dims and not batched:  # An embedding lookup.
+    _join_rule(op)
+    if _is_embedding_lookup(op):
         op.add_matmul("lookup")
     else:
-        op.reduce_if_sharded(_dims_at(table, numbers.start_index_map))
+        op.reduce_if_sharded(get_indexed_dims(op.equation))
 
 
 def _scatter_rule(op: RuleContext) -> None:
-    (table, indices, updates), (result,) = op.operands, op.results
-    numbers = op.params["dimension_numbers"]
-    indexed, batched = numbers.inserted_window_dims, numbers.operand_batching_dims
-    op.graph.join(table.dims, result.dims)
-    op.graph.join(
-        _dims_except(table, (*indexed, *batched)), _dims_at(updates, numbers.update_window_dims)
-    )
-    op.graph.join(indices.dims[:-1], _dims_except(updates, numbers.update_window_dims))
-    op.graph.join(
-        _dims_at(table, batched), _dims_at(indices, numbers.scatter_indices_batching_dims)
-    )
-    if indexed and numbers.update_window_dims and not batched:
+    _join_rule(op)
+    if _is_embedding_lookup(op):
+        table = op.operands[0]
         # The gradient of a lookup is scattered into zeros, so only its shape relates it to the
         # embedding table.
         embedding_tables = [x.operands.get(0) for x in op.graph.matmuls if x.kind == "lookup"]
@@ -296,9 +314,9 @@ def _scatter_rule(op: RuleContext) -> None:
 
 def _kernel_rule(op: RuleContext) -> None:
     """Handles a jdml kernel, whose leading dims, such as batch and heads, are independent."""
+    _join_rule(op)
     num_leading = len(op.params["axes"])
-    for array in (*op.operands, *op.results):
-        op.graph.join(array.dims[:num_leading], op.results[0].dims)
+    for array in op.arrays:
         op.gather_if_sharded(array, array.dims[num_leading:])
     num_keys = op.operands[1].shape[num_leading]
     band = getattr(op.params["kernel"], "band", None)  # Only attention has one.
@@ -307,7 +325,7 @@ def _kernel_rule(op: RuleContext) -> None:
 
 def _pallas_rule(op: RuleContext) -> None:
     """Joins the dims that an independent axis of a Pallas kernel's grid steps through."""
-    arrays = (*op.operands, *op.results)
+    arrays = op.arrays
     axes = analyze_grid(op.equation).axes
     for axis in axes:
         ends = [op.make_all_gather(arrays[i], arrays[i].dims[x.dim]) for i, x in axis.dims.items()]
@@ -318,16 +336,6 @@ def _pallas_rule(op: RuleContext) -> None:
         # A single block cannot be sharded.
         split = [x.dims[position].dim for x in axes if position in x.dims and x.size > 1]
         op.gather_if_sharded(array, _dims_except(array, split))
-
-
-def _linear_algebra_rule(op: RuleContext) -> None:
-    """Handles a factorization or solve, which can only be sharded along its leading batch dims."""
-    first = op.operands[0]
-    takes_vectors = op.node.name in ("lu_pivots_to_permutation", "tridiagonal_solve")
-    num_leading = len(first.dims) - (1 if takes_vectors else 2)
-    for array in (*op.operands, *op.results):
-        op.graph.join(array.dims[:num_leading], first.dims)
-        op.gather_if_sharded(array, array.dims[num_leading:])
 
 
 def _linear_solve_rule(op: RuleContext) -> None:
@@ -342,74 +350,46 @@ def _linear_solve_rule(op: RuleContext) -> None:
 # Operations that move, add or remove dims
 
 
-def _broadcast_rule(op: RuleContext) -> None:
-    op.graph.join(op.operands[0].dims, _dims_at(op.results[0], op.params["broadcast_dimensions"]))
-
-
-def _transpose_rule(op: RuleContext) -> None:
-    op.graph.join(_dims_at(op.operands[0], op.params["permutation"]), op.results[0].dims)
+def _elementwise_rule(op: RuleContext) -> None:
+    """Has the effect of ``_join_rule``, but is faster for this most common kind of operation."""
+    for result in op.node.results:
+        for operand in op.node.operands:
+            op.graph.join(operand.dims, result.dims)
 
 
 def _reshape_rule(op: RuleContext) -> None:
     """Handles a reshape. Among merged or split dims, only the leading one can stay sharded."""
-    operand, result = op.operands[0], op.results[0]
 
-    def index_by_prefix_size(
-        array: GraphArray, order: Sequence[int] | None = None
-    ) -> dict[int, DimId]:
-        """Returns the dims larger than 1, keyed by the product of the preceding sizes."""
-        dims = array.dims if order is None else _dims_at(array, order)
-        sizes = [op.graph.sizes[dim] for dim in dims]
-        return {math.prod(sizes[:i]): dim for i, dim in enumerate(dims) if sizes[i] > 1}
+    def list_gathers(array: GraphArray) -> dict[int | None, ImpliedCollective]:
+        dims = enumerate(array.dims)
+        return {i: op.make_all_gather(array, dim) for i, dim in dims if array.shape[i] > 1}
 
-    before = index_by_prefix_size(operand, op.params.get("dimensions"))
-    after = index_by_prefix_size(result)
-    # Dims with equal prefix sizes lead the same merged or split dims: in [8, 4, 16] -> [8, 64], 8
-    # pairs with 8 and 4 with 64. Sharding an unpaired dim, here 16, costs an all-gather.
-    for start in before.keys() & after.keys():
-        old, new = before.pop(start), after.pop(start)
-        op.graph.join_reshaped(op.make_all_gather(operand, old), op.make_all_gather(result, new))
-    op.gather_if_sharded(operand, list(before.values()))
-    op.gather_if_sharded(result, list(after.values()))
-
-
-def _squeeze_rule(op: RuleContext) -> None:
-    op.graph.join(_dims_except(op.operands[0], op.params["dimensions"]), op.results[0].dims)
+    before, after = map(list_gathers, op.arrays)
+    for _, (old, new) in dim_links(op.equation):
+        op.graph.join_reshaped(before.pop(old), after.pop(new))
+    op.graph.collectives += [*before.values(), *after.values()]
 
 
 def _reduce_rule(op: RuleContext) -> None:
-    reduced = get_mixed_dims(op.node)
-    for operand, result in zip(op.operands, op.results, strict=False):
-        op.graph.join(_dims_except(operand, reduced), result.dims)
-    op.reduce_if_sharded(_dims_at(op.operands[0], reduced))
+    _join_rule(op)
+    op.reduce_if_sharded(get_mixed_dims(op.equation))
 
 
-def _stack_rule(op: RuleContext) -> None:
-    """Handles ``stack`` and ``unstack``."""
-    stacked, *elements = sorted((*op.operands, *op.results), key=lambda array: -len(array.dims))
-    for element in elements:
-        op.graph.join(element.dims, _dims_except(stacked, [op.params["axis"]]))
-    op.gather_if_sharded(stacked, _dims_at(stacked, [op.params["axis"]]))
+def _same_rank_rule(op: RuleContext) -> None:
+    """Handles operations that preserve the rank, such as slices, sorts and pooling.
 
-
-def _same_rank_rule(op: RuleContext, mixed: Sequence[int] = ()) -> None:
-    """Handles operations that preserve the rank, such as elementwise ones, slices and pooling.
-
-    A dim is joined unless its size changes or it is listed in ``mixed``, the dims along which the
-    operation combines elements.
+    A dim is joined unless its size changes, or the operation mixes its elements.
     """
-    for result in op.node.results:
-        for operand in op.node.operands:
-            if len(operand.dims) != len(result.dims):
-                continue
-            if not mixed and operand.shape == result.shape:  # by far the most common case
-                op.graph.join(operand.dims, result.dims)
-                continue
-            op.graph.join(_dims_except(operand, mixed), _dims_except(result, mixed))
-            for position, size in enumerate(operand.shape):
-                if position in mixed or size not in (1, result.shape[position]):
-                    smaller = min(operand, result, key=lambda array: array.size)
-                    op.gather_if_sharded(smaller, [operand.dims[position], result.dims[position]])
+    links = dim_links(op.equation)
+    for result, operand in itertools.product(op.node.results, op.node.operands):
+        if len(operand.dims) != len(result.dims):
+            continue
+        for link, old, new in zip(links, operand.dims, result.dims, strict=False):
+            is_resized = op.graph.sizes[old] not in (1, op.graph.sizes[new])
+            if is_resized or link.kind is LinkKind.MIXED:
+                op.gather_if_sharded(min(operand, result, key=lambda x: x.size), [old, new])
+            else:
+                op.graph.join([old], [new])
 
 
 def _slice_rule(op: RuleContext) -> None:
@@ -417,25 +397,8 @@ def _slice_rule(op: RuleContext) -> None:
     op.scope.slices[op.equation_index] = SliceOp(op.operands, op.results)
 
 
-def get_mixed_dims(node: GraphNode) -> Sequence[int]:
-    """Returns the positions of the dims along which a reduction, window, sort or FFT operates."""
-    params, rank = node.params, len(node.operands[0].dims)
-    if node.kind is OpKind.WINDOW:
-        return [i for i, size in enumerate(params["window_dimensions"]) if size > 1]
-    if node.name == "fft":
-        return range(rank - len(params["fft_lengths"]), rank)
-    # Primitives name this parameter differently. Without one, they operate on the last dim.
-    names = ("axes", "axis", "dimensions", "dimension", "reduction_dimension")
-    mixed = next((params[name] for name in names if name in params), -1)
-    return [position % rank for position in (mixed if isinstance(mixed, Sequence) else [mixed])]
-
-
-def _along_dim_rule(op: RuleContext) -> None:
-    _same_rank_rule(op, get_mixed_dims(op.node))
-
-
-def _leading_dims_rule(op: RuleContext) -> None:
-    """Handles random operations and bitcasts, which only add or remove trailing dims."""
+def _random_rule(op: RuleContext) -> None:
+    """Handles random operations, which only add or remove trailing dims."""
     for operand in op.operands:
         op.graph.join(operand.dims, op.results[0].dims)
 
@@ -456,7 +419,7 @@ def _source_rule(op: RuleContext) -> None:
 
 def _opaque_rule(op: RuleContext) -> None:
     """Assumes that a custom kernel, a callback or an unknown primitive needs unsharded arrays."""
-    for array in (*op.operands, *op.results):
+    for array in op.arrays:
         op.gather_if_sharded(array, array.dims)
 
 
@@ -525,18 +488,19 @@ def _cond_rule(op: RuleContext) -> None:
 GraphRule = Callable[[RuleContext], None]
 
 _RULES_BY_KIND: dict[OpKind, GraphRule] = {
-    OpKind.ELEMENTWISE: _same_rank_rule,
+    OpKind.ELEMENTWISE: _elementwise_rule,
     OpKind.ANNOTATION: _identity_rule,
     OpKind.SOURCE: _source_rule,
-    OpKind.RANDOM: _leading_dims_rule,
+    OpKind.RANDOM: _random_rule,
+    OpKind.REARRANGE: _join_rule,
     OpKind.GATHER: _gather_rule,
     OpKind.SCATTER: _scatter_rule,
     OpKind.MATMUL: _dot_rule,
     OpKind.CONVOLUTION: _convolution_rule,
     OpKind.REDUCTION: _reduce_rule,
-    OpKind.ALONG_DIM: _along_dim_rule,
-    OpKind.WINDOW: _along_dim_rule,
-    OpKind.LINEAR_ALGEBRA: _linear_algebra_rule,
+    OpKind.ALONG_DIM: _same_rank_rule,
+    OpKind.WINDOW: _same_rank_rule,
+    OpKind.LINEAR_ALGEBRA: _join_or_gather_rule,
     OpKind.COLLECTIVE: _same_rank_rule,
     OpKind.KERNEL: _kernel_rule,
     OpKind.CALL: _call_rule,
@@ -548,8 +512,6 @@ _RULES_BY_KIND: dict[OpKind, GraphRule] = {
     OpKind.UNKNOWN: _opaque_rule,
 }
 _RULES_BY_NAME: dict[str, GraphRule] = {
-    "bitcast_convert_type": _leading_dims_rule,
-    "broadcast_in_dim": _broadcast_rule,
     "concatenate": _slice_rule,
     "custom_linear_solve": _linear_solve_rule,
     "dynamic_slice": _same_rank_rule,
@@ -557,15 +519,13 @@ _RULES_BY_NAME: dict[str, GraphRule] = {
     "pad": _slice_rule,
     PALLAS_CALL: _pallas_rule,
     "reshape": _reshape_rule,
-    "rev": _along_dim_rule,
+    "rev": _same_rank_rule,
     "sharding_constraint": _constraint_rule,
     "slice": _slice_rule,
     "split": _slice_rule,
-    "squeeze": _squeeze_rule,
-    "stack": _stack_rule,
+    "stack": _join_or_gather_rule,
     "tile": _same_rank_rule,
-    "transpose": _transpose_rule,
-    "unstack": _stack_rule,
+    "unstack": _join_or_gather_rule,
 }
 _RULES_THAT_ADD_NODES = {
     _identity_rule,
@@ -581,5 +541,5 @@ _RULES_THAT_ADD_NODES = {
 
 
 def get_graph_rule(kind: OpKind, name: str) -> GraphRule:
-    """Returns the rule for a primitive. Every ``REARRANGE`` primitive needs a rule by name."""
+    """Returns the rule for a primitive."""
     return _RULES_BY_NAME.get(name) or _RULES_BY_KIND[kind]

@@ -23,8 +23,8 @@ from collections.abc import Collection, Iterator, Sequence
 from typing import NamedTuple
 
 from jdml.compiler.analysis.graph import DataflowGraph, DimId, GraphArray, GraphNode
-from jdml.compiler.analysis.graph_rules import get_mixed_dims
 from jdml.compiler.analysis.ragged import RAGGED_MATMULS
+from jdml.tracing.dim_links import dim_links, get_indexed_dims, get_mixed_dims
 from jdml.tracing.linearity import BILINEAR_PRIMITIVES, is_affine
 from jdml.tracing.primitives import OpKind, get_named_axes
 from jdml.tracing.scopes import UNCHECKED_SCOPE
@@ -175,7 +175,7 @@ class _MixingAnalysis:
         return any(self._is_batch_dim(array.dims[position]) for position in positions)
 
     def _acts_along_batch(self, node: GraphNode) -> bool:
-        return self._has_batch_dim_at(node.operands[0], get_mixed_dims(node))
+        return self._has_batch_dim_at(node.operands[0], get_mixed_dims(node.equations[-1]))
 
     def _get_initial_state(self, node: GraphNode) -> _MixingState | None:
         """Returns the state that the node itself introduces, or None if it combines no examples."""
@@ -191,11 +191,8 @@ class _MixingAnalysis:
         return _MixingState(_MixingLevel.SUM if has_gradient else _MixingLevel.COUNT, node)
 
     def _sums_over_batch(self, node: GraphNode) -> bool:
-        if node.name in ("reduce_sum", "cumsum"):
+        if node.name in ("reduce_sum", "cumsum", "dot_general"):
             return self._acts_along_batch(node)
-        if node.name == "dot_general":
-            (contracted, _), _ = node.params["dimension_numbers"]
-            return self._has_batch_dim_at(node.operands[0], contracted)
         if node.name == "carry":  # A scan over the examples accumulates them in its carry.
             return any(self._has_batch_dim_at(array, [0]) for array in node.params["stacked"])
         if node.kind is OpKind.SCATTER:  # For example, a sum per class or per expert.
@@ -226,9 +223,9 @@ class _MixingAnalysis:
             mixed_dims = feature_and_spatial[1:] if is_grouped else feature_and_spatial
             convolves_batch = self._has_batch_dim_at(first, mixed_dims)
             return SampleMixingKind.ORDER if convolves_batch else None
-        if node.kind is OpKind.LINEAR_ALGEBRA and len(first.dims) > 1:
-            takes_matrices = node.name not in ("lu_pivots_to_permutation", "tridiagonal_solve")
-            has_batch_in_matrix = takes_matrices and self._has_batch_dim_at(first, [-2, -1])
+        if node.kind is OpKind.LINEAR_ALGEBRA:
+            is_matrix = len(first.dims) - len(dim_links(node.equations[-1])) == 2
+            has_batch_in_matrix = is_matrix and self._has_batch_dim_at(first, [-2, -1])
             return SampleMixingKind.STATISTIC if has_batch_in_matrix else None
         combining_kinds = (OpKind.REDUCTION, OpKind.ALONG_DIM, OpKind.WINDOW)
         if node.kind not in combining_kinds or self._sums_over_batch(node):
@@ -251,9 +248,7 @@ class _MixingAnalysis:
     def _indexes_batch_by_data(self, node: GraphNode) -> bool:
         """Checks whether a gather or scatter indexes a batch dim with indices from the data."""
         operand, indices = node.operands[:2]
-        numbers = node.params["dimension_numbers"]
-        is_gather = node.kind is OpKind.GATHER
-        indexed = numbers.start_index_map if is_gather else numbers.scatter_dims_to_operand_dims
+        indexed = get_indexed_dims(node.equations[-1])
         # In logits[arange(n), labels] only the second component comes from the batch.
         producer = self.producers.get(indices)
         is_concatenated = producer is not None and producer.name == "concatenate"

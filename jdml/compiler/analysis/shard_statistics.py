@@ -9,8 +9,8 @@ import jax
 from jax.extend.core import ClosedJaxpr, JaxprEqn
 
 from jdml.compiler.analysis.graph import GraphArray
-from jdml.compiler.analysis.graph_rules import get_mixed_dims
 from jdml.compiler.analysis.trace import build_graph
+from jdml.tracing.dim_links import get_mixed_dims
 from jdml.tracing.primitives import OpKind
 from jdml.tracing.walk import is_float, open_jaxpr
 
@@ -35,7 +35,9 @@ def find_shard_statistic(shard_map: JaxprEqn, axis: str) -> str | None:
         has_floats = is_float(node.results[0])
         if node.kind in (OpKind.REDUCTION, OpKind.ALONG_DIM):
             groups = get_groups(node.operands[0])
-            if any(groups[position] in row_groups for position in get_mixed_dims(node)):
+            if any(
+                groups[position] in row_groups for position in get_mixed_dims(node.equations[-1])
+            ):
                 if node.kind is OpKind.REDUCTION:
                     statistics.update(node.results)
                 elif has_floats and node.name != "sort":

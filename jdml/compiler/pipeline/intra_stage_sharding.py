@@ -29,7 +29,6 @@ from jax.sharding import PartitionSpec as P
 
 from jdml._typing import PyTree
 from jdml.compiler.analysis.graph import DataflowGraph, GraphArray, GraphNode
-from jdml.compiler.analysis.graph_rules import get_mixed_dims
 from jdml.compiler.analysis.trace import trace_graph
 from jdml.compiler.gradient_passes.auto_sharding.activations import is_annotated
 from jdml.compiler.gradient_passes.auto_sharding.constraint_writer import (
@@ -49,6 +48,7 @@ from jdml.sharding.platforms import platform
 from jdml.sharding.programs.collectives import collectives
 from jdml.sharding.programs.hlo import get_text
 from jdml.sharding.programs.resharding import find_source_locations
+from jdml.tracing.dim_links import get_mixed_dims
 from jdml.tracing.primitives import OpKind, get_op_kind
 from jdml.tracing.walk import JaxprT, get_bodies, replace_body
 
@@ -212,7 +212,7 @@ class _StageConstraints:
     def _find_changed_dims(self, node: GraphNode, array: GraphArray, num_shards: int) -> set[int]:
         """Returns the dims of ``array`` that cannot keep ``num_shards`` shards across the node."""
         if node.kind is not OpKind.REARRANGE or node.name == "rev":
-            return set(get_mixed_dims(node))
+            return set(get_mixed_dims(node.equations[-1]))
         groups = self._dim_groups(num_shards)
         others = [x for x in (*node.operands, *node.results) if x.dims]
 

@@ -15,10 +15,11 @@ module records the old roots as the *sources* of the new one::
 
 import collections
 import itertools
-import math
 from collections.abc import Collection, Iterable, Iterator, Mapping
 
 from jdml.compiler.analysis.graph import DataflowGraph, DimId, GraphArray, GraphNode
+from jdml.tracing.dim_links import get_indexed_dims
+from jdml.tracing.dim_rules import get_dim_spans
 from jdml.tracing.primitives import OpKind
 
 _RESIZING_PRIMITIVES = ("concatenate", "slice", "split", "dynamic_slice", "pad", "tile", "rev")
@@ -158,7 +159,7 @@ class DimSources:
     def _add_gather(self, node: GraphNode) -> None:
         """Records the rows of ``table`` as the source of the dims of ``ids`` in ``table[ids]``."""
         table, ids = node.operands
-        indexed_positions = node.params["dimension_numbers"].start_index_map
+        indexed_positions = get_indexed_dims(node.equations[-1])
         if not indexed_positions:
             return
         table_root = self._graph.find_root(table.dims[indexed_positions[0]])
@@ -206,17 +207,10 @@ class DimSources:
 def _find_overlapping_dims(node: GraphNode, position: int) -> Iterator[DimId]:
     """Yields the dims of a reshape's operand that form the result's dim at ``position``."""
     operand = node.operands[0]
-    start, end = _get_span(node.results[0], position)
-    for old_position, dim in enumerate(operand.dims):
-        old_start, old_end = _get_span(operand, old_position)
+    start, end = get_dim_spans(node.results[0].shape)[position]
+    old_spans = get_dim_spans(operand.shape, node.params["dimensions"])
+    for old_position, (old_start, old_end) in enumerate(old_spans):
         overlaps = max(old_start, start) < min(old_end, end)
         are_both_first = old_position == position == 0  # A batch of size 1 has an empty span.
         if overlaps or are_both_first:
-            yield dim
-
-
-def _get_span(array: GraphArray, position: int) -> tuple[int, int]:
-    """Returns the product of the sizes before a dim, without and with that dim's size."""
-    # The dims of [8, 5] span (1, 8) and (8, 40). Both overlap (1, 40), the span of [40].
-    start = math.prod(array.shape[:position])
-    return start, start * array.shape[position]
+            yield operand.dims[old_position]

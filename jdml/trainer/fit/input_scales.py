@@ -25,6 +25,7 @@ from jdml.sharding.trees.divisibility import count_shards
 from jdml.step.verify.exchange_errors import compute_limits, find_lost
 from jdml.step.verify.result import advise_on_harm
 from jdml.tracing.dataflow import collect_inputs, find_needed_equations
+from jdml.tracing.dim_links import dim_links, get_aligned_dims
 from jdml.tracing.inlining import InlinedJaxpr
 from jdml.tracing.interpret import run_equations
 from jdml.tracing.primitives import OpKind, get_op_kind, get_primitive_name
@@ -110,10 +111,8 @@ def _find_input_layers(
                 continue
             weight, dims = views[x]
             if name == "transpose":
-                views[equation.outvars[0]] = (
-                    weight,
-                    [dims[i] for i in equation.params["permutation"]],
-                )
+                order = get_aligned_dims(equation).values()
+                views[equation.outvars[0]] = weight, [dims[i] for i in order]
             elif name == "convert_element_type" or kind is OpKind.ANNOTATION:
                 views[equation.outvars[side]] = weight, dims
             elif name == "dot_general":
@@ -124,10 +123,9 @@ def _find_input_layers(
             continue
         equations = _find_cheap_origin(program, inputs, data)
         if equations is not None and get_size(weight) <= _MAX_SIZE:
-            contracting, batch = matmul.params["dimension_numbers"]
-            own, other = ((*contracting[i], *batch[i]) for i in (side, 1 - side))
-            order = views[matmul.invars[side]][1]
-            dims = {i: order[j] for i, j in zip(other, own, strict=True)}
+            _, weight_dims = views[matmul.invars[side]]
+            pairs = ((link.dims[1 - side], link.dims[side]) for link in dim_links(matmul))
+            dims = {i: weight_dims[j] for i, j in pairs if i is not None and j is not None}
             yield _InputLayer(weights[weight], get_shape(weight), inputs, equations, dims)
 
 

@@ -4,7 +4,8 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jdml.compiler.analysis.batch_splitting.index_evaluator import IndexEvaluator, undo_broadcast
+from jdml.compiler.analysis.batch_splitting.index_evaluator import IndexEvaluator
+from jdml.tracing.constant_folding import undo_broadcast
 from jdml.tracing.inlining import InlinedJaxpr
 from jdml.tracing.interpret import is_plain_call
 

@@ -147,26 +147,9 @@ def get_atoms(equation: JaxprEqn | Jaxpr) -> list[Atom]:
     return [*equation.invars, *equation.outvars]
 
 
-DimLink = Sequence[int | PartialReduction | None]
-"""Dims that can be split together, with one entry per operand and result.
-
-An entry is a dim, or the form of an array that is not sliced. For example, ``[0, None, 0]`` links
-the rows of ``x`` to the rows of ``x @ w``.
-"""
-
-
-def link_to_forms(link: DimLink, stride: int) -> ChunkForms:
-    """Converts a link to forms, turning each dim into a ``SplitDim`` with the given stride."""
-    return _get_forms(tuple(link), stride)
-
-
 @functools.lru_cache(maxsize=1024)
-def _get_forms(link: DimLink, stride: int) -> ChunkForms:
+def dims_to_forms(dims: tuple[int | PartialReduction | None, ...], stride: int) -> ChunkForms:
+    """Turns each dim into a ``SplitDim`` with the given stride, and keeps the other entries."""
     return tuple(
-        x if isinstance(x, PartialReduction | None) else SplitDim(int(x), stride) for x in link
+        x if isinstance(x, PartialReduction | None) else SplitDim(int(x), stride) for x in dims
     )
-
-
-def other_dims(rank: int, *taken: Sequence[int]) -> list[int]:
-    """Returns the dims in ``range(rank)`` that are in none of the lists ``taken``."""
-    return [dim for dim in range(rank) if not any(dim in dims for dims in taken)]

@@ -10,6 +10,7 @@ The result of any primitive that is not handled here is entirely NaN. Arrays sta
 wherever possible, so indices that are computed from the batch cost no time, whatever their size.
 """
 
+import functools
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
@@ -18,8 +19,17 @@ import jax.numpy as jnp
 import numpy as np
 from jax.extend.core import JaxprEqn, Literal, Var
 
-from jdml.tracing.primitives import get_primitive_name
+from jdml.tracing.constant_folding import (
+    SHAPE_CHANGES,
+    UnknownValuesError,
+    fold,
+    get_folded_name,
+    undo_broadcast,
+)
 from jdml.tracing.walk import Atom, get_dtype, get_shape
+
+_MOVES = (*SHAPE_CHANGES, "concatenate", "iota")
+_ARITHMETIC = ("add", "convert_element_type", "copy", "lt", "select_n", "stop_gradient")
 
 
 class IndexEvaluator:
@@ -49,13 +59,9 @@ class IndexEvaluator:
         if isinstance(atom, Literal):
             return np.asarray(atom.val, np.float64)
         if atom not in self._cache:
-            x = undo_broadcast(np.asarray(self._compute(atom)))
-            low, high = (
-                (0, 1) if dtype == np.bool_ else (jnp.iinfo(dtype).min, jnp.iinfo(dtype).max)
-            )
-            # Values that would overflow the dtype, or be inexact in float64, count as unknown.
-            fits = (x >= max(low, -(2**52))) & (x <= min(high, 2**52))
-            self._cache[atom] = np.broadcast_to(np.where(fits, x, np.nan), shape)
+            x = undo_broadcast(np.asarray(self._compute(atom), np.float64))
+            # Values that may be inexact in float64 count as unknown.
+            self._cache[atom] = np.broadcast_to(np.where(abs(x) <= 2**52, x, np.nan), shape)
         return self._cache[atom]
 
     def _compute(self, variable: Var) -> Any:
@@ -64,46 +70,21 @@ class IndexEvaluator:
             return self._arguments[variable]()
         if (equation := self._producers.get(variable)) is None:
             value = self._constants.get(variable, np.nan)
-            return np.nan if isinstance(value, jax.core.Tracer) else np.asarray(value, np.float64)
-        params, shape = equation.params, get_shape(variable)
+            return np.nan if isinstance(value, jax.core.Tracer) else value
         operands = (undo_broadcast(self.evaluate(x)) for x in equation.invars)
+        if (name := get_folded_name(equation)) in _MOVES:
+            return fold(equation, operands)
+        return _fold_known_elements(equation, list(operands)) if name in _ARITHMETIC else np.nan
 
-        def expand_to_dims(x: np.ndarray, dims: Sequence[int]) -> np.ndarray:
-            sizes = dict(zip(dims, x.shape, strict=True))
-            return x.transpose(np.argsort(dims)).reshape(
-                [sizes.get(i, 1) for i in range(len(shape))]
-            )
 
-        match get_primitive_name(equation):
-            case "iota":
-                return expand_to_dims(np.arange(shape[params["dimension"]]), [params["dimension"]])
-            case "broadcast_in_dim":
-                return expand_to_dims(next(operands), params["broadcast_dimensions"])
-            case "reshape" | "squeeze" as name if name == "squeeze" or params["dimensions"] is None:
-                x = next(operands)
-                return x.item() if x.size == 1 else self.evaluate(equation.invars[0]).reshape(shape)
-            case "convert_element_type" | "copy" | "stop_gradient" | "stage":
-                return next(operands)
-            case "concatenate":
-                dim, parts = params["dimension"], list(operands)
-                sizes = np.broadcast_shapes(*(_resize(x.shape, dim, 1) for x in parts))
-                shapes = (_resize(sizes, dim, get_shape(x)[dim]) for x in equation.invars)
-                return np.concatenate(list(map(np.broadcast_to, parts, shapes)), dim)
-            case "add":
-                return next(operands) + next(operands)
-            case "lt":
-                # Unlike the < operator, heaviside propagates NaN.
-                return np.heaviside(-next(operands) + next(operands), 0)
-            case "select_n":
-                which, *cases = operands
-                return np.select([which == i for i in range(len(cases))], cases, np.nan)
+def _fold_known_elements(equation: JaxprEqn, operands: Sequence[np.ndarray]) -> Any:
+    """Applies an elementwise equation. The result is NaN wherever an operand is."""
+    is_unknown = functools.reduce(np.logical_or, map(np.isnan, operands))
+    if is_unknown.all():
         return np.nan
-
-
-def undo_broadcast(x: np.ndarray) -> np.ndarray:
-    """Returns a view with size 1 in each dim along which ``x`` is broadcast."""
-    return x[(*(slice(None if stride else 1) for stride in x.strides), ...)]
-
-
-def _resize(shape: Sequence[int], dim: int, size: int) -> tuple[int, ...]:
-    return (*shape[:dim], size, *shape[dim + 1 :])
+    dtypes = map(get_dtype, equation.invars)
+    known = (np.nan_to_num(x).astype(dtype) for x, dtype in zip(operands, dtypes, strict=True))
+    try:
+        return np.where(is_unknown, np.nan, fold(equation, known).astype(np.float64))
+    except UnknownValuesError:
+        return np.nan

@@ -11,7 +11,7 @@ If an index may refer to another chunk's rows, the table cannot be split along t
 """
 
 from collections.abc import Iterator, Sequence
-from typing import Any, NamedTuple
+from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -20,34 +20,18 @@ from jax.extend.core import JaxprEqn
 
 from jdml.compiler.analysis.batch_splitting.forms import (
     BatchChunk,
-    DimLink,
     EquationSplit,
     PartialReduction,
     SplitDim,
-    link_to_forms,
+    dims_to_forms,
     make_split,
-    other_dims,
 )
-from jdml.compiler.analysis.batch_splitting.index_evaluator import IndexEvaluator, undo_broadcast
+from jdml.compiler.analysis.batch_splitting.index_evaluator import IndexEvaluator
+from jdml.tracing.constant_folding import undo_broadcast
+from jdml.tracing.dim_links import dim_links, get_indexed_dims
+from jdml.tracing.dim_rules import LinkKind
 from jdml.tracing.primitives import get_primitive_name
 from jdml.tracing.walk import get_shape
-
-
-class _IndexingDims(NamedTuple):
-    """Common names for the fields of JAX's gather and scatter dimension numbers, in their order.
-
-    Attributes:
-      window: The dims of the slices that run within one slice.
-      collapsed: The dims of the table that are indexed and dropped from the slices.
-      indexed: The dim of the table that each component of an index refers to.
-      batched_in_table, batched_in_indices: Corresponding batching dims, as created by ``vmap``.
-    """
-
-    window: Sequence[int]
-    collapsed: Sequence[int]
-    indexed: Sequence[int]
-    batched_in_table: Sequence[int]
-    batched_in_indices: Sequence[int]
 
 
 def find_splits(
@@ -61,40 +45,26 @@ def find_splits(
 
     ``position`` counts the operands first, and then the result.
     """
-    name, dims = get_primitive_name(equation), _IndexingDims(*equation.params["dimension_numbers"])
+    name, links = get_primitive_name(equation), dim_links(equation)
     is_gather = name == "gather"
     table_shape, indices_shape = map(get_shape, equation.invars[:2])
-    slices_shape = get_shape(equation.outvars[0] if is_gather else equation.invars[2])
+    dims_in_slices = {link.dims[0] for link in links if link.dims[2] is not None}
 
-    def try_link(*entries: Any, **params: Any) -> Iterator[EquationSplit]:
+    def try_split(*entries: Any, **params: Any) -> Iterator[EquationSplit]:
         """Yields the split along the given ``(table, indices, slices)`` dims, if it matches."""
         # The result of a scatter is split like its table.
-        link: DimLink = entries if is_gather else (*entries, entries[0])
-        if link[position] == split_dim.dim:
-            yield make_split(equation, link_to_forms(link, split_dim.stride), **params)
+        dims = entries if is_gather else (*entries, entries[0])
+        if dims[position] == split_dim.dim:
+            yield make_split(equation, dims_to_forms(dims, split_dim.stride), **params)
 
-    # Case 1: split a dim of the table that every slice covers completely.
-    windowed = other_dims(len(table_shape), dims.collapsed, dims.batched_in_table)
-    for table_dim, slices_dim in zip(windowed, dims.window, strict=True):
-        if table_shape[table_dim] == slices_shape[slices_dim]:
-            sizes = SplitDim(table_dim).chunk_shape(
-                equation.params.get("slice_sizes", ()), num_chunks
-            )
-            params = {"slice_sizes": sizes} if is_gather else {}
-            yield from try_link(table_dim, None, slices_dim, **params)
-
-    # Case 2: split a dim of the indices, together with the matching dim of the slices.
-    batched = dict(zip(dims.batched_in_indices, dims.batched_in_table, strict=True))
-    for dim, slices_dim in enumerate(other_dims(len(slices_shape), dims.window)):
-        if dim in batched:
-            yield from try_link(batched[dim], dim, slices_dim)
-            continue
-        for component, table_dim in enumerate(dims.indexed):
+    def split_indices(dim: int, slices_dim: int | None) -> Iterator[EquationSplit]:
+        """Yields the splits along a dim of the indices that has no link to the table."""
+        for component, table_dim in enumerate(get_indexed_dims(equation)):
             # The table can be split too if this index component is an arange over its rows. Other
             # constant indices would stay within their chunk only by coincidence.
-            if table_dim not in dims.collapsed or table_shape[table_dim] != indices_shape[dim]:
+            if table_dim in dims_in_slices or table_shape[table_dim] != indices_shape[dim]:
                 continue
-            for split in try_link(table_dim, dim, slices_dim):
+            for split in try_split(table_dim, dim, slices_dim):
                 index_values = index_evaluator.evaluate(equation.invars[1])
                 known = undo_broadcast(np.moveaxis(index_values[..., component], dim, -1))
                 size = known.shape[-1]
@@ -103,7 +73,17 @@ def find_splits(
         # Without splitting the table, each chunk gathers from all of it, or scatters into a partial
         # sum of it.
         if is_gather or name in ("scatter-add", "scatter-sub"):
-            yield from try_link(None if is_gather else PartialReduction.SUM, dim, slices_dim)
+            yield from try_split(None if is_gather else PartialReduction.SUM, dim, slices_dim)
+
+    for kind, (table_dim, indices_dim, slices_dim, *_) in links:
+        if table_dim is None and indices_dim is not None:
+            yield from split_indices(indices_dim, slices_dim)
+        elif kind is LinkKind.ALIGNED and table_dim is not None:
+            params = {}
+            if is_gather and indices_dim is None:  # Every slice covers this dim of the table.
+                sizes = equation.params["slice_sizes"]
+                params["slice_sizes"] = SplitDim(table_dim).chunk_shape(sizes, num_chunks)
+            yield from try_split(table_dim, indices_dim, slices_dim, **params)
 
 
 def _use_local_indices(split: EquationSplit, component: int, dim: int) -> EquationSplit:

@@ -18,6 +18,7 @@ from collections.abc import Mapping, Sequence
 
 from jdml.compiler.analysis.graph import DimId, GraphArray, GraphNode, MatmulOp
 from jdml.compiler.gradient_passes.auto_sharding.partitioning import ContractionPartitioning
+from jdml.tracing.dim_links import get_aligned_dims
 
 GatheredGroups = Mapping[GraphArray, DimId]
 """Array → its dimension group that no model axis may shard during an operation."""
@@ -77,10 +78,11 @@ class ModelGathers:
         for node in self._placement.graph.nodes:
             if node.name in ("convert_element_type", "link", "transpose"):
                 source, target = node.operands[0].dims, node.results[0].dims
-                order = node.params.get("permutation", range(len(source)))
-                for position, dim in zip(order, target, strict=False):
-                    if source[position] in sharded:
-                        sharded.add(dim)
+                if node.name == "transpose":
+                    source = tuple(source[i] for i in get_aligned_dims(node.equations[-1]).values())
+                sharded.update(
+                    new for old, new in zip(source, target, strict=False) if old in sharded
+                )
         return sharded
 
     @functools.cached_property

@@ -7,6 +7,7 @@ sends only the selected rows. So such a lookup gets no constraints.
 """
 
 from jdml.compiler.analysis.graph import DataflowGraph, GraphArray, GraphNode, MatmulOp
+from jdml.tracing.dim_links import get_indexed_dims
 from jdml.tracing.primitives import OpKind
 
 
@@ -31,9 +32,7 @@ def _find_example_index(
 ) -> GraphArray | None:
     """Returns the part of the indices that indexes the table's batch dim, or None."""
     lookup = producers[op.result]
-    numbers = lookup.params["dimension_numbers"]
-    is_gather = lookup.kind is OpKind.GATHER
-    indexed_dims = numbers.start_index_map if is_gather else numbers.scatter_dims_to_operand_dims
+    indexed_dims = get_indexed_dims(lookup.equations[-1])
     source = producers.get(op.operands[1])
     while source is not None and source.kind is OpKind.ANNOTATION:  # calls and loops
         source = producers.get(source.operands[0])

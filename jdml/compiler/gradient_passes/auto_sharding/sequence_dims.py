@@ -14,12 +14,12 @@ so a wrong guess costs communication but cannot change a value.
 """
 
 import functools
-import math
 from collections.abc import Callable, Iterator
 
 from jdml.compiler.analysis.graph import DataflowGraph, DimId, GraphArray, GraphNode, MatmulOp
 from jdml.compiler.gradient_passes.xla_workarounds.contractions import describe_convolution
 from jdml.sharding.operations.kernel_exchange import is_sequence_sharded
+from jdml.tracing.dim_rules import get_dim_spans
 from jdml.tracing.primitives import OpKind, get_equation_params
 from jdml.tracing.scopes import QUERY_BLOCKS_SCOPE
 from jdml.tracing.walk import get_name_stack
@@ -191,21 +191,16 @@ class SequenceDims:
     def _mark_reshaped(self, source: GraphArray, target: GraphArray) -> None:
         """Marks the first shardable dim of ``target`` that overlaps a sequence dim of ``source``.
 
-        Does nothing if ``target`` already has a mark. Dims are compared by their ranges in the
-        index of the flattened array, as in ``jdml.compiler.analysis.batch_dims``. Scanned dims are
-        skipped, so a scan over chunks is sharded within each chunk.
-
-        A dim's range goes from the product of the sizes before it to that product times its own
-        size: in ``[B, T, D]``, T has the range from B to B × T. Two ranges overlap by the factor
+        Does nothing if ``target`` already has a mark. Scanned dims are skipped, so a scan over
+        chunks is sharded within each chunk. Two ``DimSpan`` objects overlap by the factor
         ``min(ends) / max(starts)``, which must be a multiple of the axis size.
         """
         if self.find_dims(target):
             return
         for i in self.find_shardable_dims(source):
-            seq_end = math.prod(source.shape[: i + 1])
+            seq_end = get_dim_spans(source.shape)[i].end
             seq_start = seq_end // self.get_length(source.dims[i])
-            for j, dim in enumerate(target.dims):
-                start, end = math.prod(target.shape[:j]), math.prod(target.shape[: j + 1])
+            for dim, (start, end) in zip(target.dims, get_dim_spans(target.shape), strict=True):
                 is_divisible = min(end, seq_end) % (max(start, seq_start) * self.axis_size) == 0
                 if is_divisible and self._key(dim) not in self._scanned_keys:
                     self._mark(dim, max(seq_start // start, 1))

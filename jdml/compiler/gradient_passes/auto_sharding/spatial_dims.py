@@ -19,6 +19,8 @@ from collections.abc import Callable
 
 from jdml.compiler.analysis.graph import DataflowGraph, DimId, GraphArray, GraphNode, MatmulOp
 from jdml.compiler.gradient_passes.auto_sharding.sequence_dims import SequenceDims
+from jdml.tracing.dim_links import get_indexed_dims
+from jdml.tracing.dim_rules import get_dim_spans
 from jdml.tracing.primitives import OpKind
 
 _MIN_CONVOLUTION_SHARE = 0.1
@@ -108,7 +110,7 @@ class SpatialDims(SequenceDims):
                     return matrix.dims
         elif node.kind in (OpKind.GATHER, OpKind.SCATTER):
             table, indices = node.operands[:2]
-            indexed = get_indexed_dims(node)
+            indexed = get_indexed_dims(node.equations[-1])
             if len(indexed) == 1 and len(indices.dims) == 2 and self._is_constant(indices):
                 return table.dims[indexed[0]], indices.dims[0]
         return ()
@@ -203,8 +205,7 @@ class SpatialDims(SequenceDims):
         for i in self.find_row_dims(source):
             # The product of the sizes before the rows, and before each dim of the target.
             rows_start = math.prod(source.shape[: i + 1]) // self.get_length(source.dims[i])
-            for j, dim in enumerate(target.dims):
-                start = math.prod(target.shape[:j])
+            for dim, (start, _) in zip(target.dims, get_dim_spans(target.shape), strict=True):
                 is_batch_dim = self._dim_groups.group_by_dim[dim] in self._dim_groups.batch
                 follows_batch = is_batch_dim and rows_start % start == 0
                 is_scanned = self._key(dim) in self._scanned_keys
@@ -219,13 +220,6 @@ def _is_kernel_gradient(graph: DataflowGraph, convolution: GraphNode) -> bool:
     window_size = math.prod(kernel.shape[i] for i in kernel_order[2:])
     num_pixels = math.prod(result.shape[i] for i in result_order[2:])
     return window_size > num_pixels and not graph.is_weight(kernel)
-
-
-def get_indexed_dims(node: GraphNode) -> tuple[int, ...]:
-    """Returns the dims of the first operand along which a gather reads, or a scatter writes."""
-    numbers = node.params["dimension_numbers"]
-    is_gather = node.kind is OpKind.GATHER
-    return numbers.start_index_map if is_gather else numbers.scatter_dims_to_operand_dims
 
 
 def _list_convolutions(graph: DataflowGraph) -> list[GraphNode]:

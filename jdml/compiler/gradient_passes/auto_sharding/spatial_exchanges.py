@@ -20,14 +20,13 @@ from collections.abc import Iterator
 from typing import Literal, NamedTuple
 
 from jdml.compiler.analysis.graph import DimId, GraphArray, GraphNode
-from jdml.compiler.analysis.graph_rules import get_mixed_dims
 from jdml.compiler.gradient_passes.auto_sharding.spatial_dims import (
     SpatialDims,
-    get_indexed_dims,
 )
 from jdml.compiler.gradient_passes.xla_workarounds.contractions import describe_convolution
 from jdml.compiler.gradient_passes.xla_workarounds.edges import find_interior
 from jdml.compiler.gradient_passes.xla_workarounds.moves import find_gather_reason
+from jdml.tracing.dim_links import get_indexed_dims, get_mixed_dims
 from jdml.tracing.primitives import OpKind, get_op_kind
 
 _SHIFTS = ("concatenate", "pad", "rev", "slice", "split")
@@ -91,9 +90,9 @@ def needs_all_rows(rows: SpatialDims, node: GraphNode, num_batch_shards: int) ->
         return any(operand.shape[i] != result.shape[i] for i in positions)
     if node.kind is OpKind.ALONG_DIM:
         positions += rows.find_dims(result)
-        return not set(positions).isdisjoint(get_mixed_dims(node))
+        return not set(positions).isdisjoint(get_mixed_dims(node.equations[-1]))
     if node.kind in (OpKind.GATHER, OpKind.SCATTER):
-        return not set(positions).isdisjoint(get_indexed_dims(node))
+        return not set(positions).isdisjoint(get_indexed_dims(node.equations[-1]))
     return any(map(rows.is_marked, rows.find_resampled_dims(node)))
 
 

@@ -59,6 +59,7 @@ from jdml.compiler.gradient_passes.xla_workarounds.sharding_estimate import (
 )
 from jdml.sharding.platforms import platform
 from jdml.sharding.trees.divisibility import count_shards
+from jdml.tracing.dim_links import get_aligned_dims
 from jdml.tracing.interpret import bind
 from jdml.tracing.primitives import get_named_axes
 from jdml.tracing.walk import is_float
@@ -126,7 +127,8 @@ def find_transposed_matmuls(graph: DataflowGraph) -> set[GraphArray]:
     return {
         x.operands[0]
         for x in graph.nodes
-        if x.name == "transpose" and orders.get(x.operands[0]) == tuple(x.params["permutation"])
+        if x.name == "transpose"
+        and orders.get(x.operands[0]) == tuple(get_aligned_dims(x.equations[-1]).values())
     }
 
 

@@ -25,6 +25,7 @@ from jdml.compiler.gradient_passes.xla_workarounds.sharding_estimate import (
     without_axes,
 )
 from jdml.sharding.mesh import SEQ
+from jdml.tracing.dim_links import get_links_by_dim
 from jdml.tracing.primitives import OpKind, get_primitive_name
 
 Layouts = dict[GraphArray, AxesPerDim]
@@ -140,18 +141,15 @@ def _transfer_layout(layout: AxesPerDim, edge: _Edge, sizes: Mapping[str, int]) 
 def _find_source_dims(source: GraphArray, target: GraphArray, node: GraphNode) -> list[int | None]:
     """Returns the source dim that corresponds to each target dim, or None if there is none."""
     dims: list[int | None] = list(range(len(source.dims)))
-    if node.name == "transpose":
-        order = list(node.params["permutation"])
-        return order if target in node.results else [order.index(dim) for dim in dims]
     # "row" slices an operand of a scan, and "rows" stacks a result.
-    if node.name in ("row", "rows", "stack", "unstack"):
-        stacked = node.params.get("axis", 0)
-        if len(target.dims) > len(source.dims):
-            return [*dims[:stacked], None, *dims[stacked:]]
-        return dims[:stacked] + dims[stacked + 1 :]
-    if node.name in ("reshape", "squeeze", "broadcast_in_dim") and source.size == target.size:
-        # When dims are merged or split, the major one carries the sharding. Two dims correspond if
-        # the sizes before them have the same product.
-        starts = {math.prod(source.shape[:i]): i for i, n in enumerate(source.shape) if n > 1}
-        return [starts.get(math.prod(target.shape[:i])) for i in range(len(target.dims))]
+    if node.name in ("row", "rows"):
+        return [None, *dims] if len(target.dims) > len(source.dims) else dims[1:]
+    # A broadcast that adds dims and elements ends the tracking.
+    only_moves_dims = node.name in ("transpose", "reshape", "squeeze", "broadcast_in_dim")
+    if node.name in ("stack", "unstack") or (only_moves_dims and source.size == target.size):
+        # When a reshape merges or splits dims, it links the major one, which carries the sharding.
+        arrays = [*node.operands, *node.results]
+        links = get_links_by_dim(node.equations[-1], arrays.index(target))
+        source_dims = {dim: link.dims[arrays.index(source)] for dim, link in links.items()}
+        return [source_dims.get(dim) for dim in range(len(target.dims))]
     return dims if len(source.dims) == len(target.dims) else [None] * len(target.dims)

@@ -15,6 +15,7 @@ from jdml.compiler.analysis.graph import GraphArray, GraphNode
 from jdml.compiler.analysis.ragged import GROUP
 from jdml.compiler.gradient_passes.xla_workarounds.halos import WindowedDim
 from jdml.compiler.gradient_passes.xla_workarounds.sharding_estimate import Axes, AxesPerDim
+from jdml.tracing.dim_links import get_links_by_dim
 
 EinsumIndex = str | int
 """The name of an einsum index. An integer identifies a spatial dim of a convolution."""
@@ -57,19 +58,9 @@ class EinsumContraction(NamedTuple):
 
 def describe_matmul(node: GraphNode) -> EinsumContraction:
     """Returns the einsum form of a ``dot_general``."""
-    summed, batched = node.params["dimension_numbers"]
-    operands: list[list[str]] = []
-    free: list[str] = []
-    for side, array in enumerate(node.operands):
-        shared = {dim: f"summed {i}" for i, dim in enumerate(summed[side])}
-        shared |= {dim: f"batched {i}" for i, dim in enumerate(batched[side])}
-        free_indices = {
-            dim: f"free {side} {dim}" for dim in range(len(array.dims)) if dim not in shared
-        }
-        operands.append([(shared | free_indices)[dim] for dim in range(len(array.dims))])
-        free += free_indices.values()
-    result = [f"batched {i}" for i in range(len(batched[0]))] + free
-    return EinsumContraction((*node.operands, *node.results), (*operands, result))
+    links = (get_links_by_dim(node.equations[-1], position).values() for position in range(3))
+    indices = [[f"dims {link.dims}" for link in array_links] for array_links in links]
+    return EinsumContraction((*node.operands, *node.results), indices)
 
 
 def describe_grouped_dot(node: GraphNode) -> EinsumContraction:

@@ -36,6 +36,7 @@ from jdml.compiler.gradient_passes.xla_workarounds.manual_ops import (
 )
 from jdml.compiler.gradient_passes.xla_workarounds.sharding_estimate import AxesPerDim
 from jdml.sharding.mesh import SEQ
+from jdml.tracing.dim_links import dim_links
 from jdml.tracing.primitives import OpKind, get_op_kind, get_primitive_name
 from jdml.tracing.walk import get_shape
 
@@ -62,7 +63,9 @@ def choose_consistent_specs(
     Returns:
       A spec for each input and for the result, or None where no constraint is needed.
     """
-    batched = _find_batched_dims(equation, layouts)
+    # Only a batched dim links the operand with the indices.
+    links = [link.dims for link in dim_links(equation) if None not in link.dims]
+    batched = list(zip(*links, strict=True))
     predicted = [
         [layout[dim] for dim in dims] for layout, dims in zip(layouts, batched, strict=True)
     ]
@@ -137,19 +140,3 @@ def _saturate_to_int32(indices: jax.Array) -> jax.Array:
     own, target = np.iinfo(indices.dtype), np.iinfo(np.int32)
     lowest, highest = np.array([max(own.min, target.min), min(own.max, target.max)], indices.dtype)
     return jax.lax.clamp(lowest, indices, highest).astype(np.int32)
-
-
-def _find_batched_dims(equation: JaxprEqn, layouts: Sequence[AxesPerDim]) -> list[tuple[int, ...]]:
-    """Returns the positions of the batched dims in each input and in the result."""
-    numbers, is_gather = (
-        equation.params["dimension_numbers"],
-        get_primitive_name(equation) == "gather",
-    )
-    if is_gather:
-        in_indices, windows = numbers.start_indices_batching_dims, numbers.offset_dims
-    else:
-        in_indices, windows = numbers.scatter_indices_batching_dims, numbers.update_window_dims
-    # The non-window dims of the slices correspond, in order, to the leading dims of the indices.
-    non_window = [dim for dim in range(len(layouts[2])) if dim not in windows]
-    dims = [numbers.operand_batching_dims, in_indices, tuple(non_window[dim] for dim in in_indices)]
-    return dims if is_gather else [*dims, numbers.operand_batching_dims]

@@ -12,13 +12,14 @@ unsharded.
 
 import collections
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 
 from jax.sharding import PartitionSpec as P
 
 from jdml.compiler.analysis.graph import DataflowGraph, DimId, GraphArray, GraphNode
 from jdml.sharding.mesh import SEQ
 from jdml.sharding.trees.divisibility import entry_to_axes
+from jdml.tracing.dim_links import get_aligned_dims
 from jdml.tracing.primitives import OpKind
 
 Axes = tuple[str, ...]
@@ -147,14 +148,14 @@ class ShardingEstimate:
         ]
         for operand, result, node in links:
             if operand in self._known and result not in self._known:
-                order = node.params["permutation"] if node.name == "transpose" else None
-                self._known[result] = self._transfer_layout(operand, result, order)
+                order = get_aligned_dims(node.equations[-1]) if node.name == "transpose" else {}
+                self._known[result] = self._transfer_layout(operand, result, order.values())
         for operand, result, node in reversed(links):
             if result in self._known and operand not in self._known:
-                forward = node.params["permutation"] if node.name == "transpose" else ()
-                # Invert the permutation of a transpose.
-                order = [forward.index(position) for position in range(len(forward))]
-                self._known[operand] = self._transfer_layout(result, operand, order)
+                order = (
+                    get_aligned_dims(node.equations[-1], -1, 0) if node.name == "transpose" else {}
+                )
+                self._known[operand] = self._transfer_layout(result, operand, order.values())
 
     def _infer_from_related_weight(self, array: GraphArray) -> _PartialLayout:
         """Guesses a layout from the weight that the array seems to be a slice or gradient of."""
@@ -170,7 +171,7 @@ class ShardingEstimate:
         return self._transfer_layout(max(related, key=num_shared), array)
 
     def _transfer_layout(
-        self, source: GraphArray, target: GraphArray, order: Sequence[int] | None = None
+        self, source: GraphArray, target: GraphArray, order: Collection[int] = ()
     ) -> _PartialLayout:
         """Copies the source's known axes to the target's dims in the same dimension groups.
 

@@ -10,8 +10,6 @@ All results are *compact*: a dim along which an array is only broadcast has size
 """
 
 import dataclasses
-import functools
-import math
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -19,12 +17,17 @@ import jax
 import jax.numpy as jnp
 
 from jdml.compiler.analysis.symbolic_arrays import SymbolicArray
+from jdml.tracing.constant_folding import SHAPE_CHANGES, change_shape
+from jdml.tracing.dim_links import get_links_by_dim
+from jdml.tracing.dim_rules import LinkKind
 from jdml.tracing.primitives import OpKind, get_op_kind, get_primitive_name
 
 _SLICES = ("slice", "dynamic_slice")
+_CHUNKED = (*SHAPE_CHANGES, *_SLICES, "concatenate", "tile")
+"""The primitives that can be applied to a chunk, besides the elementwise ones."""
 
 
-def find_operand_dims(array: SymbolicArray, dim: int) -> list[int | None] | None:
+def find_operand_dims(array: SymbolicArray, dim: int) -> Sequence[int | None] | None:
     """Returns the dim of each operand whose index advances in step with ``dim`` of the array.
 
     An entry is None if the operand is broadcast along ``dim``. The result is None for a leaf or an
@@ -32,29 +35,14 @@ def find_operand_dims(array: SymbolicArray, dim: int) -> list[int | None] | None
     """
     if array.equation is None:
         return None
-    name, params = get_primitive_name(array.equation), array.equation.params
-    shape, shapes = array.aval.shape, [x.aval.shape for x in array.operands]
-    kind = get_op_kind(array.equation)
+    name, kind = get_primitive_name(array.equation), get_op_kind(array.equation)
     if kind is OpKind.ANNOTATION:
-        return [dim if i == array.index else None for i in range(len(shapes))]
-    if name == "broadcast_in_dim":
-        if dim not in params["broadcast_dimensions"]:
-            return [None]
-        dim = params["broadcast_dimensions"].index(dim)
-    elif name == "transpose":
-        dim = params["permutation"][dim]
-    elif name == "squeeze" or (name == "reshape" and params["dimensions"] is None):
-        kept_dims = _find_kept_dims(shapes[0], shape)
-        return [kept_dims[dim]] if dim in kept_dims else None
-    elif name in ("concatenate", "tile"):
-        if any(x[dim] != shape[dim] for x in shapes):
-            return None
-    elif name in _SLICES:
-        if params.get("strides") and params["strides"][dim] != 1:
-            return None
-    elif kind is not OpKind.ELEMENTWISE:
+        return [dim if i == array.index else None for i in range(len(array.operands))]
+    link = get_links_by_dim(array.equation, -1).get(dim)
+    if link is None or (kind is not OpKind.ELEMENTWISE and name not in _CHUNKED):
         return None
-    return [dim if x and x[dim] > 1 else None for x in shapes]
+    is_slice = link.kind is LinkKind.SHIFTED and name in _SLICES
+    return link.dims[: len(array.operands)] if link.kind is LinkKind.ALIGNED or is_slice else None
 
 
 @dataclasses.dataclass(frozen=True)
@@ -91,30 +79,24 @@ class ChunkEvaluator:
         if name in _SLICES:
             return self._apply_slice(array, dim, params)
         operands = list(map(self.evaluate, array.operands, operand_dims))
-        bind = functools.partial(equation.primitive.bind, **params)
         if name == "iota":
             others = [i for i in range(len(shape)) if i != params["dimension"]]
             positions = jax.lax.iota(params["dtype"], shape[params["dimension"]])
             # The barrier prevents constant folding, which takes seconds for a long vector.
             return jnp.expand_dims(jax.lax.optimization_barrier(positions), others)
-        if name == "broadcast_in_dim":
-            # The dims need not be in order, so this can also transpose.
-            sizes = dict(zip(params["broadcast_dimensions"], jnp.shape(operands[0]), strict=True))
-            compact_shape = [sizes.get(i, 1) for i in range(len(shape))]
-            return jax.lax.broadcast_in_dim(operands[0], compact_shape, tuple(sizes))
-        if name == "reshape" and params["dimensions"] is None:
-            return _reshape_compact(operands[0], array.operands[0].aval.shape, shape)
+        if name in SHAPE_CHANGES:
+            return change_shape(equation, operands[0], jnp.broadcast_to)
         if get_op_kind(equation) is OpKind.ANNOTATION:
             return operands[array.index]
         if get_op_kind(equation) is OpKind.ELEMENTWISE:
             operands = list(jnp.broadcast_arrays(*operands))
-        elif name not in ("transpose", "squeeze"):
+        else:
             shapes = (
                 [self.size if i == dim else size for i, size in enumerate(x.aval.shape)]
                 for x in array.operands
             )
             operands = list(map(jnp.broadcast_to, operands, shapes))
-        result = bind(*operands)
+        result = equation.primitive.bind(*operands, **params)
         return result[array.index] if equation.primitive.multiple_results else result
 
     def _apply_slice(self, array: SymbolicArray, dim: int | None, params: Any) -> jax.Array:
@@ -144,26 +126,3 @@ class ChunkEvaluator:
 def slice_compact(x: jax.Array, start: jax.Array | int, size: int, dim: int) -> jax.Array:
     """Slices a compact array along ``dim``, unless it is broadcast or already has that size."""
     return x if x.shape[dim] <= size else jax.lax.dynamic_slice_in_dim(x, start, size, dim)
-
-
-def _find_kept_dims(old_shape: Sequence[int], new_shape: Sequence[int]) -> dict[int, int]:
-    """Maps each dim that a reshape neither splits nor merges from its new to its old index."""
-    return {
-        new: old
-        for new, size in enumerate(new_shape)
-        for old in range(len(old_shape))
-        if size == old_shape[old] > 1 and math.prod(new_shape[:new]) == math.prod(old_shape[:old])
-    }
-
-
-def _reshape_compact(x: jax.Array, old_shape: Sequence[int], new_shape: Sequence[int]) -> jax.Array:
-    """Reshapes a compact array or its chunk. The shapes are those of the whole array."""
-    if 0 in new_shape:
-        return jnp.zeros(new_shape, x.dtype)
-    kept = _find_kept_dims(old_shape, new_shape)
-    if all(size == 1 or i in kept.values() for i, size in enumerate(x.shape)):
-        new_shape = [1] * len(new_shape)
-    else:
-        sizes = [x.shape[i] if i in kept.values() else size for i, size in enumerate(old_shape)]
-        x = jnp.broadcast_to(x, sizes)
-    return x.reshape([x.shape[kept[i]] if i in kept else size for i, size in enumerate(new_shape)])

@@ -24,12 +24,10 @@ import numpy as np
 
 from jdml.compiler.analysis.symbolic_arrays import SymbolicArray
 from jdml.compiler.loss_passes.attention.constant_chunks import find_operand_dims
+from jdml.tracing.constant_folding import SHAPE_CHANGES
 from jdml.tracing.primitives import OpKind, get_op_kind, get_primitive_name
 
-_COPIES = (
-    "broadcast_in_dim", "copy", "dynamic_slice", "reshape", "slice", "squeeze", "stop_gradient",
-    "tile", "transpose",
-)  # fmt: skip
+_COPIES = (*SHAPE_CHANGES, "copy", "dynamic_slice", "slice", "stop_gradient", "tile")
 """The primitives whose elements all come from their first operand."""
 
 

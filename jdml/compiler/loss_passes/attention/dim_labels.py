@@ -14,6 +14,10 @@ from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
+from jax.extend.core import JaxprEqn
+
+from jdml.tracing.dim_links import get_aligned_dims
+from jdml.tracing.walk import get_shape
 
 DimLabels = tuple[tuple[int, ...], ...]
 """The labels in each dim of an array, from major to minor."""
@@ -28,6 +32,18 @@ VALUE_DIM = -2
 def flatten_labels(dims: Sequence[Sequence[int]]) -> list[int]:
     """Returns the labels of all dims, from major to minor."""
     return [label for dim in dims for label in dim]
+
+
+def move_labels(
+    equation: JaxprEqn, dims: DimLabels, source: int = 0, target: int = -1
+) -> DimLabels:
+    """Returns the labels of the equation's array at ``target``, given those at ``source``.
+
+    The positions count the operands first, and then the results.
+    """
+    aligned = get_aligned_dims(equation, source, target)
+    shape = get_shape((*equation.invars, *equation.outvars)[target])
+    return tuple(dims[aligned[dim]] if dim in aligned else () for dim in range(len(shape)))
 
 
 def reshape_labels(dims: DimLabels, sizes: Sequence[int], shape: Sequence[int]) -> DimLabels | None:

@@ -16,7 +16,6 @@ import dataclasses
 import functools
 import itertools
 import math
-from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import jax.numpy as jnp
@@ -24,19 +23,17 @@ import numpy as np
 
 from jdml.compiler.analysis.symbolic_arrays import SymbolicArray
 from jdml.compiler.loss_passes.attention.constants import ConstantEvaluator
-from jdml.compiler.loss_passes.attention.dim_labels import DimLabels, flatten_labels, reshape_labels
+from jdml.compiler.loss_passes.attention.dim_labels import (
+    DimLabels,
+    flatten_labels,
+    move_labels,
+    reshape_labels,
+)
+from jdml.tracing.constant_folding import ELEMENTWISE_FUNCTIONS, UnknownValuesError
 from jdml.tracing.primitives import OpKind, get_op_kind, get_primitive_name
 
-NUMPY_OPERATIONS: dict[str, Callable[..., Any]] = {
-    "add": np.add, "sub": np.subtract, "mul": np.multiply, "neg": np.negative,
-    "min": np.minimum, "max": np.maximum,
-    "and": np.bitwise_and, "or": np.bitwise_or, "xor": np.bitwise_xor, "not": np.invert,
-    "eq": np.equal, "ne": np.not_equal, "lt": np.less, "le": np.less_equal,
-    "gt": np.greater, "ge": np.greater_equal,
-    "convert_element_type": np.asarray, "copy": np.asarray, "stop_gradient": np.asarray,
-    "select_n": lambda which, *cases: cases[int(which)],
-}  # fmt: skip
-"""NumPy implementations of the primitives for which NumPy and XLA give identical results."""
+_ON_POSITIONS = {"clamp", "div", "rem", "shift_right_arithmetic", "sign"}
+"""Primitives that get no truth table: it would compile a program for each vector of positions."""
 
 _MAX_TRUTH_TABLE_SIZE = 64
 """The maximum number of operand combinations to enumerate."""
@@ -64,10 +61,8 @@ class MaskViewFactory:
         if array.equation is None:
             return None
         name, params = get_primitive_name(array.equation), array.equation.params
-        if name == "broadcast_in_dim":
-            return tuple(dims[i] for i in params["broadcast_dimensions"])
-        if name == "transpose":
-            return tuple(dims[i] for i in np.argsort(params["permutation"]))
+        if name in ("broadcast_in_dim", "transpose"):
+            return move_labels(array.equation, dims, source=-1, target=0)
         if name == "squeeze" or (name == "reshape" and params["dimensions"] is None):
             return reshape_labels(dims, self.sizes, array.operands[0].aval.shape)
         return dims if get_op_kind(array.equation) is OpKind.ANNOTATION else None
@@ -139,7 +134,8 @@ class MaskView:
         # Constants come last, because finding their values may compile a program.
         operands = sorted(self.operands, key=lambda x: x.array.is_constant)
         if (
-            self.name not in NUMPY_OPERATIONS
+            self.name not in ELEMENTWISE_FUNCTIONS
+            or self.name in _ON_POSITIONS
             or not operands
             or not all(x.possible_values for x in operands)
         ):
@@ -147,12 +143,12 @@ class MaskView:
         cases = list(itertools.product(*(x.possible_values or () for x in self.operands)))
         if len(cases) > _MAX_TRUTH_TABLE_SIZE:
             return None
-        operation, dtypes = NUMPY_OPERATIONS[self.name], [x.dtype for x in self.operands]
+        operation, dtypes = ELEMENTWISE_FUNCTIONS[self.name], [x.dtype for x in self.operands]
         try:
             # Give up if an operation produces NaN or casts an out-of-range float to an integer.
             with np.errstate(all="ignore", invalid="raise"):
                 results = [operation(*map(np.asarray, x, dtypes)).astype(self.dtype) for x in cases]
-        except FloatingPointError:
+        except (FloatingPointError, UnknownValuesError):
             return None
         table = {case: result.item() for case, result in zip(cases, results, strict=True)}
         return table if all(x == x for x in table.values()) else None  # x == x is False for NaN

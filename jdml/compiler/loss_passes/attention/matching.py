@@ -10,7 +10,7 @@ for merged dims. *Weights* are the output of the softmax, not parameters of the 
 """
 
 import math
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from typing import Any
 
 import jax.numpy as jnp
@@ -35,7 +35,8 @@ from jdml.compiler.loss_passes.attention.scores import TrackedScores
 from jdml.compiler.loss_passes.attention.unfused_fallback import UnfusedFallback
 from jdml.compiler.loss_passes.attention.upcasts import ScalarFinder, find_upcast
 from jdml.kernels.attention.whole import MIN_LENGTH, may_be_blind
-from jdml.tracing.walk import Atom, get_aval, get_dtype, get_shape, get_size
+from jdml.tracing.dim_links import get_links_by_dim
+from jdml.tracing.walk import Atom, get_dtype, get_shape, get_size
 
 
 def match_attention(
@@ -175,18 +176,11 @@ def _choose_fully_masked_output(
 
 
 def _label_operands(matmul: JaxprEqn) -> list[DimLabels]:
-    """Returns the dim labels of the first matmul's two operands.
-
-    The result of a ``dot_general`` has the batch dims first, then each operand's free dims.
-    """
-    summed, batched = matmul.params["dimension_numbers"]
-    free_labels = iter(range(len(batched[0]), get_aval(matmul.outvars[0]).ndim))
+    """Returns the dim labels of the first matmul's two operands."""
     operand_dims: list[DimLabels] = []
-    for operand, (head_dim,), batch in zip(matmul.invars, summed, batched, strict=True):
-        known = {head_dim: HEAD_DIM} | {dim: label for label, dim in enumerate(batch)}
-        labels = [
-            known[i] if i in known else next(free_labels) for i in range(get_aval(operand).ndim)
-        ]
+    for position, operand in enumerate(matmul.invars):
+        result_dims = [link.dims[-1] for link in get_links_by_dim(matmul, position).values()]
+        labels = [HEAD_DIM if dim is None else dim for dim in result_dims]
         pairs = zip(labels, get_shape(operand), strict=True)
         operand_dims.append(tuple((label,) if size > 1 else () for label, size in pairs))
     return operand_dims
@@ -196,22 +190,16 @@ def _label_value_and_result(
     matmul: JaxprEqn, side: int, weight_dims: DimLabels
 ) -> tuple[DimLabels, DimLabels]:
     """Returns the dim labels of the second matmul's value operand and of its result."""
-    summed, batched = matmul.params["dimension_numbers"]
-    paired, value_paired = ((*summed[i], *batched[i]) for i in (side, 1 - side))
-    known = dict(zip(value_paired, (weight_dims[i] for i in paired), strict=True))
-    shape = get_shape(matmul.invars[1 - side])
-    value_dims = tuple(
-        known.get(i, (VALUE_DIM,) if size > 1 else ()) for i, size in enumerate(shape)
-    )
-    free_dims = [
-        [dim for i, dim in enumerate(weight_dims) if i not in paired],
-        [dim for i, dim in enumerate(value_dims) if i not in value_paired],
-    ]
-    return value_dims, (
-        *(weight_dims[i] for i in batched[side]),
-        *free_dims[side],
-        *free_dims[1 - side],
-    )
+
+    def label_array(position: int) -> Iterator[tuple[int, ...]]:
+        shape = get_shape((*matmul.invars, *matmul.outvars)[position])
+        for dim, link in get_links_by_dim(matmul, position).items():
+            if (weight_dim := link.dims[side]) is not None:
+                yield weight_dims[weight_dim]
+            else:
+                yield (VALUE_DIM,) if shape[dim] > 1 else ()
+
+    return tuple(label_array(1 - side)), tuple(label_array(-1))
 
 
 def _choose_precision(dtype: Any, *matmuls: JaxprEqn) -> str | None:

@@ -23,7 +23,7 @@ import jax.numpy as jnp
 from jax.extend.core import JaxprEqn
 
 from jdml.compiler.analysis.symbolic_arrays import SymbolicArray
-from jdml.compiler.loss_passes.attention.dim_labels import DimLabels, reshape_labels
+from jdml.compiler.loss_passes.attention.dim_labels import DimLabels, move_labels, reshape_labels
 from jdml.compiler.loss_passes.attention.report import FusionObstacle
 from jdml.tracing.primitives import OpKind, get_op_kind, get_primitive_name
 from jdml.tracing.walk import get_aval, get_dtype, get_shape
@@ -134,11 +134,8 @@ def propagate(equation: JaxprEqn, operands: Sequence[Any]) -> TrackedScores | No
     dims: DimLabels | None = None
     if name in ("reduce_max", "reduce_sum"):
         return _propagate_reduction(equation, scores)
-    if name == "transpose":
-        dims = tuple(scores.dims[i] for i in params["permutation"])
-    elif name == "broadcast_in_dim":
-        old = dict(zip(params["broadcast_dimensions"], scores.dims, strict=True))
-        dims = tuple(old.get(i, ()) for i in range(len(shape)))
+    if name in ("transpose", "broadcast_in_dim"):
+        dims = move_labels(equation, scores.dims)
     elif name == "squeeze" or (name == "reshape" and params["dimensions"] is None):
         dims = reshape_labels(scores.dims, scores.sizes, shape)
     elif kind is not OpKind.REARRANGE:
@@ -157,12 +154,10 @@ def _propagate_product(
     _, batched = equation.params["dimension_numbers"]
     if len(batched[side]) != len(get_shape(equation.invars[1 - side])):
         return None  # an outer product
-    paired = [scores.dims[dim] for dim in batched[side]]
-    free = [labels for dim, labels in enumerate(scores.dims) if dim not in batched[side]]
-    product = scores.replace(dims=(*paired, *free))
+    product = scores.replace(dims=move_labels(equation, scores.dims, side))
     if not isinstance(factor, SymbolicArray):
         return product.with_obstacle(FusionObstacle.DROPOUT)
-    factor_dims = tuple(labels for _, labels in sorted(zip(batched[1 - side], paired, strict=True)))
+    factor_dims = move_labels(equation, scores.dims, side, 1 - side)
     op = ScoreOp("mul", get_dtype(equation.outvars[0]), (factor,), factor_dims)
     return product.replace(ops=(*scores.ops, op))
 
@@ -176,7 +171,7 @@ def _propagate_reduction(equation: JaxprEqn, scores: TrackedScores) -> TrackedSc
         scores.sizes[x] for x in labels
     )
     return scores.replace(
-        dims=tuple(dim for i, dim in enumerate(scores.dims) if i not in axes),
+        dims=move_labels(equation, scores.dims),
         stage=SoftmaxStage.ROW_MAX if is_max else SoftmaxStage.ROW_SUM,
         reduced=scores.reduced | labels,
     ).with_obstacle(

@@ -24,15 +24,13 @@ import numpy as np
 
 from jdml.compiler.analysis.symbolic_arrays import SymbolicArray
 from jdml.compiler.loss_passes.ragged_dot.index_arithmetic import (
-    UnknownValuesError,
-    apply_elementwise,
     evaluate_constant,
     get_expanded_shape,
     get_operation,
     get_params,
-    is_elementwise,
     keeps_flat_order,
 )
+from jdml.tracing.constant_folding import ELEMENTWISE_FUNCTIONS, UnknownValuesError, fold
 from jdml.tracing.walk import is_float
 
 _MAX_COMBINATIONS = 2**15
@@ -152,12 +150,12 @@ class _RowValues:
             return evaluate_constant(array).reshape(-1)
         if name == "iota" and has_columns and get_params(array)["dimension"] == len(shape) - 1:
             return np.arange(shape[-1], dtype=array.aval.dtype)
-        if is_elementwise(array):
+        if array.equation and name in ELEMENTWISE_FUNCTIONS:
             # Floats only occur as counts, so a comparison of scores is a leaf.
             if array.aval.dtype == bool and is_float(operands[0].aval):
                 raise UnknownValuesError
             values = (self._evaluate_operand(x, x.aval.shape, shape, has_columns) for x in operands)
-            return apply_elementwise(array, *values)
+            return fold(array.equation, values)
         if name == "broadcast_in_dim":
             expanded = get_expanded_shape(array)
             return self._evaluate_operand(operands[0], expanded, shape, has_columns)

@@ -6,56 +6,14 @@ each token ``k`` times in a row, however the model spells it.
 
 import dataclasses
 import functools
-from collections.abc import Callable, Hashable
+from collections.abc import Hashable
 from typing import Any
 
 import jax.numpy as jnp
 import numpy as np
 
 from jdml.compiler.analysis.symbolic_arrays import SymbolicArray
-from jdml.tracing.primitives import OpKind, get_op_kind, get_primitive_name
-
-
-class UnknownValuesError(Exception):
-    """Raised if an expression has an operation or a leaf whose values are not known."""
-
-
-def _remainder(x: np.ndarray, y: np.ndarray) -> np.ndarray:
-    """Computes ``jax.lax.rem`` of integers, which has the sign of ``x``."""
-    if x.dtype.kind not in "iu" or not np.all(y > 0):
-        raise UnknownValuesError
-    return np.fmod(x, y)
-
-
-def _select(which: np.ndarray, *cases: np.ndarray) -> np.ndarray:
-    if which.dtype != bool:
-        raise UnknownValuesError
-    return np.where(which, cases[-1], cases[0])
-
-
-_ELEMENTWISE: dict[str, Callable[..., Any]] = {
-    "add": np.add,
-    "and": np.bitwise_and,
-    "clamp": lambda low, x, high: np.minimum(np.maximum(x, low), high),
-    "div": lambda x, y: (x - _remainder(x, y)) // y,
-    "eq": np.equal,
-    "ge": np.greater_equal,
-    "gt": np.greater,
-    "le": np.less_equal,
-    "lt": np.less,
-    "max": np.maximum,
-    "min": np.minimum,
-    "mul": np.multiply,
-    "ne": np.not_equal,
-    "not": np.invert,
-    "or": np.bitwise_or,
-    "rem": _remainder,
-    "select_n": _select,
-    "shift_right_arithmetic": np.right_shift,
-    "sign": np.sign,
-    "sub": np.subtract,
-    **dict.fromkeys(("convert_element_type", "copy", "stop_gradient"), np.asarray),
-}
+from jdml.tracing.constant_folding import UnknownValuesError, fold, get_folded_name
 
 
 def get_operation(array: SymbolicArray) -> str:
@@ -63,28 +21,12 @@ def get_operation(array: SymbolicArray) -> str:
 
     An annotation, such as a sharding constraint, counts as a ``"copy"``.
     """
-    if array.equation is None:
-        return ""
-    if get_op_kind(array.equation) is OpKind.ANNOTATION and len(array.operands) == 1:
-        return "copy"
-    return get_primitive_name(array.equation)
+    return "" if array.equation is None else get_folded_name(array.equation)
 
 
 def get_params(array: SymbolicArray) -> dict[str, Any]:
     """Returns the parameters of the primitive that computes an array."""
     return {} if array.equation is None else array.equation.params
-
-
-def is_elementwise(array: SymbolicArray) -> bool:
-    """Checks whether :func:`apply_elementwise` supports the operation that computes an array."""
-    return get_operation(array) in _ELEMENTWISE
-
-
-def apply_elementwise(array: SymbolicArray, *operands: np.ndarray) -> np.ndarray:
-    """Applies the operation that computes ``array`` to other values, which NumPy broadcasts."""
-    with np.errstate(all="ignore"):  # Integers wrap around, as in XLA.
-        result = _ELEMENTWISE[get_operation(array)](*operands)
-        return np.asarray(result).astype(array.aval.dtype, copy=False)
 
 
 def keeps_flat_order(array: SymbolicArray) -> bool:
@@ -121,25 +63,14 @@ def evaluate_constant(constant: SymbolicArray) -> np.ndarray:
 
     @functools.cache
     def evaluate(x: SymbolicArray) -> np.ndarray:
-        name, shape, operands = get_operation(x), x.aval.shape, map(evaluate, x.operands)
-        if not name:
+        if x.equation is None:
             return np.asarray(x.value, x.aval.dtype)
-        if is_elementwise(x):
-            return apply_elementwise(x, *operands)
-        if keeps_flat_order(x):
-            return next(operands).reshape(shape)
-        if name == "broadcast_in_dim":
-            return np.broadcast_to(next(operands).reshape(get_expanded_shape(x)), shape)
-        if name == "iota":
-            dim = get_params(x)["dimension"]
-            numbers = np.arange(shape[dim], dtype=x.aval.dtype)
-            return np.broadcast_to(numbers.reshape(-1, *[1] * (len(shape) - dim - 1)), shape)
-        raise UnknownValuesError
+        return fold(x.equation, map(evaluate, x.operands))
 
     if not constant.is_constant:
         raise UnknownValuesError
     try:
-        return evaluate(constant)
+        return np.broadcast_to(evaluate(constant), constant.aval.shape)
     finally:
         evaluate.cache_clear()  # The intermediate arrays are large, and in a reference cycle.
 

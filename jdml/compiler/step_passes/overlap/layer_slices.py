@@ -10,7 +10,6 @@ apply::
 The result of any other operation is an input, which the caller computes as a whole.
 """
 
-import math
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
@@ -18,6 +17,8 @@ import jax
 from jax.extend.core import JaxprEqn, Var
 
 from jdml.tracing.dataflow import collect_inputs, collect_outputs, find_needed_equations
+from jdml.tracing.dim_links import get_links_by_dim
+from jdml.tracing.dim_rules import LinkKind
 from jdml.tracing.inlining import InlinedJaxpr
 from jdml.tracing.interpret import (
     Environment,
@@ -30,10 +31,13 @@ from jdml.tracing.interpret import (
 )
 from jdml.tracing.primitives import OpKind, get_op_kind, get_primitive_name
 from jdml.tracing.scopes import LAYER_EXCHANGE_SCOPE
-from jdml.tracing.walk import get_name_stack, get_scan_counts, get_shape
+from jdml.tracing.walk import get_name_stack, get_scan_counts
 
 OperandDims = list[int | None]
 """The layer dim of each operand, or None for an operand that all layers share."""
+
+_SLICED_PRIMITIVES = ("broadcast_in_dim", "reduce_sum", "reshape", "squeeze", "transpose")
+"""The primitives that can run on one layer, besides the elementwise ones."""
 
 _SHAPE_PARAMS = {"broadcast_in_dim": "shape", "reshape": "new_sizes"}
 
@@ -98,7 +102,7 @@ class LayerSlice:
 
 def _find_operand_dims(equation: JaxprEqn, result_dims: list[int]) -> OperandDims | None:
     """Returns None unless the operation is known to treat each layer separately."""
-    kind, name, params = get_op_kind(equation), get_primitive_name(equation), equation.params
+    kind, name = get_op_kind(equation), get_primitive_name(equation)
     if kind is OpKind.SHARD_MAP:
         return _RegionSlice(equation, result_dims).operand_dims
     if is_layer_exchange(equation):
@@ -106,28 +110,12 @@ def _find_operand_dims(equation: JaxprEqn, result_dims: list[int]) -> OperandDim
         return [None if i < num_constants else 0 for i in range(len(equation.invars))]
     if len(result_dims) != 1 or not equation.invars:
         return None
-    (dim,) = result_dims
-    shapes = [get_shape(operand) for operand in equation.invars]
-    if kind is OpKind.ELEMENTWISE or name in ("sharding_constraint", "pvary"):
-        return [dim if shape and shape[dim] > 1 else None for shape in shapes]
-    if name == "transpose":
-        return [params["permutation"][dim]]
-    if name in ("squeeze", "reduce_sum"):
-        removed = params["dimensions" if name == "squeeze" else "axes"]
-        return [[i for i in range(len(shapes[0])) if i not in removed][dim]]
-    if name == "broadcast_in_dim":
-        sources = [i for i, target in enumerate(params["broadcast_dimensions"]) if target == dim]
-        return [next((i for i in sources if shapes[0][i] > 1), None)]
-    if name == "reshape" and params["dimensions"] is None:
-        return _find_reshaped_dim(shapes[0], params["new_sizes"], dim)
-    return None
-
-
-def _find_reshaped_dim(old: Sequence[int], new: Sequence[int], dim: int) -> OperandDims | None:
-    for old_dim, size in enumerate(old):
-        if size == new[dim] and math.prod(old[:old_dim]) == math.prod(new[:dim]):
-            return [old_dim]
-    return None
+    if name in ("sharding_constraint", "pvary"):
+        return [*result_dims]
+    if kind is not OpKind.ELEMENTWISE and name not in _SLICED_PRIMITIVES:
+        return None
+    link = get_links_by_dim(equation, -1).get(result_dims[0])
+    return list(link.dims[:-1]) if link and link.kind is LinkKind.ALIGNED else None
 
 
 def _run_on_layer(

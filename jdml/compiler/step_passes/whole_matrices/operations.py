@@ -5,7 +5,8 @@ from typing import NamedTuple
 
 from jax.extend.core import JaxprEqn
 
-from jdml.compiler.analysis.batch_splitting.forms import get_atoms, other_dims
+from jdml.compiler.analysis.batch_splitting.forms import get_atoms
+from jdml.tracing.dim_links import dim_links, get_mixed_dims
 from jdml.tracing.primitives import OpKind, get_op_kind, get_primitive_name
 from jdml.tracing.walk import (
     AnyJaxpr,
@@ -37,17 +38,17 @@ def get_matrix_sizes(equation: JaxprEqn) -> tuple[int, ...]:
     """Returns ``(m, n, k)`` of a matrix product, ``(m, n)`` of a decomposition, or else ``()``."""
     sizes: tuple[int, ...] = ()
     if get_primitive_name(equation) == "dot_general":
-        contracted, batched = equation.params["dimension_numbers"]
         left, right = map(get_shape, equation.invars)
+        links = [link.dims for link in dim_links(equation)]
         sizes = (
-            math.prod(left[i] for i in other_dims(len(left), contracted[0], batched[0])),
-            math.prod(right[i] for i in other_dims(len(right), contracted[1], batched[1])),
-            math.prod(left[i] for i in contracted[0]),
+            math.prod(left[i] for i, j, _ in links if i is not None and j is None),
+            math.prod(right[j] for i, j, _ in links if j is not None and i is None),
+            math.prod(left[i] for i in get_mixed_dims(equation)),
         )
     elif get_op_kind(equation) is OpKind.LINEAR_ALGEBRA and not get_bodies(equation):
-        takes_vectors = equation.primitive.name in ("lu_pivots_to_permutation", "tridiagonal_solve")
-        sizes = () if takes_vectors else get_shape(equation.invars[0])[-2:]
-    return sizes if min(sizes, default=0) > 1 else ()
+        # Only the dims before the vectors or matrices have links.
+        sizes = get_shape(equation.invars[0])[len(dim_links(equation)) :]
+    return sizes if len(sizes) > 1 and min(sizes) > 1 else ()
 
 
 def has_batched_operations(jaxpr: AnyJaxpr) -> bool:
