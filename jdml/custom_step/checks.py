@@ -58,6 +58,13 @@ def check_loss_options(analysis: StepAnalysis, is_first_plan: bool) -> None:
     if analysis.sites and options.uncompressed is not None:
         paths = [path for site in analysis.sites for path in site.loss.paths]
         check_matches(CALLER, options.uncompressed, paths)
+    if options.state_options and not analysis.params:
+        name = options.state_options[0]
+        raise ValueError(
+            f"{CALLER}: {name}= needs arguments that jdml.value_and_grad or jdml.grad "
+            "differentiates, outside of vmap, shard_map and other gradients, but the step has "
+            f"none. Use one of these two functions, or leave out {name}=."
+        )
     for name in options.loss_options:
         if lines := analysis.unplanned_lines:
             warn_once_per_job(
@@ -103,7 +110,7 @@ def _warn_of_unused_sample_dims(step: FlatStep) -> None:
 
 
 def _warn_of_options_in_evaluation(analysis: StepAnalysis) -> None:
-    for name in analysis.step.options.loss_options:
+    for name in analysis.step.options.loss_options + analysis.step.options.state_options:
         if name == "accumulate" and analysis.batch_size > 1:
             continue
         if name != "precision":
@@ -196,7 +203,8 @@ def describe_repeated_work(signature: ProgramSignature) -> str:
 
 
 def warn_about_layout(signature: ProgramSignature) -> None:
-    """Warns if the codec is unused, or if devices repeat work."""
+    """Warns if an option is unused, or if devices repeat work."""
+    _warn_of_unused_state_options(signature)
     analysis = signature.layout.analysis
     mesh = signature.mesh.value
     if analysis.step.options.codec is not None and mesh.shape.get(WORKERS, 1) == 1:
@@ -218,6 +226,19 @@ def warn_about_layout(signature: ProgramSignature) -> None:
                 f"axis_roles={{{axis!r}: 'data'}}.",
                 PerformanceWarning,
             )
+
+
+def _warn_of_unused_state_options(signature: ProgramSignature) -> None:
+    analysis = signature.layout.analysis
+    options = analysis.step.options
+    for name in options.state_options:
+        if name == "zero" and count_batch_shards(signature.layout.mesh.value) == 1:
+            reason = "no mesh axis shards the batch" + (" of a worker" if options.workers else "")
+        elif not analysis.optimizer_leaves and (name != "zero" or options.zero == 1):
+            reason = "the step updates its parameters without any state, such as moments"
+        else:
+            continue
+        warn_once_per_job(f"{CALLER}: {name}= is unused, because {reason}.", NoEffectWarning)
 
 
 def find_worker_results(step: FlatStep, leaves: Sequence[Any]) -> set[int]:

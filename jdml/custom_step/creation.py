@@ -18,6 +18,7 @@ from jax.extend.core import Var
 from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
 
+from jdml._internals.refs import discharge_refs
 from jdml.aggregate.description import MethodInit, locate_methods, recording_inits
 from jdml.custom_step.creation_program import CreationProgram
 from jdml.custom_step.eager_sharding import keeping_eager_sharding
@@ -38,14 +39,18 @@ from jdml.sharding.user_mesh.created_specs import read_created_specs
 from jdml.sharding.user_mesh.roles import UserMesh
 from jdml.sharding.user_mesh.tracer import UserMeshTracer
 from jdml.step.calls.arguments import CallArguments, join_arguments
+from jdml.step.state.refs import find_refs, to_refs
 from jdml.tracing.walk import Atom, open_jaxpr
 from jdml.train.saving.worker_states import WorkerMethod, WorkerState, register_worker_state
 from jdml.weights.loading.primitive import inline_loads
 from jdml.weights.own_layout import find_named_shardings
 
 
-def flatten_state(state: Sequence[Any]) -> tuple[list[Any], Callable[[Sequence[Any]], Any]]:
-    """Returns the arrays of a step's leading arguments, and a function that rebuilds them."""
+def flatten_state(state: Sequence[Any]) -> tuple[list[Any], Callable[..., Any]]:
+    """Returns the arrays of a step's leading arguments, and a function that rebuilds them.
+
+    In place of each ``jax.Ref``, it builds a ``RefValue``, unless it gets ``makes_refs=True``.
+    """
     call = CallArguments.from_call(tuple(state), {}, {}, (), by_node=True)
     check_no_tracers(call.graphdef)
     leaves, structure = jax.tree.flatten((call.variables, call.args))
@@ -53,8 +58,10 @@ def flatten_state(state: Sequence[Any]) -> tuple[list[Any], Callable[[Sequence[A
     graphdef = call.graphdef
     module_positions = list(call.modules)
 
-    def rebuild(leaves: Sequence[Any]) -> tuple[Any, ...]:
+    def rebuild(leaves: Sequence[Any], makes_refs: bool = False) -> tuple[Any, ...]:
         variables, args = jax.tree.unflatten(structure, leaves)
+        if makes_refs:
+            variables, args = to_refs((variables, args), {})
         modules = {}
         if module_positions:
             modules = dict(zip(module_positions, nnx.merge(graphdef, variables), strict=True))
@@ -77,6 +84,7 @@ class TracedState:
       jaxpr: Computes the arrays that are not in ``existing``.
       atoms: For each array, the jaxpr's result, or a new variable if it is in ``existing``.
       rebuild: Builds the tuple of arguments from its arrays.
+      has_refs: Whether the state holds a ``jax.Ref``.
       is_tuple: Whether ``create`` has returned a tuple.
       methods: The methods in its optimizers, with the paths of their states in that tuple.
       inits: For each method, the call of its ``init``, with types in place of arrays.
@@ -93,6 +101,8 @@ class TracedState:
         trace = jax.make_jaxpr(lambda: tracer.call(lambda: self._record(create)), axis_env=axes)
         with jax.set_mesh(None):
             closed = trace()
+            if self.has_refs:
+                closed = discharge_refs(closed)
             self.jaxpr = inline_loads(closed, axes)
         results = iter(open_jaxpr(self.jaxpr).outvars)
         self.atoms: list[Atom] = []
@@ -114,6 +124,7 @@ class TracedState:
         self.is_tuple = type(created) is tuple
         state = created if self.is_tuple else (created,)
         leaves, self.rebuild = flatten_state(state)
+        self.has_refs = bool(find_refs(state))
         self.methods = locate_methods(inits, state)
         self.inits = [init.without_arrays() for init in inits]
         self.param_indices = [_find_params(init, leaves) for init in inits]
@@ -172,7 +183,7 @@ class PlannedState(NamedTuple):
         """Returns the result of the user's function, on the mesh."""
         check_state_fits(self.signature)
         warn_of_other_meshes(self.traced.jaxpr, self.signature)
-        return self.hand_over(self.create_leaves())
+        return self.with_refs(self.hand_over(self.create_leaves()))
 
     def create_leaves(
         self, wanted: Sequence[int] | None = None, known: Mapping[int, jax.Array] | None = None
@@ -189,10 +200,11 @@ class PlannedState(NamedTuple):
         infos = self.signature.layout.analysis.step.infos
         paths = [infos[i].path for i in self.step_indices]
         check_same_types(CALLER, dict(zip(paths, traced.types, strict=True)), mesh)
+        on_devices = [x.with_memory_kind("device") for x in self.get_unstacked_shardings()]
         program = CreationProgram(
             traced.jaxpr,
             {traced.atoms[index]: array for index, array in traced.existing.items()},
-            list(zip(traced.atoms, self.get_unstacked_shardings(), strict=True)),
+            list(zip(traced.atoms, on_devices, strict=True)),
             mesh,
             traced.num_workers,
             self._select_weights(known or {}),
@@ -231,6 +243,13 @@ class PlannedState(NamedTuple):
         """Returns what the user's function returns, with these arrays."""
         state = self.traced.rebuild(leaves)
         return state if self.traced.is_tuple else state[0]
+
+    def with_refs(self, state: Any) -> Any:
+        """Returns a created or restored state with its Refs, in place of their ``RefValue``s."""
+        if not self.traced.has_refs:
+            return state
+        leaves, rebuild = flatten_state((state,))
+        return rebuild(leaves, makes_refs=True)[0]
 
     def describe_workers(self) -> tuple[WorkerState, dict[str, int]]:
         """Returns the description of a state with workers, and the array index for each path."""

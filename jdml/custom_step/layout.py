@@ -32,6 +32,7 @@ from jdml.custom_step.options import CALLER, JitOptions
 from jdml.custom_step.outer_code.precision import describe_outer_precision
 from jdml.custom_step.outer_code.sites import MergedSites
 from jdml.custom_step.specs import choose_result_specs, choose_specs
+from jdml.custom_step.state_layout import apply_zero, find_offloaded
 from jdml.custom_step.stored_plans import make_plan_store
 from jdml.custom_step.tasks import SiteTask, list_resident_leaves, make_site_task
 from jdml.sharding.mesh import SEQ, WORKERS
@@ -69,6 +70,7 @@ class StepPlacement:
       merged: Moves the code around these losses into them.
       notes: Messages on precision, kernels and annotations.
       store: Keeps the results of the searches for this step.
+      offloaded: The leaves that are in host memory between steps.
     """
 
     analysis: StepAnalysis
@@ -79,6 +81,7 @@ class StepPlacement:
     merged: MergedSites
     notes: list[str]
     store: PlanStore
+    offloaded: frozenset[int] = frozenset()
 
 
 def choose_step_layout(
@@ -123,10 +126,14 @@ def choose_step_layout(
     notes += describe_outer_precision(merged.step, analysis, {x.loss: x for x in merged.sites})
     mesh = losses[0].plan.mesh if losses else mesh or _choose_mesh_by_size(analysis, options)
     specs, argument_notes = choose_specs(analysis, mesh.value, shardings, _collect_specs(losses))
+    specs = apply_zero(analysis, mesh.value, specs)
     losses = _with_final_specs(losses, analysis, specs)
     result_specs, result_notes = choose_result_specs(analysis, mesh.value)
     notes += dict.fromkeys([*argument_notes, *result_notes])
-    return StepPlacement(analysis, mesh, specs, result_specs, losses, merged, notes, store)
+    offloaded = find_offloaded(analysis, mesh.value, leaves)
+    return StepPlacement(
+        analysis, mesh, specs, result_specs, losses, merged, notes, store, offloaded
+    )
 
 
 def with_written_losses(layout: StepPlacement) -> StepPlacement:
@@ -160,7 +167,8 @@ def _with_final_specs(
 ) -> list[PlannedLoss]:
     """Updates the plans, since annotations or existing shardings may override their specs."""
     spec_by_key = _collect_specs(losses)
-    for index in sorted(analysis.weights):
+    # A parameter wins over its moments, which count as weights if a later loss reads the update.
+    for index in (*sorted(analysis.weights), *sorted(analysis.weights & analysis.params)):
         spec_by_key[analysis.get_dims_key(analysis.leaves[index])] = specs[index]
     updated = []
     for loss in losses:

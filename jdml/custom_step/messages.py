@@ -64,7 +64,8 @@ def describe_layout(signature: ProgramSignature) -> list[str]:
             )
     lines += signature.layout.notes
     weight_specs = [loss.plan.specs.value for loss in signature.layout.losses]
-    lines += describe_unused_fsdp(signature.mesh, weight_specs)
+    if not signature.layout.analysis.step.options.zero:  # ZeRO uses the axis for the state.
+        lines += describe_unused_fsdp(signature.mesh, weight_specs)
     lines += _describe_replicated_evaluation(signature)
     lines += _describe_unplanned_gradients(signature.layout.analysis)
     lines += _describe_avoidable_copies(signature)
@@ -123,8 +124,10 @@ def _describe_avoidable_copies(signature: ProgramSignature) -> Iterator[str]:
 
 
 def _describe_unused_donation(signature: ProgramSignature) -> Iterator[str]:
-    infos = signature.layout.analysis.step.infos
-    reused_arguments = {infos[index].argument for index in signature.donated}
+    step = signature.layout.analysis.step
+    infos = step.infos
+    # A Ref counts as donated, also if the step only reads it.
+    reused_arguments = {infos[i].argument for i in (*signature.donated, *step.pure.ref_leaves)}
     names = {}
     for info in infos:
         if info.is_donated and info.argument not in reused_arguments:
@@ -244,7 +247,8 @@ def explain(fitted: CompiledCustomStep, log: Callable[[str], None]) -> Report:
     if program.gradients and (outer_layers := signature.layout.merged.describe_outer_layers()):
         lines.append(outer_layers)
     if program.gradients and signature.layout.analysis.params:
-        lines.append("the table omits optimizer state and EMAs, which are sharded like the weights")
+        omitted = "the table omits optimizer state and EMAs, which are sharded like the weights"
+        lines.append(f"{omitted}, except for zero=" if analysis.step.options.zero else omitted)
     elif program.gradients:
         lines.append("the step creates its own weights, so only its losses are planned and sharded")
     lines += describe_program(fitted)

@@ -93,10 +93,6 @@ class JitOptions(PlanOptions):
                 "get a worker dim. Annotate the weights, or pass rules=, instead."
             )
         self._check_codec()
-        if self.zero:
-            refuse(CALLER, "zero", self.zero, "0")
-        if self.optimizer_memory != "device":
-            refuse(CALLER, "optimizer_memory", self.optimizer_memory, "'device'")
         for name in self.pipeline_options:
             refuse(CALLER, name, getattr(self, name), "None")
         if self.fsdp_codec is not None:
@@ -169,9 +165,17 @@ class JitOptions(PlanOptions):
             self.rules,
             self.compiler_options,
         )
-        if self.loss_options or self.has_pins or any(option is not None for option in given):
+        if self.loss_options or self.state_options or self.has_pins:
+            return True
+        if any(option is not None for option in given):
             return True
         return not self.fuse_attention or self.host_batch != "auto" or bool(self.argument_dims)
+
+    @property
+    def state_options(self) -> list[str]:
+        """The names of the given options that act on the optimizer's state."""
+        is_given = {"zero": self.zero > 0, "optimizer_memory": self.optimizer_memory != "device"}
+        return [name for name in is_given if is_given[name]]
 
     @property
     def loss_options(self) -> list[str]:

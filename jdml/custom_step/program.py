@@ -72,6 +72,7 @@ from jdml.sharding.mesh import SEQ, WORKERS
 from jdml.sharding.trees.divisibility import count_shards
 from jdml.sharding.user_mesh.caller import choose_result_mesh
 from jdml.sharding.user_mesh.roles import UserMesh, rename_spec
+from jdml.step.state.offload import HOST, fetch_from_host, send_to_host
 from jdml.step.workers.traffic import log_heavy_loss_traffic
 from jdml.tracing.call import trace_call
 from jdml.tracing.interpret import evaluate
@@ -133,10 +134,14 @@ class ProgramSignature:
 
     @functools.cached_property
     def shardings(self) -> list[NamedSharding]:
-        """The sharding of each leaf."""
+        """The sharding of each leaf, with its kind of memory."""
         if self.workers:
-            return list(map(self.workers.get_sharding, range(len(self.types))))
-        return [NamedSharding(self.mesh.value, spec) for spec in self.layout.specs]
+            shardings = list(map(self.workers.get_sharding, range(len(self.types))))
+        else:
+            shardings = [NamedSharding(self.mesh.value, spec) for spec in self.layout.specs]
+        for index in self.layout.offloaded:
+            shardings[index] = shardings[index].with_memory_kind(HOST)
+        return shardings
 
     @functools.cached_property
     def abstract_leaves(self) -> list[jax.ShapeDtypeStruct]:
@@ -225,20 +230,22 @@ class CustomProgram:
         """The function that returns the results in ``signature.result_shardings``, as a list."""
         signature = self.signature
         returned = list(signature.result_shardings)
+        shardings = list(signature.result_shardings.values())
 
         def step(donated: list[Any], retained: list[Any]) -> list[Any]:
             leaves = signature.ungroup_leaves(donated, retained)
+            leaves = fetch_from_host(leaves, signature.shardings)
             if signature.workers:
                 results = signature.workers.run(self._compute_results, leaves, returned)
             else:
                 results = self._compute_results(leaves)
-            return [results[index] for index in returned]
+            return send_to_host([results[index] for index in returned], shardings)
 
         step.__name__ = self._analysis.step.name  # for profiles and logs
         function = step if self.policy.is_optimized else traced_without_optimizations(step)
         return jax.jit(
             dumps.as_program(function, step.__name__),
-            out_shardings=list(signature.result_shardings.values()),
+            out_shardings=shardings,
             donate_argnums=0,
             compiler_options=self.xla_options.passed or None,
         )

@@ -16,6 +16,7 @@ from jdml.custom_step.options import JitOptions
 from jdml.custom_step.step_log import StepLog
 from jdml.runtime.hosts import initialize
 from jdml.sharding.paths import leaves_with_paths
+from jdml.step.state.refs import to_ref_values
 from jdml.train.saving.checkpointer import Checkpointer, Restored
 from jdml.train.saving.rewinding import find_chosen_step
 from jdml.train.saving.saved_mesh import SavedMesh, read_saved_mesh
@@ -36,7 +37,7 @@ class RestoredState:
         self._array_by_id: weakref.WeakValueDictionary[int, jax.Array]
         self._array_by_id = weakref.WeakValueDictionary()
         if self._choice is not None:  # Training the newest state rewinds nothing.
-            for leaf in jax.tree.leaves(state):
+            for leaf in jax.tree.leaves(to_ref_values(state)):
                 if isinstance(leaf, jax.Array):
                     self._array_by_id[id(leaf)] = leaf
 
@@ -61,7 +62,7 @@ def _find_trained_leaves(analysis: StepAnalysis) -> set[int]:
     """Returns the parameters. If these are not all known, the leaves that change count too."""
     if analysis.params and not analysis.plain_gradient_lines:
         return analysis.params
-    return analysis.params | (analysis.successors.keys() - analysis.forwarded.values())
+    return analysis.params | analysis.changed_leaves
 
 
 def restore_state(
@@ -101,7 +102,7 @@ def restore_state(
     restored = checkpointer.restore(target, choice, say=log)
     if has_loads(planned.traced.jaxpr):
         log(f"the weights come from step {restored.step} of the run, and not from jdml.load")
-    return restored
+    return restored._replace(state=planned.with_refs(restored.state))
 
 
 def _find_choice_keywords(function: Callable[..., Any], kwargs: dict[str, Any]) -> list[str]:

@@ -18,9 +18,10 @@ from jdml.custom_step.processes import ProcessArguments, WorkerScalars
 from jdml.custom_step.program import CustomProgram, ProgramSignature
 from jdml.custom_step.specs import get_mesh_sharding
 from jdml.runtime import order
-from jdml.sharding.multihost.arrays import is_global, put_local_shards, spans_all_processes
+from jdml.sharding.multihost.arrays import is_global, spans_all_processes
 from jdml.sharding.platforms import platform
 from jdml.step.calls.arguments import CallArguments, copy_aliased_arrays
+from jdml.step.state.offload import move_array
 from jdml.train.saving.worker_states import follow_worker_state
 
 
@@ -158,7 +159,7 @@ class StepRunner:
             return self._moved[index].on_mesh
         if index in self._batch_dims and _needs_only_new_spec(leaf, self._shardings[index]):
             return relabel_array(leaf, self._shardings[index])
-        on_mesh = put_local_shards(leaf, self._shardings[index])
+        on_mesh = move_array(leaf, self._shardings[index])
         # A NumPy array may change in place, so only the copy of a JAX array stays valid.
         if index in self._read_only and isinstance(leaf, jax.Array) and on_mesh is not leaf:
             original = weakref.ref(leaf, lambda _: self._moved.pop(index, None))

@@ -154,6 +154,8 @@ def _find_placed_specs(
     for index, sharding in enumerate(shardings):
         if sharding is None or sharding.mesh != mesh:
             continue
+        if analysis.step.options.zero and index in analysis.optimizer_leaves:
+            continue  # It follows its weight, before ZeRO shards it further.
         if not sharding.is_fully_replicated:
             kept[index] = sharding.spec
         elif index not in analysis.batch_dims:

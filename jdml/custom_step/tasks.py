@@ -23,6 +23,7 @@ from jdml.custom_step.analysis.roles import StepAnalysis
 from jdml.custom_step.analysis.sites import LossSite
 from jdml.custom_step.gradient_call import TracedLoss
 from jdml.custom_step.options import JitOptions
+from jdml.step.state.offload import HOST, get_share_on_device
 
 Arrays = list[Any]
 
@@ -93,7 +94,11 @@ def make_site_task(analysis: StepAnalysis, site: LossSite, options: JitOptions) 
     num_params = site.loss.num_params
     # The frozen weights follow the trained ones, and the path of a list item is its index.
     frozen_paths = set(map(str, range(num_params, len(weights))))
-    state_bytes = analysis.count_bytes(list_resident_leaves(analysis))
+    resident = list_resident_leaves(analysis)
+    state_bytes = analysis.count_bytes(resident)
+    if options.optimizer_memory == HOST:
+        offloaded = analysis.count_bytes([i for i in resident if i in analysis.optimizer_leaves])
+        state_bytes -= int(offloaded * (1 - get_share_on_device(weights[:num_params])))
     weight_bytes = sum(weight.size * weight.dtype.itemsize for weight in weights)
     return SiteTask(
         site=site,

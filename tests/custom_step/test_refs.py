@@ -92,6 +92,22 @@ def test_refs_move_to_the_mesh_and_change_in_place(name, options):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("name", PROGRAMS)
+def test_refs_are_created_in_shards_saved_and_restored(name, tmp_path):
+    create, function = PROGRAMS[name]
+    step = jit(function, {"data": 2}, zero=3)
+    step.lower(*step.abstract_state(create, X), X)
+    with jdml.train.Checkpointer(tmp_path) as saver:
+        state, _, _ = step.restore(saver, create, X)
+        assert_split(read(state), "data")
+        saver.save(1, state)
+        step = jit(function)
+        state, _, done = step.restore(saver, create, X)
+    assert done == 1
+    assert_trains_like_jax(step, state, create, function)
+
+
+@pytest.mark.slow
 def test_a_backward_pass_may_write_to_a_ref():
     @jax.custom_vjp
     def stash(ref, x):

@@ -14,8 +14,9 @@ import pytest
 from rich.console import Console
 
 import jdml
+from jdml.aggregate import mean_gradients
 from jdml.sharding import collectives
-from tests.support.sharded import split_axes
+from tests.support.sharded import assert_split, split_axes
 
 NUM_STEPS = 2
 NUM_LAYERS = 2
@@ -105,16 +106,36 @@ def multiplies_in(dtype):
     return check
 
 
+def offloads(run):
+    assert {x.memory_kind for x in run.optimizer_shardings} == {"pinned_host"}
+    assert {x.memory_kind for x in jax.tree.leaves(run.weight_shardings)} == {"device"}
+
+
 def sums_gradients(run):
     assert any(x.kind == "all-reduce" for x in run.list_collectives("data"))
 
 
 DATA = {"data": 2}
+HOST = {"optimizer_memory": "pinned_host"}
 
 ABILITIES = {
     "data": Ability({"mesh": DATA}, [sums_gradients, shards(weights=[], optimizer=[])]),
     # bfloat16 rounds to 8 bits.
     "bfloat16": Ability({"mesh": DATA, "precision": "bfloat16"}, [multiplies_in("bf16")], 3e-2),
+    "zero1": Ability({"mesh": DATA, "zero": 1}, [shards(weights=[], optimizer=["data"])]),
+    "zero3": Ability({"mesh": DATA, "zero": 3}, [shards(weights=["data"], optimizer=["data"])]),
+    "offload": Ability({"mesh": DATA, **HOST}, [offloads]),
+    "offload-zero1": Ability(
+        {"mesh": DATA, "zero": 1, "remat": "full", **HOST},
+        [offloads, shards(weights=[], optimizer=["data"])],
+    ),
+    "offload-zero1-workers": Ability(
+        {"mesh": {"data": 2, "fsdp": 2}, "zero": 1, **HOST},
+        [offloads, lambda run: assert_split(run.optimizer_shardings, "fsdp")],
+        optimizer=optax.chain(mean_gradients("data"), MOMENTUM),
+        reference_optimizer=MOMENTUM,
+        jit_options={"workers": "data"},
+    ),
 }
 
 
@@ -182,7 +203,7 @@ def flatten(tree):
     return np.concatenate([np.ravel(leaf) for leaf in jax.tree.leaves(jax.device_get(tree))])
 
 
-@pytest.mark.quick("data-jit")
+@pytest.mark.quick("offload-zero1-jit")
 @pytest.mark.parametrize("entry_point", [run_trainer, run_jit], ids=["trainer", "jit"])
 @pytest.mark.parametrize("name", ABILITIES)
 def test_an_ability_takes_effect_and_gives_the_result_of_one_device(name, entry_point):

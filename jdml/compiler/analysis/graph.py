@@ -368,9 +368,12 @@ class DataflowGraph:
         nodes = self.nodes if through is None else filter(through, self.nodes)
         return _find_reachable(arrays, ((node.operands, node.results) for node in nodes))
 
-    def find_dependencies(self, arrays: Iterable[GraphArray]) -> set[GraphArray]:
-        """Returns ``arrays`` and all arrays that they depend on."""
-        return _find_reachable(arrays, ((node.results, node.operands) for node in self.nodes))
+    def find_dependencies(
+        self, arrays: Iterable[GraphArray], through: Callable[[GraphNode], bool] | None = None
+    ) -> set[GraphArray]:
+        """Returns ``arrays`` and what they depend on, following nodes that satisfy ``through``."""
+        nodes = self.nodes if through is None else filter(through, self.nodes)
+        return _find_reachable(arrays, ((node.results, node.operands) for node in nodes))
 
 
 class DimGroups:

@@ -136,6 +136,27 @@ class StepAnalysis:
         distinct = dict.fromkeys(filter(None, self.calls))
         return sorted(distinct, key=lambda site: (-site.weight_bytes, -site.activation_bytes))
 
+    @property
+    def changed_leaves(self) -> set[int]:
+        """The leaves whose successor has another value."""
+        return {leaf for leaf, new in self.successors.items() if self.forwarded.get(new) != leaf}
+
+    @functools.cached_property
+    def optimizer_leaves(self) -> set[int]:
+        """The state from which the parameters are updated, such as Adam's moments, without scalars.
+
+        An EMA does not affect the parameters, and a target network does so only through a loss.
+        """
+
+        def is_outside_of_losses(node: GraphNode) -> bool:
+            return not any(is_inside(node, call) for call in self._call_equations)
+
+        changed = self.changed_leaves
+        new_params = [self.graph.results[self.successors[index]] for index in self.params & changed]
+        sources = self.graph.find_dependencies(new_params, is_outside_of_losses)
+        state = changed - self.params - self.batch_dims.keys()
+        return {i for i in state if self.leaves[i] in sources and not self.is_small(i)}
+
     @functools.cached_property
     def outer_contractions(self) -> list[GraphNode]:
         """The matmuls, convolutions and attention outside of gradient calls and aggregation."""

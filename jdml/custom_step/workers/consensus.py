@@ -28,6 +28,7 @@ from jdml.runtime.warn import warn_once_per_job
 from jdml.runtime.warning_categories import ResultWarning
 from jdml.sharding.mesh import WORKERS
 from jdml.step.calls.leaves import list_nodes
+from jdml.step.state.offload import fetch_from_host
 from jdml.train.saving.worker_layouts import is_below
 from jdml.train.saving.worker_states import WorkerMethod
 from jdml.train.step.consensus import average_copies, rounded_mean
@@ -65,6 +66,7 @@ class WorkerConsensus:
     def __init__(self, planned: PlannedState) -> None:
         state, index_by_path = planned.describe_workers()
         self._shapes = [leaf.shape for leaf in planned.abstract_leaves]
+        self._shardings = [leaf.sharding for leaf in planned.abstract_leaves]
         self._arrays = list(map(get_state_array, planned.traced.types))
         self._argument_names = list(dict.fromkeys(path.partition("/")[0] for path in index_by_path))
         self._rules = [_AveragingRule(index) for index in range(len(self._shapes))]
@@ -143,6 +145,7 @@ class WorkerConsensus:
         self, arrays: list[jax.Array]
     ) -> tuple[list[jax.Array], dict[int, _IntegerSummary]]:
         """Returns the combined arrays in their own dtypes, and summaries of the user's integers."""
+        arrays = fetch_from_host(arrays, self._shardings)
         combined = [rule.average(arrays) for rule in self._rules]
         for fields in self._metrics:
             merged = _merge_metric({name: arrays[index] for name, index in fields.items()})

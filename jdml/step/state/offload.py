@@ -10,7 +10,8 @@ update; here the device does.
 """
 
 import functools
-from typing import get_args
+from collections.abc import Callable
+from typing import Any, get_args
 
 import jax
 from jax.sharding import Mesh, NamedSharding
@@ -18,23 +19,34 @@ from jax.sharding import Mesh, NamedSharding
 from jdml._checks import check_choice
 from jdml._typing import PyTree
 from jdml.compiler.options import OptimizerMemory
+from jdml.sharding.multihost.arrays import put_local_shards
 from jdml.sharding.platforms import memory_kinds
-
-"""The memory that holds the optimizer's state between steps."""
 
 HOST = "pinned_host"
 
 
-def check_memory(memory: str, mesh: Mesh) -> None:
+def check_memory(memory: str, mesh: Mesh, caller: str = "step") -> None:
     """Checks that this kind of memory exists and that the devices can access it."""
     check_choice("make_step", "optimizer_memory", memory, get_args(OptimizerMemory))
     kinds = {kind for device in mesh.devices.flat for kind in memory_kinds(device)}
     if memory == HOST and HOST not in kinds:
         raise ValueError(
-            f"step: optimizer_memory={memory!r} needs {HOST!r} memory, but the devices have "
+            f"{caller}: optimizer_memory={memory!r} needs {HOST!r} memory, but the devices have "
             f"{sorted(kinds)}. Use optimizer_memory='device', and shard the state over more "
             "devices (zero=1) if it does not fit."
         )
+
+
+def is_offloaded(array: Any) -> bool:
+    """Checks whether an array, or its type, is on a mesh and in host memory."""
+    sharding = getattr(array, "sharding", None)
+    return isinstance(sharding, NamedSharding) and _is_on_host(sharding)
+
+
+def get_share_on_device(params: PyTree) -> float:
+    """Estimates the share of an offloaded state that the devices hold: that of one weight."""
+    sizes = [param.size * param.dtype.itemsize for param in jax.tree.leaves(params)]
+    return float(max(sizes) / sum(sizes))
 
 
 def with_host_memory(
@@ -55,13 +67,27 @@ def fetch_from_host(tree: PyTree, shardings: PyTree) -> PyTree:
 
 def fetch_eagerly(tree: PyTree) -> PyTree:
     """Copies offloaded leaves to the devices outside of ``jit``; other leaves are not copied."""
+    return jax.tree.map(lambda x: _copy_to(x, "device") if is_offloaded(x) else x, tree)
 
-    def fetch(x: jax.Array) -> jax.Array:
-        # On CPUs, ``device_put`` of jax 0.12 rejects an array that a program has offloaded.
-        copy = functools.partial(fetch_from_host, shardings=x.sharding)
-        return jax.jit(copy, out_shardings=x.sharding.with_memory_kind("device"))(x)
 
-    return jax.tree.map(lambda x: fetch(x) if _is_on_host(x.sharding) else x, tree)
+def move_array(array: Any, sharding: NamedSharding) -> jax.Array:
+    """Works like ``put_local_shards``, also from and to host memory."""
+    if not (is_offloaded(array) or _is_on_host(sharding)):
+        return put_local_shards(array, sharding)
+    on_device = put_local_shards(fetch_eagerly(array), sharding.with_memory_kind("device"))
+    # Waiting frees the copy on the devices before the next array is moved.
+    return _copy_to(on_device, HOST).block_until_ready() if _is_on_host(sharding) else on_device
+
+
+def _copy_to(array: jax.Array, memory_kind: str) -> jax.Array:
+    return _make_copier(array.sharding.with_memory_kind(memory_kind))(array)
+
+
+@functools.cache
+def _make_copier(sharding: NamedSharding) -> Callable[[jax.Array], jax.Array]:
+    # On CPUs, ``device_put`` of jax 0.12 rejects an array that a program has offloaded.
+    space = jax.memory.Space.Host if _is_on_host(sharding) else jax.memory.Space.Device
+    return jax.jit(lambda array: jax.device_put(array, space), out_shardings=sharding)
 
 
 def send_to_host(tree: PyTree, shardings: PyTree) -> PyTree:
@@ -78,5 +104,5 @@ def constrain_on_device(tree: PyTree, shardings: PyTree) -> PyTree:
     )
 
 
-def _is_on_host(sharding: NamedSharding) -> bool:
-    return sharding.memory_kind == HOST
+def _is_on_host(sharding: NamedSharding | None) -> bool:
+    return sharding is not None and sharding.memory_kind == HOST

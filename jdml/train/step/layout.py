@@ -21,12 +21,12 @@ from jdml.compiler.gradient_passes.frozen import FrozenSplit, split_frozen, unwr
 from jdml.sharding import optimizer_specs
 from jdml.sharding.constrain import remove_spec_axes
 from jdml.sharding.paths import leaves_with_paths, leaves_with_specs
-from jdml.sharding.trees.divisibility import count_shards, entry_to_axes, fit_spec
+from jdml.sharding.trees.divisibility import count_shards, entry_to_axes, fit_spec, log_notes
 from jdml.sharding.trees.large_state import choose_large_state_specs
-from jdml.sharding.trees.optimizer import zero_specs
 from jdml.sharding.trees.state_specs import extend_specs_to_copies
 from jdml.sharding.user_mesh.explicit import get_array_spec
 from jdml.step.state.offload import HOST, with_host_memory
+from jdml.step.state.zero import choose_zero_specs
 from jdml.step.workers.chain import WireSpecs, get_chain_metrics
 from jdml.step.workers.errors import explain_chain_errors
 from jdml.step.workers.region import stack_shapes
@@ -115,11 +115,10 @@ def find_layout(
     given = jax.tree.map(get_array_spec, params) if config.specs is None else config.specs
     specs = validate.check_specs(params, given, config.mesh, config.workers)
     param_specs = specs if split is None else split.trained(specs)
-    sharded_specs = param_specs
-    for axis in config.batch_axes if config.zero else ():
-        sharded_specs = zero_specs(trained, sharded_specs, config.mesh, axis)
-    if config.zero == 3:
-        param_specs = sharded_specs
+    zero = choose_zero_specs(config.zero, trained, param_specs, config.mesh, config.batch_axes)
+    log_notes(zero.notes)
+    sharded_specs = zero.optimizer
+    param_specs = zero.params
 
     # result_type maps NumPy's float64 to float32, unless 64-bit mode is enabled.
     shapes = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, jnp.result_type(x)), trained)

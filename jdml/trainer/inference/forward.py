@@ -35,7 +35,6 @@ from jdml.sharding.trees.divisibility import count_shards
 from jdml.step.compile import CompiledProgram, compile_step
 from jdml.step.options import CompileOptions
 from jdml.step.roles import ForwardRoles
-from jdml.step.state.offload import HOST
 from jdml.train.evaluate import BatchProgram
 from jdml.train.held_out import HeldOutBatch
 from jdml.trainer.inference.streams import RandomStreams
@@ -85,7 +84,7 @@ class ForwardContext:
             has_copy = self.task.loss_per_worker or self.plan.stages.value is not None
             state = self.planner.current.abstract
             held = jax.tree.leaves(state if has_copy else state.opt_state)
-            reserved = count_device_bytes([x for x in held if x.sharding.memory_kind != HOST])
+            reserved = count_device_bytes(held)
         return MemoryBudget(*(max(x - reserved, 0) for x in total))
 
 

@@ -9,7 +9,6 @@ from jdml.compiler.plan_store import PlanStore, digest
 from jdml.compiler.planning.costs import TaskCosts
 from jdml.compiler.planning.pipeline import get_micro_batches
 from jdml.step.roles import TrainingRoles
-from jdml.step.state.offload import HOST
 from jdml.tracing.signature import fingerprint
 from jdml.trainer.compilation.step import BuiltStep
 from jdml.trainer.task.task import Task
@@ -38,7 +37,7 @@ def declare_roles(built: BuiltStep, costs: TaskCosts, later_batch: str = "") -> 
         task=task,
         plan=built.plan,
         costs=costs,
-        state_bytes=count_device_bytes([x for x in state if x.sharding.memory_kind != HOST]),
+        state_bytes=count_device_bytes(state),
         gradient_bytes=count_device_bytes(built.abstract.params),
         later_batch=later_batch,
     )

@@ -100,6 +100,10 @@ def compilation_context(mesh: Mesh, is_attached: bool) -> contextlib.AbstractCon
 
 
 def count_device_bytes(tree: PyTree) -> int:
-    """Returns the per-device bytes of a tree of arrays or abstract arrays, without PRNG keys."""
+    """Returns the per-device bytes of a tree of arrays or abstract arrays.
+
+    It omits PRNG keys, and arrays in host memory.
+    """
     leaves = [x for x in jax.tree.leaves(tree) if not jnp.issubdtype(x.dtype, jax.dtypes.prng_key)]
+    leaves = [x for x in leaves if x.sharding.memory_kind != "pinned_host"]
     return sum(math.prod(x.sharding.shard_shape(x.shape)) * x.dtype.itemsize for x in leaves)
