@@ -16,7 +16,7 @@
 - ``graph_reader``: reading NNX objects whose graph definition is known;
 - ``leaf_pattern``: comparing the types and shardings of many arrays;
 - ``refs``: the array inside a ``jax.Ref``, and jaxprs without Refs;
-- ``axes``: binding the name of an axis without a map;
+- ``axes``: binding the name of an axis without a map, and Flax's rules for logical axes;
 - ``meshes``: the mesh of a trace, of an array, and of the types that equations store;
 - ``checkpoints``: Orbax's writer of chunks, its array metadata and its TensorStore specs;
 - ``exhaustion``: the memory space and the sizes in an out-of-memory error;

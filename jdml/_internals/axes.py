@@ -1,6 +1,7 @@
-"""Reads and binds named axes without starting a trace, which JAX has no public functions for."""
+"""Reads and binds JAX's named axes without starting a trace, and Flax's rules for logical axes."""
 
 import contextlib
+from typing import Any
 
 
 def binding_axes(sizes: dict[str, int]) -> contextlib.AbstractContextManager[None]:
@@ -33,3 +34,17 @@ def checking_varying_axes(is_on: bool) -> contextlib.AbstractContextManager[None
     from jax._src import config
 
     return config._check_vma(is_on)
+
+
+def get_logical_axis_rules() -> Any:
+    """Returns the ``(logical name, mesh axes)`` pairs that are current in Linen and NNX."""
+    from flax.core import spmd
+
+    return spmd.get_logical_axis_rules()
+
+
+def logical_axis_rules(rules: Any) -> contextlib.AbstractContextManager[None]:
+    """Returns a context in which these pairs are current."""
+    from flax.core import spmd
+
+    return spmd.logical_axis_rules(rules)

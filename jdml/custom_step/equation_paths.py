@@ -13,7 +13,13 @@ from jax.extend.core import ClosedJaxpr, JaxprEqn
 from jdml.custom_step.gradient_call import gradient_p
 from jdml.tracing.dataflow import LabelRule, Labels, propagate_through_equation
 from jdml.tracing.primitives import CONTROL_FLOW, get_op_kind
-from jdml.tracing.walk import AnyJaxpr, JaxprT, get_bodies, replace_body, replace_equations
+from jdml.tracing.walk import (
+    AnyJaxpr,
+    JaxprT,
+    get_bodies,
+    map_bodies,
+    replace_equations,
+)
 
 EquationPath = tuple[JaxprEqn, ...]
 """The enclosing calls, loops and branches, outermost first, followed by the equation itself."""
@@ -65,9 +71,7 @@ def replace_at_paths(
             loss = equation.params["loss"]
             loss = dataclasses.replace(loss, jaxpr=rewrite(loss.jaxpr, path))
             return equation.replace(params={**equation.params, "loss": loss})
-        for body in get_bodies(equation):
-            equation = replace_body(equation, body._replace(jaxpr=rewrite(body.jaxpr, path)))
-        return equation
+        return map_bodies(equation, lambda body: rewrite(body, path))
 
     return rewrite(jaxpr, ())
 

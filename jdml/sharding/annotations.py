@@ -5,11 +5,11 @@ import contextlib
 from collections.abc import Container, Sequence
 from typing import Any
 
-from flax.core.spmd import get_logical_axis_rules
 from flax.linen import logical_to_mesh_axes
 from jax.sharding import Mesh
 from jax.sharding import PartitionSpec as P
 
+from jdml._internals.axes import get_logical_axis_rules
 from jdml._typing import PyTree
 from jdml.sharding.constrain import remove_spec_axes
 from jdml.sharding.rules import Rules

@@ -15,6 +15,7 @@ import jax
 from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
+from jdml._internals.axes import get_logical_axis_rules, logical_axis_rules
 from jdml._internals.errors import Failure
 from jdml.runtime.broken_flax import explaining_flax_errors
 from jdml.sharding.mesh import Sizes, as_mesh
@@ -74,7 +75,6 @@ def _entering(context: RulesContext) -> Iterator[None]:
     # Codecs and methods import this module, and must work where Flax cannot be imported.
     with explaining_flax_errors():
         from flax import nnx
-        from flax.core.spmd import get_logical_axis_rules, logical_axis_rules
 
         from jdml._internals.linen_boxes import allow_flattened_kernels
 

@@ -24,8 +24,8 @@ from jdml.tracing.walk import (
     JaxprT,
     get_bodies,
     is_user_file,
+    map_bodies,
     open_jaxpr,
-    replace_body,
     replace_equations,
     substitute_variables,
     walk_equations,
@@ -160,11 +160,8 @@ def rewrite_flat_scopes(
         equations = []
         for equation in jaxpr.eqns:
             is_skipped = skip(equation) or get_op_kind(equation) is OpKind.SHARD_MAP
-            for body in () if is_skipped else get_bodies(equation):
-                new = (rewrite_bodies if should_inline(equation) else rewrite_scope)(body.jaxpr)
-                if new is not body.jaxpr:
-                    equation = replace_body(equation, body._replace(jaxpr=new))
-            equations.append(equation)
+            rewrite_body = rewrite_bodies if should_inline(equation) else rewrite_scope
+            equations.append(equation if is_skipped else map_bodies(equation, rewrite_body))
         return replace_equations(jaxpr, equations)
 
     def rewrite_scope(jaxpr: Any) -> Any:

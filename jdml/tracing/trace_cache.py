@@ -14,9 +14,9 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
-from flax.core.spmd import get_logical_axis_rules
 from jax.extend.core import ClosedJaxpr, JaxprEqn
 
+from jdml._internals.axes import get_logical_axis_rules
 from jdml._internals.equations import is_jaxs_own_derivative
 from jdml._internals.tracing import is_only_staged, tracing_context
 from jdml._typing import PyTree

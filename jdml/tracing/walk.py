@@ -150,6 +150,14 @@ def replace_body(equation: JaxprEqn, body: EquationBody) -> JaxprEqn:
     return with_params(equation, **{body.name: value})
 
 
+def map_bodies(equation: JaxprEqn, rewrite: Callable[[Any], AnyJaxpr]) -> JaxprEqn:
+    """Applies ``rewrite`` to each body. If none changes, the same equation is returned."""
+    for body in get_bodies(equation):
+        if (new := rewrite(body.jaxpr)) is not body.jaxpr:
+            equation = replace_body(equation, body._replace(jaxpr=new))
+    return equation
+
+
 def substitute_variables(equation: JaxprEqn, substitutions: Mapping[Any, Any]) -> JaxprEqn:
     """Returns a copy of the equation with its operands and results mapped by ``substitutions``."""
     operands = [x if isinstance(x, Literal) else substitutions.get(x, x) for x in equation.invars]
@@ -179,16 +187,13 @@ def rewrite_jaxpr(
     Bodies are rewritten before the equation that contains them. If ``skip(equation)`` is true, the
     equation and its bodies are left unchanged.
     """
+    rewrite_body = functools.partial(rewrite_jaxpr, replace=replace, skip=skip)
     new = []
     for equation in jaxpr.eqns:
         if skip is not None and skip(equation):
             new.append(equation)
-            continue
-        for body in get_bodies(equation):
-            inner = rewrite_jaxpr(body.jaxpr, replace, skip)
-            if inner is not body.jaxpr:
-                equation = replace_body(equation, body._replace(jaxpr=inner))
-        new += replace(equation)
+        else:
+            new += replace(map_bodies(equation, rewrite_body))
     return replace_equations(jaxpr, new)
 
 

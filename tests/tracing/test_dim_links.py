@@ -1,4 +1,4 @@
-"""The links between dims hold for the real operations."""
+"""The links between dims, and the NumPy rules built on them, hold for the real operations."""
 
 import functools
 
@@ -138,6 +138,20 @@ def test_folding_with_numpy_gives_the_result_of_xla(name):
     equation, operands = trace(name)
     (wanted,) = run(equation, operands)
     np.testing.assert_array_equal(np.broadcast_to(fold(equation, operands), wanted.shape), wanted)
+
+
+def test_folding_integer_arithmetic_gives_the_result_of_xla():
+    x = np.array([-7, -1, 0, 5, 2**31 - 1], np.int32)  # The last one overflows.
+    y = np.array([2, 3, 1, 2, 3], np.int32)
+
+    def compute(x, y):
+        binary = lax.add, lax.sub, lax.mul, lax.div, lax.rem, lax.shift_right_arithmetic
+        return [*(f(x, y) for f in binary), lax.sign(x), lax.clamp(x, y, x)]
+
+    jaxpr = jax.make_jaxpr(compute)(x, y).jaxpr
+    values = dict(zip(jaxpr.invars, (x, y), strict=True))
+    for equation, wanted in zip(jaxpr.eqns, jax.jit(compute)(x, y), strict=True):
+        np.testing.assert_array_equal(fold(equation, map(values.get, equation.invars)), wanted)
 
 
 def test_the_summaries_of_links():

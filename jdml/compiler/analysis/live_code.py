@@ -16,9 +16,8 @@ from jdml.compiler.analysis.residuals import estimate_residuals, num_bytes, num_
 from jdml.tracing.primitives import CUSTOM_DERIVATIVES, get_primitive_name
 from jdml.tracing.walk import (
     JaxprT,
-    get_bodies,
+    map_bodies,
     open_jaxpr,
-    replace_body,
     replace_equations,
     rewrite_jaxpr,
     walk_equations,
@@ -50,11 +49,7 @@ def _hide_custom_derivatives(jaxpr: JaxprT) -> JaxprT:
     for equation in jaxpr.eqns:
         if get_primitive_name(equation) in CUSTOM_DERIVATIVES:
             equation = equation.replace(primitive=_hidden_p, params={"original": equation})
-        for body in get_bodies(equation):
-            inner = _hide_custom_derivatives(body.jaxpr)
-            if inner is not body.jaxpr:
-                equation = replace_body(equation, body._replace(jaxpr=inner))
-        equations.append(equation)
+        equations.append(map_bodies(equation, _hide_custom_derivatives))
     return replace_equations(jaxpr, equations)
 
 

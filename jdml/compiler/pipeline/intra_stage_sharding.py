@@ -50,7 +50,7 @@ from jdml.sharding.programs.hlo import get_text
 from jdml.sharding.programs.resharding import find_source_locations
 from jdml.tracing.dim_links import get_mixed_dims
 from jdml.tracing.primitives import OpKind, get_op_kind
-from jdml.tracing.walk import JaxprT, get_bodies, replace_body
+from jdml.tracing.walk import JaxprT, map_bodies
 
 _CONTRACTIONS = (OpKind.MATMUL, OpKind.CONVOLUTION, OpKind.KERNEL)
 _INDEXING = (OpKind.GATHER, OpKind.SCATTER)
@@ -136,9 +136,7 @@ class _StageConstraints:
                     self._constrain_node(pending.popleft(), writer)
                     continue
                 if get_op_kind(equation) is not OpKind.SHARD_MAP:
-                    for body in get_bodies(equation):
-                        if (new := rewrite(body.jaxpr)) is not body.jaxpr:
-                            equation = replace_body(equation, body._replace(jaxpr=new))
+                    equation = map_bodies(equation, rewrite)
                 writer.add(equation)
             return writer.finish(jaxpr)
 

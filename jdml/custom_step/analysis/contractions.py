@@ -16,6 +16,7 @@ from typing import NamedTuple
 from jdml.aggregate.description import METHOD_SCOPE
 from jdml.compiler.analysis.graph import DataflowGraph, DimId, GraphArray, GraphNode, MatmulOp
 from jdml.custom_step.analysis.dim_sources import DimSources
+from jdml.tracing.dim_links import get_mixed_dims
 from jdml.tracing.walk import get_name_stack
 
 
@@ -113,9 +114,8 @@ class ContractionFinder:
     def _get_contracted_groups(self, node: GraphNode) -> set[DimId]:
         if node.name != "dot_general":
             return set()
-        (positions, _), _ = node.params["dimension_numbers"]
         groups = self._groups.get_groups(node.operands[0])
-        return {groups[position] for position in positions}
+        return {groups[position] for position in get_mixed_dims(node.equations[-1])}
 
     def _find_feature_groups(self, params: Collection[GraphArray]) -> set[DimId]:
         """Returns the dims of parameters, and summed trailing dims such as d in ``x[b, d] @ w``."""

@@ -36,9 +36,8 @@ from jdml.tracing.primitives import has_effects
 from jdml.tracing.walk import (
     AnyJaxpr,
     Atom,
-    get_bodies,
+    map_bodies,
     open_jaxpr,
-    replace_body,
     replace_equations,
 )
 
@@ -52,19 +51,12 @@ def merge_into_losses(step: ClosedJaxpr, flow: ExampleFlow, accept: MergeCheck) 
 
     def rewrite(jaxpr: AnyJaxpr) -> Any:
         if id(jaxpr) not in rewritten:
-            equations = list(map(rewrite_bodies, jaxpr.eqns))
+            equations = [map_bodies(equation, rewrite) for equation in jaxpr.eqns]
             for call in jaxpr.eqns:
                 if call.primitive is gradient_p:
                     equations = _merge(jaxpr, equations, call, flow, accept) or equations
             rewritten[id(jaxpr)] = replace_equations(jaxpr, equations)
         return rewritten[id(jaxpr)]
-
-    def rewrite_bodies(equation: JaxprEqn) -> JaxprEqn:
-        for body in get_bodies(equation):
-            inner = rewrite(body.jaxpr)
-            if inner is not body.jaxpr:
-                equation = replace_body(equation, body._replace(jaxpr=inner))
-        return equation
 
     return rewrite(step)
 

@@ -31,6 +31,7 @@ from jdml.sharding.batches.counts import (
     with_count,
 )
 from jdml.step.gradients.interface import Gradients
+from jdml.tracing.dim_links import get_aligned_dims
 from jdml.tracing.primitives import OpKind, get_named_axes, get_op_kind
 from jdml.tracing.walk import Atom, get_aval, get_shape, get_size, walk_equations
 from jdml.train.privacy.sampler import PoissonSample
@@ -206,7 +207,7 @@ def _find_outer_factors(matrix: Atom, producers: dict[int, JaxprEqn]) -> tuple[A
     equation = producers.get(id(matrix))
     if equation is None or get_aval(matrix).ndim != 2:
         return ()
-    if equation.primitive.name == "transpose" and tuple(equation.params["permutation"]) == (1, 0):
+    if equation.primitive.name == "transpose" and get_aligned_dims(equation) == {0: 1, 1: 0}:
         return _find_outer_factors(equation.invars[0], producers)[::-1]
     if equation.primitive.name != "dot_general":
         return ()

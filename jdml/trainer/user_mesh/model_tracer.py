@@ -5,10 +5,10 @@ from collections.abc import Callable
 from typing import Any
 
 import jax
-from flax.core.spmd import get_logical_axis_rules
 from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
+from jdml._internals.axes import get_logical_axis_rules
 from jdml._typing import PyTree
 from jdml.compiler.analysis.shard_statistics import find_shard_statistic
 from jdml.runtime.warn import warn_once_per_job

@@ -6,7 +6,7 @@ element, with NaN for unknown values::
 
     [[0, nan], [1, nan], [2, nan], ...]
 
-The result of any primitive that is not handled here is entirely NaN. Arrays stay broadcast views
+The NumPy rules are those of ``jdml.tracing.constant_folding``. Arrays stay broadcast views
 wherever possible, so indices that are computed from the batch cost no time, whatever their size.
 """
 
@@ -30,6 +30,7 @@ from jdml.tracing.walk import Atom, get_dtype, get_shape
 
 _MOVES = (*SHAPE_CHANGES, "concatenate", "iota")
 _ARITHMETIC = ("add", "convert_element_type", "copy", "lt", "select_n", "stop_gradient")
+"""The primitives with which ``jax.numpy`` builds indices. The results of all others are unknown."""
 
 
 class IndexEvaluator:
