@@ -73,6 +73,11 @@ class PlannedGradient:
     def __init__(
         self, task: SiteTask, plan: StepPlan, mesh: Mesh, overlaps_scans: bool = False
     ) -> None:
+        if plan.stages.value is not None:  # With workers, it was planned on the mesh of one.
+            pipeline = dataclasses.replace(plan.stages.value, mesh=mesh)
+            plan = dataclasses.replace(
+                plan, stages=dataclasses.replace(plan.stages, value=pipeline)
+            )
         self.task = task
         self.plan = plan
         self.overlaps_scans = overlaps_scans
@@ -174,8 +179,9 @@ class PlannedGradient:
         split = self._split_weights(used)
         arrays = LossWeights(split.trained(weights), split.frozen(weights), shared)
         batch = list(map(self._constrain_examples, batch, self.task.sample_dims))
-        # The loss finds its keys among the shared arrays.
-        result = self.loss(GradientInputs(arrays, batch, key=None))
+        # The loss finds its keys among the shared arrays, but a pipeline always takes one.
+        key = None if self.plan.stages.value is None else jax.random.key(0)
+        result = self.loss(GradientInputs(arrays, batch, key))
         gradients = {position: result.gradients[position] for position in sorted(used)}
         outputs = [result.loss, *result.model_state]
         if self.uses_codec:

@@ -93,7 +93,8 @@ def has_pipeline(task: LossTask, plan: StepPlan) -> bool:
 
 def _as_pipeline(task: LossTask, plan: StepPlan, user_pipeline: Pipeline | None, loss: Any) -> Any:
     """Returns the loss in its stages. A pipeline takes a model state only if that has arrays."""
-    has_state = bool(jax.tree.leaves(task.model_state))
+    # A traced loss returns its auxiliary outputs in place of the state.
+    has_state = task.is_traced or bool(jax.tree.leaves(task.model_state))
     if not has_state:
         loss = _without_state(loss)
     if plan.stages.value is not None:
