@@ -31,6 +31,11 @@ from jdml.custom_step.donation import with_step_advice
 from jdml.custom_step.options import CALLER, JitOptions
 from jdml.custom_step.outer_code.precision import describe_outer_precision
 from jdml.custom_step.outer_code.sites import MergedSites
+from jdml.custom_step.pipelines import (
+    check_no_custom_pipeline,
+    place_on_stages,
+    with_pipeline_and_codec,
+)
 from jdml.custom_step.specs import choose_result_specs, choose_specs
 from jdml.custom_step.state_layout import apply_zero, find_offloaded
 from jdml.custom_step.stored_plans import make_plan_store
@@ -90,6 +95,7 @@ def choose_step_layout(
     mesh: Decision[Mesh] | None,
     leaves: Sequence[Any],
     shardings: Sequence[NamedSharding | None],
+    is_first_plan: bool = True,
 ) -> StepPlacement:
     """Plans each loss, and extends the specs of their weights to all leaves.
 
@@ -99,6 +105,7 @@ def choose_step_layout(
       mesh: The mesh, unless it is to be chosen.
       leaves: The step's arrays, which are not deducted from the memory budget.
       shardings: The current sharding of each leaf that is on a mesh.
+      is_first_plan: Whether this is the step's first plan, whose batch must suit a pipeline.
 
     Raises:
       StepTooLargeError: the state fits no mesh.
@@ -126,6 +133,11 @@ def choose_step_layout(
     notes += describe_outer_precision(merged.step, analysis, {x.loss: x for x in merged.sites})
     mesh = losses[0].plan.mesh if losses else mesh or _choose_mesh_by_size(analysis, options)
     specs, argument_notes = choose_specs(analysis, mesh.value, shardings, _collect_specs(losses))
+    losses = _with_pipelines(_with_final_specs(losses, analysis, specs), is_first_plan)
+    if any(loss.plan.stages.value for loss in losses) and not analysis.step.tracer.fixes_types:
+        staged = _collect_specs(losses)
+        shardings = place_on_stages(analysis, mesh.value, shardings, staged)
+        specs, _ = choose_specs(analysis, mesh.value, shardings, staged)
     specs = apply_zero(analysis, mesh.value, specs)
     losses = _with_final_specs(losses, analysis, specs)
     result_specs, result_notes = choose_result_specs(analysis, mesh.value)
@@ -144,8 +156,19 @@ def with_written_losses(layout: StepPlacement) -> StepPlacement:
         reason = "its code depends on a mesh that is not in mesh="
     written = MergedSites(analysis, reason)
     losses, _ = _plan_losses(analysis, written, layout.losses[0].task.options, layout.mesh, ())
+    losses = _with_pipelines(_with_final_specs(losses, analysis, layout.specs), False)
     losses = _with_final_specs(losses, analysis, layout.specs)
     return dataclasses.replace(layout, losses=losses, merged=written)
+
+
+def _with_pipelines(losses: Sequence[PlannedLoss], is_first_plan: bool) -> list[PlannedLoss]:
+    updated = []
+    for loss in losses:
+        is_required = is_first_plan and loss is losses[0]
+        updated.append(
+            loss._replace(plan=with_pipeline_and_codec(loss.task, loss.plan, is_required))
+        )
+    return updated
 
 
 def _collect_specs(losses: Sequence[PlannedLoss]) -> dict[DimsKey, P]:
@@ -195,10 +218,10 @@ def _plan_losses(
     losses = []
     notes = []
     for site in merged.sites:
+        task = make_site_task(analysis, site, options)
+        check_no_custom_pipeline(task, mesh)
         try:
-            task, plan, costs, site_notes = choose_sharding(
-                make_site_task(analysis, site, options), leaves, mesh, store
-            )
+            task, plan, costs, site_notes = choose_sharding(task, leaves, mesh, store)
         except StepTooLargeError as error:
             raise with_step_advice(with_outer_advice(error, merged), analysis) from None
         mesh = plan.mesh  # Later losses must use the mesh of the first.

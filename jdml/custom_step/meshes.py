@@ -5,7 +5,7 @@ roles. ``jdml.step.user_mesh`` finds the candidates, and pairs each with such a 
 """
 
 import contextlib
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator
 from typing import Any
 
 from jdml._internals.meshes import MeshContext
@@ -39,8 +39,8 @@ def hiding_callers_mesh(options: JitOptions) -> Iterator[None]:
 def find_given_mesh(options: JitOptions) -> Decision[UserMesh] | None:
     """Returns the mesh from the options or ``jax.set_mesh``; None if it has to be chosen."""
     given = find_user_mesh(options, find_pinned_mesh(options))
-    sizes = given.value.planner_mesh.shape if given else get_fixed_sizes(options.mesh, CALLER)
-    _check_supported_axes(sizes)
+    if given is None:
+        get_fixed_sizes(options.mesh, CALLER)  # Rejects wrong sizes before the step is traced.
     return given
 
 
@@ -60,7 +60,6 @@ def find_state_mesh(
         has_idle_axes = user.axes_without_role or user.planner_mesh.shape.get("stage", 1) > 1
         if has_idle_axes or not accepts_replicated:
             return None
-    _check_supported_axes(user.planner_mesh.shape)
     return found
 
 
@@ -71,12 +70,4 @@ def check_worker_axis(options: JitOptions, user: UserMesh | None) -> None:
         raise ValueError(
             f"{CALLER}: workers={options.workers!r} needs a mesh on which that axis has the role "
             f"{WORKERS!r}. Pass that mesh as mesh=, or use workers={WORKERS!r}."
-        )
-
-
-def _check_supported_axes(sizes: Mapping[str, int]) -> None:
-    if sizes.get("stage", 1) > 1:
-        raise ValueError(
-            f"{CALLER}: the axis 'stage' needs a pipeline, which only jdml.Trainer builds. Use the "
-            "Trainer, or give these devices to 'fsdp' or 'model'."
         )

@@ -14,6 +14,7 @@ from jdml.communicate.codecs.names import format_codec
 from jdml.compiler.costs.compiled.program import count_device_bytes
 from jdml.compiler.gradient_passes.auto_sharding.explain import Explanation, explain_graph
 from jdml.compiler.gradient_passes.auto_sharding.traffic import total_bytes
+from jdml.compiler.planning.codec import describe_codec
 from jdml.compiler.planning.network import describe_network
 from jdml.compiler.planning.spatial import describe_rows
 from jdml.compiler.reports.compiled_step import COMPILING_MESSAGE, describe_compiled_step
@@ -63,6 +64,8 @@ def describe_layout(signature: ProgramSignature) -> list[str]:
                 "step, and all skip it if any has a gradient that is not finite"
             )
     lines += signature.layout.notes
+    for loss in signature.layout.losses:
+        lines += loss.plan.stages.effects
     weight_specs = [loss.plan.specs.value for loss in signature.layout.losses]
     if not signature.layout.analysis.step.options.zero:  # ZeRO uses the axis for the state.
         lines += describe_unused_fsdp(signature.mesh, weight_specs)
@@ -171,6 +174,7 @@ def describe_program(fitted: CompiledCustomStep) -> list[str]:
     lines += fitted.lines
     for gradient in program.gradients:
         lines += _describe_gradient_stage(gradient)
+        lines += describe_codec(gradient.task, gradient.plan)
     return list(dict.fromkeys(lines))
 
 

@@ -93,10 +93,6 @@ class JitOptions(PlanOptions):
                 "get a worker dim. Annotate the weights, or pass rules=, instead."
             )
         self._check_codec()
-        for name in self.pipeline_options:
-            refuse(CALLER, name, getattr(self, name), "None")
-        if self.fsdp_codec is not None:
-            refuse(CALLER, "fsdp_codec", self.fsdp_codec, "None")
 
     def select_donated(self, names: Sequence[str]) -> frozenset[int | str]:
         """Returns ``donated``, and what ``donate`` selects from the names of a call's arguments."""

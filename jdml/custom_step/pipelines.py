@@ -6,14 +6,24 @@ Any other may run without them, on the same sharded weights.
 """
 
 import dataclasses
+import functools
+from collections.abc import Mapping, Sequence
 
-from jax.sharding import Mesh
+from jax.sharding import Mesh, NamedSharding
+from jax.sharding import PartitionSpec as P
 
+from jdml._internals.meshes import MeshContext
 from jdml.compiler.planning.codec import choose_exchange
 from jdml.compiler.planning.pipeline import describe_pipeline, with_stages
 from jdml.compiler.step_plan import Decision, StepPlan
+from jdml.custom_step.analysis.dim_sources import DimsKey
+from jdml.custom_step.analysis.roles import StepAnalysis
+from jdml.custom_step.gradient_call import FlatFunction, TracedLoss
 from jdml.custom_step.options import CALLER
 from jdml.custom_step.tasks import SiteTask
+from jdml.sharding.annotations import list_spec_axes
+from jdml.sharding.user_mesh.replay import Replay
+from jdml.sharding.user_mesh.roles import UserMesh
 
 
 def check_no_custom_pipeline(task: SiteTask, mesh: Decision[Mesh] | None) -> None:
@@ -27,7 +37,8 @@ def check_no_custom_pipeline(task: SiteTask, mesh: Decision[Mesh] | None) -> Non
 
 def with_pipeline_and_codec(task: SiteTask, plan: StepPlan, is_required: bool) -> StepPlan:
     """Completes a plan whose specs are final, except for the axis ``stage``."""
-    task = task.replace(is_for_example=is_required)
+    if not is_required:
+        task = task.replace(is_for_example=False)
     try:
         plan = dataclasses.replace(plan, fsdp_exchange=choose_exchange(task, plan))
         plan = with_stages(task, plan)
@@ -38,3 +49,31 @@ def with_pipeline_and_codec(task: SiteTask, plan: StepPlan, is_required: bool) -
         reason = str(error).partition(": ")[2].partition(". ")[0]
         effects = (f"the loss at {task.site.line} gets no pipeline or fsdp_codec: {reason}",)
     return dataclasses.replace(plan, stages=dataclasses.replace(plan.stages, effects=effects))
+
+
+def place_on_stages(
+    analysis: StepAnalysis,
+    mesh: Mesh,
+    shardings: Sequence[NamedSharding | None],
+    specs: Mapping[DimsKey, P],
+) -> list[NamedSharding | None]:
+    """Returns the arguments' shardings, as if the weights and their moments had these specs.
+
+    The specs extend the user's annotations by ``stage``, and so must take precedence over them.
+    """
+    placed = list(shardings)
+    for index, current in enumerate(shardings):
+        spec = specs.get(analysis.get_dims_key(analysis.leaves[index]))
+        is_on_stages = current and current.mesh == mesh and "stage" in list_spec_axes(current.spec)
+        if spec is not None and not is_on_stages:
+            placed[index] = NamedSharding(mesh, spec)
+    return placed
+
+
+def make_callable_in_stages(loss: TracedLoss, mesh: Mesh) -> FlatFunction:
+    """Returns the loss as a function that also works in the ``shard_map`` over the stages.
+
+    A jaxpr's types name the mesh of its trace, in which ``stage`` is not yet a manual axis.
+    """
+    replay = Replay(CALLER, UserMesh(mesh, mesh), MeshContext.current(), mesh, frozenset(), {})
+    return functools.partial(replay.evaluate, loss.jaxpr)

@@ -37,7 +37,8 @@ from jdml.compiler.passes import StepSettings, run_loss_passes, run_step_passes
 from jdml.compiler.step_passes.overlap.barriers import OverlapSettings
 from jdml.compiler.step_plan import StepPlan
 from jdml.compiler.task import PureLoss
-from jdml.custom_step.gradient_call import TracedLoss
+from jdml.custom_step.gradient_call import FlatFunction, TracedLoss
+from jdml.custom_step.pipelines import make_callable_in_stages
 from jdml.custom_step.specs import get_batch_spec
 from jdml.custom_step.tasks import Arrays, SiteTask, as_pure_loss, group_operands
 from jdml.sharding.constrain import remove_spec_axes
@@ -128,7 +129,10 @@ class PlannedGradient:
         if not self.plan.attention.value.report.replaced:
             settings = dataclasses.replace(settings, min_attention_length=None)
         settings = add_training_settings(settings, task, self.plan)
-        function = run_loss_passes(as_pure_loss(task.site, loss), settings)
+        evaluate: FlatFunction = loss.evaluate
+        if self.plan.stages.value is not None:
+            evaluate = make_callable_in_stages(loss, self._mesh)
+        function = run_loss_passes(as_pure_loss(task.site, evaluate), settings)
         self.loss = self._make_loss_gradient(function, used)
         compute: Callable[..., Any] = functools.partial(self._compute_reduced, used)
         if overlaps or self.overlaps_scans:

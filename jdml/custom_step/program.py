@@ -31,8 +31,8 @@ from jdml.compiler.gradient_passes.accumulation.split import CutReport
 from jdml.compiler.gradient_passes.auto_sharding.spatial_dims import is_convolutional
 from jdml.compiler.loss_passes.attention.report import AttentionReport
 from jdml.compiler.passes import LossSettings, StepSettings, run_step_passes
+from jdml.compiler.pipeline.intra_stage_sharding import check_compiled
 from jdml.compiler.planning.attention import MIN_LENGTH
-from jdml.compiler.planning.fsdp_exchange import choose_exact_exchange
 from jdml.compiler.planning.planned_step import get_compile_context, get_compiler_options
 from jdml.compiler.step_passes.overlap.barriers import OverlapSettings, can_overlap
 from jdml.compiler.step_passes.overlap.scans import can_overlap_scans
@@ -69,6 +69,7 @@ from jdml.custom_step.workers.mapping import WorkerMapping
 from jdml.custom_step.workers.method_wires import connect_methods
 from jdml.runtime.optimizing import traced_without_optimizations
 from jdml.sharding.mesh import SEQ, WORKERS
+from jdml.sharding.programs.unreadable import skipped_if_unreadable
 from jdml.sharding.trees.divisibility import count_shards
 from jdml.sharding.user_mesh.caller import choose_result_mesh
 from jdml.sharding.user_mesh.roles import UserMesh, rename_spec
@@ -212,8 +213,7 @@ class CustomProgram:
         overlaps_scans = can_overlap_scans(xla_options)
         self.gradients: list[PlannedGradient] = []
         for loss in signature.layout.losses:
-            exchange = choose_exact_exchange(loss.task, self.mesh)
-            plan = dataclasses.replace(loss.plan.with_policy(policy), fsdp_exchange=exchange)
+            plan = loss.plan.with_policy(policy)
             self.gradients.append(PlannedGradient(loss.task, plan, self.mesh, overlaps_scans))
         _, self._batch_axes = get_step_axes(self.mesh, bool(signature.workers))
         self._outer_activations = ActivationSharder(
@@ -280,6 +280,11 @@ class CustomProgram:
     def check_traffic(self) -> bool:
         """Reports excessive communication; returns True if a complete check has found none."""
         compile = functools.cache(lambda: self.lower().compile())
+        if self._has_pipeline:
+            with skipped_if_unreadable(
+                "the pipeline is not checked for collectives that would hang"
+            ):
+                check_compiled(compile, self.mesh, "stage")
         compressed = [gradient for gradient in self.gradients if gradient.uses_codec]
         if compressed:
             log_heavy_loss_traffic(compile(), compressed[0].loss, f"workers={WORKERS!r}")
@@ -299,7 +304,13 @@ class CustomProgram:
         return False
 
     @property
+    def _has_pipeline(self) -> bool:
+        return any(gradient.plan.stages.value for gradient in self.gradients)
+
+    @property
     def _can_overlap(self) -> bool:
+        if self._has_pipeline:  # It sums its gradients after its loop.
+            return False
         num_replicas = self.mesh.shape.get(WORKERS, 1)
         return can_overlap(num_replicas, self.policy.accumulate, self.xla_options.passed)
 

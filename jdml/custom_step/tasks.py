@@ -21,7 +21,7 @@ from jdml.compiler.planning.ragged import apply_grouped_matmuls
 from jdml.compiler.task import LossTask, NetworkRemedy, PureLoss
 from jdml.custom_step.analysis.roles import StepAnalysis
 from jdml.custom_step.analysis.sites import LossSite
-from jdml.custom_step.gradient_call import TracedLoss
+from jdml.custom_step.gradient_call import FlatFunction
 from jdml.custom_step.options import JitOptions
 from jdml.step.state.offload import HOST, get_share_on_device
 
@@ -52,6 +52,24 @@ class SiteTask(LossTask):
         return self.other_bytes
 
     @property
+    def is_traced(self) -> bool:
+        return True
+
+    @property
+    def param_paths(self) -> list[str]:
+        paths = self.site.loss.paths
+        return [*paths, *["a frozen weight"] * (len(self.params) - len(paths))]
+
+    @property
+    def allows_stages(self) -> bool:
+        # The estimates omit that the layers of a Python loop move, so the user has to ask for it.
+        options = self.options
+        size = options.mesh.get("stage", 1) if isinstance(options.mesh, Mapping) else 1
+        if size == "auto":
+            return not (options.workers or options.fsdp_codec or options.precision == "float16")
+        return size != 1
+
+    @property
     def data_codec(self) -> Codec | None:
         return self.options.codec if self.options.uncompressed is None else None
 
@@ -63,10 +81,11 @@ class SiteTask(LossTask):
     def network_remedies(self) -> Mapping[NetworkRemedy, str]:
         options = self.options
         # With several losses, the time of one is not that of the step.
-        if options.codec is not None or options.workers or not self.is_only_loss:
+        if options.codec or options.fsdp_codec or options.workers or not self.is_only_loss:
             return {}
         remedies: dict[NetworkRemedy, str] = {
-            "codec": "pass {mesh}codec=jdml.communicate.codecs.int8()"
+            "codec": "pass {mesh}codec=jdml.communicate.codecs.int8()",
+            "fsdp codec": "pass {mesh}fsdp_codec=jdml.communicate.codecs.int8()",
         }
         if not options.has_pins:
             remedies["local steps"] = (
@@ -75,7 +94,7 @@ class SiteTask(LossTask):
                 "every={every}))"
             )
         if self.auto_shards_activations:
-            remedies["pipeline"] = "use jdml.Trainer with {mesh}micro_batches={micro_batches}"
+            remedies["pipeline"] = "scan the layers, and pass {mesh}micro_batches={micro_batches}"
         return remedies
 
     @property
@@ -102,7 +121,7 @@ def make_site_task(analysis: StepAnalysis, site: LossSite, options: JitOptions) 
     weight_bytes = sum(weight.size * weight.dtype.itemsize for weight in weights)
     return SiteTask(
         site=site,
-        loss=run_loss_passes(as_pure_loss(site, site.loss), get_option_settings(options)),
+        loss=run_loss_passes(as_pure_loss(site, site.loss.evaluate), get_option_settings(options)),
         params=weights,
         model_state=shared,
         batch=batch,
@@ -140,14 +159,14 @@ def group_operands(site: LossSite, operands: Sequence[Any]) -> tuple[Arrays, Arr
     return weights, shared, batch or [jnp.zeros(site.batch_size, bool)]
 
 
-def as_pure_loss(site: LossSite, loss: TracedLoss) -> PureLoss:
-    """Gives a traced loss the Trainer's signature. Its aux outputs take the place of the state."""
+def as_pure_loss(site: LossSite, evaluate: FlatFunction) -> PureLoss:
+    """Gives a flat loss the Trainer's signature. Its aux outputs take the place of the state."""
     positions = [*site.weights, *site.shared, *site.batch]
 
     def pure_loss(weights: Arrays, shared: Arrays, batch: Arrays, key: Any) -> Any:
         # Not strict, because the placeholder batch of `group_operands` has no position.
         operands = dict(zip(positions, (*weights, *shared, *batch), strict=False))
-        value, *aux = loss.evaluate(*(operands[position] for position in sorted(positions)))
+        value, *aux = evaluate(*(operands[position] for position in sorted(positions)))
         return value, ({}, aux)
 
     return pure_loss

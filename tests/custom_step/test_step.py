@@ -210,7 +210,6 @@ def test_attention_is_fused_in_training_and_evaluation(mesh):
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        ({"mesh": {"stage": 2}}, "only jdml.Trainer builds"),
         ({"mesh": {"rows": 8}}, "jdml.jit: the mesh has the axis 'rows'"),
         ({"precision": "float16"}, "needs a loss scale"),
         ({"codec": "int8"}, r"codec='int8'\): expected None or a codec such as \S+int8\(\)\.$"),

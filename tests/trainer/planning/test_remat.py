@@ -13,10 +13,10 @@ from rich.console import Console
 import jdml
 from jdml.compiler.costs.traced.case import TracedRun
 from jdml.compiler.planning.loop.baseline import Baseline
-from jdml.trainer.planning.roles import declare_roles
 from jdml.compiler.step_plan import MemoryPolicy
 from jdml.plan import Memory
 from jdml.sharding.programs.memory import peak_bytes
+from jdml.trainer.planning.roles import declare_roles
 
 LAYERS, WIDTH, ROWS = 8, 16, 2048
 BATCH = np.random.default_rng(0).standard_normal((ROWS, WIDTH), np.float32)
