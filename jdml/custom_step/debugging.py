@@ -1,9 +1,8 @@
 """Keeps jdml out of the way of JAX's debugging tools. ``nans`` finds the origin of a NaN."""
 
-import contextlib
 import functools
 import traceback
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any, ParamSpec, TypeVar
 
@@ -56,13 +55,6 @@ def hide_own_frames() -> None:
     """
     for path in _HIDDEN:
         hide_frames(Path(__file__).parents[1] / path)
-
-
-@contextlib.contextmanager
-def without_nan_checks() -> Iterator[None]:
-    """Turns off ``jax_debug_nans`` and ``jax_debug_infs``."""
-    with jax.debug_nans(False), jax.debug_infs(False):
-        yield
 
 
 def with_short_tracebacks(function: Callable[Parameters, Result]) -> Callable[Parameters, Result]:

@@ -47,7 +47,6 @@ from jdml.custom_step.analysis.used_gradients import (
 from jdml.custom_step.debugging import (
     check_ordered_effects,
     with_one_callback_per_worker,
-    without_nan_checks,
 )
 from jdml.custom_step.gradient_call import (
     FlatFunction,
@@ -73,6 +72,7 @@ from jdml.sharding.programs.unreadable import skipped_if_unreadable
 from jdml.sharding.trees.divisibility import count_shards
 from jdml.sharding.user_mesh.caller import choose_result_mesh
 from jdml.sharding.user_mesh.roles import UserMesh, rename_spec
+from jdml.step.quiet import without_nan_checks
 from jdml.step.state.offload import HOST, fetch_from_host, send_to_host
 from jdml.step.workers.traffic import log_heavy_loss_traffic
 from jdml.tracing.call import trace_call

@@ -9,7 +9,6 @@ from jax.sharding import Mesh
 from rich.console import Console
 
 from jdml._internals.tracing import is_outside_of_traces
-from jdml.compiler.fallback import call_with_fallback
 from jdml.compiler.reports.report import Report
 from jdml.custom_step import checks, messages
 from jdml.custom_step.arguments import flatten_call
@@ -17,11 +16,10 @@ from jdml.custom_step.calling import StepCaller
 from jdml.custom_step.creation import PlannedState
 from jdml.custom_step.meshes import hiding_callers_mesh
 from jdml.custom_step.options import CALLER, JitOptions
+from jdml.custom_step.program import CustomProgram
 from jdml.custom_step.stages import LoweredStep
 from jdml.custom_step.step_log import StepLog
 from jdml.custom_step.workers.consensus import WorkerConsensus
-from jdml.runtime.warn import warn_once_per_job
-from jdml.runtime.warning_categories import ResultWarning
 from jdml.sharding.multihost.example_order import known_orders
 from jdml.step.calls.arguments import parameter_positions
 from jdml.step.calls.function import evaluate_shapes
@@ -103,7 +101,8 @@ class CustomStep(StepCaller):
         If that fits no single device, plain ``jax.jit`` runs your function on sharded arrays, and
         the result's ``reference`` says so. It stores all activations, so verify a large model
         on short sequences. These get their own plan, which may lack the micro-batches and the
-        rematerialization of longer ones.
+        rematerialization of longer ones. If the batch is still too large, both sides use only its
+        first examples.
 
         TPUs and GPUs round the operands of float32 matmuls. If that leaves the answer open, both
         sides run again with exact ones, and the result says so.
@@ -123,7 +122,8 @@ class CustomStep(StepCaller):
         Warns:
           ResultWarning: the result is false; the message says why.
         """
-        from jdml.custom_step.verify.verifier import verify_program
+        from jdml.custom_step.verify.step_under_test import CustomStepUnderTest
+        from jdml.step.verify.verifier import Verifier
 
         checks.check_has_instance(self._function, "verify", args, kwargs)
         release_flax_cache()
@@ -140,16 +140,20 @@ class CustomStep(StepCaller):
             runner, _ = cached or self._plans.plan_call(call, leaves, structure)
             if runner.spans_processes:
                 runner, leaves = self._join_processes(runner, leaves, lambda: call)
-            program = self._plans.fit(runner, leaves).step
-            placed = runner.place(leaves, runner.find_misplaced(leaves))
-            placed = runner.signature.user_mesh.to_planner(placed)
-            compare = functools.partial(verify_program, program, placed, self._log.repeat)
-            result = call_with_fallback("verify", program.mesh, compare)
-        if result:
-            self._log.repeat(str(result))
-        else:
-            warn_once_per_job(f"verify: {result}", ResultWarning)
-        return result
+
+            def plan_call(batch: dict[int, Any]) -> tuple[CustomProgram, list[Any]]:
+                changed = [batch.get(index, leaf) for index, leaf in enumerate(leaves)]
+                own = runner
+                if batch:
+                    cached = self._runners.find_after_join(call, changed, structure)
+                    own, _ = cached or self._plans.plan_call(call, changed, structure)
+                program = self._plans.fit(own, changed).step
+                placed = own.place(changed, own.find_misplaced(changed))
+                return program, own.signature.user_mesh.to_planner(placed)
+
+            step = CustomStepUnderTest(plan_call)
+            self._log.repeat("verify: compiling and running the step and your function")
+            return Verifier(step, self._log.repeat, "a step").verify()
 
     def init(self, create: Callable[[], Any], *rest: Any, **kwargs: Any) -> Any:
         """Creates the state already sharded, so that no device or host holds all of it.

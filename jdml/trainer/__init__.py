@@ -19,8 +19,8 @@ from jdml._on_demand import import_on_demand
 
 if TYPE_CHECKING:
     from jdml.compiler.reports.report import Report
+    from jdml.step.nans import NanReport
     from jdml.step.verify.result import Verification
-    from jdml.trainer.debug.nans import NanReport
     from jdml.trainer.trainer import Trainer
     from jdml.weights.loading.model import load
 

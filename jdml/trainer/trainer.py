@@ -20,7 +20,6 @@ from jdml._checks import check_int, check_keywords, check_number
 from jdml._typing import PyTree
 from jdml.communicate.codecs import Codec
 from jdml.compiler.costs.traced.case import Remat
-from jdml.compiler.fallback import call_with_fallback
 from jdml.compiler.gradient_passes.frozen import FrozenSelector
 from jdml.compiler.loss_passes.precision import Precision
 from jdml.compiler.options import MeshSizes, OptimizerMemory, get_dtype_name
@@ -33,8 +32,6 @@ from jdml.runtime.garbage import collecting_rarely
 from jdml.runtime.hosts import initialize
 from jdml.runtime.messages import run_on_rank0
 from jdml.runtime.stopped_runs import StoppedRun, acknowledge
-from jdml.runtime.warn import warn_once_per_job
-from jdml.runtime.warning_categories import ResultWarning
 from jdml.sharding import Rules
 from jdml.sharding.multihost.batches import HostBatch
 from jdml.sharding.multihost.examples import warn_of_plain_evaluation
@@ -43,7 +40,9 @@ from jdml.sharding.trees.optimizer import ZeroStage
 from jdml.sharding.user_mesh.caller import call_in_callers_mesh
 from jdml.sharding.user_mesh.explicit import get_array_spec
 from jdml.sharding.user_mesh.roles import AxisRoles, UserMesh
+from jdml.step.nans import NanReport
 from jdml.step.verify.result import Verification
+from jdml.step.verify.verifier import Verifier
 from jdml.train import Privacy, RunResult, TrainState
 from jdml.train.monitor.log_rows import summarize
 from jdml.train.running.batch_arrays import copy_buffers
@@ -54,8 +53,8 @@ from jdml.train.saving.folder import absolute
 from jdml.train.saving.reading import retry_if_removed
 from jdml.trainer import arguments
 from jdml.trainer.compilation.persistent_cache import use_default_cache
-from jdml.trainer.debug.nans import NanReport, find_nan
-from jdml.trainer.debug.verify import verify
+from jdml.trainer.debug.nans import find_nan
+from jdml.trainer.debug.verify import TrainerUnderTest
 from jdml.trainer.explain import explain, plot_losses
 from jdml.trainer.fit import stopped
 from jdml.trainer.fit.epochs import compute_run_length
@@ -765,14 +764,8 @@ class Trainer:
                 "verify: the loss runs a pipeline of its own, so it is no program for one device. "
                 "Compare it with your loss without stages."
             )
-        arrays = self._reader(unwrap_batch(batch))
-        compare = functools.partial(verify, self._state, arrays, tolerance)
-        result = call_with_fallback("verify", self._state.planned_step.mesh, compare)
-        if result:
-            self._log(str(result))
-        else:
-            warn_once_per_job(f"verify: {result}", ResultWarning)
-        return result
+        step = TrainerUnderTest(self._state, self._reader(unwrap_batch(batch)))
+        return Verifier(step, self._log, "a Trainer", tolerance).verify()
 
     @_on_final_mesh
     def find_nan(self, batch: PyTree = None) -> NanReport:

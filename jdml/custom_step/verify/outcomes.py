@@ -1,6 +1,8 @@
 """Sorts what a custom step computes into gradients, weights, state and results, and names them."""
 
+import dataclasses
 import functools
+import math
 from collections.abc import Collection, Sequence
 from typing import Any
 
@@ -9,11 +11,13 @@ import jax.numpy as jnp
 import numpy as np
 from jax.extend.core import JaxprEqn
 
+from jdml._checks import abridged
 from jdml.custom_step.arguments import make_unique
 from jdml.custom_step.program import ProgramSignature
 from jdml.custom_step.verify.taps import Tap, Taps
 from jdml.sharding.paths import leaves_with_paths
 from jdml.step.verify.outcome import LOSS, StepOutcome
+from jdml.step.verify.result import Verification
 from jdml.tracing.origins import find_dependent_results
 from jdml.tracing.primitives import get_primitive_name
 from jdml.tracing.walk import rewrite_jaxpr
@@ -23,6 +27,7 @@ class OutcomeNames:
     """The names of one step's arrays.
 
     Attributes:
+      losses: The taps of the differentiated losses, in program order.
       gradients: The name of each gradient. It is the weight's path, and for several losses also
         has their number, as in ``"head/bias (loss 2)"``.
     """
@@ -33,7 +38,7 @@ class OutcomeNames:
         # The path of a result starts with its position in `(variables, outputs)`.
         results = leaves_with_paths(analysis.trace.results)
         self._paths = [path.partition("/")[2] for path, _ in results]
-        self._losses = sorted(
+        self.losses = sorted(
             (tap for tap in taps if tap.kind == "loss"),
             key=lambda tap: (analysis.calls.index(analysis.sites[tap.site]), tap.call),
         )
@@ -41,8 +46,8 @@ class OutcomeNames:
         taken: set[str] = set()
         for tap in sorted(tap for tap in taps if tap.kind == "gradient"):
             name = self.get_path(tap) or "weights"
-            if len(self._losses) > 1:
-                name += f" (loss {self._losses.index(tap._replace(kind='loss', position=0)) + 1})"
+            if len(self.losses) > 1:
+                name += f" (loss {self.losses.index(tap._replace(kind='loss', position=0)) + 1})"
             self.gradients[tap] = make_unique(name, taken)
 
     def get_path(self, tap: Tap) -> str:
@@ -52,7 +57,7 @@ class OutcomeNames:
     def make_outcome(self, results: dict[int, Any], taps: Taps) -> StepOutcome:
         """Names what the step or the reference has computed."""
         outcome = self._name_results({i: _counts_as_floats(x) for i, x in results.items()})
-        losses = [taps[tap] for tap in self._losses]
+        losses = [taps[tap] for tap in self.losses]
         for number, loss in enumerate(losses[1:], start=2):
             outcome.results[f"of loss {number}"] = loss
         return outcome._replace(
@@ -64,7 +69,38 @@ class OutcomeNames:
         """Returns the weights and the state among the step's arguments."""
         return self._name_results({result: leaves[leaf] for result, leaf in self._updated.items()})
 
-    def split_by_smoothness(self) -> tuple[set[str], set[str]]:
+    def set_unstable_aside(self, result: Verification, has_hidden_gradients: bool) -> Verification:
+        """Leaves out the arrays that rounding decides, if others can decide the verdict.
+
+        An accuracy jumps if rounding changes an argmax. So does Adam's update of a gradient near
+        zero, unless the reference has continued with the step's gradient.
+        """
+        smooth, discrete = self._split_by_smoothness()
+        undecided = list(result.undecided)
+        tolerances = dict(result.tolerances)
+        # `precision=` rounds logits to exact ties, which no probe of the reference reproduces.
+        if self._analysis.step.options.precision is not None:
+            for name in filter(discrete.__contains__, result.others_differing):
+                undecided.append(name)
+                tolerances[name] = math.inf
+        result = dataclasses.replace(result, undecided=tuple(undecided), tolerances=tolerances)
+        may_jump = set(discrete)
+        if has_hidden_gradients:
+            weights = self.name_old_values(self._analysis.leaves).weights
+            updates = StepOutcome(None, {}, {}, {}, weights).by_name()
+            may_jump |= updates.keys() - {LOSS}
+        unstable = [name for name in undecided if name in may_jump]
+        has_other_evidence = result.errors or smooth - may_jump
+        if not (unstable and has_other_evidence):
+            return result
+        note = f"{abridged(unstable, 4)}, which rounding can change abruptly"
+        return dataclasses.replace(
+            result,
+            undecided=tuple(name for name in undecided if name not in unstable),
+            not_compared=(*result.not_compared, note),
+        )
+
+    def _split_by_smoothness(self) -> tuple[set[str], set[str]]:
         """Names the results that depend smoothly on the weights, and only through integers."""
 
         def keep_gradient(equation: JaxprEqn) -> list[JaxprEqn]:

@@ -19,36 +19,40 @@ from jdml.custom_step.gradient_call import (
     find_gradient_calls,
     replace_gradient_calls,
 )
-from jdml.custom_step.verify.layout import ReferencePlacement
+from jdml.custom_step.verify.outcomes import OutcomeNames
 from jdml.custom_step.verify.tapped_program import TappedProgram
 from jdml.custom_step.verify.taps import Computed, Taps, evaluate_with_taps, mark
 from jdml.custom_step.workers.draws import with_independent_draws
 from jdml.custom_step.workers.method_wires import connect_methods
 from jdml.sharding.batches.samples import sample_spec
 from jdml.sharding.mesh import WORKERS
-from jdml.step.verify.constraints import without_constraints
+from jdml.step.verify.outcome import StepOutcome
+from jdml.step.verify.reference import without_constraints
+from jdml.step.verify.step_under_test import ReferenceInputs
 
 
-class Reference:
-    """The user's function, for the shapes of a program.
+class PlainStep:
+    """Maps the reference's inputs, which hold the step's leaves by index, to its outcome."""
 
-    Attributes:
-      layout: Where it runs.
-      jitted: Maps ``(placed leaves, replacements of taps)`` to what it has ``Computed``.
-    """
-
-    def __init__(self, program: TappedProgram, layout: ReferencePlacement) -> None:
+    def __init__(self, program: TappedProgram, names: OutcomeNames) -> None:
         self._program = program
+        self._names = names
         self._analysis = program.signature.layout.analysis
         self._workers = program.signature.workers
-        self.layout = layout
-        self.jitted = jax.jit(self._compute, out_shardings=(layout.results, layout.taps))
+
+    def __call__(self, inputs: ReferenceInputs) -> StepOutcome:
+        replacements = {}
+        for tap, name in self._names.gradients.items():
+            replacements[tap] = inputs.gradients[name]
+            if name in inputs.offsets:
+                replacements[tap._replace(kind="offset")] = inputs.offsets[name]
+        return self._names.make_outcome(*self._compute(list_leaves(inputs), replacements))
 
     def _compute(self, leaves: list[Any], replacements: Taps) -> Computed:
         workers = self._workers
         if workers is None:
             jaxpr = self._analysis.trace.jaxpr
-            if self._program.has_exact_matmuls:  # The planner's trace has the default precision.
+            if jax.default_matmul_precision.value:  # The planner's trace may have had another one.
                 jaxpr = self._program.trace_step(jaxpr.in_avals)
             return self._evaluate(jaxpr, leaves, replacements)
 
@@ -64,7 +68,8 @@ class Reference:
             return results, {tap: array[None] for tap, array in taps.items()}
 
         shared = workers.shared_results
-        result_specs = {i: P() if i in shared else P(WORKERS) for i in self.layout.results}
+        returned = self._program.signature.result_shardings
+        result_specs = {index: P() if index in shared else P(WORKERS) for index in returned}
         return jax.shard_map(
             on_worker,
             mesh=self._program.mesh,
@@ -85,8 +90,15 @@ class Reference:
         jaxpr = without_constraints(replace_gradient_calls(jaxpr, functions.get))
         results, taps = evaluate_with_taps(jaxpr, leaves, replacements)
         # The step's gradients are those that it uses, and the others need not be computed.
-        compared = {tap: taps[tap] for tap in self.layout.taps}
-        return {index: results[index] for index in self.layout.results}, compared
+        compared = {tap: taps[tap] for tap in (*self._names.losses, *self._names.gradients)}
+        returned = self._program.signature.result_shardings
+        return {index: results[index] for index in returned}, compared
+
+
+def list_leaves(inputs: ReferenceInputs) -> list[Any]:
+    """Returns the step's flattened arguments."""
+    by_index = inputs.weights | inputs.batch | inputs.others
+    return [by_index[index] for index in sorted(by_index)]
 
 
 def _differentiate_with_taps(loss: TracedLoss, site: int, *operands: Any) -> list[Any]:

@@ -1,7 +1,7 @@
 """The step's side of ``verify``: its planned program, which also returns its gradients."""
 
 import functools
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from typing import Any
 
 import jax
@@ -10,6 +10,7 @@ from jax.extend.core import ClosedJaxpr
 from jax.sharding import Mesh
 
 from jdml.compiler.step_passes.overlap.barriers import OverlapSettings
+from jdml.compiler.step_plan import StepPlan
 from jdml.custom_step.gradient_call import TracedLoss
 from jdml.custom_step.planned_gradient import Gradients, PlannedGradient
 from jdml.custom_step.program import CustomProgram
@@ -21,37 +22,28 @@ from jdml.custom_step.verify.taps import (
     mark,
     select,
 )
+from jdml.step.state.offload import fetch_from_host
 from jdml.tracing.call import trace_call
-from jdml.tracing.walk import is_float
 
 _TAPS = -1  # The taps are returned under an index that no result of the step has.
 
 
 class TappedProgram(CustomProgram):
-    """A program with the same plan and passes, which donates nothing.
+    """A program with the same passes and ``change_plan`` of each plan, which donates nothing.
 
     Attributes:
       untappable: The indices of the losses whose gradients cannot be returned.
-      has_exact_matmuls: Whether it is used under ``jax.default_matmul_precision("highest")``.
     """
 
-    def __init__(self, program: CustomProgram, has_exact_matmuls: bool = False) -> None:
+    def __init__(self, program: CustomProgram, change_plan: Callable[[StepPlan], StepPlan]) -> None:
         super().__init__(program.signature, program.policy)
-        self.has_exact_matmuls = has_exact_matmuls
         self.untappable = find_untappable_sites(self._analysis)
         for site, gradient in enumerate(self.gradients):
+            plan = change_plan(gradient.plan)
             if site in self.untappable:
-                self.gradients[site] = _ExactGradient(gradient.task, gradient.plan, self.mesh)
+                self.gradients[site] = _ExactGradient(gradient.task, plan, self.mesh)
             else:
-                self.gradients[site] = _TappedGradient(gradient, self.mesh, site)
-
-    @property
-    def perturbed_leaves(self) -> list[int]:
-        """The indices of the leaves whose last bits a probe changes."""
-        types = self.signature.types
-        # In a step without weights, the data must show the effect of rounding.
-        indices = sorted(self._analysis.weights) or range(len(types))
-        return [index for index in indices if is_float(types[index])]
+                self.gradients[site] = _TappedGradient(gradient, plan, self.mesh, site)
 
     @functools.cached_property
     def with_taps(self) -> Any:
@@ -59,6 +51,7 @@ class TappedProgram(CustomProgram):
         signature = self.signature
 
         def step(leaves: list[Any]) -> tuple[dict[int, Any], Taps]:
+            leaves = fetch_from_host(leaves, signature.shardings)
             if signature.workers:
                 returned = [*signature.result_shardings, _TAPS]
                 results = signature.workers.run(self._compute_results, leaves, returned)
@@ -67,9 +60,13 @@ class TappedProgram(CustomProgram):
             taps = results.pop(_TAPS)
             return results, taps
 
+        # An offloaded optimizer state stays on the devices, where it is compared.
+        shardings = jax.tree.map(
+            lambda sharding: sharding.with_memory_kind("device"), signature.result_shardings
+        )
         return jax.jit(
             step,
-            out_shardings=(signature.result_shardings, None),
+            out_shardings=(shardings, None),
             compiler_options=self.xla_options.passed or None,
         )
 
@@ -89,8 +86,8 @@ class TappedProgram(CustomProgram):
 class _TappedGradient(PlannedGradient):
     """Marks the loss, the gradients that the step uses, and what it gives to ``codec=``."""
 
-    def __init__(self, gradient: PlannedGradient, mesh: Mesh, site: int) -> None:
-        super().__init__(gradient.task, gradient.plan, mesh, gradient.overlaps_scans)
+    def __init__(self, gradient: PlannedGradient, plan: StepPlan, mesh: Mesh, site: int) -> None:
+        super().__init__(gradient.task, plan, mesh, gradient.overlaps_scans)
         self._site = site
 
     def __call__(

@@ -1,11 +1,20 @@
-"""What ``Trainer.verify`` and ``verify`` of a ``jdml.jit`` step share.
+"""``verify``, which compares one planned step with its *reference*, the user's own program.
 
-Each runs its step and a *reference*, the user's own program without jdml's passes. Reading order:
+The results alone would not do: Adam hides a wrong factor in a gradient, a warm-up hides the whole
+update, and Adam turns the rounding of a gradient near zero into a full step. Both sides therefore
+also return their gradients, and the reference then continues with those of the step::
 
-1. ``layout`` shards a reference that fits no single device, and ``memory`` counts what is alive.
-2. ``outcome`` holds what both have computed, and measures the errors.
-3. ``comparison`` and ``rounding`` find out whether rounding explains these, and
+    step:       g = planned_gradient(w, x);    new = update(w, g)
+    reference:  h = jax.grad(loss)(w, x);      expected = update(w, g)
+    compared:   g with h, and new with expected
+
+Reading order:
+
+1. ``step_under_test`` is what the Trainer and ``jdml.jit`` supply; ``verifier`` is the procedure.
+2. ``layout`` lists where the reference can run, ``memory`` chooses, and ``reference`` runs it.
+3. ``outcome`` holds what both sides have computed, and measures the errors.
+4. ``comparison`` and ``rounding`` find out whether rounding explains these, and
    ``exact_matmuls`` repeats the comparison if an accelerator's rounding leaves that open.
-4. ``exchange_errors`` and ``harmful_errors`` judge what a codec does to each gradient.
-5. ``result`` is the verdict and its message.
+5. ``exchange_errors`` and ``harmful_errors`` judge what a codec does to each gradient.
+6. ``result`` is the verdict and its message.
 """

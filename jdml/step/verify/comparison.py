@@ -1,11 +1,11 @@
-"""Compares the outcome of a step with that of its reference, and allows for rounding."""
+"""Compares the outcome of a step with that of its reference, and allows for rounding.
 
-import contextlib
-import logging
+An *outcome* holds the loss, the gradients and the new state. A *probe* runs the reference with
+weights that differ in their last bits, to show how much of an error rounding explains.
+"""
+
 import math
-import warnings
-from collections.abc import Callable, Iterator
-from typing import Any, NamedTuple
+from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -19,8 +19,10 @@ from jdml.step.verify.outcome import (
     compute_distances,
     relative_errors,
 )
+from jdml.step.verify.reference import Reference
 from jdml.step.verify.result import Verification, find_undecided
 from jdml.step.verify.rounding import RoundingTolerances
+from jdml.tracing.walk import is_float
 
 _MAX_PROBES = 12
 """The number of probes after which an unexplained error counts as a difference.
@@ -32,25 +34,7 @@ _MIN_GROUP_BYTES = 50_000_000
 """One program measures the errors of at least so many bytes per device."""
 
 
-class Probe(NamedTuple):
-    """The reference's ``outcome`` for weights with other last bits, and these ``weights``."""
-
-    outcome: StepOutcome
-    weights: dict[str, Any]
-
-
-class Reruns(NamedTuple):
-    """Runs the reference again, to find out whether rounding explains an error.
-
-    Attributes:
-      unchanged: Returns the expected outcome once more.
-      perturbed: Takes the seed of the weights' last bits.
-      room: The bytes per device that the expected outcome may keep meanwhile, beside its gradients.
-    """
-
-    unchanged: Callable[[], StepOutcome]
-    perturbed: Callable[[int], Probe]
-    room: float = math.inf
+_NOTHING = StepOutcome(None, {}, {}, {}, {})
 
 
 class Comparison:
@@ -65,7 +49,10 @@ class Comparison:
     def __init__(self, actual: StepOutcome, expected: StepOutcome, before: StepOutcome) -> None:
         self._actual = actual
         self.expected = expected
-        self._before = before
+        old = {path: before.weights[path] for path in expected.weights if path in before.weights}
+        is_updated = to_host(_flag_updated(old, expected.weights))
+        updated = {path: weight for path, weight in old.items() if is_updated[path]}
+        self._before = before._replace(weights=updated)
 
     def errors(self, outcome: StepOutcome) -> StepOutcome:
         """Returns the relative errors of an outcome, as Python floats."""
@@ -84,17 +71,32 @@ class Comparison:
         self.expected = self.expected._replace(weights={})
         return errors
 
-    def judge(self, reference_name: str, tolerance: float, reruns: Reruns | None) -> Verification:
-        """Returns the verdict. With ``reruns``, the tolerance grows where rounding needs it."""
+    def judge(
+        self,
+        reference_name: str,
+        tolerance: float,
+        reference: Reference | None = None,
+        room: float = math.inf,
+    ) -> Verification:
+        """Returns the verdict.
+
+        Args:
+          reference_name: Where the reference has run.
+          tolerance: The relative error that counts as rounding.
+          reference: If given, its probes raise the tolerance where rounding needs it.
+          room: The bytes per device that the expected outcome may keep during a probe, beside its
+            gradients.
+        """
         errors = self.errors(self._actual)
         measured = RoundingTolerances(errors.by_name(), tolerance)
-        step_distances = self._distances(self._actual) if reruns and measured.exceeded else {}
-        self._actual = StepOutcome(self._actual.loss, {}, {}, {}, {})
+        step_distances = self._distances(self._actual) if reference and measured.exceeded else {}
+        self._actual = _NOTHING._replace(loss=self._actual.loss)
         undecided: tuple[str, ...] = ()
-        if reruns and measured.exceeded:
-            self._widen_tolerances(measured, step_distances, reruns)
+        if reference and measured.exceeded:
+            self._widen_tolerances(measured, step_distances, reference, room)
             undecided = find_undecided(measured.errors, measured.limits)
         self.expected = self.expected.select(())
+        self._before = _NOTHING
         num_zeros, is_finite = to_host(_inspect_gradients(self.expected.gradients))
         not_finite = "gradients that are not finite in your own program either"
         return Verification(
@@ -114,7 +116,8 @@ class Comparison:
         self,
         tolerances: RoundingTolerances,
         step_distances: dict[str, ArrayDistance],
-        reruns: Reruns,
+        reference: Reference,
+        room: float,
     ) -> None:
         """Widens ``tolerances`` in place, by probing until rounding explains the step's errors.
 
@@ -123,14 +126,14 @@ class Comparison:
         """
         exceeded = set(tolerances.exceeded)
         sizes = {name: size for name, size in self._count_bytes().items() if name in exceeded}
-        for turn, names in enumerate(_group_by_size(sizes, reruns.room)):
+        for turn, names in enumerate(_group_by_size(sizes, room)):
             if turn > 0:
-                self.expected = StepOutcome(None, {}, {}, {}, {})  # The rerun needs its memory.
-                self.expected = reruns.unchanged()
+                self.expected = _NOTHING  # The rerun needs its memory.
+                self.expected = reference.run()
             self.expected = self.expected.select(names)
             probed_names = self.expected.by_name().keys() if turn == 0 else set(names)
             for seed in range(1, _MAX_PROBES + 1):
-                tolerances.widen(*self._measure_probe(reruns, seed, names), step_distances)
+                tolerances.widen(*self._measure_probe(reference, seed, names), step_distances)
                 # Another probe may still show that an undecided array is zero except for rounding.
                 undecided = find_undecided(tolerances.errors, tolerances.limits)
                 if probed_names.isdisjoint([*tolerances.exceeded, *undecided]):
@@ -142,10 +145,10 @@ class Comparison:
         return {name: count_device_bytes(arrays[name]) for name in arrays if name != LOSS}
 
     def _measure_probe(
-        self, reruns: Reruns, seed: int, names: list[str]
+        self, reference: Reference, seed: int, names: list[str]
     ) -> tuple[dict[str, float], dict[str, ArrayDistance]]:
         """Runs a probe, and returns its relative errors and its distances."""
-        outcome, start = reruns.perturbed(seed)
+        outcome, start = reference.probe(seed)
         outcome = outcome.select(names)
         old = self._before.weights
         if updated := {path: new for path, new in outcome.weights.items() if path in old}:
@@ -187,20 +190,16 @@ def _rebase_updates(
     return new | {path: old[path] + (x - start[path]) for path, x in floats.items()}
 
 
-@contextlib.contextmanager
-def without_warnings() -> Iterator[None]:
-    """Silences the step that ``verify`` runs.
+@jax.jit
+def _flag_updated(old: dict[str, Any], new: dict[str, Any]) -> dict[str, Any]:
+    """Checks for each weight that its new value is no closer to zero than to the old one.
 
-    The real step gives its own warnings. This one would also report the traffic of the gradients
-    that it returns.
+    Errors count relative to the change. A step that returns its gradients seems to return new
+    weights, and that large change would hide their errors.
     """
-
-    def drop(_: logging.LogRecord) -> bool:
-        return False
-
-    (log := logging.getLogger("jdml.train")).addFilter(drop)
-    try:
-        with warnings.catch_warnings(action="ignore", category=UserWarning):
-            yield
-    finally:
-        log.removeFilter(drop)
+    flags: dict[str, Any] = dict.fromkeys(old, True)
+    for path, weight in old.items():
+        if is_float(weight):
+            value = new[path].astype(weight.dtype)
+            flags[path] = jnp.abs(value - weight).mean() <= jnp.abs(value).mean()
+    return flags

@@ -11,7 +11,6 @@ the result is compared with their exact mean. Two kinds of harm exceed a codec's
 :mod:`.harmful_errors` then rules out the errors that do not matter.
 """
 
-import functools
 import math
 from typing import Any, NamedTuple
 
@@ -27,29 +26,33 @@ from jdml.communicate.wire import OneMessage
 from jdml.sharding.mesh import WORKERS
 from jdml.sharding.multihost.arrays import to_host
 from jdml.sharding.user_mesh.explicit import convert_axis_types
-from jdml.step.verify.result import ExchangeError
+from jdml.step.verify.outcome import Gradients
+from jdml.step.verify.result import ExchangeError, advise_on_harm
 from jdml.step.workers.chain import WireSpecs
 from jdml.step.workers.region import WorkerRegion
-
-Gradients = dict[str, jax.Array]
 
 _NUM_RANDOM_ENTRIES = 2**14
 """The length of the random gradients, which gives the usual error to within a few percent."""
 
 
 class CompressedMean(NamedTuple):
-    """A ``mean_gradients`` with a codec.
+    """A ``mean_gradients`` with a codec, or the ``codec=`` of ``jdml.jit``.
 
     Attributes:
       codec: The codec, without error feedback.
       topology: The user's topology, if any.
       compressed, uncompressed: The paths of the weights that it sends with and without the codec.
+      specs, one_message: As in the step's ``Wire``.
+      owner: The function that takes ``uncompressed=``.
     """
 
     codec: Codec
     topology: str | None
     compressed: list[str]
     uncompressed: list[str]
+    specs: WireSpecs = ()
+    one_message: OneMessage = OneMessage()
+    owner: str = "mean_gradients"
 
 
 class Entries(NamedTuple):
@@ -75,41 +78,54 @@ class ExchangeCheck:
 
     Args:
       mesh: The step's mesh.
-      one_message: As in the step's ``Wire``.
       tolerance: The user's own limit for errors, which counts if it is higher than the codec's.
 
     Attributes:
-      errors: The errors of each compressed gradient, by path.
+      errors: The errors of each compressed gradient, by its name.
       suspects: The entries of the gradients whose errors exceed the limit.
+      uncompressed: The paths of the weights that the user has exempted.
     """
 
-    def __init__(self, mesh: Mesh, one_message: OneMessage, tolerance: float | None = None) -> None:
-        self._exchange = functools.partial(_exchange, mesh, one_message)
+    def __init__(self, mesh: Mesh, tolerance: float | None = None) -> None:
+        self._mesh = mesh
         self._tolerance = tolerance or 0.0
+        self._paths: dict[str, str] = {}  # the name of a gradient → the path of its weight
+        self._owner = ""
         self.errors: dict[str, ExchangeError] = {}
         self.suspects: dict[str, Entries] = {}
+        self.uncompressed: list[str] = []
+
+    def advise(self) -> str:
+        """Returns how to exempt the weights that a codec harms, or ``""`` if there are none."""
+        harmed = [self._paths[name] for name, error in self.errors.items() if error.is_harmful]
+        if not harmed:
+            return ""
+        return advise_on_harm(list(dict.fromkeys(self.uncompressed + harmed)), self._owner)
 
     def measure(
         self,
         mean: CompressedMean,
-        gradients: Gradients,
+        sent: Gradients,
         key: jax.Array,
-        specs: WireSpecs = (),
         received: Gradients | None = None,
     ) -> None:
         """Adds the errors of one mean.
 
         Args:
           mean: The codec, and the weights that it compresses.
-          gradients: The workers' gradients by path, with a leading worker dim.
+          sent: The workers' gradients of these weights by name, in the same order, and with a
+            leading worker dim.
           key: The random key of the exchange.
-          specs: The specs in which the gradients are exchanged.
           received: The compressed means, if the step has returned them. They replace the exchange.
         """
-        sent = {path: gradients[path] for path in mean.compressed}
+        self.uncompressed += mean.uncompressed
+        if not sent:
+            return
+        self._paths.update(zip(sent, mean.compressed, strict=True))
+        self._owner = mean.owner
         with jax.set_mesh(None):
             arrays = convert_axis_types((sent, received or {}, key))
-            usual, numbers, entries = self._exchange(mean, specs, *arrays)
+            usual, numbers, entries = _exchange(self._mesh, mean, *arrays)
         usual, numbers = jax.tree.map(float, to_host((usual, numbers)))
         limits = [max(x, self._tolerance) for x in compute_limits(mean.codec, usual)]
         self.errors |= {path: ExchangeError(*numbers[path], *limits) for path in sent}
@@ -120,13 +136,7 @@ class ExchangeCheck:
 
 
 def _exchange(
-    mesh: Mesh,
-    one_message: OneMessage,
-    mean: CompressedMean,
-    wire_specs: WireSpecs,
-    gradients: Gradients,
-    received: Gradients,
-    key: jax.Array,
+    mesh: Mesh, mean: CompressedMean, gradients: Gradients, received: Gradients, key: jax.Array
 ) -> tuple[jax.Array, dict[str, Any], dict[str, Entries]]:
     """Returns the error of random gradients, and the two results of :func:`_compare` by path."""
     region = WorkerRegion(mesh, WORKERS)
@@ -134,13 +144,13 @@ def _exchange(
 
     def on_worker(gradients: Gradients, received: Gradients, key: jax.Array) -> tuple[Any, ...]:
         def exchange(tree: PyTree, specs: WireSpecs) -> PyTree:
-            wire = Wire(key, other_axes, specs, one_message=one_message)
+            wire = Wire(key, other_axes, specs, one_message=mean.one_message)
             return exchange_mean(tree, (), WORKERS, mean.codec, mean.topology, wire)[0]
 
         own_key = jax.random.fold_in(key, jax.lax.axis_index(WORKERS))
         random = jax.random.normal(own_key, (_NUM_RANDOM_ENTRIES,), jnp.float32)
         (usual, _), _ = _compare(random, exchange(random, ()))
-        received = received or exchange(gradients, wire_specs)
+        received = received or exchange(gradients, mean.specs)
         results = {path: _compare(x, received[path]) for path, x in gradients.items()}
         return usual, *({path: x[i] for path, x in results.items()} for i in range(2))
 

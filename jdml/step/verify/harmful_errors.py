@@ -15,7 +15,7 @@ kinds are harmless, and are recognized by running the single-device reference wi
 """
 
 import functools
-from collections.abc import Callable, Collection
+from collections.abc import Collection
 from typing import Any, NamedTuple
 
 import jax
@@ -24,8 +24,11 @@ import numpy as np
 
 from jdml._typing import PyTree
 from jdml.sharding.batches.samples import resolve_sample_dims
-from jdml.sharding.multihost.arrays import put_local_shards, to_host
-from jdml.step.verify.exchange_errors import Entries, ExchangeCheck, Gradients
+from jdml.sharding.multihost.arrays import to_host
+from jdml.step.verify.exchange_errors import Entries, ExchangeCheck
+from jdml.step.verify.layout import move
+from jdml.step.verify.outcome import Gradients, StepOutcome, average_workers
+from jdml.step.verify.reference import Reference
 from jdml.step.verify.result import ExchangeError
 
 _ROUNDING_MARGIN = 4
@@ -51,57 +54,53 @@ class _PerCurvature(NamedTuple):
     square: float
 
 
-class GradientProbes(NamedTuple):
-    """The reference's gradients, and functions that compute them for other inputs.
-
-    Attributes:
-      gradients, loss: The gradients by path, and the value that they are the derivatives of.
-      batch, sample_dims: The batch, and the batch dimension of each of its leaves.
-      with_rounding: Takes a seed, and gives the weights other last bits.
-      with_batch: Takes another batch.
-      with_offset: Takes the path of a weight, and a float32 array to add to it.
-    """
-
-    gradients: Gradients
-    loss: float
-    batch: PyTree
-    sample_dims: PyTree
-    with_rounding: Callable[[int], Gradients]
-    with_batch: Callable[[PyTree], Gradients]
-    with_offset: Callable[[str, jax.Array], Gradients]
-
-
-def drop_harmless_errors(exchange: ExchangeCheck, probes: GradientProbes) -> None:
+def drop_harmless_errors(
+    exchange: ExchangeCheck, reference: Reference, expected: StepOutcome
+) -> None:
     """Sets those of a codec's large errors to zero, in place, that do not harm training."""
-    harm = _HarmFilter(probes, exchange.suspects)
+    harm = _HarmFilter(reference, expected, exchange.suspects)
     for path, entries in exchange.suspects.items():
-        sharding: Any = probes.gradients[path].sharding
-        placed = jax.tree.map(functools.partial(put_local_shards, sharding=sharding), entries)
-        exchange.errors[path] = harm.apply(path, exchange.errors[path], placed)
+        exchange.errors[path] = harm.apply(path, exchange.errors[path], entries)
 
 
 class _HarmFilter:
     """Sets the harmless parts of a codec's errors to zero, for the weights at ``paths``."""
 
-    def __init__(self, probes: GradientProbes, paths: Collection[str]) -> None:
-        def select(gradients: Gradients) -> Gradients:
-            return {path: gradients[path] for path in paths}
-
-        self._with_offset = probes.with_offset
-        self._gradients = gradients = select(probes.gradients)
-        self._last_bit = abs(probes.loss) * 2.0**-24
+    def __init__(self, reference: Reference, expected: StepOutcome, paths: Collection[str]) -> None:
+        self._reference = reference
+        self._paths = paths
+        self._gradients = gradients = self._read_gradients(expected)
+        # With an offset for every path, all of them share one compiled program.
+        self._no_offsets = {path: jnp.zeros_like(expected.gradients[path]) for path in paths}
+        loss = float(to_host(expected.loss).mean()) * reference.loss_scale
+        self._last_bit = abs(loss) * 2.0**-24
         # For each entry, its largest change in a probe of rounding.
         self._rounding: dict[str, Any] = dict.fromkeys(paths, np.float32(0))
         norms = [to_host(_norms(gradients))]
         for seed in _SEEDS:
-            self._rounding = _widen(self._rounding, gradients, select(probes.with_rounding(seed)))
-            batch = _resample(probes.batch, probes.sample_dims, seed)
-            norms.append(to_host(_norms(select(probes.with_batch(batch)))))
+            probed = self._read_gradients(reference.probe(seed)[0])
+            self._rounding = _widen(self._rounding, gradients, probed)
+            batch = _resample(reference.inputs.batch, reference.step.sample_dims, seed)
+            norms.append(to_host(_norms(self._read_gradients(reference.run(batch=batch)))))
         # The norm of each gradient, followed by its norms for the resampled batches.
         self._norms = {path: [float(x[path]) for x in norms] for path in paths}
 
+    def _read_gradients(self, outcome: StepOutcome) -> Gradients:
+        """Returns the gradients of the whole batch."""
+        gradients = {path: outcome.gradients[path] for path in self._paths}
+        return average_workers(gradients) if self._reference.step.has_worker_dim else gradients
+
+    def _differentiate_with_offset(self, path: str, offset: jax.Array) -> jax.Array:
+        """Returns the gradient of a weight after ``offset`` has been added to it."""
+        zeros = self._no_offsets[path]  # They have the worker dim, if there is one.
+        offset = jnp.broadcast_to(offset.astype(zeros.dtype), zeros.shape)
+        offsets = self._no_offsets | {path: move(offset, zeros.sharding)}
+        return self._read_gradients(self._reference.run(offsets=offsets))[path]
+
     def apply(self, path: str, error: ExchangeError, entries: Entries) -> ExchangeError:
         """Returns what remains of the error of the gradient at ``path``."""
+        sharding = self._gradients[path].sharding
+        entries = jax.tree.map(functools.partial(move, sharding=sharding), entries)
         is_lost, *numbers = _without_rounding(self._gradients[path], self._rounding[path], entries)
         is_zero, num_lost, lost = to_host(numbers)
         if is_zero:
@@ -129,7 +128,7 @@ class _HarmFilter:
         size = 1e-3
         direction = _with_random_signs(mask)
         for _ in range(_MAX_CURVATURE_PROBES):
-            new = self._with_offset(path, size * direction)[path]
+            new = self._differentiate_with_offset(path, size * direction)
             change, *ratios = to_host(_respond(direction, self._gradients[path], new, variance))
             if 0.1 < change < 1:
                 return _PerCurvature(*(size * float(x) for x in ratios))

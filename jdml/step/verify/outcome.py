@@ -19,6 +19,8 @@ ABSOLUTE_TOLERANCE = 1e-6
 
 LOSS = "the loss"
 
+Gradients = dict[str, jax.Array]
+
 _PREFIX_BY_FIELD = {
     "metrics": "the metric",
     "state": "the state",
@@ -92,6 +94,16 @@ def relative_errors(actual: StepOutcome, expected: StepOutcome, before: StepOutc
         field_errors("weights", 0.0),
         field_errors("results", ABSOLUTE_TOLERANCE),
     )
+
+
+def average_workers(arrays: dict[Any, jax.Array]) -> dict[Any, jax.Array]:
+    """Returns the means over the leading dim, which has one slice for each worker."""
+    return jax.block_until_ready(_mean_over_dim_0(arrays))
+
+
+@jax.jit
+def _mean_over_dim_0(arrays: dict[Any, jax.Array]) -> dict[Any, jax.Array]:
+    return {key: array.mean(0) for key, array in arrays.items()}
 
 
 class ArrayDistance(NamedTuple):

@@ -17,9 +17,9 @@ from jdml.runtime.exit_on_failure import DIVERGED as DIVERGED
 from jdml.runtime.messages import all_gather
 from jdml.runtime.optimizing import SWITCH, is_optimizing
 from jdml.sharding.paths import drop_paths, leaves_with_paths
+from jdml.step.nans import FLOAT16_ADVICE
 from jdml.step.state.offload import HOST
 from jdml.train.running.live_state import LiveState
-from jdml.train.running.skips import FLOAT16_ADVICE
 from jdml.train.saving import residuals
 from jdml.train.saving.checkpointer import Checkpointer
 from jdml.train.saving.inputs import AbstractStepCounter

@@ -12,6 +12,7 @@ from typing import Any
 
 from jdml.runtime.warn import warn_once_per_job
 from jdml.runtime.warning_categories import NumericalWarning
+from jdml.step.nans import FLOAT16_ADVICE
 from jdml.train.step.make import TrainStep
 
 MAX_SKIPPED = 100
@@ -23,9 +24,6 @@ MAX_OVERFLOWS = 3
 _MANY_SKIPPED = 30
 """After this many skipped steps, a loss scale has fallen from its maximum to its minimum."""
 
-FLOAT16_ADVICE = (
-    "The likely cause is float16, which overflows above 65,504; compute in bfloat16 or float32."
-)
 _SKIP_ADVICE = "Check the data, and the loss and its derivative, for a NaN or an infinity."
 
 METRICS = ("loss", "skipped", "branch.finite", "loss_scale")

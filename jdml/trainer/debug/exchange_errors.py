@@ -57,7 +57,8 @@ def find_compressed_means(planned: BuiltStep) -> list[CompressedMean]:
             exempt = [path for path in sent if is_selected(selector, path)]
             compressed = [path for path in sent if path not in exempt]
             if isinstance(codec := split_feedback(compression)[0], Codec) and compressed:
-                means.append(CompressedMean(codec, topology, compressed, exempt))
+                wire = chain.wire_specs, chain.one_message
+                means.append(CompressedMean(codec, topology, compressed, exempt, *wire))
 
     arguments = (layout.traced.shapes,)
     chain.region.trace(on_worker, arguments, jax.tree.map(lambda _: False, arguments))

@@ -13,13 +13,13 @@ import jax
 from jdml._checks import abridged
 from jdml._typing import PyTree
 from jdml.runtime.messages import all_gather
+from jdml.step.nans import NanReport
 from jdml.train import TrainState, TrainStep
 from jdml.train.running.batch_arrays import as_arrays
 from jdml.train.running.history import PastStep, StateCopy, StepHistory
 from jdml.train.running.recovery import find_non_finite_paths
 from jdml.train.step.compiled import Step
-from jdml.trainer.debug.nan_search import NanReport as NanReport
-from jdml.trainer.debug.nan_search import NanSearch
+from jdml.trainer.debug.nan_search import StepSearch
 from jdml.trainer.state.held import HeldTrainState
 from jdml.trainer.state.trainer_state import TrainerState
 from jdml.trainer.task.batches import unwrap_batch
@@ -47,7 +47,7 @@ def find_nan(state: TrainerState, batch: PyTree) -> NanReport:
         if history is None or (batch is not None and not find_non_finite_paths(current)):
             report = _with_context(
                 f"with the weights of step {state.held.step_number}",
-                NanSearch(step)(current, batch),
+                StepSearch(step)(current, batch),
             )
         else:
             del current
@@ -86,7 +86,7 @@ def _search_history(
     if is_intact and (start is None or start.number < oldest):
         # After a failed fit, the current state is the newest checkpoint.
         start = StateCopy(_get_current_state(state, step_fns), number)
-    search = NanSearch(step)
+    search = StepSearch(step)
     if start is None:
         report = search(
             _get_current_state(state, step_fns), suspects[-1].batch if batch is None else batch
@@ -126,7 +126,7 @@ def _replay(
 
     If ``batch`` is given, it is searched with the weights of the first step that fails.
     """
-    state, search = step.unstacked(start.to_devices()), NanSearch(step)
+    state, search = step.unstacked(start.to_devices()), StepSearch(step)
     for past in steps:
         where, is_suspect = f"in step {past.number + 1}", past.number >= first
         if is_suspect and (report := search(state, past.batch)):

@@ -30,6 +30,7 @@ from jdml.sharding.batches.samples import resolve_sample_dims
 from jdml.sharding.mesh import WORKERS
 from jdml.sharding.paths import as_pytree, holds_modules, leaves_with_paths, path_str
 from jdml.step.verify.outcome import StepOutcome
+from jdml.step.verify.step_under_test import ReferenceInputs
 from jdml.train.loss_scale import DynamicLossScaleState
 from jdml.train.step.consensus import mean_over_dim_0
 from jdml.trainer.task.loss_call import LossExtras, LossResults
@@ -38,29 +39,23 @@ from jdml.trainer.user_mesh.model_tracer import ModelTracer
 from jdml.weights.model_structure import ModelStructure
 
 
-class ReferenceInputs(NamedTuple):
-    """The inputs of the reference step.
+class OtherInputs(NamedTuple):
+    """What the reference needs beside the weights and the batch.
 
     Attributes:
-      params, state: The model's arrays.
-      opt_state: The leaves of the optimizer state; None before the first step.
-      batch: The global batch.
+      state: The model's other arrays.
+      opt_state: The leaves of the optimizer state; none before the first step.
       keys: The loss's random key for each worker.
       update_key: The optimizer's random key.
       scale: The step's loss scale, or 1.
-      gradients: The gradients of the Trainer's step, by path. The reference optimizer uses these,
-        because Adam amplifies the rounding error of a near-zero gradient to a full-size update.
       extras: The step number and the moving average, if the loss takes them.
     """
 
-    params: PyTree
     state: PyTree
-    opt_state: list[jax.Array] | None
-    batch: PyTree
+    opt_state: list[jax.Array]
     keys: jax.Array
     update_key: jax.Array
-    scale: jax.Array
-    gradients: dict[str, jax.Array]
+    scale: Any
     extras: LossExtras
 
 
@@ -87,26 +82,30 @@ class ReferenceStep:
     sample_dims: PyTree
 
     def __call__(self, start: ReferenceInputs) -> StepOutcome:
-        opt_state = self._opt_state(start)
-        if isinstance(opt_state, DynamicLossScaleState):
-            opt_state = opt_state._replace(loss_scale=start.scale)
+        weights = dict(leaves_with_paths(start.weights))
+        moved = {
+            path: weights[path] + x.astype(weights[path].dtype) for path, x in start.offsets.items()
+        }
+        start = start._replace(weights=_replace_leaves(start.weights, moved))
         if self.num_workers is None:
-            outcome = self._differentiate(start, start.batch, start.keys[0])
+            outcome = self._differentiate(
+                start, start.others.state, start.batch, start.others.keys[0]
+            )
         else:
             outcome = self._average_over_workers(start, self.num_workers)
         metrics = dict(leaves_with_paths(split_count(outcome.metrics)[0]))
-        return outcome._replace(
-            metrics=metrics, weights=self._apply_optimizer(start, outcome, opt_state)
-        )
+        return outcome._replace(metrics=metrics, weights=self._apply_optimizer(start, outcome))
 
-    def _differentiate(self, start: ReferenceInputs, batch: PyTree, key: jax.Array) -> StepOutcome:
+    def _differentiate(
+        self, start: ReferenceInputs, state: PyTree, batch: PyTree, key: jax.Array
+    ) -> StepOutcome:
         """Returns the outcome before the optimizer update.
 
         Its ``weights`` and ``state`` include any changes that the loss made to the model. Its
         gradients are still multiplied by the loss scale.
         """
-        others = key, start.extras, start.scale
-        return self.tracer.call_model(self._call_grad, start.params, start.state, batch, *others)
+        others = key, start.others.extras, start.others.scale
+        return self.tracer.call_model(self._call_grad, start.weights, state, batch, *others)
 
     def _call_grad(
         self,
@@ -157,8 +156,8 @@ class ReferenceStep:
         ]
 
         def on_worker(shard: list[jax.Array], key: jax.Array) -> StepOutcome:
-            inputs = start._replace(state=mix_into_keys(key, start.state)) if count > 1 else start
-            outcome = self._differentiate(inputs, jax.tree.unflatten(structure, shard), key)
+            state = mix_into_keys(key, start.others.state) if count > 1 else start.others.state
+            outcome = self._differentiate(start, state, jax.tree.unflatten(structure, shard), key)
             weight = split_count(outcome.metrics)[1]
             weight = jnp.float32(1 if weight is None else weight)
             share = weight / jax.lax.pmean(weight, WORKERS)
@@ -166,38 +165,42 @@ class ReferenceStep:
             weighted = jax.tree.map(lambda x: x.astype(jnp.float32) * share, outcome[:3])
             return StepOutcome(*weighted, outcome.state, {})  # type: ignore[call-arg]
 
-        outcomes = jax.vmap(on_worker, axis_name=WORKERS)(shards, start.keys[:count])
+        outcomes = jax.vmap(on_worker, axis_name=WORKERS)(shards, start.others.keys[:count])
         return jax.tree.map(mean_over_dim_0, outcomes)
 
-    def _opt_state(self, start: ReferenceInputs) -> PyTree:
-        if self.optimizer is None:
-            return None
-        new = self.optimizer.tx.init(
-            self._optimizer_view(_select_leaves(start.params, self.trained))
-        )
-        leaves, structure = jax.tree.flatten(new)
-        # Without a matching state of the step, the comparison starts from a fresh one.
-        if list(map(jnp.shape, leaves)) != list(map(jnp.shape, start.opt_state or ())):
-            return new
-        return jax.tree.unflatten(structure, start.opt_state or ())
-
     def _apply_optimizer(
-        self, start: ReferenceInputs, outcome: StepOutcome, opt_state: PyTree
+        self, start: ReferenceInputs, outcome: StepOutcome
     ) -> dict[str, jax.Array]:
+        """Returns the weights after an update with the gradients of the Trainer's step."""
         if (optimizer := self.optimizer) is None:
             return {}
+        trained = _select_leaves(start.weights, self.trained)
+        opt_state = _restore(optimizer.tx.init(self._optimizer_view(trained)), start.others)
         params = self._optimizer_view(outcome.weights)
         gradients = self._optimizer_view(start.gradients)
-        keywords = optimizer.keywords(_single_device_wire(start.update_key), outcome.loss)
+        keywords = optimizer.keywords(_single_device_wire(start.others.update_key), outcome.loss)
         updates, _ = optimizer.tx.update(gradients, opt_state, params, **keywords)
         new = jax.tree.leaves(optax.apply_updates(params, updates))
-        return outcome.weights | dict(
-            zip(_select_leaves(start.params, self.trained), new, strict=True)
-        )
+        return outcome.weights | dict(zip(trained, new, strict=True))
 
     def _optimizer_view(self, arrays: dict[str, jax.Array]) -> PyTree:
         assert self.optimizer is not None
         return self.optimizer.optimizer_view(_replace_leaves(self.trained, arrays))
+
+
+def _restore(opt_state: PyTree, others: OtherInputs) -> PyTree:
+    """Gives a fresh optimizer state the values of the step's, if that has the same shapes."""
+    fresh, structure = jax.tree.flatten(opt_state)
+    if len(fresh) == len(others.opt_state):
+        leaves = []
+        for leaf, like in zip(others.opt_state, fresh, strict=True):
+            has_worker_dim = jnp.ndim(leaf) > jnp.ndim(like)
+            leaves.append(mean_over_dim_0(leaf) if has_worker_dim else leaf)
+        if list(map(jnp.shape, leaves)) == list(map(jnp.shape, fresh)):
+            opt_state = jax.tree.unflatten(structure, leaves)
+    if isinstance(opt_state, DynamicLossScaleState):
+        return opt_state._replace(loss_scale=others.scale)
+    return opt_state
 
 
 class MeanGradientsCall(NamedTuple):

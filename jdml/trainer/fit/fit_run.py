@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import jax
 
+from jdml.step.nans import FLOAT16_ADVICE
 from jdml.train import Checkpointer, NotFiniteError, RunResult
 from jdml.train.privacy.guarantee import PrivacyGuarantee, inherit_guarantee
 from jdml.train.privacy.ledger import RunFolders
@@ -19,7 +20,6 @@ from jdml.train.running import runs
 from jdml.train.running.live_state import LiveState
 from jdml.train.running.loaders import ResumableLoader
 from jdml.train.running.result import replace_fields
-from jdml.train.running.skips import FLOAT16_ADVICE
 from jdml.train.saving.reading import newest_record
 from jdml.train.step.compiled import Step
 from jdml.trainer.fit.private_runs import check_sampler

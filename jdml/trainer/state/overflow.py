@@ -13,10 +13,11 @@ from jdml._typing import PyTree
 from jdml.compiler.gradient_passes.differentiation import Metrics
 from jdml.runtime.warn import warn, warn_once_per_job
 from jdml.runtime.warning_categories import NumericalWarning
+from jdml.step.nans import FLOAT16_ADVICE
 from jdml.tracing.walk import get_dtype, walk_equations
 from jdml.train import NotFiniteError, TrainStep
 from jdml.train.monitor.metrics_log import Row
-from jdml.train.running.skips import FLOAT16_ADVICE, METRICS, SkipCounter
+from jdml.train.running.skips import METRICS, SkipCounter
 from jdml.trainer.task.task import Task
 
 

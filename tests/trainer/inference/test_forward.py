@@ -1,7 +1,5 @@
 """Evaluations, predictions and ``verify`` keep to the memory of the step, with the same results."""
 
-import re
-
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -59,16 +57,6 @@ def test_a_validation_that_cannot_fit_is_refused_before_the_run(tmp_path):
     with pytest.raises(ValueError, match=r"512 examples does not fit.*would change the result"):
         trainer.fit([X[:1]], tmp_path, 10, validation=[X[:1], np.tile(X, (4, 1, 1))])
     assert (trainer.step_number, list(tmp_path.iterdir())) == (0, [])
-
-
-def test_verify_takes_as_many_rows_as_the_plain_program_can():
-    result = make(masked_mean, mesh={}).verify(X)
-    assert result
-    (rows,) = map(
-        int, re.findall(r"not compared: all but the first (\d+) of 128 examples", str(result))
-    )
-    assert rows in (8, 16)  # a row's hidden units and their gradients take 0.07 MB at least
-    assert result.loss == pytest.approx(float(masked_mean(WEIGHTS, X[:rows])), rel=1e-5)
 
 
 def test_one_long_sample_is_evaluated_in_pieces():

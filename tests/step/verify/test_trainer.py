@@ -114,14 +114,6 @@ def test_workers_with_dropout_are_compared_with_workers_of_one_device():
 
 
 @pytest.mark.slow
-def test_a_model_that_fits_no_device_is_compared_with_the_plainest_layout():
-    result = verify_split(make(CONTRASTIVE, mesh={"model": 8}, memory=6e5), batch_at(0))
-    assert result
-    assert result.reference.startswith("fsdp=")
-    assert result.reference.endswith("the model fits no single device")
-
-
-@pytest.mark.slow
 def test_an_offloaded_optimizer_is_compared_too():
     trainer = trainer_of(Pair(), squares, optax.adam(0.1), optimizer_memory="pinned_host")
     for _ in range(2):
@@ -197,59 +189,6 @@ def test_a_planted_fault_is_found_and_nothing_else(name, monkeypatch):
         result = trainer_of(model, loss_fn, optax.adamw(0.1, weight_decay=0.1)).verify(X)
     assert not result
     assert {*result.differing, *result.others_differing} == expected
-
-
-@pytest.mark.slow
-def test_a_wrong_rewrite_is_found_and_the_step_keeps_its_precision(monkeypatch):
-    precisions = set()
-
-    def wrong_remat(loss, fraction, **policies):
-        def rewritten(params, *others):
-            precisions.add(jax.default_matmul_precision.value)  # it decides on kernels for TPUs
-            return loss(jax.tree.map(steeper, params), *others)
-
-        return rewritten
-
-    def loss_fn(weights, x):
-        for weight in weights:
-            x += jnp.tanh(x @ weight)
-        return jnp.mean(x**2)
-
-    monkeypatch.setattr("jdml.compiler.passes.remat_blocks", wrong_remat)
-    with pytest.warns(UserWarning, match="4 of 4 gradients differ"):
-        trainer_of([X[:4]] * 4, loss_fn, remat="full").verify(X)
-    assert precisions == {jax.default_matmul_precision.value}
-
-
-@pytest.mark.slow
-def test_the_tolerance_follows_the_rounding_of_a_deep_model_in_bfloat16():
-    def loss_fn(weights, x):
-        def block(x, pair):
-            return x + jax.nn.relu(jax.nn.standardize(x @ pair[0], 0)) @ pair[1], None
-
-        return jnp.mean(jax.lax.scan(block, x, weights)[0] ** 2)
-
-    random = np.random.default_rng(0)
-    weights, x = list(random.normal(size=(2, 20, 64, 64)) / 6), random.normal(size=(64, 64))
-    result = trainer_of(weights, loss_fn, batch=x, mesh={"model": 2}, precision="bfloat16").verify(
-        x
-    )
-    assert result
-    assert 0.04 < max(result.errors.values()) < result.tolerance < 1
-    assert "counts as rounding, so verify the model with a higher precision" in str(result)
-
-
-@pytest.mark.slow
-def test_it_cannot_tell_if_rounding_hides_the_answer():
-    def loss_fn(weights, x):  # near its minimum, where 16 bits leave nothing of the gradient
-        return jnp.mean((x @ weights - 1.0001 * x @ X[:4]) ** 2)
-
-    trainer = trainer_of(X[:4], loss_fn, precision="bfloat16")
-    with pytest.warns(UserWarning, match="cannot tell .* verify a Trainer without precision="):
-        result = trainer.verify(X)
-    assert not result
-    assert result.undecided == tuple(result.errors)
-    assert not result.differing
 
 
 @pytest.mark.slow

@@ -3,9 +3,6 @@
 import collections
 import functools
 import gc
-import subprocess
-import sys
-from pathlib import Path
 
 import jax
 import optax
@@ -16,11 +13,10 @@ from jdml.aggregate import consensus_admm
 from jdml.communicate.codecs import int8
 from jdml.custom_step import program
 from jdml.custom_step.planned_gradient import PlannedGradient
-from jdml.custom_step.verify import memory, verifier
-from jdml.step.verify import comparison
+from jdml.custom_step.verify.step_under_test import CustomStepUnderTest
+from jdml.step.verify import comparison, layout, memory, verifier
 from jdml.tracing.walk import rewrite_jaxpr
 from tests.custom_step.programs import layers, mlp, normal, update
-from tests.support.compiling import child_environment
 
 pytestmark = pytest.mark.slow
 
@@ -100,7 +96,7 @@ LAYOUTS = {
 def test_a_broken_pass_is_found_within_the_counted_memory(name, monkeypatch):
     copies, mesh, reference = LAYOUTS[name]
     if name == "same-shardings":
-        monkeypatch.setattr(memory, "find_layout_on_other_mesh", lambda *_: None)
+        monkeypatch.setattr(layout, "_choose_mesh", lambda *_: None)
     step, state = prepare(copies, mesh)
     result = step.verify(state, X)
     assert result
@@ -154,31 +150,6 @@ def test_options_work_with_a_sharded_reference(name):
     assert "sharded" in result.reference
 
 
-TWO_PROCESSES = """
-import jax
-jax.config.update("jax_num_cpu_devices", 2)
-import jdml
-from tests.custom_step.programs import SGD, layers, mlp, normal, update
-
-def descend(weights, x):
-    return update(weights, SGD.init(weights), jdml.grad(lambda w: mlp(w, x).var())(weights))[0]
-
-x = normal(4, 256, seed=jdml.initialize().process_id)
-step = jdml.jit(descend, {"model": 4}, memory=2.4e6)
-result = step.verify(step.init(lambda: (layers(256, 256, 256),), x)[0], x)
-assert result and result.reference.startswith("fsdp=4 on 4 devices (cpu), sharded"), result
-"""
-
-
-def test_two_processes_move_the_state_to_another_mesh(tmp_path):
-    script = tmp_path / "program.py"
-    script.write_text(TWO_PROCESSES, "utf-8")
-    command = [sys.executable, "-m", "jdml", "launch", "-n", "2", "--", str(script)]
-    environment = child_environment() | {"PYTHONPATH": str(Path(__file__).parents[2])}
-    done = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stdout + done.stderr
-
-
 def test_a_lack_of_memory_gives_the_remedy(monkeypatch):
     step, state = prepare(2.5, {"fsdp": 4})
     with pytest.raises(ValueError, match=r"needs at least .* may use .* verify fewer layers\.$"):
@@ -192,6 +163,6 @@ def test_a_lack_of_memory_gives_the_remedy(monkeypatch):
             "RESOURCE_EXHAUSTED: Out of memory while trying to allocate 8 bytes."
         )
 
-    monkeypatch.setattr(verifier._Verifier, "_run_step", fail)
+    monkeypatch.setattr(CustomStepUnderTest, "run", fail)
     with pytest.raises(MemoryError, match="verify ran out of memory; pass fewer or shorter"):
         jdml.jit(mlp, {"data": 2}).verify(layers(256, 8), X)

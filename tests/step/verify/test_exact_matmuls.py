@@ -7,7 +7,6 @@ import warnings
 import jax
 import jax.numpy as jnp
 import numpy as np
-import optax
 import pytest
 
 import jdml
@@ -16,13 +15,13 @@ from jdml.compiler.step_plan import Decision, FusedAttention
 from jdml.kernels.attention.choice import Choice
 from jdml.step.verify.exact_matmuls import settle_with_exact_matmuls
 from jdml.step.verify.result import Verification
+from tests.step.verify import entry_points
+from tests.step.verify.entry_points import in_both_entry_points
 from tests.support.rounded_matmuls import rounding_matmuls
 
 RANDOM = np.random.default_rng(0)
 WEIGHTS = list(RANDOM.normal(size=(2, 16, 64, 64)).astype("float32") / 6)
 X = RANDOM.normal(size=(64, 64)).astype("float32")
-SGD = optax.sgd(0.1)
-in_both_entry_points = pytest.mark.parametrize("entry_point", ["Trainer", "jit"])
 
 
 @pytest.fixture(scope="module")
@@ -43,15 +42,8 @@ def deep_loss(weights, x, precision=None):
 
 
 def verify(entry_point, loss_fn=deep_loss, **options):
-    def step(weights, x):
-        gradients = jdml.grad(loss_fn)(weights, x)
-        return optax.apply_updates(weights, SGD.update(gradients, SGD.init(weights))[0])
-
-    options["mesh"] = {"data": 2}
     with warnings.catch_warnings(action="ignore", category=jdml.ResultWarning):
-        if entry_point == "jit":
-            return jdml.jit(step, **options).verify(WEIGHTS, X)
-        return jdml.Trainer(WEIGHTS, loss_fn, SGD, X, **options).verify(X)
+        return entry_points.verify(entry_point, WEIGHTS, loss_fn, X, **options)
 
 
 @pytest.mark.slow

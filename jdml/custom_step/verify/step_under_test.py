@@ -1,0 +1,122 @@
+"""Runs a step of ``jdml.jit`` for the verifier, and supplies its reference.
+
+A *leaf* is an array of the step's flattened arguments, and a *tap* is a gradient or a loss inside
+the step.
+"""
+
+import functools
+from collections.abc import Callable
+from typing import Any
+
+import jax
+
+from jdml._checks import abridged
+from jdml.compiler.costs.compiled.program import count_device_bytes, measure_memory
+from jdml.compiler.step_plan import StepPlan
+from jdml.custom_step.equation_paths import walk_paths
+from jdml.custom_step.program import CustomProgram
+from jdml.custom_step.verify.compression import measure_codecs
+from jdml.custom_step.verify.outcomes import OutcomeNames
+from jdml.custom_step.verify.reference import PlainStep, list_leaves
+from jdml.custom_step.verify.tapped_program import TappedProgram
+from jdml.custom_step.verify.taps import select
+from jdml.sharding.mesh import WORKERS, get_batch_axes
+from jdml.sharding.trees.divisibility import count_shards
+from jdml.step.quiet import without_warnings
+from jdml.step.verify.exchange_errors import ExchangeCheck
+from jdml.step.verify.layout import refers_to_devices
+from jdml.step.verify.outcome import average_workers
+from jdml.step.verify.step_under_test import (
+    ComparisonTooLargeError,
+    ReferenceInputs,
+    StepRun,
+    StepUnderTest,
+)
+
+PlanCall = Callable[[dict[int, Any]], tuple[CustomProgram, list[Any]]]
+"""Returns the program and the placed leaves of a call, after replacing some leaves by index."""
+
+
+class CustomStepUnderTest(StepUnderTest):
+    """One call of a custom step; with a ``batch``, that replaces the user's."""
+
+    def __init__(self, plan_call: PlanCall, batch: dict[int, Any] | None = None) -> None:
+        self._plan_call = plan_call
+        self._program, self._leaves = plan_call(batch or {})
+        _ = self._program.traced  # The step gives its own warnings, which later traces omit.
+        signature = self._program.signature
+        self._analysis = analysis = signature.layout.analysis
+        mesh = self._program.mesh
+        equations = (path[-1] for path in walk_paths(analysis.trace.jaxpr))
+        super().__init__(
+            mesh=mesh,
+            options=analysis.step.options,
+            batch={index: self._leaves[index] for index in signature.batch_dims},
+            sample_dims=signature.batch_dims,
+            batch_multiple=count_shards(get_batch_axes(mesh), mesh),
+            jaxpr=analysis.graph.jaxpr,
+            jaxpr_arguments=list(signature.types),
+            added_precision=analysis.step.options.precision,
+            state_bytes=count_device_bytes(signature.abstract_leaves),
+            num_state_copies=4,  # the user's, and what is alive during a probe
+            num_workers=mesh.shape[WORKERS] if signature.workers else 1,
+            has_worker_dim=signature.workers is not None,
+            is_tied_to_mesh=refers_to_devices(analysis.trace.jaxpr.consts, equations),
+        )
+
+    def list_plans(self) -> list[StepPlan]:
+        return [gradient.plan for gradient in self._program.gradients]
+
+    def with_batch(self, batch: dict[int, Any]) -> StepUnderTest:
+        user_mesh = self._program.signature.user_mesh
+        return CustomStepUnderTest(self._plan_call, user_mesh.to_user(batch))
+
+    def run(
+        self, change_plan: Callable[[StepPlan], StepPlan], exchange: ExchangeCheck, limit: float
+    ) -> StepRun:
+        with without_warnings(), jax.set_mesh(None):
+            program = TappedProgram(self._program, change_plan)
+            lower = functools.partial(program.with_taps.lower, self._leaves)
+            size = measure_memory(lower, self.mesh, limit, self.mesh.is_multi_process).peak_bytes
+            if size > limit:
+                raise ComparisonTooLargeError(size)
+            results, taps = jax.block_until_ready(program.with_taps(self._leaves))
+            names = OutcomeNames(program.signature, taps)
+            codec_notes = measure_codecs(exchange, program, names, taps)
+            gradients = {name: taps[tap] for tap, name in names.gradients.items()}
+            # With `codec=`, the reference must match the exact mean of what the workers have sent.
+            for tap, exact in average_workers(select(taps, "sent")).items():
+                taps[tap._replace(kind="gradient")] = exact
+            outcome = names.make_outcome(results, taps)
+        hidden_notes = _describe_hidden_gradients(program)
+        return StepRun(
+            outcome,
+            self._group_leaves()._replace(gradients=gradients),
+            PlainStep(program, names),
+            lambda inputs: names.name_old_values(list_leaves(inputs)),
+            [gradient.task for gradient in program.gradients],
+            not_compared=hidden_notes + codec_notes,
+            excuse=lambda result: names.set_unstable_aside(result, bool(hidden_notes)),
+        )
+
+    def _group_leaves(self) -> ReferenceInputs:
+        weights = {}
+        others = {}
+        for index, leaf in enumerate(self._leaves):
+            if index not in self.batch:
+                group = weights if index in self._analysis.weights else others
+                group[index] = leaf
+        return ReferenceInputs(weights, self.batch, others, {}, {})
+
+
+def _describe_hidden_gradients(program: TappedProgram) -> list[str]:
+    """Returns notes on the gradients that are compared only through their effects."""
+    analysis = program.signature.layout.analysis
+    lines = [*analysis.plain_gradient_lines, *analysis.unplanned_lines]
+    lines += [analysis.sites[site].line for site in sorted(program.untappable)]
+    notes = []
+    if lines:
+        notes.append(f"the gradients at {abridged(lines, 3)}, except through their effects")
+    if any(program.gradients[site].uses_codec for site in program.untappable):
+        notes.append("what codec= does to these")
+    return notes

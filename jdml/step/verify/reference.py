@@ -1,0 +1,109 @@
+"""Compiles and runs the reference of ``verify``: the user's own program, without jdml's passes."""
+
+import functools
+from collections.abc import Collection
+from typing import Any
+
+import jax
+from jax.extend.core import ClosedJaxpr, JaxprEqn
+
+from jdml.compiler.loss_passes.remat import remat_options
+from jdml.sharding.paths import leaves_with_paths, path_str
+from jdml.step.verify.layout import ReferenceLayout
+from jdml.step.verify.outcome import StepOutcome
+from jdml.step.verify.rounding import find_angle_weights, perturb
+from jdml.step.verify.step_under_test import ReferenceInputs, StepRun, StepUnderTest
+from jdml.tracing.primitives import get_primitive_name
+from jdml.tracing.walk import rewrite_jaxpr
+
+
+class ReferenceProgram:
+    """The jitted reference, for a run that has the types of its arrays, placed in ``layout``."""
+
+    def __init__(self, step: StepUnderTest, types: StepRun, layout: ReferenceLayout) -> None:
+        self.layout = layout
+        self._types = types
+        self._current_mesh = layout.mesh if step.needs_current_mesh else None
+
+    def __call__(self, inputs: ReferenceInputs) -> StepOutcome:
+        with jax.set_mesh(self._current_mesh):
+            return jax.block_until_ready(self._jitted(inputs))
+
+    def lower(self) -> jax.stages.Lowered:
+        """Lowers the program. Calls reuse what is compiled from the result."""
+        with jax.set_mesh(self._current_mesh):
+            return self._jitted.lower(self._types.inputs)
+
+    @functools.cached_property
+    def _jitted(self) -> Any:
+        """Shards each result like the step's, so that comparing them moves no data."""
+        actual = dict(leaves_with_paths(self._types.outcome))
+
+        def get_sharding(keys: jax.tree_util.KeyPath, array: Any) -> jax.sharding.Sharding:
+            like = actual.get(path_str(keys))
+            if like is not None and like.shape == array.shape:
+                return like.sharding
+            return self.layout.get_sharding(jax.ShapeDtypeStruct(array.shape, array.dtype))
+
+        expected = jax.jit(self._types.reference).trace(self._types.inputs).out_info
+        return jax.jit(
+            self._types.reference,
+            out_shardings=jax.tree.map_with_path(get_sharding, expected),
+            compiler_options=remat_options(self.layout.mesh) or None,
+        )
+
+
+class Reference:
+    """The reference with its placed inputs, which runs as often as the verdict needs.
+
+    Attributes:
+      step: The step that it is compared with.
+      inputs, name_old_values, loss_scale: As in the step's run.
+      epsilon: The relative size of the step's rounding.
+    """
+
+    def __init__(
+        self, program: ReferenceProgram, step: StepUnderTest, run: StepRun, epsilon: float
+    ) -> None:
+        self._program = program
+        self.step = step
+        self.inputs = run.inputs
+        self.name_old_values = run.name_old_values
+        self.loss_scale = run.loss_scale
+        self.epsilon = epsilon
+
+    def run(self, **changed_inputs: Any) -> StepOutcome:
+        """Returns the expected outcome, or that for other values of some of the inputs."""
+        return self._program(self.inputs._replace(**changed_inputs))
+
+    def probe(self, seed: int) -> tuple[StepOutcome, dict[str, Any]]:
+        """Returns the outcome for weights and gradients with other last bits, and these weights."""
+        inputs = self.inputs
+        if jax.tree.leaves(inputs.weights):
+            inputs = inputs._replace(
+                weights=perturb(inputs.weights, self.epsilon, seed, self._angle_weights),
+                gradients=perturb(inputs.gradients, self.epsilon, seed),
+            )
+        else:  # The data must show the effect of rounding.
+            inputs = perturb(inputs, self.epsilon, seed)
+        return self._program(inputs), self.name_old_values(inputs).weights
+
+    @functools.cached_property
+    def _angle_weights(self) -> Collection[str]:
+        return find_angle_weights(self.step.jaxpr_arguments, self.step.jaxpr)
+
+
+def is_constraint(equation: JaxprEqn) -> bool:
+    """Checks for a ``with_sharding_constraint``."""
+    return get_primitive_name(equation) == "sharding_constraint"
+
+
+def without_constraints(jaxpr: ClosedJaxpr) -> ClosedJaxpr:
+    """Replaces a model's sharding constraints, which refer to the step's mesh, with copies."""
+
+    def replace(equation: JaxprEqn) -> list[JaxprEqn]:
+        if is_constraint(equation):
+            equation = equation.replace(primitive=jax.lax.copy_p, params={})
+        return [equation]
+
+    return rewrite_jaxpr(jaxpr, replace)
