@@ -66,6 +66,8 @@ class StepProgram:
         """Runs one training step; :meth:`extra_args` gives the last two arguments."""
         config, layout = self.config, self.layout
         inputs = self._make_inputs(state, batch, frozen)
+        if layout.scales_loss:
+            inputs = inputs._replace(scale=state.opt_state.loss_scale)
         if secret is not None:  # Each step of a call gets different keys.
             inputs = inputs._replace(secret=secret ^ state.step.astype(jnp.uint32))
         result = self.gradient(inputs)
@@ -118,7 +120,6 @@ class StepProgram:
             LossWeights(unwrap_lookahead(state.params), frozen, model_state),
             batch,
             key=jax.random.fold_in(state.key, state.step),
-            scale=state.opt_state.loss_scale if self.layout.scales_loss else None,
             optimized=(state.params, state.opt_state),
         )
 
@@ -186,7 +187,7 @@ class StepProgram:
             privacy=None,
             loss_per_part=config.loss_per_part or config.privacy is not None,
         )
-        inputs = self._make_inputs(state, batch, frozen)._replace(scale=None)
+        inputs = self._make_inputs(state, batch, frozen)
         result = _choose_gradient(config, self.layout)(inputs)
         losses, gradients = result.loss, result.gradients
         # As in the step, discard the NaN (0/0) of a worker whose count is 0.
