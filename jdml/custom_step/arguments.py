@@ -26,6 +26,7 @@ from jdml.custom_step.pins import PinReader
 from jdml.sharding.annotations import AnnotationReader
 from jdml.sharding.batches.samples import describe_examples, resolve_sample_dims
 from jdml.sharding.constrain import no_mesh, use_rules
+from jdml.sharding.mesh import get_batch_axes
 from jdml.sharding.paths import leaves_with_paths
 from jdml.sharding.user_mesh.caller import get_callers_context
 from jdml.sharding.user_mesh.roles import UserMesh
@@ -103,7 +104,10 @@ class FlatStep:
       given_dims: Leaf index → batch dim or None, for the leaves that ``sample_dims`` covers.
       tracer: Calls the step on the user's own mesh, if it has one.
       pinned_leaves: Leaf index → spec on the user's mesh, from ``in_shardings``.
+      is_planned: Whether the planner may rewrite the step's losses, and lays out its activations.
     """
+
+    is_planned = True
 
     def __init__(
         self, function: Callable[..., Any], options: JitOptions, call: CallArguments
@@ -112,10 +116,10 @@ class FlatStep:
         self._function = function
         self.name = get_function_name(function)
         self.options = options
-        self.pure = PureStep(CALLER, function, call, may_add_variables=not options.workers)
+        self.pure = PureStep(options.caller, function, call, may_add_variables=not options.workers)
         self.structure: Any = jax.tree.structure((call.variables, call.args))
         self.num_variables = len(jax.tree.leaves(call.variables))
-        self.tracer = UserMeshTracer(CALLER, None)
+        self.tracer = UserMeshTracer(options.caller, None)
         leaves = jax.tree.leaves((call.variables, call.args))
         self._passed_shardings = [getattr(leaf, "sharding", None) for leaf in leaves]
         self._passed_ranks = list(map(np.ndim, leaves))
@@ -138,7 +142,7 @@ class FlatStep:
         for argument, tree in _list_argument_trees(call):
             name = call.names[argument]
             if name in options.argument_dims and jax.tree.leaves(tree):
-                dims = resolve_sample_dims(CALLER, tree, options.argument_dims[name])
+                dims = resolve_sample_dims(options.caller, tree, options.argument_dims[name])
                 for leaf_index, dim in enumerate(dims, start=len(self.infos)):
                     self.given_dims[leaf_index] = dim
             named_leaves = leaves_with_paths({name: tree})
@@ -151,7 +155,9 @@ class FlatStep:
         """Returns the step for the user's own mesh, with the planner's names in its options."""
         step = copy.copy(self)
         step.options = translate_options(self.options, user)
-        step.tracer = UserMeshTracer(CALLER, user, find_shard_statistic)
+        step.tracer = UserMeshTracer(
+            self.options.caller, user, find_shard_statistic, keeps_layouts=not self.is_planned
+        )
         if self._pins:
             step.pinned_leaves = self._pins.read_inputs(user.mesh if user else None)
         return step
@@ -161,6 +167,18 @@ class FlatStep:
         """Whether any leaf was passed on a mesh with Explicit axes."""
         shardings = (x for x in self._passed_shardings if isinstance(x, jax.NamedSharding))
         return any(sharding.mesh.explicit_axes for sharding in shardings)
+
+    def get_batch_axes(self, mesh: Mesh) -> tuple[str, ...]:
+        """Returns the mesh axes that shard the examples."""
+        return get_batch_axes(mesh)
+
+    def list_declared_state(self, trace: StepTrace) -> list[int]:
+        """Returns the leaves that are no batch, whatever their dataflow suggests."""
+        return []
+
+    def guess_batch_dims(self, types: Sequence[Any], error: Exception) -> dict[int, int | None]:
+        """Returns what is known of the batch, if a trace with these types has failed."""
+        return self.given_dims
 
     def describe_examples(self, leaves: Sequence[Any], batch_dims: Mapping[int, int]) -> str:
         """Returns a clause that names the leaves in ``batch_dims``, and ``sample_dims=``."""
@@ -201,7 +219,7 @@ class FlatStep:
             context = use_rules(mesh, rules)
 
         def record(*leaves: Any) -> PyTree:
-            with recording(True):
+            with recording(self.is_planned):
                 return self.pure(*self.structure.unflatten(leaves))
 
         def step(*leaves: Any) -> PyTree:
@@ -221,8 +239,8 @@ class FlatStep:
         except TypeError as error:
             if is_about_traced_argument(error):
                 error.add_note(
-                    f"{CALLER}: Python numbers and bools are traced, as by jax.jit, unless "
-                    "static_argnames lists them."
+                    f"{self.options.caller}: Python numbers and bools are traced, as by jax.jit, "
+                    "unless static_argnames lists them."
                 )
             raise
         pinned = {}
@@ -257,22 +275,23 @@ def check_arguments(call: CallArguments, options: JitOptions) -> None:
     for name in options.argument_dims:
         if name not in call.names:
             raise ValueError(
-                f"{CALLER}: sample_dims names {name!r}, but the arguments are {list(call.names)}. "
-                "Its keys are names of arguments, as in {'batch': {'frames': 1, 'priors': None}}."
+                f"{options.caller}: sample_dims names {name!r}, but the arguments are "
+                f"{list(call.names)}. Its keys are names of arguments, as in "
+                "{'batch': {'frames': 1, 'priors': None}}."
             )
     args = dict(zip(call.names, call.args, strict=True))
     for tree in (call.select_by_name(call.modules), args):
         for path, leaf in leaves_with_paths(tree, is_leaf=is_static):
-            _check_leaf(path, leaf)
+            _check_leaf(options.caller, path, leaf)
 
 
-def _check_leaf(path: str, leaf: Any) -> None:
+def _check_leaf(caller: str, path: str, leaf: Any) -> None:
     if isinstance(leaf, np.ndarray) and leaf.dtype.kind in "OSUMm":  # objects, strings or times
         raise ValueError(
-            f"{CALLER}: {path} has the dtype {leaf.dtype}, but JAX takes only numbers; remove it."
+            f"{caller}: {path} has the dtype {leaf.dtype}, but JAX takes only numbers; remove it."
         ) from None
     if is_static(leaf) and not isinstance(leaf.value, Hashable):
         raise ValueError(
-            f"{CALLER}: {path} is static, but a {type(leaf.value).__name__} can change without "
+            f"{caller}: {path} is static, but a {type(leaf.value).__name__} can change without "
             "the step being traced again. Pass a hashable value, such as a frozen dataclass."
         )

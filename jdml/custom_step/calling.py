@@ -99,7 +99,7 @@ class StepCaller:
         call = self._plans.parse(args, kwargs)
         leaves, structure = flatten_call(call)
         if any(map(is_deleted, leaves)):  # JAX 0.10 may crash instead of raising an error.
-            call.check_not_deleted(CALLER)
+            call.check_not_deleted(self._options.caller)
         with hiding_callers_mesh(self._options):
             cached = compiled.match(call, leaves, is_joined=False) if compiled else None
             cached = cached or self._runners.find_before_join(call, leaves, structure)
@@ -183,7 +183,7 @@ class StepCaller:
         """Names the call for the watchdog's messages, if the processes wait for each other."""
         self._num_calls += 1
         if runner.processes.has_host_data(leaves):
-            set_status(f"call {self._num_calls} of {getattr(self, '__name__', CALLER)}")
+            set_status(f"call {self._num_calls} of {getattr(self, '__name__', 'the step')}")
 
     def _may_replicate_scalars(self, runner: StepRunner, leaves: Sequence[Any]) -> bool:
         """Checks for workers in several processes that wait for each other in this call anyway."""

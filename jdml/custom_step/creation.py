@@ -51,7 +51,7 @@ def flatten_state(state: Sequence[Any]) -> tuple[list[Any], Callable[..., Any]]:
 
     In place of each ``jax.Ref``, it builds a ``RefValue``, unless it gets ``makes_refs=True``.
     """
-    call = CallArguments.from_call(tuple(state), {}, {}, (), by_node=True)
+    call = CallArguments.from_call(tuple(state), {}, {}, ())
     check_no_tracers(call.graphdef)
     leaves, structure = jax.tree.flatten((call.variables, call.args))
     # `rebuild` must not close over `call`, which would keep the arrays alive.

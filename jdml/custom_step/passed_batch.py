@@ -84,7 +84,8 @@ class PassedBatch:
             return types
         batch = {self._get_path(index): leaves[index] for index in concrete}
         sample_dims = {self._get_path(index): self.dims[index] for index in concrete}
-        shapes = global_shapes(batch, self.step.options.host_batch, sample_dims, caller=CALLER)
+        options = self.step.options
+        shapes = global_shapes(batch, options.host_batch, sample_dims, caller=options.caller)
         joined = list(types)
         for index in concrete:
             joined[index] = shapes[self._get_path(index)]
@@ -138,7 +139,8 @@ class PassedBatch:
         else:
             return
         raise ValueError(
-            f"{CALLER}: the batch {purpose} is ambiguous, because {reason}. {self._advise(unclear)}"
+            f"{self.step.options.caller}: the batch {purpose} is ambiguous, because {reason}. "
+            f"{self._advise(unclear)}"
         )
 
     def _find_own_leaves(self, leaves: Sequence[Any]) -> set[int]:
@@ -172,7 +174,7 @@ class PassedBatch:
             )
         else:
             return
-        raise ValueError(f"{CALLER}: the batch {purpose} {problem}")
+        raise ValueError(f"{self.step.options.caller}: the batch {purpose} {problem}")
 
     def _advise(self, leaves: Sequence[int]) -> str:
         """Returns a sentence with the ``sample_dims`` for the arguments of these leaves."""
@@ -215,6 +217,7 @@ def analyze_step(
     stand_in = providing_wire(lambda _: Wire(jax.random.key(0)))
     with stand_in if step.options.workers else contextlib.nullcontext():
         trace = step.trace(types, mesh.value if mesh else None, axes)
+    known_dims = dict.fromkeys(step.list_declared_state(trace)) | known_dims
     return StepAnalysis(step, trace, known_dims, num_parts)
 
 
@@ -238,7 +241,8 @@ def find_passed_batch(
             raise  # The notes on shapes would mislead.
         # The step may hard-code its final batch size, as in x.reshape(32, -1). Then `sample_dims`
         # alone must identify the batch. An unrelated error is raised again by the next trace.
-        if not step.given_dims:
+        known_dims = step.guess_batch_dims(types, error)
+        if not known_dims:
             for note in _explain_shapes(step, leaves, state):
                 error.add_note(note)
             error.add_note(
@@ -246,7 +250,7 @@ def find_passed_batch(
                 "If the step needs another batch size, name the batch with sample_dims=."
             )
             raise
-        return PassedBatch(step, without_state(step.given_dims))
+        return PassedBatch(step, without_state(known_dims))
     dims = without_state(analysis.batch_dims)
     other = next((reading for reading in list_readings(analysis) if reading is not analysis), None)
     return PassedBatch(

@@ -75,9 +75,10 @@ def plan_step(
         if found and (has_roles or found.value.needs_translation):
             given = found
     mesh = get_planner_mesh(given)
-    types, readings = _analyze_global_step(
+    types, detected = analyze_global_step(
         step.on_mesh(given.value if given else None), leaves, mesh, previous
     )
+    readings = [detected] if _batch_affects_result(step.options, mesh) else list_readings(detected)
     analysis = readings[0]
     if given is None:
         state = (leaf for index, leaf in enumerate(leaves) if index not in analysis.batch_dims)
@@ -130,22 +131,18 @@ def _choose_first_fitting_layout(
     return first
 
 
-def _analyze_global_step(
+def analyze_global_step(
     step: FlatStep,
     leaves: Sequence[Any],
     given: Decision[Mesh] | None,
     previous: Decision[Mesh] | None,
-) -> tuple[Types, list[StepAnalysis]]:
-    """Returns the leaves' types with the batch of all processes, and the readings to try."""
+) -> tuple[Types, StepAnalysis]:
+    """Returns the leaves' types with the batch of all processes, and the roles of the leaves."""
     options = step.options
     types = list(map(to_abstract, leaves))
     known_dims = step.given_dims
-    # A codec rounds the gradient of each part of the batch, so other parts give another result.
-    has_codec = options.codec is not None or options.fsdp_codec is not None
-    affects_result = has_codec or options.loss_per_part
     is_joined = False
     if _spans_processes(options, given):
-        affects_result |= may_be_local(options.host_batch)
         batch = find_passed_batch(step, types, leaves, given, {})
         own_types, types = types, batch.join_across_processes(types, leaves)
         is_joined = any(own_types[index].shape != types[index].shape for index in batch.dims)
@@ -154,8 +151,16 @@ def _analyze_global_step(
     analysis = analyze_step(step, types, given, {}, known_dims, num_parts)
     if is_joined:
         dims = [analysis.leaves[index].dims[dim] for index, dim in analysis.batch_dims.items()]
-        check_no_pairing(CALLER, analysis.graph, dims)
-    return types, [analysis] if affects_result else list_readings(analysis)
+        check_no_pairing(options.caller, analysis.graph, dims)
+    return types, analysis
+
+
+def _batch_affects_result(options: JitOptions, mesh: Decision[Mesh] | None) -> bool:
+    """Checks whether the step would compute something else if other arrays were its batch."""
+    if _spans_processes(options, mesh) and may_be_local(options.host_batch):
+        return True
+    # A codec rounds the gradient of each part of the batch, so other parts give another result.
+    return options.codec is not None or options.fsdp_codec is not None or options.loss_per_part
 
 
 def _get_planner_shardings(step: FlatStep, leaves: Sequence[Any]) -> list[NamedSharding | None]:

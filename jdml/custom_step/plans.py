@@ -114,7 +114,6 @@ class StepPlans:
             kwargs,
             self._parameters,
             self._options.static,
-            by_node=True,
             updates_graphs=mode.updates_graphs,
             holds_nodes=list_nodes if keeps_identity else holds_modules,
         )

@@ -9,9 +9,8 @@ from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
 
 from jdml.custom_step.analysis.roles import StepAnalysis
-from jdml.custom_step.options import CALLER
 from jdml.custom_step.program import ProgramSignature
-from jdml.sharding.mesh import WORKERS, get_batch_axes
+from jdml.sharding.mesh import WORKERS
 from jdml.sharding.multihost.arrays import axes_across_processes, is_global
 from jdml.sharding.multihost.batches import BatchPlacer
 from jdml.sharding.multihost.examples import warn_of_plain_evaluation
@@ -30,6 +29,7 @@ class ProcessArguments:
 
     def __init__(self, signature: ProgramSignature) -> None:
         analysis = signature.layout.analysis
+        self._caller = analysis.step.options.caller
         self._mesh = signature.mesh.value
         self._infos = analysis.step.infos
         self._batch_dims = signature.batch_dims
@@ -43,9 +43,9 @@ class ProcessArguments:
                 self._data.append(index)
         data_batch_dims = [self._batch_dims.get(index) for index in self._data]
         self._placer = BatchPlacer(
-            CALLER,
+            self._caller,
             self._mesh,
-            get_batch_axes(self._mesh),
+            analysis.step.get_batch_axes(self._mesh),
             analysis.step.options.host_batch,
             lambda _: data_batch_dims,
             joins_unequal_sizes=True,
@@ -71,7 +71,7 @@ class ProcessArguments:
         joined = self._placer(self._select(leaves, self._data))
         # The warning concerns local examples, which a fully global batch does not have.
         if self.has_local_batches and not all(is_global(leaves[i]) for i in self._batch_dims):
-            warn_of_plain_evaluation(CALLER, self._mesh, self._weight_specs)
+            warn_of_plain_evaluation(self._caller, self._mesh, self._weight_specs)
         return _replace(leaves, self._data, joined.values())
 
     def record_results(self, results: Sequence[Any]) -> None:
@@ -82,7 +82,7 @@ class ProcessArguments:
     def sync_state(self, leaves: Sequence[Any]) -> list[Any]:
         """Returns the leaves with the state of the first process."""
         state = self._select(leaves, self.state)
-        state = sync_across_hosts(CALLER, state, self._mesh, self._may_be_data)
+        state = sync_across_hosts(self._caller, state, self._mesh, self._may_be_data)
         return _replace(leaves, self.state, state.values())
 
     def _select(self, leaves: Sequence[Any], indices: list[int]) -> dict[str, Any]:

@@ -13,7 +13,6 @@ from jdml.compiler.planning.loop.stored import StoredPlan
 from jdml.custom_step.arguments import LeafTypes, get_leaf_types
 from jdml.custom_step.memory import CompiledCustomStep
 from jdml.custom_step.nans import run_checked
-from jdml.custom_step.options import CALLER
 from jdml.custom_step.processes import ProcessArguments, WorkerScalars
 from jdml.custom_step.program import CustomProgram, ProgramSignature
 from jdml.custom_step.specs import get_mesh_sharding
@@ -175,7 +174,7 @@ class StepRunner:
         """Calls a program on placed leaves, and returns the leaves of the step's results."""
         signature = self.signature
         if self.spans_processes:
-            order.count_step(f"a call of {CALLER}")
+            order.count_step(f"a call of {self._analysis.step.options.caller}")
         if self._last_result is not None and not self._last_result.is_deleted():
             self._last_result.block_until_ready()
         inputs = signature.user_mesh.to_planner(leaves) if self._changes_mesh else leaves
@@ -189,6 +188,10 @@ class StepRunner:
             computed = self._replicate_scalars(computed)
         if self._changes_mesh:
             computed = signature.user_mesh.to_user(computed)
+        return self.collect_results(computed, leaves)
+
+    def collect_results(self, computed: Sequence[Any], leaves: Sequence[Any]) -> list[Any]:
+        """Adds the unchanged leaves, which a program does not return, to its results."""
         available = [*computed, *leaves]
         return [available[position] for position in self._result_positions]
 

@@ -20,7 +20,7 @@ from typing import Any
 
 from jdml.custom_step.arguments import LeafTypes, check_arguments, get_leaf_types
 from jdml.custom_step.fast_path import FastPath, RepeatedCall
-from jdml.custom_step.options import CALLER, JitOptions
+from jdml.custom_step.options import JitOptions
 from jdml.custom_step.runner import StepRunner
 from jdml.custom_step.step_log import StepLog
 from jdml.step.calls.arguments import CallArguments
@@ -158,7 +158,7 @@ class RunnerCache:
             group = self._by_structure.setdefault(structure, _RunnerGroup(structure))
             return group, get_leaf_types(leaves)
         except (TypeError, AttributeError):  # For example, a static argument is not hashable.
-            check_no_hijax(CALLER, call.select_by_name(range(len(call.args))))
+            check_no_hijax(self._options.caller, call.select_by_name(range(len(call.args))))
             check_arguments(call, self._options)  # Raises an error that names the argument.
             raise
 

@@ -58,6 +58,8 @@ class TraceReuse:
     @functools.cached_property
     def _is_independent_of_shardings(self) -> bool:
         step = self._analysis.step
+        if not step.is_planned:  # It has been traced on its mesh, and nothing differentiates it.
+            return True
         if step.options.rules is not None or step.tracer.always_replays:
             return False
         jaxpr = self._analysis.trace.jaxpr

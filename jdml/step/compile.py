@@ -136,7 +136,7 @@ class CompiledProgram(Generic[PlannedStepT]):
           run: Calls a step. The step without optimizations is kept only if that succeeds.
           arguments: The arrays of the call. If it has consumed any, it cannot be repeated.
         """
-        if not self.step.policy.is_optimized:
+        if self.stored is None or not self.step.policy.is_optimized:  # Nothing was chosen.
             raise error
 
         def retry(reason: str) -> T:

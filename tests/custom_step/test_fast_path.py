@@ -62,7 +62,7 @@ def reach_fast_path(call):
 
 def make_reader(call):
     """Returns the leaves of a call, and a function that reads those of a call like it."""
-    parsed = CallArguments.from_call(call.args, call.keywords, {}, (), by_node=True)
+    parsed = CallArguments.from_call(call.args, call.keywords, {}, ())
     leaves, structure = flatten_call(parsed)
     reader = CallReader(structure, leaves)
     pattern = LeafPattern(leaves)

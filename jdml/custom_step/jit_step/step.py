@@ -8,41 +8,32 @@
 ``jax.jit`` needs the shardings of parameters, optimizer state, batch and results. Here the rules
 provide them. State consists of NNX modules and optimizers, which the function changes in place, and
 of arguments that it returns with the same structure and shapes, unless these could be a batch.
-Weights that are only read follow the rules too. All other arguments are data, which are sharded
-along the first dim. Gradients are computed over the global batch; for other ways to exchange
-gradients see ``jdml.train.make_step``.
+Weights that are only read follow the rules too. The batch is found among the other arguments, as by
+``jdml.jit``. Gradients are computed over the global batch; for other ways to exchange gradients see
+``jdml.train.make_step``.
 """
 
-import dataclasses
-import functools
-import logging
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import jax
 from jax.sharding import Mesh
 
-from jdml._checks import refuse
 from jdml._typing import PyTree
-from jdml.custom_step.jit_step.hosts import MultiHostArguments
-from jdml.custom_step.jit_step.program import JitProgram, JitSettings
-from jdml.runtime.warn import log_once_per_job
+from jdml.custom_step.arguments import flatten_call
+from jdml.custom_step.calling import StepCaller
+from jdml.custom_step.jit_step.plans import ManualPlans
+from jdml.custom_step.jit_step.program import ManualProgram
+from jdml.custom_step.jit_step.state import ManualOptions
+from jdml.custom_step.meshes import hiding_callers_mesh
+from jdml.custom_step.options import read_selectors
+from jdml.custom_step.step_log import StepLog
+from jdml.sharding.constrain import use_rules
 from jdml.sharding.mesh import Sizes, as_mesh
-from jdml.sharding.multihost.arrays import is_on_mesh
 from jdml.sharding.multihost.batches import HostBatch, default_batch_axes
-from jdml.sharding.multihost.examples import warn_of_plain_evaluation
-from jdml.sharding.rules import Axis, Rules, axes_to_entry
+from jdml.sharding.rules import Axis, Rules
 from jdml.sharding.trees.divisibility import entry_to_axes
-from jdml.sharding.user_mesh import explicit
-from jdml.step.calls.arguments import (
-    CallArguments,
-    guess_weight_arguments,
-    parameter_positions,
-)
-from jdml.step.calls.leaves import release_flax_cache
-from jdml.step.calls.parameters import check_donated
-
-_log = logging.getLogger("jdml.sharding")
+from jdml.sharding.user_mesh.explicit import with_auto_axes
 
 
 def jit_step(
@@ -84,7 +75,7 @@ def jit_step(
       static_argnames: names of further static arguments.
       sample_dims: maps the name of a data argument to the batch dim of each of its leaves, or None
         for a leaf that all samples share, as in ``make_step``: ``{"batch": {"frames": 1, "priors":
-        None}}``. By default it is the first dim.
+        None}}``. By default it is the first dim that no scan runs over.
       host_batch: what each of several processes passes as data, as in ``make_step``. State that
         differs between the processes gets the values of the first, with a warning.
       donate_argnums: positions of the arguments to donate, as in ``jax.jit``, instead of
@@ -95,7 +86,7 @@ def jit_step(
       A function with the same arguments. Its ``lower(...)`` works like that of ``jax.jit``, for
       ``check_compiled``, ``collectives`` and the memory use of the step. The outputs of this
       program are a tuple of the new state (the variables of all modules first) and a tuple of the
-      other results.
+      other results. A variable that the step leaves unchanged is None there.
 
     Warns:
       PerformanceWarning: at the first call, if nothing is sharded over a mesh axis longer than 1.
@@ -109,56 +100,36 @@ def jit_step(
                 f"jit_step: batch={batch!r}, but the mesh has axes {mesh.axis_names}; name one of "
                 "them, or several"
             )
-    static = frozenset(jax.tree.leaves((static_argnums, static_argnames)))
-    donated = frozenset(jax.tree.leaves((donate_argnums, donate_argnames)))
+    donated = read_selectors("donate", donate_argnums, donate_argnames)
     if donated and donate is not None:
         raise ValueError(
             f"jit_step: got both donate={donate} and donate_argnums or donate_argnames; leave out "
             "one of the two."
         )
-    check_donated(function, donated)
-    if not isinstance(sample_dims, Mapping | None):
-        refuse("jit_step", "sample_dims", sample_dims, "a dict by the names of the arguments")
-    return JittedStep(
-        function,
-        mesh,
-        rules,
-        param_specs,
-        axes_to_entry(axes),
-        True if donated else donate,
-        donated,
-        constrain_activations,
-        static,
-        sample_dims or {},
-        host_batch,
+    options = ManualOptions(
+        mesh=mesh,
+        rules=rules,
+        param_specs=param_specs,
+        batch_axes=axes,
+        constrain_activations=constrain_activations,
+        static=read_selectors("static", static_argnums, static_argnames),
+        donated=donated,
+        donates_state=False if donated else donate,
+        argument_dims={} if sample_dims is None else sample_dims,
+        host_batch=host_batch,
     )
+    return JittedStep(function, options, StepLog(None), ManualPlans)
 
 
-@dataclasses.dataclass(eq=False, repr=False)
-class JittedStep(JitSettings):
-    """The callable returned by :func:`jit_step`; it caches one program per argument structure."""
+class JittedStep(StepCaller):
+    """The result of :func:`jit_step`: a function with the arguments and the results of the step."""
 
-    def __post_init__(self) -> None:
-        self._parameters = parameter_positions(self.function)
-        # Both caches are keyed by `CallArguments.cache_key`; `_weights` is for `_find_weights`.
-        self._programs: dict[Any, JitProgram] = {}
-        self._weights: dict[Any, list[int]] = {}
-        self._has_logged_guess = False
-        self._hosts = MultiHostArguments(self.mesh, self.batch, self.host_batch, self.sample_dims)
+    _options: ManualOptions
 
-    def __call__(self, *args: Any, **kwargs: Any) -> Any:
-        release_flax_cache()
-        call = CallArguments.from_call(args, kwargs, self._parameters, self.static)
-        program, results = self._apply(call, JitProgram.run)
-        state, others = explicit.restore_axis_types(results, self.given_mesh, program.is_explicit)
-        if self._hosts.has_local_batches:
-            self._hosts.record_results(others)
-            warn_of_plain_evaluation("jit_step", self.mesh, program.state_specs)
-        return program.assemble_result(call, state, others)
-
-    def __get__(self, instance: Any, owner: type | None = None) -> Any:
-        """Binds the step as a method when it is a class attribute, as ``jax.jit`` does."""
-        return self if instance is None else functools.partial(self, instance)
+    @property
+    def mesh(self) -> Mesh:
+        """The mesh of the step, with Auto axes."""
+        return with_auto_axes(self._options.mesh)
 
     def lower(self, *args: Any, **kwargs: Any) -> jax.stages.Lowered:
         """Returns the lowered program for a call with these arguments, which are not changed.
@@ -166,71 +137,22 @@ class JittedStep(JitSettings):
         Any array may be a ``jax.ShapeDtypeStruct``, as from ``jax.eval_shape`` or
         ``nnx.eval_shape``. The mesh may consist of compile-only devices, as from ``gpu_devices``.
         """
-        call = CallArguments.from_call(args, kwargs, self._parameters, self.static)
-        return self._apply(call, lambda program, *placed: program.jitted.lower(*placed))[1]
+        with hiding_callers_mesh(self._options):
+            _, compiled = self._fit(self._plans.parse(args, kwargs))
+            assert isinstance(compiled.step, ManualProgram)
+            return compiled.step.lower_with_output_tree()
 
-    def _apply(self, call: CallArguments, method: Callable[..., Any]) -> tuple[JitProgram, Any]:
-        """Places the arguments, and returns ``(program, method(program, state, data))``.
+    def _call_in_trace(self, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
+        """Calls the program like a nested ``jax.jit``, so that the shardings still apply."""
+        call = self._plans.parse(args, kwargs)
+        with hiding_callers_mesh(self._options):
+            runner, compiled = self._fit(call)
+            signature = runner.signature
+            leaves, _ = flatten_call(call)
+            leaves = jax.device_put(leaves, signature.shardings)
+            computed = compiled.step.jitted(*signature.group_leaves(leaves))
+        return runner.finish(call, runner.collect_results(computed, leaves))
 
-        ``method`` runs or lowers the program. Before that, the arrays are converted to the mesh's
-        axis types, the processes' local data is combined into global arrays if necessary, and the
-        program for these arguments is looked up or built.
-        """
-        arrays = call.variables, call.args
-        has_explicit = any(map(explicit.has_explicit_axes, jax.tree.leaves(arrays)))
-        refs = [x for x in jax.tree.leaves(call.args) if isinstance(x, jax.Ref)]
-        if not all(is_on_mesh(x, self.mesh) for x in refs):
-            raise ValueError(
-                "jit_step: an argument is a jax.Ref that is not on the mesh, and a Ref cannot "
-                "move. Create it from a placed array: jax.tree.map(jax.new_ref, init(...))."
-            )
-        # The axis types of a Ref cannot change either, so the program uses the Refs' mesh.
-        mesh = refs[0].sharding.mesh if refs else self.mesh
-
-        def apply(variables: PyTree, args: PyTree) -> Any:
-            converted = call._replace(variables=variables, args=args)
-            if self._hosts.is_needed(converted):
-                weights = self._find_weights(converted, has_explicit)
-                converted = self._hosts.make_global(
-                    converted, weights, compare=method is JitProgram.run
-                )
-            if method is not JitProgram.run:
-                converted = converted.with_shapes(mesh)
-            program = self._program_for(converted, has_explicit)
-            program.prepare(converted, mesh)
-            return program, method(program, *program.place_arguments(converted))
-
-        call.check_not_deleted()
-        if refs:
-            with jax.set_mesh(mesh):
-                return apply(*explicit.convert_axis_types(arrays, mesh))
-        return explicit.call_on_auto_axes(apply, mesh, *arrays, explicit=has_explicit)
-
-    def _program_for(self, call: CallArguments, is_explicit: bool) -> JitProgram:
-        if (key := call.cache_key()) not in self._programs:
-            self._programs[key] = JitProgram(self, call, is_explicit)
-        return self._programs[key]
-
-    def _find_weights(self, call: CallArguments, is_explicit: bool) -> list[int]:
-        """Returns the indices of state and weight arguments, given only this process's batch."""
-        if (key := call.cache_key()) not in self._weights:
-            try:
-                self._weights[key] = self._program_for(call, is_explicit).weight_indices
-            except Exception as error:
-                # Tracing may need the global batch. A real error is raised again in that trace.
-                self._weights[key] = guess_weight_arguments(call, self.sample_dims)
-                self._log_guess([call.names[index] for index in self._weights[key]], error)
-        return self._weights[key]
-
-    def _log_guess(self, weight_names: list[str], error: Exception) -> None:
-        if self._has_logged_guess:
-            return
-        self._has_logged_guess = True
-        log_once_per_job(
-            _log,
-            "jit_step: the step cannot be traced with one process's batch (%s), so it guesses that "
-            "the arguments %s, besides NNX objects, are state or weights. If one of them is data, "
-            "name it in sample_dims=.",
-            f"{type(error).__name__}: {error}".splitlines()[0],
-            weight_names,
-        )
+    def _call_directly(self, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
+        with use_rules(self.mesh, self._options.rules):
+            return super()._call_directly(args, kwargs)

@@ -65,20 +65,19 @@ def extend_specs_to_state(state: PyTree, param_specs: PyTree) -> PyTree:
 
 
 def extend_specs_to_arguments(
-    tree: PyTree, names: Sequence[str], arguments: Mapping[str, PyTree], param_specs: PyTree
+    tree: PyTree, paths: Sequence[str], arguments: Mapping[str, Any], param_specs: PyTree
 ) -> PyTree:
     """Like :func:`extend_specs_to_state`, for some arguments of a step, which may lack a network.
 
     Args:
-      tree: A pytree with the leaves of the arguments in ``names``, in that order.
-      names: Keys of ``arguments``.
-      arguments: All arguments that hold weights or state, by name, in the order of the call.
+      tree: A pytree with the leaves of some arguments.
+      paths: The key in ``arguments`` of each of these leaves.
+      arguments: The leaves of all weights and state, by their paths, in the order of the call.
       param_specs: The specs of the parameters.
     """
     leaves, specs = dict(leaves_with_paths(tree)), dict(leaves_with_paths(param_specs))
     if isinstance(param_specs, P) or len(_find_parameters(leaves, specs)) == len(specs):
         return extend_specs_to_state(tree, param_specs)
-    paths = [path for name in names for path, _ in leaves_with_paths({name: arguments[name]})]
     matched = _match_state(collections.OrderedDict(arguments), param_specs, paths)
     if matched.keys().isdisjoint(paths):
         raise _make_missing_error(leaves, specs)

@@ -50,6 +50,7 @@ class UserMeshTracer:
       caller: The name that prefixes errors.
       user: The user's mesh, or None if the planner chooses the mesh.
       find_statistic: As for ``Replay``, if workers may call the functions.
+      keeps_layouts: As for ``Replay``.
 
     Attributes:
       needs_explicit_axes: Whether a call has failed with Auto axes.
@@ -58,10 +59,15 @@ class UserMeshTracer:
     """
 
     def __init__(
-        self, caller: str, user: UserMesh | None, find_statistic: StatisticFinder | None = None
+        self,
+        caller: str,
+        user: UserMesh | None,
+        find_statistic: StatisticFinder | None = None,
+        keeps_layouts: bool = False,
     ) -> None:
         self._caller = caller
         self._find_statistic = find_statistic
+        self._keeps_layouts = keeps_layouts
         self.user = user
         self._needs_replay = user is not None and user.is_renamed
         self._explicit_axes = frozenset(user.mesh.explicit_axes if user else ())
@@ -168,6 +174,7 @@ class UserMeshTracer:
             target,
             taken_axes,
             user.planner_names,
+            keeps_layouts=self._keeps_layouts,
             find_statistic=self._find_statistic,
         )
         results = replay.evaluate(traced.jaxpr, *itertools.compress(leaves, traced.is_input))

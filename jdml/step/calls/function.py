@@ -197,8 +197,8 @@ class PureStep:
 
     def _index_bare_variables(self, arrays: PyTree, results: PyTree) -> None:
         """Sets ``written_back`` and ``kept``."""
-        _, args = _number_leaves(arrays)
-        _, outputs = _number_leaves(results)
+        _, args = number_leaves(arrays)
+        _, outputs = number_leaves(results)
         updates = outputs[-len(self._updated_places) :]
         pairs: dict[int, int] = {}
         for (argument, indices), update in zip(self._updated_places.items(), updates, strict=True):
@@ -295,6 +295,7 @@ def evaluate_shapes(caller: str, function: Callable[..., Any], call: CallArgumen
     return pure.assemble_result(call, outputs)
 
 
-def _number_leaves(tree: PyTree) -> PyTree:
+def number_leaves(tree: PyTree) -> PyTree:
+    """Replaces each leaf of a pytree with its index."""
     structure: Any = jax.tree.structure(tree)
     return structure.unflatten(range(structure.num_leaves))

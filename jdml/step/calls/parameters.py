@@ -34,7 +34,7 @@ def find_unknown_selectors(
 
 
 def check_donated(
-    function: Callable[..., Any], selectors: Collection[int | str], caller: str = "jit_step"
+    function: Callable[..., Any], selectors: Collection[int | str], caller: str
 ) -> None:
     """Raises an error if a donated position or name is not a parameter of ``function``."""
     for selector in find_unknown_selectors(function, selectors):

@@ -76,7 +76,7 @@ class FlatCall(NamedTuple):
 
 
 class CallReader:
-    """Recognizes the calls of one structure, from ``CallArguments.from_call(..., by_node=True)``.
+    """Recognizes the calls of one structure, from ``CallArguments.from_call``.
 
     It does not check the leaves, so the caller must compare their classes with those of a parsed
     call. A string in place of an array, for example, is part of another structure.

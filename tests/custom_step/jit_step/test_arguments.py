@@ -9,7 +9,6 @@ from flax import nnx
 from jax.sharding import PartitionSpec as P
 
 from jdml.sharding import infer_fsdp, jit_step, make_mesh
-from jdml.step.calls.arguments import CallArguments, find_stacked_weights
 
 MESH = {"fsdp": 8}
 X = np.random.default_rng(0).normal(size=(16, 8)).astype(np.float32)
@@ -75,28 +74,17 @@ def test_a_target_ensemble_gets_the_specs_of_its_network(pair, returns_target):
         np.testing.assert_allclose(a, b, atol=1e-5)  # float32 sums in another order
 
 
-ENSEMBLE, BATCH = {"w": np.ones((2, 8, 4)), "b": np.ones((2, 4))}, {"x": X}
+def list_input_specs(step, *args):
+    return [x.spec for x in jax.tree.leaves(step.lower(*args).compile().input_shardings)]
 
 
-@pytest.mark.parametrize(
-    ("args", "expected"),
-    [
-        ((ENSEMBLE, ENSEMBLE, BATCH), [1]),
-        ((X, {"params": ENSEMBLE, "other": X}, ENSEMBLE), [2]),
-        ((X, {"Dense_0": {"kernel": ENSEMBLE["w"]}}), [1]),
-        ((BATCH, BATCH, X), []),
-        (({"params": ENSEMBLE, "previous": BATCH}, BATCH), []),
-        ((ENSEMBLE, {"image": X, "kernel": X}), []),
-    ],
-)
-def test_an_ensemble_is_told_from_a_batch(args, expected):
-    assert find_stacked_weights(CallArguments.from_call(args, {}, {}, ()), (), True) == expected
+def test_the_specs_apply_to_a_step_without_layers():
+    params, layout = {"b": X[0], "w": X}, {"b": P(), "w": P(None, "fsdp")}
+    step = jit_step(lambda *pair: jax.tree.map(jnp.subtract, *pair), MESH, layout)
+    assert list_input_specs(step, params, params) == 2 * list(layout.values())
 
 
-def test_guessed_weights_are_logged_once(caplog):
-    """With several processes, the step is first traced with the local batch."""
-    step = jit_step(lambda w, x: w - x.reshape(16, 8).mean(0), MESH)
-    for local_size, num_lines in (16, 0), (8, 1), (4, 1):
-        call = CallArguments.from_call((X[0], X[:local_size]), {}, step._parameters, ())
-        assert step._find_weights(call, is_explicit=False) == [0]
-        assert caplog.text.count("arguments ['w']") == num_lines
+def test_an_ensemble_that_is_only_read_is_told_from_a_batch():
+    ensemble, spec = {"w": np.ones((16, 8, 8), "f4")}, P(None, None, "fsdp")
+    step = jit_step(lambda x, ensemble: (x @ ensemble["w"]).mean(), MESH, {"w": spec})
+    assert list_input_specs(step, X, ensemble) == [P("fsdp"), spec]

@@ -143,11 +143,21 @@ def test_refusals(mesh):
     with pytest.raises(ValueError, match=r"batch='rows', but the mesh has axes \('data'"):
         jit_step(lambda x: x, mesh, RULES, batch="rows")
 
+
+@expects_idle_axis
+def test_a_step_may_add_variables_and_run_inside_a_transformation(mesh):
     def sows(model, x):
         model.seen = nnx.Intermediate(x)
 
-    with pytest.raises(ValueError, match=r"adds or removes variables .*seen"):
-        jit_step(sows, mesh, RULES)(create_nnx(jax.random.key(0))[0], X)
+    model = linear(mesh)
+    jit_step(sows, mesh, RULES)(model, X)
+    np.testing.assert_array_equal(model.seen[...], X)
+
+    step = jit_step(lambda w, x: w + constrain(x, None, None).mean(0), mesh, P("fsdp"))
+    twice = jax.jit(lambda w: step(step(w, X), X))(X[0])
+    assert twice.sharding.spec == P("fsdp")
+    np.testing.assert_allclose(twice, X[0] + 2 * X.mean(0), atol=1e-6)  # sums in another order
+    np.testing.assert_allclose(step(twice, X), X[0] + 3 * X.mean(0), atol=1e-6)
 
 
 @expects_idle_axis
@@ -186,7 +196,7 @@ def test_weights_may_be_kept_and_shared(mesh, donate):
     np.testing.assert_array_equal(model.kernel[...], 0.5)
     np.testing.assert_array_equal(average.kernel[...], 0.75)
     if donate:
-        with pytest.raises(ValueError, match=r"the array 'model/bias' was deleted.*donate=False"):
+        with pytest.raises(ValueError, match=r"the array 'model/kernel' was deleted.*donate=False"):
             step(best, model, average, None)
     else:
         np.testing.assert_array_equal(best.kernel[...], 1)
@@ -194,7 +204,7 @@ def test_weights_may_be_kept_and_shared(mesh, donate):
 
 @expects_idle_axis
 def test_state_is_donated_with_a_warning_if_it_does_not_fit_twice(mesh, monkeypatch, caplog):
-    monkeypatch.setattr("jdml.custom_step.jit_step.program._memory_limit", lambda mesh: 100)
+    monkeypatch.setattr("jdml.custom_step.jit_step.plans._read_memory_limit", lambda mesh: 100)
     model, average = linear(mesh), linear(mesh)
     old = model.kernel.get_value()
     jit_step(halve_and_average, mesh, RULES)(model, model, average)
@@ -284,7 +294,8 @@ def test_a_target_network_follows_the_rules_and_is_not_donated(mesh):
     weights = {"w": np.ones((4, 16), "f4"), "b": np.ones(16, "f4")}
     step, layout = jit_step(update, mesh, RULES, donate=True), specs(weights, mesh, RULES)
     compiled = step.lower(weights, weights).compile()
-    check_compiled(compiled, mesh, inputs=((layout,), (None, layout)))
+    found = [x.spec for x in jax.tree.leaves(compiled.input_shardings)]
+    assert found == 2 * jax.tree.leaves(layout)
     target = shard(weights, mesh, layout)
     np.testing.assert_array_equal(step(target, step(target, weights))["w"], 3)
 

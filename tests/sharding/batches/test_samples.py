@@ -56,8 +56,9 @@ def test_a_time_major_batch_with_shared_leaves_gives_the_gradient_of_one_device(
         step = jit_step(
             lambda w, batch: w - gradient(w, batch)[0], mesh, P("fsdp"), sample_dims={"batch": dims}
         )
-        placed = step.lower(params, batch).compile().input_shardings[0][1][1]
-        assert (placed["frames"].spec, placed["priors"].spec) == (P(None, ("data", "fsdp")), P())
+        placed = step.lower(params, batch).compile().input_shardings
+        _, frames, _, priors, _ = jax.tree.leaves(placed, is_leaf=lambda x: x is None)
+        assert (frames.spec, priors.spec) == (P(None, ("data", "fsdp")), P())
         new = step(params, batch)
         assert_split(new, "fsdp")
     else:
@@ -77,5 +78,5 @@ def test_a_time_major_batch_with_shared_leaves_gives_the_gradient_of_one_device(
 
 def test_jit_step_refuses_dims_for_an_argument_that_it_lacks():
     step = jit_step(lambda x: x.sum(), make_mesh({"data": 8}), sample_dims={"frames": 1})
-    with pytest.raises(ValueError, match=r"names 'frames', but the arguments of data are \['x'\]"):
+    with pytest.raises(ValueError, match=r"names 'frames', but the arguments are \['x'\]"):
         step(np.zeros((8, 8)))

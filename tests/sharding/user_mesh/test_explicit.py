@@ -188,8 +188,6 @@ def test_what_cannot_work_is_refused_before_compiling(mesh):
             step.lower(init_state.abstract(placed(mesh)), TOKENS)
         with pytest.raises(ValueError, match="chain holds an array with Explicit axes"):
             make_step(loss_fn, optax.scale(jnp.ones(())), mesh).init.abstract(placed(mesh))
-    with pytest.raises(ValueError, match=r"jax\.Ref that is not on the mesh"):
-        jit_step(jax.ref.get, mesh)(jax.new_ref(jnp.ones(4)))
 
 
 @pytest.mark.parametrize("kind", [AxisType.Explicit, AxisType.Auto])

@@ -1,0 +1,110 @@
+"""Makes the program for each new kind of ``jit_step`` call, and reports what is wasteful in it."""
+
+import dataclasses
+import logging
+from collections.abc import Sequence
+from typing import Any
+
+import jax
+
+from jdml.compiler.gradient_passes.auto_sharding.unused_axes import (
+    explain_unused_axis,
+    find_non_sharding_axes,
+    find_unreferenced_axes,
+)
+from jdml.custom_step.debugging import with_short_tracebacks
+from jdml.custom_step.jit_step.program import ManualProgram, ManualSignature, lay_out
+from jdml.custom_step.jit_step.state import ManualOptions, ManualStep
+from jdml.custom_step.plans import StepPlans
+from jdml.custom_step.program import CustomProgram
+from jdml.custom_step.runner import StepRunner
+from jdml.custom_step.runner_cache import RunnerMatch
+from jdml.runtime.garbage import collecting_rarely
+from jdml.runtime.warn import log_once_per_job, warn_once_per_job
+from jdml.runtime.warning_categories import PerformanceWarning
+from jdml.sharding.operations.gathered import warn_of_unused_codec
+from jdml.sharding.programs.memory import peak_bytes
+from jdml.sharding.programs.unreadable import skipped_if_unreadable
+from jdml.sharding.user_mesh.explicit import with_auto_axes
+from jdml.sharding.user_mesh.roles import UserMesh
+from jdml.step.calls.arguments import CallArguments
+from jdml.step.calls.reader import CallStructure
+from jdml.step.compile import CompiledProgram
+from jdml.step.options import CompileOptions, Variant
+from jdml.step.roles import Roles
+from jdml.tracing.walk import walk_equations
+
+_log = logging.getLogger("jdml.sharding")
+
+_MAX_UNDONATED_SHARE = 0.75
+"""Beyond this share of a device's memory, the state is donated. The rest is for other arrays."""
+
+
+class ManualPlans(StepPlans):
+    """Takes the place of the planner: it searches for nothing, and never falls back."""
+
+    _options: ManualOptions
+
+    @with_short_tracebacks
+    @collecting_rarely()
+    def plan_call(
+        self, call: CallArguments, leaves: Sequence[Any], structure: CallStructure
+    ) -> RunnerMatch:
+        options = self._options
+        if self._runners.has_seen_local_batches():
+            options = dataclasses.replace(options, host_batch="local")
+        user = UserMesh(options.mesh, with_auto_axes(options.mesh))
+        step = ManualStep(self._function, options, call).on_mesh(user)
+        signature = lay_out(step, leaves)
+        step.pure.warn_of_shared_variables("use the module itself instead of its State")
+        program = ManualProgram(signature)
+        if options.donates_state is None and _nearly_fills_memory(program):
+            log_once_per_job(
+                _log,
+                "jit_step: two copies of the state do not fit in a device's memory, so each step "
+                "deletes the old arrays. Copy those that you keep (jnp.copy), and pass "
+                "donate=True.",
+            )
+            signature = dataclasses.replace(signature, donates_state=True)
+            program = ManualProgram(signature)
+        if not any(isinstance(leaf, jax.core.Tracer) for leaf in leaves):  # They hide shardings.
+            _warn_of_unused_axes(signature, program)
+        if (codec := options.rules.fsdp_codec) is not None:
+            warn_of_unused_codec("jit_step", codec, program.mesh, program.traced.jaxpr)
+
+        runner = StepRunner(signature, leaves)
+        only = Variant[CustomProgram](program, Roles(mesh=signature.mesh))
+        runner.fitted = CompiledProgram(only, CompileOptions(options, budget=None))
+        self._runners.add(runner, call, leaves, structure)
+        return runner, runner.find_misplaced(leaves)
+
+
+def _nearly_fills_memory(program: ManualProgram) -> bool:
+    """Compiles the program to check this, unless the devices report no limit, as CPUs do."""
+    if limit := _read_memory_limit(program.mesh):
+        compiled = program.lower().compile()
+        with skipped_if_unreadable("jit_step assumes that two copies of the state fit in memory"):
+            return peak_bytes(compiled) > _MAX_UNDONATED_SHARE * limit
+    return False
+
+
+def _read_memory_limit(mesh: jax.sharding.Mesh) -> int:
+    """Returns the bytes of memory per device, or 0 if they are unknown."""
+    try:
+        return (mesh.local_devices[0].memory_stats() or {}).get("bytes_limit", 0)
+    except (IndexError, jax.errors.JaxRuntimeError):  # compile-only devices
+        return 0
+
+
+def _warn_of_unused_axes(signature: ManualSignature, program: ManualProgram) -> None:
+    """Skips the batch axes, because a batch that they do not divide has already been logged."""
+    mesh = program.mesh
+    batch_axes = signature.step.options.batch_axes
+    if unused := find_non_sharding_axes(mesh, batch_axes, signature.abstract_leaves):
+        for axis in find_unreferenced_axes(unused, walk_equations(program.traced.jaxpr)):
+            explanation = explain_unused_axis(mesh, axis, f"batch={(*batch_axes, axis)}")
+            warn_once_per_job(
+                f"jit_step: nothing is sharded over mesh axis {axis!r} of size {mesh.shape[axis]}: "
+                f"no argument, no constraint in the function. {explanation}",
+                PerformanceWarning,
+            )
