@@ -15,10 +15,6 @@ from jax.sharding import Mesh
 
 from jdml._checks import abridged, check_keywords
 from jdml.communicate.uncompressed import check_matches
-from jdml.compiler.gradient_passes.auto_sharding.unused_axes import (
-    find_non_sharding_axes,
-    find_unreferenced_axes,
-)
 from jdml.compiler.loss_passes.precision import apply_precision, plan_precision
 from jdml.compiler.planning.float8 import describe_float8
 from jdml.compiler.step_plan import Decision
@@ -37,6 +33,7 @@ from jdml.runtime.warning_categories import (
     PerformanceWarning,
 )
 from jdml.sharding.mesh import WORKERS, get_batch_axes
+from jdml.step import unused_axes
 from jdml.step.calls.parameters import find_unknown_selectors, read_parameters
 from jdml.step.user_mesh import check_same_devices, describe_new_types
 from jdml.tracing.walk import walk_equations
@@ -311,26 +308,19 @@ def warn_of_unused_donation(signature: ProgramSignature) -> None:
 
 def warn_of_unused_axes(program: CustomProgram) -> None:
     """Warns about an axis of the user's mesh over which nothing is sharded."""
-    mesh = program.mesh
     signature = program.signature
     user = signature.user_mesh
     analysis = signature.layout.analysis
     lacks_roles = user.axes_without_role and analysis.is_training
     if analysis.step.options.mesh is None and not lacks_roles:
         return
-    result_axes = jax.tree.leaves(list(map(tuple, signature.layout.result_specs.values())))
-    used = *get_batch_axes(mesh), *result_axes
-    if unused := find_non_sharding_axes(mesh, used, signature.abstract_leaves):
-        for axis in find_unreferenced_axes(unused, walk_equations(program.traced.jaxpr)):
-            name = user.user_names[axis]
-            advice = f"Give them to {WORKERS!r} or 'fsdp'"
-            if name in user.axes_without_role:
-                advice = f"Give it a role, as in axis_roles={{{name!r}: 'fsdp'}}"
-            warn_once_per_job(
-                f"{CALLER}: nothing is sharded over the mesh axis {name!r}, so its "
-                f"{mesh.shape[axis]} devices do the same work. {advice}.",
-                PerformanceWarning,
-            )
+    unused_axes.warn_of_unused_axes(
+        CALLER,
+        user,
+        get_batch_axes(program.mesh),
+        (signature.abstract_leaves, signature.layout.result_specs),
+        lambda: walk_equations(program.traced.jaxpr),
+    )
 
 
 def check_model_meshes(signature: ProgramSignature) -> None:

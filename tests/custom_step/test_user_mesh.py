@@ -167,7 +167,7 @@ def test_explicit_results_have_the_types_of_jax_jit():
 
 def test_an_axis_without_a_role_gets_advice():
     mesh = make_mesh(("x",), shape=(4,))
-    with pytest.warns(UserWarning, match="nothing is sharded over the mesh axis 'x'.*axis_roles"):
+    with pytest.warns(UserWarning, match="nothing is sharded over mesh axis 'x'.*axis_roles"):
         jdml.jit(train_step, mesh)(*create(), X)
     with pytest.warns(UserWarning, match="batch is sharded over 'x', which has no role"):
         jdml.jit(train_step, mesh)(*create(), jax.device_put(X, NamedSharding(mesh, P("x"))))

@@ -133,7 +133,7 @@ def check_jit_step_joins_batches_and_makes_its_state_equal():
     def look_up(x, table):
         return x.sum() + table.sum()
 
-    with pytest.raises(ValueError, match="x has 4, table has 2"):
+    with pytest.raises(ValueError, match=r"x holds no samples, but differs.*sample_dims="):
         sharding.jit_step(look_up, MESH)(OWN, np.ones(2))
     assert sharding.jit_step(look_up, MESH, sample_dims={"table": None})(OWN, np.ones(2)) == 62
 

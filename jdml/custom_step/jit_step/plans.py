@@ -7,21 +7,15 @@ from typing import Any
 
 import jax
 
-from jdml.compiler.gradient_passes.auto_sharding.unused_axes import (
-    explain_unused_axis,
-    find_non_sharding_axes,
-    find_unreferenced_axes,
-)
 from jdml.custom_step.debugging import with_short_tracebacks
-from jdml.custom_step.jit_step.program import ManualProgram, ManualSignature, lay_out
+from jdml.custom_step.jit_step.program import ManualProgram, lay_out
 from jdml.custom_step.jit_step.state import ManualOptions, ManualStep
 from jdml.custom_step.plans import StepPlans
 from jdml.custom_step.program import CustomProgram
 from jdml.custom_step.runner import StepRunner
 from jdml.custom_step.runner_cache import RunnerMatch
 from jdml.runtime.garbage import collecting_rarely
-from jdml.runtime.warn import log_once_per_job, warn_once_per_job
-from jdml.runtime.warning_categories import PerformanceWarning
+from jdml.runtime.warn import log_once_per_job
 from jdml.sharding.operations.gathered import warn_of_unused_codec
 from jdml.sharding.programs.memory import peak_bytes
 from jdml.sharding.programs.unreadable import skipped_if_unreadable
@@ -32,6 +26,7 @@ from jdml.step.calls.reader import CallStructure
 from jdml.step.compile import CompiledProgram
 from jdml.step.options import CompileOptions, Variant
 from jdml.step.roles import Roles
+from jdml.step.unused_axes import warn_of_unused_axes
 from jdml.tracing.walk import walk_equations
 
 _log = logging.getLogger("jdml.sharding")
@@ -68,7 +63,14 @@ class ManualPlans(StepPlans):
             signature = dataclasses.replace(signature, donates_state=True)
             program = ManualProgram(signature)
         if not any(isinstance(leaf, jax.core.Tracer) for leaf in leaves):  # They hide shardings.
-            _warn_of_unused_axes(signature, program)
+            warn_of_unused_axes(
+                "jit_step",
+                UserMesh(program.mesh, program.mesh),
+                options.batch_axes,
+                (signature.abstract_leaves, signature.layout.result_specs),
+                lambda: walk_equations(program.traced.jaxpr),
+                lambda axis: f"batch={(*options.batch_axes, axis)}",
+            )
         if (codec := options.rules.fsdp_codec) is not None:
             warn_of_unused_codec("jit_step", codec, program.mesh, program.traced.jaxpr)
 
@@ -94,17 +96,3 @@ def _read_memory_limit(mesh: jax.sharding.Mesh) -> int:
         return (mesh.local_devices[0].memory_stats() or {}).get("bytes_limit", 0)
     except (IndexError, jax.errors.JaxRuntimeError):  # compile-only devices
         return 0
-
-
-def _warn_of_unused_axes(signature: ManualSignature, program: ManualProgram) -> None:
-    """Skips the batch axes, because a batch that they do not divide has already been logged."""
-    mesh = program.mesh
-    batch_axes = signature.step.options.batch_axes
-    if unused := find_non_sharding_axes(mesh, batch_axes, signature.abstract_leaves):
-        for axis in find_unreferenced_axes(unused, walk_equations(program.traced.jaxpr)):
-            explanation = explain_unused_axis(mesh, axis, f"batch={(*batch_axes, axis)}")
-            warn_once_per_job(
-                f"jit_step: nothing is sharded over mesh axis {axis!r} of size {mesh.shape[axis]}: "
-                f"no argument, no constraint in the function. {explanation}",
-                PerformanceWarning,
-            )

@@ -140,6 +140,7 @@ class ManualProgram(CustomProgram):
 
     def check_traffic(self) -> bool:
         self.xla_options.check_hosts("jit_step", self.lower)
+        _ = self.traced  # The check reads what the pass has found in the trace.
         return self._activations.check(lambda: self.lower().compile())
 
     def _compute_results(self, leaves: list[Any]) -> dict[int, Any]:

@@ -5,10 +5,11 @@ first one. The checks catch configurations that would run, but hang or waste dev
 """
 
 import functools
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import jax
+from jax.extend.core import ClosedJaxpr, JaxprEqn
 
 from jdml._internals.pallas import import_mosaic
 from jdml._typing import PyTree
@@ -29,12 +30,14 @@ from jdml.runtime.optimizing import traced_without_optimizations
 from jdml.sharding.operations.gathered import warn_of_unused_codec
 from jdml.sharding.platforms import platform
 from jdml.sharding.programs.unreadable import skipped_if_unreadable
+from jdml.sharding.user_mesh.roles import UserMesh
 from jdml.step.state.offload import constrain_on_device
+from jdml.step.unused_axes import warn_of_unused_axes
 from jdml.step.workers.traffic import log_heavy_loss_traffic
 from jdml.tracing.scopes import UPDATE_SCOPE
+from jdml.tracing.walk import get_name_stack, walk_equations
 from jdml.train.loss_scale import check_float16
 from jdml.train.state import TrainState
-from jdml.train.step import unused_axes
 from jdml.train.step.layers.stacked import AnyState, StackedState, StateStacker, make_stacker
 from jdml.train.step.program import StepProgram
 from jdml.train.step.validate import check_batches
@@ -86,21 +89,28 @@ class JittedStep:
         It warns of an unused mesh axis and an unused FSDP codec. It raises ``ValueError`` for a
         loss scale without any float16 computation.
         """
-        config, layout = self.program.config, self.program.layout
-        # The step reshards the batch, so the batch's input sharding does not count as a use.
-        idle_axes = unused_axes.find_non_sharding_axes(
-            config.mesh, config.all_batch_axes, (state, extra_args)
+        config = self.program.config
+
+        @functools.cache
+        def trace() -> ClosedJaxpr:  # JAX reuses this trace for the next call.
+            return self.function(state).trace(state, batch, *extra_args).jaxpr
+
+        def list_loss_equations() -> Iterator[JaxprEqn]:
+            # An exchange of the optimizer over an axis that shards nothing is no use of that axis.
+            return walk_equations(trace(), skip=lambda x: UPDATE_SCOPE in get_name_stack(x))
+
+        if self.program.layout.scales_loss:
+            check_float16(list_loss_equations())
+        if config.rules is not None and config.rules.fsdp_codec is not None:
+            warn_of_unused_codec(config.caller, config.rules.fsdp_codec, config.mesh, trace())
+        warn_of_unused_axes(
+            config.caller,
+            UserMesh(config.mesh, config.mesh),
+            config.all_batch_axes,
+            (state, extra_args),  # The step reshards the batch, so its sharding does not count.
+            list_loss_equations,
+            None if config.caller == "Trainer" else lambda axis: f"batch_axes={(axis,)}",
         )
-        codec = None if config.rules is None else config.rules.fsdp_codec
-        if idle_axes or layout.scales_loss or codec is not None:
-            # JAX reuses this trace for the next call.
-            jaxpr = self.function(state).trace(state, batch, *extra_args).jaxpr
-            if layout.scales_loss:
-                check_float16(unused_axes.loss_equations(jaxpr))
-            if codec is not None:
-                warn_of_unused_codec(config.caller, codec, config.mesh, jaxpr)
-            if idle_axes:
-                unused_axes.warn_unless_named(config.caller, config.mesh, idle_axes, jaxpr)
 
     def is_network(self, state: AnyState, batch: PyTree, extra_args: tuple[Any, ...]) -> bool:
         """Checks whether the step trains a model with a hidden layer."""

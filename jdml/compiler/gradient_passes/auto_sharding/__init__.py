@@ -28,7 +28,6 @@ Reading order:
    ``spatial_exchanges`` and ``spatial`` extend that to the rows of images. ``residual_stream`` and
    ``sequence_parallel``: the extension that shards activations between tensor-parallel matmuls.
 6. ``weight_sharding``: the choice of weight specs over the ``model``, ``fsdp`` and ``expert`` axes.
-7. ``traffic``, ``shared_buffers`` and ``unused_axes``: diagnostics for wasted communication, memory
-   and computation.
+7. ``traffic`` and ``shared_buffers``: diagnostics for wasted communication, memory and computation.
 8. ``infer`` and ``explain``: the public functions.
 """

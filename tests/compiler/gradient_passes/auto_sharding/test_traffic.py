@@ -250,7 +250,7 @@ def test_the_models_own_constraint_stays_and_the_first_call_warns_without_compil
         jax.block_until_ready(step(state, batch))
     finally:
         jax.monitoring.unregister_event_duration_listener(listen)
-    assert len([name for name in compilations if "step" in name or "_pure" in name]) == 1
+    assert len([name for name in compilations if "step" in name or "lambda" in name]) == 1
 
 
 @pytest.mark.slow
