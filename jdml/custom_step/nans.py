@@ -18,6 +18,7 @@ from jdml.custom_step.options import CALLER
 from jdml.custom_step.program import CustomProgram
 from jdml.step.nans import NanSearch, Symptom, Tags
 from jdml.step.quiet import without_nan_checks
+from jdml.step.state.offload import fetch_eagerly, fetch_from_host
 from jdml.tracing.interpret import bind, evaluate
 from jdml.tracing.nan_origins import min_tag
 from jdml.tracing.walk import is_float
@@ -38,7 +39,7 @@ def run_checked(program: CustomProgram, leaves: Sequence[Any]) -> list[jax.Array
         results = program.jitted(list(map(jnp.copy, donated)), retained)
         # Simulated devices can deadlock if two programs with collectives are queued.
         jax.block_until_ready(results)
-        if not _shows_symptom(results, symptom):
+        if not _shows_symptom(fetch_eagerly(results), symptom):
             return list(results)
     del results
     search = NanSearch([symptom])
@@ -71,6 +72,7 @@ class _TrackedProgram(CustomProgram):
     def compute_tags(self, leaves: list[Any]) -> Tags:
         """Returns the earliest tag of each result, over all workers."""
         workers = self.signature.workers
+        leaves = fetch_from_host(leaves, self.signature.shardings)
         tags = workers.run(self._track, leaves, [_TAGS]) if workers else self._track(leaves)
         return jax.tree.map(min_tag, tags[_TAGS])
 
