@@ -94,6 +94,9 @@ class PlanOptions(abc.ABC):
     def __post_init__(self) -> None:
         if not isinstance(self.rules, Rules | None):
             refuse(self.caller, "rules", self.rules, "a jdml.sharding.Rules")
+        if self.precision not in (None, *get_args(Precision)):
+            expected = "'bfloat16', 'float16', 'float8', or None for the model's own"
+            refuse(self.caller, "precision", self.precision, expected)
         check_axis_roles(self.caller, self.axis_roles)
         check_choice(self.caller, "remat", self.remat, get_args(Remat))
         check_choice(self.caller, "fuse_attention", self.fuse_attention, (True, False))
@@ -126,11 +129,6 @@ class PlanOptions(abc.ABC):
     @abc.abstractmethod
     def allows_inexact_accumulation(self) -> bool:
         """Whether a given ``accumulate`` averages the micro-batches if no exact split exists."""
-
-    @property
-    def offers_float16(self) -> bool:
-        """Whether ``precision`` may be ``"float16"``, for which the entry point scales the loss."""
-        return True
 
     @property
     def limits_memory(self) -> bool:

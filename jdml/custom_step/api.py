@@ -12,6 +12,7 @@ from jdml._typing import PyTree
 from jdml.communicate.codecs import Codec
 from jdml.communicate.uncompressed import PathSelector
 from jdml.compiler.costs.traced.case import Remat
+from jdml.compiler.loss_passes.precision import Precision
 from jdml.compiler.options import MeshSizes, OptimizerMemory, get_dtype_name
 from jdml.compiler.pipeline.schedule import Schedule
 from jdml.custom_step import checks
@@ -32,7 +33,7 @@ def jit(
     memory: float | None = None,
     remat: Remat = "auto",
     accumulate: int | Literal["auto"] = "auto",
-    precision: Literal["bfloat16", "float8"] | None = None,
+    precision: Precision | None = None,
     fuse_attention: bool = True,
     codec: Codec | None = None,
     workers: str | None = None,
@@ -84,8 +85,8 @@ def jit(
       0.125
 
     Args:
-      fun: A training, evaluation or sampling step. NNX objects among its arguments change in place.
-        Leaves that are neither arrays nor numbers, such as strings and functions, are static.
+      fun: A training, evaluation or sampling step. NNX objects and ``jax.Ref`` arguments change in
+        place. Leaves that are neither arrays nor numbers, such as strings, are static.
       mesh: The sizes of the axes ``data``, ``fsdp``, ``model``, ``seq`` and ``expert`` as for the
         Trainer, or a ``Mesh``. By default it is the mesh of ``jax.set_mesh`` or of the state, or
         else is planned.
@@ -95,9 +96,10 @@ def jit(
       remat: ``"auto"`` recomputes as little as fits; or ``"none"``, ``"dots"``,
         ``"attention"`` or ``"full"``.
       accumulate: The number of micro-batches of each loss, or of a step without a gradient. They
-        give the whole batch's result.
+        give the whole batch's result, unless you pass ``loss_per_part``.
       precision: ``"bfloat16"`` for the matmuls and convolutions of all networks in the step.
-        ``"float8"`` also runs their large layers in fp8.
+        ``"float8"`` also runs their large layers in fp8. ``"float16"`` scales each loss, and
+        repeats a gradient that overflows or underflows, if necessary in bfloat16.
       fuse_attention: Whether attention that provably stays the same is computed without its scores.
       codec: Compresses the all-reduce of gradients over ``data``, such as ``int8()``. The step
         still gets the whole batch's loss and ordinary gradients.
@@ -116,9 +118,10 @@ def jit(
       uncompressed: The weights whose gradients are summed exactly despite ``codec``: a regular
         expression that is searched for in each path within the differentiated argument, such as
         ``"^layers/0/"``, a list of them, or a function of the path.
-      loss_per_part: Declares that each of the ``workers`` should compute a separate loss on its
-        shard, as with BatchNorm in PyTorch DDP. Otherwise, if a method keeps their weights
-        equal, a loss whose mean over the workers is not that of the whole batch is an error.
+      loss_per_part: Lets each of the ``workers``, and each micro-batch of a given ``accumulate``,
+        compute a separate loss on its part of the batch, as with BatchNorm in PyTorch. The
+        micro-batches' gradients and float results are averaged. Otherwise such a loss is an error,
+        unless the workers' weights differ anyway.
       donate: Donates ``"all"`` arguments, or ``"all-except-first"``, as for ``eqx.filter_jit``.
       graph, graph_updates: As for ``nnx.jit``, and by default Flax's current settings. If either is
         False, changes to the variables of NNX objects reach the caller, but not those to their
@@ -136,7 +139,9 @@ def jit(
       separate_models: Declares that the ``workers`` should train different models without a method
         that combines them, as in an ensemble; otherwise that is an error. Without ``workers``, it
         declares that the step means to take a state with its worker dim.
-      zero, optimizer_memory: Where the optimizer's state is stored, as for the Trainer.
+      zero: The ZeRO stage over ``data``: 1 shards the optimizer's state, 2 also the gradients, and
+        3 also the weights.
+      optimizer_memory: ``"pinned_host"`` keeps the optimizer's state in host memory between steps.
       fsdp_codec: A codec such as ``int8()``, through which each loss gathers its weights over
         ``fsdp`` and reduces their gradients. The stored weights stay exact.
       micro_batches, schedule, stage_codec, ends_codec: The options of the pipeline that runs the
@@ -169,6 +174,7 @@ def jit(
         ends_codec=ends_codec,
         workers=workers,
         has_separate_losses=loss_per_part,
+        loss_per_part=loss_per_part and accumulate not in ("auto", 1),
         separate_models=separate_models,
         rules=rules,
         sample_dims=0,

@@ -19,6 +19,7 @@ from jdml.compiler.loss_passes.precision import apply_precision, plan_precision
 from jdml.compiler.planning.float8 import describe_float8
 from jdml.compiler.step_plan import Decision
 from jdml.custom_step.analysis.roles import StepAnalysis
+from jdml.custom_step.analysis.sites import LossSite
 from jdml.custom_step.arguments import FlatStep
 from jdml.custom_step.gradient_call import find_gradient_calls
 from jdml.custom_step.layout import find_retyped_weight, get_first_device
@@ -133,34 +134,41 @@ def check_accumulation(
     """Validates a given ``accumulate``, and returns the options with which to plan.
 
     Micro-batches do not change the result, so a later batch that they do not divide, such as the
-    last of an epoch, gets its number from the planner.
+    last of an epoch, gets its number from the planner. With ``loss_per_part``, they do.
     """
     if options.accumulate == "auto" or options.accumulate == 1 or not analysis.sites:
         return options
     count = options.accumulate
     task, *others = (make_site_task(analysis, site, options) for site in analysis.sites)
     num_shards = count_batch_shards(mesh.value) if mesh else 1
-    if task.batch_size % (count * num_shards):
-        if not is_first_plan:
-            return dataclasses.replace(options, accumulate="auto")
-        devices = f" on each of {num_shards} devices" if num_shards > 1 else ""
-        raise ValueError(
-            f"{CALLER}: the loss at {task.site.line} has {task.site.format_batch_sizes()} "
-            f"examples, which do not form {count} equal micro-batches{devices}. Change the batch "
-            "size or accumulate=."
-        )
+    if options.loss_per_part:
+        for site in analysis.sites:
+            _check_equal_parts(site, count, num_shards if is_first_plan else 1)
+        return options
+    if task.batch_size % (count * num_shards) and not is_first_plan:
+        return dataclasses.replace(options, accumulate="auto")
+    _check_equal_parts(task.site, count, num_shards)
     device = get_first_device(options, mesh)
     if reason := find_accumulation_obstacle(task, count, device):
         raise ValueError(
             f"{CALLER}: accumulate={count} would change the result of the loss at "
             f"{task.site.line}, as far as jdml can tell, because {reason}. Batch normalization and "
-            "ODE solvers are common causes. Leave accumulate= out, or use smaller batches with "
-            "optax.MultiSteps."
+            "ODE solvers are common causes. Leave accumulate= out, or give each micro-batch a "
+            "separate loss with loss_per_part=True."
         )
     if is_first_plan:
         for other in others:
             _warn_unless_accumulated(other, count, num_shards, device)
     return options
+
+
+def _check_equal_parts(site: LossSite, count: int, num_shards: int) -> None:
+    if site.batch_size % (count * num_shards):
+        devices = f" on each of {num_shards} devices" if num_shards > 1 else ""
+        raise ValueError(
+            f"{CALLER}: the loss at {site.line} has {site.format_batch_sizes()} examples, which do "
+            f"not form {count} equal micro-batches{devices}. Change the batch size or accumulate=."
+        )
 
 
 def _warn_unless_accumulated(task: SiteTask, count: int, num_shards: int, device: Any) -> None:

@@ -60,11 +60,14 @@ class TracedLoss(HiddenJaxpr):
       jaxpr: Maps ``(*params, *closed_over)`` to ``(loss, *aux)``.
       num_params: The number of leading arguments that are differentiated.
       paths: The path of each of them within its argument of the user's loss.
+      updates: For each result that is the new value of an NNX variable or a Ref, its index and that
+        of the argument with the old value, or None if the loss does not read it.
     """
 
     jaxpr: ClosedJaxpr
     num_params: int
     paths: tuple[str, ...] = ()
+    updates: tuple[tuple[int, int | None], ...] = ()
 
     def __repr__(self) -> str:
         return f"TracedLoss(num_params={self.num_params})"

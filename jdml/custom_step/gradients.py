@@ -277,22 +277,25 @@ def _record_gradient(loss: PureLoss) -> tuple[Any, PyTree] | RecordingObstacle |
     num_outputs = len(loss_jaxpr.out_avals)
     loss_jaxpr, closed_over, written_refs = _replace_refs(loss_jaxpr, closed_over)
     loss_jaxpr, closed_over = _drop_unread_arrays(loss_jaxpr, closed_over)
-    recorded = TracedLoss(loss_jaxpr, len(params), tuple(paths))
+    old_values = _find_old_values(loss, traced)
+    old_values |= dict(enumerate((value for _, value in written_refs), start=num_outputs))
+    updates = _list_updates(old_values, params, closed_over)
+    recorded = TracedLoss(loss_jaxpr, len(params), tuple(paths), updates)
     results = gradient_p.bind(*params, *closed_over, loss=recorded)
     grads = results[: len(params)]
     outputs = results[len(params) :]
-    for ref, value in zip(written_refs, outputs[num_outputs:], strict=True):
+    for (ref, _), value in zip(written_refs, outputs[num_outputs:], strict=True):
         ref[...] = value
     return traced.rebuild(outputs[:num_outputs]), jax.tree.unflatten(structure, grads)
 
 
 def _replace_refs(
     loss: ClosedJaxpr, closed_over: list[Any]
-) -> tuple[ClosedJaxpr, list[Any], list[Any]]:
+) -> tuple[ClosedJaxpr, list[Any], list[tuple[Any, Any]]]:
     """Lets a loss take the values of the Refs that it closes over, and return those that it writes.
 
     Returns:
-      The new loss, its closed-over arrays, and the Ref for each of its further results.
+      The new loss, its closed-over arrays, and ``(Ref, old value)`` for each further result.
     """
     refs = [x for x in closed_over if isinstance(x, jax.Ref)]
     if not refs:
@@ -305,7 +308,31 @@ def _replace_refs(
     is_written = [new is not old for old, new in zip(old_values, new_values, strict=True)]
     jaxpr, _ = dce_jaxpr(jaxpr, [True] * len(loss.out_avals) + is_written, instantiate=True)
     arrays = [x[...] if isinstance(x, jax.Ref) else x for x in closed_over]
-    return ClosedJaxpr(jaxpr, discharged.consts), arrays, list(itertools.compress(refs, is_written))
+    pairs = [pair for pair in zip(closed_over, arrays, strict=True) if isinstance(pair[0], jax.Ref)]
+    written = list(itertools.compress(pairs, is_written))
+    return ClosedJaxpr(jaxpr, discharged.consts), arrays, written
+
+
+def _find_old_values(loss: PureLoss, traced: TracedCall) -> dict[int, Any]:
+    """Returns output index → old value, for the NNX variables that the loss changes."""
+    outputs = [object() for _ in traced.jaxpr.out_avals]
+    indices = {id(output): index for index, output in enumerate(outputs)}
+    _, (_, changes) = traced.rebuild(outputs)
+    pairs = loss.pair_with_old_values(changes)
+    return {indices[id(new)]: old for old, new in pairs if id(new) in indices}
+
+
+def _list_updates(
+    old_values: dict[int, Any], params: list[Any], closed_over: list[Any]
+) -> tuple[tuple[int, int | None], ...]:
+    """Returns ``TracedLoss.updates``, without the variables that are differentiated."""
+    positions = {id(array): index for index, array in enumerate([*params, *closed_over])}
+    updates = []
+    for output, old in old_values.items():
+        position = positions.get(id(old))
+        if position is None or position >= len(params):
+            updates.append((output, position))
+    return tuple(updates)
 
 
 def _trace_loss(loss: PureLoss) -> TracedCall:

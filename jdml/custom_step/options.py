@@ -46,8 +46,8 @@ class JitOptions(PlanOptions):
       static, donated: The positions and names of such arguments.
       argument_dims: The user's ``sample_dims``. The inherited field of that name describes the
         batch of one loss.
-      has_separate_losses: The user's ``loss_per_part``, which concerns only the workers. The
-        inherited field of that name stays False, because it would make micro-batches inexact.
+      has_separate_losses: The user's ``loss_per_part``. The inherited field of that name is True
+        only if they have also given several micro-batches; those that jdml chooses stay exact.
       separate_models: Whether the user means each worker to have a model of its own.
       donate: Equinox's way to select donated arguments; see :meth:`select_donated`.
       graph_mode: How the step treats NNX objects.
@@ -67,10 +67,6 @@ class JitOptions(PlanOptions):
     out_shardings: PyTree = None
 
     def __post_init__(self) -> None:
-        if self.precision not in (None, "bfloat16", "float8"):
-            is_half = self.precision == "float16"
-            hint = "it needs a loss scale, which only the Trainer adds" if is_half else ""
-            refuse(CALLER, "precision", self.precision, "'bfloat16', 'float8' or None", hint)
         super().__post_init__()
         if self.workers not in (None, *self.data_axes):
             expected = f"None, {WORKERS!r}, or the axis that has this role in axis_roles="
@@ -80,10 +76,10 @@ class JitOptions(PlanOptions):
             expected = "a dict by the names of the arguments, such as {'batch': 0}"
             refuse(CALLER, "sample_dims", self.argument_dims, expected)
         check_choice(CALLER, "loss_per_part", self.has_separate_losses, (True, False))
-        if self.has_separate_losses and not self.workers:
+        if self.has_separate_losses and not self.workers and self.accumulate == "auto":
             raise ValueError(
-                f"{CALLER}: loss_per_part=True needs workers={WORKERS!r}. Without workers, the "
-                "loss is always that of the whole batch, so leave it out."
+                f"{CALLER}: loss_per_part=True needs the parts: workers={WORKERS!r}, or a number "
+                "for accumulate=. It does not apply to the devices, or to a pipeline."
             )
         check_choice(CALLER, "separate_models", self.separate_models, (True, False))
         check_choice(CALLER, "donate", self.donate, get_args(Donate))
@@ -142,10 +138,6 @@ class JitOptions(PlanOptions):
 
     @property
     def allows_inexact_accumulation(self) -> bool:
-        return False
-
-    @property
-    def offers_float16(self) -> bool:
         return False
 
     @property

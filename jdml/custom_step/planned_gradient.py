@@ -21,6 +21,7 @@ import jax.numpy as jnp
 from jax.sharding import Mesh
 from jax.sharding import PartitionSpec as P
 
+from jdml._typing import PyTree
 from jdml.aggregate import mean_gradients
 from jdml.communicate.uncompressed import is_selected
 from jdml.communicate.wire import OneMessage, Stacks
@@ -32,12 +33,14 @@ from jdml.compiler.drivers.loss import (
 from jdml.compiler.gradient_passes.accumulation.planner import round_up_to_divisor
 from jdml.compiler.gradient_passes.differentiation import LossWeights
 from jdml.compiler.gradient_passes.frozen import FrozenSplit
+from jdml.compiler.loss_passes.precision import Precision
 from jdml.compiler.loss_passes.ragged_dot.group import find_ragged_dots
 from jdml.compiler.passes import StepSettings, run_loss_passes, run_step_passes
 from jdml.compiler.step_passes.overlap.barriers import OverlapSettings
 from jdml.compiler.step_plan import StepPlan
 from jdml.compiler.task import PureLoss
 from jdml.custom_step.gradient_call import FlatFunction, TracedLoss
+from jdml.custom_step.loss_parts import LossInParts
 from jdml.custom_step.pipelines import make_callable_in_stages
 from jdml.custom_step.specs import get_batch_spec
 from jdml.custom_step.tasks import Arrays, SiteTask, as_pure_loss, group_operands
@@ -46,8 +49,9 @@ from jdml.sharding.mesh import WORKERS
 from jdml.sharding.trees.divisibility import count_shards
 from jdml.step.gradients.batch import constrain_on
 from jdml.step.gradients.config import GradientConfig
-from jdml.step.gradients.interface import GradientInputs, WeightLayout
+from jdml.step.gradients.interface import Gradient, GradientInputs, WeightLayout
 from jdml.step.gradients.loss_gradient import LossGradient
+from jdml.step.gradients.scaled import ScaledGradient
 from jdml.step.workers.chain import WorkerChain
 from jdml.step.workers.region import WorkerRegion
 from jdml.tracing.scopes import UPDATE_SCOPE
@@ -89,11 +93,14 @@ class PlannedGradient:
         # A batch that the devices cannot share is replicated, so its gradient needs no all-reduce.
         is_sharded = task.batch_size % num_shards == 0
         device_batch_size = task.batch_size // num_shards if is_sharded else task.batch_size
-        self._num_micro_batches = round_up_to_divisor(plan.accumulate.value, device_batch_size)
+        self._num_micro_batches = plan.accumulate.value
+        if not options.loss_per_part:  # Only then does another number give the same result.
+            self._num_micro_batches = round_up_to_divisor(plan.accumulate.value, device_batch_size)
         has_replicas = mesh.shape.get(WORKERS, 1) > 1  # the axis `data`, with or without workers
         self.uses_codec = options.codec is not None and has_replicas and is_sharded
         self.may_keep_partials = is_sharded
-        self.loss = self._make_loss_gradient(task.loss, range(task.site.loss.num_params))
+        all_params = range(task.site.loss.num_params)
+        self.loss = self._make_loss_gradient(task.loss, all_params, task.model_state)
 
     @property
     def uncompressed(self) -> dict[int, str]:
@@ -120,21 +127,7 @@ class PlannedGradient:
           used: The positions of the gradients that the step reads. The others become zeros.
           overlaps: Whether barriers move the all-reduces into the backward pass.
         """
-        task = self.task
-        settings = get_option_settings(task.options)
-        settings = add_kernel_settings(settings, self.plan.attention.value, self._mesh)
-        # With nothing to replace, these two passes would only trace the loss again.
-        if not any(find_ragged_dots(loss.jaxpr)):
-            settings = dataclasses.replace(settings, groups_matmuls=False)
-        if not self.plan.attention.value.report.replaced:
-            settings = dataclasses.replace(settings, min_attention_length=None)
-        settings = add_training_settings(settings, task, self.plan)
-        evaluate: FlatFunction = loss.evaluate
-        if self.plan.stages.value is not None:
-            evaluate = make_callable_in_stages(loss, self._mesh)
-        function = run_loss_passes(as_pure_loss(task.site, evaluate), settings)
-        self.loss = self._make_loss_gradient(function, used)
-        compute: Callable[..., Any] = functools.partial(self._compute_reduced, used)
+        compute: Callable[..., Any] = functools.partial(self._compute_reduced, loss, used)
         if overlaps or self.overlaps_scans:
             has_fsdp = self._mesh.shape.get("fsdp", 1) > 1
             overlap = OverlapSettings(self.uses_codec, delays_small_gradients=has_fsdp)
@@ -142,13 +135,42 @@ class PlannedGradient:
                 overlaps_scans=self.overlaps_scans, overlap=overlap if overlaps else None
             )
             compute = run_step_passes(compute, step_settings)
-        gradients, outputs = compute(*group_operands(task.site, operands))
+        gradients, outputs = compute(*group_operands(self.task.site, operands))
         results = []
         for position, param in enumerate(operands[: loss.num_params]):
             results.append(gradients[position] if position in used else jnp.zeros_like(param))
         return [*results, *outputs]
 
-    def _make_loss_gradient(self, loss: PureLoss, used: Collection[int]) -> LossGradient:
+    def _choose_gradient(self, loss: TracedLoss, used: Collection[int], state: PyTree) -> Gradient:
+        """Returns the kind of gradient that the options ask for."""
+        options = self.task.options
+        self.loss = self._make_loss_gradient(self._rewrite(loss, options.precision), used, state)
+        if options.precision != "float16":
+            return self.loss
+        fallback = self._make_loss_gradient(self._rewrite(loss, "bfloat16"), used, state)
+        return ScaledGradient(self.loss, fallback, WORKERS if options.workers else None)
+
+    def _rewrite(self, loss: TracedLoss, precision: Precision | None) -> PureLoss:
+        """Returns the loss with the Trainer's signature, after the loss passes."""
+        task = self.task
+        settings = dataclasses.replace(get_option_settings(task.options), precision=precision)
+        settings = add_kernel_settings(settings, self.plan.attention.value, self._mesh)
+        # With nothing to replace, these two passes would only trace the loss again.
+        if not any(find_ragged_dots(loss.jaxpr)):
+            settings = dataclasses.replace(settings, groups_matmuls=False)
+        if not self.plan.attention.value.report.replaced:
+            settings = dataclasses.replace(settings, min_attention_length=None)
+        settings = add_training_settings(settings, task, self.plan)
+        if isinstance(loss, LossInParts):
+            return run_loss_passes(loss.part, settings)
+        evaluate: FlatFunction = loss.evaluate
+        if self.plan.stages.value is not None:
+            evaluate = make_callable_in_stages(loss, self._mesh)
+        return run_loss_passes(as_pure_loss(task.site, evaluate), settings)
+
+    def _make_loss_gradient(
+        self, loss: PureLoss, used: Collection[int], state: PyTree
+    ) -> LossGradient:
         task = self.task
         config = GradientConfig(
             caller=task.caller,
@@ -160,15 +182,16 @@ class PlannedGradient:
             sample_dims=task.sample_dims,
             overlaps_scans=self.overlaps_scans,
             accumulate=self._num_micro_batches,
+            loss_per_part=task.options.loss_per_part,
             if_inexact="whole batch",
             partial_axes=(WORKERS,) if self.uses_codec else (),
         )
         split = self._split_weights(used)
         weight_specs = self.plan.specs.value
-        shared_specs = [P()] * len(task.model_state)
-        specs = LossWeights(split.trained(weight_specs), split.frozen(weight_specs), shared_specs)
+        state_specs = jax.tree.map(lambda _: P(), state)
+        specs = LossWeights(split.trained(weight_specs), split.frozen(weight_specs), state_specs)
         layout = WeightLayout(specs, split.join, self.may_keep_partials)
-        return LossGradient(config, layout, num_side_inputs=len(shared_specs))
+        return LossGradient(config, layout, num_side_inputs=len(jax.tree.leaves(state)))
 
     def _split_weights(self, used: Collection[int]) -> FrozenSplit:
         """Treats the weights whose gradients the step does not read as frozen."""
@@ -177,17 +200,27 @@ class PlannedGradient:
         return FrozenSplit(jax.tree.structure(weights), is_frozen)
 
     def _compute_reduced(
-        self, used: Collection[int], weights: Arrays, shared: Arrays, batch: Arrays
+        self,
+        loss: TracedLoss,
+        used: Collection[int],
+        weights: Arrays,
+        shared: Arrays,
+        batch: Arrays,
     ) -> tuple[Gradients, Arrays]:
         """Returns the whole batch's gradients, sharded like their weights, and ``[loss, *aux]``."""
         split = self._split_weights(used)
-        arrays = LossWeights(split.trained(weights), split.frozen(weights), shared)
+        part = loss.part if isinstance(loss, LossInParts) else None
+        state = part.make_state(weights, shared) if part else shared
+        arrays = LossWeights(split.trained(weights), split.frozen(weights), state)
         batch = list(map(self._constrain_examples, batch, self.task.sample_dims))
         # The loss finds its keys among the shared arrays, but a pipeline always takes one.
         key = None if self.plan.stages.value is None else jax.random.key(0)
-        result = self.loss(GradientInputs(arrays, batch, key))
+        result = self._choose_gradient(loss, used, state)(GradientInputs(arrays, batch, key))
         gradients = {position: result.gradients[position] for position in sorted(used)}
-        outputs = [result.loss, *result.model_state]
+        if part:
+            outputs = part.get_outputs(result.loss, result.metrics, result.model_state)
+        else:
+            outputs = [result.loss, *result.model_state]
         if self.uses_codec:
             gradients = self._exchange(gradients, result.loss, result.stacks)
         gradients = self._constrain_like_weights(gradients)

@@ -55,6 +55,7 @@ from jdml.custom_step.gradient_call import (
     replace_gradient_calls,
 )
 from jdml.custom_step.layout import StepPlacement, find_retyped_weight
+from jdml.custom_step.loss_parts import trace_with_parts
 from jdml.custom_step.optimizer_matrices import get_matrix_settings
 from jdml.custom_step.options import CALLER
 from jdml.custom_step.outer_code.float8 import Float8Alignment
@@ -311,13 +312,24 @@ class CustomProgram:
     def _can_overlap(self) -> bool:
         if self._has_pipeline:  # It sums its gradients after its loop.
             return False
+        if self._options.precision == "float16":  # An overflow in any gradient discards them all.
+            return False
         num_replicas = self.mesh.shape.get(WORKERS, 1)
         return can_overlap(num_replicas, self.policy.accumulate, self.xla_options.passed)
+
+    @property
+    def has_parts(self) -> bool:
+        """Whether micro-batches have separate losses, which the planner's trace lacks."""
+        return self._options.loss_per_part and bool(self.gradients)
 
     def trace_step(self, leaves: list[Any]) -> ClosedJaxpr:
         """Traces the user's step again, and checks that the plan still describes it."""
         mesh = self.mesh if self.signature.sets_mesh else None
-        jaxpr = self._analysis.step.trace(leaves, mesh).jaxpr
+
+        def trace(leaves: Sequence[Any]) -> ClosedJaxpr:
+            return self._analysis.step.trace(leaves, mesh).jaxpr
+
+        jaxpr = trace_with_parts(trace, leaves, self._analysis) if self.has_parts else trace(leaves)
         if _list_planned_shapes(jaxpr) != _list_planned_shapes(self._analysis.trace.jaxpr):
             raise ValueError(
                 f"{CALLER}: two traces of the step have different losses or results. Let its "
@@ -329,6 +341,8 @@ class CustomProgram:
     def _compute_results(self, leaves: list[Any]) -> dict[int, Any]:
         """Traces and evaluates the step, or that of one worker, whose methods do the exchange."""
         if not self.signature.workers:
+            if self.has_parts:
+                return self._run(self.trace_step(leaves), leaves)
             assert self.signature.traces is not None
             return self._run(self.signature.traces.get(leaves, self.trace_step), leaves)
         with connect_methods(self.signature.workers, leaves):

@@ -114,6 +114,18 @@ class PureLoss:
             paths += [path for path, _ in leaves_with_paths({self._get_name(position): tree})]
         return self._fun, paths
 
+    def pair_with_old_values(self, changes: PyTree) -> list[tuple[Any, Any]]:
+        """Returns ``(old, new)`` for each leaf of the last call's changes to existing variables."""
+        changed, bare_updates = changes
+        pairs = []
+        if new_leaves := leaves_with_paths(changed):
+            old_leaves = dict(leaves_with_paths(nnx.state(self._nodes, graph=True)))
+            pairs += [(old_leaves[path], new) for path, new in new_leaves if path in old_leaves]
+        for position, update in zip(self._updated_places, bare_updates, strict=True):
+            old_leaves = dict(leaves_with_paths(self._arguments[position]))
+            pairs += [(old_leaves.get(path), new) for path, new in leaves_with_paths(update)]
+        return pairs
+
     def find_non_params(self) -> list[int]:
         """Returns the leaves of ``params`` that are there only because Flax is in tree mode."""
         if self._mode.updates_graphs or self._mode.is_explicit:

@@ -27,6 +27,7 @@ from jdml._checks import check_int, check_number, refuse
 from jdml._typing import PyTree
 from jdml.communicate.branch import choose, first_branch
 from jdml.communicate.wire import mark_varying
+from jdml.step.gradients.scaled import INITIAL_SCALE, unscale
 
 BRANCH = "finite"
 
@@ -57,7 +58,7 @@ def dynamic_loss_scale(
     tx: optax.GradientTransformation,
     axis: str | tuple[str, ...],
     *,
-    initial: float = 2.0**15,
+    initial: float = INITIAL_SCALE,
     growth_every: int = 2000,
     factor: float = 2.0,
     least: float = 1.0,
@@ -112,7 +113,7 @@ def dynamic_loss_scale(
         if (wire := extra.get("wire")) is None or wire.has_workers:
             with jax.named_scope(AGREEMENT_SCOPE):
                 finite = jax.lax.psum(mark_varying(jnp.where(finite, 0.0, 1.0), axis), axis) == 0
-        gradients = jax.tree.map(lambda g: _unscale(g, scale), updates)
+        gradients = unscale(updates, scale)
 
         def taken() -> tuple[PyTree, PyTree]:
             return inner_tx.update(gradients, state.inner, params, **extra)
@@ -180,12 +181,6 @@ def check_float16(equations: Iterable[JaxprEqn]) -> None:
 def all_finite(tree: PyTree) -> jax.Array:
     """Checks whether all leaves are free of NaNs and infinities."""
     return jnp.all(jnp.stack([jnp.all(jnp.isfinite(x)) for x in jax.tree.leaves(tree)]))
-
-
-def _unscale(gradient: jax.Array, scale: jax.Array) -> jax.Array:
-    """Returns ``gradient / scale`` in the gradient's dtype, dividing in at least float32."""
-    wide = gradient.astype(jnp.promote_types(gradient.dtype, scale.dtype))
-    return (wide / scale).astype(gradient.dtype)
 
 
 def _make_metrics(scale: jax.Array, skipped_steps: jax.Array) -> dict[str, jax.Array]:

@@ -11,7 +11,6 @@ import jax
 from flax import nnx
 
 from jdml._checks import check_choice, check_number, is_int, refuse
-from jdml.compiler.loss_passes.precision import Precision
 from jdml.compiler.options import PlanOptions
 from jdml.train import Privacy
 
@@ -54,9 +53,6 @@ class TrainerOptions(PlanOptions):
     def _check_values(self) -> None:
         check_choice(self.caller, "optimizer_paths", self.optimizer_paths, get_args(OptimizerPaths))
         check_choice(self.caller, "local_steps", self.local_steps, ("auto", True, False))
-        if self.precision not in (None, *get_args(Precision)):
-            expected = "'bfloat16', 'float16', 'float8', or None for the model's own"
-            refuse(self.caller, "precision", self.precision, expected)
         hint = "it is the decay"
         check_number(self.caller, "ema", self.ema, above=0, below=1, optional=True, hint=hint)
         if not (is_int(self.key) or isinstance(self.key, jax.Array)):

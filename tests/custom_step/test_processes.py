@@ -90,6 +90,10 @@ def test_two_processes_give_one_devices_result_and_resume_in_one(tmp_path):
     assert_close(run(step, state, program.data, 1), run_on_one_device(actor_critic, 3))
 
 
+def test_precision_parts_and_offloading_work_in_two_processes(tmp_path):
+    launch(Path(__file__).with_name("options_program.py"), tmp_path)
+
+
 def test_the_users_own_mesh_works_in_two_processes(tmp_path):
     output = launch(Path(__file__).with_name("user_mesh_program.py"), tmp_path)
     assert "'batch' has the role data" in output

@@ -211,7 +211,7 @@ def test_attention_is_fused_in_training_and_evaluation(mesh):
     ("options", "message"),
     [
         ({"mesh": {"rows": 8}}, "jdml.jit: the mesh has the axis 'rows'"),
-        ({"precision": "float16"}, "needs a loss scale"),
+        ({"precision": "half"}, "expected 'bfloat16', 'float16'"),
         ({"codec": "int8"}, r"codec='int8'\): expected None or a codec such as \S+int8\(\)\.$"),
         ({"codec": int8}, r"int8\(\); call the factory"),
         ({"codec": error_feedback(int8())}, "Pass workers='data' instead"),

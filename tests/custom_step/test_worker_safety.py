@@ -474,13 +474,11 @@ def test_a_count_from_outside_of_the_loss_is_checked():
     plan(MEAN, functools.partial(step, pmean))
 
 
-def test_loss_per_part_separates_workers_but_not_micro_batches():
+def test_loss_per_part_separates_the_workers():
     step = make_step(MEAN, loss_fn=masked)
-    weights = run(MEAN, step, [X], loss_per_part=True, accumulate=2)
+    weights = run(MEAN, step, [X], loss_per_part=True)
     grads = jax.jit(jax.vmap(jax.grad(masked), (None, 0)))(W, X.reshape(4, 4, 6))
     np.testing.assert_allclose(weights[0], W - 0.1 * grads.mean(0), atol=1e-6)
-    with pytest.raises(ValueError, match="needs workers="):
-        jdml.jit(step, loss_per_part=True)
 
 
 @pytest.mark.parametrize("accumulate", [1, 2])

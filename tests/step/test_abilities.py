@@ -24,6 +24,7 @@ WIDTH = 64
 BATCH_SIZE = 16
 RATE = 0.1
 MOMENTUM = optax.sgd(RATE, momentum=0.9)  # Unlike Adam, it shows a gradient's wrong factor.
+TINY = 2.0**-18
 
 
 def draw(seed, *shape):
@@ -47,6 +48,22 @@ def predict(weights, x):
 
 def squared_error(weights, batch):
     return jnp.mean((predict(weights, batch["x"]) - batch["y"]) ** 2)
+
+
+def tiny_error(weights, batch):
+    """Its gradients underflow in float16, unless the loss is scaled."""
+    return TINY * squared_error(weights, batch)
+
+
+def centered_error(weights, batch):
+    """Mixes the examples, as batch normalization does."""
+    predictions = predict(weights, batch["x"])
+    return jnp.mean((predictions - predictions.mean(0) - batch["y"]) ** 2)
+
+
+def centered_error_of_halves(weights, batch):
+    halves = [{name: array[start::2] for name, array in batch.items()} for start in range(2)]
+    return sum(centered_error(weights, half) for half in halves) / 2
 
 
 class Run(NamedTuple):
@@ -122,6 +139,28 @@ ABILITIES = {
     "data": Ability({"mesh": DATA}, [sums_gradients, shards(weights=[], optimizer=[])]),
     # bfloat16 rounds to 8 bits.
     "bfloat16": Ability({"mesh": DATA, "precision": "bfloat16"}, [multiplies_in("bf16")], 3e-2),
+    # float16 rounds to 11 bits.
+    "float16": Ability(
+        {"mesh": DATA, "precision": "float16"},
+        [multiplies_in("f16")],
+        4e-3,
+        loss=tiny_error,
+        optimizer=optax.sgd(RATE / TINY, momentum=0.9),
+    ),
+    "float16-workers": Ability(
+        {"mesh": {"data": 2, "fsdp": 2}, "precision": "float16", "accumulate": 2},
+        [multiplies_in("f16")],
+        4e-3,
+        optimizer=optax.chain(mean_gradients("data"), MOMENTUM),
+        reference_optimizer=MOMENTUM,
+        jit_options={"workers": "data"},
+    ),
+    "loss_per_part": Ability(
+        {"mesh": DATA, "accumulate": 2, "loss_per_part": True},
+        [sums_gradients],
+        loss=centered_error,
+        reference_loss=centered_error_of_halves,
+    ),
     "zero1": Ability({"mesh": DATA, "zero": 1}, [shards(weights=[], optimizer=["data"])]),
     "zero3": Ability({"mesh": DATA, "zero": 3}, [shards(weights=["data"], optimizer=["data"])]),
     "offload": Ability({"mesh": DATA, **HOST}, [offloads]),

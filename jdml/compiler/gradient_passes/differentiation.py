@@ -32,6 +32,9 @@ WorkerAxis = str | tuple[str, ...]
 
 Metrics = dict[str, jax.Array]
 
+STACKED = "jdml.stacked"
+"""The metrics under this key get a leading dim of micro-batches, instead of being averaged."""
+
 GradientResult = tuple[PyTree, jax.Array, Metrics, PyTree]
 """``(gradients, loss, metrics, model_state)``; the metrics keep a count unless it is constant."""
 
@@ -137,7 +140,7 @@ def average_micro_batches(
     accumulate: int,
     weights: LossWeights,
     micro_batches: PyTree,
-    key: jax.Array,
+    key: jax.Array | None,
     scale: jax.Array | None,
 ) -> GradientResult:
     """Averages ``gradient_fn`` over ``micro_batches``, whose leaves are ``[accumulate, ...]``.
@@ -146,30 +149,33 @@ def average_micro_batches(
     """
 
     def compute_weighted(
-        model_state: PyTree, batch: PyTree, key: jax.Array
-    ) -> tuple[PyTree, PyTree]:
-        """Returns ``((count * (gradients, loss, metrics), count), model_state)``.
+        model_state: PyTree, batch: PyTree, key: jax.Array | None
+    ) -> tuple[PyTree, PyTree, PyTree]:
+        """Returns ``((count * (gradients, loss, metrics), count), model_state, stacked metrics)``.
 
         If the loss has no count, ``count`` is None and the results are not weighted.
         """
         current = weights._replace(model_state=model_state)
         gradients, loss, metrics, model_state = gradient_fn(current, batch, key, scale)
         metrics, count = split_count(metrics)
+        stacked = {STACKED: metrics.pop(STACKED)} if STACKED in metrics else {}
         means = (gradients, loss, metrics)
-        return (means if count is None else multiply_by_weight(means, count), count), model_state
+        weighted = means if count is None else multiply_by_weight(means, count)
+        return (weighted, count), model_state, stacked
 
-    def micro_step(carry: PyTree, x: PyTree) -> tuple[PyTree, None]:
+    def micro_step(carry: PyTree, x: PyTree) -> tuple[PyTree, PyTree]:
         totals, model_state = carry
         batch, index = x
-        weighted, model_state = compute_weighted(model_state, batch, jax.random.fold_in(key, index))
+        own_key = None if key is None else jax.random.fold_in(key, index)
+        weighted, model_state, stacked = compute_weighted(model_state, batch, own_key)
         totals = jax.tree.map(lambda total, x: total + x.astype(total.dtype), totals, weighted)
-        return (totals, model_state), None
+        return (totals, model_state), stacked
 
     first = jax.tree.map(lambda x: x[0], micro_batches)
-    shapes, _ = jax.eval_shape(compute_weighted, weights.model_state, first, key)
+    shapes, _, _ = jax.eval_shape(compute_weighted, weights.model_state, first, key)
     # Accumulate in at least float32.
     zeros = jax.tree.map(lambda s: jnp.zeros(s.shape, jnp.promote_types(s.dtype, "f4")), shapes)
-    ((totals, count), model_state), _ = jax.lax.scan(
+    ((totals, count), model_state), stacked = jax.lax.scan(
         micro_step, (zeros, weights.model_state), (micro_batches, jnp.arange(accumulate))
     )
     if count is None:
@@ -179,7 +185,7 @@ def average_micro_batches(
         metrics = with_count(metrics, count)
     trained = filter_trainable(weights.params)
     gradients = jax.tree.map(lambda g, x: g.astype(x.dtype), gradients, trained)
-    return gradients, loss, metrics, model_state
+    return gradients, loss, metrics | stacked, model_state
 
 
 def mix_into_keys(key: jax.Array, tree: PyTree) -> PyTree:

@@ -49,6 +49,7 @@ def with_stages(task: LossTask, plan: StepPlan) -> StepPlan:
         "privacy=": options.privacy is not None,
         "fsdp_codec=": options.fsdp_codec is not None,
         "precision='float16'": options.precision == "float16",
+        "loss_per_part=True": options.loss_per_part and task.is_traced,
     }
     if given := [name for name, is_given in conflicts.items() if is_given]:
         raise ValueError(

@@ -58,7 +58,7 @@ def describe_precision(task: LossTask) -> list[str]:
     if _find_matmul(task, precision) is not None:
         summary = f"matmuls and convolutions with weights are in {precision}"
         if precision == "float16":
-            summary += "; a dynamic loss scale skips the steps that overflow"
+            summary += f"; {_describe_loss_scale(task)}"
         return [summary, *float32_messages, *_describe_constant_layers(task)]
 
     if any(reason is not Float32Reason.USER_DEFINED for reason in float32_sites):
@@ -78,6 +78,12 @@ def describe_precision(task: LossTask) -> list[str]:
         raise ValueError(message)
     warn_once_per_job(message, NoEffectWarning)
     return []
+
+
+def _describe_loss_scale(task: LossTask) -> str:
+    if task.is_traced:  # The user's own step cannot be skipped.
+        return "a gradient that is out of range is repeated with another loss scale, or in bfloat16"
+    return "a dynamic loss scale skips the steps that overflow"
 
 
 def _describe_constant_layers(task: LossTask) -> list[str]:
@@ -133,9 +139,7 @@ def describe_dtype_costs(run: TracedRun, options: PlanOptions) -> list[str]:
 
 
 def _suggest_cast(dtype: str, fast_dtype: str, options: PlanOptions) -> str:
-    """Says how matmuls in ``dtype`` get ``fast_dtype``, with the options of this entry point."""
-    if fast_dtype == "float16" and not options.offers_float16:
-        return "use float16 in the model and scale the loss, or use jdml.Trainer's precision="
+    """Says how matmuls in ``dtype`` get ``fast_dtype``."""
     # precision= casts only float32, and skips matmuls that ask for a higher `jax.lax.Precision`.
     cast_dtype = options.precision and get_16_bit_dtype(options.precision)
     if dtype == "float32" and cast_dtype != fast_dtype:

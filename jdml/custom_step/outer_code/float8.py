@@ -25,6 +25,7 @@ from jdml.custom_step.analysis.roles import StepAnalysis
 from jdml.custom_step.analysis.sites import LossSite
 from jdml.custom_step.equation_paths import walk_paths
 from jdml.custom_step.gradient_call import TracedLoss, gradient_p
+from jdml.custom_step.options import CALLER
 from jdml.custom_step.outer_code.examples import ExampleFlow
 from jdml.tracing.dataflow import NO_LABELS, Labels, propagate_labels
 from jdml.tracing.walk import find_caller_of_jax, rewrite_jaxpr
@@ -51,6 +52,11 @@ class Float8Alignment:
         layers = _StepLayers(step, analysis, sites)
         self.step = layers.round_copies(step)
         self._mismatches = layers.find_mismatches(self.step)
+        if self._mismatches and analysis.step.options.loss_per_part:
+            raise ValueError(
+                f"{CALLER}: with loss_per_part=True, precision='float8' cannot round the layer at "
+                f"{next(iter(self._mismatches)).line} alike in all of its calls. Use 'bfloat16'."
+            )
         if self._mismatches:
             step, self.sites = layers.revert_in_losses(step, self._mismatches)
             layers = _StepLayers(step, analysis, self.sites)

@@ -22,7 +22,7 @@ from jdml.tracing.walk import describe_location, source_line, walk_equations
 def cast_outer_layers(step: ClosedJaxpr, analysis: StepAnalysis) -> ClosedJaxpr:
     """Casts the layers in any trace of the analyzed step, except in its gradient calls."""
     precision = analysis.step.options.precision
-    if precision is None or not analysis.outer_layer_shapes or not _can_find_layers(analysis):
+    if precision is None or not analysis.outer_layer_shapes or not _casts_layers(analysis):
         return step
     is_in_model = _make_model_check(step, ExampleFlow(step, analysis))
     return cast_contractions(step, analysis.weight_flags, get_16_bit_dtype(precision), is_in_model)
@@ -39,7 +39,7 @@ def describe_outer_precision(step: ClosedJaxpr, analysis: StepAnalysis, sites: S
 
 def _describe_cast_layers(analysis: StepAnalysis) -> list[str]:
     """Names these layers, because a nonlinear simulator, say, may look like a frozen network."""
-    if not _can_find_layers(analysis):
+    if not _casts_layers(analysis):
         return []
     written = analysis.trace.jaxpr
     layers = ExampleFlow(written, analysis).layers
@@ -64,8 +64,10 @@ def _describe_float32_matmuls(step: ClosedJaxpr, analysis: StepAnalysis) -> list
     return [f"float32 stays at {abridged(dict.fromkeys(lines), 3)}, outside of the losses"]
 
 
-def _can_find_layers(analysis: StepAnalysis) -> bool:
-    """Checks that gradient calls alone separate the optimizer from the examples."""
+def _casts_layers(analysis: StepAnalysis) -> bool:
+    """Checks that layers cannot overflow, and that gradient calls set the optimizer apart."""
+    if analysis.step.options.precision == "float16":  # Only a loss is repeated after an overflow.
+        return False
     return bool(analysis.sites) and not analysis.plain_gradient_lines
 
 

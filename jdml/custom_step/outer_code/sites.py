@@ -70,6 +70,9 @@ class MergedSites:
         # After a plain `jax.grad`, the optimizer depends on the examples as a teacher does.
         if not analysis.sites or analysis.plain_gradient_lines:
             return
+        if options.loss_per_part:
+            self._obstacle = "loss_per_part=True divides only the loss"
+            return
         flow = ExampleFlow(self.step, analysis)
         written = self._match_sites(self.step)
 

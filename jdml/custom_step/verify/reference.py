@@ -52,7 +52,8 @@ class PlainStep:
         workers = self._workers
         if workers is None:
             jaxpr = self._analysis.trace.jaxpr
-            if jax.default_matmul_precision.value:  # The planner's trace may have had another one.
+            # The planner's trace may have had another precision, and has undivided losses.
+            if jax.default_matmul_precision.value or self._program.has_parts:
                 jaxpr = self._program.trace_step(jaxpr.in_avals)
             return self._evaluate(jaxpr, leaves, replacements)
 

@@ -30,7 +30,7 @@ _DRAWS = ("random_bits", "random_gamma", "random_poisson")
 
 def with_independent_draws(jaxpr: ClosedJaxpr, analysis: StepAnalysis) -> ClosedJaxpr:
     """Gives each worker its own per-example draws, in a step and in its losses."""
-    return replace_at_paths(jaxpr, find_per_example_draws(jaxpr, analysis), _fold_in_worker)
+    return replace_at_paths(jaxpr, find_per_example_draws(jaxpr, analysis), fold_in_worker)
 
 
 def find_per_example_draws(jaxpr: ClosedJaxpr, analysis: StepAnalysis) -> set[EquationPath]:
@@ -65,12 +65,16 @@ def _find_in_analysis(analysis: StepAnalysis) -> set[EquationPath]:
     return {node.equations for node, dim in zip(nodes, batch_dims, strict=True) if dim is not None}
 
 
+def list_draws(jaxpr: ClosedJaxpr) -> list[EquationPath]:
+    """Returns the draws that may get other keys, in program order."""
+    draws = (path for path in walk_paths(jaxpr) if get_primitive_name(path[-1]) in _DRAWS)
+    return [path for path in draws if not any(map(_keeps_its_keys, path))]
+
+
 def _list_draws_by_shape(jaxpr: ClosedJaxpr) -> dict[tuple[int, ...], list[EquationPath]]:
     draws = collections.defaultdict(list)
-    for path in walk_paths(jaxpr):
-        equation = path[-1]
-        if get_primitive_name(equation) in _DRAWS and not any(map(_keeps_its_keys, path)):
-            draws[get_shape(equation.outvars[0])].append(path)
+    for path in list_draws(jaxpr):
+        draws[get_shape(path[-1].outvars[0])].append(path)
     return draws
 
 
@@ -82,7 +86,9 @@ def _is_in_loss(path: EquationPath) -> bool:
     return any(equation.primitive is gradient_p for equation in path)
 
 
-def _fold_in_worker(equation: JaxprEqn) -> list[JaxprEqn]:
+def fold_in_worker(equation: JaxprEqn) -> list[JaxprEqn]:
+    """Returns the replacement of a draw, with a different key on each worker."""
+
     def draw(keys: jax.Array, *others: Any) -> jax.Array:
         worker = jax.lax.axis_index(WORKERS)
         fold_in = jnp.vectorize(lambda key: jax.random.fold_in(key, worker))

@@ -127,7 +127,8 @@ class WorkerStep:
             arguments[index] = Source.EXAMPLES.labels
         for index, array in self.state.items():
             arguments[index] = labels[array]
-        variation = trace_variation(self.analysis.trace.jaxpr, arguments, self._draws)
+        is_scaled = self.analysis.step.options.precision == "float16"
+        variation = trace_variation(self.analysis.trace.jaxpr, arguments, self._draws, is_scaled)
         for index, result_index in self._successors.items():
             labels[self.state[index]] |= variation.results[result_index]
         return variation

@@ -84,10 +84,16 @@ class Variation(NamedTuple):
 
 
 def trace_variation(
-    jaxpr: AnyJaxpr, arguments: Sequence[Labels], per_example_draws: Collection[EquationPath] = ()
+    jaxpr: AnyJaxpr,
+    arguments: Sequence[Labels],
+    per_example_draws: Collection[EquationPath] = (),
+    scales_losses: bool = False,
 ) -> Variation:
-    """Propagates the labels of the arguments through one worker's jaxpr."""
-    rule = _VariationRule(per_example_draws)
+    """Propagates the labels of the arguments through one worker's jaxpr.
+
+    With ``scales_losses``, each gradient call communicates, to agree on its loss scale.
+    """
+    rule = _VariationRule(per_example_draws, scales_losses)
     results = propagate_labels(jaxpr, arguments, to_label_rule(rule))
     return Variation(results, rule.divergent_branches, rule.exchanges_weights)
 
@@ -105,7 +111,8 @@ def is_worker_collective(equation: JaxprEqn) -> bool:
 class _VariationRule:
     """A ``PathRule`` for the labels of :class:`Source`, which collects the divergent branches."""
 
-    def __init__(self, per_example_draws: Collection[EquationPath]) -> None:
+    def __init__(self, per_example_draws: Collection[EquationPath], scales_losses: bool) -> None:
+        self._scales_losses = scales_losses
         self._per_example_draws = per_example_draws
         self.divergent_branches: list[DivergentBranch] = []
         self.exchanges_weights = False
@@ -175,8 +182,13 @@ class _VariationRule:
         return carries
 
     def _check_predicate(self, path: EquationPath, predicate: Labels) -> None:
-        if predicate and any(is_worker_collective(inner[-1]) for inner in walk_paths_inside(path)):
+        if predicate and any(self._communicates(inner[-1]) for inner in walk_paths_inside(path)):
             self.divergent_branches.append(DivergentBranch(path, predicate))
+
+    def _communicates(self, equation: JaxprEqn) -> bool:
+        if equation.primitive is gradient_p:
+            return self._scales_losses
+        return is_worker_collective(equation)
 
 
 def _find_branch_dependent_results(cond: JaxprEqn) -> list[int]:

@@ -6,11 +6,12 @@ kind                       class                   result
 exact                      ``LossGradient``        the whole batch's gradient, in any micro-batches
 per part                   ``LossGradient``        the mean over micro-batches with separate losses
 partial                    ``LossGradient``        one unreduced term of the gradient per worker
-per worker                 ``WorkerGradient``      one of the above on each worker
+scaled                     ``ScaledGradient``      any of these in float16, repeated on overflow
+per worker                 ``WorkerGradient``      one of the first three on each worker
 in the backward pass       ``InBackwardGradient``  the workers' mean, exchanged layer by layer
 clipped and noised         ``PrivateGradient``     DP-SGD's gradient (``jdml.train.privacy``)
 =========================  ======================  ================================================
 
-A *worker* is one data-parallel replica, which may span several devices. ``jdml.jit`` calls
-``LossGradient`` for each loss of a step. The Trainer and ``make_step`` call one of the last three.
+A *worker* is one data-parallel replica, which may span several devices. ``jdml.jit`` takes one
+of the first four for each loss of a step. The Trainer and ``make_step`` take one of the last three.
 """

@@ -89,6 +89,8 @@ def _describe_accumulation(baseline: Baseline, policy: MemoryPolicy) -> tuple[st
         return ()
     report = baseline.build(policy).get_split_report(baseline.task)
     line = f"the gradients of {num_micro_batches} micro-batches are"
+    if baseline.task.options.loss_per_part:
+        return (f"{line} accumulated, each with a separate loss",)
     if report is None:
         return (f"{line} accumulated",)
     if not report.is_exact:

@@ -1,0 +1,252 @@
+"""Gives each micro-batch a separate loss, for ``jdml.jit(accumulate=n, loss_per_part=True)``::
+
+    (loss, aux), grads = value_and_grad(loss_fn)(model, batch)            # before
+
+    for i in range(n):                                                    # after
+        (losses[i], auxs[i]), grads[i] = value_and_grad(loss_fn)(model, batch[i::n])
+    loss, aux, grads = mean(losses), mean(auxs), mean(grads)
+
+A *part* is one such micro-batch. A recorded loss has fixed shapes, so the step is traced again with
+the batch of one part, and the loss is taken from that trace. As in the loop above, NNX variables
+are updated by one part after the other. Results with a value for each example are joined.
+
+A *site* is a call of ``jdml.grad`` whose flat *operands* are classified as weights, batch and
+*shared* arrays. The *outputs* of its loss are ``[loss, *aux]``.
+"""
+
+import dataclasses
+from collections.abc import Callable, Hashable, Sequence
+from typing import Any, NamedTuple, NoReturn
+
+import jax
+import jax.numpy as jnp
+from jax.extend.core import ClosedJaxpr, JaxprEqn
+
+from jdml.compiler.analysis.batch_splitting.forms import SplitDim
+from jdml.compiler.gradient_passes.differentiation import (
+    STACKED,
+    DifferentiatedLoss,
+    LossWeights,
+    average_micro_batches,
+    fold_into_keys,
+)
+from jdml.custom_step.analysis.roles import StepAnalysis
+from jdml.custom_step.analysis.sites import LossSite
+from jdml.custom_step.equation_paths import EquationPath, replace_at_paths
+from jdml.custom_step.gradient_call import TracedLoss, find_gradient_calls, gradient_p
+from jdml.custom_step.options import CALLER
+from jdml.custom_step.tasks import Arrays, group_operands
+from jdml.custom_step.workers.draws import fold_in_worker, list_draws
+from jdml.runtime.messages import describe_error
+from jdml.tracing.dataflow import Labels, propagate_labels
+from jdml.tracing.origins import find_dependent_results
+from jdml.tracing.walk import get_shape, is_float, rewrite_jaxpr
+
+_FROM_SHAPE = "Take sizes from the shape of the batch, and pass all examples as arguments"
+
+
+class PartState(NamedTuple):
+    """What one part passes to the next.
+
+    Attributes:
+      shared: The shared operands.
+      number: The index of the part.
+      latest: The outputs that each part overwrites, by their index.
+    """
+
+    shared: Arrays
+    number: jax.Array
+    latest: dict[int, jax.Array]
+
+
+class PartLoss:
+    """The loss of one part, with the Trainer's signature and a :class:`PartState` as model state.
+
+    Args:
+      site: The call of this loss on the whole batch.
+      loss: The loss in the trace for one part.
+      count: The number of parts.
+      has_workers: Whether each worker divides its own batch.
+
+    Raises:
+      ValueError: the loss does not take a part, or its outputs cannot be combined.
+    """
+
+    def __init__(self, site: LossSite, loss: TracedLoss, count: int, has_workers: bool) -> None:
+        self.site = site
+        self.count = count
+        self._check_operands(loss)
+        self._example_dims: dict[int, int] = {}
+        self._overwritten: dict[int, int | None] = {}  # output → the operand that it replaces
+        self._classify_outputs(loss)
+        draws = _find_per_example_draws(site.loss.jaxpr, loss.jaxpr)
+        self._repeated_keys = self._find_repeated_keys(loss.jaxpr, draws)
+        self._loss = loss
+        if has_workers:
+            self._loss = loss.map_jaxpr(lambda old: replace_at_paths(old, draws, fold_in_worker))
+
+    def make_state(self, weights: Arrays, shared: Arrays) -> PartState:
+        """Returns the state for the first part."""
+        positions = *self.site.weights, *self.site.shared
+        operands = dict(zip(positions, (*weights, *shared), strict=True))
+        latest = {}
+        for output, position in self._overwritten.items():
+            aval = self._loss.jaxpr.out_avals[output]
+            start = jnp.zeros(aval.shape, aval.dtype) if position is None else operands[position]
+            latest[output] = start
+        return PartState(shared, jnp.zeros((), jnp.int32), latest)
+
+    def __call__(self, weights: Arrays, state: PartState, batch: Arrays, key: Any) -> Any:
+        site = self.site
+        positions = *site.weights, *site.shared, *site.batch
+        operands = dict(zip(positions, (*weights, *state.shared, *batch), strict=True))
+        for output, position in self._overwritten.items():
+            if position is not None:
+                operands[position] = state.latest[output]
+        for position in self._repeated_keys:
+            operands[position] = _fold_in(operands[position], state.number)
+        outputs = self._loss.evaluate(*(operands[position] for position in sorted(operands)))
+        aux = dict(enumerate(outputs))
+        loss = aux.pop(0)
+        latest = {output: aux.pop(output) for output in self._overwritten}
+        per_example = {output: aux.pop(output) for output in self._example_dims}
+        metrics = {"averaged": aux, STACKED: per_example}
+        return loss, (metrics, PartState(state.shared, state.number + 1, latest))
+
+    def get_outputs(self, loss: jax.Array, metrics: Any, state: PartState) -> Arrays:
+        """Returns the outputs for the whole batch, from the results of all parts."""
+        types = self.site.loss.jaxpr.out_avals
+        outputs = dict(state.latest)
+        for output, mean in ({0: loss} | metrics["averaged"]).items():
+            outputs[output] = mean.astype(types[output].dtype)
+        for output, dim in self._example_dims.items():
+            outputs[output] = SplitDim(dim).join(metrics[STACKED][output])
+        return [outputs[output] for output in range(len(types))]
+
+    def _check_operands(self, loss: TracedLoss) -> None:
+        site = self.site
+        expected = [aval.shape for aval in site.loss.jaxpr.in_avals]
+        for position, dim in site.batch.items():
+            expected[position] = SplitDim(dim).chunk_shape(expected[position], self.count)
+        if not site.batch or [aval.shape for aval in loss.jaxpr.in_avals] != expected:
+            _refuse(site, "its examples do not shrink with the step's batch", _FROM_SHAPE)
+
+    def _classify_outputs(self, loss: TracedLoss) -> None:
+        """Finds the outputs that are not averaged."""
+        site = self.site
+        operands = loss.jaxpr.in_avals
+        part_sizes = {operands[position].shape[dim] for position, dim in site.batch.items()}
+        is_batch = [position in site.batch for position in range(len(operands))]
+        reads_batch = find_dependent_results(loss.jaxpr, is_batch)
+        updates = dict(loss.updates)
+        pairs = zip(site.loss.jaxpr.out_avals, loss.jaxpr.out_avals, strict=True)
+        for output, (whole, part) in enumerate(pairs):
+            result = f"its result of type {whole.str_short()}"
+            if whole.shape != part.shape:
+                dims = [dim for dim, size in enumerate(part.shape) if size != whole.shape[dim]]
+                if len(dims) != 1 or part.shape[dims[0]] not in part_sizes:
+                    _refuse(site, f"{result} cannot be joined", "Return one row for each example")
+                self._example_dims[output] = dims[0]
+            elif output in updates:
+                self._overwritten[output] = updates[output]
+            elif is_float(whole):
+                continue
+            elif reads_batch[output]:
+                _refuse(site, f"{result} cannot be averaged", "Return a float")
+            else:
+                self._overwritten[output] = None
+
+    def _find_repeated_keys(self, loss: ClosedJaxpr, draws: set[EquationPath]) -> set[int]:
+        """Returns the shared keys from which all parts would draw the same numbers."""
+        equations = {path[-1] for path in draws}
+        advanced = set(self._overwritten.values())
+        sources: set[Hashable] = set()
+
+        def visit(equation: JaxprEqn, operands: list[Labels]) -> None:
+            if equation in equations and advanced.isdisjoint(operands[0]):  # as by NNX's counter
+                sources.update(operands[0])
+
+        labels = [frozenset({position}) for position in range(len(loss.in_avals))]
+        propagate_labels(loss, labels, visit)
+        keys = (position for position in self.site.shared if _is_key(loss.in_avals[position]))
+        return {position for position in keys if position in sources}
+
+
+@dataclasses.dataclass(frozen=True, eq=False, repr=False, kw_only=True)
+class LossInParts(TracedLoss):
+    """The loss of a gradient call whose results come from separate losses, each like ``part``."""
+
+    part: PartLoss
+
+    def differentiate(self, *operands: Any) -> list[Any]:
+        """Returns ``[*grads, loss, *aux]`` from a plain loop over the parts."""
+        part = self.part
+        weights, shared, batch = group_operands(part.site, operands)
+        micro_batches = []
+        for array, dim in zip(batch, part.site.batch.values(), strict=True):
+            micro_batches.append(SplitDim(dim).split(array, part.count))
+        trained, frozen = weights[: self.num_params], tuple(weights[self.num_params :])
+        arrays = LossWeights(trained, frozen, part.make_state(weights, shared))
+        loss = DifferentiatedLoss(part, lambda trained, frozen: [*trained, *frozen], True)
+        grads, *results = average_micro_batches(loss, part.count, arrays, micro_batches, None, None)
+        return [*grads, *part.get_outputs(*results)]
+
+
+def trace_with_parts(
+    trace: Callable[[Sequence[Any]], ClosedJaxpr], leaves: Sequence[Any], analysis: StepAnalysis
+) -> ClosedJaxpr:
+    """Returns ``trace(leaves)``, in which each planned loss is a :class:`LossInParts`."""
+    options = analysis.step.options
+    count = int(options.accumulate)
+    types = list(leaves)
+    for index, dim in analysis.batch_dims.items():
+        shape = SplitDim(dim).chunk_shape(types[index].shape, count)
+        types[index] = jax.ShapeDtypeStruct(shape, types[index].dtype)
+    try:
+        part_calls = find_gradient_calls(trace(types))
+    except (TypeError, ValueError, AssertionError) as error:
+        problem = f"the step fails on so few examples: {describe_error(error)}"
+        _refuse(analysis.sites[0], problem, _FROM_SHAPE)
+    step = trace(leaves)  # It comes last, because a step records the structure of its results.
+    calls = find_gradient_calls(step)
+    if len(part_calls) != len(calls):
+        _refuse(analysis.sites[0], "the number of gradients depends on the batch", "Use lax.scan")
+    divided = {}
+    for call, part_call, site in zip(calls, part_calls, analysis.calls, strict=True):
+        if site is not None:
+            loss = call.params["loss"]
+            part = PartLoss(site, part_call.params["loss"], count, bool(options.workers))
+            divided[loss] = LossInParts(loss.jaxpr, loss.num_params, loss.paths, part=part)
+
+    def replace(equation: JaxprEqn) -> list[JaxprEqn]:
+        if equation.primitive is gradient_p and equation.params["loss"] in divided:
+            return [equation.replace(params={"loss": divided[equation.params["loss"]]})]
+        return [equation]
+
+    return rewrite_jaxpr(step, replace)
+
+
+def _refuse(site: LossSite, problem: str, remedy: str) -> NoReturn:
+    raise ValueError(
+        f"{CALLER}: loss_per_part=True gives each micro-batch a separate loss at {site.line}, but "
+        f"{problem}. {remedy}, or leave out loss_per_part."
+    )
+
+
+def _find_per_example_draws(whole: ClosedJaxpr, part: ClosedJaxpr) -> set[EquationPath]:
+    """Returns the random draws of a part's loss whose shapes are not those of the whole batch."""
+    whole_shapes = [get_shape(path[-1].outvars[0]) for path in list_draws(whole)]
+    draws = list_draws(part)
+    if len(draws) != len(whole_shapes):  # The loss runs other code on a mesh, or for this size.
+        return set(draws)
+    pairs = zip(draws, whole_shapes, strict=True)
+    return {path for path, shape in pairs if get_shape(path[-1].outvars[0]) != shape}
+
+
+def _is_key(aval: Any) -> bool:
+    is_legacy = aval.dtype == jnp.uint32 and aval.shape == (2,)
+    return is_legacy or jnp.issubdtype(aval.dtype, jax.dtypes.prng_key)
+
+
+def _fold_in(key: jax.Array, index: jax.Array) -> jax.Array:
+    return jax.random.fold_in(key, index) if key.dtype == jnp.uint32 else fold_into_keys(index, key)
