@@ -24,7 +24,7 @@ from jdml.runtime.warn import log_once_per_job, warn_once_per_job
 from jdml.runtime.warning_categories import NumericalWarning
 from jdml.runtime.wording import counted
 from jdml.sharding import Rules, use_rules
-from jdml.sharding.batches.samples import resolve_sample_dims
+from jdml.sharding.batches.samples import resolve_sample_dims, sample_spec
 from jdml.sharding.mesh import Sizes, as_mesh
 from jdml.sharding.multihost.arrays import (
     is_abstract,
@@ -38,14 +38,8 @@ from jdml.sharding.multihost.programs import check_same_program
 from jdml.sharding.paths import leaves_with_paths
 from jdml.sharding.programs.byte_counting import call_and_count_bytes
 from jdml.sharding.trees.divisibility import entry_to_axes
-from jdml.sharding.user_mesh.explicit import (
-    call_on_auto_axes,
-    call_with_explicit_fallback,
-    convert_axis_types,
-    get_array_spec,
-    with_auto_axes,
-    with_explicit_axes,
-)
+from jdml.sharding.user_mesh.explicit import get_array_spec, on_auto_axes
+from jdml.sharding.user_mesh.explicit_fallback import ExplicitFallback
 from jdml.train.held_out import (
     HeldOutBatch,
     SampleDim,
@@ -262,14 +256,10 @@ class BatchProgram:
         get_sample_dims = functools.partial(resolve_sample_dims, caller, sample_dims=sample_dims)
         self._placer = BatchPlacer(caller, mesh, tuple(batch_axes), host_batch, get_sample_dims)
         self._function, self._mesh, self._rules = function, mesh, rules
-        # Set once tracing on Auto mesh axes has failed; later calls use Explicit axes directly.
-        self._needs_explicit = False
+        self._explicit = ExplicitFallback(caller, mesh)
         # The (shapes, samples, variant) keys whose programs the processes have already compared.
         self._compared_programs: set[Hashable] = set()
         self._batch_axes = tuple(batch_axes)
-        self._guarded = functools.partial(
-            call_with_workarounds, mesh=with_auto_axes(mesh), batch_axes=batch_axes
-        )
 
         def on_batch(
             params: PyTree,
@@ -291,7 +281,12 @@ class BatchProgram:
     ) -> PyTree:
         """Calls the function inside ``jit``, with workarounds for bugs in XLA's partitioner."""
         dims = self._placer.get_sample_dims(batch)
-        return self._guarded(self._function, params, batch, specs=specs, sample_dims=dims)
+        mesh, axes = self._placer.mesh, self._batch_axes
+        all_specs = [*specs, *(sample_spec(dim, axes) for dim in dims)]
+        call = functools.partial(self._explicit.call, self._function, get_specs=lambda: all_specs)
+        return call_with_workarounds(
+            call, params, batch, specs=specs, sample_dims=dims, mesh=mesh, batch_axes=axes
+        )
 
     def _run_batch(self, params: PyTree, placed: HeldOutBatch) -> PyTree:
         # Fetching the result waits for the program. On CPU, programs with collectives must run one
@@ -321,7 +316,7 @@ class BatchProgram:
         """Lowers the program for one global batch."""
         shapes = jax.tree.map(lambda x: x if is_on_mesh(x, self._mesh) else _to_abstract(x), batch)
         placed = place_global_batch(self._placer, shapes)
-        return self._call_with_axis_types(
+        return self._call_on_auto_axes(
             self._jitted.lower, params, placed, self._choose_variant(params, placed)
         )
 
@@ -345,36 +340,25 @@ class BatchProgram:
         if self._placer.is_active:
             shapes = tuple(np.shape(x) for x in jax.tree.leaves((params, placed.batch)))
             if (key := (shapes, placed.samples, variant)) not in self._compared_programs:
-                lowered = self._call_with_axis_types(self._jitted.lower, params, placed, variant)
+                lowered = self._call_on_auto_axes(self._jitted.lower, params, placed, variant)
                 check_same_program(self._placer.caller, lowered)
                 self._compared_programs.add(key)
-        return self._call_with_axis_types(function, params, placed, variant)
+        return self._call_on_auto_axes(function, params, placed, variant)
 
-    def _call_with_axis_types(
+    def _call_on_auto_axes(
         self, function: Callable[..., Any], params: PyTree, placed: HeldOutBatch, variant: Hashable
     ) -> Any:
-        """Calls ``function`` under the sharding rules, on Auto or, if needed, Explicit axes."""
-        mesh, rules, args = self._mesh, self._rules, (params, placed.batch)
+        """Calls ``function`` under the sharding rules, whatever mesh the caller has set."""
+        rules = self._rules
         # `constrain` would reject a batch size that is not divisible by the device count.
         if rules is not None and placed.is_padded:
             rules = rules.replace(on_indivisible="replicate")
-
-        def call(*args: PyTree) -> Any:
-            specs = tuple(map(get_array_spec, jax.tree.leaves(params)))
-            return function(*args, placed.samples, specs, variant)
-
-        def on_auto_axes() -> Any:
-            return call_on_auto_axes(call, with_auto_axes(mesh), *args, explicit=True)
-
-        def on_explicit_axes() -> Any:
-            self._needs_explicit, explicit = True, with_explicit_axes(mesh)
-            with jax.set_mesh(explicit):
-                return call(*convert_axis_types(args, explicit))
-
-        with contextlib.nullcontext() if rules is None else use_rules(mesh, rules):
-            if self._needs_explicit:  # JAX does not cache failed traces, so skip Auto axes
-                return on_explicit_axes()
-            return call_with_explicit_fallback(on_auto_axes, on_explicit_axes)
+        specs = tuple(map(get_array_spec, jax.tree.leaves(params)))
+        with (
+            contextlib.nullcontext() if rules is None else use_rules(self._mesh, rules),
+            on_auto_axes(self._placer.mesh, (params, placed.batch), explicit=True) as arrays,
+        ):
+            return function(*arrays, placed.samples, specs, variant)
 
 
 def _to_abstract(x: Any) -> jax.ShapeDtypeStruct:

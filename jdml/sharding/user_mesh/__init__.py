@@ -10,5 +10,6 @@ order, so an array changes from one to the other without moving.
 - ``caller`` hides the mesh of ``jax.set_mesh`` from the planner.
 - ``created_specs`` reads the layouts of the weights that the user's code creates.
 - ``explicit`` lets programs with Explicit axes call jdml's sharding helpers.
+- ``explicit_fallback`` uses the tracer for a step without a planner, if its code needs such axes.
 - ``methods`` lets distributed methods, such as ADMM, name the user's data axis.
 """

@@ -10,7 +10,7 @@ type.
 
 import contextlib
 import functools
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import jax
@@ -133,29 +133,11 @@ def call_with_explicit_fallback(
     return on_explicit_axes()
 
 
-def try_layouts(trace: Callable[[Any], Any], layouts: Iterable[Any]) -> Any:
-    """Returns ``trace(layout)`` for the first argument layout with which tracing succeeds."""
-    errors = []
-    for layout in layouts:
-        try:
-            return trace(layout)
-        except Exception as error:  # JAX's errors for layouts have no common class
-            errors.append(error)
-    # A layout that does not divide the batch was only a guess, and would hide the real error.
-    # False sorts first, so this raises the first error of another kind, if there is one.
-    raise min(errors, key=Failure.INDIVISIBLE.matches)
-
-
 def call_on_explicit_axes(function: Any, mesh: Mesh, args: PyTree, specs: PyTree) -> Any:
     """Calls ``function(*args)`` on Explicit axes with these specs, inside a traced function."""
     axes = with_explicit_axes(mesh).explicit_axes
     with jax.sharding.use_abstract_mesh(with_auto_axes(mesh).abstract_mesh):
         return jax.sharding.explicit_axes(function, axes=axes, in_sharding=specs)(*args)
-
-
-def candidate_batch_specs(axes: tuple[str, ...]) -> list[P]:
-    """Returns the batch specs a function may expect: over all axes, over one, or replicated."""
-    return list(dict.fromkeys([P(axes or None), *map(P, axes), P(None)]))
 
 
 def get_array_spec(x: Any) -> P:

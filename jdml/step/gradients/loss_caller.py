@@ -10,21 +10,23 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
+from jax.sharding import PartitionSpec as P
 
 from jdml._internals.errors import Failure
 from jdml._typing import PyTree
+from jdml.compiler.analysis.shard_statistics import find_shard_statistic
 from jdml.compiler.gradient_passes.differentiation import (
     GradientFn,
     GradientResult,
     LossWeights,
     mix_into_keys,
 )
-from jdml.sharding.batches.samples import resolve_sample_dims
+from jdml.sharding.batches.samples import resolve_sample_dims, sample_spec
 from jdml.sharding.constrain import call_in_mesh
+from jdml.sharding.user_mesh.explicit_fallback import ExplicitFallback
 from jdml.step.gradients import objective
 from jdml.step.gradients.batch import get_part_shapes
 from jdml.step.gradients.config import GradientConfig
-from jdml.step.gradients.explicit_loss import call_explicit_loss
 from jdml.step.gradients.interface import WeightLayout
 from jdml.step.gradients.lost_writes import check_no_lost_writes, find_state_in_params
 from jdml.step.gradients.running_totals import StateUpdates, find_state_updates
@@ -34,7 +36,7 @@ class LossCaller:
     """Traces functions of one loss. Each check runs only until it has passed.
 
     Attributes:
-      needs_explicit: Whether a trace has shown that the loss needs Explicit axes.
+      explicit: Calls a loss that needs Explicit axes.
       running_totals: The paths of the model state's counters to which each worker adds its own
         examples. They are known after :meth:`check_workers`.
     """
@@ -42,11 +44,30 @@ class LossCaller:
     def __init__(self, config: GradientConfig, layout: WeightLayout) -> None:
         self._config = config
         self._layout = layout
-        self.needs_explicit = False
+        self.explicit = ExplicitFallback(config.caller, config.given_mesh, find_shard_statistic)
         self.running_totals: frozenset[str] = frozenset()
         self._has_checked_writes = False
         self._has_checked_workers = config.num_workers == 1
         self._has_checked_micro_batches = config.loss_per_part
+
+    def loss_fn(self, params: PyTree, *others: PyTree) -> PyTree:
+        """Calls the configuration's loss, which may need Explicit axes, on Auto axes."""
+        *model_state, batch, key = others
+        specs = self._layout.specs
+
+        def get_specs() -> list[P]:
+            weight_specs = [self._layout.join(specs.params, specs.frozen)]
+            if model_state:
+                weight_specs.append(specs.model_state)
+            return self._list_specs(weight_specs, batch, key)
+
+        return self.explicit.call(self._config.loss_fn, params, *others, get_specs=get_specs)
+
+    def _list_specs(self, weight_specs: PyTree, batch: PyTree, key: jax.Array | None) -> list[P]:
+        """Returns the spec of each leaf of ``(weights, batch, key)`` in the user's own program."""
+        dims = resolve_sample_dims("step", batch, self._config.sample_dims)
+        batch_specs = [sample_spec(dim, self._config.all_batch_axes) for dim in dims]
+        return jax.tree.leaves((weight_specs, batch_specs, jax.tree.map(lambda _: P(), key)))
 
     def __call__(
         self,
@@ -55,33 +76,26 @@ class LossCaller:
         batch: PyTree,
         key: jax.Array,
         scale: jax.Array | None,
-        *,
-        mapped: tuple[str, ...] = (),
-        use_workarounds: bool = False,
     ) -> GradientResult:
-        """Calls ``function``, which calls the loss, on Auto or Explicit mesh axes.
-
-        Only a failed trace shows that a loss needs Explicit axes. ``mapped`` and
-        ``use_workarounds`` are then passed to ``call_explicit_loss``.
-        """
+        """Calls ``function``, which calls the loss, with the worker's random keys and the mesh."""
         config = self._config
         if config.num_workers > 1:  # so that dropout differs between workers
             weights = weights._replace(model_state=mix_into_keys(key, weights.model_state))
         arguments = weights, batch, key, scale
-        results = None
         try:
             if config.rules is None:
                 results = function(*arguments)
             else:
                 results = call_in_mesh(function, config.mesh, *arguments)
         except (ValueError, NotImplementedError) as error:
-            if not Failure.NEEDS_EXPLICIT_AXES.matches(error):
+            # These two take the loss apart, and so cannot call it through `loss_fn`.
+            is_taken_apart = config.is_pipeline or config.in_backward is not None
+            if not (is_taken_apart and Failure.NEEDS_EXPLICIT_AXES.matches(error)):
                 raise
-        if results is None:
-            self.needs_explicit = True
-            results = call_explicit_loss(
-                config, function, arguments, self._layout.specs, mapped, use_workarounds
-            )
+            raise ValueError(
+                "make_step: the loss needs Explicit axes, which work neither with a pipeline nor "
+                "with in_backward. Write the loss for Auto axes."
+            ) from error
         # An evaluated jaxpr returns its constants as Python numbers.
         return jax.tree.map(lambda x: x if isinstance(x, jax.Array) else jnp.asarray(x), results)
 
@@ -94,14 +108,12 @@ class LossCaller:
             return False
         return True
 
-    def check_writes(
-        self, weights: LossWeights, batch: PyTree, key: jax.Array, mapped: tuple[str, ...] = ()
-    ) -> None:
+    def check_writes(self, weights: LossWeights, batch: PyTree, key: jax.Array) -> None:
         """Raises ``ValueError`` if the loss updates state that is among its parameters."""
         if not self._has_checked_writes and (state := find_state_in_params(weights.params)):
             loss = objective.make_plain_loss(self._config)
             check = functools.partial(check_no_lost_writes, self._config.caller, loss, state)
-            self._inspect(check, weights, self._get_loss_batch(weights, batch, key), key, mapped)
+            self._inspect(check, weights, self._get_loss_batch(weights, batch, key), key)
         self._has_checked_writes = True
 
     def check_workers(self, weights: LossWeights, batch: PyTree, key: jax.Array) -> None:
@@ -151,19 +163,22 @@ class LossCaller:
         weights: LossWeights,
         batch: PyTree,
         key: jax.Array,
-        mapped: tuple[str, ...] = (),
     ) -> None:
         """Calls ``check((params, model_state, batch, key))`` where the loss can be traced."""
         errors: list[objective.SplitLossError] = []
 
-        def call(weights: LossWeights, batch: PyTree, key: jax.Array, scale: None) -> Any:
+        def run_check(weights: LossWeights, batch: PyTree, key: jax.Array) -> tuple[()]:
             params = self._layout.join(weights.params, weights.frozen)
             try:
                 check((params, weights.model_state, batch, key))
-            except objective.SplitLossError as error:  # `__call__` would try other shardings.
+            except objective.SplitLossError as error:  # `explicit` would try other shardings.
                 errors.append(error)
             return ()
 
-        jax.eval_shape(functools.partial(self, call, mapped=mapped), weights, batch, key, None)
+        def call(weights: LossWeights, batch: PyTree, key: jax.Array, scale: None) -> Any:
+            get_specs = functools.partial(self._list_specs, self._layout.specs, batch, key)
+            return self.explicit.call(run_check, weights, batch, key, get_specs=get_specs)
+
+        jax.eval_shape(functools.partial(self, call), weights, batch, key, None)
         if errors:
             raise errors[0]

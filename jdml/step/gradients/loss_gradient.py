@@ -19,7 +19,7 @@ import contextlib
 import copy
 import dataclasses
 import functools
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import jax
@@ -108,8 +108,8 @@ class LossGradient(Gradient):
             num_side_inputs=num_side_inputs,
             overlaps_scans=config.overlaps_scans,
         )
-        self.loss_fn = config.loss_fn
-        if isinstance(self.loss_fn, StagedLoss):  # A pipeline constrains its activations itself.
+        self.loss_fn: Callable[..., Any] = self.call.loss_fn
+        if isinstance(config.loss_fn, StagedLoss):  # A pipeline constrains its activations itself.
             shardings = IntraStageShardings(
                 layout.join(layout.specs.params, layout.specs.frozen),
                 config.batch_axes,
@@ -117,7 +117,7 @@ class LossGradient(Gradient):
                 constrains=config.constrain_activations,
                 unreduced_axes=self.deferred.axes,
             )
-            self.loss_fn = self.loss_fn.placed(shardings)
+            self.loss_fn = config.loss_fn.placed(shardings)
 
     def _choose_deferred_reductions(self) -> DeferredReductions:
         config = self.config
@@ -199,7 +199,7 @@ class LossGradient(Gradient):
             num_parts *= loss.loss_fn.micro_batches
         self.call.check_micro_batches(num_parts, weights, batch, key)
         sharded = loss if self.config.is_pipeline else functools.partial(self.shard, loss)
-        gradient_fn = functools.partial(self.call, sharded, use_workarounds=True)
+        gradient_fn = functools.partial(self.call, sharded)
         if count == 1:
             return gradient_fn(weights, batch, key, scale)
         micro_batches = split_micro_batches(self.config, batch)

@@ -138,9 +138,9 @@ class PrivateGradient(Gradient):
         self, weights: LossWeights, example: PyTree, key: jax.Array
     ) -> GradientResult:
         config, call = self.config, self.loss.call
-        call.check_writes(weights, example, key, mapped=config.batch_axes)
-        loss = DifferentiatedLoss(config.loss_fn, self._layout.join, config.loss_takes_state)
-        return call(loss, weights, example, key, None, mapped=config.batch_axes)
+        call.check_writes(weights, example, key)
+        loss = DifferentiatedLoss(call.loss_fn, self._layout.join, config.loss_takes_state)
+        return call(loss, weights, example, key, None)
 
     def _add_noise(self, sums: PyTree, params: PyTree, secret: jax.Array) -> PyTree:
         """Returns the noisy mean gradient from ``sums[workers, ...]``, or one for each worker."""

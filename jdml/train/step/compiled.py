@@ -421,7 +421,7 @@ class TrainStep:
     @property
     def _is_explicit(self) -> bool:
         """Whether the parameters came with Explicit axes, or the loss needs them."""
-        needs_them = self._program.is_prepared and self._program.loss.call.needs_explicit
+        needs_them = self._program.is_prepared and self._program.loss.call.explicit.is_used
         return self._got_explicit or needs_them
 
     def _auto_axes(self, *args: PyTree) -> contextlib.AbstractContextManager[PyTree]:
@@ -474,7 +474,7 @@ class TrainStep:
             )
         jitted.has_run = True
         self.monitor_after_call(metrics)
-        self._got_explicit |= jitted.program.loss.call.needs_explicit
+        self._got_explicit |= jitted.program.loss.call.explicit.is_used
         return state, metrics
 
     def monitor_before_call(self) -> None:
@@ -501,7 +501,7 @@ class TrainStep:
             extra_args = self._program.extra_shapes(self.frozen or self.frozen_shapes)
             self._check_trace(jitted, state, batch, extra_args)
             lowered = jitted.function(state).lower(state, batch, *extra_args)
-        self._got_explicit |= jitted.program.loss.call.needs_explicit
+        self._got_explicit |= jitted.program.loss.call.explicit.is_used
         return lowered
 
     def check_traffic(self, compiled: jax.stages.Compiled) -> None:

@@ -177,17 +177,43 @@ def test_a_plain_loss_is_not_ambiguous_on_an_explicit_mesh(mesh):
     assert params.tolist() == pytest.approx([0.9] * 4)
 
 
-def test_what_cannot_work_is_refused_before_compiling(mesh):
-    def with_region(params, tokens, key):
-        region = jax.shard_map(jnp.sin, out_specs=P())
-        return loss(params, tokens) + 0 * region(jnp.ones(())), {}
+@pytest.mark.slow
+@pytest.mark.parametrize("tx", [SGD, optax.chain(optax.sgd(0.1), average_params("data", every=1))])
+def test_workers_run_the_shard_map_of_an_explicit_loss(mesh, tx):
+    def plain(w, x):
+        return jnp.mean(jnp.sin(x @ w))
 
+    @jax.shard_map(in_specs=P("data", "model"), out_specs=P())
+    def mean_of_shards(y):
+        return jax.lax.pmean(jnp.mean(jnp.sin(y)), ("data", "model"))
+
+    def with_region(w, x, key):
+        return mean_of_shards(jnp.dot(x, w, out_sharding=P("data", "model"))), {}
+
+    w, x = WEIGHTS["up"][0], WEIGHTS["table"]
     with jax.set_mesh(mesh):
-        init_state, step = make_step(with_region, SGD, mesh)
-        with pytest.raises(ValueError, match="needs Explicit axes and calls shard_map"):
-            step.lower(init_state.abstract(placed(mesh)), TOKENS)
-        with pytest.raises(ValueError, match="chain holds an array with Explicit axes"):
-            make_step(loss_fn, optax.scale(jnp.ones(())), mesh).init.abstract(placed(mesh))
+        init_state, step = make_step(with_region, tx, mesh, specs=P(None, "model"))
+        state, metrics = step(init_state(w), x)
+        trained = np.asarray(step.consensus(state)[0])
+    np.testing.assert_allclose(metrics["loss"], plain(w, x), atol=1e-6)  # sums in another order
+    np.testing.assert_allclose(trained, w - 0.1 * jax.grad(plain)(w, x), atol=1e-6)
+
+
+def test_a_chain_cannot_hold_an_explicit_array(mesh):
+    with jax.set_mesh(mesh), pytest.raises(ValueError, match="chain holds an array with Explicit"):
+        make_step(loss_fn, optax.scale(jnp.ones(())), mesh).init.abstract(placed(mesh))
+
+
+def test_in_backward_refuses_an_explicit_loss(monkeypatch):
+    def dense(w, x, key):
+        return jnp.mean(jnp.dot(x, w, out_sharding=P("data"))), {}
+
+    # Otherwise JAX 0.10 on CPUs exchanges the gradients after the backward pass.
+    monkeypatch.setattr("jdml.train.step.program.can_update_slices_in_place", lambda mesh: True)
+    mesh = jax.make_mesh((8,), ("data",), axis_types=EXPLICIT[:1])
+    init_state, step = make_step(dense, optax.sgd(0.1), mesh, in_backward=mean_gradients("data"))
+    with pytest.raises(ValueError, match=r"needs Explicit axes.*in_backward"):
+        step.lower(init_state.abstract(WEIGHTS["up"][0]), WEIGHTS["table"])
 
 
 @pytest.mark.parametrize("kind", [AxisType.Explicit, AxisType.Auto])
