@@ -2,30 +2,23 @@
 
 import collections
 import dataclasses
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 
-import jax
-from jax.sharding import Mesh
 from jax.sharding import PartitionSpec as P
 
 from jdml._checks import abridged
-from jdml._typing import PyTree
 from jdml.communicate.codecs.names import format_codec
 from jdml.compiler.costs.compiled.program import count_device_bytes
 from jdml.compiler.gradient_passes.auto_sharding.explain import Explanation, explain_graph
-from jdml.compiler.gradient_passes.auto_sharding.traffic import total_bytes
 from jdml.compiler.planning.codec import describe_codec
 from jdml.compiler.planning.network import describe_network
 from jdml.compiler.planning.spatial import describe_rows
-from jdml.compiler.reports.compiled_step import COMPILING_MESSAGE, describe_compiled_step
 from jdml.compiler.reports.messages import (
     describe_mesh,
     describe_rewrites,
-    describe_unfused_attention,
     describe_unused_fsdp,
     is_large_attention,
 )
-from jdml.compiler.reports.report import Report, describe_compiler_options, describe_setup
 from jdml.compiler.reports.unrolled_layers import describe_unrolled_layers
 from jdml.custom_step.analysis.roles import StepAnalysis
 from jdml.custom_step.analysis.used_gradients import find_used_gradients
@@ -36,10 +29,8 @@ from jdml.custom_step.program import CustomProgram, ProgramSignature
 from jdml.custom_step.specs import count_batch_shards
 from jdml.custom_step.workers.finite_guards import has_agreed_guards
 from jdml.runtime.wording import counted, format_bytes
-from jdml.sharding import collectives as find_collectives
-from jdml.sharding.mesh import WORKERS, get_batch_axes
-from jdml.sharding.programs.unreadable import describe_if_readable
-from jdml.sharding.trees.divisibility import count_shards
+from jdml.sharding.mesh import WORKERS
+from jdml.step.explain import ExplainedLoss, ExplainedStep
 
 _NOTABLE_BYTES = 1e8
 """Avoidable copies are logged if they take at least this much memory on a device."""
@@ -168,14 +159,20 @@ def describe_program(fitted: CompiledCustomStep) -> list[str]:
     lines = []
     for gradient in program.gradients:
         lines += describe_rewrites(gradient.plan)
-    lines += _describe_forward_rows(program)
+    return list(dict.fromkeys(lines + _describe_execution(fitted)))
+
+
+def _describe_execution(fitted: CompiledCustomStep) -> list[str]:
+    """Describes the rewrites outside of the losses, the memory, and the codecs."""
+    program = fitted.step
+    lines = _describe_forward_rows(program)
     lines += describe_outer_attention(program)
     lines += describe_forward_policy(program)
     lines += fitted.lines
     for gradient in program.gradients:
         lines += _describe_gradient_stage(gradient)
         lines += describe_codec(gradient.task, gradient.plan)
-    return list(dict.fromkeys(lines))
+    return lines
 
 
 def _describe_forward_rows(program: CustomProgram) -> list[str]:
@@ -236,80 +233,48 @@ def _describe_gradient_stage(gradient: PlannedGradient) -> Iterator[str]:
         )
 
 
-def explain(fitted: CompiledCustomStep, log: Callable[[str], None]) -> Report:
-    """Returns the report of ``CustomStep.explain``."""
+def describe_for_report(fitted: CompiledCustomStep) -> ExplainedStep:
+    """Returns what ``explain`` needs to know about a step."""
     program = fitted.step
+    _ = program.traced  # Tracing fills in the reports of the gradients.
     signature = program.signature
+    analysis = signature.layout.analysis
     lines = describe_step_mesh(signature) + describe_layout(signature)
     if not signature.workers:  # The line on the workers already names the batch.
         lines.append(_describe_batch(signature))
-    analysis = signature.layout.analysis
-    used = find_used_gradients(analysis.trace.jaxpr)
-    for site, gradient in zip(analysis.sites, program.gradients, strict=True):
-        trained = [site.loss.jaxpr.in_avals[position] for position in used[site.loss]]
-        lines += _explain_loss(gradient, trained)
     if program.gradients and (outer_layers := signature.layout.merged.describe_outer_layers()):
         lines.append(outer_layers)
-    if program.gradients and signature.layout.analysis.params:
+    if program.gradients and analysis.params:
         omitted = "the table omits optimizer state and EMAs, which are sharded like the weights"
         lines.append(f"{omitted}, except for zero=" if analysis.step.options.zero else omitted)
     elif program.gradients:
         lines.append("the step creates its own weights, so only its losses are planned and sharded")
-    lines += describe_program(fitted)
-    lines += describe_if_readable("what a step sends", lambda: _describe_traffic(program))
-    lines += _describe_schedule(program, log)
-    lines += describe_compiler_options(program.xla_options, program.mesh)
-    setup = describe_setup(program.lower, program.xla_options, program.mesh)
-    return Report(tuple(dict.fromkeys(lines)), _explain_weights(signature), setup)
-
-
-def _explain_loss(gradient: PlannedGradient, trained: PyTree) -> list[str]:
-    task = gradient.task
-    plan = gradient.plan
-    shards = counted(_count_batch_shards(task.batch_size, plan.mesh.value), "shard")
-    sizes = (
-        f"the loss at {task.site.line} trains {_count_elements(trained):,} of its "
-        f"{_count_elements(task.params):,} weights, on {task.site.format_batch_sizes()} examples "
-        f"in {shards}"
+    return ExplainedStep(
+        mesh=program.mesh,
+        options=analysis.step.options,
+        xla_options=program.xla_options,
+        lower=program.lower,
+        losses=list(_iter_explained_losses(fitted)),
+        layout_lines=lines,
+        execution_lines=_describe_execution(fitted),
+        weights=_explain_weights(signature),
     )
-    return [sizes, *describe_unfused_attention(plan), *plan.fsdp_exchange.effects]
 
 
-def _count_elements(weights: PyTree) -> int:
-    return sum(weight.size for weight in jax.tree.leaves(weights))
-
-
-def _describe_traffic(program: CustomProgram) -> list[str]:
-    """Returns the compiled step's bytes by mesh axes, if the devices are attached."""
-    if not program.signature.layout.analysis.step.options.has_attached_devices:
-        return []
-    by_axes = collections.defaultdict(list)
-    for collective in find_collectives(program.lower().compile(), program.mesh):
-        axes = " × ".join(collective.axes or ("other groups",))
-        by_axes[axes].append(collective)
-    if not by_axes:
-        return []
-    sent = [f"{format_bytes(total_bytes(by_axes[axes]))} over {axes}" for axes in sorted(by_axes)]
-    return [f"in a step, a device sends up to {', '.join(sent)}"]
-
-
-def _describe_schedule(program: CustomProgram, log: Callable[[str], None]) -> list[str]:
-    """Describes the overlap and the estimated step time."""
-    options = program.signature.layout.analysis.step.options
-
-    def compile_step() -> jax.stages.Compiled:
-        if not options.has_attached_devices:  # Otherwise it has been compiled for its traffic.
-            log(COMPILING_MESSAGE)
-        return program.lower().compile()
-
-    losses = [(gradient.task, gradient.plan) for gradient in program.gradients]
-    xla_options = program.xla_options
-    return describe_compiled_step(compile_step, program.mesh, options, xla_options, losses)
-
-
-def _count_batch_shards(batch_size: int, mesh: Mesh) -> int:
-    count = count_shards(get_batch_axes(mesh), mesh)
-    return 1 if batch_size % count else count
+def _iter_explained_losses(fitted: CompiledCustomStep) -> Iterator[ExplainedLoss]:
+    analysis = fitted.step.signature.layout.analysis
+    used = find_used_gradients(analysis.trace.jaxpr)
+    memory = fitted.plan.memory if fitted.plan else None
+    for site, gradient in zip(analysis.sites, fitted.step.gradients, strict=True):
+        yield ExplainedLoss(
+            f"the loss at {site.line}",
+            gradient.task,
+            dataclasses.replace(gradient.plan, memory=memory),
+            trained=[site.loss.jaxpr.in_avals[position] for position in used[site.loss]],
+            batch_sizes=site.format_batch_sizes(),
+            shared_gradient=gradient.loss if gradient.uses_codec else None,
+            exact_paths=[site.loss.paths[int(index)] for index in gradient.loss.exact_gradients],
+        )
 
 
 def _describe_batch(signature: ProgramSignature) -> str:

@@ -9,7 +9,6 @@ from jax.sharding import Mesh
 from rich.console import Console
 
 from jdml._internals.tracing import is_outside_of_traces
-from jdml.compiler.reports.report import Report
 from jdml.custom_step import checks, messages
 from jdml.custom_step.arguments import flatten_call
 from jdml.custom_step.calling import StepCaller
@@ -24,6 +23,7 @@ from jdml.sharding.multihost.example_order import known_orders
 from jdml.step.calls.arguments import parameter_positions
 from jdml.step.calls.function import evaluate_shapes
 from jdml.step.calls.leaves import release_flax_cache
+from jdml.step.explain import Report, explain
 from jdml.step.verify.result import Verification
 
 if TYPE_CHECKING:  # A step imports the checkpoints and ``verify`` only when it uses them.
@@ -84,11 +84,12 @@ class CustomStep(StepCaller):
         The step is compiled to count its traffic, and for GPUs to estimate its time.
         """
         with hiding_callers_mesh(self._options):
-            if not (args or kwargs):
-                return messages.explain(self._plans.fit_newest(), self._log)
-            checks.check_has_instance(self._function, "explain", args, kwargs)
-            _, fitted = self._fit(self._plans.parse(args, kwargs))
-            return messages.explain(fitted, self._log)
+            if args or kwargs:
+                checks.check_has_instance(self._function, "explain", args, kwargs)
+                _, fitted = self._fit(self._plans.parse(args, kwargs))
+            else:
+                fitted = self._plans.fit_newest()
+            return explain(messages.describe_for_report(fitted), self._log)
 
     def verify(self, /, *args: Any, **kwargs: Any) -> Verification:
         """Compares one call with your own function on one device; it changes and donates nothing.

@@ -110,7 +110,7 @@ class NanSearch:
         for symptom, by_path in zip(self._symptoms, tags, strict=True):
             tag, path = min(((int(by_path[path]), path) for path in by_path), default=(FINITE, ""))
             if tag != FINITE:
-                return self._describe(symptom, path, tag)
+                return self._describe(symptom, path, int(tag))
         return None
 
     def _describe(self, symptom: Symptom, path: str, tag: int) -> NanReport:

@@ -7,7 +7,7 @@ Create a :class:`Trainer` from a model, a loss, an optimizer and a batch, and ca
 # Reading order:
 # - trainer, options, arguments: the class and its validated arguments;
 # - task: the user's model, loss and optimizer, as pure functions and shapes;
-# - planning: gets a StepPlan from jdml.compiler; plan_messages and explain describe it;
+# - planning: gets a StepPlan from jdml.compiler; plan_messages describes it;
 # - compilation: builds the training step from the task and its plan;
 # - state: owns the weights and the optimizer state;
 # - fit, inference: training runs; evaluation and prediction;
@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING
 from jdml._on_demand import import_on_demand
 
 if TYPE_CHECKING:
-    from jdml.compiler.reports.report import Report
+    from jdml.step.explain import Report
     from jdml.step.nans import NanReport
     from jdml.step.verify.result import Verification
     from jdml.trainer.trainer import Trainer

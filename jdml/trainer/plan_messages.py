@@ -9,21 +9,25 @@ from jax.sharding import Mesh
 
 from jdml._checks import abridged
 from jdml._typing import PyTree
+from jdml.communicate.exchange import has_masks
 from jdml.compiler.costs.chips.device_memory import MemoryBudget
+from jdml.compiler.costs.schedule.estimate import can_estimate
+from jdml.compiler.gradient_passes.auto_sharding.explain import explain_specs
 from jdml.compiler.planning.network import describe_network
 from jdml.compiler.reports.messages import (
-    describe_attention,
     describe_memory,
     describe_mesh,
     describe_optimizations,
-    describe_positions,
     describe_unused_fsdp,
 )
 from jdml.compiler.reports.unrolled_layers import describe_unrolled_layers
 from jdml.compiler.step_plan import StepPlan
+from jdml.sharding.constrain import remove_spec_axes
 from jdml.sharding.mesh import WORKERS
-from jdml.sharding.multihost.arrays import format_array_type
+from jdml.sharding.multihost.arrays import format_array_type, spans_all_processes
 from jdml.sharding.paths import leaves_with_paths
+from jdml.sharding.platforms import first_device
+from jdml.step.explain import ExplainedLoss, ExplainedStep
 from jdml.trainer.compilation.step import BuiltStep
 from jdml.trainer.task.task import Task
 
@@ -93,17 +97,62 @@ def describe_memory_search(plan: StepPlan, budget: MemoryBudget | None) -> list[
     return [*lines, *exchange.effects] if has_codec else lines
 
 
-def describe_step(plan: StepPlan) -> list[str]:
-    """Returns all messages for ``Trainer.explain`` that :func:`describe_layout` omits."""
-    unknown = plan.memory and plan.memory.unknown
-    return [
-        *describe_positions(plan),
-        *describe_attention(plan),
-        *describe_memory(plan),
-        *describe_optimizations(plan),
-        *([f"only the compiler knows the memory of the {unknown}"] if unknown else []),
-        *plan.fsdp_exchange.effects,
-    ]
+def describe_for_report(built: BuiltStep) -> ExplainedStep:
+    """Returns what ``explain`` needs to know about a fully planned step."""
+    task = built.task
+    plan = built.plan
+    lines = describe_layout(built)
+    loss = ExplainedLoss("the loss", task, plan, task.trained, str(task.batch_size))
+    # GPUs autotune together, so a process that explains alone would wait for the others.
+    may_compile = not spans_all_processes(built.mesh)
+    if built.num_sharing_workers > 1:
+        built.lower()  # Tracing finds the exact gradients.
+        gradient = built.step.program.loss
+        loss = loss._replace(shared_gradient=gradient, exact_paths=gradient.exact_gradients)
+        if task.options.has_attached_devices:
+            built.xla_options.check_hosts("Trainer", built.lower)
+            may_compile = True
+    if not task.has_workers:
+        lines.append("the optimizer gets the gradient of the whole batch")
+    lines += describe_one_message(built)
+    if has_masks(built.abstract.opt_state):
+        lines.append("weights that the optimizer's masks freeze are counted as trained")
+    if not may_compile and can_estimate(first_device(built.mesh)):
+        lines.append(_advise_on_estimate(task))
+    specs = plan.specs.value
+    if plan.stages.value is not None:
+        specs = jax.tree.map(lambda spec: remove_spec_axes(spec, frozenset({"stage"})), specs)
+        lines.append("the table counts all layers, as without stages; a device has only its share")
+    return ExplainedStep(
+        mesh=built.mesh,
+        options=task.options,
+        xla_options=built.xla_options,
+        lower=built.lower,
+        losses=[loss],
+        layout_lines=lines,
+        execution_lines=[*describe_memory(plan), *describe_optimizations(plan)],
+        weights=explain_specs(
+            task.loss, task.params, task.batch, built.mesh, specs, **task.loss_keywords
+        ),
+        may_compile=may_compile,
+    )
+
+
+def _advise_on_estimate(task: Task) -> str:
+    arguments = "trainer.lower().compile()"
+    if task.options.bandwidth is not None:
+        arguments += f", jdml.plan.topology_of(bandwidth={task.options.bandwidth})"
+    return (
+        f"for the estimated step time, call jdml.plan.estimate_step_time({arguments}) in every "
+        "process"
+    )
+
+
+def describe_one_message(built: BuiltStep) -> list[str]:
+    """Reports if two workers swap their compressed values, instead of taking two phases."""
+    if not built.sends_one_message:
+        return []
+    return ["the two workers exchange their compressed values in one message"]
 
 
 def format_shapes(batch: PyTree) -> str:

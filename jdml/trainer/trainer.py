@@ -25,7 +25,6 @@ from jdml.compiler.loss_passes.precision import Precision
 from jdml.compiler.options import MeshSizes, OptimizerMemory, get_dtype_name
 from jdml.compiler.pipeline.schedule import Schedule
 from jdml.compiler.planning.joined_batches import check_no_pairing_in_loss
-from jdml.compiler.reports.report import Report
 from jdml.runtime.attendance import require_all_processes
 from jdml.runtime.console import default_console, print_message
 from jdml.runtime.garbage import collecting_rarely
@@ -40,6 +39,7 @@ from jdml.sharding.trees.optimizer import ZeroStage
 from jdml.sharding.user_mesh.caller import call_in_callers_mesh
 from jdml.sharding.user_mesh.explicit import get_array_spec
 from jdml.sharding.user_mesh.roles import AxisRoles, UserMesh
+from jdml.step.explain import Report, explain
 from jdml.step.nans import NanReport
 from jdml.step.verify.result import Verification
 from jdml.step.verify.verifier import Verifier
@@ -55,16 +55,15 @@ from jdml.trainer import arguments
 from jdml.trainer.compilation.persistent_cache import use_default_cache
 from jdml.trainer.debug.nans import find_nan
 from jdml.trainer.debug.verify import TrainerUnderTest
-from jdml.trainer.explain import explain, plot_losses
 from jdml.trainer.fit import stopped
 from jdml.trainer.fit.epochs import compute_run_length
 from jdml.trainer.fit.fit_run import FitRun
 from jdml.trainer.fit.input_scales import warn_about_input_scales
+from jdml.trainer.fit.loss_plot import plot_losses
 from jdml.trainer.fit.private_runs import check_enforce_budget
 from jdml.trainer.fit.request import FitRequest
 from jdml.trainer.options import OptimizerPaths, TrainerOptions
-from jdml.trainer.plan_messages import describe_layout
-from jdml.trainer.planning.one_message import describe_one_message
+from jdml.trainer.plan_messages import describe_for_report, describe_layout, describe_one_message
 from jdml.trainer.planning.planner import StepPlanner
 from jdml.trainer.state.held import HeldTrainState, HeldWeights
 from jdml.trainer.state.overflow import warn_of_overflow
@@ -718,10 +717,10 @@ class Trainer:
     def explain(self) -> Report:
         """Returns a printable report on the mesh, the rewrites and each weight's spec.
 
-        If workers share a loss, the step is compiled to count the bytes that they exchange. For
-        GPUs it is compiled to estimate its time.
+        The step is compiled to count its traffic, and for GPUs to estimate its time. With several
+        processes, that happens only if workers share a loss, and then all must call this method.
         """
-        return explain(self._state.planned_step, self._log)
+        return explain(describe_for_report(self._state.planned_step), self._log)
 
     @_on_final_mesh
     def verify(self, batch: PyTree, *, tolerance: float | None = None) -> Verification:

@@ -62,11 +62,11 @@ def count_temporaries(compiled):
 
 
 def fit(step, budget):
-    """Returns the run of a step on shapes, and the reference that ``verify`` would choose."""
+    """Returns the run of a step on shapes, and the layout and memory of its comparison."""
     run = step.run(without_codecs, ExchangeCheck(step.mesh), budget.limit)
     fitted = fit_reference(step, run, budget)
     assert "sharded" in fitted.program.layout.name
-    return fitted.program.layout.place(run, step.sample_dims), fitted.memory
+    return run, fitted.program.layout, fitted.memory
 
 
 def return_shapes(jitted, mesh):
@@ -97,12 +97,13 @@ def test_a_custom_step_is_verified_on_512_tokens(monkeypatch):
     monkeypatch.setattr(TappedProgram, "with_taps", on_shapes)
     monkeypatch.setattr(outcomes, "_counts_as_floats", lambda array: array)
     leaves = program.signature.abstract_leaves
-    run, memory = fit(CustomStepUnderTest(lambda _: (program, leaves)), budget)
+    run, layout, memory = fit(CustomStepUnderTest(lambda _: (program, leaves)), budget)
     # The state and two outcomes have 11 float32 copies of the 8 billion weights.
     print(f"jdml.jit: {memory.peak / 1e9:.1f} GB per GPU")
     assert 11 * 4 * 8.03e9 / 8 < memory.peak < budget.usable
 
     # The count has the reference's temporaries where it measures errors, so those must be smaller.
+    run = layout.place(run, program.signature.batch_dims)
     before = run.name_old_values(run.inputs)
     errors = compile_on(program.mesh, relative_errors, run.outcome, run.outcome, before)
     distances = compile_on(program.mesh, compute_distances, run.outcome, run.outcome)
@@ -135,7 +136,7 @@ def test_a_trainer_is_verified_on_512_tokens(monkeypatch):
 
     monkeypatch.setattr(trainer_verify, "_run_step", run_on_shapes)
     monkeypatch.setattr(trainer_verify, "_get_live_state", lambda _: held)
-    run, memory = fit(trainer_verify.TrainerUnderTest(state, make_batch(512)), budget)
+    run, _, memory = fit(trainer_verify.TrainerUnderTest(state, make_batch(512)), budget)
     assert run.not_compared == ["the updated weights, for lack of memory"]
     print(f"Trainer: {memory.peak / 1e9:.1f} GB per GPU")
     assert memory.peak < budget.usable

@@ -240,8 +240,7 @@ def test_the_other_reading_runs_if_the_first_compiles_too_large(uses_init, monke
     def inflate_examples(loop, candidate, **options):
         variants.append(candidate.variant)
         measurement = measure(loop, candidate, **options)
-        step = loop._find_space(candidate).first.step
-        if step.task.batch_size == 16:
+        if loop._find_space(candidate).first.task.batch_size == 16:
             loop.measurements[candidate] = measurement._replace(peak_bytes=1e15)
         return loop.measurements[candidate]
 

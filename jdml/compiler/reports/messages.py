@@ -102,11 +102,6 @@ def describe_attention(plan: StepPlan) -> list[str]:
     return [_describe_site(site, plan) for site in (*report.replaced, *report.kept)]
 
 
-def describe_unfused_attention(plan: StepPlan) -> list[str]:
-    """Returns one message per attention site that is not fused, however small."""
-    return [_describe_site(site, plan) for site in _get_final_report(plan).kept]
-
-
 def _get_final_report(plan: StepPlan) -> AttentionReport:
     attention = plan.attention.value
     return attention.report.with_stored_scores() if attention.stores_scores else attention.report

@@ -100,8 +100,8 @@ class CustomStepUnderTest(StepUnderTest):
         )
 
     def _group_leaves(self) -> ReferenceInputs:
-        weights = {}
-        others = {}
+        weights: dict[int, Any] = {}
+        others: dict[int, Any] = {}
         for index, leaf in enumerate(self._leaves):
             if index not in self.batch:
                 group = weights if index in self._analysis.weights else others

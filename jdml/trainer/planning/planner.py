@@ -38,10 +38,9 @@ from jdml.step.stored_plans import recall_plan
 from jdml.train.saving.record import Json
 from jdml.train.step.jitted import JittedStep
 from jdml.trainer.compilation.step import BuiltStep
-from jdml.trainer.plan_messages import describe_layout, describe_memory_search
+from jdml.trainer.plan_messages import describe_layout, describe_memory_search, describe_one_message
 from jdml.trainer.planning.batch_shapes import plan_step_for_shapes
 from jdml.trainer.planning.layout import choose_layout
-from jdml.trainer.planning.one_message import describe_one_message
 from jdml.trainer.planning.roles import declare_roles
 from jdml.trainer.task.task import Task
 

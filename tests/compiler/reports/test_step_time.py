@@ -3,7 +3,6 @@
 The steps are compiled for CPUs, and priced as if they were for GPUs.
 """
 
-import io
 from types import SimpleNamespace
 
 import jax
@@ -15,8 +14,8 @@ from rich.console import Console
 import jdml
 from jdml.compiler.costs.chips.hardware import CHIPS
 from jdml.compiler.costs.schedule.step_time import Communication, Kernel, StepTime
-from jdml.compiler.reports import compiled_step, step_time
-from jdml.trainer import explain as trainer_explain
+from jdml.compiler.reports import step_time
+from jdml.trainer import plan_messages
 
 WIDTH = 2048
 
@@ -36,24 +35,22 @@ def root_loss(weights, x):
 
 
 def explain(entry, loss_fn, num_examples, **options):
-    """Returns the report's lines on the time, and the log."""
+    """Returns the report's lines on the time."""
     batch = jax.ShapeDtypeStruct((num_examples, WIDTH), jnp.float32)
-    log = io.StringIO()
-    options = {"mesh": {"data": 2}, "memory": 1e12, "console": Console(file=log)} | options
+    options = {"mesh": {"data": 2}, "memory": 1e12, "console": Console(quiet=True)} | options
     options["devices"] = jax.devices()[:2]
     if entry == "trainer":
         report = jdml.Trainer(create, loss_fn, optax.sgd(0.1), batch, **options).explain()
     else:
         step = jdml.jit(lambda weights, x: jdml.value_and_grad(loss_fn)(weights, x), **options)
         report = step.explain(jax.eval_shape(create), batch)
-    lines = [x for x in report.lines if "estimated" in x or x.startswith("the estimate")]
-    return lines, log.getvalue()
+    return [x for x in report.lines if "estimated" in x or x.startswith("the estimate")]
 
 
 @pytest.fixture
 def as_gpus(monkeypatch):
-    monkeypatch.setattr(compiled_step, "can_estimate", lambda device: True)
-    monkeypatch.setattr(trainer_explain, "can_estimate", lambda device: True)
+    monkeypatch.setattr("jdml.step.explain.can_estimate", lambda device: True)
+    monkeypatch.setattr(plan_messages, "can_estimate", lambda device: True)
 
 
 @pytest.mark.slow
@@ -71,24 +68,20 @@ def as_gpus(monkeypatch):
 def test_the_largest_loss_has_its_remedy(entry, loss_fn, num_examples, options, cause, remedy):
     if options:
         options = options | {"precision": "bfloat16"}
-    (parts, loss), log = explain(entry, loss_fn, num_examples, **options)
+    parts, loss = explain(entry, loss_fn, num_examples, **options)
     assert parts.startswith("estimated step time")
     assert cause in loss
     assert remedy in loss
-    # A custom step is compiled for its traffic anyway.
-    assert (compiled_step.COMPILING_MESSAGE in log) == (entry == "trainer")
 
 
 @pytest.mark.slow
-def test_a_trainer_compiles_nothing_on_cpus_or_if_other_processes_would_have_to(
+def test_a_trainer_has_no_estimate_on_cpus_or_if_other_processes_would_have_to_compile(
     monkeypatch, request
 ):
-    lines, log = explain("trainer", mean_loss, 8)
-    assert lines == []
-    assert compiled_step.COMPILING_MESSAGE not in log
+    assert explain("trainer", mean_loss, 8) == []
     request.getfixturevalue("as_gpus")
-    monkeypatch.setattr(trainer_explain, "spans_all_processes", lambda mesh: True)
-    ((line,), _) = explain("trainer", mean_loss, 8)
+    monkeypatch.setattr(plan_messages, "spans_all_processes", lambda mesh: True)
+    (line,) = explain("trainer", mean_loss, 8)
     assert line.endswith("in every process")
 
 
