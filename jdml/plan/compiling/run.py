@@ -93,7 +93,7 @@ class CompilableRun(PlannedRun):
           ValueError: this machine cannot compile for the topology.
           DoesNotFit: the program needs more memory than the chip has.
         """
-        compiled = compile_step(self, layout, make_topology_mesh(self.topology, layout))
+        compiled = measure_layout(self, layout, make_topology_mesh(self.topology, layout))
         missing = compiled.memory.total - self.topology.chip.memory
         # Only the TPU compiler rejects an oversized program itself.
         if missing > 0 and not self.topology.is_tpu:
@@ -155,7 +155,7 @@ def _tpu_devices(topology: Topology) -> Any:
     return description.devices
 
 
-def compile_step(run: CompilableRun, layout: Layout, mesh: Mesh) -> Compiled:
+def measure_layout(run: CompilableRun, layout: Layout, mesh: Mesh) -> Compiled:
     """Compiles a run's step for the mesh's chips, and reads memory and traffic.
 
     Raises:

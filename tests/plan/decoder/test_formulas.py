@@ -16,7 +16,7 @@ from jdml.compiler.costs.ticks import get_pipeline_ticks
 from jdml.models import TransformerConfig
 from jdml.partition.pipeline import simulate
 from jdml.plan import Layout, parse_topology
-from jdml.plan.compiling.run import compile_step
+from jdml.plan.compiling.run import measure_layout
 from jdml.plan.decoder.case import Case
 from jdml.plan.decoder.flops import count_attention_pairs, predict_flops
 from jdml.plan.decoder.memory import predict_memory
@@ -36,7 +36,7 @@ def both(request, config):
     """``(algorithm, layout, compiled program)`` on eight simulated devices."""
     layout, algorithm = LAYOUTS[request.param], parse_algorithm(request.param)
     mesh = make_mesh(layout.sizes)
-    return algorithm, layout, compile_step(Case(config, POD, BATCH, SEQ, algorithm), layout, mesh)
+    return algorithm, layout, measure_layout(Case(config, POD, BATCH, SEQ, algorithm), layout, mesh)
 
 
 def test_state_is_what_the_program_takes(config, both):
