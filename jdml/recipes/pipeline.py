@@ -35,8 +35,8 @@ from jdml.recipes.layout.training import DecoderProgram
 from jdml.recipes.preflight.checks import announce, check_job
 from jdml.recipes.preflight.codec_saving import describe_codec_saving
 from jdml.recipes.preflight.dry_run import dry_run
-from jdml.recipes.preflight.fit_memory import fit_to_memory
 from jdml.recipes.preflight.memory import MemoryProfile
+from jdml.recipes.preflight.memory_plan import plan_memory
 from jdml.recipes.resolve.jobs import CommandDefaults
 from jdml.recipes.resolve.run_metadata import clean_cache_on_error
 from jdml.recipes.run.summary import closing_lines
@@ -44,6 +44,7 @@ from jdml.runtime.hosts import check_fingerprint
 from jdml.runtime.out_of_memory import needing_memory
 from jdml.runtime.printable import printable
 from jdml.train.monitor.log_rows import find_row, summarize
+from jdml.train.monitor.progress import log_if_slow
 from jdml.train.monitor.report import stream_report
 
 
@@ -86,8 +87,9 @@ def run_command(
             for one in (first, *baselines):
                 check_job(one)
         if (job := _prepare_job(first, profile_of)) is not None:
+            baselines = [x.with_memory_policy(job.layout.memory_policy) for x in baselines]
             with needing_memory("The run", job.layout.remedy):
-                run(job, *(x.with_memory_policy(job.layout.memory_policy) for x in baselines))
+                run(job, *baselines)
 
     with tempfile.TemporaryDirectory(prefix="jdml-") if options.is_preview else nullcontext() as x:
         retry_on_create_race(lambda: attempt(Path(x) if x else None))
@@ -103,7 +105,8 @@ def _prepare_job(
         return None
     config = job.model_config
     log(f"{job.data}\n{config.num_params:,} parameters, with a vocabulary of {config.vocab_size:,}")
-    job, profile = fit_to_memory(job, profile_of)
+    with log_if_slow(log, "planning the memory"):
+        job, profile = plan_memory(job, profile_of)
     announce(job)
     if profile and job.options.dry_run:
         log("\n".join([*dry_run(profile), *_costs(job, profile.program), "", preview(job.data, 1)]))

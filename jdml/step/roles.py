@@ -6,15 +6,16 @@ memory.
 """
 
 import dataclasses
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from jax.sharding import Mesh
 
 from jdml.compiler.plan_store import PlanStore
 from jdml.compiler.planning.costs import TaskCosts
+from jdml.compiler.planning.loop.candidates import Estimate
 from jdml.compiler.planning.loop.forward import ForwardRefusal
-from jdml.compiler.step_plan import Decision, StepPlan
+from jdml.compiler.step_plan import Decision, MemoryPolicy, StepPlan
 from jdml.compiler.task import LossTask
 
 
@@ -71,3 +72,14 @@ class ForwardRoles(Roles):
     could_use_tiles: Callable[[Any], bool]
     refusal: ForwardRefusal
     starts_chunked: bool = False
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True, eq=False)
+class ListedRoles(Roles):
+    """The roles of a step that applies memory savings itself, as that of jdml's commands does.
+
+    Attributes:
+      estimates: The costs of each policy that the step offers. The last has the most savings.
+    """
+
+    estimates: Mapping[MemoryPolicy, Estimate]

@@ -8,6 +8,7 @@ from jax.sharding import Mesh
 from jdml.compiler.planning.loop.baseline import Baseline
 from jdml.compiler.planning.loop.candidates import Candidate
 from jdml.compiler.planning.loop.forward import ForwardSpace
+from jdml.compiler.planning.loop.listed import ListedSpace
 from jdml.compiler.planning.loop.run import Choice, StepSpace, find_fastest_step
 from jdml.compiler.planning.loop.single import UNLIMITED, SingleStepSpace
 from jdml.compiler.planning.loop.stored import StoredPlan
@@ -15,7 +16,7 @@ from jdml.compiler.planning.loop.training import TrainingSpace
 from jdml.compiler.planning.planned_step import PlannedStep
 from jdml.compiler.step_plan import Decision, MemoryPolicy
 from jdml.step.options import CompileOptions, Variant
-from jdml.step.roles import ForwardRoles, Roles, TrainingRoles
+from jdml.step.roles import ForwardRoles, ListedRoles, Roles, TrainingRoles
 
 
 class Winner(NamedTuple):
@@ -85,6 +86,10 @@ class _SearchSpaces:
                 roles.refusal,
                 name,
                 roles.starts_chunked,
+            )
+        if budget is not None and isinstance(roles, ListedRoles):
+            return ListedSpace(
+                build, mesh, given, step.policy, budget, roles.estimates, roles.remedy
             )
         budget = budget or UNLIMITED
         return SingleStepSpace(build, mesh, given, step.policy, budget, roles.remedy, name)

@@ -117,9 +117,9 @@ finetune --data some.jsonl --mesh.seq 2:
   shown: batch best codec early_stopping holdout schedule.peak seq_len steps
 finetune --data some.jsonl --batch 32 --mesh.memory 0.002:
 - run: runs/fine_tune, 30 steps, seed 0, 4 cpu devices as data=4 × fsdp=1 × model=1
-  changed: accumulate=4 best=True codec=none dtype=float32 early_stopping=2 eval_batches=1 eval_every=3
-    holdout_from=random remat=dots save_every=10 seq_len=96
-  shown: accumulate best codec early_stopping holdout schedule.peak seq_len steps
+  changed: best=True codec=none dtype=float32 early_stopping=2 eval_batches=1 eval_every=3 holdout_from=random
+    remat=dots save_every=10 seq_len=96
+  shown: best codec early_stopping holdout schedule.peak seq_len steps
 finetune --data some.jsonl --islands.store new --islands.name a:
 - run: runs/fine_tune, 60 steps, seed 0, 4 cpu devices as data=4 × fsdp=1 × model=1
   changed: batch=4 best=False codec=none dtype=float32 early_stopping=0 eval_batches=2 eval_every=8
@@ -232,9 +232,9 @@ train --data long.txt --model.embed-dim 256:
   shown: batch best codec schedule.peak schedule.warmup_steps steps
 train --data long.txt --preset gpt2-small:
 - run: runs/train_lm/exact, 200 steps, seed 0, 4 cpu devices as data=2 × fsdp=1 × model=2
-  changed: accumulate=2 batch=256 best=True codec=none early_stopping=3 eval_every=20 model.vocab_size=256
+  changed: batch=256 best=True codec=none early_stopping=3 eval_every=20 model.vocab_size=256
     save_every=50 schedule.peak=0.00065
-  shown: accumulate batch best codec early_stopping schedule.peak steps
+  shown: batch best codec early_stopping schedule.peak steps
 train --data long.txt --mesh.auto:
 - run: runs/train_lm/exact, 463 steps, seed 0, 4 cpu devices as data=1 × fsdp=4 × model=1 (chosen
     by the planner)

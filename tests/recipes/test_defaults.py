@@ -161,17 +161,11 @@ def test_the_rate_follows_the_width_and_what_is_trained(resolved):
 
 
 @pytest.mark.slow
-def test_less_memory_gives_micro_batches_and_then_refuses_the_longest_row(resolved, monkeypatch):
-    job, _ = resolved([20], "--batch 8", longest=900)
-    needed = job.layout.needed
-    assert job.options.accumulate == 1
-    monkeypatch.setattr(device_memory, "_get_device_memory", lambda *_: int(2 * 0.7 * needed))
-    job, _ = resolved([20], "--batch 8", longest=900)
-    assert (job.options.accumulate, job.layout.eval_batch, job.layout.fits) == (2, 4, True)
-    assert job.options.remat == "dots"
-    smallest = resolved([20], "--batch 8 --accumulate 4", longest=900)[0].layout.needed
-    job, _ = resolved([20], f"--batch 8 --mesh.memory {0.999e-9 * smallest}", longest=900)
-    assert (job.options.remat, job.model_config.remat, job.layout.fits) == ("full", "full", True)
+def test_the_longest_row_is_refused_only_if_no_savings_would_make_it_fit(resolved, monkeypatch):
+    smallest = resolved([20], "--batch 8 --accumulate 4 --remat full", longest=900)[0].layout.needed
+    job, _ = resolved([20], f"--batch 8 --mesh.memory {1.001e-9 * smallest}", longest=900)
+    assert not job.layout.fits
+    assert job.layout.memory_policies[-1] == (4, "full")
     monkeypatch.setattr(device_memory, "_get_device_memory", lambda *_: 1000)
     with pytest.raises(ValueError, match=r"--seq-len with --long"):
         resolved([20], longest=900)
@@ -306,8 +300,9 @@ def test_a_cpu_is_one_device_unless_a_run_asks_for_more(
     if begun_with:
         (tmp_path / "config.yaml").write_text(f"# All options of a run\nsimulate: {begun_with}")
         monkeypatch.setattr("jdml.recipes.resolve.jobs.read_metadata", lambda *_: RunMetadata({}))
-        record = {"config": {}}
-        monkeypatch.setattr("jdml.recipes.finetune.defaults.newest_record", lambda _: record)
+        record = {"config": {}, "data": None}
+        for module in ("finetune.defaults", "resolve.jobs"):
+            monkeypatch.setattr(f"jdml.recipes.{module}.newest_record", lambda _: record)
     (job,) = resolve(parse(FinetuneOptions, line.split()), jax.devices()[:2])
     assert (job.layout.mesh.size, job.options.codec_in_use) == expected
     assert ("--simulate 1" in "".join(job.notes)) == (expected[0] == 1)

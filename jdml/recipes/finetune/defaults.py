@@ -251,7 +251,10 @@ def model_changes(options: FinetuneOptions, platform: str) -> dict[str, Any]:
 
 def _check_row_fits(layout: DeviceLayout, text: TokenizedDataset) -> None:
     """Raises ``ValueError`` if the automatically chosen sequence length does not fit in memory."""
-    if not layout.fits and text.seq_len > SEQ_LEN:
+    if text.seq_len <= SEQ_LEN or layout.fits:
+        return
+    layout = min(map(layout.with_memory_policy, layout.memory_policies), key=lambda x: x.needed)
+    if not layout.fits:
         raise ValueError(
             f"The longest document has {text.longest:,} tokens, and {layout.shortage}; "
             f"{layout.remedy}. Give a smaller --seq-len with --long split, cut or drop; or "

@@ -27,10 +27,12 @@ class MemoryEstimate(NamedTuple):
 
     Attributes:
       training: During a training step. Loading, evaluation, checkpointing and export need less.
+      fixed: The part of that which parameters, gradients and optimizer state take.
       samples: While generating one sequence of sample text; 0 if the run generates none.
     """
 
     training: float
+    fixed: float
     samples: float
 
 
@@ -71,11 +73,12 @@ def fastest_mesh(work: Workload, devices: Sequence[Any], room: MemoryBudget) -> 
 def estimate(work: Workload, sizes: plan.Layout, devices: Sequence[Any]) -> MemoryEstimate:
     """The memory of a run on a mesh of these sizes."""
     step, options = _micro_step(work, sizes, devices), work.options
-    training = _training_memory(work, step).total
-    if not getattr(options, options.samples_option, 0):
-        return MemoryEstimate(training, 0)
-    samples = predict_generation(step.config, sizes, work.seq_len, work.frozen_dtype)
-    return MemoryEstimate(training, samples)
+    memory = _training_memory(work, step)
+    samples = 0.0
+    if getattr(options, options.samples_option, 0):
+        samples = predict_generation(step.config, sizes, work.seq_len, work.frozen_dtype)
+    fixed = memory.parameters + memory.gradients + memory.optimiser
+    return MemoryEstimate(memory.total, fixed, samples)
 
 
 def _training_memory(work: Workload, step: ChipStep) -> plan.Memory:
@@ -92,19 +95,16 @@ def remedy(work: Workload, sizes: plan.Layout, devices: Sequence[Any], room: Mem
     max_split = work.batch // multiple_of(sizes, work.options)
     # The sum of the micro-batches' gradients can take more memory than their activations save.
     finest = dataclasses.replace(options, accumulate=max_split * options.accumulate)
-    current_bytes, finest_bytes = (
-        estimate(dataclasses.replace(work, options=variant), sizes, devices).training
-        for variant in (options, finest)
-    )
+    finest_bytes = estimate(dataclasses.replace(work, options=finest), sizes, devices).training
+    current = estimate(work, sizes, devices)
     # Maps each suggestion to whether it applies.
     helps: dict[str, object] = {
-        "a larger --accumulate": finest_bytes < current_bytes,
+        "a larger --accumulate": finest_bytes < current.training,
         f"--{options.remat_option} full": work.shape.recomputes != "full",
-        "a smaller --batch": max_split > 1 and finest_bytes >= current_bytes,
+        "a smaller --batch": max_split > 1 and finest_bytes >= current.training,
         "a smaller --seq-len": True,
     }
-    memory = _training_memory(work, _micro_step(work, sizes, devices))
-    if memory.parameters + memory.gradients + memory.optimiser > room.usable:
+    if current.fixed > room.usable:
         helps = {"a smaller model": True}  # fewer activations cannot be enough
     helps |= {
         "adapters (--rank 8)": not work.adapters and options.offers_adapters,

@@ -67,7 +67,8 @@ class DeviceLayout:
       changes: Model config overrides that the mesh requires. They do not affect results.
       step_rules: The sharding rules for training steps and evaluation, without a codec.
       memory_budget: The memory available on one device.
-      memory_policies: The policies that the user's options allow, fastest first.
+      memory_policies: The policies among which the planner may choose, fastest first.
+      has_saved_policy: Whether the policy is the one with which a stopped run used this mesh.
       measured: Bytes per device according to the compiler; None if not measured.
       privacy: The DP-SGD noise and clipping. A step then has :attr:`batch` examples on average.
       padding: A DP-SGD batch is padded to ``padding * batch`` examples. The step skips most of the
@@ -84,6 +85,7 @@ class DeviceLayout:
     step_rules: Rules
     memory_budget: MemoryBudget
     memory_policies: Sequence[DecoderPolicy] = ()
+    has_saved_policy: bool = False
     measured: float | None = None
     privacy: Privacy | None = None
     padding: int = 1
@@ -146,10 +148,10 @@ class DeviceLayout:
     def memory_policy(self) -> DecoderPolicy:
         return DecoderPolicy(int(self.options.accumulate), as_given(self.work.shape.remat))
 
-    def with_memory_policy(self, division: DecoderPolicy) -> "DeviceLayout":
+    def with_memory_policy(self, policy: DecoderPolicy) -> "DeviceLayout":
         """Returns the layout with different gradient accumulation and remat settings."""
-        options = dataclasses.replace(self.options, accumulate=division.accumulate)
-        shape = dataclasses.replace(self.work.shape, remat=division.remat)
+        options = dataclasses.replace(self.options, accumulate=policy.accumulate)
+        shape = dataclasses.replace(self.work.shape, remat=policy.remat)
         work = dataclasses.replace(self.work, options=options, shape=shape)
         sizes = with_micro_batches(with_pipeline(self.sizes.sizes, options), options, self.batch)
         return dataclasses.replace(
@@ -242,7 +244,7 @@ class DeviceLayout:
             "privacy": self.privacy,
             "mesh": self.mesh,
             "specs": jax.tree.map(get_array_spec, program.params),
-            # The decoder's config controls fusion and remat, and fit_to_memory checks the memory.
+            # The decoder's config controls fusion and remat, which plan_memory has chosen.
             "fuse_attention": False,
             "memory": math.inf,
             "optimizer_paths": "full",

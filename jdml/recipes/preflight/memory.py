@@ -1,7 +1,7 @@
 """The memory of a device in each phase of a run, from its compiled programs.
 
 The programs are compiled with abstract inputs, so no weights are allocated. ``--dry-run`` prints
-the figures, and ``fit_to_memory`` uses them to choose gradient accumulation and remat.
+the figures, and ``plan_memory`` compares them with the limit.
 """
 
 import dataclasses
@@ -17,7 +17,13 @@ from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
 
 from jdml._typing import PyTree
-from jdml.compiler.costs.compiled.program import DoesNotFit, compile_for_mesh, count_device_bytes
+from jdml.compiler.costs.chips.device_memory import max_over_processes
+from jdml.compiler.costs.compiled.program import (
+    DoesNotFit,
+    compile_for_mesh,
+    count_device_bytes,
+    read_memory,
+)
 from jdml.compiler.fallback import call_with_fallback
 from jdml.compiler.gradient_passes.frozen import FrozenSelector
 from jdml.models import Transformer, generate
@@ -120,9 +126,19 @@ class MemoryProfile:
         return self.trainer.abstract_state
 
     @functools.cached_property
+    def lowered(self) -> jax.stages.Lowered:
+        """The lowered training step, which keeps its compiled program."""
+        return self.trainer.lower()
+
+    @functools.cached_property
     def compiled(self) -> jax.stages.Compiled | None:
         """The compiled training step; None if the compiler rejects it as too large."""
-        return self._compiled(self.trainer.lower)
+        return self._compiled(lambda: self.lowered)
+
+    @property
+    def is_measured(self) -> bool:
+        """Whether the compiler has reported the step's size, or has rejected the step."""
+        return self.compiled is None or read_memory(self.compiled) is not None
 
     @property
     def loading(self) -> float:
@@ -192,6 +208,13 @@ class MemoryProfile:
         """Returns the bytes of each required phase, which excludes sample generation."""
         names = ("loading", "step", "evaluation", "checkpoints", "export")
         return {name: getattr(self, name) for name in names}
+
+    def measure_training(self) -> float:
+        """Returns the peak bytes of the required phases in any process. All must call this."""
+        needed = max_over_processes(self.step)
+        if needed > self.layout.memory_budget.usable:  # The evaluation is not worth compiling.
+            return needed
+        return max_over_processes(max(self.of_training().values()))
 
     def _compiled(self, lower: Callable[[], jax.stages.Lowered]) -> jax.stages.Compiled | None:
         try:

@@ -25,6 +25,7 @@ from jdml.recipes.methods import exact, run_name
 from jdml.recipes.pretrain.data import read_data
 from jdml.recipes.pretrain.options import PretrainOptions, base_model
 from jdml.recipes.resolve import defaults
+from jdml.recipes.resolve.device_layout import choose_device_layout
 from jdml.recipes.resolve.jobs import CommandDefaults
 from jdml.recipes.resolve.resolver import ConfigResolver
 from jdml.recipes.resolve.run_metadata import (
@@ -227,7 +228,7 @@ class PretrainDefaults(CommandDefaults[PretrainOptions]):
         check_folder(options, folder, results)
         resolver = ConfigResolver(options)
         config = job.model_config
-        layout = defaults.choose_memory_policy(
+        layout = choose_device_layout(
             resolver, config, self.devices, job.layout.seq_len, job.folder
         )
         values = RunMetadata.of_options(options, job.num_steps, ()).options

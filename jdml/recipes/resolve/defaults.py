@@ -8,35 +8,23 @@ number of steps per epoch, and ``rows`` a number of packed sequences.
 that the user sees; a choice with an empty reason is not shown.
 """
 
-import contextlib
-import dataclasses
-import functools
 import math
 from collections.abc import Sequence
-from pathlib import Path
 from typing import Any
 
-from jdml.compiler.costs.chips.device_memory import get_memory_budget
 from jdml.migrations.run_options import migrate_options
 from jdml.models import TransformerConfig
 from jdml.recipes.data.documents import HOLDOUT, TokenizedDataset
 from jdml.recipes.data.token_stream import Dataset
 from jdml.recipes.job.options import OptionsT
 from jdml.recipes.layout import DeviceLayout
-from jdml.recipes.layout.automatic import NoMeshFitsError
-from jdml.recipes.layout.layout import DecoderPolicy, choose_layout
-from jdml.recipes.layout.options import MeshConfig
 from jdml.recipes.layout.sizes import batch_multiple
 from jdml.recipes.methods.options import OUTER, usual_outer_step
 from jdml.recipes.methods.table import METHODS
-from jdml.recipes.parse.unset import as_given, is_unset
+from jdml.recipes.parse.unset import is_unset
 from jdml.recipes.resolve.resolver import ConfigResolver
 from jdml.recipes.resolve.run_metadata import RunMetadata
-from jdml.recipes.resolve.saved_mesh import depends_on_workers, list_saved_meshes
-from jdml.sharding.mesh import WORKERS
 from jdml.text.packed import BINS
-from jdml.train.saving.folder import absolute
-from jdml.train.saving.saved_mesh import read_saved_mesh
 
 RATE = 1e-3
 WIDTH = 576
@@ -159,81 +147,6 @@ def choose_steps(
     if fewest > MEMORISING * one_pass:
         reason += "; so many passes memorize the data, so give more data or fewer --steps"
     resolver.choose("steps", round_up(max(steps_to_read_all, fewest), options.interval), reason)
-
-
-def choose_memory_policy(
-    resolver: ConfigResolver[OptionsT],
-    model_config: TransformerConfig,
-    devices: Sequence[Any],
-    seq_len: int,
-    folder: Path,
-) -> DeviceLayout:
-    """Chooses gradient accumulation and remat, and returns the resulting layout.
-
-    The choice is the fastest setting that is estimated to fit, or else the one with the least
-    memory. Micro-batches add no FLOPs, so they are tried before rematerializing entire layers.
-    With ``--mesh.auto``, the mesh of the run in ``folder`` is preferred.
-    """
-    options = resolver.options
-    sizes = read_saved_mesh(absolute(folder / "checkpoints")).sizes if options.mesh.auto else {}
-    for mesh in list_saved_meshes(sizes, options, len(devices)):
-        with contextlib.suppress(ValueError):  # it no longer suits the memory or the options
-            layout = _choose_policy_on(mesh, resolver, model_config, devices, seq_len)
-            return dataclasses.replace(layout, note="the run keeps its number of workers")
-    layout = _choose_policy_on(options.mesh, resolver, model_config, devices, seq_len)
-    if sizes and depends_on_workers(options):
-        note = f"no mesh with the run's data={sizes[WORKERS]} suits these devices and their memory"
-        return dataclasses.replace(layout, note=note)
-    return layout
-
-
-def _choose_policy_on(
-    mesh: MeshConfig,
-    resolver: ConfigResolver[OptionsT],
-    model_config: TransformerConfig,
-    devices: Sequence[Any],
-    seq_len: int,
-) -> DeviceLayout:
-    options, batch = resolver.options, resolver.options.batch
-    assert batch is not None
-    counts = [options.accumulate]
-    remats = [model_config.remat]
-    if resolver.is_unset("accumulate"):
-        rows = max(batch // batch_multiple(options, devices, shape=model_config), 1)
-        counts = [n for n in range(1, rows + 1) if rows % n == 0]
-    if resolver.is_unset(options.remat_option) and model_config.recomputes != "full":
-        remats.append("full")
-    policies = [DecoderPolicy(int(n), as_given(remat)) for remat in remats for n in counts]
-
-    @functools.cache
-    def layout_with(policy: DecoderPolicy) -> DeviceLayout:
-        return choose_layout(
-            dataclasses.replace(options, mesh=mesh, accumulate=policy.accumulate),
-            dataclasses.replace(model_config, remat=policy.remat),
-            batch,
-            seq_len,
-            adapters=options.adapter_rank,
-            frozen_dtype=options.dtype_of_frozen,
-            devices=devices,
-        )
-
-    @functools.cache
-    def estimate_bytes(policy: DecoderPolicy) -> float:
-        try:
-            return layout_with(policy).needed
-        except NoMeshFitsError:
-            if policy == policies[-1]:  # This is asked only if no other fits.
-                raise
-            return math.inf
-
-    budget = get_memory_budget(devices, options.mesh.memory)
-    fitting = (policy for policy in policies if estimate_bytes(policy) <= budget.usable)
-    layout = layout_with(next(fitting, None) or min(policies, key=estimate_bytes))
-    reason = "to fit in a device's memory" if layout.fits else "to need the least memory"
-    accumulate, remat = layout.memory_policy
-    resolver.choose("accumulate", accumulate, reason if accumulate > 1 else "")
-    resolver.choose(options.remat_option, remat, reason if remat != model_config.remat else "")
-    return dataclasses.replace(layout, memory_policies=policies)
 
 
 def choose_selection(

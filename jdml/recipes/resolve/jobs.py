@@ -21,6 +21,7 @@ from jdml.recipes.layout import DeviceLayout
 from jdml.recipes.layout.sizes import batch_multiple
 from jdml.recipes.privacy.extension import PrivacyExtension
 from jdml.recipes.resolve import defaults
+from jdml.recipes.resolve.device_layout import choose_device_layout
 from jdml.recipes.resolve.run_metadata import (
     RULES,
     RunMetadata,
@@ -84,7 +85,7 @@ class CommandDefaults(abc.ABC, Generic[OptionsT]):
         # Reject an invalid mesh before reading the data.
         batch_multiple(resolver.options, devices, shape=self.model_config)
 
-        # 2. Read the data, then choose the batch size and how to fit it into memory.
+        # 2. Read the data, then choose the batch size and the layout.
         self.read_data(scratch)
         for extension in extensions:
             self.data = extension.prepare_data(self.data)
@@ -93,7 +94,7 @@ class CommandDefaults(abc.ABC, Generic[OptionsT]):
             extension.choose_for_data(resolver, self.data, self.model_config)
         self.choose_batch()
         defaults.choose_usual_batch(resolver, self.model_config, devices)
-        layout = defaults.choose_memory_policy(
+        layout = choose_device_layout(
             resolver, self.model_config, devices, self.data.seq_len, self.folder
         )
 

@@ -22,8 +22,6 @@ def list_saved_meshes(
     saved_sizes: dict[str, int], options: LayoutOptions, num_devices: int
 ) -> list[MeshConfig]:
     """Returns the meshes to try first: the run's own, and then any with its number of workers."""
-    if not saved_sizes:
-        return []
     given = options.mesh
     sizes = {axis: saved_sizes.get(axis, 1) for axis in AXES}
     meshes = []
