@@ -1,56 +1,33 @@
 """Computes metrics and predictions for held-out batches, on all devices and hosts.
 
 ``make_evaluate`` and ``make_predict`` both wrap the user's function in a ``BatchProgram``, which
-jits it, shards each batch over the mesh, and copies the results to the host. The ``Trainer`` uses a
-subclass for its evaluations and predictions.
+jits it, shards each batch over the mesh, and copies the results to the host.
 """
 
-import contextlib
 import functools
-import logging
-from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
 
 import jax
-import jax.numpy as jnp
 import numpy as np
-from jax.sharding import Mesh, NamedSharding
+from jax.sharding import Mesh
 
 from jdml._typing import PyTree
-from jdml.compiler import dumps
 from jdml.compiler.analysis.totals.formulas import BatchResults, FedTotals, call_with_terms
-from jdml.compiler.drivers.activations import call_with_workarounds
-from jdml.runtime.warn import log_once_per_job, warn_once_per_job
+from jdml.runtime.warn import warn_once_per_job
 from jdml.runtime.warning_categories import NumericalWarning
 from jdml.runtime.wording import counted
-from jdml.sharding import Rules, use_rules
-from jdml.sharding.batches.samples import resolve_sample_dims, sample_spec
+from jdml.sharding import Rules
+from jdml.sharding.batches.samples import resolve_sample_dims
 from jdml.sharding.mesh import Sizes, as_mesh
-from jdml.sharding.multihost.arrays import (
-    is_abstract,
-    is_global,
-    is_on_mesh,
-    put_local_shards,
-    to_host,
-)
-from jdml.sharding.multihost.batches import BatchPlacer, HostBatch, default_batch_axes
-from jdml.sharding.multihost.programs import check_same_program
+from jdml.sharding.multihost.batches import HostBatch
 from jdml.sharding.paths import leaves_with_paths
-from jdml.sharding.programs.byte_counting import call_and_count_bytes
-from jdml.sharding.trees.divisibility import entry_to_axes
-from jdml.sharding.user_mesh.explicit import get_array_spec, on_auto_axes
-from jdml.sharding.user_mesh.explicit_fallback import ExplicitFallback
+from jdml.train.batch_program import BatchProgram
 from jdml.train.held_out import (
     HeldOutBatch,
-    SampleDim,
-    place_batches,
-    place_global_batch,
-    remove_padding,
 )
 from jdml.train.metric_totals import MetricTotals
 from jdml.train.running.batch_arrays import copy_buffers
-
-_log = logging.getLogger("jdml.train")
 
 
 def make_evaluate(
@@ -128,7 +105,7 @@ def make_predict(
     return functools.partial(run_predictions, program)
 
 
-def run_predictions(program: "BatchProgram", params: PyTree, batches: Iterable[PyTree]) -> PyTree:
+def run_predictions(program: BatchProgram, params: PyTree, batches: Iterable[PyTree]) -> PyTree:
     """Runs the program, and concatenates the outputs for the examples that this process passed."""
     per_batch = [
         _select_local_outputs(outputs, placed) for outputs, placed in program.run(params, batches)
@@ -152,7 +129,7 @@ class Evaluator:
 
     def __init__(
         self,
-        program: "BatchProgram",
+        program: BatchProgram,
         prefix: str,
         read: Callable[[Iterable[Any]], Iterable[PyTree]] = lambda batches: batches,
     ) -> None:
@@ -221,148 +198,6 @@ def _copy_for_second_pass(
         if totals.has_feedback or not totals.num_batches:
             copies.append(copy_buffers(batch))
         yield batch
-
-
-class BatchProgram:
-    """A function of parameters and a batch, compiled for batches that are sharded over a mesh.
-
-    For each batch, ``run`` pads and places the arrays, checks that all processes have the same
-    program, calls it, and copies its results to the host. Inside ``jit``, the padding is removed
-    before ``_trace_batch`` calls the function.
-    """
-
-    _log_message: Callable[[str], object] | None = None
-    """Callback for messages about the processes' batches; if None, they go to ``logging``."""
-
-    def __init__(
-        self,
-        caller: str,
-        function: Callable[[PyTree, PyTree], PyTree],
-        mesh: Mesh,
-        rules: Rules | None,
-        batch_axes: Sequence[str] | None,
-        host_batch: HostBatch,
-        sample_dims: PyTree,
-    ) -> None:
-        if batch_axes is None:
-            batch_axes = [
-                x for x in entry_to_axes(default_batch_axes(mesh, rules)) if x in mesh.shape
-            ]
-        if isinstance(batch_axes, str) or not set(batch_axes) <= set(mesh.axis_names):
-            raise ValueError(
-                f"make_{caller}: batch_axes={batch_axes!r}; expected a tuple of the mesh's axes, "
-                f"{mesh.axis_names}."
-            )
-        get_sample_dims = functools.partial(resolve_sample_dims, caller, sample_dims=sample_dims)
-        self._placer = BatchPlacer(caller, mesh, tuple(batch_axes), host_batch, get_sample_dims)
-        self._function, self._mesh, self._rules = function, mesh, rules
-        self._explicit = ExplicitFallback(caller, mesh)
-        # The (shapes, samples, variant) keys whose programs the processes have already compared.
-        self._compared_programs: set[Hashable] = set()
-        self._batch_axes = tuple(batch_axes)
-
-        def on_batch(
-            params: PyTree,
-            batch: PyTree,
-            samples: Sequence[SampleDim | None],
-            specs: Sequence[jax.P],
-            variant: Hashable,
-        ) -> PyTree:
-            return self._trace_batch(params, remove_padding(batch, samples), specs, variant)
-
-        self._jitted = jax.jit(dumps.as_program(on_batch, caller), static_argnums=(2, 3, 4))
-
-    def _choose_variant(self, params: PyTree, placed: HeldOutBatch) -> Hashable:
-        """Returns a static argument with which a subclass specializes the program for a batch."""
-        return None
-
-    def _trace_batch(
-        self, params: PyTree, batch: PyTree, specs: Sequence[jax.P], variant: Any
-    ) -> PyTree:
-        """Calls the function inside ``jit``, with workarounds for bugs in XLA's partitioner."""
-        dims = self._placer.get_sample_dims(batch)
-        mesh, axes = self._placer.mesh, self._batch_axes
-        all_specs = [*specs, *(sample_spec(dim, axes) for dim in dims)]
-        call = functools.partial(self._explicit.call, self._function, get_specs=lambda: all_specs)
-        return call_with_workarounds(
-            call, params, batch, specs=specs, sample_dims=dims, mesh=mesh, batch_axes=axes
-        )
-
-    def _run_batch(self, params: PyTree, placed: HeldOutBatch) -> PyTree:
-        # Fetching the result waits for the program. On CPU, programs with collectives must run one
-        # at a time.
-        call = functools.partial(call_and_count_bytes, self._jitted, self._mesh)
-        return to_host(
-            self._check_and_call(call, params, placed, self._choose_variant(params, placed))
-        )
-
-    def run(
-        self, params: PyTree, batches: Iterable[PyTree]
-    ) -> Iterator[tuple[PyTree, HeldOutBatch]]:
-        """Yields ``(results on the host, placed batch)`` for each global batch."""
-        leaves = jax.tree.leaves(params)
-        if self._placer.is_active and leaves and not any(map(is_global, leaves)):
-            raise ValueError(
-                f"{self._placer.caller}: the mesh spans several processes, but the parameters are "
-                "only in this one. Place them with jdml.sharding.shard to cover the batches of all "
-                "processes, or pass mesh.local_mesh to cover only those of this one."
-            )
-        self._placer.restart(self._log_message)
-        params = jax.tree.map(self._move_to_mesh, params)
-        for placed in place_batches(self._placer, batches):
-            yield self._run_batch(params, placed), placed
-
-    def lower(self, params: PyTree, batch: PyTree) -> jax.stages.Lowered:
-        """Lowers the program for one global batch."""
-        shapes = jax.tree.map(lambda x: x if is_on_mesh(x, self._mesh) else _to_abstract(x), batch)
-        placed = place_global_batch(self._placer, shapes)
-        return self._call_on_auto_axes(
-            self._jitted.lower, params, placed, self._choose_variant(params, placed)
-        )
-
-    def log_once(self, line: str) -> None:
-        """Logs a line about this program, unless it has been logged."""
-        if self._log_message is None:
-            log_once_per_job(_log, "%s: %s", self._placer.caller, line)
-        else:
-            self._log_message(line)
-
-    def _move_to_mesh(self, x: Any) -> Any:
-        """Replicates ``x`` on the mesh if it is committed to other devices, which jit rejects."""
-        mesh = self._placer.mesh
-        is_elsewhere = isinstance(x, jax.Array) and x.committed and not is_on_mesh(x, mesh)
-        return put_local_shards(x, NamedSharding(mesh, jax.P())) if is_elsewhere else x
-
-    def _check_and_call(
-        self, function: Callable[..., Any], params: PyTree, placed: HeldOutBatch, variant: Hashable
-    ) -> Any:
-        """Calls ``function``, after checking once per shape that all processes lower it alike."""
-        if self._placer.is_active:
-            shapes = tuple(np.shape(x) for x in jax.tree.leaves((params, placed.batch)))
-            if (key := (shapes, placed.samples, variant)) not in self._compared_programs:
-                lowered = self._call_on_auto_axes(self._jitted.lower, params, placed, variant)
-                check_same_program(self._placer.caller, lowered)
-                self._compared_programs.add(key)
-        return self._call_on_auto_axes(function, params, placed, variant)
-
-    def _call_on_auto_axes(
-        self, function: Callable[..., Any], params: PyTree, placed: HeldOutBatch, variant: Hashable
-    ) -> Any:
-        """Calls ``function`` under the sharding rules, whatever mesh the caller has set."""
-        rules = self._rules
-        # `constrain` would reject a batch size that is not divisible by the device count.
-        if rules is not None and placed.is_padded:
-            rules = rules.replace(on_indivisible="replicate")
-        specs = tuple(map(get_array_spec, jax.tree.leaves(params)))
-        with (
-            contextlib.nullcontext() if rules is None else use_rules(self._mesh, rules),
-            on_auto_axes(self._placer.mesh, (params, placed.batch), explicit=True) as arrays,
-        ):
-            return function(*arrays, placed.samples, specs, variant)
-
-
-def _to_abstract(x: Any) -> jax.ShapeDtypeStruct:
-    return x if is_abstract(x) else jax.ShapeDtypeStruct(np.shape(x), jnp.result_type(x))
 
 
 def _select_local_outputs(outputs: PyTree, placed: HeldOutBatch) -> PyTree:

@@ -5,7 +5,7 @@ and shapes of them. A loss that takes a plain mean cannot ignore padding. A batc
 divisible by the device count is therefore padded only for the transfer, and the compiled program
 slices the padding off before the loss sees it. XLA keeps the sliced array sharded.
 
-``jdml.train.evaluate`` iterates over ``place_batches``, and calls ``remove_padding`` inside
+``BatchProgram`` iterates over ``place_batches``, and calls ``remove_padding`` inside
 ``jit``.
 """
 

@@ -13,7 +13,7 @@ from flax.traverse_util import flatten_dict
 
 from jdml._typing import PyTree
 from jdml.sharding.multihost.arrays import is_global, to_host
-from jdml.trainer.inference.evaluator import ValidationSet
+from jdml.trainer.inference.evaluation import ValidationSet
 from jdml.trainer.state.overflow import warn_of_overflow
 from jdml.trainer.state.trainer_state import TrainerState
 
@@ -65,7 +65,7 @@ class EvaluationCallback:
         names = []
         if self.validation is not None:
             is_loss = best == f"{self.prefix}loss"  # This case needs no trace.
-            known = ["loss"] if is_loss else self.validation.inference.metric_names()
+            known = ["loss"] if is_loss else self.validation.evaluation.metric_names()
             names = [self.prefix + name for name in known]
         if best in names:
             return self._validate

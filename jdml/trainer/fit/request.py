@@ -70,7 +70,7 @@ class FitRequest:
         validation = (
             None
             if self.validation is None
-            else state.inference(planner).validation(self.validation)
+            else state.inference(planner).evaluate.validation(self.validation)
         )
         evaluations = EvaluationCallback(
             state, validation, self.on_evaluation, self.prefix, self.runs_user_code

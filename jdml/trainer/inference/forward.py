@@ -15,8 +15,6 @@ import jax
 from jax.sharding import PartitionSpec
 
 from jdml._typing import PyTree
-from jdml.compiler.costs.chips.device_memory import MemoryBudget
-from jdml.compiler.costs.compiled.program import count_device_bytes
 from jdml.compiler.drivers.activations import ActivationSharder
 from jdml.compiler.drivers.forward import (
     ForwardPasses,
@@ -27,7 +25,7 @@ from jdml.compiler.drivers.loss import get_option_settings
 from jdml.compiler.gradient_passes.accumulation.split import CutReport
 from jdml.compiler.planning.loop.forward import ForwardRefusal
 from jdml.compiler.planning.loop.single import needs_trial
-from jdml.compiler.step_plan import MemoryPolicy, StepPlan
+from jdml.compiler.step_plan import MemoryPolicy
 from jdml.compiler.task import LossTask
 from jdml.runtime.optimizing import without_optimizations
 from jdml.sharding.batches.samples import describe_examples
@@ -35,57 +33,11 @@ from jdml.sharding.trees.divisibility import count_shards
 from jdml.step.compile import CompiledProgram, compile_step
 from jdml.step.options import CompileOptions
 from jdml.step.roles import ForwardRoles
-from jdml.train.evaluate import BatchProgram
+from jdml.train.batch_program import BatchProgram
 from jdml.train.held_out import HeldOutBatch
+from jdml.trainer.inference.context import ForwardContext
 from jdml.trainer.inference.streams import RandomStreams
-from jdml.trainer.planning.planner import StepPlanner
 from jdml.trainer.task.loss import Weights
-from jdml.trainer.task.task import Task
-
-
-@dataclasses.dataclass(frozen=True)
-class ForwardContext:
-    """The settings that all forward programs of a ``Trainer`` share.
-
-    Attributes:
-      planner: The planner of the training step. Once its plan is final, forward programs start from
-        the same memory savings.
-      batch_axes: The mesh axes that shard the batch; None for the default.
-      log: Logs a message.
-    """
-
-    planner: StepPlanner
-    batch_axes: Sequence[str] | None
-    log: Callable[[str], None]
-
-    @property
-    def task(self) -> Task:
-        """The program that is trained."""
-        return self.planner.task
-
-    @property
-    def plan(self) -> StepPlan:
-        """The plan of the step."""
-        return self.planner.current.plan
-
-    @property
-    def micro_batch_size(self) -> int | None:
-        """The micro-batch size of the training step, or None if it does not accumulate."""
-        count = self.plan.accumulate.value
-        return self.task.batch_size // count if count > 1 else None
-
-    def budget(self) -> MemoryBudget:
-        """Returns the memory per device that training leaves free. Every process must call this."""
-        total = self.task.options.budget(list(self.plan.mesh.value.devices.flat))
-        reserved = 0
-        if self.planner.is_final:
-            # With per-worker weights or a pipeline, inference uses an averaged or resharded copy of
-            # the weights, so the training weights take memory in addition.
-            has_copy = self.task.loss_per_worker or self.plan.stages.value is not None
-            state = self.planner.current.abstract
-            held = jax.tree.leaves(state if has_copy else state.opt_state)
-            reserved = count_device_bytes(held)
-        return MemoryBudget(*(max(x - reserved, 0) for x in total))
 
 
 @dataclasses.dataclass(frozen=True, eq=False)

@@ -36,7 +36,7 @@ from jdml.train.saving.residuals import ResidualPolicy
 from jdml.train.step.compiled import Init, Step
 from jdml.trainer.compilation.step import BuiltStep
 from jdml.trainer.debug.nan_search import StepSearch
-from jdml.trainer.inference.evaluator import InferencePrograms
+from jdml.trainer.inference.programs import InferencePrograms
 from jdml.trainer.planning.planner import StepPlanner
 from jdml.trainer.state import lineage, objectives, rewinding, transitions
 from jdml.trainer.state.held import HeldTrainState, HeldWeights, map_unfrozen

@@ -1,0 +1,21 @@
+"""Holds the programs without gradients for one plan of the training step."""
+
+from collections.abc import Callable
+from typing import Any
+
+from jdml._typing import PyTree
+from jdml.trainer.inference.context import ForwardContext
+from jdml.trainer.inference.evaluation import Evaluation
+from jdml.trainer.inference.prediction import Prediction
+from jdml.trainer.planning.planner import StepPlanner
+
+
+class InferencePrograms:
+    """The arguments are those of ``ForwardContext``."""
+
+    def __init__(
+        self, planner: StepPlanner, read: Callable[[Any], PyTree], log: Callable[[str], None]
+    ) -> None:
+        context = ForwardContext(planner, read, log)
+        self.evaluate = Evaluation(context)
+        self.predict = Prediction(context)
