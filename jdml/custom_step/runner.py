@@ -19,7 +19,8 @@ from jdml.custom_step.specs import get_mesh_sharding
 from jdml.runtime import order
 from jdml.sharding.multihost.arrays import is_global, spans_all_processes
 from jdml.sharding.platforms import platform
-from jdml.step.calls.arguments import CallArguments, copy_aliased_arrays
+from jdml.step.calls.arguments import CallArguments
+from jdml.step.calls.donation import copy_aliased_arrays
 from jdml.step.state.offload import move_array
 from jdml.train.saving.worker_states import follow_worker_state
 

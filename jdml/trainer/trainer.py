@@ -705,7 +705,7 @@ class Trainer:
     @_on_final_mesh
     def lower_evaluation(self, batch: PyTree) -> jax.stages.Lowered:
         """Lowers the program of :meth:`evaluate` for a global batch or its shapes."""
-        return self._state.inference().lower(self._boundary.to_planner(batch))
+        return self._state.inference().evaluate.lower(self._boundary.to_planner(batch))
 
     @property
     def abstract_state(self) -> TrainState:

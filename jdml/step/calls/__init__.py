@@ -1,1 +1,1 @@
-"""Turns a call of a user's step into a pure function of arrays, for both kinds of ``jit``."""
+"""Turns a call of a user's step into a pure function of arrays, and guards their donation."""

@@ -13,9 +13,9 @@ from flax import nnx
 
 from jdml._internals.graphs import update_objects
 from jdml._typing import PyTree
-from jdml.sharding.multihost.arrays import is_deleted
-from jdml.sharding.paths import as_pytree, holds_modules, leaves_with_paths
+from jdml.sharding.paths import as_pytree, holds_modules
 from jdml.sharding.trees.divisibility import get_leaf_shape
+from jdml.step.calls import donation
 from jdml.step.calls.leaves import (
     StaticLeaf,
     is_node,
@@ -128,17 +128,11 @@ class CallArguments(NamedTuple):
                 return
 
     def check_not_deleted(self, caller: str) -> None:
-        """Raises ``ValueError`` if an array was donated; unlike JAX's error, it names the array."""
-        if any(map(is_deleted, jax.tree.leaves((self.variables, self.args)))):
-            args = zip(self.names, join_arguments(self.modules, self.args), strict=True)
-            leaves = leaves_with_paths({name: as_pytree(x) for name, x in args})
-            path = next(path for path, x in leaves if is_deleted(x))
-            options = "donate=False and no" if caller == "jit_step" else "no"
-            raise ValueError(
-                f"{caller}: the array {path!r} was deleted, because an earlier step reused its "
-                "memory. Pass the state that it returned, keep a copy (jax.tree.map(jnp.copy, "
-                f"...)), or pass {options} donate_argnums."
-            )
+        """Raises ``ValueError`` if an earlier call has donated one of the arrays."""
+        arguments = zip(self.names, join_arguments(self.modules, self.args), strict=True)
+        arrays = {name: as_pytree(argument) for name, argument in arguments}
+        options = "donate=False and no" if caller == "jit_step" else "no"
+        donation.check_not_deleted(caller, arrays, f"Or pass {options} donate_argnums.")
 
 
 def join_arguments(modules: Mapping[int, Any], args: Sequence[PyTree]) -> list[Any]:
@@ -176,15 +170,3 @@ def is_unbatched(x: Any) -> bool:
         or jnp.issubdtype(dtype, jax.dtypes.prng_key)
         or (dtype == jnp.uint32 and shape == (2,))
     )
-
-
-def copy_aliased_arrays(state: PyTree, others: PyTree) -> PyTree:
-    """Copies each array in ``state`` that is a duplicate or is in ``others``, for safe donation."""
-    seen = {id(x) for x in jax.tree.leaves(others)}
-
-    def copy_if_aliased(x: Any) -> Any:
-        is_shared = id(x) in seen and isinstance(x, jax.Array)
-        seen.add(id(x))
-        return jnp.copy(x) if is_shared else x
-
-    return jax.tree.map(copy_if_aliased, state)

@@ -38,6 +38,7 @@ from jdml.train.running.live_state import LiveState
 from jdml.train.running.rounds import find_method_with_rounds
 from jdml.train.running.settings import MonitorSettings
 from jdml.train.state import TrainState
+from jdml.train.step.compiled import run_step
 from jdml.train.step.jitted import JittedStep
 from jdml.train.step.layers.stacked import AnyState, get_unstacked_part
 
@@ -103,17 +104,12 @@ class CompiledSteps:
         # Local steps are not counted: after a data error, their number may differ by process.
         if self._step.placer.is_active and self._step.placer.may_wait:
             order.count_step("a step")
-        self._step.monitor_before_call()
-        try:
-            state, metrics = self._call(self._selected, state, batch)
-        except jax.errors.JaxRuntimeError as error:
-            if self._selected.has_run or self._step.fall_back is None:
-                raise
-            tree = state.tree() if isinstance(state, FlatState) else state
-            retry = functools.partial(self._call_replacement, tree, batch)
-            state, metrics = self._step.fall_back(error, tree, batch, retry)
-        self._step.monitor_after_call(metrics)
-        return state, metrics
+        call = functools.partial(self._call, self._selected, state, batch)
+        if self._selected.has_run:
+            return run_step(self._step, call, None, state, batch)
+        tree = state.tree() if isinstance(state, FlatState) else state
+        retry = functools.partial(self._call_replacement, tree, batch)
+        return run_step(self._step, call, retry, tree, batch)
 
     def _call(self, program: FlatStep, state: AnyState | FlatState, batch: PyTree) -> Any:
         extra_args = self._step.make_extra_args()

@@ -32,13 +32,14 @@ from jdml.runtime import order
 from jdml.runtime.garbage import collecting_rarely
 from jdml.runtime.watchdog import set_status
 from jdml.sharding.batches.samples import resolve_sample_dims
-from jdml.sharding.multihost.arrays import is_deleted, put_local_shards, spans_all_processes
+from jdml.sharding.multihost.arrays import put_local_shards, spans_all_processes
 from jdml.sharding.multihost.batches import BatchPlacer, HostBatch
 from jdml.sharding.multihost.programs import check_same_program
 from jdml.sharding.multihost.weights import check_same_on_hosts, sync_across_hosts
 from jdml.sharding.paths import leaves_with_paths
 from jdml.sharding.platforms import platform
 from jdml.sharding.user_mesh.explicit import has_explicit_axes, on_auto_axes, restore_axis_types
+from jdml.step.calls.donation import check_not_deleted
 from jdml.train.privacy.budget import PrivacyBudget
 from jdml.train.privacy.counters import before_step, mark_counter
 from jdml.train.privacy.draws import use_draws
@@ -405,12 +406,7 @@ class TrainStep:
         self._check_prepared("step")
         unstacked = get_unstacked_part(state)
         self._program.check_call(unstacked)
-        if any(map(is_deleted, jax.tree.leaves(unstacked.params))):
-            path = next(path for path, x in leaves_with_paths(unstacked.params) if is_deleted(x))
-            raise ValueError(
-                f"step: the parameter {path!r} was deleted, because an earlier step reused its "
-                "memory. Pass the state that it returned, or a copy (jax.tree.map(jnp.copy, ...))."
-            )
+        check_not_deleted("step", unstacked.params)
         before_step("step", unstacked.step, self.privacy)
         with self._auto_axes(state, batch) as (state, batch):
             results = self._call(state, batch)
@@ -463,19 +459,15 @@ class TrainStep:
         self.spend_budget(batch)
         if self.placer.is_active:
             order.count_step("a step")
-        self.monitor_before_call()
-        try:
-            state, metrics = jitted.function(state)(state, batch, *extra_args)
-        except jax.errors.JaxRuntimeError as error:
-            if jitted.has_run or self.fall_back is None:
-                raise
-            state, metrics = self.fall_back(
-                error, state, batch, lambda other: other.function(state)(state, batch, *extra_args)
-            )
+
+        def call(program: JittedStep) -> tuple[_State, Metrics]:
+            return program.function(state)(state, batch, *extra_args)
+
+        retry = None if jitted.has_run else call
+        results = run_step(self, lambda: call(jitted), retry, state, batch)
         jitted.has_run = True
-        self.monitor_after_call(metrics)
         self._got_explicit |= jitted.program.loss.call.explicit.is_used
-        return state, metrics
+        return results
 
     def monitor_before_call(self) -> None:
         """Lets :attr:`monitor` warn, while the caller still has the state."""
@@ -614,6 +606,31 @@ class TrainStep:
             jitted.check_trace(*arguments)
             self._checks.is_network = self.monitor is not None and jitted.is_network(*arguments)
             self._checks.has_seen_trace = True
+
+
+def run_step(
+    step: TrainStep,
+    call: Callable[[], tuple[Any, Metrics]],
+    retry: Callable[[JittedStep], tuple[Any, Metrics]] | None,
+    state: PyTree,
+    batch: PyTree,
+) -> tuple[Any, Metrics]:
+    """Returns ``call()``, which runs a program of the step, under the step's monitor.
+
+    Args:
+      step, call: The step, and the call of its program.
+      retry: For a program's first call, calls another program in its place, if it fails to load.
+      state, batch: The arrays of the call.
+    """
+    step.monitor_before_call()
+    try:
+        new_state, metrics = call()
+    except jax.errors.JaxRuntimeError as error:
+        if retry is None or step.fall_back is None:
+            raise
+        new_state, metrics = step.fall_back(error, state, batch, retry)
+    step.monitor_after_call(metrics)
+    return new_state, metrics
 
 
 class Step(NamedTuple):

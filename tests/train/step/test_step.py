@@ -528,7 +528,7 @@ def test_a_state_that_was_donated_is_named():
     init, step = make_step(lambda p, x, key: (p["w"], {}), optax.sgd(0.1), mesh_of("data"))
     state = init({"w": np.float32(0)})
     step(state, np.ones(8))
-    with pytest.raises(ValueError, match="parameter 'w' was deleted"):
+    with pytest.raises(ValueError, match="array 'w' was deleted"):
         step(state, np.ones(8))
 
 
