@@ -95,7 +95,7 @@ def choose_step_layout(
     mesh: Decision[Mesh] | None,
     leaves: Sequence[Any],
     shardings: Sequence[NamedSharding | None],
-    is_first_plan: bool = True,
+    is_first_plan: bool,
 ) -> StepPlacement:
     """Plans each loss, and extends the specs of their weights to all leaves.
 

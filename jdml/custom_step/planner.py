@@ -120,7 +120,7 @@ def _choose_first_fitting_layout(
     def choose_layout(reading: StepAnalysis) -> StepPlacement:
         options = check_accumulation(reading, reading.step.options, mesh, is_first_plan)
         shardings = _get_planner_shardings(reading.step, leaves)
-        return choose_step_layout(reading, options, mesh, leaves, shardings)
+        return choose_step_layout(reading, options, mesh, leaves, shardings, is_first_plan)
 
     first = choose_layout(readings[0])  # A state that fits no mesh is too large in any reading.
     for reading in () if fits_by_estimate(first.mesh) else readings[1:]:
@@ -227,7 +227,7 @@ def plan_workers(
                 shardings[index] = NamedSharding(worker_mesh.value, P(*sharding.spec[1:]))
     devices = _list_devices(options, mesh)
     options = _for_one_worker(options, devices, num_workers, _has_ragged_dots(analysis))
-    layout = choose_step_layout(analysis, options, worker_mesh, leaves, shardings)
+    layout = choose_step_layout(analysis, options, worker_mesh, leaves, shardings, is_first_plan)
 
     # 3. Repeat that layout for all workers.
     if mesh is None:

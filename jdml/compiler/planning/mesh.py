@@ -90,7 +90,10 @@ def plan_to_layout(step_plan: StepPlan) -> Layout:
     name = {gpipe(): "gpipe", zero_bubble(): "zero_bubble"}.get(schedule, "1f1b")
     if schedule.chunks > 1:
         name = f"interleaved:{schedule.chunks}"
-    return mesh_to_layout(step_plan.mesh.value, micro_batches=pipeline.micro_batches, schedule=name)
+    mesh = step_plan.mesh.value
+    # A short batch may have fewer micro-batches than stages, which the cost model does not cover.
+    micro_batches = max(pipeline.micro_batches, mesh.shape["stage"])
+    return mesh_to_layout(mesh, micro_batches=micro_batches, schedule=name)
 
 
 def build_mesh(

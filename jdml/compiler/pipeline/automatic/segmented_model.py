@@ -243,7 +243,7 @@ class SegmentedModel:
                 "pipeline: the model has no repeated layers with weights of their own, so every "
                 "stage would hold 100 % of its parameters. Use FSDP: the mesh axis 'fsdp'."
             )
-        self._classify_outputs(reference)
+        self._classify_outputs(reference, micro_batches)
         results = [program.outputs[i] for i in self.averaged_outputs]
         self.differentiated = find_differentiated_variables(program.instructions, results[0])
         segments = build_segments(program, assigned, results)
@@ -252,7 +252,7 @@ class SegmentedModel:
         end_inputs = dict.fromkeys((*self.first.inputs, *self.last.inputs))
         self.end_inputs = [x for x in end_inputs if not self._is_constant((x,))]
 
-    def _classify_outputs(self, reference: TracedCall) -> None:
+    def _classify_outputs(self, reference: TracedCall, micro_batches: int) -> None:
         """Records the batch-dependent outputs. The others are computed outside the stages."""
         outputs = self.program.outputs
         loss, (metrics, state) = reference.rebuild(
@@ -270,7 +270,7 @@ class SegmentedModel:
         for index, path in self.averaged_outputs.items():
             aval = reference.jaxpr.out_avals[index]
             is_counter = path.startswith("state") and not jnp.issubdtype(aval.dtype, jnp.floating)
-            if is_counter or aval.shape != get_shape(outputs[index]):
+            if (is_counter and micro_batches > 1) or aval.shape != get_shape(outputs[index]):
                 raise ValueError(
                     f"pipeline: the loss returns {path}, a {aval.dtype}{list(aval.shape)} that "
                     "cannot be averaged over micro-batches. Return only means over the samples."
