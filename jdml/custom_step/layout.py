@@ -120,6 +120,9 @@ def choose_step_layout(
         losses, notes = _plan_losses(analysis, merged, options, mesh, leaves, store)
         if merged.has_smaller_batch and not fits_by_estimate(losses[0].plan.mesh):
             obstacle = _TOO_LARGE_IN_LOSS
+        elif merged.has_changed and losses[0].plan.mesh.value.shape.get("stage", 1) > 1:
+            # A teacher's layers would take up the first stages, and so displace the student's.
+            obstacle = "a pipeline runs only the loss itself"
     except (UnshardableSequenceError, StepTooLargeError) as error:
         if isinstance(error, UnshardableSequenceError) and merged.has_changed:
             obstacle = "'seq' cannot split its positions"

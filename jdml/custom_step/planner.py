@@ -286,7 +286,7 @@ def _for_one_worker(
     return dataclasses.replace(
         options,
         # A size of "auto" keeps the search on, even if only the number of workers was open.
-        mesh={**sizes, WORKERS: 1, "stage": "auto"},
+        mesh={"stage": "auto", **sizes, WORKERS: 1},
         devices=devices[: len(devices) // num_workers],
         memory=options.budget(devices).usable,  # Only some processes own those devices.
     )

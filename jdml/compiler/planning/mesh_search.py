@@ -247,6 +247,9 @@ class _MeshSearch:
                 )
                 if self.goal == "time":  # Micro-batches compete by their time from the start.
                     yield dataclasses.replace(model, accumulates=True)
-                else:
+                    continue
+                # A pipeline has micro-batches too, and a bubble besides, so it comes last.
+                yield dataclasses.replace(model, allows_stages=False)
+                yield dataclasses.replace(model, accumulates=True, allows_stages=False)
+                if model.allows_stages:
                     yield model
-                    yield dataclasses.replace(model, accumulates=True, allows_stages=False)

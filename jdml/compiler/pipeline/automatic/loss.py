@@ -412,8 +412,8 @@ def _split_batch(call: PipelineLossCall, count: int) -> GlobalBatchSplit:
     if call.is_traced and split.obstacle:
         raise ValueError(
             f"pipeline: {count} micro-batches would change the result of the loss, as far as jdml "
-            f"can tell, because {split.obstacle}. Use FSDP instead of the pipeline, or "
-            "jdml.Trainer, which can compute a separate loss for each micro-batch."
+            f"can tell, because {split.obstacle}. Use FSDP instead of the pipeline. For "
+            "layers such as BatchNorm, jdml.Trainer has loss_per_part=True."
         )
     return split
 
