@@ -87,9 +87,11 @@ def jit(
     Args:
       fun: A training, evaluation or sampling step. NNX objects and ``jax.Ref`` arguments change in
         place. Leaves that are neither arrays nor numbers, such as strings, are static.
-      mesh: The sizes of the axes ``data``, ``fsdp``, ``model``, ``seq`` and ``expert`` as for the
-        Trainer, or a ``Mesh``. By default it is the mesh of ``jax.set_mesh`` or of the state, or
-        else is planned.
+      mesh: The sizes of the axes ``data``, ``fsdp``, ``model``, ``seq``, ``expert`` and ``stage``
+        as for the Trainer, or a ``Mesh``. By default it is the mesh of ``jax.set_mesh`` or of the
+        state, or else is planned, without ``stage``. That axis runs the repeated layers of each
+        loss as a pipeline. Scanned layers stay on their stages; those of a Python loop are sent
+        there in every step.
       devices: The devices to use, by default all. For ``lower`` they need not be attached.
       memory: The bytes that a step may use on a device. ``math.inf`` turns planning off, and so
         needs ``mesh`` and excludes rematerialization.
@@ -144,8 +146,10 @@ def jit(
       optimizer_memory: ``"pinned_host"`` keeps the optimizer's state in host memory between steps.
       fsdp_codec: A codec such as ``int8()``, through which each loss gathers its weights over
         ``fsdp`` and reduces their gradients. The stored weights stay exact.
-      micro_batches, schedule, stage_codec, ends_codec: The options of the pipeline that runs the
-        layers of a loss on the axis ``stage``, as for the Trainer.
+      micro_batches: The number of micro-batches of a pipeline; by default up to four per stage.
+      schedule: A schedule of :mod:`jdml.partition.pipeline`; by default 1F1B.
+      stage_codec, ends_codec: Codecs for a pipeline's activations, and for the gradients of the
+        weights outside of its layers.
 
     Returns:
       A :class:`CustomStep`, or without ``fun`` a decorator that returns one.

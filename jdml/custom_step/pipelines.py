@@ -1,8 +1,8 @@
-"""Gives the losses of a custom step their pipelines and their codec for FSDP.
+"""Adds the pipeline and ``fsdp_codec=`` to the plan of each loss of a custom step.
 
-The Trainer's planning does the work. A step can have several losses, though, and is planned again
-for each shape of its batch. Only the largest loss of the first plan must suit the user's options.
-Any other may run without them, on the same sharded weights.
+``jdml.compiler.planning`` chooses both, for one loss and one batch. A custom step can have several
+losses, and is planned again for each shape of its batch. Only the largest loss of the first plan
+must suit the user's options. Any other may run without them, on the same sharded weights.
 """
 
 import dataclasses
@@ -36,11 +36,16 @@ def check_no_custom_pipeline(task: SiteTask, mesh: Decision[Mesh] | None) -> Non
 
 
 def with_pipeline_and_codec(task: SiteTask, plan: StepPlan, is_required: bool) -> StepPlan:
-    """Completes a plan whose specs are final, except for the axis ``stage``."""
+    """Completes a plan whose specs are final, except for the axis ``stage``.
+
+    If the loss does not suit the options, this raises ``ValueError`` if ``is_required``, and
+    otherwise adds a message to the plan.
+    """
     if not is_required:
         task = task.replace(is_for_example=False)
     try:
         plan = dataclasses.replace(plan, fsdp_exchange=choose_exchange(task, plan))
+        _check_has_batch(task, plan.mesh.value)
         plan = with_stages(task, plan)
         effects = describe_pipeline(task, plan)
     except ValueError as error:
@@ -49,6 +54,14 @@ def with_pipeline_and_codec(task: SiteTask, plan: StepPlan, is_required: bool) -
         reason = str(error).partition(": ")[2].partition(". ")[0]
         effects = (f"the loss at {task.site.line} gets no pipeline or fsdp_codec: {reason}",)
     return dataclasses.replace(plan, stages=dataclasses.replace(plan.stages, effects=effects))
+
+
+def _check_has_batch(task: SiteTask, mesh: Mesh) -> None:
+    if mesh.shape.get("stage", 1) > 1 and not task.site.batch:
+        raise ValueError(
+            f"{CALLER}: a pipeline needs a batch to split, but the loss at {task.site.line} draws "
+            "its own examples. Draw them before the loss, or use the mesh axis 'fsdp'."
+        )
 
 
 def place_on_stages(

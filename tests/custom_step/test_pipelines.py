@@ -1,5 +1,7 @@
 """A step with stages gives one device's result, and sends what the Trainer's pipeline sends."""
 
+from pathlib import Path
+
 import jax
 import jax.numpy as jnp
 import pytest
@@ -23,6 +25,7 @@ from tests.compiler.loss_passes.layered import (
 )
 from tests.custom_step.programs import SGD, Program, assert_close, run, update
 from tests.support.sharded import assert_split
+from tests.support.two_processes import launch
 
 pytestmark = pytest.mark.slow
 
@@ -171,6 +174,11 @@ def test_scanned_layers_stay_on_their_stages_as_in_the_trainer(capsys):
     assert "the bubble" in str(step.explain())
 
 
+def test_a_model_outside_of_the_loss_does_not_displace_its_layers():
+    _, (weights, _), _ = start(evaluating, mesh=MESH)
+    assert weights["layers"].sharding.spec[0] == "stage"
+
+
 def test_the_plan_says_that_the_layers_of_a_loop_move():
     step, state, data = start(linen, mesh=MESH)
     assert "scan over the layers" in str(step.explain(*state, *data))
@@ -209,6 +217,14 @@ def test_a_run_resumes_with_other_stages(tmp_path):
     assert_close(run(resumed, state, data, 1), run_on_one_device(scanned))
 
 
+def test_stages_and_the_codec_of_fsdp_work_in_two_processes(tmp_path):
+    launch(Path(__file__).with_name("stages_program.py"), tmp_path)
+
+
+def with_own_examples(weights, x):
+    return mean_square(weights, jax.random.normal(jax.random.key(0), x.shape))
+
+
 def with_batch_statistics(weights, x):
     return jnp.mean(predict(weights, x, lambda x: x - x.mean(0)) ** 2)
 
@@ -218,6 +234,8 @@ def with_batch_statistics(weights, x):
     [
         (with_batch_statistics, {"mesh": MESH}, "would change the result of the loss"),
         (lambda w, x: (x @ w["head"]).mean(), {"mesh": MESH}, "no repeated layers"),
+        (with_own_examples, {"mesh": MESH}, "draws its own examples"),
+        (mean_square, {"mesh": MESH, "precision": "float16"}, "does not work with a pipeline"),
         (mean_square, {"mesh": MESH, "micro_batches": 3}, "multiple of 6 samples"),
         (mean_square, {"mesh": MESH, "schedule": "gpipe"}, r"such as gpipe\(\)"),
         (mean_square, {"mesh": {"data": 2}, "micro_batches": 2}, "jit: micro_batches= needs a pip"),

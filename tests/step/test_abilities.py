@@ -15,6 +15,8 @@ from rich.console import Console
 
 import jdml
 from jdml.aggregate import mean_gradients
+from jdml.communicate.codecs import int8
+from jdml.partition.pipeline import gpipe
 from jdml.sharding import collectives
 from tests.support.sharded import assert_split, split_axes
 
@@ -132,7 +134,23 @@ def sums_gradients(run):
     assert any(x.kind == "all-reduce" for x in run.list_collectives("data"))
 
 
+def pipelines(run):
+    assert any(x.kind == "collective-permute" for x in run.list_collectives("stage"))
+    assert "stage" in split_axes(run.weight_shardings) & split_axes(run.optimizer_shardings)
+
+
+def sends_bytes(kind):
+    """Returns a check for a collective of 8-bit integers, whose kind is in StableHLO's notation."""
+
+    def check(run):
+        lines = run.lowered.as_text().splitlines()
+        assert any(kind in line and "i8>" in line for line in lines)
+
+    return check
+
+
 DATA = {"data": 2}
+STAGES = {"data": 2, "stage": 2}
 HOST = {"optimizer_memory": "pinned_host"}
 
 ABILITIES = {
@@ -160,6 +178,32 @@ ABILITIES = {
         [sums_gradients],
         loss=centered_error,
         reference_loss=centered_error_of_halves,
+    ),
+    "stages": Ability({"mesh": STAGES}, [pipelines, sums_gradients]),
+    "stages-accumulate-zero1": Ability(
+        {"mesh": STAGES, "micro_batches": 2, "schedule": gpipe(), "accumulate": 2, "zero": 1},
+        [pipelines, lambda run: assert_split(run.optimizer_shardings, "data")],
+    ),
+    "stages-bfloat16": Ability(
+        {"mesh": STAGES, "precision": "bfloat16", "remat": "full"},
+        [pipelines, multiplies_in("bf16")],
+        3e-2,
+    ),
+    "stages-workers": Ability(
+        {"mesh": {"data": "auto", "stage": 2}},
+        [pipelines],
+        optimizer=optax.chain(mean_gradients("data"), MOMENTUM),
+        reference_optimizer=MOMENTUM,
+        jit_options={"workers": "data"},
+    ),
+    # int8 rounds to 7 bits of a block's largest entry.
+    "stage_codec": Ability(
+        {"mesh": STAGES, "stage_codec": int8()}, [sends_bytes("collective_permute")], 3e-2
+    ),
+    "fsdp_codec": Ability(  # Without ZeRO-3, these weights would be too small to shard.
+        {"mesh": {"fsdp": 2}, "zero": 3, "fsdp_codec": int8()},
+        [sends_bytes("all_gather"), sends_bytes("all_to_all")],
+        3e-2,
     ),
     "zero1": Ability({"mesh": DATA, "zero": 1}, [shards(weights=[], optimizer=["data"])]),
     "zero3": Ability({"mesh": DATA, "zero": 3}, [shards(weights=["data"], optimizer=["data"])]),

@@ -96,7 +96,7 @@ def plan_mesh(
 
 
 def find_fastest_with_pipelines(costs: TaskCosts, budget: MemoryBudget) -> Prediction | None:
-    """Returns the Trainer's choice if it planned all axes, or None if no mesh fits."""
+    """Returns the fastest layout over all axes, even ``stage``, or None if no mesh fits."""
     search = _MeshSearch(costs, budget)
     search.goal = "time"
     search.model = dataclasses.replace(

@@ -1,6 +1,6 @@
 """Says for which network a step is planned, and what would save much time on it.
 
-A codec or local steps change the result, and a pipeline needs the Trainer and a mesh with stages.
+A codec or local steps change the result, and a pipeline needs a mesh with stages.
 So the planner only names such a *remedy*, if the cost model expects it to save a fifth of a step.
 """
 

@@ -187,6 +187,7 @@ def test_a_plan_is_stored_for_its_bandwidth(searches, tmp_path, monkeypatch):
         (InJit, {"data": 8}, 0.1, "gradients in int8"),
         (InTrainer, {"data": 8}, 0.1, "gradients in int8"),
         (InTrainer, {"fsdp": 8}, 0.1, "FSDP in int8"),
+        (InJit, {"fsdp": 8}, 0.1, "FSDP in int8"),
         (InJit, {"fsdp": 8}, 0.01, "a pipeline"),
         (InJit, {"data": 8}, 0.28, "local SGD"),
         (InTrainer, {"data": 8}, 0.28, "local SGD"),
@@ -202,8 +203,6 @@ def test_the_advice_can_be_pasted(entry_point, mesh, bandwidth, remedy):
     arguments = re.sub(r"create the state .* the optimizer ", "optimizer=", line)
     arguments = re.search(r"\w+=.*", arguments)[0]
     options = eval(f"dict({arguments})", {"jdml": jdml, "optax": optax, "optimizer": SGD})
-    if "use jdml.Trainer" in line:
-        entry_point = InTrainer
     advised = entry_point(batch, bandwidth=bandwidth, **{"mesh": mesh} | options)
     assert not find_advice(advised)
     # Weights in int8 change the loss by a fraction of a percent.
