@@ -1,26 +1,17 @@
 """Sorts what a custom step computes into gradients, weights, state and results, and names them."""
 
-import dataclasses
 import functools
-import math
 from collections.abc import Collection, Sequence
 from typing import Any
 
-import jax
 import jax.numpy as jnp
 import numpy as np
-from jax.extend.core import JaxprEqn
 
-from jdml._checks import abridged
 from jdml.custom_step.arguments import make_unique
 from jdml.custom_step.program import ProgramSignature
 from jdml.custom_step.verify.taps import Tap, Taps
 from jdml.sharding.paths import leaves_with_paths
-from jdml.step.verify.outcome import LOSS, StepOutcome
-from jdml.step.verify.result import Verification
-from jdml.tracing.origins import find_dependent_results
-from jdml.tracing.primitives import get_primitive_name
-from jdml.tracing.walk import rewrite_jaxpr
+from jdml.step.verify.outcome import StepOutcome
 
 
 class OutcomeNames:
@@ -68,53 +59,6 @@ class OutcomeNames:
     def name_old_values(self, leaves: Sequence[Any]) -> StepOutcome:
         """Returns the weights and the state among the step's arguments."""
         return self._name_results({result: leaves[leaf] for result, leaf in self._updated.items()})
-
-    def set_unstable_aside(self, result: Verification, has_hidden_gradients: bool) -> Verification:
-        """Leaves out the arrays that rounding decides, if others can decide the verdict.
-
-        An accuracy jumps if rounding changes an argmax. So does Adam's update of a gradient near
-        zero, unless the reference has continued with the step's gradient.
-        """
-        smooth, discrete = self._split_by_smoothness()
-        undecided = list(result.undecided)
-        tolerances = dict(result.tolerances)
-        # `precision=` rounds logits to exact ties, which no probe of the reference reproduces.
-        if self._analysis.step.options.precision is not None:
-            for name in filter(discrete.__contains__, result.others_differing):
-                undecided.append(name)
-                tolerances[name] = math.inf
-        result = dataclasses.replace(result, undecided=tuple(undecided), tolerances=tolerances)
-        may_jump = set(discrete)
-        if has_hidden_gradients:
-            weights = self.name_old_values(self._analysis.leaves).weights
-            updates = StepOutcome(None, {}, {}, {}, weights).by_name()
-            may_jump |= updates.keys() - {LOSS}
-        unstable = [name for name in undecided if name in may_jump]
-        has_other_evidence = result.errors or smooth - may_jump
-        if not (unstable and has_other_evidence):
-            return result
-        note = f"{abridged(unstable, 4)}, which rounding can change abruptly"
-        return dataclasses.replace(
-            result,
-            undecided=tuple(name for name in undecided if name not in unstable),
-            not_compared=(*result.not_compared, note),
-        )
-
-    def _split_by_smoothness(self) -> tuple[set[str], set[str]]:
-        """Names the results that depend smoothly on the weights, and only through integers."""
-
-        def keep_gradient(equation: JaxprEqn) -> list[JaxprEqn]:
-            if get_primitive_name(equation) == "stop_gradient":
-                equation = equation.replace(primitive=jax.lax.copy_p, params={})
-            return [equation]
-
-        jaxpr = rewrite_jaxpr(self._analysis.graph.jaxpr, keep_gradient)
-        depends = find_dependent_results(jaxpr, self._analysis.weight_flags)
-        is_smooth = find_dependent_results(jaxpr, self._analysis.weight_flags, with_gradient=True)
-        indices = self._name_results({i: i for i in self._signature.result_shardings}).by_name()
-        del indices[LOSS]
-        smooth = {name for name, index in indices.items() if is_smooth[index]}
-        return smooth, {name for name, index in indices.items() if depends[index]} - smooth
 
     @functools.cached_property
     def _updated(self) -> dict[int, int]:

@@ -96,7 +96,7 @@ class CustomStepUnderTest(StepUnderTest):
             lambda inputs: names.name_old_values(list_leaves(inputs)),
             [gradient.task for gradient in program.gradients],
             not_compared=hidden_notes + codec_notes,
-            excuse=lambda result: names.set_unstable_aside(result, bool(hidden_notes)),
+            has_hidden_gradients=bool(hidden_notes),
         )
 
     def _group_leaves(self) -> ReferenceInputs:

@@ -13,8 +13,9 @@ Reading order:
 1. ``step_under_test`` is what the Trainer and ``jdml.jit`` supply; ``verifier`` is the procedure.
 2. ``layout`` lists where the reference can run, ``memory`` chooses, and ``reference`` runs it.
 3. ``outcome`` holds what both sides have computed, and measures the errors.
-4. ``comparison`` and ``rounding`` find out whether rounding explains these, and
-   ``exact_matmuls`` repeats the comparison if an accelerator's rounding leaves that open.
+4. ``comparison`` and ``rounding`` find out whether rounding explains these, ``unstable`` leaves
+   out what it changes abruptly, and ``exact_matmuls`` repeats the comparison if an accelerator's
+   rounding leaves the answer open.
 5. ``exchange_errors`` and ``harmful_errors`` judge what a codec does to each gradient.
 6. ``result`` is the verdict and its message.
 """

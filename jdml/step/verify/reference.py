@@ -29,10 +29,15 @@ class ReferenceProgram:
         with jax.set_mesh(self._current_mesh):
             return jax.block_until_ready(self._jitted(inputs))
 
+    def trace(self) -> jax.stages.Traced:
+        """Traces the program for the types of its inputs."""
+        with jax.set_mesh(self._current_mesh):
+            return self._jitted.trace(self._types.inputs)
+
     def lower(self) -> jax.stages.Lowered:
         """Lowers the program. Calls reuse what is compiled from the result."""
         with jax.set_mesh(self._current_mesh):
-            return self._jitted.lower(self._types.inputs)
+            return self.trace().lower()
 
     @functools.cached_property
     def _jitted(self) -> Any:
@@ -57,6 +62,7 @@ class Reference:
     """The reference with its placed inputs, which runs as often as the verdict needs.
 
     Attributes:
+      trace: Returns its trace.
       step: The step that it is compared with.
       inputs, name_old_values, loss_scale: As in the step's run.
       epsilon: The relative size of the step's rounding.
@@ -66,6 +72,7 @@ class Reference:
         self, program: ReferenceProgram, step: StepUnderTest, run: StepRun, epsilon: float
     ) -> None:
         self._program = program
+        self.trace = program.trace
         self.step = step
         self.inputs = run.inputs
         self.name_old_values = run.name_old_values

@@ -19,7 +19,6 @@ from jdml.compiler.step_plan import Decision, StepPlan
 from jdml.compiler.task import LossTask
 from jdml.step.verify.exchange_errors import ExchangeCheck
 from jdml.step.verify.outcome import Gradients, StepOutcome
-from jdml.step.verify.result import Verification
 
 
 class ReferenceInputs(NamedTuple):
@@ -54,7 +53,8 @@ class StepRun(NamedTuple):
       loss_scale: The factor in the gradients of both sides.
       has_exact_update: False if the step's update has gone through a codec that the reference's
         has not. Its error is then only reported.
-      excuse: Leaves out of a false verdict what is known not to be the step's fault.
+      has_hidden_gradients: Whether the step has gradients that its outcome lacks, so that the
+        reference updates some weights with its own.
     """
 
     outcome: StepOutcome
@@ -66,7 +66,7 @@ class StepRun(NamedTuple):
     held: PyTree = ()
     loss_scale: float = 1.0
     has_exact_update: bool = True
-    excuse: Callable[[Verification], Verification] = lambda result: result
+    has_hidden_gradients: bool = False
 
 
 class ComparisonTooLargeError(Exception):

@@ -48,6 +48,7 @@ from jdml.step.verify.rounding import (
     suggest_higher_precision,
 )
 from jdml.step.verify.step_under_test import ComparisonTooLargeError, StepUnderTest, without_codecs
+from jdml.step.verify.unstable import set_unstable_aside
 from jdml.tracing.walk import get_name_stack, rewrite_jaxpr
 
 _REMEDY = "fewer or shorter examples, or verify a model with fewer layers on the same mesh"
@@ -170,7 +171,7 @@ class Verifier:
             else:
                 result = comparison.judge(layout.name, self._tolerance)
             if not result:
-                result = run.excuse(result)
+                result = set_unstable_aside(result, reference, run.has_hidden_gradients)
             if exchange.suspects:
                 suspects = abridged(list(exchange.suspects), 3)
                 self._log(f"verify: running more steps, to see whether the codec harms {suspects}")

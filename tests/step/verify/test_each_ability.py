@@ -1,6 +1,5 @@
 """``verify`` and ``explain`` work with each ability, in both entry points and in two processes."""
 
-import math
 import subprocess
 import sys
 from pathlib import Path
@@ -12,7 +11,7 @@ from rich.console import Console
 
 import jdml
 from jdml.step.gradients.loss_gradient import LossGradient
-from tests.step.test_abilities import ABILITIES, BATCH, WEIGHTS
+from tests.step.test_abilities import ABILITIES, BATCH, WEIGHTS, squared_error
 from tests.step.verify.entry_points import in_both_entry_points, prepare
 from tests.support.compiling import child_environment
 
@@ -24,7 +23,9 @@ def prepare_ability(entry_point, name, batch=BATCH):
     options = {"console": Console(quiet=True), **ability.options}
     if entry_point == "jit":
         options |= ability.jit_options or {}
-    arguments = WEIGHTS, ability.loss, batch, ability.optimizer
+    # The Trainer's reference has the whole batch, so its parts must not change the loss.
+    loss = squared_error if entry_point == "Trainer" and ability.reference_loss else ability.loss
+    arguments = WEIGHTS, loss, batch, ability.optimizer
     return prepare(entry_point, *arguments, num_steps=1, **options)
 
 
@@ -77,7 +78,7 @@ check_report(subject.explain())
 def test_in_two_processes(entry_point, name, tmp_path):
     script = tmp_path / "program.py"
     script.write_text(TWO_PROCESSES, "utf-8")
-    num_local_devices = math.prod(ABILITIES[name].options["mesh"].values()) // 2
+    num_local_devices = 2 ** (len(ABILITIES[name].options["mesh"]) - 1)  # Each axis has size 2.
     command = [sys.executable, "-m", "jdml", "launch", "-n", "2", "--", str(script)]
     command += [entry_point, name, str(num_local_devices)]
     environment = child_environment() | {"PYTHONPATH": str(Path(__file__).parents[3])}

@@ -8,8 +8,10 @@ from pathlib import Path
 import jax
 import jax.numpy as jnp
 import numpy as np
+import optax
 import pytest
 
+import jdml
 from jdml.step.verify import memory
 from tests.custom_step.programs import layers, mlp, normal
 from tests.step.verify.entry_points import in_both_entry_points, verify
@@ -74,6 +76,28 @@ def test_it_cannot_tell_if_rounding_hides_the_answer(entry_point):
     assert not result
     assert set(result.undecided) >= set(result.errors)
     assert not result.differing
+
+
+def test_an_accuracy_that_rounding_decides_is_not_compared(entry_point):
+    def loss_fn(weights, batch):
+        logits = batch[0] @ weights
+        loss = optax.softmax_cross_entropy_with_integer_labels(logits, batch[1]).mean()
+        return loss, {"accuracy": jnp.mean(logits.argmax(1) == batch[1])}
+
+    def train(weights, batch):
+        gradients, metrics = jdml.grad(loss_fn, has_aux=True)(weights, batch)
+        return weights - 0.1 * gradients, metrics
+
+    random = np.random.default_rng(0)
+    weights = np.float32(1 + 1e-3 * random.normal(size=(32, 1000)))  # In 16 bits, logits are tied.
+    x = np.float32(abs(random.normal(size=(256, 32))))
+    batch = x, np.argmax(x @ weights, 1)
+    if entry_point == "Trainer":
+        result = verify(entry_point, weights, loss_fn, batch, precision="bfloat16")
+    else:
+        result = jdml.jit(train, {"data": 2}, precision="bfloat16").verify(weights, batch)
+    assert result
+    assert "accuracy, which rounding can change abruptly" in str(result)
 
 
 def test_it_takes_as_many_examples_as_the_plain_program_can(entry_point):
