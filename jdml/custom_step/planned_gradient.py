@@ -5,7 +5,8 @@
 
 The *passes* rewrite the loss, ``LossGradient`` differentiates, shards and accumulates it, and the
 *exchange* sums the gradients through the codec. All are those of the Trainer's step. This module
-converts between their arguments and the flat operands of the call.
+converts between their arguments and the flat operands of the call. In float16, ``ScaledGradient``
+takes the place of the Trainer's stored loss scale.
 
 A *gradient call* is the equation in which ``jdml.value_and_grad`` records its loss. Its operands
 are the weights, the batch, and *shared* arrays that are neither, such as random keys.
@@ -42,20 +43,19 @@ from jdml.compiler.task import PureLoss
 from jdml.custom_step.gradient_call import FlatFunction, TracedLoss
 from jdml.custom_step.loss_parts import LossInParts
 from jdml.custom_step.pipelines import make_callable_in_stages
-from jdml.custom_step.specs import get_batch_spec
 from jdml.custom_step.tasks import Arrays, SiteTask, as_pure_loss, group_operands
 from jdml.sharding.constrain import remove_spec_axes
 from jdml.sharding.mesh import WORKERS
 from jdml.sharding.trees.divisibility import count_shards
-from jdml.step.gradients.batch import constrain_on
-from jdml.step.gradients.config import GradientConfig
+from jdml.step.gradients.batch import constrain_on, shard_divisible_leaves
+from jdml.step.gradients.config import GradientConfig, get_step_axes
 from jdml.step.gradients.interface import Gradient, GradientInputs, WeightLayout
 from jdml.step.gradients.loss_gradient import LossGradient
 from jdml.step.gradients.scaled import ScaledGradient
+from jdml.step.state.zero import choose_zero_specs
 from jdml.step.workers.chain import WorkerChain
 from jdml.step.workers.region import WorkerRegion
 from jdml.tracing.scopes import UPDATE_SCOPE
-from jdml.train.step.assembly import get_step_axes
 
 Gradients = dict[int, jax.Array]
 """The gradients that the step uses, by the position of their parameter."""
@@ -98,7 +98,8 @@ class PlannedGradient:
             self._num_micro_batches = round_up_to_divisor(plan.accumulate.value, device_batch_size)
         has_replicas = mesh.shape.get(WORKERS, 1) > 1  # the axis `data`, with or without workers
         self.uses_codec = options.codec is not None and has_replicas and is_sharded
-        self.may_keep_partials = is_sharded
+        # A partial gradient has the size of the full gradient, which would defeat zero=2.
+        self.may_keep_partials = is_sharded and options.zero < 2
         all_params = range(task.site.loss.num_params)
         self.loss = self._make_loss_gradient(task.loss, all_params, task.model_state)
 
@@ -212,10 +213,11 @@ class PlannedGradient:
         part = loss.part if isinstance(loss, LossInParts) else None
         state = part.make_state(weights, shared) if part else shared
         arrays = LossWeights(split.trained(weights), split.frozen(weights), state)
-        batch = list(map(self._constrain_examples, batch, self.task.sample_dims))
+        gradient = self._choose_gradient(loss, used, state)
+        batch = shard_divisible_leaves(gradient.config, batch)
         # The loss finds its keys among the shared arrays, but a pipeline always takes one.
         key = None if self.plan.stages.value is None else jax.random.key(0)
-        result = self._choose_gradient(loss, used, state)(GradientInputs(arrays, batch, key))
+        result = gradient(GradientInputs(arrays, batch, key))
         gradients = {position: result.gradients[position] for position in sorted(used)}
         if part:
             outputs = part.get_outputs(result.loss, result.metrics, result.model_state)
@@ -257,10 +259,10 @@ class PlannedGradient:
         key = jax.random.key(seed)
         return chain.average_gradients(per_worker, key, stacks)
 
-    def _constrain_examples(self, array: jax.Array, dim: int) -> jax.Array:
-        spec = get_batch_spec(array.shape, dim, self.plan.mesh.value)
-        return constrain_on(self._mesh, array, spec)
-
     def _constrain_like_weights(self, gradients: Gradients) -> Gradients:
+        """Shards each gradient like its weight, and under ``zero=2`` also over the batch's axes."""
         specs = {position: self.plan.specs.value[position] for position in gradients}
+        mesh = self.plan.mesh.value
+        axes = [axis for axis in self._batch_axes if mesh.shape[axis] > 1]
+        specs = choose_zero_specs(self.task.options.zero, gradients, specs, mesh, axes).gradients
         return jax.tree.map(functools.partial(constrain_on, self._mesh), gradients, specs)

@@ -73,13 +73,13 @@ from jdml.sharding.programs.unreadable import skipped_if_unreadable
 from jdml.sharding.trees.divisibility import count_shards
 from jdml.sharding.user_mesh.caller import choose_result_mesh
 from jdml.sharding.user_mesh.roles import UserMesh, rename_spec
+from jdml.step.gradients.config import get_step_axes
 from jdml.step.quiet import without_nan_checks
 from jdml.step.state.offload import HOST, fetch_from_host, send_to_host
 from jdml.step.workers.traffic import log_heavy_loss_traffic
 from jdml.tracing.call import trace_call
 from jdml.tracing.interpret import evaluate
 from jdml.tracing.walk import get_shape
-from jdml.train.step.assembly import get_step_axes
 
 
 @dataclasses.dataclass(frozen=True, eq=False)

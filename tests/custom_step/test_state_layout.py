@@ -13,6 +13,7 @@ from rich.console import Console
 
 import jdml
 from jdml.communicate.codecs import bf16
+from jdml.sharding import collectives
 from jdml.sharding.paths import as_pytree, leaves_with_paths
 from tests.support.sharded import split_axes
 
@@ -169,6 +170,17 @@ def test_zero_works_with_a_codec_and_micro_batches(zero):
     state = step(*create_linen(), X)
     assert split_axes(state.opt_state) == {"data"}
     assert_trained(state, "linen", 1, tolerance=2e-3)  # The codec rounds to 8 bits.
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("zero", "num_sums"), [(1, 1), (2, 2)])
+def test_zero_2_holds_no_whole_gradient_between_micro_batches(zero, num_sums):
+    step = jit(linen_step, zero=zero, accumulate=2)
+    state = step(*create_linen(), X)
+    assert_trained(state, "linen", 1)
+    found = collectives(step.lower(state, X).compile(), step.mesh)
+    sums = [x for x in found if x.kind != "all-gather" and x.sent_bytes >= W.nbytes / 2]
+    assert sum(x.count for x in sums) == num_sums
 
 
 def test_options_without_effect_are_reported():

@@ -50,7 +50,7 @@ def split_batch(config: GradientConfig, batch: PyTree, may_warn: bool) -> PyTree
             raise ValueError("step: the batch has no leaves.")
         if may_warn:
             _warn_if_replicated(config, batch, dims)
-        return jax.tree.map(lambda leaf: leaf[None], _shard_divisible_leaves(config, batch))
+        return jax.tree.map(lambda leaf: leaf[None], shard_divisible_leaves(config, batch))
     # Micro-batches that jdml has chosen are replicated if they cannot be sharded evenly.
     if config.if_inexact == "raise" and not workers:
         micro_batch_size = batch_size_gcd(batch, config.sample_dims) // config.accumulate
@@ -176,7 +176,8 @@ def _map_with_dims(
     return jax.tree.unflatten(structure, map(function, leaves, dims))
 
 
-def _shard_divisible_leaves(config: GradientConfig, batch: PyTree) -> PyTree:
+def shard_divisible_leaves(config: GradientConfig, batch: PyTree) -> PyTree:
+    """Shards the examples of each leaf over ``batch_axes``, if these divide their number."""
     num_shards = count_shards(config.batch_axes, config.mesh)
 
     def shard(leaf: jax.Array, dim: int | None) -> jax.Array:

@@ -17,6 +17,7 @@ from jdml._typing import PyTree
 from jdml.compiler.gradient_passes.differentiation import WorkerAxis
 from jdml.compiler.stages.staged_loss import StagedLoss
 from jdml.sharding import Rules
+from jdml.sharding.mesh import WORKERS, get_batch_axes
 from jdml.sharding.trees.divisibility import count_shards, entry_to_axes
 from jdml.sharding.user_mesh.explicit import with_auto_axes
 from jdml.step.workers.region import WorkerRegion
@@ -146,6 +147,15 @@ class GradientConfig:
         if asked := self.given_mapping or getattr(self.loss_fn, "mapping", None):
             return asked
         return None if self.in_backward is None else "shard_map"
+
+
+def get_step_axes(mesh: Mesh, has_workers: bool) -> tuple[str | None, tuple[str, ...]]:
+    """Returns ``(workers, batch_axes)`` for a mesh with jdml's standard axis names.
+
+    Without workers, ``data`` is an ordinary batch axis.
+    """
+    workers = WORKERS if has_workers else None
+    return workers, tuple(axis for axis in get_batch_axes(mesh) if axis != workers)
 
 
 def _shard_batch_over(workers: tuple[str, ...], rules: Rules) -> Rules:

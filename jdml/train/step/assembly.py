@@ -15,19 +15,10 @@ import optax
 from jax.sharding import Mesh
 
 from jdml._typing import PyTree
-from jdml.sharding.mesh import WORKERS, get_batch_axes
+from jdml.step.gradients.config import get_step_axes
 from jdml.train.privacy.sampler import PoissonSample
 from jdml.train.state import TrainState
 from jdml.train.step.make import Step, TrainStep, make_step
-
-
-def get_step_axes(mesh: Mesh, has_workers: bool) -> tuple[str | None, tuple[str, ...]]:
-    """Returns ``make_step``'s ``(workers, batch_axes)``.
-
-    Without workers, ``data`` is an ordinary batch axis.
-    """
-    workers = WORKERS if has_workers else None
-    return workers, tuple(axis for axis in get_batch_axes(mesh) if axis != workers)
 
 
 def assemble_step(
@@ -38,7 +29,7 @@ def assemble_step(
     has_workers: bool,
     **options: Any,
 ) -> Step:
-    """Calls ``make_step`` with ``options`` and the axes from :func:`get_step_axes`."""
+    """Calls ``make_step`` with ``options`` and the axes from ``get_step_axes``."""
     workers, batch_axes = get_step_axes(mesh, has_workers)
     return make_step(loss_fn, optimizer, mesh, workers, batch_axes=batch_axes, **options)
 

@@ -29,8 +29,9 @@ from jdml.sharding.mesh import WORKERS
 from jdml.sharding.paths import leaves_with_paths, path_str
 from jdml.sharding.platforms import first_device
 from jdml.step.gradients.batch import check_batch
+from jdml.step.gradients.config import get_step_axes
 from jdml.train.state import TrainState
-from jdml.train.step.assembly import get_step_axes, lower_for_shapes
+from jdml.train.step.assembly import lower_for_shapes
 from jdml.train.step.compiled import TrainStep
 from jdml.train.step.config import StepConfig
 from jdml.train.step.make import make_step_from_config
