@@ -138,7 +138,7 @@ class JitOptions(PlanOptions):
 
     @property
     def allows_inexact_accumulation(self) -> bool:
-        return False
+        return self.loss_per_part
 
     @property
     def has_plan_options(self) -> bool:

@@ -66,7 +66,8 @@ class SiteTask(LossTask):
         options = self.options
         size = options.mesh.get("stage", 1) if isinstance(options.mesh, Mapping) else 1
         if size == "auto":
-            return not (options.workers or options.fsdp_codec or options.precision == "float16")
+            is_excluded = options.workers or options.fsdp_codec or options.loss_per_part
+            return not is_excluded and options.precision != "float16"
         return size != 1
 
     @property

@@ -149,6 +149,12 @@ def sends_bytes(kind):
     return check
 
 
+def sums_each_micro_batch(run):
+    """Otherwise each device would hold a whole gradient until the last micro-batch."""
+    large = [x for x in run.list_collectives("data") if x.sent_bytes >= 2 * WIDTH**2]
+    assert {x.count for x in large if x.kind != "all-gather"} == {2}
+
+
 DATA = {"data": 2}
 STAGES = {"data": 2, "stage": 2}
 HOST = {"optimizer_memory": "pinned_host"}
@@ -206,6 +212,10 @@ ABILITIES = {
         3e-2,
     ),
     "zero1": Ability({"mesh": DATA, "zero": 1}, [shards(weights=[], optimizer=["data"])]),
+    "zero2": Ability(
+        {"mesh": DATA, "zero": 2, "accumulate": 2},
+        [shards(weights=[], optimizer=["data"]), sums_each_micro_batch],
+    ),
     "zero3": Ability({"mesh": DATA, "zero": 3}, [shards(weights=["data"], optimizer=["data"])]),
     "offload": Ability({"mesh": DATA, **HOST}, [offloads]),
     "offload-zero1": Ability(
