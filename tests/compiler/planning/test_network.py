@@ -139,6 +139,17 @@ def test_the_mesh_suits_the_network(entry_point):
 
 
 @pytest.mark.slow
+@each_entry_point
+@pytest.mark.usefixtures("two_nodes")
+def test_an_open_stage_axis_spans_a_slow_network(entry_point):
+    batch = make_batch(512)
+    mesh = dict.fromkeys(["data", "fsdp", "stage"], "auto")
+    run = entry_point(batch, mesh=mesh, bandwidth=0.01)
+    assert run.mesh.shape["stage"] > 1
+    np.testing.assert_allclose(run.step(), loss_fn(create(), batch), rtol=1e-5)
+
+
+@pytest.mark.slow
 @pytest.mark.usefixtures("two_nodes")
 def test_a_large_batch_keeps_its_pipeline(searches):
     small, large = (InTrainer(make_batch(n), bandwidth=0.01, memory=1.4e6) for n in (512, 2048))
