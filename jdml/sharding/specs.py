@@ -323,7 +323,7 @@ def _leaf_spec(
                 "as the last pattern to replicate all other leaves"
             )
     if rules.inferred and (names is None or not rules.knows_any(names, mesh.axis_names)):
-        large = math.prod(shape) >= rules.inferred.min_size
+        large = bool(shape) and math.prod(shape) >= rules.inferred.min_size
         return _infer_fsdp_spec(path, shape, mesh, rules, notes) if large else P()
     if not names:
         return P()

@@ -208,6 +208,7 @@ def test_infer_fsdp(mesh, caplog):
     tree = {"a": leaf(3, 6, 6), "b": leaf(100, 7), "small": leaf(2, 2), "s": leaf()}
     found = specs(tree, mesh, infer_fsdp(min_size=5))
     assert found == {"a": P(None, "fsdp", None), "b": P("fsdp", None), "small": P(), "s": P()}
+    assert specs(leaf(), mesh, infer_fsdp(min_size=1)) == P()
     assert specs({"odd": leaf(15, 3)}, mesh, infer_fsdp(5)) == {"odd": P(None, None)}
     assert "odd: dim 0 of size 15 is not sharded" in caplog.text
     with pytest.raises(ValueError, match="axis 'shards', which the mesh"):
