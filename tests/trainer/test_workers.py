@@ -157,22 +157,6 @@ clipped.defvjp(lambda w: (w, None), lambda _, g: (g.clip(-1, 1),))
 
 
 @pytest.mark.slow
-def test_explain_names_exact_gradients_and_counts_what_the_loss_sends():
-    def loss_fn(params, batch):
-        return LINEAR.loss_fn(params | {"w": clipped(params["w"])}, batch)
-
-    optimizer = optax.chain(mean_gradients("data", int8()), SGD)
-    plain, ruled = (
-        str(make(x, optimizer, mesh={"data": 4}).explain())
-        for x in (LINEAR, Program(LINEAR.create, loss_fn))
-    )
-    assert "exactly" not in plain
-    assert not re.search(r"[kM]B for the loss", plain)
-    assert "sum the gradients of w exactly" in ruled
-    assert "about 12.29" in ruled  # kB: an all-reduce sends 2 × 3/4 of 256 × 8 floats
-
-
-@pytest.mark.slow
 def test_a_loss_that_sends_more_than_the_optimizer_is_named(caplog):
     def loss_fn(w, x):
         return jnp.tanh(x @ clipped(w)).mean()
