@@ -132,6 +132,15 @@ class DeviceLayout:
         return self.needed <= self.memory_budget.usable
 
     @property
+    def max_bytes(self) -> float:
+        """The bytes per device above which a run is refused. A CPU's memory has no hard limit."""
+        budget = self.memory_budget
+        if self.options.mesh.memory is None:
+            return math.inf if self.platform == "cpu" else budget.limit
+        # A stopped run only gets a warning for --mesh.memory, so that its command resumes it.
+        return budget.limit if self.has_saved_policy else budget.usable
+
+    @property
     def shortage(self) -> str:
         """The required and the available memory, worded for an error message."""
         needed, usable = format_bytes(self.needed), format_bytes(self.memory_budget.usable)

@@ -54,7 +54,7 @@ def _memory(profile: MemoryProfile) -> str:
         figure = format_bytes(size) if math.isfinite(size) else "?"
         verdict = (
             "  does not fit"
-            if size > budget.limit
+            if size > min(budget.limit, profile.layout.max_bytes)
             else "  may not fit"
             if size > budget.usable
             else ""

@@ -57,7 +57,7 @@ def plan_memory(
     policy = profile.layout.memory_policy
     job = job.with_memory_policy(policy)
     layout = dataclasses.replace(job.layout, measured=profile.measure_training())
-    if not is_dry_run and profile.is_measured and layout.needed > _get_limit(layout):
+    if not is_dry_run and profile.is_measured and layout.needed > layout.max_bytes:
         raise ValueError(f"The run does not fit: {layout.shortage}; {layout.remedy}.")
 
     options = job.options
@@ -77,19 +77,10 @@ def plan_memory(
 
 def _clearly_fits(layout: DeviceLayout) -> bool:
     """Checks whether the estimates are so low that compiling for them is not worth its time."""
-    if math.isinf(_get_limit(layout)):
+    if math.isinf(layout.max_bytes):
         return layout.fits
     largest_bytes = max(layout.estimate.training, layout.estimate.samples)
     return largest_bytes <= TRUSTED_SHARE * layout.memory_budget.usable
-
-
-def _get_limit(layout: DeviceLayout) -> float:
-    """Returns the bytes per device above which a run is refused."""
-    budget = layout.memory_budget
-    if layout.options.mesh.memory is None:
-        return math.inf if layout.platform == "cpu" else budget.limit  # A CPU has no hard limit.
-    # A stopped run that exceeds --mesh.memory gets a warning, so that its command still resumes it.
-    return budget.limit if layout.has_saved_policy else budget.usable
 
 
 @dataclasses.dataclass(frozen=True)

@@ -5,6 +5,7 @@ import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import NamedTuple, Self
 
+from jdml.compiler.costs import factors
 from jdml.compiler.costs.chips.device_memory import MemoryBudget
 from jdml.compiler.step_plan import MemoryPolicy
 from jdml.runtime.wording import format_bytes
@@ -123,11 +124,13 @@ class SearchSpace(abc.ABC):
       variant: The name of the variant; that of the first is empty.
       budget: The memory per device.
       is_optimized: Whether the candidates have jdml's XLA options, kernels and overlap.
+      hope_factor: The whole step is compiled if it would fit with this multiple of its activations.
     """
 
     variant: str = ""
     budget: MemoryBudget
     is_optimized: bool = True
+    hope_factor: float = factors.HOPE
 
     @property
     def unoptimized(self) -> Self | None:

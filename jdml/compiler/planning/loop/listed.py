@@ -19,6 +19,7 @@ class ListedSpace(SingleStepSpace):
       policy: The policy of the whole step, which is one of them.
     """
 
+    hope_factor = 1.0  # Unlike a trace, its formulas leave out the arrays that XLA fuses away.
     unoptimized = None  # Such a step falls back by itself when it is lowered.
 
     def __init__(

@@ -118,7 +118,7 @@ class _Proposer:
             # Recomputing can be faster than storing, as in a scan. Then no time is paid for memory.
             if rival is not None and self._estimate_seconds(rival) < self._estimate_seconds(whole):
                 continue
-            if self._is_untried(whole) and self._should_fit(whole, factors.HOPE):
+            if self._is_untried(whole) and self._should_fit(whole, self._space.hope_factor):
                 return whole
         return None
 
