@@ -785,8 +785,3 @@ def describe_new_exchange(trainer: Trainer) -> list[str]:
     Otherwise the list is empty. This is for callers that give the Trainer a quiet console.
     """
     return describe_one_message(trainer._state.planner.current)
-
-
-def get_options(trainer: Trainer) -> TrainerOptions:
-    """Returns the keywords with which a Trainer was created."""
-    return trainer._state.task.options

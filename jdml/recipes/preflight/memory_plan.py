@@ -27,7 +27,7 @@ from jdml.recipes.resolve.resolver import with_values
 from jdml.step.compile import compile_step
 from jdml.step.options import CompileOptions
 from jdml.step.roles import ListedRoles
-from jdml.trainer.trainer import get_options
+from jdml.trainer.options import TrainerOptions
 
 TRUSTED_SHARE = 0.5
 """An estimate up to this fraction of the usable memory is trusted without compiling."""
@@ -129,7 +129,7 @@ def _choose_step(
     # A stopped run's policy is compiled first, and stays if it fits.
     saved = StoredPlan("", Candidate(step.policy), size=0, min_budget=0)
     options = CompileOptions(
-        get_options(get_profile(layout.memory_policy).trainer),
+        _make_plan_options(layout),
         layout.memory_budget,
         checked=saved if layout.has_saved_policy else None,
     )
@@ -137,6 +137,23 @@ def _choose_step(
         return tried[compile_step(step, roles, options).step.policy]
     # Of equal sizes, as after rejections without a size, the later has more savings.
     return min(reversed(tried.values()), key=lambda profile: max_over_processes(profile.step))
+
+
+def _make_plan_options(layout: DeviceLayout) -> TrainerOptions:
+    """Returns options without any rewrite of the loss, since each candidate has its own Trainer."""
+    return TrainerOptions(
+        precision=None,
+        sample_dims=None,
+        host_batch="auto",
+        mesh=layout.mesh,
+        devices=None,
+        rules=None,
+        memory=math.inf,  # The planner reads the layout's budget instead.
+        remat="none",
+        accumulate=1,
+        fuse_attention=False,
+        compiler_options=None,
+    )
 
 
 def _estimate(policy: MemoryPolicy, layout: DeviceLayout) -> Estimate:
