@@ -12,7 +12,7 @@ from flax import nnx
 from jdml.models import generate
 from jdml.models.adapters import add_lora
 from jdml.models.transformer import stream, unstacked
-from jdml.models.transformer.generate import _generate, _with_narrow_kernels
+from jdml.models.transformer.generation import _generate, _with_narrow_kernels
 from jdml.plan import Layout
 from jdml.plan.decoder.sharding import abstract_model
 from jdml.sharding import make_mesh

@@ -8,7 +8,7 @@ import numpy as np
 
 from jdml.models.pretrained.tokenizer import Tokenizer
 from jdml.models.transformer.decoder import Transformer
-from jdml.models.transformer.generate import stream
+from jdml.models.transformer.generation import stream
 
 _STEP = 64  # prompts are padded to a multiple of this, so that few lengths are compiled
 _TORN = "\ufffd"  # decoding gives this for an incomplete UTF-8 character

@@ -1,7 +1,7 @@
 """A decoder-only transformer in Flax NNX, with its training loss and text generation.
 
 Reading order: ``config`` (with ``variants`` and ``stacks``), ``decoder``, ``depth``, ``block``
-(with ``attention``, ``delta``, ``mlp``, ``experts``, ``layers``), ``generate``, ``objective``,
+(with ``attention``, ``delta``, ``mlp``, ``experts``, ``layers``), ``generation``, ``objective``,
 ``parts``.
 """
 
@@ -10,8 +10,8 @@ from jdml.models.transformer.config import TransformerConfig as TransformerConfi
 from jdml.models.transformer.decoder import Block as Block
 from jdml.models.transformer.decoder import Cache as Cache
 from jdml.models.transformer.decoder import Transformer as Transformer
-from jdml.models.transformer.generate import generate as generate
-from jdml.models.transformer.generate import stream as stream
+from jdml.models.transformer.generation import generate as generate
+from jdml.models.transformer.generation import stream as stream
 from jdml.models.transformer.objective import training_loss as training_loss
 from jdml.models.transformer.parts import PipelineParts as PipelineParts
 from jdml.models.transformer.parts import pipeline_parts as pipeline_parts
