@@ -26,11 +26,10 @@ from jdml.runtime.messages import all_gather
 from jdml.sharding import Rules
 from jdml.sharding.multihost.batches import HostBatch
 from jdml.sharding.programs.overlap import ASYNCHRONOUS_ON_GPU, ASYNCHRONOUS_ON_TPU, OPTIONS_BY_TPU
-from jdml.sharding.trees.optimizer import ZeroStage
+from jdml.sharding.trees.optimizer import OptimizerMemory, ZeroStage
 from jdml.sharding.user_mesh.roles import AxisRoles, check_axis_roles
 
 MeshSizes = Mapping[str, int | Literal["auto"]]
-OptimizerMemory = Literal["device", "pinned_host"]
 
 _TPU_OPTIONS = dict.fromkeys(itertools.chain(ASYNCHRONOUS_ON_TPU, *OPTIONS_BY_TPU.values()))
 FLOAT8 = {"xla_allow_excess_precision": False}

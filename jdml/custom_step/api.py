@@ -13,7 +13,7 @@ from jdml.communicate.codecs import Codec
 from jdml.communicate.uncompressed import PathSelector
 from jdml.compiler.costs.traced.case import Remat
 from jdml.compiler.loss_passes.precision import Precision
-from jdml.compiler.options import MeshSizes, OptimizerMemory, get_dtype_name
+from jdml.compiler.options import MeshSizes, get_dtype_name
 from jdml.compiler.pipeline.schedule import Schedule
 from jdml.custom_step import checks
 from jdml.custom_step.graph_mode import resolve_graph_mode
@@ -21,7 +21,7 @@ from jdml.custom_step.options import CALLER, Donate, JitOptions, read_selectors
 from jdml.custom_step.step import CustomStep
 from jdml.sharding import Rules
 from jdml.sharding.multihost.batches import HostBatch
-from jdml.sharding.trees.optimizer import ZeroStage
+from jdml.sharding.trees.optimizer import OptimizerMemory, ZeroStage
 from jdml.sharding.user_mesh.roles import AxisRoles
 
 

@@ -22,7 +22,7 @@ from jdml.communicate.codecs import Codec
 from jdml.compiler.costs.traced.case import Remat
 from jdml.compiler.gradient_passes.frozen import FrozenSelector
 from jdml.compiler.loss_passes.precision import Precision
-from jdml.compiler.options import MeshSizes, OptimizerMemory, get_dtype_name
+from jdml.compiler.options import MeshSizes, get_dtype_name
 from jdml.compiler.pipeline.schedule import Schedule
 from jdml.compiler.planning.joined_batches import check_no_pairing_in_loss
 from jdml.runtime.attendance import require_all_processes
@@ -35,7 +35,7 @@ from jdml.sharding import Rules
 from jdml.sharding.multihost.batches import HostBatch
 from jdml.sharding.multihost.examples import warn_of_plain_evaluation
 from jdml.sharding.paths import leaves_with_paths
-from jdml.sharding.trees.optimizer import ZeroStage
+from jdml.sharding.trees.optimizer import OptimizerMemory, ZeroStage
 from jdml.sharding.user_mesh.caller import call_in_callers_mesh
 from jdml.sharding.user_mesh.explicit import get_array_spec
 from jdml.sharding.user_mesh.roles import AxisRoles, UserMesh

@@ -35,6 +35,8 @@ from jdml.sharding.trees.divisibility import (
     log_notes,
 )
 
+OptimizerMemory = Literal["device", "pinned_host"]
+
 ZeroStage = Literal[0, 1, 2, 3]
 
 Zero = Literal[0, 1, 2]

@@ -18,9 +18,9 @@ from jax.sharding import Mesh, NamedSharding
 
 from jdml._checks import check_choice
 from jdml._typing import PyTree
-from jdml.compiler.options import OptimizerMemory
 from jdml.sharding.multihost.arrays import put_local_shards
 from jdml.sharding.platforms import memory_kinds
+from jdml.sharding.trees.optimizer import OptimizerMemory
 
 HOST = "pinned_host"
 

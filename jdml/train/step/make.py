@@ -21,13 +21,12 @@ from jax.sharding import Mesh
 from jdml._checks import check_int
 from jdml._typing import PyTree
 from jdml.compiler.gradient_passes.frozen import FrozenSelector
-from jdml.compiler.options import OptimizerMemory
 from jdml.compiler.step_passes.overlap.scans import can_overlap_scans
 from jdml.compiler.xla_options import check_compiler_options
 from jdml.sharding import Rules
 from jdml.sharding.mesh import Sizes, as_mesh
 from jdml.sharding.multihost.batches import HostBatch
-from jdml.sharding.trees.optimizer import ZeroStage
+from jdml.sharding.trees.optimizer import OptimizerMemory, ZeroStage
 from jdml.step.gradients.config import WorkerMapping
 from jdml.train.privacy.settings import Privacy
 from jdml.train.step.compiled import Init as Init
