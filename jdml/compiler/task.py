@@ -102,6 +102,11 @@ class LossTask(abc.ABC):
         return False
 
     @property
+    def has_fixed_parts(self) -> bool:
+        """Whether the given ``micro_batches`` have separate losses even without a pipeline."""
+        return self.is_traced and self.options.loss_per_part
+
+    @property
     def param_paths(self) -> list[str]:
         """The user's name for each leaf of ``params``."""
         return [path for path, _ in leaves_with_paths(self.params)]

@@ -120,10 +120,10 @@ def jit(
       uncompressed: The weights whose gradients are summed exactly despite ``codec``: a regular
         expression that is searched for in each path within the differentiated argument, such as
         ``"^layers/0/"``, a list of them, or a function of the path.
-      loss_per_part: Lets each of the ``workers``, and each micro-batch of a given ``accumulate``,
-        compute a separate loss on its part of the batch, as with BatchNorm in PyTorch. The
-        micro-batches' gradients and float results are averaged. Otherwise such a loss is an error,
-        unless the workers' weights differ anyway.
+      loss_per_part: Lets each of the ``workers``, and each micro-batch of a given ``accumulate`` or
+        ``micro_batches``, compute a separate loss on its part of the batch, as with BatchNorm in
+        PyTorch. The micro-batches' gradients and float results are averaged. Otherwise such a loss
+        is an error, unless the workers' weights differ anyway.
       donate: Donates ``"all"`` arguments, or ``"all-except-first"``, as for ``eqx.filter_jit``.
       graph, graph_updates: As for ``nnx.jit``, and by default Flax's current settings. If either is
         False, changes to the variables of NNX objects reach the caller, but not those to their
@@ -155,6 +155,7 @@ def jit(
       A :class:`CustomStep`, or without ``fun`` a decorator that returns one.
     """
     checks.check_keywords_of_jit(unknown, inspect.signature(jit).parameters)
+    has_micro_batches = accumulate not in ("auto", 1) or micro_batches is not None
     options = JitOptions(
         mesh=mesh,
         axis_roles=axis_roles,
@@ -178,7 +179,7 @@ def jit(
         ends_codec=ends_codec,
         workers=workers,
         has_separate_losses=loss_per_part,
-        loss_per_part=loss_per_part and accumulate not in ("auto", 1),
+        loss_per_part=loss_per_part and has_micro_batches,
         separate_models=separate_models,
         rules=rules,
         sample_dims=0,

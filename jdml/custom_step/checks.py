@@ -136,9 +136,9 @@ def check_accumulation(
     Micro-batches do not change the result, so a later batch that they do not divide, such as the
     last of an epoch, gets its number from the planner. With ``loss_per_part``, they do.
     """
-    if options.accumulate == "auto" or options.accumulate == 1 or not analysis.sites:
+    count = options.num_parts
+    if count == 1 or not analysis.sites:
         return options
-    count = options.accumulate
     task, *others = (make_site_task(analysis, site, options) for site in analysis.sites)
     num_shards = count_batch_shards(mesh.value) if mesh else 1
     if options.loss_per_part:
@@ -167,7 +167,7 @@ def _check_equal_parts(site: LossSite, count: int, num_shards: int) -> None:
         devices = f" on each of {num_shards} devices" if num_shards > 1 else ""
         raise ValueError(
             f"{CALLER}: the loss at {site.line} has {site.format_batch_sizes()} examples, which do "
-            f"not form {count} equal micro-batches{devices}. Change the batch size or accumulate=."
+            f"not form {count} equal micro-batches{devices}. Change their number or the batch size."
         )
 
 

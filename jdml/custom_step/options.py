@@ -7,7 +7,7 @@ from typing import Any, Literal, get_args
 
 import jax
 
-from jdml._checks import check_choice, refuse
+from jdml._checks import check_choice, check_int, refuse
 from jdml._typing import PyTree
 from jdml.communicate.codecs import Codec
 from jdml.communicate.codecs.base import Reducer
@@ -76,10 +76,13 @@ class JitOptions(PlanOptions):
             expected = "a dict by the names of the arguments, such as {'batch': 0}"
             refuse(CALLER, "sample_dims", self.argument_dims, expected)
         check_choice(CALLER, "loss_per_part", self.has_separate_losses, (True, False))
-        if self.has_separate_losses and not self.workers and self.accumulate == "auto":
+        if self.micro_batches is not None:
+            check_int(CALLER, "micro_batches", self.micro_batches)
+        has_parts = self.workers or self.accumulate != "auto" or self.micro_batches is not None
+        if self.has_separate_losses and not has_parts:
             raise ValueError(
                 f"{CALLER}: loss_per_part=True needs the parts: workers={WORKERS!r}, or a number "
-                "for accumulate=. It does not apply to the devices, or to a pipeline."
+                "for accumulate= or for a pipeline's micro_batches=. It does not apply to devices."
             )
         check_choice(CALLER, "separate_models", self.separate_models, (True, False))
         check_choice(CALLER, "donate", self.donate, get_args(Donate))
@@ -120,6 +123,12 @@ class JitOptions(PlanOptions):
                 "uncompressed= to mean_gradients instead."
             )
         check_uncompressed(CALLER, self.uncompressed, self.codec)
+
+    @property
+    def num_parts(self) -> int:
+        """The number of micro-batches that the user has given: exact ones, or separate losses."""
+        count = 1 if self.accumulate == "auto" else self.accumulate
+        return count * (self.micro_batches or 1) if self.loss_per_part else count
 
     @property
     def has_pins(self) -> bool:

@@ -40,8 +40,8 @@ from jdml.compiler.passes import StepSettings, run_loss_passes, run_step_passes
 from jdml.compiler.step_passes.overlap.barriers import OverlapSettings
 from jdml.compiler.step_plan import StepPlan
 from jdml.compiler.task import PureLoss
-from jdml.custom_step.gradient_call import FlatFunction, TracedLoss
-from jdml.custom_step.loss_parts import LossInParts
+from jdml.custom_step.gradient_call import TracedLoss
+from jdml.custom_step.loss_parts import LossInParts, PipelinedPartLoss
 from jdml.custom_step.pipelines import make_callable_in_stages
 from jdml.custom_step.tasks import Arrays, SiteTask, as_pure_loss, group_operands
 from jdml.sharding.constrain import remove_spec_axes
@@ -162,12 +162,15 @@ class PlannedGradient:
         if not self.plan.attention.value.report.replaced:
             settings = dataclasses.replace(settings, min_attention_length=None)
         settings = add_training_settings(settings, task, self.plan)
-        if isinstance(loss, LossInParts):
-            return run_loss_passes(loss.part, settings)
-        evaluate: FlatFunction = loss.evaluate
-        if self.plan.stages.value is not None:
-            evaluate = make_callable_in_stages(loss, self._mesh)
-        return run_loss_passes(as_pure_loss(task.site, evaluate), settings)
+        return run_loss_passes(self._as_pure_loss(loss), settings)
+
+    def _as_pure_loss(self, loss: TracedLoss) -> PureLoss:
+        part = loss.part if isinstance(loss, LossInParts) else None
+        if self.plan.stages.value is None:
+            return part or as_pure_loss(self.task.site, loss.evaluate)
+        if isinstance(part, PipelinedPartLoss):
+            return functools.partial(part.run_part, make_callable_in_stages(part.loss, self._mesh))
+        return as_pure_loss(self.task.site, make_callable_in_stages(loss, self._mesh))
 
     def _make_loss_gradient(
         self, loss: PureLoss, used: Collection[int], state: PyTree

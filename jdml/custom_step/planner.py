@@ -261,9 +261,7 @@ def _spans_processes(options: JitOptions, mesh: Decision[Mesh] | None) -> bool:
 def _count_batch_parts(options: JitOptions, mesh: Decision[Mesh] | None) -> int:
     """Returns the most shards that a batch may get, times a given number of micro-batches."""
     num_shards = count_batch_shards(mesh.value) if mesh else len(_list_devices(options, mesh))
-    if options.accumulate == "auto":
-        return num_shards
-    return num_shards * options.accumulate
+    return num_shards * options.num_parts
 
 
 def _has_ragged_dots(analysis: StepAnalysis) -> bool:

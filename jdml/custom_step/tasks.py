@@ -94,7 +94,9 @@ class SiteTask(LossTask):
                 "optimizer optax.chain(optimizer, jdml.aggregate.average_params('data', "
                 "every={every}))"
             )
-        if self.auto_shards_activations:
+        # A pipeline does not support float16, and its micro-batches would be further parts.
+        allows_pipeline = options.precision != "float16" and not options.loss_per_part
+        if allows_pipeline and self.auto_shards_activations:
             remedies["pipeline"] = "scan the layers, and pass {mesh}micro_batches={micro_batches}"
         return remedies
 

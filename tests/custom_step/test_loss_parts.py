@@ -184,8 +184,8 @@ def test_a_loss_that_has_no_parts_is_refused(message):
         jit(jdml.grad(REFUSED[message], has_aux=True))(W, X)
 
 
-def test_the_option_needs_parts_and_no_pipeline():
+def test_the_option_needs_a_number_of_parts():
     with pytest.raises(ValueError, match="loss_per_part=True needs the parts"):
         jit(nnx_step, accumulate="auto")
-    with pytest.raises(ValueError, match="loss_per_part=True does not work with a pipeline"):
+    with pytest.raises(ValueError, match="loss_per_part=True, a pipeline's result depends on"):
         jit(jdml.grad(centered_loss), {"stage": 2})(W, X)

@@ -4,10 +4,13 @@ from pathlib import Path
 
 import jax
 import jax.numpy as jnp
+import numpy as np
+import optax
 import pytest
 from flax import nnx
 
 import jdml
+from jdml.aggregate import mean_gradients
 from jdml.communicate.codecs import int8
 from jdml.partition.pipeline import gpipe, interleaved
 from jdml.sharding import bytes_per_axis, collectives
@@ -221,6 +224,89 @@ def test_stages_and_the_codec_of_fsdp_work_in_two_processes(tmp_path):
     launch(Path(__file__).with_name("stages_program.py"), tmp_path)
 
 
+def with_predictions(weights, x):
+    y = predict(weights, x, lambda x: x - x.mean(0))
+    return jnp.mean(y**2), {"outputs": y.T, "classes": y.argmax(-1), "largest": y.max()}
+
+
+def loop_over_parts(weights, x, count):
+    gradient = jax.jit(jax.value_and_grad(with_predictions, has_aux=True))
+    parts = [gradient(weights, x[i::count]) for i in range(count)]
+    (loss, aux), grads = jax.tree.map(lambda *arrays: sum(arrays) / count, *parts)
+    for name in ("outputs", "classes"):
+        stacked = np.stack([part[name] for (_, part), _ in parts], -1)
+        aux[name] = stacked.reshape(*stacked.shape[:-2], -1)
+    return (loss, aux), grads
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"mesh": MESH, "micro_batches": 4},
+        {"mesh": {"fsdp": 2, "stage": 2}, "micro_batches": 2, "accumulate": 2, "remat": "full"},
+        {"mesh": {"data": "auto", "stage": 4}, "micro_batches": 4, "schedule": gpipe()},
+        {"mesh": {"data": 1}, "micro_batches": 2, "accumulate": 2},
+    ],
+    ids=["data", "fsdp-accumulate", "planned", "one-device"],
+)
+def test_separate_losses_give_the_result_of_a_loop_over_the_parts(options):
+    gradient = jdml.value_and_grad(with_predictions, has_aux=True)
+    step = jdml.jit(gradient, loss_per_part=True, **options)
+    for x in (VECTORS, VECTORS[:12]):  # The devices cannot share a part of the second.
+        assert_close(step(WEIGHTS, x), loop_over_parts(WEIGHTS, x, 4))
+    assert step.verify(WEIGHTS, VECTORS)
+    found = list_collectives(step.lower(WEIGHTS, x), step.mesh)
+    assert any(x.kind == "collective-permute" for x in found) == (step.mesh.size > 1)
+
+
+def create_normalized():
+    rngs = nnx.Rngs(0)
+    layers = []
+    for _ in range(2):
+        layers.append(nnx.Linear(WIDTH, WIDTH, rngs=rngs))
+        layers += [nnx.BatchNorm(WIDTH, momentum=0.5, rngs=rngs), nnx.Dropout(0.5, rngs=rngs)]
+    return nnx.Sequential(*layers)
+
+
+@pytest.mark.parametrize("workers", [None, "data"])
+def test_separate_losses_have_the_statistics_and_dropout_of_the_trainer(workers):
+    def loss_fn(model, x):
+        return jnp.mean((model(x) - x) ** 2)
+
+    def create():
+        model = create_normalized()
+        return model, nnx.Optimizer(model, chain, wrt=nnx.Param)
+
+    def train_step(model, optimizer, x):
+        optimizer.update(model, jdml.grad(loss_fn)(model, x))
+
+    chain = optax.chain(mean_gradients(workers), SGD) if workers else SGD
+    options = {"mesh": MESH, "micro_batches": 2, "loss_per_part": True}
+    step = jdml.jit(train_step, workers=workers, **options)
+    state = step.init(create, VECTORS)
+    assert step.verify(*state, VECTORS)
+    if workers:  # The Trainer derives its workers' keys in another way.
+        return
+    trainer = jdml.Trainer(create_normalized(), loss_fn, chain, VECTORS, **options)
+    for _ in range(2):
+        step(*state, VECTORS)
+        trainer.step(VECTORS)
+    assert_close([nnx.state(state[0])], [nnx.state(trainer.model)])
+
+
+def test_a_pipeline_of_separate_losses_refuses_to_average_an_integer():
+    def train_step(weights, total, x):
+        def loss_fn(weights):
+            total[...] += (x > 0).sum()
+            return mean_square(weights, x)
+
+        return jdml.grad(loss_fn)(weights)
+
+    step = jdml.jit(train_step, mesh=MESH, micro_batches=2, loss_per_part=True)
+    with pytest.raises(ValueError, match="cannot average its variable of type int32"):
+        step(WEIGHTS, jax.new_ref(jnp.int32(0)), VECTORS)
+
+
 def with_own_examples(weights, x):
     return mean_square(weights, jax.random.normal(jax.random.key(0), x.shape))
 
@@ -232,7 +318,7 @@ def with_batch_statistics(weights, x):
 @pytest.mark.parametrize(
     ("loss_fn", "options", "message"),
     [
-        (with_batch_statistics, {"mesh": MESH}, "would change the result of the loss"),
+        (with_batch_statistics, {"mesh": MESH}, "would change the result .* loss_per_part=True"),
         (lambda w, x: (x @ w["head"]).mean(), {"mesh": MESH}, "no repeated layers"),
         (with_own_examples, {"mesh": MESH}, "draws its own examples"),
         (mean_square, {"mesh": MESH, "precision": "float16"}, "does not work with a pipeline"),

@@ -195,6 +195,12 @@ ABILITIES = {
         [pipelines, multiplies_in("bf16")],
         3e-2,
     ),
+    "stages-loss_per_part": Ability(
+        {"mesh": STAGES, "micro_batches": 2, "loss_per_part": True},
+        [pipelines],
+        loss=centered_error,
+        reference_loss=centered_error_of_halves,
+    ),
     "stages-workers": Ability(
         {"mesh": {"data": "auto", "stage": 2}},
         [pipelines],

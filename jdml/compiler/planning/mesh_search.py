@@ -138,6 +138,7 @@ class _MeshSearch:
             expert_sizes=list_expert_sizes(costs, fixed_sizes),
             # With another goal, new pipelines could change an existing run's number of workers.
             refines_pipelines=self.goal == "time" and task.plans_micro_batches,
+            has_fixed_parts=task.has_fixed_parts,
         )
 
     def list_layouts(self) -> list[Layout]:

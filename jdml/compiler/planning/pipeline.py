@@ -49,7 +49,6 @@ def with_stages(task: LossTask, plan: StepPlan) -> StepPlan:
         "privacy=": options.privacy is not None,
         "fsdp_codec=": options.fsdp_codec is not None,
         "precision='float16'": options.precision == "float16",
-        "loss_per_part=True": options.loss_per_part and task.is_traced,
     }
     if given := [name for name, is_given in conflicts.items() if is_given]:
         raise ValueError(
@@ -97,8 +96,15 @@ def _choose_schedule(task: LossTask, plan: StepPlan) -> tuple[int | None, Schedu
     schedule = resolve_schedule(task.options.schedule)
     given = get_micro_batches(task, plan)
     batch_size = task.batch_size // task.accumulate
+    if task.options.loss_per_part and task.options.micro_batches is None:
+        raise ValueError(
+            f"{task.caller}: with loss_per_part=True, a pipeline's result depends on its number of "
+            "micro-batches. Pass micro_batches=."
+        )
     if task.is_for_example:
         return choose_micro_batches(batch_size, sizes, schedule, given), schedule
+    if task.options.loss_per_part:  # Another number would give another result.
+        return given, schedule
     count = adapt_micro_batches(batch_size, sizes, schedule, given, most=given or 0)
     schedule = adapt_schedule(schedule, sizes["stage"], count)
     schedule.check(sizes["stage"], count)
@@ -108,6 +114,8 @@ def _choose_schedule(task: LossTask, plan: StepPlan) -> tuple[int | None, Schedu
 def _check_no_pipeline_options(task: LossTask, mesh: Mesh) -> None:
     """Rejects pipeline options for a mesh without stages; on a single device, only warns."""
     given = task.options.pipeline_options
+    if mesh.size == 1 and task.has_fixed_parts:
+        given = [name for name in given if name != "micro_batches"]
     hint = " Without stages, accumulate= gives micro-batches." if "micro_batches" in given else ""
     if given and mesh.size == 1:  # the same program should also run on a laptop
         line = f"one device has no pipeline, and so does not use {', '.join(given)}"

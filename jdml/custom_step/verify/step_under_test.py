@@ -48,12 +48,13 @@ class CustomStepUnderTest(StepUnderTest):
         self._analysis = analysis = signature.layout.analysis
         mesh = self._program.mesh
         equations = (path[-1] for path in walk_paths(analysis.trace.jaxpr))
+        num_parts = analysis.step.options.num_parts if self._program.has_parts else 1
         super().__init__(
             mesh=mesh,
             options=analysis.step.options,
             batch={index: self._leaves[index] for index in signature.batch_dims},
             sample_dims=signature.batch_dims,
-            batch_multiple=count_shards(get_batch_axes(mesh), mesh),
+            batch_multiple=count_shards(get_batch_axes(mesh), mesh) * num_parts,
             jaxpr=analysis.graph.jaxpr,
             jaxpr_arguments=list(signature.types),
             added_precision=analysis.step.options.precision,

@@ -25,6 +25,7 @@ class TracedMeshCosts:
       allows_stages: Whether pipelines are considered. Finding their layers takes further traces.
       expert_sizes: The sizes of the axis ``expert`` that are considered, besides 1.
       refines_pipelines: Whether a pipeline that does not fit gets more micro-batches.
+      has_fixed_parts: Whether the loss is divided in the same way with and without a pipeline.
     """
 
     model: TracedCostModel
@@ -34,6 +35,7 @@ class TracedMeshCosts:
     allows_stages: bool
     expert_sizes: Sequence[int] = ()
     refines_pipelines: bool = False
+    has_fixed_parts: bool = False
 
     def layouts(self) -> list[Layout]:
         layouts = self._run.layouts()
@@ -82,7 +84,7 @@ class TracedMeshCosts:
     @functools.cached_property
     def has_exact_pipelines(self) -> bool:
         """Whether pipelining preserves the results of the loss. Checking this takes a trace."""
-        return self._run.has_exact_pipelines(self._max_passes)
+        return self.has_fixed_parts or self._run.has_exact_pipelines(self._max_passes)
 
     @functools.cached_property
     def _max_passes(self) -> int:

@@ -112,7 +112,9 @@ def pipeline_layers(
         ``loss_per_part=True`` does. Sums over the samples are then added, and other results are
         averaged, weighted by the count if the loss returns one.
       is_traced: Whether ``loss_fn`` evaluates a jaxpr, and so takes only the shapes of ``batch``.
-        Its equations must then be split exactly, into the given ``micro_batches``.
+        Its equations must then be split exactly, into the given ``micro_batches``. Without
+        ``whole_batch``, the caller must instead replace the result's ``loss_fn`` by a loss of one
+        micro-batch, whose last argument is that micro-batch's index. All its results are averaged.
 
     Raises:
       ValueError: the model has too few repeated layers, the micro-batches do not divide the batch,
@@ -143,7 +145,7 @@ def pipeline_layers(
             model = exact_split.segment_body()
             second_pass_reason = exact_split.second_pass_reason
         else:
-            model = SegmentedModel(call, micro_batches, call.trace())
+            model = SegmentedModel(call, 1 if is_traced else micro_batches, call.trace())
         assignment = _assign_layers_to_stages(model, mesh, schedule)
         if obstacle:
             check_averaging(call, model, micro_batches)
@@ -316,6 +318,9 @@ class LayerPipeline(StagedLoss):
                     return GlobalBatchSplit(call, count).segment_body()
 
                 return exact_split.run(functools.partial(self._run_stages, segment_body))
+        if self.is_traced:
+            part = call._replace(is_per_example_body=True)
+            return self._run_stages(lambda: SegmentedModel(part, count, part.trace(count)), part)
 
         def segment_loss() -> SegmentedModel:
             return SegmentedModel(call, count, reference)
@@ -413,7 +418,7 @@ def _split_batch(call: PipelineLossCall, count: int) -> GlobalBatchSplit:
         raise ValueError(
             f"pipeline: {count} micro-batches would change the result of the loss, as far as jdml "
             f"can tell, because {split.obstacle}. Use FSDP instead of the pipeline. For "
-            "layers such as BatchNorm, jdml.Trainer has loss_per_part=True."
+            "layers such as BatchNorm, pass loss_per_part=True and a number for micro_batches=."
         )
     return split
 
@@ -421,9 +426,9 @@ def _split_batch(call: PipelineLossCall, count: int) -> GlobalBatchSplit:
 def with_model_state(loss_fn: Callable[..., Any], has_state: bool) -> Callable[..., Any]:
     """Adapts a ``make_step`` loss to always take and return a model state, which may be None."""
 
-    def loss(params: PyTree, model_state: PyTree, batch: PyTree, key: Any) -> Any:
+    def loss(params: PyTree, model_state: PyTree, batch: PyTree, *others: Any) -> Any:
         states = [model_state] if has_state else []
-        results = loss_fn(params, *states, batch, key)
+        results = loss_fn(params, *states, batch, *others)
         if not isinstance(results, tuple) or len(results) != 2:
             raise ValueError("pipeline: loss_fn must return a pair, such as: return loss, {}")
         return results if has_state else (results[0], (results[1], None))

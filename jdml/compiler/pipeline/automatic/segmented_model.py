@@ -66,8 +66,8 @@ class PipelineLossCall(NamedTuple):
       sample_dims: The batch dim of each leaf of the batch, or None for a leaf without one.
       axis_names: Axes that the loss may use in collectives, besides those of enclosing maps.
       is_traced: Whether the loss evaluates a jaxpr, and so takes only these shapes.
-      is_per_example_body: Whether the loss comes from a ``GlobalBatchSplit``. Such a loss accepts
-        only a micro-batch, and takes the micro-batch's index as a fifth argument.
+      is_per_example_body: Whether the loss accepts only a micro-batch, and takes that micro-batch's
+        index as a fifth argument, as does the body of a ``GlobalBatchSplit``.
     """
 
     loss: Callable[..., Any]
