@@ -19,7 +19,7 @@ from jdml._internals.debugging import get_function_name, is_about_traced_argumen
 from jdml._typing import PyTree
 from jdml.compiler.analysis.shard_statistics import find_shard_statistic
 from jdml.custom_step.debugging import hide_own_frames
-from jdml.custom_step.eager_sharding import keeping_eager_sharding
+from jdml.custom_step.eager_sharding import restoring_eager_metadata
 from jdml.custom_step.gradient_call import recording
 from jdml.custom_step.options import CALLER, JitOptions
 from jdml.custom_step.pins import PinReader
@@ -234,7 +234,7 @@ class FlatStep:
         report_as(step, self._function, paths)
         trace = jax.make_jaxpr(step, axis_env=list((axes or {}).items()), return_shape=True)
         try:
-            with keeping_eager_sharding(get_callers_context().concrete.axis_names), context:
+            with restoring_eager_metadata(get_callers_context().concrete.axis_names), context:
                 jaxpr, results = trace(*leaves)
         except TypeError as error:
             if is_about_traced_argument(error):

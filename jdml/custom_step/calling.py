@@ -93,18 +93,18 @@ class StepCaller:
         return runner.finish(parse(), results)
 
     def _run(
-        self, args: Sequence[Any], kwargs: dict[str, Any], compiled: CompiledStep | None = None
+        self, args: Sequence[Any], kwargs: dict[str, Any], ahead_of_time: CompiledStep | None = None
     ) -> Any:
-        """Runs ``compiled``, or else the program for these arguments, which it may first plan."""
+        """Runs ``ahead_of_time``, or else finds or plans the program for these arguments."""
         call = self._plans.parse(args, kwargs)
         leaves, structure = flatten_call(call)
         if any(map(is_deleted, leaves)):  # JAX 0.10 may crash instead of raising an error.
             call.check_not_deleted(self._options.caller)
         with hiding_callers_mesh(self._options):
-            cached = compiled.match(call, leaves, is_joined=False) if compiled else None
+            cached = ahead_of_time.match(call, leaves, is_joined=False) if ahead_of_time else None
             cached = cached or self._runners.find_before_join(call, leaves, structure)
             match = cached or self._plans.plan_call(call, leaves, structure)
-            runner, results = self._execute(match, leaves, lambda: call, compiled)
+            runner, results = self._execute(match, leaves, lambda: call, ahead_of_time)
         return runner.finish(call, results)
 
     def _execute(
@@ -112,7 +112,7 @@ class StepCaller:
         match: RunnerMatch,
         leaves: list[Any],
         parse: Callable[[], CallArguments],
-        compiled: CompiledStep | None = None,
+        ahead_of_time: CompiledStep | None = None,
     ) -> tuple[StepRunner, list[Any]]:
         """Returns the runner that has taken the batch of all processes, and its flat results."""
         runner, misplaced = match
@@ -122,23 +122,23 @@ class StepCaller:
         processes = runner.processes  # Another runner may take the joined batch.
         if runner.spans_processes:
             self._report_progress(runner, leaves)
-            runner, leaves = self._join_processes(runner, leaves, parse, compiled)
+            runner, leaves = self._join_processes(runner, leaves, parse, ahead_of_time)
             misplaced = runner.find_misplaced(leaves)
-        fitted = self._plans.fit(runner, leaves)
+        compiled = self._plans.plan_memory(runner, leaves)
         monitors = self._plans.monitors.get(runner.signature, ())
         for monitor in monitors:
             monitor.before_step()
         self._plans.is_mesh_in_use = True
         placed = runner.place(leaves, misplaced)
         if runner.has_run:
-            results = runner.run(fitted.step, placed, replicates_scalars)
+            results = runner.run(compiled.step, placed, replicates_scalars)
         else:
-            fitted.check_traffic(fitted.step.check_traffic)
+            compiled.check_traffic(compiled.step.check_traffic)
             runner.has_run = True
-            results = fitted.call_first(
+            results = compiled.call_first(
                 lambda program: runner.run(program, placed, replicates_scalars), placed
             )
-            self._plans.note_fallback(fitted)
+            self._plans.note_fallback(compiled)
         if runner.spans_processes:
             processes.record_results(results)
         for monitor in monitors:
@@ -151,7 +151,7 @@ class StepCaller:
         runner: StepRunner,
         leaves: list[Any],
         parse: Callable[[], CallArguments],
-        compiled: CompiledStep | None = None,
+        ahead_of_time: CompiledStep | None = None,
     ) -> tuple[StepRunner, list[Any]]:
         """Returns the runner for the batch of all processes, and its leaves."""
         # Join the processes' batches before syncing the state. A process that is planning
@@ -160,16 +160,16 @@ class StepCaller:
         if not runner.takes_batch(leaves):  # The global batch has another size.
             call = parse()
             _, structure = flatten_call(call)
-            cached = compiled.match(call, leaves, is_joined=True) if compiled else None
+            cached = ahead_of_time.match(call, leaves, is_joined=True) if ahead_of_time else None
             cached = cached or self._runners.find_after_join(call, leaves, structure)
             runner, _ = cached or self._plans.plan_call(call, leaves, structure)
         return runner, runner.sync_state(leaves)
 
-    def _fit(self, call: CallArguments) -> tuple[StepRunner, CompiledCustomStep]:
+    def _compile(self, call: CallArguments) -> tuple[StepRunner, CompiledCustomStep]:
         leaves, structure = flatten_call(call)
         cached = self._runners.find_exact(call, leaves, structure)
         runner, _ = cached or self._plans.plan_call(call, leaves, structure)
-        return runner, self._plans.fit(runner, leaves)
+        return runner, self._plans.plan_memory(runner, leaves)
 
     def _report_training(self, signature: ProgramSignature, leaves: Sequence[Any]) -> None:
         """Lets the run rewind, if this call trains a state from an earlier checkpoint."""

@@ -21,7 +21,7 @@ from jax.sharding import PartitionSpec as P
 from jdml._internals.refs import discharge_refs
 from jdml.aggregate.description import MethodInit, locate_methods, recording_inits
 from jdml.custom_step.creation_program import CreationProgram
-from jdml.custom_step.eager_sharding import keeping_eager_sharding
+from jdml.custom_step.eager_sharding import restoring_eager_metadata
 from jdml.custom_step.loads import (
     check_loads_are_used,
     find_loaded_shardings,
@@ -119,7 +119,7 @@ class TracedState:
         A jaxpr can return only arrays, so all else about the state is stored in attributes here.
         """
         # Flax must not shard annotated variables, because methods are found by their arrays.
-        with keeping_eager_sharding(), no_mesh(), recording_inits() as inits:
+        with restoring_eager_metadata(), no_mesh(), recording_inits() as inits:
             created = _call_create(create)
         self.is_tuple = type(created) is tuple
         state = created if self.is_tuple else (created,)

@@ -15,7 +15,7 @@ from flax import nnx
 from jdml._internals.modules import visiting_new_variables
 
 
-def keeping_eager_sharding(
+def restoring_eager_metadata(
     mesh_axes: Collection[str] = (),
 ) -> contextlib.AbstractContextManager[None]:
     """Returns a context in which new variables record the current setting.

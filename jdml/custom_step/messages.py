@@ -152,23 +152,23 @@ def _describe_deep_loop(signature: ProgramSignature) -> list[str]:
     return describe_unrolled_layers(analysis.trace.jaxpr, mesh, is_loss=False)
 
 
-def describe_program(fitted: CompiledCustomStep) -> list[str]:
+def describe_program(compiled: CompiledCustomStep) -> list[str]:
     """Returns the messages of the second phase: rewrites, memory and the codec."""
-    program = fitted.step
+    program = compiled.step
     _ = program.traced  # Tracing fills in the reports of the gradients.
     lines = []
     for gradient in program.gradients:
         lines += describe_rewrites(gradient.plan)
-    return list(dict.fromkeys(lines + _describe_execution(fitted)))
+    return list(dict.fromkeys(lines + _describe_execution(compiled)))
 
 
-def _describe_execution(fitted: CompiledCustomStep) -> list[str]:
+def _describe_execution(compiled: CompiledCustomStep) -> list[str]:
     """Describes the rewrites outside of the losses, the memory, and the codecs."""
-    program = fitted.step
+    program = compiled.step
     lines = _describe_forward_rows(program)
     lines += describe_outer_attention(program)
     lines += describe_forward_policy(program)
-    lines += fitted.lines
+    lines += compiled.lines
     for gradient in program.gradients:
         lines += _describe_gradient_stage(gradient)
         lines += describe_codec(gradient.task, gradient.plan)
@@ -233,9 +233,9 @@ def _describe_gradient_stage(gradient: PlannedGradient) -> Iterator[str]:
         )
 
 
-def describe_for_report(fitted: CompiledCustomStep) -> ExplainedStep:
+def describe_for_report(compiled: CompiledCustomStep) -> ExplainedStep:
     """Returns what ``explain`` needs to know about a step."""
-    program = fitted.step
+    program = compiled.step
     _ = program.traced  # Tracing fills in the reports of the gradients.
     signature = program.signature
     analysis = signature.layout.analysis
@@ -254,18 +254,18 @@ def describe_for_report(fitted: CompiledCustomStep) -> ExplainedStep:
         options=analysis.step.options,
         xla_options=program.xla_options,
         lower=program.lower,
-        losses=list(_iter_explained_losses(fitted)),
+        losses=list(_iter_explained_losses(compiled)),
         layout_lines=lines,
-        execution_lines=_describe_execution(fitted),
+        execution_lines=_describe_execution(compiled),
         weights=_explain_weights(signature),
     )
 
 
-def _iter_explained_losses(fitted: CompiledCustomStep) -> Iterator[ExplainedLoss]:
-    analysis = fitted.step.signature.layout.analysis
+def _iter_explained_losses(compiled: CompiledCustomStep) -> Iterator[ExplainedLoss]:
+    analysis = compiled.step.signature.layout.analysis
     used = find_used_gradients(analysis.trace.jaxpr)
-    memory = fitted.plan.memory if fitted.plan else None
-    for site, gradient in zip(analysis.sites, fitted.step.gradients, strict=True):
+    memory = compiled.plan.memory if compiled.plan else None
+    for site, gradient in zip(analysis.sites, compiled.step.gradients, strict=True):
         yield ExplainedLoss(
             f"the loss at {site.line}",
             gradient.task,

@@ -6,7 +6,7 @@ decided, and logs what is new. Planning has two phases:
 
 1. ``plan_call`` plans for arguments that exist, and ``plan_state`` for a state that ``step.init``
    is about to create. Both cache a *runner*, the object that calls the planned program.
-2. ``fit`` chooses the program's *memory policy*, such as micro-batches and rematerialization. This
+2. ``plan_memory`` chooses the program's *memory policy*, such as its micro-batches. This
    compiles the step, so it is deferred until the program is needed. It may revise a mesh that the
    first phase has just chosen. A call therefore runs it before its arguments move to that mesh, and
    so does ``plan_state`` if the mesh is in doubt.
@@ -127,10 +127,10 @@ class StepPlans:
         has_trained = self._newest_training_mesh is not None
         runner = StepRunner(self._plan_arguments(call, leaves), leaves)
         if not has_trained and _can_replan(runner.signature):
-            fitted = self._fit_on_any_mesh(runner.signature, call, leaves)
-            if _has_moved(runner.signature, fitted):
-                runner = StepRunner(fitted.step.signature, leaves)
-            self._accept(runner, fitted)
+            compiled = self._compile_on_any_mesh(runner.signature, call, leaves)
+            if _has_moved(runner.signature, compiled):
+                runner = StepRunner(compiled.step.signature, leaves)
+            self._accept(runner, compiled)
         self._runners.add(runner, call, leaves, structure)
         return runner, runner.find_misplaced(leaves)
 
@@ -161,46 +161,46 @@ class StepPlans:
                 draft = kept
         return self._accept_state(draft)
 
-    def fit(self, runner: StepRunner, leaves: Sequence[Any]) -> CompiledCustomStep:
+    def plan_memory(self, runner: StepRunner, leaves: Sequence[Any]) -> CompiledCustomStep:
         """Plans the memory of a runner's program, unless that has been done."""
-        if runner.fitted is not None:
-            return runner.fitted
+        if runner.compiled is not None:
+            return runner.compiled
         with collecting_rarely(), _closing_traces(runner.signature):
-            fitted = self._fit(runner.signature, leaves, checked=runner.checked)
-        self._accept(runner, fitted)
-        return fitted
+            compiled = self._compile(runner.signature, leaves, checked=runner.checked)
+        self._accept(runner, compiled)
+        return compiled
 
-    def note_fallback(self, fitted: CompiledCustomStep) -> None:
+    def note_fallback(self, compiled: CompiledCustomStep) -> None:
         """Turns optimizations off for later programs, if this one has fallen back."""
-        self._fallback_reason = fitted.fallback_reason or self._fallback_reason
+        self._fallback_reason = compiled.fallback_reason or self._fallback_reason
 
-    def _fit(
+    def _compile(
         self,
         signature: ProgramSignature,
         leaves: Sequence[Any],
         replan: Replan | None = None,
         checked: StoredPlan | None = None,
     ) -> CompiledCustomStep:
-        fitted = compile_custom_step(
+        compiled = compile_custom_step(
             signature, leaves, self._log, replan, checked, self._fallback_reason
         )
-        self.note_fallback(fitted)
-        return fitted
+        self.note_fallback(compiled)
+        return compiled
 
-    def _accept(self, runner: StepRunner, fitted: CompiledCustomStep) -> None:
+    def _accept(self, runner: StepRunner, compiled: CompiledCustomStep) -> None:
         """Gives a runner its program, and logs what is new about it."""
         with collecting_rarely(), _closing_traces(runner.signature):
             checks.warn_of_unused_donation(runner.signature)
             if not self._logged_policies:
-                checks.warn_of_unused_axes(fitted.step)
+                checks.warn_of_unused_axes(compiled.step)
             if not runner.signature.layout.analysis.is_training:
-                self._log_evaluation(fitted.step)
-            elif fitted.step.policy not in self._logged_policies:
-                self._log(*messages.describe_program(fitted))
-                self._logged_policies.add(fitted.step.policy)
-        runner.fitted = fitted
+                self._log_evaluation(compiled.step)
+            elif compiled.step.policy not in self._logged_policies:
+                self._log(*messages.describe_program(compiled))
+                self._logged_policies.add(compiled.step.policy)
+        runner.compiled = compiled
 
-    def _fit_on_any_mesh(
+    def _compile_on_any_mesh(
         self, signature: ProgramSignature, call: CallArguments, leaves: Sequence[Any]
     ) -> CompiledCustomStep:
         """Plans the memory of the first training program, and keeps the mesh on which that ends."""
@@ -209,12 +209,12 @@ class StepPlans:
             step = self._make_flat_step(call)
             return plan_step(step, leaves, find_given_mesh(self._options), mesh, reading)
 
-        fitted = self._fit(signature, leaves, replan)
-        if _has_moved(signature, fitted):
-            self._log_plan_and_keep_mesh(fitted.step.signature)
-        return fitted
+        compiled = self._compile(signature, leaves, replan)
+        if _has_moved(signature, compiled):
+            self._log_plan_and_keep_mesh(compiled.step.signature)
+        return compiled
 
-    def fit_newest(self) -> CompiledCustomStep:
+    def plan_newest_memory(self) -> CompiledCustomStep:
         """Returns the program of the newest plan."""
         if self._runners.newest is None:
             raise ValueError(
@@ -223,7 +223,7 @@ class StepPlans:
             )
         # Live arrays reduce the memory budget unless they are the step's arguments. Those are
         # unknown here, so all live arrays count as arguments.
-        return self.fit(self._runners.newest, jax.live_arrays())
+        return self.plan_memory(self._runners.newest, jax.live_arrays())
 
     def _plan_arguments(self, call: CallArguments, leaves: Sequence[Any]) -> ProgramSignature:
         initialize()
@@ -284,16 +284,16 @@ class StepPlans:
         should_fit = fits_by_estimate(signature.layout.mesh)
         if not has_trained and _can_replan(signature) and is_uncertain:
             try:
-                fitted = self._fit_on_any_mesh(signature, call, leaves)
+                compiled = self._compile_on_any_mesh(signature, call, leaves)
             except StepTooLargeError:
                 if not should_fit:  # Otherwise the first call rejects it, as on any other mesh.
                     raise
             else:
-                checked = fitted.stored
-                if _has_moved(signature, fitted):
-                    signature = fitted.step.signature
+                checked = compiled.stored
+                if _has_moved(signature, compiled):
+                    signature = compiled.step.signature
         elif not should_fit:  # A refusal must come before the state is created.
-            checked = self._fit(signature, leaves).stored
+            checked = self._compile(signature, leaves).stored
         if signature.traces:
             signature.traces.forget()
         for method in traced.methods:
@@ -386,8 +386,8 @@ def _can_replan(signature: ProgramSignature) -> bool:
     return not signature.workers and (is_revisable(signature.mesh) or signature.num_readings > 1)
 
 
-def _has_moved(signature: ProgramSignature, fitted: CompiledCustomStep) -> bool:
-    final = fitted.step.signature
+def _has_moved(signature: ProgramSignature, compiled: CompiledCustomStep) -> bool:
+    final = compiled.step.signature
     return final.mesh.value != signature.mesh.value or final.reading != signature.reading
 
 

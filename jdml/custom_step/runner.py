@@ -40,7 +40,7 @@ class StepRunner:
       leaves: The leaves for which it was planned. They are not retained.
 
     Attributes:
-      fitted: The program, once its memory has been planned.
+      compiled: The program, once its memory has been planned.
       checked: The result of a memory search that ran before the state was created, if any.
       has_run: Whether the program has been called.
       global_types: The types of the program's leaves.
@@ -55,7 +55,7 @@ class StepRunner:
             import_mosaic()
         analysis = signature.layout.analysis
         self.signature = signature
-        self.fitted: CompiledCustomStep | None = None
+        self.compiled: CompiledCustomStep | None = None
         self.checked: StoredPlan | None = None
         self.global_types = get_leaf_types(signature.types)
         self.spans_processes = spans_all_processes(mesh)

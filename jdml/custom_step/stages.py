@@ -42,8 +42,8 @@ class LoweredStep(jax.stages.Lowered):
         static: Sequence[int],
         run: Callable[[Sequence[Any], dict[str, Any], "CompiledStep"], Any],
     ) -> None:
-        assert runner.fitted is not None
-        self._program = runner.fitted.step.lower()
+        assert runner.compiled is not None
+        self._program = runner.compiled.step.lower()
         copy_stage(self._program, self)
         self.args_info = _describe_arguments(self._program, runner.signature, call, static)
         self._runner = runner
@@ -168,10 +168,10 @@ def _format_type(shape: tuple[int, ...], dtype: Any) -> str:
 
 def _with_executable(runner: StepRunner, compiled: jax.stages.Compiled) -> StepRunner:
     """Returns a runner that calls this executable, which may have compiler options of its own."""
-    assert runner.fitted is not None
-    program = copy.copy(runner.fitted.step)
+    assert runner.compiled is not None
+    program = copy.copy(runner.compiled.step)
     program.jitted = compiled
     result = copy.copy(runner)
-    result.fitted = copy.copy(runner.fitted)
-    result.fitted.step = program
+    result.compiled = copy.copy(runner.compiled)
+    result.compiled.step = program
     return result

@@ -71,7 +71,7 @@ class CustomStep(StepCaller):
         call = self._plans.parse(args, kwargs)
         static = call.select_indices(self._options.static, parameter_positions(self._function))
         with hiding_callers_mesh(self._options):
-            runner, _ = self._fit(call)
+            runner, _ = self._compile(call)
             return LoweredStep(runner, call, static, self._run)
 
     def clear_cache(self) -> None:
@@ -86,10 +86,10 @@ class CustomStep(StepCaller):
         with hiding_callers_mesh(self._options):
             if args or kwargs:
                 checks.check_has_instance(self._function, "explain", args, kwargs)
-                _, fitted = self._fit(self._plans.parse(args, kwargs))
+                _, compiled = self._compile(self._plans.parse(args, kwargs))
             else:
-                fitted = self._plans.fit_newest()
-            return explain(messages.describe_for_report(fitted), self._log)
+                compiled = self._plans.plan_newest_memory()
+            return explain(messages.describe_for_report(compiled), self._log)
 
     def verify(self, /, *args: Any, **kwargs: Any) -> Verification:
         """Compares one call with your own function on one device; it changes and donates nothing.
@@ -148,7 +148,7 @@ class CustomStep(StepCaller):
                 if batch:
                     cached = self._runners.find_after_join(call, changed, structure)
                     own, _ = cached or self._plans.plan_call(call, changed, structure)
-                program = self._plans.fit(own, changed).step
+                program = self._plans.plan_memory(own, changed).step
                 placed = own.place(changed, own.find_misplaced(changed))
                 return program, own.signature.user_mesh.to_planner(placed)
 

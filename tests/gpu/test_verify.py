@@ -91,7 +91,7 @@ def test_a_custom_step_is_verified_on_512_tokens(monkeypatch):
     budget = get_memory_budget(devices)
     step = jdml.jit(train_step, devices=devices, donate_argnums=(0, 1), console=QUIET)
     step.lower(*step.abstract_state(create, make_batch(4096)), make_batch(512))
-    program = step._plans.fit_newest().step
+    program = step._plans.plan_newest_memory().step
     make_jitted = TappedProgram.with_taps.func
     on_shapes = property(lambda tapped: return_shapes(make_jitted(tapped), tapped.mesh))
     monkeypatch.setattr(TappedProgram, "with_taps", on_shapes)

@@ -133,8 +133,8 @@ def _read_plan(entry_point: Any) -> tuple[MemoryPolicy, list[StepPlan]]:
     if isinstance(entry_point, jdml.Trainer):
         plan = entry_point._state.planned_step.plan
         return plan.policy, [plan]
-    fitted = entry_point._plans.fit_newest()
-    return fitted.step.policy, [gradient.plan for gradient in fitted.step.gradients]
+    compiled = entry_point._plans.plan_newest_memory()
+    return compiled.step.policy, [gradient.plan for gradient in compiled.step.gradients]
 
 
 def _describe(program: Program, entry_point: Any, compiled: jax.stages.Compiled) -> Result:

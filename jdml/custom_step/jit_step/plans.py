@@ -76,7 +76,7 @@ class ManualPlans(StepPlans):
 
         runner = StepRunner(signature, leaves)
         only = Variant[CustomProgram](program, Roles(mesh=signature.mesh))
-        runner.fitted = CompiledProgram(only, CompileOptions(options, budget=None))
+        runner.compiled = CompiledProgram(only, CompileOptions(options, budget=None))
         self._runners.add(runner, call, leaves, structure)
         return runner, runner.find_misplaced(leaves)
 

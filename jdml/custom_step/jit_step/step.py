@@ -138,7 +138,7 @@ class JittedStep(StepCaller):
         ``nnx.eval_shape``. The mesh may consist of compile-only devices, as from ``gpu_devices``.
         """
         with hiding_callers_mesh(self._options):
-            _, compiled = self._fit(self._plans.parse(args, kwargs))
+            _, compiled = self._compile(self._plans.parse(args, kwargs))
             assert isinstance(compiled.step, ManualProgram)
             return compiled.step.lower_with_output_tree()
 
@@ -146,7 +146,7 @@ class JittedStep(StepCaller):
         """Calls the program like a nested ``jax.jit``, so that the shardings still apply."""
         call = self._plans.parse(args, kwargs)
         with hiding_callers_mesh(self._options):
-            runner, compiled = self._fit(call)
+            runner, compiled = self._compile(call)
             signature = runner.signature
             leaves, _ = flatten_call(call)
             leaves = jax.device_put(leaves, signature.shardings)
