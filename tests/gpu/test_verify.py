@@ -20,7 +20,7 @@ from jdml.sharding import gpu_devices
 from jdml.sharding.paths import leaves_with_paths
 from jdml.sharding.programs.memory import peak_bytes
 from jdml.step.verify.exchange_errors import ExchangeCheck
-from jdml.step.verify.memory import fit_reference
+from jdml.step.verify.memory import choose_reference
 from jdml.step.verify.outcome import StepOutcome, compute_distances, relative_errors
 from jdml.step.verify.step_under_test import ReferenceInputs, without_codecs
 from jdml.train.step.assembly import lower_for_shapes
@@ -64,9 +64,9 @@ def count_temporaries(compiled):
 def fit(step, budget):
     """Returns the run of a step on shapes, and the layout and memory of its comparison."""
     run = step.run(without_codecs, ExchangeCheck(step.mesh), budget.limit)
-    fitted = fit_reference(step, run, budget)
-    assert "sharded" in fitted.program.layout.name
-    return run, fitted.program.layout, fitted.memory
+    chosen = choose_reference(step, run, budget)
+    assert "sharded" in chosen.program.layout.name
+    return run, chosen.program.layout, chosen.memory
 
 
 def return_shapes(jitted, mesh):

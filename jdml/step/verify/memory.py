@@ -69,7 +69,7 @@ class ComparisonMemory(NamedTuple):
         return self._during_reference + self.probe
 
 
-class FittedReference(NamedTuple):
+class ChosenReference(NamedTuple):
     """A reference, and the memory of a comparison with it.
 
     Attributes:
@@ -82,7 +82,7 @@ class FittedReference(NamedTuple):
     room: float
 
 
-def fit_reference(step: StepUnderTest, run: StepRun, budget: MemoryBudget) -> FittedReference:
+def choose_reference(step: StepUnderTest, run: StepRun, budget: MemoryBudget) -> ChosenReference:
     """Returns the most independent reference that fits, and allocates nothing.
 
     All processes must call this, and get the same layout.
@@ -96,7 +96,7 @@ def fit_reference(step: StepUnderTest, run: StepRun, budget: MemoryBudget) -> Fi
     if budget.limit == math.inf:
         layout = next(iter_layouts(step, types, math.inf))
         program = ReferenceProgram(step, layout.place(types, step.sample_dims), layout)
-        return FittedReference(program, None, math.inf)
+        return ChosenReference(program, None, math.inf)
 
     # Plans use only half of a CPU's memory, because their steps overlap. These programs do not.
     available = max(budget.usable, (1 - MARGIN) * budget.limit)
@@ -113,11 +113,11 @@ def fit_reference(step: StepUnderTest, run: StepRun, budget: MemoryBudget) -> Fi
             mesh = layout.mesh
             measured = measure_memory(program.lower, mesh, budget.limit, mesh.is_multi_process)
             memory = memory._replace(temporaries=measured.peak_bytes - measured.fixed_bytes)
-        fitted = FittedReference(program, memory, memory.count_room(available))
+        chosen = ChosenReference(program, memory, memory.count_room(available))
         if memory.peak <= available:
-            return fitted
+            return chosen
         if memory.peak < smallest:
-            last_resort = fitted
+            last_resort = chosen
             smallest = memory.peak
     if last_resort is None or smallest > budget.limit:
         raise ComparisonTooLargeError(smallest)

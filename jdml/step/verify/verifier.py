@@ -37,7 +37,7 @@ from jdml.step.verify.exact_matmuls import settle_with_exact_matmuls
 from jdml.step.verify.exchange_errors import ExchangeCheck
 from jdml.step.verify.harmful_errors import drop_harmless_errors
 from jdml.step.verify.layout import move
-from jdml.step.verify.memory import fit_reference
+from jdml.step.verify.memory import choose_reference
 from jdml.step.verify.reference import Reference
 from jdml.step.verify.result import Verification
 from jdml.step.verify.rounding import (
@@ -158,7 +158,7 @@ class Verifier:
         exchange = ExchangeCheck(step.mesh, self._tolerance)
         run = step.run(without_codecs, exchange, self._budget.limit)
         with jax.set_mesh(None), without_warnings():
-            program, _, room = fit_reference(step, run, self._budget)
+            program, _, room = choose_reference(step, run, self._budget)
             layout = program.layout
             run = layout.place(run, step.sample_dims)
             reference = Reference(program, step, run, self._find_epsilon(backend))

@@ -55,17 +55,17 @@ def verify_and_measure(step, state, monkeypatch):
     added = []
     wait = jax.block_until_ready
 
-    def fit_without_room(*arguments):
-        fitted = memory.fit_reference(*arguments)
-        counted.append(fitted.memory._replace(state=0, temporaries=0).peak)
-        return fitted._replace(room=0)
+    def choose_without_room(*arguments):
+        chosen = memory.choose_reference(*arguments)
+        counted.append(chosen.memory._replace(state=0, temporaries=0).peak)
+        return chosen._replace(room=0)
 
     def wait_and_measure(tree):
         wait(tree)
         added.append(max((count_live_bytes() - before).values(), default=0))
         return tree
 
-    monkeypatch.setattr(verifier, "fit_reference", fit_without_room)
+    monkeypatch.setattr(verifier, "choose_reference", choose_without_room)
     monkeypatch.setattr(jax, "block_until_ready", wait_and_measure)
     gc.collect()
     before = count_live_bytes()
