@@ -12,19 +12,19 @@ Reading order:
 1. ``gradients``, ``pure_loss`` and ``gradient_call`` record the losses.
 2. ``arguments`` flattens a call, and traces the step.
 3. ``analysis`` finds its batch, weights and state. ``passed_batch`` and ``mixed_batches`` do so
-   before processes join the batch, or workers divide it.
+   before the processes' batches are joined, or the batch is divided for ``workers=``.
 4. ``planner`` chooses the mesh and the shardings, through ``tasks``, ``layout`` and ``specs``.
-   ``meshes`` and ``pins`` read those that the user gives. ``outer_code`` first moves a teacher or a
-   mask into the loss that it feeds.
+   ``meshes`` and ``pins`` read those that the user gives. ``outer_code`` first moves code that
+   feeds a loss, such as a teacher network, into that loss.
 5. ``program`` builds the jitted program with ``planned_gradient`` and ``optimizer_matrices``, and
-   ``memory`` makes it fit.
-6. ``workers`` runs the step once per worker, for methods such as ADMM.
+   ``memory`` makes it fit in the devices' memory.
+6. ``workers`` runs the step once per data-parallel replica, for algorithms such as local SGD.
 7. ``calling`` follows one call: ``runner_cache`` finds the ``runner`` of its program, and ``plans``
    makes a missing one. ``fast_path`` recognizes repeated calls. ``creation`` creates the state, and
    ``processes`` supports several processes.
 8. ``api``, ``step`` and ``stages`` are the public interface. ``options`` and ``checks`` validate
    its arguments, and ``messages`` describes the plan for ``step_log`` to print. ``donation``
-   gives further advice.
+   advises which arguments to donate.
 9. ``debugging`` and ``nans`` support JAX's debugging tools, and ``verify`` compares a step with
    one device.
 """

@@ -1,6 +1,9 @@
 """Flattens the arguments of a step, and traces the step as a function of those arrays.
 
 The other modules refer to an array of the arguments by its index in this flat list of *leaves*.
+
+With ``workers=``, each data-parallel replica has its own state, along a leading *worker dim*. The
+*user's mesh* may have any axis names and types; jdml plans on a copy with its standard Auto axes.
 """
 
 import contextlib
@@ -105,6 +108,7 @@ class FlatStep:
       tracer: Calls the step on the user's own mesh, if it has one.
       pinned_leaves: Leaf index → spec on the user's mesh, from ``in_shardings``.
       is_planned: Whether the planner may rewrite the step's losses, and lays out its activations.
+        It is False for ``jit_step``, where the user gives the layout.
     """
 
     is_planned = True
@@ -152,9 +156,10 @@ class FlatStep:
                 self.infos.append(LeafInfo(argument, unique_path, is_nnx_param, is_donated))
 
     def on_mesh(self, user: UserMesh | None) -> Self:
-        """Returns the step for the user's own mesh, with the planner's names in its options."""
+        """Returns the step for the user's own mesh, with jdml's axis names in its options."""
         step = copy.copy(self)
         step.options = translate_options(self.options, user)
+        # With workers, `find_shard_statistic` finds per-shard statistics in a user's shard_map.
         step.tracer = UserMeshTracer(
             self.options.caller, user, find_shard_statistic, keeps_layouts=not self.is_planned
         )
@@ -173,11 +178,11 @@ class FlatStep:
         return get_batch_axes(mesh)
 
     def list_declared_state(self, trace: StepTrace) -> list[int]:
-        """Returns the leaves that are no batch, whatever their dataflow suggests."""
+        """Returns the leaves that never count as the batch. A hook for ``jit_step``."""
         return []
 
     def guess_batch_dims(self, types: Sequence[Any], error: Exception) -> dict[int, int | None]:
-        """Returns what is known of the batch, if a trace with these types has failed."""
+        """Returns the batch dims that are known without a trace, after one raised ``error``."""
         return self.given_dims
 
     def describe_examples(self, leaves: Sequence[Any], batch_dims: Mapping[int, int]) -> str:
@@ -205,7 +210,7 @@ class FlatStep:
     def trace(
         self, leaves: Sequence[Any], mesh: Mesh | None, axes: Mapping[str, int] | None = None
     ) -> StepTrace:
-        """Traces the step, with a gradient call for each ``jdml.value_and_grad``.
+        """Traces the step, recording each ``jdml.value_and_grad`` as one equation.
 
         Args:
           leaves: Arrays or their types.

@@ -5,6 +5,9 @@
    is planned first. A repeated call takes a shorter way to its runner (see ``fast_path``).
 3. In a job with several processes, their batches are joined, and their state is made equal.
 4. The runner moves the leaves to the mesh, calls the program, and rebuilds the user's results.
+
+With ``workers=``, each data-parallel replica (*worker*) has its own state, and the optimizer runs a
+distributed algorithm such as local SGD, which may communicate only every few steps.
 """
 
 import functools
@@ -68,14 +71,15 @@ class StepCaller:
         self._runners = RunnerCache(options, log)
         self._plans = make_plans(fun, options, self._runners, log)
         self._num_calls = 0
-        self._earlier_states: list[RestoredState] = []  # restored from earlier checkpoints
+        # `CustomStep.restore` adds the states that come from a checkpoint other than the newest.
+        self._earlier_states: list[RestoredState] = []
 
     def __get__(self, instance: Any, owner: type | None = None) -> Any:
         """Binds the step as a method when it is a class attribute, as ``jax.jit`` does."""
         return self if instance is None else types.MethodType(self, instance)
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
-        release_flax_cache()
+        release_flax_cache()  # An enclosing `nnx.cached_partial` fails without this.
         if not is_outside_of_traces():
             return self._call_in_trace(args, kwargs)
         config: Any = jax.config  # Its attributes are untyped, but far faster than its `values`.
@@ -88,7 +92,7 @@ class StepCaller:
                 runner, results = self._execute(match, repeated.arguments.leaves, parse)
         if not repeated:
             return self._run(args, kwargs)
-        if repeated.can_finish(runner):
+        if repeated.can_finish(runner):  # Otherwise the results need the fully parsed arguments.
             return repeated.finish(results)
         return runner.finish(parse(), results)
 
@@ -114,17 +118,18 @@ class StepCaller:
         parse: Callable[[], CallArguments],
         ahead_of_time: CompiledStep | None = None,
     ) -> tuple[StepRunner, list[Any]]:
-        """Returns the runner that has taken the batch of all processes, and its flat results."""
+        """Runs the program, and returns the runner that did so, with its flat results."""
         runner, misplaced = match
         if self._earlier_states:
             self._report_training(runner.signature, leaves)
         replicates_scalars = self._may_replicate_scalars(runner, leaves)
-        processes = runner.processes  # Another runner may take the joined batch.
+        processes = runner.processes  # It joins the batches, even if `runner` is replaced below.
         if runner.spans_processes:
             self._report_progress(runner, leaves)
             runner, leaves = self._join_processes(runner, leaves, parse, ahead_of_time)
             misplaced = runner.find_misplaced(leaves)
         compiled = self._plans.plan_memory(runner, leaves)
+        # The monitors warn if the workers' algorithm diverges.
         monitors = self._plans.monitors.get(runner.signature, ())
         for monitor in monitors:
             monitor.before_step()
@@ -133,6 +138,8 @@ class StepCaller:
         if runner.has_run:
             results = runner.run(compiled.step, placed, replicates_scalars)
         else:
+            # Only the first call checks for excessive communication. If the program fails to load,
+            # `call_first` retries without jdml's optimizations, which later programs then omit too.
             compiled.check_traffic(compiled.step.check_traffic)
             runner.has_run = True
             results = compiled.call_first(
@@ -143,7 +150,7 @@ class StepCaller:
             processes.record_results(results)
         for monitor in monitors:
             monitor.after_step(results)
-        runner.follow_state(leaves, results)
+        runner.follow_state(leaves, results)  # So checkpoints recognize the workers' new arrays.
         return runner, results
 
     def _join_processes(
@@ -166,13 +173,14 @@ class StepCaller:
         return runner, runner.sync_state(leaves)
 
     def _compile(self, call: CallArguments) -> tuple[StepRunner, CompiledCustomStep]:
+        """Returns the runner and the program for a call without running it, as for ``lower``."""
         leaves, structure = flatten_call(call)
         cached = self._runners.find_exact(call, leaves, structure)
         runner, _ = cached or self._plans.plan_call(call, leaves, structure)
         return runner, self._plans.plan_memory(runner, leaves)
 
     def _report_training(self, signature: ProgramSignature, leaves: Sequence[Any]) -> None:
-        """Lets the run rewind, if this call trains a state from an earlier checkpoint."""
+        """If this call trains a state from an earlier checkpoint, lets saving resume from there."""
         analysis = signature.layout.analysis
         if analysis.is_training:
             for state in self._earlier_states:
@@ -186,7 +194,10 @@ class StepCaller:
             set_status(f"call {self._num_calls} of {getattr(self, '__name__', 'the step')}")
 
     def _may_replicate_scalars(self, runner: StepRunner, leaves: Sequence[Any]) -> bool:
-        """Checks for workers in several processes that wait for each other in this call anyway."""
+        """Checks whether to copy per-worker scalars, such as the loss, to all processes.
+
+        That makes the processes wait for each other, so it is done only if they wait anyway.
+        """
         if not runner.worker_scalars.indices:
             return False
         if runner.worker_scalars.is_step_synchronous or runner.processes.has_host_data(leaves):

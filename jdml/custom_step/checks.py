@@ -134,7 +134,8 @@ def check_accumulation(
     """Validates a given ``accumulate``, and returns the options with which to plan.
 
     Micro-batches do not change the result, so a later batch that they do not divide, such as the
-    last of an epoch, gets its number from the planner. With ``loss_per_part``, they do.
+    last of an epoch, gets its number from the planner. With ``loss_per_part``, they do change it,
+    so the given number stays.
     """
     count = options.num_parts
     if count == 1 or not analysis.sites:
@@ -259,7 +260,7 @@ def find_worker_results(step: FlatStep, leaves: Sequence[Any]) -> set[int]:
 
 
 def check_not_worker_state(step: FlatStep, leaves: Sequence[Any]) -> None:
-    """Raises ``ValueError`` if a step without workers first takes a model that has a worker dim."""
+    """Raises ``ValueError`` if a step without workers gets a worker dim in its first argument."""
     first = {index for index, info in enumerate(step.infos) if info.argument == 0}
     first -= step.given_dims.keys()
     has_other_leaves = len(first) < len(leaves)
@@ -347,7 +348,7 @@ def warn_of_new_types(signature: ProgramSignature) -> None:
 
 def check_create(create: Any) -> None:
     """Raises ``ValueError`` unless ``create`` is a function without required arguments."""
-    # Modules can be called too, but they have leaves of their own.
+    # A module is callable too, but unlike a function it is not a pytree leaf.
     problem = f"is a {type(create).__name__}"
     if callable(create) and jax.tree_util.all_leaves([create]):
         try:

@@ -1,8 +1,10 @@
-"""Creates the state of a custom step in shards.
+"""Creates the state of a ``jdml.jit`` step in shards, for ``step.init`` and ``step.restore``.
 
 ``TracedState`` traces the user's function without allocating its results. Once the step has been
-planned for their types, ``PlannedState`` runs that trace with the planned shardings. A *method* is
-a distributed algorithm in the optimizer, such as ADMM.
+planned for their types, ``PlannedState`` runs that trace with the planned shardings.
+
+With ``workers=``, each data-parallel replica has its own state, along a leading *worker dim*. A
+*method* is the distributed algorithm in the optimizer that combines these copies, such as ADMM.
 
 An *index* counts the arrays of the flattened state. A *step index* counts all of the step's
 leaves, which include the batch.
@@ -118,7 +120,8 @@ class TracedState:
 
         A jaxpr can return only arrays, so all else about the state is stored in attributes here.
         """
-        # Flax must not shard annotated variables, because methods are found by their arrays.
+        # `no_mesh` keeps Flax from sharding annotated variables. That would replace their arrays,
+        # by whose identity the methods' states and parameters are found below.
         with restoring_eager_metadata(), no_mesh(), recording_inits() as inits:
             created = _call_create(create)
         self.is_tuple = type(created) is tuple
@@ -159,7 +162,8 @@ class PlannedState(NamedTuple):
       traced: The function that creates the state.
       signature: The plan of the step's inputs and outputs.
       step_indices: The step index of each array of the state.
-      overridden: The step indices of the leaves for which the step overrides a method's result.
+      overridden: The step indices of the parameters that the step changes after a method's update,
+        as by a projection.
     """
 
     traced: TracedState
@@ -222,7 +226,7 @@ class PlannedState(NamedTuple):
         """Returns the weights among these arrays, by the variables of their initial values."""
         analysis = self.signature.layout.analysis
         weights = {}
-        # A teacher may have started as the same array, so the trained copy comes last, and wins.
+        # A frozen teacher may start as the same array as a trained parameter, which then wins.
         for group in (analysis.weights, analysis.params):
             for index, array in known.items():
                 atom = self.traced.atoms[index]
@@ -231,7 +235,7 @@ class PlannedState(NamedTuple):
         return weights
 
     def hand_over(self, leaves: Sequence[Any]) -> Any:
-        """Returns the state on the user's mesh. With workers, it describes it for checkpoints."""
+        """Returns the state on the user's mesh. With workers, registers it for checkpoints."""
         leaves = self.signature.user_mesh.to_user(leaves)
         if self.signature.workers:
             description, index_by_path = self.describe_workers()
@@ -322,8 +326,9 @@ def _find_params(init: MethodInit, leaves: list[Any]) -> list[list[int]]:
     for index, leaf in enumerate(leaves):
         indices_by_id.setdefault(id(leaf), []).append(index)
     found = [indices_by_id.get(id(param), []) for param in jax.tree.leaves(init.params)]
-    has_own_consensus = init.description.result or init.description.model_weight
-    if has_own_consensus and not all(found):
+    # Some methods define the final model, which is otherwise the plain mean of the workers' models.
+    defines_final_model = init.description.result or init.description.model_weight
+    if defines_final_model and not all(found):
         raise ValueError(
             f"{CALLER}: the state does not contain the arrays with which {init.description.name} "
             "was initialized, so the method's result cannot be matched with the model. Pass the "

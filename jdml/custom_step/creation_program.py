@@ -5,6 +5,9 @@ array that is loaded directly into the state passes through none, and so exists 
 
     traced:  w, b = jdml_load normal(key), zeros;  ema = copy w;  return w, b, ema
     runs:    w = read(source);  b, ema = jit(lambda w: (zeros, copy(w)))(w)     # b is skipped
+
+A load takes the initial arrays as operands, and *skips* those that it does not replace: they keep
+their initial values. With ``workers=``, the state has one copy per replica, along a *worker dim*.
 """
 
 import functools
@@ -35,11 +38,11 @@ class CreationProgram:
 
     Args:
       jaxpr: Computes one worker's state without inputs; its loads are at the top level.
-      existing: Values for other variables, as for the arrays that ``create`` merely returns.
+      existing: The arrays that ``create`` returns without computing them, by their variables.
       state: Each array of the state, with its sharding without the worker dim.
-      mesh: The planner's mesh.
+      mesh: The step's mesh, with jdml's standard axis names.
       num_workers: The size of the worker dim, or None for a step without workers.
-      known: Arrays of the state that need not be computed; they have the worker dim.
+      known: Arrays from a checkpoint, which need not be computed; they have the worker dim.
     """
 
     def __init__(
@@ -62,7 +65,7 @@ class CreationProgram:
         for atom, sharding in reversed(state):
             if isinstance(atom, Var):
                 self._shardings[atom] = sharding
-        # A load passes on what it skips, such as the weights of an earlier load.
+        # A skipped operand becomes the load's result, so it gets that result's sharding.
         for equation in reversed(find_loads(self._equations)):
             for operand, result in zip(equation.invars, equation.outvars, strict=True):
                 if isinstance(operand, Var):
@@ -130,7 +133,7 @@ class CreationProgram:
             in_axes = [0 if variable in self._known else None for variable in inputs]
             function = jax.vmap(function, (in_axes,), worker_dim, WORKERS, self._num_workers)
         arrays = self._place(inputs)
-        return call_with_fallback(
+        return call_with_fallback(  # It retries without jdml's optimizations if they fail.
             "init", self._mesh, lambda: self._create(function, arrays, shardings)
         )
 

@@ -1,4 +1,7 @@
-"""Keeps jdml out of the way of JAX's debugging tools. ``nans`` finds the origin of a NaN."""
+"""Makes tracebacks, ``jax.debug.print`` and breakpoints work in ``jdml.jit`` as in ``jax.jit``.
+
+These functions run while a step is planned and traced. For ``jax_debug_nans``, see ``nans``.
+"""
 
 import functools
 import traceback
@@ -92,7 +95,8 @@ def check_ordered_effects(jaxpr: ClosedJaxpr, num_devices: int) -> None:
 def with_one_callback_per_worker(jaxpr: ClosedJaxpr, mesh: Mesh) -> ClosedJaxpr:
     """Moves the prints and breakpoints of a worker with several devices to the first of them.
 
-    JAX does so itself, but fails if the worker has more than one mesh axis.
+    A worker is a data-parallel replica that runs the step in a ``shard_map``. JAX moves its
+    callbacks itself, but fails if the worker has more than one mesh axis.
     """
     inner_axes = tuple(axis for axis in mesh.axis_names if axis not in manual_axes())
     if not inner_axes or not jaxpr.effects:

@@ -55,7 +55,10 @@ def with_step_advice(error: StepTooLargeError, analysis: StepAnalysis) -> StepTo
 
 
 def _select_updated(analysis: StepAnalysis, leaves: Collection[int]) -> set[int]:
-    """Returns the leaves that change in place, or whose successor is computed like an update."""
+    """Returns the leaves that change in place, or whose successor is their new value.
+
+    Each leaf is labeled with its index, and counts as updated if that label reaches its successor.
+    """
     updated = {index for index in leaves if _changes_in_place(analysis, index)}
     returned = set(leaves) - updated
     if not returned:
@@ -68,15 +71,16 @@ def _select_updated(analysis: StepAnalysis, leaves: Collection[int]) -> set[int]
 
 
 def _changes_in_place(analysis: StepAnalysis, index: int) -> bool:
+    """Checks for an NNX variable or a Ref, whose new value the caller's object receives."""
     return index < analysis.step.num_variables or index in analysis.step.pure.written_back
 
 
 def _follow_updates(equation: JaxprEqn, operands: list[Labels]) -> list[Labels] | None:
-    """Passes a label on only where the result may be a new version of the labeled array."""
+    """Drops the labels unless a result may be an operand's new version; None passes them on."""
     kind = get_op_kind(equation)
     is_gradient = equation.primitive is gradient_p or "transpose(" in get_name_stack(equation)
     is_layer = kind in (OpKind.MATMUL, OpKind.CONVOLUTION)
-    if is_gradient or is_layer or _scales_down(equation):
+    if is_gradient or is_layer or _multiplies_by_small_constant(equation):
         return [NO_LABELS] * len(equation.outvars)
     # A statistic, such as a norm, does not carry the array on.
     if kind not in CONTROL_FLOW and all(get_size(result) == 1 for result in equation.outvars):
@@ -84,7 +88,7 @@ def _follow_updates(equation: JaxprEqn, operands: list[Labels]) -> list[Labels] 
     return None
 
 
-def _scales_down(equation: JaxprEqn) -> bool:
+def _multiplies_by_small_constant(equation: JaxprEqn) -> bool:
     if get_primitive_name(equation) != "mul":
         return False
     factors = [operand.val for operand in equation.invars if isinstance(operand, Literal)]

@@ -18,9 +18,10 @@ from jdml._internals.modules import visiting_new_variables
 def restoring_eager_metadata(
     mesh_axes: Collection[str] = (),
 ) -> contextlib.AbstractContextManager[None]:
-    """Returns a context in which new variables record the current setting.
+    """Returns a context in which new variables record the eager-sharding setting of this moment.
 
-    An annotated variable does so only if it names nothing but ``mesh_axes``.
+    Call it before turning that setting off. It changes only metadata, and shards nothing. A
+    variable with a sharding annotation is changed only if that names nothing but ``mesh_axes``.
     """
     is_eager = nnx.using_eager_sharding()
 

@@ -2,7 +2,8 @@
 
 JAX traces a jitted function once for each shape, so all calls of ``jax.random.normal(key, (8,))``
 share one inner equation. Only its *path* tells the calls apart. Unlike those of
-``jdml.tracing.walk``, these paths also lead into the loss of a gradient call.
+``jdml.tracing.walk``, these paths also lead into the loss of a *gradient call*, the equation in
+which ``jdml.value_and_grad`` records it.
 """
 
 import dataclasses
@@ -25,7 +26,10 @@ EquationPath = tuple[JaxprEqn, ...]
 """The enclosing calls, loops and branches, outermost first, followed by the equation itself."""
 
 PathRule = Callable[[EquationPath, list[Labels]], Sequence[Labels] | None]
-"""A ``LabelRule`` that takes the equation's path."""
+"""Maps an equation's path and its operands' labels to its results' labels, or None for the default.
+
+Labels are the sets that ``propagate_labels`` passes along a jaxpr's dataflow, as in taint tracking.
+"""
 
 
 def walk_paths(jaxpr: AnyJaxpr, enclosing: EquationPath = ()) -> Iterator[EquationPath]:

@@ -1,9 +1,9 @@
 """The fast path of a ``jdml.jit`` step, for calls that differ from earlier ones only in values.
 
-An ordinary call splits its NNX objects, classifies all other leaves, and searches for a runner.
-The fast path remembers the result of that search. It still reads all arguments in every call, and
-compares them with the key under which the runner is cached. So it needs no identity of an object,
-holds none alive, and leaves any call that differs to the ordinary path.
+An ordinary call splits its NNX objects, classifies all other leaves, and searches for the *runner*,
+the object that calls the compiled program. The fast path remembers the result of that search. It
+still reads all arguments in every call, and compares them with the runner's cache key. So it does
+not rely on objects' identities, keeps none alive, and leaves any other call to the ordinary path.
 
 Both paths run the program through the same code, so the processes of a job need not agree on one.
 JAX's configuration is no part of the comparison, because the runner calls a ``jax.jit`` function,
@@ -70,8 +70,8 @@ class FastPath:
     """Recognizes the repeated calls that have one structure of arguments.
 
     Args:
-      structure: The key of the runner cache itself. An equal key could hold other objects as static
-        values, and would then hide a change that the user makes to those in place.
+      structure: The very object that is the runner cache's key, not an equal one. That could hold
+        other objects as static values, and would then hide a change that the user makes in place.
     """
 
     def __init__(self, structure: CallStructure) -> None:
@@ -100,7 +100,7 @@ class FastPath:
             return False
         _, outputs = runner.signature.layout.analysis.trace.results
         returns_nodes = holds_hidden_nodes(outputs)
-        if returns_nodes and not call.updates_graphs:  # They are built from the call's State.
+        if returns_nodes and not call.updates_graphs:  # Rebuilding them needs the parsed call.
             return False
         if not self._find_known(leaves):
             template = TreeTemplate(outputs)
@@ -144,7 +144,7 @@ def _changes_only_variables(call: CallArguments, runner: StepRunner, misplaced: 
         return False
     index = 0
     for entry in jax.tree.leaves(call.variables, is_leaf=is_variable):
-        # An array outside of a variable can only be replaced through its module.
+        # The fast path writes only to variables, so any other array must stay the same object.
         if not is_variable(entry) and (analysis.reused.get(index) != index or index in misplaced):
             return False
         index += len(jax.tree.leaves(entry))

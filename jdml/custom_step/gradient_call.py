@@ -1,4 +1,4 @@
-"""A primitive that postpones the differentiation of a loss until the step has been planned::
+"""The *gradient call*, a primitive that postpones differentiation until ``jdml.jit`` has a plan::
 
     *grads, loss, *aux = jdml_gradient[loss=TracedLoss](*params, *closed_over)
 
@@ -33,7 +33,7 @@ _recording_state = jax.make_user_context(_OUTSIDE_STEP)
 
 
 def recording(is_on: bool) -> contextlib.AbstractContextManager[None]:
-    """Returns a context that turns the recording of gradient calls on or off."""
+    """Returns a context in which ``jdml.grad`` emits gradient calls, or uses JAX's gradient."""
     if is_on:
         return _recording_state(manual_axes())
     if is_in_step():
@@ -98,7 +98,7 @@ def find_gradient_calls(jaxpr: ClosedJaxpr) -> list[JaxprEqn]:
 
 
 def locate_gradient_call(call: JaxprEqn) -> str:
-    """Returns the call's ``file:line``. ``jit(grad(f))`` has none, so it gets the end of ``f``."""
+    """Returns the call's ``file:line``. For ``jit(grad(f))``, that is the last line of ``f``."""
     return describe_location(*call.params["loss"].jaxpr.eqns, call)
 
 

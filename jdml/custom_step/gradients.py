@@ -167,7 +167,8 @@ class _Gradient:
         def call(*args: Any, **kwargs: Any) -> tuple[Any, Any]:
             release_flax_cache()
             loss = PureLoss(fun, args, kwargs, selectors, self.has_aux, self.mode)
-            if not self.allow_int and _needs_filter(loss):
+            if not self.allow_int and _selects_non_differentiable(loss):
+                # Differentiate only the nnx.Param variables, as Flax's graph mode does.
                 mode = self.mode._replace(is_graph=True, updates_graphs=True)
                 loss = PureLoss(fun, args, kwargs, selectors, self.has_aux, mode)
             (value, (aux, changes)), grads = self._differentiate(loss)
@@ -197,6 +198,7 @@ class _Gradient:
         if is_recording():
             recorded = NOT_REAL if self.holomorphic else _record_gradient(loss)
             if isinstance(recorded, RecordingObstacle):
+                # JAX differentiates the loss below. The scope carries the reason, for messages.
                 scope = jax.named_scope(recorded.as_scope())
             elif recorded is not None:
                 return recorded
@@ -207,8 +209,8 @@ class _Gradient:
             return differentiate(loss.params)
 
 
-def _needs_filter(loss: PureLoss) -> bool:
-    """Checks whether the tree mode has selected variables that cannot have a gradient."""
+def _selects_non_differentiable(loss: PureLoss) -> bool:
+    """Checks whether a module, treated as a pytree, has non-parameters without a gradient."""
     non_params = loss.find_non_params()
     leaves = jax.tree.leaves(loss.params) if non_params else []
     return any(_lacks_gradient(leaves[index]) for index in non_params)
@@ -336,7 +338,11 @@ def _list_updates(
 
 
 def _trace_loss(loss: PureLoss) -> TracedCall:
-    """Traces the loss with the results that it has under ``jax.value_and_grad``."""
+    """Traces the loss with the results that it has under ``jax.value_and_grad``.
+
+    There JAX runs the rule of a ``custom_jvp`` or ``custom_vjp`` in place of its function. The
+    *differing calls* are those in which the two return different types.
+    """
 
     def trace(calls: DifferingCalls) -> TracedCall:
         def run(params: list[PyTree]) -> Any:
@@ -354,8 +360,8 @@ def _trace_loss(loss: PureLoss) -> TracedCall:
 def _drop_unread_arrays(loss: ClosedJaxpr, closed_over: list[Any]) -> tuple[ClosedJaxpr, list[Any]]:
     """Removes the closed-over arrays that a loss only passes to a call which ignores them.
 
-    A jitted method takes its whole ``TrainState``. The planner would take Adam's moments for frozen
-    weights of the loss.
+    For example, a jitted method takes its whole ``TrainState``. The planner would then mistake
+    Adam's moments for frozen weights of the loss.
     """
     if not any(map(is_float, closed_over)):
         return loss, closed_over
@@ -372,7 +378,7 @@ def _drop_unread_arrays(loss: ClosedJaxpr, closed_over: list[Any]) -> tuple[Clos
 
 
 def _find_obstacle(loss: ClosedJaxpr) -> RecordingObstacle | None:
-    """Checks that a loss needs nothing from the current trace except its closed-over arrays.
+    """Returns the reason why a loss cannot be differentiated after the current trace, if any.
 
     A custom derivative is Python code that runs only under ``grad``, and may close over a tracer.
     """

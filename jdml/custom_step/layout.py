@@ -1,9 +1,11 @@
 """The first phase of planning a custom step: its mesh, its specs, and the kernels of its losses.
 
-The loss that reads the most weights chooses the mesh, with the compiler's planner. Nothing is
-compiled. With workers, this module plans a single worker on that worker's devices.
+The compiler's planner chooses the mesh for the loss that reads the most weights. Nothing is
+compiled. With ``workers=``, this module plans one data-parallel replica on that replica's devices.
 
 A *leaf* is an array among the step's flattened arguments, and a *site* is a call of ``jdml.grad``.
+A *task* describes a site's loss to the planner. *Merging* moves code that feeds a loss, such as a
+teacher network, into that loss, so that it gets the same micro-batches.
 """
 
 import dataclasses
@@ -49,7 +51,7 @@ _MAX_REPLICATED_SHARE = 1 / 3
 """A step without a planned loss replicates its state up to this share of a device's memory."""
 
 _MAX_EXAMPLE_SHARE = 1 / 4
-"""Beyond this share of the memory for one activation of one example, its rows are sharded."""
+"""Beyond this share of the memory for one activation of one image, its rows are sharded."""
 
 _TOO_LARGE_IN_LOSS = "the loss does not fit together with it"
 
@@ -138,6 +140,7 @@ def choose_step_layout(
     specs, argument_notes = choose_specs(analysis, mesh.value, shardings, _collect_specs(losses))
     losses = _with_pipelines(_with_final_specs(losses, analysis, specs), is_first_plan)
     if any(loss.plan.stages.value for loss in losses) and not analysis.step.tracer.fixes_types:
+        # Shard the stored weights over `stage` too, unless the code relies on their Explicit types.
         staged = _collect_specs(losses)
         shardings = place_on_stages(analysis, mesh.value, shardings, staged)
         specs, _ = choose_specs(analysis, mesh.value, shardings, staged)
@@ -152,7 +155,7 @@ def choose_step_layout(
 
 
 def with_written_losses(layout: StepPlacement) -> StepPlacement:
-    """Returns a layout with the same mesh and specs, in which no code moves into a loss."""
+    """Returns a layout with the same mesh and specs, but the losses as the user wrote them."""
     analysis = layout.analysis
     reason = _TOO_LARGE_IN_LOSS
     if layout.merged.differs_on_mesh:
@@ -234,7 +237,10 @@ def _plan_losses(
 
 
 def find_retyped_weight(layout: StepPlacement, user: UserMesh) -> str | None:
-    """Returns the path of a returned weight that the planner has sharded over Explicit axes."""
+    """Returns the path of a returned weight that the planner has sharded over Explicit axes.
+
+    Such axes are part of an array's type, so the user gets the weight back with another type.
+    """
     analysis = layout.analysis
     step = analysis.step
     if not user.mesh.explicit_axes or step.tracer.user is None or step.options.rules:
@@ -280,7 +286,7 @@ def _choose_mesh_by_size(analysis: StepAnalysis, options: JitOptions) -> Decisio
 
 
 def _count_row_shards(analysis: StepAnalysis, options: JitOptions) -> int | None:
-    """Returns the devices that the batch leaves over, if an example's convolutions need them."""
+    """Returns how many devices share each image's rows, or None if images stay whole."""
     devices = options.devices or jax.devices()
     num_row_shards = len(devices) // math.gcd(analysis.batch_size, len(devices))
     if num_row_shards == 1 or options.workers or count_slices(devices) > 1:

@@ -1,4 +1,7 @@
-"""Inspects the calls of ``jdml.load`` in the trace of a user's ``create``."""
+"""Inspects the calls of ``jdml.load`` in the function that ``step.init`` traces to create a state.
+
+In that trace, each load of pretrained weights is one equation, and has not read them yet.
+"""
 
 from collections.abc import Sequence
 

@@ -1,8 +1,9 @@
 """Passes a custom step to ``compile_step``, which makes it fit in the memory of the devices.
 
 A step may have several losses. The one with the most activations supplies the estimates, and each
-memory policy applies to all of them. If no policy fits, other *variants* of the step are tried: the
-estimates of another loss, micro-batches that begin later, or another argument as the batch.
+*memory policy* (micro-batches, recomputation and chunks) applies to all of them. If no policy fits,
+other *variants* of the step are tried: the estimates of another loss, micro-batches that begin
+after the code that prepares the batch, or another *reading*, which takes other data as the batch.
 """
 
 import dataclasses
@@ -85,7 +86,8 @@ def compile_custom_step(
       leaves: Its arrays, which are not deducted from the budget.
       log: Logs a message.
       replan: With it, the result may have another mesh or batch, and so another signature.
-      checked, fallback_reason: See ``CompileOptions``.
+      checked: The winner of an earlier search in this process, which is tried first.
+      fallback_reason: An earlier error that keeps jdml's optimizations off, or ``""``.
 
     Raises:
       StepTooLargeError: the step does not fit under any policy that the user's options allow.
@@ -108,7 +110,7 @@ def compile_custom_step(
         if layout.losses:
             error = with_outer_advice(error, layout.merged)
         raise with_step_advice(error, layout.analysis) from None
-    if compiled.stored is None:  # Otherwise the search has compared the processes' programs.
+    if compiled.stored is None:  # No search ran, so the processes have not compared programs yet.
         compiled.step.check_hosts()
     if compiled.is_recalled and not checked:
         log(f"the plan of {layout.analysis.step.name} comes from the compilation cache")
@@ -118,6 +120,7 @@ def compile_custom_step(
 def _allow_other_meshes(
     signature: ProgramSignature, replan: Replan | None
 ) -> Callable[[Decision[Mesh]], Variant[CustomProgram]] | None:
+    """Returns a function that lays the step out on another mesh, or None if the mesh must stay."""
     losses = _sort_by_activations(signature)
     if replan is None or not is_revisable(signature.mesh) or not losses:
         return None
@@ -144,12 +147,13 @@ def _list_other_variants(
     if signature.layout.merged.has_changed or has_inner_batch:
         variants["later micro-batches"] = lambda: _make_variant(_split_later(signature))
     if replan is not None and signature.num_readings > 1:
-        variants["other reading"] = lambda: _make_variant(replan(None, 1 - signature.reading))
+        other_reading = 1 - signature.reading  # There are at most two.
+        variants["other reading"] = lambda: _make_variant(replan(None, other_reading))
     return variants
 
 
 def _split_later(signature: ProgramSignature) -> ProgramSignature:
-    """Starts the micro-batches after the code that prepares the batch, where they are finer."""
+    """Starts the micro-batches after the code that prepares the batch, so they can be smaller."""
     if signature.layout.merged.has_changed:
         return dataclasses.replace(signature, layout=with_written_losses(signature.layout))
     return dataclasses.replace(signature, splits_inner_batch=True)
@@ -167,7 +171,7 @@ def _make_variant(signature: ProgramSignature) -> Variant[CustomProgram]:
     remedy = _SMALLER_STEP
     if analysis.plain_gradient_lines:
         remedy = "Differentiate with jdml.value_and_grad, so that jdml can make it fit"
-    roles = Roles(mesh=signature.mesh, store=_identify(signature), remedy=remedy)
+    roles = Roles(mesh=signature.mesh, store=_make_plan_store(signature), remedy=remedy)
     return Variant(CustomProgram(signature, MemoryPolicy()), roles)
 
 
@@ -175,7 +179,8 @@ def _sort_by_activations(signature: ProgramSignature) -> list[PlannedLoss]:
     return sorted(signature.layout.losses, key=lambda loss: -loss.task.site.activation_bytes)
 
 
-def _identify(signature: ProgramSignature) -> PlanStore:
+def _make_plan_store(signature: ProgramSignature) -> PlanStore:
+    """Returns the store of this step's plans, keyed by its program and its shardings."""
     layout = signature.layout
     placement = signature.shardings, signature.result_shardings, layout.merged.has_changed
     return PlanStore(lambda: (layout.store.describe_program(), placement))
@@ -189,7 +194,7 @@ def _describe_training(signature: ProgramSignature, loss: PlannedLoss) -> Traini
             gradient_bytes += param.size * param.dtype.itemsize // num_shards
     return TrainingRoles(
         mesh=signature.mesh,
-        store=_identify(signature),
+        store=_make_plan_store(signature),
         task=loss.task,
         plan=loss.plan,
         costs=loss.costs,
@@ -209,7 +214,7 @@ def _describe_forward(program: CustomProgram) -> ForwardRoles:
     opening = f"{CALLER}: in {analysis.step.name},"
     return ForwardRoles(
         mesh=signature.mesh,
-        store=_identify(signature),
+        store=_make_plan_store(signature),
         micro_batch_counts=counts,
         could_use_tiles=lambda lowered: lowered.outer_passes.could_use_tiles(),
         refusal=ForwardRefusal(opening, analysis.batch_size, "of a device", remedy),

@@ -1,7 +1,8 @@
 """Decides whether a ``jdml.jit`` step runs on a mesh of the user's, or on a planned one.
 
-Either way, it is planned and run on the *planner's mesh*, whose Auto axes are named for their
-roles. ``jdml.step.user_mesh`` finds the candidates, and pairs each with such a mesh.
+The user's mesh may have any axis names and types, but jdml's passes need Auto axes that are named
+for their *roles*, such as ``data`` or ``model``. So the step runs on the *planner's mesh*: the same
+devices with such axes. A ``UserMesh`` pairs the two.
 """
 
 import contextlib
@@ -23,7 +24,10 @@ from jdml.step.user_mesh import find_mesh_of_arrays, find_user_mesh
 
 @contextlib.contextmanager
 def hiding_callers_mesh(options: JitOptions) -> Iterator[None]:
-    """Gives the mesh of ``jax.set_mesh`` Auto axes, or unsets it if the planner renames them."""
+    """Keeps the mesh of ``jax.set_mesh`` from conflicting with the planner's during a call.
+
+    Its axes become Auto axes. If the planner may rename them, the mesh is unset instead.
+    """
     callers = MeshContext.current()
     if callers.concrete.empty:
         yield
@@ -49,7 +53,8 @@ def find_state_mesh(
 ) -> Decision[UserMesh] | None:
     """Returns the mesh on which these arrays are sharded, unless the options ask for another.
 
-    With ``accepts_replicated``, a mesh on which they are replicated is the second choice.
+    If all are replicated, their mesh counts only with ``accepts_replicated``, and only if it has
+    no pipeline stages and no axis without a role.
     """
     shardings = [array.sharding for array in state if get_mesh_sharding(array)]
     found = find_mesh_of_arrays(options, shardings, "the state is already on it")

@@ -1,4 +1,8 @@
-"""Describes the plan of a custom step, in log messages and in the report of ``explain``."""
+"""Describes the plan of a ``jdml.jit`` step, in log messages and in the report of ``explain``.
+
+Planning has two phases: the first chooses the mesh and the shardings, and the second makes the step
+fit in memory. A *site* is a call of ``jdml.grad``, and *outer* code is outside of all its losses.
+"""
 
 import collections
 import dataclasses
@@ -56,7 +60,7 @@ def describe_layout(signature: ProgramSignature) -> list[str]:
             )
     lines += signature.layout.notes
     for loss in signature.layout.losses:
-        lines += loss.plan.stages.effects
+        lines += loss.plan.stages.effects  # the messages on its pipeline
     weight_specs = [loss.plan.specs.value for loss in signature.layout.losses]
     if not signature.layout.analysis.step.options.zero:  # ZeRO uses the axis for the state.
         lines += describe_unused_fsdp(signature.mesh, weight_specs)
@@ -170,13 +174,13 @@ def _describe_execution(compiled: CompiledCustomStep) -> list[str]:
     lines += describe_forward_policy(program)
     lines += compiled.lines
     for gradient in program.gradients:
-        lines += _describe_gradient_stage(gradient)
+        lines += _describe_gradient(gradient)
         lines += describe_codec(gradient.task, gradient.plan)
     return lines
 
 
 def _describe_forward_rows(program: CustomProgram) -> list[str]:
-    """Describes the sharded rows of a step without a loss, such as a prediction."""
+    """Describes the sharded image rows of a step without a loss, such as a prediction."""
     if program.gradients or not program.shards_rows:
         return []
     analysis = program.signature.layout.analysis
@@ -216,7 +220,8 @@ def describe_forward_policy(program: CustomProgram) -> list[str]:
     return lines
 
 
-def _describe_gradient_stage(gradient: PlannedGradient) -> Iterator[str]:
+def _describe_gradient(gradient: PlannedGradient) -> Iterator[str]:
+    """Yields messages on a loss that cannot be split, and on the compression of its gradient."""
     loss = f"the loss at {gradient.task.site.line}"
     report = gradient.loss.split_report
     if report and not report.is_exact:

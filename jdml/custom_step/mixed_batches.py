@@ -1,9 +1,9 @@
 """Proposes consistent shapes for a batch that has both local and global arrays.
 
-A step's per-example results are global, such as a teacher's targets or an RNN's carry. The next
-step gets them beside each process's own examples, so it cannot be traced with the shapes as they
-are, although only a trace shows which arrays are the batch. The planner therefore tries these
-proposals, and accepts one only if its trace confirms that every resized dim is a batch dim.
+A *local* array has one process's examples, and a *global* one those of all processes. A step's
+per-example results are global, such as a teacher's targets or an RNN's carry. A step that gets both
+kinds fails to trace, yet only a trace shows which arrays are the batch. ``passed_batch`` therefore
+tries these proposals, and accepts one if its trace confirms that every resized dim is a batch dim.
 
 With 2 processes, a local ``x[8, d]`` and a global ``y[16]`` give two proposals: first ``x[16, d]``
 with ``y[16]``, then ``x[8, d]`` with ``y[8]``.
@@ -30,8 +30,8 @@ def propose_batch_sizes(
 ) -> Iterator[ResizedBatch]:
     """Yields types in which the local arrays have the global batch size, or the reverse.
 
-    A weight may have a dim of the batch's size too. Enlarging local arrays spares the weights that
-    are on the mesh, and shrinking global arrays spares those that are still on the host.
+    A weight may have a dim of the batch's size too. Both directions are tried, because enlarging
+    local arrays leaves global weights alone, and shrinking global arrays leaves host weights alone.
     """
     local_shapes: dict[int, tuple[int, ...]] = {}
     global_shapes: dict[int, tuple[int, ...]] = {}

@@ -1,8 +1,8 @@
 """Implements ``jax_debug_nans`` and ``jax_debug_infs`` for a custom step.
 
 JAX finds a NaN by calling the function again without ``jit``. That would need the memory for the
-whole batch, has no axis for workers, and hangs if only some processes see the NaN. Here all devices
-agree on whether a result is invalid. They then repeat the step for the search of
+whole batch, lacks the mapped axis of ``workers=``, and hangs if only some processes see the NaN.
+Here all devices agree on whether a result is invalid. They then repeat the step for the search of
 :mod:`jdml.step.nans`, whose *tags* identify the operation that made each NaN or infinity.
 """
 
@@ -58,7 +58,8 @@ def _shows_symptom(arrays: list[jax.Array], symptom: Symptom) -> jax.Array:
 class _TrackedProgram(CustomProgram):
     """The step with its shardings and its memory policy, but with XLA's sum of the gradients.
 
-    Tags cannot follow a value through a codec, or into the regions that defer that sum.
+    Tags cannot follow a value through gradient compression (a *codec*), or into the code that
+    postpones that sum, so both are turned off.
     """
 
     def __init__(self, program: CustomProgram, search: NanSearch) -> None:
@@ -78,13 +79,13 @@ class _TrackedProgram(CustomProgram):
 
     @property
     def _can_overlap(self) -> bool:
-        return False  # Barriers would inline the calls that `_compute_suspects` looks for.
+        return False  # That pass would inline the calls that `_compute_checked_arrays` looks for.
 
     def _track(self, leaves: list[Any]) -> dict[int, Any]:
         names = [f"the argument {info.path}" for info in self._analysis.step.infos]
-        return {_TAGS: self._search.track(self._compute_suspects, [leaves], names)}
+        return {_TAGS: self._search.track(self._compute_checked_arrays, [leaves], names)}
 
-    def _compute_suspects(self, leaves: list[Any]) -> list[Any]:
+    def _compute_checked_arrays(self, leaves: list[Any]) -> list[Any]:
         """Returns the step's results; with workers also the gradients, which a codec may hide."""
         if not self.signature.workers:
             return [self._compute_results(leaves)]

@@ -1,7 +1,8 @@
 """The reasons why ``jdml.value_and_grad`` leaves a loss to JAX, instead of recording it.
 
-A reason reaches the analysis of the step in a named scope around JAX's gradient, so it stays with
-the equations when JAX caches or replays their trace.
+Inside ``jdml.jit``, a loss is normally recorded, so that it can be rewritten before it is
+differentiated. Messages tell the user why one was not. The reason travels in a named scope around
+JAX's gradient, so it stays with the equations when JAX caches or replays their trace.
 """
 
 import dataclasses
@@ -10,7 +11,7 @@ from jax.extend.core import JaxprEqn
 
 
 class _ScopeName(str):
-    """The name of a scope, with a text that is too long for the name of every operation in it."""
+    """A scope's name that carries the reason as an attribute, to keep operations' names short."""
 
     reason: str
 

@@ -30,8 +30,9 @@ def get_matrix_settings(
 ) -> MatrixSettings | None:
     """Returns the settings of the pass, or None if the step's optimizer has no such operations.
 
-    The pass hides the distributed code from the passes for activations, in gradient calls that
-    differentiate nothing. It adds their replacements to ``hidden``.
+    Later passes for activations must not change the code that this pass distributes. They do not
+    enter gradient calls, so ``hide`` wraps that code in one without parameters, and adds the
+    function that later replaces the call to ``hidden``.
     """
     find_operations = functools.partial(_find_optimizer_operations, analysis=layout.analysis)
     if not find_operations(jaxpr):
@@ -45,7 +46,7 @@ def get_matrix_settings(
 
         return call
 
-    # A codec shows that the network between the replicas is slow.
+    # A user who compresses gradients with `codec=` has a slow network between the replicas.
     slow_axes = () if layout.analysis.step.options.codec is None else (WORKERS,)
     return MatrixSettings(mesh, layout.specs, find_operations, slow_axes, hide)
 
@@ -61,7 +62,8 @@ def _find_optimizer_operations(jaxpr: ClosedJaxpr, analysis: StepAnalysis) -> se
             matrix_paths.append(path)
     if not matrix_paths or not around_gradients:
         return set()
-    # Calls, branches and loops over steps may enclose the optimizer, but a loop over layers not.
+    # An equation that reads examples belongs to a model, unless it may also enclose the optimizer:
+    # a call, a branch, or a loop around a gradient call.
     in_model = set()
     for equation in ExampleFlow(jaxpr, analysis).readers - around_gradients:
         if get_op_kind(equation) not in (OpKind.CALL, OpKind.COND):

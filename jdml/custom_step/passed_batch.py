@@ -63,8 +63,8 @@ class PassedBatch:
       per_example_state: The workers' state that has a batch dim, but is not divided.
       implied_leaves: Leaves that are assumed to be examples, such as those texts if ``sample_dims``
         names only the images.
-      mapped_leaves: Leaves whose first dim is passed over, because ``lax.map`` runs over it.
-      other_dims: Like ``dims``, for another reading of the step, if it has one.
+      mapped_leaves: Leaves whose dim 0 is not taken as the batch, because ``lax.map`` runs over it.
+      other_dims: Like ``dims``, for a second plausible choice of the batch, if there is one.
     """
 
     step: FlatStep
@@ -91,7 +91,7 @@ class PassedBatch:
             joined[index] = shapes[self._get_path(index)]
         if any(joined[index].shape != types[index].shape for index in concrete):
             self._check_unambiguous(joined, "that the processes join")
-            self._check_no_guess("that the processes join", self._find_own_leaves(leaves))
+            self._check_no_guess("that the processes join", self._find_certain_leaves(leaves))
         return joined
 
     def divide_among_workers(self, types: Types, state: Collection[int], count: int) -> Types:
@@ -143,18 +143,18 @@ class PassedBatch:
             f"{self._advise(unclear)}"
         )
 
-    def _find_own_leaves(self, leaves: Sequence[Any]) -> set[int]:
-        """Returns the leaves that no process can share with another, or that are not joined."""
+    def _find_certain_leaves(self, leaves: Sequence[Any]) -> set[int]:
+        """Returns the batch leaves that need no guess: those that differ between processes."""
         if not (self.other_dims or self.implied_leaves):
             return set()
         indices = list(self.dims)
         differing = find_differing_arrays([leaves[index] for index in indices], "its batch")
         own = {indices[position] for position in differing}
-        # The others keep their shapes whatever their role.
+        # Global and abstract leaves are not joined, so their role does not matter either.
         return own | {i for i in indices if is_global(leaves[i]) or is_abstract(leaves[i])}
 
     def _check_no_guess(self, purpose: str, examples: Collection[int] = ()) -> None:
-        """Raises ``ValueError`` if the batch rests on a guess; ``examples`` are certain leaves."""
+        """Raises ``ValueError`` if the batch is a guess; the leaves ``examples`` are certain."""
         implied = [index for index in self.implied_leaves if index in self.dims]
         implied = [index for index in implied if index not in examples]
         mapped = [index for index in self.mapped_leaves if index in self.dims]
@@ -214,6 +214,7 @@ def analyze_step(
     num_parts: int = 1,
 ) -> StepAnalysis:
     """Traces a step with these types, and analyzes it."""
+    # The optimizer's communication needs a `Wire` with a random key. Any will do for an analysis.
     stand_in = providing_wire(lambda _: Wire(jax.random.key(0)))
     with stand_in if step.options.workers else contextlib.nullcontext():
         trace = step.trace(types, mesh.value if mesh else None, axes)

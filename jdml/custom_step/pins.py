@@ -33,7 +33,7 @@ def find_pinned_mesh(options: JitOptions) -> Mesh | None:
 
 
 class PinReader:
-    """Matches the options with one call, given the indices of its static arguments."""
+    """Reads the two options for one call, given the indices of its static arguments."""
 
     def __init__(self, options: JitOptions, call: CallArguments, static: Collection[int]) -> None:
         self._options = options
@@ -89,7 +89,10 @@ class PinReader:
 
 
 class _Matcher:
-    """Matches one option with a tree, whose arrays it finds in ``flat`` by their identity."""
+    """Matches one option with the user's tree, and returns its specs by index among ``flat``.
+
+    The two trees hold the same leaf objects in different orders, so leaves are paired by identity.
+    """
 
     def __init__(self, option: str, mesh: Mesh | None, flat: PyTree) -> None:
         self._option = option
@@ -171,6 +174,7 @@ class _Matcher:
 
 
 def _is_entry(prefix: PyTree) -> bool:
+    """Checks for a leaf of a prefix, such as a sharding or None, which covers a whole subtree."""
     return prefix is None or jax.tree_util.all_leaves([prefix])
 
 

@@ -3,6 +3,8 @@
 ``jdml.compiler.planning`` chooses both, for one loss and one batch. A custom step can have several
 losses, and is planned again for each shape of its batch. Only the largest loss of the first plan
 must suit the user's options. Any other may run without them, on the same sharded weights.
+
+A *task* describes one loss to the planner. ``fsdp_codec`` compresses FSDP's communication.
 """
 
 import dataclasses
@@ -42,7 +44,7 @@ def with_pipeline_and_codec(task: SiteTask, plan: StepPlan, is_required: bool) -
     otherwise adds a message to the plan.
     """
     if not is_required:
-        task = task.replace(is_for_example=False)
+        task = task.replace(is_for_example=False)  # as for a batch with other shapes than the first
     try:
         plan = dataclasses.replace(plan, fsdp_exchange=choose_exchange(task, plan))
         _check_has_batch(task, plan.mesh.value)

@@ -94,11 +94,11 @@ class PlannedGradient:
         is_sharded = task.batch_size % num_shards == 0
         device_batch_size = task.batch_size // num_shards if is_sharded else task.batch_size
         self._num_micro_batches = plan.accumulate.value
-        if not options.loss_per_part:  # Only then does another number give the same result.
+        if not options.loss_per_part:  # With it, another number would change the result.
             self._num_micro_batches = round_up_to_divisor(plan.accumulate.value, device_batch_size)
         has_replicas = mesh.shape.get(WORKERS, 1) > 1  # the axis `data`, with or without workers
         self.uses_codec = options.codec is not None and has_replicas and is_sharded
-        # A partial gradient has the size of the full gradient, which would defeat zero=2.
+        # A device's unreduced (*partial*) gradient has the full size, which would defeat zero=2.
         self.may_keep_partials = is_sharded and options.zero < 2
         all_params = range(task.site.loss.num_params)
         self.loss = self._make_loss_gradient(task.loss, all_params, task.model_state)
@@ -148,6 +148,7 @@ class PlannedGradient:
         self.loss = self._make_loss_gradient(self._rewrite(loss, options.precision), used, state)
         if options.precision != "float16":
             return self.loss
+        # `ScaledGradient` repeats the gradient in bfloat16 if no loss scale suits float16.
         fallback = self._make_loss_gradient(self._rewrite(loss, "bfloat16"), used, state)
         return ScaledGradient(self.loss, fallback, WORKERS if options.workers else None)
 
@@ -236,7 +237,7 @@ class PlannedGradient:
             return jax.tree.map(jnp.copy, gradients), outputs
 
     def _exchange(self, partials: Gradients, loss: jax.Array, stacks: Stacks) -> Gradients:
-        """Sums the partial gradients over ``data``, with ``mean_gradients`` as the whole chain."""
+        """Sums the partial gradients over ``data``, compressed by ``mean_gradients``."""
         if not partials:
             return {}
         exempt = [f"^{position}$" for position in self.uncompressed if position in partials]

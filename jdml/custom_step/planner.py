@@ -4,7 +4,9 @@ The step is traced more than once if a process passes only its share of the batc
 divide it, because only a trace shows which arguments are the batch.
 
 A *worker* is a data-parallel replica with its own copy of the state. The copies are *stacked* along
-a leading *worker dim*.
+a leading *worker dim*. A *reading* is one choice of which data is the batch; a few steps allow two.
+The *user's mesh* may have any axis names and types. If these are not jdml's standard Auto axes, it
+*needs translation* to the *planner's mesh*, which has the same devices.
 """
 
 import contextlib
@@ -84,11 +86,11 @@ def plan_step(
         state = (leaf for index, leaf in enumerate(leaves) if index not in analysis.batch_dims)
         # A training step may leave the mesh of a replicated state, as after an evaluation, unless
         # the batch is sharded on a mesh of the user's own.
-        of_any_leaf = find_state_mesh(step.options, leaves, accepts_replicated=False)
-        stays = not analysis.is_training or bool(
-            of_any_leaf and of_any_leaf.value.needs_translation
+        mesh_of_any_leaf = find_state_mesh(step.options, leaves, accepts_replicated=False)
+        keeps_mesh = not analysis.is_training or bool(
+            mesh_of_any_leaf and mesh_of_any_leaf.value.needs_translation
         )
-        found = find_state_mesh(step.options, state, accepts_replicated=stays)
+        found = find_state_mesh(step.options, state, accepts_replicated=keeps_mesh)
         if found and found.value.needs_translation:
             return plan_step(step, leaves, found, previous, reading)
         mesh = get_planner_mesh(found) or previous
@@ -115,7 +117,7 @@ def _choose_first_fitting_layout(
     leaves: Sequence[Any],
     is_first_plan: bool,
 ) -> StepPlacement:
-    """Returns the layout of the first reading that should fit a mesh, or else of the first."""
+    """Returns the layout of the first reading estimated to fit in memory, else of the first."""
 
     def choose_layout(reading: StepAnalysis) -> StepPlacement:
         options = check_accumulation(reading, reading.step.options, mesh, is_first_plan)
@@ -234,7 +236,7 @@ def plan_workers(
         sizes = {**layout.mesh.value.shape, **axes}
         mesh = Decision(resolve_mesh(sizes, devices, CALLER), "jdml", "the most workers that fit")
     workers = WorkerMapping(mesh, layout, stacked, batch.dims)
-    _ = workers.shared_results  # Raises before anything is created.
+    _ = workers.shared_results  # Computed now, so that its errors come before any state exists.
     sets_mesh = given is not None or options.rules is not None
     return ProgramSignature(layout, types, workers, sets_mesh)
 

@@ -9,7 +9,7 @@ decided, and logs what is new. Planning has two phases:
 2. ``plan_memory`` chooses the program's *memory policy*, such as its micro-batches. This
    compiles the step, so it is deferred until the program is needed. It may revise a mesh that the
    first phase has just chosen. A call therefore runs it before its arguments move to that mesh, and
-   so does ``plan_state`` if the mesh is in doubt.
+   so does ``plan_state`` if the estimates are too close to settle the mesh.
 
 *Leaves* are the arrays of the flattened arguments. With ``workers=``, each data-parallel replica
 (*worker*) has its own copy of the state, and *methods* such as local SGD synchronize the copies.
@@ -79,7 +79,7 @@ class StepPlans:
     Attributes:
       newest_mesh: The mesh of the newest plan, which users see as ``step.mesh``.
       is_mesh_in_use: Whether the user has arrays on that mesh, so that it must stay.
-      monitors: For each plan with workers, the monitors that warn if its methods diverge.
+      monitors: For each plan with workers, the objects that warn if its methods diverge.
     """
 
     def __init__(
@@ -128,7 +128,7 @@ class StepPlans:
         runner = StepRunner(self._plan_arguments(call, leaves), leaves)
         if not has_trained and _can_replan(runner.signature):
             compiled = self._compile_on_any_mesh(runner.signature, call, leaves)
-            if _has_moved(runner.signature, compiled):
+            if _has_new_mesh_or_batch(runner.signature, compiled):
                 runner = StepRunner(compiled.step.signature, leaves)
             self._accept(runner, compiled)
         self._runners.add(runner, call, leaves, structure)
@@ -171,7 +171,7 @@ class StepPlans:
         return compiled
 
     def note_fallback(self, compiled: CompiledCustomStep) -> None:
-        """Turns optimizations off for later programs, if this one has fallen back."""
+        """Turns jdml's optimizations off for later programs, if this one has failed with them."""
         self._fallback_reason = compiled.fallback_reason or self._fallback_reason
 
     def _compile(
@@ -203,14 +203,14 @@ class StepPlans:
     def _compile_on_any_mesh(
         self, signature: ProgramSignature, call: CallArguments, leaves: Sequence[Any]
     ) -> CompiledCustomStep:
-        """Plans the memory of the first training program, and keeps the mesh on which that ends."""
+        """Plans the memory of the first training program, which may change its mesh or batch."""
 
         def replan(mesh: Decision[Mesh] | None, reading: int) -> ProgramSignature:
             step = self._make_flat_step(call)
             return plan_step(step, leaves, find_given_mesh(self._options), mesh, reading)
 
         compiled = self._compile(signature, leaves, replan)
-        if _has_moved(signature, compiled):
+        if _has_new_mesh_or_batch(signature, compiled):
             self._log_plan_and_keep_mesh(compiled.step.signature)
         return compiled
 
@@ -252,7 +252,8 @@ class StepPlans:
         num_workers: int | None,
         is_saved: bool = False,
     ) -> StateDraft:
-        user = _get_own_mesh(mesh)
+        """Traces ``create`` and plans the step, for one candidate mesh and number of workers."""
+        user = _get_user_chosen_mesh(mesh)
         check_worker_axis(self._options, user)
         traced = TracedState(create, num_workers, user)
         abstract_state = traced.rebuild(traced.types)  # the step's leading arguments
@@ -280,6 +281,8 @@ class StepPlans:
         has_trained = self._newest_training_mesh is not None
         self._log_plan_and_keep_mesh(signature)
         checked = None
+        # Compiling may still change the mesh, or which data is the batch (the *reading*). That must
+        # be settled before the state is created with its shardings.
         is_uncertain = is_in_doubt(signature.mesh) or signature.num_readings > 1
         should_fit = fits_by_estimate(signature.layout.mesh)
         if not has_trained and _can_replan(signature) and is_uncertain:
@@ -290,12 +293,12 @@ class StepPlans:
                     raise
             else:
                 checked = compiled.stored
-                if _has_moved(signature, compiled):
+                if _has_new_mesh_or_batch(signature, compiled):
                     signature = compiled.step.signature
         elif not should_fit:  # A refusal must come before the state is created.
             checked = self._compile(signature, leaves).stored
         if signature.traces:
-            signature.traces.forget()
+            signature.traces.forget()  # The first call must read Python's globals anew.
         for method in traced.methods:
             self._log(*method.description.notes)
         runner = StepRunner(signature, leaves)
@@ -316,7 +319,7 @@ class StepPlans:
         """Plans and checks a step with workers, given leaf index → array for its state."""
         is_first_plan = self.newest_mesh is None
         signature = plan_workers(
-            step.on_mesh(_get_own_mesh(mesh)),
+            step.on_mesh(_get_user_chosen_mesh(mesh)),
             leaves,
             set(state),
             num_workers,
@@ -386,16 +389,17 @@ def _can_replan(signature: ProgramSignature) -> bool:
     return not signature.workers and (is_revisable(signature.mesh) or signature.num_readings > 1)
 
 
-def _has_moved(signature: ProgramSignature, compiled: CompiledCustomStep) -> bool:
+def _has_new_mesh_or_batch(signature: ProgramSignature, compiled: CompiledCustomStep) -> bool:
     final = compiled.step.signature
     return final.mesh.value != signature.mesh.value or final.reading != signature.reading
 
 
 def _closing_traces(signature: ProgramSignature) -> contextlib.AbstractContextManager[Any]:
+    """Returns a context after which the planner's trace of the step is no longer reused."""
     traces = signature.traces
     return contextlib.closing(traces) if traces else contextlib.nullcontext()
 
 
-def _get_own_mesh(mesh: Decision[UserMesh] | None) -> UserMesh | None:
+def _get_user_chosen_mesh(mesh: Decision[UserMesh] | None) -> UserMesh | None:
     """Returns the mesh, unless the planner has chosen it."""
     return mesh.value if mesh and mesh.chosen_by == "user" else None

@@ -1,4 +1,9 @@
-"""The part of a step's call that only a job with several processes needs."""
+"""The part of a ``jdml.jit`` call that only a job with several processes needs.
+
+Before the call, the processes' batches are joined and their state is made equal. After it, scalars
+may be replicated. A *leaf* is an array of the flattened arguments, and its *successor* is the
+result that looks like its new value. A *worker* is a data-parallel replica with its own state.
+"""
 
 import collections
 from collections.abc import Collection, Sequence
@@ -99,7 +104,7 @@ def _find_state_arguments(signature: ProgramSignature) -> set[int]:
 
 
 def _find_model_state(analysis: StepAnalysis) -> set[int]:
-    """Returns the leaves that are certainly no data: parameters, and the state that follows them.
+    """Returns the leaves that are certainly not data: parameters, and updated state like moments.
 
     A successor alone proves nothing, since ``2 * x`` also looks like a new value of ``x``.
     """
@@ -127,7 +132,8 @@ def _replace(leaves: Sequence[Any], indices: list[int], values: Collection[Any])
 class WorkerScalars:
     """Replicates the results with one number per worker, so that one process alone can log them.
 
-    This is a program of its own, because the step must not communicate between a method's rounds.
+    This is a program of its own, because algorithms such as local SGD must not communicate in every
+    step.
 
     Attributes:
       indices: The indices of these results; none unless the workers are in several processes.

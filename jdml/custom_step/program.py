@@ -1,4 +1,4 @@
-"""Builds the jitted program of a custom step, for a layout and a memory policy.
+"""Builds a ``jdml.jit`` program, for a layout and a *memory policy* (micro-batches, remat, chunks).
 
 The step is traced again, unless the planner's trace is valid on the mesh. Before the compiler's
 step passes run, its losses get their final form: code around a loss, such as a teacher, moves into
@@ -10,6 +10,7 @@ calls as a function without gradients, and then replaces each call with its ``Pl
 
 A *gradient call* is the equation in which ``jdml.value_and_grad`` records its loss. A *leaf* is an
 array of the step's flattened arguments, and its *successor* is the result that holds its new value.
+A *worker* is a data-parallel replica with its own state, *stacked* along a leading *worker dim*.
 """
 
 import dataclasses
@@ -119,11 +120,12 @@ class ProgramSignature:
 
     @functools.cached_property
     def user_mesh(self) -> UserMesh:
-        """Pairs the mesh with that of the arrays that the user passes and gets back."""
+        """Pairs the mesh with the user's view of it, which may have other axis names and types."""
         step = self.layout.analysis.step
         user = step.tracer.user or UserMesh(self.mesh.value, self.mesh.value)
         needs_types = step.tracer.needs_explicit_axes or step.options.has_pins
-        # Programs for jdml's own axis names rely on getting planned layouts with Auto axes.
+        # Explicit axes stay, unless they have jdml's names and a weight's type would change.
+        # Programs for those names rely on getting planned layouts with Auto axes.
         keeps_types = step.has_explicit_arguments and (
             user.is_renamed or not find_retyped_weight(self.layout, user)
         )
@@ -159,7 +161,7 @@ class ProgramSignature:
 
     @functools.cached_property
     def retained(self) -> list[int]:
-        """The other leaves."""
+        """The leaves that are not donated."""
         return sorted(set(range(len(self.types))) - set(self.donated))
 
     @functools.cached_property
@@ -289,7 +291,8 @@ class CustomProgram:
         compressed = [gradient for gradient in self.gradients if gradient.uses_codec]
         if compressed:
             log_heavy_loss_traffic(compile(), compressed[0].loss, f"workers={WORKERS!r}")
-        # The least possible traffic is known only if a single pass has seen all matmuls once.
+        # Compare the bytes sent with a lower bound, which is known only if a single sharding pass
+        # has seen each matmul exactly once.
         if not self.gradients:
             # A short last batch is not sharded, and after a loop the pass has seen only the end.
             num_shards = count_shards(self._batch_axes, self.mesh)
@@ -310,6 +313,7 @@ class CustomProgram:
 
     @property
     def _can_overlap(self) -> bool:
+        """Whether the gradients' all-reduces can run during the backward pass."""
         if self._has_pipeline:  # It sums its gradients after its loop.
             return False
         if self._options.precision == "float16":  # An overflow in any gradient discards them all.
@@ -339,13 +343,13 @@ class CustomProgram:
         return jaxpr
 
     def _compute_results(self, leaves: list[Any]) -> dict[int, Any]:
-        """Traces and evaluates the step, or that of one worker, whose methods do the exchange."""
+        """Traces and evaluates the step, or that of one worker, whose optimizer communicates."""
         if not self.signature.workers:
             if self.has_parts:
                 return self._run(self.trace_step(leaves), leaves)
             assert self.signature.traces is not None
             return self._run(self.signature.traces.get(leaves, self.trace_step), leaves)
-        with connect_methods(self.signature.workers, leaves):
+        with connect_methods(self.signature.workers, leaves):  # Gives it specs and a random key.
             jaxpr = self.trace_step(leaves)
         jaxpr = with_independent_draws(jaxpr, self._analysis)
         overlap = None
@@ -359,6 +363,7 @@ class CustomProgram:
     ) -> dict[int, Any]:
         """Evaluates the step with all passes, and returns its results by index."""
         check_ordered_effects(jaxpr, self.mesh.size)
+        # Move code into the losses as planned, and give the remaining layers the same precision.
         jaxpr, sites = self.signature.layout.merged.apply(jaxpr)
         aligned = Float8Alignment(cast_outer_layers(jaxpr, self._analysis), self._analysis, sites)
         jaxpr = aligned.step
@@ -443,7 +448,7 @@ class CustomProgram:
 
     @functools.cached_property
     def shards_rows(self) -> bool:
-        """Whether ``seq`` shards a spatial dim, and so needs no fused attention."""
+        """Whether the mesh axis ``seq`` shards the rows of images, instead of a sequence."""
         if self.mesh.shape.get(SEQ, 1) == 1:
             return False
         if losses := self.signature.layout.losses:
