@@ -604,7 +604,7 @@ class Trainer:
 
             trained = {path for path, _ in leaves_with_paths(task.trained)}
             mark_trained(weights[0], [x for p, x in leaves_with_paths(weights[0]) if p in trained])
-        return task.model_loss.structure.merge(*weights)
+        return task.model_loss.structure.merge_for_user(*weights)
 
     def _for_user(self, weights: tuple[PyTree, PyTree]) -> tuple[PyTree, PyTree]:
         """Returns the weights, after a warning if the user cannot evaluate them directly."""

@@ -18,6 +18,7 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from jdml._checks import abridged
 from jdml._internals.modules import tracers_as_data, without_origins_in_errors
+from jdml._internals.refs import discharge_refs
 from jdml._typing import PyTree
 from jdml.sharding import init, no_mesh, shardings
 from jdml.sharding.multihost.arrays import put_local_shards
@@ -97,6 +98,8 @@ class InitialWeights:
         if has_loads(self._jaxpr):
             self.create_unsharded("calls jdml.load")
             return
+        if self.form.ref_paths:  # Pruning follows results, and so would miss a write to a Ref.
+            self._jaxpr = discharge_refs(self._jaxpr)
         traced = sorted(set(range(len(jax.tree.leaves(self.shapes)))) - self.given.keys())
         specs = read_created_specs(tracer, self._jaxpr)
         self._created_specs = {traced[index]: spec for index, spec in specs.items()}

@@ -5,11 +5,14 @@
 | NNX | every ``nnx.Param`` | all other variables and arrays |
 | a mapping with ``"params"``, as Linen's variables are | that entry | the other entries |
 | any other pytree | its arrays | those inside an ``equinox.nn.State`` |
+
+An NNX variable with ``ref=True`` holds a ``jax.Ref``. Inside jdml it holds that Ref's array, which
+the model reads and writes with the same code.
 """
 
 import abc
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
 import jax
@@ -28,14 +31,20 @@ class ModelStructure(abc.ABC):
     Attributes:
       shared: All paths of each tied module or variable. Its arrays are stored under the first.
       adapters: The ``rank`` and ``alpha`` of each layer that has an adapter from ``add_lora``.
+      ref_paths: The paths in ``[params, state]`` of the variables that had a ``jax.Ref``.
     """
 
     shared: Sequence[Sequence[str]] = ()
     adapters: Mapping[str, Mapping[str, float]] = {}
+    ref_paths: Collection[jax.tree_util.KeyPath] = ()
 
     @abc.abstractmethod
     def merge(self, params: PyTree, state: PyTree) -> Any:
         """Builds a new model of the user's class from these arrays."""
+
+    def merge_for_user(self, params: PyTree, state: PyTree) -> Any:
+        """Works like :meth:`merge`, but variables that had a ``jax.Ref`` get one again."""
+        return self.merge(params, state)
 
     def in_evaluation_mode(self, model: Any) -> Any:
         """Returns a merged model with dropout turned off and running statistics in use."""
@@ -53,9 +62,11 @@ def split_model(model: Any) -> tuple[ModelStructure, PyTree, PyTree]:
     """Returns ``(structure, params, state)``; both trees hold only arrays or their shapes."""
     if holds_modules(model):
         graphdef, *states = nnx.split(model, nnx.Param, ..., graph=True)
+        ref_paths = _find_ref_paths(states)
+        states = _set_refs(states, ref_paths, ref=False)
         params, state = jax.tree.map(_number_as_array, states)
         shared = [["/".join(map(str, x)) for x in paths] for paths in nnx.find_duplicates(model)]
-        return _NnxStructure(graphdef, shared, _find_adapters(model)), params, state
+        return _NnxStructure(graphdef, shared, _find_adapters(model), ref_paths), params, state
     if isinstance(model, Mapping) and "params" in model:
         structure, params, _ = _split_tree({"params": model["params"]})
         state = {name: x for name, x in model.items() if name != "params"}
@@ -75,13 +86,45 @@ def _find_adapters(model: nnx.Module) -> dict[str, dict[str, float]]:
     return settings_of(model)
 
 
+def _is_variable(node: Any) -> bool:
+    return isinstance(node, nnx.Variable)
+
+
+def _find_ref_paths(states: list[nnx.State]) -> set[jax.tree_util.KeyPath]:
+    nodes = jax.tree.leaves_with_path(states, is_leaf=_is_variable)
+    return {path for path, node in nodes if _is_variable(node) and node.ref}
+
+
+def _set_refs(states: list[nnx.State], paths: Collection[jax.tree_util.KeyPath], ref: bool) -> Any:
+    """Replaces the variables at these paths by copies that hold a Ref, or else its array."""
+    if not paths:
+        return states
+    return jax.tree.map_with_path(
+        lambda path, node: node.copy(ref=ref) if path in paths else node,
+        states,
+        is_leaf=_is_variable,
+    )
+
+
 class _NnxStructure(ModelStructure):
-    def __init__(self, graphdef: Any, shared: Sequence[Sequence[str]], adapters: Any) -> None:
-        self._graphdef, self.shared, self.adapters = graphdef, shared, adapters
+    def __init__(
+        self,
+        graphdef: Any,
+        shared: Sequence[Sequence[str]],
+        adapters: Any,
+        ref_paths: set[jax.tree_util.KeyPath],
+    ) -> None:
+        self._graphdef = graphdef
+        self.shared = shared
+        self.adapters = adapters
+        self.ref_paths = ref_paths
 
     def merge(self, params: PyTree, state: PyTree) -> Any:
         with nnx.use_eager_sharding(False):
             return nnx.merge(self._graphdef, params, state, copy=True)
+
+    def merge_for_user(self, params: PyTree, state: PyTree) -> Any:
+        return self.merge(*_set_refs([params, state], self.ref_paths, ref=True))
 
     def in_evaluation_mode(self, model: Any) -> Any:
         for node in jax.tree.leaves(model, is_leaf=lambda x: isinstance(x, nnx.Module)):

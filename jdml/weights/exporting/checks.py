@@ -63,7 +63,7 @@ def _check_arrays(model: Any) -> None:
                 f"export: the model's {path!r} was deleted, or donated to a step; pass the model "
                 "that the last step has returned or updated."
             )
-    if not any(is_array(leaf) or isinstance(leaf, float) for _, leaf in leaves):
+    if not any(is_array(leaf) or isinstance(leaf, float | jax.Ref) for _, leaf in leaves):
         raise ValueError(
             f"export: the model, a {type(model).__name__}, has no arrays; expected an NNX or "
             "Equinox module, Linen's variables, a TrainState, or a pytree of arrays."

@@ -126,7 +126,7 @@ def trace_load(
     results = load_p.bind(*operands, load=load)
 
     with tracers_as_data():
-        model = form.merge(*jax.tree.unflatten(structure, results[: len(leaves)]))
+        model = form.merge_for_user(*jax.tree.unflatten(structure, results[: len(leaves)]))
     return with_step_counters(model, dict(zip(counters, results[len(leaves) :], strict=False)))
 
 

@@ -171,7 +171,7 @@ def _read_model(
             leaves[index] = _to_uncommitted(leaf)
     if layout.keeps_types:
         leaves = convert_axis_types(leaves, layout.mesh)
-    model = initial.form.merge(*jax.tree.unflatten(structure, leaves))
+    model = initial.form.merge_for_user(*jax.tree.unflatten(structure, leaves))
     counters = loader.read_step_counters(find_step_counters(model))
     loader.report(log)
     return with_step_counters(model, counters)

@@ -1,4 +1,4 @@
-"""A step of ``jdml.jit`` changes ``jax.Ref`` arguments in place, as under ``jax.jit``."""
+"""``jdml.jit`` changes ``jax.Ref`` arguments in place; the Trainer takes NNX models with them."""
 
 import jax
 import jax.numpy as jnp
@@ -135,3 +135,33 @@ def test_misuse_is_refused():
         jdml.grad(lambda weights: weights["w"][...].sum())({"w": ref})
     with pytest.raises(ValueError, match="cannot change the attributes"):
         jit(lambda model, ref: model.eval())(nnx.Dropout(0.5), ref)
+
+
+def create_normalized(ref=True):
+    with nnx.var_defaults(ref=ref):
+        rngs = nnx.Rngs(0)
+        model = nnx.Sequential(nnx.Linear(128, 512, rngs=rngs), nnx.BatchNorm(512, rngs=rngs))
+    model.layers[0].kernel[...] *= 2  # This write has no result that the kernel depends on.
+    return model
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_created", [False, True])
+def test_the_trainer_trains_exports_and_returns_a_model_with_refs(is_created, tmp_path):
+    def loss_fn(model, x):
+        return jnp.mean(jnp.tanh(model(x) - 1) ** 2)
+
+    expected = create_normalized(ref=False)
+    optimizer = nnx.Optimizer(expected, optax.sgd(1.0), wrt=nnx.Param)
+    model = create_normalized() if is_created else create_normalized
+    options = {"mesh": {"fsdp": 2}, "console": Console(quiet=True)}
+    trainer = jdml.Trainer(model, loss_fn, optax.sgd(1.0), X, **options)
+    for _ in range(2):
+        trainer.step(X)
+        optimizer.update(expected, nnx.grad(loss_fn)(expected, X))
+
+    assert_split(read(trainer.model), "fsdp")
+    jdml.export(trainer.model, tmp_path / "model", console=Console(quiet=True))
+    loaded = jdml.load(create_normalized, tmp_path / "model", console=Console(quiet=True))
+    for array, wanted in zip(read(loaded), jax.tree.leaves(expected), strict=True):
+        np.testing.assert_allclose(array, wanted, atol=1e-5)  # sums in another order
