@@ -1,7 +1,11 @@
 """Turns one call of a user's loss, which may update NNX objects, into a pure function.
 
-NNX objects are copied together, so that they keep sharing variables. *Bare* variables, as in an
-``nnx.State``, are copied as pytrees (see ``jit_variables``). In tree mode, all variables are bare.
+``jdml.value_and_grad`` creates a ``PureLoss``, differentiates it, and then calls ``finish`` to
+apply the updates to the user's objects.
+
+The loss runs on copies. NNX objects (*nodes*) are copied together, so that they keep sharing
+variables. *Bare* variables, those in a plain pytree such as an ``nnx.State``, are copied as
+pytrees. In NNX's tree mode (``graph=False``), all variables are bare.
 """
 
 import sys
@@ -69,7 +73,7 @@ class PureLoss:
         self._keywords = list(kwargs)
         self._arguments = [*args, *kwargs.values()]
         self._param_positions = _resolve_positions(selectors, len(args))
-        # Both are keyed by position, and keyword arguments come last.
+        # Both are keyed by the position in `_arguments`.
         self._nodes: dict[int, list[Any]] = {}
         self._with_bare_variables: dict[int, PyTree] = {}
         for position, argument in enumerate(self._arguments):
@@ -85,6 +89,7 @@ class PureLoss:
             if position in self._nodes:
                 check_no_hijax(CALLER, self.params[-1])
         self._warn_of_repeated_params(selected_ids)
+        # `__call__` records these three for `finish`.
         self._new_structure: Any = None
         self._updated_places: VariablePlaces = {}
         self._shared_param: str | None = None
@@ -99,7 +104,8 @@ class PureLoss:
         tracker = NodeTracker(CALLER, copies if self._mode.updates_graphs else ())
         value, aux = self._call_user_loss(arguments)
         if self._mode.updates_graphs:
-            # The step updates the parameters after this call, but not the statistics.
+            # If aux shares a parameter with the model, it changes when the step updates the model,
+            # so `finish` warns. Other variables, such as statistics, are already final.
             own_params = nnx.filter_state(variables, nnx.Param)
             self._shared_param = find_shared_variable({"aux": hide_nodes(aux, copies)}, own_params)
         self._new_structure, aux = tracker.finish(aux)
@@ -127,7 +133,7 @@ class PureLoss:
         return pairs
 
     def find_non_params(self) -> list[int]:
-        """Returns the leaves of ``params`` that are there only because Flax is in tree mode."""
+        """Returns the indices of the leaves of ``params`` that only NNX's tree mode puts there."""
         if self._mode.updates_graphs or self._mode.is_explicit:
             return []
         is_non_param = []

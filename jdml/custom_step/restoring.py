@@ -27,8 +27,9 @@ from jdml.weights.loading.primitive import has_loads
 class RestoredState:
     """Recognizes the state from a checkpoint among a step's arguments, without keeping it alive.
 
-    A loop that trains an earlier state has rewound its run, unlike one that only evaluates it or
-    uses it as a frozen reference.
+    A loop that trains the state of an earlier checkpoint *rewinds* its run: its next save moves the
+    later checkpoints aside. A loop that only evaluates that state, or uses it as a frozen
+    reference, must not. So the step calls :meth:`report_training` before each training call.
     """
 
     def __init__(self, checkpointer: Checkpointer, state: Any) -> None:
@@ -59,7 +60,10 @@ class RestoredState:
 
 
 def _find_trained_leaves(analysis: StepAnalysis) -> set[int]:
-    """Returns the parameters. If these are not all known, the leaves that change count too."""
+    """Returns the indices of the parameters among the step's flattened arguments.
+
+    The analysis misses those that plain ``jax.grad`` trains, so then every changed array counts.
+    """
     if analysis.params and not analysis.plain_gradient_lines:
         return analysis.params
     return analysis.params | analysis.changed_leaves
@@ -91,13 +95,16 @@ def restore_state(
             f"the run has already continued from step={choice!r}, and has reached step "
             f"{checkpointer.latest_step()}; to resume there, restore without choosing a step"
         )
+    # With `workers=` or `codec=`, the result depends on the size of the mesh axis "data". Unless
+    # the user has set that size, the plan tries to keep the checkpoint's.
     saved = None
     if (options.workers or options.codec is not None) and plans_workers(options):
         saved = read_saved_mesh(checkpointer.folder, step)
     planned = plan_state(examples, saved)
     if step is None and checkpointer.latest_step() is None:
         return checkpointer.restore(planned.create(), missing_ok=True)
-    shapes = planned.hand_over(planned.abstract_leaves)
+    shapes = planned.hand_over(planned.abstract_leaves)  # the state as shapes with shardings
+    # Arrays that the checkpoint lacks are created as by `step.init`.
     target = RestoreTarget(shapes, None, None, functools.partial(_create_leaves, planned))
     restored = checkpointer.restore(target, choice, say=log)
     if has_loads(planned.traced.jaxpr):
@@ -106,7 +113,10 @@ def restore_state(
 
 
 def _find_choice_keywords(function: Callable[..., Any], kwargs: dict[str, Any]) -> list[str]:
-    """Returns the keyword that chooses the checkpoint, if any. The function's own never does."""
+    """Returns which of ``step`` and ``checkpoint_step`` chooses the checkpoint, as a list.
+
+    A keyword that the user's function accepts is an example of its argument instead.
+    """
     if not kwargs:
         return []
     own = set()

@@ -1,4 +1,9 @@
-"""Runs a planned step: places the leaves of each call, and rebuilds the user's results."""
+"""Runs one compiled program of a step: moves the arguments to its shardings, and rebuilds results.
+
+``calling`` gets a runner from ``runner_cache``, and then uses ``place``, ``run`` and ``finish``.
+The caller's arrays are on the user's mesh. The program runs on the planner's, which has the same
+devices, but Auto axes with standard names such as "data" and "fsdp".
+"""
 
 import weakref
 from collections.abc import Sequence
@@ -36,17 +41,18 @@ class StepRunner:
     """Calls one program. A *leaf* is an array of the flattened arguments.
 
     Args:
-      signature: The plan of the program's inputs and outputs.
+      signature: The types and shardings of the program's inputs and outputs.
       leaves: The leaves for which it was planned. They are not retained.
 
     Attributes:
-      compiled: The program, once its memory has been planned.
-      checked: The result of a memory search that ran before the state was created, if any.
-      has_run: Whether the program has been called.
-      global_types: The types of the program's leaves.
+      compiled: The program in a form that fits in memory; None until ``StepPlans`` sets it.
+      checked: The settings that were found to fit before the state was created, if any.
+      has_run: Whether the program has been called. ``calling`` sets it.
+      global_types: The shapes and dtypes of the leaves, with the batch of all processes.
       spans_processes: Whether the mesh has devices of other processes.
       processes: Joins the batches of those processes, and synchronizes their state.
-      worker_scalars: Makes per-worker scalars, such as the loss, readable in every process.
+      worker_scalars: With ``workers=``, each model replica (*worker*) has its own loss and other
+        scalars. This makes them readable in every process.
     """
 
     def __init__(self, signature: ProgramSignature, leaves: Sequence[Any]) -> None:
@@ -76,6 +82,7 @@ class StepRunner:
         self._result_structure: Any = jax.tree.structure(analysis.trace.results)
         self._result_positions = _locate_results(signature)
         self.has_run = False
+        # `successors` maps each leaf of the state to the result with its new value.
         self._read_only = analysis.weights - analysis.successors.keys()
         self._moved: dict[int, _MovedWeight] = {}  # by leaf index
 
@@ -174,7 +181,7 @@ class StepRunner:
     ) -> list[Any]:
         """Calls a program on placed leaves, and returns the leaves of the step's results."""
         signature = self.signature
-        if self.spans_processes:
+        if self.spans_processes:  # The count reveals processes whose calls are out of order.
             order.count_step(f"a call of {self._analysis.step.options.caller}")
         if self._last_result is not None and not self._last_result.is_deleted():
             self._last_result.block_until_ready()
@@ -205,7 +212,10 @@ class StepRunner:
         return pure.assemble_result(call, outputs)
 
     def follow_state(self, leaves: Sequence[Any], results: Sequence[Any]) -> None:
-        """Lets checkpoints and other steps recognize the new arrays of a state with workers."""
+        """Registers the state's new arrays that hold one copy per worker along their dim 0.
+
+        Checkpoints and other steps recognize such arrays by their identity.
+        """
         if not self.signature.workers:
             return
         successors = self._analysis.successors

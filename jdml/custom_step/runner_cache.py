@@ -6,7 +6,8 @@ A *runner* calls one planned program. The cache selects it in three stages:
 2. by the *types* (shapes and dtypes) of their arrays, the *leaves*;
 3. by the sharding of the state, because a state that the user has resharded needs a new plan.
 
-Each structure also has a ``FastPath``, which remembers the results of these lookups.
+Each structure also has a ``FastPath``, which remembers the results of these lookups, so that a
+repeated call skips them.
 
 A call in a job with several processes may need two lookups. Each process can pass a *local batch*,
 such as 5 and 3 examples, and the processes *join* these into a global batch of 8. Only a runner

@@ -10,6 +10,9 @@
 
 A *leaf* is an array among the step's flattened arguments. Arrays that the step combines
 elementwise, such as a weight and its Adam moments, have the same *dims key*.
+
+The user's specs name the axes of the user's mesh. The chosen specs are for the planner's mesh,
+which has the same devices, but standard axis names such as "data" and "fsdp".
 """
 
 import functools
@@ -70,7 +73,7 @@ def choose_specs(
 
     Args:
       analysis: The roles of the leaves.
-      mesh: The mesh; with workers, that of one worker.
+      mesh: The planner's mesh; with ``workers=``, the part that holds one model replica.
       shardings: The current sharding of each leaf that is on a mesh.
       loss_weight_specs: The planner's specs for the weights of the losses.
     """
@@ -87,7 +90,8 @@ def choose_specs(
         notes += describe_unused_rule_axes(
             by_rules.values(), user.mesh, step.tracer.user, step.options
         )
-        # Moments copy their weight's annotation, but follow its spec, which a path may have set.
+        # An optimizer's moments inherit their weight's annotation. Ignore it, so that they get the
+        # weight's spec even if a rule for its path has overridden the annotation.
         weight_keys = {keys[index] for index in analysis.weights}
         others = {index: path for index, path in paths.items() if keys[index] not in weight_keys}
         specs = annotations.read_specs(others) | _to_planner_specs(by_rules, user)
@@ -97,12 +101,13 @@ def choose_specs(
         specs[index] = get_batch_spec(leaves[index].shape, dim, mesh)
     # State starts in the layout in which the step returns it, so that one program serves all calls.
     pinned_results = _to_planner_specs(analysis.trace.pinned_results, user)
-    for index, result in analysis.successors.items():
+    for index, result in analysis.successors.items():  # each state leaf, and its new value
         if result in pinned_results and index not in analysis.batch_dims:
             specs[index] = pinned_results[result]
     specs |= _find_placed_specs(analysis, mesh, shardings)
     specs |= _to_planner_specs(analysis.step.pinned_leaves, user)
     if analysis.step.tracer.fixes_types:
+        # Code for Explicit axes relies on its weights' shardings, so none may be inferred.
         specs = dict.fromkeys(analysis.weights, P()) | specs
 
     infer_specs = functools.cache(lambda: _infer_from_step(analysis, mesh))
@@ -123,7 +128,7 @@ def choose_specs(
         key = keys[index]
         if key in spec_by_key:
             return spec_by_key[key]
-        if leaf.size <= 1 or index in analysis.side_inputs:
+        if leaf.size <= 1 or index in analysis.side_inputs:  # data that all examples share
             return P()
         # L-BFGS keeps a history [steps, *w.shape], whose rows are sharded like w.
         row_spec = spec_by_key.get(key[1:], P())

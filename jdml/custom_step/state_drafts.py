@@ -1,7 +1,8 @@
 """Chooses the number of workers for the state of ``step.init`` or ``step.restore``.
 
-The state's shapes depend on that number, so each candidate is traced and planned as a *draft*. A
-draft has no effect on the step until ``StepPlans`` accepts it.
+With ``workers=``, each index of the mesh axis "data" is a *worker* that trains its own copy of the
+state. The state's shapes depend on their number, so each candidate is traced and planned as a
+*draft*. A draft has no effect on the step until ``StepPlans`` accepts it.
 """
 
 import contextlib
@@ -59,7 +60,8 @@ def draft_with_most_workers(
 ) -> StateDraft:
     """Returns the draft for a new run, with as many workers as the memory and the batch allow.
 
-    Sharded rows do not add workers, unless no number of them fits otherwise.
+    A draft that fits only by sharding a spatial dim, such as the rows of images, is a last resort.
+    It is chosen only if even the smallest number of workers needs that.
     """
     if not options.workers:
         return make_draft(mesh, None)
@@ -71,7 +73,7 @@ def draft_with_most_workers(
             check_state_fits(draft.signature)  # A worker with one device gets no estimate.
             if needs_rows(draft.signature.layout.mesh):
                 with_rows = with_rows or draft
-            # The number of workers is part of the result, so no measurement may influence it.
+            # The number of workers changes the training result, so only estimates may choose it.
             elif fits_by_estimate(draft.signature.layout.mesh):
                 return draft
     smallest = make_draft(mesh, smallest_count)
@@ -86,11 +88,15 @@ def draft_with_saved_workers(
     is_mesh_in_use: bool,
     log: StepLog,
 ) -> StateDraft | None:
-    """Returns a draft with the run's size of ``data``, or None if ``planned`` is to be used."""
+    """Returns a draft with the checkpoint's size of "data", or None to keep the draft ``planned``.
+
+    It tries the checkpoint's whole mesh, and then any mesh with that number of workers.
+    """
     devices = list(options.devices or jax.devices())
     size = saved.num_workers if options.workers else _get_size_for_codec(saved, len(devices))
     planned_mesh = planned.signature.mesh
     plans = [loss.plan for loss in planned.signature.layout.losses]
+    # A run that did not shard a spatial dim keeps its mesh, since a codec rounds each shard.
     adds_rows = any(kept_workers.adds_sharded_rows(plan, saved.sizes) for plan in plans)
     if size is None or (size == planned_mesh.value.shape.get(WORKERS, 1) and not adds_rows):
         return None
@@ -120,6 +126,7 @@ def draft_with_saved_workers(
         try:
             if (draft := make()) is None:
                 continue
+            # This raises if the step does not fit in memory.
             compile_custom_step(draft.signature, flatten_call(draft.call)[0], lambda line: None)
         except ValueError as error:
             obstacle = error
@@ -132,8 +139,8 @@ def draft_with_saved_workers(
 def _get_size_for_codec(saved: SavedMesh, num_devices: int) -> int | None:
     """Returns the size of ``data`` to keep for ``codec=``, whose rounding depends on it.
 
-    Other devices get a new mesh, since the size affects nothing else. So does a run with the size
-    1, which cannot have used the codec.
+    It is None on another number of devices, since the size affects nothing but that rounding. It
+    is also None for a run with the size 1, which cannot have used the codec.
     """
     size = saved.sizes.get(WORKERS, 1)
     return size if size > 1 and math.prod(saved.sizes.values()) == num_devices else None

@@ -1,5 +1,8 @@
 """Applies ``zero=`` and ``optimizer_memory=`` to the state of a custom step.
 
+``zero=`` shards the optimizer's state, and possibly the parameters, over the batch axes (ZeRO).
+``optimizer_memory=`` can keep the optimizer's state in host memory between steps.
+
 A *leaf* is an array among the step's flattened arguments, and is identified by its index.
 """
 
@@ -18,7 +21,10 @@ from jdml.step.state.zero import choose_zero_specs
 
 
 def apply_zero(analysis: StepAnalysis, mesh: Mesh, specs: list[P]) -> list[P]:
-    """Returns the spec of each leaf under ``zero=``. With workers, ``mesh`` is that of one."""
+    """Returns the spec of each leaf under ``zero=``, given its spec without that option.
+
+    With ``workers=``, ``mesh`` is the part that holds one model replica.
+    """
     step = analysis.step
     if not step.options.zero:
         return specs

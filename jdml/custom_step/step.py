@@ -1,4 +1,11 @@
-"""The step that ``jdml.jit`` returns, with its methods. ``calling`` has the call itself."""
+"""The object that ``jdml.jit`` returns, with methods to inspect it and to create its state.
+
+Its base class has ``__call__``, and two helpers. ``_plans`` *plans* a call: it chooses the mesh and
+the shardings, and compiles a program that fits in memory. ``_runners`` caches these programs.
+
+With ``workers=``, each model replica (*worker*) trains its own copy of the state, and a *method*
+of ``jdml.aggregate``, such as ADMM, combines the copies.
+"""
 
 import functools
 from collections.abc import Callable, Sequence
@@ -81,7 +88,7 @@ class CustomStep(StepCaller):
     def explain(self, *args: Any, **kwargs: Any) -> Report:
         """Returns the plan and its reasons for these arguments, or else the newest plan.
 
-        The step is compiled to count its traffic, and for GPUs to estimate its time.
+        The step is compiled to count the bytes that it sends, and for GPUs to estimate its time.
         """
         with hiding_callers_mesh(self._options):
             if args or kwargs:
@@ -143,6 +150,7 @@ class CustomStep(StepCaller):
                 runner, leaves = self._join_processes(runner, leaves, lambda: call)
 
             def plan_call(batch: dict[int, Any]) -> tuple[CustomProgram, list[Any]]:
+                """Plans the call with these leaves replaced, as by a smaller batch."""
                 changed = [batch.get(index, leaf) for index, leaf in enumerate(leaves)]
                 own = runner
                 if batch:
@@ -169,7 +177,7 @@ class CustomStep(StepCaller):
             dim.
         """
         state = self._plan_state(create, rest, kwargs).create()
-        known_orders.add_state(state)
+        known_orders.add_state(state)  # Any per-example state has the step's order of examples.
         self._plans.is_mesh_in_use = True
         return state
 
@@ -205,6 +213,7 @@ class CustomStep(StepCaller):
         )
         known_orders.add_state(restored.state)
         self._plans.is_mesh_in_use = True
+        # If a later call trains a state from an older checkpoint, the run continues from there.
         states = *self._earlier_states, RestoredState(checkpointer, restored.state)
         self._earlier_states = [state for state in states if state.is_pending]
         return restored

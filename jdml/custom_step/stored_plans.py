@@ -1,4 +1,8 @@
-"""Identifies a custom step, so that a restart finds the plans that were stored for it."""
+"""Hashes a traced step and its options, as the key of its stored plans.
+
+A *plan* is the result of a slow search, such as for a mesh or for memory savings. A restart with
+the same key reuses it.
+"""
 
 import functools
 from typing import Any
@@ -14,7 +18,7 @@ from jdml.tracing.signature import digest_constant, fingerprint, get_shape_and_d
 from jdml.tracing.trace_cache import digest_custom_derivatives
 
 _COVERED_OPTIONS = ("static", "donated", "devices", "host_batch")
-"""Options whose effects show in the trace, in its leaves, or in the devices of an entry."""
+"""Options that are not hashed, since the trace, its arguments or the devices already show them."""
 
 _MAX_HASHED_SIZE = 2**24
 """Of a closed-over array with more elements, such as a frozen weight, only the type counts."""
@@ -27,6 +31,7 @@ def make_plan_store(analysis: StepAnalysis, options: JitOptions) -> PlanStore:
 
 def _digest_step(analysis: StepAnalysis, options: JitOptions) -> str:
     step = analysis.trace.jaxpr
+    # Each `jdml.grad` keeps its loss in a separate jaxpr.
     losses = [call.params["loss"].jaxpr for call in find_gradient_calls(step)]
     programs: list[Any] = []
     for program in (step, *losses):

@@ -1,5 +1,7 @@
 """Lets the planner and all of its candidate programs share one trace of the user's step.
 
+The planner compiles several candidates to find one that fits in memory, and tracing is slow.
+
 As under ``jax.jit``, a program must read Python's globals at its first call. So a trace is kept
 only until control returns to the user, and a step is traced again after ``step.init``.
 """
@@ -18,7 +20,9 @@ from jdml.tracing.walk import walk_equations
 
 
 class TraceReuse:
-    """The newest trace of a step without workers. Create it in the context of the analysis.
+    """The newest trace of a step without ``workers=``.
+
+    Create it under the same JAX settings as ``analysis``, because they are part of its cache key.
 
     Args:
       analysis: The analysis of the planner's trace.
@@ -57,15 +61,17 @@ class TraceReuse:
 
     @functools.cached_property
     def _is_independent_of_shardings(self) -> bool:
+        """Whether one trace is valid for any shardings of the arguments."""
         step = self._analysis.step
-        if not step.is_planned:  # It has been traced on its mesh, and nothing differentiates it.
+        if not step.is_planned:  # `jit_step` traces on the final mesh, with JAX's own gradients.
             return True
+        # With rules, renamed axes or Explicit axes, the trace depends on the mesh.
         if step.options.rules is not None or step.tracer.always_replays:
             return False
         jaxpr = self._analysis.trace.jaxpr
         for program in (jaxpr, *(call.params["loss"].jaxpr for call in find_gradient_calls(jaxpr))):
             for equation in walk_equations(program):
-                if has_user_derivative(equation):
+                if has_user_derivative(equation):  # Its rule may close over the old tracers.
                     return False
                 if not self._had_mesh and has_mesh_in_types(equation):
                     return False

@@ -7,6 +7,6 @@
    ``contractions`` lists the candidates, and ``batch_rule`` chooses among them.
 3. ``sites`` classifies the operands of each loss.
 
-``readings`` lists the alternatives to that batch, and ``used_gradients`` finds the gradients that
-need no exchange.
+``readings`` lists other dims that could be the batch, and ``used_gradients`` finds the gradients
+that the step discards, which the devices need not exchange.
 """

@@ -34,8 +34,8 @@ class BatchDetection:
       graph: The graph of a step, without marked weights or batch.
       params: The arrays that are known to be parameters.
       known_dims: Argument → batch dim or None, for the arguments whose dim is not to be inferred.
-      optimizer_state: The arguments with this role. The moments of a 1 × 1 convolution have the
-        shape ``[1, 1, in, out]``, and would pass for a batch of one example.
+      optimizer_state: The arguments with this role. Without it, Adam's moments of a 1 × 1
+        convolution, with the shape ``[1, 1, in, out]``, would pass for a batch of one example.
 
     Attributes:
       contractions: The contractions of the batches and of the side inputs.
@@ -161,6 +161,7 @@ class BatchDetection:
         has_single_example = any(graph.sizes[root] == 1 for root in self._batch_roots)
         for argument in graph.scope.arguments:
             has_batch_root = not self._batch_roots.isdisjoint(map(graph.find_root, argument.dims))
+            # Dims of size 1 share no roots, so any argument with one row may be a batch of one.
             may_be_that_example = has_single_example and argument in sources.single_row_arguments
             if not (has_batch_root or may_be_that_example):
                 continue

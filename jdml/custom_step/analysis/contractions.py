@@ -47,7 +47,7 @@ def is_in_backward_pass(node: GraphNode) -> bool:
 
 
 def is_in_method(node: GraphNode) -> bool:
-    """Checks whether an operation belongs to a method of ``jdml.aggregate``, such as PowerSGD."""
+    """Checks whether an operation belongs to an algorithm of ``jdml.aggregate``, like PowerSGD."""
     return any(METHOD_SCOPE in get_name_stack(equation) for equation in node.equations)
 
 

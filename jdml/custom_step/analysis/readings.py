@@ -1,12 +1,16 @@
-"""Lists the *readings* of a step: the ways to tell its batch from its other data.
+"""Lists the plausible choices of a step's batch dim, for the planner to try in order.
 
-Most steps have one. A second arises if the batch detection passes over the leading dim of the
-largest data, in favor of a dim that leads a smaller array. The shapes cannot tell these two apart::
+A *reading* is a ``StepAnalysis`` under one such choice. Most steps have one. A second arises if the
+batch detection has preferred dim 0 of a smaller argument to dim 0 of the largest data. That is
+wrong in the first line below and right in the second, and the shapes cannot tell them apart::
 
     weather[batch, lat, lon], land[lat, lon]   # The layers get [lat × lon, batch, width].
     frames[time, batch, width], labels[batch]  # The layers get [batch, time, width].
 
 The dataflow usually can: a model mixes latitudes or times before its layers, but not examples.
+
+A *leaf* is an array among the step's flattened arguments. Dims that the step matches one to one
+have the same *root*; a *group* also spans reshapes.
 """
 
 import math
@@ -41,7 +45,7 @@ def list_readings(detected: StepAnalysis) -> list[StepAnalysis]:
 
 
 def _find_passed_over_leaf(analysis: StepAnalysis) -> int | None:
-    """Returns the largest data, if its dim 0 passes through the layers but is no batch dim."""
+    """Returns the index of the largest data, if its dim 0 enters the layers but is no batch dim."""
     graph = analysis.graph
     data = []
     for index, leaf in enumerate(analysis.leaves):
@@ -98,7 +102,7 @@ def _mixes_examples(reading: StepAnalysis, other: StepAnalysis) -> bool:
 
 
 def _iter_mixed_dims(graph: DataflowGraph) -> Iterator[tuple[DimId, GraphArray]]:
-    """Yields each dim that an operation reads across, with an array that sharding it would send."""
+    """Yields each dim that an operation mixes, and the array to send if that dim is sharded."""
     for collective in graph.collectives:
         yield collective.dim, collective.array
     # That list omits matmuls and lookups.

@@ -1,5 +1,7 @@
 """Finds the role of each array in a traced step, from dataflow and not from names.
 
+``jdml.jit`` gets a plain function, and needs these roles to choose shardings and micro-batches.
+
 - A *leaf* is an array among the step's flattened arguments, and is identified by its index.
 - *Parameters* are trained. *Weights* also include those of frozen and target networks.
 - The *batch* is found by :mod:`.batch_detection`. A *side input* is data that all examples share.
@@ -92,7 +94,7 @@ class StepAnalysis:
         self.leaves = list(graph.scope.arguments)
         self.forwarded = find_forwarded_leaves(trace)
         self.reused = select_reused_leaves(step, self.forwarded)
-        for result in trace.pinned_results:  # It may need another layout than its leaf has.
+        for result in trace.pinned_results:  # `out_shardings` may differ from the leaf's sharding.
             self.reused.pop(result, None)
         self.successors = find_successors(step, trace, graph)
         self._call_equations = find_gradient_calls(trace.jaxpr)
@@ -159,7 +161,7 @@ class StepAnalysis:
 
     @functools.cached_property
     def outer_contractions(self) -> list[GraphNode]:
-        """The matmuls, convolutions and attention outside of gradient calls and aggregation."""
+        """The matmuls, convolutions and attention outside of losses and ``jdml.aggregate``."""
         outer = []
         for node in self.graph.nodes:
             if node.kind not in _CONTRACTION_KINDS or is_in_method(node):
@@ -212,7 +214,7 @@ class StepAnalysis:
 
     @property
     def recording_obstacle(self) -> str:
-        """Why ``jdml.grad`` has left one of those gradients to JAX, or ``""`` if it has not."""
+        """Why ``jdml.grad`` has fallen back to plain ``jax.grad``, or ``""`` if it has not."""
         for node in filter(is_in_backward_pass, self.outer_contractions):
             for equation in node.equations:
                 if reason := read_obstacle(equation):
@@ -275,7 +277,7 @@ class StepAnalysis:
         return []
 
     def find_implied_batch_leaves(self) -> list[int]:
-        """Returns the leaves assumed to be examples, like captions if only the images are named."""
+        """Returns the leaves assumed to be a second batch, such as the captions beside images."""
         rule = self.detection.rule
         implied: list[int] = []
         for batch, other in rule.ambiguous_pairs:

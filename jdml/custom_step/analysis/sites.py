@@ -2,7 +2,8 @@
 
 A *gradient call* is the equation that ``jdml.grad`` leaves in a step's jaxpr, and its *site* is the
 result of this classification. For ``jdml.grad(loss)(params, teacher, x, key)``, the weights are
-``params`` and the frozen ``teacher``, the batch is ``x``, and ``key`` is shared.
+``params`` and the frozen ``teacher``, the batch is ``x``, and ``key`` is shared. The planner uses
+the site to shard the loss and to split it into micro-batches.
 """
 
 import dataclasses
@@ -46,7 +47,7 @@ class LossSite:
 
     @property
     def shared(self) -> list[int]:
-        """The positions of all other operands, such as side inputs and PRNG keys."""
+        """The positions of all other operands, such as PRNG keys and data for all examples."""
         positions = range(len(self.loss.jaxpr.in_avals))
         return sorted(set(positions) - self.weights.keys() - self.batch.keys())
 
@@ -63,7 +64,8 @@ class SiteBuilder:
 
     Attributes:
       weights: The step's arguments that are weights.
-      given_roots: The batch dims in the user's ``sample_dims``, as ids from ``graph.find_root``.
+      given_roots: The batch dims in the user's ``sample_dims``, as *roots*: the ids that dims share
+        if the step matches them one to one.
       num_parts: The number of parts into which devices and micro-batches may divide a batch.
     """
 
@@ -126,7 +128,7 @@ class SiteBuilder:
         """Selects the main batch, and any other that can be divided into as many parts.
 
         The main batch is the one that the user has named, or else the largest. The rest, such as a
-        few boundary points, are side inputs, and do not limit how the main batch is divided.
+        few boundary points of a PDE, stay whole, and do not limit how the main batch is divided.
         """
         if not dims:
             return []

@@ -1,6 +1,8 @@
 """Pairs each leaf of a step's state with its *successor*, the result that holds its new value.
 
 In ``params, loss = step(params, x)``, each array of ``params`` has a successor, and ``x`` has none.
+The pairs tell which arguments are state, which must keep its sharding and may be donated.
+
 Leaves and results are indices into the flattened arguments and outputs. Both start with the step's
 ``num_variables`` NNX variables, in the same order.
 """
@@ -30,7 +32,8 @@ def find_forwarded_leaves(trace: StepTrace) -> dict[int, int]:
 def select_reused_leaves(step: FlatStep, forwarded: dict[int, int]) -> dict[int, int]:
     """Selects from ``forwarded`` the unchanged NNX variables, and each donated leaf once.
 
-    Any other result is a copy, which must survive when a later step donates the original.
+    The caller gets these leaves back as they are. Any other result is a copy, which must survive
+    when a later step donates the original.
     """
     result_by_leaf: dict[int, int] = {}
     for result, leaf in forwarded.items():
@@ -45,6 +48,7 @@ def find_successors(step: FlatStep, trace: StepTrace, graph: DataflowGraph) -> d
     """Returns leaf index → result index. Arrays of one type match by dataflow, then by paths."""
     leaves = graph.scope.arguments
     successors = {}
+    # NNX variables and Refs change in place, so their results are known.
     in_place = {index: index for index in range(step.num_variables)} | step.pure.written_back
     for leaf, result in in_place.items():
         if leaves[leaf].shape == graph.results[result].shape:

@@ -1,7 +1,10 @@
 """Finds the gradients that a step discards, such as those of weights that Optax freezes.
 
 XLA removes an unused gradient, unless it shares a compressed message or a barrier with a used one.
-Such gradients must therefore be left out before the exchange is built.
+Such gradients must therefore be left out before the exchange between devices is built.
+
+With ``jdml.grad``, gradients are identified by position. The Optax transformations of
+``jdml.aggregate`` exchange gradients too, and tag each mean with its path by ``checkpoint_name``.
 """
 
 import collections
@@ -33,7 +36,7 @@ def find_used_gradients(step: ClosedJaxpr) -> dict[TracedLoss, set[int]]:
 
 
 def find_exchanged_paths(step: AnyJaxpr) -> frozenset[str]:
-    """Returns the paths of the gradients that methods such as ``mean_gradients`` exchange."""
+    """Returns the paths of the gradients that ``mean_gradients`` and the like exchange."""
     paths = set()
     for equation in walk_equations(step):
         name = get_checkpoint_name(equation)
@@ -43,7 +46,7 @@ def find_exchanged_paths(step: AnyJaxpr) -> frozenset[str]:
 
 
 def find_ignored_paths(step: ClosedJaxpr) -> frozenset[str]:
-    """Returns the exchanged paths whose means affect no result, for ``Wire.ignored``."""
+    """Returns the exchanged paths whose means affect no result, and so need not be sent."""
     # A name marks only the mean itself, so it does not show whether a derivative of it is used.
     if _differentiates_exchange(step):
         return frozenset()

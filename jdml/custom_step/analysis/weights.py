@@ -76,7 +76,7 @@ def _select_examples(
     params: set[GraphArray],
     known_dims: Mapping[GraphArray, int | None],
 ) -> set[GraphArray]:
-    """Selects the ``arrays`` that are clearly a batch, if only ``params`` count as parameters."""
+    """Selects the ``arrays`` that are clearly a batch, assuming ``params`` are the parameters."""
     detection = BatchDetection(graph, params, known_dims)
     sources = detection.sources
     batch_roots: set[DimId] = set()

@@ -1,4 +1,8 @@
-"""Makes the program for each new kind of ``jit_step`` call, and reports what is wasteful in it."""
+"""Makes the program for a ``jit_step`` call whose shapes, static values or shardings are new.
+
+The user has chosen the mesh and the specs, so the only decision is whether to donate the state.
+It also warns of a mesh axis or an FSDP codec that the program does not use.
+"""
 
 import dataclasses
 import logging
@@ -36,7 +40,7 @@ _MAX_UNDONATED_SHARE = 0.75
 
 
 class ManualPlans(StepPlans):
-    """Takes the place of the planner: it searches for nothing, and never falls back."""
+    """Replaces the planner of ``jdml.jit``: it searches for nothing, and retries no failed call."""
 
     _options: ManualOptions
 
@@ -45,7 +49,9 @@ class ManualPlans(StepPlans):
     def plan_call(
         self, call: CallArguments, leaves: Sequence[Any], structure: CallStructure
     ) -> RunnerMatch:
+        """Caches a runner for the call; returns it, and the indices of the arrays to reshard."""
         options = self._options
+        # Once the processes have passed different examples, assume that they always do.
         if self._runners.has_seen_local_batches():
             options = dataclasses.replace(options, host_batch="local")
         user = UserMesh(options.mesh, with_auto_axes(options.mesh))
@@ -62,7 +68,7 @@ class ManualPlans(StepPlans):
             )
             signature = dataclasses.replace(signature, donates_state=True)
             program = ManualProgram(signature)
-        if not any(isinstance(leaf, jax.core.Tracer) for leaf in leaves):  # They hide shardings.
+        if not any(isinstance(leaf, jax.core.Tracer) for leaf in leaves):  # Tracers lack shardings.
             warn_of_unused_axes(
                 "jit_step",
                 UserMesh(program.mesh, program.mesh),
@@ -75,6 +81,7 @@ class ManualPlans(StepPlans):
             warn_of_unused_codec("jit_step", codec, program.mesh, program.traced.jaxpr)
 
         runner = StepRunner(signature, leaves)
+        # A runner expects the result of a memory search: give it one candidate, and no budget.
         only = Variant[CustomProgram](program, Roles(mesh=signature.mesh))
         runner.compiled = CompiledProgram(only, CompileOptions(options, budget=None))
         self._runners.add(runner, call, leaves, structure)

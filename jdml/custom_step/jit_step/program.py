@@ -62,7 +62,7 @@ class ManualSignature(ProgramSignature):
 
     @functools.cached_property
     def output_tree(self) -> PyTree:
-        """``(new state, other outputs)`` as results; None stands for an unchanged leaf."""
+        """``(new state, other outputs)`` as result indices; None stands for an unchanged leaf."""
         analysis = self.layout.analysis
         variables, outputs = jax.tree.map(
             lambda result: None if result in analysis.reused else result,
@@ -97,6 +97,7 @@ def lay_out(step: ManualStep, leaves: Sequence[Any]) -> ManualSignature:
     specs = [sharding.spec for sharding in shardings]
     result_specs, _ = choose_result_specs(analysis, step.mesh)
     store = make_plan_store(analysis, step.options)
+    # The two empty lists are the planned losses and the planner's messages: there are none.
     return ManualSignature(
         StepPlacement(analysis, mesh, specs, result_specs, [], MergedSites(analysis), [], store),
         types,
@@ -111,7 +112,7 @@ def lay_out(step: ManualStep, leaves: Sequence[Any]) -> ManualSignature:
 
 
 class ManualProgram(CustomProgram):
-    """The jitted step."""
+    """The jitted step, without the micro-batches, kernels and XLA options of ``jdml.jit``."""
 
     def __init__(self, signature: ManualSignature) -> None:
         super().__init__(signature, MemoryPolicy())
@@ -139,8 +140,9 @@ class ManualProgram(CustomProgram):
         return lowered
 
     def check_traffic(self) -> bool:
+        """Reports excessive communication; returns True if a complete check has found none."""
         self.xla_options.check_hosts("jit_step", self.lower)
-        _ = self.traced  # The check reads what the pass has found in the trace.
+        _ = self.traced  # Tracing runs `_activations`, whose findings the check reads.
         return self._activations.check(lambda: self.lower().compile())
 
     def _compute_results(self, leaves: list[Any]) -> dict[int, Any]:

@@ -72,6 +72,7 @@ def choose_shardings(
 
     chosen = {index: NamedSharding(mesh, spec) for index, spec in specs.items()} | kept
     keys = list(map(analysis.get_dims_key, analysis.leaves))
+    # Arrays that the step combines elementwise have the same key.
     by_key = {keys[index]: chosen[index] for index in sorted(updated)}
     replicated = NamedSharding(mesh, P())
     return [chosen.get(index, by_key.get(key, replicated)) for index, key in enumerate(keys)]
@@ -98,7 +99,7 @@ def _find_placed(
 def _apply_specs(
     step: ManualStep, analysis: StepAnalysis, indices: Sequence[int], state: Collection[int]
 ) -> dict[int, P]:
-    """Returns leaf index → spec, for the leaves of some arguments among all of the ``state``."""
+    """Returns leaf index → spec by the user's specs or rules, for ``indices`` within ``state``."""
     options = step.options
     shapes = [jax.ShapeDtypeStruct(leaf.shape, leaf.dtype) for leaf in analysis.leaves]
     selected = set(indices)

@@ -110,7 +110,10 @@ class ManualStep(FlatStep):
         return {*self.list_declared_state(analysis.trace), *self.list_leaves(arguments)}
 
     def guess_batch_dims(self, types: Sequence[Any], error: Exception) -> dict[int, int | None]:
-        """Takes the arguments after the parameters for a batch, if their first dims agree."""
+        """Guesses leaf index → batch dim, after tracing with one process's batch raised ``error``.
+
+        An argument after the parameters counts as a batch if its arrays agree in their first dim.
+        """
         _, args = self.structure.unflatten(types)
         first = 0 if self.num_variables or len(args) == 1 else 1
         data = [position for position in range(first, len(args)) if _could_be_batch(args[position])]

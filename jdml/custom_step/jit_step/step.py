@@ -70,7 +70,7 @@ def jit_step(
         even if you still refer to them. By default this happens, with a warning, only if the step
         does not fit in the devices' memory otherwise. An argument that could be a batch is never
         deleted.
-      constrain_activations: as in ``make_step``, including its warning about excess traffic.
+      constrain_activations: as in ``make_step``, including its warning about excess communication.
       static_argnums: positions of further static arguments, as in ``jax.jit``.
       static_argnames: names of further static arguments.
       sample_dims: maps the name of a data argument to the batch dim of each of its leaves, or None

@@ -1,6 +1,7 @@
-"""Gives the code around a loss, such as a teacher's forward pass, the passes of the loss itself.
+"""Extends the optimizations of a loss, such as micro-batches, to the code around it.
 
-*Outer code* is everything in a step that ``jdml.value_and_grad`` does not differentiate.
+*Outer code* is everything in a step that ``jdml.value_and_grad`` does not differentiate, such as
+a teacher's forward pass. The compiler's passes see only losses, so it moves into one if it can.
 
 Reading order:
 

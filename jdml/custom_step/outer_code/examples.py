@@ -1,7 +1,8 @@
 """Finds the equations outside of a step's losses that work on examples.
 
-Nothing marks the optimizer in a user's step. Unlike a teacher or a target network, it depends on
-the examples only through gradients and scalars.
+A teacher or a target network should get the precision and the micro-batches of a loss, and the
+optimizer must not. Nothing marks the optimizer in a user's step, but it depends on the examples
+only through gradients and scalars. So a label spreads from the batch, and stops at those two.
 
 A *gradient call* is the equation in which ``jdml.value_and_grad`` records its loss.
 """
@@ -21,14 +22,14 @@ _FROM_EXAMPLES: Labels = frozenset({"examples"})
 
 
 class ExampleFlow:
-    """The way of the examples through any trace of an analyzed step.
+    """The arrays and equations that depend on the examples, in any trace of an analyzed step.
 
     Attributes:
       arrays: The operands that hold examples, at any depth.
       readers: The equations with such an operand.
       layers: The equations that multiply examples by a weight, and those that enclose them.
-      lone_products: With ``precision=``, such equations that belong to no network. They are not
-        among the layers, and must stay as they are written.
+      lone_products: With ``precision=``, such equations that belong to no network, as in a
+        linear simulator. They are not among the layers, and keep their precision.
       input_size: The number of elements in the largest array of the step's batch.
     """
 
@@ -51,6 +52,7 @@ class ExampleFlow:
         self.lone_products = {path[-1] for path in lone} - self.layers
 
     def _visit(self, path: EquationPath, operands: list[Labels]) -> list[Labels] | None:
+        """Records an equation; returns its results' labels, or None to pass on its operands'."""
         equation = path[-1]
         for operand, labels in zip(equation.invars, operands, strict=True):
             if labels and isinstance(operand, Var):
@@ -58,7 +60,7 @@ class ExampleFlow:
                 self.readers.add(equation)
         if self._is_layer(equation, operands):
             self._weight_positions[path] = operands.index(NO_LABELS)
-        if path in self._draws:
+        if path in self._draws:  # Random numbers that are drawn per example count as examples.
             return [_FROM_EXAMPLES]
         shapes = list(map(get_shape, equation.outvars))
         if equation.primitive is gradient_p:  # Only its auxiliary arrays may hold examples.
@@ -74,4 +76,5 @@ class ExampleFlow:
             return False
         # A preconditioner such as K-FAC's is made of examples too, but has no batch dim.
         has_batch_dim = get_operand_shapes(equation) in self._layer_shapes
-        return has_batch_dim and operands[0] != operands[1]
+        is_one_operand_examples = operands[0] != operands[1]
+        return has_batch_dim and is_one_operand_examples

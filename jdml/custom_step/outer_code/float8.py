@@ -1,8 +1,10 @@
 """Gives all calls of a network in a step the same fp8 layers.
 
-Each loss chooses its layers by itself. This module reconciles the choices of several losses, and
-passes them on to the code outside, such as PPO's old policy or a rollout. Its layers are *copies*
-of the *originals* in the losses, and ``jdml.compiler.loss_passes.float8_copies`` pairs them.
+Otherwise calls with equal weights, such as PPO's policy and old policy, would round differently.
+
+``precision="float8"`` chooses the layers of each loss separately. These are the *originals*, and
+other calls of the same layers are their *copies*. A copy outside of the losses gets the precision
+of its original. If a copy still is not in fp8, its original returns to 16 bits.
 """
 
 import dataclasses
@@ -31,11 +33,11 @@ from jdml.tracing.dataflow import NO_LABELS, Labels, propagate_labels
 from jdml.tracing.walk import find_caller_of_jax, rewrite_jaxpr
 
 Sites = dict[TracedLoss, LossSite]
-"""The site of each planned loss in a trace."""
+"""For each planned loss in a trace, which of its operands are weights and which are examples."""
 
 
 class Float8Alignment:
-    """Applies the pass to a trace, after ``cast_outer_layers``.
+    """Rewrites a trace in this way, after ``cast_outer_layers`` has applied 16-bit precision.
 
     Attributes:
       step, sites: The rewritten trace, and the sites of its losses.
@@ -145,7 +147,7 @@ class _StepLayers:
         return find_caller_of_jax(equation) in self._lines_between_layers
 
     def _follow_sources(self, step: ClosedJaxpr) -> tuple[WeightSources, WeightSources]:
-        """Returns the sources outside of the planned losses, and inside."""
+        """Traces matmul operands to the step's weights: outside the planned losses, and inside."""
         outer = WeightSources()
         inner = WeightSources()
 

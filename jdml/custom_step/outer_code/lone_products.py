@@ -1,6 +1,7 @@
 """Tells the layers of a frozen network from *lone products*, which ``precision=`` must not round.
 
-Both multiply examples by an array of the step's arguments, outside of its losses::
+A *product* is a matmul or a convolution. Both kinds multiply examples by an array of the step's
+arguments (a *leaf*), outside of its losses::
 
     targets = relu(x @ teacher[0]) @ teacher[1]     # two layers of a network
     velocity = (x @ transition - x) / dt            # a lone product, as in a linear simulator

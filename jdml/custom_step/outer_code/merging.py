@@ -1,4 +1,6 @@
-"""Moves the code around each gradient call into its loss, where the compiler's passes see it::
+"""Moves the code around each call of ``jdml.grad`` into its loss.
+
+The compiler's passes, such as micro-batching and attention fusion, see only the loss::
 
     targets = teacher(x)                                             # before
     grads, logits = grad(lambda w: loss(w, x, targets), has_aux=True)(w)
@@ -46,7 +48,7 @@ MergeCheck = Callable[[JaxprEqn, JaxprEqn, Selection], bool]
 
 
 def merge_into_losses(step: ClosedJaxpr, flow: ExampleFlow, accept: MergeCheck) -> ClosedJaxpr:
-    """Applies the pass. The merged calls read and define variables of the given step."""
+    """Merges each call that ``accept`` allows. The new calls reuse the variables of ``step``."""
     rewritten: dict[int, Any] = {}  # All calls of a jitted function keep sharing one loss.
 
     def rewrite(jaxpr: AnyJaxpr) -> Any:

@@ -1,7 +1,8 @@
 """Applies ``precision=`` to the layers of a training step that stay outside of its losses.
 
-A policy must round in a rollout as it does in its loss. A *layer* is a product of examples and a
-network's weight. The other matmuls out there keep float32, such as Muon's or a simulator's.
+In reinforcement learning, for example, a policy must round in a rollout as it does in its loss.
+A *layer* is a matmul or convolution of examples with a network's weight. Other matmuls outside of
+the losses keep float32, such as Muon's or a simulator's.
 """
 
 from collections.abc import Callable
@@ -29,7 +30,7 @@ def cast_outer_layers(step: ClosedJaxpr, analysis: StepAnalysis) -> ClosedJaxpr:
 
 
 def describe_outer_precision(step: ClosedJaxpr, analysis: StepAnalysis, sites: Sites) -> list[str]:
-    """Returns the messages on matmuls outside of the losses, given the step after merging."""
+    """Returns the messages on matmuls outside of the losses, after code has moved into these."""
     if analysis.step.options.precision is None or not analysis.sites:
         return []
     aligned = Float8Alignment(cast_outer_layers(step, analysis), analysis, sites)
@@ -65,9 +66,10 @@ def _describe_float32_matmuls(step: ClosedJaxpr, analysis: StepAnalysis) -> list
 
 
 def _casts_layers(analysis: StepAnalysis) -> bool:
-    """Checks that layers cannot overflow, and that gradient calls set the optimizer apart."""
+    """Checks whether it is safe to cast layers outside of the losses."""
     if analysis.step.options.precision == "float16":  # Only a loss is repeated after an overflow.
         return False
+    # Only the gradients of `jdml.grad` let the optimizer's matmuls be told from layers.
     return bool(analysis.sites) and not analysis.plain_gradient_lines
 
 

@@ -1,6 +1,7 @@
 """Selects the equations around a gradient call that should run inside its loss.
 
-A *gradient call* is the equation in which ``jdml.value_and_grad`` records its loss. Three kinds of
+A *gradient call* is the equation in which ``jdml.value_and_grad`` records its loss. Only code in a
+loss gets micro-batches and fused kernels, so ``merging`` moves the selection there. Three kinds of
 equations from the same jaxpr are selected::
 
     mask = is_real[:, None] & jnp.tri(n)                 # a *supplier*: cheap, so it is copied
@@ -97,7 +98,8 @@ class Selector:
             moved = self._select_moved(consumers)
         selection = self._add_suppliers(moved)
         others = [equation for equation in selection.inside if equation is not self._call]
-        if moved != {self._call} or any(map(_expands, others)) or self._discards_large_result():
+        moves_layers_or_consumers = moved != {self._call}
+        if moves_layers_or_consumers or any(map(_expands, others)) or self._discards_large_result():
             return selection
         return None
 
@@ -187,7 +189,7 @@ class Selector:
         return constants
 
     def _may_supply(self, equation: JaxprEqn, is_shared: bool, constants: set[Var]) -> bool:
-        """Checks whether the loss may repeat an equation. If ``is_shared``, the step keeps it."""
+        """Checks whether an equation may run in the loss; if ``is_shared``, it runs outside too."""
         if not self._is_movable(equation) or num_matmuls(equation):
             return False
         if _contains(equation, OpKind.SCAN, OpKind.WHILE, OpKind.LINEAR_ALGEBRA):

@@ -1,4 +1,7 @@
-"""Decides which losses of a step take in the code around them, and repeats that for new traces.
+"""Decides which losses of a step take in the code around them, such as a teacher's forward pass.
+
+Only code in a loss gets micro-batches. The planner decides once, with ``MergedSites.merge``, and
+``apply`` repeats its decision on each later trace of the step.
 
 A *site* is a call of ``jdml.grad`` whose operands are classified as weights and examples. A loss
 stays as it was written if the additional code would keep it from being divided among the devices
@@ -138,7 +141,7 @@ class MergedSites:
         if merged.batch_size % num_parts:
             return f"its batch does not have {num_parts} equal parts, as that of the loss does"
         for equation in selection.inside:
-            # The planner traces a loss without the axis of the workers.
+            # The planner traces a loss without the named axis that `workers=` maps the step over.
             if any(map(get_named_axes, walk_outside_shard_maps(equation))):
                 return f"the code at {describe_location(equation)} reads the index of its worker"
         return ""

@@ -1,4 +1,6 @@
-"""The side of ``jdml.jit`` in ``verify``, whose procedure is in ``jdml.step.verify``.
+"""Implements ``step.verify``, which compares a ``jdml.jit`` step with the user's plain function.
+
+``jdml.step.verify`` does the comparison, also for the Trainer. This package supplies its two sides.
 
 Reading order:
 

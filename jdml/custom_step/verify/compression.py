@@ -1,6 +1,10 @@
-"""Finds the gradients that a step sends through ``codec=`` or the codec of ``mean_gradients``.
+"""Lets ``step.verify`` measure the error that compression by a codec adds to each gradient.
 
-A *tap* is a gradient or a loss that the step has returned for ``verify``.
+The codec comes from ``codec=``. With ``workers=``, where each model replica (*worker*) runs the
+step by itself, it comes from ``mean_gradients``, a *method* of ``jdml.aggregate`` in the optimizer.
+
+A *tap* is a gradient or a loss that the step has returned for ``verify``. A "sent" tap holds the
+replicas' gradients before ``codec=``.
 """
 
 import itertools
@@ -69,7 +73,7 @@ def _measure_methods(
         matched = _match(program, shapes, unmatched)
         unmatched = [tap for tap in unmatched if tap not in matched.values()]
         codec, _ = split_feedback(settings.codec)
-        if not isinstance(codec, Codec):  # For PowerSGD, no error is too large.
+        if not isinstance(codec, Codec):  # such as PowerSGD, whose error has no bound to check
             continue
         if not matched:
             not_compared.append("the codec's error, as its input is no compared gradient")
@@ -99,6 +103,7 @@ def _trace_methods(
 
     layout = program.signature.layout
     mesh = layout.mesh.value if program.signature.sets_mesh else None
+    # With `skip_mean`, each `mean_gradients` calls `record` instead of communicating.
     axes = {WORKERS: program.mesh.shape[WORKERS]}
     with (
         _trace_identity(object()),
@@ -110,7 +115,7 @@ def _trace_methods(
 
 
 def _match(program: TappedProgram, shapes: _Shapes, candidates: list[Tap]) -> dict[str, Tap]:
-    """Returns path → gradient, for the first call that has all of these paths and shapes."""
+    """Returns path → gradient, for the first ``jdml.grad`` with all these paths and shapes."""
     for (site, _), taps in itertools.groupby(candidates, lambda tap: (tap.site, tap.call)):
         loss = program.signature.layout.analysis.sites[site].loss
         weights: list[Any] = loss.jaxpr.in_avals

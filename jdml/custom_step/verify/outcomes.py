@@ -1,4 +1,9 @@
-"""Sorts what a custom step computes into gradients, weights, state and results, and names them."""
+"""Sorts what a custom step computes into gradients, weights, state and results, and names them.
+
+``step.verify`` compares the step with the user's plain function by these names. A *tap* identifies
+a gradient or a loss inside the step, and its ``site`` is the index of that loss. A *leaf* is an
+array among the step's flattened arguments.
+"""
 
 import functools
 from collections.abc import Collection, Sequence
@@ -66,7 +71,8 @@ class OutcomeNames:
         signature = self._signature
         updated = {}
         for leaf, result in self._analysis.successors.items():
-            # A prediction may look like a new batch, and a loss like any scalar argument.
+            # These pairs are guessed, so a prediction may pass for the new value of the batch, and
+            # a loss for that of a scalar argument.
             is_bare_scalar = (
                 not self._analysis.leaves[leaf].shape and "/" not in self._paths[result]
             )
@@ -92,6 +98,9 @@ class OutcomeNames:
 
 
 def _counts_as_floats(array: Any) -> Any:
-    """Lets probes show that a count of zero, as of correct predictions, depends on rounding."""
+    """Casts counts, as of correct predictions, to floats, since rounding can change them too.
+
+    The verifier can then show this even for a count of zero, by perturbing the weights.
+    """
     is_count = jnp.issubdtype(array.dtype, jnp.signedinteger) or array.dtype == bool
     return array.astype(float) if is_count else array

@@ -1,8 +1,11 @@
 """The reference of ``step.verify``: the user's function as it was traced, with ``jax.grad``.
 
-It gets none of the passes, and loses the user's own sharding constraints. With workers, it runs
-in a plain ``shard_map``, as under ``pmap``. The workers' random numbers and the methods' wires
-define the algorithm, so these are the same as in the step.
+It gets none of jdml's rewrites, and loses the user's own sharding constraints. Its losses and
+gradients are marked as *taps*, which can be read and replaced: it reports its own gradients, but
+updates the weights with the step's, so that the optimizer does not amplify rounding errors.
+
+With ``workers=``, each model replica runs it in a plain ``shard_map``, as under ``pmap``. Their
+random numbers and their communication define the algorithm, so these are the same as in the step.
 """
 
 import functools
@@ -32,7 +35,7 @@ from jdml.step.verify.step_under_test import ReferenceInputs
 
 
 class PlainStep:
-    """Maps the reference's inputs, which hold the step's leaves by index, to its outcome."""
+    """Maps the reference's inputs, the step's flattened arguments by index, to its outcome."""
 
     def __init__(self, program: TappedProgram, names: OutcomeNames) -> None:
         self._program = program
@@ -52,7 +55,8 @@ class PlainStep:
         workers = self._workers
         if workers is None:
             jaxpr = self._analysis.trace.jaxpr
-            # The planner's trace may have had another precision, and has undivided losses.
+            # Trace again if the matmul precision is set, or `loss_per_part=` divides the losses.
+            # The planner's trace may lack both.
             if jax.default_matmul_precision.value or self._program.has_parts:
                 jaxpr = self._program.trace_step(jaxpr.in_avals)
             return self._evaluate(jaxpr, leaves, replacements)
@@ -103,6 +107,7 @@ def list_leaves(inputs: ReferenceInputs) -> list[Any]:
 
 
 def _differentiate_with_taps(loss: TracedLoss, site: int, *operands: Any) -> list[Any]:
+    """Returns ``loss.differentiate`` with taps. Replacing an "offset" tap perturbs that weight."""
     moved = list(operands)
     for position in range(loss.num_params):
         moved[position] += mark(jnp.zeros_like(operands[position]), "offset", site, position)

@@ -1,4 +1,9 @@
-"""The step's side of ``verify``: its planned program, which also returns its gradients."""
+"""Rebuilds a step's program so that it also returns its losses and gradients, for ``step.verify``.
+
+These arrays are the *taps*: ``mark`` names them in the trace, and ``evaluate_with_taps`` collects
+them. A *site* is the index of a loss. The *partials* are the data-parallel replicas' shares of a
+gradient, stacked along dim 0, which ``codec=`` compresses and sums.
+"""
 
 import functools
 from collections.abc import Callable, Collection
@@ -29,10 +34,10 @@ _TAPS = -1  # The taps are returned under an index that no result of the step ha
 
 
 class TappedProgram(CustomProgram):
-    """A program with the same passes and ``change_plan`` of each plan, which donates nothing.
+    """A copy of ``program`` that donates nothing, with ``change_plan`` applied to each loss's plan.
 
     Attributes:
-      untappable: The indices of the losses whose gradients cannot be returned.
+      untappable: The indices of the losses whose gradients cannot be returned, as in a while loop.
     """
 
     def __init__(self, program: CustomProgram, change_plan: Callable[[StepPlan], StepPlan]) -> None:
@@ -47,7 +52,7 @@ class TappedProgram(CustomProgram):
 
     @functools.cached_property
     def with_taps(self) -> Any:
-        """A jitted function from the leaves to ``(results by index, taps)``."""
+        """A jitted function from the flattened arguments to ``(results by index, taps)``."""
         signature = self.signature
 
         def step(leaves: list[Any]) -> tuple[dict[int, Any], Taps]:
@@ -76,7 +81,8 @@ class TappedProgram(CustomProgram):
         traced = trace_call(functools.partial(super()._run, jaxpr, overlap=overlap), leaves)
         results, taps = evaluate_with_taps(traced.jaxpr, traced.inputs, {})
         for tap, partials in select(taps, "sent").items():
-            # The worker dim moves before those of any scans. The gradient is the workers' mean.
+            # Put the replicas' dim before those of any scans, and scale so that the gradient is
+            # their mean instead of their sum.
             weight = self.gradients[tap.site].task.params[tap.position]
             partials = jnp.moveaxis(partials, -weight.ndim - 1, 0)
             taps[tap] = partials * len(partials)

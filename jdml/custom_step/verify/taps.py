@@ -1,5 +1,8 @@
 """Reads and replaces marked arrays, the *taps*, while a jaxpr is evaluated.
 
+``step.verify`` uses them to compare the losses and gradients inside a step, which the step does not
+return. A *gradient call* is a call of ``jdml.grad``, and its *site* identifies its loss.
+
 A tap in a scan has a leading dim for the iterations. One in a branch that is not taken is zero.
 A ``while_loop`` cannot have taps, because their number would be unknown.
 """
@@ -32,7 +35,8 @@ from jdml.tracing.walk import (
 _PREFIX = "jdml.tap:"
 
 TapKind = Literal["offset", "sent", "gradient", "loss"]
-"""What is added to a weight, the workers' gradients before ``codec=``, and a call's results."""
+"""An "offset" is a zero that is added to a weight, so that replacing it perturbs the weight. "sent"
+holds the data-parallel replicas' gradients before ``codec=`` compresses them."""
 
 
 class Tap(NamedTuple):
@@ -58,7 +62,7 @@ Computed = tuple[dict[int, Any], Taps]
 
 
 def mark(array: Any, kind: TapKind, site: int, position: int = 0) -> jax.Array:
-    """Returns the array as a tap. A gradient call must mark its loss last."""
+    """Returns the array as a tap. A gradient call must mark its loss last, which ends the call."""
     return checkpoint_name(jnp.asarray(array), f"{_PREFIX}{kind}:{site}:{position}")
 
 
@@ -83,7 +87,7 @@ def evaluate_with_taps(
 ) -> tuple[list[Any], Taps]:
     """Returns the results, and the value that each tap had before it was replaced.
 
-    Prints and other callbacks without results are skipped, because this is no step of the loop.
+    Prints and other callbacks without results are skipped, because this is not a real step.
     """
     taps = []
     num_calls: collections.Counter[str] = collections.Counter()
