@@ -39,7 +39,11 @@ def check_weights(unfrozen: PyTree) -> None:
 def check_fit_arguments(
     options: Mapping[str, Any], validation: Any, on_evaluation: Any, patience: Any, island: Any
 ) -> None:
-    """Rejects invalid arguments of ``fit`` that ``jdml.train.run`` would detect late or never."""
+    """Rejects invalid arguments of ``Trainer.fit`` that its loop would detect late or never.
+
+    ``options`` are the keywords for that loop, ``jdml.train.run``. An ``island`` makes this run one
+    of several independent jobs that train one model; ``between`` is a hook between steps.
+    """
     for name, remedy in _SET_BY_FIT.items():
         if name in options:
             raise ValueError(f"fit: the Trainer sets {name}= itself; {remedy}.")

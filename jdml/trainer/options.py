@@ -19,7 +19,7 @@ OptimizerPaths = Literal["auto", "short", "full"]
 
 @dataclasses.dataclass(frozen=True, kw_only=True, eq=False)
 class TrainerOptions(PlanOptions):
-    """The planner's options, and those that only ``Trainer`` has.
+    """The options that ``Trainer`` shares with ``jdml.jit``, and its own; see its docstring.
 
     Raises:
       ValueError: an option is invalid, or two options are incompatible.
@@ -39,10 +39,12 @@ class TrainerOptions(PlanOptions):
 
     @property
     def caller(self) -> str:
+        """The prefix of error messages."""
         return "Trainer"
 
     @property
     def allows_inexact_accumulation(self) -> bool:
+        """Whether a given ``accumulate`` averages the micro-batches if no exact split exists."""
         return True
 
     @property

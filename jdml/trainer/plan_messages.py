@@ -1,7 +1,9 @@
-"""Selects the log messages for the Trainer's plan, and adds those on its workers.
+"""The log messages that tell the user how the Trainer runs its step.
 
-The Trainer logs them as planning proceeds: the layout in its constructor, then the rewrites and the
-memory policy before the first step. ``Trainer.explain`` shows all of them.
+The *task* is what the step computes, and the *plan* is how: mesh, specs, rewrites and memory
+savings. *Workers* are data-parallel replicas whose Optax chain does the communication. The Trainer
+logs the layout in its constructor, and the rest before the first step. ``Trainer.explain`` shows
+all messages.
 """
 
 import jax
@@ -58,7 +60,10 @@ def describe_layout(built: BuiltStep) -> list[str]:
 
 
 def describe_rounds(task: Task) -> list[str]:
-    """Reports whether ``local_steps="auto"`` lets workers skip communication between rounds."""
+    """Reports whether ``local_steps="auto"`` lets workers skip communication between rounds.
+
+    A *round* is a step in which they exchange, such as every k-th step of local SGD.
+    """
     if task.sync_reason is not None:
         return [f"the workers wait for each other in every step, because {task.sync_reason.value}"]
     if task.has_auto_local_steps:
@@ -86,7 +91,7 @@ def describe_memory_search(plan: StepPlan, budget: MemoryBudget | None) -> list[
 
     For a step with ample memory and without recomputation, only micro-batches are reported.
     """
-    lines = list(plan.accumulate.effects)
+    lines = list(plan.accumulate.effects)  # `effects` are the messages about a choice.
     if plan.memory is not None and budget is not None:
         is_small = plan.memory.size <= _QUIET_FRACTION * budget.usable
         if plan.policy.savings - {"accumulate"} or not is_small:
@@ -106,10 +111,11 @@ def describe_for_report(built: BuiltStep) -> ExplainedStep:
     # GPUs autotune together, so a process that explains alone would wait for the others.
     may_compile = not spans_all_processes(built.mesh)
     if built.num_sharing_workers > 1:
-        built.lower()  # Tracing finds the exact gradients.
+        built.lower()  # Tracing records which gradients are summed before any compression.
         gradient = built.step.program.loss
         loss = loss._replace(shared_gradient=gradient, exact_paths=gradient.exact_gradients)
         if task.options.has_attached_devices:
+            # All processes must take part in this check, so they can compile together too.
             built.xla_options.check_hosts("Trainer", built.lower)
             may_compile = True
     if not task.has_workers:
@@ -149,7 +155,7 @@ def _advise_on_estimate(task: Task) -> str:
 
 
 def describe_one_message(built: BuiltStep) -> list[str]:
-    """Reports if two workers swap their compressed values, instead of taking two phases."""
+    """Reports if two workers send compressed values in one all-gather, not in two phases."""
     if not built.sends_one_message:
         return []
     return ["the two workers exchange their compressed values in one message"]

@@ -1,8 +1,8 @@
 """Computes the gradients on all workers in parallel, using ``vmap`` or ``shard_map``.
 
 A *worker* is one position on the worker mesh axis, that is, one data-parallel replica. Arrays that
-differ between workers have a leading *worker dim*. Each kind of gradient that has workers calls
-``run_on_workers`` with the function of one worker.
+differ between workers have a leading *worker dim*, with one slice for each. A step calls
+``run_on_workers`` with the function that differentiates one worker's loss.
 """
 
 import contextlib
@@ -105,7 +105,7 @@ def _map_over_workers(
     than 1, ``"shard_map"`` is the fallback. On CPUs with one device per worker, the default is
     ``"shard_map"``, which is faster there.
     """
-    mesh, axis = config.region
+    mesh, axis = config.region  # The workers' axis may be a tuple of mesh axes.
 
     def on_worker(*arguments: PyTree) -> Gradients:
         return _add_worker_dim(gradients(*_remove_worker_dim(config, arguments, flags)), out_flags)
@@ -152,7 +152,7 @@ def _add_worker_dim(results: Gradients, out_flags: PyTree) -> Gradients:
 def _with_fallback(
     by_vmap: Callable[..., Any], by_shard_map: Callable[..., Any]
 ) -> Callable[..., Any]:
-    """Returns a function that tries both mappings in turn, and then raises the first error."""
+    """Returns a function that tries both mappings in turn; if both fail, it raises vmap's error."""
 
     def call(*args: PyTree) -> PyTree:
         try:

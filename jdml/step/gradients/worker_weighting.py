@@ -6,7 +6,7 @@ of worker k by its *share* ``K * count[k] / sum(count)``. The plain mean then eq
 the global batch, and no aggregator or compression codec needs to know the counts.
 
 This applies only to workers in *lockstep*, whose parameters stay equal. Workers whose models
-differ, as between the rounds of local SGD, keep the gradient of their local mean loss.
+differ, as between the averaging steps of local SGD, keep the gradient of their local mean loss.
 """
 
 import math
@@ -87,7 +87,7 @@ def _reduce_over_workers(reduce: Callable[..., jax.Array], tree: PyTree) -> PyTr
     """
     leaves, treedef = jax.tree.flatten(tree)
     scalars = {i: x for i, x in enumerate(leaves) if x.ndim == 1 and x.dtype == jnp.float32}
-    joined = {}
+    joined = {}  # leaf index → reduced scalar
     if len(scalars) > 1 and transport.between_processes():
         results = reduce(jnp.stack(list(scalars.values()), axis=1), axis=0)
         joined = dict(zip(scalars, results, strict=True))

@@ -44,7 +44,10 @@ def is_offloaded(array: Any) -> bool:
 
 
 def get_share_on_device(params: PyTree) -> float:
-    """Estimates the share of an offloaded state that the devices hold: that of one weight."""
+    """Estimates the fraction of an offloaded state that is on the devices at once.
+
+    It assumes that the weights are updated one at a time, so that the largest one sets the peak.
+    """
     sizes = [param.size * param.dtype.itemsize for param in jax.tree.leaves(params)]
     return float(max(sizes) / sum(sizes))
 
@@ -52,7 +55,10 @@ def get_share_on_device(params: PyTree) -> float:
 def with_host_memory(
     x: jax.ShapeDtypeStruct, on_worker: jax.ShapeDtypeStruct
 ) -> jax.ShapeDtypeStruct:
-    """Assigns an abstract leaf to host memory, unless it is a scalar on each worker."""
+    """Assigns the type ``x`` to host memory, unless it is a scalar in each data-parallel replica.
+
+    ``on_worker`` is its type in one replica; ``x`` may have a leading dim over the replicas.
+    """
     return x.update(sharding=x.sharding.with_memory_kind(HOST)) if on_worker.ndim else x
 
 
@@ -71,7 +77,7 @@ def fetch_eagerly(tree: PyTree) -> PyTree:
 
 
 def move_array(array: Any, sharding: NamedSharding) -> jax.Array:
-    """Works like ``put_local_shards``, also from and to host memory."""
+    """Gives an array a sharding, outside of ``jit``; either side may be in host memory."""
     if not (is_offloaded(array) or _is_on_host(sharding)):
         return put_local_shards(array, sharding)
     on_device = put_local_shards(fetch_eagerly(array), sharding.with_memory_kind("device"))

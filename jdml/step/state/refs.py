@@ -49,7 +49,10 @@ def to_ref_values(tree: PyTree) -> PyTree:
 
 
 def to_refs(tree: PyTree, existing: Mapping[int, jax.Ref]) -> PyTree:
-    """Moves the array of each ``RefValue`` into the Ref with its leaf index, or into a new one."""
+    """Turns each ``RefValue`` that holds an array back into a Ref.
+
+    ``existing`` maps leaf indices to Refs, which are updated in place. The other Refs are new.
+    """
     nodes, structure = jax.tree.flatten(tree, is_leaf=is_ref_value)
     for index, node in enumerate(nodes):
         if not is_ref_value(node) or isinstance(node.value, jax.ShapeDtypeStruct):
@@ -74,5 +77,6 @@ def call_with_refs(function: Callable[..., PyTree], *args: PyTree) -> PyTree:
     def call(*args: PyTree) -> PyTree:
         return to_ref_values(function(*jax.tree.map(new_ref, args, is_leaf=is_ref_value)))
 
+    # Discharging rewrites the reads and writes of Refs as pure operations on their arrays.
     traced = trace_call(call, *args)
     return traced.rebuild(evaluate(discharge_refs(traced.jaxpr), traced.inputs))

@@ -20,7 +20,10 @@ from jdml.sharding.trees.optimizer import add_axis
 
 
 class ZeroSpecs(NamedTuple):
-    """The specs of a tree of arrays in each role. ``notes`` name the arrays that stay whole."""
+    """The specs of some weights' optimizer state, of their gradients, and of the weights.
+
+    ``notes`` name the arrays that cannot be sharded over a batch axis, and stay replicated over it.
+    """
 
     optimizer: PyTree
     gradients: PyTree

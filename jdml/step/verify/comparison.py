@@ -1,5 +1,6 @@
 """Compares the outcome of a step with that of its reference, and allows for rounding.
 
+This is the core of ``verify``. The *reference* is the user's own program, without jdml's rewrites.
 An *outcome* holds the loss, the gradients and the new state. A *probe* runs the reference with
 weights that differ in their last bits, to show how much of an error rounding explains.
 """
@@ -31,10 +32,10 @@ Discontinuous results, such as an accuracy or a ReLU near zero, change in only s
 """
 
 _MIN_GROUP_BYTES = 50_000_000
-"""One program measures the errors of at least so many bytes per device."""
-
+"""Errors are computed in groups of up to this many bytes per device, or the largest array's."""
 
 _NOTHING = StepOutcome(None, {}, {}, {}, {})
+"""Replaces an outcome in order to free its arrays."""
 
 
 class Comparison:
@@ -95,7 +96,7 @@ class Comparison:
         if reference and measured.exceeded:
             self._widen_tolerances(measured, step_distances, reference, room)
             undecided = find_undecided(measured.errors, measured.limits)
-        self.expected = self.expected.select(())
+        self.expected = self.expected.select(())  # Keeps only the loss and the gradients.
         self._before = _NOTHING
         num_zeros, is_finite = to_host(_inspect_gradients(self.expected.gradients))
         not_finite = "gradients that are not finite in your own program either"
@@ -194,8 +195,9 @@ def _rebase_updates(
 def _flag_updated(old: dict[str, Any], new: dict[str, Any]) -> dict[str, Any]:
     """Checks for each weight that its new value is no closer to zero than to the old one.
 
-    Errors count relative to the change. A step that returns its gradients seems to return new
-    weights, and that large change would hide their errors.
+    The error of an updated weight counts relative to its change. But a step may return gradients,
+    which have the weights' paths and shapes. Their large distance from the old weights would hide
+    their errors, so they must not count as updated weights.
     """
     flags: dict[str, Any] = dict.fromkeys(old, True)
     for path, weight in old.items():

@@ -1,8 +1,9 @@
-"""Repeats a comparison with exact float32 matmuls, if the default ones leave its answer open.
+"""Repeats ``verify`` with exact float32 matmuls, if the default ones could hide a bug.
 
-By default, TPUs round the operands of a float32 matmul to bfloat16, and GPUs to TF32. In a deep
-model this changes gradients as much as a bug would. The first comparison still uses that precision,
-because it checks the step that really runs: what differs there stays a difference.
+``verify`` compares a distributed step with the user's single-device program. By default, TPUs round
+the operands of a float32 matmul to bfloat16, and GPUs to TF32. In a deep model this changes
+gradients as much as a bug would. The first comparison still uses that precision, because it checks
+the step that really runs. If it finds a difference, its verdict is final.
 """
 
 import dataclasses
@@ -26,10 +27,10 @@ def settle_with_exact_matmuls(
       rounded: The verdict with the default precision.
       compare_exactly: Traces and compares both sides again, with the tolerances of float32. It
         returns None if that does not fit in memory.
-      plans: The plans of the step's losses.
+      plans: How jdml runs each of the step's losses; only the attention kernels are read.
     """
     largest_error = max((rounded.errors | rounded.other_errors).values(), default=0.0)
-    # An error that would pass without any rounding of matmuls leaves nothing open.
+    # Errors that are within the tolerance for exact matmuls need no second comparison.
     if rounded.differs or largest_error <= min_tolerance(SUM_EPSILON):
         return rounded
     with jax.default_matmul_precision("highest"):
@@ -47,4 +48,5 @@ def settle_with_exact_matmuls(
 
 
 def _has_splash(plan: StepPlan) -> bool:
+    """Checks whether any attention of a loss runs as splash attention, the kernel for TPUs."""
     return any(site.implementation == "splash" for site in plan.attention.value.report.replaced)

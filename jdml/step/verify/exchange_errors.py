@@ -1,7 +1,8 @@
 """Measures what the codec of ``mean_gradients`` does to the workers' gradients of one step.
 
-The gradients go through the chain's own exchange, in the step's layout but without a residual, and
-the result is compared with their exact mean. Two kinds of harm exceed a codec's usual error:
+*Workers* are data-parallel replicas, and a *codec* is the lossy format in which they send their
+gradients. ``verify`` repeats that compressed all-reduce with the step's shardings but without error
+feedback, and compares it with the exact mean. Two kinds of harm exceed a codec's usual error:
 
 - The workers' gradients cancel, as before a BatchNorm. Each worker's rounding error is then large
   compared with the mean, which shows in the *error* of the whole gradient.
@@ -40,10 +41,11 @@ class CompressedMean(NamedTuple):
 
     Attributes:
       codec: The codec, without error feedback.
-      topology: The user's topology, if any.
+      topology: The all-reduce algorithm, if the user has chosen one.
       compressed, uncompressed: The paths of the weights that it sends with and without the codec.
-      specs, one_message: As in the step's ``Wire``.
-      owner: The function that takes ``uncompressed=``.
+      specs: The partition spec in which each gradient is sent.
+      one_message: Lets two workers use a single all-gather, as they do in the step.
+      owner: The function to which the user can pass ``uncompressed=``, for the advice.
     """
 
     codec: Codec
@@ -82,7 +84,7 @@ class ExchangeCheck:
 
     Attributes:
       errors: The errors of each compressed gradient, by its name.
-      suspects: The entries of the gradients whose errors exceed the limit.
+      suspects: The :class:`Entries` of each gradient whose errors exceed their limits.
       uncompressed: The paths of the weights that the user has exempted.
     """
 
@@ -116,7 +118,8 @@ class ExchangeCheck:
           sent: The workers' gradients of these weights by name, in the same order, and with a
             leading worker dim.
           key: The random key of the exchange.
-          received: The compressed means, if the step has returned them. They replace the exchange.
+          received: The compressed means, if the step has returned them; otherwise they are
+            computed from ``sent``.
         """
         self.uncompressed += mean.uncompressed
         if not sent:
@@ -130,7 +133,7 @@ class ExchangeCheck:
         limits = [max(x, self._tolerance) for x in compute_limits(mean.codec, usual)]
         self.errors |= {path: ExchangeError(*numbers[path], *limits) for path in sent}
         for path in sent:
-            # Nothing can excuse an infinite error.
+            # An infinite error is certainly harmful, and needs no further examination.
             if self.errors[path].is_harmful and math.isfinite(self.errors[path].error):
                 self.suspects[path] = entries[path]
 
@@ -155,6 +158,8 @@ def _exchange(
         return usual, *({path: x[i] for path, x in results.items()} for i in range(2))
 
     def on_all_workers(*arguments: PyTree) -> tuple[Any, ...]:
+        # `region.run` is a shard_map. A flag is True for an array with one slice per worker; no
+        # result has that.
         flags = dict.fromkeys(gradients, True), dict.fromkeys(received, False), False
         results = 0, dict.fromkeys(gradients, (0, 0)), dict.fromkeys(gradients, Entries(0, 0))
         return region.run(on_worker, arguments, flags, jax.tree.map(bool, results))

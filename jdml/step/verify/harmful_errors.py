@@ -1,7 +1,9 @@
 """Rules out the large errors of a codec that do not harm training.
 
-:mod:`.exchange_errors` finds the gradients with a large error, or with many lost entries. Three
-kinds are harmless, and are recognized by running the single-device reference with other inputs:
+A *codec* compresses the gradients that data-parallel replicas exchange. For ``verify``,
+:mod:`.exchange_errors` finds the gradients with a large error, or with many *lost* entries, whose
+error is as large as they are. Three kinds are harmless. They are recognized by running the user's
+single-device program (the *reference*) with other inputs:
 
 - A gradient or an entry may be zero except for rounding, like that of a bias before a
   normalization. It then changes completely if the weights change in their last bits.
@@ -32,7 +34,10 @@ from jdml.step.verify.reference import Reference
 from jdml.step.verify.result import ExchangeError
 
 _ROUNDING_MARGIN = 4
-"""A value counts as zero up to this multiple of its largest change in a probe of rounding."""
+"""A value counts as zero up to this multiple of its largest change in a *probe* of rounding.
+
+A probe runs the reference with weights that differ in their last bits.
+"""
 
 _SEEDS = range(1, 5)
 """One seed for each probe of rounding, and for each resampled batch."""
@@ -73,13 +78,13 @@ class _HarmFilter:
         # With an offset for every path, all of them share one compiled program.
         self._no_offsets = {path: jnp.zeros_like(expected.gradients[path]) for path in paths}
         loss = float(to_host(expected.loss).mean()) * reference.loss_scale
-        self._last_bit = abs(loss) * 2.0**-24
+        self._last_bit = abs(loss) * 2.0**-24  # A smaller gain would not change a float32 loss.
         # For each entry, its largest change in a probe of rounding.
         self._rounding: dict[str, Any] = dict.fromkeys(paths, np.float32(0))
         norms = [to_host(_norms(gradients))]
         for seed in _SEEDS:
             probed = self._read_gradients(reference.probe(seed)[0])
-            self._rounding = _widen(self._rounding, gradients, probed)
+            self._rounding = _keep_largest_change(self._rounding, gradients, probed)
             batch = _resample(reference.inputs.batch, reference.step.sample_dims, seed)
             norms.append(to_host(_norms(self._read_gradients(reference.run(batch=batch)))))
         # The norm of each gradient, followed by its norms for the resampled batches.
@@ -106,7 +111,8 @@ class _HarmFilter:
         if is_zero:
             return error._replace(error=0.0, lost=0.0)
         size, *resampled = self._norms[path]
-        # If examples affect each other, repeated ones may give a gradient that is not finite.
+        # The gradient is small by chance if its absolute error is normal for resampled batches.
+        # Their gradients may be infinite, if repeated examples affect each other.
         if error.error * size <= error.max_error * np.mean(resampled) < np.inf:
             error = error._replace(error=0.0) if error.error > error.max_error else error
         if lost > error.max_lost:
@@ -129,7 +135,8 @@ class _HarmFilter:
         direction = _with_random_signs(mask)
         for _ in range(_MAX_CURVATURE_PROBES):
             new = self._differentiate_with_offset(path, size * direction)
-            change, *ratios = to_host(_respond(direction, self._gradients[path], new, variance))
+            response = _measure_response(direction, self._gradients[path], new, variance)
+            change, *ratios = to_host(response)
             if 0.1 < change < 1:
                 return _PerCurvature(*(size * float(x) for x in ratios))
             # A change that is not finite means that the step was too large.
@@ -160,7 +167,7 @@ def _norms(gradients: Gradients) -> Gradients:
 
 
 @jax.jit
-def _widen(largest: Gradients, expected: Gradients, probe: Gradients) -> Gradients:
+def _keep_largest_change(largest: Gradients, expected: Gradients, probe: Gradients) -> Gradients:
     def widen(x: jax.Array, old: jax.Array, new: jax.Array) -> jax.Array:
         return jnp.maximum(x, jnp.abs(new - old).astype(jnp.float32))
 
@@ -185,7 +192,7 @@ def _with_random_signs(mask: jax.Array) -> jax.Array:
 
 
 @jax.jit
-def _respond(
+def _measure_response(
     direction: jax.Array, old: jax.Array, new: jax.Array, variance: jax.Array
 ) -> tuple[jax.Array, ...]:
     """Returns the moved entries' relative change, and a ``_PerCurvature`` for a step of size 1."""

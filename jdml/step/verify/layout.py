@@ -1,6 +1,9 @@
 """Lists the layouts in which the reference of ``verify`` can run, the most independent first.
 
-1. Whole arrays on one device, or on one for each worker.
+``verify`` compares a distributed step with its *reference*, the user's own program. The less their
+shardings have in common, the more bugs it can find, and the more memory it needs:
+
+1. Whole arrays on one device, or on one for each worker (data-parallel replica).
 2. Another mesh than the step's, so that a compiler bug does not affect both sides.
 3. The step's own shardings, with which the reference needs no copy of the state.
 
@@ -58,7 +61,7 @@ class ReferenceLayout:
     not_compared: tuple[str, ...] = ()
 
     def place(self, run: StepRun, sample_dims: PyTree) -> StepRun:
-        """Moves the outcome and the inputs, or their types. An array in both is moved once."""
+        """Moves a run's results and inputs, or their types, to this layout; each array once."""
         batch = run.inputs.batch
         dims = resolve_sample_dims("verify", batch, sample_dims)
         batch_dims = dict(zip(map(id, jax.tree.leaves(batch)), dims, strict=True))
@@ -100,7 +103,8 @@ def iter_layouts(step: StepUnderTest, run: StepRun, free: float) -> Iterator[Ref
         return  # There are no further devices to shard over.
     if run.tasks and not step.has_worker_dim and not step.is_tied_to_mesh:
         largest = run.tasks[0]
-        # The estimate covers the state and the gradients, but not the two outcomes.
+        # A task is a loss with the shapes of its arguments. Its memory estimate covers the state
+        # and the gradients, but not the results of the step and of the reference.
         num_copies = 2 * _count_bytes(run.outcome) / max(_count_bytes(largest.params), 1)
         other = _choose_mesh(largest, mesh, free, num_copies)
         if other is not None and mesh_to_layout(other) != mesh_to_layout(mesh):
@@ -134,7 +138,7 @@ def _name_sharded(mesh: Mesh) -> str:
 
 
 def _infer_weight_specs(task: LossTask, mesh: Mesh) -> PyTree:
-    """Ignores the user's annotations, which are for the step's mesh."""
+    """Infers specs for ``mesh``, ignoring the user's annotations, which are for the step's mesh."""
     return infer_specs(task.loss, task.params, task.batch, mesh, **task.loss_keywords)
 
 
@@ -159,12 +163,16 @@ def is_estimated_to_fit(task: LossTask, mesh: Mesh, free: float, num_copies: flo
 
 
 def _choose_mesh(task: LossTask, step_mesh: Mesh, free: float, num_copies: float) -> Mesh | None:
-    """Returns the plainest mesh that is estimated to fit, and the step's only if no other does."""
+    """Returns a mesh that is estimated to fit, and the step's only if no other does.
+
+    It prefers the least tensor parallelism, and then the fewest replicas of the weights.
+    """
     devices = list(step_mesh.devices.flat)
     case = _make_loss_case(task, devices)
     fitting = []
     for layout in case.layouts():
-        if not case.refusal(layout) and _estimate_bytes(task, devices, layout, num_copies) <= free:
+        is_possible = not case.refusal(layout)
+        if is_possible and _estimate_bytes(task, devices, layout, num_copies) <= free:
             fitting.append(layout)
     if not fitting:
         return None

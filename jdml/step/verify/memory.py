@@ -1,5 +1,8 @@
 """Counts the memory of a comparison, and chooses a layout of the reference in which it fits.
 
+``verify`` compares a step with its *reference*, the user's own program. To measure rounding, it may
+then run *probes*: the reference again, with weights that differ in their last bits.
+
 With Adam, let W be the size of the weights, so that the state takes 3 W. An *outcome*, which is a
 new state with its gradients, takes 4 W. Beside the user's state, a device holds in turn:
 
@@ -98,12 +101,12 @@ def choose_reference(step: StepUnderTest, run: StepRun, budget: MemoryBudget) ->
         program = ReferenceProgram(step, layout.place(types, step.sample_dims), layout)
         return ChosenReference(program, None, math.inf)
 
-    # Plans use only half of a CPU's memory, because their steps overlap. These programs do not.
+    # On CPUs, `usable` is half of the limit, because training steps overlap. These programs do not.
     available = max(budget.usable, (1 - MARGIN) * budget.limit)
     own = [array for array in jax.tree.leaves(arrays) if isinstance(array, jax.Array)]
     devices = list(step.mesh.devices.flat)
     available -= count_other_array_bytes(devices, own, _NEGLIGIBLE_SHARE * budget.usable)
-    last_resort = None
+    last_resort = None  # The smallest comparison, which may fit without the safety margin.
     smallest = math.inf
     for layout in iter_layouts(step, types, available - step.state_bytes):
         placed = layout.place(types, step.sample_dims)

@@ -1,4 +1,7 @@
-"""The arrays that ``verify`` compares, and the measures of their errors."""
+"""The arrays that ``verify`` compares, and the measures of their errors.
+
+``actual`` comes from the distributed step, and ``expected`` from the user's own program.
+"""
 
 from collections.abc import Collection
 from typing import Any, NamedTuple
@@ -32,7 +35,8 @@ _PREFIX_BY_FIELD = {
 class StepOutcome(NamedTuple):
     """The results of one step, or their errors. The dicts are keyed by path.
 
-    Only a custom step has ``results``, the arrays that it returns besides its state.
+    ``state`` is the new state other than the ``weights``. Only a step of ``jdml.jit`` has
+    ``results``, the arrays that it returns besides its state.
     """
 
     loss: Any
@@ -117,7 +121,8 @@ class ArrayDistance(NamedTuple):
 def compute_distances(actual: StepOutcome, expected: StepOutcome) -> dict[str, ArrayDistance]:
     """Returns the distance of each float array except the weights, by name.
 
-    Gradients are measured in units of a typical gradient.
+    Unlike a relative error, it is meaningful for an array that is zero except for rounding.
+    Gradients are measured in units of the root mean square of all gradients.
     """
     typical, xs = _mean_square(*expected.gradients.values()), actual.by_name()
 

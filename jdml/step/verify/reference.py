@@ -1,4 +1,8 @@
-"""Compiles and runs the reference of ``verify``: the user's own program, without jdml's passes."""
+"""Compiles and runs the reference of ``verify``: the user's own program, without jdml's passes.
+
+``verify`` runs it once for the expected *outcome* (loss, gradients and new state), and again with
+slightly changed inputs if it must explain a difference from the distributed step.
+"""
 
 import functools
 from collections.abc import Collection
@@ -18,7 +22,10 @@ from jdml.tracing.walk import rewrite_jaxpr
 
 
 class ReferenceProgram:
-    """The jitted reference, for a run that has the types of its arrays, placed in ``layout``."""
+    """The jitted reference. It holds no arrays, so its memory can be measured before it runs.
+
+    ``types`` is a run of the step, with a ``ShapeDtypeStruct`` in ``layout`` for each array.
+    """
 
     def __init__(self, step: StepUnderTest, types: StepRun, layout: ReferenceLayout) -> None:
         self.layout = layout
@@ -64,7 +71,7 @@ class Reference:
     Attributes:
       trace: Returns its trace.
       step: The step that it is compared with.
-      inputs, name_old_values, loss_scale: As in the step's run.
+      inputs, name_old_values, loss_scale: See :class:`StepRun`.
       epsilon: The relative size of the step's rounding.
     """
 
@@ -84,19 +91,23 @@ class Reference:
         return self._program(self.inputs._replace(**changed_inputs))
 
     def probe(self, seed: int) -> tuple[StepOutcome, dict[str, Any]]:
-        """Returns the outcome for weights and gradients with other last bits, and these weights."""
+        """Measures rounding, by running with other last bits in the weights and the gradients.
+
+        Returns the outcome, and the perturbed weights from which it started.
+        """
         inputs = self.inputs
         if jax.tree.leaves(inputs.weights):
             inputs = inputs._replace(
                 weights=perturb(inputs.weights, self.epsilon, seed, self._angle_weights),
                 gradients=perturb(inputs.gradients, self.epsilon, seed),
             )
-        else:  # The data must show the effect of rounding.
+        else:  # Without weights, perturb the other inputs instead.
             inputs = perturb(inputs, self.epsilon, seed)
         return self._program(inputs), self.name_old_values(inputs).weights
 
     @functools.cached_property
     def _angle_weights(self) -> Collection[str]:
+        """The weights, such as rotary frequencies, that the step never rounds to 16 bits."""
         return find_angle_weights(self.step.jaxpr_arguments, self.step.jaxpr)
 
 

@@ -35,7 +35,7 @@ _KINDS = {
 
 
 class ExchangeError(NamedTuple):
-    """What the codec of ``mean_gradients`` does to the gradient of one weight.
+    """What the codec (lossy compression) of ``mean_gradients`` does to one weight's gradient.
 
     Attributes:
       error: The norm of the error over that of the exact mean.
@@ -77,8 +77,8 @@ class Verification:
         weights, under names such as ``"the state norm/mean"``.
       tolerances: What counts as rounding for each entry of ``errors`` and ``other_errors``.
       not_compared: What could not be compared, and why.
-      codec_errors: With a codec of FSDP or of the stages, the errors of the step with it. All
-        other attributes describe that step with exact values on the wire.
+      codec_errors: If a codec compresses what FSDP or a pipeline's stages send, the gradients'
+        errors with it. All other attributes describe the step without that codec.
       num_zeros: How many gradients are exactly zero, and so prove nothing.
       undecided: The entries of ``errors`` and ``other_errors`` with a large error that rounding may
         explain, the worst first. The check is inconclusive for them.
@@ -89,7 +89,7 @@ class Verification:
         mean gradient and the share of its entries that are ``lost``. A value above its limit,
         ``max_error`` or ``max_lost``, is set to zero if it proves harmless.
       uncompressed: The weights that ``uncompressed=`` already exempts from that codec.
-      codec_remedy: How to exempt the harmed weights, if that differs from the Trainer's way.
+      codec_remedy: How to exempt the harmed weights; if empty, ``mean_gradients`` is advised.
       rounded_error: If the comparison was repeated with exact float32 matmuls, the largest error
         with the devices' default ones. All other attributes then describe the repetition.
     """

@@ -119,6 +119,7 @@ class RoundingTolerances:
         """
         for name in step_distances.keys() & (probe_distances.keys() - self._zeros):
             size, noise = probe_distances[name]
+            # A tiny array that a probe changes by about its own size is zero except for rounding.
             if size <= self._minimum and size < _MARGIN * noise:
                 self._zeros.add(name)
                 self.errors[name] = step_distances[name].error

@@ -1,7 +1,8 @@
-"""What an entry point supplies to ``verify``: a way to run its step, and the reference.
+"""What the Trainer and ``jdml.jit`` supply to ``verify``: a way to run a step, and its reference.
 
 The *reference* is the user's own program, without jdml's passes. An *outcome* holds the loss, the
-gradients and the new state that either side has computed.
+gradients and the new state that either side has computed. A *plan* holds jdml's choices for one
+loss (mesh, specs, rewrites), and a *codec* is a lossy compression of what devices send.
 """
 
 import abc
@@ -47,10 +48,11 @@ class StepRun(NamedTuple):
       inputs: The argument of ``reference``.
       reference: Returns the expected outcome. It is traced.
       name_old_values: Returns the weights and the state in the inputs, named as in an outcome.
-      tasks: The reference's losses in the order of the step's plans, for estimating its memory.
+      tasks: The reference's losses with their arguments' shapes, for estimating its memory. They
+        have the order of the step's plans.
       not_compared: What this comparison cannot show.
       held: The user's arrays that stay on the devices, beside the inputs.
-      loss_scale: The factor in the gradients of both sides.
+      loss_scale: The loss scale, by which the gradients of both sides are still multiplied.
       has_exact_update: False if the step's update has gone through a codec that the reference's
         has not. Its error is then only reported.
       has_hidden_gradients: Whether the step has gradients that its outcome lacks, so that the
@@ -90,7 +92,7 @@ class StepUnderTest(abc.ABC):
       added_precision: The dtype in which the step computes, unless ``jaxpr`` shows it.
       state_bytes: The size of the state on one device.
       num_state_copies: How many copies of it a comparison needs, however small the batch is.
-      num_workers: The number of workers that the reference runs.
+      num_workers: The number of data-parallel replicas that the reference runs.
       has_worker_dim: Whether each of them has its own devices, and its own slice of the outcome.
       is_tied_to_mesh: Whether the user's code can run only on the step's mesh.
       needs_current_mesh: Whether the reference must be traced inside ``jax.set_mesh``.
@@ -140,8 +142,9 @@ class StepUnderTest(abc.ABC):
 
 
 def without_codecs(plan: StepPlan) -> StepPlan:
-    """Returns a plan in which FSDP and the stages send exact values; ``plan`` if they do."""
+    """Returns a plan in which FSDP and pipeline stages send exact values; ``plan`` if they do."""
     request = plan.fsdp_exchange.value
+    # An optional request is jdml's own, and compresses nothing.
     if request is not None and not request.is_optional:
         plan = dataclasses.replace(plan, fsdp_exchange=Decision(exact_request(), "jdml"))
     pipeline = plan.stages.value

@@ -1,7 +1,9 @@
-"""Leaves out of a false verdict the arrays that rounding changes abruptly, if others can decide.
+"""Keeps ``verify`` from failing only because of arrays that rounding changes abruptly.
 
-An accuracy jumps if rounding changes an argmax. So does Adam's update of a gradient near zero,
-unless the reference has continued with the step's gradient.
+``verify`` compares a step with its *reference*, the user's own program. An accuracy jumps if
+rounding changes an argmax. So does Adam's update of a gradient near zero, unless the reference's
+optimizer is given the step's gradient. Such arrays are reported as not compared, provided that
+gradients or other smooth arrays remain to show whether the step is right.
 """
 
 import dataclasses
@@ -22,11 +24,15 @@ from jdml.tracing.walk import rewrite_jaxpr
 def set_unstable_aside(
     result: Verification, reference: Reference, has_hidden_gradients: bool
 ) -> Verification:
-    """Moves such arrays from ``result.undecided`` to ``result.not_compared``."""
+    """Moves such arrays from ``result.undecided`` to ``result.not_compared``.
+
+    With ``has_hidden_gradients``, the reference has updated some weights with its own gradients.
+    """
     smooth, discrete = _split_by_smoothness(reference)
     undecided = list(result.undecided)
     tolerances = dict(result.tolerances)
-    # `precision=` rounds logits to exact ties, which no probe of the reference reproduces.
+    # `precision=` rounds the step's logits to exact ties. The reruns of the reference that measure
+    # the tolerances do not reproduce these, so a discrete array that differs proves nothing.
     if reference.step.options.precision is not None:
         for name in filter(discrete.__contains__, result.others_differing):
             undecided.append(name)
@@ -49,9 +55,13 @@ def set_unstable_aside(
 
 
 def _split_by_smoothness(reference: Reference) -> tuple[set[str], set[str]]:
-    """Names the arrays that depend smoothly on the weights, and only through integers."""
+    """Returns the names of the ``(smooth, discrete)`` results, other than loss and gradients.
+
+    Discrete results depend on the weights only through integers, such as an argmax.
+    """
 
     def keep_gradient(equation: JaxprEqn) -> list[JaxprEqn]:
+        # A value behind stop_gradient is still smooth.
         if get_primitive_name(equation) == "stop_gradient":
             equation = equation.replace(primitive=jax.lax.copy_p, params={})
         return [equation]

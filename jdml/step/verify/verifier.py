@@ -1,13 +1,14 @@
 """The procedure of ``verify``, for the Trainer and for ``jdml.jit``.
 
 1. Run the planned step, with its rewrites, kernels and precision, and also get its gradients.
-2. Choose the most independent layout in which the *reference*, the user's own program, fits. If
-   there is none, start again with half of the examples.
+2. Choose shardings with which the *reference*, the user's own program, fits in memory, as unlike
+   the step's as possible. If there are none, start again with half of the examples.
 3. Run the reference from the same inputs, and compute relative errors.
 4. If an error is large, *probe* whether rounding explains it, by running the reference with
    weights that differ in their last bits.
-5. If the workers compress their gradients, check that the codec's error is of its usual size.
-6. If FSDP or the stages have a codec, which steps 1 to 5 leave out, measure its error.
+5. If the *workers* (data-parallel replicas) compress their gradients, check that the error of that
+   *codec* is of its usual size.
+6. If FSDP or a pipeline's stages have a codec, which steps 1 to 5 leave out, measure its error.
 7. If the default matmul precision of a TPU or GPU leaves the answer open, repeat without it.
 """
 
@@ -86,6 +87,7 @@ class Verifier:
           MemoryError: an allocation has failed nevertheless.
         """
         with without_nan_checks(), needing_memory("verify", f"pass {_REMEDY}"):
+            # After a failure, this may try again without jdml's optimizations, as training would.
             result = call_with_fallback("verify", self._step.mesh, self._compare_what_fits)
         if result:
             self._log(str(result))
@@ -142,7 +144,7 @@ class Verifier:
             return None
 
     def _compare(self, step: StepUnderTest, backend: str | None) -> Verification:
-        """Compares once, allowing for how ``backend`` rounds matmuls; None if they are exact."""
+        """Compares once, allowing for how ``backend`` rounds matmuls. None means exact matmuls."""
         result, comparison = self._judge(step, backend)
         if any(without_codecs(plan) is not plan for plan in step.list_plans()):
             result = dataclasses.replace(
@@ -209,7 +211,10 @@ class Verifier:
 
 
 def _without_methods(jaxpr: ClosedJaxpr) -> ClosedJaxpr:
-    """Drops the equations of distributed methods, whose codecs round on purpose."""
+    """Drops transformations such as ``mean_gradients``, whose codecs round on purpose.
+
+    The result is only searched for the dtypes and the matmul precisions of the user's code.
+    """
     return rewrite_jaxpr(
         jaxpr, lambda equation: [] if METHOD_SCOPE in get_name_stack(equation) else [equation]
     )

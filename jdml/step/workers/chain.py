@@ -93,11 +93,11 @@ class WorkerChain:
           share: This worker's number of examples or tokens relative to the workers' mean, if the
             gradients have been weighted by it.
           tx: A transformation to run instead of the whole chain, such as ``after_backward``.
-          skip_ignored: Whether to avoid sending gradients that the chain later discards. It is
-            False when the state's layout is traced, so that checkpoints do not depend on it.
+          skip_ignored: Whether to avoid sending gradients that the chain later discards. The trace
+            that finds the state's shapes passes False, so that checkpoints do not depend on it.
           averaged: Whether the gradients are already the workers' mean, as in private training.
           cargo: Metrics to average in the same message as the first gradients.
-          stacks: The gradients that a codec should exchange layer by layer; see ``Wire``.
+          stacks: The gradients of scanned layers, which are compressed and sent layer by layer.
 
         Returns:
           The new ``(params, opt_state)``.
@@ -127,7 +127,8 @@ class WorkerChain:
         else:
             with explain_chain_errors(self.region.axis, params):
                 updates, new_state = run_chain(wire)
-        # This is `optax.apply_updates`, unless a method has left exact new parameters in the wire.
+        # This is `optax.apply_updates`, unless a method has stored the new parameters themselves
+        # in the wire, because adding an update to the old ones would round them.
         new_trained = wire.new_params.apply(trained, updates)
         updated = strip_weak_type((merge_trainable(new_trained, params), new_state))
         if not self.has_workers:

@@ -1,9 +1,9 @@
 """Refuses a distributed training method at the wrong position in an Optax chain.
 
-A *method* is a transformation that communicates between workers, such as ``mean_gradients`` or
-``average_params``. The chain is traced with an identity marker in place of each method that has a
-``MethodDescription``. A dataflow analysis then propagates labels through the jaxpr, which record
-what happened to the gradients before and after each marker. For example::
+A *method* is a transformation that communicates between *workers* (data-parallel replicas), such as
+``mean_gradients`` or ``average_params``. While a step is built, its chain is traced with an
+identity marker in place of each method that has a ``MethodDescription``. A dataflow analysis then
+labels the jaxpr's values with what has happened to the gradients before and after each marker::
 
     optax.chain(optax.clip(1.0), mean_gradients("data"), optax.sgd(0.1))
 
@@ -88,8 +88,9 @@ def check_order(
     structure as ``state``. ``gradients_differ`` is False for one worker, or after an earlier mean.
 
     Returns:
-      For each leaf of the new parameters, whether the chain overrides a method's result for it; see
-      ``result_flow.py``. All are False if no method has a result.
+      For each leaf of the new parameters, whether the chain overrides a method's *result* for it:
+      the trained model that ADMM and others keep in their state; see ``result_flow.py``. All are
+      False if no method has a result.
     """
     methods: list[MethodDescription] = []
 
@@ -102,7 +103,7 @@ def check_order(
 
         return jax.tree.map(mark_leaf, updates, _find_spared_by_prox(description, updates))
 
-    with standing_in(mark):
+    with standing_in(mark):  # Each method's `update` now only calls `mark`.
         jaxpr = jax.make_jaxpr(chain)(gradients, params, state)
     num_gradients = len(jax.tree.leaves(gradients))
     num_params = len(jaxpr.out_avals) - len(jax.tree.leaves(state))
@@ -126,7 +127,7 @@ def check_order(
     def find_marked(equation: JaxprEqn) -> MethodDescription | None:
         if (index := _get_marker(equation)) is None:
             return None
-        if _get_name(equation).endswith(_WITHOUT_PROX):
+        if _get_name(equation).endswith(_WITHOUT_PROX):  # Hide the `prox` setting for this leaf.
             return dataclasses.replace(methods[index], settings={})
         return methods[index]
 
@@ -137,7 +138,7 @@ def check_order(
 
 
 def _find_spared_by_prox(method: MethodDescription, updates: PyTree) -> PyTree:
-    """Returns True for each leaf that the method's ``prox`` returns as it is, as under a mask."""
+    """Returns True for each leaf that ADMM's proximal operator leaves as it is, as under a mask."""
     leaves, structure = jax.tree.flatten(updates)
     if not isinstance(method, AdmmDescription) or method.prox is None:
         return jax.tree.unflatten(structure, [False] * len(leaves))

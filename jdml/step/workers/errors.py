@@ -1,4 +1,9 @@
-"""Translates obscure tracing errors of a loss or an Optax chain into messages with a remedy."""
+"""Translates obscure tracing errors of a loss or an Optax chain into messages with a remedy.
+
+jdml runs both under ``shard_map`` or ``vmap`` over the *workers* (data-parallel replicas), where
+code that works on one device can fail. ``workers`` is that mesh axis, and is empty if nothing is
+mapped. Each ``Failure`` recognizes one of JAX's errors; all others pass unchanged.
+"""
 
 import contextlib
 from collections.abc import Iterator
@@ -26,7 +31,7 @@ def explain_chain_errors(workers: WorkerAxis, params: PyTree) -> Iterator[None]:
                 "branch(due, if_true, if_false) of jdml.communicate.branch, or choose, which also "
                 "counts the bytes of each branch. The condition must be equal on all workers."
             ) from error
-        if "_accumulation.py" in place_of_branch(error):
+        if "_accumulation.py" in place_of_branch(error):  # The file that defines optax.MultiSteps.
             raise ValueError(
                 "step: optax.MultiSteps cannot accumulate gradients that differ between workers. "
                 "Leave it out, and pass accumulate=k with a batch that is k times as large. The "

@@ -1,4 +1,4 @@
-"""The region in which each worker runs its own code, and the detection of per-worker leaves.
+"""The ``shard_map`` in which each worker runs its own code, and the search for per-worker state.
 
 A *worker* is one position on the worker mesh axis, that is, one data-parallel replica. Some leaves
 of the state differ between workers, such as the parameters in local SGD. They are stored with a
@@ -106,6 +106,8 @@ class WorkerRegion(NamedTuple):
             (arg_flags, out_flags),
         )
         axes = set(entry_to_axes(self.axis))
+        # jdml's collectives check that their inputs vary over the workers. The first traces of
+        # `find_per_worker_leaves` would fail that check, because no state is flagged yet.
         return jax.shard_map(
             allow_invariant_inputs()(body),
             mesh=self.mesh,

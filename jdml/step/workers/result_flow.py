@@ -1,7 +1,8 @@
 """Finds the weights for which the rest of an Optax chain overrides a method's result.
 
-ADMM and elastic averaging store the trained model, their *result*, in their state. Later parts of
-the chain see only the updates, so they constrain the workers' weights but not the result::
+A *method* is a transformation that communicates between *workers* (data-parallel replicas). ADMM
+and elastic averaging store the trained model, their *result*, in their state. Later parts of the
+chain see only the updates, so they constrain the workers' weights but not the result::
 
     optax.chain(consensus_admm(...), optax.keep_params_nonnegative())
 
@@ -101,7 +102,8 @@ def trace_results(
 def _label_outputs(equation: JaxprEqn, operands: list[Labels]) -> Labels:
     """Returns the union of the operands' labels, updated for the effect of the equation."""
     name, kind = get_primitive_name(equation), get_op_kind(equation)
-    # Scalars need no label, which a conditional would pass from its predicate to all its results.
+    # A scalar is uniform without the label. With it, a scalar predicate would pass the label on to
+    # all results of its conditional.
     uniform = frozenset({_UNIFORM}) if any(map(_has_dims, equation.outvars)) else NO_LABELS
     if is_finiteness_check(equation):
         return uniform

@@ -46,8 +46,9 @@ class WorkerTraffic(NamedTuple):
 
 
 def measure_worker_traffic(compiled: jax.stages.Compiled, loss: LossGradient) -> WorkerTraffic:
-    """Counts the bytes of a compiled step's collectives over the loss's partial axes."""
+    """Counts the bytes of a compiled step's collectives between workers."""
     all_collectives = collectives(compiled, loss.config.mesh)
+    # `deferred.axes` are the workers' axes: the loss leaves the sum over them to the optimizer.
     between_workers = [x for x in all_collectives if set(x.axes or ()) & set(loss.deferred.axes)]
     pairs = zip(
         between_workers,
@@ -69,7 +70,10 @@ def measure_worker_traffic(compiled: jax.stages.Compiled, loss: LossGradient) ->
 def log_heavy_loss_traffic(
     compiled: jax.stages.Compiled, loss: LossGradient, per_worker_option: str
 ) -> None:
-    """Logs a message if the loss sends more than half as many bytes as the optimizer."""
+    """Logs a message if the loss sends more than half as many bytes as the optimizer.
+
+    ``per_worker_option`` is the argument with which the user can give each worker its own loss.
+    """
     chain_bytes, loss_bytes, largest = measure_worker_traffic(compiled, loss)
     if loss_bytes <= max(chain_bytes / 2, MIN_REPORTED_BYTES):
         return

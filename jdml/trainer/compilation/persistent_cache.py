@@ -35,6 +35,8 @@ def use_default_cache() -> None:
     is_unconfigured = settings["jax_enable_compilation_cache"] and settings[_CACHE_DIR] is None
     folder = compilation_cache.prepared_default() if is_unconfigured else None
     if not is_single_process:
+        # All processes must share the folder. Otherwise one could load a program, while the others
+        # wait for it to autotune that program with them.
         client, process_id = connection().client, connection().process_id
         if client is None or not compilation_cache.is_usable(
             client, process_id, folder, COMPILE_SECONDS, key="jdml/trainer-cache"
@@ -44,17 +46,18 @@ def use_default_cache() -> None:
         _configure(folder)
     active_folder = jax.config.values[_CACHE_DIR]  # The command line may have set it.
     if active_folder is not None and active_folder == compilation_cache.default_folder():
-        repair_cache_in(Path(active_folder))
+        repair_cache_in(Path(active_folder))  # Later reads remove entries that are damaged.
 
 
 def _configure(folder: str) -> None:
     jax.config.update(_CACHE_DIR, folder)
-    # Replace JAX's defaults with the settings of ``cli/environment.py``.
+    # As in ``cli/environment.py``: also cache the programs that compile in under a second.
     if (
         jax.config.values[_MIN_COMPILE_SECONDS] == 1
         and _MIN_COMPILE_SECONDS.upper() not in os.environ
     ):
         jax.config.update(_MIN_COMPILE_SECONDS, 0.0)
+    # A program with cuDNN's attention holds an address, which would change its key at every start.
     if jax.default_backend() == "gpu" and _WITHOUT_ADDRESSES.upper() not in os.environ:
         jax.config.update(_WITHOUT_ADDRESSES, True)
     reset_cache()  # JAX reads the folder only once

@@ -3,6 +3,9 @@
 :func:`build_step` rewrites the loss, and translates the task and the plan into a ``StepConfig`` for
 ``jdml.train``. The result can be lowered and compiled from shapes alone, so the planner can compare
 candidate steps without allocating arrays.
+
+*Workers* are data-parallel replicas whose Optax chain does the communication. They either share one
+loss on the global batch, or each computes a loss on its own shard (``loss_per_worker``).
 """
 
 import dataclasses
@@ -44,7 +47,8 @@ class BuiltStep:
 
     Attributes:
       task, plan: The arguments of :func:`build_step`.
-      step: The step. It holds no arrays; each training state runs a ``fork`` of it.
+      step: The step. It holds no arrays; each training state runs a ``fork``, which holds that
+        state's frozen weights.
       abstract: The shapes and shardings of the training state.
     """
 
@@ -107,6 +111,7 @@ class BuiltStep:
         return dataclasses.replace(self, plan=plan)
 
     def get_split_report(self, task: LossTask) -> CutReport | None:
+        """Returns how :meth:`lower` has split the loss into micro-batches, if it has."""
         return self.step.cut
 
     @property
@@ -160,7 +165,9 @@ def build_step(task: Task, plan: StepPlan) -> BuiltStep:
     )
     xla_options = get_compiler_options(options, mesh, plan.policy, [task])
     init_state, step = make_step_from_config(config, 1, xla_options, options.host_batch)
-    if not task.loss_per_worker:  # The example batch need not show that the batches are local.
+    # Joining the processes' batches into a global one is wrong for a loss that pairs parts of its
+    # batch. The example batch may have been global, so this is checked at the first local one.
+    if not task.loss_per_worker:
         step.placer.check_joinable = functools.partial(check_no_pairing_in_loss, task)
     key = jax.eval_shape(jax.random.key, 0)
     abstract = init_state.abstract(task.params, key, _shard_model_state(task, mesh))

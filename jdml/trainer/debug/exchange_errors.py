@@ -1,4 +1,8 @@
-"""Finds the codecs in the Trainer's optimizer, and makes its step return what they compress."""
+"""Finds which gradients the Trainer's optimizer compresses, and with which codec.
+
+``mean_gradients`` averages gradients over the *workers* (data-parallel replicas), and may send them
+in a lossy format, the *codec*. ``verify`` and ``fit`` check whether that harms any gradient.
+"""
 
 import jax
 import jax.numpy as jnp
@@ -37,11 +41,11 @@ def find_compressed_means(planned: BuiltStep) -> list[CompressedMean]:
 
     def on_worker(params: PyTree) -> None:
         trained = filter_trainable(params)
-        with recording_inits() as calls:
+        with recording_inits() as calls:  # The `init` calls of jdml's transformations.
             opt_state = chain.init_state(params)
 
         def update(gradients: PyTree) -> PyTree:
-            with standing_in(lambda _, updates: updates):
+            with standing_in(lambda _, updates: updates):  # Skips all communication.
                 return chain.update(gradients, params, opt_state, jnp.zeros(()), jax.random.key(0))
 
         leaves = leaves_with_paths(trained)
@@ -49,7 +53,7 @@ def find_compressed_means(planned: BuiltStep) -> list[CompressedMean]:
         if has_masks(opt_state):
             jaxpr = jax.make_jaxpr(update)(trained).jaxpr
             is_used = dce_jaxpr(jaxpr, [True] * len(jaxpr.outvars))[1]
-        # A method may see short paths, or only some of the weights, but it gets the same arrays.
+        # A `mean_gradients` may see other paths, or only some weights, so match arrays by identity.
         paths = {id(x): path for (path, x), used in zip(leaves, is_used, strict=True) if used}
         for call in (x for x in calls if is_compressed_mean(x.description)):
             compression, topology, selector = read_settings(call)
@@ -60,6 +64,7 @@ def find_compressed_means(planned: BuiltStep) -> list[CompressedMean]:
                 wire = chain.wire_specs, chain.one_message
                 means.append(CompressedMean(codec, topology, compressed, exempt, *wire))
 
+    # Trace `on_worker` in the workers' shard_map, only so that it fills `means`.
     arguments = (layout.traced.shapes,)
     chain.region.trace(on_worker, arguments, jax.tree.map(lambda _: False, arguments))
     return means

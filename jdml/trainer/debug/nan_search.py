@@ -1,4 +1,8 @@
-"""Searches the loss, the gradients and the new model state of one Trainer step for a NaN."""
+"""Searches the loss, the gradients and the new model state of one Trainer step for a NaN.
+
+``Trainer.find_nan`` calls it for each suspect step. ``NanSearch`` finds the line that made the NaN;
+this module supplies the function to search, and names for its inputs.
+"""
 
 import jax
 
@@ -9,6 +13,7 @@ from jdml.step.nans import NanReport, NanSearch, Symptom, Tags
 from jdml.train import TrainState, TrainStep
 from jdml.train.step.program import StepProgram
 
+# One for each result of `StepProgram.plain_gradients`, in its order.
 _SYMPTOMS = (
     Symptom("the loss is not finite."),
     Symptom(
@@ -40,6 +45,7 @@ class StepSearch:
     def _track(
         self, program: StepProgram, batch: PyTree, state: TrainState, frozen: tuple[jax.Array, ...]
     ) -> Tags:
+        """Traces the gradient computation, while tracking where values stop being finite."""
         inputs = {
             "the batch": batch,
             "the weight": program.layout.join(state.params, frozen),

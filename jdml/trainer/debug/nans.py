@@ -80,7 +80,8 @@ def _search_history(
     Trainer's state is offloaded from the devices.
     """
     step, number = step_fns.step, state.held.step_number
-    suspects, oldest = _find_suspect_steps(history.steps), history.steps[0].number
+    suspects = _find_suspect_steps(history.steps)
+    oldest = history.steps[0].number
     start = history.copy
     is_intact = not find_non_finite_paths(_get_current_state(state, step_fns))
     if is_intact and (start is None or start.number < oldest):
@@ -94,7 +95,8 @@ def _search_history(
         return _with_context(f"with the weights of step {number}", report, _WITH_DEBUG_NANS)
     state.held.offload()  # The devices may lack the memory for two states.
     # The first suspect normally precedes the failure, so a replay may also start at the second.
-    if oldest <= start.number <= suspects[:2][-1].number:
+    latest_start = suspects[1] if len(suspects) > 1 else suspects[0]
+    if oldest <= start.number <= latest_start.number:
         steps = [x for x in history.steps if start.number <= x.number <= suspects[-1].number]
         return _replay(step, start, steps, suspects[0].number, batch)
     weights = step.unstacked(start.to_devices())
@@ -126,6 +128,8 @@ def _replay(
 
     If ``batch`` is given, it is searched with the weights of the first step that fails.
     """
+    # With a pipeline, the step runs on a state whose layers are `stacked` on their stages. The
+    # search needs the model's own structure, which `unstacked` restores.
     state, search = step.unstacked(start.to_devices()), StepSearch(step)
     for past in steps:
         where, is_suspect = f"in step {past.number + 1}", past.number >= first
@@ -140,7 +144,8 @@ def _replay(
                 f"{where}, the loss and the gradients are finite, but the optimizer's update of "
                 f"{names} is not. Check its learning rate and its epsilon."
             )
-    # A hook or an island may have changed the state between the steps.
+    # The replay has not failed. A hook, or an exchange with other jobs (`island=`), may have
+    # changed the state between the original steps.
     has_failed = any(all_gather(steps[-1].has_failed_locally()))
     return _with_context(f"{where}, taken again", report, _WITH_DEBUG_NANS if has_failed else "")
 

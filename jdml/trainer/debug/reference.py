@@ -5,8 +5,8 @@ chain. Any ``mean_gradients`` is skipped, because one device already has the ful
 
 To be an independent check, it shares only two things with the Trainer's step: rebuilding the model
 from arrays, and selecting the loss's arguments. It must not use ``ModelLoss``, ``make_step`` or the
-step's adapted optimizer. Code for the user's own mesh is differentiated on that mesh, and only the
-resulting trace is translated.
+step's adapted optimizer. If the user's code needs its own mesh, with other axis names or types than
+jdml's, it is differentiated on that mesh, and only the resulting trace is translated.
 """
 
 import dataclasses
@@ -69,7 +69,8 @@ class ReferenceStep:
       tracer: Traces the loss and its gradient on the user's mesh, if they need that.
       trained: The shapes of the trained parameters, with None for the others.
       optimizer: The user's chain; None skips the update.
-      num_workers: The number of workers to emulate with ``vmap``; None for a single global loss.
+      num_workers: The number of *workers* to emulate with ``vmap``: data-parallel replicas that
+        each compute a loss on their shard of the batch. None for a single global loss.
       sample_dims: The batch dimension of each leaf of the batch.
     """
 
@@ -82,6 +83,7 @@ class ReferenceStep:
     sample_dims: PyTree
 
     def __call__(self, start: ReferenceInputs) -> StepOutcome:
+        # There are offsets only when `verify` measures the loss's curvature along some weights.
         weights = dict(leaves_with_paths(start.weights))
         moved = {
             path: weights[path] + x.astype(weights[path].dtype) for path, x in start.offsets.items()
@@ -158,7 +160,7 @@ class ReferenceStep:
         def on_worker(shard: list[jax.Array], key: jax.Array) -> StepOutcome:
             state = mix_into_keys(key, start.others.state) if count > 1 else start.others.state
             outcome = self._differentiate(start, state, jax.tree.unflatten(structure, shard), key)
-            weight = split_count(outcome.metrics)[1]
+            weight = split_count(outcome.metrics)[1]  # Its examples or tokens, from `with_count`.
             weight = jnp.float32(1 if weight is None else weight)
             share = weight / jax.lax.pmean(weight, WORKERS)
             # outcome[:3] is (loss, metrics, gradients).
@@ -184,6 +186,7 @@ class ReferenceStep:
         return outcome.weights | dict(zip(trained, new, strict=True))
 
     def _optimizer_view(self, arrays: dict[str, jax.Array]) -> PyTree:
+        """Arranges arrays, given by path, in the pytree that the user's chain expects."""
         assert self.optimizer is not None
         return self.optimizer.optimizer_view(_replace_leaves(self.trained, arrays))
 
@@ -236,7 +239,7 @@ def find_mean_gradients(
 
 
 def _single_device_wire(key: jax.Array, note: Callable[..., None] = lambda *_: None) -> Wire:
-    """Returns a ``Wire`` with which ``mean_gradients`` calls ``note`` instead of communicating."""
+    """Returns a context for ``update(wire=)``, in which ``mean_gradients`` only calls ``note``."""
     return Wire(key, has_workers=False, skip_mean=note)
 
 

@@ -1,6 +1,7 @@
 """Runs the Trainer's step for the verifier (:mod:`jdml.step.verify`), and supplies its reference.
 
-The step runs on a copy of the state, and is modified only to return its gradients as well.
+The *reference* is the user's program as one device would run it. The step runs on a copy of the
+state, and is modified only to return its gradients as well.
 
 A ``Task`` holds the loss, the optimizer, the batch shapes and the options from which a step is
 built. *Workers* are data-parallel replicas, and a *codec* compresses what devices send.
@@ -105,8 +106,9 @@ class TrainerUnderTest(StepUnderTest):
         stateless = self._task.replace(
             optimizer=optax.identity(), has_workers=False, per_worker_reason=None
         )
-        # The three copies are the step's gradients, and a probe's gradients and weights. For code
-        # on the step's mesh, only the compiler can tell.
+        # Even without an optimizer, three copies of the weights must fit: the step's gradients, and
+        # the gradients and weights of a rerun that measures rounding. For code that is tied to the
+        # step's mesh, only the compiler can tell.
         free = limit - self.state_bytes
         if not (self.is_tied_to_mesh or is_estimated_to_fit(stateless, self.mesh, free, 3)):
             raise ComparisonTooLargeError(math.inf)
@@ -116,7 +118,7 @@ class TrainerUnderTest(StepUnderTest):
 
         planned = self._state.planner.step_for(self.batch)
         plan = change_plan(planned.plan)
-        if plan.is_optimized.value and is_falling_back():
+        if plan.is_optimized.value and is_falling_back():  # The optimized attempt has failed.
             plan = plan.without_optimizations()
         if not has_update:
             changed = build_step(_without_update(planned.task), plan)
@@ -175,8 +177,8 @@ class TrainerUnderTest(StepUnderTest):
             loss.structure,
             self._save_memory(loss_fn) if self._saves_memory else loss_fn,
             task.tracer,
-            task.optimized,
-            task.masks.used if has_update else None,
+            task.optimized,  # The parameters that the optimizer receives.
+            task.masks.used if has_update else None,  # The user's own Optax chain.
             self._emulated_workers,
             task.sample_dims,
         )
@@ -281,6 +283,7 @@ def _run_step(
     num_workers = planned.mesh.shape[WORKERS] if planned.task.loss_per_worker else 1
     # Recreate the random keys that the step used, so that the reference draws the same numbers.
     keys, update_key = _step_keys(TrainState(new.step - 1, (), (), (), new.key), num_workers)
+    # `consensus` returns one model, also if each worker has its own.
     new_params, new_state = jax.block_until_ready(step.consensus(new))
     worker_gradients = _leaves_by_path(metrics.pop(WORKER_GRADIENTS, {}))
     for mean in means:

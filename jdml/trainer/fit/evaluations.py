@@ -44,6 +44,7 @@ class EvaluationCallback:
         metrics = self._validate(params, model_state)
         if self.on_evaluation is None:
             return metrics
+        # The user's function reads the Trainer, which must show the weights under evaluation.
         with self.state.override_weights((params, model_state)):
             user_metrics = _to_log_entries(self.on_evaluation(), self.prefix)
         if duplicates := sorted(user_metrics.keys() & metrics.keys()):
@@ -56,8 +57,8 @@ class EvaluationCallback:
     def get_recheck_fn(self, best: str) -> Callable[..., dict[str, Any]] | None:
         """Returns a function that recomputes the metric ``best`` for a saved model.
 
-        Returns None if the metric comes from ``on_evaluation``, which may have side effects and so
-        is never called for this purpose.
+        A continued run needs it, because its validation batches may be new. Returns None if the
+        metric comes from ``on_evaluation``, which may have side effects and so is not repeated.
 
         Raises:
           ValueError: no evaluation can produce this metric.

@@ -40,6 +40,8 @@ if TYPE_CHECKING:
 class FitRun:
     """One training run, which advances the given ``TrainerState``.
 
+    ``planner`` supplies the training step, and ``request`` holds the arguments of ``fit``.
+
     Attributes:
       stop_signal: The signal that has stopped the run before its end, or 0.
     """
@@ -48,11 +50,13 @@ class FitRun:
         self._state, self._planner, self._request = state, planner, request
         self._folder, self._num_steps = request.folder, request.length.num_steps
         privacy = planner.task.options.privacy
+        # Refuse a run that would break the differential privacy of the weights or of the folder.
         guarantee, step = self._initial_guarantee()
         guarantee.check_continuation("fit", self._folder, step, privacy)
         guarantee.warn_if_void("fit", step)
         check_ledger("fit", RunFolders.of_run(self._folder), privacy)
         settings = self._settings = request.settings(state, planner)
+        # The loop repeats a batch that the step cannot split evenly.
         settings["count_repeats"] = lambda size: count_repeats(planner.current, size)
         self._donates = settings.pop("donate", False)
         self._on_start, self._first_step = settings["saving"].on_start, 0
@@ -71,14 +75,14 @@ class FitRun:
             with state.running(self._folder, self._donates):
                 result = self._run(batches)
                 if result.finished and state.held.step_number == self._first_step:
-                    self._check_finished_run()  # It had stopped early.
+                    self._check_finished_run()  # No step ran: an earlier call had stopped early.
         except NotFiniteError as error:
             if FLOAT16_ADVICE not in str(error) and not task.scales_loss and has_float16(task):
                 error.add_note(FLOAT16_ADVICE)
             raise
         assert isinstance(state.held, HeldTrainState)
         self.stop_signal = state.held.live().stop_signal
-        state.announce_converted_model()
+        state.announce_converted_model()  # A message for users of schedule-free optimizers.
         weights = result.params, result.model_state
         if self._donates:
             state.finish_donated_run(weights, result.step)
@@ -87,7 +91,7 @@ class FitRun:
         return replace_fields(result, params=params, model_state=model_state)
 
     def _start(self) -> None:
-        """Runs when the folder's state has been accepted, before anything is written."""
+        """Runs when the loop has its initial or restored state, before anything is written."""
         self._first_step = self._state.held.step_number
         if self._first_step >= self._request.length.last_step:
             self._check_finished_run()
@@ -95,7 +99,7 @@ class FitRun:
             self._on_start()
 
     def _check_finished_run(self) -> None:
-        """Raises if the weights of a run without further steps come from another objective."""
+        """Raises if a run without further steps was trained with another loss or optimizer."""
         held = self._state.held
         assert isinstance(held, HeldTrainState)
         # With may_change=, the run's config says what may differ.
@@ -114,8 +118,8 @@ class FitRun:
     def _run(self, batches: Any) -> RunResult:
         """Runs the training loop, which calls ``begin`` to get its initial or restored state.
 
-        The setting ``between`` is a hook that runs between steps. It is wrapped to average the
-        workers' models (with automatic local steps).
+        The setting ``between`` is the user's hook between steps. If ``local_steps="auto"`` has
+        given each data-parallel replica its own metrics and model state, the hook gets their means.
         """
         step_fns = self._state.step_fns(
             self._planner, reuse_current=self._state.belongs_to(self._folder)

@@ -1,11 +1,14 @@
 """Warns if a codec will lose gradients because the columns of the data differ widely in scale.
 
+A *codec* is the lossy format, such as int8 with a scale per block, in which data-parallel replicas
+send their gradients. ``Trainer.fit`` runs this check on its first batch.
+
 If a matmul multiplies a weight with the data, the gradient of each entry is proportional to the
 scale of its input column. So the first batch tells which entries a codec rounds to nothing beside a
 large neighbor, without a second training step and for any optimizer.
 
-The optimizer's state could not tell: Adam's moments are just as small for a word or a class that
-has not occurred. Harm in later layers needs the exact gradient, which only ``verify`` has.
+The optimizer's state would not reveal them: Adam's moments are just as small for a word or a class
+that has not occurred. Only ``verify`` finds harm in later layers, as it has the exact gradient.
 """
 
 from collections.abc import Iterator
@@ -69,7 +72,8 @@ def warn_about_input_scales(planned: BuiltStep, batch: PyTree) -> None:
     """
     if not has_compressed_mean(planned):
         return
-    task, uneven = planned.task, []
+    task = planned.task
+    uneven = []  # (layer, scales of its input columns, largest over smallest scale)
     program = InlinedJaxpr(task.jaxpr, lambda x: get_op_kind(x) is OpKind.CALL)
     # The loss's arguments are the parameters, the state, the batch and the key.
     weights = dict(zip(program.inputs, dict(leaves_with_paths(task.params)), strict=False))
@@ -84,7 +88,8 @@ def warn_about_input_scales(planned: BuiltStep, batch: PyTree) -> None:
             uneven.append((layer, scales, ratio))
     means = find_compressed_means(planned) if uneven else []
     codecs = {path: x.codec for x in means for path in x.compressed}
-    specs, findings = dict(planned.step.program.chain.wire_specs), {}
+    specs = dict(planned.step.program.chain.wire_specs)  # How each gradient is sharded when sent.
+    findings = {}
     for (path, shape, *_), scales, ratio in uneven:
         counts = [count_shards(axes, planned.mesh) for axes in specs.get(path, ())]
         if path in codecs and (lost := _predict_harm(codecs[path], _split(scales, shape, counts))):
@@ -183,7 +188,10 @@ def _split(scales: np.ndarray, shape: tuple[int, ...], counts: list[int]) -> np.
 
 
 def _predict_harm(codec: Codec, scales: np.ndarray) -> float:
-    """Returns the share of lost entries in a gradient of these sizes; 0 if it is harmless."""
+    """Returns the share of a gradient's entries that the codec loses; 0 if that is harmless.
+
+    The gradient has these magnitudes, and random signs. A lost entry's error is about its own size.
+    """
     random = np.random.default_rng(0)
     gradient = scales * random.choice(np.array([-1, 1], np.float32), scales.shape)
     normal = random.standard_normal(2**14, np.float32)

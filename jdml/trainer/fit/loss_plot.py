@@ -14,7 +14,7 @@ _MAX_PLOTTED_METRICS = 4
 
 def plot_losses(result: RunResult, folder: Path) -> None:
     """Writes ``loss.png``: the loss, the metric of ``best=``, and other validation metrics."""
-    rows = summarize(get_lazy_rows(result)).outline
+    rows = summarize(get_lazy_rows(result)).outline  # The log's records, thinned out if it is long.
     if not rows:
         return
     last_values = {name: x for record in rows for name, x in record.items() if x is not None}
