@@ -86,6 +86,12 @@ MethodT = TypeVar("MethodT", bound=Callable[..., Any])
 
 
 def _on_planner_mesh(method: MethodT) -> MethodT:
+    """Runs a method with the user's mesh hidden.
+
+    That mesh may have any axis names, and Explicit axes. jdml's code needs the *planner's mesh*:
+    the same devices, with Auto axes that are named for their roles, such as ``data``.
+    """
+
     @functools.wraps(method)
     def call(self: "Trainer", *args: Any, **kwargs: Any) -> Any:
         with self._boundary.enter():
@@ -95,7 +101,7 @@ def _on_planner_mesh(method: MethodT) -> MethodT:
 
 
 def _on_final_mesh(method: MethodT) -> MethodT:
-    """Like ``_on_planner_mesh``, for a method that uses the mesh before the step is planned."""
+    """Like ``_on_planner_mesh``, but first makes the mesh final, since planning may revise it."""
 
     @functools.wraps(method)
     def call(self: "Trainer", *args: Any, **kwargs: Any) -> Any:
@@ -467,7 +473,7 @@ class Trainer:
         self._state.retrace_if_changed(self._retrace)
         planner = self._state.planner_for(request.settings_folder, origin.step if origin else None)
         fitting = FitRun(self._state, planner, request)
-        acknowledge(folder)
+        acknowledge(folder)  # An earlier stop of this run no longer sets the exit status.
         result = fitting.run(data)
         params, model_state = self._boundary.to_user((result.params, result.model_state))
         result = replace_fields(result, params=params, model_state=model_state)
