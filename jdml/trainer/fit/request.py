@@ -1,7 +1,9 @@
 """Translates the arguments of ``Trainer.fit`` into settings for the loop of ``jdml.train``.
 
 This is where ``fit`` gets its defaults: when to evaluate, when to save, and which checkpoints to
-keep. They depend on the task, and on the settings that an existing run has stored.
+keep. They depend on ``planner.task`` (the user's loss, optimizer and options), and on the settings
+that an existing run has stored. *Workers* are the positions on the ``data`` axis, if the optimizer
+communicates over it. An *island* is a separate job that trains with others through a shared store.
 """
 
 import dataclasses
@@ -33,6 +35,7 @@ class FitRequest:
       runs_user_code: Whether a loader or a hook may change values that the loss reads.
       first_batch_matches: Whether the first batch is known to match the example batch.
       on_evaluation: The user's function, with the Trainer bound as its argument.
+      options: The remaining keywords of ``fit``, such as ``save_every``.
     """
 
     folder: Path
@@ -62,7 +65,7 @@ class FitRequest:
 
         The user's options override the defaults, and are then grouped into settings objects such as
         ``"saving"`` and ``"evaluation"``, to which the Trainer's own fields are added. With
-        validation data, this also plans the training step, to check that the validation fits.
+        validation data, this also plans the training step, to check validation's memory.
 
         Raises:
           ValueError: the options do not work together, or the validation does not fit the devices.
@@ -93,6 +96,7 @@ class FitRequest:
         best = options.get("best")
         if best == f"{self.prefix}loss":
             options.setdefault("best_mode", "min")
+        # This recomputes the metric `best` for a saved model.
         recheck = evaluations.get_recheck_fn(best) if best else None
         groups = group_options("fit", options)
         # A changed epoch length must not move the end of a private run (fixed by its budget) or of
@@ -126,13 +130,13 @@ class FitRequest:
     def _align_with_rounds(self, groups: dict[str, Any], planner: StepPlanner) -> dict[str, Any]:
         """Delays default evaluations and checkpoints until the workers finish their round.
 
-        A *round* is the steps between two exchanges of a method such as local SGD.
+        A *round* is the steps between two exchanges of an algorithm such as local SGD.
         An interval that the user has set is kept, with a message if it falls inside a round.
         """
         # A delayed checkpoint means more repeated steps after a crash, which cost a private run
         # part of its budget. Islands have their own rounds.
         can_wait = planner.task.options.privacy is None and self.island is None
-        default = "wait" if can_wait else "take"
+        default = "wait" if can_wait else "take"  # "take" saves or evaluates without delay.
         return groups | {
             name: dataclasses.replace(groups[name], in_round="log" if is_given else default)
             for name, is_given in (
@@ -163,7 +167,7 @@ class FitRequest:
 
 
 def _counted_axes(planner: StepPlanner) -> list[str]:
-    """Returns the mesh axes whose traffic is logged in addition to the worker axis.
+    """Returns the mesh axes whose sent bytes are logged in addition to the worker axis.
 
     With workers, these are only the axes that span processes.
     """

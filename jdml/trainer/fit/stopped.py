@@ -23,8 +23,8 @@ from jdml.train.running.result import LazyResult, get_stored_fields
 
 def watch_result(stop: StoppedRun, result: RunResult) -> RunResult:
     """Wraps the result so that the process exits with ``STOPPED`` unless it is acknowledged."""
-    unacknowledged[stop.folder] = stop
-    atexit.unregister(_set_exit_status)
+    unacknowledged[stop.folder] = stop  # `acknowledge` removes it from this process-wide dict.
+    atexit.unregister(_set_exit_status)  # Several stopped runs share one handler.
     atexit.register(_set_exit_status, verbose=jax.process_index() == 0)
     watched = StoppedResult(**get_stored_fields(result))
     watched.folder = stop.folder

@@ -1,9 +1,9 @@
 """Averages metrics and model state over workers, to hide automatic local steps from user code.
 
-With local steps, workers do not communicate between rounds, so metrics and model state have a
-leading worker dimension. If ``local_steps="auto"`` chose this, ``Trainer.step`` and the
-``between=`` hook must still see what an ordinary step would give. Computing those means
-synchronizes the workers.
+*Workers* are the positions on the ``data`` axis. With *local steps*, as in local SGD, they
+communicate only every few steps, so metrics and model state have a leading dim with one entry per
+worker. If ``local_steps="auto"`` chose this, ``Trainer.step`` and ``fit``'s ``between=`` hook must
+still see what an ordinary step would give. Computing those means synchronizes the workers.
 """
 
 import functools
@@ -73,6 +73,7 @@ class WorkerMeans:
         return with_means
 
     def _call(self, function: Callable[[PyTree], PyTree], tree: PyTree) -> PyTree:
+        """Calls a jitted function on Auto axes, and counts the bytes that it sends."""
         if not jax.tree.leaves(tree):
             return tree
         call = functools.partial(call_and_count_bytes, function, self._step.mesh)
@@ -80,7 +81,7 @@ class WorkerMeans:
 
 
 def _mean_metrics(unweighted: dict[str, PyTree], metrics: Metrics) -> Metrics:
-    """Averages over workers, weighting the loss and its metrics by each worker's count.
+    """Averages over workers, weighting the loss and its metrics by each one's ``with_count``.
 
     ``unweighted`` maps the other metrics, such as the optimizer's, to flags that mark per-worker
     leaves. Those leaves get a plain mean.

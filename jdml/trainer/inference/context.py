@@ -1,4 +1,8 @@
-"""What evaluation and prediction take from training: the task, its layout and the free memory."""
+"""What evaluation and prediction take from training: the model, its layout and the free memory.
+
+They run on the training step's mesh, beside the training state. All of this is read from the
+step's planner, whose plan holds each setting as a ``Decision``; hence ``.value``.
+"""
 
 import dataclasses
 import functools
@@ -45,12 +49,12 @@ class ForwardContext:
 
     @property
     def task(self) -> Task:
-        """The program that is trained."""
+        """The user's loss, optimizer and options, with the shapes of the weights and the batch."""
         return self.planner.task
 
     @property
     def plan(self) -> StepPlan:
-        """The plan of the step."""
+        """How the training step is distributed: its mesh, specs, pipeline and memory savings."""
         return self.planner.current.plan
 
     @property
@@ -84,7 +88,7 @@ class ForwardContext:
         return MemoryBudget(*(max(x - reserved, 0) for x in total))
 
     def prepare_inputs(self, weights: Weights) -> tuple[Weights, RandomStreams]:
-        """Returns the weights in the layout for inference, and the model's random streams."""
+        """Returns the weights laid out for inference, and the model's RNG keys and counters."""
         with jax.set_mesh(None):
             streams = to_host(get_initial_streams(self.task.model_loss, weights[1]))
         # XLA would gather all layers of a scan at once, if they stayed on their stages.

@@ -1,4 +1,8 @@
-"""Implements ``Trainer.evaluate``, and the validation of ``Trainer.fit``."""
+"""Implements ``Trainer.evaluate``, and the validation of ``Trainer.fit``.
+
+This module defines what one batch computes: the user's loss in evaluation mode. ``ForwardProgram``
+compiles that, and ``Evaluator`` runs it on all batches and combines their results.
+"""
 
 import dataclasses
 import functools
@@ -107,6 +111,10 @@ class Evaluation:
         step: jax.Array | None,
         fed_totals: FedTotals,
     ) -> tuple[BatchResults, RandomStreams]:
+        """Returns a batch's metrics, and its terms of the sums that give them for all batches.
+
+        ``fed_totals`` has such sums from an earlier pass over the data, and is empty in the first.
+        """
         call_loss = functools.partial(
             call_with_streams, self._compute_metrics, self._task.model_loss
         )

@@ -52,6 +52,7 @@ def iterate_with_limit(
 
 
 def _iterate_in_callers_mesh(batches: Iterable[PyTree]) -> Iterator[PyTree]:
+    """Runs the loader under the user's ``jax.set_mesh``, which the Trainer may have unset."""
     iterator = call_in_callers_mesh(iter, batches)
     end = object()
     while (batch := call_in_callers_mesh(next, iterator, end)) is not end:

@@ -1,8 +1,9 @@
 """Compiles a forward-only function of the model, for evaluation and prediction.
 
 The function gets the same treatment as the training step: mixed precision, fused attention and
-sharding constraints on activations. ``compile_step`` makes it fit in the memory
-that training leaves free.
+sharding constraints on activations. ``compile_step`` searches for a ``MemoryPolicy`` (micro-batches
+and chunks) with which it fits in the memory that training leaves free. If the program fails with
+jdml's XLA options and kernels, it *falls back* to one without them.
 """
 
 import dataclasses
@@ -62,9 +63,12 @@ class ForwardProgram(BatchProgram):
     """A program that runs a function of the model on a series of batches.
 
     The function maps ``(params, batch, model_state, streams, step, extra)`` to ``(outputs,
-    streams)``, and the program's ``params`` are ``((weights, streams), extra)``. It gets the moving
-    average if there is one. A *variant* of the program is a ``MemoryPolicy``, chosen per batch
-    shape: ``accumulate`` is its number of micro-batches, and ``num_chunks`` its number of chunks.
+    streams)``, where ``streams`` are the model's RNG keys and counters, and ``extra`` is passed
+    through from the caller. It gets the moving average of the weights if there is one.
+
+    The base class places the batches and jits ``_trace_batch``. Its ``params`` are ``((weights,
+    streams), extra)`` here, and its static argument ``variant`` is a ``MemoryPolicy``, chosen per
+    batch shape: ``accumulate`` is the number of micro-batches, and ``num_chunks`` that of chunks.
 
     Attributes:
       streams: The model's random streams after the last batch.
@@ -113,7 +117,7 @@ class ForwardProgram(BatchProgram):
             results, self.streams = run_batch(arrays, placed)
             return results
         compiled = self._compile(arrays, placed)  # It holds the weights, so it is not kept.
-        results, self.streams = compiled.call_first(run)
+        results, self.streams = compiled.call_first(run)  # Falls back if the program fails to load.
         self._fallback_reason = compiled.fallback_reason
         return results
 
@@ -141,6 +145,7 @@ class ForwardProgram(BatchProgram):
     def _get_key(self, placed: HeldOutBatch) -> Hashable:
         """Returns what the policy for a batch depends on, or None if there is nothing to choose."""
         options = self._context.task.options
+        # Without a memory limit, the only choice left is whether to fall back.
         if not options.limits_memory and not needs_trial(options, self._mesh):
             return None
         leaves, structure = jax.tree.flatten(placed.batch)
@@ -176,6 +181,7 @@ class ForwardProgram(BatchProgram):
         return compiled
 
     def _declare_roles(self, placed: HeldOutBatch, batch_size: int) -> ForwardRoles:
+        """Tells ``compile_step`` how the program may save memory, and what to say if it cannot."""
         context = self._context
         # The micro-batches are no larger than those of the training step.
         min_count = batch_size / (context.micro_batch_size or batch_size)

@@ -48,6 +48,7 @@ def as_batches(caller: str, task: Task, batches: Any) -> Iterable[PyTree]:
 def infer_sample_dims(task: Task, batch: PyTree) -> PyTree:
     """Infers ``sample_dims`` for a batch with only some of the example's arrays.
 
+    ``sample_dims`` gives each array's batch dim, or None for an array that all examples share.
     Arrays are matched with the example batch by path, or else by rank.
     """
     dims = resolve_sample_dims("predict", task.batch, task.sample_dims)
@@ -56,7 +57,8 @@ def infer_sample_dims(task: Task, batch: PyTree) -> PyTree:
     def find_dim(path: str, x: Any) -> int | None:
         named = {dim for (other, _), dim in known if other == path}
         candidates = named or {dim for (_, other), dim in known if other.ndim == x.ndim}
-        if task.has_static_fields and not named:  # The user's default still holds.
+        # jdml inferred the task's dims, so other arrays keep the user's `sample_dims=0`.
+        if task.has_static_fields and not named:
             return 0
         if len(candidates) != 1:
             raise ValueError(

@@ -1,4 +1,7 @@
-"""Holds the programs without gradients for one plan of the training step."""
+"""Bundles evaluation and prediction, which share the mesh and the layout of one training step.
+
+``TrainerState`` caches one bundle per planner, so that repeated calls reuse the compiled programs.
+"""
 
 from collections.abc import Callable
 from typing import Any
@@ -11,7 +14,7 @@ from jdml.trainer.planning.planner import StepPlanner
 
 
 class InferencePrograms:
-    """The arguments are those of ``ForwardContext``."""
+    """The callables ``evaluate`` and ``predict``. The arguments are those of ``ForwardContext``."""
 
     def __init__(
         self, planner: StepPlanner, read: Callable[[Any], PyTree], log: Callable[[str], None]

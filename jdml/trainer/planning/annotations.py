@@ -1,7 +1,9 @@
 """Applies the model's sharding annotations to the Trainer's plan, as ``jdml.jit`` does.
 
-Unlike ``rules=`` and ``specs=``, annotations are no request of this program, because they often
-come with a model's code. So they must neither cause an error nor change the result.
+``choose_layout`` calls this once the plan has a mesh and parameter specs. Annotations, such as
+``nnx.with_partitioning``, replace the inferred specs. Unlike ``rules=`` and ``specs=``, they often
+come with someone else's model code, so they must neither cause an error nor change the result.
+The task's *notes* are messages to log, which say what was kept or ignored.
 """
 
 import dataclasses
@@ -42,7 +44,7 @@ def with_annotations(task: Task, plan: StepPlan) -> tuple[Task, StepPlan]:
         by_rules = jax.tree.leaves(plan.specs.value)
         notes = describe_unused_rule_axes(by_rules, mesh, task.tracer.user, task.options)
         return task.with_notes(*notes, *annotations.describe_unused()), plan
-    if task.tracer.has_given_specs:
+    if task.tracer.has_given_specs:  # specs= overrides the annotations.
         return task, plan
     paths = _list_paths(task.params)
     annotated = annotations.read_specs(dict(enumerate(paths)))
@@ -78,9 +80,11 @@ def with_annotations(task: Task, plan: StepPlan) -> tuple[Task, StepPlan]:
 
 def _find_annotations(task: Task, mesh: Mesh) -> ModelAnnotations:
     """Returns the annotations of the model's ``(params, state)``."""
+    # `tracer.user` pairs the user's mesh, if any, with `mesh`, which may have other axis names.
     tracer, rules = task.tracer, task.options.rules
     if rules is not None and tracer.user is not None:
         rules = rules.rename_axes(tracer.user.user_names)
+    # Annotations with these names may shard nothing, without a message about it.
     expected_names = list(list_own_axes(tracer.user, task.options))
     # The usual rules for these names replicate every weight under pure data parallelism too.
     if not has_weight_axis(mesh.shape):
@@ -114,7 +118,7 @@ def _find_obstacle(task: Task, mesh: Mesh, specs: Sequence[P]) -> str:
     """Returns the reason why these specs must not replace the inferred ones, or ``""``."""
     if task.options.fsdp_codec is not None or has_user_codec(task):
         return f"the result of FSDP's codec depends on the specs; {_ASK_FOR_ANNOTATIONS}"
-    if task.has_workers:
+    if task.has_workers:  # The optimizer communicates, and may compress each shard separately.
         for method in task.find_methods(mesh.shape[WORKERS]):
             if method.depends_on_shards:
                 return f"the result of {method.name} depends on the specs; {_ASK_FOR_ANNOTATIONS}"

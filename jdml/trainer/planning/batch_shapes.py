@@ -1,9 +1,11 @@
 """Plans the step for a batch whose shapes differ from the example batch, such as a short last one.
 
 The automatic choices (micro-batches, remat, chunking) were validated only for the example batch
-that the Trainer was created with. A new shape reuses them if they still fit and are exact, and
-otherwise gets its own plan on the same mesh. An automatic choice therefore never changes a result
-or causes a batch to be rejected.
+that the Trainer was created with. A new shape reuses them if they still fit in memory and give the
+same result, and otherwise gets its own plan on the same mesh. An automatic choice therefore never
+changes a result or causes a batch to be rejected. ``StepPlanner`` calls this once per new shape.
+
+*Workers* are the positions on the ``data`` axis, if the optimizer communicates over it.
 """
 
 import contextlib
@@ -29,14 +31,14 @@ from jdml.trainer.task.task import Task
 
 
 def count_repeats(planned: BuiltStep, batch_size: int) -> int:
-    """Returns how many copies of a global batch of this size the step needs for equal parts."""
+    """Returns how often to repeat a batch, so that its shards and micro-batches are of one size."""
     task, pipeline = planned.task, planned.plan.stages.value
     num_micro_batches = task.accumulate
     if task.has_custom_pipeline:
         num_micro_batches *= _count_custom_micro_batches(planned)
-    elif pipeline is not None and not _is_adaptable(task, planned.plan):
+    elif pipeline is not None and not _allows_any_micro_batches(task, planned.plan):
         num_micro_batches *= pipeline.micro_batches
-    elif _is_adaptable(task, planned.plan):
+    elif _allows_any_micro_batches(task, planned.plan):
         num_micro_batches = 1
     # A global loss also accepts a batch that cannot be sharded evenly, by replicating it.
     if num_micro_batches == 1 and not (task.loss_per_worker or task.has_custom_pipeline):
@@ -45,7 +47,7 @@ def count_repeats(planned: BuiltStep, batch_size: int) -> int:
     return multiple // math.gcd(multiple, batch_size)
 
 
-def _is_adaptable(task: Task, plan: StepPlan) -> bool:
+def _allows_any_micro_batches(task: Task, plan: StepPlan) -> bool:
     """Checks whether any number of micro-batches gives the same result."""
     if (pipeline := plan.stages.value) is not None:
         # An interleaved schedule takes only some numbers of micro-batches.
@@ -58,7 +60,7 @@ def _count_custom_micro_batches(planned: BuiltStep) -> int:
     task = planned.task
     if task.custom_pipeline is not None:
         return task.custom_pipeline.micro_batches
-    # The loss calls it, so its number is only known to divide the example batch.
+    # The loss calls the pipeline itself, so find the smallest batch with which it can be traced.
     most = max(task.batch_size // (_num_shards(planned) * task.accumulate), 1)
     for count in range(1, most):
         if most % count == 0:
@@ -90,7 +92,7 @@ def plan_step_for_shapes(
       log: Logs a message.
     """
     task = planned.task.replace(batch=batch, is_for_example=False)
-    task, plan = _release_micro_batches(task, planned)
+    task, plan = _replace_given_micro_batches(task, planned)
     plan = _adapt_pipeline(task, plan)
     is_even = task.batch_size % _num_shards(planned) == 0
     is_uneven_across_workers = planned.num_sharing_workers > 1 and not is_even
@@ -102,6 +104,7 @@ def plan_step_for_shapes(
     subject = f"a batch of another shape ({format_shapes(batch)})"
     new_costs = TaskCosts(costs.task.replace(batch=batch), costs.devices, task.options.remat)
     roles = declare_roles(same_policy, new_costs, later_batch=subject)
+    # `checked` is the candidate to compile first. jdml's micro-batches need an even batch.
     if checked is not None and (is_even or not plan.has_chosen_micro_batches):
         checked = checked._replace(candidate=checked.candidate._replace(policy=plan.policy))
     else:
@@ -117,12 +120,12 @@ def plan_step_for_shapes(
     return compiled
 
 
-def _release_micro_batches(task: Task, planned: BuiltStep) -> tuple[Task, StepPlan]:
+def _replace_given_micro_batches(task: Task, planned: BuiltStep) -> tuple[Task, StepPlan]:
     """Lets jdml choose exact micro-batches if the user's numbers do not divide the task's batch."""
     plan, options, num_shards = planned.plan, task.options, _num_shards(planned)
     num_given = task.accumulate * (options.micro_batches or 1)
-    fits = num_given == 1 or task.batch_size % (num_shards * num_given) == 0
-    if fits or not _is_adaptable(task, plan):
+    is_divisible = num_given == 1 or task.batch_size % (num_shards * num_given) == 0
+    if is_divisible or not _allows_any_micro_batches(task, plan):
         return task, plan
     count = 1
     if plan.stages.value is None:  # The micro-batches must not grow.

@@ -1,7 +1,9 @@
-"""Chooses the layout of the Trainer's step. Its constructor runs this; nothing is compiled.
+"""Chooses the layout of the Trainer's step, when ``StepPlanner`` starts; nothing is compiled.
 
 The compiler chooses the mesh, the specs, FSDP's codec and the pipeline. This module adds the
-model's annotations, and whether workers share a loss or take local steps.
+model's sharding annotations. If the optimizer communicates over the ``data`` axis, whose positions
+are then called *workers*, it also decides whether they compute one loss together, and whether they
+take *local steps*: steps without any communication between the optimizer's exchanges.
 """
 
 import dataclasses
@@ -34,7 +36,7 @@ def choose_layout(
     """Chooses the layout of a task, and builds its baseline step.
 
     Args:
-      task: The program to train.
+      task: The user's loss, optimizer and options, with the shapes of the weights and the batch.
       trainer_arrays: The Trainer's device arrays, which are not deducted from the memory budget.
       mesh: The mesh, if it was chosen earlier.
 
@@ -51,9 +53,10 @@ def choose_layout(
     # Choose FSDP's collectives and the pipeline stages.
     plan = dataclasses.replace(plan, fsdp_exchange=codec.choose_exchange(task, plan))
     built = build_step(task, with_stages(task, plan))
+    # This rejects a schedule-free optimizer whose evaluation weights jdml cannot compute.
     built.step.schedule_free.check(task.caller)
 
-    # Decide whether the workers can share a loss, and can skip communication between rounds.
+    # Decide whether the workers can share a loss, and can take local steps.
     if (reason := _find_per_worker_reason(built)) is not None:
         task = task.replace(per_worker_reason=reason)
         costs = TaskCosts(
@@ -61,6 +64,8 @@ def choose_layout(
         )
     if (task := with_local_steps(task, built)) is not built.task:
         built = build_step(task, built.plan)  # This reuses the traces from above.
+
+    # Add the sentences that explain the pipeline, if there is one.
     resident_stacks = built.step.stacking.persistent_stacks if built.step.stacking else ()
     effects = describe_pipeline(built.task, built.plan, resident_stacks)
     stages = dataclasses.replace(built.plan.stages, effects=effects)

@@ -1,8 +1,9 @@
 """Resolves ``local_steps="auto"``.
 
-Methods such as local SGD exchange weights only once per *round* of several steps. With *local
-steps*, the workers do not communicate at all in between, not even to average metrics. The planner
-turns local steps on whenever that does not change the result.
+In algorithms such as local SGD, the *workers* (the positions on the ``data`` axis) exchange weights
+only once per *round* of several steps. With *local steps*, they do not communicate at all in
+between, not even to average metrics. ``choose_layout`` turns local steps on whenever that does not
+change the result.
 """
 
 import jax
@@ -47,7 +48,8 @@ def _find_sync_reason(task: Task, num_workers: int) -> SyncReason | None:
     collectives = (x for x in walk_equations(task.jaxpr) if get_op_kind(x) is OpKind.COLLECTIVE)
     if any(WORKERS in get_named_axes(x) for x in collectives):
         return SyncReason.LOSS_EXCHANGES
-    if task.masks.used.reads_loss(task.optimized, num_workers):
+    optimizer_call = task.masks.used
+    if optimizer_call.reads_loss(task.optimized, num_workers):
         return SyncReason.CHAIN_READS_LOSS
     if _counts_examples(task):
         return SyncReason.STATE_COUNTS

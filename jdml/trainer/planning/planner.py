@@ -1,12 +1,13 @@
-"""Plans a task's training step in two phases, and caches the resulting steps.
+"""Plans the Trainer's training step in two phases, and caches the resulting steps.
 
 1. The constructor chooses the layout (mesh, specs, pipeline) without compiling anything.
 2. ``finalize`` lets ``compile_step`` choose how to fit in memory (remat, micro-batches, chunking).
 This may compile several programs, so it is deferred until the step is needed, and a resumed run
 reuses the plan from its checkpoint.
 
-The second phase may revise a planned mesh, until something depends on it. So call ``settle_mesh``
-before an array is placed on the mesh, or the user sees it.
+The first phase relies on memory estimates, so the second may replace a mesh that jdml has chosen,
+until something depends on it. Call ``settle_mesh`` before an array is placed on the mesh, or the
+user sees it.
 
 Both phases use the Trainer's example batch. ``step_for`` plans other batch shapes on demand.
 """
@@ -47,7 +48,7 @@ from jdml.trainer.task.task import Task
 T = TypeVar("T")
 
 _INFERRED_SPECS = "inferred specs"
-"""The variant that ignores the model's annotations, with which the step does not fit."""
+"""Names the layout without the model's annotations, tried if the step is too large with them."""
 
 _SEEN_MESH = (
     "this mesh depends on uncertain estimates, but stays because the program has read it; to let "
@@ -61,18 +62,18 @@ class StepPlanner:
     It holds no arrays. Every process must make the same calls, and arrives at the same plans.
 
     Args:
-      task: The program to train.
+      task: The user's loss, optimizer and options, with the shapes of the weights and the batch.
       trainer_arrays: The Trainer's device arrays, which are not deducted from the memory budget.
       log: Logs a message.
       mesh: The mesh, if it was chosen earlier.
 
     Attributes:
       current: The step for the example batch; without memory savings until :meth:`finalize`.
-      task_without_mesh: The task without what its layout has added.
+      task_without_mesh: The task before ``choose_layout``, from which another mesh can be planned.
       is_final: Whether :meth:`finalize` has completed.
       record: The plan as JSON, for checkpoints. Before :meth:`finalize`, the saved plan to try.
-      is_mesh_seen: Whether the user has read the mesh in this process, so that it must stay.
-      on_new_mesh: Is called if the mesh is revised.
+      is_mesh_seen: Set by the Trainer once the user has read the mesh, which must then stay.
+      on_new_mesh: A callback that the Trainer sets, to learn when the mesh is replaced.
     """
 
     def __init__(
@@ -88,8 +89,8 @@ class StepPlanner:
         self.is_mesh_seen = False
         self.on_new_mesh: Callable[[Mesh], None] = lambda mesh: None
         self.task_without_mesh = task
-        self._is_mesh_open = mesh is None and is_revisable(self.current.plan.mesh)
-        self._checked: StoredPlan | None = None  # the plan that settle_mesh has found
+        self._is_mesh_revisable = mesh is None and is_revisable(self.current.plan.mesh)
+        self._checked_plan: StoredPlan | None = None  # set by _check_mesh
         self._log = log
         # Set by finalize, if the task checks memory.
         self._budget: MemoryBudget | None = None
@@ -111,45 +112,47 @@ class StepPlanner:
 
     def keep_mesh(self) -> None:
         """Makes the current mesh final."""
-        self._is_mesh_open = False
+        self._is_mesh_revisable = False
 
     def settle_mesh(self, trainer_arrays: PyTree) -> None:
-        """Makes the mesh final. One that is in doubt is first checked by compiling the step."""
-        if is_in_doubt(self.current.plan.mesh) and self._may_move():
+        """Makes the mesh final; if it rests on uncertain estimates, compiles the step first."""
+        if is_in_doubt(self.current.plan.mesh) and self._may_change_mesh():
             # A step that is too large is rejected only in training; the caller may just evaluate.
             with contextlib.suppress(StepTooLargeError):
                 self._check_mesh(trainer_arrays)
         self.keep_mesh()
 
     def refuse_if_too_large(self, trainer_arrays: PyTree) -> None:
-        """Compiles a step that fits no mesh by the estimate, and raises if it is too large."""
+        """If no mesh has enough memory by the estimate, compiles the step, which may raise."""
         if not fits_by_estimate(self.current.plan.mesh):
             self._check_mesh(trainer_arrays)
             self.keep_mesh()
 
-    def _may_move(self) -> bool:
-        """Checks whether the mesh is still open in all processes."""
-        if not (self._is_mesh_open and self.current.mesh.is_multi_process):
-            return self._is_mesh_open
+    def _may_change_mesh(self) -> bool:
+        """Checks whether the mesh may still change; makes it final if any process has read it."""
+        if not (self._is_mesh_revisable and self.current.mesh.is_multi_process):
+            return self._is_mesh_revisable
         if any(all_gather(self.is_mesh_seen, "planning the mesh")):
             self.keep_mesh()
             if is_in_doubt(self.current.plan.mesh):
                 self._log(_SEEN_MESH)
-        return self._is_mesh_open
+        return self._is_mesh_revisable
 
     @collecting_rarely()
     def _check_mesh(self, trainer_arrays: PyTree) -> None:
+        """Adopts the mesh of a stored plan, or else the one that a search by compiling finds."""
         first = Variant(self.current, declare_roles(self.current, self._costs))
         options = self._make_options(trainer_arrays)
-        recalled, self._checked, _ = recall_plan(first, options)
-        if self._checked and not self._checked.candidate.variant:  # The first step measures it.
-            self._move(*recalled)
+        recalled, self._checked_plan, _ = recall_plan(first, options)
+        # A stored plan for the default layout suffices here, because `finalize` compiles it anyway.
+        if self._checked_plan and not self._checked_plan.candidate.variant:
+            self._switch_to(*recalled)
             return
         compiled = compile_step(*first, options)
-        self._checked = compiled.stored
+        self._checked_plan = compiled.stored
         assert isinstance(compiled.roles, TrainingRoles)
         # Drop the traces, because the first step must read the loss's Python values again.
-        self._move(compiled.step.rebuild(compiled.roles.plan), compiled.roles)
+        self._switch_to(compiled.step.rebuild(compiled.roles.plan), compiled.roles)
 
     @collecting_rarely()
     def finalize(self, trainer_arrays: PyTree) -> BuiltStep:
@@ -166,7 +169,7 @@ class StepPlanner:
                 self._log(line)
         options = self._make_options(trainer_arrays)
         compiled = compile_step(self.current, declare_roles(self.current, self._costs), options)
-        self._move(compiled.step, compiled.roles)
+        self._switch_to(compiled.step, compiled.roles)
         self.keep_mesh()
         self._budget = options.budget
         self._example_key = _cache_key(self.task.batch)
@@ -197,18 +200,18 @@ class StepPlanner:
             self.task.options,
             budget,
             self._log,
-            move_to=functools.partial(lay_out, task) if self._may_move() else None,
+            move_to=functools.partial(lay_out, task) if self._may_change_mesh() else None,
             variants=variants,
-            checked=self._checked,
+            checked=self._checked_plan,
             saved=read_stored_plan(self.record),
         )
 
-    def _move(self, step: BuiltStep, roles: Roles) -> None:
+    def _switch_to(self, step: BuiltStep, roles: Roles) -> None:
         """Continues with a step that may have another layout, and logs what that changes."""
         assert isinstance(roles, TrainingRoles)
         before = self.current
         self.current = step
-        if roles.costs is self._costs:
+        if roles.costs is self._costs:  # Each layout has its own cost models, so it is unchanged.
             return
         self._costs = roles.costs
         if step.task.annotations_need_too_much_memory:
@@ -258,7 +261,7 @@ class StepPlanner:
     def fall_back(
         self, error: Exception, state: PyTree, batch: PyTree, call: Callable[[JittedStep], T]
     ) -> T:
-        """Calls a batch's step without optimizations, after it has failed to load; or raises."""
+        """Retries a step that failed to load, without jdml's XLA options and kernels; or raises."""
         key = self._get_key(batch)
         compiled = self._compiled[key]
         results = compiled.fall_back(error, lambda built: call(built.step.jitted), state)

@@ -1,4 +1,8 @@
-"""Declares the roles of the Trainer's step for ``compile_step``."""
+"""Describes the Trainer's step to ``compile_step``, which makes it fit in memory.
+
+The description, called the step's *roles*, says which arguments are weights, state and batch, how
+much memory the state takes, and under which digest a restart finds the chosen plan again.
+"""
 
 import functools
 
@@ -18,7 +22,11 @@ _UNHASHED_OPTIONS = ("key", "frozen", "mesh", "axis_roles", "devices", "specs", 
 
 
 def declare_roles(built: BuiltStep, costs: TaskCosts, later_batch: str = "") -> TrainingRoles:
-    """Returns the roles of a step. The plan for a ``later_batch`` of another shape is not kept."""
+    """Returns the roles of a step.
+
+    ``later_batch`` describes the batch for messages, if its shapes are not those of the Trainer's
+    example batch. The plan for such a batch is not stored.
+    """
     # While the step runs, a pipeline's stage holds only its own layers.
     stacking = built.step.stacking
     held = stacking.stack(built.abstract) if stacking else built.abstract

@@ -5,6 +5,10 @@ state, including the optimizer state (``HeldTrainState``). ``TrainerState`` swit
 
 Both can be offloaded to the host while a replacement is built, and return to the devices on their
 next use. The devices therefore never hold two states, and a failed replacement loses nothing.
+
+Each refers to a ``StepPlanner``, which has the mesh and the training step (``planner.current``),
+and the user's loss, optimizer and options (``planner.task``). *Workers* are the positions on the
+``data`` axis, if the optimizer communicates over it; each may have its own weights.
 """
 
 import functools
@@ -97,7 +101,7 @@ class HeldWeights:
         """Returns ``(params, model_state)`` on the mesh, creating them on first use."""
         if self._placed is None:
             assert self._initial is not None
-            self.planner.keep_mesh()
+            self.planner.keep_mesh()  # With weights on it, the mesh can no longer be replaced.
             built = self.planner.current
             # Checkpoints omit frozen weights, so these must be recreated bit for bit. Other
             # compiler options could change them.
@@ -144,9 +148,10 @@ class HeldWeights:
 
 
 class HeldTrainState:
-    """A full training state, with its checkpoint lineage and the planner of its step.
+    """A full training state, with the planner of its step.
 
     Attributes:
+      lineage: The checkpoints that the state was restored from or saved to.
       guarantee: The differential privacy guarantee, allowing for the steps that this task adds.
       skip_monitor: Tracks skipped steps in a custom training loop.
     """
@@ -248,6 +253,7 @@ class HeldTrainState:
     def training_weights(self) -> Weights:
         """Like :meth:`weights`, but those at which a schedule-free optimizer takes gradients."""
         self.check_not_lost()
+        # `consensus` merges the workers' copies, if any, into one model.
         params, model_state = self.step.consensus(self.live().read())
         return self.step.with_frozen(params), model_state
 
@@ -287,6 +293,7 @@ class HeldTrainState:
         with live.step.placer.allow_waiting():  # Averaging the metrics synchronizes the workers.
             placed = live.step.place(batch)
         metrics = live.advance(live.step.on_global_batch, placed, advance_data)
+        # With local steps, the step does not communicate its metrics, and returns each worker's.
         if self.planner.task.has_auto_local_steps:
             metrics = self._means.metrics(metrics)
         elif live.step.local_steps:

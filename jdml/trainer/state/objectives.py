@@ -1,9 +1,10 @@
-"""Proves that a finished run was trained with another loss or optimizer than a script's.
+"""Detects that a script has changed its loss or optimizer, but reuses a finished run's folder.
 
-``fit`` has no step left to take in such a folder, and would return the weights of the other
-settings. A record's entry ``objectives`` lists each loss and optimizer that the run has had, with
-None for an unknown pair. Each is a digest of its jaxpr, beside a digest of the circumstances under
-which the same script gives the same jaxpr. Only jaxprs of equal circumstances are compared.
+``fit`` has no step left to take there, and would silently return the weights of the old settings.
+An *objective* is a loss with an optimizer. A checkpoint's JSON metadata (its *record*) lists all
+that the run has had, with None for an unknown one. The loss and the optimizer each have a digest of
+their jaxpr, and one of the *circumstances*, such as library versions and device counts, that may
+change the jaxpr of an unchanged script. Jaxprs are compared only under equal circumstances.
 """
 
 import sys
@@ -33,6 +34,7 @@ def describe_objective(task: Task, num_workers: int) -> Json:
     # A script may scale its learning rate or its loss by these numbers.
     job = versions, jax.default_backend(), jax.device_count(), jax.process_count(), num_workers
     batch = [(x.shape, x.dtype) for x in jax.tree.leaves(task.batch)]
+    # The trace returns (params, state, loss, metrics). Changing a metric does not change training.
     loss, metrics = task.effects.trace.results[2:]
     jaxpr = task.effects.trace.jaxpr
     loss_index = len(jaxpr.out_avals) - len(jax.tree.leaves((loss, metrics)))
@@ -43,6 +45,7 @@ def describe_objective(task: Task, num_workers: int) -> Json:
 
 
 def _trace_optimizer(task: Task, num_workers: int) -> ClosedJaxpr | None:
+    """Returns the jaxpr of the optimizer's ``init`` and first ``update``, or None if that fails."""
     call = task.masks.used
     if call.ignores_paths:  # One weight of each type stands for all, which is faster to trace.
         leaves = jax.tree.leaves(task.optimized)
@@ -53,7 +56,7 @@ def _trace_optimizer(task: Task, num_workers: int) -> ClosedJaxpr | None:
     try:
         view = call.optimizer_view(task.optimized)
         return call.trace(view, num_workers if task.has_workers else None)
-    except Exception:  # A chain with workers may need the step's real mesh.
+    except Exception:  # An optimizer that communicates may need the step's real mesh.
         return None
 
 

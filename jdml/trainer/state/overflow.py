@@ -22,7 +22,7 @@ from jdml.trainer.task.task import Task
 
 
 class SkippedStepMonitor:
-    """A monitor for skipped steps in a custom training loop, with the same limits as ``fit``.
+    """Counts the skipped steps of a custom training loop, with the same limits as ``fit``.
 
     A step's metrics are read only after the next step is dispatched, which keeps the devices busy.
     """
@@ -36,16 +36,16 @@ class SkippedStepMonitor:
         """Records a step; raises ``NotFiniteError`` if ``fit`` would have stopped before it."""
         if self._may_skip:
             record: Row = {name: metrics[name] for name in METRICS if name in metrics}
-            if problem := self._read(record | {"step": number}):
+            if problem := self._count_previous_step(record | {"step": number}):
                 raise NotFiniteError(f"{problem}. {self._skips.advice}")
 
     def warn_if_untrained(self, caller: str, number: int) -> None:
         """Warns if all ``number`` steps of the state were skipped."""
-        self._read({})
+        self._count_previous_step({})
         if problem := self._skips.nothing_trained(caller, number):
             warn_once_per_job(f"{problem}. {self._skips.advice}", NumericalWarning)
 
-    def _read(self, following: Row) -> str | None:
+    def _count_previous_step(self, following: Row) -> str | None:
         """Processes the pending record, queues ``following``, and returns any error message."""
         record, self._unread = self._unread, following
         return self._skips.add(jax.device_get(record)) if record else None

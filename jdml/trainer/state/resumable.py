@@ -1,4 +1,8 @@
-"""Checks that a task can continue the run in a folder, before anything is planned or read."""
+"""Checks that the user's current model, loss and options (the ``Task``) can resume a saved run.
+
+The checks read only a checkpoint's JSON metadata, its *record*, so that a mismatch gives a clear
+error before any array is read.
+"""
 
 from collections.abc import Sequence
 from pathlib import Path
@@ -15,6 +19,7 @@ def check_resumable(task: Task, record: Json, folder: Path) -> None:
 
     ``record`` is that of the run's newest checkpoint, and empty for a new run.
     """
+    # The stored key "rules" holds the version of the Trainer's state, not sharding rules.
     if record.get("inputs", {}).get("rules", RULES_VERSION) > RULES_VERSION:
         raise ValueError(f"Trainer: jdml {record['jdml']} started this run; upgrade to it.")
     had_average = any(x.startswith("model_state/average") for x in record.get("leaves", ()))

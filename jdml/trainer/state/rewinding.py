@@ -2,6 +2,7 @@
 
 ``restore(folder, step=N)`` marks the state with its origin. ``fit`` in an empty folder then saves
 that state there, and resumes from it like any run. Nothing is written to the original folder.
+The origin is stored with the data loader's position, in a checkpoint's JSON metadata (*record*).
 """
 
 from pathlib import Path
@@ -43,7 +44,7 @@ class RewindOrigin(NamedTuple):
 
 
 def check_step(checkpointer: Checkpointer, step: int, is_private: bool) -> None:
-    """Raises an error, before anything is compiled, unless the run can return to this step."""
+    """Raises an error, before compiling, if the step has no checkpoint or the run uses DP-SGD."""
     folder, steps = checkpointer.folder.parent, checkpointer.steps()
     if step not in steps:
         nearest = sorted(sorted(steps, key=lambda x: abs(x - step))[:8])

@@ -1,4 +1,9 @@
-"""Selects the planner for a run whose number of workers differs from that of a new run."""
+"""Lets a resumed run keep its number of workers, even if a new run would get another.
+
+*Workers* are the positions on the ``data`` axis, if the optimizer communicates over it, as local
+SGD does. Their number affects the result. A ``StepPlanner`` plans the training step for one mesh,
+so such a run needs its own. ``TrainerState`` asks for it before ``fit`` or ``restore``.
+"""
 
 import dataclasses
 import functools
@@ -66,6 +71,7 @@ class WorkerPlanners:
         sizes, num_workers = read_saved_mesh(checkpoint_folder(folder), step)
         plan = self.new.current.plan
         has_same_workers = num_workers == plan.mesh.value.shape[WORKERS]
+        # Newly sharding image rows would change the shards in which gradients are compressed.
         suits_run = has_same_workers and not kept_workers.adds_sharded_rows(plan, sizes)
         if num_workers is None or suits_run:
             return self.new
@@ -79,7 +85,10 @@ class WorkerPlanners:
     def _plan(
         self, saved_plan: Json, sizes: dict[str, int], num_workers: int, arrays: PyTree
     ) -> StepPlanner:
-        """Returns the planner of the first mesh with these workers on which the step fits."""
+        """Returns a planner for the saved mesh, or else for another with this many workers.
+
+        If neither works, for lack of devices or memory, it logs why and returns ``self.new``.
+        """
         task = self.new.task_without_mesh
         devices = list(task.options.devices or jax.devices())
         obstacle: str | ValueError | None

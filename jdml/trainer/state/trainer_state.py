@@ -2,8 +2,9 @@
 
 ``step`` and ``fit`` advance the state. ``restore``, ``load`` and a ``fit`` in another run's folder
 replace it with a state built by :mod:`.transitions`. Each state has a *planner*, which plans and
-builds its training step. There can be several planners, because the loss may be retraced and
-resumed runs keep their number of workers.
+builds its training step for a *task*: the user's loss, optimizer and options. There can be several
+planners, because the loss may be retraced, and a resumed run keeps its number of *workers* (the
+positions on the ``data`` axis, if the optimizer communicates over it).
 """
 
 import contextlib
@@ -68,7 +69,7 @@ class TrainerState:
 
     Attributes:
       history: The most recent steps, for ``find_nan``; None if they are not recorded.
-      on_new_mesh: Is called if the state is replaced by one on another mesh.
+      on_new_mesh: A callback that the Trainer sets, to learn when a new state has another mesh.
     """
 
     def __init__(
@@ -169,7 +170,7 @@ class TrainerState:
         """Makes :meth:`weights` return these weights within the context.
 
         ``on_evaluation`` then sees the model that the run evaluates, such as the workers' mean or
-        the islands' shared model.
+        the model that several jobs share with ``island=``.
         """
         self._weights_override = weights
         try:
@@ -328,7 +329,9 @@ class TrainerState:
         """Saves the state where ``fit`` would."""
         training = self._ensure_train_state()
         training.check_not_lost()
-        training.step.placer.check_used_batches()  # a hook may call this between two rounds
+        # With local steps, the processes compare their batches only before they communicate.
+        training.step.placer.check_used_batches()
+        # With DP-SGD, this marks the state as that of a private run.
         mark_counter(training.live().read().step, training.step.privacy)
         if (
             self._run_checkpointer is not None
@@ -358,7 +361,7 @@ class TrainerState:
         with Checkpointer(checkpoint_folder(folder), read_only=True) as checkpointer:
             if checkpointer.latest_step() is None:
                 if missing_ok:
-                    self._continue_budget(checkpointer)
+                    self._continue_privacy_budget(checkpointer)
                     return
                 raise FileNotFoundError(
                     f"Trainer: {folder} holds no checkpoint to resume from. restore() takes a "
@@ -372,11 +375,11 @@ class TrainerState:
                 self._held, planner, self.step_fns(planner), checkpointer, self.key, number=step
             )
             if PrivacyGuarantee.from_record(checkpointer.restored_record).is_private:
-                self._continue_budget(checkpointer)
+                self._continue_privacy_budget(checkpointer)
         for note in notes:
             self.log(note)
 
-    def _continue_budget(self, checkpointer: Checkpointer) -> None:
+    def _continue_privacy_budget(self, checkpointer: Checkpointer) -> None:
         """Counts a run's steps towards the privacy budget, and records later ones in its folder."""
         privacy = self.task.options.privacy
         if privacy is not None and privacy.budget is not None:
@@ -472,10 +475,10 @@ class TrainerState:
             # Once a checkpoint is restored, untrained weights are rarely worth a rollback.
             if isinstance(held, HeldTrainState):
                 self._previous = held
-                if held.lineage.origin is None:  # A rerun script that rewinds expects this.
+                if held.lineage.origin is None:  # After restore(step=), a rerun expects this.
                     notes.append(_describe_replaced_state(held, resumed.step_number))
             elif objectives.find_changes(resumed.lineage.objectives, resumed.objective):
-                self._previous = held  # If the run is finished, it refuses this script.
+                self._previous = held  # fit raises if that run is finished, and then rolls back.
             self._held = resumed
         self._previous = None if donates else self._previous
         training = self._ensure_train_state()

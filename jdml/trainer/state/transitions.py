@@ -3,6 +3,9 @@
 Each ``from_*`` function takes the current state, ``held``, and returns a new one. The current state
 may be offloaded to the host to free device memory, but stays intact. The caller, ``TrainerState``,
 installs the result, so a failure leaves the Trainer unchanged.
+
+A *planner* has the mesh and the training step of a state, and a *record* is a checkpoint's JSON
+metadata. *Workers* are the positions on the ``data`` axis, if the optimizer communicates over it.
 """
 
 from typing import Any
@@ -95,8 +98,8 @@ def from_best(
 ) -> HeldTrainState:
     """Returns a state with a run's best weights, which have step ``number`` and this ``record``.
 
-    The optimizer state is reset. The run's last one may contain copies of the last weights (an
-    anchor, a consensus or master weights), which would overwrite the best weights.
+    The optimizer state is reset. The run's last one may contain copies of the last weights, such as
+    master weights or those of local SGD's last exchange, which would overwrite the best weights.
     """
     lineage = CheckpointLineage(best_step=number)
     lineage.add(record)
@@ -143,7 +146,7 @@ def from_checkpoint(
       key: The run's random key.
       residual: The policy for restoring error-feedback residuals; see ``jdml.train.run``.
       compares_initial: Whether to compare untrained ``held`` weights with the run's initial ones.
-      number: The step to rewind to; None selects the newest intact checkpoint.
+      number: The step to restore; None selects the newest intact checkpoint.
 
     Returns:
       The state, and messages on how the script differs from the saved run.
@@ -175,6 +178,7 @@ def from_checkpoint(
         path for path, digest in saved_digests.items() if loaded_digests.get(path) != digest
     ]
     needs_frozen = step.frozen_shapes and (differing_paths or not step.frozen)
+    # A checkpoint of an older format may lack some weights, which then come from the current model.
     added_paths = migrate_trainer_state(target_record, by_path(abstract)).get("from_script", ())
     if compares_initial or needs_frozen or added_paths:
         params, model_state = convert_weights(planner, held, held.weights())
@@ -184,6 +188,7 @@ def from_checkpoint(
     added = jax.tree.map(jnp.copy, frozen.select(params, added_paths)) if added_paths else {}
     if not compares_initial:
         params = model_state = None
+    # The restore compares these inputs with the saved run's, and reports the differences.
     checkpointer.track(step, params, key, model_state, digests=initial_digests)
     # Free device memory before the checkpoint is read.
     del params, model_state
@@ -194,7 +199,7 @@ def from_checkpoint(
     position = position or {"step": int(state.step)}
     # This is not target_record if that checkpoint is damaged, or another job has saved a newer one.
     record = checkpointer.restored_record
-    if number is not None:
+    if number is not None:  # A later fit branches a new run from this checkpoint.
         lineage.origin = rewinding.RewindOrigin.from_record(checkpointer.folder.parent, record)
         position = lineage.origin.mark_position(position)
     live = LiveState(step, state, position)

@@ -33,7 +33,8 @@ class BatchReader:
       equal_paths: If so, its arrays that are nevertheless the same in all processes.
       is_placed: Whether the example batch is already sharded over a mesh.
       shardings: The sharding of each leaf of the example batch, or None.
-      to_planner: Converts arrays on the user's mesh. The Trainer sets it once it has a mesh.
+      to_planner: Relabels arrays on the user's mesh with the axis names and types that jdml uses
+        internally. The Trainer sets it once it has a mesh.
 
     Raises:
       ValueError: the example is not a single batch.
@@ -67,7 +68,10 @@ class BatchReader:
         self.equal_paths = _find_equal_paths(joined)
 
     def join_all_but(self, paths: Container[str]) -> None:
-        """Sets ``example`` to the global shapes, given the arrays that are not concatenated."""
+        """Sets ``example`` to the global shapes, except that ``paths`` keep one process's shape.
+
+        This is for arrays that all examples share, which the processes must not concatenate.
+        """
         leaves = []
         for path, leaf in leaves_with_paths(self._joined):
             leaves.append(leaf.update(shape=self._own_shapes[path]) if path in paths else leaf)

@@ -195,6 +195,8 @@ class _LossObserver:
         call = self._call
         arguments = self._make_arguments(params, state, batch)
 
+        # A custom_vjp or custom_jvp rule may return other metrics than its function. Training runs
+        # the rule, so `trace_as_differentiated` retraces with the results of such `calls`.
         def trace_with(calls: DifferingCalls) -> CachedTrace:
             call.differing_calls = calls
             return CachedTrace(self._run, arguments, axis_names)
@@ -211,14 +213,18 @@ class _LossObserver:
             raise TracedConstantError from error
         if any(isinstance(x, jax.core.Tracer) for x in trace.jaxpr.consts):
             raise TracedConstantError
-        # The trace is repeated in the same context, to see whether the loss has changed.
+        # Later traces, which check whether the loss has changed, must use the same mesh context.
         self._needs_tracer = call.tracer.always_replays
         return trace
 
     def check_lost_changes(
         self, params: PyTree, state: PyTree, batch: PyTree, axis_names: Sequence[str]
     ) -> None:
-        """Raises ``ValueError`` if a second call of the loss depends on what is not kept."""
+        """Raises ``ValueError`` if the loss's next call depends on a change that a step drops.
+
+        It compares a second call on the mutated model, as in a plain loop, with one on a model
+        that is rebuilt from its arrays, as in the Trainer's step.
+        """
         if not self.lost.paths:
             return
         arguments = self._make_arguments(params, state, batch)
@@ -236,7 +242,7 @@ class _LossObserver:
             return jax.lax.optimization_barrier(new) if _keep_type(old, new) is new else new
 
         def run(params: PyTree, state: PyTree, *others: Any) -> list[PyTree]:
-            """Makes a first call, and a second one as in a plain loop and twice as in a step."""
+            """Returns the second call's results on the mutated model, and on two rebuilt ones."""
             model = self._structure.merge(params, state)
             with dropping_sown_values(model):
                 new_params, state, _, _ = call_loss(model, params, state, *others)
@@ -256,9 +262,10 @@ class _LossObserver:
             return
         numbers = ValueNumbering().number_results(trace.jaxpr)
         results = jax.tree.unflatten(jax.tree.structure(trace.results), numbers)
-        plain, own, repeated = zip(map(jax.tree.leaves, results), attributes[-3:], strict=True)
+        outcomes = zip(map(jax.tree.leaves, results), attributes[-3:], strict=True)
+        mutated, rebuilt, rebuilt_again = outcomes
         # If even equal calls seem to differ, the comparison proves nothing.
-        if own == repeated and own != plain:
+        if rebuilt == rebuilt_again and rebuilt != mutated:
             raise self.lost.make_error()
 
     def _make_arguments(self, params: PyTree, state: PyTree, batch: PyTree) -> tuple[PyTree, ...]:
@@ -280,6 +287,7 @@ class _LossObserver:
         *,
         is_in_tracer: bool = False,
     ) -> tuple[PyTree, PyTree, Any, dict[str, Any]]:
+        # The tracer calls this method again, under the mesh that the user's code is written for.
         if self._needs_tracer and not is_in_tracer:
             run = functools.partial(self._run, is_in_tracer=True)
             return self._call.tracer.call_model(run, params, state, batch, key, extras)

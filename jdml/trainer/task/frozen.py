@@ -1,7 +1,8 @@
 """Selects the weights that ``frozen=`` names, by any of their paths.
 
-A tied weight is stored under its first path, and its other paths are *aliases*. One that only an
-alias freezes stays in the training state, so that a checkpoint's weights do not depend on aliases.
+A tied weight is stored under its first path, and its other paths are *aliases*. Frozen weights are
+normally left out of the training state. If ``frozen=`` matches only an alias, ``make_task`` keeps
+the weight there and stops its gradient, so that a checkpoint's contents do not depend on aliases.
 """
 
 import re
@@ -34,7 +35,9 @@ def select_frozen(
     tied = set()
     aliases = []
     for path in paths:
-        named = [alias for alias in _list_aliases(path, shared) if _names(is_frozen, alias)]
+        named = [
+            alias for alias in _list_aliases(path, shared) if _matches_by_name(is_frozen, alias)
+        ]
         aliases += named
         if named and path not in selected:
             tied.add(path)
@@ -64,8 +67,8 @@ def _list_aliases(path: str, shared: Sequence[Sequence[str]]) -> list[str]:
     return paths[1:]
 
 
-def _names(is_frozen: Callable[[str], object], path: str) -> bool:
-    """Checks whether a selector freezes a path for its names.
+def _matches_by_name(is_frozen: Callable[[str], object], path: str) -> bool:
+    """Checks whether a selector matches this path, but not one with meaningless names.
 
     A selector such as ``all_but("embed")`` names the trained weights instead. It matches any other
     path, and must not freeze the embedding because a head is tied to it.

@@ -1,5 +1,6 @@
 """Checks whether averaging the model state across workers can be deferred.
 
+*Workers* are the positions on the ``data`` axis, each with its own weights, as in local SGD.
 By default, every step averages the workers' model states, such as BatchNorm statistics.
 ``local_steps="auto"`` avoids that communication by averaging only when the model is read. This
 gives the same result under two conditions: the loss and its metrics do not read state that differs

@@ -34,7 +34,7 @@ from jdml.trainer.task.loss_call import (
 )
 
 Weights = tuple[PyTree, PyTree]
-"""``(params, model_state)`` on the mesh, with the frozen parameters and without a worker dim."""
+"""``(params, model_state)`` of a single model on the mesh, including the frozen parameters."""
 
 
 class ModelLoss:
@@ -106,13 +106,14 @@ class ModelLoss:
             if self._trace.is_valid_for(arguments := (params, state, batch, key, extras)):
                 new_params, state, loss, metrics = self._trace.replay(arguments)
             elif self.call.tracer.always_replays or self.refers_to_mesh:
+                # The tracer runs the loss under the user's mesh, whose axes may differ from jdml's.
                 call_model = self.call.tracer.call_model
                 new_params, state, loss, metrics = call_model(self._run, *arguments)
             else:  # Most losses need no tracer, which would only lengthen their tracebacks.
                 model = self.structure.merge(params, state)
                 results = self.call(model, batch, key, extras, True)
                 new_params, state, loss, metrics = _collect_outputs(model, results, params, state)
-        if self.written:
+        if self.written:  # The writes reach the step as a reserved entry of the metrics.
             metrics = with_writes(metrics, params, new_params, self.written)
         state = self._cast_to_stored_dtypes(state)
         if not self.is_dict:

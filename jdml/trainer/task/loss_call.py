@@ -55,8 +55,8 @@ class LossCall:
     Attributes:
       takes_step, takes_average: Whether it has a required argument ``step``, or ``ema_model``.
       tracer: Runs code that builds the model and calls the loss on the user's mesh.
-      differing_calls: The custom derivatives whose rules return other metrics than their functions.
-        ``find_effects`` sets them.
+      differing_calls: The ``custom_vjp`` and ``custom_jvp`` calls whose rules return other metrics
+        than their functions. Training uses the rules' results. ``find_effects`` sets this.
       messages: Notes on arguments that the user might expect to be supplied, but that are not.
 
     Raises:

@@ -2,6 +2,7 @@
 
 A step keeps the values of existing variables. It cannot keep new variables, Python attributes, or
 another type of a parameter, because ``nnx.jit`` would have to compile again for these.
+``find_effects`` compares snapshots of the model from before and after the loss to find them.
 """
 
 import contextlib

@@ -10,7 +10,8 @@ Three overlapping sets of parameters appear below:
 - ``frozen``: the paths that the optimizer must not update, as selected by ``frozen=``.
 - ``optimized``: the floating-point parameters that are not frozen. The optimizer sees only these.
 - ``trained``: the parameters in the training state: all that are not frozen, and frozen ones that
-  the loss overwrites, or that are tied and named only by a later path.
+  the loss overwrites, or that are ``tied``: shared by several paths, of which ``frozen=`` does not
+  match the first.
 """
 
 import dataclasses
@@ -67,13 +68,14 @@ def make_task(
       ValueError: the loss or the optimizer does not work with this model.
     """
 
+    # This may run several times, to find the batch's arrays that all examples share.
     def trace() -> Task:
         call = LossCall(loss_fn, initial.form, tracer)
         return _trace_task(call, initial.shapes, loss_fn, optimizer, reader, options)
 
     try:
         return trace_with_static_fields(trace, reader, options)
-    except TracedConstantError:
+    except TracedConstantError:  # Tracing the model's creation leaked a tracer; create it eagerly.
         initial.create_unsharded(
             "keeps a traced array outside the model's variables (make it with NumPy)"
         )
@@ -90,7 +92,8 @@ def retrace_task(
     """Returns a new task for the model of ``old``, after its loss has changed."""
     shapes = old.params, old.initial_state
     call = LossCall(loss_fn, old.model_loss.structure, old.tracer)
-    options = dataclasses.replace(old.options, frozen=frozen)  # A task narrows the user's value.
+    # Restore the user's frozen= and sample_dims=, which the old task has replaced with its own.
+    options = dataclasses.replace(old.options, frozen=frozen)
     if old.has_static_fields:
         options = dataclasses.replace(options, sample_dims=0)
     trace = functools.partial(_trace_task, call, shapes, loss_fn, optimizer, reader, options)

@@ -6,7 +6,8 @@ silently select the wrong weights in the other.
 
 For ``optimizer_paths="auto"``, the Optax chain is traced with both styles. If the updates differ,
 each style is traced again with meaningless key names. The masks are written for the style whose
-updates then change, or change for more levels of the tree. In doubt, the paths are the short ones.
+updates then change. If that holds for both or neither, the names are hidden one tree level at a
+time, and the style wins in which more levels matter. A tie selects the short paths.
 """
 
 import dataclasses
@@ -52,10 +53,10 @@ def choose_paths(first: OptimizerCall, trained: PyTree, num_workers: int | None)
     Args:
       first: The first working call that ``find_optimizer_call`` found.
       trained: The shapes of the parameters that the optimizer updates.
-      num_workers: The size of the worker axis, or None if the chain does not communicate.
+      num_workers: The size of the ``data`` axis, or None if the chain does not communicate over it.
 
     Raises:
-      ValueError: a chain with workers fails for both styles.
+      ValueError: a chain that communicates fails for both styles.
     """
     short, full = (dataclasses.replace(first, paths=x) for x in ("short", "full"))
     if first.ignores_paths:
@@ -78,7 +79,7 @@ def choose_paths(first: OptimizerCall, trained: PyTree, num_workers: int | None)
     )
     short_ids = full_ids if trees[0] is trees[1] else trace_updates(trees[0])
     if short_ids is None and full_ids is None:
-        if isinstance(errors[0], ValueError):  # jdml's methods raise clear errors already.
+        if isinstance(errors[0], ValueError):  # jdml's transformations raise clear errors already.
             raise errors[0]
         raise_optimizer_error(first, errors[0], trained)
     if short_ids is None or short_ids == full_ids:
@@ -96,7 +97,8 @@ def choose_paths(first: OptimizerCall, trained: PyTree, num_workers: int | None)
         for tree, ids in zip(trees, (short_ids, full_ids), strict=True)
     )
     if reads_short == reads_full:
-        # A mask can find its other names in either style, but only in its own does it find all.
+        # A mask may match some names, such as "bias", in both styles. It matches all of them only
+        # in the style that it was written for, so more levels affect the updates there.
         short_count, full_count = (
             sum(trace_updates(hidden) != ids for hidden in _hide_each_level(tree))
             for tree, ids in zip(trees, (short_ids, full_ids), strict=True)

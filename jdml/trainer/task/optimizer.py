@@ -1,10 +1,11 @@
 """Finds out how to call the user's Optax chain, and adapts it to the training step.
 
 Chains differ in the keywords that ``update`` accepts: ``value`` is the loss, and ``wire`` holds the
-random key and sharding information for communication between workers. They also differ in the
-parameter tree that their masks expect. A weight has a *full* path in the model, such as
-``params/dense/bias``, and a *short* path in the tree that its framework's usual loop passes to the
-optimizer, such as ``dense/bias``. :func:`find_optimizer_call` tries the combinations by tracing.
+random key and sharding information for communication between *workers*, the positions on the
+``data`` axis. They also differ in the parameter tree that their masks expect. A weight has a *full*
+path in the model, such as ``params/dense/bias``, and a *short* path in the tree that its
+framework's usual loop passes to the optimizer, such as ``dense/bias``. :func:`find_optimizer_call`
+tries the combinations by tracing.
 """
 
 import dataclasses
@@ -189,9 +190,10 @@ def _check_no_scheduled_masks(state: PyTree) -> None:
 
 
 def _make_trial_wire(has_workers: bool) -> Wire:
-    """Returns a wire under which ``uncompressed=`` selects nothing.
+    """Returns a ``wire`` for trial traces, with which ``uncompressed=`` selects no weight.
 
-    That argument always refers to full paths, so it must not influence the choice of a path style.
+    That option of jdml's transformations always refers to full paths, so it must not influence the
+    choice of a path style.
     """
     return Wire(jax.random.key(0), has_workers=has_workers, model_paths=())
 

@@ -1,7 +1,8 @@
-"""Takes *static fields* out of the Trainer's batch, such as a land mask beside the weather.
+"""Detects *static fields*: arrays in the batch that all examples share, and so have no batch dim.
 
-Processes must not concatenate them, and workers and micro-batches must not divide them. Unless the
-user has passed ``sample_dims``, they get None there.
+An example is the land mask in a batch of weather maps. Processes must not concatenate such arrays,
+and devices and micro-batches must not split them. Unless the user has passed ``sample_dims`` (each
+array's batch dim), ``make_task`` finds them from how the loss uses their dims, and sets None there.
 """
 
 import dataclasses
@@ -21,21 +22,25 @@ from jdml.trainer.task.task import Task
 def trace_with_static_fields(
     trace: Callable[[], Task], reader: BatchReader, options: TrainerOptions
 ) -> Task:
-    """Returns the result of ``trace``, which reads ``reader.example``, with its fields shared."""
+    """Returns the task from ``trace``, with its static fields marked in ``sample_dims``.
+
+    ``trace`` traces the loss for ``reader.example``, the batch's shapes after concatenating all
+    processes' batches. It runs again after ``join_all_but`` has exempted the fields from that.
+    """
     if options.sample_dims != 0 or options.privacy is not None:
         return trace()
     reader.join_all_but(())
     try:
         task = trace()
-    except (TypeError, ValueError):  # A concatenated field may not fit the examples.
+    except (TypeError, ValueError):  # A concatenated field may cause a shape error.
         if not (paths := _find_in_own_batch(trace, reader)):
             raise
     else:
         paths = _find_paths(task, reader)
         if not (paths and reader.is_joined):
-            return _share(task, paths)
+            return _mark_static_fields(task, paths)
     reader.join_all_but(paths)
-    return _share(trace(), paths)
+    return _mark_static_fields(trace(), paths)
 
 
 def _find_in_own_batch(trace: Callable[[], Task], reader: BatchReader) -> list[str]:
@@ -66,7 +71,9 @@ def _find_paths(task: Task, reader: BatchReader) -> list[str]:
     arrays = graph.scope.arguments[start:]
     path_by_array = dict(zip(arrays, (path for path, _ in named), strict=False))
     fields = find_static_fields(graph, list(path_by_array), graph.scope.arguments[:num_params])
-    if reader.is_joined:  # An array that differs between the processes holds examples.
+    # With several processes, the values help: an array that differs between them holds examples,
+    # and an equal one is a field also if the loss combines each of its rows with each example.
+    if reader.is_joined:
         equal = [array for array, path in path_by_array.items() if path in reader.equal_paths]
         examples = [array for array in path_by_array if array not in equal]
         fields += find_crossed_arrays(graph, equal, examples)
@@ -75,14 +82,14 @@ def _find_paths(task: Task, reader: BatchReader) -> list[str]:
 
 
 def _has_matching_sizes(task: Task) -> bool:
-    """Checks whether the shapes allow a field, which saves most tasks the building of a graph."""
+    """Checks cheaply whether an array's dim 0 has the size of a later dim, or of a parameter's."""
     shapes = [leaf.shape for leaf in jax.tree.leaves(task.batch) if leaf.shape]
     sizes = {size for leaf in jax.tree.leaves(task.params) for size in leaf.shape}
     sizes |= {size for shape in shapes for size in shape[1:]}
     return len(shapes) > 1 and any(shape[0] in sizes for shape in shapes)
 
 
-def _share(task: Task, paths: Collection[str]) -> Task:
+def _mark_static_fields(task: Task, paths: Collection[str]) -> Task:
     if not paths:
         return task
     dims = []

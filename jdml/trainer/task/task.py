@@ -5,7 +5,8 @@ distributed. ``make_task`` creates the task, and the planner fills in the fields
 mesh.
 
 If the Optax chain communicates over the ``data`` axis, the positions on that axis are called
-*workers*. Methods such as local SGD communicate only every few steps, in *rounds*.
+*workers*, and the transformations that communicate are called *methods*. Some, such as local SGD,
+communicate only once per *round* of several steps. A *codec* compresses what they send.
 """
 
 import dataclasses
@@ -56,7 +57,7 @@ class Task(LossTask):
       initial_state: The shapes of the model's state as the user creates it.
       effects: The side effects of the loss on the model.
       frozen: The paths of the parameters that the optimizer does not change.
-      tied: Those of them that ``frozen=`` names only by another path.
+      tied: The frozen weights that have several paths, of which ``frozen=`` misses the first.
       optimized: The parameters that the optimizer receives, with None for the others.
       trained: The parameters in the training state, including frozen ones that the loss overwrites.
       masks: The calling convention of the user's Optax chain.
@@ -70,7 +71,8 @@ class Task(LossTask):
       sync_reason: Why ``local_steps="auto"`` has left them off, if the workers have rounds.
       has_annotated_specs: Whether annotations have changed any of the inferred specs.
       annotations_need_too_much_memory: Whether the step has turned out not to fit with them.
-      has_static_fields: Whether jdml has given arrays None in ``sample_dims``, in place of 0.
+      has_static_fields: Whether jdml has found arrays in the batch that all examples share, and
+        has given them None in ``sample_dims``.
     """
 
     options: TrainerOptions
@@ -128,7 +130,7 @@ class Task(LossTask):
 
     @property
     def reserved_roles(self) -> list[str]:
-        """The axes that a model's own layout may not use."""
+        """The mesh axes that jdml needs for itself, so that annotations may not shard over them."""
         roles = [WORKERS] if self.has_workers else []
         if not self.has_custom_pipeline:  # An automatic pipeline assigns the layers to its stages.
             roles.append("stage")
@@ -136,6 +138,7 @@ class Task(LossTask):
 
     @property
     def allows_stages(self) -> bool:
+        """Whether the mesh search may choose a pipeline."""
         options = self.options
         has_conflict = any(
             x is not None for x in (options.fsdp_codec, options.specs, options.privacy)
@@ -145,6 +148,7 @@ class Task(LossTask):
 
     @property
     def network_remedies(self) -> Mapping[NetworkRemedy, str]:
+        """Templates of advice on how to wait less for the network; empty if none applies."""
         options = self.options
         if self.has_workers or options.fsdp_codec is not None or options.privacy is not None:
             return {}
@@ -165,6 +169,7 @@ class Task(LossTask):
 
     @property
     def trusts_low_estimates(self) -> bool:
+        """Whether a step with a low memory estimate runs even if XLA reports it as too large."""
         return not self.has_annotated_specs and self.options.privacy is None
 
     def for_mesh_search(self, num_devices: int) -> Self:

@@ -1,6 +1,8 @@
 """Converts the arrays and the current mesh on the way into and out of the Trainer.
 
-The rest of the Trainer sees only the planner's mesh. If that is also the user's, nothing changes.
+The *user's mesh* may have any axis names, and Explicit axes. The rest of the Trainer sees only the
+*planner's mesh*: the same devices, with Auto axes that have jdml's names, such as ``data`` and
+``model``. Converting an array only relabels its sharding. If the meshes are equal, nothing changes.
 """
 
 import contextlib
@@ -29,7 +31,10 @@ from jdml.train.running.settings import HookResult, RunKeywords, StepHook
 
 @contextlib.contextmanager
 def hiding_user_mesh(user: UserMesh | None) -> Iterator[None]:
-    """Unsets a current mesh that the planner cannot use; methods accept the user's data axis."""
+    """Unsets the mesh of ``jax.set_mesh`` in the context, if the planner cannot work under it.
+
+    jdml's Optax transformations then treat the user's name for the data axis as ``data``.
+    """
     if not is_explicit_mesh_set() and (user is None or user.mesh == user.planner_mesh):
         yield
         return
@@ -52,7 +57,7 @@ class MeshBoundary:
         self._has_two_meshes = user.mesh != user.planner_mesh
 
     def move_to(self, mesh: Mesh) -> None:
-        """Follows a change of a planned mesh, which the user sees as the planner does."""
+        """Switches to a new mesh that jdml has chosen, which is also the user's from then on."""
         self.user = UserMesh(mesh, mesh)
 
     @property

@@ -2,7 +2,11 @@
 
 ``mesh=`` decides if it is given. Otherwise the *ambient* mesh is a candidate: that of
 ``jax.set_mesh``, or the one that the weights are on. The Trainer adopts it if the program needs it,
-or if it suits the program and cannot change its result. In other cases the mesh is planned.
+or if it suits the program and cannot change its result. Otherwise jdml plans a mesh later.
+
+The *task* is the traced loss and optimizer. A ``UserMesh`` pairs the user's mesh with the
+*planner's*: the same devices, with Auto axes that are named for their *roles*, such as ``data``.
+*Workers* are the positions on that axis, if the optimizer communicates over it.
 """
 
 import dataclasses
@@ -80,9 +84,10 @@ class MeshChooser:
         if found is None:
             return MeshChoice(self._trace(None), None)
         is_required = options.mesh is not None or options.axis_roles
+        # The task stays None if the program needs the user's mesh.
         task = None if is_required else self._try_without_mesh()
-        if task is None or self._prefers(found.value, task):
-            return self._take(found)
+        if task is None or self._should_adopt(found.value, task):
+            return self._adopt(found)
         if self._set_mesh or found.value.needs_translation:
             sizes = dict(found.value.mesh.shape)
             task = task.with_notes(f"to train on your own mesh, {sizes}, pass it as mesh=")
@@ -105,10 +110,11 @@ class MeshChooser:
     def _try_without_mesh(self) -> Task | None:
         try:
             return self._trace(None)
-        except Exception:  # An error that has nothing to do with the mesh is raised again.
+        except Exception:  # An error unrelated to the mesh recurs in the trace with the mesh.
             return None
 
-    def _take(self, mesh: Decision[UserMesh]) -> MeshChoice:
+    def _adopt(self, mesh: Decision[UserMesh]) -> MeshChoice:
+        """Traces the task for the user's mesh, and keeps the layout of the user's weights."""
         user = mesh.value
         _check_custom_pipeline(self._loss_fn, user)
         task = self._trace(user)
@@ -117,14 +123,14 @@ class MeshChooser:
                 f"Trainer: the optimizer's workers need an axis with the role {WORKERS!r}, but the "
                 f"mesh is {dict(user.mesh.shape)}. Add one, or name it in axis_roles=."
             )
-        # With jdml's own axes in mesh=, the arrays' shardings do not count. The planner then
-        # applies the annotations, as on a planned mesh.
+        # If mesh= already has the planner's axis names and types, the arrays' shardings are
+        # ignored. The planner then applies the annotations, as on a mesh that it has chosen.
         if user.needs_translation or self._options.axis_roles or self._options.mesh is None:
             with hiding_user_mesh(user):
                 task = _with_own_specs(task, user)
         return MeshChoice(task, get_planner_mesh(mesh))
 
-    def _prefers(self, ambient: UserMesh, task: Task) -> bool:
+    def _should_adopt(self, ambient: UserMesh, task: Task) -> bool:
         """Decides whether to adopt the ambient mesh for a task that can be traced without it."""
         has_all_devices = ambient.mesh.size == jax.device_count()
         # While a mesh with Auto axes is set, JAX rejects other devices and other worker axes.
@@ -186,6 +192,7 @@ def _with_own_specs(task: Task, user: UserMesh) -> Task:
     structure: Any = jax.tree.structure(task.params)
     indices = range(structure.num_leaves)
     defaults = P()
+    # A model that relies on Explicit shardings needs its other weights to stay replicated.
     if not tracer.fixes_types and not tracer.own_specs.keys() >= set(indices):
         defaults = infer_param_specs(task, user.planner_mesh)
     specs = broadcast_specs(defaults, task.params)

@@ -1,4 +1,10 @@
-"""Calls the user's model on the user's mesh, with the layout of the user's own program."""
+"""Traces the user's model under the mesh and the shardings that its code is written for.
+
+The Trainer's programs run on the *planner's mesh*: the user's devices, with Auto axes that have
+jdml's names. Model code may instead name the user's axes, or rely on Explicit shardings. The base
+class traces such code on the user's mesh, and replays it on the planner's. This class supplies the
+specs that the weights and the batch would have in the user's own program.
+"""
 
 import functools
 from collections.abc import Callable
@@ -43,6 +49,7 @@ class ModelTracer(UserMeshTracer):
         reader: BatchReader,
         options: TrainerOptions,
     ) -> None:
+        # The base class uses this to reject a shard_map whose per-shard statistics would change.
         super().__init__(options.caller, user, find_shard_statistic)
         self._options = options
         self._layout = layout
@@ -90,7 +97,7 @@ class ModelTracer(UserMeshTracer):
         return self.read_own_specs(skips_misfits=True)
 
     def read_own_specs(self, *, skips_misfits: bool) -> dict[int, P]:
-        """Computes :attr:`own_specs`; see ``OwnShardings.read_specs`` for the argument."""
+        """Computes :attr:`own_specs`. An invalid annotation raises, unless ``skips_misfits``."""
         if self.user is None:
             return {}
         params = self._layout.shapes[0]
@@ -110,6 +117,7 @@ class ModelTracer(UserMeshTracer):
         if not mesh.explicit_axes or self.user is None:
             return weights
         specs = self._list_model_specs()
+        # Without specs of the user's, the model expects all of its weights to be replicated.
         if self.fixes_types and (self.own_specs or self._fits_replicated(mesh)):
             shardings = [NamedSharding(mesh, spec) for spec in specs]
             return jax.device_put(
