@@ -1,8 +1,9 @@
-"""Compiles the step of either entry point, so that it fits the devices and is as fast as it can be.
+"""Compiles a step of ``jdml.jit`` or the Trainer, in the fastest form that fits in device memory.
 
 The caller has laid the step out on a mesh. :func:`compile_step` chooses the rest, the *memory
-policy*: micro-batches, recomputation and chunks. It may also revise a mesh that jdml has chosen. If
-the step fails with jdml's XLA options, kernels and overlap, it *falls back* to one without them.
+policy*: micro-batches, recomputation and chunks. It may also revise a mesh that jdml has chosen. A
+*plan* records these choices, and is stored so that a restart needs no search. If the step fails
+with jdml's XLA options, kernels and overlap, it *falls back* to one without them.
 """
 
 import dataclasses
@@ -63,7 +64,8 @@ class CompiledProgram(Generic[PlannedStepT]):
 
     Attributes:
       step: The step to call.
-      roles: Its roles. They differ from the given ones if it has another mesh, or is a variant.
+      roles: Its roles. They are not the given ones if another mesh, or one of
+        ``CompileOptions.variants``, has won.
       plan: The plan of a training step's loss, with its size and the reasons for its policy.
       lines: The messages on the step's memory and on a fallback.
       stored: The plan in the form that lets a later search begin with it; None without a search.
@@ -86,7 +88,7 @@ class CompiledProgram(Generic[PlannedStepT]):
         self.stored: StoredPlan | None = None
         self.is_recalled = False
         self.entry = entry
-        self._identified = first.roles
+        self._roles_at_restart = first.roles  # A checkpoint's plan is recognized by their digest.
         # The functions for other layouts are dropped, because they may hold the caller's arrays.
         self._options = CompileOptions(options.given, options.budget, options.log)
 
@@ -96,14 +98,14 @@ class CompiledProgram(Generic[PlannedStepT]):
         return self.stored.fallback_reason if self.stored else ""
 
     def accept(self, winner: Winner) -> None:
-        """Continues with the winner of a search."""
+        """Takes over the step, the plan and the messages of a search's winner."""
         choice = winner.choice
         self.step = winner.step
         self.roles = winner.roles
         self.stored = StoredPlan.from_choice(choice, winner.roles.mesh)
         self.is_recalled = choice.num_compilations == 0
         if not choice.candidate.variant:  # A restart looks for a plan before it takes a variant.
-            self._identified = winner.roles
+            self._roles_at_restart = winner.roles
         if isinstance(choice.space, TrainingSpace):
             self.plan = choice.space.explain_choice(choice)
             self.lines = describe_memory(self.plan)
@@ -120,10 +122,10 @@ class CompiledProgram(Generic[PlannedStepT]):
         """Returns the plan as JSON, for ``CompileOptions.saved`` of a run that resumes."""
         if self.stored is None:
             return {}
-        return self.stored._replace(program=identify_step(self._identified)).to_record()
+        return self.stored._replace(program=identify_step(self._roles_at_restart)).to_record()
 
     def call_first(self, run: Callable[[PlannedStepT], T], arguments: PyTree = ()) -> T:
-        """Returns ``run(self.step)``, and falls back if the compiled step does not load."""
+        """Makes the step's first call, ``run(self.step)``, and falls back on a runtime error."""
         try:
             return run(self.step)
         except jax.errors.JaxRuntimeError as error:
@@ -136,7 +138,7 @@ class CompiledProgram(Generic[PlannedStepT]):
           run: Calls a step. The step without optimizations is kept only if that succeeds.
           arguments: The arrays of the call. If it has consumed any, it cannot be repeated.
         """
-        if self.stored is None or not self.step.policy.is_optimized:  # Nothing was chosen.
+        if self.stored is None or not self.step.policy.is_optimized:  # No fallback is left.
             raise error
 
         def retry(reason: str) -> T:
@@ -157,7 +159,10 @@ class CompiledProgram(Generic[PlannedStepT]):
         )
 
     def check_traffic(self, is_usual: Callable[[], bool]) -> None:
-        """Runs a check for excessive communication, unless this plan has passed it before."""
+        """Runs the caller's check for excessive communication, unless this plan has passed it.
+
+        ``is_usual`` warns of what it finds. If it returns True, the cache entry remembers that.
+        """
         record = self.entry.record or {}
         if record.get("has_usual_traffic"):
             return

@@ -1,7 +1,8 @@
 """Writes the report of ``explain``, for a Trainer and for a step of ``jdml.jit``.
 
-The entry point describes how it has laid its step out. This module adds what the plan of each loss
-says, and what only the compiled step shows: its traffic, its overlap and its estimated time.
+The caller describes how it has laid its step out. This module adds what jdml has chosen for each
+loss, and what only the compiled step shows: the bytes of its collectives, their overlap with
+computation, and its estimated time. A *codec* compresses the arrays that devices exchange.
 """
 
 import collections
@@ -76,7 +77,7 @@ class ExplainedLoss(NamedTuple):
 
     Attributes:
       name: What the report calls it.
-      task, plan: The loss and its plan.
+      task, plan: The loss with the shapes of its arguments, and the layout that was chosen for it.
       trained: The shapes of the weights whose gradients the step uses.
       batch_sizes: Its number of examples, such as "24", or "24 and 16" for two batches.
       shared_gradient: Its traced gradient, if the replicas compute the loss together and then
@@ -101,7 +102,7 @@ class ExplainedStep:
       mesh, options, xla_options: The step's mesh, the user's options, and those for XLA.
       lower: Lowers the step.
       losses: Its losses; none for a step without gradients.
-      layout_lines: The messages on its mesh, its workers and its arguments.
+      layout_lines: The messages on its mesh, its data-parallel replicas and its arguments.
       execution_lines: The messages on its size, on how it saves memory, and on its codecs.
       weights: The table of its weights.
       may_compile: False if compiling could wait for processes that have not called ``explain``.

@@ -1,4 +1,8 @@
-"""The limits within which ``compile_step`` chooses, and what it knows from earlier searches."""
+"""The options of ``compile_step``, which searches for the fastest step that fits in memory.
+
+They set the limits of that search, and pass in the *plans* (mesh and memory savings) that have won
+earlier ones.
+"""
 
 import dataclasses
 from collections.abc import Callable, Mapping

@@ -1,4 +1,4 @@
-"""What an entry point tells ``compile_step`` about a step.
+"""A step's *roles*: what ``compile_step`` must know about it, to make it fit in device memory.
 
 The Trainer knows which arguments of its step are the weights, the other state and the batch.
 ``jdml.jit`` finds that out from a trace. The class of the roles decides how the step may save
@@ -25,7 +25,7 @@ class Roles:
 
     Attributes:
       mesh: The mesh, and who has chosen it.
-      store: Identifies the step, so that a restart finds its plan. With None, no plan is stored.
+      store: Identifies the step, so that a restart finds the choices made for it; None stores none.
       subject: What a warning calls the step.
       remedy: The last sentence of the error for a step that is too large.
     """
@@ -63,7 +63,7 @@ class ForwardRoles(Roles):
 
     Attributes:
       micro_batch_counts: The allowed numbers of micro-batches, in ascending order.
-      could_use_tiles: Tells whether a lowered step has attention that tiles would make smaller.
+      could_use_tiles: Tells whether a lowered step stores attention scores that tiling would avoid.
       refusal: The parts of the error for a step that is too large.
       starts_chunked: Whether to try only steps with chunks, because the training step has them.
     """
@@ -79,7 +79,7 @@ class ListedRoles(Roles):
     """The roles of a step that applies memory savings itself, as that of jdml's commands does.
 
     Attributes:
-      estimates: The costs of each policy that the step offers. The last has the most savings.
+      estimates: The costs of each set of memory savings that it offers. The last saves the most.
     """
 
     estimates: Mapping[MemoryPolicy, Estimate]

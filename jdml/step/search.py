@@ -1,4 +1,9 @@
-"""Runs the planner's loop on a step, with the candidates that its roles allow."""
+"""Sets up the search of ``compile_step`` for the fastest form of a step that fits in memory.
+
+``find_fastest_step`` compiles and measures candidates from a *search space*. This module picks that
+space by the class of the step's ``Roles``: a training step may save memory in other ways than an
+evaluation. A *variant* is another layout of the step, and a *policy* is a set of memory savings.
+"""
 
 import functools
 from typing import Any, NamedTuple
@@ -20,7 +25,7 @@ from jdml.step.roles import ForwardRoles, ListedRoles, Roles, TrainingRoles
 
 
 class Winner(NamedTuple):
-    """The loop's choice, with its compiled step and the roles of that step."""
+    """The chosen candidate, with its compiled step and the roles of that step."""
 
     choice: Choice
     step: Any
@@ -91,10 +96,12 @@ class _SearchSpaces:
             return ListedSpace(
                 build, mesh, given, step.policy, budget, roles.estimates, roles.remedy
             )
+        # Without a budget or a way to save memory, the step is compiled only as it is.
         budget = budget or UNLIMITED
         return SingleStepSpace(build, mesh, given, step.policy, budget, roles.remedy, name)
 
     def _move_to(self, mesh: Decision[Mesh]) -> Baseline:
+        """Returns the step on another mesh, as the starting point for memory savings there."""
         assert self._options.move_to is not None
         sizes = mesh.value.shape_tuple
         if sizes not in self._by_new_mesh:

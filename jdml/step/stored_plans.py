@@ -1,8 +1,9 @@
 """Stores the plan that has won a search, and finds it again, so that a restart needs no search.
 
-A plan is in JAX's compilation cache, under a digest of the step and its memory budget. The Trainer
-also puts it into its checkpoints. A stored plan is only the first candidate: it is compiled and
-measured like any other, and it cannot change a result.
+A *plan* is the mesh and the memory savings that ``compile_step`` has chosen. It is in JAX's
+compilation cache, under a digest of the step and its memory budget. The Trainer also puts it into
+its checkpoints. A stored plan is only the first candidate: it is compiled and measured like any
+other, and it cannot change a result. A *variant* is one layout of the step; the first is named "".
 """
 
 from typing import Any, NamedTuple
@@ -38,6 +39,7 @@ def recall_plan(first: Variant[Any], options: CompileOptions) -> RecalledPlan:
         variant = _move_to_stored_mesh(first, stored, options)
         if variant is None:
             continue
+        # Only a checkpoint's plan may come from another step, such as before a change of the model.
         if stored is not options.saved or _was_made_for(stored, variant.roles):
             return RecalledPlan(variant, stored, entry)
     return RecalledPlan(first, None, entry)
@@ -59,7 +61,7 @@ def store_plan(
     searched = first.mesh
     is_confirmed = has_moved or chosen.mesh is searched
     if isinstance(searched, SearchedMesh) and searched.is_revisable and is_confirmed:
-        store_mesh(searched.entry, chosen.mesh)
+        store_mesh(searched.entry, chosen.mesh)  # The search for a mesh has its own cache entry.
     if has_moved:  # A restart that takes the stored mesh looks for the plan of that mesh.
         entry = _find_entry(chosen, options)
         entry.save(record)

@@ -41,12 +41,13 @@ def warn_of_unused_axes(
 
     Args:
       caller: The name that prefixes the message.
-      user: The step's mesh. The other arguments have the planner's axis names.
+      user: The step's mesh, both with the user's axis names, for the message, and with jdml's
+        (``planner_mesh``). The other arguments use jdml's.
       batch_axes: The axes that shard the batch.
       shardings: The step's arrays, or their specs.
       list_equations: Traces the step. It is called only if an axis shards none of these.
-      format_batch_option: For a step without a planner, returns the argument that would shard the
-        batch over an axis too.
+      format_batch_option: For ``make_step`` and ``jit_step``, whose layout the user gives, returns
+        the argument that would shard the batch over an axis too.
     """
     mesh = user.planner_mesh
     used = set(batch_axes)

@@ -1,8 +1,9 @@
-"""Finds the user's own mesh for either entry point, and translates the options that name its axes.
+"""Finds the user's own mesh for ``jdml.jit`` and the Trainer, and renames its axes in the options.
 
-The planner works on the *planner's mesh*. It has the same devices, but Auto axes that are named for
-their *roles*, such as ``data`` or ``fsdp``. ``jdml.sharding.user_mesh`` converts arrays and traced
-code between the two meshes.
+The user's mesh may have any axis names, and Explicit axes. The planner, which chooses the
+shardings, knows only Auto axes that are named for their *roles*, such as ``data`` or ``fsdp``. It
+therefore works on a second mesh of the same devices, the *planner's mesh*. A ``UserMesh`` holds
+both, and ``jdml.sharding.user_mesh`` converts arrays and traced code between them.
 """
 
 import dataclasses
@@ -29,7 +30,7 @@ def find_user_mesh(options: PlanOptions, pinned: Mesh | None = None) -> Decision
     ``pinned`` is the mesh of any shardings among the options. The result is None if there is no
     mesh, or if ``mesh=`` or ``devices=`` leaves one to the planner.
     """
-    if not options.plans_mesh:
+    if not options.plans_mesh:  # mesh= leaves nothing to choose.
         user = pair_with_planner_mesh(
             options.caller, options.mesh, options.devices, options.axis_roles
         )
@@ -69,7 +70,7 @@ def get_planner_mesh(decision: Decision[UserMesh] | None) -> Decision[Mesh] | No
 def pair_with_planner_mesh(
     caller: str, given: Any, devices: Sequence[Any] | None = None, roles: AxisRoles | None = None
 ) -> UserMesh:
-    """Returns the mesh for a ``Mesh`` or a dict of sizes, with the user's names and with roles."""
+    """Returns both the user's and the planner's mesh, for a ``Mesh`` or a dict of axis sizes."""
     if not isinstance(given, Mapping):
         mesh = resolve_mesh(given, devices, caller)
         return UserMesh.from_roles(caller, mesh, roles)

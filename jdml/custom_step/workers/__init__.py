@@ -1,7 +1,10 @@
 """``jdml.jit(workers="data")``: runs a step once per worker, for methods such as ADMM.
 
-- Running: ``mapping`` maps the step over the workers, ``method_wires`` connects its methods,
-  ``draws`` separates the workers' random numbers, and ``consensus`` joins their states.
+A *worker* is one data-parallel replica with its own copy of the state. A *method* is an Optax
+transformation that communicates between workers.
+
+- Running: ``mapping`` maps the step over the workers, ``method_wires`` passes keys and specs to its
+  methods, ``draws`` separates the workers' random numbers, and ``consensus`` averages their states.
 - Planning: ``loss_collectives`` lets the planner trace a loss that communicates, and
   ``state_lookup`` finds the workers' state among the arguments.
 - Checking: ``variation`` and ``state_variation`` find the values that differ between workers, and

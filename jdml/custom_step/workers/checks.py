@@ -1,10 +1,12 @@
-"""Refuses a step whose workers can deadlock, or do not train one device's model.
+"""Refuses a ``jdml.jit(workers=)`` step that can deadlock, or whose replicas differ by mistake.
 
-Workers are in *lockstep* if their gradients reach the weights only through an exchange, as with
-``mean_gradients``. Their weights are then meant to stay equal, unlike those of ADMM or local SGD.
+A *worker* is one data-parallel replica, and a *method* is an Optax transformation that communicates
+between workers. They are in *lockstep* if their gradients reach the weights only through a
+collective, as with ``mean_gradients``. Their weights must then stay equal, and their mean loss must
+be that of the whole batch. In ADMM or local SGD, each instead applies its own gradient.
 
-A *worker* is one data-parallel replica. The *labels* of a value are the reasons why it may differ
-between workers, such as ``{Source.LOSS}``; a value without labels is equal on all of them.
+The checks read the step's jaxpr before it runs. The *labels* of a value are the reasons why it may
+differ between workers, such as ``{Source.LOSS}``; a value without labels is equal on all of them.
 """
 
 from typing import NoReturn
@@ -44,6 +46,7 @@ def check_workers(step: WorkerStep) -> None:
     if variation.divergent_branches:
         _refuse_branch(variation.divergent_branches[0])
     options = step.analysis.step.options
+    # Every array of the state has the same list of methods.
     methods = next((array.methods for array in step.state.values()), [])
     # A method that exchanges weights asks for a model and a loss per worker.
     has_local_models = any(method.exchanges == "weights" for method in methods)
@@ -56,11 +59,11 @@ def check_workers(step: WorkerStep) -> None:
                 f"jdml.aggregate.mean_gradients({options.workers!r}) first in the Optax chain. For "
                 "an ensemble, or if another step combines the models, pass separate_models=True."
             )
-    if options.has_separate_losses:
+    if options.has_separate_losses:  # The user has passed loss_per_part=True.
         return
     if not has_local_models and _is_lockstep(_get_trained_weight_labels(step, variation)):
         check_objective(step.signature)
-    else:
+    else:  # A loss per worker is intended, but a GNN's graph still cannot be cut into parts.
         check_no_split_graph(step.signature)
 
 
@@ -74,8 +77,13 @@ def _trains_separate_models(steps: list[WorkerStep], variation: StateVariation) 
     paths = (path for step in steps for path in walk_paths(step.analysis.trace.jaxpr))
     if any(is_worker_collective(path[-1]) for path in paths):
         return False
-    trained = steps[0].state.keys() & (steps[0].analysis.params or steps[0].analysis.weights)
+    trained = steps[0].state.keys() & _get_trained_indices(steps[0])
     return any(variation.labels[steps[0].state[index]] for index in trained)
+
+
+def _get_trained_indices(step: WorkerStep) -> set[int]:
+    """Returns the arguments that ``jdml.grad`` trains, or all weights if the step has none."""
+    return step.analysis.params or step.analysis.weights
 
 
 def _get_trained_weight_labels(step: WorkerStep, variation: StateVariation) -> dict[str, Labels]:
@@ -84,13 +92,14 @@ def _get_trained_weight_labels(step: WorkerStep, variation: StateVariation) -> d
     if not analysis.is_training:
         return {}
     labels = {}
-    for index in sorted(analysis.params or analysis.weights):
+    for index in sorted(_get_trained_indices(step)):
         if index in step.state and analysis.leaves[index].size > 1:
             labels[analysis.step.infos[index].path] = variation.labels[step.state[index]]
     return labels
 
 
 def _takes_local_steps(weight_labels: dict[str, Labels]) -> bool:
+    """Checks whether a worker's own gradient reaches any weight without being averaged."""
     return any(Source.GRADIENT in labels for labels in weight_labels.values())
 
 
@@ -99,7 +108,10 @@ def _is_lockstep(weight_labels: dict[str, Labels]) -> bool:
 
 
 def _check_drift(steps: list[WorkerStep], variation: StateVariation) -> None:
-    """Checks the weights of all steps, because an evaluation may set a training step's rate."""
+    """Raises ``ValueError`` if workers in lockstep update a weight with a value that differs.
+
+    It checks all steps, because a new evaluation step may set an earlier step's learning rate.
+    """
     for step in steps:
         weight_labels = _get_trained_weight_labels(step, variation)
         differing_paths = [path for path, labels in weight_labels.items() if labels]

@@ -1,9 +1,10 @@
-"""Combines the states of a custom step's workers into one, for evaluation and export.
+"""Implements ``step.consensus``, which turns the replicas' states into one, as for evaluation.
 
-Each array of the state has a leading *worker dim*, which is removed as follows:
+Under ``jdml.jit(workers=)``, each *worker* (data-parallel replica) has its own copy of the state.
+The copies are stacked along a leading *worker dim*, which is removed as follows:
 
-- Floats are averaged. A *method* in the optimizer can replace a parameter with its own result, such
-  as ADMM's consensus variable, or weight the workers, as push-sum does.
+- Floats are averaged. A *method* (distributed algorithm) in the optimizer can replace a parameter
+  with its own result, such as ADMM's consensus variable, or weight the workers, as push-sum does.
 - Flax's metrics are merged, as if one metric had seen the values of all workers.
 - The user's integer scalars are counts, and are averaged. Integer arrays come from worker 0,
   which is an error for a counter whose workers differ.
@@ -86,6 +87,7 @@ class WorkerConsensus:
             if jnp.issubdtype(state.types[path].dtype, jnp.signedinteger):
                 self._user_integer_paths[index] = path
 
+        # The planner's mesh has the same devices as the user's, but jdml's own axis names.
         self._user_mesh = state.user_mesh
         replicated = NamedSharding(state.user_mesh.planner_mesh, P())
         shardings = (planned.get_unstacked_shardings(), replicated)

@@ -1,4 +1,8 @@
-"""Recognizes the arrays of the workers' state to which a step only adds, such as a histogram."""
+"""Recognizes the arrays of the state to which a step only adds, such as a histogram.
+
+``step.consensus`` merges the states of the data-parallel replicas. For an integer array that
+differs between them, it asks here: returning the first replica's counter would lose counts.
+"""
 
 from jax.extend.core import JaxprEqn
 
@@ -12,7 +16,7 @@ _ADDITIONS = ("add", "convert_element_type", "scatter-add", "sharding_constraint
 
 
 def is_counter(array: StateArray) -> bool:
-    """Checks whether any step of a state adds to this array, unless it has an entry per example."""
+    """Checks whether any step adds to this array. One with an entry per example does not count."""
     steps = filter(None, (reference() for reference in array.steps))
     return any(_adds_to(step, array) for step in steps)
 
@@ -22,14 +26,16 @@ def _adds_to(step: WorkerStep, array: StateArray) -> bool:
     index = next((index for index, other in step.state.items() if other is array), None)
     if index is None or index not in analysis.successors or index in analysis.batch_dims:
         return False
-    result_index = analysis.successors[index]
+    result_index = analysis.successors[index]  # the result with the array's new value
     arguments = [NO_LABELS] * len(analysis.leaves)
     arguments[index] = _OLD_VALUE
     results = propagate_labels(analysis.trace.jaxpr, arguments, _follow_additions)
-    return bool(results[result_index]) and result_index not in analysis.forwarded
+    is_unchanged = result_index in analysis.forwarded
+    return bool(results[result_index]) and not is_unchanged
 
 
 def _follow_additions(equation: JaxprEqn, operands: list[Labels]) -> list[Labels] | None:
+    """Lets a label survive only additions. None asks for the default, which passes labels on."""
     if equation.primitive is gradient_p:  # A model may count in its forward pass.
         loss = equation.params["loss"]
         results = propagate_labels(loss.jaxpr, operands, _follow_additions)

@@ -1,10 +1,13 @@
-"""Gives each worker its own per-example random numbers, although all store the same keys::
+"""Gives each worker (data-parallel replica) its own per-example random numbers.
+
+Under ``jdml.jit(workers=)`` all workers store the same keys, and would draw the same dropout masks.
+This pass rewrites the step's jaxpr::
 
     mask = bernoulli(key, 0.9, activations.shape)    # has a batch dim: key = fold_in(key, worker)
     noise = normal(key, gradient.shape)              # has none: equal on all workers
 
 The dataflow decides which draws have a batch dim, so the two may have the same shape. Draws inside
-a method, such as PowerSGD's, or inside a ``shard_map`` are never changed.
+a distributed algorithm, such as PowerSGD, or inside a ``shard_map`` are never changed.
 """
 
 import collections
@@ -94,5 +97,5 @@ def fold_in_worker(equation: JaxprEqn) -> list[JaxprEqn]:
         fold_in = jnp.vectorize(lambda key: jax.random.fold_in(key, worker))
         return equation.primitive.bind(fold_in(keys), *others, **equation.params)
 
-    # As a single equation, the draw is merged into a loss like the one that the planner has seen.
+    # The jit keeps the draw a single equation, as in the loss that the planner has analyzed.
     return trace_replacement(jax.jit(draw), equation)

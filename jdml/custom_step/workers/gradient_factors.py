@@ -1,6 +1,7 @@
-"""Finds the factors by which a step scales its gradients, on their way to a method.
+"""Finds the factors by which a step scales its gradients before they are averaged over replicas.
 
-They can make up for a loss that is not a plain mean. This step is right, although its loss sums::
+:mod:`.objective` asks for them before it refuses a loss that is not a plain mean, because they can
+make up for that. This step is right, although its loss sums::
 
     grads = jdml.grad(summed_loss)(params, batch)
     grads = jax.tree.map(lambda g: g / jax.lax.pmean(count, "data"), grads)
@@ -29,7 +30,7 @@ class GradientFactors:
     Attributes:
       constants: Those that are Python numbers, such as the batch size.
       depend_on_data: Whether any is computed from the batch, such as a count.
-      are_summed: Whether the step itself sums the gradients over the workers.
+      are_summed: Whether the step itself sums the gradients over the data-parallel replicas.
     """
 
     constants: set[complex] = dataclasses.field(default_factory=set)
@@ -38,7 +39,13 @@ class GradientFactors:
 
 
 def find_gradient_factors(step: ClosedJaxpr, batch: Collection[int]) -> GradientFactors:
-    """Reads one worker's step, in which the methods return zeros; ``batch`` indexes its leaves."""
+    """Follows the gradients through the jaxpr of one replica.
+
+    Args:
+      step: Traced with zeros for the results of ``mean_gradients`` and the like, so that the
+        optimizer's factors after them are not collected.
+      batch: The indices of its arguments that hold examples.
+    """
     factors = GradientFactors()
 
     def rule(equation: JaxprEqn, operands: list[Labels]) -> list[Labels] | None:

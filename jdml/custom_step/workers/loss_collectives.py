@@ -1,8 +1,9 @@
 """Lets the planner trace a loss that communicates between workers, as synchronized BatchNorm does.
 
-The planner sees one worker. It evaluates a recorded loss without the workers' axis, or with an axis
-of size 1, although the loss has the shapes for all K workers. The compiled program comes from a
-later trace on the mesh, which this module does not change.
+The planner, which chooses the sharding, sees only one of the K *workers* (data-parallel replicas).
+It evaluates the loss's jaxpr without their mesh axis, or with an axis of size 1, although the
+collectives in that jaxpr have the shapes for K. The planner therefore gets a stand-in for such a
+loss. The compiled program comes from a later trace on the mesh, which keeps the real loss.
 """
 
 import dataclasses
@@ -28,7 +29,7 @@ from jdml.tracing.walk import rewrite_jaxpr, walk_equations
 class FlatWorkerStep(FlatStep):
     """A step with workers, whose losses the planner can evaluate even if they communicate.
 
-    In each of its traces, the workers agree on Optax's tests for finite gradients.
+    Each of its traces, also the one that is compiled, gets the pass of :mod:`.finite_guards`.
     """
 
     def trace(
@@ -37,7 +38,7 @@ class FlatWorkerStep(FlatStep):
         trace = super().trace(leaves, mesh, axes)
         with binding_axes(dict(axes or {})):
             trace = trace._replace(jaxpr=with_agreed_guards(trace.jaxpr))
-        if not axes:  # Only the planner passes them.
+        if not axes:  # Only the planner passes axis sizes, so this trace needs no stand-in.
             return trace
 
         @functools.cache  # All calls of a jitted function keep sharing one loss.

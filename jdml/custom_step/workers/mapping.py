@@ -48,7 +48,7 @@ class WorkerMapping:
 
     Attributes:
       mesh: The mesh of all workers.
-      layout: The plan of one worker.
+      layout: The analysis of one worker's step, and the specs of its leaves within that worker.
       stacked: The indices of the leaves with a worker dim.
       split_dims: Leaf index → the batch dim that is divided among the workers.
     """
@@ -131,7 +131,7 @@ class WorkerMapping:
     def manual_axes(self) -> set[str]:
         """The axes of the workers' ``shard_map``."""
         mesh = self.mesh.value
-        # Callbacks and kernels need every axis to be manual, and sharding constraints the opposite.
+        # Callbacks and kernels need all axes to be manual, but constraints need automatic axes.
         has_one_device_per_worker = mesh.size == mesh.shape[WORKERS]
         if has_one_device_per_worker and not self.layout.analysis.graph.constraints:
             return set(mesh.axis_names)

@@ -1,4 +1,4 @@
-"""Checks for distributed training *methods*, such as ADMM, that a custom step uses wrongly.
+"""Checks for distributed training *methods*, such as ADMM, that ``jdml.jit`` steps misuse.
 
 A method is an Optax transformation that communicates between data-parallel replicas (*workers*).
 The checks cover its position in the chain, and whether ``step.init`` has found its state. To find
@@ -29,7 +29,7 @@ from jdml.step.workers.chain_order import check_order
 
 
 def check_methods(signature: ProgramSignature, initialized: Sequence[PlacedMethod]) -> set[int]:
-    """Checks the methods of a step with workers, given those that ``create`` has initialized.
+    """Checks the methods of a step with workers, given those that ``step.init`` has initialized.
 
     Returns:
       The indices of the parameters for which the step overrides a method's result, for example by a
@@ -47,6 +47,7 @@ def check_methods(signature: ProgramSignature, initialized: Sequence[PlacedMetho
 def _report_missing_state(method: MethodDescription) -> None:
     problem = f"{CALLER}: the state of {method.name} was not found"
     remedy = "Initialize the optimizer in the function that you pass to init, outside of jit."
+    # `step.consensus` reads the first two fields, and restoring a checkpoint the other two.
     if method.result or method.model_weight:
         raise ValueError(f"{problem}, but the trained model is computed from it. {remedy}")
     if method.convert or method.sliced:
@@ -57,7 +58,10 @@ def _report_missing_state(method: MethodDescription) -> None:
 
 
 def check_step_order(signature: ProgramSignature) -> set[int]:
-    """Runs the Trainer's check on the step, as a function from its gradients to its parameters.
+    """Raises ``ValueError`` if a method is on the wrong side of the optimizer in the Optax chain.
+
+    ``check_order`` expects a chain, so the step is wrapped as a function from its gradients to its
+    new parameters. ``analysis.successors`` maps each argument to the result with its new value.
 
     Returns:
       The overridden parameters, as :func:`check_methods` does.

@@ -1,7 +1,11 @@
-"""Gives each method in a worker's step its ``Wire``: specs, a random key and the ignored leaves.
+"""Gives each method in a ``jdml.jit(workers=)`` step the ``Wire`` that it needs to communicate.
 
-The Trainer passes a wire to its Optax chain as an argument. A custom step calls the chain itself,
-so methods such as ``mean_gradients`` get theirs from a context while the step is traced.
+A *method*, such as ``mean_gradients``, is an Optax transformation that communicates between
+*workers* (data-parallel replicas). Its *wire* holds the weights' specs, a random key for
+compression, and the paths of the gradients that nothing uses, which need not be sent.
+
+The Trainer passes a wire to its Optax chain as an argument. The user's step calls the chain itself,
+so its methods get theirs from a context while the step is traced.
 """
 
 import contextlib
@@ -29,7 +33,7 @@ _ignored_paths = jax.make_user_context(frozenset())
 
 @contextlib.contextmanager
 def connect_methods(workers: WorkerMapping, leaves: Sequence[Any]) -> Iterator[None]:
-    """Provides the wires for one trace of the step, given one worker's leaves."""
+    """Provides the wires for one trace of the step, given one worker's flattened arguments."""
     other_axes = tuple(axis for axis in workers.mesh.value.axis_names if axis not in manual_axes())
     ignored = find_ignored_paths(workers.layout.analysis.trace.jaxpr)
     step_counters = [leaves[index] for index in _find_step_counters(workers)]
@@ -70,13 +74,14 @@ def _get_method_counters(state: Any) -> list[jax.Array]:
 def _find_step_counters(workers: WorkerMapping) -> list[int]:
     """Returns the integer scalars that a step changes independently of the workers' data."""
     analysis = workers.layout.analysis
-    if any(site.is_in_loop for site in analysis.sites):  # They would not count the iterations.
+    # With a gradient inside a loop, a count of steps would give all its iterations the same key.
+    if any(site.is_in_loop for site in analysis.sites):
         return []
     data = {*workers.split_dims, *analysis.weights}
     is_data = [index in data for index in range(len(analysis.leaves))]
     depends_on_data = find_dependent_results(analysis.trace.jaxpr, is_data)
     counters = []
-    for index, result in sorted(analysis.successors.items()):
+    for index, result in sorted(analysis.successors.items()):  # an argument, and its new value
         leaf = analysis.leaves[index]
         is_integer_scalar = not leaf.shape and jnp.issubdtype(leaf.dtype, jnp.integer)
         is_changed = result not in analysis.forwarded

@@ -1,9 +1,11 @@
-"""Refuses a loss whose mean over workers with equal weights is not the loss of the whole batch.
+"""Refuses a ``jdml.jit(workers=)`` loss whose mean over the workers is not the whole batch's loss.
 
-For example, workers that each divide by their own token count weight the tokens unequally. A
-*site* is a loss that ``jdml.value_and_grad`` has recorded in an equation, its *gradient call*. Each
-is checked twice: as a function of its own batch, and as a function of the step's, which covers code
-before the loss, such as a normalization. The error names the collective that makes the loss global.
+A *worker* is one data-parallel replica. If each divides by its own token count, for example, the
+tokens get unequal weights. The error names the collective that makes the loss global.
+
+A *site* is a loss that ``jdml.value_and_grad`` has recorded in an equation, its *gradient call*.
+Each is checked twice: as a function of its own batch, and as a function of the step's, which covers
+code before the loss, such as a normalization.
 
 Under ``check_vma=False``, a collective in the loss sums the cotangents of all K workers. The
 workers' gradients therefore add up to K times the gradient of their mean loss, and their mean is
@@ -88,7 +90,8 @@ def check_objective(signature: ProgramSignature) -> None:
 def check_no_split_graph(signature: ProgramSignature) -> None:
     """Raises ``ValueError`` if a worker's edges would index the nodes of other workers.
 
-    Even workers that are meant to have separate losses cannot compute one on a part of a graph.
+    This concerns a GNN whose batch is one flat graph. Even workers that are meant to have separate
+    losses cannot compute one on a part of it.
     """
     sites = []
     for site in signature.layout.analysis.sites:
@@ -118,7 +121,7 @@ def _refuse(signature: ProgramSignature, difference: AveragingDifference, remedy
 
 
 class _ObjectiveCheck:
-    """Examines the losses of a step, which it traces for multiples of a worker's batch."""
+    """Examines the losses of a step, and retraces it with larger batches to see what changes."""
 
     def __init__(self, signature: ProgramSignature) -> None:
         self._signature = signature
@@ -188,13 +191,15 @@ class _ObjectiveCheck:
             return True
         if difference.description not in (_COUNT, *_SCALES):
             return False
+        # The step may rescale the gradients. Only a factor from the batch can correct a count.
         factors = find_gradient_factors(self._trace_step(1), self._analysis.batch_dims)
         if factors.depend_on_data or difference.description == _COUNT:
             return factors.depend_on_data
         if factors.are_summed and self._num_workers not in factors.constants:
-            return True
+            return True  # It sums the gradients, and does not divide that sum into a mean.
         if not self._can_double:
             return True
+        # A constant that changes with the batch size or the number of workers may be a correction.
         doubled = find_gradient_factors(self._trace_step(2), self._analysis.batch_dims)
         return doubled.constants != factors.constants or self._reads_axis_size(site)
 
@@ -211,6 +216,7 @@ class _ObjectiveCheck:
 
     @functools.cached_property
     def _can_double(self) -> bool:
+        """Whether the step traces with twice the batch, and then has as many gradient calls."""
         try:
             calls = find_gradient_calls(self._trace_step(2))
         except Exception:  # A step that is written for one size may fail in any way.
@@ -245,7 +251,7 @@ class _ObjectiveCheck:
             shape = list(types[index].shape)
             shape[dim] *= multiple
             types[index] = jax.ShapeDtypeStruct(shape, types[index].dtype)
-        # Methods are slow to trace, and what follows them has been exchanged.
+        # Updates such as mean_gradients are slow to trace, and the checks end at their inputs.
         with standing_in(lambda _, updates: jax.tree.map(jnp.zeros_like, updates)):
             return trace_with_stubs(self._signature, types, "zeros")
 

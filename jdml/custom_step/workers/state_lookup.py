@@ -2,7 +2,7 @@
 
 A *worker* is one data-parallel replica. ``step.init`` gives each worker its own copy of the state,
 along a leading *worker dim*, and records each array in a ``StateArray``. A call that needs a new
-plan, such as for another batch size, must find these arrays among its flattened arguments.
+trace, such as for another batch size, must find these arrays among its flattened arguments.
 """
 
 from collections.abc import Sequence
@@ -33,7 +33,7 @@ def find_state_in_call(
 
     Args:
       step, call, leaves: The step, its arguments, and their arrays.
-      mesh: The step's current mesh, if any.
+      mesh: The step's current mesh, if any. Its ``planner_mesh`` has jdml's own axis names.
       array_by_path: The state from this step's ``init``; empty if that has not been called.
 
     Raises:
@@ -77,5 +77,5 @@ def _find_state_of_other_step(
     for info, leaf in zip(step.infos, leaves, strict=True):
         if id(leaf) in array_by_leaf_id:
             arrays[info.path] = array_by_leaf_id[id(leaf)]
-    given = find_given_mesh(step.options)
+    given = find_given_mesh(step.options)  # from this step's options or from jax.set_mesh
     return given or Decision(state.user_mesh, "user", "the state is already on it"), arrays

@@ -1,8 +1,8 @@
-"""Finds the arrays of the workers' state that may come to differ, over any number of calls.
+"""Finds the state that may come to differ between workers (data-parallel replicas) over many calls.
 
 A counter that one call makes differ may decide a branch in the next call, or in another step that
 shares the state, as in a GAN. The labels of :mod:`.variation` are therefore propagated
-through all steps of a state, until they stop growing.
+through all steps of a state, until they stop growing. :mod:`.checks` judges the result.
 
 An array's *labels* are the reasons why it may differ, such as ``{Source.GRADIENT}``. A branch is
 *divergent* if it contains a collective that only some workers might run. A *leaf* is an array of
@@ -40,9 +40,11 @@ class StateArray:
     Attributes:
       type: Its type, with the worker dim.
       initial_labels: Why it differs between workers from the start, if it does.
-      steps: The steps that use the state. All of the state's arrays share this list.
-      methods: The methods in the state's optimizers.
-      watched: If it is a metric that a monitor reads, that monitor and the name of the metric.
+      steps: The steps that use the state. All its arrays share this list, to which
+        :meth:`WorkerStep.register` appends.
+      methods: The distributed algorithms in the state's optimizers, such as ADMM.
+      watched: If it is a metric of ADMM, the monitor that reads it to detect divergence, and the
+        name of the metric.
     """
 
     type: jax.ShapeDtypeStruct
@@ -63,6 +65,7 @@ def register_state_arrays(traced: TracedState) -> list[StateArray]:
     methods = [init.description for init in traced.inits]
     watched_by_id = _find_watched_metrics(traced)
     for index, array_type in enumerate(traced.types):
+        # An array from before `init`, such as a pretrained weight, is not a result of its jaxpr.
         labels = NO_LABELS if index in traced.existing else next(computed_labels)
         watched = watched_by_id.get(id(array_type))
         _array_by_type_id[id(array_type)] = StateArray(array_type, labels, steps, methods, watched)
@@ -96,10 +99,10 @@ class StateVariation(NamedTuple):
 
 
 class WorkerStep:
-    """A planned step with workers, as a function from the labels of its state to new ones.
+    """A traced step with workers, as a function from the labels of its state to new ones.
 
     Args:
-      signature: The step's plan.
+      signature: The step's analysis and layout.
       state: Leaf index → array, for the leaves with a worker dim.
     """
 
@@ -127,8 +130,9 @@ class WorkerStep:
             arguments[index] = Source.EXAMPLES.labels
         for index, array in self.state.items():
             arguments[index] = labels[array]
-        is_scaled = self.analysis.step.options.precision == "float16"
-        variation = trace_variation(self.analysis.trace.jaxpr, arguments, self._draws, is_scaled)
+        scales_losses = self.analysis.step.options.precision == "float16"
+        jaxpr = self.analysis.trace.jaxpr
+        variation = trace_variation(jaxpr, arguments, self._draws, scales_losses)
         for index, result_index in self._successors.items():
             labels[self.state[index]] |= variation.results[result_index]
         return variation

@@ -1,4 +1,7 @@
-"""Evaluates parts of one worker's step, for the checks of its chain and of its losses.
+"""Evaluates parts of one data-parallel replica's step, so that a check can trace only that part.
+
+:mod:`.method_checks` needs the code after the gradients, and :mod:`.objective` the code before a
+loss. Both replace the *methods* (Optax updates that communicate) with stubs.
 
 A *gradient call* is the equation that ``jdml.value_and_grad`` leaves in the step. Of a loop around
 one, only the first iteration is evaluated, so that a check does not take the effects of an earlier
@@ -32,7 +35,7 @@ _has_stubs = jax.make_user_context(False)
 def trace_with_stubs(signature: ProgramSignature, types: Sequence[Any], kind: str) -> ClosedJaxpr:
     """Traces one worker's step, for a caller that has replaced the methods by ``standing_in``.
 
-    Traces with different stubs must differ in ``kind``.
+    ``kind`` names the stubs in JAX's cache keys, so different stubs need different names.
     """
     mesh = signature.layout.mesh.value if signature.sets_mesh else None
     with _has_stubs(kind):

@@ -1,4 +1,4 @@
-"""Tracks which values of a step may differ between workers, and why.
+"""Tracks which values of a step may differ between workers (data-parallel replicas), and why.
 
 The step runs under ``check_vma=False``, so JAX's types do not say. Instead, each value is labeled
 with the *sources* of its differences. A value without a label is equal on all workers::
@@ -46,7 +46,7 @@ class Source(enum.Enum):
     """A reason why a value differs. Each value completes "each worker's own ..." in a message.
 
     A ``GRADIENT_STATISTIC`` is a scalar, such as a norm, or a test for finite values. Unlike the
-    ``GRADIENT`` itself, it does not make an update a local step.
+    ``GRADIENT`` itself, it does not show that each worker is meant to train its own weights.
     """
 
     LOSS = "loss"
@@ -99,7 +99,7 @@ def trace_variation(
 
 
 def get_main_source(labels: Labels) -> Source:
-    """Returns the source that a message should name."""
+    """Returns the source that a message should name: the first in the order of ``Source``."""
     return next(source for source in Source if source in labels)
 
 
@@ -109,7 +109,10 @@ def is_worker_collective(equation: JaxprEqn) -> bool:
 
 
 class _VariationRule:
-    """A ``PathRule`` for the labels of :class:`Source`, which collects the divergent branches."""
+    """Labels the results of one equation, and collects the divergent branches.
+
+    A ``path`` lists the enclosing equations, and then the equation. None selects the default rule.
+    """
 
     def __init__(self, per_example_draws: Collection[EquationPath], scales_losses: bool) -> None:
         self._scales_losses = scales_losses
@@ -222,7 +225,7 @@ def _relabel(labels: Collection[object], source: Source) -> Labels:
 
 def _has_equal_results(equation: JaxprEqn) -> bool:
     if get_primitive_name(equation) not in _EQUALIZING_COLLECTIVES:
-        return is_equality_claim(equation, WORKERS)
+        return is_equality_claim(equation, WORKERS)  # jdml's own marker, from claim_equal
     groups = equation.params.get("axis_index_groups") or ()
     return is_worker_collective(equation) and len(groups) <= 1
 

@@ -74,7 +74,7 @@ class CallArguments(NamedTuple):
         """
         unnamed = (f"args[{i}]" for i in range(len(parameters), len(args)))
         names = (*list(parameters)[: len(args)], *unnamed, *kwargs)
-        modules, others = {}, []
+        modules, others = {}, []  # A "node" below is an NNX object or variable.
         originals = (*args, *kwargs.values())
         for i, (name, x) in enumerate(zip(names, originals, strict=True)):
             if _is_selected(static, i, name, len(args), parameters):

@@ -1,6 +1,8 @@
 """Turns a user's step, which may update NNX objects in place, into a pure function of arrays.
 
-``jit_step`` and ``jdml.jit`` trace this function instead of the user's.
+``jit_step`` and ``jdml.jit`` trace this function instead of the user's. After the compiled call,
+``update_modules`` and ``assemble_result`` apply its results to the caller's objects. A *bare*
+variable is an ``nnx.Variable`` in a plain pytree, such as an ``nnx.State``; see :mod:`.variables`.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -42,8 +44,8 @@ from jdml.step.state.refs import call_with_refs, find_ref_values, find_refs, to_
 class PureStep:
     """A function ``(NNX variables, args) -> (new variables, tuple of outputs)``.
 
-    The outputs end with one entry for each argument whose bare variables (see ``jit_variables``)
-    must be written back. The values of the Refs outside of NNX objects follow, as one more entry.
+    The outputs end with one entry for each argument whose bare variables must be written back to
+    the caller's. The values of the ``jax.Ref``s outside of NNX objects follow, as one more entry.
 
     Args:
       caller: The name that prefixes messages.
@@ -56,9 +58,10 @@ class PureStep:
       written_back: Input index → result index, among the flattened arrays, for those variables
         and Refs.
       ref_leaves: The input indices of all Refs.
-      kept: If there are any, the input indices of all other bare variables. The caller of such a
-        step keeps using its arguments, so these must survive donation, as under ``nnx.jit``.
-      copied_arguments: The changed arguments that are left alone, because a result looks like them.
+      kept: If a bare variable is written back, the input indices of all others. The caller of such
+        a step keeps using its arguments, so these must survive donation, as under ``nnx.jit``.
+      copied_arguments: The changed arguments that are not written back, because the step returns a
+        new version of them, as under ``jax.jit``.
     """
 
     def __init__(
@@ -162,7 +165,10 @@ class PureStep:
         return self._new_structure is not None
 
     def warn_of_shared_variables(self, way_to_keep: str) -> None:
-        """Warns where the last trace follows ``nnx.jit``, and ``jax.jit`` gives another result."""
+        """Warns where the last trace follows ``nnx.jit``, and ``jax.jit`` gives another result.
+
+        ``way_to_keep`` is the advice that ends the message, for a user who wants NNX's behavior.
+        """
         for argument in self._updated_places:
             warn_of_write_back(self._caller, "the step", self._names[argument], way_to_keep)
         if self._shared_result is not None:

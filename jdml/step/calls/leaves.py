@@ -122,7 +122,7 @@ def with_copied_objects(tree: PyTree) -> PyTree:
 
 
 def release_flax_cache() -> None:
-    """Takes the cache of an enclosing ``nnx.cached_partial``, which fails if nothing does."""
+    """Consumes the cache of an enclosing ``nnx.cached_partial``, which raises if it is unused."""
     with nnx.update_context("jdml"):
         pass
 

@@ -1,4 +1,7 @@
-"""Checks *selectors*, the positions and names in options such as ``donate_argnums``."""
+"""Checks options such as ``donate_argnums`` against the signature of the user's function.
+
+A *selector* is one entry of such an option: the position or the name of an argument.
+"""
 
 import inspect
 from collections.abc import Callable, Collection, Mapping

@@ -1,4 +1,8 @@
-"""Flattens a call that has the structure of an earlier one, without classifying its arguments."""
+"""Flattens a call that has the structure of an earlier one, for the fast path of a warm step.
+
+``CallArguments.from_call`` classifies every argument and runs ``nnx.split``, which is slow. A
+``CallReader`` only compares a call with the known structure, and collects its arrays.
+"""
 
 import dataclasses
 from collections.abc import Mapping, Sequence

@@ -52,7 +52,8 @@ def split_batch(config: GradientConfig, batch: PyTree, may_warn: bool) -> PyTree
             _warn_if_replicated(config, batch, dims)
         return jax.tree.map(lambda leaf: leaf[None], shard_divisible_leaves(config, batch))
     # Micro-batches that jdml has chosen are replicated if they cannot be sharded evenly.
-    if config.if_inexact == "raise" and not workers:
+    is_chosen_by_jdml = config.if_inexact == "raise"
+    if is_chosen_by_jdml and not workers:
         micro_batch_size = batch_size_gcd(batch, config.sample_dims) // config.accumulate
         axes = () if micro_batch_size % count_shards(axes, mesh) else axes
     check_batch(batch, mesh, workers, config.accumulate, axes, dims)

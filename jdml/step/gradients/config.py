@@ -95,6 +95,7 @@ class GradientConfig:
     def can_share_loss(self) -> bool:
         """Whether no option needs a loss per worker, so that the step may set ``partial_axes``."""
         # Inside a pipeline that the loss calls, the workers' gradients cannot be kept apart.
+        # Such a loss has a `mapping` attribute.
         calls_pipeline = hasattr(self.loss_fn, "mapping") and not self.is_pipeline
         needs_own_loss = self.loss_per_part or self.local_steps or self.has_separate_states
         is_possible = self.num_workers > 1 and not calls_pipeline and not needs_own_loss
@@ -122,7 +123,7 @@ class GradientConfig:
 
     @property
     def piggybacks_metrics(self) -> bool:
-        """Whether the caller sends partial metrics in the same message as partial gradients."""
+        """Whether unreduced metrics travel with the gradients. A subclass may turn that on."""
         return False
 
     @property

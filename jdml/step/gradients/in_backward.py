@@ -116,6 +116,7 @@ class InBackwardGradient(Gradient):
             result_flags,
         )
         means, exchange_state = result.gradients
+        # `updated` is keyed by position in the state, where the residuals follow the parameters.
         residuals = enumerate(jax.tree.leaves(exchange_state), len(jax.tree.leaves(params)))
         constrain = functools.partial(constrain_on, config.mesh)
         return result.replace(
@@ -222,7 +223,8 @@ class _BackwardPass:
         def scan(stack: StackLeaves, *scan_args: Any) -> PyTree:
             if stack not in stacks:
                 return plain_scan(*scan_args)
-            written, consumer = self._make_consumer(stack, jax.tree.structure(scan_args[2]))
+            stacked_params = scan_args[2]  # after the layer and the carry
+            written, consumer = self._make_consumer(stack, jax.tree.structure(stacked_params))
             return consuming_scan(consumer, {n: leaves[n] for n in written}, *scan_args)
 
         return self._call_loss(scan, leaves, args)

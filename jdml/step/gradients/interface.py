@@ -27,7 +27,8 @@ class WeightLayout(NamedTuple):
     Attributes:
       specs: Their specs, without the worker dim.
       join: Merges the trained and the frozen parameters into the loss's first argument.
-      may_keep_partials: Whether a loop over micro-batches may keep the gradients unreduced.
+      may_keep_partials: Whether a loop over micro-batches may keep each device's unreduced
+        (*partial*) gradients, and sum them over the devices once, after the loop.
       per_worker: True for each array with a worker dim. Only a map over workers reads it.
       gradient_specs: The specs in which such a map returns the gradients, without the worker dim.
     """
@@ -52,7 +53,7 @@ class GradientInputs(NamedTuple):
       key: The random key of this step.
       scale: Multiplies the loss before differentiation, but not the returned loss; None means 1.
       optimized: ``(params, opt_state)``, for a kind that updates them in the backward pass.
-      secret: The secret random keys of a private step.
+      secret: The secret random keys of a differentially private step.
     """
 
     weights: LossWeights

@@ -36,7 +36,7 @@ class LossCaller:
     """Traces functions of one loss. Each check runs only until it has passed.
 
     Attributes:
-      explicit: Calls a loss that needs Explicit axes.
+      explicit: Calls a loss on Auto axes, and retraces it on Explicit axes if it needs those.
       running_totals: The paths of the model state's counters to which each worker adds its own
         examples. They are known after :meth:`check_workers`.
     """
@@ -44,9 +44,11 @@ class LossCaller:
     def __init__(self, config: GradientConfig, layout: WeightLayout) -> None:
         self._config = config
         self._layout = layout
+        # `find_shard_statistic` finds means and the like over one shard in the loss's shard_maps.
         self.explicit = ExplicitFallback(config.caller, config.given_mesh, find_shard_statistic)
         self.running_totals: frozenset[str] = frozenset()
         self._has_checked_writes = False
+        # These two start as passed if there is nothing to check.
         self._has_checked_workers = config.num_workers == 1
         self._has_checked_micro_batches = config.loss_per_part
 
@@ -171,8 +173,8 @@ class LossCaller:
             params = self._layout.join(weights.params, weights.frozen)
             try:
                 check((params, weights.model_state, batch, key))
-            except objective.SplitLossError as error:  # `explicit` would try other shardings.
-                errors.append(error)
+            except objective.SplitLossError as error:
+                errors.append(error)  # If it were raised here, `explicit` would retry the trace.
             return ()
 
         def call(weights: LossWeights, batch: PyTree, key: jax.Array, scale: None) -> Any:

@@ -7,11 +7,12 @@
     grads = partials.sum(0)
 
 ``shard`` stands for the compiler's gradient passes, and a *partial* gradient is one device's term
-of the sum over the examples. The configuration selects the kind of gradient:
+of the sum over the examples. A *worker* is one data-parallel replica. The configuration selects the
+kind of gradient:
 
 - *Exact*, by default. The whole batch's gradient is traced, and its jaxpr is split into the loop.
 - *Per part*, with ``loss_per_part``. Each micro-batch has a separate loss, and they are averaged.
-- *Partial*, with ``partial_axes``. The last sum is left to the caller, which may use a codec.
+- *Partial*, with ``partial_axes``. The last sum is left to the caller, which may compress it.
 """
 
 import collections
@@ -82,11 +83,11 @@ class LossGradient(Gradient):
       loss_fn: The loss. A pipeline has been given the step's shardings.
       call: Calls and checks the loss.
       specs: The spec of each leaf of the weights.
-      activations: Constrains the activations, and can check the compiled step's traffic.
+      activations: Constrains the activations, and can check the compiled step's communication.
       deferred: The reductions that wait for the end of the loop, or are left to the caller.
       split_report: How the last trace split the loss exactly, or why it could not.
       exact_gradients: The paths of the gradients that the last trace could not keep fully partial.
-        They are summed exactly, wholly or in part, before any codec.
+        They are summed exactly, wholly or in part, before any compression.
     """
 
     def __init__(
@@ -120,6 +121,7 @@ class LossGradient(Gradient):
             self.loss_fn = config.loss_fn.placed(shardings)
 
     def _choose_deferred_reductions(self) -> DeferredReductions:
+        """Returns the mesh axes over which the backward pass does not sum the gradients yet."""
         config = self.config
         if config.partial_axes:
             axes = tuple(axis for axis in config.partial_axes if config.mesh.shape[axis] > 1)
@@ -136,7 +138,7 @@ class LossGradient(Gradient):
             return self._accumulate(weights, batch, key, scale)
 
         others = inputs.weights, inputs.key, inputs.scale
-        if not self.deferred.axes:
+        if not self.deferred.axes:  # Each backward pass sums its gradients over all devices.
             result = Gradients(*accumulate(others, inputs.batch))
             if not self.config.partial_axes:
                 return result

@@ -1,6 +1,8 @@
 """Refuses a loss that updates model state among its parameters, because the step would drop that.
 
-Such state is harmless as long as the loss does not update it, as with a model in evaluation mode.
+An example is BatchNorm's running mean, or an NNX random counter, in the ``params`` of a loss. Such
+state is harmless as long as the loss does not update it, as with a model in evaluation mode.
+``LossCaller`` runs this check in the step's first trace.
 """
 
 import itertools
@@ -67,6 +69,8 @@ def check_no_lost_writes(
 
     used = NO_LABELS.union(*propagate_labels(jaxpr, labels, record_updates))
     for path, effect in state.items():
+        # Any use of a random counter advances it. BatchNorm in training mode updates its
+        # statistics, but its results do not depend on them.
         is_lost = path in used if effect == _STREAM else path in updated and path not in used
         if is_lost:
             raise ValueError(

@@ -115,10 +115,10 @@ def check_equal_workers(
 def check_differing_workers(
     config: GradientConfig, arguments: Sequence[PyTree], updates: StateUpdates
 ) -> None:
-    """Raises ``SplitLossError`` for what even a loss per worker does not define.
+    """Raises ``SplitLossError`` for two cases that are wrong even with a loss per worker.
 
-    These are integer state that cannot be combined, and the indices of a flat graph, which may
-    count from the start of the global batch or of a worker's part.
+    One is integer state that cannot be combined. The other is a GNN batch that is one flat graph:
+    its node indices may count from the start of the global batch or of a worker's part.
     """
     parts = f"{config.num_workers} workers"
     if updates.other_integers:

@@ -50,6 +50,7 @@ class WorkerGradient(Gradient):
         if (count := choose_num_micro_batches(config, inputs.batch)) != config.accumulate:
             adapted = dataclasses.replace(config, accumulate=count)
             return WorkerGradient(adapted, self._layout, self._prefers_shared_loss)(inputs)
+        # The choice is open until the loss is shared, and sharing needs equal weights.
         if config.can_share_loss and not (config.partial_axes or self._layout.weights_differ):
             return self._choose_loss_and_compute(inputs)
         return self._compute(inputs)
@@ -92,7 +93,7 @@ class WorkerGradient(Gradient):
         arguments = inputs.weights, batches, keys, inputs.scale
         result = run_on_workers(config, self._on_worker, arguments, self._layout.per_worker)
         if result.form == "partial":
-            # Drop the dim of the single worker, so that the dim of the terms is the worker dim.
+            # A shared loss ran as one worker: [1, workers, ...] becomes [workers, ...].
             terms = jax.tree.map(lambda x: x[0], (result.gradients, result.partial_metrics))
             result = result.replace(gradients=terms[0], partial_metrics=terms[1])
         if config.shares_keys:

@@ -9,6 +9,8 @@ for a *running total* over the examples::
     seen = seen + len(x)                 # a running total
     hits = hits.at[labels].add(1)        # a running total
     last = labels[0]                     # an integer that can be neither averaged nor added
+
+``LossCaller`` classifies the state in the first trace, and the step then calls ``add_increments``.
 """
 
 from collections.abc import Callable, Collection, Sequence
@@ -106,6 +108,7 @@ def find_state_updates(
             for path, array in incremented.items()
         }
 
+    # An increment makes a running total if it grows with the batch.
     totals = set()
     if incremented:
         growing = {DependenceCause.SUM, DependenceCause.SIZE}

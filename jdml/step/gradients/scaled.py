@@ -59,8 +59,8 @@ class ScaledGradient(Gradient):
 
     Args:
       in_float16, in_bfloat16: The gradient of the same loss in these two precisions.
-      worker_axis: The manual mesh axis of the workers, if there is one. They all make the same
-        attempts, because their losses may communicate.
+      worker_axis: The manual mesh axis of the data-parallel replicas, if any. They all make the
+        same attempts, because their losses may communicate.
     """
 
     def __init__(
@@ -73,6 +73,7 @@ class ScaledGradient(Gradient):
 
     def __call__(self, inputs: GradientInputs) -> Gradients:
         def differentiate(scale: jax.Array, is_last: jax.Array) -> Any:
+            # This scope only tells reports that the float16 branch is the one that usually runs.
             with counted_branches("bfloat16", runs=(1, 0), iterations=1):
                 return jax.lax.cond(
                     is_last,
