@@ -21,7 +21,6 @@ from jax.sharding import PartitionSpec as P
 from jdml._internals.debugging import get_function_name, is_about_traced_argument, report_as
 from jdml._typing import PyTree
 from jdml.compiler.analysis.shard_statistics import find_shard_statistic
-from jdml.custom_step.debugging import hide_own_frames
 from jdml.custom_step.eager_sharding import restoring_eager_metadata
 from jdml.custom_step.gradient_call import recording
 from jdml.custom_step.options import CALLER, JitOptions
@@ -39,6 +38,7 @@ from jdml.step.calls.function import PureStep
 from jdml.step.calls.leaves import is_static
 from jdml.step.calls.reader import CallStructure
 from jdml.step.calls.variables import flag_nnx_params
+from jdml.step.tracebacks import hide_own_frames
 from jdml.step.user_mesh import translate_options
 
 

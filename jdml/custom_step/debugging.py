@@ -1,13 +1,9 @@
-"""Makes tracebacks, ``jax.debug.print`` and breakpoints work in ``jdml.jit`` as in ``jax.jit``.
+"""Makes ``jax.debug.print`` and breakpoints work in ``jdml.jit`` as in ``jax.jit``.
 
 These functions run while a step is planned and traced. For ``jax_debug_nans``, see ``nans``.
 """
 
-import functools
-import traceback
-from collections.abc import Callable
-from pathlib import Path
-from typing import Any, ParamSpec, TypeVar
+from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -15,7 +11,7 @@ from jax.extend.core import ClosedJaxpr, JaxprEqn
 from jax.sharding import Mesh
 from jax.sharding import PartitionSpec as P
 
-from jdml._internals.debugging import hide_frames, needs_one_device, remove_hidden_frames
+from jdml._internals.debugging import needs_one_device
 from jdml.custom_step.gradient_call import find_gradient_calls
 from jdml.custom_step.options import CALLER
 from jdml.sharding.constrain import manual_axes
@@ -25,55 +21,9 @@ from jdml.tracing.primitives import get_primitive_name
 from jdml.tracing.walk import (
     describe_location,
     get_bodies,
-    is_user_file,
     rewrite_jaxpr,
     walk_equation_paths,
 )
-
-Parameters = ParamSpec("Parameters")
-Result = TypeVar("Result")
-
-# The code between the call of a step and the user's functions. Models and methods stay visible.
-_HIDDEN = (
-    "compiler/costs",
-    "compiler/drivers/forward.py",
-    "compiler/drivers/loss.py",
-    "compiler/planning",
-    "compiler/task.py",
-    "custom_step",
-    "step",
-    "sharding/constrain.py",
-    "sharding/user_mesh",
-    "tracing/call.py",
-    "tracing/rule_results.py",
-)
-
-
-@functools.cache
-def hide_own_frames() -> None:
-    """Makes JAX treat the frames that trace a step like its own.
-
-    ``jax.debug.breakpoint`` needs this: it captures the tracers of all visible frames, and jdml's
-    differ from one trace of the step to the next.
-    """
-    for path in _HIDDEN:
-        hide_frames(Path(__file__).parents[1] / path)
-
-
-def with_short_tracebacks(function: Callable[Parameters, Result]) -> Callable[Parameters, Result]:
-    """Removes the hidden frames from errors in the user's code. Other errors keep them."""
-
-    @functools.wraps(function)
-    def call(*args: Parameters.args, **kwargs: Parameters.kwargs) -> Result:
-        try:
-            return function(*args, **kwargs)
-        except Exception as error:
-            frames = traceback.extract_tb(error.__traceback__)
-            if any(is_user_file(frame.filename) for frame in frames):
-                remove_hidden_frames(error)
-            raise
-
-    return call
 
 
 def check_ordered_effects(jaxpr: ClosedJaxpr, num_devices: int) -> None:

@@ -37,7 +37,6 @@ from jdml.compiler.step_plan import (
 from jdml.custom_step import checks, messages
 from jdml.custom_step.arguments import FlatStep, flatten_call
 from jdml.custom_step.creation import PlannedState, TracedState
-from jdml.custom_step.debugging import with_short_tracebacks
 from jdml.custom_step.memory import CompiledCustomStep, Replan, compile_custom_step
 from jdml.custom_step.meshes import check_worker_axis, find_given_mesh
 from jdml.custom_step.options import CALLER, JitOptions
@@ -69,6 +68,7 @@ from jdml.sharding.user_mesh.roles import UserMesh
 from jdml.step.calls.arguments import CallArguments, parameter_positions
 from jdml.step.calls.leaves import list_nodes
 from jdml.step.calls.reader import CallStructure
+from jdml.step.tracebacks import with_short_tracebacks
 from jdml.step.user_mesh import get_planner_mesh
 from jdml.train.saving.saved_mesh import SavedMesh
 

@@ -11,7 +11,6 @@ from typing import Any
 
 import jax
 
-from jdml.custom_step.debugging import with_short_tracebacks
 from jdml.custom_step.jit_step.program import ManualProgram, lay_out
 from jdml.custom_step.jit_step.state import ManualOptions, ManualStep
 from jdml.custom_step.plans import StepPlans
@@ -30,6 +29,7 @@ from jdml.step.calls.reader import CallStructure
 from jdml.step.compile import CompiledProgram
 from jdml.step.options import CompileOptions, Variant
 from jdml.step.roles import Roles
+from jdml.step.tracebacks import with_short_tracebacks
 from jdml.step.unused_axes import warn_of_unused_axes
 from jdml.tracing.walk import walk_equations
 

@@ -24,6 +24,7 @@ from jdml.sharding.mesh import get_batch_axes
 from jdml.sharding.trees.divisibility import count_shards
 from jdml.step.compile import CompiledProgram, compile_step
 from jdml.step.options import CompileOptions, Variant
+from jdml.step.tracebacks import with_short_tracebacks
 from jdml.trainer.compilation.step import BuiltStep, build_step
 from jdml.trainer.plan_messages import format_shapes
 from jdml.trainer.planning.roles import declare_roles
@@ -71,6 +72,7 @@ def _count_custom_micro_batches(planned: BuiltStep) -> int:
     return most
 
 
+@with_short_tracebacks
 def plan_step_for_shapes(
     planned: BuiltStep,
     checked: StoredPlan | None,

@@ -36,6 +36,7 @@ from jdml.step.compile import CompiledProgram, compile_step
 from jdml.step.options import CompileOptions, Variant
 from jdml.step.roles import Roles, TrainingRoles
 from jdml.step.stored_plans import recall_plan
+from jdml.step.tracebacks import with_short_tracebacks
 from jdml.train.saving.record import Json
 from jdml.train.step.jitted import JittedStep
 from jdml.trainer.compilation.step import BuiltStep
@@ -154,6 +155,7 @@ class StepPlanner:
         # Drop the traces, because the first step must read the loss's Python values again.
         self._switch_to(compiled.step.rebuild(compiled.roles.plan), compiled.roles)
 
+    @with_short_tracebacks
     @collecting_rarely()
     def finalize(self, trainer_arrays: PyTree) -> BuiltStep:
         """Plans memory on the first call, and returns the step for the example batch.

@@ -1,4 +1,4 @@
-"""The number of times that the user's functions are traced, and the call depth below ``step``."""
+"""The number of times that the user's functions are traced, and their errors' tracebacks."""
 
 import traceback
 from pathlib import Path
@@ -70,23 +70,24 @@ def test_a_custom_derivative_may_close_over_the_batch():
 
 
 @pytest.mark.slow
-def test_the_loss_lies_at_most_26_frames_below_step():
-    depths = []
+@pytest.mark.parametrize("num_steps", [0, 1])
+def test_an_error_of_the_loss_in_a_step_has_a_short_traceback(num_steps):
+    problems = []
 
     def loss_fn(model, x):
-        files = [Path(frame.filename) for frame in traceback.extract_stack()]
-        depths.append(sum(file.is_relative_to(Path(jdml.__file__).parent) for file in files))
+        assert not problems
         return own_rule(squares(model, x))  # so that the step cannot replay the first trace
 
     own_rule = jax.custom_jvp(lambda x: x)
     own_rule.defjvps(lambda g, *_: g)
     trainer = trainer_of(linear, loss_fn, **FSDP)
-    depths.clear()  # The constructor has called the loss.
-    trainer.step(X)
-    # Besides step itself, 13 frames build the step, and the others plan it.
-    assert max(depths) <= 1 + 21
-    trainer.step(X[:4])  # Only the running step finds out that a shape is new.
-    assert max(depths) <= 1 + 26
+    for _ in range(num_steps):
+        trainer.step(X)
+    problems.append("The constructor has already called the loss.")
+    with pytest.raises(AssertionError) as raised:
+        trainer.step(X[:4])
+    files = [Path(frame.filename) for frame in traceback.extract_tb(raised.tb)]
+    assert sum(file.is_relative_to(Path(jdml.__file__).parent) for file in files) <= 16
 
 
 @pytest.mark.slow
