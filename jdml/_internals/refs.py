@@ -13,7 +13,7 @@ def get_array(ref: Any) -> jax.Array:
 
 def set_array(ref: Any, array: jax.Array) -> None:
     """Makes ``array`` the memory of a Ref. Unlike a write, this also changes its sharding."""
-    ref._aval = ref._refs._aval = ref._aval.update(inner_aval=jax.typeof(array))
+    ref._aval = ref._refs._aval = _get_ref_type(array)
     ref._refs._buf = array
 
 
@@ -21,8 +21,14 @@ def make_ref(array: jax.Array) -> Any:
     """Works like ``jax.new_ref``, but takes over the array instead of copying it."""
     from jax._src.core import ArrayRefImpl
 
-    aval = jax.ref.AbstractRef(jax.typeof(array))
+    aval = _get_ref_type(array)
     return jax.Ref(aval, ArrayRefImpl(aval, array))
+
+
+def _get_ref_type(array: jax.Array) -> Any:
+    aval = jax.typeof(array)
+    is_on_device = aval.memory_space == jax.memory.Space.Device
+    return jax.ref.AbstractRef(aval, memory_space=None if is_on_device else aval.memory_space)
 
 
 def discharge_refs(jaxpr: ClosedJaxpr) -> ClosedJaxpr:

@@ -99,6 +99,7 @@ class PlanOptions(abc.ABC):
         check_axis_roles(self.caller, self.axis_roles)
         check_choice(self.caller, "remat", self.remat, get_args(Remat))
         check_choice(self.caller, "fuse_attention", self.fuse_attention, (True, False))
+        check_choice(self.caller, "loss_per_part", self.loss_per_part, (True, False))
         check_choice(self.caller, "zero", self.zero, get_args(ZeroStage))
         memories = get_args(OptimizerMemory)
         check_choice(self.caller, "optimizer_memory", self.optimizer_memory, memories)

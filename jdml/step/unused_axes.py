@@ -25,7 +25,7 @@ _USUAL_USES = {
     SEQ: "It splits the rows of convolutions, and positions if the model calls "
     "jdml.models.attention.dot_product_attention, or if jdml.rewrite.fuse_attention has replaced "
     "its attention.",
-    "stage": "It divides the layers of a pipeline, in jdml.Trainer or make_step.",
+    "stage": "It divides the layers of a pipeline, in jdml.jit, jdml.Trainer or make_step.",
 }
 
 
@@ -63,7 +63,7 @@ def warn_of_unused_axes(
         elif name in user.axes_without_role:
             advice = f"Give it a role, as in axis_roles={{{name!r}: 'fsdp'}}."
         else:
-            advice = "Give them to 'data' or 'fsdp', or pass specs=."
+            advice = "Give them to 'data' or 'fsdp'."
         size = mesh.shape[axis]
         warn_once_per_job(
             f"{caller}: nothing is sharded over mesh axis {name!r} of size {size}. All {size} "

@@ -137,6 +137,24 @@ def test_misuse_is_refused():
         jit(lambda model, ref: model.eval())(nnx.Dropout(0.5), ref)
 
 
+@pytest.mark.slow
+def test_a_ref_may_be_offloaded():
+    def momentum_step(kernel, momentum, x):
+        gradient = jdml.grad(lambda w: jnp.mean(jnp.tanh(x @ w) ** 2))(kernel[...])
+        momentum[...] = 0.9 * momentum[...] + gradient
+        kernel[...] -= momentum[...]
+
+    state, expected = ([jax.new_ref(jnp.eye(128)) for _ in range(2)] for _ in range(2))
+    step = jit(momentum_step, {"data": 2}, optimizer_memory="pinned_host")
+    for _ in range(2):
+        step(*state, X)
+        momentum_step(*expected, X)
+    assert state[1].sharding.memory_kind == "pinned_host"
+    for array, wanted in zip(jdml.sharding.to_host(state), read(expected), strict=True):
+        assert isinstance(array, np.ndarray)
+        np.testing.assert_allclose(array, wanted, atol=1e-5)  # sums in another order
+
+
 def create_normalized(ref=True):
     with nnx.var_defaults(ref=ref):
         rngs = nnx.Rngs(0)

@@ -201,6 +201,8 @@ def to_host(tree: PyTree) -> PyTree:
     """
 
     def gather(x: Any) -> Any:
+        if isinstance(x, jax.Ref):
+            x = x[...]
         if not is_global(x) or x.is_fully_replicated:
             return x
         with jax.set_mesh(None):
