@@ -261,7 +261,9 @@ def test_int8_adds_bytes_on_the_worker_axis_and_nothing_elsewhere(mesh_name):
     exact, int8_mean = compiled(None), compiled(int8(16))
     assert elsewhere(int8_mean) == elsewhere(exact)
     on_workers = [c for c in int8_mean if "data" in c.axes and c.payload_bytes > 16]
-    assert {c.kind for c in on_workers} == {"all-to-all", "all-gather"}
+    # Two workers exchange one message.
+    kinds = {"all-gather"} if mesh.shape["data"] == 2 else {"all-to-all", "all-gather"}
+    assert {c.kind for c in on_workers} == kinds
     assert {c.axes for c in on_workers} == {("data",)}
     assert {d for c in on_workers for d in c.dtypes} <= {"u8", "s8"}
     assert {d for c in exact if "data" in c.axes for d in c.dtypes} == {"f32"}
