@@ -53,6 +53,7 @@ def describe_layout(signature: ProgramSignature) -> list[str]:
     if signature.workers:
         workers = counted(signature.mesh.value.shape[WORKERS], "worker")
         lines.append(f"the step runs on each of {workers}; {_describe_batch(signature)}")
+        # A method is an Optax transformation that communicates, such as mean_gradients.
         if has_agreed_guards(signature.layout.analysis.trace.jaxpr):
             lines.append(
                 "optax.apply_if_finite wraps a method, so the workers compare their tests in every "
@@ -223,7 +224,7 @@ def describe_forward_policy(program: CustomProgram) -> list[str]:
 def _describe_gradient(gradient: PlannedGradient) -> Iterator[str]:
     """Yields messages on a loss that cannot be split, and on the compression of its gradient."""
     loss = f"the loss at {gradient.task.site.line}"
-    report = gradient.loss.split_report
+    report = gradient.loss_gradient.split_report
     if report and not report.is_exact:
         yield f"{loss} runs on the whole batch, because {report.reason}"
     if gradient.uses_codec:
@@ -271,14 +272,15 @@ def _iter_explained_losses(compiled: CompiledCustomStep) -> Iterator[ExplainedLo
     used = find_used_gradients(analysis.trace.jaxpr)
     memory = compiled.plan.memory if compiled.plan else None
     for site, gradient in zip(analysis.sites, compiled.step.gradients, strict=True):
+        exact = gradient.loss_gradient.exact_gradients  # those that bypass the codec
         yield ExplainedLoss(
             f"the loss at {site.line}",
             gradient.task,
             dataclasses.replace(gradient.plan, memory=memory),
             trained=[site.loss.jaxpr.in_avals[position] for position in used[site.loss]],
             batch_sizes=site.format_batch_sizes(),
-            shared_gradient=gradient.loss if gradient.uses_codec else None,
-            exact_paths=[site.loss.paths[int(index)] for index in gradient.loss.exact_gradients],
+            shared_gradient=gradient.loss_gradient if gradient.uses_codec else None,
+            exact_paths=[site.loss.paths[int(index)] for index in exact],
         )
 
 
@@ -293,7 +295,11 @@ def _describe_batch(signature: ProgramSignature) -> str:
 
 
 def _explain_weights(signature: ProgramSignature) -> Explanation:
-    """Returns the table of specs, for the weights of all networks, but not their copies."""
+    """Returns the table of specs, for the weights of all networks, but not their copies.
+
+    A copy, such as a moment of Adam, is a weight that is not trained, and whose dims the step
+    matches one to one with those of a trained one.
+    """
     layout = signature.layout
     analysis = layout.analysis
     param_keys = {analysis.get_dims_key(analysis.leaves[index]) for index in analysis.params}

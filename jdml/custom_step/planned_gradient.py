@@ -9,7 +9,11 @@ converts between their arguments and the flat operands of the call. In float16, 
 takes the place of the Trainer's stored loss scale.
 
 A *gradient call* is the equation in which ``jdml.value_and_grad`` records its loss. Its operands
-are the weights, the batch, and *shared* arrays that are neither, such as random keys.
+are the weights, the batch, and *shared* arrays that are neither, such as random keys. These pass as
+the model state of the Trainer's signature, and the loss's auxiliary results return in its place.
+
+With ``workers=``, each position on the axis ``data`` (``WORKERS``) runs the step by itself. With
+``loss_per_part=True``, each micro-batch is a *part* that has a separate loss (``LossInParts``).
 """
 
 import dataclasses
@@ -72,7 +76,7 @@ class PlannedGradient:
     Attributes:
       uses_codec: Whether the gradients are summed over ``data`` through ``codec=``.
       may_keep_partials: Whether a loop over micro-batches may keep the gradients unreduced.
-      loss: The gradient of the rewritten loss, which reports on its last trace.
+      loss_gradient: The gradient of the rewritten loss, which reports on its last trace.
     """
 
     def __init__(
@@ -101,7 +105,7 @@ class PlannedGradient:
         # A device's unreduced (*partial*) gradient has the full size, which would defeat zero=2.
         self.may_keep_partials = is_sharded and options.zero < 2
         all_params = range(task.site.loss.num_params)
-        self.loss = self._make_loss_gradient(task.loss, all_params, task.model_state)
+        self.loss_gradient = self._make_loss_gradient(task.loss, all_params, task.model_state)
 
     @property
     def uncompressed(self) -> dict[int, str]:
@@ -114,7 +118,7 @@ class PlannedGradient:
     def share_summed_before_codec(self) -> float:
         """The fraction of the parameters whose gradients the last trace summed before the codec."""
         sizes = [param.size for param in self.task.params[: self.task.site.loss.num_params]]
-        exact_size = sum(sizes[int(position)] for position in self.loss.exact_gradients)
+        exact_size = sum(sizes[int(position)] for position in self.loss_gradient.exact_gradients)
         return exact_size / max(sum(sizes), 1)
 
     def __call__(
@@ -145,12 +149,13 @@ class PlannedGradient:
     def _choose_gradient(self, loss: TracedLoss, used: Collection[int], state: PyTree) -> Gradient:
         """Returns the kind of gradient that the options ask for."""
         options = self.task.options
-        self.loss = self._make_loss_gradient(self._rewrite(loss, options.precision), used, state)
+        rewritten = self._rewrite(loss, options.precision)
+        self.loss_gradient = self._make_loss_gradient(rewritten, used, state)
         if options.precision != "float16":
-            return self.loss
+            return self.loss_gradient
         # `ScaledGradient` repeats the gradient in bfloat16 if no loss scale suits float16.
         fallback = self._make_loss_gradient(self._rewrite(loss, "bfloat16"), used, state)
-        return ScaledGradient(self.loss, fallback, WORKERS if options.workers else None)
+        return ScaledGradient(self.loss_gradient, fallback, WORKERS if options.workers else None)
 
     def _rewrite(self, loss: TracedLoss, precision: Precision | None) -> PureLoss:
         """Returns the loss with the Trainer's signature, after the loss passes."""
@@ -237,7 +242,11 @@ class PlannedGradient:
             return jax.tree.map(jnp.copy, gradients), outputs
 
     def _exchange(self, partials: Gradients, loss: jax.Array, stacks: Stacks) -> Gradients:
-        """Sums the partial gradients over ``data``, compressed by ``mean_gradients``."""
+        """Sums the partial gradients over ``data``, compressed by ``mean_gradients``.
+
+        The codec gets each gradient's spec, so that it encodes shards where they are. ``stacks``
+        lists the gradients of scanned layers, which are sent layer by layer.
+        """
         if not partials:
             return {}
         exempt = [f"^{position}$" for position in self.uncompressed if position in partials]

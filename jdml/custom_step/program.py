@@ -271,7 +271,7 @@ class CustomProgram:
     def get_split_report(self, task: LossTask) -> CutReport | None:
         """Returns how the trace has split a loss into micro-batches, if it has."""
         for gradient in self.gradients:
-            report = gradient.loss.split_report
+            report = gradient.loss_gradient.split_report
             if gradient.task is task and report and report.is_exact:
                 return report
         return None
@@ -302,7 +302,7 @@ class CustomProgram:
         elif len(self._analysis.calls) == 1 and not self._analysis.outer_contractions:
             (gradient,) = self.gradients
             if not gradient.task.site.is_in_loop:
-                loss = gradient.loss
+                loss = gradient.loss_gradient
                 is_usual = loss.activations.check(compile, micro_batches=loss.config.accumulate)
                 return is_usual and not compressed
         return False

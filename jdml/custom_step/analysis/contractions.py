@@ -7,7 +7,7 @@ candidate, unless the trace proves that it is a feature::
     y = h @ w2   # [batch, f] @ [f, e]: batch, and also e unless w2 is known to be a parameter
 
 :mod:`.batch_rule` decides between the candidates. Dims that the step matches one to one have the
-same *root*; a *group* also spans reshapes.
+same *root*. A *group* also spans reshapes: ``[batch]`` and ``[batch × time]`` are in one.
 """
 
 from collections.abc import Collection, Iterator
@@ -52,7 +52,12 @@ def is_in_method(node: GraphNode) -> bool:
 
 
 class ContractionFinder:
-    """Finds the possible roles of each contraction's operands, given the known parameters."""
+    """Finds the possible roles of each contraction's operands, given the known parameters.
+
+    ``sources`` says which dims the user has declared as batch dims (``known_batch_roots``), which
+    cannot be one because a scan or convolution runs along them (``skipped_roots``), and which come
+    first or later in the step's arguments. A *leading* dim is the first that is not skipped.
+    """
 
     def __init__(
         self, graph: DataflowGraph, sources: DimSources, params: Collection[GraphArray]

@@ -26,10 +26,11 @@ def trace_with_static_fields(
 
     ``trace`` traces the loss for ``reader.example``, the batch's shapes after concatenating all
     processes' batches. It runs again after ``join_all_but`` has exempted the fields from that.
+    ``reader.equal_paths`` are the arrays of the example that are equal in all processes.
     """
     if options.sample_dims != 0 or options.privacy is not None:
         return trace()
-    reader.join_all_but(())
+    reader.join_all_but(())  # At first, no array is exempt.
     try:
         task = trace()
     except (TypeError, ValueError):  # A concatenated field may cause a shape error.
@@ -59,9 +60,9 @@ def _find_in_own_batch(trace: Callable[[], Task], reader: BatchReader) -> list[s
 def _find_paths(task: Task, reader: BatchReader) -> list[str]:
     """Returns the paths of the static fields."""
     named = leaves_with_paths(task.batch)
-    user = task.tracer.user
+    user_mesh = task.tracer.user
     # With Explicit axes, the loss has been traced with the batch's shardings in its types.
-    if user is not None and user.mesh.explicit_axes:
+    if user_mesh is not None and user_mesh.mesh.explicit_axes:
         return []
     if not (reader.equal_paths or _has_matching_sizes(task)):
         return []

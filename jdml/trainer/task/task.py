@@ -57,18 +57,20 @@ class Task(LossTask):
       initial_state: The shapes of the model's state as the user creates it.
       effects: The side effects of the loss on the model.
       frozen: The paths of the parameters that the optimizer does not change.
-      tied: The frozen weights that have several paths, of which ``frozen=`` misses the first.
+      tied: The shared weights that ``frozen=`` selects only by a later path, such as an embedding
+        that it names as ``head``.
       optimized: The parameters that the optimizer receives, with None for the others.
       trained: The parameters in the training state, including frozen ones that the loss overwrites.
-      masks: The calling convention of the user's Optax chain.
+      masks: Whether the masks in the user's Optax chain get ``params/dense`` or just ``dense``.
       optimizer: The user's chain, adapted to the tree of ``trained``.
       per_worker_reason: Why each worker computes a separate loss; None if there is one global loss.
       is_batch_placed: Whether the example batch, and so each later batch, is already on a mesh.
       custom_pipeline: The user's loss, if it is itself a ``Pipeline``.
       state_specs: The specs of the arrays in ``initial_state`` that annotations shard, by path.
       has_rounds: Whether several workers have separate weights and exchange only in some steps.
-      has_auto_local_steps: Whether ``local_steps="auto"`` has turned local steps on.
-      sync_reason: Why ``local_steps="auto"`` has left them off, if the workers have rounds.
+        They may still average their metrics and the model's state in every step.
+      has_auto_local_steps: Whether ``local_steps="auto"`` has turned even that off.
+      sync_reason: Why ``local_steps="auto"`` has not, if the workers have rounds.
       has_annotated_specs: Whether annotations have changed any of the inferred specs.
       annotations_need_too_much_memory: Whether the step has turned out not to fit with them.
       has_static_fields: Whether jdml has found arrays in the batch that all examples share, and
@@ -233,9 +235,10 @@ class Task(LossTask):
         trained = filter_trainable(self.trained)
         mesh: Any = AbstractMesh((num_workers,), (WORKERS,), (AxisType.Auto,))
         region = WorkerRegion(mesh, WORKERS if self.has_workers else ())
+        has_worker_dim = jax.tree.map(lambda _: False, trained)
         try:
             with jax.set_mesh(None):
-                return region.trace(init, (trained,), (jax.tree.map(lambda _: False, trained),))[0]
+                return region.trace(init, (trained,), (has_worker_dim,))[0]
         except ValueError:  # The optimizer needs another number of workers; the step reports that.
             return ()
 
