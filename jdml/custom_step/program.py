@@ -290,7 +290,7 @@ class CustomProgram:
                 check_compiled(compile, self.mesh, "stage")
         compressed = [gradient for gradient in self.gradients if gradient.uses_codec]
         if compressed:
-            log_heavy_loss_traffic(compile(), compressed[0].loss, f"workers={WORKERS!r}")
+            log_heavy_loss_traffic(compile(), compressed[0].loss_gradient, f"workers={WORKERS!r}")
         # Compare the bytes sent with a lower bound, which is known only if a single sharding pass
         # has seen each matmul exactly once.
         if not self.gradients:
