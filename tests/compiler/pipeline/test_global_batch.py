@@ -164,12 +164,12 @@ def test_sums_are_added_around_a_kernel_that_cannot_be_split():
 
 
 @pytest.mark.slow
-def test_separate_losses_add_sums_and_weight_means_by_their_count():
+def test_separate_losses_are_weighted_by_their_count():
     def loss_fn(p, b, key):
         errors = (net(p, b["x"]) ** 2).mean(-1)
         count = b["mask"].sum()
         loss = jnp.where(b["mask"], errors, 0).sum() / jnp.maximum(count, 1)
-        return loss, with_count({"tokens": b["mask"].sum(), "total": errors.sum()}, count)
+        return loss, with_count({}, count)
 
     assert_same_results(make_pipeline(loss_fn, whole_batch=False), loss_fn)
 
@@ -211,9 +211,10 @@ def test_the_decoders_experts_need_separate_losses_only_for_their_balance():
 
 
 @pytest.mark.slow
-def test_separate_losses_are_averaged_on_request():
+@pytest.mark.parametrize("loss_fn", [batch_norm, summed(jnp.multiply)], ids=["BatchNorm", "sum"])
+def test_separate_losses_are_averaged_on_request(loss_fn):
     def averaged(p, b, key):
-        parts = [batch_norm(p, {"x": b["x"][i::4]}, key)[0] for i in range(4)]
-        return sum(parts) / 4, {}
+        parts = [loss_fn(p, {"x": b["x"][i::4]}, key) for i in range(4)]
+        return jax.tree.map(lambda *results: sum(results) / 4, *parts)
 
-    assert_same_results(make_pipeline(batch_norm, whole_batch=False), averaged)
+    assert_same_results(make_pipeline(loss_fn, whole_batch=False), averaged)

@@ -109,12 +109,12 @@ def pipeline_layers(
       model_state: State without gradients, for a ``loss_fn(params, model_state, batch, key)``.
       sample_dims: The dim of the samples in each leaf of the batch, as for ``make_step``.
       whole_batch: False lets each micro-batch compute a separate loss, as the Trainer's
-        ``loss_per_part=True`` does. Sums over the samples are then added, and other results are
-        averaged, weighted by the count if the loss returns one.
+        ``loss_per_part=True`` does. The results are then averaged, weighted by the count if the
+        loss returns one.
       is_traced: Whether ``loss_fn`` evaluates a jaxpr, and so takes only the shapes of ``batch``.
         Its equations must then be split exactly, into the given ``micro_batches``. Without
         ``whole_batch``, the caller must instead replace the result's ``loss_fn`` by a loss of one
-        micro-batch, whose last argument is that micro-batch's index. All its results are averaged.
+        micro-batch, whose last argument is that micro-batch's index.
 
     Raises:
       ValueError: the model has too few repeated layers, the micro-batches do not divide the batch,
@@ -326,8 +326,9 @@ class LayerPipeline(StagedLoss):
             return SegmentedModel(call, count, reference)
 
         reference = call.trace()
-        if self.whole_batch:  # The example batch may have had other shapes.
-            check_averaging(call, segment_loss(), count)
+        if not self.whole_batch:
+            return self._run_stages(segment_loss, call)
+        check_averaging(call, segment_loss(), count)  # The example batch may have had other shapes.
         return self._run_stages(segment_loss, call, sums=find_sums(call) if count > 1 else ())
 
     def _run_stages(
