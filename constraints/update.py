@@ -1,6 +1,6 @@
 """Moves the pins in this folder, and the upper bounds in pyproject.toml, to the newest releases.
 
-    python constraints/update.py 3.11 3.12 3.13 --hold 'jax!=0.12.2'
+    python constraints/update.py 3.14 --hold 'jax!=0.12.3'
 
 ``make pins`` runs this with uv installed, and then the tests.
 """
@@ -20,8 +20,11 @@ HOOKS = FOLDER.parent / ".pre-commit-config.yaml"
 BOUNDED = ("jax", "flax", "optax", "orbax-checkpoint")
 """Packages whose ranges end at the newest pinned release."""
 
-EXTRAS = {"python": ("test", "tpu", "cuda", "docs"), "peers": ("test", "peers")}
-"""The extras of each file of pins. PyTorch requires other CUDA libraries than JAX."""
+EXTRAS = {"python": ("test", "cuda", "docs"), "peers": ("test", "peers")}
+"""The extras of each file of pins.
+
+PyTorch requires other CUDA libraries than JAX. ``jax[tpu]`` sets the version of libtpu itself.
+"""
 
 
 def with_bounds(project: str, bounds: dict[str, str]) -> str:
