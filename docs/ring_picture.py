@@ -31,7 +31,7 @@ def rounds(axis_size: int, order: Order) -> tuple[np.ndarray, np.ndarray]:
     return when, work
 
 
-def draw_rounds(axis_size: int = 4, file: str | Path | None = None) -> "Figure":
+def draw_rounds(axis_size: int = 4, file: str | Path | None = None) -> Figure:
     """Plots both orders: the round of each pair of chunks above, and the work of each device below.
 
     Args:

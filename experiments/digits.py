@@ -44,7 +44,7 @@ class Batches:
         self._mesh = mesh
         self._batch_factor = batch_factor
 
-    def __iter__(self) -> "Batches":
+    def __iter__(self) -> Batches:
         return self
 
     def __next__(self) -> Batch:

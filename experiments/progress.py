@@ -2,18 +2,15 @@
 
 import time
 from collections.abc import Callable, Iterable, Iterator
-from typing import TypeVar
 
 from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
-
-T = TypeVar("T")
 
 SECONDS_PER_LINE = 5
 """Least time from one line of progress to the next, if the output is not a terminal."""
 
 
-def track(
+def track[T](
     runs: Iterable[T], activity: str, console: Console, name_of: Callable[[T], str] = str
 ) -> Iterator[T]:
     """Yields the runs, and shows the current one in a bar on a terminal, or else in a line.

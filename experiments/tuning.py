@@ -2,9 +2,7 @@
 
 import math
 from collections.abc import Callable, Sequence
-from typing import NamedTuple, TypeVar
-
-Result = TypeVar("Result")
+from typing import NamedTuple
 
 
 class RateSearch(NamedTuple):
@@ -13,12 +11,12 @@ class RateSearch(NamedTuple):
     rates: Sequence[float]
     start: float
 
-    def unless_given(self, rate: float | None) -> "RateSearch":
+    def unless_given(self, rate: float | None) -> RateSearch:
         """This search, or one that only tries the rate that a user has given."""
         return self if rate is None else RateSearch((rate,), rate)
 
 
-def tune(
+def tune[Result](
     train: Callable[[float], Result],
     score: Callable[[Result], Sequence[float]],
     search: RateSearch,

@@ -4,6 +4,7 @@ Checks raise a ``ValueError`` of one form: ``caller(name=value): expected ...; h
 ``caller`` is left out, and ``hint`` says what the argument means, or gives a usual value.
 """
 
+import annotationlib
 import difflib
 import inspect
 import itertools
@@ -18,10 +19,16 @@ def is_int(value: Any) -> bool:
     return isinstance(value, numbers.Integral) and not isinstance(value, bool)
 
 
+def get_signature(function: Any, *, follow_wrapped: bool = True) -> inspect.Signature:
+    """Returns the signature of a user's function, whose annotations may name undefined types."""
+    unresolved = annotationlib.Format.FORWARDREF
+    return inspect.signature(function, follow_wrapped=follow_wrapped, annotation_format=unresolved)
+
+
 def can_take(function: Any, count: int) -> bool:
     """Checks whether a function accepts ``count`` positional arguments; True if unknown."""
     try:
-        inspect.signature(function, follow_wrapped=False).bind(*[None] * count)
+        get_signature(function, follow_wrapped=False).bind(*[None] * count)
     except (TypeError, ValueError) as error:  # the latter if it has no signature
         return isinstance(error, ValueError)
     return True

@@ -4,8 +4,6 @@ Rank 0 stores the parameters and applies updates. Rank 1 pushes a gradient and p
 each with one ``rpc_sync``, as in PyTorch's tutorials. The benchmark starts this program.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import time

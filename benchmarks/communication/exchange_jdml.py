@@ -4,8 +4,6 @@
 requests (see ``benchmarks.harness.crew``).
 """
 
-from __future__ import annotations
-
 import dataclasses
 import statistics
 import time

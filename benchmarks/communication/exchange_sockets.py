@@ -1,7 +1,5 @@
 """An exchange over plain TCP connections, which shows what the links can carry."""
 
-from __future__ import annotations
-
 import socket
 import threading
 from collections.abc import Callable, Sequence

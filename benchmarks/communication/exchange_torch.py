@@ -5,8 +5,6 @@ latter, the model's backward pass returns gradients that were prepared in advanc
 only measures DDP's exchange.
 """
 
-from __future__ import annotations
-
 import argparse
 import time
 from collections.abc import Callable

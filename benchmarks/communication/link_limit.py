@@ -9,8 +9,6 @@ The rows of ``mean_gradients`` and ``average_params`` are whole steps of SGD on 
 decoder, with a loss that costs next to nothing.
 """
 
-from __future__ import annotations
-
 import statistics
 import sys
 from collections.abc import Iterator

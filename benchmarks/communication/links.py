@@ -11,8 +11,6 @@ The benchmark needs root on Linux (network namespaces), and PyTorch for its rows
 message if they are missing.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import importlib.util

@@ -1,7 +1,5 @@
 """The picture of the links benchmark: bytes, and measured and predicted time."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any

@@ -14,8 +14,6 @@ These must be at most ``FRAMING`` of the payload and ``PER_MESSAGE`` bytes for e
 of the barriers around a round are measured and subtracted.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import json

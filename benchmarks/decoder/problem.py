@@ -5,8 +5,6 @@ programs therefore start from the same numbers and use the same tokens in the sa
 of their random number generators.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from dataclasses import dataclass, field
 from pathlib import Path

@@ -4,8 +4,6 @@ It has one linear layer per matrix, separate layers, and fused attention. Names 
 weights differ from jdml's, so :func:`to_torch` and :func:`to_jdml` convert them.
 """
 
-from __future__ import annotations
-
 import numpy as np
 import torch
 from torch import nn

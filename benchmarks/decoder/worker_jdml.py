@@ -1,7 +1,5 @@
 """A worker process that trains with jdml, in a network namespace, on request."""
 
-from __future__ import annotations
-
 import dataclasses
 from typing import Any
 

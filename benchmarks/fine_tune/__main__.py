@@ -16,8 +16,6 @@ A contender is ``"PROGRAM steps=N peak=RATE NAME=VALUE ..."``, with the steps of
 The default contenders are the best of a few trials, for two workers at 50 Mbit/s.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 from dataclasses import dataclass

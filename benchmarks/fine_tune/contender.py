@@ -1,7 +1,5 @@
 """The contenders' programs, and how one run of them is measured."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import statistics

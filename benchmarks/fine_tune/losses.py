@@ -4,8 +4,6 @@
 The docstrings are those of Python's library, so compare only runs with one version of Python.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The task of ``step`` and ``losses``: SmolLM2's weights, adapters, and docstrings to learn."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 from contextlib import AbstractContextManager

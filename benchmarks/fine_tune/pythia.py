@@ -3,8 +3,6 @@
 Reference: Biderman et al., "Pythia", 2023.
 """
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -8,8 +8,6 @@ backward pass: in float32 beside ``--codec none``, and through its fp16 hook bes
 The two programs take turns, and need up to 17 GB together when they train all weights.
 """
 
-from __future__ import annotations
-
 import contextlib
 import sys
 from collections.abc import Iterator, Sequence

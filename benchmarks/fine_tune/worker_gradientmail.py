@@ -4,8 +4,6 @@ The process after the last worker runs beside the S3 server and only merges (the
 A worker that merged would upload the whole model in f32 over its slow link, in every round.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import gradientmail as gm

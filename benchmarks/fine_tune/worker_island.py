@@ -1,7 +1,5 @@
 """A process that fine-tunes Pythia with jdml, alone or as an island, on request."""
 
-from __future__ import annotations
-
 import functools
 import sys
 import tempfile

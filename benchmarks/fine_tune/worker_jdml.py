@@ -1,7 +1,5 @@
 """A worker process that fine-tunes with jdml, in a network namespace, on request."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import jax

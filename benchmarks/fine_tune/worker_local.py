@@ -1,7 +1,5 @@
 """A process that fine-tunes Pythia with ``transformers``, alone or with DiLoCo over Gloo."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

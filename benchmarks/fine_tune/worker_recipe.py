@@ -1,7 +1,5 @@
 """A worker process that runs the step of ``jdml finetune``, in a network namespace, on request."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import jax

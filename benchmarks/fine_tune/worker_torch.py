@@ -1,7 +1,5 @@
 """A worker process that fine-tunes with transformers, peft and DistributedDataParallel."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

@@ -5,8 +5,6 @@ alternately. Both use a key-value cache, float32 and greedy decoding, and must g
 The result is the fastest round, because other programs on the machine can only slow a round down.
 """
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Callable

@@ -6,8 +6,6 @@ different programs can alternate round by round. A process that waits for its ne
 processor time.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

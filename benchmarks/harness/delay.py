@@ -5,8 +5,6 @@ link with a packet socket, and writes them to the other when their time has come
 holds for all traffic, also for connections whose ports Gloo chooses itself.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os

@@ -82,7 +82,7 @@ def _generation(storage: Any, request: Any, name: str | None) -> str:
 
     try:
         return str(storage.get_file_obj(request.params["bucket_name"], name)["generation"])
-    except (NotFound, KeyError):
+    except NotFound, KeyError:
         return "0"
 
 

@@ -1,7 +1,5 @@
 """The methods that benchmarks compare: a name for each codec with each topology."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 

@@ -10,8 +10,6 @@ A worker's host name must resolve to its address on the link, because Gloo liste
 purpose ``ip netns exec`` mounts ``/etc/netns/NAME/hosts`` over ``/etc/hosts``.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

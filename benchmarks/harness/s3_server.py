@@ -3,8 +3,6 @@
 The program ``minio`` must be on the path (conda-forge has it as ``minio-server``).
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

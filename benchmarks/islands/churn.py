@@ -8,8 +8,6 @@ Each step takes a fixed time, most of it asleep. Otherwise the survivors would g
 the killed island, and make up for it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import random
 import subprocess

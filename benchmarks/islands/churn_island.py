@@ -1,7 +1,5 @@
 """The processes of ``churn`` inside the namespaces: an island, and one that reads the store."""
 
-from __future__ import annotations
-
 import contextlib
 from pathlib import Path
 

@@ -13,14 +13,13 @@ import time
 import traceback
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import jax
 
 from benchmarks.islands.stores import Place
 from jdml.runtime.exit_on_failure import note_failure
 
-T = TypeVar("T")
 Program = Callable[[str, str, Path], int]
 """Gets an island's name, its store and its folder; returns the exit status."""
 
@@ -32,7 +31,7 @@ def preload(module: str) -> None:
     _FORKS.set_forkserver_preload([module, "s3fs"])
 
 
-def call_in(place: Place, function: Callable[..., T], *arguments: Any) -> T:
+def call_in[T](place: Place, function: Callable[..., T], *arguments: Any) -> T:
     """Calls a function in a new process at this place."""
     with concurrent.futures.ProcessPoolExecutor(1, _FORKS, place.enter) as pool:
         return pool.submit(function, *arguments).result()

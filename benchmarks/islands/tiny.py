@@ -174,7 +174,7 @@ class Windows:
         self._task, self._seed, self._mesh, self._number = task, seed, mesh, 0
         self._text = np.load(task.text, mmap_mode="r")
 
-    def __iter__(self) -> "Windows":
+    def __iter__(self) -> Windows:
         return self
 
     def __next__(self) -> Any:

@@ -8,8 +8,6 @@ scikit-learn has no smoothed hinge, so SciPy's L-BFGS-B on an objective in NumPy
 The intercept is not penalized. Losses for which liblinear would penalize it have no intercept.
 """
 
-from __future__ import annotations
-
 import time
 import warnings
 from collections.abc import Callable

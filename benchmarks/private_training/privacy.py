@@ -11,8 +11,6 @@ computes the padding of its last micro-batch. The plain step always has the expe
 Times are processor seconds, scaled to that number of rows.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import importlib.util

@@ -11,8 +11,6 @@ Chowdhery et al., "PaLM", 2022, appendix B. MFU is this number divided by the pe
 Without a GPU the program prints a message and ends.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import gc
 import json

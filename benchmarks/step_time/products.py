@@ -8,8 +8,6 @@ gradients of the input and of the matrix. Each program has its own process, and 
 time of a step is that of one layer times the number of layers, and that of the head.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import time

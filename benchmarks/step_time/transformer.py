@@ -9,8 +9,6 @@ processes alternate. The losses of the first two steps are compared, and these s
 All programs have the allocator settings of jdml's commands (``KEEP_MEMORY``).
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import importlib.util

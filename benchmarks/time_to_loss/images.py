@@ -48,7 +48,7 @@ class ImageTask:
             weights[f"layers/{i}/bias"] = np.zeros(outputs)
         return {name: x.astype(np.float32) for name, x in weights.items()}
 
-    def read(self, worker: int) -> "Images":
+    def read(self, worker: int) -> Images:
         return Images(self, worker)
 
     def learning_rates(self, peak: float) -> np.ndarray:

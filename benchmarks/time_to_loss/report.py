@@ -123,7 +123,7 @@ def draw(comparisons: Sequence[Results], path: Path) -> None:
     write_figure(figure, path, dpi=120)
 
 
-def _draw_bar(panel: "Axes", place: int, runs: Sequence[Run]) -> None:
+def _draw_bar(panel: Axes, place: int, runs: Sequence[Run]) -> None:
     """The median time with the newest version of JAX, and a line over the range of the seeds."""
     if not runs:
         return

@@ -51,7 +51,7 @@ class Results:
         path.write_text(json.dumps(dataclasses.asdict(self)))
 
     @classmethod
-    def read(cls, path: Path) -> "Results":
+    def read(cls, path: Path) -> Results:
         """Reads the file of :meth:`write`."""
         fields = json.loads(path.read_text())
         runs = {name: [_read_run(**run) for run in fields[name]] for name in ("runs", "short_runs")}

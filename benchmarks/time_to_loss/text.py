@@ -59,7 +59,7 @@ class TextTask:
         linear("head", (width,), (VOCABULARY,))
         return {name: x.astype(np.float32) for name, x in weights.items()}
 
-    def read(self, worker: int) -> "Lines":
+    def read(self, worker: int) -> Lines:
         return Lines(self, worker)
 
     def learning_rates(self, peak: float) -> np.ndarray:

@@ -118,7 +118,7 @@ class Config(Options):
     def _methods(self) -> dict[str, Method]:
         return SMALL_METHODS | METHODS
 
-    def quickly(self) -> "Config":
+    def quickly(self) -> Config:
         """The options of the quick test."""
         return dataclasses.replace(
             self, steps=128, warmup_steps=10, eval_every=50, eval_batches=2, out=self.out / "quick"

@@ -47,7 +47,7 @@ class Start(NamedTuple):
     bytes_per_device: int
     losses: dict[int, float]
 
-    def differences(self, plain: "Start") -> list[float]:
+    def differences(self, plain: Start) -> list[float]:
         return [abs(loss - plain.losses[step]) for step, loss in self.losses.items()]
 
 

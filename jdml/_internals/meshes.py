@@ -25,7 +25,7 @@ class MeshContext(NamedTuple):
     omits_unit_axes: bool = False
 
     @classmethod
-    def current(cls) -> "MeshContext":
+    def current(cls) -> MeshContext:
         """Returns the context of the caller."""
         from jax._src import config, mesh
 
@@ -33,7 +33,7 @@ class MeshContext(NamedTuple):
         return cls(mesh.get_abstract_mesh(), mesh.get_concrete_mesh(), omits_unit_axes)
 
     @classmethod
-    def empty(cls) -> "MeshContext":
+    def empty(cls) -> MeshContext:
         """Returns the context without a mesh."""
         from jax._src import mesh
 

@@ -135,7 +135,7 @@ def _run_recurrence(
         return (distance, dual, state), reached
 
     distance, dual = start
-    round_ends = np.arange(1, NUM_STEPS + 1) % penalty.every == 0
+    round_ends = jnp.arange(1, NUM_STEPS + 1) % penalty.every == 0
     initial = distance, dual, penalty.inner.init(to_tree(distance))
     return jax.lax.scan(step, initial, round_ends)[1]
 

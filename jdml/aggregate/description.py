@@ -159,7 +159,7 @@ class MethodInit(NamedTuple):
     state: Any
     method: optax.GradientTransformationExtraArgs
 
-    def without_arrays(self) -> "MethodInit":
+    def without_arrays(self) -> MethodInit:
         """Returns the call with types in place of its arrays, so that it can outlive a trace."""
 
         def to_type(array: Any) -> jax.ShapeDtypeStruct:

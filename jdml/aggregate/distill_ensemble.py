@@ -62,7 +62,7 @@ def distill_ensemble(
     common_inputs: bool = False,
     codec: Codec | None = None,
     rules: Rules | None = None,
-) -> "DistillEnsemble":
+) -> DistillEnsemble:
     """Aggregation by ensemble and compression (EC-DNN), instead of averaging parameters.
 
     In a round, every worker k does three things:

@@ -5,7 +5,7 @@ communication, with the random key and the parameters' partition specs.
 """
 
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -18,8 +18,6 @@ from jdml.communicate.frequency import Every
 from jdml.communicate.summed_gradients import check_not_summed
 from jdml.communicate.transport import Axis
 from jdml.sharding.paths import leaves_with_paths
-
-T = TypeVar("T")
 
 
 def transformation(
@@ -71,7 +69,7 @@ def check_real(name: str, params: PyTree) -> None:
             )
 
 
-def if_due(
+def if_due[T](
     name: str, every: Every, due: jax.Array, exchange: Callable[[], T], otherwise: T
 ) -> tuple[T, dict[str, jax.Array]]:
     """Runs ``exchange()`` if ``due`` is true, and otherwise returns ``otherwise``.

@@ -147,7 +147,7 @@ def model_of(options: Options) -> TransformerConfig:
         )
     path = Path(options.model)
     file = path if path.suffix == ".json" else path / CONFIG
-    with_defaults = {"remat": "full", "dtype": "bfloat16"} | overrides
+    with_defaults: dict[str, Any] = {"remat": "full", "dtype": "bfloat16"} | overrides
     family, _, size = options.model.lower().partition("-")
     if file.is_file():  # first, because its name may begin like a preset's
         fields = read_json(file)

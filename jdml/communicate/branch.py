@@ -6,7 +6,6 @@ leaf of the result as varying if it is varying in any branch.
 """
 
 from collections.abc import Callable, Sequence
-from typing import TypeVar
 
 import jax
 import jax.numpy as jnp
@@ -18,10 +17,10 @@ from jdml.sharding.platforms import platform
 
 __all__ = ["branch", "choose", "first_branch"]
 
-T = TypeVar("T", bound=PyTree)
 
-
-def branch(predicate: jax.Array, if_true: Callable[[], T], if_false: Callable[[], T]) -> T:
+def branch[T: PyTree](
+    predicate: jax.Array, if_true: Callable[[], T], if_false: Callable[[], T]
+) -> T:
     """``jax.lax.cond`` whose results may vary over different mesh axes in the two branches.
 
     Args:
@@ -33,7 +32,7 @@ def branch(predicate: jax.Array, if_true: Callable[[], T], if_false: Callable[[]
     return jax.lax.cond(predicate, *_alike([if_true, if_false]))
 
 
-def choose(
+def choose[T: PyTree](
     name: str, index: jax.Array, branches: Sequence[Callable[[], T]]
 ) -> tuple[T, dict[str, jax.Array]]:
     """Runs ``branches[index]()``; returns its result and the metric ``{"branch.NAME": index}``.
@@ -55,7 +54,7 @@ def choose(
     return result, {f"branch.{name}": index.astype(jnp.float32)}
 
 
-def choose_update(
+def choose_update[T: PyTree](
     name: str, index: jax.Array, updates: tuple[Callable[[T], T], Callable[[T], T]], state: T
 ) -> tuple[T, dict[str, jax.Array]]:
     """Runs :func:`choose` on two functions that each overwrite parts of ``state``.
@@ -94,7 +93,7 @@ def first_branch(name: str) -> dict[str, jax.Array]:
     return {f"branch.{name}": jnp.zeros((), jnp.float32)}
 
 
-def _alike(branches: Sequence[Callable[[], T]]) -> list[Callable[[], T]]:
+def _alike[T: PyTree](branches: Sequence[Callable[[], T]]) -> list[Callable[[], T]]:
     """Wraps the branches so that their results have equal types."""
     varying = jax.tree.map(
         lambda *leaves: frozenset[str]().union(*map(varying_axes, leaves)),

@@ -6,7 +6,6 @@ average, and an all-gather distributes the means. Both phases compress what they
 
 import dataclasses
 from collections.abc import Iterable
-from typing import TypeVar
 
 from jdml.communicate.codecs import Codec
 from jdml.communicate.codecs.base import Reducer
@@ -16,7 +15,6 @@ from jdml.communicate.error_feedback import ErrorFeedback
 Compression = Codec | ErrorFeedback | Reducer | None
 """``None`` for exact values, a codec, a codec with error feedback, or a reducer (PowerSGD)."""
 
-T = TypeVar("T")
 
 MIN_ACTIVATION_BITS = 4
 """Codecs with fewer bits per element rely on error feedback, or on a mean over many workers."""
@@ -25,7 +23,7 @@ _TYPICAL_SIZE = 2**20
 """The number of elements of a weight, for which a codec's padding is negligible."""
 
 
-def split_feedback(compression: T | ErrorFeedback) -> tuple[T | Codec, ErrorFeedback | None]:
+def split_feedback[T](compression: T | ErrorFeedback) -> tuple[T | Codec, ErrorFeedback | None]:
     """Returns ``(codec, feedback)``; ``feedback`` is ``None`` without error feedback."""
     if isinstance(compression, ErrorFeedback):
         return compression.codec, compression

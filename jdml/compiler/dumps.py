@@ -18,7 +18,7 @@ import os
 import time
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import jax
 from jax.extend.core import ClosedJaxpr
@@ -30,7 +30,6 @@ from jdml.tracing.walk import walk_equations
 VARIABLE = "JDML_DUMP_PASSES_TO"
 
 Function = Callable[..., Any]
-Settings = TypeVar("Settings")
 
 
 @dataclasses.dataclass
@@ -108,7 +107,7 @@ def _make_folder(root: str, name: str) -> Path:
     return folder
 
 
-def wrap_in_passes(
+def wrap_in_passes[Settings](
     list_name: str,
     passes: Sequence[Callable[[Function, Settings], Function]],
     function: Function,
@@ -124,7 +123,7 @@ def wrap_in_passes(
     return original if function is observed_input else function
 
 
-def run_jaxpr_passes(
+def run_jaxpr_passes[Settings](
     list_name: str,
     passes: Sequence[Callable[[Any, Settings], Any]],
     traced: Any,

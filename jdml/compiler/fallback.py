@@ -6,7 +6,6 @@ the rest: a compiled step that does not load, and the programs of ``init`` and `
 
 import itertools
 from collections.abc import Callable
-from typing import TypeVar
 
 import jax
 from jax.sharding import Mesh
@@ -19,8 +18,6 @@ from jdml.runtime.warn import warn_once_per_job
 from jdml.runtime.warning_categories import PerformanceWarning
 from jdml.sharding.multihost.arrays import is_deleted, spans_all_processes
 from jdml.sharding.platforms import platform
-
-T = TypeVar("T")
 
 _MAX_REASON_LENGTH = 400
 
@@ -52,7 +49,7 @@ def warn_of_fallback(caller: str, reason: str, subject: str = "the step") -> Non
     )
 
 
-def retry_without_optimizations(
+def retry_without_optimizations[T](
     error: Exception,
     caller: str,
     mesh: Mesh,
@@ -83,7 +80,7 @@ def retry_without_optimizations(
     return result
 
 
-def call_with_fallback(caller: str, mesh: Mesh, function: Callable[[], T]) -> T:
+def call_with_fallback[T](caller: str, mesh: Mesh, function: Callable[[], T]) -> T:
     """Calls a function that builds and runs programs, and that changes nothing if it fails."""
     try:
         return function()

@@ -5,7 +5,7 @@ searches, and ``jdml.compiler.drivers.loss`` applies it.
 """
 
 import dataclasses
-from typing import Generic, Literal, NamedTuple, TypeVar
+from typing import Literal, NamedTuple
 
 from jax.sharding import Mesh
 
@@ -16,8 +16,6 @@ from jdml.compiler.pipeline.automatic.loss import LayerPipeline
 from jdml.compiler.plan_store import PlanEntry
 from jdml.sharding.operations.gathered import QuantizationRequest
 
-T_co = TypeVar("T_co", covariant=True)
-
 DecisionSource = Literal["user", "jdml"]
 
 KEPT_RESULTS = {"dots": "matmul results", "attention": "attention results"}
@@ -25,7 +23,7 @@ KEPT_RESULTS = {"dots": "matmul results", "attention": "attention results"}
 
 
 @dataclasses.dataclass(frozen=True)
-class Decision(Generic[T_co]):
+class Decision[T_co]:
     """One setting of a plan, with its origin and explanation.
 
     Attributes:
@@ -253,7 +251,7 @@ class StepPlan:
         """Whether jdml chose gradient accumulation, which must then match the unsplit batch."""
         return self.accumulate.chosen_by == "jdml" and self.accumulate.value > 1
 
-    def without_optimizations(self) -> "StepPlan":
+    def without_optimizations(self) -> StepPlan:
         """Returns the plan without kernels and XLA options; its other decisions stay."""
         attention = self.attention.value
         attention = attention._replace(report=attention.report.without_kernels())
@@ -263,12 +261,12 @@ class StepPlan:
             is_optimized=Decision(False, "jdml"),
         )
 
-    def after_fallback(self, reason: str) -> "StepPlan":
+    def after_fallback(self, reason: str) -> StepPlan:
         """Returns the plan without optimizations, with the error that they have caused."""
         is_optimized = Decision(False, "jdml", reason)
         return dataclasses.replace(self.without_optimizations(), is_optimized=is_optimized)
 
-    def with_policy(self, policy: MemoryPolicy) -> "StepPlan":
+    def with_policy(self, policy: MemoryPolicy) -> StepPlan:
         """Returns the plan with a new policy, clearing its reasons and the memory check."""
         attention = self.attention.value._replace(stores_scores=policy.stores_scores)
         plan = dataclasses.replace(

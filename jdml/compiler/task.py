@@ -9,7 +9,7 @@ import dataclasses
 import functools
 import weakref
 from collections.abc import Callable, Hashable, Mapping, MutableMapping
-from typing import Any, Literal, Self, TypeVar
+from typing import Any, Literal, Self
 
 import jax
 from jax.extend.core import ClosedJaxpr
@@ -213,6 +213,3 @@ class LossTask(abc.ABC):
             key = jax.eval_shape(jax.random.key, 0)
             traces[batch_type] = trace(self.params, self.model_state, self.batch, key)
         return traces[batch_type]
-
-
-LossTaskT = TypeVar("LossTaskT", bound=LossTask)

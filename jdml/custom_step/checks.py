@@ -13,7 +13,7 @@ from typing import Any
 import jax
 from jax.sharding import Mesh
 
-from jdml._checks import abridged, check_keywords
+from jdml._checks import abridged, check_keywords, get_signature
 from jdml.communicate.uncompressed import check_matches
 from jdml.compiler.loss_passes.precision import apply_precision, plan_precision
 from jdml.compiler.planning.float8 import describe_float8
@@ -352,7 +352,7 @@ def check_create(create: Any) -> None:
     problem = f"is a {type(create).__name__}"
     if callable(create) and jax.tree_util.all_leaves([create]):
         try:
-            inspect.signature(create).bind()
+            get_signature(create).bind()
             return
         except TypeError as error:
             problem = f"is {error}"
@@ -404,7 +404,7 @@ def check_init_arguments(
     function: Callable[..., Any], state: Sequence[Any], rest: Sequence[Any], kwargs: dict[str, Any]
 ) -> None:
     """Raises ``ValueError`` unless the created state and the examples form a call of the step."""
-    signature = inspect.signature(function)
+    signature = get_signature(function)
     try:
         signature.bind(*state, *rest, **kwargs)
     except TypeError as error:
@@ -421,7 +421,7 @@ def check_has_instance(
     """Explains ``agent.update.verify(batch)``, in which Python does not pass on ``agent``."""
     if not inspect.isfunction(function):
         return
-    signature = inspect.signature(function, follow_wrapped=False)
+    signature = get_signature(function, follow_wrapped=False)
     if next(iter(signature.parameters), None) != "self":
         return
     try:

@@ -14,13 +14,7 @@ from jax.extend.core import ClosedJaxpr, JaxprEqn
 from jdml.custom_step.gradient_call import gradient_p
 from jdml.tracing.dataflow import LabelRule, Labels, propagate_through_equation
 from jdml.tracing.primitives import CONTROL_FLOW, get_op_kind
-from jdml.tracing.walk import (
-    AnyJaxpr,
-    JaxprT,
-    get_bodies,
-    map_bodies,
-    replace_equations,
-)
+from jdml.tracing.walk import AnyJaxpr, get_bodies, map_bodies, replace_equations
 
 EquationPath = tuple[JaxprEqn, ...]
 """The enclosing calls, loops and branches, outermost first, followed by the equation itself."""
@@ -57,7 +51,7 @@ def replace_at_paths(
     """Replaces the equations at ``paths``. Other calls of the same function stay unchanged."""
     around_replaced = {path[:depth] for path in paths for depth in range(1, len(path))}
 
-    def rewrite(jaxpr: JaxprT, enclosing: EquationPath) -> JaxprT:
+    def rewrite[JaxprT: AnyJaxpr](jaxpr: JaxprT, enclosing: EquationPath) -> JaxprT:
         equations: list[JaxprEqn] = []
         for equation in jaxpr.eqns:
             path = (*enclosing, equation)

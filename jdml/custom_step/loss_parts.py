@@ -298,8 +298,8 @@ class LossInParts(TracedLoss):
         if part.count > 1:
             batch = part.split(batch, part.count)
             gradient = functools.partial(average_micro_batches, loss, part.count)
-        grads, *results = gradient(arrays, batch, None, None)
-        return [*grads, *part.get_outputs(*results)]
+        results = gradient(arrays, batch, None, None)
+        return [*results[0], *part.get_outputs(*results[1:])]
 
 
 def trace_with_parts(

@@ -265,7 +265,7 @@ class CustomProgram:
         with get_compile_context(self.mesh):
             return self.traced.lower()
 
-    def with_policy(self, policy: MemoryPolicy) -> "CustomProgram":
+    def with_policy(self, policy: MemoryPolicy) -> CustomProgram:
         return CustomProgram(self.signature, policy)
 
     def get_split_report(self, task: LossTask) -> CutReport | None:

@@ -1,14 +1,13 @@
 """Implements ``step.restore``, which reads a checkpoint into the shards of a step's plan."""
 
 import functools
-import inspect
 import weakref
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Literal
 
 import jax
 
-from jdml._checks import refuse
+from jdml._checks import get_signature, refuse
 from jdml.compiler.planning.kept_workers import plans_workers
 from jdml.custom_step.analysis.roles import StepAnalysis
 from jdml.custom_step.creation import PlannedState
@@ -120,7 +119,7 @@ def _find_choice_keywords(function: Callable[..., Any], kwargs: dict[str, Any]) 
     if not kwargs:
         return []
     own = set()
-    for parameter in inspect.signature(function).parameters.values():
+    for parameter in get_signature(function).parameters.values():
         if parameter.kind == parameter.VAR_KEYWORD:
             own.add("step")
         elif parameter.kind != parameter.POSITIONAL_ONLY:

@@ -158,7 +158,7 @@ class RunnerCache:
         try:
             group = self._by_structure.setdefault(structure, _RunnerGroup(structure))
             return group, get_leaf_types(leaves)
-        except (TypeError, AttributeError):  # For example, a static argument is not hashable.
+        except TypeError, AttributeError:  # For example, a static argument is not hashable.
             check_no_hijax(self._options.caller, call.select_by_name(range(len(call.args))))
             check_arguments(call, self._options)  # Raises an error that names the argument.
             raise

@@ -40,7 +40,7 @@ class LoweredStep(jax.stages.Lowered):
         runner: StepRunner,
         call: CallArguments,
         static: Sequence[int],
-        run: Callable[[Sequence[Any], dict[str, Any], "CompiledStep"], Any],
+        run: Callable[[Sequence[Any], dict[str, Any], CompiledStep], Any],
     ) -> None:
         assert runner.compiled is not None
         self._program = runner.compiled.step.lower()
@@ -55,7 +55,7 @@ class LoweredStep(jax.stages.Lowered):
         """The types in ``args_info``."""
         return jax.tree.map(get_argument_type, self.args_info)
 
-    def compile(self, *args: Any, **kwargs: Any) -> "CompiledStep":
+    def compile(self, *args: Any, **kwargs: Any) -> CompiledStep:
         """Compiles the step, with the options of ``jax.stages.Lowered.compile``."""
         compiled = self._program.compile(*args, **kwargs)
         return CompiledStep(compiled, self._runner, self._expected, self._run)
@@ -68,7 +68,7 @@ class CompiledStep(jax.stages.Compiled):
         self,
         compiled: jax.stages.Compiled,
         runner: StepRunner,
-        expected: "_ExpectedCall",
+        expected: _ExpectedCall,
         run: Callable[..., Any],
     ) -> None:
         copy_stage(compiled, self)

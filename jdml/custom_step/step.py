@@ -7,6 +7,8 @@ With ``workers=``, each model replica (*worker*) trains its own copy of the stat
 of ``jdml.aggregate``, such as ADMM, combines the copies.
 """
 
+from __future__ import annotations
+
 import functools
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, Never
@@ -187,8 +189,8 @@ class CustomStep(StepCaller):
         return planned.hand_over(planned.abstract_leaves)
 
     def restore(
-        self, checkpointer: "Checkpointer", create: Callable[[], Any], *rest: Any, **kwargs: Any
-    ) -> "Restored":
+        self, checkpointer: Checkpointer, create: Callable[[], Any], *rest: Any, **kwargs: Any
+    ) -> Restored:
         """Reads a checkpoint directly into shards, or calls :meth:`init` if there is none.
 
         The checkpoint may come from another mesh. Its number of workers is kept, unless ``mesh=``
@@ -243,7 +245,7 @@ class CustomStep(StepCaller):
         create: Callable[[], Any],
         rest: Sequence[Any],
         kwargs: dict[str, Any],
-        saved: "SavedMesh | None" = None,
+        saved: SavedMesh | None = None,
     ) -> PlannedState:
         checks.check_create(create)
         with hiding_callers_mesh(self._options):

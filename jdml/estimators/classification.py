@@ -105,7 +105,7 @@ class LogisticRegression(LinearClassifier):
     C: float = 1.0
     l1_ratio: float = 0.0
 
-    def fit(self, X: Any, y: Any, sample_weight: Any = None) -> "LogisticRegression":
+    def fit(self, X: Any, y: Any, sample_weight: Any = None) -> LogisticRegression:
         """Fits ``coef_`` and ``intercept_``.
 
         Args:
@@ -214,7 +214,7 @@ class LinearSVC(LinearClassifier):
     C: float = 1.0
     intercept_scaling: float = 1.0
 
-    def fit(self, X: Any, y: Any, sample_weight: Any = None) -> "LinearSVC":
+    def fit(self, X: Any, y: Any, sample_weight: Any = None) -> LinearSVC:
         """Fits ``coef_`` and ``intercept_``; see ``LogisticRegression.fit`` for the arguments."""
         loss = self._loss()
         check_choice("LinearSVC", "penalty", self.penalty, ("l2", "l1"))

@@ -142,7 +142,7 @@ def solve(
     taken = 0  # steps so far
     checks = 4  # certificates to compute in the next call
     with _line(progress, method, tol) as show:
-        while run.certificate > tol and taken < max_steps and np.isfinite(run.value):
+        while run.certificate > tol and taken < max_steps and math.isfinite(run.value):
             before = time.perf_counter()
             run, steps, count, values, certificates = _advance(
                 method, problem, run, tol, min(checks, CHECKS), max_steps - taken, every

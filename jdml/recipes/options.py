@@ -24,7 +24,7 @@ import sys
 import traceback
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Annotated, Any, TypeVar, get_type_hints
+from typing import Annotated, Any, get_type_hints
 
 import tyro
 
@@ -41,7 +41,6 @@ __all__ = ["run"]
 __all__ += ["Options", "Among", "Within", "Count", "CountOrNone", "Folder", "Fraction"]
 __all__ += ["NotNegative", "Positive", "Seed", "Share"]
 
-T = TypeVar("T")
 
 USAGE_ERROR = 2
 """Exit status after invalid options; nothing has been read, compiled or written."""
@@ -195,7 +194,7 @@ def _check(name: str, value: Any, rules: tuple[Any, ...]) -> None:
                 raise ValueError(f"{name} {refusal}")
 
 
-def parse(
+def parse[T](
     kind: type[T],
     arguments: Sequence[str] | None = None,
     *,
@@ -286,7 +285,7 @@ def _parsed(
     return created(kind, default, amend(merged(given, from_command_line)))
 
 
-def run(
+def run[T](
     main: Callable[[T], object],
     kind: type[T],
     *,

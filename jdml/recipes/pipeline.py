@@ -29,7 +29,7 @@ from jdml.recipes.data.token_stream import preview
 from jdml.recipes.export.save import dtype_to_save, save_result
 from jdml.recipes.islands.extension import retry_on_create_race
 from jdml.recipes.job.job import Job, first_console
-from jdml.recipes.job.options import OptionsT
+from jdml.recipes.job.options import JobOptions
 from jdml.recipes.layout.devices import start_devices
 from jdml.recipes.layout.training import DecoderProgram
 from jdml.recipes.preflight.checks import announce, check_job
@@ -64,7 +64,7 @@ class Outcome(NamedTuple):
         return rows
 
 
-def run_command(
+def run_command[OptionsT: JobOptions](
     options: OptionsT,
     defaults: type[CommandDefaults[OptionsT]],
     profile_of: Callable[[Job[OptionsT]], MemoryProfile],
@@ -95,7 +95,7 @@ def run_command(
         retry_on_create_race(lambda: attempt(Path(x) if x else None))
 
 
-def _prepare_job(
+def _prepare_job[OptionsT: JobOptions](
     job: Job[OptionsT], profile_of: Callable[[Job[OptionsT]], MemoryProfile]
 ) -> Job[OptionsT] | None:
     """Fits the job into memory and prints its plan. Returns None if this is only a preview."""

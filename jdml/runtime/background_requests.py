@@ -9,11 +9,9 @@ import atexit
 import concurrent.futures
 import threading
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 from jdml.runtime.time_limits import DaemonThreads
-
-T = TypeVar("T")
 
 
 class BackgroundRequests:
@@ -62,7 +60,7 @@ class BackgroundRequests:
             self._write.result()
         self._write = self._submit(write)
 
-    def _submit(self, request: Callable[[], T]) -> concurrent.futures.Future[T]:
+    def _submit[T](self, request: Callable[[], T]) -> concurrent.futures.Future[T]:
         future = self._threads.submit(request)
         self._running = [*(x for x in self._running if not x.done()), future]
         return future

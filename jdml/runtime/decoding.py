@@ -3,6 +3,8 @@
 Files that are not text, such as archives or images, raise an error that names their format.
 """
 
+from __future__ import annotations
+
 import codecs
 import contextlib
 import functools
@@ -114,7 +116,7 @@ def lines(path: str | os.PathLike[str], encoding: str | None, newline: str) -> I
 @contextlib.contextmanager
 def _opened_for_peeking(
     path: str | os.PathLike[str],
-) -> Iterator["io.BufferedReader[io.RawIOBase]"]:
+) -> Iterator[io.BufferedReader[io.RawIOBase]]:
     with opened(path) as raw, io.BufferedReader(cast(io.RawIOBase, raw)) as file:
         yield file
 

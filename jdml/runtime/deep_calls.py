@@ -5,15 +5,13 @@ happens to run at the end of a chunk therefore makes two system calls for each f
 """
 
 from collections.abc import Callable
-from typing import Any, TypeVar
-
-FunctionT = TypeVar("FunctionT", bound=Callable[..., Any])
+from typing import Any
 
 _NUM_SLOTS = 2**15
 """Chunks grow in powers of two, so a frame of 256 kB leaves as much room for further frames."""
 
 
-def with_stack_room(function: FunctionT) -> FunctionT:
+def with_stack_room[FunctionT: Callable[..., Any]](function: FunctionT) -> FunctionT:
     """Enlarges the frame of a function in place, so that all of its callees share one chunk."""
     code = function.__code__
     function.__code__ = code.replace(co_stacksize=code.co_stacksize + _NUM_SLOTS)

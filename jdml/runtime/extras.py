@@ -4,6 +4,8 @@ jdml is not on PyPI, and the wheel, folder or git address that it was installed 
 A command therefore names the packages themselves, with the bounds in jdml's metadata.
 """
 
+from __future__ import annotations
+
 import importlib.metadata
 import importlib.util
 import shlex
@@ -62,7 +64,7 @@ def get_requirement(package: str) -> str:
     return next((str(x) for x in _list_requirements(None) if x.name == package), package)
 
 
-def _list_requirements(extra: str | None) -> list["Requirement"]:
+def _list_requirements(extra: str | None) -> list[Requirement]:
     """The requirements of an extra, or those without one; none if jdml is not installed."""
     from packaging.requirements import Requirement  # only error messages need it
 
@@ -73,7 +75,7 @@ def _list_requirements(extra: str | None) -> list["Requirement"]:
     return [x for x in requirements if x.marker and x.marker.evaluate({"extra": extra})]
 
 
-def _format_requirement(requirement: "Requirement") -> str:
+def _format_requirement(requirement: Requirement) -> str:
     text = str(requirement).partition(";")[0]
     if not requirement.specifier and (version := installed_version(requirement.name)):
         return f"{text}=={version}"  # jax[tpu]: the plugin for this JAX, not another JAX

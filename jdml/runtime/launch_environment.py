@@ -32,7 +32,7 @@ def _is_in_srun_shell() -> bool:
         return False
     try:
         command = Path("/proc", os.environ["SLURM_TASK_PID"], "cmdline").read_bytes()
-    except (KeyError, OSError):
+    except KeyError, OSError:
         return False
     program, *arguments = os.fsdecode(command).rstrip("\0").split("\0")
     # A shell with a script or with -c runs the same commands in every task.

@@ -17,7 +17,7 @@ import math
 import time
 import traceback
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import jax
 import numpy as np
@@ -29,8 +29,6 @@ from jdml.runtime import fingerprint, order
 from jdml.runtime.background_requests import BackgroundRequests
 from jdml.runtime.exit_on_failure import DisagreementError, JobError
 from jdml.runtime.numbering import published_numbers, this_host
-
-T = TypeVar("T")
 
 LONGEST_WAIT = 7 * 24 * 3600
 """The timeout in seconds that means "no limit", because the coordinator requires a finite one."""
@@ -255,7 +253,7 @@ def run_on_all_ranks(function: Callable[[], object]) -> None:
         _outcome(outcome)
 
 
-def raising_in_all(function: Callable[[], T], what: str = "a callback") -> T:
+def raising_in_all[T](function: Callable[[], T], what: str = "a callback") -> T:
     """Calls a user's function in every process; if one fails, all do, and can save together.
 
     A process that fails raises its own error, and the others a ``ValueError`` that quotes it.

@@ -8,7 +8,7 @@ Sharding, memory planning and the workarounds for XLA's wrong results are no opt
 import contextlib
 import functools
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 import jax
 
@@ -16,7 +16,6 @@ from jdml.runtime.switches import is_switched_on
 
 SWITCH = "JDML_OPTIMIZE"
 
-T = TypeVar("T")
 
 # True or False overrides the switch. JAX keys its caches by this value, so no trace with a kernel
 # is reused without optimizations.
@@ -43,7 +42,7 @@ def requested_kernel(applies: bool) -> contextlib.AbstractContextManager[Any]:
     return _override(True) if applies and not is_optimizing() else contextlib.nullcontext()
 
 
-def traced_without_optimizations(function: Callable[..., T]) -> Callable[..., T]:
+def traced_without_optimizations[T](function: Callable[..., T]) -> Callable[..., T]:
     """Returns a function that runs in that context, whenever it is called."""
 
     @functools.wraps(function)

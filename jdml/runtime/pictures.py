@@ -1,5 +1,7 @@
 """Matplotlib helpers that give all plots one style: legible on a phone, and color-blind safe."""
 
+from __future__ import annotations
+
 import itertools
 import os
 from collections.abc import Iterable
@@ -32,7 +34,7 @@ def colour_of(number: int) -> str:
 
 def make_panels(
     rows: int, columns: int = 1, height: float = 2.4, **options: Any
-) -> "tuple[Figure, np.ndarray]":
+) -> tuple[Figure, np.ndarray]:
     """A figure, and its panels ``[rows, columns]``, each ``height`` inches high."""
     from matplotlib.figure import Figure
 
@@ -53,7 +55,7 @@ class Named(NamedTuple):
     end: float
 
 
-def name_lines(panel: "Axes", lines: Iterable[Named], size: float = FONT - 1) -> None:
+def name_lines(panel: Axes, lines: Iterable[Named], size: float = FONT - 1) -> None:
     """Writes each line's name to the right of the panel, at the line's end, without overlaps.
 
     Call it after setting the limits and the scale of the panel.
@@ -95,7 +97,7 @@ def name_lines(panel: "Axes", lines: Iterable[Named], size: float = FONT - 1) ->
         )
 
 
-def plain_log_scale(panel: "Axes") -> None:
+def plain_log_scale(panel: Axes) -> None:
     """Gives the panel a logarithmic y axis with ticks such as 0.2, 0.5 and 1."""
     from matplotlib.ticker import LogLocator, NullLocator
 

@@ -11,7 +11,6 @@ import signal
 import sys
 import time
 from collections.abc import Iterable, Iterator
-from typing import TypeVar
 
 import jax
 
@@ -19,8 +18,6 @@ from jdml.runtime.messages import all_gather, describe_error
 from jdml.runtime.stopping import StopListener, can_catch_sigterm
 from jdml.runtime.switches import is_switched_on
 from jdml.runtime.vote import vote
-
-T = TypeVar("T")
 
 SIGNAL_DELAY = 1.0
 """Seconds by which a scheduler's SIGTERM may reach a loader's workers before their parent."""
@@ -52,7 +49,7 @@ class PreemptionChecks:
         self._answered.add(caller)
         return self._is_reached
 
-    def read_until_reached(self, caller: object, batches: Iterable[T]) -> Iterator[T]:
+    def read_until_reached[T](self, caller: object, batches: Iterable[T]) -> Iterator[T]:
         """Yields the batches until the processes agree to stop, or a signal has killed a loader."""
         if (listener := self._listen(caller, "until_preemption")) is None:
             yield from batches

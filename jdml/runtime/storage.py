@@ -7,6 +7,8 @@ A path is absent only if the storage says so, by an error in ``MISSING``. Any ot
 failure of the storage, from which nothing follows about the file.
 """
 
+from __future__ import annotations
+
 import contextlib
 import importlib.util
 import io
@@ -17,7 +19,7 @@ import tempfile
 import uuid
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
-from typing import IO, TYPE_CHECKING, Any, Literal, TypeVar
+from typing import IO, TYPE_CHECKING, Any, Literal
 
 from jdml.runtime import bucket_requests
 from jdml.runtime.bucket_requests import PACKAGES as PACKAGES
@@ -39,7 +41,6 @@ UPLOAD_PART = 64 << 20
 """Number of bytes in each request of an upload. S3 allows 10,000 of them for one object."""
 
 CommitHook = Callable[[], contextlib.AbstractContextManager[object]]
-_AnyPath = TypeVar("_AnyPath", Path, "epath.Path")
 
 _VERSIONS = ("generation", "ETag", "mtime", "created")  # metadata that changes with the content
 
@@ -71,7 +72,7 @@ def as_path(path: str | os.PathLike[str]) -> Path:
     return bucket_path
 
 
-def as_epath(path: str | os.PathLike[str]) -> "epath.Path":
+def as_epath(path: str | os.PathLike[str]) -> epath.Path:
     """Replaces ``epath.Path(path)``, whose paths in buckets take a failed request for an answer."""
     from etils import epath
 
@@ -128,7 +129,7 @@ def size_of(url: str | os.PathLike[str]) -> int | None:
     return bucket_requests.content_size(url, info) if info.get("type") == "file" else None
 
 
-def list_folder(folder: _AnyPath) -> list[_AnyPath]:
+def list_folder[AnyPath: (Path, epath.Path)](folder: AnyPath) -> list[AnyPath]:
     """Returns a folder's files and subfolders, sorted."""
     return sorted(folder.iterdir())
 
@@ -173,7 +174,7 @@ def refresh(folder: Path) -> None:
         except FileNotFoundError:  # the folder's own absence may be cached
             if is_first and folder != folder.parent:
                 refresh(folder.parent)
-        except (PermissionError, NotADirectoryError):  # the request itself tells if this matters
+        except PermissionError, NotADirectoryError:  # the request itself tells if this matters
             return
 
 

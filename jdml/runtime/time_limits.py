@@ -9,9 +9,7 @@ import queue
 import threading
 import time
 from collections.abc import Callable
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 SLOWEST = 10_000
 """The minimum bandwidth, in bytes per second, that is assumed until transfers are measured."""
@@ -47,7 +45,7 @@ class DaemonThreads:
         self._calls: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
         self._idle = threading.Semaphore(0)  # idle threads minus queued calls
 
-    def submit(self, function: Callable[[], T]) -> concurrent.futures.Future[T]:
+    def submit[T](self, function: Callable[[], T]) -> concurrent.futures.Future[T]:
         """Starts ``function`` in a thread immediately, and returns its future."""
         future: concurrent.futures.Future[T] = concurrent.futures.Future()
 
@@ -101,7 +99,9 @@ class TimeLimits:
             max(base_limit, 2 * self._exceeded.get((action, name), 0.0)), 4 * base_limit + 600
         )
 
-    def run(self, request: Callable[[], T], action: str, name: str, size: int, timeout: float) -> T:
+    def run[T](
+        self, request: Callable[[], T], action: str, name: str, size: int, timeout: float
+    ) -> T:
         """Runs a request within its time limit, and returns its result or raises its error.
 
         Args:

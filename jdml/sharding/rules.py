@@ -110,7 +110,7 @@ class Rules:
             on_indivisible=validate_policy(on_indivisible),
         )
 
-    def _with(self, **changes: Any) -> "Rules":
+    def _with(self, **changes: Any) -> Rules:
         new = object.__new__(Rules)
         vars(new).update({key: getattr(self, key) for key in self.__dataclass_fields__} | changes)
         return new
@@ -132,7 +132,7 @@ class Rules:
             text += f".infer_fsdp(axis={self.inferred.axis!r}, min_size={self.inferred.min_size})"
         return f"compress_fsdp({text}, {self.fsdp_codec})" if self.fsdp_codec else text
 
-    def replace(self, *, on_indivisible: OnIndivisible | None = None, **axes: Axis) -> "Rules":
+    def replace(self, *, on_indivisible: OnIndivisible | None = None, **axes: Axis) -> Rules:
         """Returns these rules with new axes for some names, for both parameters and activations."""
         policy = self.on_indivisible if on_indivisible is None else validate_policy(on_indivisible)
         return self._with(
@@ -141,16 +141,16 @@ class Rules:
             on_indivisible=policy,
         )
 
-    def for_activations(self, **axes: Axis) -> "Rules":
+    def for_activations(self, **axes: Axis) -> Rules:
         """Returns these rules with additional entries that only apply to activations."""
         return self._with(activation_table=_override_entries(self.activation_table, axes))
 
     @cached_property
-    def activations(self) -> "Rules":
+    def activations(self) -> Rules:
         """The rules that apply to activations."""
         return self._with(table=self.activation_table + self.table, activation_table=())
 
-    def for_paths(self, patterns: Mapping[str, Iterable[Any] | None]) -> "Rules":
+    def for_paths(self, patterns: Mapping[str, Iterable[Any] | None]) -> Rules:
         """Names the dims of leaves by their path, with priority over names in their metadata.
 
         Args:
@@ -178,7 +178,7 @@ class Rules:
             added.append((pattern, None if names is None else tuple(names)))
         return self._with(patterns=self.patterns + tuple(added))
 
-    def infer_fsdp(self, axis: str = "fsdp", min_size: int = 2**16) -> "Rules":
+    def infer_fsdp(self, axis: str = "fsdp", min_size: int = 2**16) -> Rules:
         """Returns these rules, with unnamed leaves sharded along their largest dim.
 
         A leaf whose own names are all unknown to the rules counts as unnamed, so ``infer_fsdp()``
@@ -196,11 +196,11 @@ class Rules:
             )
         return self._with(inferred=InferFSDP(axis, min_size))
 
-    def with_fsdp_codec(self, codec: FsdpCodec | None) -> "Rules":
+    def with_fsdp_codec(self, codec: FsdpCodec | None) -> Rules:
         """Returns these rules with a new codec; see :func:`jdml.communicate.compress_fsdp`."""
         return self._with(fsdp_codec=codec)
 
-    def rename_axes(self, names: Mapping[str, str]) -> "Rules":
+    def rename_axes(self, names: Mapping[str, str]) -> Rules:
         """Returns these rules for a mesh whose axes have new names, given old name → new name."""
 
         def rename(axis: Axis) -> Any:

@@ -8,7 +8,6 @@ with jdml's XLA options, kernels and overlap, it *falls back* to one without the
 
 import dataclasses
 from collections.abc import Callable
-from typing import Generic, TypeVar
 
 import jax
 
@@ -18,7 +17,7 @@ from jdml.compiler.plan_store import PlanEntry, Record
 from jdml.compiler.planning.loop.single import needs_trial
 from jdml.compiler.planning.loop.stored import StoredPlan
 from jdml.compiler.planning.loop.training import TrainingSpace
-from jdml.compiler.planning.planned_step import PlannedStepT
+from jdml.compiler.planning.planned_step import PlannedStep
 from jdml.compiler.reports.messages import describe_memory
 from jdml.compiler.step_plan import StepPlan
 from jdml.step.options import CompileOptions, Variant
@@ -26,14 +25,12 @@ from jdml.step.roles import Roles, TrainingRoles
 from jdml.step.search import Winner, search
 from jdml.step.stored_plans import identify_step, recall_plan, store_plan
 
-T = TypeVar("T")
-
 _NOT_CHECKED = "the memory is not checked"
 
 
-def compile_step(
+def compile_step[PlannedStepT: PlannedStep](
     step: PlannedStepT, roles: Roles, options: CompileOptions
-) -> "CompiledProgram[PlannedStepT]":
+) -> CompiledProgram[PlannedStepT]:
     """Returns the fastest form of a step that fits. Every process must call this.
 
     Args:
@@ -59,7 +56,7 @@ def compile_step(
     return compiled
 
 
-class CompiledProgram(Generic[PlannedStepT]):
+class CompiledProgram[PlannedStepT: PlannedStep]:
     """The result of :func:`compile_step`. It keeps none of the candidates that have lost.
 
     Attributes:
@@ -124,14 +121,16 @@ class CompiledProgram(Generic[PlannedStepT]):
             return {}
         return self.stored._replace(program=identify_step(self._roles_at_restart)).to_record()
 
-    def call_first(self, run: Callable[[PlannedStepT], T], arguments: PyTree = ()) -> T:
+    def call_first[T](self, run: Callable[[PlannedStepT], T], arguments: PyTree = ()) -> T:
         """Makes the step's first call, ``run(self.step)``, and falls back on a runtime error."""
         try:
             return run(self.step)
         except jax.errors.JaxRuntimeError as error:
             return self.fall_back(error, run, arguments)
 
-    def fall_back(self, error: Exception, run: Callable[[PlannedStepT], T], arguments: PyTree) -> T:
+    def fall_back[T](
+        self, error: Exception, run: Callable[[PlannedStepT], T], arguments: PyTree
+    ) -> T:
         """Repeats a first call without optimizations, or raises its error.
 
         Args:

@@ -6,19 +6,19 @@ earlier ones.
 
 import dataclasses
 from collections.abc import Callable, Mapping
-from typing import Any, Generic, NamedTuple
+from typing import Any, NamedTuple
 
 from jax.sharding import Mesh
 
 from jdml.compiler.costs.chips.device_memory import MemoryBudget
 from jdml.compiler.options import PlanOptions
 from jdml.compiler.planning.loop.stored import StoredPlan
-from jdml.compiler.planning.planned_step import PlannedStepT
+from jdml.compiler.planning.planned_step import PlannedStep
 from jdml.compiler.step_plan import Decision
 from jdml.step.roles import Roles
 
 
-class Variant(NamedTuple, Generic[PlannedStepT]):
+class Variant[PlannedStepT: PlannedStep](NamedTuple):
     """One way to lay a step out, with only the memory savings that the user has asked for."""
 
     step: PlannedStepT

@@ -4,13 +4,9 @@ import functools
 import traceback
 from collections.abc import Callable
 from pathlib import Path
-from typing import ParamSpec, TypeVar
 
 from jdml._internals.debugging import hide_frames, remove_hidden_frames
 from jdml.tracing.walk import is_user_file
-
-Parameters = ParamSpec("Parameters")
-Result = TypeVar("Result")
 
 # The code between the call of a step and the user's functions. Models and methods stay visible.
 _HIDDEN = (
@@ -40,7 +36,9 @@ def hide_own_frames() -> None:
         hide_frames(Path(__file__).parents[1] / path)
 
 
-def with_short_tracebacks(function: Callable[Parameters, Result]) -> Callable[Parameters, Result]:
+def with_short_tracebacks[**Parameters, Result](
+    function: Callable[Parameters, Result],
+) -> Callable[Parameters, Result]:
     """Removes the hidden frames from errors in the user's code. Other errors keep them."""
 
     @functools.wraps(function)

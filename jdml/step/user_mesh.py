@@ -8,7 +8,7 @@ both, and ``jdml.sharding.user_mesh`` converts arrays and traced code between th
 
 import dataclasses
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import jax
 from jax.sharding import Mesh, NamedSharding
@@ -20,8 +20,6 @@ from jdml.compiler.step_plan import Decision
 from jdml.sharding.user_mesh.caller import get_callers_context
 from jdml.sharding.user_mesh.roles import AxisRoles, UserMesh, choose_planner_names, rename_spec
 from jdml.tracing.walk import AnyJaxpr, describe_location, walk_equation_paths
-
-OptionsT = TypeVar("OptionsT", bound=PlanOptions)
 
 
 def find_user_mesh(options: PlanOptions, pinned: Mesh | None = None) -> Decision[UserMesh] | None:
@@ -87,7 +85,7 @@ def pair_with_planner_mesh(
     return UserMesh(mesh, planner_mesh)
 
 
-def translate_options(options: OptionsT, user: UserMesh | None) -> OptionsT:
+def translate_options[OptionsT: PlanOptions](options: OptionsT, user: UserMesh | None) -> OptionsT:
     """Returns the options with the planner's axis names in ``mesh``, ``specs`` and ``rules``.
 
     Raises:

@@ -42,7 +42,7 @@ class Order(NamedTuple):
     epoch: int
 
     @classmethod
-    def of(cls, data: Any, shuffling: Any, num_samples: int, epoch: int) -> "Order":
+    def of(cls, data: Any, shuffling: Any, num_samples: int, epoch: int) -> Order:
         """The order for JSON values that identify the data and its shuffling."""
         return cls(_digest(data), _digest([data, shuffling]), num_samples, epoch)
 

@@ -66,7 +66,7 @@ class Corpus:
             return self.tokens.windows(starts, length)
         return np.lib.stride_tricks.sliding_window_view(self.tokens, length)[starts]
 
-    def split(self, holdout: float = 0.05) -> tuple["Corpus", "Corpus"]:
+    def split(self, holdout: float = 0.05) -> tuple[Corpus, Corpus]:
         """``(train, validation)``: the last fraction ``holdout`` of the tokens is for validation.
 
         Both parts are contiguous, so that no sequence belongs to both. The split depends only on

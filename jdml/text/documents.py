@@ -13,7 +13,7 @@ import os
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from jdml._checks import abridged
 from jdml.runtime.data_files import without_compression
@@ -28,8 +28,6 @@ from jdml.text.summary import Summary
 from jdml.text.table_files import TableFile
 from jdml.text.tables import TABLES, without_nulls
 
-T = TypeVar("T")
-
 # owner/name, with an optional @revision.
 _HUB_NAME = re.compile(r"(\w[\w.-]*)/(\w[\w.-]*)(?:@([^\s@]+))?", re.ASCII)
 
@@ -42,7 +40,7 @@ def read_documents(
     columns: Mapping[str, str] | None = None,
     split: str | None = None,
     subset: str | None = None,
-) -> "Documents":
+) -> Documents:
     """Documents from a file, a folder, a data set of Hugging Face's hub, or rows.
 
     Files ``.jsonl``, ``.json``, ``.csv``, ``.tsv``, ``.xlsx``, ``.parquet`` and ``.arrow`` are
@@ -170,7 +168,7 @@ class Documents(Iterator[Document]):
         return [self._source.stamp(), *options]
 
     @functools.cached_property
-    def _source(self) -> "FileSource | RowSource":
+    def _source(self) -> FileSource | RowSource:
         """The opened source: a Hub dataset, plain files, a saved dataset, or in-memory rows."""
         rows, name = self.source, _name_of(self.source)
         if isinstance(rows, (str, os.PathLike)):
@@ -316,7 +314,7 @@ def _name_of(source: Any) -> str:
     return str(as_path(source)) if isinstance(source, (str, os.PathLike)) else "the dataset"
 
 
-def _select_split(splits: Mapping[str, T], split: str | None, name: str) -> T:
+def _select_split[T](splits: Mapping[str, T], split: str | None, name: str) -> T:
     """Returns the split with this name or else a synonym, such as "dev" for "validation"."""
     wanted = split or "train"
     for candidate in (wanted, *(x for x in splits if usual_name(x) == usual_name(wanted))):

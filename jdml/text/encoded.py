@@ -70,7 +70,7 @@ class TokenizedDocuments(abc.ABC):
         """Hash of the documents' contents, as 16 hex digits."""
 
     @abc.abstractmethod
-    def in_memory(self) -> "EncodedDocuments":
+    def in_memory(self) -> EncodedDocuments:
         """The same documents in the host's memory."""
 
     @abc.abstractmethod
@@ -207,7 +207,7 @@ class EncodedDocuments(TokenizedDocuments):
             digest.update(np.ascontiguousarray(array).data)
         return digest.hexdigest()
 
-    def in_memory(self) -> "EncodedDocuments":
+    def in_memory(self) -> EncodedDocuments:
         """Returns ``self``, because these documents are in memory already."""
         return self
 

@@ -118,7 +118,7 @@ def _is_data(file: File, has_tables: bool, summary: Summary) -> bool:
         return False
     try:
         is_text = "\0" not in next(text_blocks(file.path), "")
-    except (ValueError, FileNotFoundError):  # The latter is a link to nothing.
+    except ValueError, FileNotFoundError:  # The latter is a link to nothing.
         return False
     if is_text:
         summary.note_new_rule(6)

@@ -137,7 +137,7 @@ class FormatDetector:
                 self.summary.note(f"rows with the unused column {name}", where, expected=is_minor)
         return content
 
-    def _is_rejected_by_label(self, row: "_Row") -> bool:
+    def _is_rejected_by_label(self, row: _Row) -> bool:
         """Checks for a false ``label``, which rejects an answer in TRL; numbers may be classes."""
         label = row.peek("label")
         if _plain(label) in ("true", "false") or "label" in self.columns:
@@ -148,7 +148,7 @@ class FormatDetector:
             self.summary.note_new_rule(4)
         return False
 
-    def _convert_by_form(self, row: "_Row") -> Content | None:
+    def _convert_by_form(self, row: _Row) -> Content | None:
         """Converts by the first matching form; returns None if known columns lack values."""
         for form in self._forms:
             row.used.clear()

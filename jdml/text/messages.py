@@ -70,7 +70,7 @@ def messages_in_json(text: str) -> Any:
         return None
     try:
         value = json.loads(text)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
     listed = as_list(value)
     if not listed or not is_message(listed[0]):

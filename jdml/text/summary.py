@@ -56,7 +56,7 @@ class Summary:
         """Returns the number of times that ``what`` was noted."""
         return self.findings[what].count if what in self.findings else 0
 
-    def update(self, other: "Summary") -> None:
+    def update(self, other: Summary) -> None:
         """Adds the counts of another summary."""
         for what, found in other.findings.items():
             finding = self.findings.get(what) or self._new(what, found.is_expected)
@@ -84,7 +84,7 @@ class Summary:
         return dataclasses.asdict(self)["findings"]
 
     @classmethod
-    def from_json(cls, findings: dict[str, Any]) -> "Summary":
+    def from_json(cls, findings: dict[str, Any]) -> Summary:
         """The inverse of :meth:`to_json`."""
         return cls({what: Finding(**fields) for what, fields in findings.items()})
 

@@ -209,7 +209,7 @@ def _run(tokenizer: Any, job: Job, enough: int | None) -> Result:
     try:
         encoded_texts = iter(tokenizer.encode_texts(texts))
         encoded_samples = iter(tokenizer.encode_marked(marked, enough=enough))
-    except (TypeError, UnicodeError):
+    except TypeError, UnicodeError:
         _check_unicode(job)
         raise
     encoded = []

@@ -2,9 +2,6 @@
 
 import collections
 from collections.abc import Iterable, Sequence
-from typing import TypeVar
-
-T = TypeVar("T")
 
 
 def find_root(parents: list[int], i: int) -> int:
@@ -15,7 +12,7 @@ def find_root(parents: list[int], i: int) -> int:
     return i
 
 
-def find_components(items: Sequence[T], links: Iterable[Sequence[T]]) -> list[list[T]]:
+def find_components[T](items: Sequence[T], links: Iterable[Sequence[T]]) -> list[list[T]]:
     """Groups the items into connected components, preserving their order.
 
     Each link is a sequence of items that belong to the same component.

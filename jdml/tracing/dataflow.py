@@ -10,14 +10,12 @@ By default, every result of a primitive, known or unknown, depends on all of its
 """
 
 from collections.abc import Callable, Hashable, Iterable, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 from jax.extend.core import JaxprEqn, Literal, Var
 
 from jdml.tracing.primitives import OpKind, get_op_kind, get_primitive_name, has_effects
 from jdml.tracing.walk import AnyJaxpr, Atom, get_bodies, get_scan_counts, is_float, open_jaxpr
-
-EquationT = TypeVar("EquationT", bound=JaxprEqn)
 
 # Queries on a flat list of equations. A call or a loop counts as a single operation.
 
@@ -41,7 +39,7 @@ def find_dependents(equations: Iterable[JaxprEqn], sources: Iterable[Var]) -> se
     return reached
 
 
-def find_needed_equations(
+def find_needed_equations[EquationT: JaxprEqn](
     equations: Sequence[EquationT], results: Iterable[Atom], known: Iterable[Var] = ()
 ) -> list[EquationT]:
     """Returns the equations needed to compute ``results`` from ``known``, in program order."""

@@ -21,7 +21,6 @@ from jdml.tracing.shared_segments import is_segment
 from jdml.tracing.walk import (
     AnyJaxpr,
     Atom,
-    JaxprT,
     get_bodies,
     is_user_file,
     map_bodies,
@@ -144,7 +143,7 @@ def has_inlinable_body(call: JaxprEqn) -> bool:
     return not get_constants(get_bodies(call)[0].jaxpr)
 
 
-def rewrite_flat_scopes(
+def rewrite_flat_scopes[JaxprT: AnyJaxpr](
     jaxpr: JaxprT,
     rewrite: Callable[[InlinedJaxpr], Sequence[JaxprEqn]],
     is_wanted: Callable[[JaxprEqn], bool],

@@ -64,7 +64,7 @@ def ignores_pytree_keys(function: Callable[[PyTree], PyTree], shapes: PyTree) ->
     distinct = list(dict.fromkeys(jax.ShapeDtypeStruct(x.shape, x.dtype) for x in leaves))
     try:
         jax.eval_shape(call_with_keyless_tree, distinct)
-    except (_StructureWasRead, Exception):  # A function that expects a dict may raise anything.
+    except _StructureWasRead, Exception:  # A function that expects a dict may raise anything.
         return False
     return True
 

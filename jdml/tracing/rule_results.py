@@ -15,7 +15,7 @@ import collections
 import contextlib
 import functools
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 import jax
 from jax.extend.core import ClosedJaxpr
@@ -41,10 +41,7 @@ class _Traced(Protocol):
     def jaxpr(self) -> ClosedJaxpr: ...
 
 
-TracedT = TypeVar("TracedT", bound=_Traced)
-
-
-def trace_as_differentiated(
+def trace_as_differentiated[TracedT: _Traced](
     trace: Callable[[DifferingCalls], TracedT], find_calls: Callable[[], DifferingCalls]
 ) -> TracedT:
     """Traces a loss, and if its rules return other types than their functions, traces it again.

@@ -22,7 +22,7 @@ import numpy as np
 from jax.extend.core import JaxprEqn, Literal, Var
 
 from jdml.tracing.custom_derivatives import trace_custom_derivative
-from jdml.tracing.dataflow import EquationT, collect_outputs
+from jdml.tracing.dataflow import collect_outputs
 from jdml.tracing.primitives import (
     CUSTOM_DERIVATIVES,
     OpKind,
@@ -62,7 +62,7 @@ def equation_signature(equation: JaxprEqn, with_gradient: bool = False) -> Hasha
     return name, equation.primitive, _get_threefry_setting(equation), types, *params
 
 
-def dataflow_signature(
+def dataflow_signature[EquationT: JaxprEqn](
     inputs: Iterable[Var],
     equations: Sequence[EquationT],
     outputs: Iterable[Atom],

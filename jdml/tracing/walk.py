@@ -12,7 +12,7 @@ import sysconfig
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from traceback import extract_tb
-from typing import Any, NamedTuple, TypeVar, cast
+from typing import Any, NamedTuple, cast
 
 import jax
 import jax.numpy as jnp
@@ -27,7 +27,6 @@ Atom = Var | Literal
 AnyJaxpr = Jaxpr | ClosedJaxpr
 """A jaxpr with or without constants; in JAX 0.12 they are one class."""
 
-JaxprT = TypeVar("JaxprT", bound=AnyJaxpr)
 
 _WITHOUT_BODIES = {
     name
@@ -166,7 +165,7 @@ def substitute_variables(equation: JaxprEqn, substitutions: Mapping[Any, Any]) -
     )
 
 
-def replace_equations(jaxpr: JaxprT, new: Sequence[JaxprEqn]) -> JaxprT:
+def replace_equations[JaxprT: AnyJaxpr](jaxpr: JaxprT, new: Sequence[JaxprEqn]) -> JaxprT:
     """Returns the jaxpr with the equations ``new``.
 
     If no equation has changed, the same object is returned, so that JAX's caches still hit.
@@ -177,7 +176,7 @@ def replace_equations(jaxpr: JaxprT, new: Sequence[JaxprEqn]) -> JaxprT:
     return changed if open_jaxpr(jaxpr) is jaxpr else jaxpr.replace(jaxpr=changed)
 
 
-def rewrite_jaxpr(
+def rewrite_jaxpr[JaxprT: AnyJaxpr](
     jaxpr: JaxprT,
     replace: Callable[[JaxprEqn], Sequence[JaxprEqn]],
     skip: Callable[[JaxprEqn], bool] | None = None,

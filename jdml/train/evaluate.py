@@ -39,7 +39,7 @@ def make_evaluate(
     batch_axes: Sequence[str] | None = None,
     host_batch: HostBatch = "auto",
     sample_dims: PyTree = 0,
-) -> "Evaluator":
+) -> Evaluator:
     """Returns a function ``(params, batches) -> {"val_loss": ..., ...}``.
 
     The results are those of all examples together, however they are batched: also masked means,

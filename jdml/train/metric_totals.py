@@ -160,7 +160,7 @@ class MetricTotals:
                 fed_totals[name] = [np.float32(x.compute()) for x in totals.feedback]
         return fed_totals
 
-    def take_second_pass(self, second: "MetricTotals") -> None:
+    def take_second_pass(self, second: MetricTotals) -> None:
         """Replaces the terms of the metrics with feedback by those of the second pass."""
         for name, totals in self._terms.items():
             if totals.is_valid and totals.feedback:

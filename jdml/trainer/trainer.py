@@ -5,11 +5,13 @@ The class validates arguments and delegates the work. ``task`` traces the user's
 loop and the checkpoints are implemented in ``jdml.train``.
 """
 
+from __future__ import annotations
+
 import functools
 import os
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal, Never, TypeVar, Unpack, cast
+from typing import TYPE_CHECKING, Any, Literal, Never, Unpack, cast
 
 import jax
 import optax
@@ -82,10 +84,7 @@ if TYPE_CHECKING:
     from jdml import islands
 
 
-MethodT = TypeVar("MethodT", bound=Callable[..., Any])
-
-
-def _on_planner_mesh(method: MethodT) -> MethodT:
+def _on_planner_mesh[MethodT: Callable[..., Any]](method: MethodT) -> MethodT:
     """Runs a method with the user's mesh hidden.
 
     That mesh may have any axis names, and Explicit axes. jdml's code needs the *planner's mesh*:
@@ -93,18 +92,18 @@ def _on_planner_mesh(method: MethodT) -> MethodT:
     """
 
     @functools.wraps(method)
-    def call(self: "Trainer", *args: Any, **kwargs: Any) -> Any:
+    def call(self: Trainer, *args: Any, **kwargs: Any) -> Any:
         with self._boundary.enter():
             return method(self, *args, **kwargs)
 
     return cast(MethodT, call)
 
 
-def _on_final_mesh(method: MethodT) -> MethodT:
+def _on_final_mesh[MethodT: Callable[..., Any]](method: MethodT) -> MethodT:
     """Like ``_on_planner_mesh``, but first makes the mesh final, since planning may revise it."""
 
     @functools.wraps(method)
-    def call(self: "Trainer", *args: Any, **kwargs: Any) -> Any:
+    def call(self: Trainer, *args: Any, **kwargs: Any) -> Any:
         self._state.settle_mesh()
         return method(self, *args, **kwargs)
 
@@ -380,14 +379,14 @@ class Trainer:
         num_steps: int | None = None,
         *,
         validation: Any = None,
-        island: "islands.Island | None" = None,
+        island: islands.Island | None = None,
         epochs: float | None = None,
         steps_per_epoch: int | None = None,
-        on_evaluation: Callable[["Trainer"], Mapping[str, Any] | None] | None = None,
+        on_evaluation: Callable[[Trainer], Mapping[str, Any] | None] | None = None,
         patience: int | None = None,
         metric_prefix: str = "val_",
         enforce_budget: bool | None = None,
-        job_info: "islands.JobInfo | None" = None,
+        job_info: islands.JobInfo | None = None,
         plot: bool = True,
         **options: Unpack[RunKeywords],
     ) -> RunResult:

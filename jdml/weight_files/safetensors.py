@@ -13,7 +13,7 @@ import json
 import math
 from collections.abc import Iterable, Mapping
 from contextlib import AbstractContextManager
-from typing import IO, Any, BinaryIO, NamedTuple, TypeVar
+from typing import IO, Any, BinaryIO, NamedTuple
 
 import jax.numpy as jnp
 import numpy as np
@@ -48,7 +48,6 @@ _NAMES = {np.dtype(dtype): name for name, dtype in DTYPES.items()}
 _MAX_DIMS = 64  # of a NumPy array
 _RUN = 4096  # bytes; for shorter runs it is faster to read the data in between as well
 _BLOCK = 16 * 2**20  # bytes that are read at a time for short runs, and written at a time
-_Tensor = TypeVar("_Tensor", bound=Any)
 
 
 class Entry(NamedTuple):
@@ -240,7 +239,7 @@ def _fill(file: BinaryIO, start: int, into: np.ndarray) -> None:
         done += count
 
 
-def in_aligned_order(tensors: Mapping[str, _Tensor]) -> dict[str, _Tensor]:
+def in_aligned_order[Tensor: Any](tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
     """Puts the tensors with wide dtypes first, so that each is aligned for readers that mmap."""
     return dict(sorted(tensors.items(), key=lambda item: -np.dtype(item[1].dtype).itemsize))
 

@@ -45,8 +45,8 @@ def to_file_bytes(blocks: Iterable[np.ndarray], dtype: Any) -> Iterator[np.ndarr
         data = np.ascontiguousarray(block, dtype).reshape(-1).view(np.uint8)
         if is_sub_byte(dtype):
             width = _BITS[np.dtype(dtype)]
-            bits = np.unpackbits(data[:, None], axis=1, count=width, bitorder="little")
-            bits = np.append(pending, bits)
+            new_bits = np.unpackbits(data[:, None], axis=1, count=width, bitorder="little")
+            bits = np.append(pending, new_bits)
             whole, pending = np.split(bits, [len(bits) - len(bits) % 8])
             data = np.packbits(whole, bitorder="little")
         yield data

@@ -62,7 +62,7 @@ def write_safetensors(
     dtypes = {name: x.dtype for name, x in tensors.items()}
     header = safetensors.header_of(shapes, dtypes, metadata)
 
-    def open_streams() -> Generator[IO[bytes], None, None]:
+    def open_streams() -> Generator[IO[bytes]]:
         with storage.replacing(path, "wb", around_commit=around_commit) as file:
             file.write(header)
             yield from [file] * len(tensors)
@@ -77,7 +77,7 @@ def write_npz(path: Path, arrays: Mapping[str, Array]) -> None:
         dtype = x.dtype if x.dtype.type.__module__ == "numpy" else _wider(name, x.dtype)
         tensors[name] = Tensor(x.shape, dtype, blocks_of(x, range(x.ndim)))
 
-    def open_streams() -> Generator[IO[bytes], None, None]:
+    def open_streams() -> Generator[IO[bytes]]:
         with storage.replacing(path, "wb") as file, zipfile.ZipFile(file, "w") as archive:
             for name, x in tensors.items():
                 header = {"descr": x.dtype.str, "fortran_order": False, "shape": x.shape}
@@ -94,9 +94,7 @@ def _wider(name: str, dtype: np.dtype) -> np.dtype:
     return np.dtype(np.int8 if jnp.issubdtype(dtype, jnp.integer) else np.float32)
 
 
-def _write_on_rank0(
-    folder: Path, tensors: Iterable[Tensor], streams: Generator[IO[bytes], None, None]
-) -> None:
+def _write_on_rank0(folder: Path, tensors: Iterable[Tensor], streams: Generator[IO[bytes]]) -> None:
     """Gathers and writes the values; if writing fails, all processes raise the error at the end.
 
     ``streams`` yields a stream for each tensor, and then commits the file. Only process 0 runs it.

@@ -4,7 +4,6 @@ The ``Trainer`` and ``jdml.load`` need the shapes first, to choose shardings. Th
 created directly in their shards, so that the model never has to fit on one device.
 """
 
-import inspect
 import itertools
 import sys
 from collections.abc import Callable, Sequence
@@ -16,7 +15,7 @@ from flax import nnx
 from jax.extend.core import ClosedJaxpr
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
-from jdml._checks import abridged
+from jdml._checks import abridged, get_signature
 from jdml._internals.modules import tracers_as_data, without_origins_in_errors
 from jdml._internals.refs import discharge_refs
 from jdml._typing import PyTree
@@ -282,7 +281,7 @@ def is_model_factory(model: Any, caller: str) -> bool:
     if not callable(model) or holds_modules(model) or any(map(is_array, jax.tree.leaves(model))):
         return False
     try:
-        inspect.signature(model).bind()
+        get_signature(model).bind()
     except TypeError as error:
         raise ValueError(
             f"{caller}: the model's function must take no arguments, but: {error}. Wrap it, as in "

@@ -37,7 +37,7 @@ def is_running(pid):
     """A process that has ended does not run, even if its parent has not waited for it."""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
-    except (FileNotFoundError, ProcessLookupError):  # the latter if it ends during the reading
+    except FileNotFoundError, ProcessLookupError:  # the latter if it ends during the reading
         return False
 
 

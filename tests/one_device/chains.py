@@ -200,7 +200,7 @@ def draw_chain(kind, seed):
         chain = _draw_any_chain(kind, draws)
         try:
             shapes, _ = chain.list_shapes()
-        except (TypeError, ValueError, ZeroDivisionError):  # The layers do not fit the shape.
+        except TypeError, ValueError, ZeroDivisionError:  # The layers do not fit the shape.
             continue
         if all(0 < math.prod(shape) < 50_000 for shape in shapes):
             return chain

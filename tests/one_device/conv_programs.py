@@ -120,7 +120,7 @@ def draw_program(seed):
         program = ConvProgram(mesh, shape, _draw_layers(draws, depth=2))
         try:
             _, result_shape = program.initialize()
-        except (TypeError, ValueError, ZeroDivisionError):  # The layers do not fit the shape.
+        except TypeError, ValueError, ZeroDivisionError:  # The layers do not fit the shape.
             continue
         if 0 < math.prod(result_shape) < 50_000:
             return program

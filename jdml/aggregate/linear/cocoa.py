@@ -125,7 +125,7 @@ class CoCoA(gap.DualMethod, Stochastic):
             return state
         kappa = kappa_of(problem)
         return state._replace(
-            sigma=jnp.full((), min(self.sigma or LEAST_SIGMA, num_workers), problem.dtype),
+            sigma=jnp.full((), self._get_min_sigma(num_workers), problem.dtype),
             v=params.w if kappa is None else params.w + kappa * jnp.sign(params.w),
             value=problem.value(params),
             dual=gap.dual_value(problem, alpha, state.u),
@@ -133,6 +133,11 @@ class CoCoA(gap.DualMethod, Stochastic):
 
     def _searches(self, problem):
         return self.gamma == "search" and max(problem.rows.grid) > 1
+
+    def _get_min_sigma(self, num_workers: int) -> float:
+        """The lower bound of σ' in a search, which excludes ``sigma="measured"``."""
+        assert self.sigma != "measured"
+        return min(self.sigma or LEAST_SIGMA, num_workers)
 
     def step(self, problem, state):
         if self._searches(problem):
@@ -199,7 +204,7 @@ class CoCoA(gap.DualMethod, Stochastic):
         # Search the primal step, then adapt σ' to how much of the duality gap is left.
         v, value = lowest(problem, state.v, state.u + total)
         is_slow = value - dual > SLOW * (state.value - state.dual)
-        min_sigma = min(self.sigma or LEAST_SIGMA, num_workers)
+        min_sigma = self._get_min_sigma(num_workers)
         sigma = jnp.where(is_slow, 2 * state.sigma, jnp.maximum(state.sigma / 2, min_sigma))
         state = state._replace(alpha=alpha, u=u, num_rounds=state.num_rounds + 1)
         return state._replace(sigma=jnp.minimum(sigma, num_workers), v=v, value=value, dual=dual)

@@ -37,7 +37,7 @@ def translate_codec_repr(text: str) -> str:
     """Turns ``BlockInt(bits=8, block=256, ...)`` into ``int8()``; other text is unchanged."""
     try:
         call = ast.parse(text, mode="eval").body
-    except (SyntaxError, ValueError):
+    except SyntaxError, ValueError:
         return text
     if not isinstance(call, ast.Call) or call.args:
         return text

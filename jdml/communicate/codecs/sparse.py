@@ -149,7 +149,7 @@ class IndexedCodec(SparseCodec):
     def _layout(self, length: int) -> BitPacking:
         return bit_layout(length)
 
-    def _code(self, length: int) -> "IndexCode":
+    def _code(self, length: int) -> IndexCode:
         return index_code(self._layout(length).num_places, self.num_slots(length))
 
 

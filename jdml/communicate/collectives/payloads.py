@@ -7,7 +7,6 @@ message. Its arrays are packed into one buffer, so that a single collective send
 import dataclasses
 import math
 from collections.abc import Callable, Sequence
-from typing import TypeVar
 
 import jax
 import jax.numpy as jnp
@@ -31,8 +30,6 @@ from jdml.communicate.transport import (
 from jdml.communicate.wire import mark_varying
 from jdml.sharding.constrain import automatic_axes
 from jdml.sharding.platforms import platform
-
-T = TypeVar("T")
 
 TILE = 8 * LANES
 """Number of elements in an f32 tile of a TPU."""
@@ -127,7 +124,7 @@ def mask_rows(mask: jax.Array, rows: jax.Array) -> jax.Array:
     return mask.reshape(-1, *[1] * (rows.ndim - 1))
 
 
-def store_for(codec: Codec, keeps_error: bool) -> Callable[[T], T]:
+def store_for[T](codec: Codec, keeps_error: bool) -> Callable[[T], T]:
     """Returns the barrier to put before and after an encoder, which may be the identity.
 
     A barrier keeps XLA from fusing an array into each of its users. That would compute it several

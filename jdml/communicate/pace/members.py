@@ -208,7 +208,7 @@ class Members:
         }
 
     @classmethod
-    def from_state(cls, state: dict[str, Any], now: float) -> "Members":
+    def from_state(cls, state: dict[str, Any], now: float) -> Members:
         members = cls()
         members.min_clock = state["min_clock"]
         for entry in state["members"]:

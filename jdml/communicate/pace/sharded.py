@@ -60,7 +60,7 @@ class ShardedSnapshot(NamedTuple):
     version: tuple[int, ...]
     min_clock: int
     shards: tuple[Snapshot, ...]
-    server: "ShardedServer"
+    server: ShardedServer
 
     @property
     def parcel(self) -> Parcel:
@@ -251,7 +251,7 @@ class ShardedServer:
     def barrier(self, name: str, worker: int, timeout: float | None = None) -> None:
         self.servers[0].barrier(name, worker, timeout)
 
-    def sender(self, worker: int) -> "ShardedEncoder":
+    def sender(self, worker: int) -> ShardedEncoder:
         return ShardedEncoder(self, [s.sender(worker) for s in self.servers])
 
     def push(

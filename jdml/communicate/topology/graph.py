@@ -225,7 +225,8 @@ def check_mixes(matrix: Matrix, directed: bool, name: str) -> None:
     # makes compared with a shortest path.
     if num_workers > 1 and not np.any(np.diag(matrix)):
         distance = reachable(matrix, 0)
-        divisor = math.gcd(*(distance[i] + 1 - distance[j] for i, j in np.argwhere(matrix)))
+        edges = np.argwhere(matrix).tolist()
+        divisor = math.gcd(*(distance[i] + 1 - distance[j] for i, j in edges))
         if divisor != 1:
             raise ValueError(
                 f"{name}: mixing does not converge (spectral gap 0), because no worker has a "

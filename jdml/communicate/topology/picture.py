@@ -1,5 +1,7 @@
 """Plots a communication graph, with the weights of its edges."""
 
+from __future__ import annotations
+
 import functools
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -19,7 +21,7 @@ _MARGIN = 0.4
 """Margin around the workers for curved edges and labels; neighbors in a grid are 1 apart."""
 
 
-def draw(graph: Graph, file: str | Path | None = None) -> "Figure":
+def draw(graph: Graph, file: str | Path | None = None) -> Figure:
     """Plots a graph; if it changes from round to round, with a panel for each round.
 
     The width of a line shows its weight, which is also printed if the weights differ. Arrows point
@@ -53,7 +55,7 @@ def draw(graph: Graph, file: str | Path | None = None) -> "Figure":
     return figure
 
 
-def _panel(panel: "Axes", graph: Graph, matrix: Matrix) -> None:
+def _panel(panel: Axes, graph: Graph, matrix: Matrix) -> None:
     """Draws the edges, workers and caption for one round's matrix of weights."""
     places = _places(graph)
     links = _links(matrix)

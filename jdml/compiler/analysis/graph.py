@@ -197,9 +197,9 @@ class GraphScope:
     matmuls: dict[int, MatmulOp] = dataclasses.field(default_factory=dict)
     slices: dict[int, SliceOp] = dataclasses.field(default_factory=dict)
     loops: dict[int, ScanOp] = dataclasses.field(default_factory=dict)
-    inner: dict[tuple[int, str, int | None], "GraphScope"] = dataclasses.field(default_factory=dict)
+    inner: dict[tuple[int, str, int | None], GraphScope] = dataclasses.field(default_factory=dict)
 
-    def walk(self) -> Iterator["GraphScope"]:
+    def walk(self) -> Iterator[GraphScope]:
         """Yields this scope and all nested scopes."""
         yield self
         for inner in self.inner.values():
@@ -311,13 +311,13 @@ class DataflowGraph:
         self.capacity_layouts = layouts
         self._dim_groups.clear()
 
-    def get_dim_groups(self, num_shards: int = 1) -> "DimGroups":
+    def get_dim_groups(self, num_shards: int = 1) -> DimGroups:
         """Returns the cached dimension groups for ``num_shards``. The graph must be complete."""
         if num_shards not in self._dim_groups:
             self._dim_groups[num_shards] = self._find_dim_groups(num_shards)
         return self._dim_groups[num_shards]
 
-    def _find_dim_groups(self, num_shards: int) -> "DimGroups":
+    def _find_dim_groups(self, num_shards: int) -> DimGroups:
         parents, collectives = list(self._parents), list(self.collectives)
         for before, after in self._reshapes:
             is_divisible = not (

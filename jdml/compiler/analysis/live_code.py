@@ -15,7 +15,7 @@ from jax.interpreters.partial_eval import dce_jaxpr
 from jdml.compiler.analysis.residuals import estimate_residuals, num_bytes, num_matmuls
 from jdml.tracing.primitives import CUSTOM_DERIVATIVES, get_primitive_name
 from jdml.tracing.walk import (
-    JaxprT,
+    AnyJaxpr,
     map_bodies,
     open_jaxpr,
     replace_equations,
@@ -43,7 +43,7 @@ def without_dead_code(jaxpr: ClosedJaxpr) -> ClosedJaxpr:
     return ClosedJaxpr(live, jaxpr.consts)
 
 
-def _hide_custom_derivatives(jaxpr: JaxprT) -> JaxprT:
+def _hide_custom_derivatives[JaxprT: AnyJaxpr](jaxpr: JaxprT) -> JaxprT:
     """Replaces the outermost custom derivatives with equations that have no bodies."""
     equations = []
     for equation in jaxpr.eqns:

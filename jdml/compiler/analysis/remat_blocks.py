@@ -192,7 +192,7 @@ class _BlockSearch:
             if _must_run_once(equation) or not self.activations.isdisjoint(equation.outvars)
         ]
 
-    def find_sections(self, total_bytes: int) -> Iterator["_MatmulSection"]:
+    def find_sections(self, total_bytes: int) -> Iterator[_MatmulSection]:
         """Yields the sections of this jaxpr and its large nested jaxprs, in execution order.
 
         ``total_bytes`` is the size of the activations that the entire loss saves.
@@ -278,7 +278,7 @@ class _BlockSearch:
     def _is_weight(self, variable: Var) -> bool:
         return variable in self.from_weights and variable not in self.from_data
 
-    def _make_body_searches(self, index: int) -> Iterator["_BlockSearch"]:
+    def _make_body_searches(self, index: int) -> Iterator[_BlockSearch]:
         """Yields a search for each nested jaxpr of the equation at ``index``."""
         equation = self.jaxpr.eqns[index]
         length = equation.params["length"] if get_op_kind(equation) is OpKind.SCAN else None
@@ -310,7 +310,7 @@ def _may_contain_layers(equation: JaxprEqn) -> bool:
 class _CandidateBlock(NamedTuple):
     """The segments ``start:end`` of a section, with their memory cost as one block."""
 
-    section: "_MatmulSection"
+    section: _MatmulSection
     start: int
     end: int
     input_bytes: int

@@ -48,7 +48,7 @@ class SymbolicArray:
     aval: Any
     value: Any = None
     equation: JaxprEqn | None = None
-    operands: Sequence["SymbolicArray"] = ()
+    operands: Sequence[SymbolicArray] = ()
     index: int = 0
     is_constant: bool = False
     has_gradient: bool = False

@@ -12,7 +12,7 @@ from jax.extend.core import JaxprEqn
 
 from jdml.tracing.dataflow import NO_LABELS, Labels, propagate_labels
 from jdml.tracing.primitives import OpKind, get_op_kind, get_primitive_name
-from jdml.tracing.walk import AnyJaxpr, JaxprT, get_bodies, get_size, rewrite_jaxpr
+from jdml.tracing.walk import AnyJaxpr, get_bodies, get_size, rewrite_jaxpr
 
 
 class WeightSources:
@@ -60,6 +60,6 @@ def is_contraction(equation: JaxprEqn) -> bool:
     return get_op_kind(equation) in (OpKind.MATMUL, OpKind.CONVOLUTION)
 
 
-def with_distinct_contractions(jaxpr: JaxprT) -> JaxprT:
+def with_distinct_contractions[JaxprT: AnyJaxpr](jaxpr: JaxprT) -> JaxprT:
     """Copies the contractions, because all calls of a jitted function share its equations."""
     return rewrite_jaxpr(jaxpr, lambda x: [x.replace() if is_contraction(x) else x])

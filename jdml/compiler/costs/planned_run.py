@@ -50,7 +50,7 @@ class PlannedRun(abc.ABC):
         """Implements :meth:`predict` for a layout that is known to be valid."""
 
     @abc.abstractmethod
-    def smaller_runs(self, layout: Layout) -> Iterator[tuple[str, "PlannedRun"]]:
+    def smaller_runs(self, layout: Layout) -> Iterator[tuple[str, PlannedRun]]:
         """Yields ``(description, modified run)`` for changes that may save memory on this mesh."""
 
     def largest_arrays(self, layout: Layout) -> str:

@@ -227,7 +227,7 @@ def check_loss(loss: Any, metrics: Any) -> PyTree:
     for path, x in leaves_with_paths(metrics):
         try:
             numeric = any(jnp.issubdtype(jnp.result_type(x), kind) for kind in (jnp.number, bool))
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             numeric = False
         if not numeric:
             raise ValueError(

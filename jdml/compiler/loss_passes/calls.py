@@ -6,7 +6,7 @@ mutable Flax NNX modules. :func:`with_rewritten_jaxpr` handles these arguments f
 
 import functools
 from collections.abc import Callable
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import jax
 import jax.numpy as jnp
@@ -18,10 +18,8 @@ from jdml._typing import PyTree
 from jdml.tracing.call import trace_call
 from jdml.tracing.interpret import evaluate
 
-Function = TypeVar("Function", bound=Callable[..., Any])
 
-
-def with_rewritten_jaxpr(
+def with_rewritten_jaxpr[Function: Callable[..., Any]](
     function: Function, rewrite: Callable[[ClosedJaxpr, list[bool]], ClosedJaxpr]
 ) -> Function:
     """Returns a function that traces ``function``, rewrites the jaxpr, and evaluates that.

@@ -15,7 +15,7 @@ unchanged, and the Trainer uses :func:`plan_precision` to report the reason.
 import enum
 import functools
 from collections.abc import Callable, Collection, Iterator
-from typing import Literal, NamedTuple, get_args
+from typing import Any, Literal, NamedTuple, get_args
 
 import jax
 import jax.numpy as jnp
@@ -27,7 +27,7 @@ from jdml.compiler.analysis.precision_sensitivity import (
     get_contraction_size,
 )
 from jdml.compiler.analysis.weight_sources import with_distinct_contractions
-from jdml.compiler.loss_passes.calls import Function, with_rewritten_jaxpr
+from jdml.compiler.loss_passes.calls import with_rewritten_jaxpr
 from jdml.compiler.loss_passes.float8 import convert_to_float8, find_layers, revert_float8
 from jdml.compiler.loss_passes.float8_copies import (
     Copy,
@@ -53,7 +53,9 @@ _CONTRACTION_KINDS = (OpKind.MATMUL, OpKind.CONVOLUTION)
 _WEIGHTS: Labels = frozenset({"weights"})
 
 
-def mixed_precision(loss_fn: Function, dtype: Precision = "bfloat16") -> Function:
+def mixed_precision[Function: Callable[..., Any]](
+    loss_fn: Function, dtype: Precision = "bfloat16"
+) -> Function:
     """Returns ``loss_fn`` with its weight-dependent matmuls and convolutions cast to 16 bits.
 
     The casts apply to the forward and backward passes, including inside scans, branches and

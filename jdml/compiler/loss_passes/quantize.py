@@ -11,6 +11,7 @@ The training step finds the marks and inserts the quantized collectives
 computing a gradient warns that the codec is unused.
 """
 
+from collections.abc import Callable
 from typing import Any
 
 import jax
@@ -21,14 +22,14 @@ from jdml._checks import refuse
 from jdml.communicate.codecs import Codec
 from jdml.communicate.fsdp import check_fsdp_codec, fsdp_request
 from jdml.compiler.gradient_passes.quantized_fsdp.marks import WeightMark, mark_weight
-from jdml.compiler.loss_passes.calls import Function, with_rewritten_jaxpr
+from jdml.compiler.loss_passes.calls import with_rewritten_jaxpr
 from jdml.compiler.stages.staged_loss import StagedLoss
 from jdml.sharding.operations.gathered import QuantizationRequest
 from jdml.sharding.operations.layer_scan import is_scan_overridden
 from jdml.tracing.interpret import evaluate
 
 
-def quantize_fsdp(
+def quantize_fsdp[Function: Callable[..., Any]](
     loss_fn: Function, codec: Codec, *, gradients: Codec | None = None, axis: str = "fsdp"
 ) -> Function:
     """Returns ``loss_fn``, marked so that FSDP sends weights and gradients through a codec.
@@ -65,7 +66,9 @@ def quantize_fsdp(
     return with_quantization_marks(loss_fn, fsdp_request(axis, codec, gradients))
 
 
-def with_quantization_marks(loss_fn: Function, request: QuantizationRequest) -> Function:
+def with_quantization_marks[Function: Callable[..., Any]](
+    loss_fn: Function, request: QuantizationRequest
+) -> Function:
     """Returns ``loss_fn`` with each floating-point weight marked with ``request``."""
 
     def rewrite(jaxpr: ClosedJaxpr, is_weight: list[bool]) -> ClosedJaxpr:

@@ -14,7 +14,7 @@ If no block would save memory, no checkpoint is added.
 import collections
 import logging
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Literal, NamedTuple, get_args
 
 import jax
@@ -29,7 +29,7 @@ from jdml.compiler.analysis.ragged import RAGGED_MATMULS
 from jdml.compiler.analysis.remat_blocks import TracedBlock, find_blocks
 from jdml.compiler.analysis.residuals import activation_bytes
 from jdml.compiler.float8_dot import Float8Policy
-from jdml.compiler.loss_passes.calls import Function, with_rewritten_jaxpr
+from jdml.compiler.loss_passes.calls import with_rewritten_jaxpr
 from jdml.compiler.stages.staged_loss import StagedLoss
 from jdml.kernels.attention.form import KEPT
 from jdml.runtime.warn import log_once_per_job
@@ -41,7 +41,6 @@ from jdml.tracing.interpret import bind
 from jdml.tracing.primitives import is_checkpoint
 from jdml.tracing.walk import (
     AnyJaxpr,
-    JaxprT,
     get_bodies,
     get_scan_counts,
     open_jaxpr,
@@ -62,7 +61,7 @@ OthersPolicy = Literal["none", "attention", "dots"]
 """The policy of the layers outside the chosen fraction; ``"none"`` gives them no checkpoint."""
 
 
-def remat_blocks(
+def remat_blocks[Function: Callable[..., Any]](
     loss_fn: Function,
     fraction: float = 1.0,
     *,
@@ -249,7 +248,7 @@ class _BlockPolicies(NamedTuple):
     others: str = "none"
 
 
-def _insert_checkpoints(
+def _insert_checkpoints[JaxprT: AnyJaxpr](
     jaxpr: JaxprT, chosen: Mapping[TracedBlock, _BlockPolicies], depth: int = 0
 ) -> JaxprT:
     """Returns the jaxpr with a checkpoint around each chosen block.

@@ -50,7 +50,7 @@ from jdml.sharding.programs.hlo import get_text
 from jdml.sharding.programs.resharding import find_source_locations
 from jdml.tracing.dim_links import get_mixed_dims
 from jdml.tracing.primitives import OpKind, get_op_kind
-from jdml.tracing.walk import JaxprT, map_bodies
+from jdml.tracing.walk import AnyJaxpr, map_bodies
 
 _CONTRACTIONS = (OpKind.MATMUL, OpKind.CONVOLUTION, OpKind.KERNEL)
 _INDEXING = (OpKind.GATHER, OpKind.SCATTER)
@@ -129,7 +129,7 @@ class _StageConstraints:
             if node.kind in (*_CONTRACTIONS, *_INDEXING, *_SLICING):
                 nodes[id(node.equations[-1])].append(node)
 
-        def rewrite(jaxpr: JaxprT) -> JaxprT:
+        def rewrite[JaxprT: AnyJaxpr](jaxpr: JaxprT) -> JaxprT:
             writer = ConstraintWriter(self._template)
             for equation in jaxpr.eqns:
                 if pending := nodes.get(id(equation)):

@@ -189,7 +189,7 @@ class StageOperations:
         self.replicated_tables = indexed if len(automatic_axes()) > 1 else frozenset()
         self.local = local._replace(others=replicate_tables(others, self.replicated_tables))
 
-    def with_inputs(self, local: StageInputs) -> "StageOperations":
+    def with_inputs(self, local: StageInputs) -> StageOperations:
         """Returns a copy for new inputs of the same shapes, without tracing the model again."""
         new = copy.copy(self)
         new.local = local

@@ -65,7 +65,7 @@ def pipeline(
     remat: bool = False,
     codec: Codec | None = None,
     ends_codec: Codec | None = None,
-) -> "Pipeline":
+) -> Pipeline:
     """Splits a model of ``num_layers`` layers across the stages of a mesh axis.
 
     The result is a loss function, the mean over micro-batches b:
@@ -247,7 +247,7 @@ class Pipeline(StagedLoss):
         stack = self.kinds.arrange(self._get_stack(params))
         return {**params, self.stack: stack}
 
-    def divide_ends(self, params: PyTree, specs: PyTree) -> "Pipeline":
+    def divide_ends(self, params: PyTree, specs: PyTree) -> Pipeline:
         """Returns this pipeline with the parameters outside the stack sharded over the stages.
 
         Each such leaf is sharded along its largest unsharded dim whose size is a

@@ -5,6 +5,8 @@ Each stage holds ``chunks`` *segments* of consecutive layers; chunk c of stage s
 ``c * num_stages + s`` of the model. A *tick* is a time slot for one operation on each stage.
 """
 
+from __future__ import annotations
+
 import itertools
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -205,7 +207,7 @@ def _label(op: Op) -> str:
     return f"{op.kind}{op.micro_batch}"
 
 
-def draw(timelines: Timeline | Sequence[Timeline], file: str | Path | None = None) -> "Figure":
+def draw(timelines: Timeline | Sequence[Timeline], file: str | Path | None = None) -> Figure:
     """Plots timelines below each other on one time axis, with their bubbles and activations.
 
     Each operation is a bar with the number of its micro-batch. The chunks of a stage have different
@@ -242,7 +244,7 @@ def draw(timelines: Timeline | Sequence[Timeline], file: str | Path | None = Non
     return figure
 
 
-def _draw_panel(panel: "Axes", timeline: Timeline) -> None:
+def _draw_panel(panel: Axes, timeline: Timeline) -> None:
     for stage, row in enumerate(timeline.stages):
         for p in row:
             shades = _COLORS[p.op.kind]

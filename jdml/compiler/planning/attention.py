@@ -17,7 +17,7 @@ from jdml.compiler.loss_passes.attention.report import AttentionReport, FusionOb
 from jdml.compiler.passes import LossSettings, run_loss_passes
 from jdml.compiler.planning.sequence import raise_sequence_error
 from jdml.compiler.step_plan import Decision, FusedAttention
-from jdml.compiler.task import LossTask, LossTaskT
+from jdml.compiler.task import LossTask
 from jdml.sharding.platforms import first_device
 
 MIN_LENGTH = 512
@@ -42,7 +42,7 @@ def choose_fusion(task: LossTask, device: Any) -> Decision[FusedAttention]:
     return Decision(FusedAttention(None, unfused), "user", reason)
 
 
-def with_shardable_cudnn(
+def with_shardable_cudnn[LossTaskT: LossTask](
     task: LossTaskT, fusion: Decision[FusedAttention], mesh: Mesh | None
 ) -> tuple[LossTaskT, Decision[FusedAttention]]:
     """Replaces the model's cuDNN attention calls with jdml's, which can be sharded.

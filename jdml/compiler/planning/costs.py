@@ -41,7 +41,7 @@ class TaskCosts:
         self._models = self._unscaled_models
         self._count_optimizer_bytes = functools.cache(task.count_optimizer_bytes)
 
-    def with_activation_scale(self, scale: float) -> "TaskCosts":
+    def with_activation_scale(self, scale: float) -> TaskCosts:
         """Returns the cost models with another :attr:`activation_scale`, and the same traces."""
         if scale == self.activation_scale:
             return self

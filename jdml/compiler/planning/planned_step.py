@@ -2,7 +2,7 @@
 
 import contextlib
 from collections.abc import Sequence
-from typing import Any, Protocol, Self, TypeVar
+from typing import Any, Protocol, Self
 
 import jax
 from jax.sharding import Mesh
@@ -43,9 +43,6 @@ class PlannedStep(Protocol):
 
     def get_split_report(self, task: LossTask) -> CutReport | None:
         """Returns how :meth:`lower` has split one of its losses into micro-batches, if it has."""
-
-
-PlannedStepT = TypeVar("PlannedStepT", bound=PlannedStep)
 
 
 def get_compile_context(mesh: Mesh) -> contextlib.AbstractContextManager[None]:

@@ -13,7 +13,7 @@ from jdml._checks import abridged
 from jdml.compiler.loss_passes.ragged_dot.group import find_ragged_dots
 from jdml.compiler.loss_passes.ragged_dot.local_routing import GlobalRouting, route_locally
 from jdml.compiler.passes import LossSettings, run_loss_passes
-from jdml.compiler.task import LossTaskT
+from jdml.compiler.task import LossTask
 from jdml.runtime.wording import format_bytes
 
 _INSIDE_CUSTOM_PIPELINE = (
@@ -21,7 +21,7 @@ _INSIDE_CUSTOM_PIPELINE = (
 )
 
 
-def apply_grouped_matmuls(
+def apply_grouped_matmuls[LossTaskT: LossTask](
     task: LossTaskT, device: Any, num_devices: int
 ) -> tuple[LossTaskT, list[str]]:
     """Rewrites the loss for devices of this kind; returns the task, and messages on its calls."""

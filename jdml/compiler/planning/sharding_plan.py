@@ -36,7 +36,7 @@ from jdml.compiler.planning.ragged import apply_grouped_matmuls
 from jdml.compiler.planning.sequence import choose_sequence
 from jdml.compiler.planning.uneven_batch import describe_replicated_batch
 from jdml.compiler.step_plan import NO_REMAT, Decision, StepPlan, get_decision_source
-from jdml.compiler.task import LossTask, LossTaskT
+from jdml.compiler.task import LossTask
 from jdml.runtime.deep_calls import with_stack_room
 from jdml.runtime.messages import agree
 from jdml.runtime.wording import counted
@@ -46,7 +46,7 @@ from jdml.sharding.platforms import first_device
 
 
 @with_stack_room
-def choose_sharding(
+def choose_sharding[LossTaskT: LossTask](
     task: LossTaskT,
     step_arrays: PyTree,
     mesh: Decision[Mesh] | None = None,

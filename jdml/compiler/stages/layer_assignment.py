@@ -63,7 +63,7 @@ class LayerAssignment:
         """Position of each layer in the padded stack of ``chunks · stages · size`` layers."""
         return np.concatenate([p * self.size + np.arange(n) for p, n in enumerate(self.layers)])
 
-    def among(self, layers: Sequence[int]) -> "LayerAssignment":
+    def among(self, layers: Sequence[int]) -> LayerAssignment:
         """Returns the assignment restricted to these layer indices; segments may become empty."""
         segments = np.searchsorted(np.cumsum(self.layers), layers, side="right")
         counts = np.bincount(segments, minlength=len(self.layers))

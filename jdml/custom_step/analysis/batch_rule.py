@@ -45,9 +45,9 @@ class Candidate:
     contractions: list[Contraction] = dataclasses.field(default_factory=list)
     roots: set[DimId] = dataclasses.field(default_factory=set)
     inputs: list[GraphArray] = dataclasses.field(default_factory=list)
-    rivals: set["Candidate"] = dataclasses.field(default_factory=set)
-    outer_rivals: set["Candidate"] = dataclasses.field(default_factory=set)
-    surviving_rivals: set["Candidate"] = dataclasses.field(default_factory=set)
+    rivals: set[Candidate] = dataclasses.field(default_factory=set)
+    outer_rivals: set[Candidate] = dataclasses.field(default_factory=set)
+    surviving_rivals: set[Candidate] = dataclasses.field(default_factory=set)
 
     @property
     def is_layer_input(self) -> bool:

@@ -101,5 +101,5 @@ def _read_memory_limit(mesh: jax.sharding.Mesh) -> int:
     """Returns the bytes of memory per device, or 0 if they are unknown."""
     try:
         return (mesh.local_devices[0].memory_stats() or {}).get("bytes_limit", 0)
-    except (IndexError, jax.errors.JaxRuntimeError):  # compile-only devices
+    except IndexError, jax.errors.JaxRuntimeError:  # compile-only devices
         return 0

@@ -50,7 +50,7 @@ def jit_step(
     host_batch: HostBatch = "auto",
     donate_argnums: int | Sequence[int] = (),
     donate_argnames: str | Sequence[str] = (),
-) -> "JittedStep":
+) -> JittedStep:
     """Compiles ``function`` for the mesh, with state and data sharded according to the rules.
 
     Args:

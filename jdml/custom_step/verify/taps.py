@@ -163,7 +163,9 @@ def _evaluate_scan(
         return results[:num_carries], (results[num_carries:], values)
 
     options = {name: equation.params[name] for name in ("length", "reverse", "unroll")}
-    carries, (outputs, values) = jax.lax.scan(iterate, carries, (stacked, replacements), **options)
+    per_iteration: _ResultsAndTaps
+    carries, per_iteration = jax.lax.scan(iterate, carries, (stacked, replacements), **options)
+    outputs, values = per_iteration
     return [*carries, *outputs], values
 
 

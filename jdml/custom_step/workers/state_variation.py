@@ -49,7 +49,7 @@ class StateArray:
 
     type: jax.ShapeDtypeStruct
     initial_labels: Labels
-    steps: list[weakref.ref["WorkerStep"]]
+    steps: list[weakref.ref[WorkerStep]]
     methods: list[MethodDescription]
     watched: tuple[DivergenceMonitor, str] | None
 
@@ -118,7 +118,7 @@ class WorkerStep:
         """Includes this step in the analysis of the state's later steps, as long as it exists."""
         self._registered_steps.append(weakref.ref(self))
 
-    def list_steps_of_state(self) -> list["WorkerStep"]:
+    def list_steps_of_state(self) -> list[WorkerStep]:
         """Returns this step, and the registered ones with the same state."""
         others = (reference() for reference in self._registered_steps)
         return [self, *filter(None, others)]

@@ -62,8 +62,8 @@ class Integers:
         top, length = 2 ** (self.bits - 1) - 1, rows.shape[1]
         # Viewed as integers, magnitudes keep their order (NaN is largest) and compare faster.
         magnitudes = rows.view(np.int32) & 0x7FFFFFFF
-        largest = np.maximum.reduceat(magnitudes.ravel(), np.arange(0, rows.size, length))
-        largest = largest.view(np.float32)[:, None]
+        largest_bits = np.maximum.reduceat(magnitudes.ravel(), np.arange(0, rows.size, length))
+        largest = largest_bits.view(np.float32)[:, None]
         factor = np.where(largest < 1e-30, 0, top / np.maximum(largest, 1e-30))
         scaled = np.multiply(rows, factor, out=magnitudes.view(np.float32))
         scaled += _ROUNDER

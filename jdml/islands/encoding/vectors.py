@@ -153,7 +153,7 @@ class Scratch:
         weakref.finalize(vector, self._spare.append, file)
         return vector
 
-    def _spare_file(self, num_bytes: int) -> "_File | None":
+    def _spare_file(self, num_bytes: int) -> _File | None:
         """Takes a reusable file, if any. It may be a little larger, because vector sizes vary."""
         for file in self._spare.copy():
             with contextlib.suppress(ValueError, IndexError):  # another thread was faster

@@ -11,7 +11,7 @@ import itertools
 import operator
 from collections.abc import Callable, Iterable, Sequence
 from time import thread_time
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import numpy as np
 
@@ -21,8 +21,6 @@ from jdml.islands.encoding.layout import FlatVectorMap
 from jdml.islands.encoding.vectors import Scratch, Vector, Window, overlap
 from jdml.islands.hosts.rpc import LocalGroup
 from jdml.islands.store import TRANSFERS, Store
-
-T = TypeVar("T")
 
 _LARGEST_ANSWER = 1 << 20  # elements in one message through the coordinator
 
@@ -59,14 +57,14 @@ class ParamPartition:
         pairs = itertools.product(enumerate(self.spans), ranges)
         return sorted({rank for (rank, span), x in pairs if overlap(span, x)})
 
-    def call(self, part: int, function: Callable[..., T], *arguments: Any) -> T:
+    def call[T](self, part: int, function: Callable[..., T], *arguments: Any) -> T:
         """``function(part, *arguments)``, in the process that holds the part."""
         began = thread_time()
         result = self.group.call(self.holder(part), function, part, *arguments)
         self.processor_seconds += thread_time() - began
         return result
 
-    def map(
+    def map[T](
         self,
         function: Callable[[int], T],
         parts: Iterable[int],

@@ -17,7 +17,7 @@ import threading
 import time
 import weakref
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 import jax
 import numpy as np
@@ -25,8 +25,6 @@ import numpy as np
 from jdml.islands.store import DamagedError, MissingError, Store, UnusableError
 from jdml.runtime.messages import coordinator, receive, run_on_rank0
 from jdml.sharding.multihost.arrays import broadcast_from_first
-
-T = TypeVar("T")
 
 ANSWER_SECONDS = 3600.0
 """The deadline of a call. A call makes a few requests, which have shorter limits of their own."""
@@ -51,15 +49,15 @@ class LocalGroup:
 
     size, rank = 1, 0
 
-    def create(self, function: Callable[..., T], *arguments: Any) -> T:
+    def create[T](self, function: Callable[..., T], *arguments: Any) -> T:
         """Creates an object in every process; all are freed with the one that is returned."""
         return function(*arguments)
 
-    def call(self, rank: int, function: Callable[..., T], *arguments: Any) -> T:
+    def call[T](self, rank: int, function: Callable[..., T], *arguments: Any) -> T:
         """Calls a function in a process, and returns its result or raises its error."""
         return function(*arguments)
 
-    def broadcast(self, function: Callable[[], T]) -> T | None:
+    def broadcast[T](self, function: Callable[[], T]) -> T | None:
         """Calls a function in process 0, and gives each process the counterpart of its result.
 
         Every process calls this, and those outside the group get None.
@@ -111,7 +109,7 @@ class RpcGroup(LocalGroup):
         if self.rank:
             self._server.start()
 
-    def create(self, function: Callable[..., T], *arguments: Any) -> T:
+    def create[T](self, function: Callable[..., T], *arguments: Any) -> T:
         local, handle = function(*arguments), next(self._next_handle)
         self._handles[id(local)] = handle
         weakref.finalize(local, self._free, id(local))
@@ -121,10 +119,10 @@ class RpcGroup(LocalGroup):
         )
         return local
 
-    def call(self, rank: int, function: Callable[..., T], *arguments: Any) -> T:
+    def call[T](self, rank: int, function: Callable[..., T], *arguments: Any) -> T:
         return function(*arguments) if rank == self.rank else self._call(rank, function, arguments)
 
-    def broadcast(self, function: Callable[[], T]) -> T:
+    def broadcast[T](self, function: Callable[[], T]) -> T:
         results: list[T] = []
 
         def signed() -> str:

@@ -1,5 +1,7 @@
 """Plots the timeline of a job of islands: which island worked when, and the loss."""
 
+from __future__ import annotations
+
 import dataclasses
 import math
 import os
@@ -15,7 +17,7 @@ if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
 
-def draw(job: Job, path: str | os.PathLike[str]) -> "Figure":
+def draw(job: Job, path: str | os.PathLike[str]) -> Figure:
     """Saves a job's plot to a path such as ``run.png``, on a disk or in a bucket, and returns it.
 
     Each bar spans the local steps of one accepted weight update (*change*). It is timed by the

@@ -112,7 +112,7 @@ class Job:
     @classmethod
     def open(
         cls, path: str | os.PathLike[str], *, key: str | os.PathLike[str] | None = None
-    ) -> "Job":
+    ) -> Job:
         """The job in a folder or a bucket; nothing is written.
 
         Args:

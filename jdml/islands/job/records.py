@@ -16,14 +16,12 @@ import json
 import math
 import statistics
 from collections.abc import Callable, Container, Sequence
-from typing import Any, Literal, NamedTuple, TypeVar
+from typing import Any, Literal, NamedTuple
 
 from jdml.islands.data.division import Readings, Report
 from jdml.islands.job.fields import check_fields
 from jdml.islands.store import DamagedError, Store
 from jdml.runtime import bounded_json
-
-T = TypeVar("T")
 
 State = Literal["joining", "training", "waiting", "slow", "stalled", "left", "finished"]
 
@@ -129,17 +127,18 @@ class PseudoGradient:
         """The number of steps whose work its parts hold, on average."""
         return self.last + 1 - statistics.fmean(x.first for x in self.parts)
 
-    def only(self, numbers: Container[int]) -> "PseudoGradient":
+    def only(self, numbers: Container[int]) -> PseudoGradient:
         """Returns the change restricted to these parts."""
         parts = tuple(x for x in self.parts if x.number in numbers)
         norm = self.norm and math.hypot(*(x.norm for x in parts))
         return dataclasses.replace(self, parts=parts, norm=norm)
 
     @classmethod
-    def parse(cls, fields: dict[str, Any]) -> "PseudoGradient":
+    def parse(cls, fields: dict[str, Any]) -> PseudoGradient:
         """The change of a JSON object."""
         parts = tuple(PartOfChange(*x) for x in fields["parts"])
-        return cls(**fields | {"expires": tuple(fields["expires"]), "parts": parts})
+        nested: dict[str, Any] = {"expires": tuple(fields["expires"]), "parts": parts}
+        return cls(**fields | nested)
 
 
 @dataclasses.dataclass(frozen=True)
@@ -220,9 +219,9 @@ class Record:
     norms: Sequence[float] = ()
 
     @classmethod
-    def parse(cls, fields: dict[str, Any]) -> "Record":
+    def parse(cls, fields: dict[str, Any]) -> Record:
         """The record of a JSON object."""
-        nested = {
+        nested: dict[str, Any] = {
             "changes": tuple(map(PseudoGradient.parse, fields["changes"])),
             "left_out": tuple(LeftOut(**x) for x in fields["left_out"]),
             "mergers": tuple(fields["mergers"]),
@@ -348,7 +347,7 @@ def to_json(value: Any) -> bytes:
     return json.dumps(value, default=plain).encode()
 
 
-def read(store: Store, key: str, parse: Callable[[Any], T]) -> T | None:
+def read[T](store: Store, key: str, parse: Callable[[Any], T]) -> T | None:
     """Reads and parses a JSON object; None if there is none.
 
     Raises:
@@ -358,12 +357,12 @@ def read(store: Store, key: str, parse: Callable[[Any], T]) -> T | None:
     return None if data is None else _parsed(store, key, data, parse)
 
 
-def create(store: Store, key: str, value: Any, parse: Callable[[Any], T]) -> T:
+def create[T](store: Store, key: str, value: Any, parse: Callable[[Any], T]) -> T:
     """Writes a JSON object unless the key exists, and returns the one that the store then has."""
     return _parsed(store, key, store.create(key, to_json(value)), parse)
 
 
-def _parsed(store: Store, key: str, data: bytes, parse: Callable[[Any], T]) -> T:
+def _parsed[T](store: Store, key: str, data: bytes, parse: Callable[[Any], T]) -> T:
     try:
         value = parse(bounded_json.parse(data, "its content"))
         if dataclasses.is_dataclass(value):

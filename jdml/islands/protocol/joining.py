@@ -19,7 +19,7 @@ import os
 import socket
 import uuid
 from collections.abc import Callable, Iterator, Mapping
-from typing import Any, NamedTuple, NoReturn, TypeVar
+from typing import Any, NamedTuple, NoReturn
 
 import numpy as np
 
@@ -35,8 +35,6 @@ from jdml.islands.protocol.policy import allowed_lag
 from jdml.islands.store import DamagedError, Store, UnusableError
 from jdml.islands.store.encryption import HEADER
 from jdml.runtime.liveness import has_ended, pid_namespace
-
-T = TypeVar("T")
 
 ROUNDING = 1e-4
 """Initial weights are equal if each leaf's sum and norm differ by less than this fraction of its
@@ -60,7 +58,7 @@ class Claim(NamedTuple):
     offers: list[str]
 
 
-def retry(request: Callable[[], T], island: Island, clock: Clock, log: Log) -> T:
+def retry[T](request: Callable[[], T], island: Island, clock: Clock, log: Log) -> T:
     """Repeats requests to a store that cannot be reached, for ``island.patience`` seconds."""
     began, has_logged = clock.now(), False
     while True:

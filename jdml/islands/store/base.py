@@ -12,12 +12,9 @@ import contextlib
 import threading
 import uuid
 from collections.abc import Callable, Iterable, Iterator
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from jdml.runtime.time_limits import TimeLimits
-
-T = TypeVar("T")
-R = TypeVar("R")
 
 TRANSFERS = 4
 """Requests that run at the same time, so that their delays overlap."""
@@ -169,7 +166,7 @@ class Store(abc.ABC):
             with contextlib.suppress(OSError):
                 self.remove(folder)
 
-    def map(
+    def map[T, R](
         self, function: Callable[[T], R], items: Iterable[T], width: int = TRANSFERS
     ) -> list[R]:
         """The function's results, computed ``width`` at a time. The first error ends the calls."""
@@ -236,7 +233,7 @@ class Store(abc.ABC):
         self._request(write, "writing", key, len(data))
         self.count(up=len(data))
 
-    def _request(self, request: Callable[[], T], action: str, key: str, size: int = 0) -> T:
+    def _request[T](self, request: Callable[[], T], action: str, key: str, size: int = 0) -> T:
         self.count(requests=1)
         if self.timeout is None:
             return request()

@@ -146,7 +146,7 @@ def with_key(store: Store, file: KeyFile | None, *, create: bool = False) -> Sto
         raise ValueError(
             f"{file} is not the key of the job in {store.name}; give the one it was created with."
         ) from None
-    except (ValueError, TypeError, KeyError):
+    except ValueError, TypeError, KeyError:
         raise ValueError(
             f"{store.name}/{HEADER} is damaged, or has a later format than {FORMAT}."
         ) from None

@@ -68,7 +68,7 @@ class FolderStore(Store):
                 if error.errno != errno.ESTALE:  # NFS: replaced or deleted while it was read
                     raise
                 return self._current(key).read_bytes()
-        except (FileNotFoundError, NotADirectoryError, IsADirectoryError):
+        except FileNotFoundError, NotADirectoryError, IsADirectoryError:
             self._check_there()
             return None
         except PermissionError as error:
@@ -94,7 +94,7 @@ class FolderStore(Store):
     def _names(self, folder: str) -> list[str]:
         try:
             return os.listdir(self._current(folder))
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             self._check_there()
             return []
 

@@ -18,7 +18,7 @@ import functools
 import itertools
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -34,7 +34,6 @@ from jdml.sharding.trees.divisibility import entry_to_axes
 from jdml.sharding.user_mesh.explicit import with_auto_axes
 from jdml.train.step.consensus import mean_over_dim_0
 
-T = TypeVar("T")
 Batch = list[tuple[int, Box]]
 """Pairs of a leaf's index and a box of that leaf."""
 
@@ -207,7 +206,7 @@ def _copier(sharding: Any) -> Any:
     return jax.jit(lambda x: jax.device_put(x, sharding), out_shardings=sharding)
 
 
-def grouped(items: Iterable[T], size: Callable[[T], int], limit: int) -> Iterator[list[T]]:
+def grouped[T](items: Iterable[T], size: Callable[[T], int], limit: int) -> Iterator[list[T]]:
     """Consecutive items that have at most ``limit`` elements together, or single ones."""
     group: list[T] = []
     total = 0

@@ -27,7 +27,7 @@ class Bias(NamedTuple):
     peak: jax.Array
 
     @classmethod
-    def of(cls, values: jax.Array, band: Band, masks: Masks, num_queries: int) -> "Bias":
+    def of(cls, values: jax.Array, band: Band, masks: Masks, num_queries: int) -> Bias:
         """Finds the peaks, without building the mask of all keys at once."""
         num_keys = values.shape[-1]
         size = min(num_keys, _KEYS_AT_ONCE)
@@ -47,7 +47,7 @@ class Bias(NamedTuple):
         peak = walk((num_keys - 1) // size, include_next, peak_of_tile(0))
         return cls(values, jnp.where(peak == -jnp.inf, 0, peak))
 
-    def padded(self, num_queries: int, num_keys: int) -> "Bias":
+    def padded(self, num_queries: int, num_keys: int) -> Bias:
         """Pads to these sizes. A padded query gets a peak that keeps its weights finite."""
         peak = self.peak
         if peak.shape[-2] > 1:

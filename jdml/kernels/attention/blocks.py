@@ -17,14 +17,13 @@ Staats, "Self-attention does not need O(n²) memory", 2021; Dao et al., "FlashAt
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol
 
 import jax
 import jax.numpy as jnp
 
 from jdml._checks import check_int
 
-_T = TypeVar("_T")
 _LOWEST = jnp.finfo(jnp.float32).min
 _SEQ = 3  # dim of queries [batch, kv_heads, group, seq, head_dim]; for keys it is one less
 
@@ -105,7 +104,7 @@ class SoftmaxSums(NamedTuple):
     peak: jax.Array
 
     @classmethod
-    def initial(cls, query: jax.Array, width: int | None = None) -> "SoftmaxSums":
+    def initial(cls, query: jax.Array, width: int | None = None) -> SoftmaxSums:
         """The sums over no keys, for values of this ``width``; by default that of the queries."""
         shape = (*query.shape[:-1], width or query.shape[-1])
         mixed = jnp.broadcast_to(jnp.zeros_like(query[..., :1], jnp.float32), shape)
@@ -141,7 +140,7 @@ class Gradients(NamedTuple):
     value: jax.Array
 
     @classmethod
-    def zeros(cls, query: jax.Array, key: jax.Array) -> "Gradients":
+    def zeros(cls, query: jax.Array, key: jax.Array) -> Gradients:
         """Gradients of zero, to which ``gradients_of_pairs`` adds."""
         of_key = jnp.zeros_like(key, jnp.float32)
         return cls(jnp.zeros_like(query, jnp.float32), of_key, of_key)
@@ -305,7 +304,7 @@ def gradients_of_pair(
     return sums, d_logits
 
 
-def walk(count: Any, add: Callable[[jax.Array, _T], _T], start: _T) -> _T:
+def walk[T](count: Any, add: Callable[[jax.Array, T], T], start: T) -> T:
     """``jax.lax.fori_loop(0, count, add, start)``, but never converted to a scan.
 
     If a scan over constant indices is differentiated or checkpointed inside the scan over layers,
@@ -313,7 +312,7 @@ def walk(count: Any, add: Callable[[jax.Array, _T], _T], start: _T) -> _T:
     store the masks of all pairs, [count, batch, kv_heads, group, block, block].
     """
 
-    def body(carry: tuple[jax.Array, _T]) -> tuple[jax.Array, _T]:
+    def body(carry: tuple[jax.Array, T]) -> tuple[jax.Array, T]:
         return carry[0] + 1, add(*carry)
 
     return jax.lax.while_loop(lambda carry: carry[0] < count, body, (jnp.int32(0), start))[1]

@@ -38,7 +38,7 @@ class Labels(NamedTuple):
     place: jax.Array | None
     segment: jax.Array | None
 
-    def part(self, start: Any, size: int) -> "Labels":
+    def part(self, start: Any, size: int) -> Labels:
         """The labels of ``size`` tokens from ``start`` on."""
         return jax.tree.map(lambda x: jax.lax.dynamic_slice_in_dim(x, start, size, 1), self)
 

@@ -51,7 +51,7 @@ With fewer, as in generation, the score matrix is no larger than the inputs.
 
 
 def attend(
-    kernel: "Pass",
+    kernel: Pass,
     arrays: Arrays,
     masks: Masks,
     queries: jax.Array | None = None,

@@ -188,7 +188,7 @@ class _PairRounds:
         """The number of rounds that this device needs."""
         return -(-jnp.max(destinations.ends) // self.size)
 
-    def open(self, turn: jax.Array | int, destinations: _Destinations) -> "PairRound":
+    def open(self, turn: jax.Array | int, destinations: _Destinations) -> PairRound:
         """Returns round ``turn``, after exchanging the numbers of its rows."""
         size = self.size
         axes, num_devices = self.layout.axes, self.layout.num_parts

@@ -131,7 +131,7 @@ class PlacedRounds:
         late = jnp.max(jnp.sum(self._num_further(plan), axis=1)) - self.sizes.num_early
         return 1 + -(-jnp.maximum(late, 0) // self.sizes.num_own)  # rounded up
 
-    def open(self, turn: jax.Array | int, plan: Dispatch) -> "PlacedRound":
+    def open(self, turn: jax.Array | int, plan: Dispatch) -> PlacedRound:
         """Returns round ``turn``. For the first round, ``turn`` is the Python int 0."""
         sizes, own = self.sizes, plan.counts.shape[-1]
         # The slices, the shape and the experts of each kind of block.
@@ -224,7 +224,7 @@ class PlacedRound(NamedTuple):
             yield jnp.where(slots < ends[experts], experts, len(ends))
 
     @property
-    def _route(self) -> "_Route":
+    def _route(self) -> _Route:
         return _Route(self.axes, len(self.places.source), self.shapes)
 
 

@@ -10,7 +10,7 @@ Reference: Hu et al., "LoRA: Low-Rank Adaptation of Large Language Models", 2021
 import functools
 import math
 from collections.abc import Iterator, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -40,13 +40,11 @@ from jdml.runtime.warn import warn_once_per_job
 from jdml.runtime.warning_categories import WeightsWarning
 from jdml.sharding.multihost.arrays import put_local_shards
 
-Model = TypeVar("Model", bound=nnx.Module)
-
 TRAINED = "/lora/"
 """Part of the path of every adapter parameter: ``Trainer(..., frozen=all_but(TRAINED))``."""
 
 
-def add_lora(
+def add_lora[Model: nnx.Module](
     model: Model,
     rank: int = 8,
     *,
@@ -163,7 +161,7 @@ def _uniform(
     return [arrays[n] for n in range(len(shapes))]
 
 
-def with_dropout(model: Model, rate: float) -> Model:
+def with_dropout[Model: nnx.Module](model: Model, rate: float) -> Model:
     """Sets the dropout rate of a decoder's adapters, in place; a rate of 0 changes nothing."""
     if not 0 <= rate < 1:
         raise ValueError(f"the dropout of adapters must lie in [0, 1), got {rate!r}")
@@ -178,7 +176,7 @@ def with_dropout(model: Model, rate: float) -> Model:
     return model
 
 
-def merge_lora(model: Model) -> Model:
+def merge_lora[Model: nnx.Module](model: Model) -> Model:
     """Merges the adapters into the kernels, ``W + scale · a @ b``, and removes them.
 
     The given model is not changed, so both need memory. ``save_pretrained(...,
@@ -232,7 +230,7 @@ def adapted_layers(model: nnx.Module) -> Iterator[tuple[str, Any]]:
     return ((path, layer) for path, layer in modules_of(model) if isinstance(layer, Adapted))
 
 
-def without_adapters(model: Model, caller: str) -> Model:
+def without_adapters[Model: nnx.Module](model: Model, caller: str) -> Model:
     """A copy of a model that shares its arrays; raises ``ValueError`` if it has adapters."""
     if not any(modules_of(model)):
         raise ValueError(f"{caller}: expected an NNX module, got a {type(model).__name__}")

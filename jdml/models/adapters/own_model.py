@@ -104,7 +104,7 @@ def _saved_variables(model: nnx.Module, include: str | None) -> dict[str, nnx.Va
         )
     try:
         included = set() if include is None else {x for x in variables if re.search(include, x)}
-    except (re.error, TypeError):
+    except re.error, TypeError:
         raise ValueError(
             f"save_adapters: include={include!r} is not a valid regular expression"
         ) from None
@@ -120,7 +120,7 @@ def _saved_variables(model: nnx.Module, include: str | None) -> dict[str, nnx.Va
     }
 
 
-def load(model: lora.Model, path: Any, check_base: bool) -> lora.Model:
+def load[Model: nnx.Module](model: Model, path: Any, check_base: bool) -> Model:
     """A copy of the model with the file's adapters, and with its other tensors."""
     model = lora.without_adapters(model, "load_adapters")
     file = _file_of(path)

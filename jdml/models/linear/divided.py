@@ -58,7 +58,7 @@ class Divided:
         """``|x_i|²``, ``[n]``; takes the same all-reduce as ``matvec``."""
         return self._sum(lambda block: block.squared_norms(), 1)
 
-    def square(self) -> "Divided":
+    def square(self) -> Divided:
         return dataclasses.replace(self, blocks=self.blocks.square())
 
     def gram(self, weights: jax.Array) -> jax.Array:

@@ -82,7 +82,7 @@ class Packed:
         """Sum of the squares of each row, ``[n]``."""
         return gather(jnp.concatenate([jnp.sum(v**2, axis=0) for _, v in self.groups]), self.places)
 
-    def square(self) -> "Packed":
+    def square(self) -> Packed:
         """Every element squared."""
         groups = tuple((columns, values**2) for columns, values in self.groups)
         return dataclasses.replace(self, values=self.values**2, groups=groups)
@@ -134,7 +134,7 @@ class Packed:
 
         return self._along(number, 8, add, w)
 
-    def at_once(self) -> "AtOnce":
+    def at_once(self) -> AtOnce:
         """Returns a loop-free view for GPUs, where a data-dependent loop would stall the host."""
         return AtOnce(self)
 

@@ -80,7 +80,7 @@ class LinearProblem:
         # n.
         self.sample_weight = jnp.asarray((weight * (n / weight.sum())).astype(self.rows.dtype))
 
-    def replace(self, **parts: Any) -> "LinearProblem":
+    def replace(self, **parts: Any) -> LinearProblem:
         """A copy with other attributes, without checks; ``sample_weight`` must have a mean of 1."""
         new = object.__new__(LinearProblem)
         for name in _LEAVES + _STATIC:

@@ -47,7 +47,7 @@ class Dense:
         return self.x.dtype
 
     @property
-    def T(self) -> "Dense":
+    def T(self) -> Dense:
         """The transpose ``Xᵀ``."""
         return Dense(self.x.T)
 
@@ -68,7 +68,7 @@ class Dense:
         """``Xᵀ diag(weights) X``, ``[d, d]``; weights ``[n]``."""
         return _matmul(self.x.T, self.x * weights[:, None])
 
-    def take(self, samples: jax.Array) -> "Dense":
+    def take(self, samples: jax.Array) -> Dense:
         """Selects the rows with these indices, ``[b]``."""
         return Dense(self.x[samples])
 
@@ -76,11 +76,11 @@ class Dense:
         """``X Xᵀ``, ``[n, n]``."""
         return _matmul(self.x, self.x.T)
 
-    def in_turn(self) -> "Dense":
+    def in_turn(self) -> Dense:
         """Returns a view for loops over samples, with only the arrays of ``dot`` and ``add``."""
         return self
 
-    def at_once(self) -> "Dense":
+    def at_once(self) -> Dense:
         """A version of ``in_turn()`` whose ``dot`` and ``add`` have no loop over a row."""
         return self
 
@@ -96,7 +96,7 @@ class Dense:
         """``x_iᵀ f(*vectors)``, with an elementwise f; sparse rows compute f only at non-zeros."""
         return _matmul(self.x[sample], f(*vectors))
 
-    def square(self) -> "Dense":
+    def square(self) -> Dense:
         """Every element squared."""
         return Dense(self.x * self.x)
 
@@ -130,7 +130,7 @@ class Sparse:
         return [(jax.tree_util.GetAttrKey(x), getattr(self, x)) for x in names], self.shape
 
     @classmethod
-    def tree_unflatten(cls, shape: tuple[int, int], packings: Any) -> "Sparse":
+    def tree_unflatten(cls, shape: tuple[int, int], packings: Any) -> Sparse:
         by_row, by_column = packings
         new = cls(by_row, by_column, shape)
         new._is_packed = True  # also if the leaves were replaced by None
@@ -160,7 +160,7 @@ class Sparse:
         return self._by_row.values.dtype
 
     @property
-    def T(self) -> "Sparse":
+    def T(self) -> Sparse:
         """``Xᵀ``, without a copy."""
         return Sparse(self.by_column, self.by_row, self.shape[::-1])
 
@@ -189,7 +189,7 @@ class Sparse:
 
         return jax.lax.scan(more, jnp.zeros((d, d), self.dtype), row_indices)[0]
 
-    def take(self, samples: jax.Array) -> "Taken":
+    def take(self, samples: jax.Array) -> Taken:
         return Taken(*jax.vmap(self._by_row.row)(samples), self.shape[1])
 
     def in_turn(self) -> Packed:
@@ -202,7 +202,7 @@ class Sparse:
         columns, values = self._by_row.row(sample)
         return _matmul(values, f(*(gather(vector, columns) for vector in vectors)))
 
-    def square(self) -> "Sparse":
+    def square(self) -> Sparse:
         return Sparse(self.by_row.square(), self.by_column.square(), self.shape)
 
     def add(self, w: jax.Array, sample: jax.Array, scale: jax.Array) -> jax.Array:

@@ -329,7 +329,7 @@ def _gather(model: Transformer, parts: list[_Part]) -> np.ndarray:
         without_padding = tuple(slice(stored.split[dim]) for dim in stored.places)
         value = _value(model, path, place)[without_padding]
         if out is None:
-            return value.transpose(np.argsort(stored.places)).reshape(stored.shape)
+            return value.transpose(np.argsort(stored.places).tolist()).reshape(stored.shape)
         stored.view(out)[...] = value
     assert out is not None
     return out

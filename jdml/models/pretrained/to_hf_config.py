@@ -36,7 +36,7 @@ def write_config(config: TransformerConfig, family: str | None = None) -> tuple[
         raw = _fields(config, name)
         try:
             misfits[name] = _differences(config, read_config(raw, "config.json")[1])
-        except (ValueError, TypeError):
+        except ValueError, TypeError:
             continue
         if not misfits[name]:
             return name, raw

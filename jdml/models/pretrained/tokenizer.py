@@ -115,7 +115,7 @@ class Tokenizer:
         end = self.end_of_turn
         return self.stop if end is None or end in self.stop else (*self.stop, end)
 
-    def on(self, date: datetime.date) -> "Tokenizer":
+    def on(self, date: datetime.date) -> Tokenizer:
         """Returns a copy whose chat template uses ``date`` as the current date."""
         return dataclasses.replace(self, date=date)
 

@@ -6,7 +6,6 @@ module can also be created without a mesh. Frozen kernels may be stored in bfloa
 """
 
 import math
-from typing import TypeVar
 
 import jax
 import jax.numpy as jnp
@@ -26,8 +25,6 @@ from jdml.sharding.operations.gathered import current_fsdp_codec, shard_map_gath
 from jdml.sharding.operations.region import count_activation_shards
 from jdml.sharding.platforms import platform
 from jdml.sharding.rules import Names
-
-Module = TypeVar("Module", bound=nnx.Module)
 
 
 def param(value: jax.Array, names: Names) -> nnx.Param:
@@ -337,7 +334,7 @@ def dropping(module: nnx.Module) -> list[DropsInputs]:
     ]
 
 
-def with_keys(module: Module, key: jax.Array) -> Module:
+def with_keys[Module: nnx.Module](module: Module, key: jax.Array) -> Module:
     """Returns a copy of the module in which each submodule with dropout has a distinct key."""
     module = nnx.merge(*nnx.split(module))
     for number, part in enumerate(dropping(module)):

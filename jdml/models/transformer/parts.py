@@ -77,7 +77,7 @@ class _Stream(NamedTuple):
     lent: dict[str, LayerCache] | None = None
 
     @classmethod
-    def of(cls, x: Any) -> "_Stream":
+    def of(cls, x: Any) -> _Stream:
         """Rebuilds the stream from its compact form :attr:`x`, which the pipeline passes on."""
         return cls(*x) if isinstance(x, tuple) else cls(x)
 

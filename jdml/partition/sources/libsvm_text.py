@@ -113,7 +113,8 @@ def _parse_vectorized(text: bytes) -> ParsedRows | None:
     # 1. Check the syntax of the numbers. ``kinds`` holds the class of each non-digit byte, and
     # has_digits[i] is True if there are digits between kinds[i] and kinds[i + 1].
     classes = np.frombuffer(text.translate(bytes(_CLASSES)), np.uint8)
-    offsets = np.flatnonzero(classes != _DIGIT).astype(np.int32 if len(text) < 2**31 else np.int64)
+    offset_type: type[np.integer] = np.int32 if len(text) < 2**31 else np.int64
+    offsets = np.flatnonzero(classes != _DIGIT).astype(offset_type)
     kinds = classes[offsets]
     # Add a newline before the first line, so that it begins like all others.
     kinds = np.concatenate((np.array([_NEWLINE], np.uint8), kinds))
@@ -154,7 +155,7 @@ def _parse_vectorized(text: bytes) -> ParsedRows | None:
     matrix_market = _HEADER % len(is_index) + text.translate(_ONE_PER_LINE)
     try:
         numbers = scipy.io.mmread(io.BytesIO(matrix_market)).reshape(-1)
-    except (ValueError, OverflowError):  # a number outside the range of f64
+    except ValueError, OverflowError:  # a number outside the range of f64
         return None
     if not np.all(np.isfinite(numbers)):
         return None

@@ -129,7 +129,7 @@ class Offline:
             )
         return placed
 
-    def drawn_for(self, num_workers: int) -> "Offline":
+    def drawn_for(self, num_workers: int) -> Offline:
         """Returns a source for another number of workers with the same size of the global batch.
 
         Returns this source if that number does not divide the global batch, or if ``parts`` was

@@ -74,7 +74,7 @@ class Online:
 
         return PlacedBatches(self, mesh, workers, make=lambda step: drawn(_to_uint32(step)))
 
-    def drawn_for(self, num_workers: int) -> "Online":
+    def drawn_for(self, num_workers: int) -> Online:
         """Returns this source: its samples are new for any number of workers."""
         return self
 

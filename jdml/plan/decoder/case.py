@@ -98,7 +98,7 @@ class Case(CompilableRun):
     def estimate(self, layout: Layout) -> Prediction:
         return predict_step(self.on_chip(layout))
 
-    def smaller_runs(self, layout: Layout) -> Iterator[tuple[str, "Case"]]:
+    def smaller_runs(self, layout: Layout) -> Iterator[tuple[str, Case]]:
         with_remat = dataclasses.replace(self.config, remat="full")
         yield "remat='full'", dataclasses.replace(self, config=with_remat)
         # The halved batch must stay divisible.

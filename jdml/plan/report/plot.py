@@ -1,5 +1,7 @@
 """Plots a plan as stacked bars: the breakdown of step time and per-chip memory for each mesh."""
 
+from __future__ import annotations
+
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -18,7 +20,7 @@ _MAX_BARS = 8
 _COLORS = ("#4477aa", "#66ccee", "#228833", "#ccbb44", "#ee6677", "#aa3377")
 
 
-def draw(plan: Plan, file: str | Path) -> "Figure":
+def draw(plan: Plan, file: str | Path) -> Figure:
     """Plots the best meshes, with the predicted step time on top and the memory below.
 
     Compiled meshes have a second bar with the compiler's figures. The line is the memory that a
@@ -62,7 +64,7 @@ def _label(layout: Layout) -> str:
     return layout.mesh + pipelined
 
 
-def _plot_times(panel: "Axes", best: tuple[Prediction, ...]) -> None:
+def _plot_times(panel: Axes, best: tuple[Prediction, ...]) -> None:
     components: dict[str, list[float]] = {
         "matmuls": [p.compute_seconds for p in best],
         "waiting for memory": [max(p.memory_seconds - p.compute_seconds, 0.0) for p in best],
@@ -77,7 +79,7 @@ def _plot_times(panel: "Axes", best: tuple[Prediction, ...]) -> None:
     panel.set_xlabel("predicted time of a step, lower bound (ms)")
 
 
-def _plot_memory(panel: "Axes", plan: Plan, best: tuple[Prediction, ...]) -> None:
+def _plot_memory(panel: Axes, plan: Plan, best: tuple[Prediction, ...]) -> None:
     compiled = {k: v for k, v in plan.compiled.items() if isinstance(v, Compiled)}
     positions: list[float] = []
     memories: list[Any] = []
@@ -99,7 +101,7 @@ def _plot_memory(panel: "Axes", plan: Plan, best: tuple[Prediction, ...]) -> Non
 
 
 def _plot_stacked_bars(
-    panel: "Axes", parts: dict[str, list[Any]], where: Any, height: float, scale: float
+    panel: Axes, parts: dict[str, list[Any]], where: Any, height: float, scale: float
 ) -> None:
     """Draws stacked bars at the heights ``where``; invisibly thin parts get no legend entry."""
     starts = [0.0] * len(where)

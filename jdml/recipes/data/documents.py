@@ -169,7 +169,7 @@ class TokenizedDataset(NamedTuple):
         """Tokens of the longest document."""
         return max(int(np.max(part.lengths)) for part in self.read)
 
-    def with_holdout(self, options: HoldoutOptions) -> "TokenizedDataset":
+    def with_holdout(self, options: HoldoutOptions) -> TokenizedDataset:
         """Returns the dataset with validation documents split off the sources that lack them."""
         trained, held_out = list(self.trained), list(self.held_out)
         # The seed is fixed, so that runs with different --seed have comparable losses.
@@ -179,7 +179,7 @@ class TokenizedDataset(NamedTuple):
             held_out.insert(index, validation)
         return self._replace(trained=trained, held_out=held_out, unsplit=[])
 
-    def packed_tightly(self) -> "TokenizedDataset":
+    def packed_tightly(self) -> TokenizedDataset:
         """Enables tight packing for a single source that fills at least ``BINS`` sequences.
 
         Each epoch then ends in a partly filled sequence, which would waste much of a shorter epoch.

@@ -36,7 +36,7 @@ class TokenStream(NamedTuple):
     def __str__(self) -> str:
         return f"{self.whole.name}: {self.whole.tokens.size:,} tokens"
 
-    def with_holdout(self, options: HoldoutOptions) -> "TokenStream":
+    def with_holdout(self, options: HoldoutOptions) -> TokenStream:
         if self.held_out or not options.holdout:
             return self
         trained, held_out = self.whole.split(options.holdout)

@@ -208,7 +208,7 @@ def run_around(folder: Path) -> Run | None:
         return None
     try:
         run = find_run(_parent_of(folder))
-    except (OSError, ValueError):  # the folder can be used without its run
+    except OSError, ValueError:  # the folder can be used without its run
         return None
     return run if run and run.options and run.results == _parent_of(folder) else None
 

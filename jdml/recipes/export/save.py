@@ -75,7 +75,7 @@ class Record:
     seq_len: int | None = dataclasses.field(default=None, compare=False)
 
     @classmethod
-    def of_checkpoint(cls, step: int, about: Mapping[str, Any]) -> "Record":
+    def of_checkpoint(cls, step: int, about: Mapping[str, Any]) -> Record:
         """The record of a model that is saved from the checkpoint with this metadata."""
         config, data = about["config"] or {}, about.get("data") or {}
         # Only fine-tuning runs have the key "weights". Their sequence length is not recorded,

@@ -36,7 +36,7 @@ from jdml.recipes.islands.info import job_info
 from jdml.recipes.islands.options import LOCKSTEP_EVERY, IslandOptions
 from jdml.recipes.islands.shared import as_bytes, options_of_job, shared_settings
 from jdml.recipes.job.job import Extension, Fit, Job
-from jdml.recipes.job.options import JobOptions, OptionsT
+from jdml.recipes.job.options import JobOptions
 from jdml.recipes.layout.training import DecoderProgram
 from jdml.recipes.privacy.extension import PrivacyExtension
 from jdml.recipes.resolve.resolver import ConfigResolver
@@ -101,7 +101,7 @@ class IslandExtension(Extension):
                 "--privacy.epsilon, such as 8."
             )
 
-    def complete_options(self, given: OptionsT) -> OptionsT:
+    def complete_options[OptionsT: JobOptions](self, given: OptionsT) -> OptionsT:
         if self.stored is None:
             return given
         options, words = options_of_job(given, self.stored.spec)
@@ -166,7 +166,7 @@ class IslandExtension(Extension):
             )
         return num_steps
 
-    def adapt(self, job: Job[OptionsT]) -> Job[OptionsT]:
+    def adapt[OptionsT: JobOptions](self, job: Job[OptionsT]) -> Job[OptionsT]:
         island_options = dataclasses.replace(
             job.options.islands, require_privacy=self._requires_privacy
         )
@@ -271,7 +271,7 @@ class IslandExtension(Extension):
         """Whether another island has created the job since the run was planned."""
         try:
             job = None if self.stored else job_in_store(self._options, lambda line: None)
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return False
         return job is not None and job.spec["creator"] != self._options.islands.name
 
@@ -339,7 +339,9 @@ def job_in_store(options: JobOptions, log: Callable[[str], object]) -> StoredJob
     return fields and StoredJob(*fields)
 
 
-def _choose_shared(resolver: ConfigResolver[OptionsT], job: StoredJob | None) -> None:
+def _choose_shared[OptionsT: JobOptions](
+    resolver: ConfigResolver[OptionsT], job: StoredJob | None
+) -> None:
     """Sets the options that all islands share, from the stored job or to a new job's defaults."""
     given = resolver.options.islands
     if job is not None:

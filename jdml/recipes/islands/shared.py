@@ -19,7 +19,7 @@ from jdml.models import TransformerConfig
 from jdml.models.transformer.config import config_of
 from jdml.models.transformer.rotary import RopeScaling
 from jdml.recipes.job.job import Job
-from jdml.recipes.job.options import JobOptions, OptionsT
+from jdml.recipes.job.options import JobOptions
 from jdml.recipes.parse.unset import is_left_out
 from jdml.recipes.resolve.resolver import as_option, with_values
 
@@ -97,7 +97,9 @@ def common_fields(shape: dict[str, Any]) -> dict[str, Any]:
     return {name: x for name, x in common.items() if name not in _OWN_FIELDS}
 
 
-def options_of_job(given: OptionsT, spec: Mapping[str, Any]) -> tuple[OptionsT, list[str]]:
+def options_of_job[OptionsT: JobOptions](
+    given: OptionsT, spec: Mapping[str, Any]
+) -> tuple[OptionsT, list[str]]:
     """Fills in omitted shared options from ``spec``, the stored job's ``run.json``.
 
     Returns:

@@ -8,7 +8,7 @@ several independent machines that train one model through a shared folder.
 import dataclasses
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Any, ClassVar, Generic
+from typing import Any, ClassVar
 
 import jax
 import optax
@@ -18,7 +18,7 @@ from jdml._typing import PyTree
 from jdml.models import Transformer, TransformerConfig
 from jdml.models.adapters.lora import TRAINED
 from jdml.recipes.data.token_stream import Dataset
-from jdml.recipes.job.options import OptionsT
+from jdml.recipes.job.options import JobOptions
 from jdml.recipes.layout import DeviceLayout
 from jdml.recipes.layout.layout import DecoderPolicy
 from jdml.recipes.layout.training import DecoderProgram
@@ -48,7 +48,7 @@ def first_console() -> Console:
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
-class Job(Generic[OptionsT]):
+class Job[OptionsT: JobOptions]:
     """A training run with all options resolved.
 
     Attributes:
@@ -89,13 +89,13 @@ class Job(Generic[OptionsT]):
     metadata: RunMetadata
     passes: Sequence[float]
     notes: Sequence[str]
-    extensions: Sequence["Extension"]
+    extensions: Sequence[Extension]
     owns_length: bool = True
     takes_every_step: bool = True
     sampled_batches: Any = None
     console: Console = dataclasses.field(default_factory=first_console)
 
-    def with_memory_policy(self, policy: DecoderPolicy) -> "Job[OptionsT]":
+    def with_memory_policy(self, policy: DecoderPolicy) -> Job[OptionsT]:
         """Returns the job with different gradient accumulation and remat settings."""
         accumulate, remat = policy
         values = {"accumulate": accumulate, self.options.remat_option: remat}
@@ -181,7 +181,7 @@ class Extension:
     divides_data: ClassVar[bool] = False
     chat_template: str | None = None
 
-    def complete_options(self, given: OptionsT) -> OptionsT:
+    def complete_options[OptionsT: JobOptions](self, given: OptionsT) -> OptionsT:
         """Adds values that count as user-specified, before defaults apply or the model is read."""
         return given
 
@@ -207,7 +207,7 @@ class Extension:
         """Returns the run's length, given the proposed ``num_steps`` and the data's minimum."""
         return num_steps
 
-    def adapt(self, job: Job[OptionsT]) -> Job[OptionsT]:
+    def adapt[OptionsT: JobOptions](self, job: Job[OptionsT]) -> Job[OptionsT]:
         """The job to run; raises ``ValueError`` if it cannot be run. Nothing is written."""
         return job
 

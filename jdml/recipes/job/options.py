@@ -8,7 +8,7 @@ import dataclasses
 import json
 from collections.abc import Iterator
 from pathlib import Path
-from typing import ClassVar, Literal, TypeVar
+from typing import ClassVar, Literal
 
 from jdml.models.pretrained.quantized_shapes import FrozenDtype
 from jdml.recipes.data.documents import HoldoutOptions
@@ -173,6 +173,3 @@ class JobOptions(LayoutOptions, MethodOptions, RunOptions, HoldoutOptions):
         for name, other in self.replaced().items():
             if not is_unset(value := getattr(self, name)):
                 yield f"--{name} {value} has no effect together with --{other}."
-
-
-OptionsT = TypeVar("OptionsT", bound=JobOptions)

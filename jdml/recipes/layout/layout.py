@@ -157,7 +157,7 @@ class DeviceLayout:
     def memory_policy(self) -> DecoderPolicy:
         return DecoderPolicy(int(self.options.accumulate), as_given(self.work.shape.remat))
 
-    def with_memory_policy(self, policy: DecoderPolicy) -> "DeviceLayout":
+    def with_memory_policy(self, policy: DecoderPolicy) -> DeviceLayout:
         """Returns the layout with different gradient accumulation and remat settings."""
         options = dataclasses.replace(self.options, accumulate=policy.accumulate)
         shape = dataclasses.replace(self.work.shape, remat=policy.remat)

@@ -2,7 +2,7 @@
 
 import dataclasses
 import re
-from typing import Annotated, ClassVar, Literal, TypeVar
+from typing import Annotated, ClassVar, Literal
 
 from jdml.compiler.costs.chips.topology import check_bandwidth
 from jdml.compiler.costs.layout import AXES, SCHEDULES, PipelineCodec, parse_schedule
@@ -148,10 +148,7 @@ class LayoutOptions(Options):
         return "int8"
 
 
-T = TypeVar("T", bound=LayoutOptions)
-
-
-def without_codecs(options: T) -> T:
+def without_codecs[T: LayoutOptions](options: T) -> T:
     """Returns the options with FSDP and pipeline compression disabled."""
     pipeline = dataclasses.replace(options.pipeline, codec="none")
     return dataclasses.replace(options, fsdp_codec="none", pipeline=pipeline)

@@ -66,7 +66,7 @@ class UnequalStages:
         """The inverse of :meth:`for_steps`, which also deletes the given frozen parameters."""
         return self._map(params, True, lambda leaf, x: _moved(leaf.restore, x, leaf.stored))
 
-    def _map(self, params: PyTree, frozen: bool, f: Callable[["_Leaf", Any], Any]) -> PyTree:
+    def _map(self, params: PyTree, frozen: bool, f: Callable[[_Leaf, Any], Any]) -> PyTree:
         """Applies ``f`` to the frozen leaves if ``frozen``, and else to the trained ones."""
         leaves = zip(self._leaves, jax.tree.leaves(params), self._is_frozen, strict=True)
         new = [f(leaf, x) if is_frozen == frozen else x for leaf, x, is_frozen in leaves]

@@ -6,7 +6,7 @@ lists the methods to which an option applies.
 """
 
 import dataclasses
-from typing import Annotated, Any, ClassVar, Literal, TypeVar
+from typing import Annotated, Any, ClassVar, Literal
 
 from jdml.aggregate.outer_settings import MOMENTUM_FROM, outer_settings, sparse_rate, warmup_rounds
 from jdml.recipes.methods.table import (
@@ -281,9 +281,6 @@ def _check_timing(options: MethodOptions) -> None:
         raise ValueError(f"--delay {every} must be below --every {every} if --mixing is given.")
 
 
-T = TypeVar("T", bound=MethodOptions)
-
-
 def run_name(options: MethodOptions) -> str:
     """The name of the run's folder, such as ``int8-256-ef``, ``exact`` or ``local-10-int4-ef``."""
     if options.method == "sync":
@@ -311,7 +308,7 @@ def _codec_words(options: MethodOptions) -> list[str]:
     return [*words, "ef"] if options.feeds_back else words
 
 
-def exact(options: T) -> T:
+def exact[T: MethodOptions](options: T) -> T:
     """The same options, but synchronous and without compression: the baseline of ``--compare``."""
     if options.method == "sync":  # its checkpoints record the settings of the compared codec
         return dataclasses.replace(options, codec="none")

@@ -9,9 +9,7 @@ option.
 
 import dataclasses
 from collections.abc import Iterator
-from typing import Any, TypeVar
-
-T = TypeVar("T", bound=int | float | str)
+from typing import Any
 
 
 class _LeftOut:
@@ -40,13 +38,13 @@ class _FixedFloat(float, _LeftOut): ...
 class _FixedStr(str, _LeftOut): ...
 
 
-def auto_default(value: T) -> T:
+def auto_default[T: int | float | str](value: T) -> T:
     """The default of an option: equal to ``value``, but :func:`is_unset` holds for it."""
     kinds: dict[type, Any] = {int: _OpenInt, float: _OpenFloat, str: _OpenStr}
     return kinds[type(as_given(value))](value)
 
 
-def fixed_default(value: T) -> T:
+def fixed_default[T: int | float | str](value: T) -> T:
     """Marks a default that is replaced only when joining a multi-island job with another value."""
     kinds: dict[type, Any] = {int: _FixedInt, float: _FixedFloat, str: _FixedStr}
     return kinds[type(value)](value)

@@ -153,7 +153,7 @@ def _descriptions(owner: Any) -> dict[str, str]:
         descriptions |= dict.fromkeys(names.split(", "), _sentences(about))
     try:
         source: Any = ast.parse(textwrap.dedent(inspect.getsource(owner))).body[0]
-    except (OSError, TypeError):  # no source, as in a notebook
+    except OSError, TypeError:  # no source, as in a notebook
         return descriptions
     for pair in itertools.pairwise(source.body):
         match pair:

@@ -36,7 +36,7 @@ def value_of(words: list[str], hint: Any) -> Any:
     try:
         if not isinstance(spec.nargs, int) or spec.nargs == len(words):
             return spec.instance_from_str([find_choice(word, hint) or word for word in words])
-    except (ValueError, LookupError):
+    except ValueError, LookupError:
         pass
     raise ValueError(f"expected {describe(hint)}, got {' '.join(words)!r}.")
 

@@ -96,7 +96,7 @@ class MemoryProfile:
     @classmethod
     def of_job(
         cls, job: Job[Any], make_model: Callable[[], Transformer], prompts: Prompts | None
-    ) -> "MemoryProfile":
+    ) -> MemoryProfile:
         """The profile of a job's model; ``make_model`` is only traced."""
         model = abstract_model(job.layout, make_model)
         program, batch = job.program(model), job.example()
@@ -114,7 +114,7 @@ class MemoryProfile:
         batch: PyTree,
         frozen: FrozenSelector | None = None,
         **options: Any,
-    ) -> "MemoryProfile":
+    ) -> MemoryProfile:
         """Builds a profile without a job. ``options`` are passed to the Trainer."""
         model = abstract_model(layout, make_model)
         program = layout.program(model, frozen)

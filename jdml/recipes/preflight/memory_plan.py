@@ -20,7 +20,7 @@ from jdml.compiler.planning.loop.stored import StoredPlan
 from jdml.compiler.planning.memory_errors import StepTooLargeError
 from jdml.compiler.step_plan import NO_REMAT, Decision, MemoryPolicy, RematLevel
 from jdml.recipes.job.job import Job
-from jdml.recipes.job.options import OptionsT
+from jdml.recipes.job.options import JobOptions
 from jdml.recipes.layout.layout import DecoderPolicy, DeviceLayout
 from jdml.recipes.preflight.memory import MemoryProfile
 from jdml.recipes.resolve.resolver import with_values
@@ -36,7 +36,7 @@ _FULL_REMAT_SLOWDOWN = 4 / 3
 """A second forward pass adds a third to the FLOPs of a step."""
 
 
-def plan_memory(
+def plan_memory[OptionsT: JobOptions](
     job: Job[OptionsT], profile_of: Callable[[Job[OptionsT]], MemoryProfile]
 ) -> tuple[Job[OptionsT], MemoryProfile | None]:
     """Returns the job with the savings that it needs, and its memory profile if it has made one.
@@ -91,7 +91,7 @@ class _DecoderStep:
     policy: MemoryPolicy
     xla_options = None  # Its Trainer has them.
 
-    def with_policy(self, policy: MemoryPolicy) -> "_DecoderStep":
+    def with_policy(self, policy: MemoryPolicy) -> _DecoderStep:
         return dataclasses.replace(self, policy=policy)
 
     def lower(self) -> jax.stages.Lowered:

@@ -25,7 +25,7 @@ class PrivateDataset(TokenizedDataset):
     """Documents that are not packed for training; :class:`PrivateBatches` draws from them."""
 
     @classmethod
-    def of(cls, text: TokenizedDataset) -> "PrivateDataset":
+    def of(cls, text: TokenizedDataset) -> PrivateDataset:
         """Wraps a dataset. Raises ``ValueError`` unless each document is exactly one example."""
         for part in text.trained:
             if part.is_continued is not None and part.is_continued.any():

@@ -19,7 +19,7 @@ from jdml.models import TransformerConfig
 from jdml.recipes.data.documents import SEQ_LEN, TokenizedDataset
 from jdml.recipes.data.token_stream import Dataset
 from jdml.recipes.job.job import Extension, Fit, Job
-from jdml.recipes.job.options import JobOptions, OptionsT
+from jdml.recipes.job.options import JobOptions
 from jdml.recipes.layout import DeviceLayout
 from jdml.recipes.parse.unset import as_given, is_unset
 from jdml.recipes.privacy import statement
@@ -121,7 +121,7 @@ class PrivacyExtension(Extension):
         )
         return num_steps
 
-    def adapt(self, job: Job[OptionsT]) -> Job[OptionsT]:
+    def adapt[OptionsT: JobOptions](self, job: Job[OptionsT]) -> Job[OptionsT]:
         """The job with private steps and samples, unless its ledger forbids these settings."""
         assert isinstance(job.data, PrivateDataset)
         options = job.options
@@ -204,7 +204,7 @@ def is_changed_by_padding(model_config: TransformerConfig) -> bool:
     )
 
 
-def _choose_for_documents(
+def _choose_for_documents[OptionsT: JobOptions](
     resolver: ConfigResolver[OptionsT],
     number: int,
     model_config: TransformerConfig,
@@ -236,7 +236,9 @@ def _choose_for_documents(
         resolver.choose("steps", as_given(options.steps), reason)
 
 
-def _resolve_dp_config(job: Job[OptionsT], num_documents: int, ledger: PrivacyLedger) -> DPConfig:
+def _resolve_dp_config[OptionsT: JobOptions](
+    job: Job[OptionsT], num_documents: int, ledger: PrivacyLedger
+) -> DPConfig:
     """Returns the DP parameters: from the ledger, or for a new run with the least valid noise.
 
     Raises:
@@ -277,7 +279,7 @@ def _resolve_dp_config(job: Job[OptionsT], num_documents: int, ledger: PrivacyLe
     return dataclasses.replace(old, epsilon=epsilon)
 
 
-def _check_budget(job: Job[OptionsT], budget: PrivacyBudget) -> None:
+def _check_budget[OptionsT: JobOptions](job: Job[OptionsT], budget: PrivacyBudget) -> None:
     record = newest_record(job.folder)
     if record and record["data"]["step"] > budget.spent:
         raise ValueError(
@@ -305,7 +307,7 @@ def needed_for(terms: DPConfig, steps: int) -> str:
     return f"--privacy.epsilon {np.ceil(100 * epsilon) / 100:g}{beyond}"
 
 
-def _with_small_micro_batches(job: Job[OptionsT]) -> Job[OptionsT]:
+def _with_small_micro_batches[OptionsT: JobOptions](job: Job[OptionsT]) -> Job[OptionsT]:
     """Adds micro-batches, so that little padding is computed and per-example gradients fit."""
     layout = job.layout
     device_batch = layout.batch // layout.sizes.num_batch_shards
@@ -327,7 +329,7 @@ def _with_small_micro_batches(job: Job[OptionsT]) -> Job[OptionsT]:
     return job.with_memory_policy(layout.memory_policy._replace(accumulate=accumulate))
 
 
-def _startup_messages(
+def _startup_messages[OptionsT: JobOptions](
     job: Job[OptionsT], budget: PrivacyBudget, layout: DeviceLayout, is_island: bool
 ) -> list[str]:
     """Returns the startup messages on the privacy budget and its caveats."""

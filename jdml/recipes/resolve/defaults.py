@@ -16,7 +16,7 @@ from jdml.migrations.run_options import migrate_options
 from jdml.models import TransformerConfig
 from jdml.recipes.data.documents import HOLDOUT, TokenizedDataset
 from jdml.recipes.data.token_stream import Dataset
-from jdml.recipes.job.options import OptionsT
+from jdml.recipes.job.options import JobOptions
 from jdml.recipes.layout import DeviceLayout
 from jdml.recipes.layout.sizes import batch_multiple
 from jdml.recipes.methods.options import OUTER, usual_outer_step
@@ -60,7 +60,9 @@ def round_up(number: float, multiple: int) -> int:
     return max(1, math.ceil(number / multiple)) * multiple
 
 
-def resolver_for(given: OptionsT, begun: RunMetadata | None) -> ConfigResolver[OptionsT]:
+def resolver_for[OptionsT: JobOptions](
+    given: OptionsT, begun: RunMetadata | None
+) -> ConfigResolver[OptionsT]:
     """Returns a resolver, prefilled with the recorded options if the run is being resumed."""
     if begun is None:
         return ConfigResolver(given)
@@ -73,13 +75,15 @@ def resolver_for(given: OptionsT, begun: RunMetadata | None) -> ConfigResolver[O
     return resolver
 
 
-def choose_mesh(resolver: ConfigResolver[OptionsT], devices: Sequence[Any]) -> None:
+def choose_mesh[OptionsT: JobOptions](
+    resolver: ConfigResolver[OptionsT], devices: Sequence[Any]
+) -> None:
     """Defaults to no tensor parallelism on accelerators, where it only helps if nothing fits."""
     if devices[0].platform != "cpu" and not resolver.options.mesh.auto:
         resolver.choose("mesh.model", 1, "no tensor parallelism" if len(devices) > 1 else "")
 
 
-def choose_codec(resolver: ConfigResolver[OptionsT]) -> None:
+def choose_codec[OptionsT: JobOptions](resolver: ConfigResolver[OptionsT]) -> None:
     """Defaults to an exact exchange."""
     if not resolver.options.implies_codec:
         resolver.choose("codec", "none", "no compression")
@@ -105,7 +109,7 @@ def choose_holdout(
         resolver.choose("holdout", fraction, f"a twentieth, and at most about {MOST_HELD_OUT}")
 
 
-def choose_batch(
+def choose_batch[OptionsT: JobOptions](
     resolver: ConfigResolver[OptionsT],
     model_config: TransformerConfig,
     devices: Sequence[Any],
@@ -120,7 +124,7 @@ def choose_batch(
     resolver.choose("batch", times * multiple, reason)
 
 
-def choose_usual_batch(
+def choose_usual_batch[OptionsT: JobOptions](
     resolver: ConfigResolver[OptionsT], model_config: TransformerConfig, devices: Sequence[Any]
 ) -> None:
     """Chooses the command's default batch size, rounded up so that the mesh can shard it."""
@@ -128,7 +132,7 @@ def choose_usual_batch(
     resolver.choose("batch", round_up(resolver.options.usual_batch, multiple))
 
 
-def choose_steps(
+def choose_steps[OptionsT: JobOptions](
     resolver: ConfigResolver[OptionsT], one_pass: float, fewest: float, data: Dataset
 ) -> None:
     """Chooses steps for one epoch, at least ``fewest``, rounded up to a multiple of ``--every``."""
@@ -181,7 +185,7 @@ def choose_selection(
     resolver.choose("early_stopping", 0)
 
 
-def choose_schedule(
+def choose_schedule[OptionsT: JobOptions](
     resolver: ConfigResolver[OptionsT],
     num_steps: int,
     layout: DeviceLayout,
@@ -208,7 +212,9 @@ def choose_schedule(
     resolver.choose("save_every", round_up(save_interval, multiple))
 
 
-def choose_outer_step(resolver: ConfigResolver[OptionsT], num_workers: int) -> None:
+def choose_outer_step[OptionsT: JobOptions](
+    resolver: ConfigResolver[OptionsT], num_workers: int
+) -> None:
     """Chooses the outer learning rate and momentum of a method with local steps."""
     workers = f"{num_workers} worker{'s' * (num_workers > 1)}"
     for name, value in usual_outer_step(resolver.options, num_workers).items():

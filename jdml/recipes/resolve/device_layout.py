@@ -13,7 +13,7 @@ from typing import Any
 
 from jdml.compiler.costs.layout import AXES
 from jdml.models import TransformerConfig
-from jdml.recipes.job.options import JobOptions, OptionsT
+from jdml.recipes.job.options import JobOptions
 from jdml.recipes.layout.automatic import NoMeshFitsError
 from jdml.recipes.layout.layout import DecoderPolicy, DeviceLayout, choose_layout
 from jdml.recipes.layout.options import MeshConfig
@@ -27,7 +27,7 @@ from jdml.train.saving.folder import absolute
 from jdml.train.saving.saved_mesh import read_saved_mesh
 
 
-def choose_device_layout(
+def choose_device_layout[OptionsT: JobOptions](
     resolver: ConfigResolver[OptionsT],
     model_config: TransformerConfig,
     devices: Sequence[Any],
@@ -73,7 +73,7 @@ def choose_device_layout(
     return layout
 
 
-def _list_policies(
+def _list_policies[OptionsT: JobOptions](
     resolver: ConfigResolver[OptionsT], model_config: TransformerConfig, devices: Sequence[Any]
 ) -> list[DecoderPolicy]:
     """Returns the policies that the user's options allow.

@@ -9,14 +9,14 @@ import dataclasses
 import functools
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Any, Generic
+from typing import Any
 
 from jdml.models import TransformerConfig
 from jdml.recipes.data.documents import TokenizedDataset
 from jdml.recipes.data.token_stream import Dataset, passes_per_step, validation_fingerprint
 from jdml.recipes.islands.extension import IslandExtension
 from jdml.recipes.job.job import Extension, Job
-from jdml.recipes.job.options import OptionsT
+from jdml.recipes.job.options import JobOptions
 from jdml.recipes.layout import DeviceLayout
 from jdml.recipes.layout.sizes import batch_multiple
 from jdml.recipes.privacy.extension import PrivacyExtension
@@ -31,7 +31,7 @@ from jdml.recipes.resolve.run_metadata import (
 )
 
 
-class CommandDefaults(abc.ABC, Generic[OptionsT]):
+class CommandDefaults[OptionsT: JobOptions](abc.ABC):
     """Resolves the options of one run; each command has a subclass with its own rules.
 
     The first value for an option wins. The precedence is therefore: the user, the run that is being

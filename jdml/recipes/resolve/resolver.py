@@ -7,9 +7,9 @@ print these choices with their reasons at startup.
 import dataclasses
 import operator
 from collections.abc import Mapping
-from typing import Any, Generic
+from typing import Any
 
-from jdml.recipes.job.options import OptionsT
+from jdml.recipes.job.options import JobOptions
 from jdml.recipes.parse.fields import spelled
 from jdml.recipes.parse.unset import unset_options
 
@@ -18,7 +18,7 @@ _DETAILS = ("holdout_from", "eval_batches", "dtype", "model.dtype", "mesh.model"
 _DISPLAY_NAMES = {"schedule.peak": "learning-rate"}
 
 
-class ConfigResolver(Generic[OptionsT]):
+class ConfigResolver[OptionsT: JobOptions]:
     """The options of a run while they are resolved. The first value for an option wins.
 
     Options are named by their paths, such as ``"schedule.peak"``.

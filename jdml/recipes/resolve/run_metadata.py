@@ -66,7 +66,7 @@ class RunMetadata:
     @classmethod
     def of_options(
         cls, options: JobOptions, num_steps: int, chosen: Collection[str]
-    ) -> "RunMetadata":
+    ) -> RunMetadata:
         """The record for resolved options."""
         values = {}
         for name in KEPT:

@@ -43,7 +43,7 @@ class Sketch(NamedTuple):
     total: float
     products: list[float]
 
-    def differs_from(self, other: "Sketch", tolerance: float | None = None) -> bool:
+    def differs_from(self, other: Sketch, tolerance: float | None = None) -> bool:
         """Checks for a relative distance above ``tolerance``; by default that of rounding."""
         if tolerance is None:
             tolerance = max(ROUNDING, self.eps, other.eps)

@@ -49,7 +49,7 @@ class RepeatedKeys(NamedTuple):
     copies: int = 1
     stride: int = 1
 
-    def for_shard(self, global_heads: int, local_heads: int) -> "RepeatedKeys":
+    def for_shard(self, global_heads: int, local_heads: int) -> RepeatedKeys:
         """Returns the copies within each contiguous shard of a kernel's heads."""
         # A pass that has split the kernel into chunks of heads may have separated the copies.
         if global_heads != self.heads or local_heads % self.stride:
@@ -96,7 +96,7 @@ class HeadPartition(NamedTuple):
     @classmethod
     def from_shape(
         cls, shape: Sequence[int], num_devices: int, query: Any, repeated_keys: RepeatedKeys
-    ) -> "HeadPartition":
+    ) -> HeadPartition:
         """Returns the partition with the least padding, and then the fewest copies.
 
         Args:

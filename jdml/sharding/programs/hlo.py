@@ -68,7 +68,7 @@ class HloModule(NamedTuple):
     num_partitions: int
 
     @property
-    def entry_frame(self) -> "CallFrame":
+    def entry_frame(self) -> CallFrame:
         """The call frame of the entry computation."""
         return CallFrame(self, self.computations[self.entry])
 
@@ -78,13 +78,13 @@ class CallFrame(NamedTuple):
 
     module: HloModule
     computation: Computation
-    parent: "CallFrame | None" = None
+    parent: CallFrame | None = None
     call: Instruction | None = None
 
     def look_up(self, name: str) -> Instruction:
         return self.computation.instructions[name]
 
-    def enter(self, call: Instruction, name: str) -> "CallFrame":
+    def enter(self, call: Instruction, name: str) -> CallFrame:
         """Returns the frame of the computation ``name``, as called by the instruction ``call``."""
         return CallFrame(self.module, self.module.computations[name], self, call)
 

@@ -11,11 +11,10 @@ A ``CallFrame`` is an HLO computation together with the chain of calls that lead
 """
 
 import re
-from typing import TypeAlias
 
 from jdml.sharding.programs.hlo import CallFrame, Instruction
 
-_SymbolicInt: TypeAlias = tuple[int | None, int] | None
+type _SymbolicInt = tuple[int | None, int] | None
 _IDENTITY_OPCODES = {
     "copy",
     "copy-start",

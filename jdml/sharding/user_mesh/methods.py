@@ -9,7 +9,7 @@ import contextlib
 import functools
 import inspect
 from collections.abc import Callable, Iterator
-from typing import Any, ParamSpec, TypeAlias
+from typing import Any
 
 import jax
 import optax
@@ -20,8 +20,7 @@ from jdml._internals.meshes import MeshContext
 from jdml._typing import PyTree
 from jdml.tracing.call import trace_call
 
-Args = ParamSpec("Args")
-Method: TypeAlias = optax.GradientTransformationExtraArgs
+type Method = optax.GradientTransformationExtraArgs
 
 _DATA = "data"
 _data_axis = jax.make_user_context(_DATA)
@@ -33,7 +32,7 @@ def naming_data_axis(name: str) -> contextlib.AbstractContextManager[None]:
     return _data_axis(name)
 
 
-def accepts_user_axis(factory: Callable[Args, Method]) -> Callable[Args, Method]:
+def accepts_user_axis[**Args](factory: Callable[Args, Method]) -> Callable[Args, Method]:
     """Lets the argument ``axis`` of a method be the name from :func:`naming_data_axis`."""
 
     @functools.wraps(factory)
@@ -57,7 +56,7 @@ def accepts_user_axis(factory: Callable[Args, Method]) -> Callable[Args, Method]
         def update(updates: PyTree, state: Any, params: PyTree = None, **extra: Any) -> Any:
             return select().update(updates, state, params, **extra)
 
-        return Method(init, update)
+        return optax.GradientTransformationExtraArgs(init, update)
 
     return create
 

@@ -89,7 +89,7 @@ class UserMesh:
     planner_mesh: Mesh
 
     @classmethod
-    def from_roles(cls, caller: str, mesh: Mesh, roles: AxisRoles | None) -> "UserMesh":
+    def from_roles(cls, caller: str, mesh: Mesh, roles: AxisRoles | None) -> UserMesh:
         """Pairs a mesh with the planner's, given the user's ``axis_roles``."""
         names = choose_planner_names(caller, mesh.shape, roles)
         return cls(mesh, _with_names(with_auto_axes(mesh), tuple(names.values())))
@@ -128,7 +128,7 @@ class UserMesh:
         """Reverses :meth:`to_planner`."""
         return change_mesh(tree, self.planner_mesh, self.mesh)
 
-    def with_auto_axes(self) -> "UserMesh":
+    def with_auto_axes(self) -> UserMesh:
         """Returns the pair in which the user's mesh has Auto axes too."""
         return UserMesh(with_auto_axes(self.mesh), self.planner_mesh)
 

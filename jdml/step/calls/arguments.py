@@ -63,7 +63,7 @@ class CallArguments(NamedTuple):
         *,
         updates_graphs: bool = True,
         holds_nodes: Callable[[PyTree], Any] = holds_modules,
-    ) -> "CallArguments":
+    ) -> CallArguments:
         """Splits off the NNX objects and wraps the static values of a call.
 
         ``parameters`` comes from :func:`parameter_positions`. ``static`` holds the positions and

@@ -7,14 +7,14 @@ import inspect
 from collections.abc import Callable, Collection, Mapping
 from typing import Any
 
-from jdml._checks import refuse
+from jdml._checks import get_signature, refuse
 
 
 def read_parameters(function: Callable[..., Any]) -> Mapping[str, inspect.Parameter]:
     """Returns the parameters by name. A function without a signature takes only ``*args``."""
     try:
-        return inspect.signature(function).parameters
-    except (TypeError, ValueError):  # such as a built-in function
+        return get_signature(function).parameters
+    except TypeError, ValueError:  # such as a built-in function
         return {"args": inspect.Parameter("args", inspect.Parameter.VAR_POSITIONAL)}
 
 

@@ -88,7 +88,7 @@ class VariableTracker:
                 changed.append(index)
         return changed
 
-    def has_counterpart(self, results: PyTree, trackers: Iterable["VariableTracker"]) -> bool:
+    def has_counterpart(self, results: PyTree, trackers: Iterable[VariableTracker]) -> bool:
         """Checks for a new version of the whole argument in ``results``, as from ``jax.tree.map``.
 
         The variables of the arguments, which ``trackers`` observe, are not new.

@@ -161,7 +161,7 @@ class InBackwardGradient(Gradient):
         gradients = filter_trainable(unwrap_lookahead(params))
         try:
             jax.eval_shape(self._update, gradients, params, opt_state, 0.0, key)
-        except (NameError, ValueError):  # the update needs the worker axis, so it communicates
+        except NameError, ValueError:  # the update needs the worker axis, so it communicates
             return False
         return True
 

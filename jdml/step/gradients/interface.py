@@ -97,7 +97,7 @@ class Gradients:
     stacks: Stacks = dataclasses.field(default=(), metadata=_STATIC)
     running_totals: frozenset[str] = dataclasses.field(default=frozenset(), metadata=_STATIC)
 
-    def replace(self, **changes: Any) -> "Gradients":
+    def replace(self, **changes: Any) -> Gradients:
         """Returns a copy with the given fields changed."""
         return dataclasses.replace(self, **changes)
 

@@ -106,7 +106,7 @@ class LossCaller:
         loss = objective.make_plain_loss(self._config)
         try:
             self._inspect(lambda arguments: loss(*arguments), weights, batch, key)
-        except (TypeError, ValueError, AssertionError):
+        except TypeError, ValueError, AssertionError:
             return False
         return True
 

@@ -219,7 +219,7 @@ class LossGradient(Gradient):
         count = config.accumulate
         try:
             results = self._run_split(loss, arguments)
-        except (TypeError, ValueError, AssertionError):
+        except TypeError, ValueError, AssertionError:
             if config.if_inexact != "average" or self.call.accepts(*arguments[:3]):
                 raise
             return self._average(loss, count, *arguments)  # It is written for a micro-batch.

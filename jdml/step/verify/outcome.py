@@ -53,7 +53,7 @@ class StepOutcome(NamedTuple):
             named |= {f"{prefix} {path}": array for path, array in getattr(self, field).items()}
         return named
 
-    def select(self, names: Collection[str]) -> "StepOutcome":
+    def select(self, names: Collection[str]) -> StepOutcome:
         """Returns the loss, the gradients, and the :meth:`non_gradients` with these names."""
         kept = {}
         for field, prefix in _PREFIX_BY_FIELD.items():
@@ -61,7 +61,7 @@ class StepOutcome(NamedTuple):
             kept[field] = {path: arrays[path] for path in arrays if f"{prefix} {path}" in names}
         return self._replace(**kept)
 
-    def merge(self, other: "StepOutcome") -> "StepOutcome":
+    def merge(self, other: StepOutcome) -> StepOutcome:
         """Adds the arrays of another outcome, except its loss and its gradients."""
         merged = {field: getattr(self, field) | getattr(other, field) for field in _PREFIX_BY_FIELD}
         return self._replace(**merged)

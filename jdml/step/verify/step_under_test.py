@@ -133,10 +133,10 @@ class StepUnderTest(abc.ABC):
         """
 
     @abc.abstractmethod
-    def with_batch(self, batch: PyTree) -> "StepUnderTest":
+    def with_batch(self, batch: PyTree) -> StepUnderTest:
         """Returns the step for fewer examples, or raises what the user's code raises for them."""
 
-    def with_smaller_reference(self) -> "StepUnderTest | None":
+    def with_smaller_reference(self) -> StepUnderTest | None:
         """Returns a step whose reference saves memory, and is less independent; or else None."""
         return None
 

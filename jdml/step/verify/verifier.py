@@ -230,7 +230,7 @@ def _iter_smaller_steps(step: StepUnderTest) -> Iterator[tuple[StepUnderTest, li
     while (half := size // (2 * multiple) * multiple) > 0:
         try:
             step = step.with_batch(_take_examples(step.batch, step.sample_dims, half, size))
-        except (TypeError, ValueError, AssertionError):  # The user's code needs a larger batch.
+        except TypeError, ValueError, AssertionError:  # The user's code needs a larger batch.
             break
         size = half
         notes = [f"all but the first {size} of {full_size} examples, for lack of memory"]

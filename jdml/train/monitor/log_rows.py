@@ -7,14 +7,12 @@ code, as in ``jax.tree`` or msgpack, accepts no substitute.
 import itertools
 import math
 from collections.abc import Callable, Iterator, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import jax
 
 from jdml.train.monitor.log_reader import LogReader, Row
 from jdml.train.monitor.log_summary import LogSummary, summarize_file
-
-_Callback = TypeVar("_Callback", bound=Callable[..., Any])
 
 
 class LazyRows(Sequence[Row]):
@@ -107,7 +105,7 @@ def as_list(rows: Sequence[Row]) -> list[Row]:
     return rows if isinstance(rows, list) else list(rows)
 
 
-def accepts_lazy_rows(callback: _Callback) -> _Callback:
+def accepts_lazy_rows[Callback: Callable[..., Any]](callback: Callback) -> Callback:
     """Marks one of jdml's own callbacks, for which :func:`call_with_rows` reads no records."""
     vars(callback)["accepts_lazy_rows"] = True
     return callback

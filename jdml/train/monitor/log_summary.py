@@ -35,7 +35,7 @@ class LogSummary(NamedTuple):
     num_skipped: int = 0
     outline: Sequence[Row] = ()
 
-    def extended(self, rows: Sequence[Row]) -> "LogSummary":
+    def extended(self, rows: Sequence[Row]) -> LogSummary:
         """Returns the summary after these further records, which all join the outline."""
         num_skipped = self.num_skipped + sum(row.get("skipped") == 1 for row in rows)
         return LogSummary(self.num_rows + len(rows), num_skipped, [*self.outline, *rows])

@@ -212,7 +212,7 @@ class MetricsLog:
             release(self._lock)
             self._lock = None
 
-    def __enter__(self) -> "MetricsLog":
+    def __enter__(self) -> MetricsLog:
         return self
 
     def __exit__(self, *_: object) -> None:

@@ -53,7 +53,7 @@ class ProgressDisplay:
         self._progress: Progress | None = None
         self._shown_at = -math.inf  # when the bar last got a new text
 
-    def __enter__(self) -> "ProgressDisplay":
+    def __enter__(self) -> ProgressDisplay:
         if self._console.is_terminal:
             self._progress = Progress(
                 TextColumn("{task.description}", markup=False),

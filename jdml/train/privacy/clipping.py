@@ -91,7 +91,8 @@ def make_clipped_sum(
             factors, outputs = _evaluate_factored(
                 traced, len(jax.tree.leaves(gradients)), example, key
             )
-            return factors, *jax.tree.unflatten(jax.tree.structure(loss_and_metrics), outputs)
+            loss, metrics = jax.tree.unflatten(jax.tree.structure(loss_and_metrics), outputs)
+            return factors, loss, metrics
 
         @jax.jit  # traced once, for the shapes and for the loop
         def micro_batch_sum(index: jax.Array) -> ClippedSums:

@@ -6,7 +6,7 @@ counters that it has returned. A step can so be used without importing the code 
 
 import weakref
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 import jax
 
@@ -17,7 +17,6 @@ from jdml.train.privacy.settings import Privacy, adds_noise
 ContinueRun = Callable[[str, Privacy | None], None]
 """Continues the run that a state was restored from, given the caller's name and its privacy."""
 
-_Value = TypeVar("_Value")
 
 # These map the ids of living step counters.
 _privacy_by_counter: dict[int, Privacy] = {}
@@ -59,7 +58,7 @@ def find_privacy(tree: PyTree) -> Privacy | None:
     return None
 
 
-def _remember(table: dict[int, _Value], counter: Any, value: _Value) -> None:
+def _remember[Value](table: dict[int, Value], counter: Any, value: Value) -> None:
     if isinstance(counter, jax.Array):
         table[id(counter)] = value
         weakref.finalize(counter, table.pop, id(counter), None)

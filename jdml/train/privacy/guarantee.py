@@ -37,7 +37,7 @@ class PrivacyGuarantee:
     last_step: int | None = None
 
     @classmethod
-    def from_record(cls, record: Json) -> "PrivacyGuarantee":
+    def from_record(cls, record: Json) -> PrivacyGuarantee:
         """Reads the guarantee from checkpoint metadata; a newer format raises ``ValueError``."""
         if (entry := migrate_guarantee(record).get("guarantee")) is None:
             return cls()
@@ -55,7 +55,7 @@ class PrivacyGuarantee:
         """Returns whether the weights of this step have lost the guarantee."""
         return self.last_step is not None and step > self.last_step
 
-    def continue_from(self, step: int, privacy: Privacy | None) -> "PrivacyGuarantee":
+    def continue_from(self, step: int, privacy: Privacy | None) -> PrivacyGuarantee:
         """Returns the guarantee if the run continues from ``step`` with this ``privacy``."""
         if self.is_void(step):
             return self

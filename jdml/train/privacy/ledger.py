@@ -52,7 +52,7 @@ class PrivacyLedger:
         used = [entry.config for entry in self.entries.values() if entry.steps]
         return max(used, key=lambda config: config.epsilon, default=None)
 
-    def merge(self, other: "PrivacyLedger") -> "PrivacyLedger":
+    def merge(self, other: PrivacyLedger) -> PrivacyLedger:
         """Returns the entries of both; of two for one start, that with more steps."""
         entries = dict(self.entries)
         for start, entry in other.entries.items():
@@ -75,13 +75,13 @@ class RunFolders(NamedTuple):
     ledgers: tuple[Path, ...]
 
     @classmethod
-    def of_run(cls, root: Path) -> "RunFolders":
+    def of_run(cls, root: Path) -> RunFolders:
         """Returns the folders of ``Trainer.fit`` or ``run``, which a custom loop may share."""
         checkpoints = root / "checkpoints"
         return cls(root, checkpoints, (root / "privacy", checkpoints / ".privacy"))
 
     @classmethod
-    def of_checkpointer(cls, folder: Path) -> "RunFolders":
+    def of_checkpointer(cls, folder: Path) -> RunFolders:
         """Returns the folders of a custom loop, which writes nothing outside of ``folder``."""
         of_run = (folder.parent / "privacy",) if folder.name == "checkpoints" else ()
         return cls(folder, folder, (folder / ".privacy", *of_run))
@@ -129,7 +129,7 @@ def _list_files(folder: Path) -> list[Path]:
     storage.refresh(folder)
     try:
         return [file for file in storage.list_folder(folder) if _FILE_NAME.fullmatch(file.name)]
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return []
 
 

@@ -35,7 +35,7 @@ class BatchFingerprint(NamedTuple):
     digest: str
     checksum: str = ""
 
-    def shares_array_with(self, other: "BatchFingerprint", first: "BatchFingerprint") -> bool:
+    def shares_array_with(self, other: BatchFingerprint, first: BatchFingerprint) -> bool:
         """Returns whether two batches agree in an array that tells them from the ``first`` one."""
         checksums = (split_checksum(x.checksum) for x in (self, other, first))
         return self == other or any(a == b != c for a, b, c in zip(*checksums, strict=False))

@@ -131,7 +131,7 @@ def to_metrics(metrics: Any) -> dict[str, float]:
     for name, value in (metrics or {}).items():
         try:
             numbers[str(name)] = float(value)
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             shape = getattr(value, "shape", None)
             kind = f"an array of shape {shape}" if shape else f"a {type(value).__name__}"
             raise ValueError(

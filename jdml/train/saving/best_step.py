@@ -86,7 +86,7 @@ def _find_best_step(folder: Path) -> int:
             records[step] = reading.read_record(folder, step)
         except reading.CheckpointRemoved:
             raise
-        except (FileNotFoundError, NotADirectoryError, ValueError):
+        except FileNotFoundError, NotADirectoryError, ValueError:
             raise make_error(f"the record of step {step} cannot be read") from None
     rule = records[max(records)].get("best")
     if rule is None:

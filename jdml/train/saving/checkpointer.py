@@ -20,7 +20,7 @@ import errno
 import os
 import shutil
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from typing import Any, Literal, NamedTuple, Self, TypeVar, get_args
+from typing import Any, Literal, NamedTuple, Self, get_args
 
 import jax
 import numpy as np
@@ -67,8 +67,6 @@ from jdml.train.saving.inputs import (
 from jdml.train.saving.residuals import ResidualPolicy as ResidualPolicy
 from jdml.train.saving.target import RestoreTarget, with_shardings, with_shared_variables
 from jdml.train.saving.worker_states import WorkerState, find_worker_state, follow_worker_state
-
-T = TypeVar("T")
 
 _preemption = PreemptionChecks()
 
@@ -378,7 +376,7 @@ class Checkpointer:
             self._resumed_record = {}
         self.rewound_to = self.rewinding.finish_rewind(step)
 
-    def until_preemption(self, batches: Iterable[T]) -> Iterator[T]:
+    def until_preemption[T](self, batches: Iterable[T]) -> Iterator[T]:
         """Yields the batches until a SIGTERM, and then ends after the same one in all processes.
 
         Use it for a loader with worker processes, as in Grain and PyTorch. A scheduler's SIGTERM

@@ -108,7 +108,7 @@ def get_own_data(record: Json) -> Any:
     return _merge(process_data, UnknownData(record["step"], len(process_data)))
 
 
-def _merge(values: list[Any], unknown: "UnknownData") -> Any:
+def _merge(values: list[Any], unknown: UnknownData) -> Any:
     """Returns the parts in which all values agree, and ``unknown`` in place of the others."""
     first = values[0]
     if all(value == first for value in values):

@@ -7,7 +7,6 @@ import errno
 import logging
 from collections.abc import Callable
 from pathlib import Path
-from typing import TypeVar
 
 import jax
 
@@ -17,12 +16,10 @@ from jdml.runtime.warning_categories import CheckpointWarning
 from jdml.train.saving import folder as folders
 from jdml.train.saving import reading, record
 
-T = TypeVar("T")
-
 _log = logging.getLogger(__name__)
 
 
-def read_first_intact(
+def read_first_intact[T](
     folder: Path, read: Callable[[int], T], step: int | None, damaged: set[int]
 ) -> T:
     """Reads the given step, or else tries the checkpoints from newest to oldest."""

@@ -30,7 +30,7 @@ class InUseError(OSError):
     """Another process writes to the same folder or file."""
 
 
-_held: dict[Path, tuple["_OsFileLock | BucketLease", int]] = {}  # lock file -> (holder, count)
+_held: dict[Path, tuple[_OsFileLock | BucketLease, int]] = {}  # lock file -> (holder, count)
 
 
 def acquire(lock: Path, what: str) -> None:

@@ -271,7 +271,7 @@ def describe_kept_hyperparameters(state: PyTree, create_leaves: CreateLeaves) ->
         return []
     try:
         initial = create_leaves(constants, restored)
-    except (ValueError, RuntimeError):  # The script has passed only shapes, or donated arrays.
+    except ValueError, RuntimeError:  # The script has passed only shapes, or donated arrays.
         return []
     messages = []
     for path, leaf in constants.items():

@@ -14,7 +14,7 @@ import functools
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import jax
 
@@ -43,7 +43,6 @@ from jdml.train.saving.target import CreateLeaves
 from jdml.train.saving.worker_changes import WorkerChanges, has_worker_state
 from jdml.train.saving.worker_states import WorkerState
 
-T = TypeVar("T")
 _Changes = ScriptChanges | WorkerChanges
 
 _READ_ATTEMPTS = 5
@@ -67,7 +66,7 @@ def _make_removed_error(folder: Path, step: int) -> CheckpointRemoved:
     )
 
 
-def retry_if_removed(read: Callable[[], T]) -> T:
+def retry_if_removed[T](read: Callable[[], T]) -> T:
     """Calls a function that chooses a checkpoint and reads it, and again if its run removes it."""
     for _ in range(_READ_ATTEMPTS - 1):
         with contextlib.suppress(CheckpointRemoved):
@@ -284,7 +283,7 @@ def read_saved_arrays(
     """
     try:
         return _read_verified(folders.arrays_path(folder, step), requested, metadata)
-    except (DamagedCheckpoint, OSError):  # On NFS, reading a removed file is a failure.
+    except DamagedCheckpoint, OSError:  # On NFS, reading a removed file is a failure.
         if any(gather_reads(lambda: _is_removed(folder, step, metadata), "reading a checkpoint")):
             raise _make_removed_error(folder, step) from None
         raise

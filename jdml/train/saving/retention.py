@@ -144,9 +144,9 @@ class RetentionPolicy:
         """Returns a score where higher is better and NaN is lowest, or None without the metric."""
         try:
             value = read_record(self.folder, step)["metrics"][rule["metric"]]
-        except (CheckpointRemoved, KeyError):
+        except CheckpointRemoved, KeyError:
             return None
-        except (FileNotFoundError, NotADirectoryError, ValueError):
+        except FileNotFoundError, NotADirectoryError, ValueError:
             self._protect(step, "its record cannot be read, and it may be the best")
             return None
         return to_score(value, rule["mode"])

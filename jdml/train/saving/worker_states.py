@@ -106,7 +106,7 @@ class WorkerState:
             and sharding.shard_shape(x.shape)[0] == 1
         )
 
-    def move(self, prefixes: Mapping[str, str]) -> "WorkerState":
+    def move(self, prefixes: Mapping[str, str]) -> WorkerState:
         """Returns the description of only these subtrees, each at its new path."""
 
         def rename(path: str | None) -> str | None:

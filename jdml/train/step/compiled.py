@@ -14,7 +14,7 @@ import copy
 import dataclasses
 import operator
 from collections.abc import Callable, Collection, Sequence
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -60,8 +60,6 @@ from jdml.train.step.program import StepProgram
 from jdml.train.step.schedule_free import ScheduleFreeWeights, find_weights, with_evaluation_weights
 from jdml.train.step.validate import check_no_leaked_tracer
 
-_State = TypeVar("_State", bound=AnyState)
-
 FallBack = Callable[[Exception, AnyState, PyTree, Callable[[JittedStep], Any]], Any]
 """``(error, state, batch, call)`` returns ``call`` of another program, or raises the error."""
 
@@ -69,7 +67,7 @@ FallBack = Callable[[Exception, AnyState, PyTree, Callable[[JittedStep], Any]], 
 class Init:
     """``init_state(params, key, model_state=()) -> TrainState`` creates the sharded state."""
 
-    def __init__(self, program: StepProgram, step: "TrainStep") -> None:
+    def __init__(self, program: StepProgram, step: TrainStep) -> None:
         self._program = program
         self._step = step
 
@@ -168,7 +166,7 @@ class TrainStep:
         self,
         choose_jitted: Callable[[PyTree], JittedStep] | None = None,
         fall_back: FallBack | None = None,
-    ) -> "Step":
+    ) -> Step:
         """Returns a copy that shares the compiled step, for training another state.
 
         Calling the copy's ``init_state`` does not replace this step's frozen parameters.
@@ -398,10 +396,12 @@ class TrainStep:
         assert self.stacking is not None
         return self._on_auto_axes(self.stacking.unstack, state)
 
-    def __call__(self, state: _State, batch: PyTree) -> tuple[_State, Metrics]:
+    def __call__[State: AnyState](self, state: State, batch: PyTree) -> tuple[State, Metrics]:
         return self.on_global_batch(state, self.place(batch))
 
-    def on_global_batch(self, state: _State, batch: PyTree) -> tuple[_State, Metrics]:
+    def on_global_batch[State: AnyState](
+        self, state: State, batch: PyTree
+    ) -> tuple[State, Metrics]:
         """Runs the step on a batch that :meth:`place` has returned."""
         self._check_prepared("step")
         unstacked = get_unstacked_part(state)
@@ -434,7 +434,7 @@ class TrainStep:
         """Converts the program's results to the mesh axis types that the caller expects."""
         return restore_axis_types(results, self._config.given_mesh, self._is_explicit)
 
-    def _call(self, state: _State, batch: PyTree) -> tuple[_State, Metrics]:
+    def _call[State: AnyState](self, state: State, batch: PyTree) -> tuple[State, Metrics]:
         """Runs the jitted step on arguments with Auto axes, after any pending one-time checks.
 
         The checks wait for the first call whose arguments are not tracers. They inspect the trace,
@@ -460,7 +460,7 @@ class TrainStep:
         if self.placer.is_active:
             order.count_step("a step")
 
-        def call(program: JittedStep) -> tuple[_State, Metrics]:
+        def call(program: JittedStep) -> tuple[State, Metrics]:
             return program.function(state)(state, batch, *extra_args)
 
         retry = None if jitted.has_run else call

@@ -55,7 +55,7 @@ class LocalMetrics:
     def __init__(self, calls: Sequence[Metrics], program: StepProgram, steps_per_call: int) -> None:
         self._mesh, self._config = program.mesh, program.config
         self._num_steps = len(calls) * steps_per_call
-        join = np.stack if steps_per_call == 1 else np.concatenate
+        join: Any = np.stack if steps_per_call == 1 else np.concatenate
         steps = jax.tree.map(lambda *xs: join([fetch_local_shards(x) for x in xs]), *calls)
         # All of these are [steps, workers, ...], except that a leaf whose flag is False has no
         # worker dim. Metrics with flags do not come from the loss, so the count has no bearing.

@@ -50,7 +50,7 @@ def find_plain_axes(chain: WorkerChain, shapes: PyTree, axes: Sequence[str]) -> 
         return ()
     try:
         trace(gradients_differ=True)
-    except (TypeError, AssertionError):  # optax.MultiSteps and apply_if_finite need equal ones.
+    except TypeError, AssertionError:  # optax.MultiSteps and apply_if_finite need equal ones.
         trace(gradients_differ=False)
     return tuple(axis for axis in axes if axis not in exchanged)
 

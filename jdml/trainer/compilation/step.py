@@ -98,13 +98,13 @@ class BuiltStep:
         with get_compile_context(self.mesh):
             return lower_for_shapes(self.step, self.abstract, batch, is_placed=is_placed)
 
-    def rebuild(self, plan: StepPlan) -> "BuiltStep":
+    def rebuild(self, plan: StepPlan) -> BuiltStep:
         return build_step(self.task, plan)
 
-    def with_policy(self, policy: MemoryPolicy) -> "BuiltStep":
+    def with_policy(self, policy: MemoryPolicy) -> BuiltStep:
         return self.rebuild(self.plan.with_policy(policy))
 
-    def with_explanations(self, **entries: Any) -> "BuiltStep":
+    def with_explanations(self, **entries: Any) -> BuiltStep:
         """Replaces plan entries to add reasons or messages; the decided values must not change."""
         plan = dataclasses.replace(self.plan, **entries)
         assert plan.policy == self.plan.policy

@@ -5,6 +5,8 @@
 store.
 """
 
+from __future__ import annotations
+
 import contextlib
 import dataclasses
 from typing import TYPE_CHECKING, Any
@@ -155,7 +157,7 @@ class FitRun:
             )
 
     def _run_as_island(
-        self, step_fns: Step, begin: runs.StartFn, batches: Any, island: "Island"
+        self, step_fns: Step, begin: runs.StartFn, batches: Any, island: Island
     ) -> RunResult:
         from jdml.islands import JobInfo  # Imported lazily, as most runs do not need it.
         from jdml.islands.training import run as island_runs

@@ -6,6 +6,8 @@ that an existing run has stored. *Workers* are the positions on the ``data`` axi
 communicates over it. An *island* is a separate job that trains with others through a shared store.
 """
 
+from __future__ import annotations
+
 import dataclasses
 from collections.abc import Callable, Mapping
 from pathlib import Path
@@ -47,8 +49,8 @@ class FitRequest:
     on_evaluation: Callable[[], Any] | None
     prefix: str
     patience: int
-    island: "Island | None"
-    job_info: "JobInfo | None"
+    island: Island | None
+    job_info: JobInfo | None
     options: RunKeywords
 
     def __post_init__(self) -> None:

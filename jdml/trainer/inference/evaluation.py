@@ -72,7 +72,7 @@ class Evaluation:
         )
         return [name for name, _ in leaves_with_paths(metrics)]
 
-    def validation(self, batches: Any) -> "ValidationSet":
+    def validation(self, batches: Any) -> ValidationSet:
         """Prepares the batches of ``fit(validation=...)`` for repeated evaluation."""
         batches = as_batches(_VALIDATION, self._task, batches)
         if isinstance(batches, Iterator):  # The first evaluation would exhaust it.

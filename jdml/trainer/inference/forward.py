@@ -49,7 +49,7 @@ class _ForwardStep:
     policy: MemoryPolicy = MemoryPolicy()  # noqa: RUF009
     xla_options: None = None
 
-    def with_policy(self, policy: MemoryPolicy) -> "_ForwardStep":
+    def with_policy(self, policy: MemoryPolicy) -> _ForwardStep:
         return dataclasses.replace(self, policy=policy)
 
     def lower(self) -> jax.stages.Lowered:

@@ -16,7 +16,6 @@ import contextlib
 import dataclasses
 import functools
 from collections.abc import Callable, Hashable
-from typing import TypeVar
 
 import jax
 import numpy as np
@@ -45,8 +44,6 @@ from jdml.trainer.planning.batch_shapes import plan_step_for_shapes
 from jdml.trainer.planning.layout import choose_layout
 from jdml.trainer.planning.roles import declare_roles
 from jdml.trainer.task.task import Task
-
-T = TypeVar("T")
 
 _INFERRED_SPECS = "inferred specs"
 """Names the layout without the model's annotations, tried if the step is too large with them."""
@@ -260,7 +257,7 @@ class StepPlanner:
             return self._example_key
         return _cache_key(batch)
 
-    def fall_back(
+    def fall_back[T](
         self, error: Exception, state: PyTree, batch: PyTree, call: Callable[[JittedStep], T]
     ) -> T:
         """Retries a step that failed to load, without jdml's XLA options and kernels; or raises."""

@@ -77,5 +77,5 @@ def _matches_by_name(is_frozen: Callable[[str], object], path: str) -> bool:
         return False
     try:
         return not is_frozen(re.sub(r"[^/]", chr(0xF0000), path))
-    except (LookupError, ValueError):  # The function looks names up, or parses numbers.
+    except LookupError, ValueError:  # The function looks names up, or parses numbers.
         return True

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 import jax
 from flax.errors import TraceContextError
 
+from jdml._checks import get_signature
 from jdml._typing import PyTree
 from jdml.compiler.gradient_passes.differentiation import check_loss, fold_into_keys
 from jdml.sharding.constrain import current_param_rules, no_mesh
@@ -72,7 +73,7 @@ class LossCall:
         self._loss_fn, self.structure = loss_fn, structure
         self.tracer = tracer
         self.differing_calls: DifferingCalls = {}
-        signature, bound = inspect.signature(loss_fn), _bound_keywords(loss_fn)
+        signature, bound = get_signature(loss_fn), _bound_keywords(loss_fn)
         parameters = [x for x in list(signature.parameters.values())[2:] if x.name not in bound]
         self._modes = [x.name for x in parameters if x.name in _MODES]
         # A required third parameter gets the key by position, unless it is a mode or an extra.

@@ -72,7 +72,7 @@ class OptimizerCall:
         """Returns the keyword arguments for the chain's ``update``."""
         return {name: {"wire": wire, "value": value}[name] for name in self.extras}
 
-    def with_loss_scale(self) -> "OptimizerCall":
+    def with_loss_scale(self) -> OptimizerCall:
         """Wraps the chain in a dynamic loss scale, unless it already has one."""
         if has_loss_scale(tx := self.tx):
             return self
@@ -248,7 +248,7 @@ def find_optimizer_call(
     for call in itertools.chain([first], candidates):
         try:
             jaxpr = call.trace(call.optimizer_view(trained))
-        except (UnstableStateError, ScheduledMaskError):
+        except UnstableStateError, ScheduledMaskError:
             raise
         except Exception as error:  # a mask that gets another tree may fail in any way
             if not is_of_unbound_axis(error):
@@ -319,7 +319,7 @@ class _Below:
         return [(self.key, self.tree)], self.key
 
     @classmethod
-    def tree_unflatten(cls, key: Any, children: Any) -> "_Below":
+    def tree_unflatten(cls, key: Any, children: Any) -> _Below:
         return cls(key, *children)
 
 

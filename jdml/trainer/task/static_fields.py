@@ -33,7 +33,7 @@ def trace_with_static_fields(
     reader.join_all_but(())  # At first, no array is exempt.
     try:
         task = trace()
-    except (TypeError, ValueError):  # A concatenated field may cause a shape error.
+    except TypeError, ValueError:  # A concatenated field may cause a shape error.
         if not (paths := _find_in_own_batch(trace, reader)):
             raise
     else:
@@ -51,7 +51,7 @@ def _find_in_own_batch(trace: Callable[[], Task], reader: BatchReader) -> list[s
     reader.join_all_but([path for path, _ in leaves_with_paths(reader.example)])
     try:
         return _find_paths(trace(), reader)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return []
     finally:
         reader.join_all_but(())

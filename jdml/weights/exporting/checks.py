@@ -165,6 +165,6 @@ def check_replaces_no_finite(file: Path, suspects: Collection[str]) -> None:
 def _find_finite_tensors(file: epath.Path, names: Collection[str]) -> list[str]:
     try:
         entries = safetensors.read_header(file)
-    except (FileNotFoundError, ValueError):  # there is no good file to lose
+    except FileNotFoundError, ValueError:  # there is no good file to lose
         return []
     return [x for x in names if x in entries and np.isfinite(Place(file, entries[x]).read()).all()]

@@ -4,11 +4,13 @@ The argument may be a training run's folder, an Orbax checkpoint, ``safetensors`
 a model on the Hugging Face Hub, or a tree of arrays.
 """
 
+from __future__ import annotations
+
 import contextlib
 import os
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any
 
 import jax
 
@@ -25,7 +27,7 @@ from jdml.weights.translation import TensorTranslation
 if TYPE_CHECKING:
     from jdml.weight_files.hub import HubName
 
-SourceLocation: TypeAlias = str | os.PathLike[str] | Sequence[str | os.PathLike[str]] | PyTree
+type SourceLocation = str | os.PathLike[str] | Sequence[str | os.PathLike[str]] | PyTree
 
 _OUTPUTS = "outputs"  # the conventional folder of a script's results
 
@@ -88,7 +90,7 @@ def _is_tree(given: Any) -> bool:
     )
 
 
-def _parse_hub_path(given: Any) -> "tuple[HubName, str] | None":
+def _parse_hub_path(given: Any) -> tuple[HubName, str] | None:
     """Parses ``owner/name`` or ``owner/name/path``, unless it looks like a mistyped local path."""
     from jdml.weight_files.hub import RUNS, parse_hub_path
 
@@ -102,7 +104,7 @@ def _parse_hub_path(given: Any) -> "tuple[HubName, str] | None":
     return None if is_output or owner == RUNS or Path(owner).exists() else found
 
 
-def _download(caller: str, given: str, model: "HubName", path: str) -> WeightSource:
+def _download(caller: str, given: str, model: HubName, path: str) -> WeightSource:
     from jdml.weight_files.hub import download_model
     from jdml.weights.loading.files import SafetensorsSource
 

@@ -48,7 +48,7 @@ class Linear:
         bends = self.s * self.bend(self.x @ w) / len(self.y)
         return self.x.T @ (bends[:, None] * self.x) + self.l2 * np.eye(self.x.shape[1])
 
-    def part(self, rows, num: int) -> "Linear":
+    def part(self, rows, num: int) -> Linear:
         """The objective of one of ``num`` workers; the mean of these is the whole objective."""
         s = self.s[rows] * num * len(rows) / len(self.y)
         return dataclasses.replace(self, x=self.x[rows], y=self.y[rows], s=s)

@@ -51,7 +51,7 @@ def mount(tmp_path) -> Iterator[Callable[..., Path]]:
         command = ["mount", "-t", "tmpfs", "-o", options, "tmpfs", str(folder)]
         try:
             subprocess.run(command, check=True, capture_output=True)
-        except (OSError, subprocess.CalledProcessError):
+        except OSError, subprocess.CalledProcessError:
             pytest.skip("a full or read-only disk needs a tmpfs, which needs root")
         folders.append(folder)
         return folder

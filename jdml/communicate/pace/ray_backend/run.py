@@ -328,7 +328,7 @@ class _Supervisor:
         for number, why in list(self.to_evict.items()):
             try:
                 self.impatient.evict(number, why)
-            except (Unreachable, Closed):
+            except Unreachable, Closed:
                 continue
             del self.to_evict[number]
 

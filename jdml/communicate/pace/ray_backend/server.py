@@ -61,7 +61,7 @@ def _remote_method(method: Callable[..., Any]) -> Any:
     signature = inspect.signature(method)
 
     @functools.wraps(method)
-    def call(self: "RayServer", *args: Any, **kwargs: Any) -> Any:
+    def call(self: RayServer, *args: Any, **kwargs: Any) -> Any:
         return self._call("ask", method.__name__, *signature.bind(self, *args, **kwargs).args[1:])
 
     return call
@@ -255,7 +255,7 @@ class RayServer:
                     return self._call(
                         "push", worker, incarnation, seq, location, nbytes, base_version
                     )
-                except (OnOtherMachine, Stale):
+                except OnOtherMachine, Stale:
                     self._near = False
                 finally:
                     del hold

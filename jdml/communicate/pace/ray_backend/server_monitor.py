@@ -120,7 +120,7 @@ class ServerMonitor:
             restored = self.server.actor.restore.remote(self._state, True)
             self._ray.get(restored, timeout=self.server.call_seconds)
             self._place = self.server.place()
-        except (self._ray.exceptions.RayError, Unreachable):
+        except self._ray.exceptions.RayError, Unreachable:
             return  # lost again; the next check will show it
         self.lost = False
         self.num_restored += 1

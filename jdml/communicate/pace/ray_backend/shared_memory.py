@@ -148,7 +148,7 @@ class SharedMemory:
                 shutil.rmtree(self._folder, ignore_errors=True)
                 self._folder = None
 
-    def _free(self, nbytes: int) -> "_MappedFile | None":
+    def _free(self, nbytes: int) -> _MappedFile | None:
         """Locks and returns a file of at least ``nbytes``; None if shared memory cannot hold one.
 
         Reuses the least recently written file that is not in use, or else creates a file.
@@ -195,7 +195,7 @@ class _MappedFile:
         """Locks the file for writing; returns ``False`` if it is being read."""
         return _locked(self._fd, fcntl.LOCK_EX)
 
-    def opened(self) -> "_LockedMemory":
+    def opened(self) -> _LockedMemory:
         """The memory of the file, for writing; it stays locked as long as the result exists.
 
         No reader accepts the payload until it gets its number.

@@ -225,7 +225,7 @@ class _Threads:
                 while not self.stop.is_set() and runner.worker.number not in self.policy.gone:
                     try:
                         runner.run()
-                    except (Closed, StaleTimeout):
+                    except Closed, StaleTimeout:
                         raise
                     except Exception as error:
                         with self._recovering:

@@ -43,7 +43,7 @@ class Push(NamedTuple):
     wait: bool = True
 
 
-Run = Generator[Pull | Compute | Push, Any, None]
+Run = Generator[Pull | Compute | Push, Any]
 
 
 class ProximalTerm(NamedTuple):

@@ -72,7 +72,7 @@ class SplitAnalysis:
         input_forms: Mapping[Var, ChunkForm],
         num_chunks: int,
         index_evaluator: IndexEvaluator,
-        split_bodies: Callable[["SplitAnalysis", JaxprEqn, ChunkForms], EquationSplit],
+        split_bodies: Callable[[SplitAnalysis, JaxprEqn, ChunkForms], EquationSplit],
     ) -> None:
         self.equations = equations
         self.num_chunks = num_chunks

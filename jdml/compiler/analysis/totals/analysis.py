@@ -45,7 +45,7 @@ class FlatScope(NamedTuple):
     outputs: Sequence[Atom]
 
     @classmethod
-    def of(cls, jaxpr: AnyJaxpr | InlinedJaxpr) -> "FlatScope":
+    def of(cls, jaxpr: AnyJaxpr | InlinedJaxpr) -> FlatScope:
         if isinstance(jaxpr, InlinedJaxpr):
             return cls(jaxpr.inputs, jaxpr.constants, jaxpr.equations, jaxpr.outputs)
         inner = open_jaxpr(jaxpr)
@@ -53,7 +53,7 @@ class FlatScope(NamedTuple):
         return cls(inner.invars, get_constants(jaxpr), equations, inner.outvars)
 
 
-def analyze_totals(jaxpr: AnyJaxpr, doubled: AnyJaxpr) -> tuple[InlinedJaxpr, "RoleAnalysis"]:
+def analyze_totals(jaxpr: AnyJaxpr, doubled: AnyJaxpr) -> tuple[InlinedJaxpr, RoleAnalysis]:
     """Inlines the calls that compute or use totals, and returns the program with its roles.
 
     Other calls stay as they are, since later passes recognize some of them.

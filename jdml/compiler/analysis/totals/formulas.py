@@ -52,7 +52,7 @@ class Formula:
     equations: Sequence[JaxprEqn] = dataclasses.field(compare=False)
     output: Var = dataclasses.field(compare=False)
 
-    def matches(self, other: "Formula") -> bool:
+    def matches(self, other: Formula) -> bool:
         """Checks whether the formula of another trace computes the same function."""
         has_same_terms = self.kinds == other.kinds and self.size_laws == other.size_laws
         return has_same_terms and self.outline == other.outline
@@ -80,7 +80,7 @@ class Terms(NamedTuple):
 
     formula: Formula
     values: list[Any]
-    feedback: list["Terms"]
+    feedback: list[Terms]
 
 
 FedTotals = Mapping[str, Sequence[Any]]

@@ -86,18 +86,18 @@ class Topology:
     def __str__(self) -> str:
         return self.slice_name if self.num_slices == 1 else f"{self.num_slices}*{self.slice_name}"
 
-    def with_memory(self, memory: float) -> "Topology":
+    def with_memory(self, memory: float) -> Topology:
         """Returns this topology with ``memory`` usable bytes per chip."""
         return replace(self, chip=replace(self.chip, memory=int(memory)))
 
-    def with_bandwidth(self, bandwidth: float | None) -> "Topology":
+    def with_bandwidth(self, bandwidth: float | None) -> Topology:
         """Returns this topology with another :attr:`bandwidth`; None keeps it."""
         if bandwidth is None:
             return self
         bytes_per_second = float(bandwidth) * _BYTES_PER_GIGABIT
         return replace(self, chip=replace(self.chip, slow_bandwidth=bytes_per_second))
 
-    def doubled(self) -> "Topology":
+    def doubled(self) -> Topology:
         """Doubles the chips along the shortest dim, or doubles the slices if a pod is too small."""
         if self.is_tpu and 2 * math.prod(self.shape) > self.chip.group:
             return Topology(self.chip, self.shape, 2 * self.num_slices)

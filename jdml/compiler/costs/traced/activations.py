@@ -70,7 +70,7 @@ class ActivationMemory:
         """The factor by which a chip's micro-batch is smaller than the global batch."""
         return self.layout.num_batch_shards * self.num_micro_batches
 
-    def with_policies_of(self, blocks: RecomputableBlocks) -> "ActivationMemory":
+    def with_policies_of(self, blocks: RecomputableBlocks) -> ActivationMemory:
         """Returns the model for the same blocks with other policies. It shares their sizes."""
         variant = dataclasses.replace(self, blocks=blocks)
         for name in ("_bytes_without_remat", "_bytes_by_group", "_kept_bytes_by_group"):

@@ -156,7 +156,7 @@ class RecomputableBlocks:
         arrays = (self._graph.array_by_var.get(x) for eqn in equations for x in eqn.outvars)
         return [self._matmul_by_result[x] for x in arrays if x and x in self._matmul_by_result]
 
-    def with_policies(self, policy: FractionPolicy, others: OthersPolicy) -> "RecomputableBlocks":
+    def with_policies(self, policy: FractionPolicy, others: OthersPolicy) -> RecomputableBlocks:
         """Returns these blocks with other policies; the same object for the same arguments."""
         if (policy, others) not in self._variants:
             variant = copy.copy(self)

@@ -368,7 +368,7 @@ class TracedRun(PlannedRun):
     def unknown_operation(self) -> str:
         return find_unknown_operation(self._analysis.graph.jaxpr, self._is_trained, BASIC_AXES)
 
-    def smaller_runs(self, layout: Layout) -> Iterator[tuple[str, "TracedRun"]]:
+    def smaller_runs(self, layout: Layout) -> Iterator[tuple[str, TracedRun]]:
         """Yields ``(description, run)`` for ways to save memory: remat, then more accumulation."""
         if self.remat not in ("auto", "full") and self.blocks.num_blocks:
             run = dataclasses.replace(self, remat="auto")

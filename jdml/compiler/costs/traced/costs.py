@@ -70,7 +70,7 @@ class TracedCostModel:
         self._change_run = functools.cache(dataclasses.replace)
         self._get_changed_run = functools.cache(functools.partial(dataclasses.replace, base_run))
 
-    def with_activation_scale(self, scale: float) -> "TracedCostModel":
+    def with_activation_scale(self, scale: float) -> TracedCostModel:
         """Returns the model with this factor on the activations. It shares the traced splits."""
         model = copy.copy(self)
         model.base_run = dataclasses.replace(self.base_run, activation_scale=scale)

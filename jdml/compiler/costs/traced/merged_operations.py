@@ -8,7 +8,7 @@ collectives and the weights are listed; all other primitives are ignored.
 
 import collections
 from collections.abc import Callable, Container, Hashable, Iterable, Mapping, Sequence
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from jdml.compiler.analysis.graph import (
     DataflowGraph,
@@ -25,8 +25,6 @@ from jdml.compiler.gradient_passes.auto_sharding.weight_sharding import (
     TensorParallelShard,
     WeightSharding,
 )
-
-T = TypeVar("T")
 
 
 class SimilarWeights(NamedTuple):
@@ -178,7 +176,7 @@ def _selects_examples(op: MatmulOp, sharding: WeightSharding) -> bool:
     return op.kind == "lookup" and all(map(sharding.dim_groups.has_batch_dim, op.arrays))
 
 
-def _group_by(items: Iterable[T], key: Callable[[T], Hashable]) -> Iterable[list[T]]:
+def _group_by[T](items: Iterable[T], key: Callable[[T], Hashable]) -> Iterable[list[T]]:
     groups = collections.defaultdict(list)
     for item in items:
         groups[key(item)].append(item)

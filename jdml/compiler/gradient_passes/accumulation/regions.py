@@ -50,7 +50,7 @@ class Region(JaxprEqn):
     def __getattr__(self, name: str) -> Any:
         return getattr(self.equation, name)
 
-    def replace(self, **changes: Any) -> "Region":  # type: ignore[override]
+    def replace(self, **changes: Any) -> Region:  # type: ignore[override]
         """Returns the region with changes to the original equation, such as its source info."""
         region = object.__new__(type(self))
         vars(region).update(vars(self), equation=self.equation.replace(**changes))

@@ -11,7 +11,7 @@ from jax.sharding import PartitionSpec as P
 from jdml.compiler.analysis.graph import GraphArray
 from jdml.compiler.gradient_passes.auto_sharding.activations import ArrayConstraints
 from jdml.sharding.constrain import manual_axes
-from jdml.tracing.walk import Atom, JaxprT, get_shape, open_jaxpr, replace_equations
+from jdml.tracing.walk import AnyJaxpr, Atom, get_shape, open_jaxpr, replace_equations
 
 Expansion = Callable[[JaxprEqn], list[JaxprEqn]]
 
@@ -60,7 +60,7 @@ class ConstraintWriter:
         self.add(equation.replace(invars=inputs, outvars=outputs), expand)
         self._equations += reversed(after)
 
-    def finish(self, jaxpr: JaxprT) -> JaxprT:
+    def finish[JaxprT: AnyJaxpr](self, jaxpr: JaxprT) -> JaxprT:
         """Returns ``jaxpr`` with the new equations; the same object if none has changed."""
         if not self._replacements:
             return replace_equations(jaxpr, self._equations)

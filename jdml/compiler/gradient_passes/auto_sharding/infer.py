@@ -1,13 +1,12 @@
 """Infers the specs of a model's weights from its loss function."""
 
-import inspect
 from collections.abc import Callable
 from typing import Any
 
 import jax
 from flax import nnx
 
-from jdml._checks import check_int, refuse
+from jdml._checks import check_int, get_signature, refuse
 from jdml._typing import PyTree
 from jdml.compiler.analysis.graph import DataflowGraph
 from jdml.compiler.analysis.trace import trace_graph
@@ -112,7 +111,7 @@ def trace_loss(
         )
     names = ("params", *(() if model_state is None else ("model_state",)), "batch", "key")
     try:
-        inspect.signature(loss_fn).bind(*names)
+        get_signature(loss_fn).bind(*names)
     except TypeError as error:
         raise ValueError(
             f"infer_specs: loss_fn must take ({', '.join(names)}), but: {error}. Wrap it in a "

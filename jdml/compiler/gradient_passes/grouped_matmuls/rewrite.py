@@ -20,10 +20,12 @@ from jdml.compiler.gradient_passes.xla_workarounds.sharding_estimate import (
 from jdml.tracing.inlining import InlinedJaxpr, has_inlinable_body, rewrite_flat_scopes
 from jdml.tracing.interpret import is_plain_call, trace_replacement
 from jdml.tracing.primitives import CUSTOM_DERIVATIVES, get_primitive_name
-from jdml.tracing.walk import Atom, JaxprT, get_shape
+from jdml.tracing.walk import AnyJaxpr, Atom, get_shape
 
 
-def shard_expert_regions(jaxpr: JaxprT, estimate: ShardingEstimate, mesh: Mesh) -> JaxprT:
+def shard_expert_regions[JaxprT: AnyJaxpr](
+    jaxpr: JaxprT, estimate: ShardingEstimate, mesh: Mesh
+) -> JaxprT:
     """Returns the jaxpr with its regions replaced. ``estimate`` must know its variables."""
 
     def rewrite(flat: InlinedJaxpr) -> list[JaxprEqn]:

@@ -85,7 +85,7 @@ class PartialSumSource(NamedTuple):
     axes: Axes
     for_axes: Callable[[Axes], Callable[..., jax.Array]] | None = None
 
-    def restrict_to(self, axes: Axes, mesh: Mesh) -> "PartialSumSource | None":
+    def restrict_to(self, axes: Axes, mesh: Mesh) -> PartialSumSource | None:
         """Returns a source that is unreduced only over ``axes``; None unless they are a subset."""
         if not set(axes) <= set(self.axes):
             return None

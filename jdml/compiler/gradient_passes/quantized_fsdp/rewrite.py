@@ -44,7 +44,7 @@ from jdml.compiler.gradient_passes.xla_workarounds.sharding_estimate import Axes
 from jdml.sharding.rules import FsdpCodec
 from jdml.tracing.interpret import bind, evaluate, get_constants, is_plain_call
 from jdml.tracing.primitives import get_primitive_name
-from jdml.tracing.walk import AnyJaxpr, EquationBody, JaxprT, get_bodies, open_jaxpr, replace_body
+from jdml.tracing.walk import AnyJaxpr, EquationBody, get_bodies, open_jaxpr, replace_body
 
 _ELEMENT_PRESERVING_OPS = ("convert_element_type", "copy", "reshape", "rev", "squeeze", "transpose")
 """The operations that can be moved after a gather or before a sum."""
@@ -193,7 +193,9 @@ class _GatherRewriter:
         self._plan, self._codec, self._mesh = plan, codec, mesh
         self.gathered: set[GraphArray] = set()
 
-    def retrace(self, jaxpr: JaxprT, scope: GraphScope, path: _EquationPath) -> JaxprT:
+    def retrace[JaxprT: AnyJaxpr](
+        self, jaxpr: JaxprT, scope: GraphScope, path: _EquationPath
+    ) -> JaxprT:
         """Returns the jaxpr with quantized gathers inserted.
 
         A loop or checkpoint body does not reuse its caller's gathers, so the gathered weights are

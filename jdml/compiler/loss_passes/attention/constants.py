@@ -11,7 +11,7 @@ import dataclasses
 import functools
 from collections.abc import Callable, Hashable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import jax
 import numpy as np
@@ -19,8 +19,6 @@ import numpy as np
 from jdml.compiler.analysis.symbolic_arrays import SymbolicArray
 from jdml.compiler.loss_passes.attention.constant_chunks import ChunkEvaluator
 from jdml.compiler.loss_passes.attention.diagonals import has_constant_diagonals
-
-_T = TypeVar("_T")
 
 _PAIRS_AT_ONCE = 2**20
 """The number of (row, column) pairs in a chunk. Each pair needs up to 16 bytes."""
@@ -105,13 +103,13 @@ def _evaluate(constant: SymbolicArray) -> np.ndarray:
     return _outside_trace(_compile_summary, lambda x, _: x, ConstantMatrix(constant))(0)
 
 
-def _outside_trace(function: Callable[..., _T], *args: Any) -> _T:
+def _outside_trace[T](function: Callable[..., T], *args: Any) -> T:
     """Calls the function in a new thread, which escapes the caller's trace and mesh context.
 
     The devices of that mesh may not be attached to this process.
     """
 
-    def in_thread(has_x64: bool) -> _T:
+    def in_thread(has_x64: bool) -> T:
         with jax.enable_x64(has_x64):  # This setting is thread-local.
             return function(*args)
 

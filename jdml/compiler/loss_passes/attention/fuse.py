@@ -17,14 +17,14 @@ from jdml._typing import PyTree
 from jdml.compiler.loss_passes.attention.fusion_pass import FusionCheck, fuse_jaxpr
 from jdml.compiler.loss_passes.attention.replacement import FusedAttentionSpec
 from jdml.compiler.loss_passes.attention.report import AttentionReport, FusionObstacle, require
-from jdml.compiler.loss_passes.calls import Function, with_rewritten_jaxpr
+from jdml.compiler.loss_passes.calls import with_rewritten_jaxpr
 from jdml.compiler.stages.staged_loss import StagedLoss
 from jdml.runtime.optimizing import is_optimizing
 from jdml.sharding.operations.layer_scan import is_scan_overridden, override_scan
 from jdml.sharding.platforms import first_device
 
 
-def fuse_attention(
+def fuse_attention[Function: Callable[..., Any]](
     loss_fn: Function,
     *,
     min_length: int = 0,
@@ -126,7 +126,9 @@ def explain_traced_attention(
     return AttentionReport.of(fuse_jaxpr(jaxpr, is_weight, check, device).sites)
 
 
-def replace_cudnn_calls(loss_fn: Function, include_biased: bool) -> Function:
+def replace_cudnn_calls[Function: Callable[..., Any]](
+    loss_fn: Function, include_biased: bool
+) -> Function:
     """Returns ``loss_fn`` with only its direct cuDNN calls replaced by jdml's attention.
 
     Calls with a bias are replaced only if ``include_biased`` is set, because jdml's call may

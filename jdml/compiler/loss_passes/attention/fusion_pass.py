@@ -14,7 +14,7 @@ unchanged and the reason is recorded. Results of unknown primitives are treated 
 import functools
 import re
 from collections.abc import Callable, Hashable, Iterator, Sequence
-from typing import Any, Generic, NamedTuple
+from typing import Any, NamedTuple
 
 from jax.ad_checkpoint import Recompute
 from jax.extend import core
@@ -66,7 +66,6 @@ from jdml.tracing.signature import program_signature
 from jdml.tracing.walk import (
     AnyJaxpr,
     Atom,
-    JaxprT,
     get_bodies,
     get_name_stack,
     get_scan_counts,
@@ -84,7 +83,7 @@ FusionCheck = Callable[[FusedAttentionSpec, bool], None]
 """``check(attention, calls_cudnn)`` raises ``CannotFuseError`` to veto a valid replacement."""
 
 
-class FusionResult(NamedTuple, Generic[JaxprT]):
+class FusionResult[JaxprT: AnyJaxpr](NamedTuple):
     """The result of the pass for one jaxpr.
 
     Attributes:
@@ -130,7 +129,7 @@ class _FusionCandidate(NamedTuple):
         return site._replace(reason=self.obstacle.value, change=change)
 
 
-def fuse_jaxpr(
+def fuse_jaxpr[JaxprT: AnyJaxpr](
     jaxpr: JaxprT, is_weight: Sequence[bool], check: FusionCheck, device: Any
 ) -> FusionResult[JaxprT]:
     """Fuses the attention in a traced loss. ``is_weight`` has one flag per input of the jaxpr."""
@@ -148,7 +147,7 @@ class _FusionPass:
         self._arrays, self._constants = SymbolicArrayFactory(), ConstantEvaluator()
         self._bodies: dict[Hashable, AnyJaxpr] = {}
 
-    def run(
+    def run[JaxprT: AnyJaxpr](
         self, jaxpr: JaxprT, arguments: Sequence[VariableInfo], frame: RewriteFrame
     ) -> FusionResult[JaxprT]:
         """Rewrites one jaxpr. ``arguments`` describes its leading inputs; the rest are opaque.

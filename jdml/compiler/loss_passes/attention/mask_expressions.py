@@ -40,7 +40,7 @@ class MaskInputs(NamedTuple):
     @classmethod
     def for_all_queries(
         cls, arrays: Sequence[jax.Array], query: jax.Array, key: jax.Array
-    ) -> "MaskInputs":
+    ) -> MaskInputs:
         """Returns inputs that select every query."""
         return cls(arrays, query.ndim, Span(0, query.shape[-2]), key.shape[-2])
 
@@ -52,7 +52,7 @@ class MaskExpression(NamedTuple):
     """
 
     function: Callable[..., Any]
-    operands: tuple["MaskExpression", ...] = ()
+    operands: tuple[MaskExpression, ...] = ()
     params: tuple[Any, ...] = ()
 
     def __call__(self, inputs: MaskInputs) -> jax.Array:

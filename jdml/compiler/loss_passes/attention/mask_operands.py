@@ -20,15 +20,7 @@ from jdml._internals.equations import params_of_call, params_of_scan, traced_equ
 from jdml.compiler.analysis.symbolic_arrays import SymbolicArray
 from jdml.compiler.loss_passes.attention.report import FusionObstacle, require
 from jdml.tracing.primitives import get_primitive_name
-from jdml.tracing.walk import (
-    AnyJaxpr,
-    Atom,
-    JaxprT,
-    get_bodies,
-    get_scan_counts,
-    open_jaxpr,
-    replace_body,
-)
+from jdml.tracing.walk import AnyJaxpr, Atom, get_bodies, get_scan_counts, open_jaxpr, replace_body
 
 
 class RewriteFrame:
@@ -43,7 +35,7 @@ class RewriteFrame:
     """
 
     def __init__(
-        self, depth: int = 0, outer: "RewriteFrame | None" = None, is_derivative: bool = False
+        self, depth: int = 0, outer: RewriteFrame | None = None, is_derivative: bool = False
     ) -> None:
         self.depth, self._outer = depth, outer
         self.is_derivative = is_derivative
@@ -96,7 +88,9 @@ def can_add_operands(call: JaxprEqn) -> bool:
     return are_arrays and get_primitive_name(call) in ("jit", "remat2", "scan", "cond")
 
 
-def replace_body_arguments(jaxpr: JaxprT, added: Sequence[Atom], kept: Sequence[int]) -> JaxprT:
+def replace_body_arguments[JaxprT: AnyJaxpr](
+    jaxpr: JaxprT, added: Sequence[Atom], kept: Sequence[int]
+) -> JaxprT:
     """Returns the body with the arguments ``added``, then the old ones at the indices ``kept``."""
     inner = open_jaxpr(jaxpr)
     changed = inner.replace(invars=[*added, *(inner.invars[i] for i in kept)])

@@ -48,7 +48,7 @@ class MaskViewFactory:
         self.sizes, self.constants = sizes, constants
         self._view = functools.cache(MaskView)
 
-    def get_view(self, array: SymbolicArray, dims: DimLabels) -> "MaskView":
+    def get_view(self, array: SymbolicArray, dims: DimLabels) -> MaskView:
         """Returns the view of an array that broadcasts to ``dims``, skipping pure shape changes."""
         pairs = zip(dims, array.aval.shape, strict=False)  # The lengths differ for a scalar.
         dims = tuple(dim if size > 1 else () for dim, size in pairs)
@@ -87,7 +87,7 @@ class MaskView:
         return self.array.aval.dtype
 
     @functools.cached_property
-    def operands(self) -> tuple["MaskView", ...]:
+    def operands(self) -> tuple[MaskView, ...]:
         """The operands of an elementwise op, or else nothing."""
         array, equation = self.array, self.array.equation
         if equation is None or equation.primitive.multiple_results:
@@ -148,7 +148,7 @@ class MaskView:
             # Give up if an operation produces NaN or casts an out-of-range float to an integer.
             with np.errstate(all="ignore", invalid="raise"):
                 results = [operation(*map(np.asarray, x, dtypes)).astype(self.dtype) for x in cases]
-        except (FloatingPointError, UnknownValuesError):
+        except FloatingPointError, UnknownValuesError:
             return None
         table = {case: result.item() for case, result in zip(cases, results, strict=True)}
         return table if all(x == x for x in table.values()) else None  # x == x is False for NaN

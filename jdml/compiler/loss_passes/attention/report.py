@@ -102,7 +102,7 @@ class Site(NamedTuple):
             return "cuDNN" if self.calls_cudnn else "unfused"
         return "cuDNN" if self.choice.name == "cudnn" else self.choice.name
 
-    def inside_checkpoint(self) -> "Site":
+    def inside_checkpoint(self) -> Site:
         """Returns the site as recomputed, and without the advice to recompute it."""
         change = None if self.change == REMAT_ADVICE else self.change
         return self._replace(is_recomputed=True, change=change)
@@ -155,7 +155,7 @@ class AttentionReport:
     kept: tuple[Site, ...] = ()
 
     @classmethod
-    def of(cls, sites: Iterable[Site]) -> "AttentionReport":
+    def of(cls, sites: Iterable[Site]) -> AttentionReport:
         """Builds a report, merging equal sites (as from repeated layers) into one entry."""
         calls: collections.Counter[Site] = collections.Counter()
         for site in sites:
@@ -170,13 +170,13 @@ class AttentionReport:
         """Whether some fused attention would be faster if it stored its scores."""
         return any(site.has_slow_tiles for site in self.replaced)
 
-    def with_stored_scores(self) -> "AttentionReport":
+    def with_stored_scores(self) -> AttentionReport:
         """Returns the report that ``fuse_attention`` gives with ``store_scores=True``."""
         reason = FusionObstacle.SLOW_TILES.value
         sites = [x._replace(reason=reason) if x.has_slow_tiles else x for x in self.replaced]
         return AttentionReport.of([*sites, *self.kept])
 
-    def without_kernels(self) -> "AttentionReport":
+    def without_kernels(self) -> AttentionReport:
         """Returns the report that ``fuse_attention`` gives in a program without optimizations."""
         sites = list(self.kept)
         for site in self.replaced:

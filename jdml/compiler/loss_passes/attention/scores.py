@@ -79,7 +79,7 @@ class TrackedScores:
     ops: tuple[ScoreOp, ...] = ()
     floors: tuple[SymbolicArray, ...] = ()
     reduced: frozenset[int] = frozenset()
-    logits: "TrackedScores | None" = None
+    logits: TrackedScores | None = None
     num_bytes: int = 0
     obstacle: FusionObstacle | None = None
 
@@ -88,15 +88,15 @@ class TrackedScores:
         """The size of each label."""
         return get_shape(self.matmul.outvars[0])
 
-    def replace(self, **fields: Any) -> "TrackedScores":
+    def replace(self, **fields: Any) -> TrackedScores:
         """Returns a copy with the given fields replaced."""
         return dataclasses.replace(self, **fields)
 
-    def with_op(self, name: str, dtype: Any, *operands: SymbolicArray) -> "TrackedScores":
+    def with_op(self, name: str, dtype: Any, *operands: SymbolicArray) -> TrackedScores:
         """Returns a copy with one more recorded operation."""
         return self.replace(ops=(*self.ops, ScoreOp(name, dtype, operands, self.dims)))
 
-    def with_obstacle(self, obstacle: FusionObstacle | None) -> "TrackedScores":
+    def with_obstacle(self, obstacle: FusionObstacle | None) -> TrackedScores:
         """Returns a copy with this obstacle, unless an earlier one is already recorded."""
         return self.replace(obstacle=self.obstacle or obstacle)
 

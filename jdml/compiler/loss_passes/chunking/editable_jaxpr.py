@@ -55,7 +55,7 @@ class EditableJaxpr:
         """Returns the variables that depend on the data inputs."""
         return find_dependents(self.equations, self._data)
 
-    def walk(self) -> Iterator["EditableJaxpr"]:
+    def walk(self) -> Iterator[EditableJaxpr]:
         """Yields this jaxpr and then, recursively, the editable bodies that it still contains."""
         yield self
         for equation in self.equations:

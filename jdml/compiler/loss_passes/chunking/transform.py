@@ -8,14 +8,14 @@ loop over chunks. A region that cannot be chunked is left unchanged and reported
 import math
 import statistics
 from collections.abc import Callable, Iterator, Sequence
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import jax
 from jax.extend.core import ClosedJaxpr, JaxprEqn
 
 from jdml._checks import check_int, refuse
 from jdml.compiler.analysis.batch_splitting.index_evaluator import IndexEvaluator
-from jdml.compiler.loss_passes.calls import Function, with_rewritten_jaxpr
+from jdml.compiler.loss_passes.calls import with_rewritten_jaxpr
 from jdml.compiler.loss_passes.chunking.chunked_region import ChunkedRegion
 from jdml.compiler.loss_passes.chunking.editable_jaxpr import EditableJaxpr
 from jdml.compiler.loss_passes.chunking.loop import (
@@ -55,7 +55,7 @@ class ChunkingSite(NamedTuple):
     reason: str = ""
 
 
-def in_pieces(loss_fn: Function, count: int = 16) -> Function:
+def in_pieces[Function: Callable[..., Any]](loss_fn: Function, count: int = 16) -> Function:
     """Returns ``loss_fn`` with huge arrays, such as logits and scores, computed in chunks.
 
     A loop over chunks of rows replaces each matmul whose result is far larger than its input, along
@@ -102,7 +102,7 @@ def in_pieces(loss_fn: Function, count: int = 16) -> Function:
     return chunk_and_report(loss_fn, count, lambda sites: None)
 
 
-def chunk_and_report(
+def chunk_and_report[Function: Callable[..., Any]](
     function: Function, count: int, report: Callable[[Sequence[ChunkingSite]], None]
 ) -> Function:
     """Applies :func:`in_pieces`, and calls ``report`` with the huge arrays on every trace."""

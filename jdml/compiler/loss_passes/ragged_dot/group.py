@@ -12,7 +12,7 @@ to report them.
 """
 
 import functools
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
 import jax
@@ -21,7 +21,7 @@ from jax.extend.core import ClosedJaxpr, JaxprEqn
 
 from jdml._checks import refuse
 from jdml.compiler.analysis.ragged import ROW, describe_ragged_matmul
-from jdml.compiler.loss_passes.calls import Function, with_rewritten_jaxpr
+from jdml.compiler.loss_passes.calls import with_rewritten_jaxpr
 from jdml.compiler.loss_passes.ragged_dot.local_routing import route_locally
 from jdml.compiler.loss_passes.ragged_dot.primitive import find_groups
 from jdml.compiler.loss_passes.ragged_dot.support import (
@@ -44,7 +44,9 @@ from jdml.tracing.walk import (
 )
 
 
-def group_ragged_dots(loss_fn: Function, *, device: Any = None) -> Function:
+def group_ragged_dots[Function: Callable[..., Any]](
+    loss_fn: Function, *, device: Any = None
+) -> Function:
     """Returns ``loss_fn`` with grouped matmuls in place of ``jax.lax.ragged_dot``.
 
     If the model sorts its tokens by expert and later restores their order, both sorts are removed.

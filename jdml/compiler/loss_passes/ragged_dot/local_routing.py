@@ -27,8 +27,8 @@ from jdml.compiler.loss_passes.ragged_dot.support import has_custom_rules, is_no
 from jdml.tracing.dataflow import collect_outputs
 from jdml.tracing.primitives import OpKind, get_op_kind, get_primitive_name
 from jdml.tracing.walk import (
+    AnyJaxpr,
     Atom,
-    JaxprT,
     describe_location,
     get_bodies,
     get_shape,
@@ -53,7 +53,9 @@ class GlobalRouting(NamedTuple):
     moved_bytes: int
 
 
-def route_locally(jaxpr: JaxprT, platform: str) -> tuple[JaxprT, list[GlobalRouting]]:
+def route_locally[JaxprT: AnyJaxpr](
+    jaxpr: JaxprT, platform: str
+) -> tuple[JaxprT, list[GlobalRouting]]:
     """Returns the rewritten jaxpr, and the mixtures whose routing is still global."""
     if not _find_ragged_dot(jaxpr.eqns):
         return jaxpr, []
@@ -90,7 +92,9 @@ def _is_skipped(equation: JaxprEqn) -> bool:
     return has_custom_rules(equation) or get_op_kind(equation) is OpKind.SHARD_MAP
 
 
-def _route_nested(jaxpr: JaxprT, platform: str) -> tuple[JaxprT, list[GlobalRouting]]:
+def _route_nested[JaxprT: AnyJaxpr](
+    jaxpr: JaxprT, platform: str
+) -> tuple[JaxprT, list[GlobalRouting]]:
     """Applies the pass to each body that the editor will not inline, such as a scan's."""
     equations, remaining = [], []
     for equation in jaxpr.eqns:

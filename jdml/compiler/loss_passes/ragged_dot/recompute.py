@@ -20,14 +20,14 @@ from jax.extend.core import ClosedJaxpr, JaxprEqn, Primitive
 from jdml._internals.equations import checkpoint_around, with_params
 from jdml.compiler.analysis.expert_regions import ExpertRegion, form_regions, is_routed_matmul
 from jdml.compiler.analysis.ragged import GROUPED_DOT
-from jdml.compiler.loss_passes.calls import Function, with_rewritten_jaxpr
+from jdml.compiler.loss_passes.calls import with_rewritten_jaxpr
 from jdml.compiler.loss_passes.ragged_dot.support import has_custom_rules
 from jdml.tracing.inlining import InlinedJaxpr, rewrite_flat_scopes
 from jdml.tracing.primitives import get_equation_params, is_checkpoint, is_full_remat
 from jdml.tracing.walk import open_jaxpr, rewrite_jaxpr, walk_equations
 
 
-def recompute_experts(loss_fn: Function) -> Function:
+def recompute_experts[Function: Callable[..., Any]](loss_fn: Function) -> Function:
     """Returns ``loss_fn`` with a checkpoint around the grouped matmuls of each layer."""
 
     def rewrite(jaxpr: ClosedJaxpr, is_weight: list[bool]) -> ClosedJaxpr:

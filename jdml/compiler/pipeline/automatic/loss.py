@@ -72,7 +72,7 @@ def pipeline_layers(
     sample_dims: PyTree = 0,
     whole_batch: bool = True,
     is_traced: bool = False,
-) -> "LayerPipeline":
+) -> LayerPipeline:
     """Returns ``loss_fn`` with its repeated layers pipelined over the mesh axis ``stage``.
 
     The layers of Python loops and of scans are found in the traced loss. The parameters keep their

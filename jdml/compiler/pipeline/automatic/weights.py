@@ -68,7 +68,7 @@ class StageWeightSpecs:
         pairs = zip(specs, self._shapes, strict=True)
         return [(*spec, *[None] * (len(shape) - len(spec))) for spec, shape in pairs]
 
-    def with_specs(self, specs: Sequence[P]) -> "StageWeightSpecs":
+    def with_specs(self, specs: Sequence[P]) -> StageWeightSpecs:
         """Returns a copy with different parameter specs."""
         new = copy.copy(self)
         new._spec_entries = self._pad_specs(specs)

@@ -61,7 +61,7 @@ class Baseline:
         self._memory_costs: dict[tuple[int, bool], TracedMemoryCosts] = {}
         self._estimates: dict[MemoryPolicy, Estimate] = {}
 
-    def without_optimizations(self) -> "Baseline":
+    def without_optimizations(self) -> Baseline:
         """Returns the baseline whose steps have no optimizations. Tiles are priced as a kernel."""
         plan = self.plan.without_optimizations()
         return Baseline(

@@ -10,13 +10,10 @@ import functools
 import itertools
 import math
 from collections.abc import Callable, Iterable, Iterator
-from typing import TypeVar
 
 from jdml.compiler.costs import factors
 from jdml.compiler.planning.loop.candidates import Candidate, Measurements, SearchSpace, Tier
 from jdml.compiler.planning.loop.correction import Correction
-
-SpaceT = TypeVar("SpaceT", bound=SearchSpace)
 
 
 def propose(spaces: Iterable[SearchSpace], measurements: Measurements) -> Candidate | None:
@@ -34,7 +31,7 @@ def propose(spaces: Iterable[SearchSpace], measurements: Measurements) -> Candid
     return None
 
 
-def select_space(space: SpaceT, measurements: Measurements) -> SpaceT:
+def select_space[SpaceT: SearchSpace](space: SpaceT, measurements: Measurements) -> SpaceT:
     """Returns the space without optimizations, once a retry has shown that they are at fault."""
     for candidate, measurement in measurements.items():
         is_retry = candidate.variant == space.variant and not candidate.policy.is_optimized

@@ -41,7 +41,7 @@ class StoredPlan(NamedTuple):
     fallback_reason: str = ""
 
     @classmethod
-    def from_choice(cls, choice: Choice, mesh: Decision[Mesh]) -> "StoredPlan":
+    def from_choice(cls, choice: Choice, mesh: Decision[Mesh]) -> StoredPlan:
         reason = mesh.reason if mesh.chosen_by == "jdml" else None
         size = float(choice.measurement.peak_bytes)
         # A winner above its own budget stays, because a new search would find no better one.
@@ -82,6 +82,5 @@ def read_stored_plan(record: Record | None) -> StoredPlan | None:
     remat = RematLevel(*fields["policy"]["remat"])
     policy = MemoryPolicy(**fields["policy"])._replace(remat=remat)
     candidate = Candidate(policy, tuple(map(tuple, fields["mesh"])), fields["variant"])
-    return StoredPlan(
-        **{name: record[name] for name in StoredPlan._fields} | {"candidate": candidate}
-    )
+    plan = StoredPlan(**{name: record[name] for name in StoredPlan._fields})
+    return plan._replace(candidate=candidate)

@@ -16,7 +16,7 @@ from etils import epath
 from flax import nnx
 
 from jdml.models.adapters import base, own_model
-from jdml.models.adapters.lora import Model, attach_values, with_dropout, without_adapters
+from jdml.models.adapters.lora import attach_values, with_dropout, without_adapters
 from jdml.models.adapters.peft.names import (
     BEFORE,
     CONFIG,
@@ -55,7 +55,7 @@ _INITIALISATIONS = (True, False, None, "gaussian", "eva", "orthogonal")
 
 
 @printable_errors()
-def load_adapters(
+def load_adapters[Model: nnx.Module](
     model: Model, path: Any, *, dropout: float = 0.0, check_base: bool = True
 ) -> Model:
     """Returns a copy of a model with saved adapters, which shares the model's weights.

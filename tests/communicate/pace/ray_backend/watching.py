@@ -27,7 +27,7 @@ def state_of(pid):
     try:
         with open(f"/proc/{pid}/stat") as file:
             return file.read().rpartition(")")[2].split()[0]
-    except (FileNotFoundError, ProcessLookupError):  # the latter if it ends during the reading
+    except FileNotFoundError, ProcessLookupError:  # the latter if it ends during the reading
         return "X"
 
 
