@@ -1,12 +1,13 @@
-# Needs make and Python >= 3.11 with venv. Each target installs its packages on first use.
-#   make train [ARGS="--steps 500"] [PYTHON=python3.12]
+# Needs make and Python >= 3.14 with venv. Each target installs its packages on first use.
+#   make train [ARGS="--steps 500"] [PYTHON=python3.15]
 
-PYTHON ?= python3
+# The Python for which all extras have builds.
+TESTED := $(shell cat .python-version)
+PYTHON ?= $(if $(shell command -v python$(TESTED)),python$(TESTED),python3)
 ARGS ?=
 BENCHMARKS ?= step codecs links link_limit wire_audit pace linear sdca cocoa context
 NAME ?=
 HOLD ?=
-SUPPORTED := 3.11 3.12 3.13
 
 # Each Python version has its own environment.
 VERSION := $(shell $(PYTHON) -c 'import sys; print("%d.%d" % sys.version_info[:2])' 2>/dev/null)
@@ -59,7 +60,7 @@ help:
 	@echo 'make bench-peers   the same, compared with PyTorch; also BENCHMARKS=transformer, gpu (needs'
 	@echo '                   a GPU) and time_to_loss (takes about 15 minutes)'
 	@echo 'make clean         remove environments and caches; keeps runs/'
-	@echo 'Options: PYTHON=python3.12 selects the interpreter. ARGS="..." is passed to the program:'
+	@echo 'Options: PYTHON=python3.15 selects the interpreter. ARGS="..." is passed to the program:'
 	@echo 'make train ARGS=--help lists the options of training.'
 
 train: $(VENV)/installed-core
@@ -127,11 +128,11 @@ test-newest:
 	PIP_CONSTRAINT= $(VENV)-newest/bin/python -m pip install --upgrade jax flax optax orbax-checkpoint
 	$(VENV)-newest/bin/python -m pytest $(QUICK) $(ARGS)
 
-# Run it with the newest Python, whose pins become the bounds. HOLD='jax!=0.12.2' excludes a release.
+# The pins become the upper bounds. HOLD='jax!=0.12.3' excludes a release.
 pins:
 	$(PYTHON) -m venv $(VENV)-pins
 	PIP_CONSTRAINT= $(VENV)-pins/bin/python -m pip install --quiet --upgrade uv
-	$(VENV)-pins/bin/python constraints/update.py $(SUPPORTED) --hold '$(HOLD)'
+	$(VENV)-pins/bin/python constraints/update.py $(TESTED) --hold '$(HOLD)'
 	$(MAKE) test-quick
 
 lint: style
@@ -185,21 +186,23 @@ LARGE := jax jaxlib flax optax orbax numpy scipy sklearn matplotlib _pytest
 # cores compile the large packages that the tests use; other modules are compiled when they are imported.
 $(VENV)/installed-%: pyproject.toml $(PINS) $(BIN)/python
 	@$(BIN)/python -m pip --version >/dev/null 2>&1 || $(PYTHON) -m venv --clear $(VENV)
-	$(BIN)/python -m pip install --no-compile --editable '.$(if $(filter-out core,$*),[$*])'
+	$(BIN)/python -m pip install --no-compile --editable '.$(if $(filter-out core,$*),[$*])' || { \
+	test $(VERSION) = $(TESTED) || echo 'If a package has no build for Python $(VERSION): make PYTHON=python$(TESTED)'; \
+	exit 1; }
 	$(if $(filter test,$*),$(BIN)/python -m compileall -q -j 0 -x '/tests/|_test.py' \
 		$(addprefix $(VENV)/lib/python$(VERSION)/site-packages/,$(LARGE)))
 	@touch $@
 
 define check_python
 command -v $(PYTHON) >/dev/null || { \
-	echo '$(PYTHON): not found. Install Python 3.11 or newer, or name it: make PYTHON=/path/to/python'; \
+	echo '$(PYTHON): not found. Install Python 3.14 or newer, or name it: make PYTHON=/path/to/python'; \
 	exit 1; }; \
 $(PYTHON) -c 'import sys' || { \
 	echo '$(PYTHON) does not start. Name another: make PYTHON=/path/to/python'; \
 	exit 1; }; \
-$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || { \
-	echo "jdml needs Python 3.11 or newer; $(PYTHON) is $(VERSION)." \
-	     "Name another: make PYTHON=python3.12"; \
+$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 14))' || { \
+	echo "jdml needs Python 3.14 or newer; $(PYTHON) is $(VERSION)." \
+	     "Name another: make PYTHON=python$(TESTED)"; \
 	exit 1; }; \
 $(PYTHON) -c 'import venv, ensurepip' 2>/dev/null || { \
 	echo "$(PYTHON) has no venv module (Debian, Ubuntu: apt install python$(VERSION)-venv)." \

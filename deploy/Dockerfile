@@ -4,7 +4,7 @@
 #   docker build -f deploy/Dockerfile -t REGISTRY/jdml --build-arg ACCELERATOR=tpu .
 #
 # The first has CUDA 13, for which the node needs NVIDIA's driver 580 or newer. The second has libtpu.
-FROM python:3.12-slim
+FROM python:3.14-slim
 ARG ACCELERATOR=cuda
 # Google's Kubernetes Engine mounts the node's driver here, and does not tell the loader.
 ENV LD_LIBRARY_PATH=/usr/local/nvidia/lib64
@@ -13,5 +13,5 @@ ENV PYTHONUNBUFFERED=1
 ENV PYTHONHASHSEED=0
 COPY . /jdml
 WORKDIR /jdml
-RUN pip install --no-cache-dir --constraint constraints/python-3.12.txt \
+RUN pip install --no-cache-dir --constraint constraints/python-3.14.txt \
     ".[${ACCELERATOR},pretrained,text]"

@@ -59,10 +59,10 @@ unpack() { # ARCHIVE FOLDER; removes files that only the previous archive had, a
 }
 
 install_jdml() {
-  local python=3.12 existing=--allow-existing
+  local python=3.14 existing=--allow-existing
   if [ -e .python-version ]; then python=$(grep -Eom 1 '^3\.[0-9]+' .python-version || true); fi
   [ -e ~/jdml/constraints/python-"$python".txt ] ||
-    fail "jdml has no tested packages for the Python in .python-version, $(head -n 1 .python-version); write 3.12 there."
+    fail "jdml has no tested packages for the Python in .python-version, $(head -n 1 .python-version); write 3.14 there."
   if [ -d ~/jdml/.venv/lib ] && [ ! -d ~/jdml/.venv/lib/python"$python" ]; then existing=--clear; fi
   # The image's Python may be too old, so uv installs one.
   curl -LsSf https://astral.sh/uv/install.sh | sh

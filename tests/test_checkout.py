@@ -42,8 +42,8 @@ def clone(tmp_path):
     """A folder with the files that make reads, and a function that creates fake interpreters."""
     if shutil.which("make") is None:
         pytest.skip("make is not installed")
-    shutil.copy(ROOT / "Makefile", tmp_path)
-    shutil.copy(ROOT / "pyproject.toml", tmp_path)
+    for name in ("Makefile", "pyproject.toml", ".python-version"):
+        shutil.copy(ROOT / name, tmp_path)
 
     def pretend(script: str) -> Path:
         path = tmp_path / "pretended"
@@ -71,17 +71,17 @@ def test_make_names_a_python_that_is_not_there(clone):
     folder, _ = clone
     done = make(folder, "no-such-python")
     assert done.returncode != 0
-    assert "no-such-python: not found. Install Python 3.11 or newer" in done.stdout
+    assert "no-such-python: not found. Install Python 3.14 or newer" in done.stdout
     assert not list(folder.glob(".venv*"))
 
 
 def test_make_names_a_python_that_is_too_old(clone):
     folder, pretend = clone
-    # Answers like Python 3.10 to the two questions of the Makefile.
-    old = pretend('case "$2" in *print*) echo 3.10;; *3,\\ 11*) exit 1;; esac')
+    # Answers like Python 3.13 to the two questions of the Makefile.
+    old = pretend('case "$2" in *print*) echo 3.13;; *3,\\ 11*) exit 1;; esac')
     done = make(folder, old)
     assert done.returncode != 0
-    assert f"jdml needs Python 3.11 or newer; {old} is 3.10" in done.stdout
+    assert f"jdml needs Python 3.14 or newer; {old} is 3.13" in done.stdout
     assert not list(folder.glob(".venv*"))
 
 
@@ -105,9 +105,9 @@ def test_make_names_the_package_that_brings_venv(clone):
 
 def test_make_clean_needs_no_python_and_keeps_runs(clone):
     folder, _ = clone
-    for name in (".venv-3.11", ".cache", "runs", "jdml/__pycache__"):
+    for name in (".venv-3.14", ".cache", "runs", "jdml/__pycache__"):
         (folder / name).mkdir(parents=True)
     assert make(folder, "no-such-python", "clean").returncode == 0
     assert (folder / "runs").is_dir()
-    assert not any((folder / name).exists() for name in (".venv-3.11", ".cache"))
+    assert not any((folder / name).exists() for name in (".venv-3.14", ".cache"))
     assert not (folder / "jdml/__pycache__").exists()

@@ -63,7 +63,7 @@ class Tpus:
         self.hosts = [self.cloud / "host-0", self.cloud / "host-1"]
         self.variables = local_tpus.set_up(self.cloud) | {"START_SECONDS": "0"}
         shutil.copytree(ROOT / "deploy", self.clone / "deploy")
-        write(self.clone, {"constraints/python-3.12.txt": ""})
+        write(self.clone, {"constraints/python-3.14.txt": ""})
         write(self.project, {"saves.py": SAVES_WHEN_ALLOWED})
 
     def __call__(self, *words, status=0, **variables):

@@ -78,7 +78,7 @@ def test_wheel_names_the_licence_and_the_python(wheel):
     (metadata,) = [name for name in archive.namelist() if name.endswith("/METADATA")]
     text = archive.read(metadata).decode()
     assert "License-Expression: Apache-2.0" in text
-    assert "Requires-Python: >=3.11" in text
+    assert "Requires-Python: >=3.14" in text
     assert any(name.endswith("licenses/LICENSE") for name in archive.namelist())
 
 

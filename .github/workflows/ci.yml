@@ -26,18 +26,17 @@ jobs:
       fail-fast: false
       matrix:
         target: [test-quick, test-slow] # test-quick includes the short set of make test
-        python: ["3.11", "3.13"] # the oldest JAX and the newest
+        python: ["3.14"]
         include:
-          - { target: test-quick, python: "3.12" }
-          - { target: train, python: "3.13" }
-          - { target: test-install, python: "3.13" }
-          - { target: test-search, python: "3.13" }
+          - { target: test-search, python: "3.14" }
+          - { target: train, python: "3.15" } # these two need no extras
+          - { target: test-install, python: "3.15" }
     steps:
       - uses: actions/checkout@v5
       - uses: actions/setup-python@v6
         with:
           python-version: ${{ matrix.python }}
-      - run: make ${{ matrix.target }}
+      - run: make ${{ matrix.target }} PYTHON=python${{ matrix.python }}
 
   # These download gigabytes, so they run once a week and on request.
   large:
@@ -53,5 +52,5 @@ jobs:
       - uses: actions/checkout@v5
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.13"
+          python-version-file: .python-version
       - run: make ${{ matrix.target }}

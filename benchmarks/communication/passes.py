@@ -1,7 +1,7 @@
 """The memory traffic of a compiled update, in bytes per parameter, beside the minimum.
 
     python -m benchmarks.passes                          # for CPUs
-    .venv-3.13-gpu/bin/python -m benchmarks.passes --gpu  # for H100s, after make install-gpu
+    .venv-3.14-gpu/bin/python -m benchmarks.passes --gpu  # for H100s, after make install-gpu
 
 Two workers update a stack of float32 matrices. The gradient is the batch itself, so the step has
 no forward or backward pass. The count is of the operands and results of all kernels, without the

@@ -1,7 +1,7 @@
 """Bytes and memory of quantized FSDP on eight H100s, from the compiled steps; needs no GPU.
 
     make install-gpu
-    .venv-3.13-gpu/bin/python -m benchmarks.fsdp.gpus --model llama --mesh-model 2
+    .venv-3.14-gpu/bin/python -m benchmarks.fsdp.gpus --model llama --mesh-model 2
 
 The models are those of ``benchmarks.memory``: bfloat16 matmuls, whose weights
 and gradients the exact step sends in bfloat16, float32 parameters, and AdamW with clipping.

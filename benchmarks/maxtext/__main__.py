@@ -3,7 +3,7 @@
     python -m venv .venv-maxtext && .venv-maxtext/bin/pip install --no-deps maxtext==0.2.7
     .venv-maxtext/bin/pip install -r benchmarks/maxtext/requirements.txt
     make install-gpu
-    .venv-3.13-gpu/bin/python -m benchmarks.maxtext --python .venv-maxtext/bin/python
+    .venv-3.14-gpu/bin/python -m benchmarks.maxtext --python .venv-maxtext/bin/python
 
 Each library lowers its own step in its own process, with one row of 4,096 tokens a GPU, bfloat16
 matmuls, float32 parameters, AdamW with clipping, and cuDNN's attention. The same compiler compiles

@@ -1,7 +1,7 @@
 """The memory of Llama 3 8B on eight H100s, with jdml and under ``jax.jit``; needs no GPU.
 
     make install-gpu
-    .venv-3.13-gpu/bin/python -m benchmarks.memory --rows scan-default scan-hand_dots
+    .venv-3.14-gpu/bin/python -m benchmarks.memory --rows scan-default scan-hand_dots
     python -m benchmarks.memory --picture docs/images/memory.png
 
 Each row has bfloat16 matmuls, float32 parameters, and AdamW with clipping. A GPU gets 4,096 tokens

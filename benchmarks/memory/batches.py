@@ -1,7 +1,7 @@
 """Batches that fit only in micro-batches, in a ``Trainer`` without options; needs no GPU.
 
     make install-gpu
-    .venv-3.13-gpu/bin/python -m benchmarks.memory.batches --rows gpt2 llama clip
+    .venv-3.14-gpu/bin/python -m benchmarks.memory.batches --rows gpt2 llama clip
 
 Each step is compiled for GPUs, with AdamW. Operations are those of its matmuls and convolutions,
 apart from cuDNN's attention. ``--beside`` also compiles the step on the same mesh with the

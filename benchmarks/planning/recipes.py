@@ -1,6 +1,6 @@
 """The Trainer's meshes for Llama 3, beside those of published recipes; nothing is compiled.
 
-    .venv-3.13-gpu/bin/python -m benchmarks.planning.recipes
+    .venv-3.14-gpu/bin/python -m benchmarks.planning.recipes
 
 Both meshes get the same cost model, and their best micro-batches and recomputation. So a time is
 jdml's prediction for that mesh, and not the speed of the other library.

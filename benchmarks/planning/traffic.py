@@ -1,6 +1,6 @@
 """The bytes that the planner predicts for unchanged models, beside those of the compiled steps.
 
-    .venv-3.13-gpu/bin/python -m benchmarks.planning.traffic
+    .venv-3.14-gpu/bin/python -m benchmarks.planning.traffic
 
 The steps are compiled for H100s, which needs no GPU, and takes about 20 seconds each. All have
 bfloat16 matmuls. They use SGD, which sends the same bytes as AdamW, and compiles faster.

@@ -1,7 +1,7 @@
 """The estimated step time beside step times that NVIDIA has published; needs no GPU.
 
     make install-gpu
-    .venv-3.13-gpu/bin/python -m benchmarks.published --runs llama2-7b gpt-126m
+    .venv-3.14-gpu/bin/python -m benchmarks.published --runs llama2-7b gpt-126m
 
 Each step has the published model's sizes, batch, mesh, rematerialization and XLA options, but it is
 not the published program. The Llamas use the hand-written step of ``benchmarks.scaling`` in place

@@ -1,7 +1,7 @@
 """Unchanged models on 8 to 8,192 H100s, beside hand-written parallelism; needs no GPU.
 
     make install-gpu
-    .venv-3.13-gpu/bin/python -m benchmarks.scaling --rows tensor-trainer tensor-hand
+    .venv-3.14-gpu/bin/python -m benchmarks.scaling --rows tensor-trainer tensor-hand
 
 All figures are per GPU and step, and are read from the compiled program. The time is that of
 ``jdml.plan.estimate_step_time``. A row compiles for up to a minute, so ``results.json`` keeps the

@@ -1,7 +1,7 @@
 """The pipeline that a ``Trainer`` finds in an unchanged model, beside one that is written by hand.
 
     make install-gpu
-    .venv-3.13-gpu/bin/python -m benchmarks.stages.unchanged
+    .venv-3.14-gpu/bin/python -m benchmarks.stages.unchanged
 
 Both steps are compiled for H100s, which needs no GPU. Each model has 24 layers in a Python loop,
 bfloat16 matmuls and AdamW with clipping; it runs on four stages with 16 micro-batches, and every

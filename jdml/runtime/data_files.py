@@ -9,7 +9,6 @@ import errno
 import gzip
 import lzma
 import os
-import sys
 import zlib
 from collections.abc import Iterator
 from pathlib import Path
@@ -18,15 +17,12 @@ from typing import IO, Any
 import numpy as np
 
 from jdml.runtime import storage
-from jdml.runtime.extras import import_optional
-
-_ZSTD = "compression.zstd" if sys.version_info >= (3, 14) else "backports.zstd"
 
 
 @contextlib.contextmanager
 def _open_zstd(file: IO[bytes]) -> Iterator[IO[bytes]]:
-    # The reader of ``zstandard`` accepts a truncated file, and Arrow's refuses ``zstd --long``.
-    zstd = import_optional(_ZSTD, "a file compressed by zstd")
+    from compression import zstd  # Python can be built without it
+
     try:
         with zstd.open(file, options={zstd.DecompressionParameter.window_log_max: 31}) as content:
             yield content

@@ -5,7 +5,7 @@ import tracemalloc
 
 import pytest
 
-from jdml.runtime import data_files, decoding
+from jdml.runtime import decoding
 from jdml.text import DataWarning, read_documents
 
 ROWS = [{"text": f'Buoy "{n}" é', "id": [n, True, None, 1.5]} for n in range(20)]
@@ -79,7 +79,7 @@ def test_empty_rows_of_a_spreadsheet(tmp_path):
 
 
 def test_zstd(tmp_path):
-    zstd = pytest.importorskip(data_files._ZSTD)
+    zstd = pytest.importorskip("compression.zstd")
     long = zstd.ZstdCompressor(options={zstd.CompressionParameter.window_log: 28})
     data = zstd.compress(b'"one"\n' * 9000) + long.compress(b'"two"\n') + long.flush()
     (tmp_path / "a.jsonl.zst").write_bytes(data)

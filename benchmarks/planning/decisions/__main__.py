@@ -1,7 +1,7 @@
 """The planner's decisions for many programs, compared with those of release 0.9; nothing runs.
 
     make install-gpu
-    .venv-3.13-gpu/bin/python -m benchmarks.planning.decisions --programs 'zoo/unet*' 'plain/*'
+    .venv-3.14-gpu/bin/python -m benchmarks.planning.decisions --programs 'zoo/unet*' 'plain/*'
     python -m benchmarks.planning.decisions --show
 
 A row gives the processor seconds, the compilations of the step, its compiled size, its estimated

@@ -102,8 +102,7 @@ class NpyRows:
         if not 0 <= start <= stop <= len(self):
             raise ValueError(f"{self.path}: rows {start} .. {stop} of {len(self)}.")
         rows = np.empty((stop - start, *self.shape[1:]), self._stored)
-        # On Python 3.11 NumPy's arrays are not typed as buffers.
-        raw: Any = rows.reshape(-1).view(np.uint8)
+        raw = rows.reshape(-1).view(np.uint8)
         self._read_into(memoryview(raw), self._start + start * self.row_nbytes)
         return rows.astype(self.dtype, copy=False)
 
