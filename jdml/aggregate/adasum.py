@@ -18,6 +18,7 @@ from jdml.communicate.codecs.lifting import over
 from jdml.communicate.codecs.names import format_codec
 from jdml.communicate.codecs.reductions import bits_of, float_of
 from jdml.communicate.collectives.all_reduce import Axis, check_exchange
+from jdml.communicate.collectives.derivatives import refuse_derivative
 from jdml.communicate.collectives.payloads import Uncompressed, gather, in_chunks, key_of, scatter
 from jdml.communicate.wire import varying_axes
 from jdml.sharding.trees.divisibility import entry_to_axes
@@ -86,7 +87,10 @@ def adasum(axis: Axis, codec: Codec | None = None) -> optax.GradientTransformati
     def update(
         updates: PyTree, state: Any, params: PyTree, wire: Wire, **_: Any
     ) -> tuple[Any, Any]:
-        return on_shards(exchange, wire, (updates,), (wire.key,))[0], state
+        (combined,) = on_shards(exchange, wire, (updates,), (wire.key,))
+        if codec is not None:
+            combined = refuse_derivative("adasum", combined, updates, "Use codec=None.")
+        return combined, state
 
     def convert(state: Any, resume: Resume) -> Any:
         if resume.saved_workers != resume.num_workers:

@@ -25,6 +25,7 @@ from jdml.communicate import Wire
 from jdml.communicate.branch import branch, choose, first_branch
 from jdml.communicate.codecs.sparse_tiles import Shape, SparseTiles, tile_shape
 from jdml.communicate.collectives.checks import check_call, check_names
+from jdml.communicate.collectives.derivatives import refuse_derivative
 from jdml.communicate.collectives.payloads import Axis, finite
 from jdml.communicate.frequency import check_every
 from jdml.communicate.transport import gather_rows
@@ -210,6 +211,7 @@ def _exchange(
         both = (specs, specs)
         run = map_over_other_axes(run, wire, both, both)
     merged, residuals = run(changes, jax.tree.leaves(residual))
+    merged = refuse_derivative("sparse_loco", merged, changes, "Use diloco without a codec.")
     return jax.tree.unflatten(treedef, merged), jax.tree.unflatten(treedef, residuals)
 
 

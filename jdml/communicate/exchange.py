@@ -25,6 +25,7 @@ from jdml._typing import PyTree
 from jdml.communicate.codecs.base import Reducer
 from jdml.communicate.codecs.block_codes import BlockCodes
 from jdml.communicate.collectives.all_reduce import Axis, mean_carrying
+from jdml.communicate.collectives.derivatives import attach_mean_derivative
 from jdml.communicate.compression import (
     Compression,
     keeps_errors,
@@ -83,7 +84,7 @@ def exchange_mean(
 
     Reducers, such as PowerSGD, get full leaves instead, because they compress the matrices of the
     parameters. Set ``is_round`` if the exchange runs only once in many steps, as in local SGD (see
-    :data:`ALONE_IN_A_ROUND`).
+    :data:`ALONE_IN_A_ROUND`). The derivative is that of ``all_reduce_mean``.
     """
     wire = wire or Wire(None)
     bucket_elements = wire.bucket_elements
@@ -118,6 +119,8 @@ def exchange_mean(
         state = ()
     if wire.cargo and exact is not None:
         wire.cargo.deliver(exact)
+    if codec is not None:
+        mean = attach_mean_derivative("exchange_mean", mean, tree, axis, codec)
     return mean, state
 
 

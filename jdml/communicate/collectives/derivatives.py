@@ -94,6 +94,29 @@ def run_with_derivative(
     return with_transpose(forward, backward)(x, key)
 
 
+def attach_mean_derivative(
+    name: str, mean: PyTree, x: PyTree, axis: Axis, codec: Compression
+) -> PyTree:
+    """Returns ``mean``, a compressed and invariant mean of ``x``, with the exact one's derivative.
+
+    Unlike :func:`run_with_derivative`, this leaves the exchange itself outside of the rule.
+    """
+    if not can_carry_activations(codec):
+        refuse = functools.partial(_refuse, name, codec)
+        return with_transpose(lambda x, mean: mean, refuse)(x, mean)
+    exact = functools.partial(jax.lax.pmean, axis_name=axis)
+    return _with_exact_tangents(lambda x, mean: mean, exact)(x, mean)
+
+
+def refuse_derivative(name: str, result: PyTree, x: PyTree, advice: str) -> PyTree:
+    """Returns ``result``, a compressed function of ``x``; its backward pass raises an error."""
+
+    def refuse(*_: Any) -> PyTree:
+        raise ValueError(f"{name}: cannot differentiate through compressed messages. {advice}")
+
+    return with_transpose(lambda x, result: result, refuse)(x, result)
+
+
 def with_transpose(
     forward: Callable[..., PyTree], backward: Callable[..., PyTree]
 ) -> Callable[..., PyTree]:

@@ -20,6 +20,7 @@ from jdml.communicate.codecs.names import format_codec
 from jdml.communicate.codecs.packing import pack, unpack
 from jdml.communicate.codecs.plain import Identity
 from jdml.communicate.collectives.checks import check_call
+from jdml.communicate.collectives.derivatives import refuse_derivative
 from jdml.communicate.collectives.payloads import key_of
 from jdml.communicate.topology.graph import Graph
 from jdml.communicate.topology.permutations import Permutation
@@ -159,6 +160,8 @@ def neighbour_sum(
     received, sent = map_in_buckets(
         exchange, leaves, codec or _Whole(), limit, num_results=2, keeps_float64=codec is None
     )
+    if codec is not None:
+        received, sent = refuse_derivative("mix", (received, sent), leaves, "Use codec=None.")
     return jax.tree.unflatten(treedef, received), jax.tree.unflatten(treedef, sent)
 
 
