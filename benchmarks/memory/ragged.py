@@ -84,7 +84,7 @@ def plain_step(num_tokens: int) -> jax.stages.Lowered:
         jax.eval_shape(OPTIMIZER.init, model),
         jax.ShapeDtypeStruct((num_tokens, WIDTH), "float32"),
     )
-    gpu = jax.sharding.SingleDeviceSharding(gpu_devices("h100", 1)[0])
+    gpu = jax.sharding.make_single_device_sharding(gpu_devices("h100", 1)[0])
     return jax.jit(step, in_shardings=gpu, donate_argnums=(0, 1)).lower(*shapes)
 
 

@@ -36,7 +36,6 @@ from jdml.sharding.constrain import no_mesh, remove_spec_axes
 from jdml.sharding.mesh import WORKERS
 from jdml.sharding.multihost.weights import check_same_types, sync_across_hosts
 from jdml.sharding.paths import leaves_with_paths
-from jdml.sharding.place import check_no_tracers
 from jdml.sharding.user_mesh.created_specs import read_created_specs
 from jdml.sharding.user_mesh.roles import UserMesh
 from jdml.sharding.user_mesh.tracer import UserMeshTracer
@@ -54,7 +53,6 @@ def flatten_state(state: Sequence[Any]) -> tuple[list[Any], Callable[..., Any]]:
     In place of each ``jax.Ref``, it builds a ``RefValue``, unless it gets ``makes_refs=True``.
     """
     call = CallArguments.from_call(tuple(state), {}, {}, ())
-    check_no_tracers(call.graphdef)
     leaves, structure = jax.tree.flatten((call.variables, call.args))
     # `rebuild` must not close over `call`, which would keep the arrays alive.
     graphdef = call.graphdef

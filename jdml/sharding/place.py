@@ -205,7 +205,6 @@ def _compile_init(
             model = make_model(*args)
         if holds_modules(model):
             graphdef, model = nnx.split(model, graph=True)
-            check_no_tracers(graphdef)
             graphdefs[:] = [graphdef]
         return model
 
@@ -253,18 +252,6 @@ def _compile_init(
         for x, shape, sharding in zip(leaves, shapes, leaf_shardings, strict=True)
     ]
     return jitted, assemble, jax.tree.unflatten(treedef, abstract_leaves)
-
-
-def check_no_tracers(graphdef: Any) -> None:
-    """Rejects arrays in plain module attributes, which Flax treats as static while tracing."""
-    for name, attribute in getattr(graphdef, "attributes", ()):
-        if isinstance(getattr(attribute, "value", None), jax.core.Tracer):
-            raise ValueError(
-                f"init: the module's attribute {name!r} is a plain array, which Flax takes for a "
-                "constant while a function is traced. Keep it as nnx.Param(...) or nnx.data(...); "
-                "or make the module first and place it: shard(model, mesh, specs(model, mesh, "
-                "rules))"
-            )
 
 
 def _pad(x: Any, shape: tuple[int, ...]) -> Any:

@@ -114,10 +114,11 @@ def test_the_state_of_an_optimiser_lies_like_the_model_beside_it(mesh):
     assert flat["1/opt_state/0/v_col/kernel"] == P("fsdp", None)
 
 
-def test_arrays_that_flax_loses_while_it_is_traced(mesh):
+def test_a_plain_array_of_a_module_is_initialized_and_sharded(mesh):
     class Plain(nnx.Module):
         def __init__(self, key):
             self.w = jax.random.normal(key, (8, 8))
 
-    with pytest.raises(ValueError, match=r"attribute 'w' is a plain array.*nnx\.Param"):
-        init(Plain, mesh, infer_fsdp(1), jax.random.key(0))
+    model = init(Plain, mesh, infer_fsdp(1), jax.random.key(0))
+    assert "fsdp" in model.w.sharding.spec
+    assert (model.w == Plain(jax.random.key(0)).w).all()

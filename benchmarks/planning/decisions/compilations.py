@@ -39,17 +39,18 @@ def counting_compilations(folder: Path | None = None) -> Iterator[set[str]]:
     keys: set[str] = set()
     compile_with_xla = compiler.compile_or_get_cached
 
-    def compile_and_count(backend: Any, module: Any, devices: Any, options: Any, *rest: Any) -> Any:
+    def compile_and_count(*arguments: Any) -> Any:
+        backend, module, options, _, devices, *_ = arguments
         if not _MATMUL.search(module.operation.get_asm(large_elements_limit=16)):
-            return compile_with_xla(backend, module, devices, options, *rest)
+            return compile_with_xla(*arguments)
         # The last argument omits the addresses of partitioning rules, which change with each trace.
         key = compilation_cache.get_cache_key(module, devices, options, backend, True)
         keys.add(key)
-        if folder is None or devices.flat[0].platform != "gpu":
-            return compile_with_xla(backend, module, devices, options, *rest)
+        if folder is None or devices[0].platform != "gpu":
+            return compile_with_xla(*arguments)
         file = folder / f"{key}.pickle.gz"
         if not file.exists():
-            _store(compile_with_xla(backend, module, devices, options, *rest), file)
+            _store(compile_with_xla(*arguments), file)
         return _load(file)
 
     with mock.patch.object(compiler, "compile_or_get_cached", compile_and_count):

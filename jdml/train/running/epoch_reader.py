@@ -18,7 +18,6 @@ from jdml.train.running.source_epochs import SourceEpochs
 from jdml.train.running.sources import (
     BatchFingerprint,
     fingerprint_batch,
-    forget_loaded_state,
     get_epoch_length,
     is_from,
     is_list,
@@ -252,7 +251,7 @@ class EpochReader:
             return peeked.batch
         if self._iterator is None:
             self._begin_epoch()
-        restored_state, self._restored_state = self._restored_state, None
+        self._restored_state = None
         notes_order = self._is_iterator_new and self.kind == "plain"
         self._is_iterator_new = False
         if notes_order:
@@ -260,8 +259,6 @@ class EpochReader:
         batch = call_in_callers_mesh(next, self._iterator, None)
         if notes_order:
             self._torch_order.after_first_batch()
-        if restored_state is not None:
-            forget_loaded_state(self.source)
         return batch
 
     def peek(self) -> PyTree | None:

@@ -67,15 +67,6 @@ def _get_local_part(x: Any, dim: int) -> Any:
     return np.concatenate([np.moveaxis(shards[start], dim, 0).ravel() for start in sorted(shards)])
 
 
-def forget_loaded_state(source: Any) -> None:
-    """Keeps a later run from starting at a state that the source's iterator has already applied.
-
-    Hugging Face's ``IterableDataset`` applies a loaded state whenever it starts that state's epoch.
-    """
-    if is_from(source, "datasets"):
-        source.load_state_dict({})
-
-
 def is_from(source: Any, package: str) -> bool:
     """Returns whether the source's class is defined in a package."""
     return type(source).__module__.partition(".")[0] == package

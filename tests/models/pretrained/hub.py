@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from jdml.weight_files.hub import _open_repository
+from tests.support.waiting import PATIENCE
 
 COMMIT = "0123456789abcdef0123456789abcdef01234567"
 MODEL = "somebody/small"
@@ -100,6 +101,8 @@ def ask(tmp_path, monkeypatch):
     _open_repository.cache_clear()
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(constants, "HF_HUB_CACHE", str(tmp_path / "cache"))
+    # The environment may set a limit that is too large for a socket without TLS.
+    monkeypatch.setattr(constants, "HF_HUB_ETAG_TIMEOUT", PATIENCE)
 
     def to(address):
         monkeypatch.setattr(constants, "ENDPOINT", address)

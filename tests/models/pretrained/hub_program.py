@@ -16,6 +16,7 @@ from jdml.runtime.messages import all_gather
 from jdml.weight_files.hub import local_path
 from tests.models.pretrained.hub import MODEL, serving
 from tests.support.pretrained_folder import write_tokenizer
+from tests.support.waiting import PATIENCE
 
 number = int(os.environ["JDML_PROCESS_ID"])
 root = Path(sys.argv[1], str(number))
@@ -29,6 +30,7 @@ for commit in commits:
 with serving(root, commits[::-1] if number else commits, faults=[429] * number) as (address, _):
     constants.HF_HUB_CACHE = str(root / "cache")
     constants.ENDPOINT = address
+    constants.HF_HUB_ETAG_TIMEOUT = PATIENCE
     constants.HUGGINGFACE_CO_URL_TEMPLATE = address + "/{repo_id}/resolve/{revision}/{filename}"
     early = local_path(f"{MODEL}@main").name
     jdml.initialize()

@@ -95,7 +95,7 @@ def test_each_row_of_a_sample_is_one_drawn_document(tmp_path):
     texts = [str(n * n) for n in range(1, 41)]
     text = text_of(tmp_path / "text", texts[:15], texts[15:])
     same, sampler = (PoissonSampler(np.arange(40), 20, insecure_seed=0) for _ in range(2))
-    sharding = jax.sharding.SingleDeviceSharding(jax.devices()[0])
+    sharding = jax.sharding.make_single_device_sharding(jax.devices()[0])
     rows, present = jax.device_get(next(PrivateBatches(text, sampler, sharding)))
     numbers, expected = next(same)
     np.testing.assert_array_equal(present, expected)

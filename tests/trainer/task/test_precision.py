@@ -252,7 +252,7 @@ def test_the_planner_prices_the_dtype(chip, factor, fast):
     options = jdml.jit(loss_fn)._options
     (line,) = describe_dtype_costs(slow, options)
     assert f"{factor} times the time and twice the memory of {fast}" in line
-    assert (f"pass precision={fast!r}" in line) == (fast == "bfloat16")  # all that jdml.jit takes
-    (line,) = describe_dtype_costs(slow, jdml.jit(loss_fn, precision="bfloat16")._options)
+    assert f"pass precision={fast!r}" in line
+    (line,) = describe_dtype_costs(slow, jdml.jit(loss_fn, precision=fast)._options)
     assert "pass precision=" not in line
     assert describe_dtype_costs(mixed, options) == []
