@@ -58,10 +58,6 @@ os.environ.update(NOWHERE)  # no test can reach a cloud, whatever path it uses
 os.environ["XLA_FLAGS"] = (
     os.environ.get("XLA_FLAGS", "") + " --xla_cpu_parallel_codegen_split_count=1"
 )
-# With this flag JAX 0.10 compiles a small program in a third of the time, because it generates the
-# code of fused operations without MLIR. Newer versions may not know it, and end at unknown flags.
-if jax.__version_info__ < (0, 11):
-    os.environ["XLA_FLAGS"] += " --xla_cpu_use_fusion_emitters=false"
 
 # If eight devices factorize matrices at the same time, each with its own thread pool, a QR of 512 ×
 # 512 can take minutes. SciPy reads this when it is first needed, which is later.

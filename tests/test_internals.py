@@ -82,18 +82,6 @@ def test_the_cpus_get_gloo(client, monkeypatch):
     assert factories["cpu"].factory().platform == "cpu"
 
 
-def test_a_cached_program_is_rejected_by_its_text(monkeypatch):
-    entry = jax.jit(jnp.sin).lower(X).compile().runtime_executable(), 1
-    monkeypatch.setattr(compilation_cache, "get_executable_and_time", lambda *_: entry)
-    for word, wanted in ("cosine(", entry), ("sine(", (None, None)):
-        processes.reject_cached_programs(lambda text, word=word: word in text)
-        devices = jax.devices()
-        assert (
-            compilation_cache.get_executable_and_time("", None, devices[0].client, devices)
-            == wanted
-        )
-
-
 # Calls
 
 
@@ -211,17 +199,6 @@ def test_a_deleted_cache_is_created_again(tmp_path, monkeypatch):
     processes.repair_cache_in(tmp_path / "deleted")
     jax.jit(lambda x: x + 1)(1)
     assert (tmp_path / "deleted").is_dir()
-
-
-def test_errors_can_leave_out_a_tracers_origin():
-    def message():
-        with pytest.raises(jax.errors.TracerBoolConversionError) as error:
-            jax.make_jaxpr(lambda x: bool(x))(1)
-        return str(error.value)
-
-    with modules.without_origins_in_errors():
-        assert "while tracing" not in message()
-    assert "while tracing" in message()
 
 
 # Checkpoints

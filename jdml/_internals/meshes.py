@@ -44,9 +44,7 @@ class MeshContext(NamedTuple):
         """Makes this the current context."""
         from jax._src import config, mesh
 
-        # JAX 0.10 has this variable in `config`.
-        device_context = vars(mesh).get("device_context") or vars(config)["device_context"]
-        previous = device_context.swap_local(self.concrete)
+        previous = mesh.device_context.swap_local(self.concrete)
         try:
             with (
                 # JAX can switch to a mesh of another size only by way of the empty mesh.
@@ -56,7 +54,7 @@ class MeshContext(NamedTuple):
             ):
                 yield
         finally:
-            device_context.set_local(previous)
+            mesh.device_context.set_local(previous)
 
 
 def relabel_array(array: Any, sharding: NamedSharding) -> Any:

@@ -45,26 +45,3 @@ def visiting_new_variables(visit: Callable[[Any], None]) -> Iterator[None]:
             yield
         finally:
             variable_class.__init__ = initialize
-
-
-@contextlib.contextmanager
-def without_origins_in_errors() -> Iterator[None]:
-    """Omits a tracer's origin from error messages, because JAX scans the whole trace to find it.
-
-    Flax 0.12.8 causes and catches such an error for each key that an ``Rngs`` draws, so the time to
-    trace a model's creation would grow with the square of its layers.
-    """
-    from jax.interpreters.partial_eval import DynamicJaxprTracer
-
-    tracer: Any = DynamicJaxprTracer
-    describe = tracer._origin_msg
-    tracer._origin_msg = _no_origin
-    try:
-        yield
-    finally:
-        if describe is not _no_origin:  # otherwise another thread restores it
-            tracer._origin_msg = describe
-
-
-def _no_origin(tracer: object) -> str:
-    return ""

@@ -44,22 +44,6 @@ def use_gloo_on_loopback() -> None:
     xla_bridge.register_backend_factory("cpu", make_client, priority=0, fail_quietly=False)
 
 
-def reject_cached_programs(is_rejected: Callable[[str], bool]) -> None:
-    """Treats a cached multi-device CPU program as a cache miss if ``is_rejected(hlo_text)``."""
-    from jax._src import compilation_cache
-
-    read = compilation_cache.get_executable_and_time
-
-    def read_if_safe(key: str, options: Any, backend: Any, devices: Any, *rest: Any) -> Any:
-        executable, seconds = read(key, options, backend, devices, *rest)
-        is_checked = backend.platform == "cpu" and len(devices) > 1
-        if is_checked and executable and is_rejected(executable.hlo_modules()[0].to_string()):
-            return None, None
-        return executable, seconds
-
-    compilation_cache.get_executable_and_time = read_if_safe  # type: ignore[assignment]
-
-
 def repair_cache_in(folder: Path) -> None:
     """Makes each read of the cache create its folder again, and remove an entry that is damaged.
 

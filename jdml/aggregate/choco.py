@@ -104,9 +104,7 @@ def choco(
             pull = jax.tree.map(
                 lambda p, r, s: p + (r - (1 - self_weight) * s), pull, received, sent
             )
-            # The barrier makes XLA compute ``pull`` once instead of again in the next line. There
-            # is one barrier per leaf: with a common one, jax 0.10 would mark all leaves as varying
-            # over the same axes.
+            # The barrier makes XLA compute ``pull`` once instead of again in the next line.
             pull = jax.tree.map(jax.lax.optimization_barrier, pull)
             mixed = jax.tree.map(lambda x, p: (x + gamma * p).astype(x.dtype), x, pull)
             return mixed, public, pull

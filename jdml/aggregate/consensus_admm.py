@@ -35,12 +35,12 @@ from jdml.aggregate.proximal import (
 from jdml.aggregate.sums import sum_over_workers, sum_terms
 from jdml.aggregate.transformation import check_real, transformation, updates_to
 from jdml.communicate import Wire, exchange_mean, init_exchange
-from jdml.communicate.branch import choose, choose_update, first_branch, needs_two_conditionals
+from jdml.communicate.branch import choose, first_branch
 from jdml.communicate.collectives.all_reduce import Axis, check_exchange
 from jdml.communicate.compression import Compression
 from jdml.communicate.exchange import has_masks
 from jdml.communicate.frequency import check_every
-from jdml.communicate.wire import note_new_params, typed_barrier
+from jdml.communicate.wire import note_new_params
 from jdml.sharding.trees.momentum import has_momentum
 from jdml.sharding.user_mesh.methods import accepts_user_axis
 
@@ -193,7 +193,7 @@ def consensus_admm(
     ) -> tuple[PyTree, ConsensusADMMState]:
         inner_update = functools.partial(inner.update, wire=wire, **extra)
         # XLA updates the parameters in place only if the whole backward pass has read them.
-        updates = typed_barrier(updates)
+        updates = jax.lax.optimization_barrier(updates)
         frozen = jax.tree.map(lambda _: False, params)
         if has_masks(state.inner):
             frozen = find_frozen(inner_update, updates, state.inner, params)
@@ -237,10 +237,10 @@ def consensus_admm(
         x = local.x
         if state.chosen is not None:
             # On GPUs, a kernel that also computed these sums could not update x in place.
-            local = typed_barrier(local)
+            local = jax.lax.optimization_barrier(local)
             rate_sums = sum_terms(rate_terms, 3, local.moves, local.gradients)
             # This barrier frees the gradients and the updates before the exchange needs memory.
-            x, rate_sums = typed_barrier((local.x, rate_sums))
+            x, rate_sums = jax.lax.optimization_barrier((local.x, rate_sums))
         relaxed = x
         if over_relaxation != 1:
             relaxed = jax.tree.map(functools.partial(_relax, over_relaxation), x, state.z)
@@ -273,7 +273,7 @@ def consensus_admm(
         )
         # The norms are the last readers of the old z and x. XLA overwrites these arrays only with
         # values that depend on the norms; otherwise it copies them in every step between rounds.
-        # The condition is never true. A barrier would do the same, but JAX 0.10 ignores it on CPUs.
+        # The condition is never true.
         is_negative = sum(norms) < 0
         z = jax.tree.map(lambda z: jnp.where(is_negative, 0, z), z)
         new_rho, chosen = state.rho, state.chosen
@@ -357,33 +357,21 @@ def _step(
         return end_round(old, take_local_step(state, params)), {}
     cached = jax.jit(take_local_step, inline=True)  # JAX traces it only once for both branches
     # A given rho needs no gradients in the round. As operands, they would only enlarge its memory.
-    suits_branches = state.chosen is not None or needs_two_conditionals()
-    if suits_branches:
-        traced = cached.trace(state, params)
-        # A branch that is skipped returns the old state, which must then have the same dtypes.
-        old_dtypes, new_dtypes = (
-            [getattr(x, "dtype", None) for x in jax.tree.leaves(tree)]
-            for tree in (state.inner, traced.out_info.inner_state)
-        )
-        suits_branches = is_memory_bound(traced.jaxpr) and old_dtypes == new_dtypes
-    if not suits_branches:
+    if state.chosen is None or not is_memory_bound(cached.trace(state, params).jaxpr):
         local = take_local_step(state, params)
         # The barrier makes XLA finish reading z and the dual, which it can then update in place.
-        x, inner_state = typed_barrier((local.x, local.inner_state))
+        x, inner_state = jax.lax.optimization_barrier((local.x, local.inner_state))
         local = local._replace(x=x, inner_state=inner_state)
         branches = lambda: continue_round(old, local), lambda: end_round(old, local)
         return choose("consensus_admm", is_due, branches)
 
     # A conditional's operands are stored in memory. With the local step inside both branches, only
     # the end of a round stores its gradients and updates, which it needs to choose rho.
-    def after_local_step(finish: _Finish) -> Callable[[_Iterate], _Iterate]:
-        return lambda old: finish(old, cached(old.state, old.x))
+    def after_local_step(finish: _Finish) -> Callable[[], _Iterate]:
+        return lambda: finish(old, cached(old.state, old.x))
 
-    old = old._replace(
-        moves=jax.tree.map(lambda x: jnp.zeros(x.shape, x.dtype), traced.out_info.moves)
-    )
-    updates = after_local_step(continue_round), after_local_step(end_round)
-    return choose_update("consensus_admm", is_due, updates, old)
+    branches = after_local_step(continue_round), after_local_step(end_round)
+    return choose("consensus_admm", is_due, branches)
 
 
 def _relax(factor: float, x: jax.Array, z: jax.Array) -> jax.Array:

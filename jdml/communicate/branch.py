@@ -54,35 +54,6 @@ def choose[T: PyTree](
     return result, {f"branch.{name}": index.astype(jnp.float32)}
 
 
-def choose_update[T: PyTree](
-    name: str, index: jax.Array, updates: tuple[Callable[[T], T], Callable[[T], T]], state: T
-) -> tuple[T, dict[str, jax.Array]]:
-    """Runs :func:`choose` on two functions that each overwrite parts of ``state``.
-
-    Args:
-      name: As in :func:`choose`.
-      index: bool scalar, the same on every worker.
-      updates: The functions for False and True. Only the second may communicate between workers.
-      state: Their argument, which has the structure, shapes and dtypes of their results.
-    """
-    if_false, if_true = updates
-    if not needs_two_conditionals():
-        return choose(name, index, (lambda: if_false(state), lambda: if_true(state)))
-    updated = branch(~index, lambda: if_false(state), lambda: state)
-    return choose(name, index, (lambda: updated, lambda: if_true(updated)))
-
-
-def needs_two_conditionals() -> bool:
-    """Whether :func:`choose_update` gives each function a conditional of its own.
-
-    On CPUs, the XLA of JAX 0.10 copies each array that one branch overwrites and a later branch
-    reads, and also a worker's arrays that are updated outside of a conditional. It copies nothing
-    for two conditionals whose first branches are empty. A sharded worker keeps one conditional,
-    because the bytes of its collectives are only counted in those of :func:`choose`.
-    """
-    return jax.__version_info__ < (0, 11) and is_one_cpu_device()
-
-
 def is_one_cpu_device() -> bool:
     """Whether this worker is a single CPU device, which therefore holds its arrays unsharded."""
     return platform() == "cpu" and not automatic_axes()

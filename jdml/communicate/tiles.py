@@ -112,8 +112,6 @@ def in_tiles(exchange: Exchange) -> Exchange:
         if platform() != "gpu":
             # Without the barrier, XLA would reshape every operand of the last decoding step to the
             # shape of the leaf. A CPU would also decode again in each kernel of the optimizer.
-            # There is one barrier per array: with a common one, jax 0.10 would mark the mean as
-            # varying over the workers, like the error.
             out = jax.tree.map(jax.lax.optimization_barrier, out)
         mean, error = out
         return mean.reshape(-1), None if error is None else error.reshape(-1)

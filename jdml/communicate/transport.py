@@ -35,7 +35,7 @@ def permute(x: jax.Array, axis: Axis, pairs: Sequence[tuple[int, int]]) -> jax.A
 
     Workers that receive nothing get zeros. Workers are numbered like ``jax.lax.axis_index(axis)``,
     row-major in the order of ``axis``. ``jax.lax.ppermute`` numbers them in the order of the mesh
-    instead; jax 0.10 does so silently, and 0.12 raises an error if the orders differ.
+    instead, and raises an error if the orders differ.
     """
     mutual = sorted(map(tuple, pairs)) == [(0, 1), (1, 0)]
     if mutual and jax.lax.axis_size(axis) == 2 and worth_duplex(x):

@@ -259,19 +259,6 @@ def is_equality_claim(equation: JaxprEqn, axis: str) -> bool:
     return get_checkpoint_name(equation) == f"{_EQUALITY_MARKER}{axis}"
 
 
-def typed_barrier(tree: PyTree) -> PyTree:
-    """``jax.lax.optimization_barrier``, after which each leaf varies over the same axes as before.
-
-    JAX 0.10 marks all results of a barrier as varying over the axes of any operand. An optimizer's
-    step count would then be stored once per worker.
-    """
-
-    def restore_type(old: jax.Array, new: jax.Array) -> jax.Array:
-        return claim_equal(new, tuple(varying_axes(new) - varying_axes(old)))
-
-    return jax.tree.map(restore_type, tree, jax.lax.optimization_barrier(tree))
-
-
 def _claim_abstract_eval(aval: Any, *, axes: tuple[str, ...]) -> Any:
     mat = aval.mat
     return aval.update(manual_axis_type=mat.update(varying=mat.varying - set(axes)))

@@ -102,7 +102,7 @@ class StepCaller:
         """Runs ``ahead_of_time``, or else finds or plans the program for these arguments."""
         call = self._plans.parse(args, kwargs)
         leaves, structure = flatten_call(call)
-        if any(map(is_deleted, leaves)):  # JAX 0.10 may crash instead of raising an error.
+        if any(map(is_deleted, leaves)):  # JAX's own error would not name the array.
             call.check_not_deleted(self._options.caller)
         with hiding_callers_mesh(self._options):
             cached = ahead_of_time.match(call, leaves, is_joined=False) if ahead_of_time else None

@@ -1,8 +1,8 @@
 """Matmuls of activations and kernels, with device-specific backward passes.
 
-``product`` is the matmul of dense layers. The gradient of its kernel is a sum over all tokens. From
-JAX 0.12 on, XLA's CPU library computes this sum up to 1.6 times as fast in chunks of 512 tokens as
-all at once. Earlier versions gain nothing. ``head_product`` is the matmul of the output head.
+``product`` is the matmul of dense layers. The gradient of its kernel is a sum over all tokens.
+XLA's CPU library computes this sum up to 1.6 times as fast in chunks of 512 tokens as all at once.
+``head_product`` is the matmul of the output head.
 """
 
 import functools
@@ -25,7 +25,7 @@ def product(x: jax.Array, kernel: jax.Array) -> jax.Array:
     """Computes ``x @ kernel``, with a chunked kernel gradient where that is faster."""
     is_long = x.ndim == 2 and len(x) % PART == 0 and len(x) >= _FEWEST_PARTS * PART
     is_small = kernel.dtype == jnp.float32 and kernel.size <= _LARGEST_KERNEL
-    if is_long and is_small and jax.__version_info__ >= (0, 12) and is_on_one_cpu():
+    if is_long and is_small and is_on_one_cpu():
         return in_parts(x, kernel)
     return x @ kernel
 

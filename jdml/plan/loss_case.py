@@ -9,7 +9,6 @@ from jax.sharding import Mesh
 from jdml._typing import PyTree
 from jdml.compiler.costs.layout import Layout, get_pipeline_codecs, parse_schedule
 from jdml.compiler.costs.traced.case import TracedRun, get_shapes
-from jdml.compiler.loss_passes.remat import remat_options
 from jdml.compiler.passes import LossSettings, run_loss_passes
 from jdml.compiler.pipeline.automatic.loss import pipeline_layers
 from jdml.plan.compiling.run import CompilableRun
@@ -65,7 +64,6 @@ class LossCase(TracedRun, CompilableRun):
         fraction = self._choose_remat_fraction(self._make_step_costs(layout))
         loss_fn, specs = self._loss_and_specs(layout, mesh, fraction)
         has_workers = self._has_workers(layout)
-        has_checkpoints = fraction > 0 or self.blocks.others != "none"
         init_state, step = assemble_step(
             loss_fn,
             self.algorithm.chain(self.optimizer) if has_workers else self.optimizer,
@@ -76,7 +74,6 @@ class LossCase(TracedRun, CompilableRun):
             accumulate=self.accumulate,
             loss_per_part=not self.whole_batch,
             frozen=self.frozen,
-            compiler_options=remat_options(mesh) if has_checkpoints else None,
             model_state="mean" if has_state else None,
         )
         model_state = get_shapes(self.model_state) if has_state else ()

@@ -24,7 +24,6 @@ from jdml.sharding.mesh import make_mesh
 from jdml.sharding.multihost.arrays import global_batch, to_host
 from jdml.sharding.operations.gathered import call_gathered
 from jdml.sharding.paths import leaves_with_paths
-from jdml.sharding.programs import cache_guard
 from jdml.sharding.programs.collectives import Collective, bytes_per_axis, collectives
 from jdml.sharding.programs.gpus import WITHOUT_GPUS, compiling_without_gpus, gpu_devices
 from jdml.sharding.programs.launches import HostWait, Launches, launches
@@ -117,4 +116,3 @@ __all__ = [
 ]
 
 import_on_demand(__name__)
-cache_guard.install()

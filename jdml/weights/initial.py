@@ -16,7 +16,7 @@ from jax.extend.core import ClosedJaxpr
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from jdml._checks import abridged, get_signature
-from jdml._internals.modules import tracers_as_data, without_origins_in_errors
+from jdml._internals.modules import tracers_as_data
 from jdml._internals.refs import discharge_refs
 from jdml._typing import PyTree
 from jdml.sharding import init, no_mesh, shardings
@@ -80,12 +80,7 @@ class InitialWeights:
             return
         tracer = UserMeshTracer(caller, user)
         try:
-            with (
-                tracers_as_data(),
-                without_origins_in_errors(),
-                nnx.use_eager_sharding(False),
-                no_mesh(),
-            ):
+            with tracers_as_data(), nnx.use_eager_sharding(False), no_mesh():
                 self._jaxpr = jax.make_jaxpr(
                     lambda: tracer.call(lambda: self._record_model(model()))
                 )()

@@ -120,13 +120,7 @@ def plain():
     return analysed(optax.adamw(1e-2))[1]
 
 
-updated_in_place = pytest.mark.xfail(
-    jax.__version_info__ < (0, 11), reason="XLA of JAX 0.10 copies each worker's own state"
-)
-
-
 @pytest.mark.slow
-@updated_in_place
 def test_local_training_only_needs_space_for_gradients(plain):
     """Each worker's own parameters and moments are updated in place, without copies."""
     assert plain.temp_size_in_bytes / COPY == pytest.approx(1, abs=0.1)
@@ -152,13 +146,10 @@ def test_keeps_as_many_copies_as_stated(name):
 
 
 QUICK = ("mean_gradients", "average_params H=2", "parameter_server")
-COPIED_BY_JAX_0_10 = ("consensus_admm", "gossip", "choco", "dgc, all sent")
 
 
 def marked(name):
     marks = [] if name in QUICK else [pytest.mark.slow]
-    if name in COPIED_BY_JAX_0_10:
-        marks.append(updated_in_place)
     return pytest.param(name, marks=marks)
 
 

@@ -61,10 +61,8 @@ def test_a_step_without_exchange_passes_over_parameters_as_plain_training_does()
     init, step = make_step(lambda p, x, key: (loss(p, x), {}), optax.chain(adamw, diloco), mesh)
     batch = global_batch(jnp.ones((WORKERS, SIDE)), mesh)
     alone, exchange = passes(step.lower(init(params), batch))
-    # With JAX 0.10 the step copies each worker's parameters and moments. The tolerance is for
-    # counters and the loss.
-    copying = 5 if jax.__version_info__ < (0, 11) else 0
-    assert alone == pytest.approx(plain + copying, rel=0.01)
+    # The tolerance is for counters and the loss.
+    assert alone == pytest.approx(plain, rel=0.01)
     # The distance from the anchor (3), its sum (2) and mean (2), the momentum (3), the anchor (4),
     # and its copy (2).
     assert exchange < 16.1

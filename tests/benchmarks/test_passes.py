@@ -7,7 +7,6 @@ from benchmarks.communication import passes
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(jax.__version_info__ < (0, 11), reason="JAX 0.10 fuses across barriers on CPUs")
 def test_the_commands_update_decodes_and_clips_in_few_passes():
     *_, commands = passes.UPDATES.values()
     assert commands.minimum < passes.count_bytes(commands, jax.devices()[:2]) < 85

@@ -13,7 +13,6 @@ import jdml
 from jdml.compiler import xla_options as compiler_options
 from jdml.compiler.planning.planned_step import get_compiler_options
 from jdml.compiler.step_plan import MemoryPolicy
-from jdml.rewrite import remat_options
 from jdml.sharding import ASYNCHRONOUS_ON_GPU, ASYNCHRONOUS_ON_TPU, make_mesh, overlap_options
 from jdml.train import make_step
 
@@ -130,21 +129,6 @@ def test_one_device_has_nothing_to_overlap(platform, monkeypatch):
     defaults_of(platform, monkeypatch)
     assert overlap_options(jax.sharding.Mesh(jax.devices()[:2], "data"))
     assert overlap_options(jax.sharding.Mesh(jax.devices()[:1], "data")) == {}
-
-
-@pytest.mark.slow
-@pytest.mark.skipif(not remat_options(), reason="this JAX recomputes without options")
-def test_none_removes_the_options_of_recomputation(compiled):
-    def loss_fn(weights, x):
-        for up, down in weights:
-            x = x + jax.numpy.tanh(x @ up) @ down
-        return x.mean()
-
-    layer = np.ones((4, 32), "f4"), np.ones((32, 4), "f4")
-    arguments = [layer] * 3, loss_fn, optax.sgd(0.1), np.ones((64, 4), "f4")
-    for given in (None, dict.fromkeys(remat_options())):
-        jdml.Trainer(*arguments, mesh={}, remat="full", compiler_options=given).lower().compile()
-    assert compiled == [remat_options(), {}]
 
 
 @pytest.mark.parametrize(

@@ -51,10 +51,8 @@ def test_a_device_holds_one_layer_at_a_time():
     largest = max(math.prod(map(int, dims.split(","))) for dims in stacked)
     assert largest == SHAPE.embed_dim * SHAPE.mlp_dim / 8  # a shard of the largest kernel
     # In float32 layers: a shard of the gradient is 0.125, and a gathered int8 copy would add 0.25.
-    # The CPU compiler of JAX 0.10 reuses fewer buffers of shards, and needs 0.34.
-    share = 0.36 if jax.__version_info__ < (0, 11) else 0.3
     few, many = (step.memory_analysis().temp_size_in_bytes for step in steps)
-    assert (many - few) / 20 < share * 4 * SHAPE.num_layer_params
+    assert (many - few) / 20 < 0.3 * 4 * SHAPE.num_layer_params
 
 
 @pytest.mark.tpu_compile

@@ -3,7 +3,6 @@
 import jax
 import jax.numpy as jnp
 import numpy as np
-import pytest
 
 from jdml.models.products import PART, in_parts, product
 from jdml.sharding import make_mesh, no_mesh, presets, use_rules
@@ -27,7 +26,6 @@ def test_a_frozen_kernel_costs_no_product():
     assert str(traced).count("dot_general") == 2
 
 
-@pytest.mark.skipif(jax.__version_info__ < (0, 12), reason="parts gain nothing")
 def test_only_whole_arrays_on_a_cpu_are_divided():
     def is_divided(x):
         return "in_parts" in str(jax.make_jaxpr(lambda x: product(x, KERNEL))(x))

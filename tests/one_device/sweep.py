@@ -18,7 +18,6 @@ import argparse
 import functools
 import math
 import multiprocessing
-import os
 import sys
 from concurrent.futures.process import BrokenProcessPool, ProcessPoolExecutor
 
@@ -145,9 +144,6 @@ def main():
     mesh_sizes = [math.prod(sizes.values()) for sizes in meshes + row_meshes]
     jax.config.update("jax_num_cpu_devices", max(8, *mesh_sizes))
     jax.config.update("jax_disable_most_optimizations", True)
-    if jax.__version_info__ < (0, 11):  # compiles eight times as fast
-        flags = os.environ.get("XLA_FLAGS", "")
-        os.environ["XLA_FLAGS"] = f"{flags} --xla_cpu_use_fusion_emitters=false"
 
     process, num_faults = Subprocess(), 0
     searches = list_searches(options.kinds, meshes, row_meshes, not options.unguarded)

@@ -21,8 +21,8 @@ WRONG_IN_XLA = {
     ),
     "padding that keeps three rows": Chain({"seq": 8}, (1, 1, 30), (Pad("lax", (-27, 2)),)),
     "dilating one row per device": Chain(SEQ, (1, 2, 4), (Pad("lax", (8, 4), interior=1),)),
-    "uneven scatter in JAX 0.10": Chain(DATA_AND_SEQ, (4, 1, 31), (Resize("nearest", 2),)),
-    "uneven stride in JAX 0.10": Chain(
+    "uneven scatter": Chain(DATA_AND_SEQ, (4, 1, 31), (Resize("nearest", 2),)),
+    "uneven stride": Chain(
         {"data": 2, "seq": 2, "model": 2}, (2, 1, 23, 2), (Conv(1, (0, 0), 1, stride=3),)
     ),
 }

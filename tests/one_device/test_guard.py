@@ -201,8 +201,7 @@ def test_workers_move_rows_and_random_keys_on_a_mesh_with_seq(axes, mapping):
         x = jnp.pad(x[:, :-1], ((0, 0), (1, 2), (0, 0)), "reflect")[:, 1::2]
         x = jax.lax.dynamic_update_slice_in_dim(x, x[:, :2] ** 2, 3, axis=1)
         x = jnp.pad(x, ((0, 0), (1, 1), (0, 0)))
-        if axes == "Auto":  # JAX 0.10 cannot differentiate a sort with Explicit axes.
-            x = jnp.sort(x, axis=1)
+        x = jnp.sort(x, axis=1)
         return jnp.mean(x[:, 1:] ** 2), {}
 
     def sharded_matmul(x, kernel):

@@ -18,7 +18,7 @@ WRONG_IN_XLA = {
         "1x1 convolution of 16 rows, 8 to 1, gradient 1: b:C h:A w:B | b:C+B h:A | i:C",
         "gather in each row of 8 rows and 32 entries: b:A+C v:B | b:A s:B+C | s:A+C d:B",
     ],
-    "only in JAX 0.10": [
+    "grouped and spatially sharded convolutions": [
         "grouped convolution of 32 rows, 8 to 8, gradient 1: b:C+B o:A | b:A+B | o:A+B",
         "depthwise convolution of 16 rows, 4 to 16, gradient 1: b:A+B | b:A o:C+B | o:C",
         "dilated convolution of 16 rows, 8 to 1, gradient 0: h:B | i:A | b:B h:A+C",

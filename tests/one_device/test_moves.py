@@ -28,7 +28,7 @@ WRONG_IN_XLA = [
     Case(Window(34, "sum", 2, 2, dilation=2), result=None),
 ]
 
-# These abort XLA, fail to compile, or are wrong in only one version of JAX.
+# These abort XLA, fail to compile, or have given wrong results.
 OTHER_FAULTS = {
     "uneven reshape": (8, Case(Reshape(39, (78, 1, 1)))),
     "dilating replicated rows": (3, Case(Pad(6, 0, 1, interior=1), operands=None)),

@@ -83,7 +83,7 @@ with refused(r"different weights .*float32\[16, 129\]"):
 with refused(r"init: .* different weights .*float32\[3\]"):
     jdml.sharding.init(lambda: jnp.zeros(2 + ME), jdml.make_mesh({"data": 2}), jax.P())
 table = np.random.default_rng(ME).normal(size=(16, 512)).astype(np.float32)
-with refused("different programs"):  # newer versions of JAX keep large constants out of the text
+with refused("different programs"):  # JAX keeps large constants out of the text
     small(lambda w, x: jnp.mean(w * x @ table), optax.sgd(0.1)).step(BATCH)
 with refused("the optimizer's init: .* different programs"):
     small(lambda w, x: jnp.mean(w * x), optax.inject_hyperparams(optax.sgd)(1.0 + ME)).step(BATCH)

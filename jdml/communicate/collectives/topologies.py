@@ -32,7 +32,7 @@ from jdml.communicate.collectives.payloads import (
     sum_scattered,
 )
 from jdml.communicate.error_feedback import ErrorFeedback
-from jdml.communicate.wire import claim_equal, mark_varying, typed_barrier
+from jdml.communicate.wire import claim_equal, mark_varying
 from jdml.sharding.platforms import platform, stored_on_cpu
 
 Feedback = ErrorFeedback | None
@@ -70,7 +70,7 @@ def two_phase(
         # Without the barrier, XLA's scheduler would overlap the all-gather with the error
         # computation instead of a matmul (v5e, libtpu 0.0.53; H100, jax 0.12.1). A TPU overlaps an
         # all-gather only with matmuls, so the all-gather would block everything else.
-        mean, sent = typed_barrier((mean, sent))
+        mean, sent = jax.lax.optimization_barrier((mean, sent))
     error = stored_on_cpu(own_row(sent.error(codec), own_error, axis))
     return in_one(mean, vector), in_one(error, vector)
 

@@ -35,7 +35,6 @@ from jdml.kernels.attention.form import KEPT
 from jdml.runtime.warn import log_once_per_job
 from jdml.sharding.mesh import Sizes, as_mesh
 from jdml.sharding.operations.layer_scan import is_scan_overridden
-from jdml.sharding.platforms import platform
 from jdml.tracing.dataflow import collect_inputs, filter_variables
 from jdml.tracing.interpret import bind
 from jdml.tracing.primitives import is_checkpoint
@@ -77,8 +76,7 @@ def remat_blocks[Function: Callable[..., Any]](
     ``jax.checkpoint`` calls are preserved, and effects such as ``jax.debug.print`` run once.
 
     The head after the last layer is not recomputed, because the backward pass begins with it. A
-    ``fraction`` below 1 can split a scan in two, which copies the weight shards. On CPUs, compile
-    the step with :func:`remat_options`.
+    ``fraction`` below 1 can split a scan in two, which copies the weight shards.
 
     Examples:
       >>> import jax, jax.numpy as jnp
@@ -165,18 +163,14 @@ _CHECKPOINT_POLICIES = {"full": None, "attention": attention_policy, "dots": dot
 
 
 def remat_options(mesh: Mesh | Sizes | None = None) -> dict[str, Any]:
-    """Returns the compiler options that remat needs, to pass to ``make_step`` and ``jax.jit``.
-
-    Before JAX 0.12, the compiler for CPUs undoes every ``jax.checkpoint`` outside of a scan. These
-    options prevent that. Everywhere else they are empty.
+    """Returns an empty dict, because remat needs no compiler options.
 
     Args:
-      mesh: The step's mesh; by default JAX's first device decides.
+      mesh: The step's mesh, which is only validated.
     """
-    mesh = None if mesh is None else as_mesh("remat_options", mesh)
-    if platform(mesh) != "cpu" or jax.__version_info__ >= (0, 12):
-        return {}
-    return {"xla_disable_hlo_passes": "cse_barrier_expander"}
+    if mesh is not None:
+        as_mesh("remat_options", mesh)
+    return {}
 
 
 class RematGroup(NamedTuple):

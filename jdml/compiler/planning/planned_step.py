@@ -10,10 +10,9 @@ from jax.sharding import Mesh
 from jdml.compiler.analysis.residuals import num_matmuls
 from jdml.compiler.costs.exchange import get_combine_bytes
 from jdml.compiler.gradient_passes.accumulation.split import CutReport
-from jdml.compiler.loss_passes.remat import remat_options
 from jdml.compiler.options import FLOAT8, FLOAT8_ON_GPU, PlanOptions
 from jdml.compiler.planning.scan_overlap import choose_scan_overlap_options
-from jdml.compiler.step_plan import NO_REMAT, MemoryPolicy
+from jdml.compiler.step_plan import MemoryPolicy
 from jdml.compiler.task import LossTask
 from jdml.compiler.xla_options import CompilerOptions
 from jdml.sharding import WITHOUT_GPUS, compiling_without_gpus, overlap_options
@@ -53,9 +52,8 @@ def get_compile_context(mesh: Mesh) -> contextlib.AbstractContextManager[None]:
 def get_compiler_options(
     options: PlanOptions, mesh: Mesh, policy: MemoryPolicy, tasks: Sequence[LossTask]
 ) -> dict[str, Any]:
-    """Returns the XLA options for overlap, remat and fp8, overridden by the user's options."""
+    """Returns the XLA options for overlap and fp8, overridden by the user's options."""
     for_absent_gpus = WITHOUT_GPUS if _has_absent_gpus(mesh) else {}
-    for_remat = remat_options(mesh) if policy.remat != NO_REMAT else {}
     for_float8 = {}
     if options.precision == "float8":
         for_float8 = FLOAT8_ON_GPU if platform(mesh) == "gpu" else FLOAT8
@@ -65,7 +63,7 @@ def get_compiler_options(
         for_overlap[COMBINER_ON_GPU] = get_combine_bytes(topology, mesh.shape.get(WORKERS, 1))
         if policy.accumulate == 1:  # Otherwise the gradients are sent after the micro-batches.
             for_overlap |= choose_scan_overlap_options(mesh, topology, tasks)
-    return for_overlap | for_absent_gpus | for_remat | for_float8 | (options.compiler_options or {})
+    return for_overlap | for_absent_gpus | for_float8 | (options.compiler_options or {})
 
 
 def _has_scanned_layers(task: LossTask) -> bool:

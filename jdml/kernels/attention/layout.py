@@ -3,8 +3,8 @@
 Attention does not use ``jdml.sharding.operations.region.logical_shard_map``, where JAX derives the
 gradients and checks over which axes values vary. Instead a ``custom_vjp`` wraps two unchecked
 ``shard_map`` calls, one for each pass. The checks do not work for a ring inside a loop under
-``vmap`` (workers mapped with ``spmd_axis_name``), because in jax 0.10 to 0.12 the type of a
-``ppermute`` loses the mapped axis.
+``vmap`` (workers mapped with ``spmd_axis_name``), because the type of a ``ppermute`` loses the
+mapped axis.
 
 Arrays and their specs have the dims ``[batch, heads, seq, head_dim]``. Keys and values have
 ``kv_heads`` heads, each of which may serve several query heads.

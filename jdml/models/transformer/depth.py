@@ -25,7 +25,6 @@ from jdml.models.transformer.places import TokenPositions, forms_of_layers, tabl
 from jdml.models.transformer.remat import remat
 from jdml.models.transformer.stacks import LayerRun, Period, Stack, periods_of
 from jdml.sharding import scan_layers
-from jdml.sharding.platforms import platform
 
 States = dict[str, PyTree]
 """The decoding state, such as the KV cache, by stack name; arrays have a leading layer dim."""
@@ -129,18 +128,11 @@ def _build_scan(block: Block, stack: Stack, inputs: Inputs, decodes: bool, lent:
     # Each layer casts its own kernels. If all were cast here, XLA would stack their gradients with
     # asynchronous copies on GPUs, and overlap reduce-scatters with these copies instead of matmuls.
     stacked = nnx.to_pure_dict(state)
-    # The CPU compiler of JAX 0.10 slices bfloat16 in float32, and converts all layers beforehand.
-    # Slicing integers avoids that in decoding; a backward pass would store each slice instead.
-    slices_bits = decodes and jax.__version_info__ < (0, 11) and platform() == "cpu"
 
     # The states are in the carry: as an input and an output of the scan they would be copied.
     def layer(carry: Any, params: PyTree, xs: Any) -> tuple[Any, Any]:
         x, states = carry
         (key, embedding, form), number = xs  # number: the index within the stack, in decoding
-        if slices_bits:
-            params = jax.tree.map(
-                lambda x, whole: _sliced_as_bits(x, whole, number), params, stacked
-            )
         angles = table if tables is None else jax.tree.map(lambda t: t[form.angles], tables)
         window = None if form is None else form.window
         cache = lent[stack.lender] if stack.lender else states.get(stack.name)
@@ -161,25 +153,6 @@ def _build_scan(block: Block, stack: Stack, inputs: Inputs, decodes: bool, lent:
         per_layer = jax.tree.map(lambda x: x[layer_ids], per_layer)
     numbers = jnp.arange(len(layer_ids)) if decodes else None
     return _Scan(remat(layer, c), stacked, (per_layer, numbers))
-
-
-def _sliced_as_bits(sliced: jax.Array, stacked: jax.Array, number: jax.Array) -> jax.Array:
-    """Returns ``sliced``, which is ``stacked[number]``, re-slicing bfloat16 arrays as uint16."""
-    if sliced.dtype != jnp.bfloat16:
-        return sliced
-    # The barrier ties the cast to the layer; otherwise it would be a copy before the loop.
-    stacked, number = jax.lax.optimization_barrier((jax.lax.stop_gradient(stacked), number))
-    bits = jax.lax.bitcast_convert_type(stacked, jnp.uint16)[number]
-    return _with_derivative_of(sliced, jax.lax.bitcast_convert_type(bits, jnp.bfloat16))
-
-
-@jax.custom_jvp
-def _with_derivative_of(original: jax.Array, equal: jax.Array) -> jax.Array:
-    """Returns the value of ``equal`` with the tangent of ``original``."""
-    return equal
-
-
-_with_derivative_of.defjvp(lambda primals, tangents: (primals[1], tangents[0]))
 
 
 def _run_period(

@@ -153,7 +153,6 @@ def normalised(x: jax.Array, epsilon: float, dims: int | tuple[int, ...] = -1) -
     """``x / sqrt(mean(x²) + epsilon)``, in float32."""
     wide = x.astype(jnp.float32)
     factor = jax.lax.rsqrt(jnp.mean(wide * wide, axis=dims, keepdims=True) + epsilon)
-    # On a CPU with jax 0.10, the gradient of an implicit broadcast is several times slower.
     return wide * jnp.broadcast_to(factor, x.shape)
 
 

@@ -29,7 +29,6 @@ import jax
 import jax.numpy as jnp
 import optax
 from jax.extend.core import get_opaque_trace_state
-from jax.sharding import Mesh
 
 from jdml._typing import PyTree
 from jdml.aggregate.mean_gradients import MeanGradientsState
@@ -45,7 +44,6 @@ from jdml.runtime.warn import warn_once_per_job
 from jdml.runtime.warning_categories import PerformanceWarning
 from jdml.sharding.operations.layer_scan import LayerFn, override_scan, plain_scan
 from jdml.sharding.paths import leaves_with_paths
-from jdml.sharding.platforms import platform
 from jdml.step.gradients.backward_scan import (
     GradientConsumer,
     IndexedLeaves,
@@ -164,11 +162,6 @@ class InBackwardGradient(Gradient):
         except NameError, ValueError:  # the update needs the worker axis, so it communicates
             return False
         return True
-
-
-def can_update_slices_in_place(mesh: Mesh) -> bool:
-    """Returns False for JAX 0.10 on CPUs, which would copy the full stack to update each layer."""
-    return jax.__version_info__ >= (0, 11) or platform(mesh) != "cpu"
 
 
 class _BackwardPass:

@@ -94,9 +94,8 @@ def _map_over_workers(
     Both mappings leave the other mesh axes automatic and give the same numbers:
 
     - ``"vmap"`` with ``spmd_axis_name`` compiles for every mesh and topology tried, with the help
-      of ``jdml.compiler.gradient_passes.xla_workarounds``. On CPUs with JAX 0.10, the worker dim
-      (of size 1 on each device) causes transposes that cost about 12 % of a transformer's step;
-      with 0.12 it is free.
+      of ``jdml.compiler.gradient_passes.xla_workarounds``. It adds a worker dim, of size 1 on each
+      device.
     - ``"shard_map"``, manual over the worker axis, has no such dim. But XLA's partitioner aborts if
       the loss gathers from an embedding table sharded over its vocabulary while two more axes are
       automatic.

@@ -11,7 +11,6 @@ from typing import Any
 import jax
 from jax.extend.core import ClosedJaxpr, JaxprEqn
 
-from jdml.compiler.loss_passes.remat import remat_options
 from jdml.sharding.paths import leaves_with_paths, path_str
 from jdml.step.verify.layout import ReferenceLayout
 from jdml.step.verify.outcome import StepOutcome
@@ -58,11 +57,8 @@ class ReferenceProgram:
             return self.layout.get_sharding(jax.ShapeDtypeStruct(array.shape, array.dtype))
 
         expected = jax.jit(self._types.reference).trace(self._types.inputs).out_info
-        return jax.jit(
-            self._types.reference,
-            out_shardings=jax.tree.map_with_path(get_sharding, expected),
-            compiler_options=remat_options(self.layout.mesh) or None,
-        )
+        shardings = jax.tree.map_with_path(get_sharding, expected)
+        return jax.jit(self._types.reference, out_shardings=shardings)
 
 
 class Reference:

@@ -126,8 +126,8 @@ class WorkerRegion(NamedTuple):
         """Keeps XLA from fusing the worker dim's removal or addition with the computation on ``x``.
 
         On CPUs such a fusion cannot write to the buffer that it reads, so that every step would
-        copy the parameters and the optimizer's state; with JAX 0.10 it still does. On TPUs the
-        barrier would prevent fusions that save memory traffic.
+        copy the parameters and the optimizer's state. On TPUs the barrier would prevent fusions
+        that save memory traffic.
         """
         on_cpu = platform(self.mesh) == "cpu"
         return jax.lax.optimization_barrier(x) if on_cpu else x

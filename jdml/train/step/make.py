@@ -164,9 +164,8 @@ def make_step(
         compression, each layer is compressed separately. If ``tx`` works element by element, it
         updates each layer at once, and the gradients of all layers are never stored. The loss must
         scan its layers with :func:`jdml.sharding.scan_layers`, as ``Transformer`` does, and only
-        the workers' mesh axes may be larger than 1. With JAX 0.10 on CPUs the exchange takes place
-        after the backward pass. It does not work with ``accumulate``, ``zero``, ``frozen``, loss
-        scaling or ``power_sgd``.
+        the workers' mesh axes may be larger than 1. It does not work with ``accumulate``, ``zero``,
+        ``frozen``, loss scaling or ``power_sgd``.
       local_steps: Leaves out the step's own all-reduce, so that workers communicate only in the
         rounds of ``tx``, as in ``average_params(every=500)``. States and checkpoints are the same.
         Metrics that differ between workers keep a leading worker dim; ``step.mean_metrics`` and

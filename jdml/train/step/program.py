@@ -20,11 +20,7 @@ from jdml._typing import PyTree
 from jdml.compiler.gradient_passes.differentiation import LossWeights, Metrics
 from jdml.compiler.gradient_passes.frozen import filter_like_trainable, unwrap_lookahead
 from jdml.sharding.batches.counts import multiply_by_weight, split_count
-from jdml.step.gradients.in_backward import (
-    InBackwardGradient,
-    OptimizerLayout,
-    can_update_slices_in_place,
-)
+from jdml.step.gradients.in_backward import InBackwardGradient, OptimizerLayout
 from jdml.step.gradients.interface import GradientInputs, Gradients, WeightLayout
 from jdml.step.gradients.loss_gradient import LossGradient
 from jdml.step.gradients.per_worker import WorkerGradient
@@ -310,7 +306,7 @@ def _choose_gradient(config: StepConfig, layout: StateShardings) -> StepGradient
     )
     if config.privacy is not None:
         return PrivateGradient(config, weights, config.privacy, layout.scales_loss)
-    if config.in_backward is not None and can_update_slices_in_place(config.mesh):
+    if config.in_backward is not None:
         optimizer = OptimizerLayout(
             layout.traced.chain,
             flags=(flags.params, flags.opt_state),

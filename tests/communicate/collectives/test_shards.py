@@ -42,8 +42,6 @@ def run(function, mesh, *args):
     """Returns the result, and the bytes that a device sends over each axis."""
     compiled = jax.jit(function).lower(*args).compile()
     sent = dict(bytes_per_axis(collectives(compiled, mesh), unknown_count=0))
-    if mesh.explicit_axes and jax.__version_info__ < (0, 12):
-        sent.pop(("tp",), None)  # The outer shard_map gathers its own arguments and results.
     return compiled(*args), sent
 
 

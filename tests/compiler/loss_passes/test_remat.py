@@ -12,7 +12,7 @@ from flax import nnx
 
 from benchmarks.zoo import ZOO
 from jdml.aggregate import mean_gradients
-from jdml.rewrite import fuse_attention, remat_blocks, remat_options
+from jdml.rewrite import fuse_attention, remat_blocks
 from jdml.sharding import collectives, infer_specs, jit_step, make_mesh, scan_layers
 from jdml.tracing.primitives import get_primitive_name, is_checkpoint
 from jdml.tracing.walk import walk_equations
@@ -246,22 +246,19 @@ def test_make_step_takes_the_same_step(loss_fn, options):
         options = {"privacy": Privacy(clip_norm=0.1, noise_multiplier=0.0, expected_batch_size=32)}
         batch = PoissonSample(batch, np.ones(32, bool))
 
-    def stepped(function, **more):
+    def stepped(function):
         tx = optax.chain(mean_gradients("data"), optax.sgd(0.1))
         init_state, step = make_step(
-            function, tx, mesh, batch_axes=("fsdp",), loss_per_part=True, **options | more
+            function, tx, mesh, batch_axes=("fsdp",), loss_per_part=True, **options
         )
         state, metrics = step(init_state(list(weights(3, 4, 4))), batch)
         assert_step_split(step, state, batch, whole_over=["fsdp"] * ("zero" not in options))
         return jax.device_get((state.params, metrics))
 
-    found = stepped(remat_blocks(loss_fn, 0.5, others="dots"), compiler_options=remat_options(mesh))
+    found = stepped(remat_blocks(loss_fn, 0.5, others="dots"))
     assert_equal_trees(found, stepped(loss_fn))
 
 
-@pytest.mark.skipif(
-    jax.__version_info__ < (0, 11), reason="on CPUs, in_backward then leaves the scan alone"
-)
 def test_an_exchange_in_the_backward_pass_is_refused():
     def loss_fn(params, x, key):
         return jnp.mean(scan_layers(lambda x, w, _: (layer(x, w), None), x, params)[0]), {}
@@ -285,7 +282,6 @@ def test_fsdp_gathers_the_weights_again_instead_of_keeping_them():
         mesh,
         specs=infer_specs(loss_fn, params, batch, mesh),
         batch_axes=("fsdp",),
-        compiler_options=remat_options(mesh),
     )
     program = step.lower(init_state.abstract(params), batch).compile()
     gathers = [x for x in collectives(program, mesh) if x.kind == "all-gather"]

@@ -62,10 +62,6 @@ def kept_per_micro_batch():
     return 2 * sum(s.size * s.dtype.itemsize for s in made.kept)
 
 
-@pytest.mark.xfail(
-    jax.__version_info__ < (0, 11),
-    reason="XLA in jax 0.10.2 holds what GPipe keeps twice: 38.8 MB more where 19.9 are due",
-)
 def test_gpipe_holds_more_with_every_micro_batch_and_the_others_do_not(measured):
     kept = kept_per_micro_batch()
     x = ROWS * 8 * 4

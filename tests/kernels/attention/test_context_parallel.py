@@ -91,10 +91,8 @@ def test_equals_one_device_and_sends_what_it_states(arrays, expected, form, orde
     pair, queries = 2 * kv_heads * positions, heads * positions
     # At most 2K pieces, each with at least one early and one late block.
     pieces = min(2 * size, seq // size // (2 * BLOCK)) if size > 1 else 1
-    first = (size - 1) * pair / pieces  # the first piece, which both passes send
     if form == "ulysses":
         pair = 2 * math.lcm(kv_heads, size) * positions
-        first = (size - 1) / size * pair / pieces
         slopes = heads * positions / head_dim
         stated = (size - 1) / size * (4 * queries + slopes + 3 * pair)
     else:
@@ -107,15 +105,7 @@ def test_equals_one_device_and_sends_what_it_states(arrays, expected, form, orde
     # position.
     runs = {"ring": 3 * (size - 1), "gather": 3 * pieces, "ulysses": 5 + 3 * pieces}[form]
     runs = runs if size > 1 else 0
-    counted = sum(c.count for c in found)
-    if counted < runs and jax.__version_info__ < (0, 12):
-        # This version of the CPU compiler ignores a barrier. If both passes send the same data
-        # outside of loops (the first piece or a few), it sends them once.
-        spared = runs - counted
-        assert spared <= (1 if form == "ring" else pieces)
-        counted += spared
-        stated -= spared * (pair if form == "ring" else first)
-    assert counted == runs
+    assert sum(c.count for c in found) == runs
     assert bytes_per_axis(found) == ({("seq",): stated} if size > 1 else {})
 
 
@@ -137,9 +127,7 @@ def test_fewer_key_heads_than_devices(arrays, expected, form, sizes):
     if form != "ulysses":
         # only the key heads that the device uses
         pair = 2 * share * positions
-        # The older CPU compiler sends the first of the four pieces once for both passes (above).
-        spared = pair / 4 if form == "gather" and jax.__version_info__ < (0, 12) else 0
-        assert 3 * pair - spared <= found[("seq",)] <= 3 * pair
+        assert found[("seq",)] == 3 * pair
     assert found[("model",)] == 2 * 3 / 4 * 2 * kv_heads * positions  # the sum of the gradients
     assert set(found) == {("seq",), ("model",)}
 

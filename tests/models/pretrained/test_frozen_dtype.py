@@ -35,9 +35,6 @@ CONFIG = TransformerConfig(
 )
 RULES = presets.fsdp_tensor()
 TOKENS = np.random.default_rng(0).integers(0, 24, (4, 9)).astype(np.int32)
-WIDENED = pytest.mark.xfail(
-    jax.__version_info__ < (0, 11), reason="on CPUs, XLA converts the whole stack before the loop"
-)
 
 
 def mesh_of(data=1, fsdp=1, model=1):
@@ -161,7 +158,7 @@ def test_generates_what_the_same_values_in_float32_do(folder, tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("frozen_dtype", [pytest.param("bfloat16", marks=WIDENED), "nf4"])
+@pytest.mark.parametrize("frozen_dtype", ["bfloat16", "nf4"])
 def test_the_step_holds_no_converted_copy_of_all_layers(frozen_dtype, tmp_path):
     saved(tmp_path, num_layers=16, embed_dim=256, mlp_dim=1024)
     model = load_pretrained(tmp_path, mesh_of(), RULES, frozen_dtype=frozen_dtype, remat="none")

@@ -129,8 +129,7 @@ def test_in_backward_takes_a_fused_layer_and_names_it():
         return step(init(params, 0), BATCH)[0].params
 
     plain = functools.partial(loss, layer)
-    if jax.__version_info__ >= (0, 11):  # before that, in_backward leaves the scan alone on CPUs
-        with pytest.raises(ValueError, match=r"fuse_attention\(layer\)"):
-            one_step(fuse_attention(plain))
+    with pytest.raises(ValueError, match=r"fuse_attention\(layer\)"):
+        one_step(fuse_attention(plain))
     got = one_step(functools.partial(loss, fuse_attention(layer)))
     np.testing.assert_allclose(got, one_step(plain), atol=1e-6)

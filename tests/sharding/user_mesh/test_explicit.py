@@ -204,12 +204,10 @@ def test_a_chain_cannot_hold_an_explicit_array(mesh):
         make_step(loss_fn, optax.scale(jnp.ones(())), mesh).init.abstract(placed(mesh))
 
 
-def test_in_backward_refuses_an_explicit_loss(monkeypatch):
+def test_in_backward_refuses_an_explicit_loss():
     def dense(w, x, key):
         return jnp.mean(jnp.dot(x, w, out_sharding=P("data"))), {}
 
-    # Otherwise JAX 0.10 on CPUs exchanges the gradients after the backward pass.
-    monkeypatch.setattr("jdml.train.step.program.can_update_slices_in_place", lambda mesh: True)
     mesh = jax.make_mesh((8,), ("data",), axis_types=EXPLICIT[:1])
     init_state, step = make_step(dense, optax.sgd(0.1), mesh, in_backward=mean_gradients("data"))
     with pytest.raises(ValueError, match=r"needs Explicit axes.*in_backward"):

@@ -52,5 +52,4 @@ def test_the_step_before_the_fault_is_saved_and_resumes_exactly(tmp_path, num_pr
 def test_different_shapes_end_a_custom_loop_of_local_steps(tmp_path):
     done = launch(tmp_path, 2, "custom_loop")
     assert done.returncode == 1
-    # JAX 0.10 completes the round, and the next comparison finds the difference.
     assert "must pass the same shapes" in done.stderr

@@ -16,7 +16,6 @@ from jdml.communicate.codecs import int8, power_sgd
 from jdml.models import Transformer, TransformerConfig, training_loss
 from jdml.sharding import collectives, make_mesh, no_mesh, presets, scan_layers
 from jdml.train import make_step
-from jdml.train.step import program
 from tests.support.marks import slow
 
 CONFIG = TransformerConfig(
@@ -25,12 +24,6 @@ CONFIG = TransformerConfig(
 )  # fmt: skip
 TOKENS = np.random.default_rng(0).integers(32, size=(8, 13)).astype(np.int32)
 BATCH = {"inputs": TOKENS[:, :-1], "targets": TOKENS[:, 1:]}
-
-
-@pytest.fixture(autouse=True)
-def with_every_version(monkeypatch):
-    """With JAX 0.10 on CPUs the exchange would take place after the backward pass."""
-    monkeypatch.setattr(program, "can_update_slices_in_place", lambda mesh: True)
 
 
 @functools.cache
@@ -213,8 +206,7 @@ def test_layers_that_are_used_again_are_exchanged_after_the_pass(model):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("exchange", [EXACT, INT8], ids=["exact", "int8"])
-def test_the_same_bytes_are_sent_and_gradients_are_not_stored(exchange, monkeypatch):
-    monkeypatch.undo()
+def test_the_same_bytes_are_sent_and_gradients_are_not_stored(exchange):
     mesh = make_mesh({"data": 2}, devices=jax.devices()[:2])
     params, batch = own_params(num_layers=32, width=256), {"inputs": TOKENS[:2, :1]}
 
@@ -227,7 +219,7 @@ def test_the_same_bytes_are_sent_and_gradients_are_not_stored(exchange, monkeypa
     (sent_after, copies_after), (sent, copies) = measure(False), measure(True)
     assert sent == pytest.approx(sent_after, rel=0.01)  # messages are padded
     assert copies_after > 1
-    assert copies < 0.25 if program.can_update_slices_in_place(mesh) else copies == copies_after
+    assert copies < 0.25
 
 
 @pytest.mark.filterwarnings("ignore:.*average_params exchanges weights")

@@ -115,8 +115,7 @@ def test_a_known_choice_gives_the_same_step_without_a_search_while_it_fits(monke
         return trainer._state.planner
 
     first = planner({})
-    count = 2 if jax.__version_info__ < (0, 11) else 1  # the older compiler needs more memory
-    assert first.current.plan.policy == (count, (1, "none", "full"), 16, False, True)
+    assert first.current.plan.policy == (1, (1, "none", "full"), 16, False, True)
     monkeypatch.setattr(TracedRun, "__post_init__", mock.Mock(side_effect=LookupError("estimated")))
     again = planner(first.record)
     assert again.record == first.record

@@ -1,6 +1,6 @@
 """Works around shardings for which XLA's SPMD partitioner silently computes wrong results.
 
-The partitioner of JAX 0.10 and 0.12 has the following bugs:
+The partitioner has the following bugs:
 
 - **Matmuls and convolutions on three or more mesh axes.** If the contracted dim is sharded, XLA
   forms device groups along it, and reshards the smaller operand to the larger one's device order

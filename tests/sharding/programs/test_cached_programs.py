@@ -26,7 +26,7 @@ def gather_in_loop(flag, x):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("exchange", [gather, gather_in_branch, gather_in_loop])
-def test_a_program_is_loaded_only_if_its_collectives_keep_their_order(exchange):
+def test_a_cached_program_keeps_the_order_of_its_collectives(exchange):
     mesh = make_mesh({"data": 2}, devices=jax.devices()[:2])
     # With so many independent collectives, XLA gives them to several threads if it may.
     arrays = list(np.random.default_rng(0).random((24, 2048), np.float32))
@@ -45,7 +45,6 @@ def test_a_program_is_loaded_only_if_its_collectives_keep_their_order(exchange):
     finally:
         jax.monitoring.unregister_event_listener(listener)
 
-    was_loaded = mock.call("/jax/compilation_cache/cache_hits") in listener.mock_calls
-    assert was_loaded == (exchange is gather or jax.__version_info__ >= (0, 12, 1))
+    assert mock.call("/jax/compilation_cache/cache_hits") in listener.mock_calls
     for _ in range(20):
         np.testing.assert_array_equal(program(True, arrays), arrays)
