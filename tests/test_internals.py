@@ -152,7 +152,7 @@ def test_the_softmax_of_jax_is_told_from_other_custom_derivatives():
 def test_a_checkpoint_that_is_written_by_hand_recomputes():
     jaxpr = jax.make_jaxpr(lambda x: jax.lax.sin(jax.lax.tanh(x)))(1.0).jaxpr
     call = equations.checkpoint_around(jaxpr, jaxpr.invars, jaxpr.eqns, jaxpr.outvars, True)
-    function = core.jaxpr_as_fun(core.ClosedJaxpr(jaxpr.replace(eqns=[call]), []))
+    function = core.jaxpr_as_fun(jaxpr.replace(eqns=[call]).with_consts([]))
     assert str(jax.make_jaxpr(jax.grad(lambda x: function(x)[0]))(1.0)).count("tanh") == 2
 
 

@@ -55,7 +55,7 @@ def is_jax_softmax(call: JaxprEqn) -> bool:
 
 def files_of_derivative(call: JaxprEqn) -> list[str]:
     """The files that define the function and the rules of a custom derivative."""
-    infos = (getattr(getattr(x, "jaxpr", x), "debug_info", None) for x in call.params.values())
+    infos = (getattr(x, "debug_info", None) for x in call.params.values())
     # func_src_info has the form "NAME at FILE:LINE".
     return [x.func_src_info.partition(" at ")[2].rpartition(":")[0] for x in infos if x]
 
@@ -124,7 +124,7 @@ def params_of_call(call: JaxprEqn, num_added: int, kept: Sequence[int]) -> dict[
 def params_of_scan(scan: JaxprEqn, num_shared: int, num_carries: int, more: int) -> dict[str, Any]:
     """Returns the parameters that describe a scan's operand counts, after adding constants.
 
-    These parameters differ between JAX versions, so they are copied from a dummy scan with the same
+    The format of these parameters is private, so they are copied from a dummy scan with the same
     numbers of operands.
 
     Args:

@@ -98,10 +98,10 @@ def convert_stored_types(params: dict[str, Any], convert: Callable[[Any], Any]) 
 def convert_jvp_rule(params: dict[str, Any], convert: Callable[[Callable[[], Any]], Any]) -> Any:
     """Returns the parameters of a ``custom_jvp_call``, with a conversion of its rule.
 
-    ``convert`` runs when the rule is needed. It gets a function that traces the rule to a closed
-    jaxpr, and returns the jaxpr to use instead.
+    ``convert`` runs when the rule is needed. It gets a function that traces the rule to a jaxpr,
+    and returns the jaxpr to use instead.
     """
-    from jax.extend import core, linear_util
+    from jax.extend import linear_util
 
     rule = params["jvp_jaxpr_fun"]
 
@@ -111,10 +111,10 @@ def convert_jvp_rule(params: dict[str, Any], convert: Callable[[Callable[[], Any
 
         def trace() -> Any:
             jaxpr, constants, out_zeros[:] = rule.call_wrapped(*in_zeros)
-            return core.ClosedJaxpr(jaxpr, constants)
+            return jaxpr.with_consts(constants)
 
         converted = convert(trace)
-        return converted.jaxpr, converted.consts, out_zeros
+        return converted, converted.consts, out_zeros
 
     wrapped = linear_util.wrap_init(trace_converted, debug_info=rule.debug_info)
     return params | {"jvp_jaxpr_fun": wrapped}

@@ -3,7 +3,7 @@
 from typing import Any
 
 import jax
-from jax.extend.core import ClosedJaxpr
+from jax.extend.core import Jaxpr
 
 
 def get_array(ref: Any) -> jax.Array:
@@ -31,7 +31,7 @@ def _get_ref_type(array: jax.Array) -> Any:
     return jax.ref.AbstractRef(aval, memory_space=None if is_on_device else aval.memory_space)
 
 
-def discharge_refs(jaxpr: ClosedJaxpr) -> ClosedJaxpr:
+def discharge_refs(jaxpr: Jaxpr) -> Jaxpr:
     """Returns the jaxpr on arrays. The final value of each Ref argument is a further result."""
     from jax._src.state.discharge import discharge_state
 

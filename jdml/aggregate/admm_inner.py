@@ -4,11 +4,12 @@ from collections.abc import Callable
 from typing import Any
 
 import jax
+from jax.extend.core import Jaxpr
 
 from jdml._typing import PyTree
 from jdml.tracing.dataflow import NO_LABELS, propagate_labels
 from jdml.tracing.primitives import OpKind, get_op_kind
-from jdml.tracing.walk import AnyJaxpr, walk_equations
+from jdml.tracing.walk import walk_equations
 
 _CHEAP_KINDS = frozenset(
     {
@@ -23,7 +24,7 @@ _CHEAP_KINDS = frozenset(
 )
 
 
-def is_memory_bound(jaxpr: AnyJaxpr) -> bool:
+def is_memory_bound(jaxpr: Jaxpr) -> bool:
     """Checks whether an optimizer only passes over its arrays, as SGD, Adam and clipping do.
 
     Such an optimizer may be compiled into both branches of a conditional. Others would gain little

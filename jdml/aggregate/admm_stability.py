@@ -27,12 +27,12 @@ import jax.numpy as jnp
 import numpy as np
 import numpy.typing as npt
 import optax
-from jax.extend.core import JaxprEqn
+from jax.extend.core import Jaxpr, JaxprEqn
 
 from jdml._typing import PyTree
 from jdml.tracing.dataflow import NO_LABELS, Labels, propagate_labels
 from jdml.tracing.primitives import OpKind, get_op_kind
-from jdml.tracing.walk import AnyJaxpr, get_shape, open_jaxpr, walk_equations
+from jdml.tracing.walk import get_shape, walk_equations
 
 GROWTH = 1000
 NUM_STEPS = 1000
@@ -153,7 +153,7 @@ def _count_steps_of_growth(distances: npt.NDArray[np.float32]) -> int | None:
     return num_steps if error <= np.abs(first).max() / 100 else None
 
 
-def has_hidden_layer(jaxpr: AnyJaxpr, weights: Collection[int]) -> bool:
+def has_hidden_layer(jaxpr: Jaxpr, weights: Collection[int]) -> bool:
     """Checks whether a program multiplies weights by features that depend on weights.
 
     The loss of such a model has flat directions, because a change of one layer can undo that of
@@ -169,7 +169,7 @@ def has_hidden_layer(jaxpr: AnyJaxpr, weights: Collection[int]) -> bool:
         if all(operands) and _is_layer(equation):
             layers.append(equation)
 
-    arguments = [NO_LABELS] * len(open_jaxpr(jaxpr).invars)
+    arguments = [NO_LABELS] * len(jaxpr.invars)
     for position in weights:
         arguments[position] = frozenset({"weight"})
     propagate_labels(jaxpr, arguments, note_layer)

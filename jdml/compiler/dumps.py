@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import Any
 
 import jax
-from jax.extend.core import ClosedJaxpr
+from jax.extend.core import Jaxpr
 
 from jdml.compiler.stages.staged_loss import StagedLoss
 from jdml.tracing.call import trace_call
@@ -51,7 +51,7 @@ class _Dump:
         yield get_own_seconds
         self.counted_seconds += get_own_seconds()
 
-    def write(self, name: str, jaxpr: ClosedJaxpr, seconds: float | None = None) -> None:
+    def write(self, name: str, jaxpr: Jaxpr, seconds: float | None = None) -> None:
         file = f"{self.num_files:03d}_{name}.txt"
         self.num_files += 1
         (self.folder / file).write_text(f"{jaxpr}\n", "utf-8")

@@ -17,7 +17,7 @@ import dataclasses
 from collections.abc import Callable
 from typing import Any, Literal, NamedTuple
 
-from jax.extend.core import ClosedJaxpr
+from jax.extend.core import Jaxpr
 
 from jdml.compiler import dumps
 from jdml.compiler.analysis.graph import DataflowGraph
@@ -182,7 +182,7 @@ class TracedGradient(NamedTuple):
       graph: Its dataflow. Building that is slow, so it omits what later passes have inserted.
     """
 
-    jaxpr: ClosedJaxpr
+    jaxpr: Jaxpr
     graph: DataflowGraph
 
 
@@ -204,7 +204,7 @@ class GradientSettings:
     shardings: InputShardings
     _: dataclasses.KW_ONLY
     exposes_kernel_sums: bool = False
-    constrain: Callable[[ClosedJaxpr, DataflowGraph], ClosedJaxpr] | None = None
+    constrain: Callable[[Jaxpr, DataflowGraph], Jaxpr] | None = None
     quantizes: bool = False
     reduces_once: bool = False
     unreduced_axes: tuple[str, ...] = ()
@@ -294,9 +294,7 @@ GRADIENT_PASSES = (
 )
 
 
-def run_gradient_passes(
-    jaxpr: ClosedJaxpr, graph: DataflowGraph, settings: GradientSettings
-) -> ClosedJaxpr:
+def run_gradient_passes(jaxpr: Jaxpr, graph: DataflowGraph, settings: GradientSettings) -> Jaxpr:
     """Returns the jaxpr after the selected passes."""
     gradient = TracedGradient(jaxpr, graph)
     return dumps.run_jaxpr_passes("gradient", GRADIENT_PASSES, gradient, settings).jaxpr

@@ -12,7 +12,7 @@ from collections.abc import Callable, Hashable, Mapping, MutableMapping
 from typing import Any, Literal, Self
 
 import jax
-from jax.extend.core import ClosedJaxpr
+from jax.extend.core import Jaxpr
 
 from jdml._typing import PyTree
 from jdml.communicate.codecs import Codec
@@ -57,7 +57,7 @@ class LossTask(abc.ABC):
     prices_codec: bool = True
     is_for_example: bool = True
     # A cache of jaxprs, keyed by loss and then by batch shapes. Copies from ``replace`` share it.
-    _traces: MutableMapping[PureLoss, dict[Hashable, ClosedJaxpr]] = dataclasses.field(
+    _traces: MutableMapping[PureLoss, dict[Hashable, Jaxpr]] = dataclasses.field(
         default_factory=weakref.WeakKeyDictionary, repr=False
     )
 
@@ -202,7 +202,7 @@ class LossTask(abc.ABC):
         return {"model_state": self.model_state, "sample_dims": self.sample_dims}
 
     @property
-    def jaxpr(self) -> ClosedJaxpr:
+    def jaxpr(self) -> Jaxpr:
         """The cached jaxpr of ``loss``, traced with ``loss_axes`` bound to size 1."""
         leaves, structure = jax.tree.flatten(self.batch)
         traces = self._traces.setdefault(self.loss, {})

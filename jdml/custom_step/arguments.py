@@ -14,7 +14,7 @@ from typing import Any, NamedTuple, Self
 
 import jax
 import numpy as np
-from jax.extend.core import ClosedJaxpr
+from jax.extend.core import Jaxpr
 from jax.sharding import Mesh
 from jax.sharding import PartitionSpec as P
 
@@ -73,7 +73,7 @@ class StepTrace(NamedTuple):
     ``pinned_results`` has the specs from ``out_shardings``, by result index.
     """
 
-    jaxpr: ClosedJaxpr
+    jaxpr: Jaxpr
     results: PyTree
     pinned_results: Mapping[int, P]
 

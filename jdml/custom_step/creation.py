@@ -41,7 +41,7 @@ from jdml.sharding.user_mesh.roles import UserMesh
 from jdml.sharding.user_mesh.tracer import UserMeshTracer
 from jdml.step.calls.arguments import CallArguments, join_arguments
 from jdml.step.state.refs import find_refs, to_refs
-from jdml.tracing.walk import Atom, open_jaxpr
+from jdml.tracing.walk import Atom
 from jdml.train.saving.worker_states import WorkerMethod, WorkerState, register_worker_state
 from jdml.weights.loading.primitive import inline_loads
 from jdml.weights.own_layout import find_named_shardings
@@ -104,7 +104,7 @@ class TracedState:
             if self.has_refs:
                 closed = discharge_refs(closed)
             self.jaxpr = inline_loads(closed, axes)
-        results = iter(open_jaxpr(self.jaxpr).outvars)
+        results = iter(self.jaxpr.outvars)
         self.atoms: list[Atom] = []
         for index in range(len(self.types)):
             is_new = index not in self.existing

@@ -16,7 +16,7 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
-from jax.extend.core import ClosedJaxpr, JaxprEqn, Var
+from jax.extend.core import Jaxpr, JaxprEqn, Var
 from jax.sharding import Mesh, NamedSharding
 
 from jdml.compiler.fallback import call_with_fallback
@@ -47,7 +47,7 @@ class CreationProgram:
 
     def __init__(
         self,
-        jaxpr: ClosedJaxpr,
+        jaxpr: Jaxpr,
         existing: Mapping[Atom, Any],
         state: Sequence[tuple[Atom, NamedSharding]],
         mesh: Mesh,

@@ -7,7 +7,7 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
-from jax.extend.core import ClosedJaxpr, JaxprEqn
+from jax.extend.core import Jaxpr, JaxprEqn
 from jax.sharding import Mesh
 from jax.sharding import PartitionSpec as P
 
@@ -18,15 +18,10 @@ from jdml.sharding.constrain import manual_axes
 from jdml.sharding.trees.divisibility import count_shards
 from jdml.tracing.interpret import bind, trace_replacement
 from jdml.tracing.primitives import get_primitive_name
-from jdml.tracing.walk import (
-    describe_location,
-    get_bodies,
-    rewrite_jaxpr,
-    walk_equation_paths,
-)
+from jdml.tracing.walk import describe_location, get_bodies, rewrite_jaxpr, walk_equation_paths
 
 
-def check_ordered_effects(jaxpr: ClosedJaxpr, num_devices: int) -> None:
+def check_ordered_effects(jaxpr: Jaxpr, num_devices: int) -> None:
     """Raises ``ValueError`` with the line of an ordered print, if there are several devices."""
     if num_devices == 1 or not jaxpr.effects:
         return
@@ -42,7 +37,7 @@ def check_ordered_effects(jaxpr: ClosedJaxpr, num_devices: int) -> None:
             )
 
 
-def with_one_callback_per_worker(jaxpr: ClosedJaxpr, mesh: Mesh) -> ClosedJaxpr:
+def with_one_callback_per_worker(jaxpr: Jaxpr, mesh: Mesh) -> Jaxpr:
     """Moves the prints and breakpoints of a worker with several devices to the first of them.
 
     A worker is a data-parallel replica that runs the step in a ``shard_map``. JAX moves its

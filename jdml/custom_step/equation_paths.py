@@ -9,12 +9,12 @@ which ``jdml.value_and_grad`` records it.
 import dataclasses
 from collections.abc import Callable, Collection, Iterator, Sequence
 
-from jax.extend.core import ClosedJaxpr, JaxprEqn
+from jax.extend.core import Jaxpr, JaxprEqn
 
 from jdml.custom_step.gradient_call import gradient_p
 from jdml.tracing.dataflow import LabelRule, Labels, propagate_through_equation
 from jdml.tracing.primitives import CONTROL_FLOW, get_op_kind
-from jdml.tracing.walk import AnyJaxpr, get_bodies, map_bodies, replace_equations
+from jdml.tracing.walk import get_bodies, map_bodies, replace_equations
 
 EquationPath = tuple[JaxprEqn, ...]
 """The enclosing calls, loops and branches, outermost first, followed by the equation itself."""
@@ -26,7 +26,7 @@ Labels are the sets that ``propagate_labels`` passes along a jaxpr's dataflow, a
 """
 
 
-def walk_paths(jaxpr: AnyJaxpr, enclosing: EquationPath = ()) -> Iterator[EquationPath]:
+def walk_paths(jaxpr: Jaxpr, enclosing: EquationPath = ()) -> Iterator[EquationPath]:
     """Yields the path of every equation, in program order."""
     for equation in jaxpr.eqns:
         path = (*enclosing, equation)
@@ -44,14 +44,14 @@ def walk_paths_inside(path: EquationPath) -> Iterator[EquationPath]:
 
 
 def replace_at_paths(
-    jaxpr: ClosedJaxpr,
+    jaxpr: Jaxpr,
     paths: Collection[EquationPath],
     replace: Callable[[JaxprEqn], Sequence[JaxprEqn]],
-) -> ClosedJaxpr:
+) -> Jaxpr:
     """Replaces the equations at ``paths``. Other calls of the same function stay unchanged."""
     around_replaced = {path[:depth] for path in paths for depth in range(1, len(path))}
 
-    def rewrite[JaxprT: AnyJaxpr](jaxpr: JaxprT, enclosing: EquationPath) -> JaxprT:
+    def rewrite(jaxpr: Jaxpr, enclosing: EquationPath) -> Jaxpr:
         equations: list[JaxprEqn] = []
         for equation in jaxpr.eqns:
             path = (*enclosing, equation)

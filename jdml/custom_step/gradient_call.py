@@ -14,7 +14,7 @@ from typing import Any, Self
 
 import jax
 import jax.numpy as jnp
-from jax.extend.core import ClosedJaxpr, JaxprEqn, Primitive
+from jax.extend.core import Jaxpr, JaxprEqn, Primitive
 from jax.interpreters import ad, batching, mlir
 
 from jdml.sharding.constrain import manual_axes
@@ -64,7 +64,7 @@ class TracedLoss(HiddenJaxpr):
         of the argument with the old value, or None if the loss does not read it.
     """
 
-    jaxpr: ClosedJaxpr
+    jaxpr: Jaxpr
     num_params: int
     paths: tuple[str, ...] = ()
     updates: tuple[tuple[int, int | None], ...] = ()
@@ -72,7 +72,7 @@ class TracedLoss(HiddenJaxpr):
     def __repr__(self) -> str:
         return f"TracedLoss(num_params={self.num_params})"
 
-    def map_jaxpr(self, function: Callable[[ClosedJaxpr], ClosedJaxpr]) -> Self:
+    def map_jaxpr(self, function: Callable[[Jaxpr], Jaxpr]) -> Self:
         return dataclasses.replace(self, jaxpr=function(self.jaxpr))
 
     def evaluate(self, *operands: Any) -> list[Any]:
@@ -92,7 +92,7 @@ class TracedLoss(HiddenJaxpr):
         return [*grads, *outputs]
 
 
-def find_gradient_calls(jaxpr: ClosedJaxpr) -> list[JaxprEqn]:
+def find_gradient_calls(jaxpr: Jaxpr) -> list[JaxprEqn]:
     """Returns the gradient calls in program order, including those in loops and nested calls."""
     return [equation for equation in walk_equations(jaxpr) if equation.primitive is gradient_p]
 
@@ -103,8 +103,8 @@ def locate_gradient_call(call: JaxprEqn) -> str:
 
 
 def replace_gradient_calls(
-    jaxpr: ClosedJaxpr, get_function: Callable[[TracedLoss], FlatFunction | None]
-) -> ClosedJaxpr:
+    jaxpr: Jaxpr, get_function: Callable[[TracedLoss], FlatFunction | None]
+) -> Jaxpr:
     """Replaces each gradient call with a ``jit`` of ``get_function(loss)``, unless that is None."""
 
     @functools.cache  # A jitted function that is called twice has its equations listed twice.

@@ -15,7 +15,7 @@ from typing import Any, Never, SupportsIndex
 import jax
 import jax.numpy as jnp
 from flax import nnx
-from jax.extend.core import ClosedJaxpr
+from jax.extend.core import Jaxpr
 from jax.interpreters.partial_eval import dce_jaxpr
 
 from jdml._checks import refuse
@@ -292,8 +292,8 @@ def _record_gradient(loss: PureLoss) -> tuple[Any, PyTree] | RecordingObstacle |
 
 
 def _replace_refs(
-    loss: ClosedJaxpr, closed_over: list[Any]
-) -> tuple[ClosedJaxpr, list[Any], list[tuple[Any, Any]]]:
+    loss: Jaxpr, closed_over: list[Any]
+) -> tuple[Jaxpr, list[Any], list[tuple[Any, Any]]]:
     """Lets a loss take the values of the Refs that it closes over, and return those that it writes.
 
     Returns:
@@ -312,7 +312,7 @@ def _replace_refs(
     arrays = [x[...] if isinstance(x, jax.Ref) else x for x in closed_over]
     pairs = [pair for pair in zip(closed_over, arrays, strict=True) if isinstance(pair[0], jax.Ref)]
     written = list(itertools.compress(pairs, is_written))
-    return ClosedJaxpr(jaxpr, discharged.consts), arrays, written
+    return jaxpr.with_consts(discharged.consts), arrays, written
 
 
 def _find_old_values(loss: PureLoss, traced: TracedCall) -> dict[int, Any]:
@@ -357,7 +357,7 @@ def _trace_loss(loss: PureLoss) -> TracedCall:
     )
 
 
-def _drop_unread_arrays(loss: ClosedJaxpr, closed_over: list[Any]) -> tuple[ClosedJaxpr, list[Any]]:
+def _drop_unread_arrays(loss: Jaxpr, closed_over: list[Any]) -> tuple[Jaxpr, list[Any]]:
     """Removes the closed-over arrays that a loss only passes to a call which ignores them.
 
     For example, a jitted method takes its whole ``TrainState``. The planner would then mistake
@@ -374,10 +374,10 @@ def _drop_unread_arrays(loss: ClosedJaxpr, closed_over: list[Any]) -> tuple[Clos
     if not any(map(is_float, unread)):
         return loss, closed_over
     read_arrays = itertools.compress(closed_over, is_read[num_params:])
-    return ClosedJaxpr(jaxpr, loss.consts), list(read_arrays)
+    return jaxpr.with_consts(loss.consts), list(read_arrays)
 
 
-def _find_obstacle(loss: ClosedJaxpr) -> RecordingObstacle | None:
+def _find_obstacle(loss: Jaxpr) -> RecordingObstacle | None:
     """Returns the reason why a loss cannot be differentiated after the current trace, if any.
 
     A custom derivative is Python code that runs only under ``grad``, and may close over a tracer.
@@ -396,14 +396,14 @@ def _find_obstacle(loss: ClosedJaxpr) -> RecordingObstacle | None:
     return None
 
 
-def _find_obstacle_in_gradient(loss: ClosedJaxpr) -> RecordingObstacle | None:
+def _find_obstacle_in_gradient(loss: Jaxpr) -> RecordingObstacle | None:
     num_params = len(loss.in_avals)
     is_traced = [isinstance(constant, jax.core.Tracer) for constant in loss.consts]
     closed_over = list(itertools.compress(loss.consts, is_traced))
 
     def differentiate(params: list[Any], closed_over: list[Any]) -> list[Any]:
         constants = replace_leaves(loss.consts, is_traced, closed_over)
-        return TracedLoss(ClosedJaxpr(loss.jaxpr, constants), num_params).differentiate(*params)
+        return TracedLoss(loss.jaxpr.with_consts(constants), num_params).differentiate(*params)
 
     try:
         gradient = jax.make_jaxpr(differentiate)(loss.in_avals, closed_over)

@@ -5,7 +5,7 @@ In that trace, each load of pretrained weights is one equation, and has not read
 
 from collections.abc import Sequence
 
-from jax.extend.core import ClosedJaxpr, JaxprEqn, Var
+from jax.extend.core import Jaxpr, JaxprEqn, Var
 from jax.sharding import NamedSharding
 
 from jdml.custom_step.options import CALLER
@@ -13,7 +13,7 @@ from jdml.custom_step.program import ProgramSignature
 from jdml.runtime.warn import warn_once_per_job
 from jdml.runtime.warning_categories import NoEffectWarning
 from jdml.tracing.dataflow import find_needed_equations
-from jdml.tracing.walk import Atom, open_jaxpr, source_line
+from jdml.tracing.walk import Atom, source_line
 from jdml.weights.loading.primitive import load_p
 
 
@@ -22,9 +22,9 @@ def find_loads(equations: Sequence[JaxprEqn]) -> list[JaxprEqn]:
     return [equation for equation in equations if equation.primitive is load_p]
 
 
-def check_loads_are_used(jaxpr: ClosedJaxpr) -> None:
+def check_loads_are_used(jaxpr: Jaxpr) -> None:
     """Refuses a load whose result is dropped, as by a user who expects it to work in place."""
-    needed = find_loads(find_needed_equations(jaxpr.eqns, open_jaxpr(jaxpr).outvars))
+    needed = find_loads(find_needed_equations(jaxpr.eqns, jaxpr.outvars))
     for equation in find_loads(jaxpr.eqns):
         if equation not in needed:
             raise ValueError(
@@ -33,7 +33,7 @@ def check_loads_are_used(jaxpr: ClosedJaxpr) -> None:
             )
 
 
-def find_loaded_shardings(jaxpr: ClosedJaxpr, state: Sequence[Atom]) -> dict[int, NamedSharding]:
+def find_loaded_shardings(jaxpr: Jaxpr, state: Sequence[Atom]) -> dict[int, NamedSharding]:
     """Returns index → sharding, for the arrays of the state to which their load gives one."""
     by_variable = {}
     for equation in find_loads(jaxpr.eqns):
@@ -46,7 +46,7 @@ def find_loaded_shardings(jaxpr: ClosedJaxpr, state: Sequence[Atom]) -> dict[int
     return shardings
 
 
-def warn_of_other_meshes(jaxpr: ClosedJaxpr, signature: ProgramSignature) -> None:
+def warn_of_other_meshes(jaxpr: Jaxpr, signature: ProgramSignature) -> None:
     """Warns of a load's ``mesh=`` and ``specs=``, which apply only on the step's own mesh."""
     is_given = signature.mesh.chosen_by == "user"
     for equation in find_loads(jaxpr.eqns):

@@ -24,7 +24,7 @@ from typing import Any, NamedTuple, NoReturn
 
 import jax
 import jax.numpy as jnp
-from jax.extend.core import ClosedJaxpr, JaxprEqn
+from jax.extend.core import Jaxpr, JaxprEqn
 
 from jdml.compiler.analysis.batch_splitting.forms import BatchChunk, SplitDim
 from jdml.compiler.gradient_passes.differentiation import (
@@ -182,7 +182,7 @@ class PartLoss:
             else:
                 self._overwritten[output] = None
 
-    def _find_repeated_keys(self, loss: ClosedJaxpr, draws: set[EquationPath]) -> set[int]:
+    def _find_repeated_keys(self, loss: Jaxpr, draws: set[EquationPath]) -> set[int]:
         """Returns the shared keys from which all parts would draw the same numbers."""
         equations = {path[-1] for path in draws}
         advanced = set(self._overwritten.values())
@@ -303,8 +303,8 @@ class LossInParts(TracedLoss):
 
 
 def trace_with_parts(
-    trace: Callable[[Sequence[Any]], ClosedJaxpr], leaves: Sequence[Any], analysis: StepAnalysis
-) -> ClosedJaxpr:
+    trace: Callable[[Sequence[Any]], Jaxpr], leaves: Sequence[Any], analysis: StepAnalysis
+) -> Jaxpr:
     """Returns ``trace(leaves)``, in which each planned loss is a :class:`LossInParts`."""
     options = analysis.step.options
     types = list(leaves)
@@ -350,7 +350,7 @@ def _refuse(site: LossSite, problem: str, remedy: str) -> NoReturn:
     )
 
 
-def _find_per_example_draws(whole: ClosedJaxpr, part: ClosedJaxpr) -> set[EquationPath]:
+def _find_per_example_draws(whole: Jaxpr, part: Jaxpr) -> set[EquationPath]:
     """Returns the random draws of a part's loss whose shapes are not those of the whole batch."""
     whole_shapes = [get_shape(path[-1].outvars[0]) for path in list_draws(whole)]
     draws = list_draws(part)

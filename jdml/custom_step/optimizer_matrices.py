@@ -10,7 +10,7 @@ import functools
 from typing import Any
 
 import jax
-from jax.extend.core import ClosedJaxpr, JaxprEqn
+from jax.extend.core import Jaxpr, JaxprEqn
 from jax.sharding import Mesh
 
 from jdml.compiler.step_passes.whole_matrices.operations import get_matrix_sizes
@@ -26,7 +26,7 @@ from jdml.tracing.walk import walk_equation_paths
 
 
 def get_matrix_settings(
-    jaxpr: ClosedJaxpr, layout: StepPlacement, mesh: Mesh, hidden: dict[TracedLoss, FlatFunction]
+    jaxpr: Jaxpr, layout: StepPlacement, mesh: Mesh, hidden: dict[TracedLoss, FlatFunction]
 ) -> MatrixSettings | None:
     """Returns the settings of the pass, or None if the step's optimizer has no such operations.
 
@@ -51,7 +51,7 @@ def get_matrix_settings(
     return MatrixSettings(mesh, layout.specs, find_operations, slow_axes, hide)
 
 
-def _find_optimizer_operations(jaxpr: ClosedJaxpr, analysis: StepAnalysis) -> set[JaxprEqn]:
+def _find_optimizer_operations(jaxpr: Jaxpr, analysis: StepAnalysis) -> set[JaxprEqn]:
     """Returns the optimizer's matrix operations, and the equations that enclose them."""
     matrix_paths = []
     around_gradients: set[JaxprEqn] = set()

@@ -20,7 +20,7 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
-from jax.extend.core import ClosedJaxpr
+from jax.extend.core import Jaxpr
 from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
@@ -326,11 +326,11 @@ class CustomProgram:
         """Whether micro-batches have separate losses, which the planner's trace lacks."""
         return self._options.loss_per_part and bool(self.gradients)
 
-    def trace_step(self, leaves: list[Any]) -> ClosedJaxpr:
+    def trace_step(self, leaves: list[Any]) -> Jaxpr:
         """Traces the user's step again, and checks that the plan still describes it."""
         mesh = self.mesh if self.signature.sets_mesh else None
 
-        def trace(leaves: Sequence[Any]) -> ClosedJaxpr:
+        def trace(leaves: Sequence[Any]) -> Jaxpr:
             return self._analysis.step.trace(leaves, mesh).jaxpr
 
         jaxpr = trace_with_parts(trace, leaves, self._analysis) if self.has_parts else trace(leaves)
@@ -359,7 +359,7 @@ class CustomProgram:
         return self._run(jaxpr, leaves, overlap)
 
     def _run(
-        self, jaxpr: ClosedJaxpr, leaves: list[Any], overlap: OverlapSettings | None = None
+        self, jaxpr: Jaxpr, leaves: list[Any], overlap: OverlapSettings | None = None
     ) -> dict[int, Any]:
         """Evaluates the step with all passes, and returns its results by index."""
         check_ordered_effects(jaxpr, self.mesh.size)
@@ -386,7 +386,7 @@ class CustomProgram:
         return run_step_passes(functools.partial(evaluate, jaxpr), settings)(leaves)
 
     def _evaluate_with_gradients(
-        self, jaxpr: ClosedJaxpr, replacements: dict[TracedLoss, FlatFunction], leaves: list[Any]
+        self, jaxpr: Jaxpr, replacements: dict[TracedLoss, FlatFunction], leaves: list[Any]
     ) -> dict[int, Any]:
         traced = trace_call(functools.partial(self._evaluate_outside_losses, jaxpr), leaves)
         jaxpr = replace_gradient_calls(traced.jaxpr, replacements.get)
@@ -396,7 +396,7 @@ class CustomProgram:
         return {index: results[index] for index in self.signature.result_shardings}
 
     def _plan_gradient_calls(
-        self, jaxpr: ClosedJaxpr, sites: dict[TracedLoss, LossSite]
+        self, jaxpr: Jaxpr, sites: dict[TracedLoss, LossSite]
     ) -> dict[TracedLoss, FlatFunction]:
         """Returns the replacement for each loss in a new trace that has a plan."""
         if not self.gradients:
@@ -412,7 +412,7 @@ class CustomProgram:
             )
         return replacements
 
-    def _evaluate_outside_losses(self, jaxpr: ClosedJaxpr, leaves: list[Any]) -> list[Any]:
+    def _evaluate_outside_losses(self, jaxpr: Jaxpr, leaves: list[Any]) -> list[Any]:
         """Evaluates the step with the passes for the code outside of its planned losses."""
         analysis = self._analysis
         # The passes take the weights as the first argument, and the batch as the second.
@@ -465,7 +465,7 @@ class CustomProgram:
         return FusedAttention(min_length, AttentionReport())
 
 
-def _take_groups(jaxpr: ClosedJaxpr) -> FlatFunction:
+def _take_groups(jaxpr: Jaxpr) -> FlatFunction:
     """Returns a function that takes the jaxpr's arguments in three dicts, by their index."""
 
     def step(weights: dict[int, Any], batch: dict[int, Any], others: dict[int, Any]) -> list[Any]:
@@ -475,7 +475,7 @@ def _take_groups(jaxpr: ClosedJaxpr) -> FlatFunction:
     return step
 
 
-def _list_planned_shapes(step: ClosedJaxpr) -> list[list[tuple[int, ...]]]:
+def _list_planned_shapes(step: Jaxpr) -> list[list[tuple[int, ...]]]:
     """Returns the shapes of each gradient call's operands, and then of the step's results."""
     groups = [call.invars for call in find_gradient_calls(step)]
     groups.append(step.jaxpr.outvars)

@@ -10,7 +10,7 @@ import functools
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from jax.extend.core import ClosedJaxpr
+from jax.extend.core import Jaxpr
 
 from jdml.custom_step.analysis.roles import StepAnalysis
 from jdml.custom_step.arguments import to_abstract
@@ -35,9 +35,9 @@ class TraceReuse:
         self._had_mesh = had_mesh
         self._is_closed = False
         self._key = make_cache_key(list(types))
-        self._jaxpr: ClosedJaxpr | None = analysis.trace.jaxpr
+        self._jaxpr: Jaxpr | None = analysis.trace.jaxpr
 
-    def get(self, leaves: Sequence[Any], trace: Callable[[list[Any]], ClosedJaxpr]) -> ClosedJaxpr:
+    def get(self, leaves: Sequence[Any], trace: Callable[[list[Any]], Jaxpr]) -> Jaxpr:
         """Returns a jaxpr that is equivalent to ``trace(leaves)``."""
         if not self._is_independent_of_shardings:
             return trace(list(leaves))

@@ -11,6 +11,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 import jax
+from jax.extend.core import Jaxpr
 from jax.sharding import Mesh, NamedSharding
 
 from jdml.compiler.options import PlanOptions
@@ -19,7 +20,7 @@ from jdml.compiler.planning.sharding_plan import resolve_user_mesh
 from jdml.compiler.step_plan import Decision
 from jdml.sharding.user_mesh.caller import get_callers_context
 from jdml.sharding.user_mesh.roles import AxisRoles, UserMesh, choose_planner_names, rename_spec
-from jdml.tracing.walk import AnyJaxpr, describe_location, walk_equation_paths
+from jdml.tracing.walk import describe_location, walk_equation_paths
 
 
 def find_user_mesh(options: PlanOptions, pinned: Mesh | None = None) -> Decision[UserMesh] | None:
@@ -121,7 +122,7 @@ def describe_new_types(caller: str, path: str) -> str:
     )
 
 
-def check_same_devices(caller: str, jaxpr: AnyJaxpr, *meshes: Mesh) -> None:
+def check_same_devices(caller: str, jaxpr: Jaxpr, *meshes: Mesh) -> None:
     """Raises ``ValueError`` for a constraint or a ``shard_map`` on devices that no mesh has."""
     allowed = [list(mesh.devices.flat) for mesh in meshes]
     for path in walk_equation_paths(jaxpr):

@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 import jax
-from jax.extend.core import ClosedJaxpr
+from jax.extend.core import Jaxpr
 
 from jdml._internals.debugging import report_as
 from jdml._typing import PyTree
@@ -21,13 +21,13 @@ class TracedCall(NamedTuple):
     """The jaxpr of a function call, with its flat inputs and a way to rebuild its result.
 
     Attributes:
-      jaxpr: The closed jaxpr.
+      jaxpr: The jaxpr, with its constants.
       inputs: The leaves of the arguments that the jaxpr takes.
       is_input: For each leaf of the arguments, whether it is in ``inputs``.
       rebuild: Builds the function's result pytree from the jaxpr's outputs.
     """
 
-    jaxpr: ClosedJaxpr
+    jaxpr: Jaxpr
     inputs: list[Any]
     is_input: list[bool]
     rebuild: Callable[[Sequence[Any]], PyTree]

@@ -8,7 +8,7 @@ import functools
 from typing import NamedTuple
 
 import jax
-from jax.extend.core import ClosedJaxpr, JaxprEqn
+from jax.extend.core import Jaxpr, JaxprEqn
 
 from jdml.tracing.interpret import bind_with_vjp
 from jdml.tracing.walk import is_float
@@ -23,8 +23,8 @@ class TracedDerivative(NamedTuple):
       num_residuals: The number of arrays that ``forward`` saves for ``backward``.
     """
 
-    forward: ClosedJaxpr
-    backward: ClosedJaxpr
+    forward: Jaxpr
+    backward: Jaxpr
     num_residuals: int
 
 

@@ -12,10 +12,10 @@ By default, every result of a primitive, known or unknown, depends on all of its
 from collections.abc import Callable, Hashable, Iterable, Sequence
 from typing import Any
 
-from jax.extend.core import JaxprEqn, Literal, Var
+from jax.extend.core import Jaxpr, JaxprEqn, Literal, Var
 
 from jdml.tracing.primitives import OpKind, get_op_kind, get_primitive_name, has_effects
-from jdml.tracing.walk import AnyJaxpr, Atom, get_bodies, get_scan_counts, is_float, open_jaxpr
+from jdml.tracing.walk import Atom, get_bodies, get_scan_counts, is_float
 
 # Queries on a flat list of equations. A call or a loop counts as a single operation.
 
@@ -123,7 +123,7 @@ NO_LABELS: Labels = frozenset()
 
 
 def propagate_labels(
-    jaxpr: AnyJaxpr, arguments: Sequence[Labels], rule: LabelRule | None = None
+    jaxpr: Jaxpr, arguments: Sequence[Labels], rule: LabelRule | None = None
 ) -> list[Labels]:
     """Propagates labels from a jaxpr's arguments to its results, including through control flow.
 
@@ -131,7 +131,6 @@ def propagate_labels(
     first on every equation and can override this. It may see the equations of a loop several times,
     because the body is revisited until the labels of the carries stop growing.
     """
-    jaxpr = open_jaxpr(jaxpr)
     known = dict(zip(jaxpr.invars, arguments, strict=True))
 
     def read(atoms: Iterable[Atom]) -> list[Labels]:
@@ -168,7 +167,7 @@ def propagate_through_equation(
 
 
 def _propagate_through_loop(
-    body: AnyJaxpr,
+    body: Jaxpr,
     operands: list[Labels],
     num_constants: int,
     num_carries: int,

@@ -12,19 +12,17 @@ selected for inlining is copied with its bodies unchanged.
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from jax.extend.core import ClosedJaxpr, JaxprEqn, Literal, Var
+from jax.extend.core import Jaxpr, JaxprEqn, Literal, Var
 
 from jdml.tracing.dataflow import remove_dead_code
 from jdml.tracing.interpret import Environment, get_constants
 from jdml.tracing.primitives import OpKind, get_op_kind, has_effects
 from jdml.tracing.shared_segments import is_segment
 from jdml.tracing.walk import (
-    AnyJaxpr,
     Atom,
     get_bodies,
     is_user_file,
     map_bodies,
-    open_jaxpr,
     replace_equations,
     substitute_variables,
     walk_equations,
@@ -50,12 +48,12 @@ class InlinedJaxpr:
       callers: Maps each new equation to the inlined calls that contained it, outermost first.
     """
 
-    def __init__(self, jaxpr: AnyJaxpr, should_inline: Callable[[JaxprEqn], bool]) -> None:
+    def __init__(self, jaxpr: Jaxpr, should_inline: Callable[[JaxprEqn], bool]) -> None:
         self.source, self._should_inline = jaxpr, should_inline
         self.constants: Environment = {}
         self.originals: dict[JaxprEqn, JaxprEqn] = {}
         self.callers: dict[JaxprEqn, tuple[JaxprEqn, ...]] = {}
-        self.inputs: list[Var] = list(open_jaxpr(jaxpr).invars)
+        self.inputs: list[Var] = list(jaxpr.invars)
         self.outputs = [
             self._add_constant(x, x.val) if isinstance(x, Literal) else x
             for x in self._inline(jaxpr, self.inputs, None)
@@ -74,15 +72,12 @@ class InlinedJaxpr:
 
     def rebuild(self, equations: Sequence[JaxprEqn], results: Sequence[Atom] | None = None) -> Any:
         """Returns a jaxpr like the source, but with these flat equations and results."""
-        constants, old = self.get_original_constants(), open_jaxpr(self.source)
-        new = old.replace(
+        constants = self.get_original_constants()
+        return self.source.replace(
             eqns=[substitute_variables(x, constants) for x in equations],
             outvars=[
                 constants.get(x, x) if isinstance(x, Var) else x for x in results or self.outputs
             ],
-        )
-        return (
-            new if old is self.source else ClosedJaxpr(new, [*get_constants(self.source).values()])
         )
 
     def _add_constant(self, atom: Atom, value: Any) -> Var:
@@ -91,7 +86,7 @@ class InlinedJaxpr:
 
     def _inline(
         self,
-        jaxpr: AnyJaxpr,
+        jaxpr: Jaxpr,
         arguments: Sequence[Atom],
         caller: Any,
         calls: tuple[JaxprEqn, ...] = (),
@@ -101,17 +96,16 @@ class InlinedJaxpr:
         ``caller`` is the source info of the inlined call, or None at the top level. ``calls`` are
         all the enclosing inlined calls.
         """
-        inner = open_jaxpr(jaxpr)
-        var_map = dict(zip(inner.invars, arguments, strict=True))
+        var_map = dict(zip(jaxpr.invars, arguments, strict=True))
         var_map |= {x: self._add_constant(x, value) for x, value in get_constants(jaxpr).items()}
-        is_user_code = is_user_file(inner.debug_info.func_filename or "")
+        is_user_code = is_user_file(jaxpr.debug_info.func_filename or "")
         if calls and is_segment(calls[-1]):
             is_user_code = True
 
         def substitute(atoms: Sequence[Atom]) -> list[Atom]:
             return [x if isinstance(x, Literal) else var_map[x] for x in atoms]
 
-        for equation in inner.eqns:
+        for equation in jaxpr.eqns:
             operands, source = substitute(equation.invars), equation.source_info
             if caller is not None:
                 source = source.replace(
@@ -127,10 +121,10 @@ class InlinedJaxpr:
                 self.originals[copy], results = equation, list(outvars)
                 self.callers[copy] = calls
             var_map.update(zip(equation.outvars, results, strict=True))
-        return substitute(inner.outvars)
+        return substitute(jaxpr.outvars)
 
 
-def inline_segments(jaxpr: ClosedJaxpr) -> ClosedJaxpr:
+def inline_segments(jaxpr: Jaxpr) -> Jaxpr:
     """Removes the calls that ``with_shared_segments`` has added, once they are differentiated."""
     if not any(map(is_segment, jaxpr.eqns)):
         return jaxpr
@@ -143,13 +137,13 @@ def has_inlinable_body(call: JaxprEqn) -> bool:
     return not get_constants(get_bodies(call)[0].jaxpr)
 
 
-def rewrite_flat_scopes[JaxprT: AnyJaxpr](
-    jaxpr: JaxprT,
+def rewrite_flat_scopes(
+    jaxpr: Jaxpr,
     rewrite: Callable[[InlinedJaxpr], Sequence[JaxprEqn]],
     is_wanted: Callable[[JaxprEqn], bool],
     should_inline: Callable[[JaxprEqn], bool],
     skip: Callable[[JaxprEqn], bool] = lambda _: False,
-) -> JaxprT:
+) -> Jaxpr:
     """Rewrites the flat equations of each jaxpr, at any depth, that has a wanted equation.
 
     The bodies of a ``shard_map``, and of equations that satisfy ``skip``, stay unchanged.

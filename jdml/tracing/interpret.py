@@ -17,7 +17,7 @@ from typing import Any
 
 import jax
 from jax.extend import source_info_util
-from jax.extend.core import JaxprEqn, Literal
+from jax.extend.core import Jaxpr, JaxprEqn, Literal
 
 from jdml._internals.staging import is_staging, make_copier, stage_or_bind
 from jdml.tracing.primitives import (
@@ -29,14 +29,7 @@ from jdml.tracing.primitives import (
     get_primitive_name,
     is_checkpoint,
 )
-from jdml.tracing.walk import (
-    AnyJaxpr,
-    Atom,
-    get_scan_counts,
-    is_float,
-    open_jaxpr,
-    substitute_variables,
-)
+from jdml.tracing.walk import Atom, get_scan_counts, is_float, substitute_variables
 
 Environment = dict[Any, Any]
 """A mapping from jaxpr variables to their values."""
@@ -156,9 +149,9 @@ def read_values(values: Environment, atoms: Iterable[Atom]) -> list[Any]:
     return [x.val if isinstance(x, Literal) else values[x] for x in atoms]
 
 
-def get_constants(jaxpr: AnyJaxpr) -> Environment:
+def get_constants(jaxpr: Jaxpr) -> Environment:
     """Returns a mapping from a jaxpr's constant variables to their values."""
-    return dict(zip(open_jaxpr(jaxpr).constvars, getattr(jaxpr, "consts", ()), strict=True))
+    return dict(zip(jaxpr.constvars, jaxpr.consts, strict=True))
 
 
 def run_equations(
@@ -177,16 +170,16 @@ def run_equations(
     return values
 
 
-def evaluate(jaxpr: AnyJaxpr, arguments: Sequence[Any], rule: EvalRule | None = None) -> list[Any]:
+def evaluate(jaxpr: Jaxpr, arguments: Sequence[Any], rule: EvalRule | None = None) -> list[Any]:
     """Evaluates a jaxpr. ``rule`` is applied to top-level equations only, not to nested ones."""
     if rule is None and not is_staging():  # Arrays may be real, and JAX frees them early.
-        return jax.core.eval_jaxpr(open_jaxpr(jaxpr), getattr(jaxpr, "consts", ()), *arguments)
-    values = get_constants(jaxpr) | dict(zip(open_jaxpr(jaxpr).invars, arguments, strict=True))
-    return read_values(run_equations(jaxpr.eqns, values, rule), open_jaxpr(jaxpr).outvars)
+        return jax.core.eval_jaxpr(jaxpr, jaxpr.consts, *arguments)
+    values = get_constants(jaxpr) | dict(zip(jaxpr.invars, arguments, strict=True))
+    return read_values(run_equations(jaxpr.eqns, values, rule), jaxpr.outvars)
 
 
 def interpret(
-    jaxpr: AnyJaxpr,
+    jaxpr: Jaxpr,
     arguments: Sequence[Any],
     rule: Callable[[JaxprEqn, list[Any]], Sequence[Any]],
     lift_constant: Callable[[Any], Any],
@@ -200,14 +193,14 @@ def interpret(
       lift_constant: Converts a constant or a literal to an abstract value.
     """
     values = {variable: lift_constant(x) for variable, x in get_constants(jaxpr).items()}
-    values.update(zip(open_jaxpr(jaxpr).invars, arguments, strict=True))
+    values.update(zip(jaxpr.invars, arguments, strict=True))
 
     def read(atoms: Iterable[Atom]) -> list[Any]:
         return [lift_constant(x.val) if isinstance(x, Literal) else values[x] for x in atoms]
 
     for equation in jaxpr.eqns:
         values.update(zip(equation.outvars, rule(equation, read(equation.invars)), strict=True))
-    return read(open_jaxpr(jaxpr).outvars)
+    return read(jaxpr.outvars)
 
 
 def is_plain_call(equation: JaxprEqn) -> bool:

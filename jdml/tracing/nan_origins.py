@@ -24,11 +24,11 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 import numpy as np
-from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn
+from jax.extend.core import Jaxpr, JaxprEqn
 
 from jdml.tracing.interpret import bind, interpret
 from jdml.tracing.primitives import OpKind, get_op_kind, get_primitive_name, is_checkpoint
-from jdml.tracing.walk import get_bodies, get_scan_counts, open_jaxpr, source_line
+from jdml.tracing.walk import get_bodies, get_scan_counts, source_line
 
 _BITS = 15
 _NO_SITE = (1 << _BITS) - 1  # The id for "none", and the mask of a tag's low bits.
@@ -87,7 +87,7 @@ class NanTracker:
 
     def run(
         self,
-        jaxpr: Jaxpr | ClosedJaxpr,
+        jaxpr: Jaxpr,
         arguments: Sequence[TaggedArray],
         call: NanSite | None = None,
     ) -> list[TaggedArray]:
@@ -99,7 +99,7 @@ class NanTracker:
 
         outer = call.line if call else ""
         # JAX traces its own functions once, so their bodies have the line of their first call.
-        file = open_jaxpr(jaxpr).debug_info.func_filename
+        file = jaxpr.debug_info.func_filename
         is_jax_internal = (
             call is not None and call.name == "jit" and Path(file or "").is_relative_to(_JAX)
         )
@@ -163,7 +163,7 @@ def min_tag(tags: jax.Array | None, axes: Sequence[int] | None = None) -> Any:
     return FINITE if tags is None else jnp.min(tags, axes, initial=FINITE)
 
 
-_Run = Callable[[ClosedJaxpr, Sequence[TaggedArray]], list[TaggedArray]]
+_Run = Callable[[Jaxpr, Sequence[TaggedArray]], list[TaggedArray]]
 
 
 def _scan(equation: JaxprEqn, operands: list[TaggedArray], run: _Run) -> list[TaggedArray]:

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import jax
 import jax.numpy as jnp
-from jax.extend.core import JaxprEqn
+from jax.extend.core import Jaxpr, JaxprEqn
 
 from jdml.tracing.dataflow import NO_LABELS, Labels, propagate_labels
 from jdml.tracing.interpret import interpret
@@ -27,7 +27,7 @@ from jdml.tracing.primitives import (
     get_primitive_name,
 )
 from jdml.tracing.signature import digest_constant, equation_signature
-from jdml.tracing.walk import AnyJaxpr, get_bodies, get_frames, open_jaxpr
+from jdml.tracing.walk import get_bodies, get_frames
 
 _MARKED: Labels = frozenset({"marked"})
 
@@ -39,7 +39,7 @@ A ``vmap`` or ``scan`` over a dim other than 0 transposes a variable and later t
 
 
 def find_dependent_results(
-    jaxpr: AnyJaxpr, is_source: Sequence[bool], with_gradient: bool = False
+    jaxpr: Jaxpr, is_source: Sequence[bool], with_gradient: bool = False
 ) -> list[bool]:
     """Returns, for each result, whether it depends on an argument flagged in ``is_source``.
 
@@ -61,7 +61,7 @@ def find_dependent_results(
     return list(map(bool, propagate_labels(jaxpr, arguments, rule)))
 
 
-def find_forwarded_arguments(jaxpr: AnyJaxpr) -> list[int | None]:
+def find_forwarded_arguments(jaxpr: Jaxpr) -> list[int | None]:
     """Returns, for each result, the index of the argument that it returns unchanged, or None.
 
     Arguments are followed through calls, loops and branches.
@@ -92,9 +92,7 @@ def find_forwarded_arguments(jaxpr: AnyJaxpr) -> list[int | None]:
         return [_MARKED] * len(equation.outvars)
 
     # Label each argument with its index. The rule labels computed values with _MARKED.
-    index_by_label: dict[Labels, int] = {
-        frozenset({i}): i for i in range(len(open_jaxpr(jaxpr).invars))
-    }
+    index_by_label: dict[Labels, int] = {frozenset({i}): i for i in range(len(jaxpr.invars))}
     return [
         index_by_label.get(labels) for labels in propagate_labels(jaxpr, list(index_by_label), rule)
     ]
@@ -106,12 +104,12 @@ class ValueNumbering:
     def __init__(self) -> None:
         self._numbers: dict[Hashable, int] = {}
 
-    def number_results(self, jaxpr: AnyJaxpr) -> list[int]:
+    def number_results(self, jaxpr: Jaxpr) -> list[int]:
         """Returns the value number of each result. Arguments are identified by their position."""
-        arguments = [self._intern(i) for i in range(len(open_jaxpr(jaxpr).invars))]
+        arguments = [self._intern(i) for i in range(len(jaxpr.invars))]
         return self._number_jaxpr(jaxpr, arguments)
 
-    def _number_jaxpr(self, jaxpr: AnyJaxpr, arguments: list[int]) -> list[int]:
+    def _number_jaxpr(self, jaxpr: Jaxpr, arguments: list[int]) -> list[int]:
         return interpret(
             jaxpr, arguments, self._number_equation, lambda x: self._intern(digest_constant(x))
         )

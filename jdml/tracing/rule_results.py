@@ -18,7 +18,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Protocol
 
 import jax
-from jax.extend.core import ClosedJaxpr
+from jax.extend.core import Jaxpr
 
 from jdml._internals.custom_calls import CustomCall, FlatFunction, replacing_custom_functions
 from jdml._typing import PyTree
@@ -38,7 +38,7 @@ DifferingCalls = Mapping[_CallId, tuple[bool, ...]]
 
 class _Traced(Protocol):
     @property
-    def jaxpr(self) -> ClosedJaxpr: ...
+    def jaxpr(self) -> Jaxpr: ...
 
 
 def trace_as_differentiated[TracedT: _Traced](

@@ -20,7 +20,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 from jax.extend import source_info_util
-from jax.extend.core import ClosedJaxpr, JaxprEqn, Var
+from jax.extend.core import Jaxpr, JaxprEqn, Var
 
 from jdml.tracing.call import trace_call
 from jdml.tracing.dataflow import collect_inputs, collect_outputs, filter_variables
@@ -90,7 +90,7 @@ def is_segment(equation: JaxprEqn) -> bool:
     return equation.primitive.name == "jit" and equation.params["name"] == _SEGMENT_NAME
 
 
-def is_worth_sharing(jaxpr: ClosedJaxpr) -> bool:
+def is_worth_sharing(jaxpr: Jaxpr) -> bool:
     """Checks that a loss is long, and has no derivative rule that needs its original trace."""
     if len(jaxpr.eqns) < _MIN_EQUATIONS:
         return False
@@ -109,7 +109,7 @@ def with_shared_segments(function: Callable[..., Any]) -> Callable[..., Any]:
     return shared
 
 
-def _evaluate(jaxpr: ClosedJaxpr, arguments: Sequence[Any]) -> list[Any]:
+def _evaluate(jaxpr: Jaxpr, arguments: Sequence[Any]) -> list[Any]:
     segments = _list_segments(jaxpr)
     first_by_key: dict[Hashable, int] = {}
     firsts = [first_by_key.setdefault(x.make_key(), i) for i, x in enumerate(segments)]
@@ -128,7 +128,7 @@ def _evaluate(jaxpr: ClosedJaxpr, arguments: Sequence[Any]) -> list[Any]:
     return read_values(values, jaxpr.jaxpr.outvars)
 
 
-def _list_segments(jaxpr: ClosedJaxpr) -> list[_Segment]:
+def _list_segments(jaxpr: Jaxpr) -> list[_Segment]:
     read_later = set(filter_variables(jaxpr.jaxpr.outvars))
     segments = []
     for equations in reversed(list(filter(None, _cut(jaxpr.eqns)))):

@@ -19,7 +19,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 import numpy as np
-from jax.extend.core import JaxprEqn, Literal, Var
+from jax.extend.core import Jaxpr, JaxprEqn, Literal, Var
 
 from jdml.tracing.custom_derivatives import trace_custom_derivative
 from jdml.tracing.dataflow import collect_outputs
@@ -31,7 +31,7 @@ from jdml.tracing.primitives import (
     get_primitive_name,
     is_checkpoint,
 )
-from jdml.tracing.walk import AnyJaxpr, Atom, get_bodies, get_dtype, get_shape, open_jaxpr
+from jdml.tracing.walk import Atom, get_bodies, get_dtype, get_shape
 
 
 def equation_signature(equation: JaxprEqn, with_gradient: bool = False) -> Hashable:
@@ -105,7 +105,7 @@ def _as_hashable(value: Any) -> Hashable:
     return value
 
 
-def fingerprint(jaxpr: AnyJaxpr, with_consts: bool = True) -> str:
+def fingerprint(jaxpr: Jaxpr, with_consts: bool = True) -> str:
     """Returns a SHA-256 digest of a jaxpr that can be compared across processes.
 
     A parameter that is a Python function contributes only its name. If ``with_consts`` is False,
@@ -123,13 +123,12 @@ def fingerprint(jaxpr: AnyJaxpr, with_consts: bool = True) -> str:
         body_digests = [digest_jaxpr(x.jaxpr) for x in get_bodies(equation)]
         return get_primitive_name(equation), _get_threefry_setting(equation), *params, *body_digests
 
-    def digest_jaxpr(jaxpr: AnyJaxpr) -> str:
+    def digest_jaxpr(jaxpr: Jaxpr) -> str:
         if id(jaxpr) not in cache:  # Identical layers share their jaxprs.
-            inner = open_jaxpr(jaxpr)
             program = dataflow_signature(
-                (*inner.constvars, *inner.invars), inner.eqns, inner.outvars, describe
+                (*jaxpr.constvars, *jaxpr.invars), jaxpr.eqns, jaxpr.outvars, describe
             )
-            consts = getattr(jaxpr, "consts", ()) if with_consts else ()
+            consts = jaxpr.consts if with_consts else ()
             text = repr((program, *map(digest_constant, consts)))
             text = re.sub(r" at 0x[0-9a-f]+", "", text)  # Addresses differ between processes.
             cache[id(jaxpr)] = hashlib.sha256(text.encode()).hexdigest()
@@ -208,11 +207,10 @@ def _parameter_signature(value: Any, with_gradient: bool) -> Hashable:
     return _as_hashable(value)
 
 
-def _jaxpr_signature(jaxpr: AnyJaxpr, with_gradient: bool) -> Hashable:
-    inner = open_jaxpr(jaxpr)
+def _jaxpr_signature(jaxpr: Jaxpr, with_gradient: bool) -> Hashable:
     describe = functools.partial(equation_signature, with_gradient=with_gradient)
     return (
-        tuple(map(digest_constant, getattr(jaxpr, "consts", ()))),
-        tuple(map(get_shape_and_dtype, inner.invars)),
-        dataflow_signature((*inner.constvars, *inner.invars), inner.eqns, inner.outvars, describe),
+        tuple(map(digest_constant, jaxpr.consts)),
+        tuple(map(get_shape_and_dtype, jaxpr.invars)),
+        dataflow_signature((*jaxpr.constvars, *jaxpr.invars), jaxpr.eqns, jaxpr.outvars, describe),
     )

@@ -14,7 +14,7 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
-from jax.extend.core import ClosedJaxpr, JaxprEqn
+from jax.extend.core import Jaxpr, JaxprEqn
 
 from jdml._internals.axes import get_logical_axis_rules
 from jdml._internals.equations import is_jaxs_own_derivative
@@ -143,7 +143,7 @@ def with_cached_traces(function: Callable[..., PyTree]) -> Callable[..., PyTree]
     return replay
 
 
-def digest_custom_derivatives(jaxpr: ClosedJaxpr) -> list[str]:
+def digest_custom_derivatives(jaxpr: Jaxpr) -> list[str]:
     """Returns digests of user-defined derivative rules, which may read values outside the jaxpr."""
     rules = (trace_custom_derivative(x) for x in walk_equations(jaxpr) if has_user_derivative(x))
     return [fingerprint(x) for rule in rules if rule for x in (rule.forward, rule.backward)]

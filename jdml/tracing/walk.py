@@ -16,17 +16,13 @@ from typing import Any, NamedTuple, cast
 
 import jax
 import jax.numpy as jnp
-from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn, Literal, Var
+from jax.extend.core import Jaxpr, JaxprEqn, Literal, Var
 
 from jdml._internals.equations import with_params
 from jdml.tracing.primitives import PRIMITIVE_KINDS, OpKind, get_equation_params
 
 Atom = Var | Literal
 """An operand of an equation."""
-
-AnyJaxpr = Jaxpr | ClosedJaxpr
-"""A jaxpr with or without constants; in JAX 0.12 they are one class."""
-
 
 _WITHOUT_BODIES = {
     name
@@ -47,7 +43,7 @@ class EquationBody(NamedTuple):
 
     name: str
     branch: int | None
-    jaxpr: AnyJaxpr
+    jaxpr: Jaxpr
 
 
 def get_bodies(equation: JaxprEqn) -> list[EquationBody]:
@@ -64,7 +60,7 @@ def get_bodies(equation: JaxprEqn) -> list[EquationBody]:
 
 
 def walk_equations(
-    jaxpr: AnyJaxpr, skip: Callable[[JaxprEqn], bool] | None = None
+    jaxpr: Jaxpr, skip: Callable[[JaxprEqn], bool] | None = None
 ) -> Iterator[JaxprEqn]:
     """Yields all equations recursively, in pre-order. ``skip`` omits an equation and its bodies."""
     for equation in jaxpr.eqns:
@@ -74,7 +70,7 @@ def walk_equations(
                 yield from walk_equations(body.jaxpr, skip)
 
 
-def walk_equation_paths(jaxpr: AnyJaxpr) -> Iterator[tuple[JaxprEqn, ...]]:
+def walk_equation_paths(jaxpr: Jaxpr) -> Iterator[tuple[JaxprEqn, ...]]:
     """Yields ``(*enclosing_equations, equation)`` for all equations recursively, in pre-order."""
     for equation in jaxpr.eqns:
         yield (equation,)
@@ -85,13 +81,13 @@ def walk_equation_paths(jaxpr: AnyJaxpr) -> Iterator[tuple[JaxprEqn, ...]]:
 def get_scan_counts(equation: JaxprEqn) -> tuple[int, int]:
     """Returns ``(num_constants, num_carries)`` of a scan. Its remaining operands are stacked."""
 
-    # JAX versions store these counts differently, so infer them from the ranks: only a stacked
-    # array has one more dim outside the body than inside.
+    # The parameters that store these counts are private, so infer them from the ranks: only a
+    # stacked array has one more dim outside the body than inside.
     def count_unstacked(outside: Sequence[Atom], inside: Sequence[Atom]) -> int:
         pairs = zip(outside, inside, strict=True)
         return sum(len(get_shape(outer)) == len(get_shape(inner)) for outer, inner in pairs)
 
-    body = open_jaxpr(equation.params["jaxpr"])
+    body = equation.params["jaxpr"]
     num_carries = count_unstacked(equation.outvars, body.outvars)
     return count_unstacked(equation.invars, body.invars) - num_carries, num_carries
 
@@ -131,17 +127,12 @@ def get_name_stack(equation: JaxprEqn) -> str:
     return str(equation.source_info.name_stack)
 
 
-def open_jaxpr(jaxpr: AnyJaxpr) -> Jaxpr:
-    """Unwraps a ``ClosedJaxpr``, and returns any other jaxpr unchanged."""
-    return jaxpr.jaxpr if isinstance(jaxpr, ClosedJaxpr) else jaxpr
-
-
 # Rebuilding
 
 
 def replace_body(equation: JaxprEqn, body: EquationBody) -> JaxprEqn:
     """Returns a copy of the equation with ``body.jaxpr`` at ``body.name`` and ``body.branch``."""
-    value: AnyJaxpr | tuple[AnyJaxpr, ...] = body.jaxpr
+    value: Jaxpr | tuple[Jaxpr, ...] = body.jaxpr
     if body.branch is not None:
         old = get_equation_params(equation)[body.name]
         branches = [body.jaxpr if i == body.branch else x for i, x in enumerate(old)]
@@ -149,7 +140,7 @@ def replace_body(equation: JaxprEqn, body: EquationBody) -> JaxprEqn:
     return with_params(equation, **{body.name: value})
 
 
-def map_bodies(equation: JaxprEqn, rewrite: Callable[[Any], AnyJaxpr]) -> JaxprEqn:
+def map_bodies(equation: JaxprEqn, rewrite: Callable[[Any], Jaxpr]) -> JaxprEqn:
     """Applies ``rewrite`` to each body. If none changes, the same equation is returned."""
     for body in get_bodies(equation):
         if (new := rewrite(body.jaxpr)) is not body.jaxpr:
@@ -165,22 +156,21 @@ def substitute_variables(equation: JaxprEqn, substitutions: Mapping[Any, Any]) -
     )
 
 
-def replace_equations[JaxprT: AnyJaxpr](jaxpr: JaxprT, new: Sequence[JaxprEqn]) -> JaxprT:
+def replace_equations(jaxpr: Jaxpr, new: Sequence[JaxprEqn]) -> Jaxpr:
     """Returns the jaxpr with the equations ``new``.
 
     If no equation has changed, the same object is returned, so that JAX's caches still hit.
     """
     if list(map(id, new)) == list(map(id, jaxpr.eqns)):
         return jaxpr
-    changed = open_jaxpr(jaxpr).replace(eqns=list(new))
-    return changed if open_jaxpr(jaxpr) is jaxpr else jaxpr.replace(jaxpr=changed)
+    return jaxpr.replace(eqns=list(new))
 
 
-def rewrite_jaxpr[JaxprT: AnyJaxpr](
-    jaxpr: JaxprT,
+def rewrite_jaxpr(
+    jaxpr: Jaxpr,
     replace: Callable[[JaxprEqn], Sequence[JaxprEqn]],
     skip: Callable[[JaxprEqn], bool] | None = None,
-) -> JaxprT:
+) -> Jaxpr:
     """Replaces each equation by the equations ``replace(equation)``, recursively.
 
     Bodies are rewritten before the equation that contains them. If ``skip(equation)`` is true, the

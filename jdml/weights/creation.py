@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 
 import jax
 import numpy as np
-from jax.extend.core import ClosedJaxpr, JaxprEqn, Var
+from jax.extend.core import Jaxpr, JaxprEqn, Var
 from jax.sharding import NamedSharding
 
 from jdml.sharding.user_mesh.explicit import is_explicit_mesh_set
@@ -39,7 +39,7 @@ from jdml.tracing.interpret import (
     run_equations,
 )
 from jdml.tracing.signature import is_prng_key, program_signature
-from jdml.tracing.walk import Atom, get_dtype, get_shape, open_jaxpr
+from jdml.tracing.walk import Atom, get_dtype, get_shape
 
 _MIN_COPIES = 4
 """An initializer that occurs fewer times is compiled with the remaining arrays."""
@@ -62,7 +62,7 @@ class Initializer(NamedTuple):
 
 
 def create_repeated_arrays(
-    jaxpr: ClosedJaxpr,
+    jaxpr: Jaxpr,
     arguments: Sequence[jax.Array],
     shardings: Mapping[Any, NamedSharding],
     compiler_options: dict[str, Any],
@@ -79,9 +79,9 @@ def create_repeated_arrays(
       These arrays by name, the initializer of all other results, and its arguments.
     """
     jaxpr = _inline_constructors(jaxpr)
-    given = dict(zip(open_jaxpr(jaxpr).invars, arguments, strict=True))
+    given = dict(zip(jaxpr.invars, arguments, strict=True))
     values = get_constants(jaxpr) | given
-    whole = Initializer(jaxpr.eqns, dict(zip(shardings, open_jaxpr(jaxpr).outvars, strict=True)))
+    whole = Initializer(jaxpr.eqns, dict(zip(shardings, jaxpr.outvars, strict=True)))
     key_equations = _find_key_equations(whole)
     keys = set(collect_outputs(key_equations))
     if jaxpr.effects or is_explicit_mesh_set() or not all(map(_is_small, keys)):
@@ -99,7 +99,7 @@ def create_repeated_arrays(
     return arrays, rest, read_values(values, rest.inputs)
 
 
-def _inline_constructors(jaxpr: ClosedJaxpr) -> ClosedJaxpr:
+def _inline_constructors(jaxpr: Jaxpr) -> Jaxpr:
     """Inlines the calls that create several arrays, such as ``jax.jit(module.init)``."""
 
     def is_constructor(equation: JaxprEqn) -> bool:

@@ -12,7 +12,7 @@ from typing import Any
 import flax.linen
 import jax
 from flax import nnx
-from jax.extend.core import ClosedJaxpr
+from jax.extend.core import Jaxpr
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from jdml._checks import abridged, get_signature
@@ -36,7 +36,6 @@ from jdml.sharding.user_mesh.tracer import UserMeshTracer
 from jdml.tracing.dataflow import find_needed_equations
 from jdml.tracing.interpret import get_constants, read_values, run_equations
 from jdml.tracing.signature import fingerprint
-from jdml.tracing.walk import open_jaxpr
 from jdml.train.running.wide_integers import describe_wrapping, would_wrap
 from jdml.weights.creation import create_repeated_arrays
 from jdml.weights.loading.primitive import has_loads
@@ -71,7 +70,7 @@ class InitialWeights:
         user: UserMesh | None = None,
     ) -> None:
         # Computes the leaves that are not in `given`, in order; None if nothing was traced.
-        self._jaxpr: ClosedJaxpr | None = None
+        self._jaxpr: Jaxpr | None = None
         self._log, self._caller = log, caller
         self._created_specs: dict[int, PartitionSpec] = {}
         self._create = model if is_model_factory(model, caller) else None
@@ -224,7 +223,7 @@ def flatten_specs(shapes: tuple[PyTree, PyTree], specs: PyTree, mesh: Mesh) -> l
 
 
 def create_arrays(
-    jaxpr: ClosedJaxpr,
+    jaxpr: Jaxpr,
     mesh: Mesh,
     specs: dict[str, PartitionSpec],
     compiler_options: dict[str, Any] | None,
@@ -247,11 +246,11 @@ def create_arrays(
     return arrays
 
 
-def _prune_outputs(jaxpr: ClosedJaxpr, wanted: Sequence[bool]) -> ClosedJaxpr:
+def _prune_outputs(jaxpr: Jaxpr, wanted: Sequence[bool]) -> Jaxpr:
     """Reduces a jaxpr without inputs to the equations that the ``wanted`` outputs need."""
     if all(wanted):
         return jaxpr
-    results = list(itertools.compress(open_jaxpr(jaxpr).outvars, wanted))
+    results = list(itertools.compress(jaxpr.outvars, wanted))
     equations = find_needed_equations(jaxpr.eqns, results)
     with no_mesh():
         return jax.make_jaxpr(

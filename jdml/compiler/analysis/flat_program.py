@@ -20,7 +20,7 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
-from jax.extend.core import JaxprEqn, Literal, Var
+from jax.extend.core import Jaxpr, JaxprEqn, Literal, Var
 
 from jdml.compiler.analysis.batch_splitting.nonlinear_rules import (
     FROM_BATCH,
@@ -38,7 +38,7 @@ from jdml.tracing.primitives import (
     get_primitive_name,
     is_checkpoint,
 )
-from jdml.tracing.walk import AnyJaxpr, Atom, get_bodies, get_scan_counts, get_shape, open_jaxpr
+from jdml.tracing.walk import Atom, get_bodies, get_scan_counts, get_shape
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
@@ -85,11 +85,9 @@ class FlatProgram:
       from_weights, from_batch: The variables that depend on the weights, and on the batch.
     """
 
-    def __init__(
-        self, jaxpr: AnyJaxpr, is_weight: Sequence[bool], is_sample: Sequence[bool]
-    ) -> None:
+    def __init__(self, jaxpr: Jaxpr, is_weight: Sequence[bool], is_sample: Sequence[bool]) -> None:
         self.instructions: list[FlatInstruction] = []
-        self.inputs: list[Var] = [Var(x.aval) for x in open_jaxpr(jaxpr).invars]
+        self.inputs: list[Var] = [Var(x.aval) for x in jaxpr.invars]
         self.constants: dict[Var, Any] = {}
         self.producers: dict[Var, FlatInstruction] = {}
         self.from_weights = {x for x, flag in zip(self.inputs, is_weight, strict=True) if flag}
@@ -144,13 +142,13 @@ class FlatProgram:
 
     def _inline(
         self,
-        jaxpr: AnyJaxpr,
+        jaxpr: Jaxpr,
         arguments: Sequence[Var],
         checkpoint: CheckpointCall | None = None,
         iteration: tuple[int, int] | None = None,
     ) -> list[Var]:
         """Appends the instructions of ``jaxpr(*arguments)``, and returns its results."""
-        var_map = dict(zip(open_jaxpr(jaxpr).invars, arguments, strict=True))
+        var_map = dict(zip(jaxpr.invars, arguments, strict=True))
         var_map |= {x: self._add_constant(x, value) for x, value in get_constants(jaxpr).items()}
 
         def substitute(atoms: Sequence[Atom]) -> list[Var]:
@@ -176,7 +174,7 @@ class FlatProgram:
                 results = [Var(x.aval) for x in equation.outvars]
                 self._append(FlatInstruction(equation, operands, results, checkpoint, iteration))
             var_map.update(zip(equation.outvars, results, strict=True))
-        return substitute(open_jaxpr(jaxpr).outvars)
+        return substitute(jaxpr.outvars)
 
     def _add_constant(self, atom: Atom, value: Any) -> Var:
         variable = Var(atom.aval)

@@ -22,7 +22,7 @@ import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from jax.extend.core import ClosedJaxpr, JaxprEqn, Var
+from jax.extend.core import Jaxpr, JaxprEqn, Var
 from jax.sharding import PartitionSpec as P
 
 from jdml.compiler.analysis.ragged import RaggedMatmul
@@ -237,7 +237,7 @@ class DataflowGraph:
       sizes: The size of each dim, indexed by ``DimId``.
     """
 
-    def __init__(self, jaxpr: ClosedJaxpr, enters_shard_maps: bool = False) -> None:
+    def __init__(self, jaxpr: Jaxpr, enters_shard_maps: bool = False) -> None:
         self.jaxpr, self.enters_shard_maps = jaxpr, enters_shard_maps
         self.array_by_var: dict[Var, GraphArray] = {}
         self.literals: dict[GraphArray, Any] = {}

@@ -20,7 +20,7 @@ import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from jax.extend.core import JaxprEqn, Literal
+from jax.extend.core import Jaxpr, JaxprEqn, Literal
 from jax.sharding import NamedSharding
 
 from jdml.compiler.analysis.graph import (
@@ -46,18 +46,17 @@ from jdml.tracing.primitives import (
     get_primitive_name,
     is_full_remat,
 )
-from jdml.tracing.walk import AnyJaxpr, Atom, get_bodies, get_scan_counts, open_jaxpr
+from jdml.tracing.walk import Atom, get_bodies, get_scan_counts
 
 
 def add_jaxpr(
-    graph: DataflowGraph, jaxpr: AnyJaxpr, scope: GraphScope, enclosing: tuple[JaxprEqn, ...] = ()
+    graph: DataflowGraph, jaxpr: Jaxpr, scope: GraphScope, enclosing: tuple[JaxprEqn, ...] = ()
 ) -> list[GraphArray]:
     """Adds every equation of a jaxpr to the graph, and returns the arrays of its results.
 
     ``scope.arguments`` are the jaxpr's inputs. ``enclosing`` lists the calls and loops that contain
     the jaxpr, outermost first.
     """
-    jaxpr = open_jaxpr(jaxpr)
     values = dict(zip(jaxpr.invars, scope.arguments, strict=True))
 
     def read(variable: Atom) -> GraphArray:
@@ -437,7 +436,7 @@ def _call_rule(op: RuleContext) -> None:
 
 def _shard_map_body_rule(op: RuleContext) -> None:
     """Adds the body of a ``shard_map``, linking each full array to its per-device shard."""
-    shards = [op.graph.new_array(x.aval) for x in open_jaxpr(op.params["jaxpr"]).invars]
+    shards = [op.graph.new_array(x.aval) for x in op.params["jaxpr"].invars]
     for full, shard, spec in zip(op.operands, shards, op.params["in_specs"], strict=True):
         op.link([full], [shard], spec=spec, is_argument=True)
     returned = op.add_body("jaxpr", shards)

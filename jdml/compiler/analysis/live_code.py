@@ -9,41 +9,33 @@ Unlike :func:`jdml.tracing.dataflow.remove_dead_code`, this also acts inside cal
 branches. All arguments, results and side effects are preserved, and so are custom derivatives.
 """
 
-from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn, Primitive
+from jax.extend.core import Jaxpr, JaxprEqn, Primitive
 from jax.interpreters.partial_eval import dce_jaxpr
 
 from jdml.compiler.analysis.residuals import estimate_residuals, num_bytes, num_matmuls
 from jdml.tracing.primitives import CUSTOM_DERIVATIVES, get_primitive_name
-from jdml.tracing.walk import (
-    AnyJaxpr,
-    map_bodies,
-    open_jaxpr,
-    replace_equations,
-    rewrite_jaxpr,
-    walk_equations,
-)
+from jdml.tracing.walk import map_bodies, replace_equations, rewrite_jaxpr, walk_equations
 
 _hidden_p = Primitive("jdml_hidden")
 """Stands for a custom derivative, whose rules ``dce_jaxpr`` would replace with wrappers."""
 
 
-def without_dead_code(jaxpr: ClosedJaxpr) -> ClosedJaxpr:
+def without_dead_code(jaxpr: Jaxpr) -> Jaxpr:
     """Returns the jaxpr without the equations that no result or side effect depends on.
 
     If those have neither matmuls nor residuals, the same object is returned, so that JAX's caches
     still hit.
     """
-    whole = open_jaxpr(jaxpr)
-    hidden = _hide_custom_derivatives(whole)
-    pruned, _ = dce_jaxpr(hidden, [True] * len(whole.outvars), instantiate=True)
+    hidden = _hide_custom_derivatives(jaxpr)
+    pruned, _ = dce_jaxpr(hidden, [True] * len(jaxpr.outvars), instantiate=True)
     live = rewrite_jaxpr(pruned, _restore_hidden)
-    has_dead_code = _count_equations(live) < _count_equations(whole)
-    if not has_dead_code or _count_costs(live) == _count_costs(whole):
+    has_dead_code = _count_equations(live) < _count_equations(jaxpr)
+    if not has_dead_code or _count_costs(live) == _count_costs(jaxpr):
         return jaxpr
-    return ClosedJaxpr(live, jaxpr.consts)
+    return live.with_consts(jaxpr.consts)
 
 
-def _hide_custom_derivatives[JaxprT: AnyJaxpr](jaxpr: JaxprT) -> JaxprT:
+def _hide_custom_derivatives(jaxpr: Jaxpr) -> Jaxpr:
     """Replaces the outermost custom derivatives with equations that have no bodies."""
     equations = []
     for equation in jaxpr.eqns:

@@ -22,7 +22,7 @@ from jax.extend.core import JaxprEqn, Literal
 from jdml._internals.pallas import PallasCall, read_pallas_call, resize_pallas_call
 from jdml.tracing.dataflow import find_dependents
 from jdml.tracing.primitives import OpKind, get_op_kind, get_primitive_name, has_effects
-from jdml.tracing.walk import get_shape, open_jaxpr, walk_equations
+from jdml.tracing.walk import get_shape, walk_equations
 
 PALLAS_CALL = "pallas_call"
 
@@ -123,14 +123,15 @@ def _prove_independent(
 
 def _find_indexed_dim(index_map: Any, number: int, rank: int) -> int | None:
     """Returns the dim whose block index is the grid's index, or None if no dim depends on that."""
-    jaxpr = open_jaxpr(index_map)
-    index = jaxpr.invars[number]
-    derived = find_dependents(jaxpr.eqns, [index])
-    dims = [i for i, x in enumerate(jaxpr.outvars) if not isinstance(x, Literal) and x in derived]
+    index = index_map.invars[number]
+    derived = find_dependents(index_map.eqns, [index])
+    dims = [
+        i for i, x in enumerate(index_map.outvars) if not isinstance(x, Literal) and x in derived
+    ]
     if not dims:
         return None
     # An index map that returns a slice has more results than dims.
-    if len(dims) > 1 or jaxpr.outvars[dims[0]] is not index or len(jaxpr.outvars) != rank:
+    if len(dims) > 1 or index_map.outvars[dims[0]] is not index or len(index_map.outvars) != rank:
         raise _DependenceError("does not pass unchanged to one block index")
     return dims[0]
 

@@ -17,11 +17,11 @@ from collections.abc import Hashable
 from typing import NamedTuple
 
 import jax.numpy as jnp
-from jax.extend.core import JaxprEqn
+from jax.extend.core import Jaxpr, JaxprEqn
 
 from jdml.tracing.dataflow import NO_LABELS, Labels, propagate_labels
 from jdml.tracing.primitives import CONTROL_FLOW, OpKind, get_op_kind, get_primitive_name
-from jdml.tracing.walk import AnyJaxpr, Atom, get_dtype, get_shape, is_float, open_jaxpr
+from jdml.tracing.walk import Atom, get_dtype, get_shape, is_float
 
 _MATMUL_KINDS = (OpKind.MATMUL, OpKind.CONVOLUTION, OpKind.KERNEL)
 _PERIODIC = ("sin", "cos", "tan", "sinpi", "cospi", "tanpi")
@@ -52,7 +52,7 @@ class PrecisionSensitivity(NamedTuple):
     arguments: list[bool]
 
 
-def find_precision_sensitivity(jaxpr: AnyJaxpr) -> PrecisionSensitivity:
+def find_precision_sensitivity(jaxpr: Jaxpr) -> PrecisionSensitivity:
     """Finds the sensitive matmuls and arguments, including matmuls in calls, loops and branches.
 
     If several calls share a body, a matmul that is sensitive in one call is sensitive in all.
@@ -60,7 +60,7 @@ def find_precision_sensitivity(jaxpr: AnyJaxpr) -> PrecisionSensitivity:
     # Each array has a set of labels: ("argument", i) for the arguments and id(equation) for the
     # most recent matmuls that it depends on, plus "integers" if it holds integer values. `<=` and
     # `>=` below are subset tests.
-    arguments = [frozenset({("argument", i)}) for i in range(len(open_jaxpr(jaxpr).invars))]
+    arguments = [frozenset({("argument", i)}) for i in range(len(jaxpr.invars))]
     matmul_inputs: dict[int, Labels] = {}  # Maps id(matmul) to the labels of its operands.
     integer_matmuls: set[int] = set()  # The ids of matmuls that read integer values.
     sensitive: set[Hashable] = set()  # The labels that reach an operand that must be exact.

@@ -26,7 +26,7 @@ import math
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, NamedTuple
 
-from jax.extend.core import JaxprEqn, Var
+from jax.extend.core import Jaxpr, JaxprEqn, Var
 
 from jdml.compiler.analysis.repeated_layers import compute_live_bytes, find_repeated_layers
 from jdml.compiler.analysis.residuals import (
@@ -45,15 +45,7 @@ from jdml.tracing.primitives import (
     has_effects,
     is_checkpoint,
 )
-from jdml.tracing.walk import (
-    AnyJaxpr,
-    get_bodies,
-    get_name_stack,
-    get_scan_counts,
-    get_shape,
-    open_jaxpr,
-    walk_equations,
-)
+from jdml.tracing.walk import get_bodies, get_name_stack, get_scan_counts, get_shape, walk_equations
 
 CHUNK_LOOP_SCOPE = "jdml_pieces"
 """The named scope of the loops in which ``loss_passes.chunking`` computes large arrays."""
@@ -105,7 +97,7 @@ class TracedBlock:
         return _count_runs(self.path)
 
 
-def find_blocks(jaxpr: AnyJaxpr, is_weight: Sequence[bool]) -> list[TracedBlock]:
+def find_blocks(jaxpr: Jaxpr, is_weight: Sequence[bool]) -> list[TracedBlock]:
     """Returns the blocks of a forward pass, in execution order.
 
     Every block contains a matmul, a convolution or a kernel. No block contains a side effect, such
@@ -116,7 +108,7 @@ def find_blocks(jaxpr: AnyJaxpr, is_weight: Sequence[bool]) -> list[TracedBlock]
       is_weight: For each argument, whether it belongs to the model.
     """
     weights, data = split_weights_and_data(jaxpr, is_weight)
-    top = _BlockSearch(open_jaxpr(jaxpr), (), weights, data)
+    top = _BlockSearch(jaxpr, (), weights, data)
     sections = list(top.find_sections(total_bytes=sum(map(activation_bytes, top.residuals))))
     # Try several limits on a block's residuals, and use the one that needs the least memory.
     limits = _list_residual_limits(sections)
@@ -138,24 +130,21 @@ def find_blocks(jaxpr: AnyJaxpr, is_weight: Sequence[bool]) -> list[TracedBlock]
     return [block.to_block(helpers[id(block)]) for block in blocks]
 
 
-def split_weights_and_data(
-    jaxpr: AnyJaxpr, is_weight: Sequence[bool]
-) -> tuple[list[Var], list[Var]]:
+def split_weights_and_data(jaxpr: Jaxpr, is_weight: Sequence[bool]) -> tuple[list[Var], list[Var]]:
     """Splits the arguments and constants of a jaxpr into ``(weights, data)``.
 
     A model's random keys and scalars, such as counters, count as data. So do the constants, because
     a loss may close over its batch.
     """
-    inner = open_jaxpr(jaxpr)
 
     def can_be_weight(x: Any) -> bool:
         return bool(get_shape(x)) and not x.aval.dtype.name.startswith("key")
 
     weights = [
-        x for x, flag in zip(inner.invars, is_weight, strict=True) if flag and can_be_weight(x)
+        x for x, flag in zip(jaxpr.invars, is_weight, strict=True) if flag and can_be_weight(x)
     ]
-    others = set(inner.invars) - set(weights)
-    return weights, [*(x for x in inner.invars if x in others), *inner.constvars]
+    others = set(jaxpr.invars) - set(weights)
+    return weights, [*(x for x in jaxpr.invars if x in others), *jaxpr.constvars]
 
 
 class _BlockSearch:
@@ -169,7 +158,7 @@ class _BlockSearch:
 
     def __init__(
         self,
-        jaxpr: AnyJaxpr,
+        jaxpr: Jaxpr,
         path: tuple[EnclosingEquation, ...],
         weights: Iterable[Var],
         data: Iterable[Var],
@@ -283,7 +272,7 @@ class _BlockSearch:
         equation = self.jaxpr.eqns[index]
         length = equation.params["length"] if get_op_kind(equation) is OpKind.SCAN else None
         for position, body in enumerate(get_bodies(equation)):
-            inner = open_jaxpr(body.jaxpr)
+            inner = body.jaxpr
             weights = find_body_arguments(equation, inner, self.from_weights)
             data = [*find_body_arguments(equation, inner, self.from_data), *inner.constvars]
             path = (*self.path, EnclosingEquation(index, position, length))

@@ -18,7 +18,7 @@ An unknown primitive is assumed to save all of its operands and results.
 from collections.abc import Iterable, Sequence
 from typing import Any, NamedTuple
 
-from jax.extend.core import JaxprEqn, Var
+from jax.extend.core import Jaxpr, JaxprEqn, Var
 
 from jdml.tracing.dataflow import filter_variables, find_dependents
 from jdml.tracing.primitives import (
@@ -30,14 +30,12 @@ from jdml.tracing.primitives import (
     is_full_remat,
 )
 from jdml.tracing.walk import (
-    AnyJaxpr,
     Atom,
     get_bodies,
     get_dtype,
     get_scan_counts,
     get_shape,
     get_size,
-    open_jaxpr,
     source_line,
 )
 
@@ -97,7 +95,7 @@ def num_matmuls(equation: JaxprEqn) -> int:
 
 
 def estimate_residuals(
-    jaxpr: AnyJaxpr, data: Iterable[Var], in_scan: bool = False, in_remat: bool = False
+    jaxpr: Jaxpr, data: Iterable[Var], in_scan: bool = False, in_remat: bool = False
 ) -> list[list[Residual]]:
     """Returns a list of residuals per equation. An array is listed only where it is first needed.
 
@@ -214,7 +212,7 @@ def _estimate_body_residuals(
         return []
     residuals: list[Residual] = []
     for body in get_bodies(equation):
-        inner = open_jaxpr(body.jaxpr)
+        inner = body.jaxpr
         data = find_body_arguments(equation, inner, from_data)
         length, varying = 1, []
         if get_op_kind(equation) is OpKind.SCAN:
@@ -234,9 +232,9 @@ def _estimate_body_residuals(
     return [x._replace(calls=(*x.calls, equation)) for x in residuals]
 
 
-def find_body_arguments(equation: JaxprEqn, body: AnyJaxpr, sources: set[Var]) -> list[Var]:
+def find_body_arguments(equation: JaxprEqn, body: Jaxpr, sources: set[Var]) -> list[Var]:
     """Returns the arguments of ``body`` that receive one of ``sources``, plus any scan carries."""
-    arguments = open_jaxpr(body).invars
+    arguments = body.invars
     # Skip the branch index, which is the first operand of a cond.
     operands = equation.invars[len(equation.invars) - len(arguments) :]
     pairs = zip(arguments, operands, strict=True)

@@ -6,20 +6,20 @@ the user's mesh does. That changes ``x - x.mean(0)``, but neither ``x @ w`` nor
 """
 
 import jax
-from jax.extend.core import ClosedJaxpr, JaxprEqn
+from jax.extend.core import JaxprEqn
 
 from jdml.compiler.analysis.graph import GraphArray
 from jdml.compiler.analysis.trace import build_graph
 from jdml.tracing.dim_links import get_mixed_dims
 from jdml.tracing.primitives import OpKind
-from jdml.tracing.walk import is_float, open_jaxpr
+from jdml.tracing.walk import is_float
 
 _LOCAL_KINDS = (OpKind.ELEMENTWISE, OpKind.REARRANGE, OpKind.ANNOTATION)
 
 
 def find_shard_statistic(shard_map: JaxprEqn, axis: str) -> str | None:
     """Returns a line that applies a statistic of the rows that ``axis`` gives one shard."""
-    graph = build_graph(ClosedJaxpr(open_jaxpr(shard_map.params["jaxpr"]), ()))
+    graph = build_graph(shard_map.params["jaxpr"].with_consts(()))
     get_groups = graph.get_dim_groups().get_groups
     row_groups = set()
     for array, spec in zip(graph.scope.arguments, shard_map.params["in_specs"], strict=True):

@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 import jax
-from jax.extend.core import ClosedJaxpr
+from jax.extend.core import Jaxpr
 
 from jdml._typing import PyTree
 from jdml.compiler.analysis.batch_dims import mark_batch_dims, mark_drawn_samples
@@ -23,13 +23,13 @@ class TracedGraph(NamedTuple):
     """A traced function call with its dataflow graph.
 
     Attributes:
-      jaxpr: The closed jaxpr.
+      jaxpr: The jaxpr, with its constants.
       inputs: The leaves of the arguments that the jaxpr takes.
       graph: The dataflow graph of the jaxpr.
       rebuild: Builds the function's result pytree from the jaxpr's outputs.
     """
 
-    jaxpr: ClosedJaxpr
+    jaxpr: Jaxpr
     inputs: list[Any]
     graph: DataflowGraph
     rebuild: Callable[[Sequence[Any]], PyTree]
@@ -86,7 +86,7 @@ def build_graph_from_call(
     return graph
 
 
-def rebuild_graph(graph: DataflowGraph, jaxpr: ClosedJaxpr) -> DataflowGraph:
+def rebuild_graph(graph: DataflowGraph, jaxpr: Jaxpr) -> DataflowGraph:
     """Builds the graph of a rewritten jaxpr that takes the same arguments as ``graph``."""
     new = build_graph(jaxpr)
     arrays = dict(zip(graph.scope.arguments, new.scope.arguments, strict=True))
@@ -97,7 +97,7 @@ def rebuild_graph(graph: DataflowGraph, jaxpr: ClosedJaxpr) -> DataflowGraph:
     return new
 
 
-def build_graph(jaxpr: ClosedJaxpr, enters_shard_maps: bool = False) -> DataflowGraph:
+def build_graph(jaxpr: Jaxpr, enters_shard_maps: bool = False) -> DataflowGraph:
     """Builds the graph of a jaxpr, in which no argument is marked as a weight or a batch yet."""
     graph = DataflowGraph(jaxpr, enters_shard_maps)
     graph.scope.arguments = [graph.new_array(aval) for aval in jaxpr.in_avals]

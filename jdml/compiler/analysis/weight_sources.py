@@ -8,11 +8,11 @@ weights differ::
     x @ w[0], x @ w[1]           # two other sources
 """
 
-from jax.extend.core import JaxprEqn
+from jax.extend.core import Jaxpr, JaxprEqn
 
 from jdml.tracing.dataflow import NO_LABELS, Labels, propagate_labels
 from jdml.tracing.primitives import OpKind, get_op_kind, get_primitive_name
-from jdml.tracing.walk import AnyJaxpr, get_bodies, get_size, rewrite_jaxpr
+from jdml.tracing.walk import get_bodies, get_size, rewrite_jaxpr
 
 
 class WeightSources:
@@ -43,7 +43,7 @@ class WeightSources:
         return None
 
 
-def find_sources(jaxpr: AnyJaxpr, is_weight: list[bool]) -> dict[JaxprEqn, list[Labels]]:
+def find_sources(jaxpr: Jaxpr, is_weight: list[bool]) -> dict[JaxprEqn, list[Labels]]:
     """Returns ``WeightSources.operands`` for a jaxpr."""
     sources = WeightSources()
     propagate_labels(jaxpr, label_weights(is_weight), sources.visit)
@@ -60,6 +60,6 @@ def is_contraction(equation: JaxprEqn) -> bool:
     return get_op_kind(equation) in (OpKind.MATMUL, OpKind.CONVOLUTION)
 
 
-def with_distinct_contractions[JaxprT: AnyJaxpr](jaxpr: JaxprT) -> JaxprT:
+def with_distinct_contractions(jaxpr: Jaxpr) -> Jaxpr:
     """Copies the contractions, because all calls of a jitted function share its equations."""
     return rewrite_jaxpr(jaxpr, lambda x: [x.replace() if is_contraction(x) else x])

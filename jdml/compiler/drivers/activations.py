@@ -16,7 +16,7 @@ import logging
 from collections.abc import Callable, Sequence
 
 import jax
-from jax.extend.core import ClosedJaxpr, jaxpr_as_fun
+from jax.extend.core import Jaxpr, jaxpr_as_fun
 from jax.sharding import Mesh
 from jax.sharding import PartitionSpec as P
 
@@ -169,8 +169,8 @@ class ActivationSharder:
         return traced.rebuild(evaluate(jaxpr, traced.inputs))
 
     def _constrain(
-        self, specs: Sequence[P], is_left_to_xla: bool, jaxpr: ClosedJaxpr, graph: DataflowGraph
-    ) -> ClosedJaxpr:
+        self, specs: Sequence[P], is_left_to_xla: bool, jaxpr: Jaxpr, graph: DataflowGraph
+    ) -> Jaxpr:
         """Finds the cheapest partitioning for :meth:`check`, and inserts its constraints."""
         graph.has_gradients = True
         axes = {*self._batch_axes, *(a for spec in specs for e in spec for a in entry_to_axes(e))}

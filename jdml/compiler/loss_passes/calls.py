@@ -12,7 +12,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 from flax import nnx
-from jax.extend.core import ClosedJaxpr, Var
+from jax.extend.core import Jaxpr, Var
 
 from jdml._typing import PyTree
 from jdml.tracing.call import trace_call
@@ -20,7 +20,7 @@ from jdml.tracing.interpret import evaluate
 
 
 def with_rewritten_jaxpr[Function: Callable[..., Any]](
-    function: Function, rewrite: Callable[[ClosedJaxpr, list[bool]], ClosedJaxpr]
+    function: Function, rewrite: Callable[[Jaxpr, list[bool]], Jaxpr]
 ) -> Function:
     """Returns a function that traces ``function``, rewrites the jaxpr, and evaluates that.
 
@@ -29,8 +29,8 @@ def with_rewritten_jaxpr[Function: Callable[..., Any]](
 
     Args:
       function: Any function whose first argument holds the weights.
-      rewrite: ``(closed jaxpr, is_weight) -> closed jaxpr``; ``is_weight`` has an entry for each
-        input, which is True if the input comes from the first argument.
+      rewrite: ``(jaxpr, is_weight) -> jaxpr``; ``is_weight`` has an entry for each input, which
+        is True if the input comes from the first argument.
     """
 
     @functools.wraps(function)

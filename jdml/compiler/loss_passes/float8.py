@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
-from jax.extend.core import ClosedJaxpr, JaxprEqn
+from jax.extend.core import Jaxpr, JaxprEqn
 
 from jdml._internals.equations import with_params
 from jdml.compiler.analysis.precision_sensitivity import find_precision_sensitivity
@@ -36,7 +36,6 @@ from jdml.tracing.primitives import (
     is_full_remat,
 )
 from jdml.tracing.walk import (
-    AnyJaxpr,
     describe_location,
     get_dtype,
     get_shape,
@@ -115,14 +114,14 @@ class Layer(NamedTuple):
         return (self.sources, self.sizes) if self.sources else self.equation
 
 
-def convert_to_float8(jaxpr: ClosedJaxpr, is_weight: list[bool]) -> ClosedJaxpr:
+def convert_to_float8(jaxpr: Jaxpr, is_weight: list[bool]) -> Jaxpr:
     """Puts the layers without an exemption in fp8. ``is_weight`` has one flag per input."""
     jaxpr = with_distinct_contractions(jaxpr)  # Only one call of a function may be the head.
     layers = find_layers(jaxpr, is_weight)
     return replace_with_float8(jaxpr, [layer for layer in layers if layer.exemption is None])
 
 
-def replace_with_float8(jaxpr: ClosedJaxpr, layers: Sequence[Layer]) -> ClosedJaxpr:
+def replace_with_float8(jaxpr: Jaxpr, layers: Sequence[Layer]) -> Jaxpr:
     """Puts these layers in fp8, unless they are in a custom derivative."""
     roles = {id(layer.equation): layer.roles for layer in layers}
 
@@ -137,7 +136,7 @@ def replace_with_float8(jaxpr: ClosedJaxpr, layers: Sequence[Layer]) -> ClosedJa
     return rewrite_jaxpr(jaxpr, replace, has_custom_rules)
 
 
-def revert_float8(jaxpr: ClosedJaxpr, layers: Sequence[Layer]) -> ClosedJaxpr:
+def revert_float8(jaxpr: Jaxpr, layers: Sequence[Layer]) -> Jaxpr:
     """Returns these fp8 layers to 16 bits, in which later passes leave them."""
     equations = {layer.equation for layer in layers}
 
@@ -151,7 +150,7 @@ def revert_float8(jaxpr: ClosedJaxpr, layers: Sequence[Layer]) -> ClosedJaxpr:
     return rewrite_jaxpr(jaxpr, replace) if layers else jaxpr
 
 
-def find_layers(jaxpr: AnyJaxpr, is_weight: list[bool]) -> list[Layer]:
+def find_layers(jaxpr: Jaxpr, is_weight: list[bool]) -> list[Layer]:
     """Returns the layers of a jaxpr, before or after the pass, each with its exemption."""
     flow = _LayerFlow(find_sources(jaxpr, is_weight))
     propagate_labels(jaxpr, [_WEIGHTS if flag else _DATA for flag in is_weight], flow.visit)

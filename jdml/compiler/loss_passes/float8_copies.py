@@ -18,7 +18,7 @@ import itertools
 from collections.abc import Collection, Hashable, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
-from jax.extend.core import ClosedJaxpr, JaxprEqn
+from jax.extend.core import Jaxpr, JaxprEqn
 
 from jdml.compiler.analysis.weight_sources import find_sources
 from jdml.compiler.float8_dot import is_float8_dot
@@ -30,7 +30,7 @@ from jdml.compiler.loss_passes.float8 import (
     replace_with_float8,
 )
 from jdml.tracing.dataflow import Labels
-from jdml.tracing.walk import AnyJaxpr, find_caller_of_jax, walk_equation_paths
+from jdml.tracing.walk import find_caller_of_jax, walk_equation_paths
 
 
 class Copy(NamedTuple):
@@ -40,7 +40,7 @@ class Copy(NamedTuple):
     originals: Sequence[Layer]
 
 
-def find_copies_in_loss(jaxpr: AnyJaxpr, is_weight: list[bool]) -> list[Copy]:
+def find_copies_in_loss(jaxpr: Jaxpr, is_weight: list[bool]) -> list[Copy]:
     """Returns the copies whose weights are constants or state, in a loss that is in fp8."""
     originals = find_layers(jaxpr, is_weight)
     products = find_sources(jaxpr, is_weight)
@@ -87,7 +87,7 @@ def find_copies(
     return copies
 
 
-def convert_copies(jaxpr: ClosedJaxpr, copies: Sequence[Copy]) -> ClosedJaxpr:
+def convert_copies(jaxpr: Jaxpr, copies: Sequence[Copy]) -> Jaxpr:
     """Puts those copies in fp8 whose originals are. They must already have 16 bits."""
     wanted = (x.layer for x in copies if all(is_float8_dot(y.equation) for y in x.originals))
     return replace_with_float8(jaxpr, [layer for layer in wanted if can_be_float8(layer.equation)])

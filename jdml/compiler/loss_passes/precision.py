@@ -19,7 +19,7 @@ from typing import Any, Literal, NamedTuple, get_args
 
 import jax
 import jax.numpy as jnp
-from jax.extend.core import ClosedJaxpr, JaxprEqn, Var
+from jax.extend.core import Jaxpr, JaxprEqn, Var
 
 from jdml._checks import check_choice
 from jdml.compiler.analysis.precision_sensitivity import (
@@ -38,14 +38,7 @@ from jdml.compiler.loss_passes.float8_copies import (
 from jdml.tracing.dataflow import NO_LABELS, Labels, propagate_labels
 from jdml.tracing.interpret import trace_replacement
 from jdml.tracing.primitives import OpKind, get_op_kind, has_custom_rules
-from jdml.tracing.walk import (
-    AnyJaxpr,
-    get_bodies,
-    get_dtype,
-    rewrite_jaxpr,
-    source_line,
-    walk_equations,
-)
+from jdml.tracing.walk import get_bodies, get_dtype, rewrite_jaxpr, source_line, walk_equations
 
 Precision = Literal["bfloat16", "float16", "float8"]
 
@@ -83,7 +76,7 @@ def mixed_precision[Function: Callable[..., Any]](
     return with_rewritten_jaxpr(loss_fn, functools.partial(apply_precision, precision=dtype))
 
 
-def apply_precision(jaxpr: ClosedJaxpr, is_weight: list[bool], precision: Precision) -> ClosedJaxpr:
+def apply_precision(jaxpr: Jaxpr, is_weight: list[bool], precision: Precision) -> Jaxpr:
     """Applies :func:`mixed_precision` to a jaxpr. ``is_weight`` has one flag per input."""
     jaxpr = cast_contractions(jaxpr, is_weight, get_16_bit_dtype(precision))
     if precision != "float8":
@@ -94,10 +87,10 @@ def apply_precision(jaxpr: ClosedJaxpr, is_weight: list[bool], precision: Precis
 
 
 def round_copies(
-    jaxpr: ClosedJaxpr,
-    find_copies: Callable[[ClosedJaxpr], list[Copy]],
+    jaxpr: Jaxpr,
+    find_copies: Callable[[Jaxpr], list[Copy]],
     may_cast: Callable[[JaxprEqn], bool] = lambda _: True,
-) -> ClosedJaxpr:
+) -> Jaxpr:
     """Gives the copies of an fp8 network's layers the precision of their originals.
 
     Contractions that depend on them, such as attention's, get 16 bits where ``may_cast`` allows it.
@@ -119,12 +112,12 @@ def get_16_bit_dtype(precision: Precision) -> str:
 
 
 def cast_contractions(
-    jaxpr: ClosedJaxpr,
+    jaxpr: Jaxpr,
     is_weight: list[bool],
     dtype: str,
     may_cast: Callable[[JaxprEqn], bool] = lambda _: True,
     layer_results: Collection[Var] = (),
-) -> ClosedJaxpr:
+) -> Jaxpr:
     """Casts what :func:`plan_precision` selects to 16 bits, but only where ``may_cast`` allows."""
     # Calls of a jitted function share one body, but one call may compute angles while another
     # does not. Copying the equations gives each call distinct equation ids.
@@ -162,7 +155,7 @@ class PrecisionPlan(NamedTuple):
 
 
 def plan_precision(
-    jaxpr: AnyJaxpr, is_weight: list[bool], layer_results: Collection[Var] = ()
+    jaxpr: Jaxpr, is_weight: list[bool], layer_results: Collection[Var] = ()
 ) -> PrecisionPlan:
     """Decides which contractions to cast.
 
@@ -205,7 +198,7 @@ def plan_precision(
 
 
 def _find_source_lines(
-    jaxpr: AnyJaxpr, equation_ids: Collection[int], caller_line: str
+    jaxpr: Jaxpr, equation_ids: Collection[int], caller_line: str
 ) -> Iterator[str]:
     """Yields each given equation's source line, or its caller's if it is in library code."""
     for equation in jaxpr.eqns:

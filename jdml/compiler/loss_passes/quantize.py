@@ -16,7 +16,7 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
-from jax.extend.core import ClosedJaxpr
+from jax.extend.core import Jaxpr
 
 from jdml._checks import refuse
 from jdml.communicate.codecs import Codec
@@ -71,7 +71,7 @@ def with_quantization_marks[Function: Callable[..., Any]](
 ) -> Function:
     """Returns ``loss_fn`` with each floating-point weight marked with ``request``."""
 
-    def rewrite(jaxpr: ClosedJaxpr, is_weight: list[bool]) -> ClosedJaxpr:
+    def rewrite(jaxpr: Jaxpr, is_weight: list[bool]) -> Jaxpr:
         if is_scan_overridden():
             raise ValueError(
                 "quantize_fsdp does not work with in_backward, which takes over the scan of the "

@@ -19,7 +19,7 @@ from typing import Any, Literal, NamedTuple, get_args
 
 import jax
 import jax.numpy as jnp
-from jax.extend.core import ClosedJaxpr, JaxprEqn, Primitive
+from jax.extend.core import Jaxpr, JaxprEqn, Primitive
 from jax.sharding import Mesh
 
 from jdml._checks import check_choice, check_number, refuse
@@ -39,10 +39,8 @@ from jdml.tracing.dataflow import collect_inputs, filter_variables
 from jdml.tracing.interpret import bind
 from jdml.tracing.primitives import is_checkpoint
 from jdml.tracing.walk import (
-    AnyJaxpr,
     get_bodies,
     get_scan_counts,
-    open_jaxpr,
     replace_body,
     replace_equations,
     walk_equations,
@@ -115,7 +113,7 @@ def remat_blocks[Function: Callable[..., Any]](
     if not callable(loss_fn):
         refuse("remat_blocks", "loss_fn", loss_fn, "a function")
 
-    def rewrite(jaxpr: ClosedJaxpr, is_weight: list[bool]) -> ClosedJaxpr:
+    def rewrite(jaxpr: Jaxpr, is_weight: list[bool]) -> Jaxpr:
         if is_scan_overridden():
             raise ValueError(
                 "remat_blocks does not work with in_backward, which takes over the scan of the "
@@ -183,7 +181,7 @@ class RematGroup(NamedTuple):
     iterations: int
 
 
-def find_remat_groups(jaxpr: AnyJaxpr, is_weight: Sequence[bool]) -> list[RematGroup]:
+def find_remat_groups(jaxpr: Jaxpr, is_weight: Sequence[bool]) -> list[RematGroup]:
     """Returns the groups worth rematerializing, with the largest saving per iteration first."""
     blocks = find_blocks(jaxpr, is_weight)
     # The backward pass begins with the head, which would be recomputed right after it ran.
@@ -227,7 +225,7 @@ def _find_scan_depth(block: TracedBlock) -> int | None:
     return next((i for i, x in enumerate(block.path) if x.length is not None), None)
 
 
-def _is_after_last_checkpoint(jaxpr: AnyJaxpr, block: TracedBlock) -> bool:
+def _is_after_last_checkpoint(jaxpr: Jaxpr, block: TracedBlock) -> bool:
     """Checks that no user-written ``jax.checkpoint`` follows the block."""
     first = block.path[0].equation_index if block.path else block.indices[-1]
     later = replace_equations(jaxpr, jaxpr.eqns[first + 1 :])
@@ -242,9 +240,9 @@ class _BlockPolicies(NamedTuple):
     others: str = "none"
 
 
-def _insert_checkpoints[JaxprT: AnyJaxpr](
-    jaxpr: JaxprT, chosen: Mapping[TracedBlock, _BlockPolicies], depth: int = 0
-) -> JaxprT:
+def _insert_checkpoints(
+    jaxpr: Jaxpr, chosen: Mapping[TracedBlock, _BlockPolicies], depth: int = 0
+) -> Jaxpr:
     """Returns the jaxpr with a checkpoint around each chosen block.
 
     ``depth`` is the nesting level of ``jaxpr``, and indexes each block's path of enclosing
@@ -261,7 +259,7 @@ def _insert_checkpoints[JaxprT: AnyJaxpr](
     last_read = {
         x: i for i, equation in enumerate(jaxpr.eqns) for x in filter_variables(equation.invars)
     }
-    last_read |= dict.fromkeys(filter_variables(open_jaxpr(jaxpr).outvars), len(jaxpr.eqns))
+    last_read |= dict.fromkeys(filter_variables(jaxpr.outvars), len(jaxpr.eqns))
     # Then replace each block of this jaxpr with a checkpoint, at the block's last equation.
     local_blocks = [block for block in chosen if len(block.path) == depth]
     for block in local_blocks:
@@ -274,7 +272,7 @@ def _insert_checkpoints[JaxprT: AnyJaxpr](
         is_alone_in_loop = len(chosen) == 1 and depth > 0 and (block.path[-1].length or 0) > 1
         inputs = collect_inputs(block.equations)
         equations[last] = checkpoint_around(
-            open_jaxpr(jaxpr),
+            jaxpr,
             inputs,
             block.equations,
             outputs,

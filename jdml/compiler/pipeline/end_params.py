@@ -25,7 +25,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 import numpy as np
-from jax.extend.core import JaxprEqn
+from jax.extend.core import Jaxpr, JaxprEqn
 from jax.sharding import Mesh
 from jax.sharding import PartitionSpec as P
 
@@ -40,7 +40,6 @@ from jdml.sharding.rules import axes_to_entry
 from jdml.sharding.trees.divisibility import count_shards, entry_to_axes, get_leaf_shape
 from jdml.tracing.dataflow import NO_LABELS, Labels, propagate_labels
 from jdml.tracing.primitives import OpKind, get_op_kind
-from jdml.tracing.walk import AnyJaxpr
 
 EndParamSpecs = Mapping[str, P]
 """The specs of the leaves that are sharded over the stage axis, by path."""
@@ -250,7 +249,7 @@ def _sum_table_compressed(codec: Codec, table: jax.Array, axis: str, key: jax.Ar
     return decode(payload)
 
 
-def find_indexed_inputs(jaxpr: AnyJaxpr, num_leaves: int) -> LeafIndices:
+def find_indexed_inputs(jaxpr: Jaxpr, num_leaves: int) -> LeafIndices:
     """Finds which of the first ``num_leaves`` inputs feed an array that is read by index.
 
     For ``lambda table, bias, ids: table[ids] + bias`` the result is ``{0}``. Indirect uses count

@@ -23,7 +23,7 @@ from collections.abc import Callable
 
 import jax
 from jax.extend import core
-from jax.extend.core import ClosedJaxpr
+from jax.extend.core import Jaxpr
 from jax.sharding import Mesh
 from jax.sharding import PartitionSpec as P
 
@@ -50,7 +50,7 @@ from jdml.sharding.programs.hlo import get_text
 from jdml.sharding.programs.resharding import find_source_locations
 from jdml.tracing.dim_links import get_mixed_dims
 from jdml.tracing.primitives import OpKind, get_op_kind
-from jdml.tracing.walk import AnyJaxpr, map_bodies
+from jdml.tracing.walk import map_bodies
 
 _CONTRACTIONS = (OpKind.MATMUL, OpKind.CONVOLUTION, OpKind.KERNEL)
 _INDEXING = (OpKind.GATHER, OpKind.SCATTER)
@@ -96,9 +96,7 @@ def call_constrained(
     return traced.rebuild(core.jaxpr_as_fun(jaxpr)(*traced.inputs))
 
 
-def _constrain_stage(
-    shardings: InputShardings, jaxpr: ClosedJaxpr, graph: DataflowGraph
-) -> ClosedJaxpr:
+def _constrain_stage(shardings: InputShardings, jaxpr: Jaxpr, graph: DataflowGraph) -> Jaxpr:
     specs, mesh, batch_axes = shardings
     placement = ArrayPlacement(graph, specs, mesh.shape, batch_axes)
     return _StageConstraints(placement, mesh).insert_into(jaxpr)
@@ -122,14 +120,14 @@ class _StageConstraints:
         # (shape, spec) -> a sharding-constraint equation, whose variables are replaced on use.
         self._template = functools.cache(functools.partial(trace_constraint, mesh))
 
-    def insert_into(self, jaxpr: ClosedJaxpr) -> ClosedJaxpr:
+    def insert_into(self, jaxpr: Jaxpr) -> Jaxpr:
         # An equation of a function that is called several times has a node for each call.
         nodes: dict[int, collections.deque[GraphNode]] = collections.defaultdict(collections.deque)
         for node in self._placement.graph.nodes:
             if node.kind in (*_CONTRACTIONS, *_INDEXING, *_SLICING):
                 nodes[id(node.equations[-1])].append(node)
 
-        def rewrite[JaxprT: AnyJaxpr](jaxpr: JaxprT) -> JaxprT:
+        def rewrite(jaxpr: Jaxpr) -> Jaxpr:
             writer = ConstraintWriter(self._template)
             for equation in jaxpr.eqns:
                 if pending := nodes.get(id(equation)):

@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
+from jax.extend.core import Jaxpr
 
 from jdml._typing import PyTree
 from jdml.compiler.pipeline.blocks import Blocks, LayerKindTable
@@ -24,7 +25,7 @@ from jdml.sharding.batches.counts import (
     with_count,
 )
 from jdml.tracing.dataflow import collect_inputs
-from jdml.tracing.walk import AnyJaxpr, walk_equations
+from jdml.tracing.walk import walk_equations
 
 
 class ModelFunctions(NamedTuple):
@@ -168,7 +169,7 @@ def check_block(x: PyTree, y: PyTree) -> None:
         )
 
 
-def check_no_ppermute(jaxpr: AnyJaxpr) -> None:
+def check_no_ppermute(jaxpr: Jaxpr) -> None:
     """Raises if a traced function uses ``ppermute``.
 
     All-reduce, all-gather, all-to-all and reduce-scatter run within groups of devices, here the
@@ -186,7 +187,7 @@ def check_no_ppermute(jaxpr: AnyJaxpr) -> None:
             )
 
 
-def find_used_inputs(jaxpr: AnyJaxpr, indices: Iterable[int]) -> list[int]:
+def find_used_inputs(jaxpr: Jaxpr, indices: Iterable[int]) -> list[int]:
     """Returns the subset of input ``indices`` that the jaxpr reads."""
     read = set(collect_inputs(jaxpr.eqns, jaxpr.outvars))
     return [i for i in indices if jaxpr.invars[i] in read]

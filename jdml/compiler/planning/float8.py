@@ -3,6 +3,8 @@
 import collections
 from typing import Any
 
+from jax.extend.core import Jaxpr
+
 from jdml._checks import abridged
 from jdml.compiler.float8_dot import is_float8_dot
 from jdml.compiler.loss_passes.float8 import Exemption, find_layers
@@ -12,7 +14,6 @@ from jdml.kernels.float8 import has_fp8_products
 from jdml.runtime.warn import warn_once_per_job
 from jdml.runtime.warning_categories import NoEffectWarning
 from jdml.runtime.wording import counted
-from jdml.tracing.walk import AnyJaxpr
 
 
 def check_float8_device(options: PlanOptions, device: Any) -> None:
@@ -25,7 +26,7 @@ def check_float8_device(options: PlanOptions, device: Any) -> None:
         )
 
 
-def describe_float8(options: PlanOptions, jaxpr: AnyJaxpr, is_weight: list[bool]) -> list[str]:
+def describe_float8(options: PlanOptions, jaxpr: Jaxpr, is_weight: list[bool]) -> list[str]:
     """Returns messages on the layers in fp8 and on the others, or warns if none is in fp8."""
     lines: dict[Exemption, list[str]] = collections.defaultdict(list)
     float8_lines = []

@@ -2,21 +2,21 @@
 
 from collections.abc import Iterable
 
-from jax.extend.core import ClosedJaxpr, JaxprEqn
+from jax.extend.core import Jaxpr, JaxprEqn
 
 from jdml._checks import quoted
 from jdml.tracing.primitives import OpKind, get_op_kind
 from jdml.tracing.trace_cache import has_user_derivative
-from jdml.tracing.walk import get_bodies, open_jaxpr, walk_equations
+from jdml.tracing.walk import get_bodies, walk_equations
 
 
-def describe_hidden_layers(loss: ClosedJaxpr) -> list[str]:
+def describe_hidden_layers(loss: Jaxpr) -> list[str]:
     """Returns a message if the loss has several matmuls, and all are inside custom derivatives."""
     if _count_contractions(walk_equations(loss, skip=has_user_derivative)):
         return []
     names = set()
     for call in filter(has_user_derivative, walk_equations(loss)):
-        body = open_jaxpr(get_bodies(call)[0].jaxpr)
+        body = get_bodies(call)[0].jaxpr
         if _count_contractions(walk_equations(body)) > 1:
             names.add(body.debug_info.func_name)
     if not names:

@@ -7,13 +7,13 @@ XLA compiles each layer of such a loop separately, even if the layers share a ``
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
-from jax.extend.core import JaxprEqn
+from jax.extend.core import Jaxpr, JaxprEqn
 from jax.sharding import Mesh
 
 from jdml.compiler.analysis.repeated_layers import find_repeated_layers
 from jdml.compiler.analysis.residuals import num_matmuls
 from jdml.sharding.platforms import platform
-from jdml.tracing.walk import AnyJaxpr, get_bodies
+from jdml.tracing.walk import get_bodies
 
 # A step with this many unrolled matmuls, backward pass included, compiles for a minute or more.
 _MANY_MATMULS = 768  # a Llama with 29 layers
@@ -28,7 +28,7 @@ class _UnrolledLoop(NamedTuple):
     repeats: int
 
 
-def describe_unrolled_layers(jaxpr: AnyJaxpr, mesh: Mesh, *, is_loss: bool) -> list[str]:
+def describe_unrolled_layers(jaxpr: Jaxpr, mesh: Mesh, *, is_loss: bool) -> list[str]:
     """Returns the advice for a loss or for a whole step, or nothing if it has no deep loop."""
     limit = _MANY_MATMULS_ON_CPUS if platform(mesh) == "cpu" else _MANY_MATMULS
     if is_loss:  # The backward pass will add two matmuls for each one.

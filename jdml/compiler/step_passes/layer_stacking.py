@@ -24,7 +24,7 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 import numpy as np
-from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn
+from jax.extend.core import Jaxpr, JaxprEqn
 from jax.sharding import PartitionSpec as P
 
 from jdml.compiler.stages.stacked_weights import StackedWeight, stack_p, unstack_p
@@ -58,7 +58,7 @@ class StackInterpreter:
         self._unstacked: dict[int, Any] = {}
         self._signatures: dict[int, Hashable] = {}
 
-    def evaluate(self, jaxpr: Jaxpr | ClosedJaxpr, arguments: Sequence[Any]) -> list[Any]:
+    def evaluate(self, jaxpr: Jaxpr, arguments: Sequence[Any]) -> list[Any]:
         """Returns the jaxpr's outputs, each an array or a ``LayerSlice``."""
         return interpret(jaxpr, arguments, self._apply, lambda constant: constant)
 
@@ -200,5 +200,5 @@ class StackInterpreter:
 
 
 @functools.cache
-def _make_select_jaxpr(index: Any, case: Any, num_cases: int) -> ClosedJaxpr:
+def _make_select_jaxpr(index: Any, case: Any, num_cases: int) -> Jaxpr:
     return jax.make_jaxpr(jax.lax.select_n)(index, *[case] * num_cases)

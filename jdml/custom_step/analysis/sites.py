@@ -53,7 +53,7 @@ class LossSite:
 
     def format_batch_sizes(self) -> str:
         """Returns the number of examples for a message; for two batches, as in ``24 and 16``."""
-        operands = self.loss.jaxpr.jaxpr.invars
+        operands = self.loss.jaxpr.invars
         sizes = [get_shape(operands[position])[dim] for position, dim in self.batch.items()]
         return " and ".join(f"{size:,}" for size in dict.fromkeys(sizes or [self.batch_size]))
 

@@ -20,7 +20,7 @@ from jdml.sharding.paths import leaves_with_paths
 
 def find_forwarded_leaves(trace: StepTrace) -> dict[int, int]:
     """Returns result index → leaf index, for the results that are unchanged leaves."""
-    jaxpr = trace.jaxpr.jaxpr
+    jaxpr = trace.jaxpr
     leaf_by_variable = {variable: leaf for leaf, variable in enumerate(jaxpr.invars)}
     forwarded = {}
     for result, variable in enumerate(jaxpr.outvars):

@@ -9,7 +9,7 @@ With ``jdml.grad``, gradients are identified by position. The Optax transformati
 
 import collections
 
-from jax.extend.core import ClosedJaxpr, Jaxpr, Var
+from jax.extend.core import Jaxpr, Var
 from jax.interpreters.partial_eval import dce_jaxpr
 
 from jdml._internals.equations import get_checkpoint_name
@@ -17,10 +17,10 @@ from jdml.aggregate.description import EXCHANGED_PREFIX
 from jdml.custom_step.equation_paths import walk_paths
 from jdml.custom_step.gradient_call import TracedLoss, gradient_p
 from jdml.tracing.dataflow import filter_variables
-from jdml.tracing.walk import AnyJaxpr, get_bodies, get_name_stack, open_jaxpr, walk_equations
+from jdml.tracing.walk import get_bodies, get_name_stack, walk_equations
 
 
-def find_used_gradients(step: ClosedJaxpr) -> dict[TracedLoss, set[int]]:
+def find_used_gradients(step: Jaxpr) -> dict[TracedLoss, set[int]]:
     """Returns, for any loss of the step, the positions of the gradients that affect a result."""
     live = _remove_dead_code(step)
     read = _find_read_variables(live)
@@ -35,7 +35,7 @@ def find_used_gradients(step: ClosedJaxpr) -> dict[TracedLoss, set[int]]:
     return used
 
 
-def find_exchanged_paths(step: AnyJaxpr) -> frozenset[str]:
+def find_exchanged_paths(step: Jaxpr) -> frozenset[str]:
     """Returns the paths of the gradients that ``mean_gradients`` and the like exchange."""
     paths = set()
     for equation in walk_equations(step):
@@ -45,7 +45,7 @@ def find_exchanged_paths(step: AnyJaxpr) -> frozenset[str]:
     return frozenset(paths)
 
 
-def find_ignored_paths(step: ClosedJaxpr) -> frozenset[str]:
+def find_ignored_paths(step: Jaxpr) -> frozenset[str]:
     """Returns the exchanged paths whose means affect no result, and so need not be sent."""
     # A name marks only the mean itself, so it does not show whether a derivative of it is used.
     if _differentiates_exchange(step):
@@ -53,7 +53,7 @@ def find_ignored_paths(step: ClosedJaxpr) -> frozenset[str]:
     return find_exchanged_paths(step) - find_exchanged_paths(_remove_dead_code(step))
 
 
-def _differentiates_exchange(step: ClosedJaxpr) -> bool:
+def _differentiates_exchange(step: Jaxpr) -> bool:
     for path in walk_paths(step):
         if not get_checkpoint_name(path[-1]).startswith(EXCHANGED_PREFIX):
             continue
@@ -63,7 +63,7 @@ def _differentiates_exchange(step: ClosedJaxpr) -> bool:
     return False
 
 
-def _remove_dead_code(step: ClosedJaxpr) -> Jaxpr:
+def _remove_dead_code(step: Jaxpr) -> Jaxpr:
     live, _ = dce_jaxpr(step.jaxpr, [True] * len(step.out_avals), instantiate=True)
     return live
 
@@ -74,5 +74,5 @@ def _find_read_variables(jaxpr: Jaxpr) -> set[Var]:
     for equation in walk_equations(jaxpr):
         atoms += equation.invars
         for body in get_bodies(equation):
-            atoms += open_jaxpr(body.jaxpr).outvars
+            atoms += body.jaxpr.outvars
     return set(filter_variables(atoms))

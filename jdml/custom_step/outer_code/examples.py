@@ -7,7 +7,7 @@ only through gradients and scalars. So a label spreads from the batch, and stops
 A *gradient call* is the equation in which ``jdml.value_and_grad`` records its loss.
 """
 
-from jax.extend.core import ClosedJaxpr, JaxprEqn, Var
+from jax.extend.core import Jaxpr, JaxprEqn, Var
 
 from jdml.custom_step.analysis.roles import StepAnalysis, get_operand_shapes
 from jdml.custom_step.equation_paths import EquationPath, to_label_rule
@@ -33,7 +33,7 @@ class ExampleFlow:
       input_size: The number of elements in the largest array of the step's batch.
     """
 
-    def __init__(self, jaxpr: ClosedJaxpr, analysis: StepAnalysis) -> None:
+    def __init__(self, jaxpr: Jaxpr, analysis: StepAnalysis) -> None:
         self.arrays: set[Var] = set()
         self.readers: set[JaxprEqn] = set()
         self.input_size = max((analysis.leaves[i].size for i in analysis.batch_dims), default=0)

@@ -10,7 +10,7 @@ of its original. If a copy still is not in fp8, its original returns to 16 bits.
 import dataclasses
 from collections.abc import Sequence
 
-from jax.extend.core import ClosedJaxpr, JaxprEqn
+from jax.extend.core import Jaxpr, JaxprEqn
 
 from jdml._checks import abridged
 from jdml.compiler.analysis.weight_sources import WeightSources, is_contraction, label_weights
@@ -43,7 +43,7 @@ class Float8Alignment:
       step, sites: The rewritten trace, and the sites of its losses.
     """
 
-    def __init__(self, step: ClosedJaxpr, analysis: StepAnalysis, sites: Sites) -> None:
+    def __init__(self, step: Jaxpr, analysis: StepAnalysis, sites: Sites) -> None:
         self.step = step
         self.sites = sites
         self._analysis = analysis
@@ -85,10 +85,10 @@ class Float8Alignment:
 class _StepLayers:
     """The layers that ``precision="float8"`` gives the planned losses of a trace."""
 
-    def __init__(self, step: ClosedJaxpr, analysis: StepAnalysis, sites: Sites) -> None:
+    def __init__(self, step: Jaxpr, analysis: StepAnalysis, sites: Sites) -> None:
         self._analysis = analysis
         self._sites = sites
-        self._losses: dict[TracedLoss, ClosedJaxpr] = {}
+        self._losses: dict[TracedLoss, Jaxpr] = {}
         self._copies_in_losses: list[Copy] = []
         layers: list[Layer] = []
         for loss, site in sites.items():
@@ -105,23 +105,21 @@ class _StepLayers:
             sources = inner.operands[layer.equation][layer.weight_position]
             self._originals.append(layer._replace(sources=sources))
 
-    def round_copies(self, step: ClosedJaxpr) -> ClosedJaxpr:
+    def round_copies(self, step: Jaxpr) -> Jaxpr:
         """Gives the copies outside of the losses the precision of their originals."""
         # The backward pass of a plain `jax.grad` has matmuls that look like layers.
         if self._analysis.plain_gradient_lines:
             return step
         return round_copies(step, self.find_copies, self._is_between_layers)
 
-    def find_mismatches(self, step: ClosedJaxpr) -> list[Layer]:
+    def find_mismatches(self, step: Jaxpr) -> list[Layer]:
         """Returns the fp8 layers of which another call is not in fp8, given the rounded step.
 
         For example, a GAN's discriminator has an input layer in only one of the two losses.
         """
         return find_mismatches(self._originals, self._copies_in_losses + self.find_copies(step))
 
-    def revert_in_losses(
-        self, step: ClosedJaxpr, layers: Sequence[Layer]
-    ) -> tuple[ClosedJaxpr, Sites]:
+    def revert_in_losses(self, step: Jaxpr, layers: Sequence[Layer]) -> tuple[Jaxpr, Sites]:
         """Returns the step and its sites, with losses in which these layers keep 16 bits."""
         losses: dict[TracedLoss, TracedLoss] = {}
         for loss, jaxpr in self._losses.items():
@@ -135,7 +133,7 @@ class _StepLayers:
         sites = {losses[loss]: site for loss, site in self._sites.items()}
         return rewrite_jaxpr(step, replace), sites
 
-    def find_copies(self, step: ClosedJaxpr) -> list[Copy]:
+    def find_copies(self, step: Jaxpr) -> list[Copy]:
         """Returns the copies in the trace, or in a rewrite of it that has the same losses."""
         outer, _ = self._follow_sources(step)
         layers = ExampleFlow(step, self._analysis).layers
@@ -146,7 +144,7 @@ class _StepLayers:
         """Checks for a matmul that the losses have too, but not as a layer, such as attention's."""
         return find_caller_of_jax(equation) in self._lines_between_layers
 
-    def _follow_sources(self, step: ClosedJaxpr) -> tuple[WeightSources, WeightSources]:
+    def _follow_sources(self, step: Jaxpr) -> tuple[WeightSources, WeightSources]:
         """Traces matmul operands to the step's weights: outside the planned losses, and inside."""
         outer = WeightSources()
         inner = WeightSources()

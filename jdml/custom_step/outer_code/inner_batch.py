@@ -13,7 +13,7 @@ the second part runs in micro-batches. The *leaves* are the step's flattened arg
 from typing import Any
 
 import jax
-from jax.extend.core import ClosedJaxpr, JaxprEqn, Var
+from jax.extend.core import Jaxpr, JaxprEqn, Var
 
 from jdml.custom_step.analysis.roles import StepAnalysis
 from jdml.custom_step.outer_code.examples import ExampleFlow
@@ -28,9 +28,7 @@ from jdml.tracing.primitives import has_effects
 from jdml.tracing.walk import get_shape
 
 
-def cut_at_inner_batch(
-    step: ClosedJaxpr, analysis: StepAnalysis
-) -> tuple[ClosedJaxpr, ClosedJaxpr]:
+def cut_at_inner_batch(step: Jaxpr, analysis: StepAnalysis) -> tuple[Jaxpr, Jaxpr]:
     """Returns two jaxprs: ``leaves → inner batch`` and ``(*leaves, *inner batch) → results``."""
     batch = _find_inner_batch(step, ExampleFlow(step, analysis), analysis.inner_batch_size)
 
@@ -50,7 +48,7 @@ def cut_at_inner_batch(
     return preparation, jax.make_jaxpr(finish)(step.in_avals, preparation.out_avals)
 
 
-def _find_inner_batch(step: ClosedJaxpr, flow: ExampleFlow, size: int) -> list[Var]:
+def _find_inner_batch(step: Jaxpr, flow: ExampleFlow, size: int) -> list[Var]:
     """Returns the earliest arrays of examples that have ``size`` rows, and precede all layers."""
     effects = filter(has_effects, step.eqns)  # They must not run in both parts.
     too_late = find_dependents(step.eqns, collect_outputs([*flow.layers, *effects]))

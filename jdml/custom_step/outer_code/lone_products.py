@@ -15,7 +15,7 @@ as the loss does. A copy is recognized by the source line and the shape of a tra
 from collections.abc import Collection, Hashable
 from typing import NamedTuple
 
-from jax.extend.core import ClosedJaxpr, JaxprEqn
+from jax.extend.core import Jaxpr, JaxprEqn
 
 from jdml.custom_step.analysis.roles import StepAnalysis
 from jdml.custom_step.equation_paths import EquationPath, to_label_rule
@@ -42,7 +42,7 @@ class _Link(NamedTuple):
 
 
 def find_lone_products(
-    step: ClosedJaxpr, analysis: StepAnalysis, weight_positions: dict[EquationPath, int]
+    step: Jaxpr, analysis: StepAnalysis, weight_positions: dict[EquationPath, int]
 ) -> set[EquationPath]:
     """Returns the lone products, given product → position of its weight operand."""
     products = _ProductSequence(step, analysis, weight_positions)
@@ -61,7 +61,7 @@ def _identify(product: JaxprEqn, weight_position: int) -> Hashable:
     return describe_location(product), weight_position, get_shape(product.invars[weight_position])
 
 
-def _identify_trained_products(step: ClosedJaxpr) -> set[Hashable]:
+def _identify_trained_products(step: Jaxpr) -> set[Hashable]:
     """Describes the losses' products by each operand that depends on the parameters."""
     found: set[Hashable] = set()
 
@@ -98,7 +98,7 @@ class _ProductSequence:
     """
 
     def __init__(
-        self, step: ClosedJaxpr, analysis: StepAnalysis, weight_positions: dict[EquationPath, int]
+        self, step: Jaxpr, analysis: StepAnalysis, weight_positions: dict[EquationPath, int]
     ) -> None:
         self.leaves: dict[EquationPath, set[int]] = {}
         self.links: set[_Link] = set()

@@ -21,7 +21,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 import jax
-from jax.extend.core import ClosedJaxpr, JaxprEqn, Var
+from jax.extend.core import Jaxpr, JaxprEqn, Var
 
 from jdml.custom_step.gradient_call import gradient_p
 from jdml.custom_step.outer_code.examples import ExampleFlow
@@ -35,23 +35,17 @@ from jdml.tracing.dataflow import (
 )
 from jdml.tracing.interpret import Environment, get_constants, read_values, run_equations
 from jdml.tracing.primitives import has_effects
-from jdml.tracing.walk import (
-    AnyJaxpr,
-    Atom,
-    map_bodies,
-    open_jaxpr,
-    replace_equations,
-)
+from jdml.tracing.walk import Atom, map_bodies, replace_equations
 
 MergeCheck = Callable[[JaxprEqn, JaxprEqn, Selection], bool]
 """``(call, merged call, selection)`` → whether to use the merged call."""
 
 
-def merge_into_losses(step: ClosedJaxpr, flow: ExampleFlow, accept: MergeCheck) -> ClosedJaxpr:
+def merge_into_losses(step: Jaxpr, flow: ExampleFlow, accept: MergeCheck) -> Jaxpr:
     """Merges each call that ``accept`` allows. The new calls reuse the variables of ``step``."""
     rewritten: dict[int, Any] = {}  # All calls of a jitted function keep sharing one loss.
 
-    def rewrite(jaxpr: AnyJaxpr) -> Any:
+    def rewrite(jaxpr: Jaxpr) -> Any:
         if id(jaxpr) not in rewritten:
             equations = [map_bodies(equation, rewrite) for equation in jaxpr.eqns]
             for call in jaxpr.eqns:
@@ -64,7 +58,7 @@ def merge_into_losses(step: ClosedJaxpr, flow: ExampleFlow, accept: MergeCheck) 
 
 
 def _merge(
-    scope: AnyJaxpr,
+    scope: Jaxpr,
     equations: Sequence[JaxprEqn],
     call: JaxprEqn,
     flow: ExampleFlow,
@@ -74,7 +68,7 @@ def _merge(
     # The effects of a loss on a `jax.Ref` name that operand by its position.
     if not all(isinstance(operand.aval, jax.core.ShapedArray) for operand in call.invars):
         return None
-    results = open_jaxpr(scope).outvars
+    results = scope.outvars
     live = remove_dead_code(equations, results, _must_stay)
     selection = Selector(live, results, get_constants(scope), call, flow).select()
     if selection is None:
@@ -89,7 +83,7 @@ def _must_stay(equation: JaxprEqn) -> bool:
     return has_effects(equation) or equation.primitive is gradient_p
 
 
-def _make_call(scope: AnyJaxpr, call: JaxprEqn, selection: Selection) -> JaxprEqn:
+def _make_call(scope: Jaxpr, call: JaxprEqn, selection: Selection) -> JaxprEqn:
     """Returns a gradient call whose loss runs all of ``selection.inside``."""
     loss = call.params["loss"]
     params = call.invars[: loss.num_params]
@@ -98,9 +92,9 @@ def _make_call(scope: AnyJaxpr, call: JaxprEqn, selection: Selection) -> JaxprEq
     constants = get_constants(scope)
     read = set(collect_inputs(selection.inside)).difference(filter_variables(params))
     # Unlike the order of first use, this order is the same with and without sharding constraints.
-    defined = [*open_jaxpr(scope).invars, *collect_outputs(selection.outside)]
+    defined = [*scope.invars, *collect_outputs(selection.outside)]
     others = [array for array in defined if array in read]
-    results = open_jaxpr(scope).outvars
+    results = scope.outvars
     wanted = set(collect_inputs(selection.outside, results)).difference(gradients_and_value)
     returned = [array for array in collect_outputs(selection.inside) if array in wanted]
     position = selection.inside.index(call)

@@ -7,7 +7,7 @@ the losses keep float32, such as Muon's or a simulator's.
 
 from collections.abc import Callable
 
-from jax.extend.core import ClosedJaxpr, JaxprEqn
+from jax.extend.core import Jaxpr, JaxprEqn
 
 from jdml._checks import abridged
 from jdml.compiler.loss_passes.precision import cast_contractions, get_16_bit_dtype, plan_precision
@@ -20,7 +20,7 @@ from jdml.tracing.primitives import OpKind, get_op_kind
 from jdml.tracing.walk import describe_location, source_line, walk_equations
 
 
-def cast_outer_layers(step: ClosedJaxpr, analysis: StepAnalysis) -> ClosedJaxpr:
+def cast_outer_layers(step: Jaxpr, analysis: StepAnalysis) -> Jaxpr:
     """Casts the layers in any trace of the analyzed step, except in its gradient calls."""
     precision = analysis.step.options.precision
     if precision is None or not analysis.outer_layer_shapes or not _casts_layers(analysis):
@@ -29,7 +29,7 @@ def cast_outer_layers(step: ClosedJaxpr, analysis: StepAnalysis) -> ClosedJaxpr:
     return cast_contractions(step, analysis.weight_flags, get_16_bit_dtype(precision), is_in_model)
 
 
-def describe_outer_precision(step: ClosedJaxpr, analysis: StepAnalysis, sites: Sites) -> list[str]:
+def describe_outer_precision(step: Jaxpr, analysis: StepAnalysis, sites: Sites) -> list[str]:
     """Returns the messages on matmuls outside of the losses, after code has moved into these."""
     if analysis.step.options.precision is None or not analysis.sites:
         return []
@@ -54,7 +54,7 @@ def _describe_cast_layers(analysis: StepAnalysis) -> list[str]:
     ]
 
 
-def _describe_float32_matmuls(step: ClosedJaxpr, analysis: StepAnalysis) -> list[str]:
+def _describe_float32_matmuls(step: Jaxpr, analysis: StepAnalysis) -> list[str]:
     examples = ExampleFlow(step, analysis).arrays
     lines = []
     for equation in plan_precision(step, analysis.weight_flags).to_cast:
@@ -73,7 +73,7 @@ def _casts_layers(analysis: StepAnalysis) -> bool:
     return bool(analysis.sites) and not analysis.plain_gradient_lines
 
 
-def _make_model_check(step: ClosedJaxpr, flow: ExampleFlow) -> Callable[[JaxprEqn], bool]:
+def _make_model_check(step: Jaxpr, flow: ExampleFlow) -> Callable[[JaxprEqn], bool]:
     """Returns a check for layers, and for matmuls that a loss has too, such as attention's."""
     layer_results = set(collect_outputs(flow.layers))
     lone_results = set(collect_outputs(flow.lone_products))

@@ -11,7 +11,7 @@ or into micro-batches, as a teacher with batch statistics does.
 import math
 from typing import Any
 
-from jax.extend.core import ClosedJaxpr, JaxprEqn
+from jax.extend.core import Jaxpr, JaxprEqn
 
 from jdml.compiler.gradient_passes.accumulation.planner import round_up_to_divisor
 from jdml.custom_step.analysis.roles import StepAnalysis
@@ -97,7 +97,7 @@ class MergedSites:
 
         self.step = merge_into_losses(self.step, flow, accept)
 
-    def apply(self, step: ClosedJaxpr) -> tuple[ClosedJaxpr, dict[TracedLoss, LossSite]]:
+    def apply(self, step: Jaxpr) -> tuple[Jaxpr, dict[TracedLoss, LossSite]]:
         """Merges the same losses in a new trace. Returns it, and the site of each planned loss."""
         sites = self._match_sites(step)
 
@@ -132,7 +132,7 @@ class MergedSites:
                 )
         return ""
 
-    def _match_sites(self, step: ClosedJaxpr) -> dict[TracedLoss, LossSite]:
+    def _match_sites(self, step: Jaxpr) -> dict[TracedLoss, LossSite]:
         calls = zip(find_gradient_calls(step), self._analysis.calls, strict=True)
         return {call.params["loss"]: site for call, site in calls if site is not None}
 

@@ -13,7 +13,7 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
-from jax.extend.core import ClosedJaxpr
+from jax.extend.core import Jaxpr
 from jax.sharding import PartitionSpec as P
 
 from jdml.custom_step.gradient_call import (
@@ -84,7 +84,7 @@ class PlainStep:
             check_vma=False,
         )(leaves, replacements)
 
-    def _evaluate(self, jaxpr: ClosedJaxpr, leaves: list[Any], replacements: Taps) -> Computed:
+    def _evaluate(self, jaxpr: Jaxpr, leaves: list[Any], replacements: Taps) -> Computed:
         analysis = self._analysis
         functions: dict[TracedLoss, FlatFunction] = {}
         for call, site in zip(find_gradient_calls(jaxpr), analysis.calls, strict=True):

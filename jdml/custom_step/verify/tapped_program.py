@@ -11,7 +11,7 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
-from jax.extend.core import ClosedJaxpr
+from jax.extend.core import Jaxpr
 from jax.sharding import Mesh
 
 from jdml.compiler.step_passes.overlap.barriers import OverlapSettings
@@ -76,7 +76,7 @@ class TappedProgram(CustomProgram):
         )
 
     def _run(
-        self, jaxpr: ClosedJaxpr, leaves: list[Any], overlap: OverlapSettings | None = None
+        self, jaxpr: Jaxpr, leaves: list[Any], overlap: OverlapSettings | None = None
     ) -> dict[int, Any]:
         traced = trace_call(functools.partial(super()._run, jaxpr, overlap=overlap), leaves)
         results, taps = evaluate_with_taps(traced.jaxpr, traced.inputs, {})

@@ -16,7 +16,7 @@ from typing import Any, Literal, NamedTuple
 import jax
 import jax.numpy as jnp
 from jax.ad_checkpoint import checkpoint_name
-from jax.extend.core import JaxprEqn
+from jax.extend.core import Jaxpr, JaxprEqn
 
 from jdml._internals.equations import get_checkpoint_name
 from jdml.custom_step.analysis.roles import StepAnalysis
@@ -24,7 +24,6 @@ from jdml.custom_step.gradient_call import gradient_p
 from jdml.tracing.interpret import evaluate, is_plain_call
 from jdml.tracing.primitives import OpKind, get_op_kind, get_primitive_name
 from jdml.tracing.walk import (
-    AnyJaxpr,
     get_bodies,
     get_scan_counts,
     rewrite_jaxpr,
@@ -83,7 +82,7 @@ def find_untappable_sites(analysis: StepAnalysis) -> set[int]:
 
 
 def evaluate_with_taps(
-    jaxpr: AnyJaxpr, arguments: Sequence[Any], replacements: Mapping[Tap, Any]
+    jaxpr: Jaxpr, arguments: Sequence[Any], replacements: Mapping[Tap, Any]
 ) -> tuple[list[Any], Taps]:
     """Returns the results, and the value that each tap had before it was replaced.
 
@@ -119,13 +118,11 @@ def _can_enter(equation: JaxprEqn) -> bool:
 _ResultsAndTaps = tuple[list[Any], list[Any]]
 
 
-def _evaluate(
-    jaxpr: AnyJaxpr, arguments: Sequence[Any], replacements: list[Any]
-) -> _ResultsAndTaps:
+def _evaluate(jaxpr: Jaxpr, arguments: Sequence[Any], replacements: list[Any]) -> _ResultsAndTaps:
     remaining = iter(replacements)
     values = []
 
-    def take_replacements(body: AnyJaxpr) -> list[Any]:
+    def take_replacements(body: Jaxpr) -> list[Any]:
         return list(itertools.islice(remaining, sum(map(_is_tap, walk_equations(body)))))
 
     def rule(equation: JaxprEqn, operands: list[Any]) -> list[Any] | None:
@@ -150,7 +147,7 @@ def _evaluate(
 
 
 def _evaluate_scan(
-    equation: JaxprEqn, body: AnyJaxpr, operands: list[Any], replacements: list[Any]
+    equation: JaxprEqn, body: Jaxpr, operands: list[Any], replacements: list[Any]
 ) -> _ResultsAndTaps:
     num_constants, num_carries = get_scan_counts(equation)
     constants = operands[:num_constants]
@@ -170,7 +167,7 @@ def _evaluate_scan(
 
 
 def _evaluate_branches(
-    branches: list[AnyJaxpr], operands: list[Any], replacements: list[list[Any]]
+    branches: list[Jaxpr], operands: list[Any], replacements: list[list[Any]]
 ) -> _ResultsAndTaps:
     selector, *arguments = operands
 

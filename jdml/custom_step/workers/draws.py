@@ -16,7 +16,7 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
-from jax.extend.core import ClosedJaxpr, JaxprEqn
+from jax.extend.core import Jaxpr, JaxprEqn
 
 from jdml.aggregate.description import METHOD_SCOPE
 from jdml.custom_step.analysis.roles import StepAnalysis
@@ -31,12 +31,12 @@ _DRAWS = ("random_bits", "random_gamma", "random_poisson")
 """The primitives that draw numbers from the keys in their first operand."""
 
 
-def with_independent_draws(jaxpr: ClosedJaxpr, analysis: StepAnalysis) -> ClosedJaxpr:
+def with_independent_draws(jaxpr: Jaxpr, analysis: StepAnalysis) -> Jaxpr:
     """Gives each worker its own per-example draws, in a step and in its losses."""
     return replace_at_paths(jaxpr, find_per_example_draws(jaxpr, analysis), fold_in_worker)
 
 
-def find_per_example_draws(jaxpr: ClosedJaxpr, analysis: StepAnalysis) -> set[EquationPath]:
+def find_per_example_draws(jaxpr: Jaxpr, analysis: StepAnalysis) -> set[EquationPath]:
     """Returns the draws with a batch dim in ``jaxpr``, which is any trace of the analyzed step.
 
     The n-th draw of a shape in that trace corresponds to the n-th of that shape in the analysis.
@@ -68,13 +68,13 @@ def _find_in_analysis(analysis: StepAnalysis) -> set[EquationPath]:
     return {node.equations for node, dim in zip(nodes, batch_dims, strict=True) if dim is not None}
 
 
-def list_draws(jaxpr: ClosedJaxpr) -> list[EquationPath]:
+def list_draws(jaxpr: Jaxpr) -> list[EquationPath]:
     """Returns the draws that may get other keys, in program order."""
     draws = (path for path in walk_paths(jaxpr) if get_primitive_name(path[-1]) in _DRAWS)
     return [path for path in draws if not any(map(_keeps_its_keys, path))]
 
 
-def _list_draws_by_shape(jaxpr: ClosedJaxpr) -> dict[tuple[int, ...], list[EquationPath]]:
+def _list_draws_by_shape(jaxpr: Jaxpr) -> dict[tuple[int, ...], list[EquationPath]]:
     draws = collections.defaultdict(list)
     for path in list_draws(jaxpr):
         draws[get_shape(path[-1].outvars[0])].append(path)

@@ -12,7 +12,7 @@ branches do not communicate is unchanged, and so are the user's own conditions.
 """
 
 import jax
-from jax.extend.core import ClosedJaxpr, JaxprEqn, Literal, Var
+from jax.extend.core import Jaxpr, JaxprEqn, Literal, Var
 
 from jdml.custom_step.workers.variation import is_worker_collective
 from jdml.sharding.mesh import WORKERS
@@ -34,7 +34,7 @@ _PRIMITIVES_BACK_TO_TEST = ("convert_element_type", "or", "reduce_and")
 """The equations from the guard's ``cond`` back to its test, along their first operands."""
 
 
-def with_agreed_guards(step: ClosedJaxpr) -> ClosedJaxpr:
+def with_agreed_guards(step: Jaxpr) -> Jaxpr:
     """Applies the pass to one worker's step. The workers' axis must be bound."""
     guards = list(filter(_is_optax_branch_with_collective, walk_equations(step)))
     if not guards:
@@ -48,7 +48,7 @@ def with_agreed_guards(step: ClosedJaxpr) -> ClosedJaxpr:
     )
 
 
-def has_agreed_guards(step: ClosedJaxpr) -> bool:
+def has_agreed_guards(step: Jaxpr) -> bool:
     """Checks whether :func:`with_agreed_guards` has changed a step."""
     return any(_AGREEMENT_SCOPE in get_name_stack(equation) for equation in walk_equations(step))
 

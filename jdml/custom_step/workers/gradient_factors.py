@@ -11,7 +11,7 @@ import dataclasses
 from collections.abc import Collection
 
 import numpy as np
-from jax.extend.core import ClosedJaxpr, JaxprEqn, Literal
+from jax.extend.core import Jaxpr, JaxprEqn, Literal
 
 from jdml.custom_step.gradient_call import gradient_p
 from jdml.custom_step.workers.variation import is_worker_collective
@@ -38,7 +38,7 @@ class GradientFactors:
     are_summed: bool = False
 
 
-def find_gradient_factors(step: ClosedJaxpr, batch: Collection[int]) -> GradientFactors:
+def find_gradient_factors(step: Jaxpr, batch: Collection[int]) -> GradientFactors:
     """Follows the gradients through the jaxpr of one replica.
 
     Args:

@@ -18,7 +18,7 @@ from typing import Any, NoReturn
 
 import jax
 import jax.numpy as jnp
-from jax.extend.core import ClosedJaxpr, JaxprEqn, Literal
+from jax.extend.core import Jaxpr, JaxprEqn, Literal
 
 from jdml._internals.axes import binding_axes
 from jdml.aggregate.description import standing_in
@@ -228,13 +228,13 @@ class _ObjectiveCheck:
         call = self._get_call(self._trace_step(2), site)
         return all(get_shape(call.invars[i]) == types[i].shape for i in site.batch)
 
-    def _get_call(self, step: ClosedJaxpr, site: LossSite) -> JaxprEqn:
+    def _get_call(self, step: Jaxpr, site: LossSite) -> JaxprEqn:
         return find_gradient_calls(step)[self._analysis.calls.index(site)]
 
     def _evaluate_loss(self, site: LossSite, weights: list[Any], batch: list[Any]) -> jax.Array:
         """Returns the value of a loss, for any multiple of its batch."""
         position, dim = next(iter(site.batch.items()))
-        multiple = batch[0].shape[dim] // get_shape(site.loss.jaxpr.jaxpr.invars[position])[dim]
+        multiple = batch[0].shape[dim] // get_shape(site.loss.jaxpr.invars[position])[dim]
         step = self._analysis.trace.jaxpr if multiple == 1 else self._trace_step(multiple)
         call = self._get_call(step, site)
         traced_shapes = [get_shape(call.invars[position]) for position in site.batch]
@@ -245,7 +245,7 @@ class _ObjectiveCheck:
         arguments = [operands[position] for position in sorted(operands)]
         return evaluate(call.params["loss"].jaxpr, arguments)[0]
 
-    def _trace_uncached(self, multiple: int) -> ClosedJaxpr:
+    def _trace_uncached(self, multiple: int) -> Jaxpr:
         types: list[Any] = list(self._analysis.trace.jaxpr.in_avals)
         for index, dim in self._analysis.batch_dims.items():
             shape = list(types[index].shape)
@@ -268,12 +268,12 @@ def _slices_dynamically(site: LossSite, line: str) -> bool:
     return False
 
 
-def _list_constants(jaxpr: ClosedJaxpr) -> list[str]:
+def _list_constants(jaxpr: Jaxpr) -> list[str]:
     operands = (atom for equation in walk_equations(jaxpr) for atom in equation.invars)
     return [str(atom.val) for atom in operands if isinstance(atom, Literal)]
 
 
-def _has_prepared_operands(step: ClosedJaxpr, call: JaxprEqn, batch: Collection[int]) -> bool:
+def _has_prepared_operands(step: Jaxpr, call: JaxprEqn, batch: Collection[int]) -> bool:
     """Checks whether the step may compute an operand of the call from its batch."""
     if call not in step.eqns:
         return True
@@ -282,7 +282,7 @@ def _has_prepared_operands(step: ClosedJaxpr, call: JaxprEqn, batch: Collection[
     return not computed.isdisjoint(filter_variables(call.invars))
 
 
-def _find_siblings(step: ClosedJaxpr, call: JaxprEqn) -> list[JaxprEqn]:
+def _find_siblings(step: Jaxpr, call: JaxprEqn) -> list[JaxprEqn]:
     """Returns the equations of the jaxpr that directly contains ``call``."""
     if call in step.eqns:
         return step.eqns

@@ -13,7 +13,7 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
-from jax.extend.core import ClosedJaxpr, JaxprEqn
+from jax.extend.core import Jaxpr, JaxprEqn
 
 from jdml.custom_step.gradient_call import gradient_p
 from jdml.custom_step.program import ProgramSignature
@@ -26,13 +26,13 @@ from jdml.tracing.interpret import (
     run_equations,
 )
 from jdml.tracing.primitives import OpKind, get_op_kind
-from jdml.tracing.walk import AnyJaxpr, get_bodies, get_scan_counts, open_jaxpr, walk_equations
+from jdml.tracing.walk import get_bodies, get_scan_counts, walk_equations
 
 _has_stubs = jax.make_user_context(False)
 """Keeps traces whose methods are stubs apart from the real ones in JAX's caches."""
 
 
-def trace_with_stubs(signature: ProgramSignature, types: Sequence[Any], kind: str) -> ClosedJaxpr:
+def trace_with_stubs(signature: ProgramSignature, types: Sequence[Any], kind: str) -> Jaxpr:
     """Traces one worker's step, for a caller that has replaced the methods by ``standing_in``.
 
     ``kind`` names the stubs in JAX's cache keys, so different stubs need different names.
@@ -42,7 +42,7 @@ def trace_with_stubs(signature: ProgramSignature, types: Sequence[Any], kind: st
         return signature.layout.analysis.step.trace(types, mesh).jaxpr
 
 
-def evaluate_with_gradient(jaxpr: AnyJaxpr, gradient: jax.Array, *arguments: Any) -> list[Any]:
+def evaluate_with_gradient(jaxpr: Jaxpr, gradient: jax.Array, *arguments: Any) -> list[Any]:
     """Evaluates a step without its losses; each gradient is filled with the scalar ``gradient``."""
 
     def rule(equation: JaxprEqn, operands: list[Any]) -> list[Any] | None:
@@ -68,7 +68,7 @@ def evaluate_with_gradient(jaxpr: AnyJaxpr, gradient: jax.Array, *arguments: Any
     return evaluate(jaxpr, arguments, rule)
 
 
-def compute_operands(jaxpr: AnyJaxpr, call: JaxprEqn, arguments: Sequence[Any]) -> list[Any]:
+def compute_operands(jaxpr: Jaxpr, call: JaxprEqn, arguments: Sequence[Any]) -> list[Any]:
     """Returns the operands of a gradient call. The results of earlier calls count as zeros."""
 
     def skip_gradients(equation: JaxprEqn, _: list[Any]) -> list[Any] | None:
@@ -77,7 +77,7 @@ def compute_operands(jaxpr: AnyJaxpr, call: JaxprEqn, arguments: Sequence[Any]) 
         return make_zeros([variable.aval for variable in equation.outvars])
 
     enclosing = next(equation for equation in jaxpr.eqns if call in _list_with_nested(equation))
-    values = get_constants(jaxpr) | dict(zip(open_jaxpr(jaxpr).invars, arguments, strict=True))
+    values = get_constants(jaxpr) | dict(zip(jaxpr.invars, arguments, strict=True))
     run_equations(find_needed_equations(jaxpr.eqns, enclosing.invars), values, skip_gradients)
     operands = read_values(values, enclosing.invars)
     if enclosing is call:

@@ -15,7 +15,7 @@ from collections.abc import Collection, Hashable, Sequence
 from typing import NamedTuple
 
 import numpy as np
-from jax.extend.core import JaxprEqn, Literal, Var
+from jax.extend.core import Jaxpr, JaxprEqn, Literal, Var
 
 from jdml.communicate.wire import is_equality_claim
 from jdml.custom_step.equation_paths import (
@@ -35,7 +35,7 @@ from jdml.tracing.primitives import (
     get_primitive_name,
 )
 from jdml.tracing.signature import hashable_params
-from jdml.tracing.walk import AnyJaxpr, Atom, get_name_stack, get_size
+from jdml.tracing.walk import Atom, get_name_stack, get_size
 
 _EQUALIZING_COLLECTIVES = frozenset(
     {"all_gather", "all_gather_invariant", "pbroadcast", "pmax", "pmin", "psum", "psum_invariant"}
@@ -84,7 +84,7 @@ class Variation(NamedTuple):
 
 
 def trace_variation(
-    jaxpr: AnyJaxpr,
+    jaxpr: Jaxpr,
     arguments: Sequence[Labels],
     per_example_draws: Collection[EquationPath] = (),
     scales_losses: bool = False,

@@ -26,6 +26,7 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
+from jax.extend.core import Jaxpr
 from jax.sharding import Mesh
 from jax.sharding import PartitionSpec as P
 
@@ -50,7 +51,7 @@ from jdml.sharding.operations.region import (
 from jdml.sharding.paths import leaves_with_paths
 from jdml.sharding.rules import FsdpCodec
 from jdml.sharding.trees.divisibility import entry_to_axes, fit_spec
-from jdml.tracing.walk import AnyJaxpr, get_name_stack, walk_equations
+from jdml.tracing.walk import get_name_stack, walk_equations
 
 GATHER_SCOPE = "jdml.fsdp_codec"
 """The ``jax.named_scope`` of compressed all-gathers, used to detect them in a traced step."""
@@ -177,7 +178,7 @@ def current_fsdp_codec() -> FsdpCodec | None:
     return codec if codec is not None and codec.axis in _batch_axes(codec) else None
 
 
-def warn_of_unused_codec(caller: str, codec: FsdpCodec, mesh: Mesh, jaxpr: AnyJaxpr) -> None:
+def warn_of_unused_codec(caller: str, codec: FsdpCodec, mesh: Mesh, jaxpr: Jaxpr) -> None:
     """Warns if a traced step gathers no weight through the codec of its rules."""
     if mesh.shape.get(codec.axis, 1) == 1:
         warn_once_per_job(

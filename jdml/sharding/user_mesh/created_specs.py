@@ -2,6 +2,7 @@
 
 from typing import Any
 
+from jax.extend.core import Jaxpr
 from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
 
@@ -10,10 +11,10 @@ from jdml.sharding.user_mesh.roles import rename_spec
 from jdml.sharding.user_mesh.tracer import UserMeshTracer
 from jdml.tracing.interpret import interpret
 from jdml.tracing.primitives import get_primitive_name
-from jdml.tracing.walk import AnyJaxpr, get_shape, open_jaxpr
+from jdml.tracing.walk import get_shape
 
 
-def read_created_specs(tracer: UserMeshTracer, jaxpr: AnyJaxpr) -> dict[int, P]:
+def read_created_specs(tracer: UserMeshTracer, jaxpr: Jaxpr) -> dict[int, P]:
     """Returns result index → spec on the user's mesh, for the jaxpr of the tracer's last call.
 
     A spec comes from an Explicit type, or from a constraint, ``device_put`` or ``jit`` at the end.
@@ -26,13 +27,13 @@ def read_created_specs(tracer: UserMeshTracer, jaxpr: AnyJaxpr) -> dict[int, P]:
         if not isinstance(sharding, NamedSharding):
             continue
         if sharding.mesh.shape == user.planner_mesh.shape and P.UNCONSTRAINED not in sharding.spec:
-            shape = get_shape(open_jaxpr(jaxpr).outvars[index])
+            shape = get_shape(jaxpr.outvars[index])
             spec = rename_spec(sharding.spec, user.user_names)
             specs[index] = fit_spec("a created array", shape, spec, user.mesh, "replicate")
     return specs
 
 
-def _find_shardings(jaxpr: AnyJaxpr, arguments: list[Any]) -> list[Any]:
+def _find_shardings(jaxpr: Jaxpr, arguments: list[Any]) -> list[Any]:
     def rule(equation: Any, operands: list[Any]) -> list[Any]:
         params = equation.params
         match get_primitive_name(equation):

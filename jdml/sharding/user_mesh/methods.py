@@ -13,7 +13,7 @@ from typing import Any
 
 import jax
 import optax
-from jax.extend.core import ClosedJaxpr, Primitive
+from jax.extend.core import Jaxpr, Primitive
 
 from jdml._internals.errors import Failure
 from jdml._internals.meshes import MeshContext
@@ -122,7 +122,7 @@ def _with_explicit_types(results: PyTree, like: PyTree) -> PyTree:
 class PlannerCall:
     """A jaxpr for the planner's mesh, as a function of its constants and its arguments."""
 
-    def __init__(self, closed: ClosedJaxpr) -> None:
+    def __init__(self, closed: Jaxpr) -> None:
         self._jaxpr = closed.jaxpr
         self._num_constants = len(closed.consts)
         self.result_types = [

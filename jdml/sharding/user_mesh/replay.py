@@ -21,7 +21,7 @@ from typing import Any, NoReturn, Self
 
 import jax
 import jax.numpy as jnp
-from jax.extend.core import ClosedJaxpr, JaxprEqn
+from jax.extend.core import Jaxpr, JaxprEqn
 from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
@@ -42,7 +42,7 @@ from jdml.sharding.user_mesh.shard_maps import PIECES, map_over_shards
 from jdml.tracing.custom_derivatives import TracedDerivative, trace_both_passes
 from jdml.tracing.interpret import bind, interpret, use_source_info
 from jdml.tracing.primitives import get_named_axes, get_primitive_name
-from jdml.tracing.walk import AnyJaxpr, describe_location, is_float, open_jaxpr, walk_equations
+from jdml.tracing.walk import describe_location, is_float, walk_equations
 
 _AXIS_PARAMS = ("axes", "axis_name", "positions_axis")
 _PLACEMENT_PARAMS = ("in_shardings", "out_shardings", "devices", "srcs")
@@ -54,10 +54,10 @@ StatisticFinder = Callable[[JaxprEqn, str], str | None]
 class HiddenJaxpr(abc.ABC):
     """A parameter of an equation, with a jaxpr that other passes do not enter."""
 
-    jaxpr: ClosedJaxpr
+    jaxpr: Jaxpr
 
     @abc.abstractmethod
-    def map_jaxpr(self, function: Callable[[ClosedJaxpr], ClosedJaxpr]) -> Self:
+    def map_jaxpr(self, function: Callable[[Jaxpr], Jaxpr]) -> Self:
         """Returns a copy with ``function`` applied to its jaxpr."""
 
 
@@ -89,7 +89,7 @@ class Replay:
     # Layers share the jaxprs of jitted functions, and later passes rely on that to save time.
     _bodies: dict[Any, Any] = dataclasses.field(default_factory=dict, init=False)
 
-    def evaluate(self, jaxpr: AnyJaxpr, *arguments: Any) -> list[Any]:
+    def evaluate(self, jaxpr: Jaxpr, *arguments: Any) -> list[Any]:
         """Evaluates a jaxpr of the user's in the current context."""
         rule = functools.partial(self._evaluate_equation, MeshContext.current())
         return interpret(jaxpr, arguments, rule, self._convert_constant)
@@ -189,15 +189,13 @@ class Replay:
         return value
 
     def _retrace(self, jaxpr: Any) -> Any:
-        """Returns the translation of a nested jaxpr, which is open or closed like the original."""
+        """Returns the translation of a nested jaxpr."""
         key = (jaxpr, MeshContext.current())
         if key not in self._bodies:
-            original = open_jaxpr(jaxpr)
-            types = [self._convert_type(variable.aval) for variable in original.invars]
+            types = [self._convert_type(variable.aval) for variable in jaxpr.invars]
             traced = jax.make_jaxpr(functools.partial(self.evaluate, jaxpr))(*types)
             # Passes recognize JAX's own functions, such as softmax, by their debug info.
-            body = traced.jaxpr.replace(debug_info=original.debug_info)
-            self._bodies[key] = traced.replace(jaxpr=body) if hasattr(jaxpr, "consts") else body
+            self._bodies[key] = traced.replace(debug_info=jaxpr.debug_info)
         return self._bodies[key]
 
     def _convert_type(self, aval: Any) -> Any:
@@ -297,11 +295,11 @@ class Replay:
         ):
             yield
 
-    def _make_rule_converter(self, equation: JaxprEqn) -> Callable[..., ClosedJaxpr]:
+    def _make_rule_converter(self, equation: JaxprEqn) -> Callable[..., Jaxpr]:
         context = MeshContext.current()
         bound_axes = get_bound_axes()
 
-        def convert(trace_rule: Callable[[], ClosedJaxpr]) -> ClosedJaxpr:
+        def convert(trace_rule: Callable[[], Jaxpr]) -> Jaxpr:
             with self._returning_to(equation, bound_axes):
                 jaxpr = trace_rule()
             with context.enter(), binding_axes(bound_axes):
@@ -317,7 +315,7 @@ class Replay:
             with self._returning_to(equation, bound_axes):
                 return trace_both_passes(equation)
 
-        def evaluate(jaxpr: AnyJaxpr, *operands: Any) -> list[jax.Array]:
+        def evaluate(jaxpr: Jaxpr, *operands: Any) -> list[jax.Array]:
             return list(map(jnp.asarray, self.evaluate(jaxpr, *operands)))
 
         def forward(*operands: Any) -> tuple[list[Any], list[Any]]:

@@ -6,13 +6,15 @@ argument that is replicated instead of sharded, its ``psum`` adds up copies inst
 
 from collections.abc import Set
 
+from jax.extend.core import Jaxpr
+
 from jdml.sharding.trees.divisibility import entry_to_axes
 from jdml.sharding.user_mesh.replay import HiddenJaxpr
 from jdml.tracing.primitives import get_named_axes, get_primitive_name
-from jdml.tracing.walk import AnyJaxpr, describe_location, walk_equations
+from jdml.tracing.walk import describe_location, walk_equations
 
 
-def check_no_collective_over_copies(caller: str, jaxpr: AnyJaxpr, missing_axes: Set[str]) -> None:
+def check_no_collective_over_copies(caller: str, jaxpr: Jaxpr, missing_axes: Set[str]) -> None:
     """Raises ``ValueError`` for a collective over one of these axes, if it shards no input."""
     if not missing_axes:
         return

@@ -20,13 +20,13 @@ from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
-from jax.extend.core import JaxprEqn
+from jax.extend.core import Jaxpr, JaxprEqn
 
 from jdml.compiler.step_passes.overlap.delayed_loop import get_layer
 from jdml.step.gradients.backward_scan import IndexedLeaves
 from jdml.tracing.interpret import bind, interpret
 from jdml.tracing.primitives import OpKind, get_op_kind
-from jdml.tracing.walk import AnyJaxpr, get_bodies, get_shape
+from jdml.tracing.walk import get_bodies, get_shape
 
 UpdateFn = Callable[[IndexedLeaves, IndexedLeaves, jax.Array], IndexedLeaves]
 """``(state, gradients, loss) -> state``; each gradient is keyed by its parameter's leaf index."""
@@ -92,7 +92,7 @@ class LayerUpdate:
         return _LayerValue(get_layer(x, index) if len(x) == self._num_layers else None)
 
     def _evaluate(
-        self, traced: AnyJaxpr, args: list[_LayerValue], index: jax.Array | int
+        self, traced: Jaxpr, args: list[_LayerValue], index: jax.Array | int
     ) -> list[_LayerValue]:
         def rule(equation: JaxprEqn, inputs: list[_LayerValue]) -> list[_LayerValue]:
             if get_op_kind(equation) is OpKind.CALL:

@@ -16,7 +16,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 import jax
-from jax.extend.core import ClosedJaxpr
+from jax.extend.core import Jaxpr
 
 from jdml._typing import PyTree
 from jdml.compiler.analysis.batch_size_dependence import DependenceCause
@@ -185,7 +185,7 @@ def _get_batch_sizes(config: GradientConfig, batch: PyTree) -> set[int]:
     return {leaf.shape[dim] for leaf, dim in leaves if dim is not None}
 
 
-def _list_collectives(config: GradientConfig, loss: ClosedJaxpr) -> set[str]:
+def _list_collectives(config: GradientConfig, loss: Jaxpr) -> set[str]:
     """Returns the names of the loss's primitives that name an axis of the workers."""
     return {
         get_primitive_name(equation)

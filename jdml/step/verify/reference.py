@@ -9,7 +9,7 @@ from collections.abc import Collection
 from typing import Any
 
 import jax
-from jax.extend.core import ClosedJaxpr, JaxprEqn
+from jax.extend.core import Jaxpr, JaxprEqn
 
 from jdml.sharding.paths import leaves_with_paths, path_str
 from jdml.step.verify.layout import ReferenceLayout
@@ -112,7 +112,7 @@ def is_constraint(equation: JaxprEqn) -> bool:
     return get_primitive_name(equation) == "sharding_constraint"
 
 
-def without_constraints(jaxpr: ClosedJaxpr) -> ClosedJaxpr:
+def without_constraints(jaxpr: Jaxpr) -> Jaxpr:
     """Replaces a model's sharding constraints, which refer to the step's mesh, with copies."""
 
     def replace(equation: JaxprEqn) -> list[JaxprEqn]:

@@ -12,7 +12,7 @@ from collections.abc import Collection
 import jax
 import jax.numpy as jnp
 import numpy as np
-from jax.extend.core import ClosedJaxpr, JaxprEqn
+from jax.extend.core import Jaxpr, JaxprEqn
 
 from jdml._typing import PyTree
 from jdml.communicate.codecs.block_codes import mix_bits
@@ -21,7 +21,7 @@ from jdml.compiler.float8_dot import is_float8_dot
 from jdml.sharding.paths import leaves_with_paths, path_str
 from jdml.step.verify.outcome import ABSOLUTE_TOLERANCE, LOSS, ArrayDistance
 from jdml.tracing.primitives import OpKind, get_op_kind
-from jdml.tracing.walk import AnyJaxpr, walk_equations
+from jdml.tracing.walk import walk_equations
 
 SUM_EPSILON = 2.0**-20
 """The relative error of a long float32 sum, which accumulates several roundings."""
@@ -36,7 +36,7 @@ _MATMUL_EPSILON = {"gpu": 2.0**-10, "tpu": 2.0**-7}
 """By default, GPUs round the operands of a float32 matmul to TF32, and TPUs to bfloat16."""
 
 
-def find_coarsest_epsilon(jaxpr: AnyJaxpr, platform: str | None) -> float:
+def find_coarsest_epsilon(jaxpr: Jaxpr, platform: str | None) -> float:
     """Returns the largest relative rounding error in a jaxpr's 16-bit floats and matmuls.
 
     Without a ``platform``, float32 matmuls count as exact.
@@ -53,7 +53,7 @@ def find_coarsest_epsilon(jaxpr: AnyJaxpr, platform: str | None) -> float:
     return max(epsilons)
 
 
-def rounds_only_by_default(jaxpr: AnyJaxpr, platform: str) -> bool:
+def rounds_only_by_default(jaxpr: Jaxpr, platform: str) -> bool:
     """Checks whether the platform's default matmul precision is all that is below float32."""
     if find_coarsest_epsilon(jaxpr, None) > SUM_EPSILON:
         return False
@@ -73,7 +73,7 @@ def min_tolerance(epsilon: float) -> float:
     return max(1e-3, 4 * epsilon)
 
 
-def suggest_higher_precision(jaxpr: AnyJaxpr, platform: str | None) -> str:
+def suggest_higher_precision(jaxpr: Jaxpr, platform: str | None) -> str:
     """Returns advice for the user when rounding makes the verification inconclusive."""
     if find_coarsest_epsilon(jaxpr, None) > SUM_EPSILON:
         return "verify the model in float32"
@@ -131,7 +131,7 @@ class RoundingTolerances:
                 self.limits[name] = max(self.limits[name], _MARGIN * change)
 
 
-def find_angle_weights(params: PyTree, jaxpr: ClosedJaxpr) -> set[str]:
+def find_angle_weights(params: PyTree, jaxpr: Jaxpr) -> set[str]:
     """Returns the paths of parameters that feed angles, such as rotary frequencies.
 
     The step computes these angles without rounding them to 16 bits. The parameters are the

@@ -10,7 +10,7 @@ import dataclasses
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
-from jax.extend.core import ClosedJaxpr
+from jax.extend.core import Jaxpr
 from jax.sharding import Mesh
 
 from jdml._typing import PyTree
@@ -103,7 +103,7 @@ class StepUnderTest(abc.ABC):
     batch: PyTree
     sample_dims: PyTree
     batch_multiple: int
-    jaxpr: ClosedJaxpr
+    jaxpr: Jaxpr
     jaxpr_arguments: PyTree
     added_precision: str | None = None
     state_bytes: float

@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterator
 
 import jax
 import jax.numpy as jnp
-from jax.extend.core import ClosedJaxpr
+from jax.extend.core import Jaxpr
 
 from jdml._checks import abridged
 from jdml._typing import PyTree
@@ -210,7 +210,7 @@ class Verifier:
             return comparison.errors(expected._replace(gradients=actual)).gradients
 
 
-def _without_methods(jaxpr: ClosedJaxpr) -> ClosedJaxpr:
+def _without_methods(jaxpr: Jaxpr) -> Jaxpr:
     """Drops transformations such as ``mean_gradients``, whose codecs round on purpose.
 
     The result is only searched for the dtypes and the matmul precisions of the user's code.

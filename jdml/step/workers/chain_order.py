@@ -23,7 +23,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 from jax.ad_checkpoint import checkpoint_name
-from jax.extend.core import ClosedJaxpr, JaxprEqn, Literal
+from jax.extend.core import Jaxpr, JaxprEqn, Literal
 
 from jdml._typing import PyTree
 from jdml.aggregate.admm_monitor import AdmmDescription
@@ -207,9 +207,7 @@ class _GradientFlow:
         self._methods = methods
         self.input_labels = [NO_LABELS] * len(methods)
 
-    def follow_steps(
-        self, jaxpr: ClosedJaxpr, arguments: list[Labels], num_params: int
-    ) -> list[Labels]:
+    def follow_steps(self, jaxpr: Jaxpr, arguments: list[Labels], num_params: int) -> list[Labels]:
         """Returns the labels of the new parameters, given those of the gradients and parameters.
 
         The state carries a worker's own gradient to later steps, where it may scale the next one.

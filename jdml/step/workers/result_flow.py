@@ -19,13 +19,13 @@ from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 import numpy as np
-from jax.extend.core import JaxprEqn, Literal
+from jax.extend.core import Jaxpr, JaxprEqn, Literal
 
 from jdml.aggregate.description import MethodDescription
 from jdml.tracing.dataflow import NO_LABELS, Labels, propagate_labels
 from jdml.tracing.linearity import find_affine_operands
 from jdml.tracing.primitives import CONTROL_FLOW, OpKind, get_op_kind, get_primitive_name
-from jdml.tracing.walk import AnyJaxpr, Atom, open_jaxpr
+from jdml.tracing.walk import Atom
 
 # The labels of jaxpr variables. Each string only documents what its label means.
 _GRADIENT = "computed from the gradients"
@@ -50,7 +50,7 @@ class ResultFlow(NamedTuple):
 
 
 def trace_results(
-    jaxpr: AnyJaxpr,
+    jaxpr: Jaxpr,
     num_gradients: int,
     num_params: int,
     find_marked: Callable[[JaxprEqn], MethodDescription | None],
@@ -79,7 +79,7 @@ def trace_results(
         with_prox.append(method.name)
         return [labels | {_RESULT, _PROX}]
 
-    arguments = [NO_LABELS] * len(open_jaxpr(jaxpr).invars)
+    arguments = [NO_LABELS] * len(jaxpr.invars)
     arguments[:num_gradients] = [frozenset({_GRADIENT})] * num_gradients
     outputs = propagate_labels(jaxpr, arguments, rule)[:num_params]
     conflicts = []

@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
-from jax.extend.core import ClosedJaxpr, JaxprEqn
+from jax.extend.core import Jaxpr, JaxprEqn
 
 from jdml._internals.equations import with_results
 from jdml._typing import PyTree
@@ -168,9 +168,7 @@ def _squared_norms(x: jax.Array) -> jax.Array:
     return jnp.sum(x * x, range(1, x.ndim)) + math.prod(x.shape[1:]) * jnp.finfo(x.dtype).tiny
 
 
-def _check_example_loss(
-    traced: ClosedJaxpr, metrics: Metrics, example_axes: frozenset[str]
-) -> None:
+def _check_example_loss(traced: Jaxpr, metrics: Metrics, example_axes: frozenset[str]) -> None:
     """Rejects a loss that communicates across examples, or uses a reserved metric name."""
     if taken := sorted({CLIPPED, NOT_FINITE} & set(metrics)):
         raise ValueError(f"loss_fn: a private step has its own metric {taken[0]!r}; rename yours.")
@@ -188,7 +186,7 @@ def _check_example_loss(
 
 
 def _evaluate_factored(
-    traced: ClosedJaxpr, num_gradients: int, *args: PyTree
+    traced: Jaxpr, num_gradients: int, *args: PyTree
 ) -> tuple[list[Factors], list[Any]]:
     """Evaluates a jaxpr. Returns its first ``num_gradients`` outputs as factors, and the rest."""
     jaxpr = traced.jaxpr

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 import jax
-from jax.extend.core import ClosedJaxpr, JaxprEqn
+from jax.extend.core import Jaxpr, JaxprEqn
 
 from jdml._internals.pallas import import_mosaic
 from jdml._typing import PyTree
@@ -92,7 +92,7 @@ class JittedStep:
         config = self.program.config
 
         @functools.cache
-        def trace() -> ClosedJaxpr:  # JAX reuses this trace for the next call.
+        def trace() -> Jaxpr:  # JAX reuses this trace for the next call.
             return self.function(state).trace(state, batch, *extra_args).jaxpr
 
         def list_loss_equations() -> Iterator[JaxprEqn]:

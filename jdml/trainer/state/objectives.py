@@ -14,7 +14,7 @@ from typing import Any
 
 import jax
 import numpy as np
-from jax.extend.core import ClosedJaxpr
+from jax.extend.core import Jaxpr
 
 from jdml.compiler.plan_store import digest
 from jdml.runtime.messages import run_on_rank0
@@ -44,7 +44,7 @@ def describe_objective(task: Task, num_workers: int) -> Json:
     return objective
 
 
-def _trace_optimizer(task: Task, num_workers: int) -> ClosedJaxpr | None:
+def _trace_optimizer(task: Task, num_workers: int) -> Jaxpr | None:
     """Returns the jaxpr of the optimizer's ``init`` and first ``update``, or None if that fails."""
     call = task.masks.used
     if call.ignores_paths:  # One weight of each type stands for all, which is faster to trace.
@@ -60,7 +60,7 @@ def _trace_optimizer(task: Task, num_workers: int) -> ClosedJaxpr | None:
         return None
 
 
-def _digest_results(closed: ClosedJaxpr, results: slice) -> str:
+def _digest_results(closed: Jaxpr, results: slice) -> str:
     """Hashes the equations that these results need, and the small constants that they read."""
     outvars = closed.jaxpr.outvars[results]
     equations = find_needed_equations(closed.jaxpr.eqns, outvars)

@@ -18,7 +18,7 @@ import jax
 import jax.numpy as jnp
 import optax
 from flax import nnx
-from jax.extend.core import ClosedJaxpr
+from jax.extend.core import Jaxpr
 from jax.sharding import AbstractMesh, AxisType
 
 from jdml._internals.errors import is_of_unbound_axis, unbound_axis
@@ -61,7 +61,7 @@ class OptimizerCall:
     variables: VariableView
     has_workers: bool = False
     ignores_paths: bool = False
-    full_paths_jaxpr: ClosedJaxpr | None = dataclasses.field(default=None, compare=False)
+    full_paths_jaxpr: Jaxpr | None = dataclasses.field(default=None, compare=False)
 
     def optimizer_view(self, params: PyTree) -> PyTree:
         """Converts parameters or gradients to the tree that the chain sees."""
@@ -104,7 +104,7 @@ class OptimizerCall:
             )
         return updates
 
-    def trace(self, params: PyTree, num_workers: int | None = None) -> ClosedJaxpr:
+    def trace(self, params: PyTree, num_workers: int | None = None) -> Jaxpr:
         """Returns the jaxpr of :meth:`first_updates`, on one of ``num_workers`` if given."""
         if num_workers is None:
             return jax.make_jaxpr(self.first_updates)(params, params)
@@ -114,7 +114,7 @@ class OptimizerCall:
     def reads_loss(self, params: PyTree, num_workers: int) -> bool:
         """Checks whether the updates or the state of a chain with workers depend on the loss."""
 
-        def trace(gradients: PyTree, params: PyTree) -> ClosedJaxpr:
+        def trace(gradients: PyTree, params: PyTree) -> Jaxpr:
             def update(loss: jax.Array) -> PyTree:
                 keywords = self.keywords(_make_trial_wire(has_workers=True), loss)
                 state = strip_weak_type(self.tx.init(params))
@@ -199,10 +199,10 @@ def _make_trial_wire(has_workers: bool) -> Wire:
 
 
 def _trace_on_worker(
-    trace: Callable[[PyTree, PyTree], ClosedJaxpr], params: PyTree, num_workers: int
-) -> ClosedJaxpr:
+    trace: Callable[[PyTree, PyTree], Jaxpr], params: PyTree, num_workers: int
+) -> Jaxpr:
     """Calls ``trace(gradients, params)`` under an abstract worker axis of size ``num_workers``."""
-    jaxprs: list[ClosedJaxpr] = []
+    jaxprs: list[Jaxpr] = []
     mesh: Any = AbstractMesh((num_workers,), (WORKERS,), (AxisType.Auto,))
     # The gradients differ between workers, and the parameters do not.
     varying = jax.tree.map(lambda _: True, params), jax.tree.map(lambda _: False, params)

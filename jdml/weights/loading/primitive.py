@@ -3,20 +3,20 @@
 from typing import Any, NoReturn
 
 import jax
-from jax.extend.core import ClosedJaxpr, JaxprEqn, Primitive
+from jax.extend.core import Jaxpr, JaxprEqn, Primitive
 from jax.interpreters import ad, batching, mlir
 
 from jdml.tracing.interpret import evaluate
 from jdml.tracing.primitives import get_primitive_name
-from jdml.tracing.walk import AnyJaxpr, get_bodies, walk_equations
+from jdml.tracing.walk import get_bodies, walk_equations
 
 
-def has_loads(jaxpr: AnyJaxpr) -> bool:
+def has_loads(jaxpr: Jaxpr) -> bool:
     """Checks whether the traced function has called ``jdml.load``, at any depth."""
     return any(equation.primitive is load_p for equation in walk_equations(jaxpr))
 
 
-def inline_loads(jaxpr: ClosedJaxpr, axes: list[tuple[str, int]]) -> ClosedJaxpr:
+def inline_loads(jaxpr: Jaxpr, axes: list[tuple[str, int]]) -> Jaxpr:
     """Inlines each ``jit`` that contains a load, in a jaxpr without inputs that binds ``axes``."""
 
     def encloses_load(equation: JaxprEqn) -> bool:

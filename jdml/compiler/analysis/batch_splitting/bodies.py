@@ -15,7 +15,7 @@ import functools
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from jax.extend.core import JaxprEqn, Literal, Var
+from jax.extend.core import Jaxpr, JaxprEqn, Literal, Var
 
 from jdml.compiler.analysis.batch_splitting.analysis import CannotSplitError, SplitAnalysis
 from jdml.compiler.analysis.batch_splitting.forms import BatchChunk, ChunkForm, SplitDim
@@ -23,7 +23,7 @@ from jdml.compiler.analysis.batch_splitting.index_evaluator import IndexEvaluato
 from jdml.compiler.analysis.batch_splitting.program import ChunkProgram, get_operand_forms
 from jdml.tracing.dataflow import filter_variables, find_dependents
 from jdml.tracing.interpret import get_constants
-from jdml.tracing.walk import AnyJaxpr, Atom, open_jaxpr
+from jdml.tracing.walk import Atom
 
 BodyFn = Callable[..., list[Any]]
 """A function ``(chunk, *arguments) -> results`` that runs a body for one chunk."""
@@ -32,7 +32,7 @@ BodyFn = Callable[..., list[Any]]
 class BodySlots(NamedTuple):
     """A body, with the slot of each of its arguments and results."""
 
-    jaxpr: AnyJaxpr
+    jaxpr: Jaxpr
     arguments: Sequence[int]
     results: Sequence[int]
 
@@ -76,7 +76,7 @@ def infer_slot_forms(
         before, analyses = list(forms), []
         for body in bodies:
             analyses.append(analysis := analyze_body(outer, body, forms, slot_operands))
-            inner = open_jaxpr(body.jaxpr)
+            inner = body.jaxpr
             inferred = [
                 *map(analysis.split_dims.get, inner.invars),
                 *map(analysis.get_form, inner.outvars),
@@ -97,7 +97,7 @@ def analyze_body(
     outer: SplitAnalysis, body: BodySlots, forms: list[ChunkForm], slot_operands: Mapping[int, Atom]
 ) -> SplitAnalysis:
     """Chooses how to split each equation of a body, given the current forms of its slots."""
-    inner = open_jaxpr(body.jaxpr)
+    inner = body.jaxpr
     slots = dict(zip(inner.invars, body.arguments, strict=True))
     known_indices = {
         x: functools.partial(outer.index_evaluator.evaluate, slot_operands[i])
@@ -119,7 +119,7 @@ def analyze_body(
 
 def _make_body_fn(body: BodySlots, analysis: SplitAnalysis, forms: list[ChunkForm]) -> BodyFn:
     """Returns the per-chunk function of a body, or raises ``CannotSplitError``."""
-    inner = open_jaxpr(body.jaxpr)
+    inner = body.jaxpr
     # Values are keyed by (variable, form), because a variable may be needed in several forms.
     arguments = [(x, forms[i]) for x, i in zip(inner.invars, body.arguments, strict=True)]
     results = [(x, forms[i]) for x, i in zip(inner.outvars, body.results, strict=True)]

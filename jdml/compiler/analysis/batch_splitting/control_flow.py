@@ -20,7 +20,7 @@ from typing import Any
 
 import jax
 from jax.extend import source_info_util
-from jax.extend.core import JaxprEqn, Var
+from jax.extend.core import Jaxpr, JaxprEqn, Var
 
 from jdml.compiler.analysis.batch_splitting.analysis import CannotSplitError, SplitAnalysis
 from jdml.compiler.analysis.batch_splitting.bodies import BodyFn, BodySlots, solve_slot_forms
@@ -44,13 +44,11 @@ from jdml.tracing.primitives import (
     is_checkpoint,
 )
 from jdml.tracing.walk import (
-    AnyJaxpr,
     get_bodies,
     get_dtype,
     get_scan_counts,
     get_shape,
     is_in_package,
-    open_jaxpr,
     replace_equations,
     walk_equations,
 )
@@ -108,10 +106,10 @@ def _get_slots(equation: JaxprEqn) -> tuple[list[int], list[int]]:
     return positions[: len(equation.invars)], positions[len(equation.invars) :]
 
 
-def _get_body_with_lines(call: JaxprEqn) -> AnyJaxpr:
+def _get_body_with_lines(call: JaxprEqn) -> Jaxpr:
     """Returns a call's body. That of a function such as ``jnp.var`` gets the line of the call."""
     body = get_bodies(call)[0].jaxpr
-    file = open_jaxpr(body).debug_info.func_filename or ""
+    file = body.debug_info.func_filename or ""
     if get_primitive_name(call) != "jit" or not is_in_package(file, "jax"):
         return body
     equations = []
@@ -254,7 +252,7 @@ def _make_split_from_bodies(
 
 def only_adds_to_carries(scan: JaxprEqn) -> bool:
     """Checks whether the body of a scan does nothing with its carries except add to them."""
-    body = open_jaxpr(scan.params["jaxpr"])
+    body = scan.params["jaxpr"]
     num_constants, num_carries = get_scan_counts(scan)
     reads = collections.Counter[Var | None](filter_variables(body.outvars))
     reads.update(filter_variables(x for inner in body.eqns for x in inner.invars))
@@ -292,7 +290,7 @@ def _split_scan_iterations(
     """
     if not only_adds_to_carries(equation):
         raise CannotSplitError
-    body = open_jaxpr(equation.params["jaxpr"])
+    body = equation.params["jaxpr"]
     num_constants, num_carries = get_scan_counts(equation)
     sums: list[ChunkForm] = [PartialReduction.SUM] * num_carries
     operands = [
@@ -312,7 +310,7 @@ def _split_shard_map(
     Chunks are interleaved with the period ``stride * num_chunks``. If that divides the size of a
     shard, splitting each shard is equivalent to splitting the global array.
     """
-    params, body = equation.params, open_jaxpr(equation.params["jaxpr"])
+    params, body = equation.params, equation.params["jaxpr"]
     for shard, form in zip(get_atoms(body), forms, strict=True):
         if isinstance(form, SplitDim) and get_shape(shard)[form.dim] % (
             form.stride * outer.num_chunks

@@ -30,7 +30,7 @@ from jdml.tracing.custom_derivatives import TracedDerivative
 from jdml.tracing.dataflow import collect_inputs, filter_variables, find_needed_equations
 from jdml.tracing.interpret import get_constants, read_values, run_equations
 from jdml.tracing.signature import get_shape_and_dtype
-from jdml.tracing.walk import Atom, open_jaxpr
+from jdml.tracing.walk import Atom
 
 DeferredRule = Callable[[Any, Sequence[Any]], Any]
 """A function ``(weight, call_operands) -> weight`` whose backward pass finishes the gradient."""
@@ -81,7 +81,7 @@ def make_deferred_rule(
     Raises:
       CannotSplitError: The gradient also needs a cotangent or a chunked operand.
     """
-    forward, backward = map(open_jaxpr, (derivative.forward, derivative.backward))
+    forward, backward = derivative.forward, derivative.backward
     # Work backward from the gradient: to the residuals that it needs besides `total`, and from
     # these to the call's operands.
     backward_equations = find_needed_equations(backward.eqns, [gradient], [total])

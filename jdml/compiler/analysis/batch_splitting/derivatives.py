@@ -17,7 +17,7 @@ from collections.abc import Sequence
 from typing import Any
 
 import jax
-from jax.extend.core import ClosedJaxpr, JaxprEqn
+from jax.extend.core import JaxprEqn
 
 from jdml._internals.equations import with_results
 from jdml.compiler.analysis.batch_splitting.analysis import CannotSplitError, SplitAnalysis
@@ -38,7 +38,7 @@ from jdml.compiler.analysis.batch_splitting.forms import (
 )
 from jdml.tracing.custom_derivatives import trace_custom_derivative
 from jdml.tracing.primitives import CUSTOM_DERIVATIVES, get_primitive_name
-from jdml.tracing.walk import Atom, is_float, open_jaxpr
+from jdml.tracing.walk import Atom, is_float
 
 
 def split_with_derivatives(
@@ -93,7 +93,7 @@ def split_with_derivatives(
         forward, backward = solve_slot_forms(outer, bodies, forms, slot_operands, fixed_slots)
     except CannotSplitError:
         # Retry with a backward pass that returns plain sums, and defer what follows them.
-        returned = list(open_jaxpr(derivative.backward).outvars)
+        returned = list(derivative.backward.outvars)
         deferrable = (
             find_deferrable_gradients(
                 analyze_body(outer, bodies[1], forms, slot_operands), returned
@@ -110,8 +110,8 @@ def split_with_derivatives(
             returned[i] = total
         if not deferred:
             raise
-        truncated = with_results(open_jaxpr(derivative.backward), returned)
-        bodies[1] = bodies[1]._replace(jaxpr=ClosedJaxpr(truncated, derivative.backward.consts))
+        truncated = with_results(derivative.backward, returned)
+        bodies[1] = bodies[1]._replace(jaxpr=truncated.with_consts(derivative.backward.consts))
         forward, backward = solve_slot_forms(outer, bodies, forms, slot_operands, fixed_slots)
 
     # Combine the split passes into a new rule. ``number`` is the chunk's index.

@@ -5,7 +5,7 @@ from typing import Any, NamedTuple
 
 import jax
 import numpy as np
-from jax.extend.core import JaxprEqn, Literal, Var
+from jax.extend.core import Jaxpr, JaxprEqn, Literal, Var
 
 from jdml.compiler.analysis.batch_splitting.control_flow import only_adds_to_carries
 from jdml.compiler.analysis.batch_splitting.forms import get_atoms
@@ -21,15 +21,7 @@ from jdml.compiler.analysis.totals.roles import (
 from jdml.tracing.inlining import InlinedJaxpr
 from jdml.tracing.interpret import get_constants
 from jdml.tracing.primitives import CONTROL_FLOW, OpKind, get_op_kind
-from jdml.tracing.walk import (
-    AnyJaxpr,
-    Atom,
-    get_bodies,
-    get_scan_counts,
-    get_shape,
-    get_size,
-    open_jaxpr,
-)
+from jdml.tracing.walk import Atom, get_bodies, get_scan_counts, get_shape, get_size
 
 
 class DifferentProgramsError(Exception):
@@ -45,15 +37,14 @@ class FlatScope(NamedTuple):
     outputs: Sequence[Atom]
 
     @classmethod
-    def of(cls, jaxpr: AnyJaxpr | InlinedJaxpr) -> FlatScope:
+    def of(cls, jaxpr: Jaxpr | InlinedJaxpr) -> FlatScope:
         if isinstance(jaxpr, InlinedJaxpr):
             return cls(jaxpr.inputs, jaxpr.constants, jaxpr.equations, jaxpr.outputs)
-        inner = open_jaxpr(jaxpr)
-        equations = list(map(_with_own_literals, inner.eqns))
-        return cls(inner.invars, get_constants(jaxpr), equations, inner.outvars)
+        equations = list(map(_with_own_literals, jaxpr.eqns))
+        return cls(jaxpr.invars, get_constants(jaxpr), equations, jaxpr.outvars)
 
 
-def analyze_totals(jaxpr: AnyJaxpr, doubled: AnyJaxpr) -> tuple[InlinedJaxpr, RoleAnalysis]:
+def analyze_totals(jaxpr: Jaxpr, doubled: Jaxpr) -> tuple[InlinedJaxpr, RoleAnalysis]:
     """Inlines the calls that compute or use totals, and returns the program with its roles.
 
     Other calls stay as they are, since later passes recognize some of them.
@@ -63,7 +54,7 @@ def analyze_totals(jaxpr: AnyJaxpr, doubled: AnyJaxpr) -> tuple[InlinedJaxpr, Ro
     """
     decisions = RoleAnalysis(FlatScope.of(jaxpr), FlatScope.of(doubled)).inlining_decisions
 
-    def inline(source: AnyJaxpr) -> InlinedJaxpr:
+    def inline(source: Jaxpr) -> InlinedJaxpr:
         remaining = iter(decisions)
         program = InlinedJaxpr(source, lambda equation: _is_call(equation) and next(remaining))
         program.equations = list(map(_with_own_literals, program.equations))

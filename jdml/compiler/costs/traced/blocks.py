@@ -13,7 +13,7 @@ import math
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, NamedTuple
 
-from jax.extend.core import JaxprEqn, Var
+from jax.extend.core import Jaxpr, JaxprEqn, Var
 
 from jdml.compiler.analysis.graph import DataflowGraph, MatmulOp
 from jdml.compiler.analysis.remat_blocks import split_weights_and_data
@@ -35,7 +35,7 @@ from jdml.compiler.loss_passes.remat import (
     find_remat_groups,
 )
 from jdml.tracing.primitives import OpKind, get_op_kind
-from jdml.tracing.walk import AnyJaxpr, get_bodies, open_jaxpr, walk_equations
+from jdml.tracing.walk import get_bodies, walk_equations
 
 _MAX_FRACTIONS = 64  # the most remat fractions that a search tries
 
@@ -119,7 +119,7 @@ class RecomputableBlocks:
     def _analyze_group(self, group: RematGroup) -> None:
         """Records what each policy keeps and repeats in a group."""
         top_level = [equation for block in group.blocks for equation in block.equations]
-        all_eqns = list(walk_equations(open_jaxpr(self._graph.jaxpr).replace(eqns=top_level)))
+        all_eqns = list(walk_equations(self._graph.jaxpr.replace(eqns=top_level)))
         # The backward pass does not need what a block only adds to its result.
         unneeded = {x for block in group.blocks for x in find_pass_through_results(block.equations)}
         remat_eqns = [x for x in all_eqns if not unneeded.issuperset(x.outvars)]
@@ -149,7 +149,7 @@ class RecomputableBlocks:
         """Whether a block has a matmul whose result may be computed in chunks."""
         blocks = (block for group in self.groups for block in group.blocks)
         top_level = [equation for block in blocks for equation in block.equations]
-        equations = walk_equations(open_jaxpr(self._graph.jaxpr).replace(eqns=top_level))
+        equations = walk_equations(self._graph.jaxpr.replace(eqns=top_level))
         return any(has_huge_result(self._graph, x) for x in self._find_matmuls(equations))
 
     def _find_matmuls(self, equations: Iterable[JaxprEqn]) -> list[MatmulOp]:
@@ -238,7 +238,7 @@ def _is_attention(equation: JaxprEqn) -> bool:
 
 
 def _group_residuals(
-    jaxpr: AnyJaxpr, groups: Sequence[RematGroup], residuals: Iterable[Residual]
+    jaxpr: Jaxpr, groups: Sequence[RematGroup], residuals: Iterable[Residual]
 ) -> dict[RematGroup, list[Residual]]:
     """Assigns each residual to at most one group, so that no saving is counted twice."""
     # The key is an equation with all enclosing calls, because several calls may share a body.

@@ -11,7 +11,7 @@ gives ``""``, and ``jnp.fft.fft(x @ w)`` gives ``"fft at model.py:12"``.
 from collections.abc import Iterable, Sequence
 
 import jax
-from jax.extend.core import ClosedJaxpr, JaxprEqn, jaxpr_as_fun
+from jax.extend.core import Jaxpr, JaxprEqn, jaxpr_as_fun
 
 from jdml._internals.equations import files_of_derivative
 from jdml.compiler.analysis.ragged import GROUPED_DOT, RAGGED_DOT
@@ -49,7 +49,7 @@ _KNOWN_NAMES = {
 
 
 def find_unknown_operation(
-    loss: ClosedJaxpr, is_trained: Sequence[bool], axis_names: Sequence[str]
+    loss: Jaxpr, is_trained: Sequence[bool], axis_names: Sequence[str]
 ) -> str:
     """Describes the first unknown operation in a loss or its gradient; returns ``""`` if none.
 
@@ -69,7 +69,7 @@ def find_unknown_operation(
     return _find_first_unknown(trace(*loss.in_avals))
 
 
-def _find_first_unknown(jaxpr: ClosedJaxpr) -> str:
+def _find_first_unknown(jaxpr: Jaxpr) -> str:
     for path in walk_equation_paths(jaxpr):
         name = get_primitive_name(path[-1])
         is_known = get_op_kind(path[-1]) in _KNOWN_KINDS or name in _KNOWN_NAMES

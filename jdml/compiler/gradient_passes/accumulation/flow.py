@@ -12,7 +12,7 @@ on the weights and on the batch, and determines which equations can run per micr
 
 from collections.abc import Callable, Sequence
 
-from jax.extend.core import JaxprEqn, Literal, Var
+from jax.extend.core import Jaxpr, JaxprEqn, Literal, Var
 
 from jdml.compiler.analysis.batch_splitting.analysis import SplitAnalysis
 from jdml.compiler.analysis.batch_splitting.control_flow import split_control_flow
@@ -29,7 +29,7 @@ from jdml.tracing.dataflow import (
 from jdml.tracing.inlining import InlinedJaxpr
 from jdml.tracing.interpret import is_plain_call
 from jdml.tracing.primitives import get_primitive_name, is_checkpoint
-from jdml.tracing.walk import AnyJaxpr, get_shape, is_float
+from jdml.tracing.walk import get_shape, is_float
 
 _EXTREMES = (PartialReduction.MAX, PartialReduction.MIN)
 
@@ -58,7 +58,7 @@ class BatchFlow:
 
     def __init__(
         self,
-        jaxpr: AnyJaxpr,
+        jaxpr: Jaxpr,
         num_weights: int,
         sample_dims: Sequence[int | None],
         num_micro_batches: int,

@@ -33,7 +33,7 @@ from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
-from jax.extend.core import JaxprEqn, Literal, Var
+from jax.extend.core import Jaxpr, JaxprEqn, Literal, Var
 
 from jdml.compiler.analysis.batch_splitting.analysis import SplitAnalysis
 from jdml.compiler.analysis.batch_splitting.bodies import BodyFn, infer_slot_forms
@@ -68,15 +68,7 @@ from jdml.tracing.dataflow import (
 from jdml.tracing.inlining import InlinedJaxpr
 from jdml.tracing.interpret import get_constants, is_plain_call, read_values
 from jdml.tracing.primitives import OpKind, get_op_kind, is_checkpoint
-from jdml.tracing.walk import (
-    AnyJaxpr,
-    Atom,
-    get_aval,
-    get_bodies,
-    get_scan_counts,
-    is_user_file,
-    open_jaxpr,
-)
+from jdml.tracing.walk import Atom, get_aval, get_bodies, get_scan_counts, is_user_file
 
 
 class _Code(NamedTuple):
@@ -106,7 +98,7 @@ class HoistedProgram:
 
     def __init__(
         self,
-        jaxpr: AnyJaxpr,
+        jaxpr: Jaxpr,
         num_weights: int,
         sample_dims: Sequence[int | None],
         num_micro_batches: int,
@@ -205,10 +197,9 @@ class HoistedProgram:
         self, equation: JaxprEqn, analysis: SplitAnalysis, arguments: Sequence[Atom]
     ) -> _Code:
         """Rewrites the body of an equation, which then reads ``arguments`` directly."""
-        jaxpr = get_bodies(equation)[0].jaxpr
-        body = open_jaxpr(jaxpr)
+        body = get_bodies(equation)[0].jaxpr
         var_map = dict(zip(body.invars, arguments, strict=True))
-        for x, value in get_constants(jaxpr).items():
+        for x, value in get_constants(body).items():
             var_map[x] = constant = Var(x.aval)
             self._constants[constant] = value
         return self._rewrite(analysis, var_map, body.outvars)
@@ -234,7 +225,7 @@ class HoistedProgram:
 
     def _rewrite_scan(self, scan: JaxprEqn, analysis: SplitAnalysis) -> _Code | None:
         start, num_carries = get_scan_counts(scan)
-        originals = open_jaxpr(scan.params["jaxpr"]).invars[start:]
+        originals = scan.params["jaxpr"].invars[start:]
         operands = scan.invars[start:]
         # The positions of the carries and scanned inputs that only the tail may read.
         in_tail = {i for i, x in enumerate(operands) if self._is_completed(x)}
@@ -299,7 +290,7 @@ class HoistedProgram:
     def _move_out(self, call: JaxprEqn, equations: Sequence[JaxprEqn]) -> list[JaxprEqn]:
         """Returns equations of a body for use beside ``call``, with its named scopes."""
         caller = call.source_info
-        filename = open_jaxpr(get_bodies(call)[0].jaxpr).debug_info.func_filename
+        filename = get_bodies(call)[0].jaxpr.debug_info.func_filename
         # A function such as ``jnp.var`` is traced once, and has the lines of its first call.
         is_library = is_plain_call(call) and not is_user_file(filename or "")
         moved = []

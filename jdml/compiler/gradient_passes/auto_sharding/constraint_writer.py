@@ -4,14 +4,14 @@ from collections.abc import Callable, Hashable, Mapping, Sequence
 from typing import Any
 
 import jax
-from jax.extend.core import JaxprEqn, Var
+from jax.extend.core import Jaxpr, JaxprEqn, Var
 from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
 from jdml.compiler.analysis.graph import GraphArray
 from jdml.compiler.gradient_passes.auto_sharding.activations import ArrayConstraints
 from jdml.sharding.constrain import manual_axes
-from jdml.tracing.walk import AnyJaxpr, Atom, get_shape, open_jaxpr, replace_equations
+from jdml.tracing.walk import Atom, get_shape, replace_equations
 
 Expansion = Callable[[JaxprEqn], list[JaxprEqn]]
 
@@ -60,13 +60,11 @@ class ConstraintWriter:
         self.add(equation.replace(invars=inputs, outvars=outputs), expand)
         self._equations += reversed(after)
 
-    def finish[JaxprT: AnyJaxpr](self, jaxpr: JaxprT) -> JaxprT:
+    def finish(self, jaxpr: Jaxpr) -> Jaxpr:
         """Returns ``jaxpr`` with the new equations; the same object if none has changed."""
         if not self._replacements:
             return replace_equations(jaxpr, self._equations)
-        old = open_jaxpr(jaxpr)
-        new: Any = old.replace(eqns=self._equations, outvars=self._replace(old.outvars))
-        return new if old is jaxpr else jaxpr.replace(jaxpr=new)
+        return jaxpr.replace(eqns=self._equations, outvars=self._replace(jaxpr.outvars))
 
     def _add_without_repeats(self, equations: list[JaxprEqn]) -> None:
         """Appends single-result equations; reuses earlier ones, so that an array is sent once."""

@@ -17,7 +17,7 @@ Equations that need no constraint, or that use Explicit mesh axes, get none.
 import functools
 from collections.abc import Mapping, Sequence
 
-from jax.extend.core import JaxprEqn
+from jax.extend.core import Jaxpr, JaxprEqn
 from jax.sharding import AxisType, Mesh
 
 from jdml.compiler.analysis.graph import GraphArray, GraphScope, MatmulOp
@@ -34,7 +34,7 @@ from jdml.compiler.gradient_passes.auto_sharding.expert_copies import CopiedExpe
 from jdml.compiler.gradient_passes.auto_sharding.sequence_parallel import SequenceParallelism
 from jdml.sharding.operations.kernel import assign_kernel_axes
 from jdml.tracing.primitives import OpKind, get_op_kind
-from jdml.tracing.walk import AnyJaxpr, get_aval, get_bodies, replace_body
+from jdml.tracing.walk import get_aval, get_bodies, replace_body
 
 
 class ConstraintInserter:
@@ -50,7 +50,7 @@ class ConstraintInserter:
         self._nodes = {id(x.equations[-1]): x for x in nodes if x.name in ("reshape", "add")}
         self._whole_row_nodes = {id(x.equations[-1]): x for x in specs.whole_row_nodes}
 
-    def rewrite[JaxprT: AnyJaxpr](self, jaxpr: JaxprT, scope: GraphScope) -> JaxprT:
+    def rewrite(self, jaxpr: Jaxpr, scope: GraphScope) -> Jaxpr:
         """Returns ``jaxpr`` with constraints inserted, including in its nested jaxprs.
 
         ``scope`` is the part of the dataflow graph that describes ``jaxpr``. An unchanged jaxpr is

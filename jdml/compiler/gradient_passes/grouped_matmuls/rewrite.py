@@ -2,7 +2,7 @@
 
 import functools
 
-from jax.extend.core import JaxprEqn, Var
+from jax.extend.core import Jaxpr, JaxprEqn, Var
 from jax.sharding import Mesh
 
 from jdml.compiler.analysis.batch_splitting.forms import get_atoms
@@ -20,12 +20,10 @@ from jdml.compiler.gradient_passes.xla_workarounds.sharding_estimate import (
 from jdml.tracing.inlining import InlinedJaxpr, has_inlinable_body, rewrite_flat_scopes
 from jdml.tracing.interpret import is_plain_call, trace_replacement
 from jdml.tracing.primitives import CUSTOM_DERIVATIVES, get_primitive_name
-from jdml.tracing.walk import AnyJaxpr, Atom, get_shape
+from jdml.tracing.walk import Atom, get_shape
 
 
-def shard_expert_regions[JaxprT: AnyJaxpr](
-    jaxpr: JaxprT, estimate: ShardingEstimate, mesh: Mesh
-) -> JaxprT:
+def shard_expert_regions(jaxpr: Jaxpr, estimate: ShardingEstimate, mesh: Mesh) -> Jaxpr:
     """Returns the jaxpr with its regions replaced. ``estimate`` must know its variables."""
 
     def rewrite(flat: InlinedJaxpr) -> list[JaxprEqn]:

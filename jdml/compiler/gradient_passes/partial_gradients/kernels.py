@@ -14,7 +14,7 @@ import functools
 from typing import Any
 
 import jax
-from jax.extend.core import ClosedJaxpr, JaxprEqn
+from jax.extend.core import Jaxpr, JaxprEqn
 
 from jdml.compiler.analysis.graph import DataflowGraph
 from jdml.tracing.interpret import bind, trace_replacement
@@ -22,7 +22,7 @@ from jdml.tracing.primitives import OpKind
 from jdml.tracing.walk import get_shape, rewrite_jaxpr
 
 
-def expose_kernel_sums(jaxpr: ClosedJaxpr, graph: DataflowGraph, num_shards: int) -> ClosedJaxpr:
+def expose_kernel_sums(jaxpr: Jaxpr, graph: DataflowGraph, num_shards: int) -> Jaxpr:
     """Rewrites the kernels whose batch has ``num_shards`` equal shards, or returns ``jaxpr``."""
     batch_dims: dict[JaxprEqn, int] = {}
     for node in graph.nodes:

@@ -29,7 +29,7 @@ from collections.abc import Callable, Collection, Sequence
 from typing import Any, NamedTuple
 
 import jax
-from jax.extend.core import ClosedJaxpr
+from jax.extend.core import Jaxpr
 from jax.sharding import Mesh
 from jax.sharding import PartitionSpec as P
 
@@ -69,7 +69,7 @@ class InputShardings(NamedTuple):
     mesh: Mesh
     batch_axes: Sequence[str]
 
-    def estimate(self, graph: DataflowGraph, jaxpr: ClosedJaxpr) -> ShardingEstimate:
+    def estimate(self, graph: DataflowGraph, jaxpr: Jaxpr) -> ShardingEstimate:
         """Estimates the sharding of every array in ``jaxpr``, a rewrite of ``graph.jaxpr``."""
         sizes = get_sharding_axis_sizes(self.mesh)
         return ShardingEstimate(
@@ -92,8 +92,8 @@ class InputShardings(NamedTuple):
 
 
 def expose_partial_gradients(
-    jaxpr: ClosedJaxpr, graph: DataflowGraph, layout: InputShardings, axes: Axes
-) -> ClosedJaxpr:
+    jaxpr: Jaxpr, graph: DataflowGraph, layout: InputShardings, axes: Axes
+) -> Jaxpr:
     """Rewrites each gradient as partials over ``axes``, followed immediately by their sum.
 
     The explicit sum can then be moved by :func:`call_with_deferred_reductions`.
@@ -109,8 +109,8 @@ def expose_partial_gradients(
 
 
 def expose_layer_gradients(
-    jaxpr: ClosedJaxpr, graph: DataflowGraph, layout: InputShardings, axes: Axes
-) -> ClosedJaxpr:
+    jaxpr: Jaxpr, graph: DataflowGraph, layout: InputShardings, axes: Axes
+) -> Jaxpr:
     """Does the same for only the gradients that a scan stacks, so that their sums can run later."""
     # Check the existing graph first, because building a new one is expensive.
     if not _find_stacked_reductions(graph, axes):
@@ -122,19 +122,19 @@ def expose_layer_gradients(
 
 def _sum_partials_at_once(
     nodes: Sequence[GraphNode], estimate: ShardingEstimate, axes: Axes, mesh: Mesh
-) -> ClosedJaxpr:
+) -> Jaxpr:
     sources = _make_sources(nodes, estimate, axes, mesh)
     plan = ReductionPlan({}, dict.fromkeys(sources, axes), {})
     return PartialGradientRewriter(estimate.graph, plan, sources, mesh).make_jaxpr()
 
 
 def defer_gradient_reductions(
-    jaxpr: ClosedJaxpr,
+    jaxpr: Jaxpr,
     graph: DataflowGraph,
     layout: InputShardings,
     axes: Axes,
     deferred_axes: Axes = (),
-) -> ClosedJaxpr:
+) -> Jaxpr:
     """Rewrites a jaxpr so that the gradient of a weight with several uses is reduced only once.
 
     Args:

@@ -22,7 +22,7 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
-from jax.extend.core import ClosedJaxpr, JaxprEqn
+from jax.extend.core import Jaxpr, JaxprEqn
 from jax.sharding import Mesh
 from jax.sharding import PartitionSpec as P
 
@@ -39,7 +39,7 @@ from jdml.compiler.gradient_passes.partial_gradients.sources import PartialSumSo
 from jdml.compiler.gradient_passes.xla_workarounds.sharding_estimate import Axes
 from jdml.tracing.interpret import bind, evaluate
 from jdml.tracing.primitives import OpKind, get_op_kind, get_primitive_name
-from jdml.tracing.walk import AnyJaxpr, get_bodies, get_scan_counts, open_jaxpr, replace_body
+from jdml.tracing.walk import get_bodies, get_scan_counts, replace_body
 
 ReduceFn = Callable[[GraphArray, jax.Array, Axes], jax.Array]
 """A function ``(graph_array, partials, axes)`` that returns the sum of the partials."""
@@ -92,13 +92,13 @@ class PartialGradientRewriter:
         """Evaluates the jaxpr. Results that stay unreduced are :class:`PartialGradient` objects."""
         return self._evaluate(self._graph.jaxpr, arguments, self._graph.scope, ())
 
-    def make_jaxpr(self) -> ClosedJaxpr:
+    def make_jaxpr(self) -> Jaxpr:
         """Returns the rewritten jaxpr. The plan must not leave any result unreduced."""
         old = self._graph.jaxpr
         return jax.make_jaxpr(self)(*old.in_avals) if self._partial_axes else old
 
     def _evaluate(
-        self, jaxpr: AnyJaxpr, arguments: Sequence[Any], scope: GraphScope, path: _EquationPath
+        self, jaxpr: Jaxpr, arguments: Sequence[Any], scope: GraphScope, path: _EquationPath
     ) -> list[Any]:
         """Evaluates a possibly nested jaxpr, which ``scope`` and ``path`` locate in the graph."""
         indices = {id(equation): index for index, equation in enumerate(jaxpr.eqns)}
@@ -237,11 +237,10 @@ class PartialGradientRewriter:
         ):
             output_axes = [None] if body.name == "cond_jaxpr" else result_axes
             function = self._make_body_fn(body.jaxpr, scope, path, argument_axes, output_axes)
-            avals = [variable.aval for variable in open_jaxpr(body.jaxpr).invars]
+            avals = [variable.aval for variable in body.jaxpr.invars]
             get_aval = functools.cache(self._get_argument_aval)
             new = jax.make_jaxpr(function)(*map(get_aval, argument_axes, avals))
-            is_closed = isinstance(body.jaxpr, ClosedJaxpr)
-            equation = replace_body(equation, body._replace(jaxpr=new if is_closed else new.jaxpr))
+            equation = replace_body(equation, body._replace(jaxpr=new))
         # A scan iterates over dim 0, so its stacked arrays need the device dim in position 1.
         operands = _swap_leading_dims(operands, operand_axes, xs_start)
         results = _swap_leading_dims(bind(equation, operands), result_axes, ys_start)
@@ -249,7 +248,7 @@ class PartialGradientRewriter:
 
     def _make_body_fn(
         self,
-        jaxpr: AnyJaxpr,
+        jaxpr: Jaxpr,
         scope: GraphScope,
         path: _EquationPath,
         argument_axes: Sequence[Axes | None],

@@ -14,11 +14,11 @@ Other uses of a weight see its exact value. A jaxpr without marks is returned un
 import collections
 import functools
 from collections.abc import Callable, Sequence
-from typing import Any, cast
+from typing import Any
 
 import jax
 import jax.numpy as jnp
-from jax.extend.core import ClosedJaxpr, JaxprEqn
+from jax.extend.core import Jaxpr, JaxprEqn
 from jax.sharding import Mesh
 
 from jdml.compiler.analysis.graph import DataflowGraph, GraphArray, GraphNode, GraphScope
@@ -44,7 +44,7 @@ from jdml.compiler.gradient_passes.xla_workarounds.sharding_estimate import Axes
 from jdml.sharding.rules import FsdpCodec
 from jdml.tracing.interpret import bind, evaluate, get_constants, is_plain_call
 from jdml.tracing.primitives import get_primitive_name
-from jdml.tracing.walk import AnyJaxpr, EquationBody, get_bodies, open_jaxpr, replace_body
+from jdml.tracing.walk import EquationBody, get_bodies, replace_body
 
 _ELEMENT_PRESERVING_OPS = ("convert_element_type", "copy", "reshape", "rev", "squeeze", "transpose")
 """The operations that can be moved after a gather or before a sum."""
@@ -59,8 +59,8 @@ _LazyGathers = dict[int, tuple[Any, Callable[[], Any]]]
 
 
 def quantize_collectives(
-    jaxpr: ClosedJaxpr, graph: DataflowGraph, layout: InputShardings, deferred_axes: Axes = ()
-) -> ClosedJaxpr:
+    jaxpr: Jaxpr, graph: DataflowGraph, layout: InputShardings, deferred_axes: Axes = ()
+) -> Jaxpr:
     """Returns a jaxpr that sends the marked weights and their gradients through their codec.
 
     Args:
@@ -98,7 +98,7 @@ def quantize_collectives(
 
 def _quantize_reductions(
     estimate: ShardingEstimate, codec: FsdpCodec, mesh: Mesh, deferred_axes: Axes
-) -> ClosedJaxpr:
+) -> Jaxpr:
     """Returns a jaxpr that accumulates gradients locally, then reduces them through the codec."""
     graph, (_, layouts) = estimate.graph, find_fsdp_layouts(estimate, codec.axis)
     # The gradients of vectors, such as biases, come from a reduce_sum and are not quantized.
@@ -193,9 +193,7 @@ class _GatherRewriter:
         self._plan, self._codec, self._mesh = plan, codec, mesh
         self.gathered: set[GraphArray] = set()
 
-    def retrace[JaxprT: AnyJaxpr](
-        self, jaxpr: JaxprT, scope: GraphScope, path: _EquationPath
-    ) -> JaxprT:
+    def retrace(self, jaxpr: Jaxpr, scope: GraphScope, path: _EquationPath) -> Jaxpr:
         """Returns the jaxpr with quantized gathers inserted.
 
         A loop or checkpoint body does not reuse its caller's gathers, so the gathered weights are
@@ -208,12 +206,11 @@ class _GatherRewriter:
                 self._register_lazy_gather(array, value, gathers)
             return self._evaluate(jaxpr, arguments, scope, path, gathers)
 
-        new = jax.make_jaxpr(body)(*(x.aval for x in open_jaxpr(jaxpr).invars))
-        return cast(JaxprT, new if isinstance(jaxpr, ClosedJaxpr) else new.jaxpr)
+        return jax.make_jaxpr(body)(*(x.aval for x in jaxpr.invars))
 
     def _evaluate(
         self,
-        jaxpr: AnyJaxpr,
+        jaxpr: Jaxpr,
         arguments: Sequence[Any],
         scope: GraphScope,
         path: _EquationPath,

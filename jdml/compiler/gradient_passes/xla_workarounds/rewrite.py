@@ -16,7 +16,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 import jax
-from jax.extend.core import ClosedJaxpr, JaxprEqn
+from jax.extend.core import Jaxpr, JaxprEqn
 from jax.sharding import Mesh
 from jax.sharding import PartitionSpec as P
 
@@ -96,16 +96,16 @@ def needs_workarounds(mesh: Mesh) -> bool:
 
 
 def apply_workarounds(
-    jaxpr: ClosedJaxpr,
+    jaxpr: Jaxpr,
     graph: DataflowGraph,
     weight_specs: Sequence[P],
     mesh: Mesh,
     batch_axes: Sequence[str],
-) -> ClosedJaxpr:
+) -> Jaxpr:
     """Returns an equivalent jaxpr that XLA computes correctly on this mesh.
 
     Args:
-      jaxpr: A closed jaxpr that will not be differentiated further.
+      jaxpr: A jaxpr that will not be differentiated further.
       graph: The dataflow graph of the jaxpr, or of the same function with fewer constraints.
       weight_specs: The spec of each of the graph's weights.
       mesh: The mesh that the jaxpr will run on.
@@ -122,7 +122,7 @@ def apply_workarounds(
     return _make_vmappable(jaxpr, mesh, mapped) if mapped else jaxpr
 
 
-def _find_affected_primitives(jaxpr: ClosedJaxpr, mesh: Mesh) -> set[str]:
+def _find_affected_primitives(jaxpr: Jaxpr, mesh: Mesh) -> set[str]:
     """Returns the names of the jaxpr's primitives that XLA may partition badly on this mesh."""
     present = set(map(get_primitive_name, walk_equations(jaxpr)))
     if not _get_partitioned_axes(mesh):
@@ -156,7 +156,7 @@ class _WorkaroundPass:
         self._partitioned = set(_get_partitioned_axes(mesh))
         self._has_multi_device_workers = _has_multi_device_workers(mesh)
 
-    def rewrite(self, jaxpr: ClosedJaxpr, names: set[str]) -> ClosedJaxpr:
+    def rewrite(self, jaxpr: Jaxpr, names: set[str]) -> Jaxpr:
         """Applies the rules to the primitives in ``names``, except inside a ``shard_map``."""
         rules = {
             _CONVOLUTION: self._replace_convolution,
@@ -322,7 +322,7 @@ class _WorkaroundPass:
         ]
 
 
-def _make_vmappable(jaxpr: ClosedJaxpr, mesh: Mesh, mapped: Axes) -> ClosedJaxpr:
+def _make_vmappable(jaxpr: Jaxpr, mesh: Mesh, mapped: Axes) -> Jaxpr:
     """Wraps the operations that a ``vmap`` over ``mapped`` would reject in a ``shard_map``."""
 
     def replace(equation: JaxprEqn) -> list[JaxprEqn]:

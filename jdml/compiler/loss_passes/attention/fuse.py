@@ -10,7 +10,7 @@ from collections.abc import Callable
 from typing import Any, NoReturn, cast
 
 import jax
-from jax.extend.core import ClosedJaxpr
+from jax.extend.core import Jaxpr
 
 from jdml._checks import check_int, refuse
 from jdml._typing import PyTree
@@ -70,7 +70,7 @@ def fuse_attention[Function: Callable[..., Any]](
         refuse("fuse_attention", "loss_fn", loss_fn, "a function")
     check_int("fuse_attention", "min_length", min_length, least=0)
 
-    def rewrite(jaxpr: ClosedJaxpr, is_weight: list[bool]) -> ClosedJaxpr:
+    def rewrite(jaxpr: Jaxpr, is_weight: list[bool]) -> Jaxpr:
         target = device or first_device()
         check = _make_benefit_check(min_length, target, store_scores)
         result = fuse_jaxpr(jaxpr, is_weight, check, target)
@@ -79,7 +79,7 @@ def fuse_attention[Function: Callable[..., Any]](
         return result.jaxpr
 
     @functools.wraps(loss_fn)
-    def checked(*args: Any, **kwargs: Any) -> ClosedJaxpr:
+    def checked(*args: Any, **kwargs: Any) -> Jaxpr:
         with (
             override_scan(_reject_in_backward) if is_scan_overridden() else contextlib.nullcontext()
         ):
@@ -117,7 +117,7 @@ def explain_attention(
 
 
 def explain_traced_attention(
-    jaxpr: ClosedJaxpr, weights: PyTree, min_length: int, device: Any
+    jaxpr: Jaxpr, weights: PyTree, min_length: int, device: Any
 ) -> AttentionReport:
     """Runs :func:`explain_attention` on a traced loss whose first argument was ``weights``."""
     num_weights = len(jax.tree.leaves(weights))

@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 
 from jax.ad_checkpoint import Recompute
 from jax.extend import core
-from jax.extend.core import JaxprEqn, Literal, Var
+from jax.extend.core import Jaxpr, JaxprEqn, Literal, Var
 
 from jdml._internals.equations import is_jax_softmax
 from jdml.compiler.analysis.symbolic_arrays import (
@@ -64,12 +64,10 @@ from jdml.tracing.primitives import (
 from jdml.tracing.scopes import QUERY_BLOCKS_SCOPE
 from jdml.tracing.signature import program_signature
 from jdml.tracing.walk import (
-    AnyJaxpr,
     Atom,
     get_bodies,
     get_name_stack,
     get_scan_counts,
-    open_jaxpr,
     replace_body,
     replace_equations,
     source_line,
@@ -83,7 +81,7 @@ FusionCheck = Callable[[FusedAttentionSpec, bool], None]
 """``check(attention, calls_cudnn)`` raises ``CannotFuseError`` to veto a valid replacement."""
 
 
-class FusionResult[JaxprT: AnyJaxpr](NamedTuple):
+class FusionResult(NamedTuple):
     """The result of the pass for one jaxpr.
 
     Attributes:
@@ -94,7 +92,7 @@ class FusionResult[JaxprT: AnyJaxpr](NamedTuple):
         variables to the jaxpr's arguments.
     """
 
-    jaxpr: JaxprT
+    jaxpr: Jaxpr
     results: Sequence[VariableInfo]
     sites: Sequence[Site]
     captured: dict[SymbolicArray, Var]
@@ -129,11 +127,11 @@ class _FusionCandidate(NamedTuple):
         return site._replace(reason=self.obstacle.value, change=change)
 
 
-def fuse_jaxpr[JaxprT: AnyJaxpr](
-    jaxpr: JaxprT, is_weight: Sequence[bool], check: FusionCheck, device: Any
-) -> FusionResult[JaxprT]:
+def fuse_jaxpr(
+    jaxpr: Jaxpr, is_weight: Sequence[bool], check: FusionCheck, device: Any
+) -> FusionResult:
     """Fuses the attention in a traced loss. ``is_weight`` has one flag per input of the jaxpr."""
-    pairs = zip(open_jaxpr(jaxpr).invars, is_weight, strict=True)
+    pairs = zip(jaxpr.invars, is_weight, strict=True)
     arguments = [make_opaque_array(x.aval, 0, is_data=not is_trained) for x, is_trained in pairs]
     return _FusionPass(check, device).run(jaxpr, arguments, RewriteFrame())
 
@@ -145,11 +143,11 @@ class _FusionPass:
         self._device = device
         self._check = check
         self._arrays, self._constants = SymbolicArrayFactory(), ConstantEvaluator()
-        self._bodies: dict[Hashable, AnyJaxpr] = {}
+        self._bodies: dict[Hashable, Jaxpr] = {}
 
-    def run[JaxprT: AnyJaxpr](
-        self, jaxpr: JaxprT, arguments: Sequence[VariableInfo], frame: RewriteFrame
-    ) -> FusionResult[JaxprT]:
+    def run(
+        self, jaxpr: Jaxpr, arguments: Sequence[VariableInfo], frame: RewriteFrame
+    ) -> FusionResult:
         """Rewrites one jaxpr. ``arguments`` describes its leading inputs; the rest are opaque.
 
         ``frame`` collects the equations of the new jaxpr, and ``frame.materialize`` provides a
@@ -178,7 +176,7 @@ class _FusionPass:
                 return self._arrays.from_constant(atom.val, atom.aval)
             return known[atom]
 
-        write(open_jaxpr(jaxpr).invars, arguments)
+        write(jaxpr.invars, arguments)
         for variable, value in get_constants(jaxpr).items():
             write([variable], [self._arrays.from_constant(value, variable.aval)])
         candidates, sites = [], []
@@ -204,7 +202,7 @@ class _FusionPass:
                 results = self._arrays.from_equation(equation, operands)
             frame.equations.append(equation)
             write(equation.outvars, results)
-        outputs = open_jaxpr(jaxpr).outvars
+        outputs = jaxpr.outvars
         candidates = _reject_reused_scores(frame.equations, outputs, candidates)
         sites += [x.make_site(self._device) for x in _merge_derivatives(candidates, frame)]
         if any(site.reason is None for site in sites):  # Some attention was fused.
@@ -300,7 +298,7 @@ class _FusionPass:
         new_operands: dict[SymbolicArray, Atom] = {}
         used_positions: set[int] = set()
         for result in body_results:
-            jaxpr = open_jaxpr(result.jaxpr)
+            jaxpr = result.jaxpr
             read = set(collect_inputs(jaxpr.eqns, jaxpr.outvars))
             new_operands |= {
                 x: frame.materialize(x) for x, inner in result.captured.items() if inner in read
@@ -309,7 +307,7 @@ class _FusionPass:
                 i for i, x in enumerate(jaxpr.invars) if x in read or i >= num_shared
             }
 
-        def finish_body(result: FusionResult) -> AnyJaxpr:
+        def finish_body(result: FusionResult) -> Jaxpr:
             # All branches take all new operands, so a branch gets an unused variable for an array
             # that it did not capture.
             arguments = [result.captured.get(x) or Var(x.aval) for x in new_operands]
@@ -324,11 +322,11 @@ class _FusionPass:
             sorted(used_positions),
         )
 
-    def _deduplicate_body(self, body: AnyJaxpr) -> AnyJaxpr:
+    def _deduplicate_body(self, body: Jaxpr) -> Jaxpr:
         """Returns one shared object for equal bodies, so that JAX still compiles them once."""
-        inner, constants = open_jaxpr(body), get_constants(body)
-        program = program_signature([*constants, *inner.invars], inner.eqns, inner.outvars)
-        return self._bodies.setdefault((type(body), program, *map(id, constants.values())), body)
+        constants = get_constants(body)
+        program = program_signature([*constants, *body.invars], body.eqns, body.outvars)
+        return self._bodies.setdefault((program, *map(id, constants.values())), body)
 
     def _track_through_custom_derivative(
         self, call: JaxprEqn, operands: Sequence[VariableInfo], frame: RewriteFrame

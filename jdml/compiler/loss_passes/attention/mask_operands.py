@@ -14,13 +14,13 @@ call boundaries by their ``SymbolicArray``, the expression graph that computes t
 from collections.abc import Sequence
 
 import jax
-from jax.extend.core import JaxprEqn, Literal, Var
+from jax.extend.core import Jaxpr, JaxprEqn, Literal, Var
 
 from jdml._internals.equations import params_of_call, params_of_scan, traced_equations
 from jdml.compiler.analysis.symbolic_arrays import SymbolicArray
 from jdml.compiler.loss_passes.attention.report import FusionObstacle, require
 from jdml.tracing.primitives import get_primitive_name
-from jdml.tracing.walk import AnyJaxpr, Atom, get_bodies, get_scan_counts, open_jaxpr, replace_body
+from jdml.tracing.walk import Atom, get_bodies, get_scan_counts, replace_body
 
 
 class RewriteFrame:
@@ -88,17 +88,13 @@ def can_add_operands(call: JaxprEqn) -> bool:
     return are_arrays and get_primitive_name(call) in ("jit", "remat2", "scan", "cond")
 
 
-def replace_body_arguments[JaxprT: AnyJaxpr](
-    jaxpr: JaxprT, added: Sequence[Atom], kept: Sequence[int]
-) -> JaxprT:
+def replace_body_arguments(jaxpr: Jaxpr, added: Sequence[Atom], kept: Sequence[int]) -> Jaxpr:
     """Returns the body with the arguments ``added``, then the old ones at the indices ``kept``."""
-    inner = open_jaxpr(jaxpr)
-    changed = inner.replace(invars=[*added, *(inner.invars[i] for i in kept)])
-    return changed if inner is jaxpr else jaxpr.replace(jaxpr=changed)
+    return jaxpr.replace(invars=[*added, *(jaxpr.invars[i] for i in kept)])
 
 
 def replace_call_operands(
-    call: JaxprEqn, new_bodies: Sequence[AnyJaxpr], added: Sequence[Atom], kept: Sequence[int]
+    call: JaxprEqn, new_bodies: Sequence[Jaxpr], added: Sequence[Atom], kept: Sequence[int]
 ) -> JaxprEqn:
     """Returns the call with bodies from :func:`replace_body_arguments` and matching operands."""
     name = get_primitive_name(call)

@@ -10,7 +10,7 @@ from typing import Any
 
 import jax
 from jax.extend import source_info_util
-from jax.extend.core import JaxprEqn, Var
+from jax.extend.core import Jaxpr, JaxprEqn, Var
 
 from jdml.compiler.analysis.residuals import find_body_arguments, num_matmuls
 from jdml.tracing.dataflow import filter_variables, find_dependents, remove_dead_code
@@ -23,7 +23,7 @@ from jdml.tracing.interpret import (
     use_source_info,
 )
 from jdml.tracing.primitives import OpKind, get_op_kind, has_effects, is_checkpoint
-from jdml.tracing.walk import AnyJaxpr, get_bodies, substitute_variables
+from jdml.tracing.walk import get_bodies, substitute_variables
 
 
 class EditableJaxpr:
@@ -37,7 +37,7 @@ class EditableJaxpr:
       equations, constants, outputs: The inlined program, including all replacements so far.
     """
 
-    def __init__(self, jaxpr: AnyJaxpr, data: Sequence[Var]) -> None:
+    def __init__(self, jaxpr: Jaxpr, data: Sequence[Var]) -> None:
         flat = InlinedJaxpr(jaxpr, is_plain_call)
         self.equations, self.constants, self.outputs = flat.equations, flat.constants, flat.outputs
         self._inputs, self._data, self._has_replaced = flat.inputs, data, False

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple
 
 import jax
-from jax.extend.core import ClosedJaxpr, JaxprEqn
+from jax.extend.core import Jaxpr, JaxprEqn
 
 from jdml._checks import check_int, refuse
 from jdml.compiler.analysis.batch_splitting.index_evaluator import IndexEvaluator
@@ -32,7 +32,7 @@ from jdml.compiler.loss_passes.chunking.slice_hoisting import hoist_slice
 from jdml.compiler.stages.staged_loss import StagedLoss
 from jdml.sharding.operations.layer_scan import is_scan_overridden
 from jdml.tracing.primitives import get_primitive_name
-from jdml.tracing.walk import describe_location, get_dtype, get_shape, get_size, open_jaxpr
+from jdml.tracing.walk import describe_location, get_dtype, get_shape, get_size
 
 _ORDINARY_SIZE_RATIO = 4
 """Results up to this multiple of the median matmul input size are never considered huge.
@@ -107,10 +107,10 @@ def chunk_and_report[Function: Callable[..., Any]](
 ) -> Function:
     """Applies :func:`in_pieces`, and calls ``report`` with the huge arrays on every trace."""
 
-    def rewrite(jaxpr: ClosedJaxpr, is_weight: list[bool]) -> ClosedJaxpr:
+    def rewrite(jaxpr: Jaxpr, is_weight: list[bool]) -> Jaxpr:
         if is_scan_overridden():
             raise ValueError("in_pieces does not work with in_backward; leave out one of them.")
-        arguments = zip(open_jaxpr(jaxpr).invars, is_weight, strict=True)
+        arguments = zip(jaxpr.invars, is_weight, strict=True)
         root = EditableJaxpr(jaxpr, [x for x, flag in arguments if not flag])
         report(list(_chunk_all_regions(root, count)))
         return jax.make_jaxpr(root)(*jaxpr.in_avals) if root.is_changed else jaxpr

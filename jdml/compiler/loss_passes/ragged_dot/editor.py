@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
 
 import jax
-from jax.extend.core import JaxprEqn, Literal, Var
+from jax.extend.core import Jaxpr, JaxprEqn, Literal, Var
 
 from jdml._internals.equations import checkpoint_around
 from jdml.compiler.analysis.symbolic_arrays import SymbolicArray, SymbolicArrayFactory
@@ -18,7 +18,7 @@ from jdml.tracing.dataflow import collect_inputs, collect_outputs, remove_dead_c
 from jdml.tracing.inlining import InlinedJaxpr, has_inlinable_body
 from jdml.tracing.interpret import get_constants, is_plain_call
 from jdml.tracing.primitives import get_equation_params, is_checkpoint
-from jdml.tracing.walk import AnyJaxpr, Atom, open_jaxpr, substitute_variables
+from jdml.tracing.walk import Atom, substitute_variables
 
 _Calls = tuple[JaxprEqn, ...]
 
@@ -41,7 +41,7 @@ class JaxprEditor:
       producers: The equation that computes each variable.
     """
 
-    def __init__(self, jaxpr: AnyJaxpr, should_inline: Callable[[JaxprEqn], bool] = can_inline):
+    def __init__(self, jaxpr: Jaxpr, should_inline: Callable[[JaxprEqn], bool] = can_inline):
         self._jaxpr, self._flat = jaxpr, InlinedJaxpr(jaxpr, should_inline)
         self.equations: list[JaxprEqn] = []
         self.producers: dict[Var, JaxprEqn] = {}
@@ -142,7 +142,7 @@ class JaxprEditor:
                 prevent_cse = any(jax.tree.leaves(params.get("prevent_cse", True)))
                 run = [
                     checkpoint_around(
-                        open_jaxpr(self._jaxpr),
+                        self._jaxpr,
                         inputs,
                         body,
                         outputs,

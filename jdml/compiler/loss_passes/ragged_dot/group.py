@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
-from jax.extend.core import ClosedJaxpr, JaxprEqn
+from jax.extend.core import Jaxpr, JaxprEqn
 
 from jdml._checks import refuse
 from jdml.compiler.analysis.ragged import ROW, describe_ragged_matmul
@@ -35,13 +35,7 @@ from jdml.kernels.attention.whole import with_auto_axes
 from jdml.sharding.operations.region import varying_axes
 from jdml.sharding.platforms import first_device
 from jdml.tracing.interpret import trace_replacement
-from jdml.tracing.walk import (
-    AnyJaxpr,
-    describe_location,
-    get_aval,
-    rewrite_jaxpr,
-    walk_equation_paths,
-)
+from jdml.tracing.walk import describe_location, get_aval, rewrite_jaxpr, walk_equation_paths
 
 
 def group_ragged_dots[Function: Callable[..., Any]](
@@ -84,7 +78,7 @@ def group_ragged_dots[Function: Callable[..., Any]](
     if not callable(loss_fn):
         refuse("group_ragged_dots", "loss_fn", loss_fn, "a function")
 
-    def rewrite(jaxpr: ClosedJaxpr, is_weight: list[bool]) -> ClosedJaxpr:
+    def rewrite(jaxpr: Jaxpr, is_weight: list[bool]) -> Jaxpr:
         platform = (device or first_device()).platform
         jaxpr, _ = route_locally(jaxpr, platform)
         if platform == "tpu":
@@ -104,7 +98,7 @@ class RaggedDotSite(NamedTuple):
     obstacle: str
 
 
-def find_ragged_dots(jaxpr: AnyJaxpr) -> Iterator[RaggedDotSite]:
+def find_ragged_dots(jaxpr: Jaxpr) -> Iterator[RaggedDotSite]:
     """Yields each ``ragged_dot`` in the jaxpr, with any obstacle to replacing it outside TPUs."""
     for *enclosing, equation in walk_equation_paths(jaxpr):
         if is_nonempty_ragged_dot(equation) and (ragged := describe_ragged_matmul(equation)):

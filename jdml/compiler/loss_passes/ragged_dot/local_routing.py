@@ -18,7 +18,7 @@ loops, branches and checkpoints. It skips a ``shard_map``, whose sort is local a
 from collections.abc import Collection, Sequence
 from typing import NamedTuple
 
-from jax.extend.core import JaxprEqn
+from jax.extend.core import Jaxpr, JaxprEqn
 
 from jdml.compiler.analysis.residuals import num_bytes
 from jdml.compiler.loss_passes.ragged_dot.editor import JaxprEditor, can_inline
@@ -27,7 +27,6 @@ from jdml.compiler.loss_passes.ragged_dot.support import has_custom_rules, is_no
 from jdml.tracing.dataflow import collect_outputs
 from jdml.tracing.primitives import OpKind, get_op_kind, get_primitive_name
 from jdml.tracing.walk import (
-    AnyJaxpr,
     Atom,
     describe_location,
     get_bodies,
@@ -53,9 +52,7 @@ class GlobalRouting(NamedTuple):
     moved_bytes: int
 
 
-def route_locally[JaxprT: AnyJaxpr](
-    jaxpr: JaxprT, platform: str
-) -> tuple[JaxprT, list[GlobalRouting]]:
+def route_locally(jaxpr: Jaxpr, platform: str) -> tuple[Jaxpr, list[GlobalRouting]]:
     """Returns the rewritten jaxpr, and the mixtures whose routing is still global."""
     if not _find_ragged_dot(jaxpr.eqns):
         return jaxpr, []
@@ -92,9 +89,7 @@ def _is_skipped(equation: JaxprEqn) -> bool:
     return has_custom_rules(equation) or get_op_kind(equation) is OpKind.SHARD_MAP
 
 
-def _route_nested[JaxprT: AnyJaxpr](
-    jaxpr: JaxprT, platform: str
-) -> tuple[JaxprT, list[GlobalRouting]]:
+def _route_nested(jaxpr: Jaxpr, platform: str) -> tuple[Jaxpr, list[GlobalRouting]]:
     """Applies the pass to each body that the editor will not inline, such as a scan's."""
     equations, remaining = [], []
     for equation in jaxpr.eqns:

@@ -15,7 +15,7 @@ import functools
 from collections.abc import Callable
 from typing import Any
 
-from jax.extend.core import ClosedJaxpr, JaxprEqn, Primitive
+from jax.extend.core import Jaxpr, JaxprEqn, Primitive
 
 from jdml._internals.equations import checkpoint_around, with_params
 from jdml.compiler.analysis.expert_regions import ExpertRegion, form_regions, is_routed_matmul
@@ -24,13 +24,13 @@ from jdml.compiler.loss_passes.calls import with_rewritten_jaxpr
 from jdml.compiler.loss_passes.ragged_dot.support import has_custom_rules
 from jdml.tracing.inlining import InlinedJaxpr, rewrite_flat_scopes
 from jdml.tracing.primitives import get_equation_params, is_checkpoint, is_full_remat
-from jdml.tracing.walk import open_jaxpr, rewrite_jaxpr, walk_equations
+from jdml.tracing.walk import rewrite_jaxpr, walk_equations
 
 
 def recompute_experts[Function: Callable[..., Any]](loss_fn: Function) -> Function:
     """Returns ``loss_fn`` with a checkpoint around the grouped matmuls of each layer."""
 
-    def rewrite(jaxpr: ClosedJaxpr, is_weight: list[bool]) -> ClosedJaxpr:
+    def rewrite(jaxpr: Jaxpr, is_weight: list[bool]) -> Jaxpr:
         return rewrite_flat_scopes(
             rewrite_jaxpr(jaxpr, _exempt_from_policy, has_custom_rules),
             _add_checkpoints,
@@ -46,7 +46,7 @@ def _add_checkpoints(flat: InlinedJaxpr) -> list[JaxprEqn]:
     def wrap(region: ExpertRegion) -> JaxprEqn:
         equations = list(region.equations)
         return checkpoint_around(
-            open_jaxpr(flat.source), region.invars, equations, region.outvars, prevent_cse=True
+            flat.source, region.invars, equations, region.outvars, prevent_cse=True
         )
 
     operations = form_regions(flat.equations, flat.outputs, admits_calls=True)

@@ -19,21 +19,14 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
-from jax.extend.core import ClosedJaxpr, JaxprEqn
+from jax.extend.core import Jaxpr, JaxprEqn
 
 from jdml._internals.threefry import hashes_indices, random_bits_for_rows
 from jdml.compiler.analysis.batch_splitting.random_ops import DRAW_PRIMITIVES
 from jdml.tracing.dataflow import Labels, propagate_labels
 from jdml.tracing.interpret import bind, bind_with_bodies, evaluate
 from jdml.tracing.primitives import OpKind, get_op_kind, get_primitive_name, is_checkpoint
-from jdml.tracing.walk import (
-    AnyJaxpr,
-    get_bodies,
-    get_shape,
-    rewrite_jaxpr,
-    source_line,
-    walk_equations,
-)
+from jdml.tracing.walk import get_bodies, get_shape, rewrite_jaxpr, source_line, walk_equations
 
 _GLOBAL_SHAPE_PARAM = "whole_shape"
 """A temporary equation parameter that marks a draw with its shape for the global batch."""
@@ -41,7 +34,7 @@ _GLOBAL_SHAPE_PARAM = "whole_shape"
 Shapes = list[tuple[int, ...]]
 
 
-def get_draw_shapes(jaxpr: AnyJaxpr) -> Shapes:
+def get_draw_shapes(jaxpr: Jaxpr) -> Shapes:
     """Returns the shape of every random draw, including those in nested jaxprs."""
     return [
         tuple(x.params["shape"])
@@ -50,16 +43,14 @@ def get_draw_shapes(jaxpr: AnyJaxpr) -> Shapes:
     ]
 
 
-def check_folded_keys(
-    global_jaxpr: ClosedJaxpr, micro_jaxpr: ClosedJaxpr, is_sample: Sequence[bool]
-) -> None:
+def check_folded_keys(global_jaxpr: Jaxpr, micro_jaxpr: Jaxpr, is_sample: Sequence[bool]) -> None:
     """Rejects per-example keys made by folding ``arange(batch_size)`` into a key.
 
     Every micro-batch would count from 0 again and get the same keys. ``is_sample`` flags the inputs
     of the jaxprs that have a batch dim.
     """
 
-    def find_batch_independent_folds(jaxpr: AnyJaxpr) -> list[JaxprEqn]:
+    def find_batch_independent_folds(jaxpr: Jaxpr) -> list[JaxprEqn]:
         folds = []
 
         def rule(equation: JaxprEqn, operands: list[Labels]) -> None:
@@ -82,9 +73,7 @@ def check_folded_keys(
             )
 
 
-def slice_global_draws(
-    jaxpr: ClosedJaxpr, global_shapes: Shapes, axis_names: Sequence[str]
-) -> ClosedJaxpr:
+def slice_global_draws(jaxpr: Jaxpr, global_shapes: Shapes, axis_names: Sequence[str]) -> Jaxpr:
     """Rewrites a micro-batch's jaxpr so that its draws are slices of the global batch's draws.
 
     Args:
@@ -118,9 +107,7 @@ def slice_global_draws(
     )(*jaxpr.in_avals)
 
 
-def _evaluate_with_sliced_draws(
-    jaxpr: AnyJaxpr, positions: jax.Array, *arguments: Any
-) -> list[Any]:
+def _evaluate_with_sliced_draws(jaxpr: Jaxpr, positions: jax.Array, *arguments: Any) -> list[Any]:
     """Evaluates a jaxpr, slicing marked draws and retracing the calls and loops around them."""
 
     def rule(equation: JaxprEqn, operands: list[Any]) -> list[Any] | None:

@@ -3,13 +3,12 @@
 import math
 from typing import NamedTuple
 
-from jax.extend.core import JaxprEqn
+from jax.extend.core import Jaxpr, JaxprEqn
 
 from jdml.compiler.analysis.batch_splitting.forms import get_atoms
 from jdml.tracing.dim_links import dim_links, get_mixed_dims
 from jdml.tracing.primitives import OpKind, get_op_kind, get_primitive_name
 from jdml.tracing.walk import (
-    AnyJaxpr,
     get_bodies,
     get_scan_counts,
     get_shape,
@@ -51,7 +50,7 @@ def get_matrix_sizes(equation: JaxprEqn) -> tuple[int, ...]:
     return sizes if len(sizes) > 1 and min(sizes) > 1 else ()
 
 
-def has_batched_operations(jaxpr: AnyJaxpr) -> bool:
+def has_batched_operations(jaxpr: Jaxpr) -> bool:
     """Checks whether any matrix operation works on several matrices, or loops over some."""
     for equation in walk_equations(jaxpr):
         if sizes := get_matrix_sizes(equation):
@@ -64,7 +63,7 @@ def has_batched_operations(jaxpr: AnyJaxpr) -> bool:
     return False
 
 
-def estimate_costs(jaxpr: AnyJaxpr) -> MatrixCosts:
+def estimate_costs(jaxpr: Jaxpr) -> MatrixCosts:
     """Sums the costs of the matrix operations. The body of a ``while`` loop counts once."""
     flops = elements = 0
     for *enclosing, equation in walk_equation_paths(jaxpr):

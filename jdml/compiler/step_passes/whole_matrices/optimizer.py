@@ -5,7 +5,7 @@ from collections.abc import Callable, Collection
 from typing import Any, NamedTuple
 
 import jax
-from jax.extend.core import ClosedJaxpr, JaxprEqn
+from jax.extend.core import Jaxpr, JaxprEqn
 from jax.sharding import Mesh
 
 from jdml._typing import PyTree
@@ -19,7 +19,7 @@ from jdml.tracing.primitives import OpKind, get_op_kind
 from jdml.tracing.walk import get_name_stack, walk_equation_paths
 
 
-def find_matrix_operations(jaxpr: ClosedJaxpr, scope: str = "") -> set[JaxprEqn]:
+def find_matrix_operations(jaxpr: Jaxpr, scope: str = "") -> set[JaxprEqn]:
     """Returns the matrix operations in a named scope, and the equations that enclose them."""
     operations: set[JaxprEqn] = set()
     for path in walk_equation_paths(jaxpr):
@@ -38,7 +38,7 @@ class MatrixSettings(NamedTuple):
 
     mesh: Mesh
     specs: PyTree
-    find_operations: Callable[[ClosedJaxpr], Collection[JaxprEqn]] = find_matrix_operations
+    find_operations: Callable[[Jaxpr], Collection[JaxprEqn]] = find_matrix_operations
     slow_axes: Collection[str] = ()
     wrap: Callable[[Callable[..., list[Any]]], Callable[..., list[Any]]] = lambda function: function
 

@@ -8,7 +8,7 @@ from collections.abc import Callable, Collection, Hashable, Iterator, Sequence
 from typing import Any
 
 import jax
-from jax.extend.core import ClosedJaxpr, JaxprEqn, Var
+from jax.extend.core import Jaxpr, JaxprEqn, Var
 from jax.sharding import Mesh
 from jax.sharding import PartitionSpec as P
 
@@ -43,15 +43,7 @@ from jdml.tracing.interpret import (
 )
 from jdml.tracing.primitives import CUSTOM_DERIVATIVES, OpKind, get_op_kind, get_primitive_name
 from jdml.tracing.signature import dataflow_signature, equation_signature
-from jdml.tracing.walk import (
-    AnyJaxpr,
-    Atom,
-    get_bodies,
-    get_dtype,
-    get_scan_counts,
-    get_shape,
-    open_jaxpr,
-)
+from jdml.tracing.walk import Atom, get_bodies, get_dtype, get_scan_counts, get_shape
 
 
 def can_distribute_matrices(mesh: Mesh) -> bool:
@@ -75,7 +67,7 @@ class WholeMatrixPass:
     slow_axes: Collection[str] = ()
     wrap: Callable[[Callable[..., list[Any]]], Callable[..., list[Any]]] = lambda function: function
 
-    def evaluate(self, jaxpr: AnyJaxpr, specs: Sequence[P | None], *arguments: Any) -> list[Any]:
+    def evaluate(self, jaxpr: Jaxpr, specs: Sequence[P | None], *arguments: Any) -> list[Any]:
         """Evaluates a jaxpr that will not be differentiated. An unknown spec is None."""
         if not any(x in self.operations for x in jaxpr.eqns):
             return evaluate(jaxpr, arguments)
@@ -88,7 +80,7 @@ class _RegionEvaluator:
     def __init__(
         self,
         options: WholeMatrixPass,
-        jaxpr: AnyJaxpr,
+        jaxpr: Jaxpr,
         specs: Sequence[P | None],
         arguments: Sequence[Any],
     ) -> None:
@@ -102,8 +94,8 @@ class _RegionEvaluator:
         self._operations = {x for x, old in program.originals.items() if old in options.operations}
         self._finder = RegionFinder(program, self._operations)
         self._single_programs: dict[Hashable, SingleMatrixProgram] = {}
-        flat = open_jaxpr(jaxpr).replace(eqns=program.equations, outvars=program.outputs)
-        graph = build_graph(ClosedJaxpr(flat, getattr(jaxpr, "consts", ())))
+        flat = jaxpr.replace(eqns=program.equations, outvars=program.outputs)
+        graph = build_graph(flat)
         known = {x: s for x, s in zip(graph.scope.arguments, specs, strict=True) if s is not None}
         graph.weights = list(known)
         # No axis is a model axis, so that a weight's sharding does not spread to Gram matrices.

@@ -11,7 +11,7 @@ import math
 from typing import Any, NamedTuple
 
 import jax
-from jax.extend.core import ClosedJaxpr
+from jax.extend.core import Jaxpr
 
 from jdml.compiler.analysis.batch_splitting.analysis import CannotSplitError, SplitAnalysis
 from jdml.compiler.analysis.batch_splitting.bodies import BodySlots, solve_slot_forms
@@ -34,7 +34,7 @@ class SingleMatrixProgram(NamedTuple):
       input_dims, output_dims: The stack dims of each of the region's inputs and outputs.
     """
 
-    jaxpr: ClosedJaxpr
+    jaxpr: Jaxpr
     stack_shape: tuple[int, ...]
     input_dims: list[StackDims]
     output_dims: list[StackDims]
@@ -45,7 +45,7 @@ class SingleMatrixProgram(NamedTuple):
         return math.prod(self.stack_shape)
 
 
-def reduce_to_single_matrix(region: ClosedJaxpr) -> SingleMatrixProgram:
+def reduce_to_single_matrix(region: Jaxpr) -> SingleMatrixProgram:
     """Splits a region along all of its stack dims, of which there may be none."""
     inputs, outputs = region.jaxpr.invars, region.jaxpr.outvars
     program = SingleMatrixProgram(region, (), [()] * len(inputs), [()] * len(outputs))
@@ -59,7 +59,7 @@ def reduce_to_single_matrix(region: ClosedJaxpr) -> SingleMatrixProgram:
 
 def _split_dim(program: SingleMatrixProgram, position: int, dim: int) -> SingleMatrixProgram | None:
     """Adds a dim of the input at ``position`` to the stack dims; returns None if it is not one."""
-    atoms, num_inputs = get_atoms(program.jaxpr.jaxpr), len(program.jaxpr.in_avals)
+    atoms, num_inputs = get_atoms(program.jaxpr), len(program.jaxpr.in_avals)
     size, slots = get_shape(atoms[position])[dim], range(len(atoms))
     forms: list[ChunkForm] = [SplitDim(dim) if i == position else None for i in slots]
     analysis = SplitAnalysis([], {}, size, IndexEvaluator([], {}), split_control_flow)
@@ -94,5 +94,5 @@ def _split_dim(program: SingleMatrixProgram, position: int, dim: int) -> SingleM
     )
 
 
-def _collect_matrix_sizes(jaxpr: ClosedJaxpr) -> set[tuple[int, ...]]:
+def _collect_matrix_sizes(jaxpr: Jaxpr) -> set[tuple[int, ...]]:
     return set(filter(None, map(get_matrix_sizes, walk_equations(jaxpr))))
