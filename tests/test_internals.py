@@ -307,7 +307,7 @@ def test_a_deadline_is_recognized(client):
 
 def test_a_lack_of_memory_is_recognized():
     with pytest.raises(jax.errors.JaxRuntimeError) as raised:
-        jnp.zeros((2**30, 2**30), jnp.int8).block_until_ready()  # more than any address space
+        jnp.zeros((2**26, 2**26), jnp.int8).block_until_ready()  # more than any address space
     assert Failure.EXHAUSTED.matches(raised.value)
     assert Failure.ALLOCATION.matches(raised.value)
 

@@ -25,10 +25,10 @@ def compiled(monkeypatch):
     """The options of each step that XLA compiles."""
     found, compile = [], compiler.compile_or_get_cached
 
-    def noting(backend, module, devices, options, *args, **keywords):
+    def noting(backend, module, options, *args, **keywords):
         if "@jit_step" in str(module):
             found.append(dict(options.env_option_overrides))
-        return compile(backend, module, devices, options, *args, **keywords)
+        return compile(backend, module, options, *args, **keywords)
 
     monkeypatch.setattr(compiler, "compile_or_get_cached", noting)
     compiler_options._warn_once.cache_clear()

@@ -26,10 +26,10 @@ TIGHT = 4e6  # a step of one layer obviously fits, and one of eight layers does 
 COMPILED = []
 
 
-def noting(compile, backend, module, devices, *args, **options):
+def noting(compile, backend, module, options, callbacks, devices, *args, **keywords):
     if devices.size > 1:
         COMPILED.append(str(module))
-    return compile(backend, module, devices, *args, **options)
+    return compile(backend, module, options, callbacks, devices, *args, **keywords)
 
 
 compiler.compile_or_get_cached = functools.partial(noting, compiler.compile_or_get_cached)
