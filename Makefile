@@ -186,7 +186,7 @@ LARGE := jax jaxlib flax optax orbax numpy scipy sklearn matplotlib _pytest
 # cores compile the large packages that the tests use; other modules are compiled when they are imported.
 $(VENV)/installed-%: pyproject.toml $(PINS) $(BIN)/python
 	@$(BIN)/python -m pip --version >/dev/null 2>&1 || $(PYTHON) -m venv --clear $(VENV)
-	$(BIN)/python -m pip install --no-compile --editable '.$(if $(filter-out core,$*),[$*])' || { \
+	@$(BIN)/python -m pip install --no-compile --editable '.$(if $(filter-out core,$*),[$*])' || { \
 	test $(VERSION) = $(TESTED) || echo 'If a package has no build for Python $(VERSION): make PYTHON=python$(TESTED)'; \
 	exit 1; }
 	$(if $(filter test,$*),$(BIN)/python -m compileall -q -j 0 -x '/tests/|_test.py' \

@@ -78,7 +78,7 @@ def test_make_names_a_python_that_is_not_there(clone):
 def test_make_names_a_python_that_is_too_old(clone):
     folder, pretend = clone
     # Answers like Python 3.13 to the two questions of the Makefile.
-    old = pretend('case "$2" in *print*) echo 3.13;; *3,\\ 11*) exit 1;; esac')
+    old = pretend('case "$2" in *print*) echo 3.13;; *3,\\ 14*) exit 1;; esac')
     done = make(folder, old)
     assert done.returncode != 0
     assert f"jdml needs Python 3.14 or newer; {old} is 3.13" in done.stdout

@@ -35,6 +35,18 @@ def test_the_lists_are_read_as_python_reads_them():
             assert thing is getattr(importlib.import_module(module), name), entry
 
 
+@pytest.mark.slow
+def test_signatures_can_be_inspected_without_the_imports_for_type_checkers():
+    """``inspect.signature`` evaluates annotations, unless their module keeps them as strings."""
+    num_functions = 0
+    for entry in ENTRIES:
+        module, _, name = entry.path.rpartition(".")
+        thing = getattr(importlib.import_module(module), name)
+        members = vars(thing).values() if inspect.isclass(thing) else [thing]
+        num_functions += len([inspect.signature(x) for x in members if inspect.isfunction(x)])
+    assert num_functions > 200
+
+
 def test_a_package_exports_only_what_its_source_writes_out():
     """So an import that is added to an ``__init__`` does not become public."""
     for package in ("jdml", "jdml.plan.choose", "jdml.recipes.layout", *packages()):

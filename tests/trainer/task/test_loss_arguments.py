@@ -124,3 +124,11 @@ def test_arguments_that_get_no_value_are_named():
         trainer_of(linear, counting, privacy=privacy)
     trainer = trainer_of(linear, lambda model, x, step=0: squares(model, x))
     assert "keeps its default for step" in str(trainer.explain())
+
+
+def test_a_loss_may_name_types_that_only_type_checkers_import():
+    def annotated(model: Undefined, x: Undefined):  # noqa: F821
+        return squares(model, x)
+
+    losses = [trainer_of(linear, loss_fn).step(X)["loss"] for loss_fn in (annotated, squares)]
+    assert losses[0] == losses[1]
