@@ -84,8 +84,7 @@ def place_of_branch(error: BaseException) -> str:
 
 def is_of_varying_types(error: BaseException) -> bool:
     """Checks whether ``shard_map`` failed to infer the axes over which a value varies."""
-    # JAX can let an internal error through in place of this ValueError.
-    return "varying manual axes" in str(error) or type(error).__name__ == "_RepError"
+    return "varying manual axes" in str(error)
 
 
 def rejected_option(error: BaseException, names: Container[str]) -> tuple[str, str] | None:

@@ -136,6 +136,4 @@ def _draw_layer(draws, depth):
     layer = draw_layer(draws.choice(LAYER_KINDS), draws)
     if not isinstance(layer, Conv):
         return layer
-    # With negative padding, one CPU device's own convolution can be wrong in JAX 0.10.
-    padding = tuple(max(rows, 0) for rows in layer.padding)
-    return dataclasses.replace(layer, padding=padding, features=CHANNELS)
+    return dataclasses.replace(layer, features=CHANNELS)
