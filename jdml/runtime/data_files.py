@@ -7,6 +7,7 @@ import bz2
 import contextlib
 import errno
 import gzip
+import io
 import lzma
 import os
 import zlib
@@ -20,7 +21,7 @@ from jdml.runtime import storage
 
 
 @contextlib.contextmanager
-def _open_zstd(file: IO[bytes]) -> Iterator[IO[bytes]]:
+def _open_zstd(file: IO[bytes]) -> Iterator[io.BufferedIOBase]:
     from compression import zstd  # Python can be built without it
 
     try:

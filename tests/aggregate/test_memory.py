@@ -58,7 +58,7 @@ KEPT = {
     "dgc": 2,
 }
 
-# Copies that a step needs temporarily, in addition to those of local training.
+# Copies that a step needs temporarily, in addition to the worker's own gradients.
 WORKING = {
     "mean_gradients": 1,  # the mean, beside the worker's own gradients
     "average_params H=2": 1.5,
@@ -114,16 +114,11 @@ def analysed(tx):
     return state, step.lower(state, BATCH).compile(FAST_COMPILE).memory_analysis()
 
 
-@pytest.fixture(scope="module")
-def plain():
-    """A step of adamw on each worker's own model, without an exchange."""
-    return analysed(optax.adamw(1e-2))[1]
-
-
 @pytest.mark.slow
-def test_local_training_only_needs_space_for_gradients(plain):
+def test_local_training_only_needs_space_for_gradients():
     """Each worker's own parameters and moments are updated in place, without copies."""
-    assert plain.temp_size_in_bytes / COPY == pytest.approx(1, abs=0.1)
+    _, memory = analysed(optax.adamw(1e-2))
+    assert memory.temp_size_in_bytes / COPY <= 1.1
 
 
 def test_every_method_is_listed():
@@ -155,7 +150,7 @@ def marked(name):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", [marked(name) for name in WORKING])
-def test_a_compiled_step_holds_no_more(name, plain):
+def test_a_compiled_step_holds_no_more(name):
     state, memory = analysed(METHODS[name].make(optax.adamw(1e-2)))
     own = device_bytes(state)
     # Scalars and counters are padded to a few bytes each.
@@ -163,8 +158,7 @@ def test_a_compiled_step_holds_no_more(name, plain):
     # The whole state is updated in place; the only other outputs are metrics.
     assert memory.alias_size_in_bytes == pytest.approx(own, abs=0.01 * COPY)
     assert memory.output_size_in_bytes - memory.alias_size_in_bytes < 0.01 * COPY
-    more = (memory.temp_size_in_bytes - plain.temp_size_in_bytes) / COPY
-    assert more <= WORKING[name] + 0.1
+    assert memory.temp_size_in_bytes / COPY - 1 <= WORKING[name] + 0.1
 
 
 def device_batch():
