@@ -123,16 +123,21 @@ def test_a_change_that_cannot_be_applied_is_named(jit):
     def tie(model):
         model.first.kernel = model.second.kernel
 
-    def stash(model, x):
-        model.last = model.first.activation = x
-        return model.last.sum()
-
     model = Model()
     with pytest.raises(ValueError, match="adds or removes variables"):
         JITS[jit](tie, {"data": 8})(model)
-    with pytest.warns(UserWarning, match="'last' cannot leave the function"):
-        assert JITS[jit](stash, {"data": 8})(model, np.ones(8)) == 8
     assert describe(model) == describe(Model())
+
+
+@pytest.mark.parametrize("jit", JITS)
+def test_an_array_in_a_new_attribute_is_kept_as_under_nnx_jit(jit):
+    def stash(model, x):
+        model.last = 2 * x
+
+    model, step = Model(), JITS[jit](stash, {"data": 8})
+    for x in np.ones(8), np.arange(8.0):
+        step(model, x)
+        np.testing.assert_array_equal(model.last, 2 * x)
 
 
 @pytest.mark.parametrize("jit", JITS)

@@ -64,9 +64,11 @@ def test_a_shard_of_a_kernel_can_be_as_long_as_the_input_dilation():
 
 
 @pytest.mark.slow
-def test_without_the_guard_max_pooling_has_a_wrong_gradient():
-    """If this fails with every supported JAX, XLA is mended: run ``sweep.py --unguarded``."""
-    unguarded = ShardedChain(WRONG_IN_XLA["overlapping max pooling"], is_guarded=False)
+def test_without_the_guard_a_strided_convolution_has_a_wrong_gradient():
+    """If this fails, XLA is mended: run ``sweep.py --unguarded``."""
+    layers = (Conv(7, (3, 3), stride=2),)
+    chain = Chain({"seq": 4, "model": 2}, (1, 4, 4), layers, channels_last=False)
+    unguarded = ShardedChain(chain, is_guarded=False)
     assert unguarded.list_wrong_results() == ["input gradient"]
 
 

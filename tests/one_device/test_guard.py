@@ -118,15 +118,6 @@ def test_a_step_has_one_devices_gradient(kind):
 
 
 @pytest.mark.slow
-def test_without_the_guard_the_gradient_is_wrong(monkeypatch):
-    """If this fails with every supported JAX, XLA is mended: run ``sweep.py --unguarded``."""
-    monkeypatch.setattr(
-        "jdml.compiler.gradient_passes.xla_workarounds.rewrite._WORKAROUNDS_ENABLED", False
-    )
-    assert error_of(with_own_constraints()) > 0.01
-
-
-@pytest.mark.slow
 @pytest.mark.parametrize(("loss", "num_rows"), [(loss_fn, 8), (loss_fn, 7), (explicit_loss, 8)])
 def test_an_evaluation_has_one_devices_loss(loss, num_rows):
     mesh = make_mesh(SIZES)

@@ -18,6 +18,7 @@ from jdml.compiler.costs.schedule.estimate import replay_schedule
 from jdml.compiler.costs.schedule.rates import LAUNCH_SECONDS
 from jdml.models.transformer import forms
 from jdml.train import Checkpointer
+from jdml.trainer.task.loss import ModelLoss
 
 TWO = jax.devices()[:2]
 
@@ -127,12 +128,16 @@ def test_a_custom_step_with_a_wrong_gradient_fails(kind, monkeypatch):
 
 
 @pytest.mark.slow
-def test_a_convolution_that_xla_partitions_wrongly_fails(monkeypatch):
+def test_a_trainer_with_a_wrong_gradient_fails(monkeypatch):
     assert status(trainer.checks(TWO[:1]), "convolutions") == "skipped"
     assert status(trainer.checks(jax.devices()), "convolutions") == "ok"
-    monkeypatch.setattr(
-        "jdml.compiler.gradient_passes.xla_workarounds.rewrite._WORKAROUNDS_ENABLED", False
-    )
+    sound = ModelLoss.__call__
+
+    def doubled(*arguments):
+        loss, others = sound(*arguments)
+        return 2 * loss - jax.lax.stop_gradient(loss), others
+
+    monkeypatch.setattr(ModelLoss, "__call__", doubled)
     assert status(trainer.checks(jax.devices()), "convolutions") == "FAILED"
 
 

@@ -40,30 +40,29 @@ def test_a_right_step_passes_and_no_state_changes():
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:A device sends")  # the specs are chosen to be wrong, not cheap
 def test_it_catches_a_convolution_that_xla_partitions_wrongly(monkeypatch):
-    mesh, random = jdml.make_mesh(ALL_AXES), np.random.default_rng(0)
-    signals = random.normal(size=(8, 4, 32)).astype(np.float32)
-    params = {"kernel": random.normal(size=(3, 32, 32)) / 6, "gain": np.ones(32)}
-    specs = {"kernel": P(None, "model", "fsdp"), "gain": P()}
+    mesh, random = jdml.make_mesh({"data": 2, "model": 4}), np.random.default_rng(0)
+    signals = random.normal(size=(2, 4, 4)).astype(np.float32)
+    params = {"kernel": random.normal(size=(4, 4, 7)) / 6, "gain": np.ones((4, 1))}
+    specs = {"kernel": P(), "gain": P()}
 
     def loss_fn(params, x):
-        by_channel = NamedSharding(mesh, P(("data", "fsdp"), None, "model"))
-        x = jax.lax.with_sharding_constraint(x * params["gain"], by_channel)
-        numbers = ("NWC", "WIO", "NWC")
-        y = jax.lax.conv_general_dilated(x, params["kernel"], (1,), "SAME", None, None, numbers)
-        return jnp.mean((x + jax.lax.with_sharding_constraint(y, by_channel)) ** 2)
+        by_row = NamedSharding(mesh, P("data", None, "model"))
+        x = jax.lax.with_sharding_constraint(x * params["gain"], by_row)
+        y = jax.lax.conv_general_dilated(x, params["kernel"], (2,), [(3, 3)])
+        return jnp.mean(jax.lax.with_sharding_constraint(y, by_row) ** 2)
 
     def verified():
         trainer = jdml.Trainer(params, loss_fn, optax.sgd(0.1), signals, mesh=mesh, specs=specs)
-        return verify_split(trainer, signals)
+        return trainer.verify(signals)
 
     assert verified()
     monkeypatch.setattr(
         "jdml.compiler.gradient_passes.xla_workarounds.rewrite._WORKAROUNDS_ENABLED", False
     )
-    with pytest.warns(UserWarning, match="differs from one device.*kernel by"):
+    with pytest.warns(UserWarning, match="differs from one device.*gain by"):
         result = verified()
     assert not result
-    assert result.errors["kernel"] > 0.01
+    assert result.errors["gain"] > 0.01
 
 
 def after_mean(codec):

@@ -392,10 +392,10 @@ def test_what_is_missing_is_named(session, monkeypatch):
 @pytest.mark.slow
 def test_without_ray_it_says_what_to_install(monkeypatch):
     monkeypatch.setitem(sys.modules, "ray", None)
-    with pytest.raises(ImportError, match=r"need Ray: .*pip install .*'ray>="):
+    with pytest.raises(ImportError, match=r"need Ray: .*pip install .*'ray[<>]"):
         ray_server(PARAMS, RULE, K)
     with (
-        pytest.raises(ImportError, match=r"need Ray: .*pip install .*'ray>="),
+        pytest.raises(ImportError, match=r"need Ray: .*pip install .*'ray[<>]"),
         local_session(num_cpus=1),
     ):
         pass
