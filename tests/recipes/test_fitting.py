@@ -126,7 +126,7 @@ def test_a_stopped_run_keeps_its_micro_batches_and_so_its_losses(tmp_path, monke
 @pytest.mark.slow
 def test_a_run_whose_allocator_fails_names_its_options(tmp_path, monkeypatch, capsys):
     def init(*_, **__):
-        return jax.block_until_ready(jax.numpy.zeros(2**60, "int8"))
+        return jax.block_until_ready(jax.numpy.zeros(2**52, "int8"))
 
     monkeypatch.setattr(recipe, "init", init)
     with pytest.raises(SystemExit, match="1"):

@@ -65,8 +65,8 @@ def test_an_operation_that_mosaic_lacks_is_refused(monkeypatch):
     """The kernels' bodies are lowered, and not only traced."""
     kernel = blocks._kernel
 
-    def with_sort(*refs, width, to_codes):
-        kernel(*refs, width=width, to_codes=lambda x, top: to_codes(jnp.sort(x), top))
+    def with_sort(*refs, to_codes, **options):
+        kernel(*refs, to_codes=lambda x, top: to_codes(jnp.sort(x), top), **options)
 
     monkeypatch.setattr(blocks, "_kernel", with_sort)
     with pytest.raises(NotImplementedError, match=r"Pallas TPU lowering.*sort"):
