@@ -27,7 +27,7 @@ COMPILED = []
 
 
 def noting(compile, backend, module, options, callbacks, devices, *args, **keywords):
-    if devices.size > 1:
+    if len(devices) > 1:
         COMPILED.append(str(module))
     return compile(backend, module, options, callbacks, devices, *args, **keywords)
 

@@ -203,6 +203,6 @@ def test_the_trained_model_of_push_sum_is_the_weighted_mean_for_every_reader(tmp
         "Trainer.export": jdml.load(create, trainer.export(tmp_path / "out")),
         "jdml export": find_run(run).newest.restore_into(init(create, mesh, Rules())),
     }
-    expected = push_sum_in_numpy(np.append(kernel(create()), 0), 3)
+    expected = push_sum_in_numpy(np.append(kernel(create()), np.float64(0)), 3)
     for reader, model in models.items():  # NumPy computes in float64.
         np.testing.assert_allclose(kernel(model), expected, atol=1e-6, err_msg=reader)
