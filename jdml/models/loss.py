@@ -25,6 +25,7 @@ import jax
 import jax.numpy as jnp
 from jax.custom_derivatives import SymbolicZero
 
+from jdml.kernels.one_hot import one_hot_mask
 from jdml.models.head import head_sharding, sharded_head_losses
 from jdml.models.lookup import POSITIONS, SMALL_VOCABULARY
 from jdml.models.products import is_on_one_cpu
@@ -244,7 +245,7 @@ def _token_losses_jvp(primals: Any, tangents: Any) -> tuple[jax.Array, jax.Array
 def _losses(logits: jax.Array, targets: jax.Array) -> tuple[jax.Array, jax.Array, jax.Array]:
     """Returns the losses, the logits' log-sum-exp, and the one-hot mask of the targets."""
     vocab = logits.shape[-1]
-    is_target = jnp.arange(vocab) == targets[..., None]
+    is_target = one_hot_mask(targets, vocab)
     log_sum = jax.nn.logsumexp(logits, axis=-1)
     losses = log_sum - jnp.where(is_target, logits, 0.0).sum(axis=-1)
     return jnp.where((targets >= 0) & (targets < vocab), losses, jnp.nan), log_sum, is_target

@@ -34,6 +34,7 @@ from jdml.kernels.experts.kernels import Kernels
 from jdml.kernels.experts.layout import TOKENS, expert_axes, weighted
 from jdml.kernels.experts.routing import Routing
 from jdml.kernels.experts.rows import collect, places_of, spread
+from jdml.kernels.one_hot import one_hot_mask
 from jdml.sharding.operations.region import get_activation_axes
 
 
@@ -53,7 +54,7 @@ def places(experts: jax.Array, num_experts: int, capacity: int) -> jax.Array:
     """
     batch, seq, choices = experts.shape
     by_priority = experts.swapaxes(1, 2).reshape(batch, choices * seq)
-    chosen = (by_priority[..., None] == jnp.arange(num_experts)).astype(jnp.int32)
+    chosen = one_hot_mask(by_priority, num_experts).astype(jnp.int32)
     # A choice's slot is the number of earlier choices of the same expert.
     slot = jnp.sum(chosen * (jnp.cumsum(chosen, axis=1) - 1), axis=-1)
     slot = slot.reshape(batch, choices, seq).swapaxes(1, 2)
@@ -82,7 +83,7 @@ def kept_in_documents(
     end = jax.lax.cummin(end, axis=1, reverse=True)
 
     # All counts are [batch, seq, k, E]: tokens whose j-th choice is expert e.
-    chosen = (experts[..., None] == jnp.arange(num_experts)).astype(jnp.int32)
+    chosen = one_hot_mask(experts, num_experts).astype(jnp.int32)
     so_far = jnp.cumsum(chosen, axis=1)
     before_document = jnp.take_along_axis(so_far - chosen, begin[..., None, None], axis=1)
     in_document = jnp.take_along_axis(so_far, end[..., None, None] - 1, axis=1) - before_document

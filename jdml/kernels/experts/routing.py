@@ -27,6 +27,7 @@ from typing import Literal, NamedTuple, get_args
 import jax
 import jax.numpy as jnp
 
+from jdml.kernels.one_hot import one_hot_mask
 from jdml.tracing.scopes import BALANCE_SCOPE
 
 Order = Literal["top_k_then_softmax", "softmax_then_top_k"]
@@ -80,7 +81,7 @@ def route(logits: jax.Array, num_choices: int, order: Order = "top_k_then_softma
     experts = _largest(logits, num_choices)
     softmax_of_chosen = order == "top_k_then_softmax" and num_choices > 1
     scores = logits if softmax_of_chosen else jax.nn.softmax(logits, axis=-1)
-    chosen = experts[..., None] == jnp.arange(num_experts)
+    chosen = one_hot_mask(experts, num_experts)
     weights = jnp.sum(jnp.where(chosen, scores[..., None, :], 0.0), axis=-1)
     if softmax_of_chosen:
         weights = jax.nn.softmax(weights, axis=-1)

@@ -32,6 +32,7 @@ from jdml.kernels.experts import (
     route,
 )
 from jdml.kernels.experts.kernels import DOWN_NAMES, UP_NAMES, GeluKernels
+from jdml.kernels.one_hot import one_hot_mask
 from jdml.models.attention import unzigzag, zigzag
 from jdml.models.transformer.config import TransformerConfig
 from jdml.models.transformer.layers import Factors, RMSNorm, make_norm, param, truncated_normal
@@ -167,7 +168,7 @@ class ExpertsBesideMlp(Experts):
         x = gather_positions(x)
         routing = self._route(self.router_norm(x.astype(jnp.float32)) * x.shape[-1] ** -0.5)
         # A sum instead of a gather, whose gradient would be a scatter over all tokens.
-        chosen = routing.experts[..., None] == jnp.arange(routing.logits.shape[-1])
+        chosen = one_hot_mask(routing.experts, routing.logits.shape[-1])
         factors = jnp.sum(jnp.where(chosen, self.factors.scale[...], 0.0), axis=-1)
         routing = routing._replace(weights=routing.weights * factors)
         y, balance = self._routed(self.routed_norm(x), routing, segment_ids, start)
