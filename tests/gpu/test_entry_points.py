@@ -28,8 +28,7 @@ def deep_mlp(large):
 
 MODELS = {"unrolled": deep_mlp, "scanned": ZOO["gpt_scan"]}
 KNOWN_DIFFERENCES = {
-    ("unrolled", "feedback"): "XLA merges other all-gathers across the same barriers",
-    ("scanned", "admm"): "XLA's buffer assignment needs more temporary memory",
+    ("scanned", "feedback"): "XLA's buffer assignment needs more temporary memory",
 }
 
 
