@@ -29,6 +29,7 @@ jobs:
         python: ["3.14"]
         include:
           - { target: test-search, python: "3.14" }
+          - { target: test-install, python: "3.14" }
           - { target: train, python: "3.15" } # these two need no extras
           - { target: test-install, python: "3.15" }
     steps:
