@@ -27,9 +27,6 @@ def deep_mlp(large):
 
 
 MODELS = {"unrolled": deep_mlp, "scanned": ZOO["gpt_scan"]}
-KNOWN_DIFFERENCES = {
-    ("scanned", "feedback"): "XLA's buffer assignment needs more temporary memory",
-}
 
 
 def measure(entry_point, model, setup):
@@ -43,9 +40,7 @@ def measure(entry_point, model, setup):
 
 @pytest.mark.parametrize("setup", SETUPS)
 @pytest.mark.parametrize("name", MODELS)
-def test_both_entry_points_compile_alike(name, setup, request):
-    if reason := KNOWN_DIFFERENCES.get((name, setup)):
-        request.applymarker(pytest.mark.xfail(reason=reason, raises=AssertionError, strict=True))
+def test_both_entry_points_compile_alike(name, setup):
     must_overlap = name == "unrolled" and setup not in ("accumulate", "admm")
     model = MODELS[name](large=True)
     sizes = {"data": 2, "fsdp": 2, "model": 4} if setup == "tensor" else {"data": 2, "fsdp": 8}

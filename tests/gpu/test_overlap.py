@@ -43,7 +43,6 @@ def test_the_products_of_a_layer_do_not_wait_for_the_update_of_the_previous_one(
 
 
 @pytest.mark.slow
-@pytest.mark.xfail(reason="in JAX 0.12.2, two thirds of their time is waiting", strict=True)
 def test_scanned_layers_hardly_wait_for_their_all_reduces():
     trainer = jdml.Trainer(
         lambda: Llama(8, "scan", LlamaShape(vocabulary=1024)),
@@ -62,7 +61,6 @@ def test_scanned_layers_hardly_wait_for_their_all_reduces():
 
 
 @pytest.mark.slow
-@pytest.mark.xfail(reason="in JAX 0.12.2, only 44 % of their bytes have one", strict=True)
 def test_most_reduce_scatters_of_a_layer_have_a_product_beside_them():
     sizes = {"embed_dim": 2048, "num_heads": 16, "head_dim": 128, "mlp_dim": 8192, "num_layers": 4}
     lowered, mesh = decoder_step(Layout(fsdp=8), seq=2048, remat="full", **sizes)

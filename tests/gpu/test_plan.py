@@ -23,10 +23,7 @@ from tests.gpu.programs import SMALL
 
 @pytest.mark.quick("gpu-nodes")
 @pytest.mark.parametrize("name", GPUS)
-def test_memory_bytes_and_products_are_as_predicted(name, request):
-    if name == "gpu-experts":
-        reason = "JAX 0.12.2 needs 14 % more memory than predicted"
-        request.applymarker(pytest.mark.xfail(reason=reason, raises=AssertionError, strict=True))
+def test_memory_bytes_and_products_are_as_predicted(name):
     case, layout = GPUS[name]
     found, predicted = case.compile(layout), case.predict(layout)
     assert predicted.memory.total == pytest.approx(found.memory.total, rel=0.10)
