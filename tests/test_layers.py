@@ -87,6 +87,7 @@ SHARED_WITH_TESTS = (
     "benchmarks.linear_models.objectives.",  # generated problems, and how each solver is run
     "benchmarks.linear_models.references.",
     "benchmarks.planning.plan.",  # the cases of tests/plan/compiled.json, which it writes
+    "benchmarks.planning.drawn.programs.",  # programs drawn from common blocks
 )
 # The tests of benchmarks that compile for GPUs are in tests/gpu, which has its own environment.
 TESTS_OF_BENCHMARKS = ("tests.benchmarks.", "tests.gpu.")
