@@ -6,6 +6,7 @@
 - ``kernels``: the separate passes of cuDNN's attention and of splash attention;
 - ``pallas``: the grid and the block specs of a Pallas kernel;
 - ``equations``: private parameters of jaxpr equations, and equations that are built by hand;
+- ``associative_scans``: the frames of ``jax.lax.associative_scan`` in an equation's traceback;
 - ``tracing``: the state of the current trace;
 - ``staging``: adding traced equations to the current trace;
 - ``custom_calls``: intercepting the calls of functions with custom derivatives;

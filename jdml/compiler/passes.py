@@ -18,6 +18,7 @@ from collections.abc import Callable
 from typing import Any, Literal, NamedTuple
 
 from jax.extend.core import Jaxpr
+from jax.sharding import Mesh
 
 from jdml.compiler import dumps
 from jdml.compiler.analysis.graph import DataflowGraph
@@ -39,6 +40,7 @@ from jdml.compiler.loss_passes.quantize import with_quantization_marks
 from jdml.compiler.loss_passes.ragged_dot.group import group_ragged_dots
 from jdml.compiler.loss_passes.ragged_dot.recompute import recompute_experts
 from jdml.compiler.loss_passes.remat import OthersPolicy, RematPolicy, remat_blocks
+from jdml.compiler.loss_passes.scans.rewrite import parallelize_scans
 from jdml.compiler.step_passes.overlap.barriers import OverlapSettings, with_barriers
 from jdml.compiler.step_passes.overlap.scans import with_overlapped_scans
 from jdml.compiler.step_passes.whole_matrices.optimizer import MatrixSettings, with_whole_matrices
@@ -61,6 +63,7 @@ class LossSettings:
       replaced_cudnn_calls: The model's own calls of cuDNN that become jdml's attention.
       min_attention_length, stores_scores, on_attention_report: The arguments of
         ``fuse_attention``. Without a length, attention is not fused.
+      scan_mesh: The mesh for whose ``seq`` axis associative scans are rewritten.
       remat_fraction, remat_policy, remat_others: The arguments of ``remat_blocks``.
       make_pipeline: Puts the loss into its stages.
       fsdp_exchange: The codec for FSDP's collectives.
@@ -73,6 +76,7 @@ class LossSettings:
     min_attention_length: int | None = None
     stores_scores: bool = False
     on_attention_report: Callable[[AttentionReport], Any] | None = None
+    scan_mesh: Mesh | None = None
     num_chunks: int = 1
     remat_fraction: float = 0.0
     remat_policy: RematPolicy = "full"
@@ -111,6 +115,12 @@ def attention_fusion(loss: Function, settings: LossSettings) -> Function:
         on_report=settings.on_attention_report,
         store_scores=settings.stores_scores,
     )
+
+
+def parallel_scans(loss: Function, settings: LossSettings) -> Function:
+    if settings.scan_mesh is None:
+        return loss
+    return parallelize_scans(loss, settings.scan_mesh)
 
 
 def chunking(loss: Function, settings: LossSettings) -> Function:
@@ -157,6 +167,7 @@ LOSS_PASSES = (
     grouped_matmuls,
     cudnn_calls,
     attention_fusion,
+    parallel_scans,
     chunking,
     remat,
     expert_remat,

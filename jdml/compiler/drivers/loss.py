@@ -15,11 +15,13 @@ from jax.sharding import Mesh
 
 from jdml._typing import PyTree
 from jdml.compiler.gradient_passes.auto_sharding.experts import EXPERT
+from jdml.compiler.loss_passes.scans.rewrite import has_scans
 from jdml.compiler.options import PlanOptions
 from jdml.compiler.passes import LossSettings, run_loss_passes
 from jdml.compiler.pipeline.pipeline import Pipeline
 from jdml.compiler.step_plan import FusedAttention, StepPlan
 from jdml.compiler.task import LossTask, PureLoss
+from jdml.sharding.mesh import SEQ
 from jdml.sharding.platforms import first_device
 from jdml.tracing.shared_segments import is_worth_sharing
 from jdml.tracing.trace_cache import with_cached_traces
@@ -33,7 +35,7 @@ def get_option_settings(options: PlanOptions) -> LossSettings:
 def add_kernel_settings(
     settings: LossSettings, attention: FusedAttention, mesh: Mesh
 ) -> LossSettings:
-    """Adds the kernels, for a function that has had no passes."""
+    """Adds the kernels and the parallel scans, for a function that has had no passes."""
     return dataclasses.replace(
         settings,
         device=first_device(mesh),
@@ -41,6 +43,7 @@ def add_kernel_settings(
         replaced_cudnn_calls="all" if attention.replaces_biased_cudnn else "none",
         min_attention_length=attention.min_length,
         stores_scores=attention.stores_scores,
+        scan_mesh=mesh if mesh.shape.get(SEQ, 1) > 1 else None,
     )
 
 
@@ -72,8 +75,10 @@ def add_training_settings(
     if has_pipeline(task, plan):
         make_pipeline = functools.partial(_as_pipeline, task, plan, user_pipeline)
     may_share = make_pipeline is None and task.options.privacy is None
+    shards_scans = sizes.get(SEQ, 1) > 1 and make_pipeline is None and has_scans(task.jaxpr)
     return dataclasses.replace(
         settings,
+        scan_mesh=plan.mesh.value if shards_scans else None,
         num_chunks=plan.num_chunks.value,
         remat_fraction=plan.remat.value.fraction,
         remat_policy=plan.remat.value.policy,
