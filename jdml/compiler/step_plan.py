@@ -5,6 +5,7 @@ searches, and ``jdml.compiler.drivers.loss`` applies it.
 """
 
 import dataclasses
+from collections.abc import Mapping
 from typing import Literal, NamedTuple
 
 from jax.sharding import Mesh
@@ -14,6 +15,7 @@ from jdml.compiler.loss_passes.attention.report import AttentionReport
 from jdml.compiler.loss_passes.remat import FractionPolicy, OthersPolicy
 from jdml.compiler.pipeline.automatic.loss import LayerPipeline
 from jdml.compiler.plan_store import PlanEntry
+from jdml.sharding.mesh import SEQ
 from jdml.sharding.operations.gathered import QuantizationRequest
 
 DecisionSource = Literal["user", "jdml"]
@@ -50,7 +52,8 @@ class SearchedMesh(Decision[Mesh]):
       is_in_doubt: Whether the mesh depends much on the estimate of the activations. The step must
         then be compiled before any array is placed on the mesh.
       fits_by_estimate: False if no mesh does. The compiled step then decides on a refusal.
-      needs_rows: Whether only meshes that shard rows fit by the estimate.
+      needs_seq: Whether the step fits by the estimate only if ``seq`` shards other positions than
+        a transformer's sequence.
       entry: Where a restart looks for this mesh, or for the one that replaces it.
     """
 
@@ -58,7 +61,7 @@ class SearchedMesh(Decision[Mesh]):
     is_revisable: bool = False
     is_in_doubt: bool = False
     fits_by_estimate: bool = True
-    needs_rows: bool = False
+    needs_seq: bool = False
     entry: PlanEntry = PlanEntry()  # noqa: RUF009
 
 
@@ -74,8 +77,8 @@ def fits_by_estimate(mesh: Decision[Mesh]) -> bool:
     return not isinstance(mesh, SearchedMesh) or mesh.fits_by_estimate
 
 
-def needs_rows(mesh: Decision[Mesh]) -> bool:
-    return isinstance(mesh, SearchedMesh) and mesh.needs_rows
+def needs_seq(mesh: Decision[Mesh]) -> bool:
+    return isinstance(mesh, SearchedMesh) and mesh.needs_seq
 
 
 def get_decision_source(is_given: object) -> DecisionSource:
@@ -128,15 +131,17 @@ def describe_recomputed(fraction: float, num_blocks: int) -> str:
 NO_REMAT = RematLevel()
 
 
-ShardedPositions = Literal["sequence", "rows"]
-"""What the axis ``seq`` shards: the sequence of fused attention, or a spatial dim."""
+class ShardedPositions(NamedTuple):
+    """What the axis ``seq`` shards.
 
+    Attributes:
+      input_dims: The shape of an array of the batch → its dim of positions, if it has one.
+      lines, unfused_lines: The messages, with attention as planned and with stored scores.
+    """
 
-@dataclasses.dataclass(frozen=True)
-class ShardedRows(Decision[ShardedPositions | None]):
-    """The decision to shard rows. ``unfused_effects`` apply if attention stores its scores."""
-
-    unfused_effects: tuple[str, ...] = ()
+    input_dims: Mapping[tuple[int, ...], int | None]
+    lines: tuple[str, ...]
+    unfused_lines: tuple[str, ...]
 
 
 class MemoryPolicy(NamedTuple):
@@ -148,6 +153,7 @@ class MemoryPolicy(NamedTuple):
       num_chunks: The number of chunks in which huge intermediate arrays are computed.
       stores_scores: Whether attention without a kernel stays unfused where tiles are slower.
       is_optimized: False if the step has failed with jdml's XLA options, kernels and overlap.
+      is_plain: Whether XLA shards the activations, as under ``jax.jit``, and jdml only the batch.
     """
 
     accumulate: int = 1
@@ -155,6 +161,7 @@ class MemoryPolicy(NamedTuple):
     num_chunks: int = 1
     stores_scores: bool = False
     is_optimized: bool = True
+    is_plain: bool = False
 
     @property
     def savings(self) -> set[str]:
@@ -208,19 +215,19 @@ class StepPlan:
     Attributes:
       mesh: The mesh.
       specs: The spec of each parameter.
-      sequence: What jdml shards over the axis ``seq``, if anything.
+      positions: What jdml shards over the axis ``seq``, if anything.
       stages: The pipeline in which the loss runs, if the mesh has stages.
       attention: The settings for fused attention.
       fsdp_exchange: The quantization of FSDP's weight and gradient collectives; None leaves these
         collectives to the compiler.
-      accumulate, remat, num_chunks: See :class:`MemoryPolicy`.
+      accumulate, remat, num_chunks, is_plain: See :class:`MemoryPolicy`.
       is_optimized: Likewise; its reason is the error of the optimized step.
       memory: The step's memory with these settings, or None until it has been checked.
     """
 
     mesh: Decision[Mesh]
     specs: Decision[PyTree]
-    sequence: Decision[ShardedPositions | None]
+    positions: ShardedPositions | None
     stages: Decision[LayerPipeline | None]
     attention: Decision[FusedAttention]
     fsdp_exchange: Decision[QuantizationRequest | None]
@@ -228,6 +235,7 @@ class StepPlan:
     remat: Decision[RematLevel]
     num_chunks: Decision[int]
     is_optimized: Decision[bool] = Decision(True, "jdml")
+    is_plain: bool = False
     memory: StepMemory | None = None
 
     @property
@@ -239,12 +247,13 @@ class StepPlan:
             self.num_chunks.value,
             self.attention.value.stores_scores,
             self.is_optimized.value,
+            self.is_plain,
         )
 
     @property
-    def needs_fused_attention(self) -> bool:
-        """Whether ``seq`` shards attention's sequence, which it can only in fused attention."""
-        return self.sequence.value == "sequence"
+    def may_store_scores(self) -> bool:
+        """False if the user's rules shard the sequence, which they can only in fused attention."""
+        return self.mesh.value.shape.get(SEQ, 1) == 1 or self.positions is not None
 
     @property
     def has_chosen_micro_batches(self) -> bool:
@@ -275,6 +284,7 @@ class StepPlan:
             accumulate=Decision(policy.accumulate, self.accumulate.chosen_by),
             remat=Decision(policy.remat, self.remat.chosen_by),
             num_chunks=Decision(policy.num_chunks, self.num_chunks.chosen_by),
+            is_plain=policy.is_plain,
             memory=None,
         )
         return plan if policy.is_optimized else plan.without_optimizations()

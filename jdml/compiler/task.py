@@ -8,7 +8,7 @@ import abc
 import dataclasses
 import functools
 import weakref
-from collections.abc import Callable, Hashable, Mapping, MutableMapping
+from collections.abc import Callable, Hashable, Mapping, MutableMapping, Sequence
 from typing import Any, Literal, Self
 
 import jax
@@ -16,8 +16,9 @@ from jax.extend.core import Jaxpr
 
 from jdml._typing import PyTree
 from jdml.communicate.codecs import Codec
+from jdml.compiler.gradient_passes.auto_sharding.weight_sharding import choose_min_size_for_seq
 from jdml.compiler.options import PlanOptions
-from jdml.sharding.batches.samples import batch_size_gcd, describe_examples
+from jdml.sharding.batches.samples import batch_size_gcd, describe_examples, list_batch_sizes
 from jdml.sharding.mesh import WORKERS
 from jdml.sharding.paths import leaves_with_paths
 from jdml.tracing.primitives import get_named_axes
@@ -137,6 +138,12 @@ class LossTask(abc.ABC):
         return self.has_workers
 
     @property
+    def has_exact_layouts(self) -> bool:
+        """Whether every layout gives the same result; not so with workers or a codec."""
+        has_codec = self.options.fsdp_codec is not None
+        return not (self.prefers_data_parallelism or self.loss_per_worker or has_codec)
+
+    @property
     def trusts_low_estimates(self) -> bool:
         """Whether a step with a low estimate runs even if the compiler finds it too large."""
         return False
@@ -191,6 +198,15 @@ class LossTask(abc.ABC):
     def batch_size(self) -> int:
         """The global batch size; if the leaves differ in it, their greatest common divisor."""
         return batch_size_gcd(self.batch, self.sample_dims)
+
+    def count_examples(self) -> int:
+        """Returns the largest number of examples in a leaf; a graph's nodes and edges differ."""
+        return max(list_batch_sizes(self.batch, self.sample_dims), default=1)
+
+    def choose_min_size_for_seq(self, devices: Sequence[Any]) -> int:
+        """Returns the size from which ``seq`` shards a weight that FSDP does not."""
+        weight_bytes = sum(x.size * x.dtype.itemsize for x in jax.tree.leaves(self.params))
+        return choose_min_size_for_seq(weight_bytes, self.options.budget(devices).limit)
 
     def describe_examples(self) -> str:
         """Returns a clause that names the user's arrays with examples, and ``sample_dims=``."""

@@ -33,6 +33,7 @@ from jdml.runtime.warning_categories import (
     NoEffectWarning,
     PerformanceWarning,
 )
+from jdml.sharding.batches.samples import describe_idle_devices
 from jdml.sharding.mesh import WORKERS, get_batch_axes
 from jdml.step import unused_axes
 from jdml.step.calls.parameters import find_unknown_selectors, read_parameters
@@ -191,21 +192,18 @@ def describe_repeated_work(signature: ProgramSignature) -> str:
     analysis = signature.layout.analysis
     mesh = signature.mesh.value
     num_shards = count_batch_shards(mesh)
-    advice = (
-        "The result is right, but they repeat each other's work; a multiple of "
-        f"{num_shards} examples avoids that. Here {analysis.describe_examples()}"
-    )
+    examples = f"Here {analysis.describe_examples()}"
     unshared = [site for site in analysis.sites if site.batch_size % num_shards]
     if unshared and analysis.step.options.codec is not None:
         lines = abridged([site.line for site in unshared], 2)
         return (
             f"codec= is unused for the loss at {lines}, because {num_shards} devices cannot share "
-            f"a batch of {unshared[0].format_batch_sizes()}. {advice}"
+            f"a batch of {unshared[0].format_batch_sizes()} equally. The result is right; a "
+            f"multiple of {num_shards} examples avoids that. {examples}"
         )
     sizes = [signature.types[index].shape[dim] for index, dim in signature.batch_dims.items()]
-    if sizes and all(size % num_shards for size in sizes):
-        return f"{num_shards} devices cannot share a batch of {sizes[0]}. {advice}"
-    return ""
+    idle = describe_idle_devices(sizes, num_shards)
+    return idle and f"{idle}. {examples}"
 
 
 def warn_about_layout(signature: ProgramSignature) -> None:

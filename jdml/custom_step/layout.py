@@ -18,13 +18,13 @@ from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
 from jdml.compiler.costs.layout import AXES as ALL_AXES
-from jdml.compiler.gradient_passes.auto_sharding.spatial_dims import SpatialDims
+from jdml.compiler.gradient_passes.auto_sharding.positions.search import find_positions
 from jdml.compiler.plan_store import PlanStore
 from jdml.compiler.planning.costs import TaskCosts
 from jdml.compiler.planning.float8 import check_float8_device
 from jdml.compiler.planning.memory_errors import StepTooLargeError
 from jdml.compiler.planning.mesh import count_slices, get_fixed_sizes, resolve_mesh
-from jdml.compiler.planning.sequence import UnshardableSequenceError
+from jdml.compiler.planning.positions import NoPositionsError
 from jdml.compiler.planning.sharding_plan import choose_sharding
 from jdml.compiler.step_plan import Decision, StepPlan, fits_by_estimate
 from jdml.custom_step.analysis.dim_sources import DimsKey
@@ -51,7 +51,7 @@ _MAX_REPLICATED_SHARE = 1 / 3
 """A step without a planned loss replicates its state up to this share of a device's memory."""
 
 _MAX_EXAMPLE_SHARE = 1 / 4
-"""Beyond this share of the memory for one activation of one image, its rows are sharded."""
+"""Beyond this share of the memory for one activation of one example, ``seq`` shards it."""
 
 _TOO_LARGE_IN_LOSS = "the loss does not fit together with it"
 
@@ -125,8 +125,8 @@ def choose_step_layout(
         elif merged.has_changed and losses[0].plan.mesh.value.shape.get("stage", 1) > 1:
             # A teacher's layers would take up the first stages, and so displace the student's.
             obstacle = "a pipeline runs only the loss itself"
-    except (UnshardableSequenceError, StepTooLargeError) as error:
-        if isinstance(error, UnshardableSequenceError) and merged.has_changed:
+    except (NoPositionsError, StepTooLargeError) as error:
+        if isinstance(error, NoPositionsError) and merged.has_changed:
             obstacle = "'seq' cannot split its positions"
         elif merged.has_smaller_batch:
             obstacle = _TOO_LARGE_IN_LOSS
@@ -274,8 +274,8 @@ def _choose_mesh_by_size(analysis: StepAnalysis, options: JitOptions) -> Decisio
     size //= math.prod(fixed.get(axis, 1) for axis in ("fsdp", "expert", "model"))
     is_small = size <= _MAX_REPLICATED_SHARE * options.budget(devices).usable
     preferred = (WORKERS, "fsdp", "model") if is_small else ("fsdp", "model", WORKERS)
-    if is_small and not options.mesh and (num_row_shards := _count_row_shards(analysis, options)):
-        sizes = {WORKERS: len(devices) // num_row_shards, SEQ: num_row_shards}
+    if is_small and not options.mesh and (seq_size := _choose_seq_size(analysis, options)):
+        sizes = {WORKERS: len(devices) // seq_size, SEQ: seq_size}
         return Decision(resolve_mesh(sizes, devices, CALLER), "jdml", "one example is too large")
     # The first axis whose size the user has not fixed gets all remaining devices.
     axis = next(name for name in (*preferred, *ALL_AXES) if name not in fixed)
@@ -285,16 +285,15 @@ def _choose_mesh_by_size(analysis: StepAnalysis, options: JitOptions) -> Decisio
     return Decision(resolve_mesh(fixed | {axis: -1}, devices, CALLER), "jdml", reason)
 
 
-def _count_row_shards(analysis: StepAnalysis, options: JitOptions) -> int | None:
-    """Returns how many devices share each image's rows, or None if images stay whole."""
+def _choose_seq_size(analysis: StepAnalysis, options: JitOptions) -> int | None:
+    """Returns how many devices share each example, or None if the examples stay whole."""
     devices = options.devices or jax.devices()
-    num_row_shards = len(devices) // math.gcd(analysis.batch_size, len(devices))
-    if num_row_shards == 1 or options.workers or count_slices(devices) > 1:
+    seq_size = len(devices) // math.gcd(analysis.batch_size, len(devices))
+    if seq_size == 1 or options.workers or count_slices(devices) > 1:
         return None
-    convolutions = (op for op in analysis.graph.matmuls if op.kind == "convolution")
-    largest_bytes = max((op.result.num_bytes for op in convolutions), default=0)
+    largest_bytes = max((op.result.num_bytes for op in analysis.graph.matmuls), default=0)
     example_bytes = largest_bytes / analysis.batch_size
     if example_bytes <= _MAX_EXAMPLE_SHARE * options.budget(devices).usable:
         return None
     graph = analysis.build_marked_graph(sorted(analysis.weights))
-    return num_row_shards if SpatialDims(graph, num_row_shards).largest_array else None
+    return seq_size if find_positions(graph, seq_size, len(devices) // seq_size) else None

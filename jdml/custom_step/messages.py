@@ -16,7 +16,7 @@ from jdml.compiler.costs.compiled.program import count_device_bytes
 from jdml.compiler.gradient_passes.auto_sharding.explain import Explanation, explain_graph
 from jdml.compiler.planning.codec import describe_codec
 from jdml.compiler.planning.network import describe_network
-from jdml.compiler.planning.spatial import describe_rows
+from jdml.compiler.planning.positions import describe_exchanges
 from jdml.compiler.reports.messages import (
     describe_mesh,
     describe_rewrites,
@@ -30,9 +30,10 @@ from jdml.custom_step.donation import describe_donation, list_leaves_to_donate
 from jdml.custom_step.memory import CompiledCustomStep
 from jdml.custom_step.planned_gradient import PlannedGradient
 from jdml.custom_step.program import CustomProgram, ProgramSignature
-from jdml.custom_step.specs import count_batch_shards
+from jdml.custom_step.specs import count_batch_shards, find_step_positions
 from jdml.custom_step.workers.finite_guards import has_agreed_guards
 from jdml.runtime.wording import counted, format_bytes
+from jdml.sharding.batches.samples import describe_idle_devices
 from jdml.sharding.mesh import WORKERS
 from jdml.step.explain import ExplainedLoss, ExplainedStep
 
@@ -65,7 +66,7 @@ def describe_layout(signature: ProgramSignature) -> list[str]:
     weight_specs = [loss.plan.specs.value for loss in signature.layout.losses]
     if not signature.layout.analysis.step.options.zero:  # ZeRO uses the axis for the state.
         lines += describe_unused_fsdp(signature.mesh, weight_specs)
-    lines += _describe_replicated_evaluation(signature)
+    lines += _describe_small_evaluation(signature)
     lines += _describe_unplanned_gradients(signature.layout.analysis)
     lines += _describe_avoidable_copies(signature)
     lines += _describe_unused_donation(signature)
@@ -74,15 +75,15 @@ def describe_layout(signature: ProgramSignature) -> list[str]:
     return list(dict.fromkeys(lines))
 
 
-def _describe_replicated_evaluation(signature: ProgramSignature) -> Iterator[str]:
-    """Names the batch of a step without gradients, if the devices cannot share any of it."""
+def _describe_small_evaluation(signature: ProgramSignature) -> Iterator[str]:
+    """Names the batch of a step without gradients, if it is too small for the devices."""
     analysis = signature.layout.analysis
     if analysis.is_training or signature.workers or not analysis.batch_dims:
         return
     num_shards = count_batch_shards(signature.mesh.value)
     sizes = [analysis.leaves[index].shape[dim] for index, dim in analysis.batch_dims.items()]
-    if all(size % num_shards for size in sizes):
-        yield f"{analysis.step.name} replicates its batch; {analysis.describe_examples()}"
+    if describe_idle_devices(sizes, num_shards):
+        yield f"{analysis.step.name} leaves devices idle; {analysis.describe_examples()}"
 
 
 def _describe_unplanned_gradients(analysis: StepAnalysis) -> Iterator[str]:
@@ -170,7 +171,7 @@ def describe_program(compiled: CompiledCustomStep) -> list[str]:
 def _describe_execution(compiled: CompiledCustomStep) -> list[str]:
     """Describes the rewrites outside of the losses, the memory, and the codecs."""
     program = compiled.step
-    lines = _describe_forward_rows(program)
+    lines = _describe_forward_positions(program)
     lines += describe_outer_attention(program)
     lines += describe_forward_policy(program)
     lines += compiled.lines
@@ -180,13 +181,14 @@ def _describe_execution(compiled: CompiledCustomStep) -> list[str]:
     return lines
 
 
-def _describe_forward_rows(program: CustomProgram) -> list[str]:
-    """Describes the sharded image rows of a step without a loss, such as a prediction."""
-    if program.gradients or not program.shards_rows:
+def _describe_forward_positions(program: CustomProgram) -> list[str]:
+    """Describes what ``seq`` shards in a step without a loss, such as a prediction."""
+    if program.gradients:
         return []
-    analysis = program.signature.layout.analysis
-    graph = analysis.build_marked_graph(sorted(analysis.weights))
-    return describe_rows(graph, [P()] * len(graph.weights), program.mesh)
+    positions = find_step_positions(program.signature.layout.analysis, program.mesh)
+    if positions is None:
+        return []
+    return describe_exchanges(positions, [P()] * len(positions.graph.weights), program.mesh)
 
 
 def describe_outer_attention(program: CustomProgram) -> list[str]:

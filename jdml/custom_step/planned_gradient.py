@@ -94,7 +94,7 @@ class PlannedGradient:
         options = task.options
         _, self._batch_axes = get_step_axes(mesh, bool(options.workers))
         num_shards = count_shards(self._batch_axes, mesh)
-        # A batch that the devices cannot share is replicated, so its gradient needs no all-reduce.
+        # XLA pads a batch that the devices do not divide, and then sums its gradient itself.
         is_sharded = task.batch_size % num_shards == 0
         device_batch_size = task.batch_size // num_shards if is_sharded else task.batch_size
         self._num_micro_batches = plan.accumulate.value
@@ -190,6 +190,7 @@ class PlannedGradient:
             batch_axes=self._batch_axes,
             rules=task.options.rules,
             sample_dims=task.sample_dims,
+            is_plain=self.plan.is_plain,
             overlaps_scans=self.overlaps_scans,
             accumulate=self._num_micro_batches,
             loss_per_part=task.options.loss_per_part,
@@ -201,7 +202,7 @@ class PlannedGradient:
         state_specs = jax.tree.map(lambda _: P(), state)
         specs = LossWeights(split.trained(weight_specs), split.frozen(weight_specs), state_specs)
         layout = WeightLayout(specs, split.join, self.may_keep_partials)
-        return LossGradient(config, layout, num_side_inputs=len(jax.tree.leaves(state)))
+        return LossGradient(config, layout)
 
     def _split_weights(self, used: Collection[int]) -> FrozenSplit:
         """Treats the weights whose gradients the step does not read as frozen."""

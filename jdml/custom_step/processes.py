@@ -15,7 +15,7 @@ from jax.sharding import PartitionSpec as P
 
 from jdml.custom_step.analysis.roles import StepAnalysis
 from jdml.custom_step.program import ProgramSignature
-from jdml.sharding.mesh import WORKERS
+from jdml.sharding.mesh import SEQ, WORKERS
 from jdml.sharding.multihost.arrays import axes_across_processes, is_global
 from jdml.sharding.multihost.batches import BatchPlacer
 from jdml.sharding.multihost.examples import warn_of_plain_evaluation
@@ -56,6 +56,11 @@ class ProcessArguments:
             joins_unequal_sizes=True,
             num_losses=self._mesh.shape[WORKERS] if signature.workers else 1,
         )
+        self._placer.joiner.position_dims = {
+            signature.types[index].shape: signature.shardings[index].spec.index(SEQ)
+            for index in self._batch_dims
+            if SEQ in signature.shardings[index].spec
+        }
         unclear = set(self.state) - _find_model_state(signature.layout.analysis)
         self._may_be_data = {self._infos[index].path for index in unclear}
         self._state_results = {analysis.successors.get(index) for index in self.state}

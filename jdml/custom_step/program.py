@@ -29,12 +29,12 @@ from jdml.compiler.drivers.activations import ActivationSharder
 from jdml.compiler.drivers.forward import ForwardPasses, run_in_micro_batches
 from jdml.compiler.drivers.loss import get_option_settings
 from jdml.compiler.gradient_passes.accumulation.split import CutReport
-from jdml.compiler.gradient_passes.auto_sharding.spatial_dims import is_convolutional
 from jdml.compiler.loss_passes.attention.report import AttentionReport
 from jdml.compiler.passes import LossSettings, StepSettings, run_step_passes
 from jdml.compiler.pipeline.intra_stage_sharding import check_compiled
 from jdml.compiler.planning.attention import MIN_LENGTH
 from jdml.compiler.planning.planned_step import get_compile_context, get_compiler_options
+from jdml.compiler.planning.positions import shards_positions
 from jdml.compiler.step_passes.overlap.barriers import OverlapSettings, can_overlap
 from jdml.compiler.step_passes.overlap.scans import can_overlap_scans
 from jdml.compiler.step_plan import Decision, FusedAttention, MemoryPolicy
@@ -226,7 +226,7 @@ class CustomProgram:
         is_training = self._analysis.is_training
         settings = LossSettings() if is_training else get_option_settings(self._options)
         fusion = self._choose_outer_fusion()
-        self.outer_passes = ForwardPasses(settings, fusion, self.mesh, self.shards_rows)
+        self.outer_passes = ForwardPasses(settings, fusion, self.mesh, not self._has_rules_for_seq)
 
     @functools.cached_property
     def jitted(self) -> Any:
@@ -446,23 +446,16 @@ class CustomProgram:
             sample_dims=[analysis.batch_dims.get(index, 0) for index in batch],
         )
 
-    @functools.cached_property
-    def shards_rows(self) -> bool:
-        """Whether the mesh axis ``seq`` shards the rows of images, instead of a sequence."""
-        if self.mesh.shape.get(SEQ, 1) == 1:
-            return False
-        if losses := self.signature.layout.losses:
-            return losses[0].plan.sequence.value == "rows"
-        analysis = self._analysis
-        return is_convolutional(analysis.build_marked_graph(sorted(analysis.weights)))
-
     def _choose_outer_fusion(self) -> FusedAttention:
         if not self._options.fuse_attention:
             return FusedAttention(None, AttentionReport())
-        # The axis `seq` can shard only fused attention, however short.
-        shards_sequence = self.mesh.shape.get(SEQ, 1) > 1 and not self.shards_rows
-        min_length = 0 if shards_sequence else MIN_LENGTH
+        # The user's rules can shard the sequence only of fused attention, however short.
+        min_length = 0 if self._has_rules_for_seq else MIN_LENGTH
         return FusedAttention(min_length, AttentionReport())
+
+    @property
+    def _has_rules_for_seq(self) -> bool:
+        return self.mesh.shape.get(SEQ, 1) > 1 and not shards_positions(self._options, self.mesh)
 
 
 def _take_groups(jaxpr: Jaxpr) -> FlatFunction:

@@ -1,7 +1,7 @@
 """Chooses the partition spec of every leaf of a step. The first source that applies wins:
 
 1. ``in_shardings``, the sharding of an array that is already on the mesh, or ``out_shardings``;
-2. the batch dim, for the batch;
+2. the batch dim and the positions, for the batch;
 3. ``rules=``, or the leaf's Flax annotation;
 4. the spec of an array with which the step combines the leaf elementwise, such as a loss's weight;
 5. inference on the whole step, for weights that no loss reads;
@@ -24,6 +24,8 @@ from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
 from jdml._typing import PyTree
+from jdml.compiler.gradient_passes.auto_sharding.positions.dims import Positions
+from jdml.compiler.gradient_passes.auto_sharding.positions.search import find_positions
 from jdml.compiler.gradient_passes.auto_sharding.weight_sharding import (
     choose_weight_sharding,
     has_weight_axis,
@@ -33,10 +35,11 @@ from jdml.compiler.planning.annotations import (
     describe_unused_rule_axes,
     list_own_axes,
 )
+from jdml.compiler.planning.positions import shards_positions
 from jdml.custom_step.analysis.dim_sources import DimsKey
 from jdml.custom_step.analysis.roles import StepAnalysis
-from jdml.sharding.batches.samples import sample_spec
-from jdml.sharding.mesh import WORKERS, get_batch_axes
+from jdml.sharding.batches.samples import make_batch_spec
+from jdml.sharding.mesh import SEQ, WORKERS, get_batch_axes
 from jdml.sharding.rules import Rules
 from jdml.sharding.specs import specs as specs_by_rules
 from jdml.sharding.trees.divisibility import count_shards
@@ -57,10 +60,26 @@ def count_batch_shards(mesh: Mesh) -> int:
     return count_shards(get_batch_axes(mesh), mesh)
 
 
-def get_batch_spec(shape: Sequence[int], dim: int, mesh: Mesh) -> P:
-    """Shards ``dim`` over the batch axes, or replicates the array if they do not divide it."""
+def find_step_positions(analysis: StepAnalysis, mesh: Mesh) -> Positions | None:
+    """Returns the dims of the whole step that jdml shards over ``seq``, if any."""
+    if not shards_positions(analysis.step.options, mesh):
+        return None
+    graph = analysis.build_marked_graph(sorted(analysis.weights))
+    return find_positions(graph, mesh.shape[SEQ], count_batch_shards(mesh))
+
+
+def _choose_batch_specs(analysis: StepAnalysis, mesh: Mesh) -> dict[int, P]:
+    """Returns the spec of each leaf of the batch."""
     axes = tuple(axis for axis in get_batch_axes(mesh) if mesh.shape[axis] > 1)
-    return sample_spec(dim, axes) if axes and shape[dim] % count_shards(axes, mesh) == 0 else P()
+    positions = find_step_positions(analysis, mesh)
+    specs = {}
+    for index, dim in analysis.batch_dims.items():
+        array = analysis.leaves[index]
+        position_dim = None
+        if positions is not None:
+            position_dim = positions.find_sharded_dim(positions.graph.scope.arguments[index])
+        specs[index] = make_batch_spec(array.shape, mesh, dim, axes, position_dim)
+    return specs
 
 
 def choose_specs(
@@ -97,8 +116,7 @@ def choose_specs(
         specs = annotations.read_specs(others) | _to_planner_specs(by_rules, user)
     else:
         specs = annotations.read_specs(paths)
-    for index, dim in analysis.batch_dims.items():
-        specs[index] = get_batch_spec(leaves[index].shape, dim, mesh)
+    specs |= _choose_batch_specs(analysis, mesh)
     # State starts in the layout in which the step returns it, so that one program serves all calls.
     pinned_results = _to_planner_specs(analysis.trace.pinned_results, user)
     for index, result in analysis.successors.items():  # each state leaf, and its new value

@@ -15,7 +15,7 @@ from jax.sharding import Mesh
 from jdml.compiler.planning import kept_workers
 from jdml.compiler.planning.memory_errors import StepTooLargeError
 from jdml.compiler.planning.mesh import get_fixed_sizes
-from jdml.compiler.step_plan import Decision, fits_by_estimate, needs_rows
+from jdml.compiler.step_plan import Decision, fits_by_estimate, needs_seq
 from jdml.custom_step.arguments import flatten_call
 from jdml.custom_step.creation import TracedState
 from jdml.custom_step.memory import check_state_fits, compile_custom_step
@@ -66,18 +66,18 @@ def draft_with_most_workers(
     if not options.workers:
         return make_draft(mesh, None)
     *larger_counts, smallest_count = _list_worker_counts(options, get_planner_mesh(mesh))
-    with_rows: StateDraft | None = None
+    with_seq: StateDraft | None = None
     for num_workers in larger_counts:
         with contextlib.suppress(StepTooLargeError, IndivisibleBatchError):
             draft = make_draft(mesh, num_workers)
             check_state_fits(draft.signature)  # A worker with one device gets no estimate.
-            if needs_rows(draft.signature.layout.mesh):
-                with_rows = with_rows or draft
+            if needs_seq(draft.signature.layout.mesh):
+                with_seq = with_seq or draft
             # The number of workers changes the training result, so only estimates may choose it.
             elif fits_by_estimate(draft.signature.layout.mesh):
                 return draft
     smallest = make_draft(mesh, smallest_count)
-    return with_rows if with_rows and needs_rows(smallest.signature.layout.mesh) else smallest
+    return with_seq if with_seq and needs_seq(smallest.signature.layout.mesh) else smallest
 
 
 def draft_with_saved_workers(
@@ -96,9 +96,9 @@ def draft_with_saved_workers(
     size = saved.num_workers if options.workers else _get_size_for_codec(saved, len(devices))
     planned_mesh = planned.signature.mesh
     plans = [loss.plan for loss in planned.signature.layout.losses]
-    # A run that did not shard a spatial dim keeps its mesh, since a codec rounds each shard.
-    adds_rows = any(kept_workers.adds_sharded_rows(plan, saved.sizes) for plan in plans)
-    if size is None or (size == planned_mesh.value.shape.get(WORKERS, 1) and not adds_rows):
+    # A run that did not shard positions keeps its mesh, since a codec rounds each shard.
+    adds_seq = any(kept_workers.adds_seq_axis(plan, saved.sizes) for plan in plans)
+    if size is None or (size == planned_mesh.value.shape.get(WORKERS, 1) and not adds_seq):
         return None
     if planned_mesh.chosen_by == "user":  # An earlier call had arrays on the user's own mesh.
         return None

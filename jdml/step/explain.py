@@ -145,8 +145,7 @@ def explain(step: ExplainedStep, log: Callable[[str], None]) -> Report:
 def _describe_loss(loss: ExplainedLoss) -> list[str]:
     mesh = loss.plan.mesh.value
     num_shards = count_shards(get_batch_axes(mesh), mesh)
-    if loss.task.batch_size % num_shards:
-        num_shards = 1
+    num_shards = min(num_shards, loss.task.count_examples())
     lines = [
         f"{loss.name} trains {_count_elements(loss.trained):,} of its "
         f"{_count_elements(loss.task.params):,} weights, on {loss.batch_sizes} examples in "

@@ -22,9 +22,7 @@ from jdml.sharding.user_mesh.roles import UserMesh
 from jdml.tracing.primitives import get_named_axes
 
 _USUAL_USES = {
-    SEQ: "It splits the rows of convolutions, and positions if the model calls "
-    "jdml.models.attention.dot_product_attention, or if jdml.rewrite.fuse_attention has replaced "
-    "its attention.",
+    SEQ: "It splits a dim of each example, which must have a position for each device.",
     "stage": "It divides the layers of a pipeline, in jdml.jit, jdml.Trainer or make_step.",
 }
 

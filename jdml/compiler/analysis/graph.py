@@ -344,6 +344,11 @@ class DataflowGraph:
         """Returns the arrangement of the examples in ``dim``, or None if it is not a batch dim."""
         return self.example_layouts.get(self.find_root(dim))
 
+    def has_uneven_batch(self, num_shards: int) -> bool:
+        """Checks whether ``num_shards`` does not divide the examples of some argument."""
+        dims = (dim for array in self.batch for dim in array.dims)
+        return any(self.sizes[dim] % num_shards for dim in dims if self.get_example_layout(dim))
+
     def depends_on_batch(self, array: GraphArray) -> bool:
         """Checks whether the array depends on the batch, like an activation or a gradient."""
         return array in self.from_batch

@@ -5,6 +5,7 @@ from dataclasses import dataclass, replace
 from typing import Literal
 
 from jdml.compiler.costs.chips.topology import Topology
+from jdml.compiler.costs.layout import Layout
 from jdml.sharding.programs.overlap import GPU_COMBINE_BYTES
 
 _XLA_COMBINE_BYTES = 30 * 2**20
@@ -64,12 +65,12 @@ def all_reduce_bytes(num_chips: int, array_bytes: float) -> float:
     return 2 * (num_chips - 1) / num_chips * array_bytes
 
 
-def get_combine_bytes(topology: Topology, num_replicas: int) -> int:
-    """Returns the size up to which a planned GPU step with scanned layers combines all-reduces.
+def get_combine_bytes(topology: Topology, layout: Layout) -> int:
+    """Returns the size up to which a planned GPU step combines all-reduces.
 
-    Small all-reduces overlap better with the backward pass, but in a scan each layer waits for
-    their latency. That costs more in pure data parallelism over NVLink, which keeps XLA's default.
+    Small all-reduces overlap better with the backward pass, but each adds its latency. That costs
+    more if only ``data`` and ``seq`` share a node's NVLink, so these keep XLA's default.
     """
-    is_data_parallel = num_replicas == topology.num_chips
+    is_data_parallel = layout.data * layout.seq == topology.num_chips
     is_fast = not topology.has_network and topology.chip.link_bandwidth >= _NVLINK_BANDWIDTH
     return _XLA_COMBINE_BYTES if is_data_parallel and is_fast else GPU_COMBINE_BYTES

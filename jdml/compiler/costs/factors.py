@@ -63,8 +63,14 @@ MIN_GAIN_OF_MIXING = 0.01
 
 # Compilations
 
-MAX_COMPILATIONS = 3
-"""Beyond this number, only the whole step and one attempt to beat the first fit are compiled."""
+CHEAP_COMPILATIONS = 3
+"""From this number on, each attempt to beat the first fit squares the speedup for the next."""
+
+MIN_WAITING = 0.1
+"""A step that waits for collectives in this share of its time is compared with rivals."""
+
+MIN_ACTIVATION_BYTES = 2**24
+"""Without a replay, a step must send this many bytes of activations to have a plain rival."""
 
 MICRO_BATCH_EXCESS = 4
 """A step with this many times the micro-batches that should fit is compiled again with those."""

@@ -202,12 +202,18 @@ def parse_layout(text: str, schedule: str = "1f1b") -> Layout:
 
 
 def find_size_conflict(
-    layout: Layout, topology: Topology, batch: int, *, allows_uneven_slices: bool = True
+    layout: Layout,
+    topology: Topology,
+    batch: int,
+    *,
+    allows_uneven_slices: bool = True,
+    is_padded: bool = False,
 ) -> str | None:
     """Returns the reason why a layout does not divide the chips or the batch, or None.
 
     Only ``data`` or ``stage`` may span TPU slices. With ``allows_uneven_slices``, any axis may do
-    so if the slices do not divide the batch, since ``data`` then cannot.
+    so if the slices do not divide the batch, since ``data`` then cannot. With ``is_padded``, the
+    batch's shards may be uneven.
     """
     if layout.num_chips != topology.num_chips:
         return f"{layout} is {layout.num_chips} chips, {topology} has {topology.num_chips}"
@@ -222,7 +228,7 @@ def find_size_conflict(
     shards, names = layout.num_batch_shards, "data × fsdp"
     if layout.expert > 1:
         names += " × expert"
-    if batch % shards:
+    if batch % shards and not is_padded:
         return f"{names} = {shards} does not divide the batch, {batch}"
     if layout.micro_batches < 1 or (layout.stage == 1 and layout.micro_batches > 1):
         return (

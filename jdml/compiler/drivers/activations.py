@@ -21,7 +21,7 @@ from jax.sharding import Mesh
 from jax.sharding import PartitionSpec as P
 
 from jdml._typing import PyTree
-from jdml.compiler.analysis.graph import DataflowGraph, GraphArray
+from jdml.compiler.analysis.graph import DataflowGraph
 from jdml.compiler.analysis.trace import build_graph_from_call, trace_graph
 from jdml.compiler.gradient_passes.auto_sharding import traffic
 from jdml.compiler.gradient_passes.auto_sharding.activations import (
@@ -29,14 +29,13 @@ from jdml.compiler.gradient_passes.auto_sharding.activations import (
     is_annotated,
 )
 from jdml.compiler.gradient_passes.auto_sharding.costs import ReshardCosts
-from jdml.compiler.gradient_passes.auto_sharding.insert import ConstraintInserter
+from jdml.compiler.gradient_passes.auto_sharding.insert import ConstraintInserter, PlainInserter
 from jdml.compiler.gradient_passes.auto_sharding.partitioning import ContractionPartitioning
 from jdml.compiler.gradient_passes.auto_sharding.placement import ArrayPlacement
-from jdml.compiler.gradient_passes.auto_sharding.sequence import SequenceConstraints
-from jdml.compiler.gradient_passes.auto_sharding.sequence_dims import SequenceDims
+from jdml.compiler.gradient_passes.auto_sharding.positions.constraints import PositionConstraints
+from jdml.compiler.gradient_passes.auto_sharding.positions.dims import Positions
+from jdml.compiler.gradient_passes.auto_sharding.positions.search import find_positions
 from jdml.compiler.gradient_passes.auto_sharding.shared_buffers import describe_replicated_buffer
-from jdml.compiler.gradient_passes.auto_sharding.spatial import SpatialConstraints
-from jdml.compiler.gradient_passes.auto_sharding.spatial_dims import SpatialDims, find_position_dims
 from jdml.compiler.gradient_passes.partial_gradients.passes import (
     InputShardings,
 )
@@ -94,11 +93,10 @@ class ActivationSharder:
       rules: The sharding rules for the model's ``constrain`` calls, if any.
       constrains: If False, the compiler shards the activations; :meth:`check` still works.
       only_if_needed: If True, constraints are only inserted for what XLA cannot propagate from the
-        batch: a sequence dimension that ``seq`` shards, or samples that the function draws.
+        batch: the positions that ``seq`` shards, or samples that the function draws.
       quantizes: Whether to compress the collectives of weights marked by ``quantize_fsdp``.
       deferred: The gradient reductions that the caller takes over.
-      num_side_inputs: The number of leaves at the end of ``params`` that are data without a batch
-        dim, and not weights.
+      is_plain: Whether only the batch gets constraints; see ``MemoryPolicy``.
       overlaps_scans: Whether the step pass ``scan_overlap`` follows.
     """
 
@@ -111,14 +109,14 @@ class ActivationSharder:
         only_if_needed: bool = False,
         quantizes: bool = True,
         deferred: DeferredReductions | None = None,
-        num_side_inputs: int = 0,
+        is_plain: bool = False,
         overlaps_scans: bool = False,
     ) -> None:
         self._quantizes, self._deferred = quantizes, deferred or DeferredReductions()
         self._has_rules = rules is not None and rules.activations.knows_any(("batch",))
         self._mesh, self._batch_axes, self._constrains = mesh, batch_axes, constrains
         self._only_if_needed = only_if_needed
-        self._num_side_inputs = num_side_inputs
+        self._is_plain = is_plain
         self._overlaps_scans = overlaps_scans
         # The partitioning that `evaluate` last chose, until `check` consumes it.
         self._unchecked: ContractionPartitioning | None = None
@@ -174,17 +172,12 @@ class ActivationSharder:
         """Finds the cheapest partitioning for :meth:`check`, and inserts its constraints."""
         graph.has_gradients = True
         axes = {*self._batch_axes, *(a for spec in specs for e in spec for a in entry_to_axes(e))}
-        sequence_dims = None if SEQ in self._batch_axes else self._find_sequence_dims(graph)
+        positions = None if SEQ in self._batch_axes else self._find_positions(graph)
         is_sharded = count_shards(axes, self._mesh) > 1 and not is_left_to_xla
-        if not (sequence_dims or is_sharded) or (self._has_rules and is_annotated(graph)):
+        if not (positions or is_sharded) or (self._has_rules and is_annotated(graph)):
             return jaxpr
         placement = ArrayPlacement(
-            graph,
-            specs,
-            self._mesh.shape,
-            self._batch_axes,
-            positions=sequence_dims,
-            side_inputs=self._list_side_inputs(graph),
+            graph, specs, self._mesh.shape, self._batch_axes, positions=positions
         )
         partitioning = find_cheapest_partitioning(self._make_costs(placement))
         # Skip the traffic check if the model has a shard_map, whose minimum is unknown.
@@ -192,13 +185,8 @@ class ActivationSharder:
         if not self._constrains:
             return jaxpr
         constraints = _make_constraints(partitioning)
-        return ConstraintInserter(constraints, self._mesh).rewrite(jaxpr, graph.scope)
-
-    def _list_side_inputs(self, graph: DataflowGraph) -> list[GraphArray]:
-        """Returns the arguments that are neither weights nor have a batch dim."""
-        weights = graph.weights[: len(graph.weights) - self._num_side_inputs]
-        excluded = {*weights, *graph.batch}
-        return [array for array in graph.scope.arguments if array not in excluded]
+        inserter = PlainInserter if self._is_plain else ConstraintInserter
+        return inserter(constraints, self._mesh).rewrite(jaxpr, graph.scope)
 
     def _make_costs(self, placement: ArrayPlacement) -> ReshardCosts:
         return ReshardCosts(
@@ -208,12 +196,12 @@ class ActivationSharder:
             micro_batches=self._deferred.micro_batches if self._deferred.axes else 1,
         )
 
-    def _find_sequence_dims(self, graph: DataflowGraph) -> SequenceDims | None:
-        """Returns the sequence dims; None without a usable ``seq`` axis or such dims."""
+    def _find_positions(self, graph: DataflowGraph) -> Positions | None:
+        """Returns the dims that ``seq`` shards; None without a usable ``seq`` axis or such dims."""
         axis_size = self._mesh.shape.get(SEQ, 1)
         if axis_size == 1 or not self._constrains or is_axis_bound(SEQ):
             return None
-        return find_position_dims(graph, axis_size)
+        return find_positions(graph, axis_size, count_shards(self._batch_axes, self._mesh))
 
     def check(
         self, compile: Callable[[], jax.stages.Compiled], steps: int = 1, micro_batches: int = 1
@@ -283,7 +271,7 @@ class ActivationSharder:
         if placement.positions and not placement.graph.constraints:
             return (
                 "If that line merges samples and positions, keep them in two dims. If it needs "
-                f"whole sequences, give the devices of {SEQ!r} to 'fsdp'."
+                f"all positions, give the devices of {SEQ!r} to 'fsdp'."
             )
         if placement.graph.constraints:
             return "Remove the model's own constraints near that line, or change their specs."
@@ -295,10 +283,8 @@ class ActivationSharder:
 
 def _make_constraints(partitioning: ContractionPartitioning) -> ActivationConstraints:
     positions = partitioning.placement.positions
-    if isinstance(positions, SpatialDims):
-        return SpatialConstraints(partitioning, positions)
     if positions is not None:
-        return SequenceConstraints(partitioning, positions)
+        return PositionConstraints(partitioning, positions)
     return ActivationConstraints(partitioning)
 
 

@@ -17,7 +17,6 @@ from jdml.compiler.gradient_passes.accumulation.search import trace_and_split
 from jdml.compiler.loss_passes.attention.report import AttentionReport, FusionObstacle
 from jdml.compiler.passes import Function, LossSettings, run_loss_passes
 from jdml.compiler.step_plan import FusedAttention, MemoryPolicy
-from jdml.sharding.mesh import SEQ
 
 
 class InexactSplitError(Exception):
@@ -32,11 +31,10 @@ class ForwardPasses:
     """
 
     def __init__(
-        self, settings: LossSettings, attention: FusedAttention, mesh: Mesh, shards_rows: bool
+        self, settings: LossSettings, attention: FusedAttention, mesh: Mesh, may_store_scores: bool
     ) -> None:
         self._settings = add_kernel_settings(settings, attention, mesh)
-        # Beside the rows of images, the axis `seq` can shard only fused attention.
-        self._may_store_scores = shards_rows or mesh.shape.get(SEQ, 1) == 1
+        self._may_store_scores = may_store_scores
         self.report = AttentionReport()
 
     def apply(self, function: Function, policy: MemoryPolicy) -> Function:

@@ -15,10 +15,8 @@ from jax.sharding import Mesh
 from jdml.compiler.loss_passes.attention.fuse import explain_traced_attention
 from jdml.compiler.loss_passes.attention.report import AttentionReport, FusionObstacle
 from jdml.compiler.passes import LossSettings, run_loss_passes
-from jdml.compiler.planning.sequence import raise_sequence_error
 from jdml.compiler.step_plan import Decision, FusedAttention
 from jdml.compiler.task import LossTask
-from jdml.sharding.platforms import first_device
 
 MIN_LENGTH = 512
 """The shortest sequence that is fused without an attention kernel, or with a bias.
@@ -82,28 +80,6 @@ def with_shardable_cudnn[LossTaskT: LossTask](
     fusion = Decision(value, fusion.chosen_by, fusion.reason)
     settings = LossSettings(replaced_cudnn_calls="all" if replaces_biased else "unbiased")
     return task.replace(loss=run_loss_passes(task.loss, settings)), fusion
-
-
-def fuse_for_sequence_sharding(
-    task: LossTask, fusion: Decision[FusedAttention], mesh: Mesh
-) -> Decision[FusedAttention]:
-    """Extends fusion to short sequences, because ``seq`` can shard only fused attention."""
-    device = first_device(mesh)
-    report = explain_traced_attention(task.jaxpr, task.params, min_length=0, device=device)
-    # The task's loss no longer has the cuDNN calls that were replaced.
-    cudnn_calls = [site for site in fusion.value.report.replaced if site.calls_cudnn]
-    fused = fusion.value._replace(
-        report=AttentionReport((*report.replaced, *cudnn_calls), report.kept)
-    )
-    is_fusion_on = fused.min_length is not None
-    if is_fusion_on:
-        fused = fused._replace(min_length=0)
-    elif report.replaced:
-        line = report.replaced[0].line
-        raise_sequence_error(
-            task, mesh, f"the attention at {line} is not jdml's; leave out fuse_attention=False"
-        )
-    return Decision(fused, fusion.chosen_by, "'seq' splits only fused attention")
 
 
 def memory_advice(attention: FusedAttention) -> str:

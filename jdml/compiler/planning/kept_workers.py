@@ -25,13 +25,13 @@ def plans_workers(options: PlanOptions) -> bool:
     return options.plans_mesh and WORKERS not in get_fixed_sizes(options.mesh, options.caller)
 
 
-def adds_sharded_rows(plan: StepPlan, saved_sizes: Mapping[str, int]) -> bool:
-    """Checks whether a plan shards rows, on as many devices as a run that did not.
+def adds_seq_axis(plan: StepPlan, saved_sizes: Mapping[str, int]) -> bool:
+    """Checks whether a plan shards positions, on as many devices as a run that did not.
 
     Such a run keeps its whole mesh, because a codec rounds each device's shard of a gradient.
     """
     has_same_devices = math.prod(saved_sizes.values()) == plan.mesh.value.size
-    return plan.sequence.value == "rows" and has_same_devices and saved_sizes.get(SEQ, 1) == 1
+    return plan.positions is not None and has_same_devices and saved_sizes.get(SEQ, 1) == 1
 
 
 def find_device_obstacle(num_workers: int, options: PlanOptions, num_devices: int) -> str | None:

@@ -67,14 +67,6 @@ def advise_without_mesh(costs: TaskCosts) -> str:
     advice = ". By the estimates too, the parameters fit on no mesh with this batch"
     if costs.task.options.remat == "none" and any(costs.chunk_choices):
         advice += ". With remat='auto', huge arrays can be computed in chunks"
-    length = costs.model.base_run.sequence_length
-    num_devices = len(costs.devices)
-    # Shifting the tokens by one often leaves an odd length, which `seq` cannot shard.
-    if length % 2 and num_devices > costs.task.batch_size:
-        padded = math.ceil(length / num_devices) * num_devices
-        advice += (
-            f". The axis 'seq' could split sequences of {padded:,} tokens, instead of {length:,}"
-        )
     return advice
 
 

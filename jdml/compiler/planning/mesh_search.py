@@ -8,7 +8,9 @@ that the planner's loop knows whether to check it by compiling.
 import dataclasses
 import itertools
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
+
+from jax.sharding import Mesh
 
 from jdml.compiler.costs import factors
 from jdml.compiler.costs.chips.device_memory import MemoryBudget
@@ -20,16 +22,29 @@ from jdml.compiler.planning.costs import TaskCosts
 from jdml.compiler.planning.experts import list_expert_sizes
 from jdml.compiler.planning.memory_errors import make_no_mesh_error
 from jdml.compiler.planning.mesh import build_mesh, get_fixed_sizes
-from jdml.compiler.planning.uneven_batch import find_faster_replicas, format_batch_sizes
-from jdml.compiler.step_plan import SearchedMesh
+from jdml.compiler.step_plan import Decision, SearchedMesh
+from jdml.compiler.task import LossTask
 from jdml.runtime.wording import format_bytes
-from jdml.sharding.mesh import WORKERS
+from jdml.sharding.batches.samples import list_batch_sizes
+from jdml.sharding.mesh import WORKERS, get_batch_axes
+from jdml.sharding.trees.divisibility import count_shards
 
 _REASONS: dict[MeshGoal, str] = {
     "time": "the fastest mesh that fits",
     "data parallelism": "as many model replicas as fit",
     "least recomputation": "the mesh that recomputes the least",
 }
+
+_RIVAL = "its compiled step is faster than that of the first choice"
+
+_OMITTED_AXES = (
+    ("fsdp", "seq", "model"),
+    ("seq", "model"),
+    ("fsdp", "model"),
+    ("model",),
+    ("seq",),
+)
+"""Each rival of a mesh does without some axes. The first is plain data parallelism."""
 
 
 def plan_mesh(
@@ -53,12 +68,11 @@ def plan_mesh(
     if len(devices) == 1 and math.prod(fixed_sizes.values()) == 1:
         return SearchedMesh(build_mesh(dict.fromkeys(BASIC_AXES, 1), devices), "jdml")
     # Another mesh would change the result of workers, and of a codec, which rounds each shard.
-    has_codec = task.options.fsdp_codec is not None
-    is_revisable = not (task.prefers_data_parallelism or task.loss_per_worker or has_codec)
+    is_revisable = task.has_exact_layouts
     search = _MeshSearch(costs, budget)
     layouts = search.list_layouts()
     result = search.run()
-    best = find_faster_replicas(costs, result.best, budget.usable) or result.best
+    best = result.best
     if best is None:
         # Take the mesh on which the step would fit if its activations were overestimated.
         hopeful = next(filter(None, map(search.find_best, factors.HOPEFUL_SCALES)), None)
@@ -74,9 +88,9 @@ def plan_mesh(
         )
 
     reason = "the most workers that fit" if task.has_workers else _REASONS[result.decided_by]
-    if task.batch_size % len(devices):  # Such a batch size rules out the usual meshes.
-        reason += f" for the example's batch size of {format_batch_sizes(task)}"
-        reason += f" (a multiple of {len(devices)} suits these devices better)"
+    if task.batch_size % len(devices):  # Another batch size might get another mesh.
+        sizes = sorted(set(list_batch_sizes(task.batch, task.sample_dims)))
+        reason += f" for the example's batch size of {' and '.join(map(str, sizes))}"
     reason += f", with an estimated {format_bytes(best.memory.total)}"
     reason += f" of the {format_bytes(best.capacity)} of memory on a device"
     if unestimated_op:
@@ -91,8 +105,30 @@ def plan_mesh(
         micro_batches=layout.micro_batches if has_extra_micro_batches else None,
         is_revisable=is_revisable,
         is_in_doubt=is_revisable and not is_measured and search.is_in_doubt(layout),
-        needs_rows=search.needs_rows,
+        needs_seq=search.needs_seq,
     )
+
+
+def list_rival_meshes(costs: TaskCosts, budget: MemoryBudget) -> list[SearchedMesh]:
+    """Returns the best mesh by the estimates without each of the axes that may make a step wait."""
+    rivals: dict[tuple[tuple[str, int], ...], SearchedMesh] = {}
+    for omitted in _OMITTED_AXES:
+        search = _MeshSearch(costs, budget, omitted)
+        if best := search.run().best:
+            mesh = build_mesh(best.layout.sizes, costs.devices)
+            rivals[mesh.shape_tuple] = SearchedMesh(mesh, "jdml", _RIVAL, is_revisable=True)
+    return list(rivals.values())
+
+
+def describe_few_examples(task: LossTask, mesh: Decision[Mesh]) -> list[str]:
+    """Names the examples if their number may be why a planned mesh has other axes than theirs."""
+    num_devices = mesh.value.size
+    num_shards = count_shards(get_batch_axes(mesh.value), mesh.value)
+    if mesh.chosen_by == "user" or num_shards == num_devices:
+        return []
+    if num_shards == 1 or task.batch_size % num_devices:
+        return [task.describe_examples()]
+    return []
 
 
 def find_fastest_with_pipelines(costs: TaskCosts, budget: MemoryBudget) -> Prediction | None:
@@ -101,7 +137,7 @@ def find_fastest_with_pipelines(costs: TaskCosts, budget: MemoryBudget) -> Predi
     search.goal = "time"
     search.model = dataclasses.replace(
         search.model,
-        is_allowed=lambda layout: True,
+        is_allowed=search.suits_batch,
         allows_stages=True,
         expert_sizes=list_expert_sizes(costs, {}),
         refines_pipelines=True,
@@ -115,13 +151,15 @@ class _MeshSearch:
     Attributes:
       goal: What the best layout has the most or the least of.
       model: Lists the layouts that the user's sizes allow, and predicts each one's costs.
-      needs_rows: Whether :meth:`run` has found that no layout fits without sharded rows.
+      needs_seq: Whether :meth:`run` has found that the step needs ``seq`` to fit.
     """
 
-    def __init__(self, costs: TaskCosts, budget: MemoryBudget) -> None:
+    def __init__(
+        self, costs: TaskCosts, budget: MemoryBudget, omitted_axes: Sequence[str] = ()
+    ) -> None:
         self._costs = costs
         self._budget = budget
-        self.needs_rows = False
+        self.needs_seq = False
         task = costs.task
         self.goal: MeshGoal = "time" if costs.model.knows_speed else "least recomputation"
         if task.prefers_data_parallelism:
@@ -129,10 +167,12 @@ class _MeshSearch:
         fixed_sizes = get_fixed_sizes(task.options.mesh, task.caller)
         if task.options.kept_workers is not None:
             fixed_sizes[WORKERS] = task.options.kept_workers
+        if omitted_axes:
+            fixed_sizes = dict.fromkeys([*omitted_axes, "stage"], 1) | fixed_sizes
         self.model = TracedMeshCosts(
             costs.model,
             budget.limit,
-            is_allowed=lambda layout: layout.has_sizes(fixed_sizes),
+            is_allowed=lambda layout: layout.has_sizes(fixed_sizes) and self.suits_batch(layout),
             accumulates=False,
             allows_stages=task.allows_stages and fixed_sizes.get("stage") != 1,
             expert_sizes=list_expert_sizes(costs, fixed_sizes),
@@ -140,6 +180,15 @@ class _MeshSearch:
             refines_pipelines=self.goal == "time" and task.plans_micro_batches,
             has_fixed_parts=task.has_fixed_parts,
         )
+
+    def suits_batch(self, layout: Layout) -> bool:
+        """Checks that a layout divides the batch, or may pad it and leaves few devices idle."""
+        task = self._costs.task
+        num_examples = self._costs.model.base_run.count_examples()
+        if num_examples % (layout.num_batch_shards * task.accumulate) == 0:
+            return True
+        may_pad = task.has_exact_layouts and task.auto_shards_activations and task.accumulate == 1
+        return may_pad and 2 * num_examples > layout.num_batch_shards
 
     def list_layouts(self) -> list[Layout]:
         """Returns the allowed layouts without a pipeline, or else those with an exact one."""
@@ -156,34 +205,39 @@ class _MeshSearch:
         return layouts
 
     def run(self) -> MeshResult:
-        """Searches without sharded rows, and then with them if the batch leaves devices over."""
+        """Searches without ``seq``, and then with it if the batch leaves devices over.
+
+        A transformer's sequence is sharded from the start, since that may allow more workers.
+        """
         run = self._costs.model.base_run
         knows_speed = self._costs.model.knows_speed
-        if not run.may_shard_rows:
-            return self._search(lambda layout: True)
-        result = self._search(lambda layout: not run.shards_rows(layout))
+        result = self._search(
+            lambda layout: layout.seq == 1 or run.shards_attended_sequence(layout)
+        )
         if result.best is None:
-            self.needs_rows = True
+            self.needs_seq = True
             return self._search(lambda layout: True, compares_bytes=not knows_speed)
         layout = result.best.layout
         task = self._costs.task
+        is_even = run.count_examples() % layout.num_batch_shards == 0
+        has_all_devices = is_even and layout.num_batch_shards == layout.num_chips
         # A codec for FSDP rounds each shard of a weight, so other axes would change its result.
-        if layout.num_batch_shards == layout.num_chips or task.options.fsdp_codec is not None:
+        if has_all_devices or task.options.fsdp_codec is not None:
             return result
         keeps_workers = task.prefers_data_parallelism or task.loss_per_worker
 
         def is_rival(other: Layout) -> bool:
             if keeps_workers and other.data != layout.data:
                 return False
-            return other.sizes == layout.sizes or run.shards_rows(other)
+            return other.sizes == layout.sizes or other.seq > 1
 
-        # The times of CPUs would be those of a GPU, whose latencies decide for small images.
-        with_rows = self._search(is_rival, compares_bytes=not knows_speed)
-        if with_rows.best is None:
+        # The times of CPUs would be those of a GPU, whose latencies decide for small examples.
+        with_seq = self._search(is_rival, compares_bytes=not knows_speed)
+        if with_seq.best is None:
             return result
         # That search discards the first result if it has more FLOPs, however fast it is.
-        is_slower = knows_speed and with_rows.best.seconds > result.best.seconds
-        return result if is_slower else with_rows
+        is_slower = knows_speed and with_seq.best.seconds > result.best.seconds
+        return result if is_slower else with_seq
 
     def _search(
         self, is_candidate: Callable[[Layout], bool], compares_bytes: bool = False
@@ -206,10 +260,10 @@ class _MeshSearch:
         return search.run().best
 
     def is_in_doubt(self, layout: Layout) -> bool:
-        """Checks whether smaller activations would allow a faster mesh, or larger need another."""
+        """Checks whether the compiled step could show that another mesh is faster, or needed."""
         costs = self._costs
-        if costs.model.base_run.refusal(layout):  # The formulas do not cover a replicated batch.
-            return False
+        if costs.model.knows_speed and layout.seq * layout.model > 1:  # It may get rivals.
+            return True
         allows_stages = layout.stage > 1  # Finding the layers of a pipeline takes further traces.
         if layout.data < len(costs.devices):
             ideal = self.find_best(scale=0, allows_stages=allows_stages)

@@ -11,12 +11,12 @@ from jdml.compiler.analysis.residuals import num_matmuls
 from jdml.compiler.costs.exchange import get_combine_bytes
 from jdml.compiler.gradient_passes.accumulation.split import CutReport
 from jdml.compiler.options import FLOAT8, FLOAT8_ON_GPU, PlanOptions
+from jdml.compiler.planning.mesh import mesh_to_layout
 from jdml.compiler.planning.scan_overlap import choose_scan_overlap_options
 from jdml.compiler.step_plan import MemoryPolicy
 from jdml.compiler.task import LossTask
 from jdml.compiler.xla_options import CompilerOptions
 from jdml.sharding import WITHOUT_GPUS, compiling_without_gpus, overlap_options
-from jdml.sharding.mesh import WORKERS
 from jdml.sharding.platforms import platform
 from jdml.sharding.programs.overlap import COMBINER_ON_GPU
 from jdml.tracing.primitives import OpKind, get_op_kind
@@ -57,11 +57,13 @@ def get_compiler_options(
     for_float8 = {}
     if options.precision == "float8":
         for_float8 = FLOAT8_ON_GPU if platform(mesh) == "gpu" else FLOAT8
-    for_overlap = overlap_options(mesh) if policy.is_optimized else {}
-    if COMBINER_ON_GPU in for_overlap and any(map(_has_scanned_layers, tasks)):
+    for_overlap = overlap_options(mesh) if policy.is_optimized and not policy.is_plain else {}
+    if COMBINER_ON_GPU in for_overlap and tasks:
         topology = options.topology(list(mesh.devices.flat))
-        for_overlap[COMBINER_ON_GPU] = get_combine_bytes(topology, mesh.shape.get(WORKERS, 1))
-        if policy.accumulate == 1:  # Otherwise the gradients are sent after the micro-batches.
+        has_scans = any(map(_has_scanned_layers, tasks))
+        if has_scans or all(task.has_exact_layouts for task in tasks):  # XLA sums the gradients.
+            for_overlap[COMBINER_ON_GPU] = get_combine_bytes(topology, mesh_to_layout(mesh))
+        if has_scans and policy.accumulate == 1:  # Otherwise they are sent after the loop.
             for_overlap |= choose_scan_overlap_options(mesh, topology, tasks)
     return for_overlap | for_absent_gpus | for_float8 | (options.compiler_options or {})
 

@@ -29,12 +29,11 @@ from jdml.compiler.planning.experts import recommend_expert_axis
 from jdml.compiler.planning.float8 import check_float8_device
 from jdml.compiler.planning.hidden_layers import describe_hidden_layers
 from jdml.compiler.planning.mesh import build_mesh, mesh_to_layout, resolve_mesh
-from jdml.compiler.planning.mesh_search import plan_mesh
+from jdml.compiler.planning.mesh_search import describe_few_examples, plan_mesh
 from jdml.compiler.planning.network import recommend_remedy
+from jdml.compiler.planning.positions import choose_positions
 from jdml.compiler.planning.precision import describe_dtype_costs, describe_precision
 from jdml.compiler.planning.ragged import apply_grouped_matmuls
-from jdml.compiler.planning.sequence import choose_sequence
-from jdml.compiler.planning.uneven_batch import describe_replicated_batch
 from jdml.compiler.step_plan import NO_REMAT, Decision, StepPlan, get_decision_source
 from jdml.compiler.task import LossTask
 from jdml.runtime.deep_calls import with_stack_room
@@ -92,24 +91,20 @@ def choose_sharding[LossTaskT: LossTask](
     if mesh is None:
         mesh = _choose_mesh(task, costs, step_arrays, attention.memory_advice(fusion.value), store)
     notes = [*precision_notes, *_describe_dtype_costs(task, costs, mesh.value), *ragged_notes]
-    notes += describe_replicated_batch(task, mesh)
+    notes += describe_few_examples(task, mesh)
     if not task.has_custom_pipeline:  # Its custom derivative is jdml's own.
         notes += describe_hidden_layers(task.jaxpr)
     notes += recommend_remedy(costs, mesh, store)
     if has_ragged_dots:
         notes += recommend_expert_axis(costs, mesh_to_layout(mesh.value))
 
-    # 3. Choose the sharding of the weights and of the sequence dimension.
+    # 3. Choose the sharding of the weights and of each example.
     specs = _choose_specs(task, mesh.value)
-    sequence = choose_sequence(task, mesh.value, specs.value, fusion.value, fused_loss)
-    if sequence.value == "sequence":
-        fusion = attention.fuse_for_sequence_sharding(task, fusion, mesh.value)
-        fused_loss = apply_attention_fusion(task, fusion.value, device)
-        costs = TaskCosts(task.replace(loss=fused_loss), devices, options.remat)
+    positions = choose_positions(task, mesh.value, specs.value, fusion.value, fused_loss)
     plan = StepPlan(
         mesh=mesh,
         specs=specs,
-        sequence=sequence,
+        positions=positions,
         attention=fusion,
         stages=Decision(None, mesh.chosen_by),
         fsdp_exchange=Decision(None, get_decision_source(options.fsdp_codec)),
@@ -152,7 +147,7 @@ def _choose_mesh(
         searched = plan_mesh(costs, budget, advice, find_unestimated_operation(task))
         planned = dataclasses.replace(searched, entry=entry)
         # A stored mesh lacks these three flags, on which the loop and the number of workers depend.
-        if searched.fits_by_estimate and not searched.is_in_doubt and not searched.needs_rows:
+        if searched.fits_by_estimate and not searched.is_in_doubt and not searched.needs_seq:
             store_mesh(entry, searched)
     if options.mesh:  # A codec must not change the sizes that the user has fixed.
         return planned
@@ -207,4 +202,4 @@ def infer_param_specs(task: LossTask, mesh: Mesh) -> PyTree:
     # The estimate of the memory uses the same trace.
     analysis = get_loss_analysis(task.loss, task.params, task.batch, **task.loss_keywords)
     check_expert_axis(task.caller, analysis.graph, mesh.shape.get(EXPERT, 1))
-    return analysis.specs(mesh.shape)
+    return analysis.specs(mesh.shape, task.choose_min_size_for_seq(list(mesh.devices.flat)))

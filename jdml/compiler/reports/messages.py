@@ -16,7 +16,7 @@ from jdml.compiler.loss_passes.attention.report import (
     Site,
 )
 from jdml.compiler.planning.mesh import format_mesh
-from jdml.compiler.step_plan import NO_REMAT, Decision, ShardedRows, StepPlan
+from jdml.compiler.step_plan import NO_REMAT, Decision, StepPlan
 
 _LARGE_SCORES = 64e6
 """Unfused attention is logged if its scores take this many bytes per device, over all layers."""
@@ -48,22 +48,21 @@ def describe_unused_fsdp(mesh: Decision[Mesh], weight_specs: PyTree) -> list[str
 
 def describe_positions(plan: StepPlan) -> list[str]:
     """Returns the messages on what the axis ``seq`` shards."""
-    if isinstance(plan.sequence, ShardedRows) and plan.attention.value.stores_scores:
-        return list(plan.sequence.unfused_effects)
-    return list(plan.sequence.effects)
+    if plan.positions is None:
+        return []
+    stores_scores = plan.attention.value.stores_scores
+    return list(plan.positions.unfused_lines if stores_scores else plan.positions.lines)
 
 
 def describe_rewrites(plan: StepPlan) -> list[str]:
-    """Returns the messages on sequence sharding, and on attention that is fused or large.
+    """Returns the messages on the sharded positions, and on attention that is fused or large.
 
     The memory search may leave attention unfused, so ``plan`` must be its result.
     """
     lines = describe_positions(plan)
     report = _get_final_report(plan)
-    # A sharded sequence needs fused attention, so the user cannot turn it off.
-    hint = "" if plan.needs_fused_attention else "; fuse_attention=False turns this off"
     for site in report.replaced:
-        lines.append(_describe_site(site, plan) + hint)
+        lines.append(_describe_site(site, plan) + "; fuse_attention=False turns this off")
     for site in report.kept:
         is_large = is_large_attention(site, _count_parts(plan))
         # The log must not call a line fused if it runs unfused attention too.
@@ -88,7 +87,10 @@ def describe_memory(plan: StepPlan) -> list[str]:
         recomputed = f"{memory_use}, and jdml adds no gradient checkpointing"
     else:
         recomputed = f"{remat.describe(plan.memory.num_blocks)}, and {memory_use}"
-    return [*plan.num_chunks.effects, recomputed, *plan.accumulate.effects]
+    lines = [*plan.num_chunks.effects, recomputed, *plan.accumulate.effects]
+    if plan.is_plain:
+        lines.append("XLA shards the activations, which is faster here than jdml's constraints")
+    return lines
 
 
 def describe_optimizations(plan: StepPlan) -> list[str]:
@@ -114,7 +116,7 @@ def _describe_site(site: Site, plan: StepPlan) -> str:
         site = site._replace(change=None)
     num_parts = plan.mesh.value.size * plan.accumulate.value
     line = site.describe(num_parts, with_remat=remat != NO_REMAT)
-    if site.reason is None and site.has_slow_tiles and not plan.needs_fused_attention:
+    if site.reason is None and site.has_slow_tiles and plan.may_store_scores:
         line += "; unfused attention is faster, but its scores may not fit"
     return line
 

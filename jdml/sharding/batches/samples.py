@@ -11,15 +11,19 @@ The default, 0, means the first dim of every leaf. A scalar has no dim, and is a
 
 import collections
 import math
+from collections.abc import Sequence
 from typing import Any
 
 import jax
+from jax.sharding import Mesh
 from jax.sharding import PartitionSpec as P
 
 from jdml._checks import abridged, is_int
 from jdml._typing import PyTree
+from jdml.sharding.mesh import SEQ
 from jdml.sharding.paths import leaves_with_paths
-from jdml.sharding.rules import Axis
+from jdml.sharding.rules import Axis, axes_to_entry
+from jdml.sharding.trees.divisibility import count_shards
 
 
 def resolve_sample_dims(caller: str, batch: PyTree, sample_dims: PyTree = 0) -> list[int | None]:
@@ -59,12 +63,16 @@ def num_elements(batch: PyTree) -> int:
     return sum(x.size for x in jax.tree.leaves(batch))
 
 
+def list_batch_sizes(batch: PyTree, sample_dims: PyTree) -> list[int]:
+    """Returns the number of examples in each leaf that has some."""
+    dims = resolve_sample_dims("step", batch, sample_dims)
+    leaves = zip(jax.tree.leaves(batch), dims, strict=True)
+    return [leaf.shape[dim] for leaf, dim in leaves if dim is not None]
+
+
 def batch_size_gcd(batch: PyTree, sample_dims: PyTree) -> int:
     """Returns the greatest common divisor of the batch sizes of all leaves."""
-    leaves = zip(
-        jax.tree.leaves(batch), resolve_sample_dims("step", batch, sample_dims), strict=True
-    )
-    return math.gcd(*(x.shape[dim] for x, dim in leaves if dim is not None))
+    return math.gcd(*list_batch_sizes(batch, sample_dims))
 
 
 def split_batch_shapes(batch: PyTree, sample_dims: PyTree, count: int) -> PyTree:
@@ -96,6 +104,31 @@ def describe_examples(batch: PyTree, sample_dims: PyTree) -> str:
 def sample_spec(dim: int | None, axes: Axis) -> P:
     """Returns the spec that shards ``dim`` over ``axes``, or ``P()`` if ``dim`` is None."""
     return P() if dim is None else P(*[None] * dim, axes)
+
+
+def make_batch_spec(
+    shape: Sequence[int], mesh: Mesh, dim: int | None, axes: Sequence[str], position_dim: int | None
+) -> P:
+    """Returns the spec with which an array of a batch arrives on the devices.
+
+    ``axes`` shard ``dim``, and ``seq`` shards ``position_dim``. JAX has no uneven arrays, so a dim
+    that its axes do not divide arrives whole, and only the step shards it.
+    """
+    axes_by_dim: dict[int, Axis] = {}
+    for index, names in ((dim, axes), (position_dim, [SEQ])):
+        if index is not None and names and shape[index] % count_shards(tuple(names), mesh) == 0:
+            axes_by_dim.setdefault(index, axes_to_entry(names))
+    return P(*map(axes_by_dim.get, range(max(axes_by_dim, default=-1) + 1)))
+
+
+def describe_idle_devices(sizes: Sequence[int], num_shards: int) -> str:
+    """Returns a message if batches of these sizes leave half of the shards empty, or ``""``."""
+    if not sizes or 2 * max(sizes) > num_shards:
+        return ""
+    return (
+        f"{num_shards} devices cannot share a batch of {max(sizes)}. The result is right, but some "
+        f"idle or repeat each other's work; a multiple of {num_shards} examples avoids that"
+    )
 
 
 def _validate_dim(caller: str, path: str, leaf: Any, dim: Any) -> int | None:

@@ -21,8 +21,6 @@ import numpy as np
 from jax.sharding import Mesh, NamedSharding
 
 from jdml._typing import PyTree
-from jdml.sharding.batches.samples import sample_spec
-from jdml.sharding.rules import axes_to_entry
 from jdml.sharding.trees.divisibility import count_shards, entry_to_axes
 
 Order = tuple[int, ...]
@@ -88,7 +86,7 @@ def reorder(x: jax.Array, dim: int, old: Order, new: Order, sharding: NamedShard
     device_of_shard = numbers.transpose([mesh_axes.index(axis) for axis in axes]).ravel()
     senders = device_of_shard[find_sources(old, new, num_shards)]
     pairs = list(zip(senders.tolist(), device_of_shard.tolist(), strict=True))
-    spec = sample_spec(dim, axes_to_entry(axes))
+    spec = sharding.spec
     send = functools.partial(jax.lax.ppermute, axis_name=mesh_axes, perm=pairs)
     return jax.shard_map(send, mesh=mesh, in_specs=spec, out_specs=spec)(x)
 

@@ -10,7 +10,7 @@ order only within that worker. :mod:`.example_order` defines the orders.
 
 import functools
 import logging
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 import jax
@@ -18,7 +18,7 @@ import numpy as np
 from jax.sharding import Mesh, NamedSharding
 
 from jdml.runtime.warn import log_once_per_job
-from jdml.sharding.batches.samples import sample_spec
+from jdml.sharding.batches.samples import make_batch_spec
 from jdml.sharding.multihost.arrays import (
     axes_across_processes,
     get_local_indices,
@@ -34,7 +34,7 @@ from jdml.sharding.multihost.example_order import (
 )
 from jdml.sharding.multihost.examples import gather_examples
 from jdml.sharding.platforms import platform
-from jdml.sharding.rules import Axis, axes_to_entry
+from jdml.sharding.rules import Axis
 from jdml.sharding.trees.divisibility import count_shards, entry_to_axes, get_leaf_shape
 
 _log = logging.getLogger("jdml.sharding")
@@ -96,6 +96,10 @@ class BatchJoiner:
       mesh: The mesh of the step, with Auto axes.
       axes: The mesh axes that shard the batch dim.
       num_losses: The number of workers if each computes its own loss, and otherwise 1.
+
+    Attributes:
+      position_dims: The shape of a global array → the dim that ``seq`` shards. A planned step sets
+        it, so that each device receives only its positions.
     """
 
     def __init__(self, caller: str, mesh: Mesh, axes: Axis, num_losses: int) -> None:
@@ -104,13 +108,13 @@ class BatchJoiner:
         self._axes = entry_to_axes(axes)
         self._num_losses = num_losses
         self._num_shards = count_shards(axes, mesh)
+        self.position_dims: Mapping[tuple[int, ...], int | None] = {}
         # The routes of the latest batch, by the global sizes of its leaves.
         self._routes: dict[int, Route] = {}
 
     def get_sharding(self, shape: tuple[int, ...], dim: int | None) -> NamedSharding:
         """Returns a sharding of ``dim`` over the batch axes; replicated if it is not divisible."""
-        is_divisible = dim is not None and shape[dim] % self._num_shards == 0
-        return _shard_dim(self._mesh, dim if is_divisible else None, self._axes)
+        return _make_sharding(shape, self._mesh, dim, self._axes, self.position_dims.get(shape))
 
     def has_shared_shards(self, leaf: BatchLeaf) -> bool:
         """Checks whether several processes hold the same shard of this array of all examples."""
@@ -184,8 +188,9 @@ class BatchJoiner:
         route = self._routes[shape[dim]] = self._find_route(shape[dim])
         if route.local_axes is None:
             return self._put(gather_examples(x, dim), dim), None
-        local = _shard_dim(self._mesh, dim, route.local_axes)
-        target = self.get_sharding(shape, dim)
+        local = target = self.get_sharding(shape, dim)
+        if route.local_axes != self._axes:
+            local = _make_sharding(shape, self._mesh, dim, route.local_axes, None)
         array = _put_on_own_devices(x, dim, local, is_copy)
         if route.order == route.device_order and local == target:
             return array, None
@@ -273,8 +278,14 @@ def get_global_shape(local_shape: tuple[int, ...], dim: int) -> tuple[int, ...]:
 
 
 @functools.lru_cache(maxsize=256)  # This runs for each leaf in every step.
-def _shard_dim(mesh: Mesh, dim: int | None, axes: tuple[str, ...]) -> NamedSharding:
-    return NamedSharding(mesh, sample_spec(dim, axes_to_entry(axes)))
+def _make_sharding(
+    shape: tuple[int, ...],
+    mesh: Mesh,
+    dim: int | None,
+    axes: tuple[str, ...],
+    position_dim: int | None,
+) -> NamedSharding:
+    return NamedSharding(mesh, make_batch_spec(shape, mesh, dim, axes, position_dim))
 
 
 def _put_on_own_devices(x: Any, dim: int, sharding: NamedSharding, is_copy: bool) -> jax.Array:
@@ -287,7 +298,7 @@ def _put_on_own_devices(x: Any, dim: int, sharding: NamedSharding, is_copy: bool
         start, stop, _ = index[dim].indices(shape[dim])
         # `indices` has the global index of each local example, so this is a local offset.
         first = indices.searchsorted(start)
-        data = array[(*index[:dim], slice(first, first + stop - start))]
+        data = array[(*index[:dim], slice(first, first + stop - start), *index[dim + 1 :])]
         # The copy lets a loader reuse its buffer while the devices still read the batch.
         return data if is_copy and isinstance(x, np.ndarray) else np.array(data)
 

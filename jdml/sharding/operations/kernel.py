@@ -255,14 +255,20 @@ class _KernelSharding:
     """The specs of a kernel's operands and results, for the axes on its independent dims."""
 
     def __init__(
-        self, mesh: Any, axes: AxesByDim, operands: Sequence[Any], results: Sequence[Any]
+        self,
+        mesh: Any,
+        axes: AxesByDim,
+        operands: Sequence[Any],
+        results: Sequence[Any],
+        pads: bool = True,
     ) -> None:
         self.mesh, self.results = mesh, results
-        # A dim stays unsharded if it has size 1, or is not divisible by its number of shards.
-        self.axes = [
-            names if size > 1 and size % count_shards(names, mesh) == 0 else ()
-            for names, size in zip(axes, operands[0].shape, strict=False)
-        ]
+        self.axes = []
+        for dim, (names, size) in enumerate(zip(axes, operands[0].shape, strict=False)):
+            # An uneven dim is padded, unless a result is a sum over it.
+            can_pad = pads and all(result.shape[dim] == size for result in results)
+            is_shardable = size > 1 and (can_pad or size % count_shards(names, mesh) == 0)
+            self.axes.append(names if is_shardable else ())
         self.operand_specs = tuple(map(self._spec, operands))
         self.result_specs = list(map(self._spec, results))
 
@@ -282,7 +288,7 @@ class _KernelSharding:
 
     def in_shard_map(self, function: Callable[..., Any]) -> Callable[..., Any]:
         """Wraps a per-shard function in a ``shard_map`` in which all mesh axes are manual."""
-        return jax.shard_map(
+        mapped = jax.shard_map(
             self.with_psum(function),
             mesh=self.mesh,
             in_specs=self.operand_specs,
@@ -291,9 +297,21 @@ class _KernelSharding:
             check_vma=False,
         )
 
+        def call(*arrays: jax.Array) -> list[jax.Array]:
+            padded = mapped(*map(self._pad, arrays, self.operand_specs))
+            pairs = zip(padded, self.results, strict=True)
+            return [x[tuple(map(slice, global_type.shape))] for x, global_type in pairs]
+
+        return call
+
+    def _pad(self, x: jax.Array, spec: P) -> jax.Array:
+        for dim, entry in enumerate(spec):
+            x = pad_dim_to_multiple(x, dim, count_shards(entry, self.mesh))
+        return x
+
 
 class _SequenceKernelSharding(_KernelSharding):
-    """A kernel sharding that also shards the sequence over ``axis``, padding it if necessary."""
+    """A kernel sharding that also shards the sequence over ``axis``."""
 
     def __init__(
         self,
@@ -313,24 +331,10 @@ class _SequenceKernelSharding(_KernelSharding):
         return P(*spec, self.axis) if is_sequence_sharded(array) else spec
 
     def in_shard_map(self, function: Callable[..., Any]) -> Callable[..., Any]:
-        dim, axis_size = len(self.axes), self.mesh.shape[self.axis]
         exchanging = with_sequence_exchange(
-            function, self.axis, dim, self.operands, self.results, self.repeated_keys
+            function, self.axis, len(self.axes), self.operands, self.results, self.repeated_keys
         )
-        mapped = super().in_shard_map(exchanging)
-
-        def call(*arrays: jax.Array) -> list[jax.Array]:
-            padded = (
-                pad_dim_to_multiple(x, dim, axis_size) if is_sequence_sharded(x) else x
-                for x in arrays
-            )
-            pairs = zip(mapped(*padded), self.results, strict=True)
-            return [
-                jax.lax.slice_in_dim(x, 0, global_type.shape[dim], axis=dim)
-                for x, global_type in pairs
-            ]
-
-        return call
+        return super().in_shard_map(exchanging)
 
 
 def _with_custom_partitioning(
@@ -341,7 +345,7 @@ def _with_custom_partitioning(
     def partition(mesh: Mesh, shapes: Sequence[Any], _: Any) -> tuple[Any, ...]:
         spec = getattr(shapes[0].sharding, "spec", ())
         sharding = _KernelSharding(
-            mesh, tuple(map(entry_to_axes, spec[:num_dims])), operands, results
+            mesh, tuple(map(entry_to_axes, spec[:num_dims])), operands, results, pads=False
         )
         specs = (sharding.result_specs, sharding.operand_specs)
         shardings = jax.tree.map(lambda spec: NamedSharding(mesh, spec), specs)

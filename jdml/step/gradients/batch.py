@@ -21,10 +21,13 @@ from jdml.runtime.warning_categories import PerformanceWarning
 from jdml.sharding.batches.samples import (
     batch_size_gcd,
     describe_examples,
+    describe_idle_devices,
+    list_batch_sizes,
     resolve_sample_dims,
     sample_spec,
 )
 from jdml.sharding.constrain import manual_axes, remove_spec_axes
+from jdml.sharding.mesh import SEQ
 from jdml.sharding.paths import leaves_with_paths
 from jdml.sharding.trees.divisibility import count_shards
 from jdml.step.gradients.config import GradientConfig
@@ -49,9 +52,9 @@ def split_batch(config: GradientConfig, batch: PyTree, may_warn: bool) -> PyTree
         if not dims:
             raise ValueError("step: the batch has no leaves.")
         if may_warn:
-            _warn_if_replicated(config, batch, dims)
+            _warn_of_idle_devices(config, batch)
         return jax.tree.map(lambda leaf: leaf[None], shard_divisible_leaves(config, batch))
-    # Micro-batches that jdml has chosen are replicated if they cannot be sharded evenly.
+    # Micro-batches that jdml has chosen may be uneven. The gradient's passes then pad them.
     is_chosen_by_jdml = config.if_inexact == "raise"
     if is_chosen_by_jdml and not workers:
         micro_batch_size = batch_size_gcd(batch, config.sample_dims) // config.accumulate
@@ -65,7 +68,9 @@ def split_batch(config: GradientConfig, batch: PyTree, may_warn: bool) -> PyTree
             size = leaf.shape[dim] // config.num_workers
             leaf = leaf.reshape(*leaf.shape[:dim], config.num_workers, size, *leaf.shape[dim + 1 :])
             leaf = jnp.moveaxis(leaf, dim, 0)
-        return constrain_on(mesh, leaf, PartitionSpec(workers, *sample_spec(dim, axes or None)))
+        return constrain_on(
+            mesh, leaf, PartitionSpec(workers, *_make_spec(mesh, leaf.ndim - 1, dim, axes))
+        )
 
     return _map_with_dims(config, split, batch)
 
@@ -79,7 +84,7 @@ def split_micro_batches(config: GradientConfig, batch: PyTree) -> PyTree:
     def split(leaf: jax.Array, dim: int | None) -> jax.Array:
         if dim is None:
             return jnp.broadcast_to(leaf, (config.accumulate, *leaf.shape))
-        spec = PartitionSpec(None, *sample_spec(dim, config.batch_axes or None))
+        spec = PartitionSpec(None, *_make_spec(config.mesh, leaf.ndim, dim, config.batch_axes))
         return constrain_on(config.mesh, SplitDim(dim).split(leaf, config.accumulate), spec)
 
     return _map_with_dims(config, split, batch)
@@ -184,21 +189,24 @@ def shard_divisible_leaves(config: GradientConfig, batch: PyTree) -> PyTree:
     def shard(leaf: jax.Array, dim: int | None) -> jax.Array:
         if dim is None or leaf.shape[dim] % num_shards:
             return leaf
-        return constrain_on(config.mesh, leaf, sample_spec(dim, config.batch_axes or None))
+        return constrain_on(
+            config.mesh, leaf, _make_spec(config.mesh, leaf.ndim, dim, config.batch_axes)
+        )
 
     return _map_with_dims(config, shard, batch)
 
 
-def _warn_if_replicated(config: GradientConfig, batch: PyTree, dims: list[int | None]) -> None:
+def _make_spec(mesh: Mesh, ndim: int, dim: int | None, axes: tuple[str, ...]) -> PartitionSpec:
+    """Shards the examples over ``axes``. If the mesh has ``seq``, it may shard any other dim."""
+    if dim is None or mesh.shape.get(SEQ, 1) == 1 or SEQ in axes:
+        return sample_spec(dim, axes or None)
+    entries = (axes or None if i == dim else PartitionSpec.UNCONSTRAINED for i in range(ndim))
+    return PartitionSpec(*entries)
+
+
+def _warn_of_idle_devices(config: GradientConfig, batch: PyTree) -> None:
     num_shards = count_shards(config.batch_axes, config.mesh)
-    if num_shards == 1:
-        return
-    for leaf, dim in zip(jax.tree.leaves(batch), dims, strict=True):
-        if dim is not None and leaf.shape[dim] % num_shards == 0:
-            return
-    warn_once_per_job(
-        f"step: the {num_shards} devices on axes {config.batch_axes} divide no leaf of the batch. "
-        "The result is right, but devices repeat each other's work; use a multiple of "
-        f"{num_shards} samples. Here {describe_examples(batch, config.sample_dims)}.",
-        PerformanceWarning,
-    )
+    sizes = list_batch_sizes(batch, config.sample_dims)
+    if message := describe_idle_devices(sizes, num_shards):
+        examples = describe_examples(batch, config.sample_dims)
+        warn_once_per_job(f"step: {message}. Here {examples}.", PerformanceWarning)

@@ -47,8 +47,8 @@ class GradientConfig:
       if_inexact: What happens if no exact split into micro-batches is found. ``"average"`` gives
         each a separate loss, if a check finds that this changes no result. ``"raise"`` is for
         micro-batches that jdml has chosen. ``"whole batch"`` does without them.
-      warns_of_uneven_batch: Whether the first trace warns if the batch size is not divisible by the
-        device count.
+      is_plain: Whether only the batch gets sharding constraints; see ``MemoryPolicy``.
+      warns_of_uneven_batch: Whether the first trace warns if the batch leaves many devices idle.
       overlaps_scans: Whether a scanned layer's gradients are sent during the next layer.
     """
 
@@ -61,6 +61,7 @@ class GradientConfig:
     rules: Rules | None
     sample_dims: PyTree = 0
     constrain_activations: bool = True
+    is_plain: bool = False
     warns_of_uneven_batch: bool = True
     overlaps_scans: bool = False
     # Micro-batches

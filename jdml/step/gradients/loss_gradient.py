@@ -77,7 +77,6 @@ class LossGradient(Gradient):
 
     Args:
       config, layout: The loss, and its weights.
-      num_side_inputs: The number of leaves at the end of the weights that are really data.
 
     Attributes:
       loss_fn: The loss. A pipeline has been given the step's shardings.
@@ -90,9 +89,7 @@ class LossGradient(Gradient):
         They are summed exactly, wholly or in part, before any compression.
     """
 
-    def __init__(
-        self, config: GradientConfig, layout: WeightLayout, num_side_inputs: int = 0
-    ) -> None:
+    def __init__(self, config: GradientConfig, layout: WeightLayout) -> None:
         self.config = config
         self._layout = layout
         self.call = LossCaller(config, layout)
@@ -106,7 +103,7 @@ class LossGradient(Gradient):
             config.rules,
             config.constrain_activations,
             deferred=self.deferred,
-            num_side_inputs=num_side_inputs,
+            is_plain=config.is_plain,
             overlaps_scans=config.overlaps_scans,
         )
         self.loss_fn: Callable[..., Any] = self.call.loss_fn

@@ -161,6 +161,7 @@ def build_step(task: Task, plan: StepPlan) -> BuiltStep:
         local_steps=task.local_steps,
         shares_keys=task.has_auto_local_steps and task.average is None,
         constrain_activations=options.constrain_activations,
+        is_plain=plan.is_plain,
         is_optimized=plan.is_optimized.value,
     )
     xla_options = get_compiler_options(options, mesh, plan.policy, [task])
@@ -169,6 +170,8 @@ def build_step(task: Task, plan: StepPlan) -> BuiltStep:
     # batch. The example batch may have been global, so this is checked at the first local one.
     if not task.loss_per_worker:
         step.placer.check_joinable = functools.partial(check_no_pairing_in_loss, task)
+    if plan.positions is not None and not task.is_batch_placed:
+        step.placer.joiner.position_dims = plan.positions.input_dims
     key = jax.eval_shape(jax.random.key, 0)
     abstract = init_state.abstract(task.params, key, _shard_model_state(task, mesh))
     if task.loss_per_worker or task.accumulate > 1 or options.privacy:

@@ -62,7 +62,7 @@ class ForwardContext:
         """The mesh axes that shard the batch; None for the default."""
         mesh = self.plan.mesh.value
         # The default might include the sequence axis, and omit the expert axis.
-        if self.plan.sequence.value or "expert" in get_batch_axes(mesh):
+        if self.plan.positions or "expert" in get_batch_axes(mesh):
             return get_batch_axes(mesh)
         if self.plan.stages.value is not None and self.task.options.rules is None:
             return [axis for axis in mesh.shape if axis != "model"]

@@ -84,8 +84,8 @@ class ForwardProgram(BatchProgram):
         rules = None if options.rules is None else options.rules.with_fsdp_codec(None)
         mesh = context.plan.mesh.value
         settings = get_option_settings(options)
-        shards_rows = context.plan.sequence.value == "rows"
-        self._passes = ForwardPasses(settings, context.plan.attention.value, mesh, shards_rows)
+        may_store_scores = context.plan.may_store_scores
+        self._passes = ForwardPasses(settings, context.plan.attention.value, mesh, may_store_scores)
         super().__init__(caller, forward, mesh, rules, context.batch_axes, host_batch, sample_dims)
         self._caller, self._context = caller, context
         # The cache logs each message only once.

@@ -72,7 +72,7 @@ class WorkerPlanners:
         plan = self.new.current.plan
         has_same_workers = num_workers == plan.mesh.value.shape[WORKERS]
         # Newly sharding image rows would change the shards in which gradients are compressed.
-        suits_run = has_same_workers and not kept_workers.adds_sharded_rows(plan, sizes)
+        suits_run = has_same_workers and not kept_workers.adds_seq_axis(plan, sizes)
         if num_workers is None or suits_run:
             return self.new
         if not jax.sharding.get_abstract_mesh().empty:  # JAX rejects a step on another mesh.

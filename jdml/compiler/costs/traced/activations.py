@@ -25,8 +25,9 @@ from jdml.compiler.analysis.residuals import Residual, num_bytes
 from jdml.compiler.costs.layout import Layout
 from jdml.compiler.costs.traced.blocks import GroupCheckpoints, RecomputableBlocks
 from jdml.compiler.costs.traced.mixtures import LossMixtures
+from jdml.compiler.gradient_passes.auto_sharding.positions.dims import Positions
+from jdml.compiler.gradient_passes.auto_sharding.positions.exchanges import Exchange, list_exchanges
 from jdml.compiler.gradient_passes.auto_sharding.residual_stream import ResidualStreams
-from jdml.compiler.gradient_passes.auto_sharding.sequence_dims import SequenceDims
 from jdml.compiler.gradient_passes.auto_sharding.weight_sharding import WeightSharding
 from jdml.compiler.loss_passes.remat import RematGroup, RematPolicy
 from jdml.tracing.walk import get_dtype, get_shape
@@ -51,7 +52,7 @@ class ActivationMemory:
 
     Attributes:
       sharding: Each dim's role (``"batch"``, ``"model"``, none), and the global forward ``flops``.
-      sequence_dims: The dims that jdml shards over ``seq``, or None.
+      positions: The dims that jdml shards over ``seq``, or None.
       sharded_experts: The mixtures of the loss, or None without expert parallelism.
     """
 
@@ -60,7 +61,7 @@ class ActivationMemory:
     sharding: WeightSharding
     layout: Layout
     num_micro_batches: int
-    sequence_dims: SequenceDims | None
+    positions: Positions | None
     sharded_experts: LossMixtures | None
     # The bytes of one copy of each residual. Models that differ only in remat policies share it.
     _residual_bytes: dict[Hashable, float] = dataclasses.field(default_factory=dict, kw_only=True)
@@ -70,10 +71,28 @@ class ActivationMemory:
         """The factor by which a chip's micro-batch is smaller than the global batch."""
         return self.layout.num_batch_shards * self.num_micro_batches
 
+    @functools.cached_property
+    def batch_padding(self) -> float:
+        """The ratio of a chip's examples to its share; above 1 if its shards are padded."""
+        largest = max(self.graph.batch, key=lambda array: array.size, default=None)
+        dims = filter(self.graph.get_example_layout, largest.dims if largest else ())
+        size = next((self.graph.sizes[dim] for dim in dims), self.num_batch_splits)
+        return math.ceil(size / self.num_batch_splits) * self.num_batch_splits / max(size, 1)
+
+    @functools.cached_property
+    def exchanges(self) -> list[Exchange]:
+        """What the forward pass exchanges over ``seq``."""
+        return list_exchanges(self.positions, self.num_batch_splits) if self.positions else []
+
     def with_policies_of(self, blocks: RecomputableBlocks) -> ActivationMemory:
         """Returns the model for the same blocks with other policies. It shares their sizes."""
         variant = dataclasses.replace(self, blocks=blocks)
-        for name in ("_bytes_without_remat", "_bytes_by_group", "_kept_bytes_by_group"):
+        for name in (
+            "exchanges",
+            "_bytes_without_remat",
+            "_bytes_by_group",
+            "_kept_bytes_by_group",
+        ):
             vars(variant)[name] = getattr(self, name)  # where a cached property keeps its value
         return variant
 
@@ -186,15 +205,15 @@ class ActivationMemory:
 
     def shard_bytes(self, array: GraphArray) -> float:
         """Returns the per-chip bytes of an activation or a weight, as a matmul needs it."""
-        splits = {"batch": self.num_batch_splits, "model": self.layout.model}
+        splits = {"batch": self.num_batch_splits / self.batch_padding, "model": self.layout.model}
         num_splits = math.prod(splits[role] for role in self.sharding.get_dim_roles(array) if role)
         if self.sharded_experts and array in self.sharded_experts.kernels:
             num_splits *= self.layout.expert
         local_bytes = array.num_bytes / num_splits
         # If the model's rules shard the sequence, assume that they shard every activation.
-        dims = self.sequence_dims
-        has_sequence_dim = dims.find_dims(array) if dims else self.graph.depends_on_batch(array)
-        return local_bytes / self.layout.seq if has_sequence_dim else local_bytes
+        dims = self.positions
+        has_positions = dims.find_dims(array) if dims else self.graph.depends_on_batch(array)
+        return local_bytes / self.layout.seq if has_positions else local_bytes
 
     def is_sequence_parallel(self, array: GraphArray) -> bool:
         """Checks whether ``model`` shards the tokens of this activation between the matmuls."""

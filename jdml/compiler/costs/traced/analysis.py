@@ -24,12 +24,8 @@ from jdml.compiler.costs.traced.mixtures import LossMixtures
 from jdml.compiler.costs.traced.stages import PipelineLayers
 from jdml.compiler.costs.traced.uses import find_recomputations, find_weight_uses
 from jdml.compiler.gradient_passes.auto_sharding.infer import trace_loss
-from jdml.compiler.gradient_passes.auto_sharding.sequence_dims import SequenceDims
-from jdml.compiler.gradient_passes.auto_sharding.spatial_dims import (
-    SpatialDims,
-    find_position_dims,
-    is_sequence_model,
-)
+from jdml.compiler.gradient_passes.auto_sharding.positions.dims import Positions
+from jdml.compiler.gradient_passes.auto_sharding.positions.search import PositionSearch
 from jdml.compiler.gradient_passes.auto_sharding.weight_sharding import (
     WeightSharding,
     choose_weight_sharding,
@@ -57,8 +53,6 @@ class LossAnalysis:
         self._loss_fn = loss_fn
         self._call = PipelineLossCall(loss, params, model_state, batch, key, dims, BASIC_AXES)
         self.choose_sharding = functools.cache(self._choose_sharding)
-        self.find_sequence_dims = functools.cache(self._find_sequence_dims)
-        self.shards_rows = functools.cache(self._shards_rows)
         self.merge_operations = functools.cache(self._merge_operations)
         self._weight_uses = functools.cache(lambda: find_weight_uses(self.graph))
         self._recomputations = functools.cache(lambda: find_recomputations(self.graph, self.blocks))
@@ -95,21 +89,27 @@ class LossAnalysis:
         with no_mesh():
             return self._call.trace()
 
-    def specs(self, sizes: Mapping[str, int]) -> PyTree:
+    def specs(self, sizes: Mapping[str, int], min_size_for_seq: int = 0) -> PyTree:
         """Returns the specs that :func:`jdml.sharding.infer_specs` gives for these axis sizes."""
         structure = jax.tree.structure(self._call.params)
-        sharding = choose_weight_sharding(self._whole_graph, sizes)
+        sharding = choose_weight_sharding(
+            self._whole_graph, sizes, min_size_for_seq=min_size_for_seq
+        )
         return jax.tree.unflatten(structure, sharding.specs)
 
     @functools.cached_property
     def blocks(self) -> RecomputableBlocks:
         return RecomputableBlocks(self.graph)
 
+    def find_positions(self, layout: Layout, num_micro_batches: int = 1) -> Positions | None:
+        """Returns the dims that the layout's ``seq`` would shard, if any."""
+        if layout.seq == 1:
+            return None
+        return self._position_search.find(layout.seq, layout.num_batch_shards * num_micro_batches)
+
     @functools.cached_property
-    def sequence_length(self) -> int:
-        """The length of the longest attention, or 0 unless all attention is jdml's."""
-        dims = SequenceDims(self.graph, 1)
-        return 0 if dims.find_unfused_attention() else dims.max_length
+    def _position_search(self) -> PositionSearch:
+        return PositionSearch(self.graph)
 
     @functools.cached_property
     def mixtures(self) -> LossMixtures:
@@ -135,10 +135,10 @@ class LossAnalysis:
             default = self.activations(self.blocks, layout, accumulate)
             self._activations[key] = default.with_policies_of(blocks)
         elif key not in self._activations:
-            dims = self.find_sequence_dims(layout.seq) if layout.seq > 1 else None
+            positions = self.find_positions(layout, num_micro_batches)
             sharding, experts = self.choose_sharding(layout.model), self.get_sharded_experts(layout)
             self._activations[key] = ActivationMemory(
-                self.graph, blocks, sharding, layout, num_micro_batches, dims, experts
+                self.graph, blocks, sharding, layout, num_micro_batches, positions, experts
             )
         return self._activations[key]
 
@@ -163,23 +163,10 @@ class LossAnalysis:
         """
         return choose_weight_sharding(self.graph, {"model": model_axis_size})
 
-    def _find_sequence_dims(self, seq_axis_size: int) -> SequenceDims | None:
-        """Returns the dims that ``seq`` would shard: rows, or the sequence of jdml's attention."""
-        dims = find_position_dims(self.graph, seq_axis_size)
-        if dims is None or isinstance(dims, SpatialDims):
-            return dims
-        return None if dims.find_unfused_attention() else dims
-
-    def _shards_rows(self, seq_axis_size: int) -> bool:
-        """Checks whether ``seq`` would shard rows, and not just attention's sequence."""
-        if not isinstance(self.find_sequence_dims(seq_axis_size), SpatialDims):
-            return False
-        return not is_sequence_model(SequenceDims(self.graph, seq_axis_size))
-
     def _merge_operations(
         self,
         model_axis_size: int,
-        sequence_dims: SequenceDims | None,
+        positions: Positions | None,
         has_stages: bool,
         sharded_experts: LossMixtures | None,
     ) -> MergedOperations:
@@ -187,7 +174,7 @@ class LossAnalysis:
         return merge_operations(
             self.graph,
             self.choose_sharding(model_axis_size),
-            sequence_dims,
+            positions,
             in_stages,
             self._weight_uses(),
             self._recomputations(),

@@ -45,7 +45,6 @@ from jdml.compiler.costs.traced.mixtures import LossMixtures
 from jdml.compiler.costs.traced.stages import PipelineStepCosts
 from jdml.compiler.costs.traced.step import StepCosts
 from jdml.compiler.costs.traced.unknown_memory import find_unknown_operation
-from jdml.compiler.gradient_passes.auto_sharding.spatial_dims import is_convolutional
 from jdml.compiler.gradient_passes.frozen import FrozenSelector, filter_trainable, split_frozen
 from jdml.compiler.loss_passes.remat import FractionPolicy, OthersPolicy
 from jdml.compiler.pipeline.automatic.micro_batches import choose_micro_batches
@@ -97,6 +96,8 @@ class TracedRun(PlannedRun):
     remat_policy: FractionPolicy = "full"
     is_lower_bound: bool = True
     activation_scale: float = 1.0
+    pads_examples: bool = False
+    min_size_for_seq: int = 0
 
     def __post_init__(self) -> None:
         check_int("LossCase", "accumulate", self.accumulate)
@@ -109,11 +110,11 @@ class TracedRun(PlannedRun):
                 "LossCase: params holds an NNX module; as for make_step, pass the state of "
                 "nnx.split(model), and merge it in loss_fn."
             )
-        if not self._num_samples():
+        if not self.count_examples():
             shapes = [x.shape for x in jax.tree.leaves(self.batch)]
             refuse("LossCase", "batch", shapes, "arrays with samples")
 
-    def _num_samples(self) -> int:
+    def count_examples(self) -> int:
         """Returns the batch size of the largest leaf; the leaves of a GNN's batch can differ."""
         dims = resolve_sample_dims("LossCase", self.batch, self.sample_dims)
         leaves = zip(jax.tree.leaves(self.batch), dims, strict=True)
@@ -124,15 +125,13 @@ class TracedRun(PlannedRun):
     @property
     def summary(self) -> RunSummary:
         num_params = sum(x.size for x in jax.tree.leaves(self.params))
-        return RunSummary(num_params, (self._num_samples(),), f"accumulate={self.accumulate}")
+        return RunSummary(num_params, (self.count_examples(),), f"accumulate={self.accumulate}")
 
     def layouts(self, only: Sequence[Layout] = ()) -> list[Layout]:
         if only:
             return list(only)
         basic_layouts = self._enumerate_layouts()
-        # This check avoids analyzing every size of `seq` if that axis has nothing to shard.
-        tries_seq = self.sequence_length or self.may_shard_rows
-        seq_layouts = self._enumerate_layouts("seq") if tries_seq else []
+        seq_layouts = self._enumerate_layouts("seq") if "seq" in self.more_axes else []
         candidates = basic_layouts + seq_layouts
         if "expert" in self.more_axes and self.mixtures.has_grouped:
             candidates += split_off_experts(candidates, self.mixtures.axis_sizes)
@@ -154,7 +153,7 @@ class TracedRun(PlannedRun):
     @functools.cached_property
     def pipelines(self) -> list[Layout]:
         """The possible layouts with stages, each with the default number of micro-batches."""
-        batch_size = self._num_samples() // self.accumulate
+        batch_size = self.count_examples() // self.accumulate
         candidates = []
         for mesh in self._enumerate_layouts("stage"):
             with contextlib.suppress(ValueError):  # the batch is too small
@@ -181,16 +180,19 @@ class TracedRun(PlannedRun):
         return self._analysis.layers().preserves_results(count, self.whole_batch, max_passes)
 
     def refusal(self, layout: Layout) -> str | None:
-        batch_size = self._num_samples()
-        if batch_size % (layout.num_batch_shards * self.accumulate):
+        batch_size = self.count_examples()
+        is_padded = self.pads_examples and layout.stage == 1
+        if batch_size % ((1 if is_padded else layout.num_batch_shards) * self.accumulate):
             axes = "data × fsdp × expert" if layout.expert > 1 else "data × fsdp"
             divisor = f"{axes} × accumulate = {layout.num_batch_shards * self.accumulate}"
             return f"{divisor} does not divide the batch, {batch_size}"
         return (
-            find_size_conflict(layout, self.topology, batch_size // self.accumulate)
+            find_size_conflict(
+                layout, self.topology, batch_size // self.accumulate, is_padded=is_padded
+            )
             or self._find_expert_conflict(layout)
             or self._find_stage_conflict(layout)
-            or self._find_sequence_conflict(layout)
+            or self._find_seq_conflict(layout)
         )
 
     @property
@@ -219,30 +221,14 @@ class TracedRun(PlannedRun):
             return str(error)
         return None
 
-    @property
-    def sequence_length(self) -> int:
-        """The length that a ``seq`` axis must divide, or 0 if that axis is not tried."""
-        return self._analysis.sequence_length if "seq" in self.more_axes else 0
+    def shards_attended_sequence(self, layout: Layout) -> bool:
+        """Checks whether the layout's ``seq`` divides a transformer's sequence."""
+        positions = self._analysis.find_positions(layout)
+        return positions is not None and positions.is_attended_sequence
 
-    @functools.cached_property
-    def may_shard_rows(self) -> bool:
-        """Whether ``seq`` is tried for a spatial dim."""
-        return "seq" in self.more_axes and is_convolutional(self._analysis.graph)
-
-    def shards_rows(self, layout: Layout) -> bool:
-        """Checks whether the layout's ``seq`` is for a spatial dim, not attention's sequence."""
-        return layout.seq > 1 and self._analysis.shards_rows(layout.seq)
-
-    def _find_sequence_conflict(self, layout: Layout) -> str | None:
-        if layout.seq == 1:
-            return None
-        if (dims := self._analysis.find_sequence_dims(layout.seq)) is None:
-            return (
-                "seq needs a loss whose attention is jdml's (see jdml.rewrite.fuse_attention), or "
-                f"convolutions of at least {layout.seq} rows"
-            )
-        if dims.max_length % layout.seq and not self.shards_rows(layout):
-            return f"seq={layout.seq} does not divide the {dims.max_length} positions"
+    def _find_seq_conflict(self, layout: Layout) -> str | None:
+        if layout.seq > 1 and self._analysis.find_positions(layout) is None:
+            return f"seq needs examples with a dim of at least {layout.seq} positions"
         return None
 
     def estimate(self, layout: Layout) -> Prediction:
@@ -374,7 +360,7 @@ class TracedRun(PlannedRun):
             run = dataclasses.replace(self, remat="auto")
             recomputed = describe_recomputed(run.predict(layout).recomputed, self.blocks.num_blocks)
             yield f"remat='auto', which recomputes {recomputed}", run
-        local_batch = self._num_samples() // (layout.num_batch_shards * layout.micro_batches)
+        local_batch = self.count_examples() // (layout.num_batch_shards * layout.micro_batches)
         divisors = [n for n in range(self.accumulate + 1, local_batch + 1) if local_batch % n == 0]
         for accumulate in divisors:
             run = dataclasses.replace(self, accumulate=accumulate)
@@ -390,14 +376,17 @@ class TracedRun(PlannedRun):
     def _make_step_costs(self, layout: Layout) -> StepCosts:
         activations, has_stages = self.activations(layout), layout.stage > 1
         merged = self._analysis.merge_operations(
-            layout.model, activations.sequence_dims, has_stages, activations.sharded_experts
+            layout.model, activations.positions, has_stages, activations.sharded_experts
         )
         trained, has_workers = self._is_trained, self._has_workers(layout)
         common = activations, merged, self.topology, layout, self.accumulate, trained, has_workers
         if has_stages:
             return PipelineStepCosts(*common, self._analysis.layers())
         return StepCosts(
-            *common, forward_passes=self.forward_passes, whole_batch_bytes=self.whole_batch_bytes
+            *common,
+            forward_passes=self.forward_passes,
+            whole_batch_bytes=self.whole_batch_bytes,
+            min_size_for_seq=self.min_size_for_seq,
         )
 
     def _has_workers(self, layout: Layout) -> bool:

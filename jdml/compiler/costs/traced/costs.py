@@ -232,8 +232,10 @@ class TracedCostModel:
         Pipelines get none, because they already split the batch into micro-batches.
         """
         batch_size = batch_size_gcd(self.base_run.batch, self.base_run.sample_dims)
-        if not self.may_accumulate or layout.stage > 1 or batch_size % layout.num_batch_shards:
+        if not self.may_accumulate or layout.stage > 1:
             return []
+        if batch_size % layout.num_batch_shards:  # Each micro-batch is padded.
+            return [] if self._loss_per_worker else _list_spaced_divisors(batch_size, above=1)
         return _list_spaced_divisors(batch_size // layout.num_batch_shards, above=1)
 
     def _num_workers(self, layout: Layout) -> int:

@@ -20,7 +20,7 @@ from jdml.compiler.analysis.graph import (
 from jdml.compiler.costs.layout import Layout
 from jdml.compiler.costs.traced.mixtures import LossMixtures, Mixture
 from jdml.compiler.costs.traced.uses import Recomputation, WeightUse
-from jdml.compiler.gradient_passes.auto_sharding.sequence_dims import SequenceDims
+from jdml.compiler.gradient_passes.auto_sharding.positions.dims import Positions
 from jdml.compiler.gradient_passes.auto_sharding.weight_sharding import (
     TensorParallelShard,
     WeightSharding,
@@ -99,7 +99,7 @@ class MergedOperations(NamedTuple):
 def merge_operations(
     graph: DataflowGraph,
     sharding: WeightSharding,
-    sequence_dims: SequenceDims | None,
+    positions: Positions | None,
     in_stages: Container[GraphArray],
     uses: Sequence[Sequence[WeightUse]],
     recomputations: Mapping[GraphArray, Recomputation],
@@ -117,14 +117,14 @@ def merge_operations(
 
     # Operations with equal keys are merged, so a key has every property that StepCosts reads.
     def array_key(x: GraphArray) -> Hashable:
-        dims_on_seq = tuple(sequence_dims.find_dims(x)) if sequence_dims else ()
+        dims_on_seq = tuple(positions.find_dims(x)) if positions else ()
         return x.shape, x.dtype, sharding.get_dim_roles(x), dims_on_seq, x in in_stages
 
     def matmul_key(x: MatmulOp) -> Hashable:
-        kernel = sequence_dims.kernels.get(x.result) if sequence_dims else None
-        sequence_key = sequence_dims and (
+        kernel = positions.kernels.get(x.result) if positions else None
+        sequence_key = positions and (
             kernel and kernel.params["kernel"].repeated_keys,
-            sequence_dims.find_sharded_dim(x.result, x),
+            positions.find_sharded_dim(x.result, x),
         )
         structure = bool(x.unshardable_dims), x.ragged, x.visible_share, x.is_float8
         return *structure, sequence_key, *map(array_key, x.arrays)

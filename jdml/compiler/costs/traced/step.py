@@ -18,6 +18,7 @@ operations of a Python loop's layers.
 
 import dataclasses
 import functools
+import itertools
 import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
 
@@ -31,15 +32,15 @@ from jdml.compiler.costs.memory import Memory
 from jdml.compiler.costs.schedule.kernels import ATTENTION_BACKWARD_COST
 from jdml.compiler.costs.traced.activations import ActivationMemory
 from jdml.compiler.costs.traced.merged_operations import MergedOperations, ModelExchange
+from jdml.compiler.costs.traced.positions import list_position_transfers
 from jdml.compiler.costs.traced.ragged import (
     RaggedOverhead,
     count_buffer_bytes,
     estimate_ragged_overhead,
 )
-from jdml.compiler.costs.traced.rows import list_row_transfers
 from jdml.compiler.costs.traced.weight_traffic import WeightTraffic, count_sent_bytes
-from jdml.compiler.gradient_passes.auto_sharding.sequence_dims import SequenceDims
-from jdml.compiler.gradient_passes.auto_sharding.spatial_dims import SpatialDims
+from jdml.compiler.gradient_passes.auto_sharding.positions.dims import Positions
+from jdml.compiler.gradient_passes.auto_sharding.positions.search import MASKING_FACTOR
 from jdml.compiler.gradient_passes.auto_sharding.weight_sharding import FSDP_AXES
 from jdml.sharding.operations.kernel_exchange import HeadPartition
 
@@ -56,6 +57,7 @@ class StepCosts:
       has_workers: Whether the Optax chain exchanges the gradients over ``data``, instead of XLA.
       forward_passes: The number of forward passes per micro-batch, apart from rematerialization.
       whole_batch_bytes: The bytes on all chips that do not shrink with more micro-batches.
+      min_size_for_seq: See ``choose_weight_sharding``.
     """
 
     activations: ActivationMemory
@@ -68,6 +70,7 @@ class StepCosts:
     _: dataclasses.KW_ONLY
     forward_passes: int = 1
     whole_batch_bytes: int = 0
+    min_size_for_seq: int = 0
 
     @property
     def num_micro_batches(self) -> int:
@@ -150,7 +153,9 @@ class StepCosts:
         if not activations.graph.depends_on_batch(array):  # Weights arrive by collectives.
             return 0.0
         num_shards = self.layout.model if activations.is_sequence_parallel(array) else 1
-        return activations.shard_bytes(array) / num_shards
+        padding = activations.positions.get_padding_factor([array]) if activations.positions else 1
+        masking = MASKING_FACTOR if padding * activations.batch_padding > 1 else 1
+        return masking * padding * activations.shard_bytes(array) / num_shards
 
     def _sum_over_matmuls(
         self, count_bytes: Callable[[GraphArray], float], remat_fraction: float
@@ -179,8 +184,8 @@ class StepCosts:
         transfers = (
             *sum_transfers(weights),
             self._predict_model_traffic(remat_fraction),
-            *self._predict_sequence_traffic(remat_fraction),
-            *self._predict_row_traffic(remat_fraction),
+            *self._predict_attention_traffic(remat_fraction),
+            *self._predict_position_traffic(remat_fraction),
             self._predict_routing_traffic(remat_fraction),
             self._predict_expert_traffic(remat_fraction),
             *self._predict_data_traffic(algorithm),
@@ -233,23 +238,25 @@ class StepCosts:
 
     def _count_local_flops(self, matmuls: Iterable[MatmulOp], is_padded: bool = True) -> float:
         """Returns one chip's FLOPs for these matmuls in the forward pass."""
-        sharding, sequence_dims = self.activations.sharding, self.activations.sequence_dims
+        sharding, positions = self.activations.sharding, self.activations.positions
         total_flops = 0.0
         for matmul in matmuls:
             flops = matmul.flops * self._stage_work_fraction(matmul.result)
-            flops /= self.layout.num_batch_shards
+            flops *= self.activations.batch_padding / self.layout.num_batch_shards
             flops *= self._ragged_overhead(matmul).padding_factor if is_padded else 1
             if any("model" in sharding.get_dim_roles(array) for array in matmul.arrays):
                 flops /= self.layout.model
-            if sequence_dims and sequence_dims.is_sharded(matmul):
+            if positions and positions.is_sharded(matmul):
                 # `seq` divides the positions; in fused attention the heads, which may need padding.
-                heads = self._partition_heads(matmul, sequence_dims)
-                flops *= heads.padding_factor if heads else sequence_dims.get_padding_factor(matmul)
+                heads = self._partition_heads(matmul, positions)
+                flops *= (
+                    heads.padding_factor if heads else positions.get_padding_factor(matmul.arrays)
+                )
                 flops /= self.layout.seq
             total_flops += flops
         return total_flops
 
-    def _partition_heads(self, matmul: MatmulOp, dims: SequenceDims) -> HeadPartition | None:
+    def _partition_heads(self, matmul: MatmulOp, dims: Positions) -> HeadPartition | None:
         """Returns how ``seq`` divides an attention kernel's heads; None for other matmuls."""
         kernel = dims.kernels.get(matmul.result)
         if not kernel or not dims.exchanges_heads(kernel):
@@ -280,7 +287,9 @@ class StepCosts:
             for is_trained in (True, False):
                 indices = (i for i in weights.indices if self.is_trained[i] == is_trained)
                 if num_similar := sum(map(self._stage_weight_fraction, indices)):
-                    traffic = WeightTraffic(weights, *shared, is_trained, self.has_workers)
+                    traffic = WeightTraffic(
+                        weights, *shared, is_trained, self.has_workers, self.min_size_for_seq
+                    )
                     kinds.append((traffic, num_similar))
         return kinds
 
@@ -292,16 +301,21 @@ class StepCosts:
 
     def _predict_data_traffic(self, algorithm: Algorithm) -> Iterator[Transfer]:
         """Predicts the exchange over ``data``: during the backward pass, and after it."""
-        for overlaps in (True, False):
+        for overlaps, with_seq in itertools.product((True, False), repeat=2):
             gradient_bytes = num_calls = 0.0
             for traffic, num_similar in self._weight_traffic:
-                if traffic.overlaps_exchange(algorithm) == overlaps:
+                if (
+                    traffic.joins_seq_to_data == with_seq
+                    and traffic.overlaps_exchange(algorithm) == overlaps
+                ):
                     gradient_bytes += num_similar * traffic.count_exchanged_bytes()
                     num_calls += num_similar * traffic.count_exchange_calls()
             if num_float32s := int(gradient_bytes) // 4:
-                sent_bytes = algorithm.sent_bytes(self.layout.data, [num_float32s])
+                axis = "data+seq" if with_seq else "data"
+                num_replicas = self.layout.data * (self.layout.seq if with_seq else 1)
+                sent_bytes = algorithm.sent_bytes(num_replicas, [num_float32s])
                 num_calls = max(num_calls, 1) / algorithm.every
-                transfer = Transfer(algorithm.name, "data", sent_bytes, overlaps, num_calls)
+                transfer = Transfer(algorithm.name, axis, sent_bytes, overlaps, num_calls)
                 if algorithm.codec is None or not self.topology.has_network:
                     yield transfer
                     continue
@@ -403,19 +417,19 @@ class StepCosts:
         extra_cpu_halves = num_sums if self.topology.is_cpu else 0
         return (num_halves + extra_cpu_halves) / 2
 
-    def _predict_sequence_traffic(self, remat_fraction: float) -> Iterator[Transfer]:
-        """Predicts the all-to-alls around attention and the all-reduces over ``seq``.
+    def _predict_attention_traffic(self, remat_fraction: float) -> Iterator[Transfer]:
+        """Predicts the all-to-alls over ``seq`` around fused attention.
 
         Attention exchanges its four arrays (queries, keys, values, output), their gradients, and
         the output a second time. The backward pass also requests the other three arrays again, but
         XLA merges those exchanges.
         """
-        dims, num_shards = self.activations.sequence_dims, self.layout.seq
+        dims, num_shards = self.activations.positions, self.layout.seq
         if dims is None:
             return
         # The forward and the backward pass, and the recomputed part of another forward pass.
         num_passes = self.accumulate * (2 + self._recomputed_passes(remat_fraction))
-        attention_bytes = summed_bytes = num_kernels = 0.0
+        attention_bytes = num_kernels = 0.0
         for op in filter(dims.is_sharded, self.merged.matmuls):
             if heads := self._partition_heads(op, dims):
                 query_bytes, key_bytes = map(self._count_sent_bytes, op.operands.values())
@@ -424,28 +438,16 @@ class StepCosts:
                 four_arrays_bytes = 2 * num_passes * (query_bytes + key_bytes)
                 attention_bytes += op.repeats * (four_arrays_bytes + self.accumulate * query_bytes)
                 num_kernels += op.repeats
-            elif dims.find_sharded_dim(op.result, op) is None and not isinstance(dims, SpatialDims):
-                # The matmul sums over the sharded sequence dim, as for a query block.
-                unshard_factor = num_shards if dims.find_dims(op.result) else 1
-                summed_bytes += op.repeats * unshard_factor * self._count_sent_bytes(op.result)
         num_passes += self.accumulate / 4  # The second output is one of a pass's four arrays.
         label, sent_bytes = "positions for heads", attention_bytes * (1 - 1 / num_shards)
         num_calls = 2 * num_passes * num_kernels
         yield Transfer(label, "seq", sent_bytes, times=num_calls, pattern="all-to-all")
-        sent_bytes = all_reduce_bytes(num_shards, num_passes * summed_bytes)
-        yield Transfer("sums over the positions", "seq", sent_bytes, times=self.accumulate)
 
-    def _predict_row_traffic(self, remat_fraction: float) -> list[Transfer]:
-        """Predicts the halos and other exchanges of sharded rows; each pass has them once."""
+    def _predict_position_traffic(self, remat_fraction: float) -> list[Transfer]:
+        """Predicts the halos and other exchanges over ``seq``; each pass has them once."""
         num_passes = self.accumulate * (self._cost_in_forward_passes(remat_fraction) - 1)
-        return sum_transfers((transfer, num_passes) for transfer in self._row_transfers)
-
-    @functools.cached_property
-    def _row_transfers(self) -> list[Transfer]:
-        rows = self.activations.sequence_dims
-        if not isinstance(rows, SpatialDims):
-            return []
-        return list_row_transfers(rows, self.activations.num_batch_splits, self._count_sent_bytes)
+        transfers = list_position_transfers(self.activations.exchanges, self._count_sent_bytes)
+        return sum_transfers((transfer, num_passes) for transfer in transfers)
 
     @functools.cached_property
     def _temporary_bytes(self) -> float:

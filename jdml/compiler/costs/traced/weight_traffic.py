@@ -64,11 +64,18 @@ class WeightTraffic:
     num_micro_batches: int
     is_trained: bool
     has_workers: bool
+    min_size_for_seq: int
 
     @functools.cached_property
     def stored_bytes(self) -> float:
         """The bytes of a chip's shard."""
         return self.weights.shard.num_bytes / math.prod(self._axis_sizes.values())
+
+    @property
+    def joins_seq_to_data(self) -> bool:
+        """Whether one all-reduce over ``data`` and ``seq`` sums the gradient."""
+        is_replicated = self.layout.fsdp * self.layout.expert == 1 and not self._axis_sizes
+        return self.layout.seq > 1 and is_replicated and not self.has_workers
 
     def predict_sharding(
         self, forward_passes: int, checkpointed_fraction: float
@@ -98,7 +105,7 @@ class WeightTraffic:
             yield Transfer("weights", axis, sent_bytes, hidden=True, times=num_calls)
         other_axes = [axis for axis in (*FSDP_AXES, "seq") if axis not in self._axis_sizes]
         replicas = {axis: size for axis in other_axes if (size := getattr(self.layout, axis)) > 1}
-        if self.is_trained and replicas:
+        if self.is_trained and replicas and not self.joins_seq_to_data:
             label = "gradients of replicated weights"
             sent_bytes = all_reduce_bytes(math.prod(replicas.values()), self._gradient_bytes)
             yield Transfer(label, "+".join(replicas), sent_bytes, hidden=True)
@@ -131,7 +138,7 @@ class WeightTraffic:
             # table's. An all-gather sends half as much as an all-reduce of the same result.
             lookups = (use.matmul for use in self.weights.uses)
             row_bytes = sum(op.repeats * self._count_sent_bytes(op.result) for op in lookups)
-            return min(self._gradient_bytes, row_bytes * self.layout.data / 2)
+            return min(self._gradient_bytes, row_bytes * self._num_replicas / 2)
         return self._gradient_bytes
 
     def count_exchange_calls(self) -> float:
@@ -147,7 +154,7 @@ class WeightTraffic:
         if num_slices <= 1:  # All iterations share the weight, and its gradient is summed once.
             return 0.0
         num_matmuls = sum(use.matmul.repeats for use in self.weights.uses)
-        combine_bytes = get_combine_bytes(self.topology, self.layout.data)
+        combine_bytes = get_combine_bytes(self.topology, self.layout)
         return min(num_slices, num_matmuls, self.count_exchanged_bytes() / combine_bytes)
 
     def overlaps_exchange(self, algorithm: Algorithm) -> bool:
@@ -165,9 +172,15 @@ class WeightTraffic:
         is_layer = self.weights.recomputation.count_recomputations(layer_fraction=1) > 0
         return self.topology.is_gpu and is_layer and not (in_loop or algorithm.averages)
 
+    @property
+    def _num_replicas(self) -> int:
+        return self.layout.data * (self.layout.seq if self.joins_seq_to_data else 1)
+
     @functools.cached_property
     def _axis_sizes(self) -> dict[str, int]:
-        return self.weights.find_sharding_axes(self.layout)
+        sizes = self.weights.find_sharding_axes(self.layout)
+        is_small = math.prod(self.weights.shard.sizes) < self.min_size_for_seq
+        return {} if is_small and sizes.keys() == {"seq"} else sizes
 
     @functools.cached_property
     def _gathered_sizes(self) -> dict[str, int]:

@@ -19,13 +19,12 @@ Reading order:
 1. ``placement``: the default layout of each weight and activation.
 2. ``costs``: the bytes sent to reshard one array.
 3. ``partitioning``: the cheapest compute layout for each contraction, with an example. ``experts``
-   finds the experts of a mixture for it, and ``uneven_rows`` the rows that cannot be sharded.
+   finds the experts of a mixture for it.
 4. ``activations``, ``insert`` and ``constraint_writer``: the constraints for these layouts.
    ``expert_copies``: the rewrite for a layout with more devices than experts.
    ``model_gathers``: the operations that run on arrays gathered over the model axes.
    ``own_rows``: the lookups that need no constraints.
-5. ``sequence_dims`` and ``sequence``: the extension to context parallelism. ``spatial_dims``,
-   ``spatial_exchanges`` and ``spatial`` extend that to the rows of images. ``residual_stream`` and
+5. ``positions``: the extension that shards each example over ``seq``. ``residual_stream`` and
    ``sequence_parallel``: the extension that shards activations between tensor-parallel matmuls.
 6. ``weight_sharding``: the choice of weight specs over the ``model``, ``fsdp`` and ``expert`` axes.
 7. ``traffic`` and ``shared_buffers``: diagnostics for wasted communication, memory and computation.

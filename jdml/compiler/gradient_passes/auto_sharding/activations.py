@@ -56,8 +56,8 @@ result in reverse order.
 class ActivationConstraints:
     """The sharding constraints for the contractions, slices and scans of a graph."""
 
-    whole_row_nodes: Sequence[GraphNode] = ()
-    """The operations for :meth:`for_whole_rows`; set by a subclass."""
+    exchanging_nodes: Sequence[GraphNode] = ()
+    """The operations for :meth:`for_exchange`; set by a subclass."""
 
     def __init__(self, partitioning: ContractionPartitioning) -> None:
         self.partitioning = partitioning
@@ -65,6 +65,10 @@ class ActivationConstraints:
         self.dim_groups = partitioning.dim_groups
         self._model_gathers = ModelGathers(partitioning)
         self._own_rows = find_lookups_of_own_rows(self.placement.graph)
+
+    def for_argument(self, array: GraphArray) -> list[P]:
+        """Returns the constraint that shards an array of the batch, evenly or not."""
+        return self._make_specs(array, self.placement.get_default_layout(array))
 
     def for_contraction(self, contraction: MatmulOp) -> ArrayConstraints:
         """Returns the constraints on the operands and the result of a contraction."""
@@ -83,15 +87,10 @@ class ActivationConstraints:
         Activations are resharded between their default and compute layouts. Weights are only
         constrained where XLA would not choose the compute layout by itself.
         """
-        uneven_rows = self.partitioning.uneven_rows
-        if uneven_rows.gathers_weight(contraction):
-            return {array: self._make_specs(array, {}) for array in contraction.arrays}
         if self._is_left_to_xla(contraction):
             return {}
         constraints = {}
         for array in contraction.arrays:
-            if uneven_rows.is_partial_sum(array, contraction):
-                continue  # Without a constraint, XLA can add several before it all-reduces them.
             compute_layout = self.partitioning.get_array_layout(array, contraction)
             if self.dim_groups.has_batch_dim(array):
                 default_layout = self.get_default_layout(array)
@@ -177,12 +176,8 @@ class ActivationConstraints:
             constraints[weight] = self._make_weight_specs(weight, layout)
         return constraints
 
-    def for_reshape(self, operand: GraphArray, result: GraphArray) -> ArrayConstraints:
-        """Returns no constraints: XLA propagates batch and model axes through a reshape."""
-        return {}
-
-    def for_whole_rows(self, node: GraphNode) -> ArrayConstraints:
-        """Returns the constraints that give an operation all rows of a spatially sharded array."""
+    def for_exchange(self, node: GraphNode) -> ArrayConstraints:
+        """Returns the constraints for an operation that reads other devices' positions."""
         return {}
 
     def get_default_layout(self, activation: GraphArray) -> BatchAxisLayout:

@@ -60,6 +60,11 @@ class ConstraintWriter:
         self.add(equation.replace(invars=inputs, outvars=outputs), expand)
         self._equations += reversed(after)
 
+    def constrain_all_uses(self, equation: JaxprEqn, variable: Var, spec: P) -> None:
+        """Makes later equations read ``variable`` through a constraint at ``equation``'s line."""
+        constrained = self._replacements[id(variable)] = Var(variable.aval)
+        self._equations.append(self._make_constraint(equation, variable, constrained, spec))
+
     def finish(self, jaxpr: Jaxpr) -> Jaxpr:
         """Returns ``jaxpr`` with the new equations; the same object if none has changed."""
         if not self._replacements:

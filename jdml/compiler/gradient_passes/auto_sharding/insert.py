@@ -48,7 +48,7 @@ class ConstraintInserter:
         self._template = functools.cache(functools.partial(trace_constraint, mesh))
         nodes = specs.placement.graph.nodes
         self._nodes = {id(x.equations[-1]): x for x in nodes if x.name in ("reshape", "add")}
-        self._whole_row_nodes = {id(x.equations[-1]): x for x in specs.whole_row_nodes}
+        self._exchanging_nodes = {id(x.equations[-1]): x for x in specs.exchanging_nodes}
 
     def rewrite(self, jaxpr: Jaxpr, scope: GraphScope) -> Jaxpr:
         """Returns ``jaxpr`` with constraints inserted, including in its nested jaxprs.
@@ -96,7 +96,8 @@ class ConstraintInserter:
             specs = self._constraints.for_contraction(op)
             operands = op.operands
             # XLA partitions a scatter like the array that it updates, and would gather the buffer.
-            if 0 not in operands and any(map(self._is_shared_buffer, op.arrays)):
+            is_exchanging = id(equation) in self._exchanging_nodes
+            if 0 not in operands and (is_exchanging or any(map(self._is_shared_buffer, op.arrays))):
                 operands = {0: op.result, **operands}
             return operands, [op.result], self._sequence_parallelism.gather(op.arrays, specs)
         if slice_op := scope.slices.get(index):
@@ -105,15 +106,41 @@ class ConstraintInserter:
         if loop := scope.loops.get(index):
             specs = self._constraints.for_loop(loop, scope.inner[index, "jaxpr", None])
             return dict(enumerate((*loop.operands, *loop.stacked))), loop.results, specs
-        if node := self._whole_row_nodes.get(id(equation)):
-            specs = self._constraints.for_whole_rows(node)
-            return dict(enumerate(node.operands)), node.results, specs
-        if (node := self._nodes.get(id(equation))) is None:
+        specs = {}
+        if node := self._exchanging_nodes.get(id(equation)):
+            specs = self._constraints.for_exchange(node)
+        elif (node := self._nodes.get(id(equation))) is None:
             return {}, [], {}
         if node.name == "reshape":
-            arrays = node.operands[0], node.results[0]
-            specs = self._constraints.for_reshape(*arrays)
-            specs = self._sequence_parallelism.for_reshape(*arrays, specs)
-        else:
+            specs = self._sequence_parallelism.for_reshape(node.operands[0], node.results[0], specs)
+        elif node.name == "add":
             specs = self._sequence_parallelism.for_add(node)
         return dict(enumerate(node.operands)), node.results, specs
+
+
+class PlainInserter(ConstraintInserter):
+    """Constrains only the batch, and leaves all activations to XLA, as plain ``jax.jit`` does.
+
+    Kernels still get their mesh axes, because XLA cannot partition them.
+    """
+
+    def rewrite(self, jaxpr: Jaxpr, scope: GraphScope) -> Jaxpr:
+        jaxpr = super().rewrite(jaxpr, scope)
+        graph = self._constraints.placement.graph
+        if scope is not graph.scope or not jaxpr.eqns:
+            return jaxpr
+        writer = ConstraintWriter(self._template)
+        for variable, array in zip(jaxpr.invars, scope.arguments, strict=True):
+            if array in graph.batch and (specs := self._constraints.for_argument(array)):
+                writer.constrain_all_uses(jaxpr.eqns[0], variable, specs[0])
+        for equation in jaxpr.eqns:
+            writer.add(equation)
+        return writer.finish(jaxpr)
+
+    def _choose_expansion(self, op: MatmulOp | None) -> None:
+        return None
+
+    def _choose_constraints(
+        self, equation: JaxprEqn, index: int, scope: GraphScope
+    ) -> tuple[Mapping[int, GraphArray], Sequence[GraphArray], ArrayConstraints]:
+        return {}, [], {}

@@ -20,9 +20,8 @@ the table in ``costs``, ignoring its factor 7/8, the forward and backward pass s
 The same comparison decides to send looked-up rows instead of gathering an embedding table, to send
 tokens to their experts, and to leave logits sharded by vocabulary.
 
-Three kinds of contraction have no choice. A grouped matmul is always sharded by rows, and a later
-pass sends these to the devices of their experts. Experts stay sharded over the axis ``expert``. And
-``uneven_rows`` decides on one whose rows the devices do not divide.
+Two kinds of contraction have no choice. A grouped matmul is always sharded by rows, and a later
+pass sends these to the devices of their experts. Experts stay sharded over the axis ``expert``.
 """
 
 import collections
@@ -37,7 +36,6 @@ from jdml.compiler.gradient_passes.auto_sharding.expert_copies import (
 )
 from jdml.compiler.gradient_passes.auto_sharding.experts import EXPERT, find_experts, is_grouped_dot
 from jdml.compiler.gradient_passes.auto_sharding.placement import BatchAxisLayout
-from jdml.compiler.gradient_passes.auto_sharding.uneven_rows import UnevenRows
 
 BATCH_SHARDING_DISCOUNT = 0.9
 """Cost factor that favors sharding by batch.
@@ -61,7 +59,6 @@ class ContractionPartitioning:
     Attributes:
       contractions: The contractions that have a batch dimension.
       expert_groups: The dimension groups of the experts.
-      uneven_rows: The rows of the data that cannot be sharded.
     """
 
     def __init__(self, costs: ReshardCosts) -> None:
@@ -74,7 +71,6 @@ class ContractionPartitioning:
         ]
         self._unsplittable = {dim_groups.group_by_dim[dim] for dim in graph.unshardable_dims}
         self.expert_groups = {x.group for x in find_experts(graph)}
-        self.uneven_rows = UnevenRows(placement)
         # The result of the search: the layout of each contraction, and that of each region, keyed
         # by the dimension group that its activations share.
         self._layouts: dict[GraphArray, BatchAxisLayout] = {}
@@ -305,8 +301,6 @@ class ContractionPartitioning:
             options += stationary_layouts
         if op.kind == "lookup" or op.unshardable_dims:
             options += [dict.fromkeys(placement.batch_axes, group) for group in other_groups]
-        if (only_layout := self.uneven_rows.choose_layout(op)) is not None:
-            options = [only_layout]
         unshardable = {self.dim_groups.group_by_dim[dim] for dim in op.unshardable_dims}
         return [
             layout

@@ -31,7 +31,7 @@ import jax.numpy as jnp
 from jax.sharding import PartitionSpec as P
 
 from jdml.compiler.analysis.graph import DataflowGraph, DimId, GraphArray
-from jdml.compiler.gradient_passes.auto_sharding.sequence_dims import SequenceDims
+from jdml.compiler.gradient_passes.auto_sharding.positions.dims import Positions
 from jdml.sharding.constrain import remove_spec_axes
 from jdml.sharding.mesh import SEQ
 from jdml.sharding.rules import axes_to_entry
@@ -56,13 +56,14 @@ class ArrayPlacement:
       batch_axes: The mesh axes that shard the batch.
       num_workers: The number of data-parallel workers among which the graph's batch is split,
         before ``batch_axes`` shard it further.
-      positions: The sequence dimensions, if the ``seq`` axis shards them.
-      side_inputs: The arguments that hold data, but have no batch dim.
+      positions: The dims that the ``seq`` axis shards, if any.
 
     Attributes:
       batch_axes: The batch axes of size greater than 1.
       fsdp_axes: The batch axes that also shard a weight.
       model_axes: The axes that shard weights, but not the batch.
+      pads_examples: Whether the batch axes do not divide an array of the batch. They then shard
+        every batch dim anyway, and XLA pads the last shards.
       model_sharded_dims: The dims of ``graph.weights`` that a model axis shards.
     """
 
@@ -73,16 +74,15 @@ class ArrayPlacement:
         sizes: Mapping[str, int],
         batch_axes: Sequence[str],
         num_workers: int = 1,
-        positions: SequenceDims | None = None,
-        side_inputs: Sequence[GraphArray] = (),
+        positions: Positions | None = None,
     ) -> None:
         self.graph = graph
         self.dim_groups = graph.get_dim_groups()
         self.sizes = sizes
         self.positions = positions
-        self.side_inputs = side_inputs
         self.num_workers = num_workers
         self.batch_axes = tuple(axis for axis in batch_axes if sizes.get(axis, 1) > 1)
+        self.pads_examples = graph.has_uneven_batch(self.count_shards(self.batch_axes))
         # A weight is gathered over `seq` for every use, so no layout needs to mention that axis.
         gathered_axes = frozenset({SEQ}).difference(self.batch_axes)
         self._seq_sharded = {
@@ -166,7 +166,7 @@ class ArrayPlacement:
 
     def is_seq_sharded_weight(self, array: GraphArray) -> bool:
         """Checks whether ``array`` is like a weight that is stored sharded over ``seq``."""
-        # With one example per batch, only the sequence dim tells an activation from a weight.
+        # With one example per batch, only the positions tell an activation from a weight.
         if not self.positions or self.positions.find_dims(array) or not self.is_weight_like(array):
             return False
         return not self._seq_sharded.isdisjoint(self.find_matching_weights(array))
@@ -245,18 +245,18 @@ class ArrayPlacement:
             for group in self.dim_groups.get_groups(array)
             for axis in self.get_model_axes(group)
         }
-        if self.positions and self.positions.find_shardable_dims(array):
+        if self.positions and self.positions.find_dims(array):
             axes.add(SEQ)
         num_shards = self.count_shards(axes.union(self.restrict_layout(layout, array)))
         shard_size = array.num_bytes / num_shards
         return shard_size / (self.num_workers if self.dim_groups.has_batch_dim(array) else 1)
 
     def is_divisible(self, layout: BatchAxisLayout, array: GraphArray) -> bool:
-        """Checks whether each dim that ``layout`` shards is divisible by its number of shards."""
+        """Checks whether each dim that ``layout`` shards is divisible, or may be padded."""
         for group, size in zip(self.dim_groups.get_groups(array), array.shape, strict=True):
             if group in layout.values():
                 axes = [axis for axis in layout if layout[axis] == group]
-                if size % self.count_shards((*self.get_model_axes(group), *axes)):
+                if not self._can_shard(group, size, (*self.get_model_axes(group), *axes)):
                     return False
         return True
 
@@ -282,7 +282,7 @@ class ArrayPlacement:
             *self.get_model_axes(group),
             *(a for a in self.batch_axes if layout.get(a) == group),
         )
-        if axes and array.shape[position] % self.count_shards(axes) == 0:
+        if axes and self._can_shard(group, array.shape[position], axes):
             # Keep the order in which a weight stores these axes, or it would be resharded.
             stored = (
                 self._weight_axes[weight][group] for weight in self._weights_by_group.get(group, ())
@@ -293,6 +293,11 @@ class ArrayPlacement:
         is_known = group in self.dim_groups.batch or self.is_replicated_over_model(group)
         is_fsdp_weight = not self.model_axes and not self.dim_groups.has_batch_dim(array)
         return None if is_known or is_fsdp_weight else P.UNCONSTRAINED
+
+    def _can_shard(self, group: DimId, size: int, axes: Iterable[str]) -> bool:
+        has_examples = group in self.dim_groups.batch and group not in self.dim_groups.capacity
+        may_pad = self.pads_examples and has_examples and size > 1
+        return may_pad or size % self.count_shards(axes) == 0
 
     def _find_buffer_columns(self) -> set[DimId]:
         """Returns the evenly divisible groups of the rows that are looked up in shared buffers."""

@@ -7,7 +7,7 @@ send. :func:`find_loss_collectives` lists what the compiled program really sends
 
 A *contraction* is a matmul, a convolution or an embedding lookup. *Batch axes* are the mesh axes
 that shard the batch, *model axes* shard weights but not the batch (tensor parallelism), and ``seq``
-shards the sequence.
+shards the positions of each example.
 """
 
 import math
@@ -19,8 +19,10 @@ from jdml.compiler.analysis.ragged import GROUP
 from jdml.compiler.gradient_passes.auto_sharding.experts import EXPERT
 from jdml.compiler.gradient_passes.auto_sharding.partitioning import ContractionPartitioning
 from jdml.compiler.gradient_passes.auto_sharding.placement import ArrayPlacement
-from jdml.compiler.gradient_passes.auto_sharding.spatial_dims import SpatialDims
-from jdml.compiler.gradient_passes.auto_sharding.spatial_exchanges import list_row_exchanges
+from jdml.compiler.gradient_passes.auto_sharding.positions.exchanges import (
+    count_repeats,
+    list_exchanges,
+)
 from jdml.compiler.gradient_passes.auto_sharding.weight_sharding import find_model_exchanges
 from jdml.sharding.mesh import SEQ
 from jdml.sharding.operations.kernel_exchange import HeadPartition, flag_keys, is_sequence_sharded
@@ -115,41 +117,29 @@ def min_bytes_over_model_axes(partitioning: ContractionPartitioning) -> int:
 def min_bytes_over_seq_axis(partitioning: ContractionPartitioning) -> int:
     """Returns the minimum bytes that a device sends per step over ``seq``.
 
-    This counts attention's all-to-alls, reductions over the sequence such as weight gradients, and
-    the exchanges of sharded rows. The graph must include the backward pass.
+    This counts attention's all-to-alls and the other exchanges of positions, such as the sums in
+    the weights' gradients. The graph must include the backward pass.
     """
-    placement, sequence_dims = partitioning.placement, partitioning.placement.positions
-    if sequence_dims is None:
+    placement = partitioning.placement
+    positions = placement.positions
+    if positions is None:
         return 0
 
     def size(array: GraphArray) -> float:
         num_bytes = placement.shard_bytes(array, placement.get_default_layout(array))
         return num_bytes * partitioning.costs.get_widening_factor(array)
 
-    has_rows = isinstance(sequence_dims, SpatialDims)
-    # Each weight gradient is all-reduced, which sends it twice. The factor (n - 1) / n of all
-    # collectives on n devices is applied at the end.
-    total = 2 * sum(size(weight) for weight in placement.graph.weights if weight.dims)
-    for op in filter(sequence_dims.is_sharded, placement.graph.matmuls):
-        if node := sequence_dims.kernels.get(op.result):
-            if not sequence_dims.exchanges_heads(node):
-                continue
-            partition = get_head_partition(node, placement)
-            for arrays in (node.operands, node.results):
-                for array, is_key in zip(arrays, flag_keys(arrays), strict=True):
-                    if is_sequence_sharded(array):
-                        total += op.repeats * partition.get_sent_factor(is_key) * size(array)
-        elif sequence_dims.find_sharded_dim(op.result, op) is None and not has_rows:
-            # The result is a partial sum. It is all-reduced at full length even if it is otherwise
-            # sharded by sequence, as the output of a query block is.
-            num_shards = (
-                sequence_dims.axis_size if sequence_dims.find_shardable_dims(op.result) else 1
-            )
-            total += op.repeats * 2 * num_shards * size(op.result)
-    total *= 1 - 1 / sequence_dims.axis_size
-    if isinstance(sequence_dims, SpatialDims):
-        exchanges = list_row_exchanges(sequence_dims, placement.num_batch_shards)
-        total += sum(x.repeats * x.factor * size(x.array) for x in exchanges)
+    # Each weight is gathered, and attention reshards its arrays.
+    total = sum(size(weight) for weight in placement.graph.weights if weight.dims)
+    for node in filter(positions.exchanges_heads, positions.kernels.values()):
+        partition = get_head_partition(node, placement)
+        for arrays in (node.operands, node.results):
+            for array, is_key in zip(arrays, flag_keys(arrays), strict=True):
+                if is_sequence_sharded(array):
+                    total += count_repeats(node) * partition.get_sent_factor(is_key) * size(array)
+    total *= 1 - 1 / positions.axis_size
+    for exchange in list_exchanges(positions, placement.num_batch_shards):
+        total += count_repeats(exchange.node) * exchange.factor * size(exchange.array)
     return round(total)
 
 
@@ -214,15 +204,15 @@ def describe_replicated_work(partitioning: ContractionPartitioning) -> str | Non
     model_axes = placement.model_axes | (
         {"model"} if placement.sizes.get("model", 1) > 1 else set()
     )
-    sequence_dims = placement.positions
-    seq_axes = [SEQ] if sequence_dims else []
+    positions = placement.positions
+    seq_axes = [SEQ] if positions else []
     all_axes = dict.fromkeys((*placement.batch_axes, *seq_axes, *sorted(model_axes)))
     work = []
     for op in placement.graph.matmuls:
         sharding_axes = set(partitioning.get_compute_layout(op))
         for array in op.arrays:
             sharding_axes.update(*map(placement.get_model_axes, dim_groups.get_groups(array)))
-        if sequence_dims and sequence_dims.is_sharded(op):
+        if positions and positions.is_sharded(op):
             sharding_axes.add(SEQ)
         replica_axes = [axis for axis in all_axes if axis not in sharding_axes]
         work.append(
@@ -241,7 +231,7 @@ def describe_replicated_work(partitioning: ContractionPartitioning) -> str | Non
         largest = max((length for weight in weights for length in weight.shape), default=0)
         remedy = "Give these devices to 'fsdp'"
         remedy += f", or pad the {largest} to a multiple of {size}." if largest % size else "."
-    elif sequence_dims and SEQ in axes:
+    elif positions and SEQ in axes:
         remedy = f"It has no positions that {SEQ!r} can split; give these devices to 'fsdp'."
     elif any(map(dim_groups.has_batch_dim, op.arrays)):
         remedy = f"Use a multiple of {placement.count_shards(placement.batch_axes)} samples."

@@ -45,6 +45,12 @@ from jdml.sharding.rules import axes_to_entry
 MIN_SIZE = 2**16
 """FSDP does not shard weights with fewer elements; the same default as in ``infer_fsdp``."""
 
+_MIN_SIZE_WORTH_GATHERING = 2**22
+"""From this size on, a sharded update saves a GPU more time than the weight's collectives cost."""
+
+_MIN_STATE_SHARE = 1 / 16
+"""A training state below this share of a device's memory is not worth sharding for its size."""
+
 FSDP_AXES = ("fsdp", EXPERT)
 """The mesh axes that shard both the batch and the weights."""
 
@@ -115,7 +121,10 @@ class WeightSharding:
 
 
 def choose_weight_sharding(
-    graph: DataflowGraph, sizes: Mapping[str, int], min_size: int = MIN_SIZE
+    graph: DataflowGraph,
+    sizes: Mapping[str, int],
+    min_size: int = MIN_SIZE,
+    min_size_for_seq: int = 0,
 ) -> WeightSharding:
     """Chooses the spec of every weight in ``graph``.
 
@@ -124,15 +133,21 @@ def choose_weight_sharding(
       sizes: The sizes of the mesh axes ``data`` and ``WEIGHT_AXES``; 1 if absent. If ``expert``
         does not divide the number of experts, it shards their weights as ``fsdp`` does.
       min_size: FSDP does not shard weights with fewer elements.
+      min_size_for_seq: ``seq`` shards a smaller weight, or layer of a stack, only beside FSDP.
     """
     search = _TensorParallelSearch(graph, sizes.get("model", 1), sizes.get(EXPERT, 1))
-    specs = [search.make_spec(weight, sizes, min_size) for weight in graph.weights]
+    specs = [
+        search.make_spec(weight, sizes, min_size, min_size_for_seq) for weight in graph.weights
+    ]
     if any(sizes.get(axis, 1) > 1 for axis in FSDP_AXES):
         # The first specs are a draft. Use them to find the weights that are cheaper to leave
         # sharded than to gather, and choose again with their preferred dims.
         placement = ArrayPlacement(graph, specs, sizes, FSDP_AXES, sizes.get("data", 1))
         preferred = _find_preferred_fsdp_dims(placement)
-        specs = [search.make_spec(x, sizes, min_size, preferred.get(x)) for x in graph.weights]
+        specs = [
+            search.make_spec(x, sizes, min_size, min_size_for_seq, preferred.get(x))
+            for x in graph.weights
+        ]
     sharded_flops = search.count_sharded_flops()
     shards = [search.get_weight_shard(weight, min_size) for weight in graph.weights]
     return WeightSharding(
@@ -144,6 +159,12 @@ def choose_weight_sharding(
         search.sharded_groups,
         shards,
     )
+
+
+def choose_min_size_for_seq(weight_bytes: int, memory_bytes: float) -> int:
+    """Returns the size from which ``seq`` alone should shard a weight of a planned step."""
+    state_bytes = 4 * weight_bytes  # with the gradients and Adam's moments
+    return _MIN_SIZE_WORTH_GATHERING if state_bytes < _MIN_STATE_SHARE * memory_bytes else 0
 
 
 def has_weight_axis(sizes: Mapping[str, int]) -> bool:
@@ -281,6 +302,7 @@ class _TensorParallelSearch:
         weight: GraphArray,
         sizes: Mapping[str, int],
         min_size: int,
+        min_size_for_seq: int,
         preferred_dim: int | None = None,
     ) -> P:
         """Returns a spec with ``model`` on the weight's best group, and then the other axes.
@@ -297,6 +319,8 @@ class _TensorParallelSearch:
         if (position := self.expert_dims.get(weight)) is not None:
             axes[position] = (remaining.pop(remaining.index(EXPERT)),)
         shape = list(self.get_weight_shard(weight, min_size).sizes)
+        if remaining == [SEQ] and math.prod(shape) < min_size_for_seq:
+            remaining = []
 
         def rank(i: int) -> tuple[bool, bool, bool, int]:
             return i == preferred_dim, not axes[i], groups[i] in self.contractions, weight.shape[i]

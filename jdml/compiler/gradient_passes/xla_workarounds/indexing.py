@@ -10,7 +10,7 @@ merges their shardings, which causes two problems:
 
 The pass in ``rewrite`` avoids both by applying the sharding constraints chosen here.
 
-With the axis ``seq``, which can shard a dim unevenly, scatters have three more problems:
+If ``seq`` or the batch's axes shard a dim unevenly, scatters have three more problems:
 
 - XLA aborts on unevenly sharded indices of another type than int32. The pass casts them.
 - If the devices do not divide the updates of a ``scatter-add``, JAX 0.10 also adds the undefined
@@ -34,8 +34,8 @@ from jdml.compiler.gradient_passes.xla_workarounds.manual_ops import (
     make_open_spec,
     pad_to_divisible,
 )
-from jdml.compiler.gradient_passes.xla_workarounds.sharding_estimate import AxesPerDim
-from jdml.sharding.mesh import SEQ
+from jdml.compiler.gradient_passes.xla_workarounds.sharding_estimate import Axes, AxesPerDim
+from jdml.sharding.trees.divisibility import count_shards
 from jdml.tracing.dim_links import dim_links
 from jdml.tracing.primitives import OpKind, get_op_kind, get_primitive_name
 from jdml.tracing.walk import get_shape
@@ -85,15 +85,15 @@ def choose_consistent_specs(
 
 
 def replace_scatter_of_rows(
-    equation: JaxprEqn, layout: AxesPerDim, mesh: Mesh
+    equation: JaxprEqn, layout: AxesPerDim, uneven: Sequence[Axes], mesh: Mesh
 ) -> Callable[..., jax.Array]:
-    """Returns a scatter that ``seq`` can shard, given the predicted layout of its updates."""
+    """Returns a scatter that the ``uneven`` axes can shard, given its updates' layout."""
 
     def scatter(operand: jax.Array, indices: jax.Array, updates: jax.Array) -> jax.Array:
         if indices.dtype != np.int32 and max(operand.shape, default=0) <= np.iinfo(np.int32).max:
             indices = _saturate_to_int32(indices)
         if get_primitive_name(equation) == "scatter-add":
-            return _add_even_updates(equation, layout, mesh, operand, indices, updates)
+            return _add_even_updates(equation, layout, uneven, mesh, operand, indices, updates)
         return equation.primitive.bind(operand, indices, updates, **equation.params)
 
     has_one_index = math.prod(get_shape(equation.invars[1])[:-1]) == 1
@@ -111,7 +111,7 @@ def between_barriers(scatter: Callable[..., jax.Array]) -> Callable[..., jax.Arr
 
 
 def _add_even_updates(
-    equation: JaxprEqn, layout: AxesPerDim, mesh: Mesh, *operands: jax.Array
+    equation: JaxprEqn, layout: AxesPerDim, uneven: Sequence[Axes], mesh: Mesh, *operands: jax.Array
 ) -> jax.Array:
     """Runs a ``scatter-add``, with each uneven dim of its updates padded or unsharded."""
     operand, indices, updates = operands
@@ -121,13 +121,15 @@ def _add_even_updates(
     non_window = [dim for dim in range(updates.ndim) if dim not in numbers.update_window_dims]
     batched = [non_window[dim] for dim in numbers.scatter_indices_batching_dims]
     summed = [dim for dim in non_window if dim not in batched]
-    if not any(SEQ in axes for axes in layout):
+    uneven_axes = {axis for axes in uneven for axis in axes}
+    if all(map(uneven_axes.isdisjoint, layout)):
         # Against the prediction, XLA might shard any of them.
-        uneven = [dim for dim in summed if updates.shape[dim] % mesh.shape[SEQ] and not layout[dim]]
-        if uneven:
-            updates = constrain(updates, make_open_spec(range(updates.ndim), uneven), mesh)
+        multiple = math.lcm(*(count_shards(axes, mesh) for axes in uneven))
+        unsharded = [dim for dim in summed if updates.shape[dim] % multiple and not layout[dim]]
+        if unsharded:
+            updates = constrain(updates, make_open_spec(range(updates.ndim), unsharded), mesh)
         return equation.primitive.bind(operand, indices, updates, **params)
-    layout = tuple(axes if dim in summed and SEQ in axes else () for dim, axes in enumerate(layout))
+    layout = tuple(axes if dim in summed else () for dim, axes in enumerate(layout))
     padded_updates = pad_to_divisible(updates, layout, mesh)
     padded_indices = pad_to_divisible(indices, (*(layout[dim] for dim in non_window), ()), mesh)
     if padded_updates.shape != updates.shape:

@@ -27,7 +27,9 @@ from jdml.compiler.gradient_passes.xla_workarounds.halos import read_rows
 from jdml.compiler.gradient_passes.xla_workarounds.sharding_estimate import Axes, AxesPerDim
 from jdml.sharding.constrain import manual_axes
 from jdml.sharding.operations.sequential_vmap import sequential_under_vmap
+from jdml.sharding.platforms import platform
 from jdml.sharding.trees.divisibility import count_shards
+from jdml.tracing.walk import get_shape
 
 
 def layout_to_spec(layout: AxesPerDim) -> P:
@@ -165,21 +167,35 @@ def fft_on_shards(equation: JaxprEqn, layout: AxesPerDim, mesh: Mesh) -> Callabl
     """Returns a per-shard FFT. ``layout`` must leave the transformed dims unsharded."""
 
     def on_device(x: jax.Array) -> jax.Array:
+        if platform(mesh) != "cpu":
+            return equation.primitive.bind(x, **equation.params)
         # XLA's CPU FFT needs row-major arrays, but would inherit the memory order of an adjacent
         # gather.
         row_major = ArrayLayout(tuple(range(x.ndim)))
         result = equation.primitive.bind(with_layout_constraint(x, row_major), **equation.params)
         return with_layout_constraint(result, row_major)
 
-    spec, axes = layout_to_spec(layout), set(mesh.axis_names) - manual_axes()
-    return unchecked_shard_map(on_device, mesh, axes, spec, spec)
+    return _map_over_padded_shards(on_device, equation, layout, mesh)
 
 
 def top_k_on_shards(equation: JaxprEqn, layout: AxesPerDim, mesh: Mesh) -> Callable[..., Any]:
     """Returns a per-shard ``top_k``. ``layout`` must leave the searched dim unsharded."""
     on_device = functools.partial(equation.primitive.bind, **equation.params)
-    spec, axes = layout_to_spec(layout), set(mesh.axis_names) - manual_axes()
-    return unchecked_shard_map(on_device, mesh, axes, spec, spec)
+    return _map_over_padded_shards(on_device, equation, layout, mesh)
+
+
+def _map_over_padded_shards(
+    function: Callable[..., Any], equation: JaxprEqn, layout: AxesPerDim, mesh: Mesh
+) -> Callable[..., Any]:
+    """Runs an operation of one operand on each device. Its results have the same ``layout``."""
+    sharded = map_over_shards(function, mesh, [layout], layout)
+    kept = tuple(map(slice, get_shape(equation.outvars[0])))
+
+    def call(x: jax.Array) -> Any:
+        results = sharded(pad_to_divisible(x, layout, mesh))
+        return jax.tree.map(lambda result: result[kept], results)
+
+    return call
 
 
 def on_each_worker(equation: JaxprEqn, mesh: Mesh, manual: Axes) -> Callable[..., Any]:

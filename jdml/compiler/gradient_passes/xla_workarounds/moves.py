@@ -16,7 +16,7 @@ pooling and its gradient                  it has a row per device before and aft
 update of a range of rows                 the update has a row per device, or a single row
 reshape                                   it does not both split rows unevenly and lower the rank
 concatenation, split, flip, sort,         always
-dynamic slice, gather, cumulative sum
+dynamic slice, gather
 ========================================  ==========================================================
 
 Otherwise the rows are gathered. If only a few rows are inserted into many, only those few are.
@@ -32,7 +32,7 @@ layout. XLA then propagates the sharding through the operation, and reshards at 
 
 import functools
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import Any, NamedTuple
 
 import jax
@@ -118,12 +118,12 @@ def is_range_gather(equation: JaxprEqn) -> bool:
     return not equation.params["dimension_numbers"].collapsed_slice_dims
 
 
-def is_move_at_risk(equation: JaxprEqn, seq_size: int, mesh: Mesh) -> bool:
+def is_move_at_risk(equation: JaxprEqn, uneven_counts: Collection[int], mesh: Mesh) -> bool:
     """Checks whether :func:`replace_move` may replace the equation, for some sharding."""
     name = get_primitive_name(equation)
     if name == _RESHAPE:
-        return not _is_safe_reshape(equation, seq_size)
-    if _drops_only_last_rows(equation, seq_size):
+        return not _is_safe_reshape(equation, uneven_counts)
+    if _drops_only_last_rows(equation, uneven_counts):
         return True
     if name in (_PAD, _SLICE) or describe_update(equation):
         dims = range(len(get_shape(equation.invars[0])))
@@ -133,27 +133,29 @@ def is_move_at_risk(equation: JaxprEqn, seq_size: int, mesh: Mesh) -> bool:
 
 
 def replace_move(
-    equation: JaxprEqn, layouts: Sequence[AxesPerDim], seq_size: int, mesh: Mesh
+    equation: JaxprEqn, layouts: Sequence[AxesPerDim], uneven_counts: Collection[int], mesh: Mesh
 ) -> Callable[..., Any] | None:
     """Returns a replacement for an operation of the module's list; None if XLA is right.
 
     Args:
       equation: The operation.
       layouts: The predicted layouts of its operands and results.
-      seq_size: The size of the ``seq`` axis. Against the prediction, XLA might propagate that axis
-        to any dim, so the dims along which it would fail are constrained anyway.
+      uneven_counts: The numbers of shards with which dims may be padded. XLA might give those to
+        any dim, against the prediction, so the dims along which it would fail are constrained.
       mesh: The mesh that the operation runs on.
     """
     if get_primitive_name(equation) == _RESHAPE:
-        return None if _is_safe_reshape(equation, seq_size) else _reshape_in_steps(equation, mesh)
+        return (
+            None if _is_safe_reshape(equation, uneven_counts) else _reshape_in_steps(equation, mesh)
+        )
     overlapping = find_overlapping_dims(equation)
     for layout in reversed(layouts):
         if any(layout[dim] for dim in overlapping):
             return max_pool_gradient_on_shards(equation, layout, mesh)
     gathered = []
-    needs_constraints = _drops_only_last_rows(equation, seq_size)
+    needs_constraints = _drops_only_last_rows(equation, uneven_counts)
     for dim, (before, after) in enumerate(zip(layouts[0], layouts[-1], strict=True)):
-        shard_counts = {count_shards(before, mesh), count_shards(after, mesh), seq_size} - {1}
+        shard_counts = {count_shards(before, mesh), count_shards(after, mesh), *uneven_counts} - {1}
         for num_shards in shard_counts:
             if dim in overlapping or find_gather_reason(equation, dim, num_shards):
                 gathered.append(dim)
@@ -179,7 +181,7 @@ def _is_safe_dilation(size: int, before: int, after: int, dilation: int, num_sha
     return max(before, abs(drift * num_shards - before)) <= shard_size
 
 
-def _is_safe_reshape(equation: JaxprEqn, seq_size: int) -> bool:
+def _is_safe_reshape(equation: JaxprEqn, uneven_counts: Collection[int]) -> bool:
     source, target = get_shape(equation.invars[0]), get_shape(equation.outvars[0])
     if len(target) >= len(source):
         return True
@@ -187,18 +189,18 @@ def _is_safe_reshape(equation: JaxprEqn, seq_size: int) -> bool:
     source_sizes = {math.prod(source[:dim]): size for dim, size in enumerate(source) if size > 1}
     for dim, size in enumerate(target):
         source_size = source_sizes.get(math.prod(target[:dim]), size)
-        if 1 < size < source_size and source_size % size == 0 and size % seq_size:
+        if 1 < size < source_size and source_size % size == 0 and size % math.lcm(*uneven_counts):
             return False
     return True
 
 
-def _drops_only_last_rows(equation: JaxprEqn, seq_size: int) -> bool:
+def _drops_only_last_rows(equation: JaxprEqn, uneven_counts: Collection[int]) -> bool:
     """Checks for a slice that keeps the shards' size, which XLA confuses with its operand."""
     if get_primitive_name(equation) != _SLICE and not is_range_gather(equation):
         return False
     shapes = get_shape(equation.invars[0]), get_shape(equation.outvars[0])
     for size, kept in zip(*shapes, strict=True):
-        if kept < size and math.ceil(kept / seq_size) == math.ceil(size / seq_size):
+        if kept < size and any(math.ceil(kept / n) == math.ceil(size / n) for n in uneven_counts):
             return True
     return False
 

@@ -38,6 +38,10 @@ from jdml.compiler.gradient_passes.xla_workarounds.contractions import (
     is_safe_for_xla,
     partition_contraction,
 )
+from jdml.compiler.gradient_passes.xla_workarounds.cumulative import (
+    CUMULATIVE_OPERATIONS,
+    accumulate_on_shards,
+)
 from jdml.compiler.gradient_passes.xla_workarounds.edges import concatenate_edges, find_interior
 from jdml.compiler.gradient_passes.xla_workarounds.indexing import (
     choose_consistent_specs,
@@ -59,6 +63,11 @@ from jdml.compiler.gradient_passes.xla_workarounds.moves import (
     replace_move,
 )
 from jdml.compiler.gradient_passes.xla_workarounds.pallas_kernels import replace_pallas_call
+from jdml.compiler.gradient_passes.xla_workarounds.rotations import (
+    Rotation,
+    find_rotations,
+    rotate_on_shards,
+)
 from jdml.compiler.gradient_passes.xla_workarounds.sharding_estimate import (
     Axes,
     AxesPerDim,
@@ -82,7 +91,7 @@ _WORKAROUNDS_ENABLED = True
 """Tests set this to False to reproduce XLA's wrong results."""
 
 _CONVOLUTION, _MATMUL, _GATHER, _FFT = "conv_general_dilated", "dot_general", "gather", "fft"
-_TOP_K, _CONCATENATE = "top_k", "concatenate"
+_TOP_K, _CONCATENATE, _ADD = "top_k", "concatenate", "add_any"
 
 _MAX_SAFE_AXES = 2
 """On one or two axes, test sweeps found no wrong results for matmuls and gathers."""
@@ -111,18 +120,29 @@ def apply_workarounds(
       mesh: The mesh that the jaxpr will run on.
       batch_axes: The axes that shard the batch, excluding the axes of an enclosing map.
     """
-    names = _find_affected_primitives(jaxpr, mesh) if _WORKAROUNDS_ENABLED else None
+    uneven = _find_uneven_axes(graph, mesh, batch_axes)
+    names = _find_affected_primitives(jaxpr, mesh, uneven) if _WORKAROUNDS_ENABLED else None
     if names:
         sizes = get_sharding_axis_sizes(mesh)
         estimate = ShardingEstimate(rebuild_graph(graph, jaxpr), weight_specs, sizes, batch_axes)
-        jaxpr = _WorkaroundPass(estimate, mesh).rewrite(jaxpr, names)
+        jaxpr = _WorkaroundPass(estimate, mesh, uneven).rewrite(jaxpr, names)
         if GROUPED_DOT in names:
             jaxpr = shard_expert_regions(jaxpr, estimate, mesh)
     mapped = _get_vmapped_axes(mesh)
     return _make_vmappable(jaxpr, mesh, mapped) if mapped else jaxpr
 
 
-def _find_affected_primitives(jaxpr: Jaxpr, mesh: Mesh) -> set[str]:
+def _find_uneven_axes(graph: DataflowGraph, mesh: Mesh, batch_axes: Sequence[str]) -> list[Axes]:
+    """Returns the axes that may shard a dim unevenly: ``seq``, and those of an uneven batch."""
+    sizes = get_sharding_axis_sizes(mesh)
+    example_axes = tuple(axis for axis in batch_axes if axis in sizes)
+    uneven: list[Axes] = [(SEQ,)] if SEQ in sizes else []
+    if graph.has_uneven_batch(count_shards(example_axes, mesh)):
+        uneven.append(example_axes)
+    return uneven
+
+
+def _find_affected_primitives(jaxpr: Jaxpr, mesh: Mesh, uneven: Sequence[Axes]) -> set[str]:
     """Returns the names of the jaxpr's primitives that XLA may partition badly on this mesh."""
     present = set(map(get_primitive_name, walk_equations(jaxpr)))
     if not _get_partitioned_axes(mesh):
@@ -130,17 +150,18 @@ def _find_affected_primitives(jaxpr: Jaxpr, mesh: Mesh) -> set[str]:
         is_partly_manual = 0 < len(manual_axes()) < len(mesh.axis_names)
         return present & {PALLAS_CALL} if is_partly_manual else set()
     names = {_CONVOLUTION, _FFT, GROUPED_DOT, PALLAS_CALL}
-    seq_size = get_sharding_axis_sizes(mesh).get(SEQ, 1)
-    moves = (x for x in walk_equations(jaxpr) if is_move_at_risk(x, seq_size, mesh))
+    uneven_counts = [count_shards(axes, mesh) for axes in uneven]
+    moves = (x for x in walk_equations(jaxpr) if is_move_at_risk(x, uneven_counts, mesh))
     names |= set(map(get_primitive_name, moves))
     if len(_get_partitioned_axes(mesh)) > _MAX_SAFE_AXES:
         names |= {_MATMUL, _GATHER}
     if MODEL in _get_partitioned_axes(mesh) and any(map(is_float8_dot, walk_equations(jaxpr))):
         names.add(_MATMUL)
-    if SEQ in _get_partitioned_axes(mesh):  # the only axis that shards dims unevenly
+    if uneven:
         names |= {name for name in present if PRIMITIVE_KINDS.get(name) is OpKind.SCATTER}
-        if _CONVOLUTION in present:  # whose padding may be periodic or reflected
-            names.add(_CONCATENATE)
+    if SEQ in _get_partitioned_axes(mesh):
+        names.update(CUMULATIVE_OPERATIONS)
+        names.update((_CONCATENATE, _ADD))
     if platform(mesh) == "cpu":
         names.add(_TOP_K)
     if _has_multi_device_workers(mesh):
@@ -151,8 +172,10 @@ def _find_affected_primitives(jaxpr: Jaxpr, mesh: Mesh) -> set[str]:
 class _WorkaroundPass:
     """The rewrite rules. Each returns a replacement function, or None to keep the equation."""
 
-    def __init__(self, estimate: ShardingEstimate, mesh: Mesh) -> None:
+    def __init__(self, estimate: ShardingEstimate, mesh: Mesh, uneven: Sequence[Axes]) -> None:
         self._estimate, self._mesh = estimate, mesh
+        self._uneven = uneven
+        self._rotations = find_rotations(estimate.graph)
         self._partitioned = set(_get_partitioned_axes(mesh))
         self._has_multi_device_workers = _has_multi_device_workers(mesh)
 
@@ -167,6 +190,8 @@ class _WorkaroundPass:
             _GATHER: self._replace_gather,
             PALLAS_CALL: self._replace_pallas_call,
             _CONCATENATE: self._replace_concatenation,
+            _ADD: lambda node: None,  # It only ends the gradient of a rotation.
+            **dict.fromkeys(CUMULATIVE_OPERATIONS, self._replace_cumulative),
         }
         rules_by_kind = {
             OpKind.SCATTER: self._replace_scatter,
@@ -183,6 +208,11 @@ class _WorkaroundPass:
             if not (pending := nodes.get(id(equation))):
                 return [equation]
             node = pending.popleft()
+            if (rotation := self._rotations.get(node.results[0])) and (
+                rotate := self._replace_rotation(rotation)
+            ):
+                source = rotation.nodes[0].equations[-1].invars[0]
+                return _trace_with_auto_axes(rotate, equation.replace(invars=[source]))
             rule = rules.get(node.name) or rules_by_kind[node.kind]
             function = rule(node)
             return [equation] if function is None else _trace_with_auto_axes(function, equation)
@@ -240,8 +270,9 @@ class _WorkaroundPass:
         if describe_update(equation):
             return self._replace_move(node)
         scatter = None
-        if SEQ in self._estimate.sizes:
-            scatter = replace_scatter_of_rows(equation, self._get_layouts(node)[2], self._mesh)
+        if self._uneven:
+            layout = self._get_layouts(node)[2]
+            scatter = replace_scatter_of_rows(equation, layout, self._uneven, self._mesh)
         return self._replace_indexing(node, scatter) if self._has_multi_device_workers else scatter
 
     def _replace_indexing(
@@ -259,8 +290,8 @@ class _WorkaroundPass:
         return constrained(equation, operand_specs, [result_spec], self._mesh, replacement)
 
     def _replace_move(self, node: GraphNode) -> Replacement | None:
-        layouts, seq_size = self._get_layouts(node), self._estimate.sizes.get(SEQ, 1)
-        return replace_move(node.equations[-1], layouts, seq_size, self._mesh)
+        counts = [count_shards(axes, self._mesh) for axes in self._uneven]
+        return replace_move(node.equations[-1], self._get_layouts(node), counts, self._mesh)
 
     def _replace_concatenation(self, node: GraphNode) -> Replacement | None:
         """Avoids the all-to-alls of concatenating a few rows and an array that ``seq`` shards."""
@@ -271,6 +302,25 @@ class _WorkaroundPass:
         # `jnp.pad` attaches one end after the other, so the next concatenation needs this layout.
         self._estimate.propagate(node.results[0], layout)
         return concatenate_edges(equation, interior, layout[dim], self._mesh)
+
+    def _replace_rotation(self, rotation: Rotation) -> Replacement | None:
+        """Returns a roll as a function of its source, if ``seq`` shards that or the result."""
+        arrays = rotation.source, rotation.nodes[-1].results[0]
+        for layout in map(self._estimate.get_layout, arrays):
+            is_even = not any(
+                size % count_shards(axes, self._mesh)
+                for size, axes in zip(rotation.source.shape, layout, strict=True)
+            )
+            if is_even and layout[rotation.dim] == (SEQ,) and rotation.suits(self._mesh.shape[SEQ]):
+                for array in arrays:
+                    self._estimate.propagate(array, layout)
+                return rotate_on_shards(rotation, layout, self._mesh)
+        return None
+
+    def _replace_cumulative(self, node: GraphNode) -> Replacement | None:
+        """Accumulates each shard on its device, if the operand or the result is sharded."""
+        layout = max(self._get_layouts(node), key=lambda x: len(x[node.params["axis"]]))
+        return accumulate_on_shards(node.equations[-1], layout, self._mesh)
 
     def _replace_fft(self, node: GraphNode) -> Replacement:
         """Runs the FFT on each device, with the transformed dims unsharded."""
@@ -286,12 +336,9 @@ class _WorkaroundPass:
         return replace_pallas_call(node, self._estimate, self._mesh)
 
     def _unshard_dims(self, node: GraphNode, dims: Sequence[int]) -> AxesPerDim:
-        """Returns the operand's layout with ``dims`` and any unevenly sharded dim replicated."""
-        splits = enumerate(zip(node.operands[0].shape, self._get_layouts(node)[0], strict=True))
-        return tuple(
-            () if dim in dims or size % count_shards(axes, self._mesh) else axes
-            for dim, (size, axes) in splits
-        )
+        """Returns the operand's layout with ``dims`` replicated."""
+        layout = self._get_layouts(node)[0]
+        return tuple(() if dim in dims else axes for dim, axes in enumerate(layout))
 
     def _get_layouts(self, node: GraphNode) -> list[AxesPerDim]:
         """Returns the operand and result layouts: exact with Explicit axes, otherwise estimated."""

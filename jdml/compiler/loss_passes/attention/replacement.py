@@ -29,9 +29,10 @@ from jdml.runtime.optimizing import is_optimizing
 from jdml.sharding.operations.kernel_exchange import DISTINCT_KEYS, RepeatedKeys
 from jdml.tracing.walk import Atom
 
-_TILE_COST = {2: 3.4, 4: 1.7}
+_TILE_COST = {2: 3.4, 4: 2.8}
 """The time of a score in the tiled loop on an accelerator, relative to unfused attention, by the
-bytes per element. These are the ratios of roofline bounds on an H100."""
+bytes per element. On an H100, these are ratios of roofline bounds for 16 bits, and of replayed
+schedules with 32 heads per device for float32."""
 
 _CPU_UNMASKED_LENGTH = 2048
 """On a CPU, tiles take up to 1.4 times as long with a bias, or without a mask below this length."""

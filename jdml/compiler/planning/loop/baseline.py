@@ -1,10 +1,10 @@
 """Lists, estimates and builds the memory policies of a training step on one mesh."""
 
-import dataclasses
 import functools
 import math
 from collections.abc import Callable, Iterator
 
+import jax
 from jax.sharding import Mesh
 
 from jdml.compiler.costs import factors
@@ -18,7 +18,6 @@ from jdml.compiler.planning.planned_step import PlannedStep
 from jdml.compiler.step_plan import MemoryPolicy, StepPlan
 from jdml.compiler.task import LossTask
 from jdml.runtime.optimizing import traced_without_optimizations
-from jdml.sharding.mesh import SEQ
 from jdml.sharding.platforms import first_device
 
 
@@ -51,12 +50,6 @@ class Baseline:
         self.plan = plan
         self.costs = costs
         self.layout = plan_to_layout(plan)
-        # If the batch is replicated, the estimates omit the batch axes.
-        if task.batch_size % self.layout.num_batch_shards:
-            devices = costs.devices[: len(costs.devices) // self.layout.num_batch_shards]
-            self.costs = TaskCosts(costs.task, devices, task.options.remat)
-            self.layout = dataclasses.replace(self.layout, data=1, fsdp=1, expert=1)
-        self._given_costs = costs
         self._exact_bytes = exact_bytes
         self._memory_costs: dict[tuple[int, bool], TracedMemoryCosts] = {}
         self._estimates: dict[MemoryPolicy, Estimate] = {}
@@ -64,9 +57,7 @@ class Baseline:
     def without_optimizations(self) -> Baseline:
         """Returns the baseline whose steps have no optimizations. Tiles are priced as a kernel."""
         plan = self.plan.without_optimizations()
-        return Baseline(
-            self.build, self.mesh, self.task, plan, self._given_costs, self._exact_bytes
-        )
+        return Baseline(self.build, self.mesh, self.task, plan, self.costs, self._exact_bytes)
 
     # Policies
 
@@ -114,6 +105,13 @@ class Baseline:
                     policies.append(policy._replace(accumulate=count, remat=level))
         return policies
 
+    @property
+    def may_be_plain(self) -> bool:
+        """Whether the step can do without jdml's constraints, and keep its result."""
+        task = self.task
+        is_one_program = self.layout.stage == 1 and self.mesh.size > 1
+        return is_one_program and task.has_exact_layouts and task.auto_shards_activations
+
     def is_exact(self, policy: MemoryPolicy) -> bool:
         """Checks that the micro-batches and the chunks of a policy preserve the step's result."""
         costs = self._get_costs(policy.stores_scores)
@@ -130,6 +128,7 @@ class Baseline:
     # Estimates
 
     def estimate(self, policy: MemoryPolicy) -> Estimate:
+        policy = policy._replace(is_plain=False)  # No formula knows what XLA would choose.
         if policy not in self._estimates:
             memory_costs = self.get_memory_costs(policy)
             fixed_bytes, activation_bytes = memory_costs.estimate_bytes(policy)
@@ -148,6 +147,14 @@ class Baseline:
             remaining_bytes = max(activation_bytes - saved_bytes, 0)
             bounds.append(Estimate(fixed_bytes, remaining_bytes, seconds + added_seconds))
         return bounds
+
+    def count_weight_bytes(self, policy: MemoryPolicy) -> float:
+        """Returns the most bytes that FSDP or data parallelism would send in a step."""
+        weights = jax.tree.leaves(self.task.params)
+        weight_bytes = sum(x.size * x.dtype.itemsize for x in weights) / self.layout.model
+        if self.layout.data == self.mesh.size:  # An all-reduce sends each gradient twice.
+            return 2 * weight_bytes
+        return 3 * weight_bytes * policy.accumulate  # Each pass gathers the weights again.
 
     def _estimate_seconds(self, policy: MemoryPolicy) -> float:
         memory_costs = self.get_memory_costs(policy)
@@ -188,13 +195,12 @@ class Baseline:
 
     @functools.cached_property
     def covers_mesh(self) -> bool:
-        """Whether the cost models describe the whole mesh, whose axes must divide the batch."""
-        has_all_devices = len(self.costs.devices) == self.mesh.size
-        return has_all_devices and not self.costs.model.base_run.refusal(self.layout)
+        """Whether the cost models describe this mesh."""
+        return not self.costs.model.base_run.refusal(self.layout)
 
     @functools.cached_property
     def _has_predicted_times(self) -> bool:
-        return self.costs.model.knows_speed and not self.costs.model.base_run.refusal(self.layout)
+        return self.costs.model.knows_speed and self.covers_mesh
 
     # Attention without a kernel
 
@@ -202,9 +208,7 @@ class Baseline:
     def _can_store_scores(self) -> bool:
         """Whether attention would loop over slow tiles, and may instead stay unfused."""
         plan = self.plan
-        # Beside rows, `seq` can shard only fused attention, whether by jdml or by the user's rules.
-        allows_unfused = self.mesh.shape.get(SEQ, 1) == 1 or plan.sequence.value == "rows"
-        return plan.attention.value.report.has_slow_tiles and allows_unfused
+        return plan.attention.value.report.has_slow_tiles and plan.may_store_scores
 
     def _get_costs(self, stores_scores: bool) -> TaskCosts:
         return self._unfused_costs if stores_scores else self.costs

@@ -54,6 +54,9 @@ class Measurement(NamedTuple):
       failure: The message of any other error in tracing or compiling.
       is_estimated: Whether the compiler has reported no size, so that the estimate stands in.
       is_within_chip: Whether the compiler has proved that the program fits the default limit.
+      waiting_seconds: The part of ``seconds`` in which the kernels wait for collectives.
+      sent_bytes: The bytes of all collectives; 0 if they were not read.
+      flops: The operations of all matmuls, if there was no replay.
     """
 
     peak_bytes: float = math.inf
@@ -63,6 +66,9 @@ class Measurement(NamedTuple):
     failure: str = ""
     is_estimated: bool = False
     is_within_chip: bool = False
+    waiting_seconds: float = 0
+    sent_bytes: float = 0
+    flops: float = 0
 
     @property
     def has_compiled(self) -> bool:
@@ -161,6 +167,17 @@ class SearchSpace(abc.ABC):
     @abc.abstractmethod
     def estimate(self, candidate: Candidate) -> Estimate:
         """Returns the estimate of the cost formulas, without any correction."""
+
+    def count_weight_bytes(self, candidate: Candidate) -> float:
+        """Returns the bytes of the weights and gradients that a candidate must send.
+
+        With infinity, the candidate has no plain rival.
+        """
+        return math.inf
+
+    def list_rival_meshes(self) -> Sequence[Candidate]:
+        """Returns whole steps on other meshes, which may wait less than the planned one."""
+        return []
 
     def is_exact(self, candidate: Candidate) -> bool:
         """Checks that a candidate preserves the step's result. This may take a trace."""

@@ -28,7 +28,7 @@ class Correction:
         self._measurements = measurements
         self._points: dict[Candidate, Point] = {}
         for candidate, measurement in measurements.items():
-            if not measurement.failure:
+            if not (measurement.failure or candidate.policy.is_plain):  # XLA's arrays may be any.
                 self._points[candidate] = self._make_point(candidate)
 
     def _make_point(self, candidate: Candidate) -> Point:

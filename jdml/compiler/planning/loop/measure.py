@@ -15,13 +15,16 @@ from jax.sharding import Mesh
 from jdml.compiler.costs.compiled.program import DoesNotFit, compile_for_mesh, read_memory
 from jdml.compiler.costs.schedule.estimate import can_estimate, replay_schedule
 from jdml.compiler.fallback import summarize_error
+from jdml.compiler.gradient_passes.auto_sharding.traffic import total_bytes
 from jdml.compiler.options import PlanOptions
 from jdml.compiler.planning.loop.candidates import Measurement
 from jdml.compiler.planning.planned_step import PlannedStep
 from jdml.runtime.exit_on_failure import JobError
 from jdml.runtime.messages import PeerError, all_gather
+from jdml.sharding import collectives
 from jdml.sharding.multihost.arrays import spans_all_processes
 from jdml.sharding.platforms import first_device, platform
+from jdml.sharding.programs.flops import program_flops
 from jdml.sharding.programs.unreadable import UnreadableProgram
 
 FATAL_ERRORS = (Warning, JobError, PeerError)
@@ -94,24 +97,32 @@ def _compile(
     memory = read_memory(compiled)
     if memory is None:
         return Measurement(0, is_estimated=True)
-    return Measurement(
+    measurement = Measurement(
         memory.peak_bytes,
         argument_bytes=memory.fixed_bytes,
-        seconds=_replay(compiled, mesh, options) if needs_time else None,
         # The sum of a TPU program's sizes can exceed the memory in which it runs.
         is_within_chip=platform(mesh) == "tpu" and options.memory is None,
     )
+    if needs_time:
+        with contextlib.suppress(UnreadableProgram):
+            return _add_time(measurement, compiled, mesh, options)
+    return measurement
 
 
-def _replay(compiled: jax.stages.Compiled, mesh: Mesh, options: PlanOptions) -> float | None:
-    """Returns the estimated step time, or None if the chip or the program's text allows none."""
+def _add_time(
+    measurement: Measurement, compiled: jax.stages.Compiled, mesh: Mesh, options: PlanOptions
+) -> Measurement:
+    """Adds the estimated step time, or else the figures that stand in for it."""
     if not can_estimate(first_device(mesh)):
-        return None
+        sent_bytes = total_bytes(collectives(compiled, mesh))
+        return measurement._replace(sent_bytes=sent_bytes, flops=program_flops(compiled))
     chip = options.topology(list(mesh.devices.flat)).chip
-    try:
-        return replay_schedule(compiled, chip, mesh).seconds
-    except UnreadableProgram:
-        return None
+    time = replay_schedule(compiled, chip, mesh)
+    return measurement._replace(
+        seconds=time.seconds,
+        waiting_seconds=time.waiting_seconds - time.bubble_seconds,
+        sent_bytes=time.bytes_within_nodes + time.bytes_between_nodes,
+    )
 
 
 def _agree(mesh: Mesh, own: Measurement) -> Measurement:

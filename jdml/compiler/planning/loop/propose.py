@@ -3,13 +3,14 @@
 Both decisions are pure functions of the estimates and the measurements. They compile and log
 nothing, so all processes decide alike, and tests can invent their inputs.
 
-The *whole* step is the one that a user would write: it has no memory savings of jdml's.
+The *whole* step is the one that a user would write: it has no memory savings of jdml's. The *plain*
+step has none of jdml's constraints on its activations, as under ``jax.jit``.
 """
 
 import functools
 import itertools
 import math
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 
 from jdml.compiler.costs import factors
 from jdml.compiler.planning.loop.candidates import Candidate, Measurements, SearchSpace, Tier
@@ -73,8 +74,24 @@ def choose(space: SearchSpace, measurements: Measurements) -> Candidate | None:
         return next(iter(finalists), None)
     replayed_seconds = [measurements[key].seconds for key in finalists]
     if None in replayed_seconds:
-        return min(finalists, key=lambda key: space.estimate(key).seconds)
+        return _choose_by_estimate(space, finalists, measurements)
     return min(finalists, key=lambda key: measurements[key].seconds or 0)
+
+
+def _choose_by_estimate(
+    space: SearchSpace, finalists: Sequence[Candidate], measurements: Measurements
+) -> Candidate:
+    """Returns the fastest by the formulas, or its plain step if that sends less for equal work."""
+    best = min(finalists, key=lambda key: (key.policy.is_plain, space.estimate(key).seconds))
+    if (plain := _make_plain(best)) not in finalists:
+        return best
+    own, rival = measurements[best], measurements[plain]
+    sends_less = factors.TIME_TOLERANCE * rival.sent_bytes < own.sent_bytes
+    return plain if sends_less and rival.flops <= factors.TIME_TOLERANCE * own.flops else best
+
+
+def _make_plain(candidate: Candidate) -> Candidate:
+    return candidate._replace(policy=candidate.policy._replace(is_plain=True))
 
 
 class _Proposer:
@@ -92,7 +109,9 @@ class _Proposer:
         best = choose(self._space, self._measurements)
         if best is None or not self._measurements[best].fits(self._budget):
             return self._find_fitting()
-        return self._find_faster(best)
+        return (
+            self._find_fewer_savings(best) or self._find_other_mesh(best) or self._find_plain(best)
+        )
 
     # While no candidate fits
 
@@ -147,13 +166,9 @@ class _Proposer:
 
     # Once a candidate fits
 
-    def _find_faster(self, best: Candidate) -> Candidate | None:
+    def _find_fewer_savings(self, best: Candidate) -> Candidate | None:
         if whole := self._find_hopeful_whole(rival=best):
             return whole
-        *earlier, _ = self._measurements.values()
-        is_first_fit = not any(measurement.fits(self._budget) for measurement in earlier)
-        if len(self._measurements) >= factors.MAX_COMPILATIONS and not is_first_fit:
-            return None
         guess = self._guess()
         if guess is None or guess in self._measurements:
             return None
@@ -163,7 +178,52 @@ class _Proposer:
         speedup = self._estimate_seconds(best) / self._estimate_seconds(guess)
         count_ratio = best.policy.accumulate / guess.policy.accumulate
         has_far_fewer_micro_batches = speedup > 1 and count_ratio >= factors.MICRO_BATCH_EXCESS
-        return speedup >= factors.TIME_TOLERANCE or has_far_fewer_micro_batches
+        is_early = self._min_speedup == factors.TIME_TOLERANCE
+        return speedup >= self._min_speedup or (is_early and has_far_fewer_micro_batches)
+
+    def _find_plain(self, best: Candidate) -> Candidate | None:
+        plain = _make_plain(best)
+        return plain if self._is_untried(plain) and self._sends_activations(best) else None
+
+    def _find_other_mesh(self, best: Candidate) -> Candidate | None:
+        """Returns a promising whole step on another mesh, if the winner waits much."""
+        measurement = self._measurements[best]
+        if measurement.seconds is None or self._get_waiting_share(best) < factors.MIN_WAITING:
+            return None
+        # At best, the formulas are right about the rival, and have missed all of that waiting.
+        scale = (measurement.seconds - measurement.waiting_seconds) / self._estimate_seconds(best)
+        tried_meshes = {candidate.mesh for candidate in self._measurements}
+        for rival in sorted(self._space.list_rival_meshes(), key=self._estimate_seconds):
+            speedup = measurement.seconds / (scale * self._estimate_seconds(rival))
+            is_promising = speedup >= self._min_speedup and self._should_fit(rival, factors.HOPE)
+            if is_promising and rival.mesh not in tried_meshes:
+                return rival
+        return None
+
+    def _sends_activations(self, candidate: Candidate) -> bool:
+        """Checks whether a step waits much for other arrays than gradients and weights."""
+        measurement = self._measurements[candidate]
+        weight_bytes = self._space.count_weight_bytes(candidate)
+        other_bytes = measurement.sent_bytes - weight_bytes
+        if other_bytes <= 0:
+            return False
+        if measurement.seconds is None:
+            return other_bytes >= max(weight_bytes, factors.MIN_ACTIVATION_BYTES)
+        waiting_share = self._get_waiting_share(candidate) * other_bytes / measurement.sent_bytes
+        return waiting_share >= factors.MIN_WAITING
+
+    def _get_waiting_share(self, candidate: Candidate) -> float:
+        measurement = self._measurements[candidate]
+        return measurement.waiting_seconds / (measurement.seconds or math.inf)
+
+    @functools.cached_property
+    def _min_speedup(self) -> float:
+        """The speedup that repays another compilation; it grows after the first fit."""
+        fits = [measurement.fits(self._budget) for measurement in self._measurements.values()]
+        num_attempts = len(fits) - 1 - fits.index(True)
+        if len(fits) < factors.CHEAP_COMPILATIONS:
+            return factors.TIME_TOLERANCE
+        return factors.TIME_TOLERANCE ** (2**num_attempts)
 
     # The fastest candidate that should fit
 
@@ -215,7 +275,8 @@ class _Proposer:
     @functools.cached_property
     def _caution(self) -> float:
         """The factor on a guess's activations. It grows with each wrong guess after the first."""
-        guesses = self._measurements.keys() - self._space.list_whole_steps()
+        planned = {candidate for candidate in self._measurements if not candidate.policy.is_plain}
+        guesses = planned.difference(self._space.list_whole_steps())
         num_wrong = sum(not self._measurements[guess].fits(self._budget) for guess in guesses)
         return self._space.safety_factor ** max(num_wrong - 1, 0)
 
@@ -242,4 +303,8 @@ def _only_adds_savings(candidate: Candidate, other: Candidate) -> bool:
     """Checks that a candidate has the mesh, the attention and each kind of saving of another."""
     has_same_attention = candidate.policy.stores_scores == other.policy.stores_scores
     has_savings = candidate.policy.savings >= other.policy.savings
-    return candidate.mesh == other.mesh and has_same_attention and has_savings
+    has_same_layout = (candidate.mesh, candidate.policy.is_plain) == (
+        other.mesh,
+        other.policy.is_plain,
+    )
+    return has_same_layout and has_same_attention and has_savings

@@ -36,10 +36,12 @@ class StepSpace(SearchSpace):
     Attributes:
       options: The user's options.
       subject: What a warning calls the program.
+      has_rivals: Whether even a first candidate that fits may be compared with others.
     """
 
     options: PlanOptions
     subject = "the step"
+    has_rivals = False
 
     @abc.abstractmethod
     def build(self, candidate: Candidate) -> PlannedStep:
@@ -179,10 +181,11 @@ class _Loop:
 
     def measure(self, candidate: Candidate, is_remembered: bool = False) -> Measurement:
         space = self._find_space(candidate)
-        # Replaying a schedule takes time, and serves only to compare with a rival.
-        may_have_rival = bool(self.measurements or (candidate.policy.savings and not is_remembered))
         build = functools.partial(space.build, candidate)
         mesh = space.get_mesh(candidate)
+        is_contested = space.has_rivals or bool(candidate.policy.savings)
+        # Reading a schedule takes time, and serves only to compare with a rival.
+        may_have_rival = bool(self.measurements) or (is_contested and not is_remembered)
         measurement, error = measure(build, mesh, space.options, space.budget.limit, may_have_rival)
         if measurement.is_estimated:
             measurement = measurement._replace(peak_bytes=space.guess_bytes(candidate))

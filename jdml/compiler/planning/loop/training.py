@@ -2,6 +2,7 @@
 
 import dataclasses
 import functools
+import math
 from collections.abc import Callable, Iterator, Sequence
 from typing import Self
 
@@ -16,7 +17,7 @@ from jdml.compiler.planning.loop.baseline import Baseline
 from jdml.compiler.planning.loop.candidates import Candidate, Estimate, Measurements, Tier
 from jdml.compiler.planning.loop.propose import choose
 from jdml.compiler.planning.loop.run import Choice, StepSpace
-from jdml.compiler.planning.mesh_search import plan_mesh
+from jdml.compiler.planning.mesh_search import list_rival_meshes, plan_mesh
 from jdml.compiler.planning.planned_step import PlannedStep
 from jdml.compiler.step_plan import Decision, MemoryPolicy, StepPlan, fits_by_estimate, is_in_doubt
 from jdml.runtime.messages import PeerError
@@ -49,6 +50,7 @@ class TrainingSpace(StepSpace):
         self.variant = variant
         self.options = first.task.options
         self.is_optimized = first.plan.is_optimized.value
+        self.has_rivals = first.may_be_plain
         self._move_to = move_to
         self._later_batch = later_batch
         self._baselines = {first.mesh.shape_tuple: first}
@@ -101,6 +103,13 @@ class TrainingSpace(StepSpace):
     def estimate(self, candidate: Candidate) -> Estimate:
         return self.get_baseline(candidate).estimate(candidate.policy)
 
+    def count_weight_bytes(self, candidate: Candidate) -> float:
+        baseline = self.get_baseline(candidate)
+        return baseline.count_weight_bytes(candidate.policy) if baseline.may_be_plain else math.inf
+
+    def list_rival_meshes(self) -> Sequence[Candidate]:
+        return list(map(self._make_whole, self._rival_baselines))
+
     def is_exact(self, candidate: Candidate) -> bool:
         return self.get_baseline(candidate).is_exact(candidate.policy)
 
@@ -140,9 +149,27 @@ class TrainingSpace(StepSpace):
         mesh = plan_mesh(self.first.costs.with_activation_scale(activation_scale), self.budget)
         if not mesh.fits_by_estimate:
             return self.first
+        return self._get_baseline_on(dataclasses.replace(mesh, reason=_REVISED_MESH))
+
+    @functools.cached_property
+    def _rival_baselines(self) -> list[Baseline]:
+        if self._move_to is None or not self.first.covers_mesh:
+            return []
+        baselines = []
+        for mesh in list_rival_meshes(self.first.costs, self.budget):
+            try:
+                baselines.append(self._get_baseline_on(mesh))
+            except PeerError:
+                raise
+            except ValueError:  # The mesh does not suit the step.
+                continue
+        return baselines
+
+    def _get_baseline_on(self, mesh: Decision[Mesh]) -> Baseline:
+        assert self._move_to is not None
         sizes = mesh.value.shape_tuple
         if sizes not in self._baselines:
-            self._baselines[sizes] = self._move_to(dataclasses.replace(mesh, reason=_REVISED_MESH))
+            self._baselines[sizes] = self._move_to(mesh)
         return self._baselines[sizes]
 
     @functools.cached_property
@@ -164,6 +191,9 @@ class TrainingSpace(StepSpace):
         return self.estimate(candidate).peak_bytes
 
     def announce(self, candidate: Candidate, measurements: Measurements) -> list[str]:
+        fitting = [key for key, value in measurements.items() if value.fits(self.budget)]
+        if candidate.policy.is_plain or any(not key.policy.savings for key in fitting):
+            return [training_messages.describe_rival(candidate.policy, self.get_mesh(candidate))]
         lines = []
         if measurements:
             previous, measurement = list(measurements.items())[-1]

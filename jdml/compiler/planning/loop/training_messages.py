@@ -41,6 +41,12 @@ def describe_compilation(policy: MemoryPolicy) -> str:
     return f"{action}, to see whether it fits in memory"
 
 
+def describe_rival(policy: MemoryPolicy, mesh: Mesh) -> str:
+    """Announces a candidate that is compiled only for its speed."""
+    difference = "with XLA's own sharding" if policy.is_plain else f"for {format_mesh(mesh)}"
+    return f"compiling the step again {difference}, to see whether that is faster"
+
+
 def describe_revision(
     measurement: Measurement, estimate: Estimate, budget: MemoryBudget, new_mesh: Mesh | None
 ) -> str:

@@ -21,7 +21,7 @@ from jax.extend.core import JaxprEqn, Var
 
 from jdml.compiler.step_passes.overlap.backward import LARGE, BackwardRounds
 from jdml.compiler.step_passes.overlap.exchanges import ExchangeRounds
-from jdml.sharding.programs.overlap import SCHEDULER_ON_GPU
+from jdml.sharding.programs.overlap import COMBINER_ON_GPU, GPU_COMBINE_BYTES, SCHEDULER_ON_GPU
 from jdml.tracing.call import trace_call
 from jdml.tracing.dataflow import (
     PendingEquations,
@@ -42,6 +42,8 @@ GRADIENTS_PER_ROUND = 3
 
 def can_overlap(num_replicas: int, num_micro_batches: int, options: Mapping[str, Any]) -> bool:
     """Checks for an all-reduce that XLA can overlap, given the step's compiler options."""
+    if int(options.get(COMBINER_ON_GPU) or 0) > GPU_COMBINE_BYTES:
+        return False  # Barriers would only keep XLA from combining them.
     # Micro-batches are accumulated in a loop, and exchanged only afterwards.
     return options.get(SCHEDULER_ON_GPU) is True and num_replicas > 1 and num_micro_batches == 1
 
