@@ -8,7 +8,7 @@ import abc
 import dataclasses
 import functools
 import weakref
-from collections.abc import Callable, Hashable, Mapping, MutableMapping, Sequence
+from collections.abc import Callable, Hashable, Mapping, MutableMapping
 from typing import Any, Literal, Self
 
 import jax
@@ -16,7 +16,6 @@ from jax.extend.core import Jaxpr
 
 from jdml._typing import PyTree
 from jdml.communicate.codecs import Codec
-from jdml.compiler.gradient_passes.auto_sharding.weight_sharding import choose_min_size_for_seq
 from jdml.compiler.options import PlanOptions
 from jdml.sharding.batches.samples import batch_size_gcd, describe_examples, list_batch_sizes
 from jdml.sharding.mesh import WORKERS
@@ -44,6 +43,7 @@ class LossTask(abc.ABC):
       notes: Messages on behavior that might surprise the user.
       prices_codec: Whether the cost model sends the gradients through :attr:`data_codec`.
       is_for_example: False if the task is for a batch whose shapes differ from the first one's.
+      min_size_for_seq: The size from which ``seq`` shards a weight that FSDP does not.
     """
 
     loss: PureLoss
@@ -57,6 +57,7 @@ class LossTask(abc.ABC):
     notes: tuple[str, ...] = ()
     prices_codec: bool = True
     is_for_example: bool = True
+    min_size_for_seq: int = 0
     # A cache of jaxprs, keyed by loss and then by batch shapes. Copies from ``replace`` share it.
     _traces: MutableMapping[PureLoss, dict[Hashable, Jaxpr]] = dataclasses.field(
         default_factory=weakref.WeakKeyDictionary, repr=False
@@ -202,11 +203,6 @@ class LossTask(abc.ABC):
     def count_examples(self) -> int:
         """Returns the largest number of examples in a leaf; a graph's nodes and edges differ."""
         return max(list_batch_sizes(self.batch, self.sample_dims), default=1)
-
-    def choose_min_size_for_seq(self, devices: Sequence[Any]) -> int:
-        """Returns the size from which ``seq`` shards a weight that FSDP does not."""
-        weight_bytes = sum(x.size * x.dtype.itemsize for x in jax.tree.leaves(self.params))
-        return choose_min_size_for_seq(weight_bytes, self.options.budget(devices).limit)
 
     def describe_examples(self) -> str:
         """Returns a clause that names the user's arrays with examples, and ``sample_dims=``."""

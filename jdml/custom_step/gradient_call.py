@@ -20,6 +20,7 @@ from jax.interpreters import ad, batching, mlir
 from jdml.sharding.constrain import manual_axes
 from jdml.sharding.user_mesh.replay import HiddenJaxpr
 from jdml.tracing.interpret import evaluate, trace_replacement
+from jdml.tracing.primitives import GRADIENT_CALL
 from jdml.tracing.walk import describe_location, rewrite_jaxpr, walk_equations
 
 FlatFunction = Callable[..., list[Any]]
@@ -162,7 +163,7 @@ def _jvp_rule(primals: Sequence[Any], tangents: Sequence[Any], *, loss: TracedLo
     return jax.jvp(differentiate, (active_primals,), (active_tangents,))
 
 
-gradient_p = Primitive("jdml_gradient")
+gradient_p = Primitive(GRADIENT_CALL)
 gradient_p.multiple_results = True
 gradient_p.def_impl(_differentiate)
 gradient_p.def_effectful_abstract_eval(_abstract_eval)

@@ -34,7 +34,7 @@ class LossCase(TracedRun, CompilableRun):
         with all. Give the prediction's ``recomputed`` to :func:`jdml.rewrite.remat_blocks`.
         ``"dots"`` and ``"attention"`` plan that policy for all blocks.
       more_axes: The axes that are tried besides ``data``, ``fsdp`` and ``model``. ``"seq"`` is
-        tried if all attention is jdml's. ``"stage"`` is tried if the model has repeated layers and
+        tried if examples have a long dim. ``"stage"`` is tried if the model has repeated layers and
         micro-batches change no result; the step then needs :func:`jdml.rewrite.pipeline_layers`.
         ``"expert"`` is tried if :func:`jdml.rewrite.group_ragged_dots` has rewritten a mixture of
         experts. Experts in batched matmuls get that axis only in a layout that you name.
@@ -55,6 +55,8 @@ class LossCase(TracedRun, CompilableRun):
         :func:`estimate_step_time`, as in the planner of ``jdml.jit``; this affects only GPUs.
       activation_scale: A factor on the estimated activations and temporaries, such as the ratio
         that a compiled step has shown.
+      pads_examples: Whether a mesh may shard a batch that its devices do not divide.
+      min_size_for_seq: ``seq`` alone does not shard a weight with fewer elements.
     """
 
     is_picklable: ClassVar[bool] = False

@@ -134,6 +134,9 @@ PRIMITIVE_KINDS: Mapping[str, OpKind] = {
 CONTROL_FLOW = frozenset({OpKind.CALL, OpKind.SCAN, OpKind.WHILE, OpKind.COND, OpKind.SHARD_MAP})
 """The kinds whose results are fully determined by their nested jaxprs."""
 
+GRADIENT_CALL = "jdml_gradient"
+"""The primitive in which ``jdml.jit`` records a loss, whose gradient is sharded separately."""
+
 CUSTOM_DERIVATIVES = ("custom_jvp_call", "custom_vjp_call")
 """The calls whose derivative may differ from the derivative of their body."""
 

@@ -84,6 +84,10 @@ class GraphNode(NamedTuple):
         """``file:line`` in the user's code."""
         return describe_location(*self.equations)
 
+    def has_scope_of(self, other: GraphNode) -> bool:
+        """Checks whether two operations are in the same call of one jaxpr."""
+        return list(map(id, self.equations[:-1])) == list(map(id, other.equations[:-1]))
+
 
 class ExampleOrder(NamedTuple):
     """The arrangement of the examples within a batch dim of size ``outer × count × inner``.

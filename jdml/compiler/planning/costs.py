@@ -96,7 +96,7 @@ class TaskCosts:
             has_workers=task.has_workers,
             has_given_specs=task.options.rules is not None or task.options.specs is not None,
             pads_examples=True,
-            min_size_for_seq=task.choose_min_size_for_seq(self.devices),
+            min_size_for_seq=task.min_size_for_seq,
             is_lower_bound=False,  # Predict the expected time, not the roofline's.
         )
         return TracedCostModel(

@@ -18,7 +18,10 @@ from jdml._typing import PyTree
 from jdml.compiler.costs.traced.analysis import get_loss_analysis
 from jdml.compiler.drivers.loss import apply_attention_fusion
 from jdml.compiler.gradient_passes.auto_sharding.experts import EXPERT, check_expert_axis
-from jdml.compiler.gradient_passes.auto_sharding.weight_sharding import has_weight_axis
+from jdml.compiler.gradient_passes.auto_sharding.weight_sharding import (
+    choose_min_size_for_seq,
+    has_weight_axis,
+)
 from jdml.compiler.loss_passes.ragged_dot.group import find_ragged_dots
 from jdml.compiler.options import PlanOptions
 from jdml.compiler.plan_store import PlanEntry, PlanStore
@@ -31,7 +34,7 @@ from jdml.compiler.planning.hidden_layers import describe_hidden_layers
 from jdml.compiler.planning.mesh import build_mesh, mesh_to_layout, resolve_mesh
 from jdml.compiler.planning.mesh_search import describe_few_examples, plan_mesh
 from jdml.compiler.planning.network import recommend_remedy
-from jdml.compiler.planning.positions import choose_positions
+from jdml.compiler.planning.positions import choose_positions, shards_positions
 from jdml.compiler.planning.precision import describe_dtype_costs, describe_precision
 from jdml.compiler.planning.ragged import apply_grouped_matmuls
 from jdml.compiler.step_plan import NO_REMAT, Decision, StepPlan, get_decision_source
@@ -76,6 +79,9 @@ def choose_sharding[LossTaskT: LossTask](
 
     if len({device.process_index for device in devices}) > 1:  # Or they would plan other steps.
         agree(task.caller, "options", {"bandwidth": options.bandwidth and float(options.bandwidth)})
+    if known_mesh is None or shards_positions(options, known_mesh):
+        min_size = choose_min_size_for_seq(task.params, options.budget(devices).limit)
+        task = task.replace(min_size_for_seq=min_size)
 
     # 1. Select the kernels for these devices first, because the cost of every mesh depends on them.
     check_float8_device(options, device)
@@ -202,4 +208,4 @@ def infer_param_specs(task: LossTask, mesh: Mesh) -> PyTree:
     # The estimate of the memory uses the same trace.
     analysis = get_loss_analysis(task.loss, task.params, task.batch, **task.loss_keywords)
     check_expert_axis(task.caller, analysis.graph, mesh.shape.get(EXPERT, 1))
-    return analysis.specs(mesh.shape, task.choose_min_size_for_seq(list(mesh.devices.flat)))
+    return analysis.specs(mesh.shape, task.min_size_for_seq)

@@ -24,6 +24,11 @@ from tests.trainer.sequences import language_model, logits_of, next_token_loss, 
 assert_close = functools.partial(np.testing.assert_allclose, rtol=1e-5, atol=1e-6)
 
 
+@pytest.fixture(autouse=True)
+def short_sequences_fused(monkeypatch):
+    monkeypatch.setattr("jdml.compiler.planning.attention.MIN_LENGTH", 0)
+
+
 def make(model, loss_fn, batch, mesh, has_workers=False, **options):
     optimizer = optax.chain(*[mean_gradients("data")] * has_workers, optax.sgd(1.0))
     quiet = Console(quiet=True)
@@ -160,7 +165,7 @@ def test_shifted_and_flattened_logits_are_not_gathered():
 def test_it_evaluates_predicts_and_verifies_with_other_rows_and_lengths():
     model, loss_fn, tokens = decoder(sequences.recognized, rows=4)
     trainer = make(model, loss_fn, tokens, {"seq": 4, "data": 2})
-    assert "'seq' splits the 32 positions, 8 for each device" in trainer.explain().lines
+    assert "'seq' splits dim 1 of the batch's int32[4, 33]" in str(trainer.explain())
     assert_close(trainer.evaluate(tokens[:3])["loss"], jax.jit(loss_fn)(model, tokens[:3]))
     logits = functools.partial(logits_of, attend=sequences.recognized)
     assert_close(trainer.predict(tokens[:, :21], logits), jax.jit(logits)(model, tokens[:, :21]))
@@ -173,11 +178,6 @@ def test_jit_step_splits_the_positions_too():
     assert "stablehlo.all_to_all" in step.lower(model, tokens).as_text()
 
 
-def test_the_planner_names_a_length_that_seq_would_divide():
-    with pytest.raises(ValueError, match="'seq' could split sequences of 32 tokens, instead of 31"):
-        make(*decoder(sequences.called, rows=1, length=31), None, memory=1e4)
-
-
 def beside_ours(q, k, v, tokens):
     return sequences.called(q, k, v, tokens) + sequences.dropped_by_flax(q, k, v, tokens)
 
@@ -187,18 +187,24 @@ def squared(q, k, v, tokens):
     return jnp.einsum("bhts,bshd->bthd", jax.nn.softmax(scores), v)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
-    ("attend", "length", "options", "words"),
+    ("attend", "length", "options"),
     [
-        (sequences.dropped_by_flax, 32, {}, r"sequences.py:\d+ is not .*flax_attention\(q, k, v"),
-        (beside_ours, 32, {}, r"sequences.py:\d+ .* as by dropout. To split it"),
-        (squared, 32, {}, "mask and softmax. Change that, or give"),
-        (lambda q, k, v, tokens: q * k * v, 32, {}, "no attention was found"),
-        (sequences.called, 31, {}, "does not divide the length 31 of .* use 32"),
-        (sequences.recognized, 32, {"fuse_attention": False}, "leave out fuse_attention=False"),
-        (sequences.called, 32, {"constrain_activations": False}, "constrain_activations=False"),
+        (sequences.dropped_by_flax, 32, {}),
+        (beside_ours, 32, {}),
+        (squared, 32, {}),
+        (lambda q, k, v, tokens: q * k * v, 32, {}),
+        (sequences.called, 31, {}),
+        (sequences.recognized, 31, {}),
+        (sequences.recognized, 32, {"fuse_attention": False}),
     ],
 )
-def test_what_cannot_be_split_is_refused(attend, length, options, words):
-    with pytest.raises(ValueError, match=f"seq=4 is to split the positions, but .*{words}"):
-        make(*decoder(attend, length=length), {"seq": 4}, **options).lower()
+def test_any_attention_and_any_length_are_split(attend, length, options):
+    task = decoder(attend, length=length)
+    assert assert_as_on_one_device(make(*task, {"seq": 4}, **options), *task) < 1.15
+
+
+def test_a_step_without_constraints_is_refused():
+    with pytest.raises(ValueError, match=r"seq=4 is to split .* constrain_activations=False"):
+        make(*decoder(sequences.called), {"seq": 4}, constrain_activations=False).lower()

@@ -25,8 +25,10 @@ import statistics
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
+import jax
 from jax.sharding import PartitionSpec as P
 
+from jdml._typing import PyTree
 from jdml.compiler.analysis.graph import (
     DataflowGraph,
     DimGroups,
@@ -161,8 +163,9 @@ def choose_weight_sharding(
     )
 
 
-def choose_min_size_for_seq(weight_bytes: int, memory_bytes: float) -> int:
+def choose_min_size_for_seq(params: PyTree, memory_bytes: float) -> int:
     """Returns the size from which ``seq`` alone should shard a weight of a planned step."""
+    weight_bytes = sum(x.size * x.dtype.itemsize for x in jax.tree.leaves(params))
     state_bytes = 4 * weight_bytes  # with the gradients and Adam's moments
     return _MIN_SIZE_WORTH_GATHERING if state_bytes < _MIN_STATE_SHARE * memory_bytes else 0
 

@@ -56,6 +56,7 @@ from jdml.compiler.gradient_passes.xla_workarounds.manual_ops import (
     on_each_worker,
     top_k_on_shards,
 )
+from jdml.compiler.gradient_passes.xla_workarounds.mean_pooling import find_repetitions
 from jdml.compiler.gradient_passes.xla_workarounds.moves import (
     describe_update,
     is_move_at_risk,
@@ -176,6 +177,7 @@ class _WorkaroundPass:
         self._estimate, self._mesh = estimate, mesh
         self._uneven = uneven
         self._rotations = find_rotations(estimate.graph)
+        self._repetitions = find_repetitions(estimate.graph) if uneven else {}
         self._partitioned = set(_get_partitioned_axes(mesh))
         self._has_multi_device_workers = _has_multi_device_workers(mesh)
 
@@ -208,11 +210,10 @@ class _WorkaroundPass:
             if not (pending := nodes.get(id(equation))):
                 return [equation]
             node = pending.popleft()
-            if (rotation := self._rotations.get(node.results[0])) and (
-                rotate := self._replace_rotation(rotation)
-            ):
-                source = rotation.nodes[0].equations[-1].invars[0]
-                return _trace_with_auto_axes(rotate, equation.replace(invars=[source]))
+            if pattern := self._replace_pattern(node):
+                first, whole = pattern
+                sources = first.equations[-1].invars[:1]
+                return _trace_with_auto_axes(whole, equation.replace(invars=sources))
             rule = rules.get(node.name) or rules_by_kind[node.kind]
             function = rule(node)
             return [equation] if function is None else _trace_with_auto_axes(function, equation)
@@ -302,6 +303,15 @@ class _WorkaroundPass:
         # `jnp.pad` attaches one end after the other, so the next concatenation needs this layout.
         self._estimate.propagate(node.results[0], layout)
         return concatenate_edges(equation, interior, layout[dim], self._mesh)
+
+    def _replace_pattern(self, last: GraphNode) -> tuple[GraphNode, Replacement] | None:
+        """Returns the first of several operations, and a function of its operand for them all."""
+        if repetition := self._repetitions.get(last.results[0]):
+            return repetition.nodes[0], repetition
+        rotation = self._rotations.get(last.results[0])
+        if rotation and (rotate := self._replace_rotation(rotation)):
+            return rotation.nodes[0], rotate
+        return None
 
     def _replace_rotation(self, rotation: Rotation) -> Replacement | None:
         """Returns a roll as a function of its source, if ``seq`` shards that or the result."""

@@ -63,7 +63,9 @@ def find_rotations(graph: DataflowGraph) -> dict[GraphArray, Rotation]:
             rotation = _match_slices(first, second, node)
         elif (node.name, first.name) == ("add_any", "pad"):
             rotation = _match_paddings(first, second, node, producers, graph)
-        if rotation is not None and rotation.source.shape == node.results[0].shape:
+        if rotation is None or rotation.source.shape != node.results[0].shape:
+            continue
+        if all(map(node.has_scope_of, rotation.nodes)):  # The replacement reads the source.
             rotations[node.results[0]] = rotation
     return rotations
 

@@ -34,7 +34,7 @@ def recomputing_loss(params, batch, key):
     [
         ("h100:8", (64, 2048), Layout(fsdp=8)),  # activations are larger than weights
         ("h100:8", (8, 16), Layout(model=8)),  # weights are larger
-        ("h100:8", (1, 8192), Layout(model=8)),  # the batch cannot be divided
+        ("h100:8", (1, 8192), Layout(model=4, seq=2)),  # the batch cannot be divided
     ],
 )
 def test_the_mesh_follows_the_batch(topology, batch, wanted):
@@ -141,7 +141,7 @@ def test_no_command_is_advised_for_a_model_that_the_commands_cannot_train():
         (lambda: case_of("h100:8", accumulate=0), "accumulate=0"),
         (lambda: make_plan(case_of("h100:8", accumulate=3)), "does not divide the batch, 32"),
         (lambda: case_of("h100:8").predict(Layout(expert=8)), "needs a mixture of experts"),
-        (lambda: case_of("h100:8").predict(Layout(seq=8)), "whose attention is jdml's"),
+        (lambda: case_of("h100:8", (8, 4)).predict(Layout(seq=8)), "at least 8 positions"),
         (lambda: case_of("h100:8").predict(Layout(seq=4, stage=2)), "does not work with seq"),
         (lambda: case_of("h100:8").predict(Layout(stage=8, micro_batches=8)), "layers"),
         (lambda: case_of("h100:8", more_axes="stage"), "a tuple of 'seq', 'stage'"),

@@ -34,8 +34,8 @@ def long_case(attend, topology, length=1024):
     ("attend", "length", "sizes"),
     [
         (sequences.called, 64, {1, 2, 4, 8}),
-        (sequences.called, 66, {1, 2}),
-        (sequences.dropped_by_flax, 64, {1}),
+        (sequences.called, 66, {1, 2, 4, 8}),
+        (sequences.dropped_by_flax, 64, {1, 2, 4, 8}),
     ],
 )
 def test_seq_is_tried_where_it_splits_the_positions(attend, length, sizes):

@@ -178,3 +178,61 @@ def test_another_variant_is_searched_only_if_the_first_cannot_run():
     spaces = [Space(50), Space(50, "other")]
     assert propose(spaces, {Candidate(WHOLE): Measurement(60)}) is None
     assert propose(spaces, {Candidate(WHOLE): Measurement(failure="no")}).variant == "other"
+
+
+class RivalSpace(Space):
+    """A step sends 100 bytes of gradients. By the formulas, another mesh is 10 % slower."""
+
+    other = Candidate(WHOLE, mesh=(("seq", 8),))
+
+    def count_weight_bytes(self, candidate):
+        return 100
+
+    def list_rival_meshes(self):
+        return [self.other]
+
+    def estimate(self, candidate):
+        estimate = super().estimate(candidate)
+        return estimate._replace(seconds=estimate.seconds * (1.1 if candidate.mesh else 1))
+
+
+FIRST = Candidate(WHOLE)
+PLAIN = Candidate(WHOLE._replace(is_plain=True))
+
+
+def timed(seconds, waiting=0.0, sent=100, size=50):
+    return Measurement(size, seconds=seconds, waiting_seconds=waiting, sent_bytes=sent)
+
+
+@pytest.mark.parametrize(
+    ("script", "winner"),
+    [
+        ({FIRST: timed(1, waiting=0.05, sent=1000)}, FIRST),
+        ({FIRST: timed(1, waiting=0.12)}, FIRST),
+        ({FIRST: timed(1, waiting=0.12, sent=1000), PLAIN: timed(0.9)}, PLAIN),
+        ({FIRST: timed(1, waiting=0.12, sent=1000), PLAIN: timed(1.1)}, FIRST),
+        ({FIRST: timed(1, waiting=0.12, sent=1000), PLAIN: timed(0.9, size=130)}, FIRST),
+        ({FIRST: timed(1, waiting=0.12, sent=1000), PLAIN: Measurement(failure="XLA's")}, FIRST),
+        ({FIRST: timed(1, waiting=0.5), RivalSpace.other: timed(0.6)}, RivalSpace.other),
+        ({FIRST: timed(1, waiting=0.5), RivalSpace.other: timed(1.2)}, FIRST),
+    ],
+)
+def test_only_a_step_that_waits_has_rivals_and_the_fastest_that_fits_wins(script, winner):
+    space = RivalSpace(50)
+    measurements = {}
+    while candidate := propose([space], measurements):
+        measurements[candidate] = script[candidate]
+    assert list(measurements) == list(script)
+    assert choose(space, measurements) == winner
+
+
+@pytest.mark.parametrize(
+    ("sent", "flops", "winner"), [(2**20, 1, PLAIN), (2**30, 1, FIRST), (2**20, 8, FIRST)]
+)
+def test_without_times_the_plain_step_wins_if_it_sends_less_for_equal_work(sent, flops, winner):
+    space = RivalSpace(50)
+    measurements = {FIRST: Measurement(50, sent_bytes=2**30, flops=1)}
+    assert propose([space], measurements) == PLAIN
+    measurements[PLAIN] = Measurement(50, sent_bytes=sent, flops=flops)
+    assert propose([space], measurements) is None
+    assert choose(space, measurements) == winner

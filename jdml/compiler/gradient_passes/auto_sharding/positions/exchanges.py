@@ -31,7 +31,7 @@ from jdml.compiler.gradient_passes.xla_workarounds.cumulative import CUMULATIVE_
 from jdml.compiler.gradient_passes.xla_workarounds.edges import find_interior
 from jdml.compiler.gradient_passes.xla_workarounds.moves import find_gather_reason
 from jdml.tracing.dim_links import get_indexed_dims, get_mixed_dims
-from jdml.tracing.primitives import OpKind, get_op_kind
+from jdml.tracing.primitives import GRADIENT_CALL, OpKind, get_op_kind
 
 _SHIFTS = ("concatenate", "pad", "rev", "slice", "split")
 _BLACK_BOXES = (OpKind.LINEAR_ALGEBRA, OpKind.OPAQUE, OpKind.UNKNOWN)
@@ -166,7 +166,7 @@ class _ExchangeRules:
         operand, result = node.operands[0], node.results[0]
         if node.kind in _BLACK_BOXES:
             dims = (x.dims[i] for x in node.operands for i in positions.find_dims(x))
-            return not self._gathered_dims.isdisjoint(dims)
+            return node.name != GRADIENT_CALL and not self._gathered_dims.isdisjoint(dims)
         if node.name == "reshape":
             return self._count_outer_blocks(operand) != self._count_outer_blocks(result)
         if node.name == "concatenate":  # Only edges, as of periodic padding, are attached in place.

@@ -26,7 +26,7 @@ from jdml.compiler.gradient_passes.auto_sharding.positions.exchanges import (
     list_exchanges,
 )
 from jdml.sharding.operations.kernel_exchange import is_sequence_sharded
-from jdml.tracing.primitives import OpKind
+from jdml.tracing.primitives import GRADIENT_CALL, OpKind
 
 _FLOPS_PER_BYTE = 200
 _COST_OF_SENDING = 8
@@ -62,6 +62,8 @@ class PositionSearch:
         best = self._start(axis_size)
         price = functools.cache(functools.partial(_price, num_batch_shards=num_batch_shards))
         inputs = sorted(self._graph.batch, key=lambda array: -array.size)[:1]
+        if any(node.name == GRADIENT_CALL for node in self._graph.nodes):
+            inputs = []  # The loss chooses their dim, and this graph does not show it.
         parts = self._iter_parts()
         tried: set[DimKey] = set()
         for _ in range(_MAX_PARTS):

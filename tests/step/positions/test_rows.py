@@ -16,7 +16,7 @@ from jdml.communicate.codecs import int8
 from jdml.compiler.gradient_passes.auto_sharding.traffic import total_bytes
 from jdml.sharding import collectives
 from jdml.sharding.programs.flops import program_flops
-from tests.step.rows.networks import (
+from tests.step.positions.networks import (
     NETWORKS,
     WIDTH,
     Network,
@@ -38,7 +38,7 @@ NEEDS_ALL_ROWS = {
     "channels first": "the reshape at .* all-to-alls",
     "attention": "the matmul at .* is gathered",
     "spectral": "the fft at .* all-to-alls",
-    "few rows": "the rows are gathered at .* leaves fewer rows than devices",
+    "few rows": "the positions are gathered at .* leaves fewer positions than devices",
     "nearest": "the resampling at .* all-to-alls",
     "linear": "the resampling at .* all-to-alls",
 }
@@ -228,7 +228,7 @@ TWO_PROCESSES = """
 import jax
 jax.config.update("jax_num_cpu_devices", 2)
 import jdml, numpy as np
-from tests.step.rows import test_rows as rows
+from tests.step.positions import test_rows as rows
 
 me = jdml.initialize().process_id
 create, images = rows.make_network("uneven")
@@ -261,7 +261,7 @@ def test_the_planner_shards_rows_only_if_the_batch_leaves_devices_over(batch_siz
 def test_the_dim_that_divides_best_is_sharded():
     create, _ = make_network("groups")
     trainer = make_trainer(create, np.zeros((1, 9, 64, 3), np.float32), mesh={"seq": 8})
-    assert "splits dim 2 of the batch's float32[1, 9, 64, 3], 8 rows" in str(trainer.explain())
+    assert "splits dim 2 of the batch's float32[1, 9, 64, 3], 8 positions" in str(trainer.explain())
 
 
 @pytest.mark.slow
@@ -283,5 +283,5 @@ def test_a_signal_with_attention_shards_its_rows_without_fusion():
 
 def test_too_few_rows_are_refused():
     create, _ = make_network("groups")
-    with pytest.raises(ValueError, match="no convolution has 8 rows; give these devices to"):
+    with pytest.raises(ValueError, match="no dim of that size besides its features; give these"):
         make_trainer(create, np.zeros((1, 6, 6, 3), np.float32), mesh={"seq": 8})

@@ -1,0 +1,57 @@
+"""Computes the gradient of mean pooling without overlap by repeating each element.
+
+JAX writes that gradient as interior padding and a second pooling. The constraints that keep both
+correct on uneven shards (see ``moves``) would make XLA store the padded array, and exchange halos::
+
+    dx = reduce_window_sum(pad(dy, (k - 1, k - 1, k - 1)), k)      # before
+    dx = repeat(dy, k)                                             # after
+"""
+
+from typing import NamedTuple
+
+import jax
+import jax.numpy as jnp
+
+from jdml.compiler.analysis.graph import DataflowGraph, GraphArray, GraphNode
+
+
+class Repetition(NamedTuple):
+    """A padding and a pooling that together repeat each element, and append zeros.
+
+    Attributes:
+      nodes: The two operations.
+    """
+
+    nodes: tuple[GraphNode, GraphNode]
+
+    def __call__(self, source: jax.Array) -> jax.Array:
+        pooling = self.nodes[-1]
+        for dim, count in enumerate(pooling.params["window_dimensions"]):
+            if count > 1:
+                source = jnp.repeat(source, count, axis=dim)
+        sizes = zip(pooling.results[0].shape, source.shape, strict=True)
+        return jnp.pad(source, [(0, size - repeated) for size, repeated in sizes])
+
+
+def find_repetitions(graph: DataflowGraph) -> dict[GraphArray, Repetition]:
+    """Returns the gradients of such poolings, keyed by their result."""
+    paddings = {node.results[0]: node for node in graph.nodes if node.name == "pad"}
+    repetitions = {}
+    for node in graph.nodes:
+        padding = paddings.get(node.operands[0]) if node.name == "reduce_window_sum" else None
+        if padding is None or graph.literals.get(padding.operands[1]) != 0:
+            continue
+        if padding.has_scope_of(node) and _is_repetition(padding, node):
+            repetitions[node.results[0]] = Repetition((padding, node))
+    return repetitions
+
+
+def _is_repetition(padding: GraphNode, pooling: GraphNode) -> bool:
+    params = pooling.params
+    steps = {*params["window_strides"], *params["base_dilation"], *params["window_dilation"]}
+    if steps != {1} or any(map(any, params["padding"])):
+        return False
+    dims = zip(padding.params["padding_config"], params["window_dimensions"], strict=True)
+    return all(
+        before == interior == window - 1 <= after for (before, after, interior), window in dims
+    )
