@@ -27,7 +27,7 @@ from jax.sharding import PartitionSpec as P
 
 from jdml.compiler.analysis.ragged import RaggedMatmul
 from jdml.tracing.components import find_root
-from jdml.tracing.primitives import OpKind
+from jdml.tracing.primitives import OpKind, get_primitive_name
 from jdml.tracing.walk import describe_location
 
 DimId = int
@@ -369,6 +369,14 @@ class DataflowGraph:
     def unknown_nodes(self) -> list[GraphNode]:
         """The nodes whose primitive is not listed in ``jdml.tracing.primitives``."""
         return [node for node in self.nodes if node.kind is OpKind.UNKNOWN]
+
+    def is_zero(self, scalar: GraphArray) -> bool:
+        """Checks for the literal 0, which JAX may have given a sharding."""
+        producers = (node for node in self.nodes if scalar in node.results)
+        node = None if scalar in self.literals else next(producers, None)
+        if node is not None and get_primitive_name(node.equations[-1]) == "reshard":
+            scalar = node.operands[0]
+        return bool(self.literals.get(scalar) == 0)
 
     def find_dependents(
         self, arrays: Iterable[GraphArray], through: Callable[[GraphNode], bool] | None = None

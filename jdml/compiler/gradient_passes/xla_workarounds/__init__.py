@@ -21,7 +21,8 @@ Two more bugs give correct results but send activations between workers or hosts
 and scatters under the ``vmap`` over workers (see ``indexing``), and every ``top_k`` on CPUs.
 An fp8 matmul that sums over ``model`` would likewise send more than a 16-bit one. Along sharded
 rows, reflected padding and a roll would send the whole array (see ``edges`` and ``rotations``), and
-a cumulative sum would become a loop over the rows (see ``cumulative``).
+a cumulative sum would become a loop over the rows (see ``cumulative``). The gradient of mean
+pooling would be stored twice (see ``mean_pooling``).
 
 The pass partitions the affected operations by hand, which leaves XLA only the data movement::
 

@@ -165,10 +165,11 @@ def _shard_contraction(
 
 def fft_on_shards(equation: JaxprEqn, layout: AxesPerDim, mesh: Mesh) -> Callable[..., jax.Array]:
     """Returns a per-shard FFT. ``layout`` must leave the transformed dims unsharded."""
+    if platform(mesh) != "cpu":  # XLA then pads uneven shards itself, without a copy.
+        spec = layout_to_spec(layout)
+        return constrained(equation, [spec], [spec], mesh)
 
     def on_device(x: jax.Array) -> jax.Array:
-        if platform(mesh) != "cpu":
-            return equation.primitive.bind(x, **equation.params)
         # XLA's CPU FFT needs row-major arrays, but would inherit the memory order of an adjacent
         # gather.
         row_major = ArrayLayout(tuple(range(x.ndim)))

@@ -7,6 +7,8 @@ correct on uneven shards (see ``moves``) would make XLA store the padded array, 
     dx = repeat(dy, k)                                             # after
 """
 
+import math
+from collections.abc import Sequence
 from typing import NamedTuple
 
 import jax
@@ -24,6 +26,16 @@ class Repetition(NamedTuple):
 
     nodes: tuple[GraphNode, GraphNode]
 
+    def suits(self, shard_counts: Sequence[int]) -> bool:
+        """Checks that each device has the sources of its results, with these shards per dim."""
+        padding, pooling = self.nodes
+        shapes = padding.operands[0].shape, pooling.results[0].shape
+        dims = zip(*shapes, pooling.params["window_dimensions"], shard_counts, strict=True)
+        return all(
+            shards == 1 or count * math.ceil(before / shards) == math.ceil(after / shards)
+            for before, after, count, shards in dims
+        )
+
     def __call__(self, source: jax.Array) -> jax.Array:
         pooling = self.nodes[-1]
         for dim, count in enumerate(pooling.params["window_dimensions"]):
@@ -39,7 +51,7 @@ def find_repetitions(graph: DataflowGraph) -> dict[GraphArray, Repetition]:
     repetitions = {}
     for node in graph.nodes:
         padding = paddings.get(node.operands[0]) if node.name == "reduce_window_sum" else None
-        if padding is None or graph.literals.get(padding.operands[1]) != 0:
+        if padding is None or not graph.is_zero(padding.operands[1]):
             continue
         if padding.has_scope_of(node) and _is_repetition(padding, node):
             repetitions[node.results[0]] = Repetition((padding, node))

@@ -307,6 +307,10 @@ class _WorkaroundPass:
     def _replace_pattern(self, last: GraphNode) -> tuple[GraphNode, Replacement] | None:
         """Returns the first of several operations, and a function of its operand for them all."""
         if repetition := self._repetitions.get(last.results[0]):
+            arrays = repetition.nodes[0].operands[0], last.results[0]
+            for layout in map(self._estimate.get_layout, arrays):
+                if not repetition.suits([count_shards(axes, self._mesh) for axes in layout]):
+                    return None
             return repetition.nodes[0], repetition
         rotation = self._rotations.get(last.results[0])
         if rotation and (rotate := self._replace_rotation(rotation)):

@@ -98,8 +98,7 @@ def _match_paddings(
     cut, rest = map(int, split.params["sizes"])
     for node, padding in ((tail, (0, cut, 0)), (head, (rest, 0, 0))):
         expected = [padding if i == dim else (0, 0, 0) for i in range(len(node.results[0].dims))]
-        is_zero = graph.literals.get(node.operands[1]) == 0
-        if not is_zero or list(node.params["padding_config"]) != expected:
+        if not graph.is_zero(node.operands[1]) or list(node.params["padding_config"]) != expected:
             return None
     return Rotation((split, tail, head, last), dim, cut)
 
