@@ -175,6 +175,10 @@ class SearchSpace(abc.ABC):
         """
         return math.inf
 
+    def recompute_most(self, candidate: Candidate) -> Candidate:
+        """Returns the candidate with as much recomputation as the user allows."""
+        return candidate
+
     def list_rival_meshes(self) -> Sequence[Candidate]:
         """Returns whole steps on other meshes, which may wait less than the planned one."""
         return []

@@ -109,9 +109,13 @@ class _Proposer:
         best = choose(self._space, self._measurements)
         if best is None or not self._measurements[best].fits(self._budget):
             return self._find_fitting()
-        return (
-            self._find_fewer_savings(best) or self._find_other_mesh(best) or self._find_plain(best)
+        rules = (
+            self._find_fewer_savings,
+            self._find_near_miss,
+            self._find_other_mesh,
+            self._find_plain,
         )
+        return next(filter(None, (rule(best) for rule in rules)), None)
 
     # While no candidate fits
 
@@ -180,6 +184,25 @@ class _Proposer:
         has_far_fewer_micro_batches = speedup > 1 and count_ratio >= factors.MICRO_BATCH_EXCESS
         is_early = self._min_speedup == factors.TIME_TOLERANCE
         return speedup >= self._min_speedup or (is_early and has_far_fewer_micro_batches)
+
+    def _find_near_miss(self, best: Candidate) -> Candidate | None:
+        """Returns a far faster step that almost fits, with the most recomputation.
+
+        Its measurements may show no trend, if the layers that they recompute are not at the peak.
+        """
+        best_seconds = self._measurements[best].seconds
+        for missed, measurement in self._measurements.items():
+            is_near = 1 < measurement.peak_bytes / self._budget.usable <= 1 / factors.HOPE
+            if not is_near or missed.mesh == best.mesh or missed.policy.is_plain:
+                continue
+            candidate = self._space.recompute_most(missed)
+            speedup = self._estimate_seconds(best) / self._estimate_seconds(candidate)
+            if best_seconds and measurement.seconds:
+                slowdown = self._estimate_seconds(candidate) / self._estimate_seconds(missed)
+                speedup = best_seconds / (slowdown * measurement.seconds)
+            if speedup >= self._min_speedup and self._is_allowed(candidate):
+                return candidate
+        return None
 
     def _find_plain(self, best: Candidate) -> Candidate | None:
         plain = _make_plain(best)

@@ -107,6 +107,14 @@ class TrainingSpace(StepSpace):
         baseline = self.get_baseline(candidate)
         return baseline.count_weight_bytes(candidate.policy) if baseline.may_be_plain else math.inf
 
+    def recompute_most(self, candidate: Candidate) -> Candidate:
+        policy = candidate.policy
+        others = self.get_baseline(candidate).list_policies(
+            policy.num_chunks, policy.accumulate > 1
+        )
+        similar = (x for x in reversed(others) if x._replace(remat=policy.remat) == policy)
+        return candidate._replace(policy=next(similar, policy))
+
     def list_rival_meshes(self) -> Sequence[Candidate]:
         return list(map(self._make_whole, self._rival_baselines))
 

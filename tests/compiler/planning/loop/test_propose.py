@@ -236,3 +236,16 @@ def test_without_times_the_plain_step_wins_if_it_sends_less_for_equal_work(sent,
     measurements[PLAIN] = Measurement(50, sent_bytes=sent, flops=flops)
     assert propose([space], measurements) is None
     assert choose(space, measurements) == winner
+
+
+def test_a_fast_mesh_that_almost_fits_is_tried_with_the_most_recomputation():
+    class Recomputing(RivalSpace):
+        def recompute_most(self, candidate):
+            return candidate._replace(policy=policy(1, 1.0))
+
+    space = Recomputing(170)
+    measurements = {space.other: timed(3)}
+    measurements |= {Candidate(policy(1, x)): timed(1 + 0.3 * x, size=115) for x in (0, 0.3, 0.6)}
+    assert propose([space], measurements) == Candidate(policy(1, 1.0))
+    measurements[space.other] = timed(1.4)
+    assert propose([space], measurements) is None
