@@ -69,6 +69,9 @@ CHEAP_COMPILATIONS = 3
 MIN_WAITING = 0.1
 """A step that waits for collectives in this share of its time is compared with rivals."""
 
+MASKING_SHARE = 0.12
+"""The formulas may miss this share of the time, in which XLA masks the padding of a batch."""
+
 MIN_ACTIVATION_BYTES = 2**24
 """Without a replay, a step must send this many bytes of activations to have a plain rival."""
 

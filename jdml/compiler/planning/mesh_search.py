@@ -110,10 +110,10 @@ def plan_mesh(
 
 
 def list_rival_meshes(costs: TaskCosts, budget: MemoryBudget) -> list[SearchedMesh]:
-    """Returns the best mesh by the estimates without each of the axes that may make a step wait."""
+    """Returns the best mesh by the estimates without each axis that may wait, or padding."""
     rivals: dict[tuple[tuple[str, int], ...], SearchedMesh] = {}
-    for omitted in _OMITTED_AXES:
-        search = _MeshSearch(costs, budget, omitted)
+    searches = [_MeshSearch(costs, budget, omitted) for omitted in _OMITTED_AXES]
+    for search in (*searches, _MeshSearch(costs, budget, may_pad=False)):
         if best := search.run().best:
             mesh = build_mesh(best.layout.sizes, costs.devices)
             rivals[mesh.shape_tuple] = SearchedMesh(mesh, "jdml", _RIVAL, is_revisable=True)
@@ -155,12 +155,18 @@ class _MeshSearch:
     """
 
     def __init__(
-        self, costs: TaskCosts, budget: MemoryBudget, omitted_axes: Sequence[str] = ()
+        self,
+        costs: TaskCosts,
+        budget: MemoryBudget,
+        omitted_axes: Sequence[str] = (),
+        may_pad: bool = True,
     ) -> None:
         self._costs = costs
         self._budget = budget
         self.needs_seq = False
         task = costs.task
+        # A padded batch has no micro-batches, with which it could make up for an underestimate.
+        self._may_pad = may_pad and costs.activation_scale <= 1 and task.accumulate == 1
         self.goal: MeshGoal = "time" if costs.model.knows_speed else "least recomputation"
         if task.prefers_data_parallelism:
             self.goal = "data parallelism"
@@ -187,7 +193,7 @@ class _MeshSearch:
         num_examples = self._costs.model.base_run.count_examples()
         if num_examples % (layout.num_batch_shards * task.accumulate) == 0:
             return True
-        may_pad = task.has_exact_layouts and task.auto_shards_activations and task.accumulate == 1
+        may_pad = self._may_pad and task.has_exact_layouts and task.auto_shards_activations
         return may_pad and 2 * num_examples > layout.num_batch_shards
 
     def list_layouts(self) -> list[Layout]:
@@ -262,8 +268,9 @@ class _MeshSearch:
     def is_in_doubt(self, layout: Layout) -> bool:
         """Checks whether the compiled step could show that another mesh is faster, or needed."""
         costs = self._costs
-        if costs.model.knows_speed and layout.seq * layout.model > 1:  # It may get rivals.
-            return True
+        is_padded = costs.model.base_run.count_examples() % layout.num_batch_shards > 0
+        if costs.model.knows_speed and (is_padded or layout.seq * layout.model > 1):
+            return True  # It may get rivals.
         allows_stages = layout.stage > 1  # Finding the layers of a pipeline takes further traces.
         if layout.data < len(costs.devices):
             ideal = self.find_best(scale=0, allows_stages=allows_stages)

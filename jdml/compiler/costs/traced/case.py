@@ -360,7 +360,10 @@ class TracedRun(PlannedRun):
             run = dataclasses.replace(self, remat="auto")
             recomputed = describe_recomputed(run.predict(layout).recomputed, self.blocks.num_blocks)
             yield f"remat='auto', which recomputes {recomputed}", run
-        local_batch = self.count_examples() // (layout.num_batch_shards * layout.micro_batches)
+        num_parts = layout.num_batch_shards * layout.micro_batches
+        local_batch, remainder = divmod(self.count_examples(), num_parts)
+        if remainder:  # A padded batch has no micro-batches.
+            return
         divisors = [n for n in range(self.accumulate + 1, local_batch + 1) if local_batch % n == 0]
         for accumulate in divisors:
             run = dataclasses.replace(self, accumulate=accumulate)

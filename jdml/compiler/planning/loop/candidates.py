@@ -175,6 +175,10 @@ class SearchSpace(abc.ABC):
         """
         return math.inf
 
+    def pads_batch(self, candidate: Candidate) -> bool:
+        """Checks whether a candidate's devices do not divide the batch."""
+        return False
+
     def recompute_most(self, candidate: Candidate) -> Candidate:
         """Returns the candidate with as much recomputation as the user allows."""
         return candidate

@@ -209,12 +209,15 @@ class _Proposer:
         return plain if self._is_untried(plain) and self._sends_activations(best) else None
 
     def _find_other_mesh(self, best: Candidate) -> Candidate | None:
-        """Returns a promising whole step on another mesh, if the winner waits much."""
+        """Returns a promising whole step on another mesh, if the winner waits much or pads."""
         measurement = self._measurements[best]
-        if measurement.seconds is None or self._get_waiting_share(best) < factors.MIN_WAITING:
+        lost_share = self._get_waiting_share(best)
+        if self._space.pads_batch(best):
+            lost_share += factors.MASKING_SHARE * (1 - lost_share)
+        if measurement.seconds is None or lost_share < factors.MIN_WAITING:
             return None
-        # At best, the formulas are right about the rival, and have missed all of that waiting.
-        scale = (measurement.seconds - measurement.waiting_seconds) / self._estimate_seconds(best)
+        # At best, the formulas are right about the rival, and have missed all of that time.
+        scale = (1 - lost_share) * measurement.seconds / self._estimate_seconds(best)
         tried_meshes = {candidate.mesh for candidate in self._measurements}
         for rival in sorted(self._space.list_rival_meshes(), key=self._estimate_seconds):
             speedup = measurement.seconds / (scale * self._estimate_seconds(rival))

@@ -107,6 +107,10 @@ class TrainingSpace(StepSpace):
         baseline = self.get_baseline(candidate)
         return baseline.count_weight_bytes(candidate.policy) if baseline.may_be_plain else math.inf
 
+    def pads_batch(self, candidate: Candidate) -> bool:
+        baseline = self.get_baseline(candidate)
+        return baseline.task.batch_size % baseline.layout.num_batch_shards > 0
+
     def recompute_most(self, candidate: Candidate) -> Candidate:
         policy = candidate.policy
         others = self.get_baseline(candidate).list_policies(
