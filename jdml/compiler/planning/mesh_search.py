@@ -165,7 +165,7 @@ class _MeshSearch:
         self._budget = budget
         self.needs_seq = False
         task = costs.task
-        # A padded batch has no micro-batches, with which it could make up for an underestimate.
+        # XLA's memory for a padded batch is hard to predict, so an underestimate rules it out.
         self._may_pad = may_pad and costs.activation_scale <= 1 and task.accumulate == 1
         self.goal: MeshGoal = "time" if costs.model.knows_speed else "least recomputation"
         if task.prefers_data_parallelism:

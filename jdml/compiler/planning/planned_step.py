@@ -22,6 +22,9 @@ from jdml.sharding.programs.overlap import COMBINER_ON_GPU
 from jdml.tracing.primitives import OpKind, get_op_kind
 from jdml.tracing.walk import walk_equations
 
+_LATENCY_BYTES = 2**22
+"""Over NVLink, all-reduces that are smaller on average gain more from combining than overlap."""
+
 
 class PlannedStep(Protocol):
     """A step that can be lowered from shapes alone. Its first call reuses the compiled program."""
@@ -61,7 +64,7 @@ def get_compiler_options(
     if COMBINER_ON_GPU in for_overlap and tasks:
         topology = options.topology(list(mesh.devices.flat))
         has_scans = any(map(_has_scanned_layers, tasks))
-        if has_scans or all(task.has_exact_layouts for task in tasks):  # XLA sums the gradients.
+        if has_scans or all(map(_has_small_all_reduces, tasks)):
             for_overlap[COMBINER_ON_GPU] = get_combine_bytes(topology, mesh_to_layout(mesh))
         if has_scans and policy.accumulate == 1:  # Otherwise they are sent after the loop.
             for_overlap |= choose_scan_overlap_options(mesh, topology, tasks)
@@ -71,6 +74,12 @@ def get_compiler_options(
 def _has_scanned_layers(task: LossTask) -> bool:
     scans = (x for x in walk_equations(task.jaxpr) if get_op_kind(x) is OpKind.SCAN)
     return any(map(num_matmuls, scans))
+
+
+def _has_small_all_reduces(task: LossTask) -> bool:
+    """Checks whether XLA sums the gradients, and whether their latency outweighs their transfer."""
+    sizes = [x.size * x.dtype.itemsize for x in jax.tree.leaves(task.params)]
+    return task.has_exact_layouts and sum(sizes) < _LATENCY_BYTES * len(sizes)
 
 
 def _has_absent_gpus(mesh: Mesh) -> bool:

@@ -362,7 +362,7 @@ class TracedRun(PlannedRun):
             yield f"remat='auto', which recomputes {recomputed}", run
         num_parts = layout.num_batch_shards * layout.micro_batches
         local_batch, remainder = divmod(self.count_examples(), num_parts)
-        if remainder:  # A padded batch has no micro-batches.
+        if remainder:  # A given `accumulate` must divide the examples of each device.
             return
         divisors = [n for n in range(self.accumulate + 1, local_batch + 1) if local_batch % n == 0]
         for accumulate in divisors:

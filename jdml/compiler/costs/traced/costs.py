@@ -13,6 +13,7 @@ is the ``CutReport`` of dividing the batch into them.
 import copy
 import dataclasses
 import functools
+import math
 from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
@@ -283,8 +284,9 @@ class TracedCostModel:
 
 def _list_spaced_divisors(number: int, above: int) -> list[int]:
     """Returns ascending divisors, each at least ``_MIN_COUNT_RATIO`` times the one before."""
+    small = [count for count in range(1, math.isqrt(number) + 1) if number % count == 0]
     counts = [above]
-    for count in range(above + 1, number + 1):
-        if number % count == 0 and count >= _MIN_COUNT_RATIO * counts[-1]:
+    for count in sorted({*small, *(number // count for count in small)}):
+        if count > above and count >= _MIN_COUNT_RATIO * counts[-1]:
             counts.append(count)
     return counts[1:]
