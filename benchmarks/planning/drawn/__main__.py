@@ -9,7 +9,8 @@ without options, and by ``jax.jit`` with one sharded input dim (``peers.py``). A
 mesh, compilations, estimated time and memory, the fastest peer that fits, and the ratio of their
 times.
 
-The exit status is 1 if a ratio exceeds 1.05, or if jdml raises an error or exceeds the memory.
+The exit status is 1 if a ratio exceeds 1.05, or if jdml raises an error or exceeds the memory. It may
+refuse a program that no peer fits.
 """
 
 import dataclasses
@@ -42,6 +43,7 @@ from benchmarks.planning.drawn.peers import find_best_peer
 from benchmarks.planning.drawn.programs import draw
 from benchmarks.zoo import Model
 from jdml.compiler.costs.chips.device_memory import get_memory_budget
+from jdml.compiler.planning.memory_errors import StepTooLargeError
 from jdml.sharding import compiling_without_gpus, gpu_devices
 from jdml.sharding.programs.gpus import FAST_COMPILE_OPTIONS
 
@@ -87,6 +89,8 @@ def compare(seed: int, way: Way, plans: bool, folder: Path) -> Row:
         with counting_compilations(folder / "executables") as keys:
             mesh, own = measure_jdml(program.model, way, plans)
     except Exception as error:
+        if peer is None and isinstance(error, StepTooLargeError):
+            return Row(f"{title}refused as too large | {theirs}", None)
         if plans:
             traceback.print_exc()
         message = " ".join(str(error).split())[:200]
@@ -109,8 +113,9 @@ def summarize(rows: list[Row]) -> tuple[list[str], bool]:
     lines = ["", "The worst first:"]
     lines += [row.text for row in compared[: max(num_losses, NUM_WORST)]]
     if ratios:
-        mean = statistics.geometric_mean(ratios)
-        lines.append(f"Geometric mean of {len(ratios)} ratios: {mean:.3f}")
+        num_wins = sum(ratio * MAX_RATIO < 1 for ratio in ratios)
+        median = statistics.median(ratios)
+        lines.append(f"Of {len(ratios)} ratios, {num_wins} are wins; their median is {median:.3f}")
     lines.append(
         f"{num_losses} of {len(rows)} programs are above {MAX_RATIO}, including "
         f"{len(compared) - len(ratios)} failures; {len(rows) - len(compared)} have no peer"

@@ -17,6 +17,7 @@ from jdml.custom_step.analysis.batch_detection import BatchDetection, is_key_lik
 from jdml.custom_step.analysis.contractions import Contraction
 from jdml.custom_step.analysis.dim_sources import DimsKey, get_dims_key
 from jdml.custom_step.gradient_call import TracedLoss, locate_gradient_call
+from jdml.tracing.primitives import OpKind
 from jdml.tracing.walk import get_shape
 
 
@@ -129,6 +130,7 @@ class SiteBuilder:
 
         The main batch is the one that the user has named, or else the largest. The rest, such as a
         few boundary points of a PDE, stay whole, and do not limit how the main batch is divided.
+        A graph's nodes belong to the batch of its edges, whatever their number.
         """
         if not dims:
             return []
@@ -141,9 +143,19 @@ class SiteBuilder:
         divided = []
         for dim in dims:
             is_from_main_batch = trace_back([dim]) & main_roots  # such as the slice x[:3]
-            if is_from_main_batch or sizes[dim] % num_parts == 0:
+            if is_from_main_batch or sizes[dim] % num_parts == 0 or self._is_indexed(dim, main):
                 divided.append(dim)
         return divided
+
+    def _is_indexed(self, dim: DimId, main: DimId) -> bool:
+        """Checks whether the main batch has indices of the rows along ``dim``."""
+        find_root = self.graph.find_root
+        for node in self.graph.nodes:
+            if node.kind in (OpKind.GATHER, OpKind.SCATTER):
+                table, indices = (list(map(find_root, x.dims[:1])) for x in node.operands[:2])
+                if table == [find_root(dim)] and indices == [find_root(main)]:
+                    return True
+        return False
 
     def _is_frozen_weight(self, array: GraphArray) -> bool:
         if is_key_like(array):

@@ -6,6 +6,7 @@ from rich.console import Console
 
 import jdml
 from benchmarks.zoo.sparse import graph_network
+from jdml.sharding.programs.memory import peak_bytes
 
 pytestmark = pytest.mark.slow
 
@@ -21,6 +22,6 @@ def test_replicas_share_the_edges_of_a_graph_with_uneven_nodes():
     assert "batch size of 1025 and 2048" in console.export_text()
 
 
-def test_replicas_are_no_candidate_if_their_nodes_do_not_fit():
-    with pytest.raises(ValueError, match="fit on no mesh"):
-        make_trainer(memory=6e6)
+def test_uneven_nodes_are_sharded_and_so_fit():
+    compiled = make_trainer(memory=6e6).lower().compile()
+    assert peak_bytes(compiled) <= 6e6

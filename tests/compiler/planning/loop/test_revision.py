@@ -98,13 +98,13 @@ def test_a_plain_step_that_is_too_large_leaves_a_third_compilation():
 
 @pytest.mark.slow
 def test_a_compiled_step_that_is_slower_does_not_replace_the_first(monkeypatch):
-    replayed_seconds = iter([1.0, 2.0, 3.0])
-    monkeypatch.setattr(measuring, "_replay", lambda *_: next(replayed_seconds))
+    seconds = iter([1.0, 2.0, 3.0])
+    monkeypatch.setattr(measuring, "_add_time", lambda x, *_: x._replace(seconds=next(seconds)))
     with estimating(12) as measure:
         step = make_step()
         assert_is_one_step(step(create(), BATCH))
     assert "8 micro-batches" in str(step.explain())
-    assert measure.call_count <= factors.MAX_COMPILATIONS
+    assert measure.call_count <= factors.CHEAP_COMPILATIONS
 
 
 @pytest.mark.slow
