@@ -9,8 +9,8 @@ without options, and by ``jax.jit`` with one sharded input dim (``peers.py``). A
 mesh, compilations, estimated time and memory, the fastest peer that fits, and the ratio of their
 times.
 
-The exit status is 1 if a ratio exceeds 1.05, or if jdml raises an error or exceeds the memory. It may
-refuse a program that no peer fits.
+The exit status is 1 if a ratio exceeds 1.05, or if jdml raises an error or exceeds the memory. It
+may refuse a program that no peer fits.
 """
 
 import dataclasses
