@@ -69,6 +69,7 @@ from jdml.custom_step.workers.draws import with_independent_draws
 from jdml.custom_step.workers.mapping import WorkerMapping
 from jdml.custom_step.workers.method_wires import connect_methods
 from jdml.runtime.optimizing import traced_without_optimizations
+from jdml.sharding.batches.results import without_uneven_shards
 from jdml.sharding.mesh import SEQ, WORKERS
 from jdml.sharding.programs.unreadable import skipped_if_unreadable
 from jdml.sharding.trees.divisibility import count_shards
@@ -242,6 +243,8 @@ class CustomProgram:
                 results = signature.workers.run(self._compute_results, leaves, returned)
             else:
                 results = self._compute_results(leaves)
+                unpinned = {j: results[j] for j in returned if not signature.result_shardings[j]}
+                results |= without_uneven_shards(unpinned, self.mesh, self._list_batch_sizes())
             return send_to_host([results[index] for index in returned], shardings)
 
         step.__name__ = self._analysis.step.name  # for profiles and logs
@@ -445,6 +448,10 @@ class CustomProgram:
             specs,
             sample_dims=[analysis.batch_dims.get(index, 0) for index in batch],
         )
+
+    def _list_batch_sizes(self) -> list[int]:
+        analysis = self._analysis
+        return [analysis.batch_size, *(site.batch_size for site in analysis.sites)]
 
     def _choose_outer_fusion(self) -> FusedAttention:
         if not self._options.fuse_attention:

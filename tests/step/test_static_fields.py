@@ -217,13 +217,13 @@ def test_memory_errors_name_the_examples(mesh):
 
 
 @pytest.mark.slow
-def test_plans_that_replicate_the_batch_name_it():
+def test_plans_that_leave_devices_idle_name_the_batch():
     batch = make_batch(3, 5)
     message = r"dim 0 \(size 3\) of '(batch/)?weather'; if that is wrong, pass sample_dims="
     with pytest.warns(jdml.PerformanceWarning, match=message):
-        plan(make_step(forecast_loss, {"data": 2}), batch)
+        plan(make_step(forecast_loss, {"data": 8}), batch)
     with pytest.warns(jdml.PerformanceWarning, match=message):
-        make_trainer(batch, mesh={"data": 2})[0].lower()
+        make_trainer(batch, mesh={"data": 8})[0].lower()
     console = Console(record=True, width=400)
     plan(make_step(forecast_loss, {"model": "auto"}, console=console), batch)
     assert re.search(message, console.export_text())

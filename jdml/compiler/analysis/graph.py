@@ -350,8 +350,12 @@ class DataflowGraph:
 
     def has_uneven_batch(self, num_shards: int) -> bool:
         """Checks whether ``num_shards`` does not divide the examples of some argument."""
-        dims = (dim for array in self.batch for dim in array.dims)
-        return any(self.sizes[dim] % num_shards for dim in dims if self.get_example_layout(dim))
+        return any(self.is_uneven(array, num_shards) for array in self.batch)
+
+    def is_uneven(self, array: GraphArray, num_shards: int) -> bool:
+        """Checks whether ``num_shards`` does not divide an array's examples."""
+        dims = filter(self.get_example_layout, array.dims)
+        return any(self.sizes[dim] % num_shards for dim in dims)
 
     def depends_on_batch(self, array: GraphArray) -> bool:
         """Checks whether the array depends on the batch, like an activation or a gradient."""

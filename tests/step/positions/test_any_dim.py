@@ -164,6 +164,34 @@ def test_positions_combine_with_other_options(options, atol, case, way):
     assert_is_one_step(weights, loss_fn, batch, atol)
 
 
+@pytest.mark.quick("jit-mesh0-shape0")
+@pytest.mark.parametrize(
+    ("mesh", "shape"),
+    [({"data": 8}, (6, 3)), (MESH, (2, 6)), (MESH, (6, 10)), ({"seq": 8}, (1, 12))],
+)
+@pytest.mark.parametrize("way", ["jit", "jit without a loss", "trainer", "predict"])
+def test_results_for_each_example_and_position_may_be_uneven(way, mesh, shape):
+    def describe(weights, x):
+        y = mlp(weights, x)
+        return {"all": y, "flat": y.reshape(-1, WIDTH), "by position": y.mean((0, 2))}
+
+    def loss_fn(weights, x):
+        return jnp.mean(mlp(weights, x) ** 2), describe(weights, x)
+
+    batch = draw(*shape)
+    options = {"mesh": mesh, "console": Console(quiet=True)}
+    if way == "jit":
+        _, found = jdml.jit(jdml.grad(loss_fn, has_aux=True), **options)(create(), batch)
+    elif way == "jit without a loss":
+        found = jdml.jit(describe, **options)(create(), batch)
+    else:
+        trainer = jdml.Trainer(create, loss_fn, optax.sgd(1.0), batch, **options)
+        found = trainer.step(batch) if way == "trainer" else {"all": trainer.predict(batch, mlp)}
+    expected = describe(create(), batch)
+    for name in expected.keys() & found.keys() | {"all"}:
+        np.testing.assert_allclose(found[name], expected[name], atol=1e-5)
+
+
 @pytest.mark.parametrize(
     ("shape", "sizes"),
     [((1, 2**16), {"seq": 8}), ((2, 2**16), MESH), ((8, 2**16), {"data": 8})],

@@ -129,9 +129,12 @@ class PlainInserter(ConstraintInserter):
         graph = self._constraints.placement.graph
         if scope is not graph.scope or not jaxpr.eqns:
             return jaxpr
+        # Beside arrays that the devices divide, others stay whole, such as a graph's odd nodes.
+        num_shards = self._constraints.placement.num_batch_shards
+        even = [array for array in graph.batch if not graph.is_uneven(array, num_shards)]
         writer = ConstraintWriter(self._template)
         for variable, array in zip(jaxpr.invars, scope.arguments, strict=True):
-            if array in graph.batch and (specs := self._constraints.for_argument(array)):
+            if array in (even or graph.batch) and (specs := self._constraints.for_argument(array)):
                 writer.constrain_all_uses(jaxpr.eqns[0], variable, specs[0])
         for equation in jaxpr.eqns:
             writer.add(equation)

@@ -36,7 +36,8 @@ class Repetition(NamedTuple):
             for before, after, count, shards in dims
         )
 
-    def __call__(self, source: jax.Array) -> jax.Array:
+    def repeat(self, source: jax.Array) -> jax.Array:
+        """Computes the pooling's result from the padding's operand."""
         pooling = self.nodes[-1]
         for dim, count in enumerate(pooling.params["window_dimensions"]):
             if count > 1:

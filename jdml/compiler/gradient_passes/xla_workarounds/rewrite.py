@@ -311,7 +311,7 @@ class _WorkaroundPass:
             for layout in map(self._estimate.get_layout, arrays):
                 if not repetition.suits([count_shards(axes, self._mesh) for axes in layout]):
                     return None
-            return repetition.nodes[0], repetition
+            return repetition.nodes[0], repetition.repeat
         rotation = self._rotations.get(last.results[0])
         if rotation and (rotate := self._replace_rotation(rotation)):
             return rotation.nodes[0], rotate
