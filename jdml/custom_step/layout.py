@@ -119,7 +119,7 @@ def choose_step_layout(
     merged.merge(options, device)
     obstacle = ""  # the reason why the code around the losses must stay outside of them
     try:
-        losses, notes = _plan_losses(analysis, merged, options, mesh, leaves, store)
+        losses, notes = _plan_losses(analysis, merged, options, mesh, leaves, store, is_first_plan)
         if merged.has_smaller_batch and not fits_by_estimate(losses[0].plan.mesh):
             obstacle = _TOO_LARGE_IN_LOSS
         elif merged.has_changed and losses[0].plan.mesh.value.shape.get("stage", 1) > 1:
@@ -134,7 +134,7 @@ def choose_step_layout(
             raise
     if obstacle:
         merged = MergedSites(analysis, obstacle)
-        losses, notes = _plan_losses(analysis, merged, options, mesh, leaves, store)
+        losses, notes = _plan_losses(analysis, merged, options, mesh, leaves, store, is_first_plan)
     notes += describe_outer_precision(merged.step, analysis, {x.loss: x for x in merged.sites})
     mesh = losses[0].plan.mesh if losses else mesh or _choose_mesh_by_size(analysis, options)
     specs, argument_notes = choose_specs(analysis, mesh.value, shardings, _collect_specs(losses))
@@ -219,12 +219,14 @@ def _plan_losses(
     mesh: Decision[Mesh] | None,
     leaves: Sequence[Any],
     store: PlanStore | None = None,
+    is_first_plan: bool = False,
 ) -> tuple[list[PlannedLoss], list[str]]:
     """Returns the plan of each loss, and their messages."""
-    losses = []
+    losses: list[PlannedLoss] = []
     notes = []
     for site in merged.sites:
         task = make_site_task(analysis, site, options)
+        task = task.replace(is_for_example=is_first_plan and not losses)
         check_no_custom_pipeline(task, mesh)
         try:
             task, plan, costs, site_notes = choose_sharding(task, leaves, mesh, store)

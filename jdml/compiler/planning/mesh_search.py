@@ -203,6 +203,11 @@ class _MeshSearch:
         layouts = self.model.pipeline_layouts()
         if not layouts or not self.model.has_exact_pipelines:
             task = self._costs.task
+            if task.batch_size % task.accumulate:
+                raise ValueError(
+                    f"{task.caller}: accumulate={task.accumulate} does not divide the batch size "
+                    f"of {task.batch_size}. Change one of them, or leave accumulate= out."
+                )
             raise ValueError(
                 f"{task.caller}: the planner knows no mesh of {len(self._costs.devices)} devices "
                 f"that has the sizes of mesh={task.options.mesh} and suits this model and batch. "

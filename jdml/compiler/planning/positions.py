@@ -55,7 +55,7 @@ def choose_positions(
     """Returns what ``seq`` shards in ``fused_loss``, which is the task's loss with ``fusion``.
 
     Raises:
-      NoPositionsError: no dim is long enough, or another argument rules the axis out.
+      NoPositionsError: no dim of the first batch is long enough, or another argument rules the axis out.
     """
     if not shards_positions(task.options, mesh):
         return None
@@ -63,23 +63,28 @@ def choose_positions(
     if not task.options.constrain_activations:
         raise NoPositionsError(f"{opening} constrain_activations=False forbids that; leave it out.")
 
-    def find(loss: PureLoss) -> Positions:
+    def find(loss: PureLoss) -> Positions | None:
         analysis = get_loss_analysis(loss, task.params, task.batch, **task.loss_keywords)
-        if positions := analysis.find_positions(mesh_to_layout(mesh), task.accumulate):
-            return positions
-        raise NoPositionsError(
-            f"{opening} an example has no dim of that size besides its features; give these "
-            "devices to 'fsdp' or 'model'."
-        )
+        return analysis.find_positions(mesh_to_layout(mesh), task.accumulate)
 
     def describe(positions: Positions) -> tuple[str, ...]:
         return tuple(describe_exchanges(positions, jax.tree.leaves(specs), mesh, task.accumulate))
 
     positions = find(fused_loss)
+    if positions is None:
+        lack = f"an example has no dim of at least {mesh.shape[SEQ]} besides its features"
+        if task.is_for_example:
+            raise NoPositionsError(
+                f"{opening} {lack}. Give these devices to 'data', which also shards a flat graph's "
+                "nodes and edges, or to 'fsdp' or 'model'."
+            )
+        line = f"{lack}, so the devices of {SEQ!r} repeat each other's work"
+        return ShardedPositions({}, (line,), (line,))
     lines = unfused_lines = describe(positions)
     if fusion.report.has_slow_tiles:  # The planner's loop may choose to store the scores.
-        unfused = fusion._replace(stores_scores=True)
-        unfused_lines = describe(find(apply_attention_fusion(task, unfused, first_device(mesh))))
+        stored = fusion._replace(stores_scores=True)
+        unfused = apply_attention_fusion(task, stored, first_device(mesh))
+        unfused_lines = describe(find(unfused) or positions)
     inputs = positions.graph.batch
     input_dims = {array.shape: positions.find_sharded_dim(array) for array in inputs}
     return ShardedPositions(input_dims, lines, unfused_lines)
@@ -139,11 +144,13 @@ def _describe_reason(positions: Positions, exchange: Exchange) -> str:
 
 
 def _name_operation(positions: Positions, node: GraphNode) -> str:
-    if positions.links.find_resampled_dims(node):
+    if node.kind is OpKind.MATMUL and positions.links.find_resampled_dims(node):
         return "resampling"
     if node.name == "row":  # the graph's node for one iteration's slice
         return "scan"
-    return {OpKind.MATMUL: "matmul", OpKind.GATHER: "indexing"}.get(node.kind, node.name)
+    if node.kind in (OpKind.GATHER, OpKind.SCATTER):
+        return "indexing"
+    return "matmul" if node.kind is OpKind.MATMUL else node.name
 
 
 def _describe_kernel_overheads(

@@ -43,16 +43,6 @@ def compute_on_one_device(seed):
     return jax.device_get(step(model.create(), model.batch))
 
 
-def find_axes_without_work(program, mesh):
-    """The axes that may stay idle, because the inputs have no dim that they divide."""
-    axes = []
-    if len(program.model.batch["inputs"]) % mesh.shape.get("data", 1):
-        axes.append("data")
-    if not program.position_dims:
-        axes.append("seq")
-    return axes
-
-
 # A given mesh need not suit the program, and jdml then warns of its speed.
 @pytest.mark.filterwarnings("ignore::jdml.PerformanceWarning")
 @pytest.mark.quick("1-planned", "2-seq", "11-data_seq", "11-data")
@@ -61,6 +51,8 @@ def find_axes_without_work(program, mesh):
 def test_loss_and_gradients_equal_those_of_one_device(seed, mesh):
     program = draw(seed, large=False)
     print(program.description)
+    if "seq" in mesh and not program.position_dims:
+        pytest.skip("'data' shards the nodes and edges of a flat graph, and 'seq' is refused")
     model = program.model
     step = make_step(model, jdml.value_and_grad)
     step = jdml.jit(step, mesh=MESHES[mesh], console=Console(quiet=True))
@@ -80,7 +72,7 @@ def test_loss_and_gradients_equal_those_of_one_device(seed, mesh):
     if mesh == "planned":
         return  # For a tiny program, repeating the work can be the fastest plan.
     compiled = step.lower(model.create(), model.batch).compile()
-    assert_work_split(compiled, step.mesh, apart=find_axes_without_work(program, step.mesh))
+    assert_work_split(compiled, step.mesh, apart=["data"] * (len(model.batch["inputs"]) == 1))
 
 
 @pytest.mark.quick("0")

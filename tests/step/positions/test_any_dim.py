@@ -202,6 +202,22 @@ def test_the_planner_shards_points_only_if_the_batch_leaves_devices_over(shape, 
     assert {axis: size for axis, size in mesh.shape.items() if size > 1} == sizes
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("way", ["trainer", "jit"])
+def test_a_later_batch_may_have_fewer_positions_than_devices(way):
+    first, short = draw(2, 32), draw(2, 1)
+    options = {"mesh": MESH, "console": Console(quiet=True)}
+    if way == "trainer":
+        trainer = jdml.Trainer(create, points, optax.sgd(1.0), first, **options)
+        trainer.step(short)
+        weights = trainer.model
+    else:
+        step = jdml.jit(make_step(points, jdml.grad), **options)
+        step(create(), first)
+        weights = step(create(), short)
+    assert_is_one_step(weights, points, short, atol=1e-4)
+
+
 TWO_PROCESSES = """
 import jax
 jax.config.update("jax_num_cpu_devices", 2)

@@ -39,7 +39,7 @@ NEEDS_ALL_ROWS = {
     "attention": "the matmul at .* is gathered",
     "spectral": "the fft at .* all-to-alls",
     "few rows": "the positions are gathered at .* leaves fewer positions than devices",
-    "nearest": "the resampling at .* all-to-alls",
+    "nearest": "the indexing at .* all-to-alls",
     "linear": "the resampling at .* all-to-alls",
 }
 
@@ -283,5 +283,5 @@ def test_a_signal_with_attention_shards_its_rows_without_fusion():
 
 def test_too_few_rows_are_refused():
     create, _ = make_network("groups")
-    with pytest.raises(ValueError, match="no dim of that size besides its features; give these"):
+    with pytest.raises(ValueError, match=r"no dim of at least 8 besides its features\. Give these"):
         make_trainer(create, np.zeros((1, 6, 6, 3), np.float32), mesh={"seq": 8})

@@ -31,6 +31,8 @@ def test_open_sizes_are_planned_around_the_given_ones():
     assert (tight["model"], tight["fsdp"] > 1) == (2, True)
     with pytest.raises(ValueError, match="knows no mesh of 8 devices"):
         mlp_on({"model": 3, "data": "auto"})
+    with pytest.raises(ValueError, match="accumulate=7 does not divide the batch size"):
+        mlp_on(None, accumulate=7)
 
 
 @pytest.mark.slow
