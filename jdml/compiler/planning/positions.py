@@ -55,7 +55,7 @@ def choose_positions(
     """Returns what ``seq`` shards in ``fused_loss``, which is the task's loss with ``fusion``.
 
     Raises:
-      NoPositionsError: no dim of the first batch is long enough, or another argument rules the axis out.
+      NoPositionsError: the first batch has no dim that is long enough, or an argument forbids it.
     """
     if not shards_positions(task.options, mesh):
         return None

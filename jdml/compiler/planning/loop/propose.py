@@ -205,8 +205,15 @@ class _Proposer:
         return None
 
     def _find_plain(self, best: Candidate) -> Candidate | None:
-        plain = _make_plain(best)
-        return plain if self._is_untried(plain) and self._sends_activations(best) else None
+        """Returns the plain step of the winner, or of a rival that would win if it did not wait."""
+        best_seconds = self._measurements[best].seconds or 0
+        candidates = [best]
+        for candidate, measurement in self._measurements.items():
+            busy_seconds = (measurement.seconds or math.inf) - measurement.waiting_seconds
+            if measurement.fits(self._budget) and self._min_speedup * busy_seconds <= best_seconds:
+                candidates.append(candidate)
+        plain_steps = map(_make_plain, filter(self._sends_activations, candidates))
+        return next(filter(self._is_untried, plain_steps), None)
 
     def _find_other_mesh(self, best: Candidate) -> Candidate | None:
         """Returns a promising whole step on another mesh, if the winner waits much or pads."""
