@@ -1,4 +1,4 @@
-"""The planner's decisions for many programs, compared with those of release 0.9; nothing runs.
+"""The planner's decisions for many programs, compared with the recorded ones; nothing runs.
 
     make install-gpu
     .venv-3.14-gpu/bin/python -m benchmarks.planning.decisions --programs 'zoo/unet*' 'plain/*'
@@ -8,13 +8,13 @@ A row gives the processor seconds, the compilations of the step, its compiled si
 time on H100s and its plan. CPUs have no estimate, so the programs ``cpu/*`` compare the FLOPs of
 matmuls and convolutions, and the bytes sent. They need no CUDA plugin.
 
-The exit status is 1 if a step is more than 2% slower, no longer fits, compiles more than once
+The exit status is 1 if a step is more than 2% slower, no longer fits, compiles more often
 without savings, or has another ``data`` size with workers or a codec; or if the programs with
 savings (micro-batches, recomputation or chunks) compile more often in the median. XLA decides the
 figures too, so compare under the version of JAX that ``record.json`` names.
 
-The record prices 0.9's compiled steps at today's rates. After changing a rate, price them again:
-commit 05099f6f has this benchmark with 0.9's planner, whose choices need that commit's rates.
+A change of the cost model's rates changes every time. Record the plans again in a commit that
+changes nothing else.
 """
 
 import dataclasses
