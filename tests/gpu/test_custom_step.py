@@ -17,7 +17,7 @@ from benchmarks.memory.models import Llama, LlamaShape, cross_entropy
 from jdml.aggregate import consensus_admm
 from jdml.communicate.codecs import int8
 from jdml.compiler.gradient_passes.auto_sharding.traffic import total_bytes
-from jdml.sharding import ASYNCHRONOUS_ON_GPU, collectives, gpu_devices, jit_step
+from jdml.sharding import ASYNCHRONOUS_ON_GPU, collectives, jit_step
 from jdml.sharding.programs.gpus import FAST_COMPILE_OPTIONS
 from jdml.sharding.programs.memory import peak_bytes
 from tests.gpu.programs import (
@@ -104,7 +104,7 @@ def test_workers_with_fsdp_communicate_between_nodes_only_in_a_round():
 
 def test_the_compiler_gets_the_options_for_overlap_unless_they_are_overridden():
     given = {"xla_gpu_dot_merger_threshold_mb": 1}
-    step = jdml.jit(linear_step, devices=gpu_devices("a100", 8), compiler_options=given)
+    step = jdml.jit(linear_step, mesh=gpu_mesh({"fsdp": 8}), compiler_options=given)
     with mock.patch("jax.jit", wraps=jax.jit) as jit:
         step.lower(KERNEL, ROWS)
     (options,) = (x.kwargs for x in jit.call_args_list if "donate_argnums" in x.kwargs)
