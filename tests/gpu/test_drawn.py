@@ -15,6 +15,7 @@ CASES = {
     "a recurrence": (164, 0.65),
     "odd nodes that are better sharded": (159, MAX_RATIO),
     "odd nodes that are better whole": (212, MAX_RATIO),
+    "one example, whose windows look like a batch": (366, MAX_RATIO),
     "windows that the devices do not divide": (283, MAX_RATIO),
 }
 

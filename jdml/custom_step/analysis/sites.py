@@ -95,6 +95,11 @@ class SiteBuilder:
                 batch_dims[position] = array.dims[dim]
             elif self._is_frozen_weight(array):
                 weights[position] = get_dims_key(self.graph, array)
+        if {self.graph.sizes[dim] for dim in batch_dims.values()} == {1}:
+            # The dataflow cannot follow a dim of size 1, and `seq` shards only the batch's arrays.
+            for position, array in operands.items():
+                if position not in weights and self._may_be_one_example(array):
+                    batch_dims.setdefault(position, array.dims[0])
 
         layers = [layer for layer in self.detection.contractions if is_inside(layer.node, call)]
         if not batch_dims and not layers:
@@ -156,6 +161,10 @@ class SiteBuilder:
                 if table == [find_root(dim)] and indices == [find_root(main)]:
                     return True
         return False
+
+    def _may_be_one_example(self, array: GraphArray) -> bool:
+        is_shared = array in self.detection.sources.unbatched_arguments or is_key_like(array)
+        return len(array.shape) > 1 and array.shape[0] == 1 and not is_shared
 
     def _is_frozen_weight(self, array: GraphArray) -> bool:
         if is_key_like(array):

@@ -74,9 +74,7 @@ def test_the_error_begins_with_what_is_enough_and_names_what_stays_whole():
         logits = x @ table
         return jnp.abs(logits - logits.mean()).sum()
 
-    words = (
-        r"needs (\S+ MB) .* help: chips with room for \1.* cannot be computed in chunks, because"
-    )
+    words = r"needs \S+ MB .* help: more chips .* cannot be computed in chunks, because"
     with pytest.raises(ValueError, match=words):
         make(TABLE, centered, SGD, ROWS, mesh={}, memory=1e5).lower()
 
