@@ -47,8 +47,8 @@ def test_a_loss_that_mixes_samples_gives_the_result_of_one_device():
 def test_a_batch_for_half_of_the_devices_gets_a_warning():
     mesh = make_mesh({"data": 8})
     init, step = make_step(loss_fn, optax.sgd(0.1), mesh, None, batch_axes=("data",))
-    with pytest.warns(UserWarning, match="devices repeat each other's work"):
-        step.lower(init.abstract(PARAMS), jax.tree.map(lambda x: x[:3], GRAPH))
+    with pytest.warns(UserWarning, match="idle or repeat each other's work"):
+        step.lower(init.abstract(PARAMS), jax.tree.map(lambda x: x[:3] if x.ndim else x, GRAPH))
 
 
 def test_what_needs_workers_is_refused():
