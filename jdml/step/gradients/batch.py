@@ -69,7 +69,7 @@ def split_batch(config: GradientConfig, batch: PyTree, may_warn: bool) -> PyTree
             leaf = leaf.reshape(*leaf.shape[:dim], config.num_workers, size, *leaf.shape[dim + 1 :])
             leaf = jnp.moveaxis(leaf, dim, 0)
         return constrain_on(
-            mesh, leaf, PartitionSpec(workers, *_make_spec(mesh, leaf.ndim - 1, dim, axes))
+            mesh, leaf, PartitionSpec(workers, *_make_spec(mesh, leaf.shape[1:], dim, axes))
         )
 
     return _map_with_dims(config, split, batch)
@@ -84,7 +84,7 @@ def split_micro_batches(config: GradientConfig, batch: PyTree) -> PyTree:
     def split(leaf: jax.Array, dim: int | None) -> jax.Array:
         if dim is None:
             return jnp.broadcast_to(leaf, (config.accumulate, *leaf.shape))
-        spec = PartitionSpec(None, *_make_spec(config.mesh, leaf.ndim, dim, config.batch_axes))
+        spec = PartitionSpec(None, *_make_spec(config.mesh, leaf.shape, dim, config.batch_axes))
         return constrain_on(config.mesh, SplitDim(dim).split(leaf, config.accumulate), spec)
 
     return _map_with_dims(config, split, batch)
@@ -190,17 +190,21 @@ def shard_divisible_leaves(config: GradientConfig, batch: PyTree) -> PyTree:
         if dim is None or leaf.shape[dim] % num_shards:
             return leaf
         return constrain_on(
-            config.mesh, leaf, _make_spec(config.mesh, leaf.ndim, dim, config.batch_axes)
+            config.mesh, leaf, _make_spec(config.mesh, leaf.shape, dim, config.batch_axes)
         )
 
     return _map_with_dims(config, shard, batch)
 
 
-def _make_spec(mesh: Mesh, ndim: int, dim: int | None, axes: tuple[str, ...]) -> PartitionSpec:
-    """Shards the examples over ``axes``. If the mesh has ``seq``, it may shard any other dim."""
-    if dim is None or mesh.shape.get(SEQ, 1) == 1 or SEQ in axes:
+def _make_spec(
+    mesh: Mesh, shape: Sequence[int], dim: int | None, axes: tuple[str, ...]
+) -> PartitionSpec:
+    """Shards the examples over ``axes``, and leaves open the dims that ``seq`` may have sharded."""
+    seq_size = mesh.shape.get(SEQ, 1)
+    if dim is None or seq_size == 1 or SEQ in axes:
         return sample_spec(dim, axes or None)
-    entries = (axes or None if i == dim else PartitionSpec.UNCONSTRAINED for i in range(ndim))
+    entries: list[Any] = [None if n % seq_size else PartitionSpec.UNCONSTRAINED for n in shape]
+    entries[dim] = axes or None
     return PartitionSpec(*entries)
 
 

@@ -59,6 +59,7 @@ STEPS = {
 )
 def test_a_step_is_that_of_one_device(name, step, monkeypatch, small_weights_sharded):
     monkeypatch.setattr("jdml.compiler.planning.attention.MIN_LENGTH", 0)
+    monkeypatch.setattr("jdml.compiler.step_plan.StepPlan.may_store_scores", False)
     workers = [mean_gradients("data")] if step == "seq" else []
     optimizer, quiet = optax.chain(*workers, optax.sgd(1.0)), Console(quiet=True)
     trainer = jdml.Trainer(LAYERS, LOSSES[name], optimizer, BATCH, console=quiet, **STEPS[step])
