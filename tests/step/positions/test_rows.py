@@ -13,6 +13,7 @@ from rich.console import Console
 import jdml
 from jdml.aggregate import consensus_admm, mean_gradients
 from jdml.communicate.codecs import int8
+from jdml.compiler.gradient_passes.auto_sharding import weight_sharding
 from jdml.compiler.gradient_passes.auto_sharding.traffic import total_bytes
 from jdml.sharding import collectives
 from jdml.sharding.programs.flops import program_flops
@@ -153,7 +154,8 @@ def test_the_trainer_evaluates_predicts_and_verifies_with_other_sizes():
     ],
     ids=["fsdp", "model", "remat", "micro-batches", "bfloat16"],
 )
-def test_rows_combine_with_other_options(options, atol, way):
+def test_rows_combine_with_other_options(options, atol, way, monkeypatch):
+    monkeypatch.setattr(weight_sharding, "_MIN_SIZE_WORTH_GATHERING", 0)
     create, images = make_network("wide", batch_size=4)
     expected, _ = train_on_one_device(create, images)
     model, _, compiled, _ = train(way, create, images, **options)
