@@ -102,7 +102,7 @@ def test_an_axis_in_use_is_not(use):
 
 @pytest.mark.slow
 def test_the_sharding_of_a_batch_that_the_step_gathers_is_no_use():
-    with pytest.warns(UserWarning, match="axis 'seq' of size 2.* positions if the model calls"):
+    with pytest.warns(UserWarning, match="axis 'seq' of size 2.* a position for each device"):
         lowered({"data": 4, "seq": 2}, batch_spec=P("data", "seq"))
 
 
