@@ -16,10 +16,7 @@ from tests.compiler.entry_points import (
     train_in_jax,
 )
 
-pytestmark = [
-    pytest.mark.slow,
-    pytest.mark.filterwarnings("ignore:.*repeat each other's work"),
-]
+pytestmark = pytest.mark.slow
 
 MODELS = {
     "nodes": lambda: graph_network(1025, 2048),
@@ -58,8 +55,9 @@ def test_uneven_rows_cost_no_more_than_under_jax_jit(uneven, axis, entry_point):
     sent = measure_costs(entry.lowered.compile(), entry.mesh)["sent"]
     # On CPUs, FSDP all-reduces each gradient like data parallelism, and also gathers the weights.
     gathered = sum(4 * x.size for x in jax.tree.leaves(model.shapes)) if axis == "fsdp" else 0
-    if uneven != "both":  # There, jax.jit replicates all work, and sends nothing.
-        assert sent <= 1.001 * count_plain_bytes(model) + gathered  # and a few scalars
+    # If neither size is even, jax.jit replicates all work, so the next even graph is the bound.
+    plain_model = graph_network(1028, 2052) if uneven == "both" else model
+    assert sent <= 1.001 * count_plain_bytes(plain_model) + gathered  # jdml also sums a few scalars
     expected = train_in_jax(model, setup)
     for weight, reference in zip(*map(jax.tree.leaves, (entry.train(), expected)), strict=True):
         np.testing.assert_allclose(weight, reference, atol=1e-5)  # sums in another order
