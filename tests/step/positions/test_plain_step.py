@@ -4,7 +4,7 @@ import pytest
 
 from jdml.compiler.gradient_passes.auto_sharding.insert import PlainInserter
 from jdml.compiler.planning.loop import propose
-from tests.step.positions.test_any_dim import CASES, MESH, assert_is_one_step, train
+from tests.step.positions.losses import CASES, MESH, assert_is_one_step, train
 
 pytestmark = pytest.mark.slow
 
