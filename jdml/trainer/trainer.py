@@ -41,8 +41,9 @@ from jdml.sharding.trees.optimizer import OptimizerMemory, ZeroStage
 from jdml.sharding.user_mesh.caller import call_in_callers_mesh
 from jdml.sharding.user_mesh.explicit import get_array_spec
 from jdml.sharding.user_mesh.roles import AxisRoles, UserMesh
-from jdml.step.explain import Report, explain
+from jdml.step.explain import explain
 from jdml.step.nans import NanReport
+from jdml.step.report import Report
 from jdml.step.verify.result import Verification
 from jdml.step.verify.verifier import Verifier
 from jdml.train import Privacy, RunResult, TrainState
@@ -75,6 +76,7 @@ from jdml.trainer.task.make import retrace_task
 from jdml.trainer.user_mesh.boundary import MeshBoundary, hiding_user_mesh
 from jdml.trainer.user_mesh.choice import MeshChooser
 from jdml.weights.exporting.options import ExportOptions, as_destination
+from jdml.weights.grouping import Split, Stack
 from jdml.weights.loading.loader import LoadOptions
 from jdml.weights.loading.opening import SourceLocation
 from jdml.weights.loading.runs import StepChoice
@@ -561,6 +563,8 @@ class Trainer:
         rename: Rename | None = None,
         skip: NameSelector | None = None,
         missing_ok: bool = False,
+        stack: Stack | None = None,
+        split: Split | None = None,
         transpose: Transpose | None = None,
         reshape: NameSelector | None = None,
         grow: NameSelector | None = None,
@@ -572,7 +576,9 @@ class Trainer:
         checkpoint to resume from. A run saves the loaded weights that are frozen once, in its
         ``frozen/``. If loading fails, the trainer is unchanged.
         """
-        translation = TensorTranslation(rename, skip, transpose, reshape, missing_ok, grow=grow)
+        translation = TensorTranslation(
+            rename, skip, transpose, reshape, missing_ok, "load", grow, stack, split
+        )
         retry_if_removed(lambda: self._state.load(LoadOptions(source, step, ema, translation)))
         self._warn_of_weights("load")
 
@@ -659,6 +665,8 @@ class Trainer:
         rename: Rename | None = None,
         skip: NameSelector | None = None,
         missing_ok: bool = False,
+        stack: Stack | None = None,
+        split: Split | None = None,
         transpose: Transpose | None = None,
         reshape: NameSelector | None = None,
         grow: NameSelector | None = None,
@@ -677,7 +685,7 @@ class Trainer:
         require_all_processes("export")
         target = as_destination(path)
         translation = TensorTranslation(
-            rename, skip, transpose, reshape, missing_ok, "export", grow
+            rename, skip, transpose, reshape, missing_ok, "export", grow, stack, split
         )
         options = ExportOptions(like, translation, new_names, drop, config)
         task = self._state.task
@@ -720,12 +728,17 @@ class Trainer:
 
     @_on_planner_mesh
     def explain(self) -> Report:
-        """Returns a printable report on the mesh, the rewrites and each weight's spec.
+        """Returns a printable report on the plan, with the step's memory and estimated time.
 
-        The step is compiled to count its traffic, and for GPUs to estimate its time. With several
-        processes, that happens only if workers share a loss, and then all must call this method.
+        The step is compiled to read its memory and traffic, and for GPUs to estimate its time.
+        Planning logs only its progress here, because the report has the other messages. With
+        several processes, all must call this method before the first step, or if workers share a
+        loss.
         """
-        return explain(describe_for_report(self._state.planned_step), self._log)
+        planner = self._state.planner
+        with planner.muted():
+            built = self._state.planned_step
+        return explain(describe_for_report(built, planner.program), self._log)
 
     @_on_final_mesh
     def verify(self, batch: PyTree, *, tolerance: float | None = None) -> Verification:

@@ -9,7 +9,7 @@ or expert. ``stored.places`` gives the position in ``split`` of each of its othe
 """
 
 import math
-from collections.abc import Sequence
+from collections.abc import Hashable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, Protocol
 
@@ -26,14 +26,14 @@ Bounds = tuple[tuple[int, int], ...]
 _REQUESTS = 8  # maximum number of concurrent requests to a bucket
 
 
-class Sliceable(Protocol):
+class Sliceable[Name = str](Protocol):
     """Tensors by name that can be read in slices."""
 
     @property
     def is_in_bucket(self) -> bool:
         """Whether each ``read`` is a network request."""
 
-    def read(self, name: str, split: tuple[int, ...], index: Index) -> np.ndarray:
+    def read(self, name: Name, split: tuple[int, ...], index: Index, /) -> np.ndarray:
         """Reads a part of a tensor after reshaping it to ``split``."""
 
 
@@ -70,21 +70,32 @@ def read_slices(
 ) -> list[np.ndarray]:
     """Reads shards of a parameter to the host; elements beyond the stored shape are zero."""
     outs = [aligned_zeros(tuple(stop - start for start, stop in x), dtype) for x in shards]
-    # For each tensor, the slices that are needed, and the views into which they go.
-    targets: dict[str, list[tuple[Index, np.ndarray]]] = {}
+    views = []
     for bounds, out in zip(shards, outs, strict=True):
         num_stacked = len(bounds) - len(stored.places)
-        index = to_tensor_index(stored, bounds[num_stacked:])
-        if any(x.start == x.stop for x in index):  # the shard is all padding
-            continue
         for local_index in np.ndindex(*out.shape[:num_stacked]):
             global_index = tuple(
                 n + start for n, (start, _) in zip(local_index, bounds, strict=False)
             )
-            view = _view_in_tensor_order(stored, out[*local_index, ...])
-            targets.setdefault(stored.name_at(global_index), []).append((index, view))
+            views.append(
+                (stored.name_at(global_index), bounds[num_stacked:], out[*local_index, ...])
+            )
+    read_into(checkpoint, stored, views)
+    return outs
 
-    def copy(name: str, block: Index) -> None:
+
+def read_into[Name: Hashable](
+    checkpoint: Sliceable[Name], stored: Stored, views: Iterable[tuple[Name, Bounds, np.ndarray]]
+) -> None:
+    """Fills each view with the given bounds of the named tensor, both in the parameter's layout."""
+    # For each tensor, the slices that are needed, and the views into which they go.
+    targets: dict[Name, list[tuple[Index, np.ndarray]]] = {}
+    for name, bounds, view in views:
+        index = to_tensor_index(stored, bounds)
+        if all(x.start < x.stop for x in index):  # otherwise the view is all padding
+            targets.setdefault(name, []).append((index, _view_in_tensor_order(stored, view)))
+
+    def copy(name: Name, block: Index) -> None:
         chunk = _read_block(checkpoint, name, stored, block)
         for index, view in targets[name]:
             in_view, in_chunk = common_part(index, block)
@@ -100,9 +111,8 @@ def read_slices(
             list(pool.map(lambda request: copy(*request), requests))
     else:
         for name, wanted in targets.items():
-            for index, _ in wanted:
-                copy(name, index)
-    return outs
+            for index, view in wanted:
+                view[...] = _read_block(checkpoint, name, stored, index)
 
 
 def to_tensor_index(stored: Stored, bounds: Bounds) -> Index:
@@ -122,7 +132,9 @@ def _view_in_tensor_order(stored: Stored, part: np.ndarray) -> np.ndarray:
     return view if stored.part is None else np.expand_dims(view, stored.part[0])
 
 
-def _read_block(checkpoint: Sliceable, name: str, stored: Stored, index: Index) -> np.ndarray:
+def _read_block[Name](
+    checkpoint: Sliceable[Name], name: Name, stored: Stored, index: Index
+) -> np.ndarray:
     """Reads ``index`` from the tensor reshaped to ``stored.split``."""
     if stored.rows is None:
         return checkpoint.read(name, stored.split, index)

@@ -8,6 +8,7 @@ A dtype that the format lacks is widened without loss: int4 to int8, floats to f
 
 import contextlib
 import functools
+import math
 import zipfile
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
@@ -22,6 +23,7 @@ from jdml.runtime import storage
 from jdml.runtime.messages import run_on_rank0
 from jdml.sharding.multihost.arrays import is_global, to_host
 from jdml.weight_files import safetensors
+from jdml.weight_files.blocks import common_part
 from jdml.weight_files.sub_byte import to_file_bytes
 
 Array = jax.Array | np.ndarray
@@ -146,8 +148,26 @@ def blocks_of(x: Array, axes: Sequence[int]) -> Iterator[np.ndarray]:
         same = jax.make_array_from_single_device_arrays(x.shape, x.sharding, buffers)
         yield to_host(same).transpose(axes)
     else:
-        for start, stop in block_bounds(x.shape[axes[0]], x.nbytes):
-            yield _slice(x, axes[0], start, stop).transpose(axes)
+        for rows in block_bounds(x.shape[axes[0]], x.nbytes):
+            yield _gather(x, {axes[0]: rows}).transpose(axes)
+
+
+def blocks_of_layer(
+    x: Array, index: Mapping[int, int], axes: Sequence[int]
+) -> Iterator[np.ndarray]:
+    """Like :func:`blocks_of`, for what remains of ``x`` at the given index in some dims."""
+    if not isinstance(x, jax.Array):
+        yield x[*(index.get(dim, slice(None)) for dim in range(x.ndim)), ...].transpose(axes)
+        return
+    ranges = {dim: (position, position + 1) for dim, position in index.items()}
+    dims = [dim for dim in range(x.ndim) if dim not in index]
+    nbytes = x.dtype.itemsize * math.prod(x.shape[dim] for dim in dims)
+    if nbytes <= _BLOCK:
+        yield _gather(x, ranges).squeeze(tuple(index)).transpose(axes)
+        return
+    row_dim = dims[axes[0]]
+    for rows in block_bounds(x.shape[row_dim], nbytes):
+        yield _gather(x, ranges | {row_dim: rows}).squeeze(tuple(index)).transpose(axes)
 
 
 def block_bounds(num_rows: int, nbytes: int) -> Iterator[tuple[int, int]]:
@@ -156,28 +176,27 @@ def block_bounds(num_rows: int, nbytes: int) -> Iterator[tuple[int, int]]:
     return ((start, min(start + step, num_rows)) for start in range(0, num_rows, step))
 
 
-def _slice(x: jax.Array, dim: int, start: int, stop: int) -> np.ndarray:
-    """Gathers the range ``start:stop`` along ``dim`` on process 0, with at most one collective.
+def _gather(x: jax.Array, ranges: Mapping[int, tuple[int, int]]) -> np.ndarray:
+    """Gathers a ``(start, stop)`` in some dims on process 0, with at most one collective.
 
-    Slicing ``x`` directly would make XLA gather the full array if ``dim`` is sharded.
+    Slicing ``x`` directly would make XLA gather the full array if such a dim is sharded.
     """
-    block = np.zeros((*x.shape[:dim], stop - start, *x.shape[dim + 1 :]), x.dtype)
+    box = tuple(slice(*ranges.get(dim, (0, size))) for dim, size in enumerate(x.shape))
+    block = np.zeros([part.stop - part.start for part in box], x.dtype)
     local_data = {shard.device: shard.data for shard in x.addressable_shards}
     indices: Any = x.sharding.devices_indices_map(x.shape)
-    # Assign each shard's overlap with the range to the first device that holds it; replicas have
+    # Assign each shard's overlap with the box to the first device that holds it; replicas have
     # the same start indices (`corner`).
     holders, seen = set(), set()
     for device in sorted(indices, key=lambda device: (device.process_index, device.id)):
-        index = indices[device]
-        first, last, _ = index[dim].indices(x.shape[dim])
-        low, high, corner = max(first, start), min(last, stop), tuple(s.start for s in index)
-        if low < high and corner not in seen:
+        shard = tuple(slice(*s.indices(n)) for s, n in zip(indices[device], x.shape, strict=True))
+        in_block, in_shard = common_part(box, shard)
+        part, corner = block[in_block], tuple(s.start for s in shard)
+        if part.size and corner not in seen:
             seen.add(corner)
-            part = block[*index[:dim], low - start : high - start, *index[dim + 1 :]]
             if device in local_data:
-                part[...] = jax.lax.dynamic_slice_in_dim(
-                    local_data[device], low - first, high - low, dim
-                )
+                starts = [s.start for s in in_shard]
+                part[...] = jax.lax.dynamic_slice(local_data[device], starts, part.shape)
             holders.add(device.process_index)
     return _merge_across_processes(block) if is_global(x) and holders != {0} else block
 

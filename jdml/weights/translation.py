@@ -2,6 +2,7 @@
 
 ``load`` uses them to translate the tensor names and layouts of a *source* (a weight file or
 checkpoint) to a model's. ``export(like=...)`` uses the same arguments for the reverse direction.
+``grouping`` does the same for ``stack`` and ``split``.
 """
 
 import dataclasses
@@ -14,6 +15,7 @@ from typing import Any
 from jdml._checks import check_choice, is_int, refuse
 from jdml.sharding.trees.unmatched_patterns import suggest_nearest_names
 from jdml.weight_files.tensor_layout import Stored
+from jdml.weights.grouping import Split, Stack, check_split, check_stack
 
 Rename = Callable[[str], str | None] | Mapping[str, str]
 NameSelector = str | Sequence[str] | Callable[[str], bool]
@@ -31,6 +33,8 @@ class TensorTranslation:
     missing_ok: bool
     caller: str = "load"
     grow: NameSelector | None = None
+    stack: Stack | None = None
+    split: Split | None = None
 
     def __post_init__(self) -> None:
         caller, transpose = self.caller, self.transpose
@@ -45,11 +49,15 @@ class TensorTranslation:
         check_names(caller, "skip", self.skip)
         check_names(caller, "reshape", self.reshape)
         check_names(caller, "grow", self.grow)
+        check_stack(caller, self.stack)
+        _check_patterns(caller, "stack", self.stack)
+        check_split(caller, self.split)
+        _check_patterns(caller, "split", self.split)
 
     def check_used(self, names: Sequence[str]) -> None:
         """Raises ``ValueError`` if a pattern selects none of these names."""
         hint = " Patterns see the names after rename=." if self.rename is not None else ""
-        for option in ("skip", "transpose", "reshape", "grow"):
+        for option in ("skip", "stack", "split", "transpose", "reshape", "grow"):
             check_used(self.caller, option, getattr(self, option), names, hint)
 
     def translate_name(self, name: str) -> str | None:

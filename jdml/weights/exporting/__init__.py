@@ -6,6 +6,7 @@ Reading order:
 - ``export``: performs an export, also for ``Trainer.export``;
 - ``source_format``: writes the weights with the names, layouts and dtypes of a pretrained source,
   which is the inverse of loading it;
+- ``inversion``, ``model_tensors``: find where a tensor's values are in the model; fetch them;
 - ``adapters``, ``tied``: merge LoRA adapters for such a source; find the weights that it ties;
 - ``folder``: the other files of the folder, such as the source's configuration.
 """

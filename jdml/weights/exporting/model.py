@@ -14,6 +14,7 @@ from jdml.runtime.console import print_message
 from jdml.runtime.hosts import initialize
 from jdml.weights.exporting.checks import check_model, find_optimizer_fields
 from jdml.weights.exporting.options import ExportOptions, as_destination
+from jdml.weights.grouping import Split, Stack
 from jdml.weights.loading.opening import SourceLocation
 from jdml.weights.model_structure import split_model
 from jdml.weights.translation import NameSelector, Rename, TensorTranslation, Transpose
@@ -27,6 +28,8 @@ def export(
     rename: Rename | None = None,
     skip: NameSelector | None = None,
     missing_ok: bool = False,
+    stack: Stack | None = None,
+    split: Split | None = None,
     transpose: Transpose | None = None,
     reshape: NameSelector | None = None,
     grow: NameSelector | None = None,
@@ -64,6 +67,8 @@ def export(
       rename: As it was given to ``load``.
       skip: As it was given to ``load``. A skipped weight of the model is written all the same.
       missing_ok: As it was given to ``load``. An export always allows missing weights.
+      stack: As it was given to ``load``. Each layer is written as a tensor, also of a new weight.
+      split: As it was given to ``load``.
       transpose: As it was given to ``load``; it also applies to new weights.
       reshape: As it was given to ``load``.
       grow: As it was given to ``load``. A grown weight is written in its new size.
@@ -92,7 +97,9 @@ def export(
 
     check_model(model)
     destination = as_destination(path)
-    translation = TensorTranslation(rename, skip, transpose, reshape, missing_ok, "export", grow)
+    translation = TensorTranslation(
+        rename, skip, transpose, reshape, missing_ok, "export", grow, stack, split
+    )
     options = ExportOptions(like, translation, new_names, drop, config)
     initialize()
     require_all_processes("export")

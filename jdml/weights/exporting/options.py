@@ -51,7 +51,7 @@ class ExportOptions:
             refuse("export", "config", self.config, "a dict of fields for config.json")
         given = {
             x: getattr(self.translation, x)
-            for x in ("rename", "skip", "transpose", "reshape", "grow")
+            for x in ("rename", "skip", "stack", "split", "transpose", "reshape", "grow")
         }
         given |= {"new_names": self.new_names, "drop": self.drop, "config": self.config}
         if self.like is None and (options := [x for x in given if given[x] is not None]):

@@ -15,11 +15,9 @@ If the model has dequantized FP8 weights, the export has no scales, and no FP8 w
 one. Quantizing again would round most of the training away.
 """
 
-import dataclasses
 import math
 import re
-from collections.abc import Collection, Iterator, Mapping, Sequence
-from typing import NamedTuple
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 
 import jax
 import numpy as np
@@ -28,14 +26,15 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec
 from jdml._checks import abridged
 from jdml.runtime.messages import run_on_rank0
 from jdml.sharding.user_mesh.explicit import with_auto_axes
-from jdml.train.saving.digest import digest_inputs
-from jdml.weight_files.tensor_layout import Stored
-from jdml.weight_files.write_arrays import Tensor, block_bounds, blocks_of, storable
+from jdml.weight_files.write_arrays import Tensor, block_bounds, storable
+from jdml.weights.assembly import Piece
 from jdml.weights.conversion import convert_dtype, is_lossless
+from jdml.weights.exporting.inversion import find_known_tensors, find_new_tensors
+from jdml.weights.exporting.model_tensors import ModelTensor, are_equal
 from jdml.weights.exporting.options import ExportOptions
 from jdml.weights.exporting.tied import OUTPUT_HEAD, find_copies, find_tied_tables
 from jdml.weights.loading.files import SliceableSource
-from jdml.weights.loading.matching import TensorMatch, get_dtype_category
+from jdml.weights.loading.matching import TensorMatch
 from jdml.weights.loading.quantization import Quantization, is_narrow_float
 from jdml.weights.loading.source import TensorRequest
 from jdml.weights.names import NamedLeaf
@@ -43,15 +42,6 @@ from jdml.weights.translation import apply_rename, check_used, selects
 
 _QUANTIZATION_METADATA = "_quantization_metadata"  # ComfyUI's key
 _FLAX_ENDING = re.compile(r"\b(kernel|embedding|scale)$")  # PyTorch calls these "weight"
-
-
-class _ModelTensor(NamedTuple):
-    """A model array with its name in the model, and the layout and dtype to write it in."""
-
-    name: str
-    array: jax.Array
-    stored: Stored
-    dtype: np.dtype
 
 
 class SourceFormatExport:
@@ -85,28 +75,29 @@ class SourceFormatExport:
         options: ExportOptions,
     ) -> None:
         self._source, self._options = source, options
-        self._from_model: dict[str, _ModelTensor] = {}  # by exported name
+        self._from_model: dict[str, ModelTensor] = {}  # by exported name
         self._untied: list[str] = []  # aliases in the source that become separate tensors
         self.rounded: set[str] = set()
         present = {n: leaf for n, leaf in enumerate(leaves) if leaf.name in arrays}
-        # Each entry is (leaf, name in the source, name in the model).
-        matches = [(leaf, *x) for n, leaf in present.items() for x in match.matches[n].items()]
-        absorbed = self._choose_scales(match.quantization, {old for _, old, _ in matches})
+        matched = {old for n in present for old in match.matches[n]}
+        absorbed = self._choose_scales(match.quantization, matched)
         self.is_dequantized = bool(absorbed)
+        known = find_known_tensors(source, match, present, arrays, options.translation)
         # Handle arrays that match a tensor's primary name before arrays that match an alias.
-        matches.sort(key=lambda triple: options.translation.translate_name(triple[1]) != triple[2])
-        for leaf, source_name, name in matches:
-            self._add_known(source_name, name, arrays[leaf.name])
-        self._replaced = [x for x, y in self._from_model.items() if y.name in match.skipped]
+        for piece in sorted(
+            known, key=lambda x: options.translation.translate_name(x.old) != x.name
+        ):
+            self._add_known(piece, known[piece])
+        self._replaced = self._find_entries(self._from_model, match.skipped)
         new_arrays = {x.name: arrays[x.name] for n, x in present.items() if not match.matches[n]}
-        self._add_new(new_arrays)
+        self._new: dict[str, str] = {}  # exported name → the name that new_names has seen
+        self._add_new(find_new_tensors(new_arrays, match.assembler.numbers, options.translation))
         self._params = {leaf.name for leaf in leaves if leaf.is_param}
 
         names = list(dict.fromkeys([*source.tensors, *self._from_model]))
         check_used("export", "drop", options.drop, names)
         # All exported names. ``get_messages`` describes _replaced, _new and _copied.
         self._names = [x for x in names if x not in absorbed and not selects(options.drop, [x])]
-        self._new = [name for name, entry in self._from_model.items() if entry.name in new_arrays]
         self._copied = [name for name in self._names if name not in self._from_model]
         if unknown := [name for name in self._copied if source.tensors[name].dtype is None]:
             raise ValueError(
@@ -144,12 +135,10 @@ class SourceFormatExport:
         is_second_model = num_repeated > max(1, len(matrices) // 2)
         for name, originals in copies.items():
             first, *others = (self._from_model[x] for x in originals)
-            if is_second_model or not all(_are_equal(first.array, x.array) for x in others):
+            if is_second_model or not all(map(first.equals, others)):
                 self._maybe_tied.append(name)
                 continue
-            self._from_model[name] = first._replace(
-                stored=dataclasses.replace(first.stored, name=name)
-            )
+            self._from_model[name] = first
             self._tied[name] = originals[0]
             self._copied.remove(name)
 
@@ -157,16 +146,16 @@ class SourceFormatExport:
         """Gives the model's dtype to the tensors that overflow the source's, and returns them."""
         found = []
         for name in filter(self._from_model.__contains__, self._names):
-            _, x, _, dtype = self._from_model[name]
-            if is_lossless(x.dtype, dtype):
+            entry = self._from_model[name]
+            if is_lossless(entry.model_dtype, entry.dtype):
                 continue
             # All processes must gather all blocks, even after an overflow.
-            if sum(convert_dtype(block, dtype)[1] for block in blocks_of(x, range(x.ndim))):
+            if sum(convert_dtype(block, entry.dtype)[1] for block in entry.blocks_in_any_order()):
                 found.append(name)
         widened: list[str] = run_on_rank0(lambda: found)
         for name in widened:
             entry = self._from_model[name]
-            self._from_model[name] = entry._replace(dtype=entry.array.dtype)
+            self._from_model[name] = entry._replace(dtype=entry.model_dtype)
         return widened
 
     @property
@@ -177,38 +166,35 @@ class SourceFormatExport:
 
     def find_tensors(self, model_names: Collection[str]) -> list[str]:
         """Returns the exported names of these arrays of the model."""
-        written = filter(self._from_model.__contains__, self._names)
-        return [name for name in written if self._get_model_name(name) in model_names]
+        return self._find_entries(filter(self._from_model.__contains__, self._names), model_names)
+
+    def _find_entries(self, names: Iterable[str], model_names: Collection[str]) -> list[str]:
+        return [
+            name
+            for name in names
+            if any(layer.name in model_names for layer in self._from_model[name].layers)
+        ]
 
     def _get_model_name(self, name: str) -> str:
         return self._from_model[name].name
 
-    def _add_known(self, old: str, name: str, x: jax.Array) -> None:
-        """Adds the model's array ``name``, which corresponds to the source's tensor ``old``."""
-        translation, info = self._options.translation, self._source.tensors[old]
-        # Only a weight that loading skipped, such as a new classifier head, can differ from the
-        # source in shape or dtype category.
-        stored = translation.find_layout(old, info.shape, name, x.shape) or self._new_layout(
-            name, x
-        )
-        keeps_dtype = info.dtype is not None and get_dtype_category(
-            info.dtype
-        ) == get_dtype_category(x.dtype)
-        is_loaded = not translation.skips([name])
-        dtype = info.dtype if info.dtype is not None and (keeps_dtype or is_loaded) else x.dtype
-        if old in self._source.scales:
-            dtype = x.dtype
+    def _add_known(self, piece: Piece, entry: ModelTensor) -> None:
+        """Adds the model's values for a tensor of the source."""
+        old, translation = piece.old, self._options.translation
         if old in self._from_model:  # the source ties two weights that the model keeps apart
-            if _are_equal(self._from_model[old].array, x):
+            if self._from_model[old].equals(entry):
                 return
-            old = next(a for a in self._source.aliases if translation.translate_name(a) == name)
+            aliases = self._source.aliases
+            old = next(
+                alias for alias in aliases if translation.translate_name(alias) == piece.name
+            )
             self._untied.append(old)
-        self._from_model[old] = _ModelTensor(name, x, stored, dtype)
+        self._from_model[old] = entry
 
-    def _add_new(self, arrays: Mapping[str, jax.Array]) -> None:
+    def _add_new(self, entries: Mapping[str, ModelTensor]) -> None:
         """Adds the arrays that the source lacks. They may replace tensors that the model lacks."""
         new_names = self._options.new_names
-        names = {name: apply_rename("export", new_names, name) for name in arrays}
+        names = {name: apply_rename("export", new_names, name) for name in entries}
         if (unused := self._options.find_unused_new_name(names)) is not None:
             raise ValueError(
                 f"export: new_names={unused} changes no name. It sees the weights that the source "
@@ -217,22 +203,12 @@ class SourceFormatExport:
         for name, new in names.items():
             if new in self._from_model:
                 raise ValueError(
-                    f"export: both {self._get_model_name(new)} and {name} would be written as "
-                    f"{new}; give {name} another name with new_names=."
+                    f"export: both {self._new.get(new, self._get_model_name(new))} and {name} "
+                    f"would be written as {new}; give {name} another name with new_names=."
                 )
             if new is not None:
-                x = arrays[name]
-                self._from_model[new] = _ModelTensor(name, x, self._new_layout(name, x), x.dtype)
-
-    def _new_layout(self, name: str, x: jax.Array) -> Stored:
-        """Returns the layout that undoes the ``transpose`` option, without merging any dims."""
-        order = self._options.translation.get_order(name, x.ndim)
-        if len(order) != x.ndim:
-            raise ValueError(
-                f"export: transpose= has the axes {order} for {name}, which is {list(x.shape)} "
-                "and fits no tensor of the source; give it a separate entry."
-            )
-        return Stored(name, tuple(x.shape[dim] for dim in np.argsort(order)), order)
+                self._from_model[new] = entries[name]
+                self._new[new] = name
 
     def tensors(self) -> dict[str, Tensor]:
         """Returns the tensors of the file, whose values are fetched lazily during writing."""
@@ -246,21 +222,25 @@ class SourceFormatExport:
                 tensors[name] = Tensor(shape, storable(name, dtype), self._copy(name, dtype))
             else:
                 dtype = storable(name, entry.dtype)
-                tensors[name] = Tensor(entry.stored.shape, dtype, self._convert(name, entry))
+                tensors[name] = Tensor(entry.shape, dtype, self._convert(name, entry))
         return tensors
 
-    def _is_only_rounded(self, name: str, entry: _ModelTensor) -> bool:
+    def _is_only_rounded(self, name: str, entry: ModelTensor) -> bool:
         """Checks whether the array equals the source's tensor rounded to a narrower dtype.
 
         Such an unchanged weight is copied from the source, which preserves its full precision.
         """
-        x, info = entry.array, self._source.tensors.get(name)
-        if info is None or entry.stored.name != name or info.shape != entry.stored.shape:
+        info = self._source.tensors.get(name)
+        if info is None or name in self._tied or name in self._new or info.shape != entry.shape:
             return False
-        if info.dtype != entry.dtype or is_lossless(entry.dtype, x.dtype):
+        if info.dtype != entry.dtype or is_lossless(entry.dtype, entry.model_dtype):
             return False
-        if self._options.translation.skips([entry.name]):
+        if self._options.translation.skips([layer.name for layer in entry.layers]):
             return False
+        if not entry.is_whole_array:
+            values = entry.flatten()
+            return run_on_rank0(lambda: self._rounds_to(name, values))
+        [(_, x, stored, _)] = entry.layers
         sharding = getattr(x, "sharding", None)
         if isinstance(sharding, NamedSharding):  # on the devices, even if x is offloaded
             sharding = NamedSharding(with_auto_axes(sharding.mesh), sharding.spec)
@@ -268,8 +248,12 @@ class SourceFormatExport:
             sharding = NamedSharding(Mesh(jax.local_devices()[:1], "device"), PartitionSpec())
         target = jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=sharding)
         with jax.set_mesh(None):
-            [loaded] = self._source.read([TensorRequest(entry.stored, target)])
-        return _are_equal(loaded, x)
+            [loaded] = self._source.read([TensorRequest(stored, target)])
+        return are_equal(loaded, x)
+
+    def _rounds_to(self, name: str, values: np.ndarray) -> bool:
+        stored = self._source.read_values(name, values.shape, (slice(0, values.size),))
+        return np.array_equal(convert_dtype(stored, values.dtype)[0], values)
 
     def _copy(self, name: str, dtype: np.dtype) -> Iterator[np.ndarray]:
         size = math.prod(self._source.tensors[name].shape)
@@ -277,9 +261,9 @@ class SourceFormatExport:
             for start, stop in block_bounds(size, size * dtype.itemsize):
                 yield self._source.read_values(name, (size,), (slice(start, stop),))
 
-    def _convert(self, name: str, entry: _ModelTensor) -> Iterator[np.ndarray]:
+    def _convert(self, name: str, entry: ModelTensor) -> Iterator[np.ndarray]:
         # Merging dims does not move any value, so the blocks keep the model's dims.
-        for block in blocks_of(entry.array, np.argsort(entry.stored.places).tolist()):
+        for block in entry.blocks():
             values, _ = convert_dtype(block, entry.dtype)
             if is_narrow_float(entry.dtype) and (values.astype(block.dtype) != block).any():
                 self.rounded.add(f"{name} ({entry.dtype})")
@@ -288,9 +272,9 @@ class SourceFormatExport:
     def find_untied_tables(self) -> list[tuple[str, str]]:
         """Returns the pairs of :func:`find_tied_tables` whose values differ in the model."""
         written = {x: self._from_model[x] for x in self._names if x in self._from_model}
-        shapes = {name: entry.stored.shape for name, entry in written.items()}
+        shapes = {name: entry.shape for name, entry in written.items()}
         pairs = run_on_rank0(lambda: find_tied_tables(self._source, shapes))
-        return [(a, b) for a, b in pairs if not _are_equal(written[a].array, written[b].array)]
+        return [(a, b) for a, b in pairs if not written[a].equals(written[b])]
 
     def metadata(self) -> dict[str, str]:
         """Returns the source's metadata, without the aliases of weights that are no longer tied."""
@@ -307,7 +291,7 @@ class SourceFormatExport:
 
     def get_messages(self) -> list[str]:
         """Returns messages that list the copied, replaced, new, untied and resized tensors."""
-        not_renamed = [name for name in self._new if name == self._get_model_name(name)]
+        not_renamed = [name for name, own_name in self._new.items() if name == own_name]
         groups = {
             "tensors that the model lacks are copied from the source": self._copied,
             "the model's own weights replace the tensors in skip=": self._replaced,
@@ -342,9 +326,9 @@ class SourceFormatExport:
             return
         unread = []
         for name in filter(set(self._names).__contains__, self._new):
-            model_name = self._get_model_name(name)
-            is_named = self._options.gives_new_name(model_name) or OUTPUT_HEAD.search(name)
-            if model_name in self._params and (not is_named or self._looks_like_flax(name)):
+            is_param = self._get_model_name(name) in self._params
+            is_named = self._options.gives_new_name(self._new[name]) or OUTPUT_HEAD.search(name)
+            if is_param and (not is_named or self._looks_like_flax(name)):
                 unread.append(name)
         if unread:
             raise ValueError(
@@ -376,14 +360,10 @@ class SourceFormatExport:
         """Returns ``(source shape, exported shape)`` for each tensor whose shape has changed."""
         tensors = self._source.tensors
         known = (x for x in self._names if x in tensors and x in self._from_model)
-        shapes = {x: (tensors[x].shape, self._from_model[x].stored.shape) for x in known}
+        shapes = {x: (tensors[x].shape, self._from_model[x].shape) for x in known}
         return {name: (old, new) for name, (old, new) in shapes.items() if old != new}
 
     def _format_with_shape(self, name: str) -> str:
         """Appends the shape, so that users can see whether a new tensor was transposed."""
         entry = self._from_model.get(name)
-        return name if entry is None else f"{name} {list(entry.stored.shape)}"
-
-
-def _are_equal(first: jax.Array, second: jax.Array) -> bool:
-    return len(set(digest_inputs({"first": first, "second": second}).values())) == 1
+        return name if entry is None else f"{name} {list(entry.shape)}"

@@ -10,6 +10,8 @@ Reading order:
 - ``on_devices``: converts and grows arrays that are already sharded.
 - ``frozen``: saves loaded frozen weights next to a run's checkpoints.
 - ``matching``: assigns the source's tensors to the model's arrays, and reports mismatches.
+- ``assembling``: does so for ``stack`` and ``split``. ``assembled_shards`` reads such an array from
+  slices of tensors, and ``assembled_on_devices`` from whole ones.
 - ``quantization``: decides which FP8 weights are dequantized, and names other quantized formats.
 - ``transpose_checks``: warns of kernels that have the right shape, but probably the wrong layout.
 - ``loader``: performs a load, for ``Trainer.load`` or for ``jdml.load``, which is in ``model``.

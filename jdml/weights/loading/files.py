@@ -43,7 +43,8 @@ from jdml.weight_files.folder import (
 )
 from jdml.weight_files.read_shards import read_parameter
 from jdml.weights.conversion import convert_dtype
-from jdml.weights.loading.source import TensorInfo, TensorRequest, WeightSource
+from jdml.weights.loading.assembled_shards import read_assembled_shards
+from jdml.weights.loading.source import AssemblyRequest, TensorInfo, TensorRequest, WeightSource
 
 STAGE_LAYERS = "jdml.stages.1"
 """The metadata key for the layer counts for which a pipeline has arranged the weights."""
@@ -93,6 +94,12 @@ class SliceableSource(WeightSource):
 
     def read(self, requests: Sequence[TensorRequest]) -> list[jax.Array]:
         return raising_in_all(lambda: self._read_shards(requests), "reading weights")
+
+    def read_assembled(self, request: AssemblyRequest) -> jax.Array:
+        read = functools.partial(self._read_and_convert, request.target.dtype)
+        return raising_in_all(
+            lambda: read_assembled_shards(*request, read, self._is_in_bucket), "reading weights"
+        )
 
     def _read_shards(self, requests: Sequence[TensorRequest]) -> list[jax.Array]:
         def read_one(request: TensorRequest) -> jax.Array:

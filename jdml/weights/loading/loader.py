@@ -7,7 +7,7 @@ shapes, and ``WeightLoader.read`` then reads the values.
 
 import dataclasses
 import math
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
 
 import jax
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
@@ -26,7 +26,7 @@ from jdml.weights.loading.matching import TensorMatch
 from jdml.weights.loading.on_devices import fill_padding
 from jdml.weights.loading.opening import SourceLocation, open_source
 from jdml.weights.loading.runs import StepChoice
-from jdml.weights.loading.source import TensorRequest, WeightSource
+from jdml.weights.loading.source import AssemblyRequest, TensorRequest, WeightSource
 from jdml.weights.loading.step_counters import name_step_counters
 from jdml.weights.model_structure import ModelStructure
 from jdml.weights.names import NamedLeaf, name_leaves
@@ -137,7 +137,7 @@ class WeightLoader:
         self._check_frozen(existing)
         set_status("loading weights", rare=True)
         with jax.set_mesh(None):
-            loaded = self.source.read(requests)
+            loaded = self._read_requests(requests)
             for n, index in enumerate(indices):
                 if part := self._match.grown.get(index):
                     loaded[n] = fill_padding(loaded[n], part, existing[index])
@@ -176,6 +176,17 @@ class WeightLoader:
         for message in self.get_messages():
             log(message)
         inherit_guarantee(self.source.is_privacy_void).warn_if_void("load", 0)
+
+    def _read_requests(
+        self, requests: Sequence[TensorRequest | AssemblyRequest]
+    ) -> list[jax.Array]:
+        whole = iter(self.source.read([x for x in requests if isinstance(x, TensorRequest)]))
+        return [
+            next(whole)
+            if isinstance(request, TensorRequest)
+            else self.source.read_assembled(request)
+            for request in requests
+        ]
 
     def _check_frozen(self, arrays: Mapping[int, jax.Array]) -> None:
         """Checks the model's frozen weights against the digests that the checkpoint recorded."""

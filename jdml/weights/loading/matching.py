@@ -1,7 +1,7 @@
 """Matches the tensors of a weight source to the arrays of a model, without reading any values.
 
 A *source* is a checkpoint, a set of ``safetensors`` files, or a tree. Loading and exporting both
-use ``TensorMatch`` to apply the user's ``rename``, ``skip``, ``transpose`` and ``reshape`` options.
+use ``TensorMatch`` to apply the user's ``rename``, ``skip``, ``transpose`` and other options.
 All mismatches are reported in one error, which also proposes arguments that would fix them. In this
 module, ``old`` is a tensor's name in the source, and ``name`` is its name after renaming.
 """
@@ -15,15 +15,17 @@ import jax.numpy as jnp
 import numpy as np
 
 from jdml._checks import abridged
+from jdml.weight_files.tensor_layout import Stored
+from jdml.weights.loading.assembling import Assembler
 from jdml.weights.loading.quantization import find_quantization
-from jdml.weights.loading.source import TensorInfo, TensorRequest, WeightSource
+from jdml.weights.loading.source import AssemblyRequest, TensorInfo, TensorRequest, WeightSource
 from jdml.weights.loading.transpose_checks import check_layouts
 from jdml.weights.names import NamedLeaf
 from jdml.weights.translation import TensorTranslation, selects
 
 _NUM_SHOWN = 3
 _REMEDIES = {
-    "missing": "see rename=; with skip= or missing_ok=True they keep their values",
+    "missing": "see rename=, stack=, split=; with skip= or missing_ok=True they keep their values",
     "unused": "rename= or skip= them",
     "misshapen": "see transpose=, reshape=, grow= and skip=",
     "of another kind": "convert or skip= them",
@@ -45,6 +47,8 @@ class TensorMatch:
       matches: For each leaf, ``{name in the source: name in the model}`` of its tensors.
       requests: ``(leaf index, request)`` for each tensor to read. A tied weight has a request for
         each of its names in the source.
+      whole: For each leaf, those entries of ``matches`` that fill the whole array.
+      assembler: Knows the arrays that stack, join or cut tensors.
       digests: The expected digest, by leaf index, of each frozen weight that a checkpoint omits.
       grown: The shape of the part that is loaded, by leaf index, of each array that has grown.
       left_out: The subtrees of the source's training state that are not read.
@@ -66,8 +70,10 @@ class TensorMatch:
     ) -> None:
         self._source, self._translation, self._widens_state = source, translation, widens_state
         self._mismatches: dict[str, list[str]] = {kind: [] for kind in _REMEDIES}
-        self.requests: list[tuple[int, TensorRequest]] = []
+        self.requests: list[tuple[int, TensorRequest | AssemblyRequest]] = []
+        self._layouts: dict[str, Stored] = {}  # by the names that transpose= has seen
         self.matches: list[dict[str, str]] = []
+        self.whole: list[dict[str, str]] = []
         self.digests: dict[int, int] = {}
         self.skipped: list[str] = []
         self.grown: dict[int, tuple[int, ...]] = {}
@@ -77,12 +83,25 @@ class TensorMatch:
         source_names = self._rename_source_tensors(set(model_names))
         absorbed_names = filter(None, map(translation.translate_name, self.quantization.absorbed))
         translation.check_used([*model_names, *source_names, *absorbed_names])
+        shapes = {n: x.shape for leaf, x in zip(leaves, targets, strict=True) for n in leaf.names}
+        self.assembler = Assembler(source.tensors, source_names, shapes, translation)
+        self.assembler.check_numbers_follow(list(source_names))
+        if translation.stack and (duplicates := self._mismatches["named twice"]):
+            # Otherwise the error would name only the layers that are missing as a result.
+            raise ValueError(
+                f"{translation.caller}: two tensors are named {duplicates[0]}; "
+                f"{_REMEDIES['named twice']}."
+            )
         used: set[str] = set()
         for index, (leaf, target) in enumerate(zip(leaves, targets, strict=True)):
             # If several of the leaf's names refer to the same tensor, the first name wins.
             matches = {
                 source_names[name]: name for name in reversed(leaf.names) if name in source_names
             }
+            self.whole.append(dict(matches))
+            assembled = [name for name in leaf.names if name in self.assembler]
+            for name in assembled:
+                matches |= {piece.old: name for piece in self.assembler.list_pieces(name)}
             used |= matches.keys()
             self.matches.append(matches)
             if leaf.is_random and not (matches and index in abstract):
@@ -92,8 +111,10 @@ class TensorMatch:
             elif not matches:
                 self._mismatches["missing"].append(leaf.name)
             else:
-                for old, name in matches.items():
+                for old, name in self.whole[index].items():
                     self._add(index, leaf, target, old, name)
+                for name in assembled:
+                    self._add_assembled(index, leaf, target, name)
         used |= {old for name, old in source_names.items() if translation.skips([name])}
         self.left_out = sorted({x for old, x in source.training_state.items() if old not in used})
         used |= source.training_state.keys()
@@ -101,11 +122,11 @@ class TensorMatch:
             _format_name(old, x) for x, old in source_names.items() if old not in used
         ]
         self._raise_on_mismatches(leaves, targets)
+        self.assembler.check_splits_apply()
 
     def check_unambiguous(self, model: Any) -> None:
         """Raises ``ValueError`` for weights that fit, but may be wrong; shapes suffice."""
-        requests = {self.matches[index][x.stored.name]: x for index, x in self.requests}
-        check_layouts(requests, self._translation, model)
+        check_layouts(self._layouts, self._translation, model)
         self.quantization.check(self._translation.caller)
 
     def _rename_source_tensors(self, model_names: set[str]) -> dict[str, str]:
@@ -159,12 +180,38 @@ class TensorMatch:
                 )
             self.digests[number] = tensor.digest
         elif (dtype := self._choose_dtype(tensor, leaf, like.dtype)) is None:
-            source_dtype = "of an unknown dtype" if tensor.dtype is None else tensor.dtype
-            self._mismatches["of another kind"].append(
-                f"{_format_name(old, name)} is {source_dtype}, and {like.dtype} in the model"
-            )
+            self._add_other_kind(old, name, like.dtype)
         else:
+            self._layouts[name] = stored
             self.requests.append((number, TensorRequest(stored, like.update(dtype=dtype))))
+
+    def _add_assembled(
+        self, number: int, leaf: NamedLeaf, like: jax.ShapeDtypeStruct, name: str
+    ) -> None:
+        """Like :meth:`_add`, for an array that stacks, joins or cuts tensors."""
+        assembly = self.assembler.assemble(name)
+        if isinstance(assembly, str):
+            would_grow = selects(self._translation.grow, leaf.names)
+            note = " (a stacked or fused array cannot grow)" if would_grow else ""
+            self._mismatches["misshapen"].append(assembly + note)
+            return
+        dtypes = set()
+        for old in assembly.tensor_names:
+            dtype = self._choose_dtype(self._source.tensors[old], leaf, like.dtype)
+            if dtype is None:
+                self._add_other_kind(old, name, like.dtype)
+                return
+            dtypes.add(dtype)
+        target = like.update(dtype=np.result_type(*dtypes))
+        self._layouts[assembly.stored.name] = assembly.stored
+        self.requests.append((number, AssemblyRequest(assembly, target)))
+
+    def _add_other_kind(self, old: str, name: str, model_dtype: np.dtype) -> None:
+        dtype = self._source.tensors[old].dtype
+        source_dtype = "of an unknown dtype" if dtype is None else dtype
+        self._mismatches["of another kind"].append(
+            f"{_format_name(old, name)} is {source_dtype}, and {model_dtype} in the model"
+        )
 
     def _choose_dtype(
         self, tensor: TensorInfo, leaf: NamedLeaf, model_dtype: np.dtype

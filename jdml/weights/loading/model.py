@@ -22,6 +22,7 @@ from jdml.sharding.user_mesh.roles import AxisRoles, check_axis_roles
 from jdml.step.user_mesh import pair_with_planner_mesh
 from jdml.train.saving.reading import retry_if_removed
 from jdml.train.saving.worker_states import find_worker_state
+from jdml.weights.grouping import Split, Stack
 from jdml.weights.initial import InitialWeights
 from jdml.weights.loading.deferred import trace_load
 from jdml.weights.loading.layout import LoadPlacement, RequestedPlacement, choose_layout
@@ -40,6 +41,8 @@ def load(
     rename: Rename | None = None,
     skip: NameSelector | None = None,
     missing_ok: bool = False,
+    stack: Stack | None = None,
+    split: Split | None = None,
     transpose: Transpose | None = None,
     reshape: NameSelector | None = None,
     grow: NameSelector | None = None,
@@ -59,8 +62,8 @@ def load(
     Inside the function that you pass to ``step.init`` or ``step.restore`` of a :func:`jdml.jit`
     step, the weights are read into the planned shards, and only if there is no checkpoint.
 
-    If the names do not match, the error lists them all, and proposes ``rename``, ``transpose``,
-    ``reshape`` and ``skip``. :func:`jdml.export` takes the same arguments to convert back.
+    If the names do not match, the error lists them all, and proposes arguments that convert them.
+    :func:`jdml.export` takes the same arguments to convert back.
 
     Examples:
       >>> import numpy as np, jdml
@@ -92,9 +95,18 @@ def load(
       skip: A pattern, a list of them, or a function of a name. Such tensors are not read, and such
         arrays of the model keep their values.
       missing_ok: Whether all arrays that the source lacks keep their values, as for adapters.
+      stack: For scanned layers or stacked experts: a pattern that a number follows in the new
+        names. With ``"layers"``, the tensors ``layers/0/kernel``, ``layers/1/kernel``, ... fill the
+        array ``layers/kernel`` along dim 0. A list, as ``["layers", "experts"]``, fills the leading
+        dims in the order of the numbers in a name, and ``{pattern: dim}`` any dims. The numbers
+        must be evenly spaced, and may start anywhere.
+      split: For fused tensors: ``{pattern: replacements}``, as in ``{"qkv": ["q", "k", "v"]}``,
+        which turns a fused name into those of its parts, in their order. Either the source or the
+        model has the fused name; the shapes give the dim and the sizes. If the parts alternate
+        for each head, repeat the list: ``["q", "k", "v"] * num_heads``.
       transpose: Patterns for kernels in PyTorch's order, ``[out, in, *window]``, which become
         ``[*window, in, out]``; or ``{pattern: axes}`` as for ``np.transpose``, where the first
-        match counts.
+        match counts. Like ``reshape``, it applies to each layer of a stacked array.
       reshape: Patterns or a function for tensors whose dims are then split to the model's shape,
         as ``[in, out]`` to ``[in, heads, head_dim]``.
       grow: Patterns or a function for arrays that may be larger than the source's, as with a larger
@@ -116,12 +128,10 @@ def load(
         the layout of a kernel or the scales of FP8 weights.
       OSError: there is no such source or step, or it is damaged.
     """
-    options = LoadOptions(
-        source,
-        step,
-        ema,
-        TensorTranslation(rename, skip, transpose, reshape, missing_ok, grow=grow),
+    translation = TensorTranslation(
+        rename, skip, transpose, reshape, missing_ok, "load", grow, stack, split
     )
+    options = LoadOptions(source, step, ema, translation)
     if isinstance(create, str | os.PathLike):
         refuse("load", "create", create, "the function that creates the model, and then the source")
     if mesh is None and (specs is not None or axis_roles is not None):

@@ -4,6 +4,7 @@
 """
 
 import abc
+import dataclasses
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
@@ -13,6 +14,8 @@ import numpy as np
 
 from jdml.weight_files.scales import Scale
 from jdml.weight_files.tensor_layout import Stored
+from jdml.weights.assembly import Assembly
+from jdml.weights.loading.assembled_on_devices import assemble_on_devices, spread_over_devices
 
 _MAX_READS, _MIN_READ_BYTES = 32, 64 * 2**20
 """A model is read in about ``_MAX_READS`` groups of at least ``_MIN_READ_BYTES`` each, to limit
@@ -42,6 +45,19 @@ class TensorRequest(NamedTuple):
 
     stored: Stored
     target: jax.ShapeDtypeStruct
+
+
+class AssemblyRequest(NamedTuple):
+    """Like a ``TensorRequest``, for an array that stacks, joins or cuts tensors."""
+
+    assembly: Assembly
+    target: jax.ShapeDtypeStruct
+
+    @property
+    def stored(self) -> Stored:
+        """The layout of one layer, under the name of the first tensor."""
+        [first, *_] = next(iter(self.assembly.layers.values()))
+        return dataclasses.replace(self.assembly.stored, name=first.old)
 
 
 class WeightSource(abc.ABC):
@@ -84,6 +100,18 @@ class WeightSource(abc.ABC):
     @abc.abstractmethod
     def read(self, requests: Sequence[TensorRequest]) -> list[jax.Array]:
         """Returns an array for each request. Every process calls it, and reads its local shards."""
+
+    def read_assembled(self, request: AssemblyRequest) -> jax.Array:
+        """Like :meth:`read`. By default, the devices assemble the array from whole tensors."""
+        assembly, target = request
+        requests = {}
+        for name in assembly.tensor_names:
+            shape = self.tensors[name].shape
+            sharding = spread_over_devices(shape, target.sharding)
+            whole = jax.ShapeDtypeStruct(shape, target.dtype, sharding=sharding)
+            requests[name] = TensorRequest(Stored(name, shape), whole)
+        tensors = dict(zip(requests, self.read(list(requests.values())), strict=True))
+        return assemble_on_devices(assembly, tensors, target)
 
 
 def group_requests(requests: Sequence[TensorRequest]) -> Iterator[Sequence[TensorRequest]]:

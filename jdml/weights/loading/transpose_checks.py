@@ -11,21 +11,21 @@ from typing import Any
 from flax import nnx
 
 from jdml._checks import abridged
-from jdml.weights.loading.source import TensorRequest
+from jdml.weight_files.tensor_layout import Stored
 from jdml.weights.translation import TensorTranslation, is_square
 
 
 def check_layouts(
-    requests: Mapping[str, TensorRequest], translation: TensorTranslation, model: Any
+    layouts: Mapping[str, Stored], translation: TensorTranslation, model: Any
 ) -> None:
-    """Raises ``ValueError`` for either mistake. ``requests`` is keyed by the model's names."""
-    transposed = {name for name, x in requests.items() if _is_transposed(x)}
+    """Raises ``ValueError`` for either mistake. ``layouts`` is keyed by the model's names."""
+    transposed = {name for name, x in layouts.items() if _is_transposed(x)}
     # Check only names that end like a transposed one, which excludes square embedding tables.
     endings = {_get_last_component(name) for name in transposed}
     square = []
-    for name, request in requests.items():
+    for name, stored in layouts.items():
         is_kernel = _get_last_component(name) in endings
-        if is_kernel and is_square(request.stored.shape) and not translation.specifies_order(name):
+        if is_kernel and is_square(stored.shape) and not translation.specifies_order(name):
             square.append(name)
     if square:
         raise ValueError(
@@ -42,8 +42,8 @@ def check_layouts(
         )
 
 
-def _is_transposed(request: TensorRequest) -> bool:
-    return list(request.stored.places) != sorted(request.stored.places)
+def _is_transposed(stored: Stored) -> bool:
+    return list(stored.places) != sorted(stored.places)
 
 
 def _get_last_component(name: str) -> str:

@@ -18,7 +18,13 @@ from jdml.sharding.paths import as_pytree
 from jdml.sharding.user_mesh.explicit import convert_axis_types
 from jdml.weights.loading.files import SliceableSource
 from jdml.weights.loading.on_devices import convert_on_devices, get_stored_sharding
-from jdml.weights.loading.source import TensorInfo, TensorRequest, group_requests
+from jdml.weights.loading.source import (
+    AssemblyRequest,
+    TensorInfo,
+    TensorRequest,
+    WeightSource,
+    group_requests,
+)
 from jdml.weights.loading.training_state import find_training_state
 from jdml.weights.names import NamedLeaf, get_unboxed_keys, join_keys
 
@@ -81,6 +87,11 @@ class TreeSource(SliceableSource):
         groups = group_requests([x for x in requests if not is_for_host(x)])
         resharded = (x for group in groups for x in self._reshard(group))
         return [next(on_host if is_for_host(x) else resharded) for x in requests]
+
+    def read_assembled(self, request: AssemblyRequest) -> jax.Array:
+        if all(map(self._is_local, request.assembly.tensor_names)):
+            return super().read_assembled(request)
+        return WeightSource.read_assembled(self, request)
 
     def read_slice(self, name: str, shape: tuple[int, ...], index: tuple[slice, ...]) -> np.ndarray:
         if not self._is_local(name):
