@@ -28,16 +28,13 @@ def test_meshes_are_ranked_by_time_those_that_fit_first(case):
     assert not plan.note
 
 
-@pytest.mark.parametrize(
-    ("topology", "words"), [("h100:8", "'jax[cuda13]=="), ("h200:8", "a100, h100")]
-)
-def test_gpus_without_a_compiler_are_by_formula_alone(case, monkeypatch, topology, words):
+def test_gpus_without_a_compiler_are_by_formula_alone(case, monkeypatch):
     monkeypatch.setattr("jdml.sharding.programs.gpus.has_cuda_plugin", lambda: False)
-    case = dataclasses.replace(case, topology=parse_topology(topology))
+    case = dataclasses.replace(case, topology=parse_topology("h200:8"))
     plan = make_plan(case, num_compiled=2, only=[Layout(8)])
-    assert words in plan.note
+    assert "'jax[cuda13]==" in plan.note
     assert not plan.compiled
-    with pytest.raises(ValueError, match=f"cannot compile for {topology} here"):
+    with pytest.raises(ValueError, match="cannot compile for h200:8 here"):
         case.compile(Layout(8))
 
 

@@ -115,8 +115,6 @@ def explain_missing_compiler(topology: Topology) -> str | None:
         return None
     if topology.is_tpu:
         return None if has_libtpu() else f"libtpu is not installed; to compile: {INSTALL}"
-    if topology.chip.name not in gpus.KNOWN_GPUS:
-        return f"compiling without attached GPUs supports only {', '.join(gpus.KNOWN_GPUS)}"
     if not gpus.has_cuda_plugin():
         return f"JAX's CUDA plugin is not installed; to compile: {gpus.describe_install()}"
     return None

@@ -7,11 +7,13 @@ XLA's GPU compiler needs only a description of the chip. The programs can be ins
         compiled = step.lower(state, batch).compile(WITHOUT_GPUS)
 
 The descriptions are from NVIDIA's data sheets, CUDA's table of compute capabilities, and for the
-newest chips XLA's ``backends/gpu/target_config``.
+newer chips XLA's ``backends/gpu/target_config``. That of the GH200 is from CUDA's ``deviceQuery``.
 """
 
 import contextlib
+import difflib
 import importlib.metadata
+import re
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
@@ -58,6 +60,10 @@ def _make_rack_spec(name: str, minor: int, gigahertz: float, gib: float) -> _Gpu
     return gpu._replace(per_host=4, per_domain=GPUS_PER_RACK)
 
 
+_GH200 = _GpuSpec(
+    "NVIDIA GH200 480GB", (9, 0), 132, 128, 228, 1.98, 95, 4000, 60, 18, per_host=4, per_domain=4
+)
+
 _GPUS = {
     "t4": _GpuSpec("Tesla T4", (7, 5), 40, 64, 64, 1.59, 15, 320, 4, 0, 1024),
     "l4": _GpuSpec("NVIDIA L4", (8, 9), 58, 128, 100, 2.04, 22.5, 300, 48, 0, 1536),
@@ -65,8 +71,16 @@ _GPUS = {
     "rtx4090": _GpuSpec(
         "NVIDIA GeForce RTX 4090", (8, 9), 128, 128, 100, 2.52, 24, 1008, 72, 0, 1536
     ),
+    "a100_40gb": _GpuSpec("NVIDIA A100-SXM4-40GB", (8, 0), 108, 64, 164, 1.41, 40, 1555, 40, 12),
     "a100": _GpuSpec("NVIDIA A100-SXM4-80GB", (8, 0), 108, 64, 164, 1.41, 80, 2039, 40, 12),
     "h100": _GpuSpec("NVIDIA H100 80GB HBM3", (9, 0), 132, 128, 228, 1.98, 80, 3350, 50, 18),
+    "h100_pcie": _GpuSpec("NVIDIA H100 PCIe", (9, 0), 114, 128, 228, 1.755, 80, 2000, 50, 0),
+    "h200": _GpuSpec("NVIDIA H200", (9, 0), 132, 128, 228, 1.98, 140.4, 4800, 50, 18),
+    "gh200": _GH200,
+    # It is assumed to differ only in its memory.
+    "gh200_144gb": _GH200._replace(
+        name="NVIDIA GH200 144G HBM3e", memory_gib=142, gigabytes_per_second=4900
+    ),
     "b200": _GpuSpec("NVIDIA B200", (10, 0), 148, 128, 228, 1.97, 178, 8000, 126, 18),
     "b300": _GpuSpec("NVIDIA B300 SXM6 AC", (10, 3), 148, 128, 228, 2.03, 268, 7700, 129, 18),
     "gb200": _make_rack_spec("NVIDIA GB200", 0, 2.06, 184),
@@ -100,6 +114,20 @@ def has_cuda_plugin() -> bool:
     return any(plugin.name.startswith("xla_cuda") for plugin in plugins)
 
 
+def _describe_unknown_chip(chip: str) -> str:
+    """Returns the error for a name that is not in ``KNOWN_GPUS``, with the most similar one."""
+    name = str(chip).lower().removeprefix("nvidia").strip()
+    opening = f"cannot compile for {chip!r}: "
+    if re.match(r"tpu|v\d[ep]?\b", name):
+        return opening + (
+            "expected a GPU. For TPUs, install libtpu and pass the devices of "
+            "jax.experimental.topologies.get_topology_desc('v5e:4x4', 'tpu'), or use jdml plan."
+        )
+    nearest = difflib.get_close_matches(name, _GPUS, n=1, cutoff=0.5)
+    proposal = f"; the nearest name is {nearest[0]!r}" if nearest else ""
+    return f"{opening}expected one of {', '.join(_GPUS)}{proposal}"
+
+
 def gpu_devices(chip: str = "h100", num_gpus: int = GPUS_PER_NODE) -> list[jax.Device]:
     """Returns compile-only GPU devices for ``make_mesh(..., devices=)``; no GPU is needed.
 
@@ -107,14 +135,14 @@ def gpu_devices(chip: str = "h100", num_gpus: int = GPUS_PER_NODE) -> list[jax.D
 
     Args:
       chip: One of ``KNOWN_GPUS``, such as ``"a100"`` or ``"h100"``.
-      num_gpus: Up to eight in one node, or whole nodes of eight. The GB200 and GB300 have hosts of
-        four, and beyond one rack come in multiples of 72 or 64.
+      num_gpus: Up to eight in one node, or whole nodes of eight. The GH200, GB200 and GB300 have
+        hosts of four. Beyond one rack, the last two come in multiples of 72 or 64.
 
     Raises:
       ValueError: the chip or the number is not available, or the plugin is missing or fails.
     """
     if chip not in _GPUS:
-        raise ValueError(f"cannot compile for {chip!r}: expected one of {', '.join(_GPUS)}")
+        raise ValueError(_describe_unknown_chip(chip))
     gpu = _GPUS[chip]
     if num_gpus < 1 or (num_gpus > gpu.per_host and num_gpus % gpu.per_host):
         raise ValueError(

@@ -3,7 +3,9 @@
 import jax
 import pytest
 
+from jdml.compiler.costs.chips.hardware import CHIPS
 from jdml.sharding import compiling_without_gpus, gpu_devices, make_mesh, overlap_options
+from jdml.sharding.programs.gpus import KNOWN_GPUS
 
 
 @pytest.mark.parametrize(
@@ -37,3 +39,20 @@ def test_the_block_restores_what_it_changes():
 
 def test_cpus_get_no_options_for_overlap():
     assert overlap_options(make_mesh({"data": -1})) == {}
+
+
+def test_the_compiler_and_the_planner_know_the_same_gpus():
+    assert set(KNOWN_GPUS) == {name for name, chip in CHIPS.items() if not chip.is_tpu}
+
+
+@pytest.mark.parametrize(
+    ("chip", "words"),
+    [
+        ("NVIDIA H200", "nearest name is 'h200'"),
+        ("h100_nvl", "nearest name is 'h100'"),
+        *((name, "For TPUs") for name, chip in CHIPS.items() if chip.is_tpu),
+    ],
+)
+def test_another_chip_is_refused_with_a_proposal(chip, words):
+    with pytest.raises(ValueError, match=words):
+        gpu_devices(chip)
