@@ -69,9 +69,14 @@ def run_block(block, names):
 def with_true_outputs(text):
     """The text of a page, with what each block prints in the block ``text`` that follows it."""
     names, printed, must_be_shown = {"__name__": "page"}, None, False
+    is_for_gpus = False
 
     def visit(block):
-        nonlocal printed, must_be_shown
+        nonlocal printed, must_be_shown, is_for_gpus
+        if block["language"] != "text":
+            is_for_gpus = "gpu_devices(" in block["body"]
+        if is_for_gpus:  # tests/gpu/test_pages.py runs it, and checks its output.
+            return block[0]
         if block["language"] == "text":
             assert printed, f"no code that runs prints this:\n{block[0]}"
             real, printed, must_be_shown = printed, None, False

@@ -42,6 +42,27 @@ class Decision[T_co]:
     effects: tuple[str, ...] = ()
 
 
+class LosingCandidate(NamedTuple):
+    """A form of a step that the planner has considered, but not chosen. Figures are per device.
+
+    Attributes:
+      description: Its mesh and its memory savings, in words.
+      mesh: The size of each axis with several devices.
+      is_compiled: False for a mesh that only the cost formulas have judged. Its figures may then be
+        mere lower bounds, and compare only with those of other such meshes.
+      peak_bytes: Its memory, or None if that is unknown.
+      seconds: Its estimated step time, or None if that is unknown, as on CPUs and TPUs.
+      failure: The error in tracing or compiling it, or ``""``.
+    """
+
+    description: str
+    mesh: dict[str, int]
+    is_compiled: bool
+    peak_bytes: int | None = None
+    seconds: float | None = None
+    failure: str = ""
+
+
 @dataclasses.dataclass(frozen=True)
 class SearchedMesh(Decision[Mesh]):
     """A mesh from the search.
@@ -55,6 +76,7 @@ class SearchedMesh(Decision[Mesh]):
       needs_seq: Whether the step fits by the estimate only if ``seq`` shards other positions than
         a transformer's sequence.
       entry: Where a restart looks for this mesh, or for the one that replaces it.
+      estimated: The fastest meshes by the formulas.
     """
 
     micro_batches: int | None = None
@@ -63,6 +85,7 @@ class SearchedMesh(Decision[Mesh]):
     fits_by_estimate: bool = True
     needs_seq: bool = False
     entry: PlanEntry = PlanEntry()  # noqa: RUF009
+    estimated: tuple[LosingCandidate, ...] = dataclasses.field(default=(), compare=False)
 
 
 def is_revisable(mesh: Decision[Mesh]) -> bool:
@@ -178,13 +201,11 @@ class StepMemory(NamedTuple):
       is_measured: Whether ``size`` is the compiler's. It is an estimate if that reports none.
       num_blocks: The number of blocks, which are layers or parts of them, that can be recomputed.
         It is known only if some are.
-      unknown: The name and location of an operation whose memory cannot be estimated, or ``""``.
     """
 
     size: float
     is_measured: bool
     num_blocks: int
-    unknown: str = ""
 
 
 class FusedAttention(NamedTuple):

@@ -6,8 +6,9 @@ fit in memory. A *site* is a call of ``jdml.grad``, and *outer* code is outside 
 
 import collections
 import dataclasses
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
+from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
 
 from jdml._checks import abridged
@@ -17,6 +18,7 @@ from jdml.compiler.gradient_passes.auto_sharding.explain import Explanation, exp
 from jdml.compiler.planning.codec import describe_codec
 from jdml.compiler.planning.network import describe_network
 from jdml.compiler.planning.positions import describe_exchanges
+from jdml.compiler.reports.memory import MemoryKind
 from jdml.compiler.reports.messages import (
     describe_mesh,
     describe_rewrites,
@@ -165,16 +167,21 @@ def describe_program(compiled: CompiledCustomStep) -> list[str]:
     lines = []
     for gradient in program.gradients:
         lines += describe_rewrites(gradient.plan)
-    return list(dict.fromkeys(lines + _describe_execution(compiled)))
+    lines += _describe_outer_code(program) + compiled.describe() + _describe_gradients(program)
+    return list(dict.fromkeys(lines))
 
 
-def _describe_execution(compiled: CompiledCustomStep) -> list[str]:
-    """Describes the rewrites outside of the losses, the memory, and the codecs."""
-    program = compiled.step
+def _describe_outer_code(program: CustomProgram) -> list[str]:
+    """Describes the rewrites outside of the losses."""
     lines = _describe_forward_positions(program)
     lines += describe_outer_attention(program)
     lines += describe_forward_policy(program)
-    lines += compiled.lines
+    return lines
+
+
+def _describe_gradients(program: CustomProgram) -> list[str]:
+    """Describes the losses that cannot be split, and the codecs."""
+    lines: list[str] = []
     for gradient in program.gradients:
         lines += _describe_gradient(gradient)
         lines += describe_codec(gradient.task, gradient.plan)
@@ -195,11 +202,13 @@ def describe_outer_attention(program: CustomProgram) -> list[str]:
     """Describes the large attention outside of the losses, as in an evaluation or a rollout."""
     _ = program.traced  # Tracing fills in the report.
     report = program.outer_passes.report
-    num_devices = program.signature.layout.mesh.value.size
+    layout = program.signature.layout
+    num_devices = layout.mesh.value.size
+    has_backward_pass = bool(layout.analysis.plain_gradient_lines)
     lines = []
     for site in (*report.replaced, *report.kept):
         if is_large_attention(site, num_devices):
-            lines.append(site.describe(num_devices))
+            lines.append(site.describe(num_devices, has_backward_pass=has_backward_pass))
     return lines
 
 
@@ -248,37 +257,98 @@ def describe_for_report(compiled: CompiledCustomStep) -> ExplainedStep:
     signature = program.signature
     analysis = signature.layout.analysis
     lines = describe_step_mesh(signature) + describe_layout(signature)
-    if not signature.workers:  # The line on the workers already names the batch.
+    # The line on the workers names the batch, and so does one on too few examples.
+    if not signature.workers and not any("the examples are" in line for line in lines):
         lines.append(_describe_batch(signature))
     if program.gradients and (outer_layers := signature.layout.merged.describe_outer_layers()):
         lines.append(outer_layers)
-    if program.gradients and analysis.params:
-        omitted = "the table omits optimizer state and EMAs, which are sharded like the weights"
-        lines.append(f"{omitted}, except for zero=" if analysis.step.options.zero else omitted)
-    elif program.gradients:
+    mirrors = _find_mirrors(analysis)
+    lines += _describe_mirrors(signature, mirrors)
+    if program.gradients and not analysis.params:
         lines.append("the step creates its own weights, so only its losses are planned and sharded")
+    weights = sorted(analysis.weights - mirrors.keys())
     return ExplainedStep(
+        program=compiled,
         mesh=program.mesh,
         options=analysis.step.options,
         xla_options=program.xla_options,
         lower=program.lower,
+        argument_kinds=_list_argument_kinds(signature, weights),
+        num_examples=_count_examples(signature),
         losses=list(_iter_explained_losses(compiled)),
         layout_lines=lines,
-        execution_lines=_describe_execution(compiled),
-        weights=_explain_weights(signature),
+        execution_lines=_describe_outer_code(program) + _describe_gradients(program),
+        weights=_explain_weights(signature, weights),
+        has_gradients=analysis.is_training,
     )
+
+
+def _find_mirrors(analysis: StepAnalysis) -> dict[int, int]:
+    """Returns leaf index → index of its parameter, for leaves such as the moments of Adam.
+
+    A *mirror* is not trained, and the step matches its dims one to one with a parameter's.
+    """
+    param_by_key = {analysis.get_dims_key(analysis.leaves[i]): i for i in sorted(analysis.params)}
+    mirrors = {}
+    for index in sorted((analysis.weights | analysis.optimizer_leaves) - analysis.params):
+        key = analysis.get_dims_key(analysis.leaves[index])
+        if key in param_by_key:
+            mirrors[index] = param_by_key[key]
+    return mirrors
+
+
+def _describe_mirrors(signature: ProgramSignature, mirrors: dict[int, int]) -> list[str]:
+    """Compares the shardings with which the mirrors and their parameters enter the program."""
+    if not mirrors:
+        return []
+    layout = signature.layout
+    differing = []
+    for index, param in mirrors.items():
+        spec = layout.specs[index]
+        sharding = NamedSharding(layout.mesh.value, spec)
+        rank = len(layout.analysis.leaves[index].shape)
+        if not sharding.is_equivalent_to(sharding.update(spec=layout.specs[param]), rank):
+            differing.append(f"{layout.analysis.step.infos[index].path!r} has {spec}")
+    omitted = "the table omits the weights' moments and EMAs"
+    if differing:
+        return [f"{omitted}, which have other specs: {abridged(differing, 2)}"]
+    return [f"{omitted}, which are sharded like the weights"]
+
+
+def _list_argument_kinds(signature: ProgramSignature, weights: Sequence[int]) -> list[MemoryKind]:
+    """Returns the kind of memory of each leaf, in the order of the program's arguments."""
+    analysis = signature.layout.analysis
+    kinds: dict[int, MemoryKind] = {}  # A later role replaces an earlier one.
+    kinds |= dict.fromkeys(analysis.changed_leaves | analysis.weights, "other state")
+    # A donated array with a batch dim is state, such as a cache.
+    kinds |= dict.fromkeys(signature.batch_dims.keys() - set(signature.donated), "batch")
+    kinds |= dict.fromkeys(weights, "weights")
+    kinds |= dict.fromkeys(analysis.optimizer_leaves, "optimizer state")
+    return [kinds.get(i, "other arguments") for i in signature.donated + signature.retained]
+
+
+def _count_examples(signature: ProgramSignature) -> int | None:
+    """Returns the size of the largest global batch, or None if the step's work is not one batch."""
+    analysis = signature.layout.analysis
+    dims = signature.batch_dims
+    if not dims:  # The step may draw its examples.
+        num_workers = signature.mesh.value.shape[WORKERS] if signature.workers else 1
+        return num_workers * analysis.batch_size if analysis.batch_size > 1 else None
+    if any(dims.values()) and any(site.is_in_loop for site in analysis.sites):
+        return None  # The loop may run over a leading dim of several batches.
+    return max(signature.types[index].shape[dim] for index, dim in dims.items())
 
 
 def _iter_explained_losses(compiled: CompiledCustomStep) -> Iterator[ExplainedLoss]:
     analysis = compiled.step.signature.layout.analysis
     used = find_used_gradients(analysis.trace.jaxpr)
-    memory = compiled.plan.memory if compiled.plan else None
+    scope = "on each worker, " if compiled.step.signature.workers else ""
     for site, gradient in zip(analysis.sites, compiled.step.gradients, strict=True):
         exact = gradient.loss_gradient.exact_gradients  # those that bypass the codec
         yield ExplainedLoss(
-            f"the loss at {site.line}",
+            f"{scope}the loss at {site.line}",
             gradient.task,
-            dataclasses.replace(gradient.plan, memory=memory),
+            gradient.plan,
             trained=[site.loss.jaxpr.in_avals[position] for position in used[site.loss]],
             batch_sizes=site.format_batch_sizes(),
             shared_gradient=gradient.loss_gradient if gradient.uses_codec else None,
@@ -296,22 +366,13 @@ def _describe_batch(signature: ProgramSignature) -> str:
     return f"the examples are in {abridged(names, 8)}"
 
 
-def _explain_weights(signature: ProgramSignature) -> Explanation:
-    """Returns the table of specs, for the weights of all networks, but not their copies.
-
-    A copy, such as a moment of Adam, is a weight that is not trained, and whose dims the step
-    matches one to one with those of a trained one.
-    """
+def _explain_weights(signature: ProgramSignature, listed: Sequence[int]) -> Explanation:
+    """Returns the table of specs for the leaves with these indices."""
     layout = signature.layout
     analysis = layout.analysis
-    param_keys = {analysis.get_dims_key(analysis.leaves[index]) for index in analysis.params}
-    listed = []
     specs = collections.OrderedDict()  # JAX would sort the keys of a plain dict.
-    for index in sorted(analysis.weights):
-        follows_param = analysis.get_dims_key(analysis.leaves[index]) in param_keys
-        if index in analysis.params or not follows_param:
-            listed.append(index)
-            specs[analysis.step.infos[index].path] = layout.specs[index]
+    for index in listed:
+        specs[analysis.step.infos[index].path] = layout.specs[index]
     # This graph is the whole step's, in which inference may differ from that in a loss.
     graph = analysis.build_marked_graph(listed)
     table = explain_graph(

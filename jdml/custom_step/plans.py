@@ -182,7 +182,7 @@ class StepPlans:
         checked: StoredPlan | None = None,
     ) -> CompiledCustomStep:
         compiled = compile_custom_step(
-            signature, leaves, self._log, replan, checked, self._fallback_reason
+            signature, leaves, self._log.announce, replan, checked, self._fallback_reason
         )
         self.note_fallback(compiled)
         return compiled
@@ -366,7 +366,7 @@ class StepPlans:
             if is_first_training_plan:
                 checks.warn_about_layout(signature)
             elif repeated_work := checks.describe_repeated_work(signature):
-                self._log(repeated_work)
+                self._log.announce(repeated_work)
             self._newest_training_mesh = mesh
 
         warn_without_network(signature.layout.analysis.step.options, mesh.value)

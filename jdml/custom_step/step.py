@@ -32,7 +32,8 @@ from jdml.sharding.multihost.example_order import known_orders
 from jdml.step.calls.arguments import parameter_positions
 from jdml.step.calls.function import evaluate_shapes
 from jdml.step.calls.leaves import release_flax_cache
-from jdml.step.explain import Report, explain
+from jdml.step.explain import explain
+from jdml.step.report import Report
 from jdml.step.verify.result import Verification
 
 if TYPE_CHECKING:  # A step imports the checkpoints and ``verify`` only when it uses them.
@@ -90,15 +91,16 @@ class CustomStep(StepCaller):
     def explain(self, *args: Any, **kwargs: Any) -> Report:
         """Returns the plan and its reasons for these arguments, or else the newest plan.
 
-        The step is compiled to count the bytes that it sends, and for GPUs to estimate its time.
+        The step is compiled to read its memory and traffic, and for GPUs to estimate its time.
+        Planning logs only its progress here, because the report has the other messages.
         """
-        with hiding_callers_mesh(self._options):
+        with hiding_callers_mesh(self._options), self._log.muted():
             if args or kwargs:
                 checks.check_has_instance(self._function, "explain", args, kwargs)
                 _, compiled = self._compile(self._plans.parse(args, kwargs))
             else:
                 compiled = self._plans.plan_newest_memory()
-            return explain(messages.describe_for_report(compiled), self._log)
+            return explain(messages.describe_for_report(compiled), self._log.announce)
 
     def verify(self, /, *args: Any, **kwargs: Any) -> Verification:
         """Compares one call with your own function on one device; it changes and donates nothing.

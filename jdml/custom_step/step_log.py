@@ -1,5 +1,8 @@
 """Prints each message of a custom step once, although the step may be planned many times."""
 
+import contextlib
+from collections.abc import Iterator
+
 from rich.console import Console
 
 from jdml.runtime.console import print_message
@@ -11,8 +14,24 @@ class StepLog:
     def __init__(self, console: Console | None) -> None:
         self._console = console
         self._logged: set[str] = set()
+        self._is_muted = False
 
     def __call__(self, *lines: str) -> None:
+        if self._is_muted:
+            self._logged.update(lines)
+        self.announce(*lines)
+
+    @contextlib.contextmanager
+    def muted(self) -> Iterator[None]:
+        """Drops the messages on a plan, because a report is about to show them."""
+        self._is_muted = True
+        try:
+            yield
+        finally:
+            self._is_muted = False
+
+    def announce(self, *lines: str) -> None:
+        """Prints lines that no report has, such as on progress, even while the log is muted."""
         for line in lines:
             if line not in self._logged:
                 self._logged.add(line)

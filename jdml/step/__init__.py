@@ -7,6 +7,6 @@
 2. ``gradients`` has the kinds of gradient, and ``state`` the layouts of the state.
 3. ``workers`` runs an Optax chain on each data-parallel replica.
 4. ``calls`` flattens and guards the arguments of a call, and ``user_mesh`` finds their mesh.
-5. ``verify``, ``explain``, ``nans`` and ``unused_axes`` examine a compiled step, and ``tracebacks``
-   shortens the errors of tracing it.
+5. ``verify``, ``explain`` with its ``report``, ``nans`` and ``unused_axes`` examine a compiled
+   step, and ``tracebacks`` shortens the errors of tracing it.
 """

@@ -7,25 +7,27 @@ with jdml's XLA options, kernels and overlap, it *falls back* to one without the
 """
 
 import dataclasses
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 import jax
 
 from jdml._typing import PyTree
 from jdml.compiler.fallback import describe_fallback, retry_without_optimizations
 from jdml.compiler.plan_store import PlanEntry, Record
+from jdml.compiler.planning.loop.candidates import Measurement
+from jdml.compiler.planning.loop.losers import list_estimated_meshes
 from jdml.compiler.planning.loop.single import needs_trial
 from jdml.compiler.planning.loop.stored import StoredPlan
 from jdml.compiler.planning.loop.training import TrainingSpace
 from jdml.compiler.planning.planned_step import PlannedStep
+from jdml.compiler.reports.memory import MemoryKind, MemoryUse, read_memory_use
 from jdml.compiler.reports.messages import describe_memory
-from jdml.compiler.step_plan import StepPlan
+from jdml.compiler.step_plan import LosingCandidate, StepPlan
+from jdml.runtime.wording import format_bytes
 from jdml.step.options import CompileOptions, Variant
 from jdml.step.roles import Roles, TrainingRoles
 from jdml.step.search import Winner, search
 from jdml.step.stored_plans import identify_step, recall_plan, store_plan
-
-_NOT_CHECKED = "the memory is not checked"
 
 
 def compile_step[PlannedStepT: PlannedStep](
@@ -49,7 +51,7 @@ def compile_step[PlannedStepT: PlannedStep](
         options = dataclasses.replace(options, move_to=None)
     winner = search(recalled, stored, options)
     compiled = CompiledProgram(recalled, options, entry)
-    compiled.accept(winner)
+    compiled.accept(winner, stored)
     if not compiled.is_recalled:
         assert compiled.stored is not None
         compiled.entry = store_plan(compiled.stored, entry, roles, winner.roles, options)
@@ -57,14 +59,14 @@ def compile_step[PlannedStepT: PlannedStep](
 
 
 class CompiledProgram[PlannedStepT: PlannedStep]:
-    """The result of :func:`compile_step`. It keeps none of the candidates that have lost.
+    """The result of :func:`compile_step`. It keeps only figures of the candidates that have lost.
 
     Attributes:
       step: The step to call.
       roles: Its roles. They are not the given ones if another mesh, or one of
         ``CompileOptions.variants``, has won.
       plan: The plan of a training step's loss, with its size and the reasons for its policy.
-      lines: The messages on the step's memory and on a fallback.
+      executable: The compiled step, if the search has compiled it as it would run.
       stored: The plan in the form that lets a later search begin with it; None without a search.
       is_recalled: Whether a stored plan has won, so that no other was compiled.
       entry: The place of that plan in the compilation cache.
@@ -81,10 +83,11 @@ class CompiledProgram[PlannedStepT: PlannedStep]:
         self.plan: StepPlan | None = None
         if isinstance(first.roles, TrainingRoles):
             self.plan = first.roles.plan
-        self.lines = [_NOT_CHECKED]
+        self.executable: jax.stages.Compiled | None = None
         self.stored: StoredPlan | None = None
         self.is_recalled = False
         self.entry = entry
+        self._measurement: Measurement | None = None
         self._roles_at_restart = first.roles  # A checkpoint's plan is recognized by their digest.
         # The functions for other layouts are dropped, because they may hold the caller's arrays.
         self._options = CompileOptions(options.given, options.budget, options.log)
@@ -94,26 +97,63 @@ class CompiledProgram[PlannedStepT: PlannedStep]:
         """The error with optimizations, if the step has none because of it."""
         return self.stored.fallback_reason if self.stored else ""
 
-    def accept(self, winner: Winner) -> None:
-        """Takes over the step, the plan and the messages of a search's winner."""
+    @property
+    def losers(self) -> tuple[LosingCandidate, ...]:
+        """The candidates that the plan was compared with, in this process or before a restart."""
+        return self.stored.losers if self.stored else ()
+
+    def accept(self, winner: Winner, earlier: StoredPlan | None) -> None:
+        """Takes over the winner of a search, which has begun with the plan ``earlier``."""
         choice = winner.choice
+        self.is_recalled = choice.num_compilations == 0
+        if earlier and self.is_recalled:
+            losers = earlier.losers
+        else:
+            mesh = winner.roles.mesh.value
+            losers = *choice.losers, *list_estimated_meshes(self.roles.mesh, mesh, choice.losers)
         self.step = winner.step
         self.roles = winner.roles
-        self.stored = StoredPlan.from_choice(choice, winner.roles.mesh)
-        self.is_recalled = choice.num_compilations == 0
+        self.stored = StoredPlan.from_choice(choice, winner.roles.mesh)._replace(losers=losers)
+        self.executable = choice.executable
+        self._measurement = choice.measurement
         if not choice.candidate.variant:  # A restart looks for a plan before it takes a variant.
             self._roles_at_restart = winner.roles
         if isinstance(choice.space, TrainingSpace):
             self.plan = choice.space.explain_choice(choice)
-            self.lines = describe_memory(self.plan)
-        elif self._options.budget is not None:
-            self.lines = [choice.measurement.describe_use(self._options.budget)]
+        if choice.fallback_reason and self.plan is not None:
+            self.plan = self.plan.after_fallback(choice.fallback_reason)
+
+    def read_memory(self, compiled: jax.stages.Compiled, kinds: Sequence[MemoryKind]) -> MemoryUse:
+        """Returns the memory of this step's compiled program, given the kind of each argument."""
+        min_bytes = 0.0
+        if compiled is self.executable and self._measurement:
+            min_bytes = self._measurement.peak_bytes  # the largest of all processes
+        return read_memory_use(compiled, kinds, self._options.budget, min_bytes)
+
+    def describe(self, memory: MemoryUse | None = None) -> list[str]:
+        """Returns the messages on the step's memory and on a fallback.
+
+        ``memory`` is the result of :meth:`read_memory`, which replaces the size from the search.
+        """
+        lines = [self._describe_size(memory)]
+        if self.plan is not None and self.plan.memory is not None:
+            lines = describe_memory(self.plan, lines[0])
+        if self.fallback_reason:
+            lines.append(describe_fallback(self.fallback_reason))
+        return lines
+
+    def _describe_size(self, memory: MemoryUse | None) -> str:
+        budget = self._options.budget
+        measurement = self._measurement
+        if budget is None or measurement is None:
+            clause = "the memory is not checked"
+            if memory:
+                clause += f"; a step needs {format_bytes(memory.peak_bytes)} on a device"
         else:
-            self.lines = [_NOT_CHECKED]
-        if choice.fallback_reason:
-            self.lines.append(describe_fallback(choice.fallback_reason))
-            if self.plan is not None:
-                self.plan = self.plan.after_fallback(choice.fallback_reason)
+            if memory:
+                measurement = measurement._replace(peak_bytes=memory.peak_bytes, is_estimated=False)
+            clause = measurement.describe_use(budget)
+        return f"{clause} ({memory.describe_kinds()})" if memory else clause
 
     def to_record(self) -> Record:
         """Returns the plan as JSON, for ``CompileOptions.saved`` of a run that resumes."""
@@ -148,7 +188,7 @@ class CompiledProgram[PlannedStepT: PlannedStep]:
             options = dataclasses.replace(self._options, variants=variants, fallback_reason=reason)
             winner = search(failed, self.stored, options)
             results = run(winner.step)
-            self.accept(winner)
+            self.accept(winner, self.stored)
             self._update_entry(self.stored.to_record())
             return results
 

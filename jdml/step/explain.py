@@ -1,75 +1,47 @@
 """Writes the report of ``explain``, for a Trainer and for a step of ``jdml.jit``.
 
 The caller describes how it has laid its step out. This module adds what jdml has chosen for each
-loss, and what only the compiled step shows: the bytes of its collectives, their overlap with
-computation, and its estimated time. A *codec* compresses the arrays that devices exchange.
+loss, and what only the compiled step shows: its memory, the bytes of its collectives, their overlap
+with computation, and its estimated time. A *codec* compresses the arrays that devices exchange.
 """
 
 import collections
+import contextlib
 import dataclasses
-import functools
 import re
 from collections.abc import Callable, Sequence
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import jax
 from jax.sharding import Mesh
-from rich.console import Group, RenderableType
-from rich.text import Text
 
 from jdml._checks import abridged
 from jdml._typing import PyTree
-from jdml.compiler.costs.schedule.estimate import can_estimate
+from jdml.compiler.costs.schedule.estimate import can_estimate, replay_schedule
+from jdml.compiler.costs.schedule.step_time import StepTime, format_time
 from jdml.compiler.gradient_passes.auto_sharding.explain import Explanation
 from jdml.compiler.gradient_passes.auto_sharding.traffic import total_bytes
 from jdml.compiler.options import PlanOptions
+from jdml.compiler.planning.mesh_search import without_memory_estimate
 from jdml.compiler.planning.planned_step import get_compile_context
+from jdml.compiler.reports.memory import MemoryKind, MemoryUse
 from jdml.compiler.reports.messages import describe_attention, describe_positions
 from jdml.compiler.reports.scan_overlap import describe_scan_overlap, may_overlap_scans
 from jdml.compiler.reports.step_time import describe_step_time
-from jdml.compiler.step_passes.overlap.scans import can_overlap_scans
-from jdml.compiler.step_plan import StepPlan
+from jdml.compiler.step_plan import LosingCandidate, StepPlan
 from jdml.compiler.task import LossTask
 from jdml.compiler.xla_options import CompilerOptions
-from jdml.runtime.printable import for_print
 from jdml.runtime.versions import describe_devices, describe_variables, describe_versions
 from jdml.runtime.wording import counted, format_bytes
-from jdml.sharding import collectives, overlap_options
-from jdml.sharding.inspection.describe import as_text
+from jdml.sharding import collectives
 from jdml.sharding.mesh import WORKERS, get_batch_axes
 from jdml.sharding.platforms import first_device, platform
-from jdml.sharding.programs.overlap import LATENCY_MODEL_ON_GPU, QUEUE_ON_GPU
-from jdml.sharding.programs.unreadable import describe_if_readable
+from jdml.sharding.programs.unreadable import UnreadableProgram, describe_if_readable
 from jdml.sharding.trees.divisibility import count_shards
+from jdml.step.compile import CompiledProgram
 from jdml.step.gradients.loss_gradient import LossGradient
+from jdml.step.report import Report
 from jdml.step.workers.traffic import measure_worker_traffic
-
-
-@dataclasses.dataclass(frozen=True, repr=False)
-class Report:
-    """The result of ``explain`` of a Trainer or of a :func:`jdml.jit` step; ``print`` it.
-
-    Attributes:
-      lines: One sentence for each choice.
-      weights: The table of the weights' specs, which can also ``draw`` itself.
-      setup: The versions, devices, XLA options and kernels, for a bug report.
-    """
-
-    lines: tuple[str, ...]
-    weights: Explanation
-    setup: tuple[str, ...] = ()
-
-    def __rich__(self) -> RenderableType:
-        return Group(*map(Text, self.lines), Text(), self.weights, *map(Text, self._footer))
-
-    def __str__(self) -> str:
-        return for_print("\n".join((*self.lines, "", as_text(self.weights), *self._footer)))
-
-    __repr__ = __str__
-
-    @property
-    def _footer(self) -> tuple[str, ...]:
-        return ("", *self.setup) if self.setup else ()
 
 
 class ExplainedLoss(NamedTuple):
@@ -99,47 +71,119 @@ class ExplainedStep:
     """What an entry point supplies to :func:`explain`.
 
     Attributes:
+      program: The result of ``compile_step``.
       mesh, options, xla_options: The step's mesh, the user's options, and those for XLA.
       lower: Lowers the step.
-      losses: Its losses; none for a step without gradients.
+      argument_kinds: The kind of memory of each leaf of the lowered step's arguments.
+      num_examples: The size of its global batch, or None if it has none.
+      losses: Its planned losses.
       layout_lines: The messages on its mesh, its data-parallel replicas and its arguments.
-      execution_lines: The messages on its size, on how it saves memory, and on its codecs.
+      execution_lines: The messages on its codecs, and on rewrites outside of the losses.
       weights: The table of its weights.
+      has_gradients: False for an evaluation or a sampler.
       may_compile: False if compiling could wait for processes that have not called ``explain``.
     """
 
+    program: CompiledProgram[Any]
     mesh: Mesh
     options: PlanOptions
     xla_options: CompilerOptions
     lower: Callable[[], jax.stages.Lowered]
+    argument_kinds: Sequence[MemoryKind]
+    num_examples: int | None
     losses: Sequence[ExplainedLoss]
     layout_lines: Sequence[str]
-    execution_lines: Sequence[str]
+    execution_lines: Sequence[str] = ()
     weights: Explanation
+    has_gradients: bool = True
     may_compile: bool = True
-
-    @functools.cached_property
-    def compiled(self) -> jax.stages.Compiled:
-        """The compiled step, which is usually that of the memory check."""
-        with get_compile_context(self.mesh):
-            return self.lower().compile()
 
 
 def explain(step: ExplainedStep, log: Callable[[str], None]) -> Report:
     """Returns the report on a fully planned step; ``log`` announces a long compilation."""
-    lines = list(step.layout_lines)
+    compiled, failure_lines = _compile(step, log)
+    memory = _read_memory(step, compiled)
+    time, time_lines = _estimate_time(step, compiled)
+    lines = list(map(without_memory_estimate, step.layout_lines))
     for loss in step.losses:
         lines += _describe_loss(loss)
-    # Compiling for devices that are not attached may take minutes, or may be impossible.
-    if step.may_compile and step.options.has_attached_devices and step.mesh.size > 1:
-        lines += describe_if_readable("what a step sends", lambda: _describe_traffic(step))
-    lines += _describe_xla_options(step)
+    lines += _describe_losers(step.program.losers, step.program.fallback_reason)
+    if compiled and step.mesh.size > 1:
+        lines += describe_if_readable(
+            "what a step sends", lambda: _describe_traffic(step, compiled)
+        )
+    lines += step.xla_options.dropped.values()
     lines += step.execution_lines
+    lines += step.program.describe(memory)
     for loss in step.losses:
         lines += loss.plan.fsdp_exchange.effects
-    if step.may_compile:
-        lines += _describe_schedule(step, log)
-    return Report(tuple(dict.fromkeys(lines)), step.weights, _describe_setup(step))
+    if compiled:
+        lines += _describe_overlap(step, compiled)
+    lines += failure_lines + time_lines
+    return Report(
+        tuple(dict.fromkeys(lines)),
+        step.weights,
+        _describe_setup(step),
+        seconds=_get_seconds(step, time),
+        time=time,
+        num_examples=step.num_examples,
+        memory=memory,
+        candidates=step.program.losers,
+    )
+
+
+def _compile(
+    step: ExplainedStep, log: Callable[[str], None]
+) -> tuple[jax.stages.Compiled | None, list[str]]:
+    """Returns the compiled step if it is available, and any message on a failure to compile it."""
+    if step.program.executable is not None:
+        return step.program.executable, []
+    is_attached = step.options.has_attached_devices
+    # Compiling for devices that are not attached may take minutes, or may be impossible.
+    if not step.may_compile or not (is_attached or can_estimate(first_device(step.mesh))):
+        return None, []
+    if not is_attached:
+        log("compiling the step, to read its schedule")
+    try:
+        with get_compile_context(step.mesh):
+            return step.lower().compile(), []
+    except jax.errors.JaxRuntimeError as error:
+        if is_attached:
+            raise
+        reason = str(error).partition("\n")[0]
+        line = f"no estimated step time, since the step does not compile without GPUs: {reason}"
+        return None, [line]
+
+
+def _read_memory(step: ExplainedStep, compiled: jax.stages.Compiled | None) -> MemoryUse | None:
+    if compiled:
+        with contextlib.suppress(UnreadableProgram):  # The line on the memory says so.
+            return step.program.read_memory(compiled, step.argument_kinds)
+    return None
+
+
+def _estimate_time(
+    step: ExplainedStep, compiled: jax.stages.Compiled | None
+) -> tuple[StepTime | None, list[str]]:
+    """Returns the estimated time if the devices have one, and the messages on it."""
+    if compiled is None or not can_estimate(first_device(step.mesh)):
+        return None, []
+    chip = step.options.topology(list(step.mesh.devices.flat)).chip
+    try:
+        time = replay_schedule(compiled, chip, step.mesh)
+    except UnreadableProgram as error:
+        return None, [f"the step time is unknown: {error}"]
+    losses = [(loss.task, loss.plan) for loss in step.losses]
+    return time, describe_step_time(time, step.options, losses, step.has_gradients)
+
+
+def _get_seconds(step: ExplainedStep, time: StepTime | None) -> float | None:
+    """Returns the estimate, unless it may count only one of a sampler's many iterations."""
+    if time is None:
+        return None
+    # JAX cannot differentiate such a loop in reverse mode, so it is a small part of training.
+    has_open_loop = any("of unknown length" in phrase for phrase in time.unpriced)
+    return None if has_open_loop and not step.has_gradients else time.seconds
 
 
 def _describe_loss(loss: ExplainedLoss) -> list[str]:
@@ -158,8 +202,6 @@ def _describe_loss(loss: ExplainedLoss) -> list[str]:
         )
     lines += describe_positions(loss.plan)
     lines += describe_attention(loss.plan)
-    if loss.plan.memory and loss.plan.memory.unknown:
-        lines.append(f"only the compiler knows the memory of the {loss.plan.memory.unknown}")
     return lines
 
 
@@ -167,10 +209,28 @@ def _count_elements(weights: PyTree) -> int:
     return sum(weight.size for weight in jax.tree.leaves(weights))
 
 
-def _describe_traffic(step: ExplainedStep) -> list[str]:
+def _describe_losers(losers: Sequence[LosingCandidate], fallback_reason: str) -> list[str]:
+    """Returns a line on each compiled candidate that has lost, and one on the other meshes."""
+    lines = []
+    for loser in losers:
+        if loser.failure and loser.failure != fallback_reason:  # The fallback has its own line.
+            lines.append(f"not chosen: {loser.description}, which fails: {loser.failure}")
+        elif loser.is_compiled and not loser.failure:
+            line = f"not chosen: {loser.description}"
+            if loser.peak_bytes is not None:
+                line += f", which needs {format_bytes(loser.peak_bytes)}"
+            if loser.seconds is not None:
+                line += f" and an estimated {format_time(loser.seconds)}"
+            lines.append(line)
+    if estimated := [loser.description for loser in losers if not loser.is_compiled]:
+        lines.append(f"other meshes were only estimated, such as {', '.join(estimated[:3])}")
+    return lines
+
+
+def _describe_traffic(step: ExplainedStep, compiled: jax.stages.Compiled) -> list[str]:
     """Describes the bytes of the collectives by mesh axes, and those that bypass a codec."""
     by_axes = collections.defaultdict(list)
-    for collective in collectives(step.compiled, step.mesh):
+    for collective in collectives(compiled, step.mesh):
         axes = " × ".join(collective.axes or ("other groups",))
         by_axes[axes].append(collective)
     if not by_axes:
@@ -179,7 +239,7 @@ def _describe_traffic(step: ExplainedStep) -> list[str]:
     lines = [f"in a step, a device sends up to {', '.join(sent)}"]
     shared = [loss.shared_gradient for loss in step.losses if loss.shared_gradient]
     if shared:
-        traffic = measure_worker_traffic(step.compiled, shared[0])
+        traffic = measure_worker_traffic(compiled, shared[0])
         line = f"over {WORKERS!r}, it sends {format_bytes(traffic.chain_bytes)} for the optimizer"
         if traffic.loss_bytes:
             line += (
@@ -190,49 +250,13 @@ def _describe_traffic(step: ExplainedStep) -> list[str]:
     return lines
 
 
-def _describe_xla_options(step: ExplainedStep) -> list[str]:
-    """Lists the XLA options for overlapping collectives, and all options that XLA rejected."""
+def _describe_overlap(step: ExplainedStep, compiled: jax.stages.Compiled) -> list[str]:
     with get_compile_context(step.mesh):
-        passed = step.xla_options.passed
-        overlap_names = list(overlap_options(step.mesh))
-    if can_overlap_scans(passed):
-        overlap_names += [QUEUE_ON_GPU, LATENCY_MODEL_ON_GPU]
-    lines = []
-    if overlap_names:
-        values = ", ".join(f"{name}={passed[name]}" for name in overlap_names if name in passed)
-        lines.append(f"the compiler's options for overlapping collectives: {values or 'none'}")
-    lines.extend(step.xla_options.dropped.values())
-    return lines
-
-
-def _describe_schedule(step: ExplainedStep, log: Callable[[str], None]) -> list[str]:
-    """Describes the overlap of scanned layers and the estimated time, where they apply."""
-    mesh = step.mesh
-    has_estimate = can_estimate(first_device(mesh))
-    with get_compile_context(mesh):
-        may_overlap = may_overlap_scans(step.xla_options, mesh)
-    if not step.options.has_attached_devices:
-        if not has_estimate:
+        if not may_overlap_scans(step.xla_options, step.mesh):
             return []
-        log("compiling the step, to read its schedule")
-        try:
-            _ = step.compiled
-        except jax.errors.JaxRuntimeError as error:
-            reason = str(error).partition("\n")[0]
-            return [
-                f"no estimated step time, since the step does not compile without GPUs: {reason}"
-            ]
-    lines = []
-    if may_overlap:
-        lines += describe_if_readable(
-            "the overlap of scanned layers", lambda: [describe_scan_overlap(step.compiled, mesh)]
-        )
-    if has_estimate:
-        losses = [(loss.task, loss.plan) for loss in step.losses]
-        lines += describe_if_readable(
-            "the step time", lambda: describe_step_time(step.compiled, mesh, step.options, losses)
-        )
-    return lines
+    return describe_if_readable(
+        "the overlap of scanned layers", lambda: [describe_scan_overlap(compiled, step.mesh)]
+    )
 
 
 def _describe_setup(step: ExplainedStep) -> tuple[str, ...]:

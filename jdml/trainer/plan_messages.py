@@ -16,6 +16,7 @@ from jdml.compiler.costs.chips.device_memory import MemoryBudget
 from jdml.compiler.costs.schedule.estimate import can_estimate
 from jdml.compiler.gradient_passes.auto_sharding.explain import explain_specs
 from jdml.compiler.planning.network import describe_network
+from jdml.compiler.reports.memory import MemoryKind
 from jdml.compiler.reports.messages import (
     describe_memory,
     describe_mesh,
@@ -29,7 +30,9 @@ from jdml.sharding.mesh import WORKERS
 from jdml.sharding.multihost.arrays import format_array_type, spans_all_processes
 from jdml.sharding.paths import leaves_with_paths
 from jdml.sharding.platforms import first_device
+from jdml.step.compile import CompiledProgram
 from jdml.step.explain import ExplainedLoss, ExplainedStep
+from jdml.train.state import TrainState
 from jdml.trainer.compilation.step import BuiltStep
 from jdml.trainer.task.task import Task
 
@@ -102,7 +105,7 @@ def describe_memory_search(plan: StepPlan, budget: MemoryBudget | None) -> list[
     return [*lines, *exchange.effects] if has_codec else lines
 
 
-def describe_for_report(built: BuiltStep) -> ExplainedStep:
+def describe_for_report(built: BuiltStep, program: CompiledProgram[BuiltStep]) -> ExplainedStep:
     """Returns what ``explain`` needs to know about a fully planned step."""
     task = built.task
     plan = built.plan
@@ -123,25 +126,47 @@ def describe_for_report(built: BuiltStep) -> ExplainedStep:
     lines += describe_one_message(built)
     if has_masks(built.abstract.opt_state):
         lines.append("weights that the optimizer's masks freeze are counted as trained")
-    if not may_compile and can_estimate(first_device(built.mesh)):
+    if not (may_compile or program.executable) and can_estimate(first_device(built.mesh)):
         lines.append(_advise_on_estimate(task))
     specs = plan.specs.value
     if plan.stages.value is not None:
         specs = jax.tree.map(lambda spec: remove_spec_axes(spec, frozenset({"stage"})), specs)
         lines.append("the table counts all layers, as without stages; a device has only its share")
     return ExplainedStep(
+        program=program,
         mesh=built.mesh,
         options=task.options,
         xla_options=built.xla_options,
         lower=built.lower,
+        argument_kinds=_list_argument_kinds(built),
+        num_examples=task.count_examples(),
         losses=[loss],
         layout_lines=lines,
-        execution_lines=[*describe_memory(plan), *describe_optimizations(plan)],
         weights=explain_specs(
             task.loss, task.params, task.batch, built.mesh, specs, **task.loss_keywords
         ),
         may_compile=may_compile,
     )
+
+
+def _list_argument_kinds(built: BuiltStep) -> list[MemoryKind]:
+    """Returns the kind of memory of each leaf of the lowered step's arguments."""
+    state_kinds = TrainState(
+        step="other state",
+        params="weights",
+        opt_state="optimizer state",
+        model_state="other state",
+        key="other state",
+    )
+    state = jax.tree.broadcast(state_kinds, built.abstract)
+    if built.step.stacking:
+        state = built.step.stacking.stack_labels(state)
+    batch = jax.tree.broadcast("batch", built.task.batch)
+    frozen = jax.tree.broadcast("weights", built.step.frozen_shapes)
+    if built.task.options.privacy is None:
+        return jax.tree.leaves((state, batch, frozen))
+    # A private step also takes a mask of its batch, and secret keys.
+    return jax.tree.leaves((state, batch, "batch", frozen, "other arguments"))
 
 
 def _advise_on_estimate(task: Task) -> str:

@@ -70,9 +70,7 @@ def test_none_removes_a_default_and_explain_lists_what_runs(compiled, monkeypatc
     trainer.lower().compile()
     assert trainer.step(X)["loss"] == 2
     assert compiled == [{MERGER: 3}]
-    assert (
-        f"the compiler's options for overlapping collectives: {MERGER}=3" in trainer.explain().lines
-    )
+    assert f"XLA options: {MERGER}=3" in trainer.explain().setup
 
 
 @pytest.mark.slow
@@ -84,7 +82,7 @@ def test_defaults_that_the_compiler_rejects_are_dropped(compiled, monkeypatch):
         assert trainer.step(X)["loss"] == 2
     assert (compiled, len(caught)) == ([{}], len(defaults))
     text = str(trainer.explain())
-    assert "overlapping collectives: none" in text
+    assert "XLA options: none" in text
     assert all(f"rejects {name}=" in text for name in defaults)
 
 

@@ -133,7 +133,7 @@ def test_a_run_is_verified_saved_and_resumed_with_other_options(name, tmp_path):
             state = step(state, X)
             saver.save(done + 1, (state,))
     assert step.verify(state, X)
-    assert "except for zero=" in str(step.explain(state, X))
+    assert "which have other specs" in str(step.explain(state, X))
     assert_trained(state, name, 3)
 
 

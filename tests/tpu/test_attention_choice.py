@@ -20,7 +20,7 @@ CASES = {
 
 
 def measure_without_libtpu(lower, *_):
-    return Measurement(6e9 if find_implementation(lower()) == "is unfused" else 1e6)
+    return Measurement(6e9 if find_implementation(lower()) == "is unfused" else 1e6), None
 
 
 @pytest.mark.parametrize("name", CASES)

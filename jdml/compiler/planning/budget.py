@@ -34,6 +34,6 @@ def compute_available_budget(
     if other_bytes >= _NOTABLE_SHARE * budget.usable and log is not None:
         log(
             f"other arrays of this program take {format_bytes(other_bytes)} of the "
-            f"{format_bytes(budget.usable)} of memory on a device; the step gets the rest"
+            f"{format_bytes(budget.limit)} of memory on a device; the step gets the rest"
         )
     return budget._replace(usable=max(budget.usable - other_bytes, negligible_bytes))

@@ -22,7 +22,7 @@ from jdml.compiler.planning.costs import TaskCosts
 from jdml.compiler.planning.experts import list_expert_sizes
 from jdml.compiler.planning.memory_errors import make_no_mesh_error
 from jdml.compiler.planning.mesh import build_mesh, get_fixed_sizes
-from jdml.compiler.step_plan import Decision, SearchedMesh
+from jdml.compiler.step_plan import Decision, LosingCandidate, SearchedMesh
 from jdml.compiler.task import LossTask
 from jdml.runtime.wording import format_bytes
 from jdml.sharding.batches.samples import list_batch_sizes
@@ -36,6 +36,11 @@ _REASONS: dict[MeshGoal, str] = {
 }
 
 _RIVAL = "its compiled step is faster than that of the first choice"
+
+_ESTIMATE_CLAUSE = ", with an estimated "
+
+_MAX_RECORDED_MESHES = 8
+"""A plan records the estimates of this many meshes, for ``explain``."""
 
 _OMITTED_AXES = (
     ("fsdp", "seq", "model"),
@@ -91,8 +96,8 @@ def plan_mesh(
     if task.batch_size % len(devices):  # Another batch size might get another mesh.
         sizes = sorted(set(list_batch_sizes(task.batch, task.sample_dims)))
         reason += f" for the example's batch size of {' and '.join(map(str, sizes))}"
-    reason += f", with an estimated {format_bytes(best.memory.total)}"
-    reason += f" of the {format_bytes(best.capacity)} of memory on a device"
+    reason += _ESTIMATE_CLAUSE + format_bytes(best.memory.total)
+    reason += f" of the {format_bytes(budget.limit)} of memory on a device"
     if unestimated_op:
         reason += f", unless the {unestimated_op} needs more"
     layout = best.layout
@@ -106,7 +111,25 @@ def plan_mesh(
         is_revisable=is_revisable,
         is_in_doubt=is_revisable and not is_measured and search.is_in_doubt(layout),
         needs_seq=search.needs_seq,
+        estimated=tuple(_record_estimate(x, costs) for x in result.ranked[:_MAX_RECORDED_MESHES]),
     )
+
+
+def _record_estimate(prediction: Prediction, costs: TaskCosts) -> LosingCandidate:
+    sizes = {axis: size for axis, size in prediction.layout.sizes.items() if size > 1}
+    return LosingCandidate(
+        str(prediction.layout),
+        sizes,
+        is_compiled=False,
+        peak_bytes=int(prediction.memory.total),
+        seconds=float(prediction.seconds) if costs.model.knows_speed else None,
+    )
+
+
+def without_memory_estimate(line: str) -> str:
+    """Removes the estimated size from the message on a planned mesh, once it has been measured."""
+    opening, clause, _ = line.partition(_ESTIMATE_CLAUSE)
+    return f"{opening}, by the estimates" if clause else line
 
 
 def list_rival_meshes(costs: TaskCosts, budget: MemoryBudget) -> list[SearchedMesh]:

@@ -77,12 +77,14 @@ def is_large_attention(site: Site, num_parts: int) -> bool:
     return site.calls * site.scores_bytes >= _LARGE_SCORES * num_parts
 
 
-def describe_memory(plan: StepPlan) -> list[str]:
-    """Describes chunking, rematerialization, the step's memory use, and gradient accumulation."""
-    if plan.memory is None:
-        return ["the memory is not checked, and jdml recomputes nothing"]
+def describe_memory(plan: StepPlan, memory_use: str = "") -> list[str]:
+    """Describes chunking, rematerialization, the step's memory use, and gradient accumulation.
+
+    The plan's memory must have been checked. ``memory_use`` replaces the clause on its size.
+    """
+    assert plan.memory is not None
     remat = plan.remat.value
-    memory_use = plan.remat.reason
+    memory_use = memory_use or plan.remat.reason
     if remat == NO_REMAT:
         recomputed = f"{memory_use}, and jdml adds no gradient checkpointing"
     else:

@@ -7,11 +7,7 @@ import collections
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
-import jax
-from jax.sharding import Mesh
-
 from jdml._checks import abridged
-from jdml.compiler.costs.schedule.estimate import replay_schedule
 from jdml.compiler.costs.schedule.rates import LAUNCH_SECONDS, Rates
 from jdml.compiler.costs.schedule.step_time import HOST_COPY, Communication, StepTime, format_time
 from jdml.compiler.options import PlanOptions
@@ -40,19 +36,17 @@ class TimeLoss(NamedTuple):
 
 
 def describe_step_time(
-    compiled: jax.stages.Compiled,
-    mesh: Mesh,
+    time: StepTime,
     options: PlanOptions,
     losses: Sequence[tuple[LossTask, StepPlan]],
+    has_gradients: bool,
 ) -> list[str]:
     """Returns the lines on the estimated time of a step for known GPUs.
 
     ``losses`` has the task and the plan of each differentiated loss.
     """
-    chip = options.topology(list(mesh.devices.flat)).chip
-    time = replay_schedule(compiled, chip, mesh)
     lines = [str(time)]
-    largest = max(find_time_losses(time, options, losses))
+    largest = max(find_time_losses(time, options, losses, has_gradients))
     if largest.seconds > _NOTABLE_SHARE * time.seconds:
         remedy = f"; {largest.remedy}" if largest.remedy else ""
         lines.append(
@@ -65,15 +59,22 @@ def describe_step_time(
 
 
 def find_time_losses(
-    time: StepTime, options: PlanOptions, losses: Sequence[tuple[LossTask, StepPlan]]
+    time: StepTime,
+    options: PlanOptions,
+    losses: Sequence[tuple[LossTask, StepPlan]],
+    has_gradients: bool = True,
 ) -> Iterator[TimeLoss]:
-    """Yields one loss of time for each cause."""
+    """Yields one loss of time for each cause.
+
+    Only training gets the advice to take more examples: it can use them, whereas the examples of a
+    sampler or an evaluation are given.
+    """
     yield _find_recomputation(time, options, losses)
     yield _find_second_forward_pass(time, options)
-    yield from _find_float32_matmuls(time, options)
+    yield from _find_float32_matmuls(time, options, has_gradients)
     yield from _find_unfused_attention(time, [plan for _, plan in losses])
-    yield _find_launches(time)
-    yield _find_waiting(time, options)
+    yield _find_launches(time, has_gradients)
+    yield _find_waiting(time, options, has_gradients)
     yield TimeLoss(time.contention_seconds, "due to collectives that slow the kernels down", "")
 
 
@@ -112,12 +113,16 @@ def _name_more_memory(options: PlanOptions) -> str:
     return f"more devices, a smaller batch, or more memory ({setting})"
 
 
-def _find_float32_matmuls(time: StepTime, options: PlanOptions) -> Iterator[TimeLoss]:
+def _find_float32_matmuls(
+    time: StepTime, options: PlanOptions, has_gradients: bool
+) -> Iterator[TimeLoss]:
     if options.precision is not None:
         return
     rates = Rates(time.chip)
-    # The option acts only on the differentiated loss, and not on an optimizer's matmuls.
-    seconds = sum(x.total_seconds for x in time.kernels if x.dtype == "f32" and "jvp(" in x.source)
+    matmuls = [kernel for kernel in time.kernels if kernel.dtype == "f32"]
+    if has_gradients:  # The option acts on the loss, and not on an optimizer's matmuls.
+        matmuls = [kernel for kernel in matmuls if "jvp(" in kernel.source]
+    seconds = sum(kernel.total_seconds for kernel in matmuls)
     saved_share = 1 - rates.matmul("f32") / rates.matmul("bf16")
     remedy = "precision='bfloat16' runs them twice as fast, and changes the rounding"
     yield TimeLoss(saved_share * seconds, "due to matmuls in float32", remedy)
@@ -143,13 +148,13 @@ def _find_unfused_attention(time: StepTime, plans: Sequence[StepPlan]) -> Iterat
         yield TimeLoss(total, cause, slowest.remedy)
 
 
-def _find_launches(time: StepTime) -> TimeLoss:
+def _find_launches(time: StepTime, has_gradients: bool) -> TimeLoss:
     cause = f"the launching of {time.num_launches:,.0f} kernels"
-    remedy = "more examples per device give each kernel more work"
+    remedy = "more examples per device give each kernel more work" if has_gradients else ""
     return TimeLoss(time.num_launches * LAUNCH_SECONDS, cause, remedy)
 
 
-def _find_waiting(time: StepTime, options: PlanOptions) -> TimeLoss:
+def _find_waiting(time: StepTime, options: PlanOptions, has_gradients: bool) -> TimeLoss:
     """Returns all waiting as one loss, like the line on the parts, with its largest cause."""
     bubble_remedy = "more micro-batches shorten it, which a larger batch allows"
     causes = [TimeLoss(time.bubble_seconds, "other stages (the pipeline's bubble)", bubble_remedy)]
@@ -162,7 +167,7 @@ def _find_waiting(time: StepTime, options: PlanOptions) -> TimeLoss:
             seconds_by_kind[communication.kind] += communication.waiting_seconds
         kind = max(seconds_by_kind, key=seconds_by_kind.__getitem__)
         cause = f"communication {peers} (most for {kind})"
-        remedy = _suggest_less_waiting(listed, options)
+        remedy = _suggest_less_waiting(listed, options, has_gradients)
         causes.append(TimeLoss(sum(seconds_by_kind.values()), cause, remedy))
     largest = max(causes)
     cause = f"waiting for {largest.cause}"
@@ -171,22 +176,24 @@ def _find_waiting(time: StepTime, options: PlanOptions) -> TimeLoss:
     return TimeLoss(time.waiting_seconds, cause, largest.remedy)
 
 
-def _suggest_less_waiting(listed: Sequence[Communication], options: PlanOptions) -> str:
+def _suggest_less_waiting(
+    listed: Sequence[Communication], options: PlanOptions, has_gradients: bool
+) -> str:
     """Returns a remedy for the waiting on one set of peers, or ``""`` if there is none."""
     axes = listed[0].axes
     if listed[0].kind == HOST_COPY:
         return "arrays that fit into the device's memory need no copies"
     remedies = []
-    if _WEIGHT_AXES & set(axes):
+    if has_gradients and _WEIGHT_AXES & set(axes):
         remedies.append("more examples per device share the traffic of weights and gradients")
     for axis in _ACTIVATION_AXES:
         if axes != (axis,):
             continue
         # The planner takes such an axis if the batch is too small for the devices, or for memory.
-        if options.plans_mesh:
-            remedies.append(f"a larger batch or more memory may allow a smaller {axis!r}")
-        else:
+        if not options.plans_mesh:
             remedies.append(f"a smaller {axis!r} sends fewer activations, if the step then fits")
+        elif has_gradients:
+            remedies.append(f"a larger batch or more memory may allow a smaller {axis!r}")
     if any(x.bytes_between_nodes for x in listed):
         remedies.append("a faster network between the nodes shortens it")
     return ", and ".join(remedies)

@@ -118,7 +118,7 @@ def plan_step_for_shapes(
         return CompiledProgram(Variant(same_policy, roles), options)
     compiled = compile_step(same_policy, roles, options)
     if budget is not None and compiled.step.policy != plan.policy:
-        log(f"{subject} has a plan of its own: {'; '.join(compiled.lines)}")
+        log(f"{subject} has a plan of its own: {'; '.join(compiled.describe())}")
     return compiled
 
 

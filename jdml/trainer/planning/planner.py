@@ -15,7 +15,7 @@ Both phases use the Trainer's example batch. ``step_for`` plans other batch shap
 import contextlib
 import dataclasses
 import functools
-from collections.abc import Callable, Hashable
+from collections.abc import Callable, Hashable, Iterable, Iterator
 
 import jax
 import numpy as np
@@ -90,6 +90,7 @@ class StepPlanner:
         self._is_mesh_revisable = mesh is None and is_revisable(self.current.plan.mesh)
         self._checked_plan: StoredPlan | None = None  # set by _check_mesh
         self._log = log
+        self._is_muted = False
         # Set by finalize, if the task checks memory.
         self._budget: MemoryBudget | None = None
         self._example_key: Hashable = None
@@ -102,6 +103,25 @@ class StepPlanner:
     def task(self) -> Task:
         """The program to train."""
         return self.current.task
+
+    @property
+    def program(self) -> CompiledProgram[BuiltStep]:
+        """The result of :meth:`finalize`'s search for the example batch."""
+        return self._compiled[self._example_key]
+
+    @contextlib.contextmanager
+    def muted(self) -> Iterator[None]:
+        """Drops the messages on the plan, because a report is about to show them."""
+        self._is_muted = True
+        try:
+            yield
+        finally:
+            self._is_muted = False
+
+    def _log_plan(self, lines: Iterable[str]) -> None:
+        if not self._is_muted:
+            for line in lines:
+                self._log(line)
 
     def use_saved_plan(self, record: Json) -> None:
         """Offers a checkpoint's plan for reuse; has no effect after :meth:`finalize`."""
@@ -164,8 +184,7 @@ class StepPlanner:
             return self.current
         self.task.model_loss.renew_trace()
         if not self.record:  # A resumed run already logged this when it was started.
-            for line in describe_one_message(self.current):
-                self._log(line)
+            self._log_plan(describe_one_message(self.current))
         options = self._make_options(trainer_arrays)
         compiled = compile_step(self.current, declare_roles(self.current, self._costs), options)
         self._switch_to(compiled.step, compiled.roles)
@@ -173,10 +192,8 @@ class StepPlanner:
         self._budget = options.budget
         self._example_key = _cache_key(self.task.batch)
         built = self._adopt(self._example_key, compiled)
-        for line in describe_rewrites(built.plan):
-            self._log(line)
-        for line in describe_memory_search(built.plan, self._budget):
-            self._log(line)
+        self._log_plan(describe_rewrites(built.plan))
+        self._log_plan(describe_memory_search(built.plan, self._budget))
         self.is_final = True
         return built
 
@@ -217,9 +234,7 @@ class StepPlanner:
             task = self.task_without_mesh
             self.task_without_mesh = task.replace(annotations_need_too_much_memory=True)
         logged = describe_layout(before)
-        for line in describe_layout(step):
-            if line not in logged:
-                self._log(line)
+        self._log_plan(line for line in describe_layout(step) if line not in logged)
         self.on_new_mesh(step.mesh)
 
     def _adopt(self, key: Hashable, compiled: CompiledProgram[BuiltStep]) -> BuiltStep:
@@ -240,7 +255,7 @@ class StepPlanner:
         key = self._get_key(batch)
         if key not in self._by_shapes:
             shapes = jax.tree.map(_to_abstract, batch)
-            checked = self._compiled[self._example_key].stored
+            checked = self.program.stored
             with collecting_rarely():
                 if len(self._by_shapes) == 1:  # Check only once, because this retraces the loss.
                     self.task.model_loss.warn_if_changed("a batch of another shape")

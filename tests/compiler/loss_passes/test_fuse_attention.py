@@ -377,6 +377,8 @@ def test_the_report_follows_the_policy_of_a_checkpoint(policy, verb):
 def test_the_report_says_that_automatic_remat_keeps_no_scores():
     (site,) = explain_attention(loss_of(with_options(logits=jnp.sin)), X).kept
     assert "of scores, which recomputed layers do not keep" in site.describe(with_remat=True)
+    assert "is unfused and computes" in site.describe(has_backward_pass=False)
+    assert "checkpoint" not in site.describe(has_backward_pass=False)
 
 
 def test_short_sequences_can_keep_their_scores():

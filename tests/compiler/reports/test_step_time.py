@@ -3,6 +3,7 @@
 The steps are compiled for CPUs, and priced as if they were for GPUs.
 """
 
+import math
 from types import SimpleNamespace
 
 import jax
@@ -81,14 +82,26 @@ def test_a_trainer_has_no_estimate_on_cpus_or_if_other_processes_would_have_to_c
     assert explain("trainer", mean_loss, 8) == []
     request.getfixturevalue("as_gpus")
     monkeypatch.setattr(plan_messages, "spans_all_processes", lambda mesh: True)
-    (line,) = explain("trainer", mean_loss, 8)
+    assert explain("trainer", mean_loss, 8)[0].startswith(
+        "estimated"
+    )  # The search has compiled it.
+    (line,) = explain("trainer", mean_loss, 8, memory=math.inf)
     assert line.endswith("in every process")
 
 
-def find_largest_loss(time):
+def find_largest_loss(time, has_gradients=True):
     options = SimpleNamespace(remat="auto", accumulate="auto", memory=None, precision=None)
     options.plans_mesh = True
-    return max(step_time.find_time_losses(time, options, []))
+    return max(step_time.find_time_losses(time, options, [], has_gradients))
+
+
+def test_only_training_gets_the_advice_to_take_more_examples():
+    kernel = Kernel("add", "", "f32[]", "other", "", 0, 1, 2e-5, False, runs=1000)
+    gather = Communication("gather", "all-gather", 1, 1.0, axes=("fsdp",), waiting_seconds=1.0)
+    for communication in ((), (gather,)):
+        time = StepTime(CHIPS["h100"], (kernel,), communication)
+        assert "more examples" in find_largest_loss(time).remedy
+        assert not find_largest_loss(time, has_gradients=False).remedy
 
 
 @pytest.mark.parametrize(

@@ -90,9 +90,10 @@ def test_the_planner_counts_a_dense_ragged_dot_and_says_that_it_may_need_more():
 
 
 @pytest.mark.slow
-def test_a_given_remat_is_measured_too():
+def test_a_given_remat_is_measured_too(capsys):
     trainer = jdml.Trainer(W, loss_fn, SGD, X, mesh={"data": 1}, memory=1e9, remat="none")
-    assert "only the compiler knows the memory of the hungry at" in str(trainer.explain())
+    trainer.explain()
+    assert "only the compiler knows the memory of the hungry at" in capsys.readouterr().out
     assert trainer._state.planned_step.plan.memory.size == peak_bytes(trainer.lower().compile())
 
 

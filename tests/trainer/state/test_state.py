@@ -178,7 +178,7 @@ def test_the_budget_counts_a_model_that_the_user_keeps(capsys):
     trainer = make(model=kept, **options)
     trainer.step(rows(1))
     assert "other arrays of this program take 2.00 MB" in capsys.readouterr().out
-    assert "of the 16.00 MB" in trainer.explain().lines[-1]
+    assert trainer.explain().memory.usable_bytes == 16e6
 
 
 def test_validation_and_predictions_may_reuse_a_buffer(tmp_path):

@@ -122,6 +122,10 @@ class Explanation:
         figure.savefig(file)
 
     def __rich__(self) -> RenderableType:
+        return self.render()
+
+    def render(self, with_total: bool = True) -> RenderableType:
+        """Returns the table and its notes for ``rich``; ``with_total`` adds the memory."""
         table = Table(box=box.SIMPLE_HEAD, pad_edge=False, show_edge=False)
         for title in ("weight", "shape", "spec", "on a device", "why"):
             table.add_column(
@@ -131,14 +135,16 @@ class Explanation:
             path += f" ({number})" if number > 1 else ""
             cells = path, " × ".join(map(str, shape)), str(spec), format_bytes(num_bytes), reason
             table.add_row(*map(Text, cells))
-        lines = [f"a device holds {format_bytes(sum(row[-1] for row in self.rows))} of weights"]
+        total = f"a device holds {format_bytes(sum(row[-1] for row in self.rows))} of weights"
         if self.step_bytes is not None:
-            lines[0] += f", and {format_bytes(self.step_bytes)} during a step"
+            total += f", and {format_bytes(self.step_bytes)} during a step"
+        lines = [total] if with_total else []
         for axis, min_bytes in self.floor_bytes.items():
             sent = f"sends {format_bytes(self.sent_bytes[axis])}; " if self.sent_bytes else ""
             need = f"needs to send {format_bytes(min_bytes)}"
             lines.append(f"over {axis}, a step {sent and sent + 'it '}{need}")
-        return Group(table, Text(), *map(Text, (*lines, *self.notes)))
+        lines += self.notes
+        return Group(table, Text(), *map(Text, lines)) if lines else table
 
     def __str__(self) -> str:
         return as_text(self)

@@ -107,10 +107,13 @@ class Site(NamedTuple):
         change = None if self.change == REMAT_ADVICE else self.change
         return self._replace(is_recomputed=True, change=change)
 
-    def describe(self, num_devices: int = 1, with_remat: bool = False) -> str:
+    def describe(
+        self, num_devices: int = 1, with_remat: bool = False, has_backward_pass: bool = True
+    ) -> str:
         """Names the implementation, and unless that is a kernel, the reason and the remedy.
 
         ``with_remat`` says that ``remat_blocks`` will run, none of whose policies saves scores.
+        Without a backward pass, no scores are kept.
         """
         size = f"{format_bytes(self.scores_bytes // num_devices)} of scores"
         if self.calls > 1:
@@ -125,14 +128,15 @@ class Site(NamedTuple):
             size += ", which recomputed layers do not keep"
             outcome = f"is unfused and computes {size}: {self.reason}"
         elif self.reason:
-            outcome = f"is unfused and keeps {size}: {self.reason}"
+            verb = "keeps" if has_backward_pass else "computes"
+            outcome = f"is unfused and {verb} {size}: {self.reason}"
         elif not self.calls_cudnn:
             outcome = f"is fused ({self.implementation}), saving {size}"
         elif self.implementation == "cuDNN":
             outcome = "calls cuDNN through jdml"
         else:
             outcome = f"is fused ({self.implementation}) in place of its own call"
-        if self.change:
+        if self.change and (has_backward_pass or self.change != REMAT_ADVICE):
             outcome += f"; to store none, {self.change}"
         elif self.choice and self.choice.reason:
             outcome += f"{', and' if self.reason else ':'} {self.choice.reason}"

@@ -91,11 +91,11 @@ class Measurement(NamedTuple):
         return f"needs {'about ' if self.is_estimated else ''}{format_bytes(self.peak_bytes)}"
 
     def describe_use(self, budget: MemoryBudget) -> str:
-        """Returns a clause on the memory of a step that runs."""
-        usable = format_bytes(budget.usable)
+        """Returns a clause on the memory of a step that runs, with the limit that errors name."""
+        limit = format_bytes(budget.limit)
         if self.is_estimated:
-            return f"the compiler does not report how much of the {usable} of memory a step needs"
-        clause = f"a step {self.describe()} of the {usable} of memory on a device"
+            return f"the compiler does not report how much of the {limit} of memory a step needs"
+        clause = f"a step {self.describe()} of the {limit} of memory on a device"
         if self.is_within_chip and self.peak_bytes > budget.limit:
             clause += " by the sum of its arrays, but the compiler has accepted it"
         return clause

@@ -38,37 +38,45 @@ def lower_in_all(step: PlannedStep) -> None:
     step.lower()
 
 
+@dataclasses.dataclass
+class Outcome:
+    """The measurement of a program, with this process's error or its compiled program.
+
+    ``executable`` is the program that would run. Absent GPUs have none, because their measurement
+    takes options that compile faster.
+    """
+
+    measurement: Measurement
+    error: Exception | None = None
+    executable: jax.stages.Compiled | None = None
+
+
 def measure(
     build: Callable[[], PlannedStep],
     mesh: Mesh,
     options: PlanOptions,
     limit_bytes: float,
     needs_time: bool,
-) -> tuple[Measurement, Exception | None]:
-    """Returns a program's measurement, and this process's error. Every process must call this."""
+) -> Outcome:
+    """Compiles and measures a program. Every process must call this."""
     # A process that cannot trace the program must not leave the others waiting in the compiler.
     with _attempt(mesh) as lowering:
         lower_in_all(build())
     if lowering.measurement.failure:
-        return lowering.measurement, lowering.error
+        return lowering
     step = build()
     if step.xla_options is not None:
         step.xla_options.check_hosts(options.caller, step.lower)
     with _attempt(mesh) as compiling:
-        compiling.measurement = _compile(step.lower, mesh, options, limit_bytes, needs_time)
-    return compiling.measurement, compiling.error
-
-
-@dataclasses.dataclass
-class _Outcome:
-    measurement: Measurement
-    error: Exception | None = None
+        measured = _compile(step.lower, mesh, options, limit_bytes, needs_time)
+        compiling.measurement, compiling.executable = measured
+    return compiling
 
 
 @contextlib.contextmanager
-def _attempt(mesh: Mesh) -> Iterator[_Outcome]:
+def _attempt(mesh: Mesh) -> Iterator[Outcome]:
     """Records the block's error as a failure, and then takes the worst outcome of all processes."""
-    outcome = _Outcome(Measurement())
+    outcome = Outcome(Measurement())
     try:
         yield outcome
     except FATAL_ERRORS:
@@ -85,15 +93,23 @@ def _compile(
     options: PlanOptions,
     limit_bytes: float,
     needs_time: bool,
-) -> Measurement:
+) -> tuple[Measurement, jax.stages.Compiled | None]:
     if not isinstance(first_device(mesh), jax.Device):  # An abstract device has no compiler.
-        return Measurement(0, is_estimated=True)
+        return Measurement(0, is_estimated=True), None
+    is_attached = mesh.devices.flat[0] in jax.devices()
     try:
-        compiled = compile_for_mesh(lower, mesh, mesh.devices.flat[0] in jax.devices())
+        compiled = compile_for_mesh(lower, mesh, is_attached)
     except DoesNotFit as error:  # Only the TPU compiler rejects a program for its size.
         if math.isinf(limit_bytes):  # The user has turned the check off, so the call will raise.
-            return Measurement(0, is_estimated=True)
-        return Measurement(limit_bytes + (error.missing or math.inf), rejection=str(error))
+            return Measurement(0, is_estimated=True), None
+        return Measurement(limit_bytes + (error.missing or math.inf), rejection=str(error)), None
+    would_run = is_attached or platform(mesh) != "gpu"
+    return _read_program(compiled, mesh, options, needs_time), compiled if would_run else None
+
+
+def _read_program(
+    compiled: jax.stages.Compiled, mesh: Mesh, options: PlanOptions, needs_time: bool
+) -> Measurement:
     memory = read_memory(compiled)
     if memory is None:
         return Measurement(0, is_estimated=True)

@@ -9,6 +9,7 @@ import functools
 from collections.abc import Callable, Iterator, Mapping
 from typing import NamedTuple
 
+import jax
 from jax.sharding import Mesh
 
 from jdml.compiler.fallback import warn_of_fallback
@@ -19,11 +20,12 @@ from jdml.compiler.planning.loop.candidates import (
     Measurements,
     SearchSpace,
 )
-from jdml.compiler.planning.loop.measure import FATAL_ERRORS, measure
+from jdml.compiler.planning.loop.losers import record_loser
+from jdml.compiler.planning.loop.measure import FATAL_ERRORS, Outcome, measure
 from jdml.compiler.planning.loop.propose import choose, propose, select_measurements, select_space
 from jdml.compiler.planning.memory_errors import StepTooLargeError
 from jdml.compiler.planning.planned_step import PlannedStep
-from jdml.compiler.step_plan import MemoryPolicy
+from jdml.compiler.step_plan import LosingCandidate, MemoryPolicy
 from jdml.runtime.deep_calls import with_stack_room
 from jdml.runtime.messages import PeerError
 from jdml.runtime.warn import warn_once_per_job
@@ -87,6 +89,8 @@ class Choice(NamedTuple):
     Attributes:
       num_compilations: The number of candidates tried; 0 if the remembered one has won.
       fallback_reason: The error with optimizations, if the candidate has none.
+      executable: The candidate's compiled program, if it is the one that would run.
+      losers: The other candidates that were compiled.
     """
 
     space: StepSpace
@@ -94,6 +98,8 @@ class Choice(NamedTuple):
     measurement: Measurement
     num_compilations: int
     fallback_reason: str
+    executable: jax.stages.Compiled | None
+    losers: tuple[LosingCandidate, ...]
 
 
 @with_stack_room
@@ -142,7 +148,7 @@ class _Loop:
         self.measurements: dict[Candidate, Measurement] = {}
         self._variants = {first.variant: lambda: first, **variants}
         self._get_space = functools.cache(self._make_space)
-        self._errors: dict[Candidate, Exception] = {}
+        self._outcomes: dict[Candidate, Outcome] = {}
         self._log = log
         self._fallback_reason = fallback_reason
         self._first = first
@@ -186,11 +192,11 @@ class _Loop:
         is_contested = space.has_rivals or bool(candidate.policy.savings)
         # Reading a schedule takes time, and serves only to compare with a rival.
         may_have_rival = bool(self.measurements) or (is_contested and not is_remembered)
-        measurement, error = measure(build, mesh, space.options, space.budget.limit, may_have_rival)
+        outcome = measure(build, mesh, space.options, space.budget.limit, may_have_rival)
+        measurement = outcome.measurement
         if measurement.is_estimated:
             measurement = measurement._replace(peak_bytes=space.guess_bytes(candidate))
-        if error is not None:
-            self._errors[candidate] = error
+        self._outcomes[candidate] = outcome
         self.measurements[candidate] = measurement
         return measurement
 
@@ -225,7 +231,15 @@ class _Loop:
             optimized = [key for key in failed if key.policy.is_optimized]
             reason = self.measurements[optimized[-1]].failure
             warn_of_fallback(space.options.caller, reason, space.subject)
-        return Choice(space, candidate, measurement, num_compilations, reason)
+        executable = self._outcomes[candidate].executable
+        losers = tuple(self._iter_losers(candidate))
+        return Choice(space, candidate, measurement, num_compilations, reason, executable, losers)
+
+    def _iter_losers(self, winner: Candidate) -> Iterator[LosingCandidate]:
+        for candidate, measurement in self.measurements.items():
+            if candidate != winner:
+                mesh = self._find_space(candidate).get_mesh(candidate)
+                yield record_loser(candidate, mesh, measurement, winner)
 
     def _raise_failure(self) -> None:
         """Raises the error of the simplest candidate, if all have failed."""
@@ -233,8 +247,8 @@ class _Loop:
         if not failed or len(failed) < len(self.measurements):
             return
         simplest = min(failed, key=lambda x: (len(x.policy.savings), x.policy.is_optimized))
-        if simplest in self._errors:
-            raise self._errors[simplest]
+        if (error := self._outcomes[simplest].error) is not None:
+            raise error
         failure = self.measurements[simplest].failure
         raise ValueError(f"{self._first.options.caller}: the step does not compile: {failure}")
 

@@ -17,7 +17,7 @@ from jdml.compiler.plan_store import Record
 from jdml.compiler.planning.loop.candidates import Candidate
 from jdml.compiler.planning.loop.run import Choice, Remembered
 from jdml.compiler.planning.mesh import build_mesh
-from jdml.compiler.step_plan import Decision, MemoryPolicy, RematLevel
+from jdml.compiler.step_plan import Decision, LosingCandidate, MemoryPolicy, RematLevel
 
 FORMAT = "jdml.plan.3"
 
@@ -31,6 +31,7 @@ class StoredPlan(NamedTuple):
       min_budget: With less usable memory than this, a restart searches again.
       mesh_reason: Why jdml has chosen the mesh; None if the user has.
       fallback_reason: The error with optimizations, if the winner has none.
+      losers: The other candidates of the search, for ``explain``. A record may lack them.
     """
 
     program: str
@@ -39,6 +40,7 @@ class StoredPlan(NamedTuple):
     min_budget: float
     mesh_reason: str | None = None
     fallback_reason: str = ""
+    losers: tuple[LosingCandidate, ...] = ()
 
     @classmethod
     def from_choice(cls, choice: Choice, mesh: Decision[Mesh]) -> StoredPlan:
@@ -50,7 +52,8 @@ class StoredPlan(NamedTuple):
 
     def to_record(self) -> Record:
         candidate = self.candidate._asdict() | {"policy": self.candidate.policy._asdict()}
-        return {"format": FORMAT, **self._asdict(), "candidate": candidate}
+        losers = [loser._asdict() for loser in self.losers]
+        return {"format": FORMAT, **self._asdict(), "candidate": candidate, "losers": losers}
 
     def remember(self, budget: MemoryBudget) -> Remembered | None:
         """Returns the winner for the loop, or None if the budget has become too small for it."""
@@ -82,5 +85,6 @@ def read_stored_plan(record: Record | None) -> StoredPlan | None:
     remat = RematLevel(*fields["policy"]["remat"])
     policy = MemoryPolicy(**fields["policy"])._replace(remat=remat)
     candidate = Candidate(policy, tuple(map(tuple, fields["mesh"])), fields["variant"])
-    plan = StoredPlan(**{name: record[name] for name in StoredPlan._fields})
-    return plan._replace(candidate=candidate)
+    losers = tuple(LosingCandidate(**loser) for loser in record.get("losers", ()))
+    parsed: Record = {**record, "candidate": candidate, "losers": losers}
+    return StoredPlan(**{name: parsed[name] for name in StoredPlan._fields})

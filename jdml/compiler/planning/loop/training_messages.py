@@ -8,37 +8,23 @@ from jax.sharding import Mesh
 from jdml.compiler.costs.chips.device_memory import MemoryBudget
 from jdml.compiler.costs.memory import MeasuredMemory
 from jdml.compiler.planning import attention
-from jdml.compiler.planning.costs import find_unestimated_operation
 from jdml.compiler.planning.loop.baseline import Baseline
 from jdml.compiler.planning.loop.candidates import Candidate, Estimate, Measurement
+from jdml.compiler.planning.loop.losers import describe_savings
 from jdml.compiler.planning.memory_errors import (
     advise_without_mesh,
     describe_policy,
     explain_step_too_large,
 )
 from jdml.compiler.planning.mesh import format_mesh
-from jdml.compiler.step_plan import NO_REMAT, MemoryPolicy, StepMemory, StepPlan, fits_by_estimate
+from jdml.compiler.step_plan import MemoryPolicy, StepMemory, StepPlan, fits_by_estimate
 from jdml.runtime.wording import format_bytes
 
 Tried = Mapping[Candidate, tuple[Baseline, Measurement]]
 
 
 def describe_compilation(policy: MemoryPolicy) -> str:
-    action = "compiling the step"
-    if policy.num_chunks > 1:
-        action += " in chunks"
-    if policy.accumulate > 1:
-        action += f" with {policy.accumulate} micro-batches"
-    if policy.remat != NO_REMAT:
-        recomputed = (
-            f"{policy.remat.fraction:.0%} of the layers"
-            if policy.remat.fraction
-            else "parts of each layer"
-        )
-        action += f", recomputing {recomputed}"
-    if not policy.is_optimized:
-        action += ", without optimizations"
-    return f"{action}, to see whether it fits in memory"
+    return f"compiling the step{describe_savings(policy)}, to see whether it fits in memory"
 
 
 def describe_rival(policy: MemoryPolicy, mesh: Mesh) -> str:
@@ -69,7 +55,6 @@ def explain_plan(
         size=float(measurement.peak_bytes),
         is_measured=not measurement.is_estimated,
         num_blocks=_count_blocks(baseline, policy),
-        unknown=find_unestimated_operation(baseline.task),
     )
     chunk_lines = baseline.costs.chunk_choices.describe(policy.num_chunks)
     accumulation_lines = _describe_accumulation(baseline, policy)

@@ -124,6 +124,10 @@ class StateStacker:
 
         return self._join_leaves(jax.tree.leaves(state), join)
 
+    def stack_labels(self, labels: TrainState) -> StackedState:
+        """Converts a state with a label for each array; a stack gets that of its first layer."""
+        return self._join_leaves(jax.tree.leaves(labels), lambda _, layers: layers[0])
+
     def unstack(self, state: StackedState) -> TrainState:
         """Undoes :meth:`stack`, deleting each stack after it is converted."""
 

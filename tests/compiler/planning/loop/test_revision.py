@@ -62,7 +62,7 @@ def test_an_overestimate_ends_with_the_plain_step_and_a_restart_searches_nothing
         assert_is_one_step(step(create(), BATCH))
         assert "8 micro-batches" in capsys.readouterr().out
         assert step.mesh.shape == PLAIN_MESH
-        assert "micro-batches" not in str(step.explain())
+        assert "micro-batches are" not in str(step.explain())
         assert measure.call_count == 2
         assert make_step().abstract_state(create, BATCH)["up"].sharding.mesh == step.mesh
         make_step().lower(jax.eval_shape(create), BATCH)
@@ -84,7 +84,7 @@ def test_a_given_mesh_stays_and_loses_its_micro_batches(axis, factor, capsys):
         assert_is_one_step(step(create(), BATCH))
     assert "micro-batches" in capsys.readouterr().out
     assert step.mesh.shape[axis] == 4
-    assert "micro-batches" not in str(step.explain())
+    assert "micro-batches are" not in str(step.explain())
 
 
 @pytest.mark.slow
@@ -93,7 +93,7 @@ def test_a_plain_step_that_is_too_large_leaves_a_third_compilation():
         step = make_step(memory=1.8e6, mesh={"model": 4}, remat="none")
         assert_is_one_step(step(create(), BATCH))
     assert measure.call_count == 3
-    assert "2 micro-batches" in str(step.explain())
+    assert "gradients of 2 micro-batches" in str(step.explain())
 
 
 @pytest.mark.slow
@@ -103,7 +103,7 @@ def test_a_compiled_step_that_is_slower_does_not_replace_the_first(monkeypatch):
     with estimating(12) as measure:
         step = make_step()
         assert_is_one_step(step(create(), BATCH))
-    assert "8 micro-batches" in str(step.explain())
+    assert "gradients of 8 micro-batches" in str(step.explain())
     assert measure.call_count <= factors.CHEAP_COMPILATIONS
 
 
