@@ -6,7 +6,7 @@ With ``stack="layers"``, the tensor ``layers/3/up/kernel`` is a layer of the arr
 """
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from jdml._checks import is_int, refuse
@@ -71,9 +71,9 @@ def remove_numbers(stack: Stack | None, name: str) -> NumberedName:
 def insert_numbers(name: str, axes: Sequence[StackedAxis], numbers: Sequence[object]) -> str:
     """Returns the name of one layer of an array; the inverse of :func:`remove_numbers`."""
     for axis, number in reversed(list(zip(axes, numbers, strict=True))):
-        separator = axis.prefix[-1:] or "/"
         rest = name[len(axis.prefix) :]
-        name = f"{axis.prefix}{number}{separator}{rest}" if rest else f"{axis.prefix}{number}"
+        separator = (axis.prefix[-1:] or "/") if rest else ""
+        name = f"{axis.prefix}{number}{separator}{rest}"
     return name
 
 
@@ -85,6 +85,26 @@ def find_parts(split: Split | None, name: str) -> FusedName | None:
             parts = tuple(re.sub(pattern, replacement, name) for replacement in distinct)
             return FusedName(pattern, parts, len(replacements) // len(distinct))
     return None
+
+
+def make_array_finder(
+    stack: Stack | None, split: Split | None, arrays: Collection[str]
+) -> Callable[[str], str | None]:
+    """Returns a function from a tensor's name to the name of an array that it fills, if any."""
+    joined: dict[str, str] = {}
+    for array in arrays:
+        if fused := find_parts(split, array):
+            joined |= dict.fromkeys(fused.parts, array)
+
+    def find_array(name: str) -> str | None:
+        for candidate in (name, remove_numbers(stack, name).name):
+            fused = find_parts(split, candidate)
+            for array in (candidate, joined.get(candidate), *(fused.parts if fused else ())):
+                if array in arrays:
+                    return array
+        return None
+
+    return find_array
 
 
 def check_stack(caller: str, given: Any) -> None:

@@ -1,5 +1,6 @@
 """The error of a load shows both sides, and proposes arguments that are right or marked."""
 
+import itertools
 import re
 import zlib
 
@@ -10,6 +11,7 @@ from flax.traverse_util import flatten_dict, unflatten_dict
 
 import jdml
 from jdml.weights.proposal.patterns import make_selection_patterns
+from tests.weights.stacked import SPLIT, TABLE, fused, published, scanned
 from tests.weights.tensors import error_of, pasted
 
 
@@ -186,3 +188,74 @@ def test_a_skip_of_one_tensor_per_layer_names_that_tensor():
     masks = ["h.0.attn.bias", "h.1.attn.bias"]
     patterns = make_selection_patterns(masks, ["layers/0/kernel"], with_prefixes=True)
     assert patterns == [r"^h\.\d+\.attn\.bias$"]
+
+
+LLAMA = {
+    "q": "self_attn.q_proj",
+    "k": "self_attn.k_proj",
+    "v": "self_attn.v_proj",
+    "qkv": "self_attn.c_attn",
+    "gate": "mlp.gate_proj",
+    "up": "mlp.up_proj",
+    "gate_up": "mlp.fc_in",
+    "down": "mlp.down_proj",
+}
+
+
+def with_llama_names(source):
+    return {
+        re.sub(r"\w+(?=\.weight)", lambda x: LLAMA[x[0]], name): source[name] for name in source
+    }
+
+
+@pytest.mark.parametrize("dim", [0, 1, -1])
+@pytest.mark.parametrize("fused_side", [None, "source", "model"])
+def test_stacked_layers_and_fused_tensors_are_proposed(dim, fused_side):
+    layers = published(range(3))
+    source = fused(layers) if fused_side == "source" else layers
+    expected = scanned(fused(layers) if fused_side == "model" else layers, dim)
+    assert "skip" not in pasted(check(with_llama_names(source), expected))
+
+
+def test_a_scanned_model_with_fewer_layers_gets_the_first_ones():
+    message = check(published(range(5)), scanned(published(range(3))))
+    assert pasted(message)["skip"] == ["^layers/3/", "^layers/4/"]
+
+
+@pytest.mark.parametrize("is_scanned", [True, False])
+def test_experts_are_proposed(is_scanned):
+    source, model = both_sides(
+        [(f"h.{n}.router", f"{n}/router", linear(8, 5, bias=False)) for n in range(3)]
+        + [(f"h.{n}.experts.{k}.up", f"{n}/{k}", linear(8, 16)) for n, k in np.ndindex(3, 5)]
+    )
+    layers = [{"router": model[f"{n}/router/kernel"]} for n in range(3)]
+    for (n, layer), ending in itertools.product(enumerate(layers), ("kernel", "bias")):
+        layer[f"experts/up/{ending}"] = np.stack([model[f"{n}/{k}/{ending}"] for k in range(5)])
+    if is_scanned:
+        expected = {f"layers/{x}": np.stack([layer[x] for layer in layers]) for x in layers[0]}
+    else:
+        expected = {f"layers/{n}/{x}": layer[x] for n, layer in enumerate(layers) for x in layer}
+    assert "skip" not in pasted(check(source, expected))
+
+
+def test_parts_that_the_user_lets_alternate_stay_so():
+    layers = published(range(3))
+    split = {pattern: parts * 2 for pattern, parts in SPLIT.items()}
+    given = {"rename": TABLE["rename"], "stack": "layers", "split": split}
+    assert "with your rename=" in check(fused(layers, 2), scanned(layers), **given)
+
+
+def test_nothing_is_proposed_that_skips_layers_which_could_be_stacked():
+    source = published(range(4), ["up"])
+    kernels = scanned(source)["layers/up/kernel"]
+    model = {"layers/local/kernel": kernels[::2], "layers/global/kernel": kernels[1::2]}
+    incomplete = published(range(4))
+    del incomplete["layers.2.up.weight"]
+    full = scanned(published(range(4)))
+    for message in (
+        error_of(model, source),
+        error_of(full, incomplete),
+        error_of(full, published(range(3))),
+    ):
+        assert "seems to stack" in message
+        assert "guess" not in message

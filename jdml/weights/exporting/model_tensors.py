@@ -24,19 +24,19 @@ class ArrayLayer(NamedTuple):
       name: Its name in the model.
       array: The whole array.
       stored: The layout in which the layer is written.
-      index: The layer's index in each stacked dim.
+      place: The layer's index in each stacked dim.
     """
 
     name: str
     array: jax.Array
     stored: Stored
-    index: Mapping[int, int] = {}
+    place: Mapping[int, int] = {}
 
     def blocks(self) -> Iterator[np.ndarray]:
         """Yields the values in the order of ``stored.split``, in blocks of rows."""
         axes = np.argsort(self.stored.places).tolist()
-        if self.index:
-            return blocks_of_layer(self.array, self.index, axes)
+        if self.place:
+            return blocks_of_layer(self.array, self.place, axes)
         return blocks_of(self.array, axes)
 
 
@@ -62,7 +62,7 @@ class ModelTensor(NamedTuple):
 
     @property
     def is_whole_array(self) -> bool:
-        return self.fusion is None and not self.layers[0].index
+        return self.fusion is None and not self.layers[0].place
 
     @property
     def model_dtype(self) -> np.dtype:

@@ -122,8 +122,8 @@ def _read_batch(
     global_shape = list(target.shape)
     for dim in dims:
         global_shape[dim] //= target.sharding.shard_shape(target.shape)[dim] // shape[dim]
-    batch = jax.make_array_from_single_device_arrays(tuple(global_shape), target.sharding, arrays)
-    return jax.block_until_ready(batch)
+    jax.block_until_ready(arrays)  # so that the host memory can be freed
+    return jax.make_array_from_single_device_arrays(tuple(global_shape), target.sharding, arrays)
 
 
 @functools.lru_cache(16)

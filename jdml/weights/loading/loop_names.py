@@ -3,6 +3,7 @@
 import contextlib
 from collections.abc import Collection, Iterable, Sequence
 
+from jdml.weights.grouping import make_array_finder
 from jdml.weights.names import NamedLeaf, join_keys
 from jdml.weights.translation import TensorTranslation
 
@@ -12,13 +13,14 @@ class LoopNames:
 
     def __init__(self, leaves: Sequence[NamedLeaf], translation: TensorTranslation) -> None:
         self._translation = translation
-        self._wanted: set[str] = set()
+        wanted: set[str] = set()
         self._name_by_path = {leaf.path: leaf.name for leaf in leaves}
         for leaf in leaves:
             shortened_path = join_keys([key for key in leaf.keys if key != "value"])
             self._name_by_path.setdefault(shortened_path, leaf.name)
             if not translation.skips(leaf.names):
-                self._wanted.update(leaf.names)
+                wanted.update(leaf.names)
+        self._find_array = make_array_finder(translation.stack, translation.split, wanted)
 
     def get_name(self, path: str) -> str:
         """Returns the name under which to offer the array at this path.
@@ -59,4 +61,4 @@ class LoopNames:
             # A function for rename= may fail on names that it has never been offered.
             with contextlib.suppress(Exception):
                 renamed.add(self._translation.translate_name(name))
-        return self._wanted & renamed
+        return set(filter(None, map(self._find_array, filter(None, renamed))))

@@ -6,6 +6,7 @@ All mismatches are reported in one error, which also proposes arguments that wou
 module, ``old`` is a tensor's name in the source, and ``name`` is its name after renaming.
 """
 
+import dataclasses
 import math
 from collections.abc import Collection, Sequence
 from typing import Any
@@ -203,7 +204,11 @@ class TensorMatch:
                 return
             dtypes.add(dtype)
         target = like.update(dtype=np.result_type(*dtypes))
-        self._layouts[assembly.stored.name] = assembly.stored
+        # Square tensors can be joined in either order of their dims, so their own shape counts.
+        shapes = {self._source.tensors[old].shape for old in assembly.tensor_names}
+        is_joined = assembly.fusion is not None and assembly.part is None
+        dims = shapes.pop() if is_joined and len(shapes) == 1 else assembly.stored.dims
+        self._layouts[assembly.stored.name] = dataclasses.replace(assembly.stored, dims=dims)
         self.requests.append((number, AssemblyRequest(assembly, target)))
 
     def _add_other_kind(self, old: str, name: str, model_dtype: np.dtype) -> None:

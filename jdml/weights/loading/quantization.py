@@ -16,6 +16,7 @@ import numpy as np
 
 from jdml._checks import abridged, is_int
 from jdml.weight_files.scales import DEFAULT_TILE, Scale, Shape, find_other_block, infer_block
+from jdml.weights.grouping import make_array_finder
 from jdml.weights.loading.source import TensorInfo, WeightSource
 from jdml.weights.names import NamedLeaf
 from jdml.weights.translation import TensorTranslation
@@ -102,6 +103,10 @@ def find_quantization(
     scales, unsupported = _find_quantized(tensors, settings)
     dtypes = {name: x.dtype for leaf, x in zip(leaves, targets, strict=True) for name in leaf.names}
     has_fp8_arrays = any(map(is_narrow_float, dtypes.values()))
+    find_array = make_array_finder(translation.stack, translation.split, set(dtypes))
+    for name in map(translation.translate_name, tensors if scales or unsupported else ()):
+        if name is not None and (array := find_array(name)):
+            dtypes[name] = dtypes[array]
     kept, ignored = {}, []
     for weight, scale in scales.items():
         name, scale_name = map(translation.translate_name, (weight, scale.name))

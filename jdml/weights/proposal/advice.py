@@ -1,12 +1,12 @@
 """Formats the advice in the error that ``load`` raises if the weights do not match the model.
 
 The advice lists the tensors of the source (the file or checkpoint being loaded) and of the model.
-It then shows ``rename``, ``transpose``, ``reshape`` and ``skip`` arguments as Python code that is
+It then shows ``rename``, ``transpose`` and the other arguments as Python code that is
 ready to paste, with a comment on each uncertain line.
 """
 
 import json
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 import jax
 import jax.numpy as jnp
@@ -17,6 +17,7 @@ from jdml.weights.loading.quantization import Quantization
 from jdml.weights.loading.source import WeightSource
 from jdml.weights.names import NamedLeaf
 from jdml.weights.proposal.arguments import LoadProposal, TensorCatalog, propose_arguments
+from jdml.weights.proposal.checks import find_obstacle
 from jdml.weights.proposal.listing import format_listing
 from jdml.weights.proposal.modules import TensorType
 from jdml.weights.proposal.pairing import TensorPair
@@ -62,7 +63,9 @@ def format_advice(
         lines += ["The source has:", *_indent(format_listing(stored.types))]
         lines += ["The model has:", *_indent(format_listing(model.types))]
     proposal = propose_arguments(stored, model, given)
-    if proposal and (dropped := _find_dropped_scales(proposal, given, quantization)):
+    if obstacle := find_obstacle(proposal, stored, model, given):
+        lines.append(obstacle)
+    elif proposal and (dropped := _find_dropped_scales(proposal, given, quantization)):
         lines.append(
             f"The model has FP8 arrays, but none for the scales {abridged(dropped, 3)}. Add them, "
             "or give the model a wider dtype, so that the weights are dequantized."
@@ -141,6 +144,14 @@ def _format_arguments(proposal: LoadProposal, quantization: Quantization) -> Ite
             for pattern, replacement, pairs in proposal.rules
         )
         yield from ("rename={", *_indent(entries), "},")
+    yield from _format_stack(proposal.stack)
+    if proposal.split:
+        entries = (
+            f"{_format_literal(pattern)}: {_format_parts(parts)},"
+            for pattern, parts in proposal.split.items()
+        )
+        yield "split={  # in this order; if the parts alternate, multiply the list by the heads"
+        yield from (*_indent(entries), "},")
     comment = (
         f"  # check the order of {abridged(proposal.uncertain, 3)}" if proposal.uncertain else ""
     )
@@ -164,6 +175,24 @@ def _format_arguments(proposal: LoadProposal, quantization: Quantization) -> Ite
     ]
     if skipped:
         yield from ("skip=[", *_indent(skipped), "],")
+
+
+def _format_stack(stack: Mapping[str, int]) -> Iterator[str]:
+    """Yields the shortest form of ``stack``, if there is one."""
+    patterns = list(map(_format_literal, stack))
+    if any(stack.values()):
+        entries = (f"{text}: {dim}" for text, dim in zip(patterns, stack.values(), strict=True))
+        yield f"stack={{{', '.join(entries)}}},"
+    elif len(patterns) > 1:
+        yield f"stack=[{', '.join(patterns)}],"
+    elif patterns:
+        yield f"stack={patterns[0]},"
+
+
+def _format_parts(parts: Sequence[str]) -> str:
+    distinct = dict.fromkeys(parts)
+    factor = f" * {len(parts) // len(distinct)}" if len(parts) > len(distinct) else ""
+    return f"[{', '.join(map(_format_literal, distinct))}]{factor}"
 
 
 def _format_comment(pairs: Sequence[TensorPair]) -> str:

@@ -1,4 +1,4 @@
-"""Infers ``rename``, ``transpose``, ``reshape``, ``grow`` and ``skip`` for a failed ``load``.
+"""Infers ``rename``, ``transpose`` and the other arguments for a failed ``load``.
 
 ``propose_arguments`` pairs the tensors of the source (the file or checkpoint being loaded) with the
 model's arrays, infers their layouts, and condenses the result into regular expressions.
@@ -7,7 +7,9 @@ model's arrays, infers their layouts, and condenses the result into regular expr
 """
 
 import collections
-from collections.abc import Iterator, Mapping, Sequence
+import dataclasses
+import math
+from collections.abc import Iterator, Mapping, Sequence, Set
 from typing import NamedTuple
 
 from jdml.weights.proposal.growth import infer_types_before_growth
@@ -20,11 +22,13 @@ from jdml.weights.proposal.patterns import (
     make_selection_patterns,
 )
 from jdml.weights.proposal.subtrees import find_prefix_rules
+from jdml.weights.proposal.views import View, list_views
 from jdml.weights.translation import (
     TensorTranslation,
     apply_substitutions,
     is_square,
     order_from_pytorch,
+    selects,
 )
 
 
@@ -47,6 +51,8 @@ class LoadProposal(NamedTuple):
       pairs: The tensors that would be loaded, with their names in the model.
       rules: The entries of ``rename``. Empty if the user's ``rename`` already works, and None if no
         patterns were found, so that every name must be listed.
+      stack: The dim for each pattern of ``stack``.
+      split: The entries of ``split``.
       transpose: Patterns for kernels in PyTorch's layout, or a permutation for each pattern.
       uncertain: The names of the arrays for which it is unclear whether to transpose them.
       reshape: Patterns for the tensors whose dims are split.
@@ -57,6 +63,8 @@ class LoadProposal(NamedTuple):
 
     pairs: Sequence[TensorPair]
     rules: Sequence[RenameRule] | None
+    stack: dict[str, int]
+    split: dict[str, Sequence[str]]
     transpose: list[str] | dict[str, DimOrder]
     uncertain: list[str]
     reshape: list[str]
@@ -65,11 +73,20 @@ class LoadProposal(NamedTuple):
     missing: list[str]
 
 
+class _Pairing(NamedTuple):
+    """The pairs in a view, their layouts, the rules for prefixes, and the arrays that grow."""
+
+    view: View
+    pairs: list[TensorPair]
+    layouts: dict[str, TensorPermutation]
+    prefix_rules: list[RenameRule]
+    grown: set[str]
+
+
 def propose_arguments(
     source: TensorCatalog, model: TensorCatalog, given: TensorTranslation
 ) -> LoadProposal | None:
     """Completes the user's ``given`` arguments; returns None if no tensor matches any array."""
-    # 1. Apply the user's renaming and skips, and pair the remaining tensors.
     names = {old: given.translate_name(old) for old in source.types}
     source_types = {
         x: source.types[x] for x, new in names.items() if new and not given.skips([new])
@@ -77,6 +94,23 @@ def propose_arguments(
     model_types = {
         x: model.types[x] for weight in model.weights if not given.skips(weight) for x in weight
     }
+    # Of the views that fill the most values, take the simplest.
+    best, most_filled = None, -1
+    for view in list_views(source_types, model_types, names, given):
+        pairing = _pair_view(view, model, given)
+        paired = {array for pair in pairing.pairs for array in view.arrays[pair.model_name]}
+        num_filled = sum(math.prod(model_types[array].shape) for array in paired)
+        if paired and num_filled > most_filled:
+            best, most_filled = pairing, num_filled
+        if all(x[0] not in model_types or not paired.isdisjoint(x) for x in model.weights):
+            break
+    return None if best is None else _describe(best, source, model, names)
+
+
+def _pair_view(view: View, model: TensorCatalog, given: TensorTranslation) -> _Pairing:
+    """Keeps the pairs of the user's renaming, and pairs the remaining tensors."""
+    names = view.renamed
+    source_types, model_types = dict(view.source), dict(view.model)
     # If several tensors are renamed to the same name, the first one wins.
     already_matched = {
         new: old for old in reversed(source_types) if (new := names[old]) in model_types
@@ -89,10 +123,21 @@ def propose_arguments(
     found = {pair.model_name for pair in moved.values()}
     tied = {x for weight in model.weights if not found.isdisjoint(weight) for x in weight}
     for alias in tied - set(known.values()):
-        del model_types[alias]
+        model_types.pop(alias, None)
+    # Each stack gets only the layers with its numbers, even if the source has more.
+    for olds, news in view.list_stacks():
+        unpaired = {old: source_types[old] for old in olds if old not in known}
+        free = model_types.keys() - known.values()
+        unfilled = {new: model_types[new] for new in news if new in free}
+        for pair in pair_tensors(unpaired, unfilled, {}):
+            moved[pair.source_name] = pair
+            known[pair.source_name] = pair.model_name
+            del unfilled[pair.model_name]
+        for new in unfilled:
+            del model_types[new]
     pairs, layouts = _pair_with_layouts(source_types, model_types, known, given)
 
-    # 2. If some of the remaining arrays have grown, pair again with their former shapes.
+    # If some of the remaining arrays have grown, pair again with their former shapes.
     fitted = {pair.model_name for pair in pairs}
     grown = infer_types_before_growth(
         {old: x for old, x in source_types.items() if old not in layouts},
@@ -106,39 +151,59 @@ def propose_arguments(
         model_types |= grown
         pairs, layouts = _pair_with_layouts(source_types, model_types, known, given)
     pairs = [moved.get(pair.source_name, pair) for pair in pairs]  # these record their ties
-    if not pairs:
-        return None
+    view = dataclasses.replace(view, model=model_types)
+    return _Pairing(view, view.keep_whole_arrays(pairs), layouts, prefix_rules, set(grown))
 
-    # 3. Choose the first renaming that works: the user's, generated patterns, or a list of all
-    # names. `filled` has the model's names that get a value, including all names of tied weights.
+
+def _describe(
+    pairing: _Pairing, source: TensorCatalog, model: TensorCatalog, names: Mapping[str, str | None]
+) -> LoadProposal:
+    """Returns the arguments for a pairing; ``names`` has the results of the user's ``rename``."""
+    view, layouts = pairing.view, pairing.layouts
+    pairs: list[TensorPair] = []
+    split: dict[str, Sequence[str]] = {}
+    orders: dict[str, DimOrder] = {}
+    uncertain, square, reshaped = list[str](), set[str](), set[str]()
+    for pair in pairing.pairs:
+        real_pairs, arrays = view.get_real_pairs(pair), view.arrays[pair.model_name]
+        pairs += real_pairs
+        split |= view.get_split(pair)
+        # Patterns are made for the arrays, but transpose= and reshape= see all these names.
+        seen = [*arrays, *(real.model_name for real in real_pairs)]
+        shape, layout = view.source[pair.source_name].shape, layouts[pair.source_name]
+        orders |= dict.fromkeys(seen, layout.order)
+        uncertain += arrays if layout.is_uncertain else []
+        if is_square(shape) or (len(shape) == 2 and view.get_split(pair)):
+            square.update(seen)
+        if tuple(shape[dim] for dim in layout.order) != view.model[pair.model_name].shape:
+            reshaped.update(seen)
+
+    # Choose the first renaming that works: the user's, generated patterns, or a list of all names.
+    # `filled` has the model's names that get a value, including all names of tied weights.
     targets = {pair.source_name: pair.model_name for pair in pairs}
-    paired = set(targets.values())
-    filled = {x for weight in model.weights if not paired.isdisjoint(weight) for x in weight}
+    paired = set(orders)
+    filled = paired.union(*(weight for weight in model.weights if not paired.isdisjoint(weight)))
     rules: list[RenameRule] | None = []
     if not _is_valid_renaming(names, targets, filled):
-        for rules in _generate_rules(pairs, prefix_rules):
+        for rules in _generate_rules(pairs, pairing.prefix_rules):
             names = {old: _apply_rules(rules, old) for old in names}
             if _is_valid_renaming(names, targets, filled):
                 break
         else:
             rules, names = None, {old: targets.get(old) for old in names}
 
-    # 4. Describe the unpaired, reshaped and transposed tensors with patterns.
+    # Describe the unpaired tensors and arrays with patterns.
     unused = [names[x[0]] for x in source.weights if targets.keys().isdisjoint(x)]
     missing = [weight[0] for weight in model.weights if weight[0] not in filled]
-    reshaped = {
-        new
-        for old, new in targets.items()
-        if tuple(source_types[old].shape[dim] for dim in layouts[old].order)
-        != model_types[new].shape
-    }
     return LoadProposal(
         pairs,
         rules,
-        _propose_transpose(targets, layouts, source_types),
-        [new for old, new in targets.items() if layouts[old].is_uncertain],
-        make_selection_patterns(reshaped, filled - reshaped),
-        make_selection_patterns(paired & grown.keys(), filled - grown.keys(), with_prefixes=True),
+        {pattern: dim for pattern, dim in view.stack.items() if selects(pattern, targets.values())},
+        split,
+        _propose_transpose(orders, square, model.types.keys()),
+        list(dict.fromkeys(uncertain)),
+        make_selection_patterns(reshaped & model.types.keys(), filled - reshaped),
+        make_selection_patterns(paired & pairing.grown, filled - pairing.grown, with_prefixes=True),
         make_selection_patterns(
             {x for x in unused if x and x not in missing}, filled, with_prefixes=True
         ),
@@ -175,22 +240,20 @@ def _apply_rules(rules: Sequence[RenameRule], name: str) -> str:
 
 
 def _propose_transpose(
-    targets: Mapping[str, str], layouts: Mapping[str, TensorPermutation], source: TensorTypes
+    orders: Mapping[str, DimOrder], square: set[str], arrays: Set[str]
 ) -> list[str] | dict[str, DimOrder]:
     """Returns patterns for the transposed tensors, with permutations unless all are PyTorch's."""
-    orders = {new: layouts[old].order for old, new in targets.items()}
     transposed = {name for name, order in orders.items() if list(order) != sorted(order)}
     endings = {split_name(name).ending for name in transposed}
     # ``load`` warns of a square kernel among transposed ones, unless its order is specified.
-    square = {new for old, new in targets.items() if is_square(source[old].shape)}
     chosen = transposed | {name for name in square if split_name(name).ending in endings}
     if all(orders[name] == order_from_pytorch(len(orders[name])) for name in chosen):
-        return make_selection_patterns(chosen, orders.keys() - chosen)
+        return make_selection_patterns(chosen & arrays, orders.keys() - chosen)
     groups = collections.defaultdict(set)
     for name in sorted(chosen):
         groups[orders[name]].add(name)
     return {
-        "|".join(make_selection_patterns(x, orders.keys() - x)): order
+        "|".join(make_selection_patterns(x & arrays, orders.keys() - x)): order
         for order, x in groups.items()
     }
 
