@@ -110,7 +110,7 @@ def _list_argument_bytes(compiled: jax.stages.Compiled) -> list[int]:
     return sizes
 
 
-def _is_offloaded(sharding: jax.sharding.Sharding) -> bool:
+def _is_offloaded(sharding: Any) -> bool:
     """Checks for host memory, unless that is also the device's own, as on a CPU."""
     if sharding.memory_kind != "pinned_host":
         return False

@@ -51,10 +51,10 @@ def test_it_says_what_it_fused_and_verifies_it(monkeypatch, small_weights_sharde
     monkeypatch.setattr(attention, "MIN_LENGTH", 8)
     optimizer = optax.chain(mean_gradients("data"), optax.sgd(0.1))
     trainer, printed = make(optimizer, mesh={"data": 2, "fsdp": 2, "model": 2})
+    assert "stablehlo.while" in trainer.lower().as_text()  # the loop over blocks
     fused, kept = about_attention(trainer)
     assert f"{fused}; fuse_attention=False turns this off" in printed.getvalue()
     assert "attention_fn=jdml.models.attention.flax_attention" in kept
-    assert "stablehlo.while" in trainer.lower().as_text()  # the loop over blocks
     assert verify_split(trainer, BATCH, tolerance=1e-4)
 
 
