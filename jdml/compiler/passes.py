@@ -34,7 +34,9 @@ from jdml.compiler.gradient_passes.quantized_fsdp.rewrite import quantize_collec
 from jdml.compiler.gradient_passes.xla_workarounds.rewrite import apply_workarounds
 from jdml.compiler.loss_passes.attention.fuse import fuse_attention, replace_cudnn_calls
 from jdml.compiler.loss_passes.attention.report import AttentionReport
+from jdml.compiler.loss_passes.calls import with_rewritten_jaxpr
 from jdml.compiler.loss_passes.chunking.transform import in_pieces
+from jdml.compiler.loss_passes.in_place_scans import update_stacks_in_place
 from jdml.compiler.loss_passes.precision import Precision, mixed_precision
 from jdml.compiler.loss_passes.quantize import with_quantization_marks
 from jdml.compiler.loss_passes.ragged_dot.group import group_ragged_dots
@@ -63,6 +65,7 @@ class LossSettings:
       replaced_cudnn_calls: The model's own calls of cuDNN that become jdml's attention.
       min_attention_length, stores_scores, on_attention_report: The arguments of
         ``fuse_attention``. Without a length, attention is not fused.
+      updates_in_place: Whether scans update stacked arrays in place. Gradients need this off.
       scan_mesh: The mesh for whose ``seq`` axis associative scans are rewritten.
       remat_fraction, remat_policy, remat_others: The arguments of ``remat_blocks``.
       make_pipeline: Puts the loss into its stages.
@@ -76,6 +79,7 @@ class LossSettings:
     min_attention_length: int | None = None
     stores_scores: bool = False
     on_attention_report: Callable[[AttentionReport], Any] | None = None
+    updates_in_place: bool = False
     scan_mesh: Mesh | None = None
     num_chunks: int = 1
     remat_fraction: float = 0.0
@@ -115,6 +119,12 @@ def attention_fusion(loss: Function, settings: LossSettings) -> Function:
         on_report=settings.on_attention_report,
         store_scores=settings.stores_scores,
     )
+
+
+def in_place_scans(loss: Function, settings: LossSettings) -> Function:
+    if not settings.updates_in_place:
+        return loss
+    return with_rewritten_jaxpr(loss, lambda jaxpr, _: update_stacks_in_place(jaxpr))
 
 
 def parallel_scans(loss: Function, settings: LossSettings) -> Function:
@@ -167,6 +177,7 @@ LOSS_PASSES = (
     grouped_matmuls,
     cudnn_calls,
     attention_fusion,
+    in_place_scans,
     parallel_scans,
     chunking,
     remat,

@@ -40,6 +40,7 @@ from jdml.step.calls.reader import CallStructure
 from jdml.step.calls.variables import flag_nnx_params
 from jdml.step.tracebacks import hide_own_frames
 from jdml.step.user_mesh import translate_options
+from jdml.tracing.forwarding import forward_unchanged
 
 
 def flatten_call(call: CallArguments) -> tuple[list[Any], CallStructure]:
@@ -248,6 +249,8 @@ class FlatStep:
                     "unless static_argnames lists them."
                 )
             raise
+        if not axes:
+            jaxpr = forward_unchanged(jaxpr)
         pinned = {}
         if self._pins:
             user = self.tracer.user

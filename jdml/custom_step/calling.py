@@ -146,6 +146,7 @@ class StepCaller:
                 lambda program: runner.run(program, placed, replicates_scalars), placed
             )
             self._plans.note_fallback(compiled)
+        results = runner.leave_in_place(results, leaves, misplaced)
         if runner.spans_processes:
             processes.record_results(results)
         for monitor in monitors:

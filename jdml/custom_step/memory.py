@@ -141,11 +141,17 @@ def _list_other_variants(
     def estimate_by(loss: PlannedLoss) -> Variant[CustomProgram]:
         return Variant(first.step, _describe_training(signature, loss))
 
+    def fall_back(plan: Callable[[], ProgramSignature]) -> Variant[CustomProgram]:
+        return _make_variant(plan())
+
     for rank, loss in enumerate(_sort_by_activations(signature)[1:], start=2):
         variants[f"estimates of loss {rank}"] = functools.partial(estimate_by, loss)
     has_inner_batch = not analysis.is_training and analysis.inner_batch_size != analysis.batch_size
+    for rank, fallback in enumerate(signature.fallbacks, start=2):
+        variants[f"layout {rank}"] = functools.partial(fall_back, fallback)
     if signature.layout.merged.has_changed or has_inner_batch:
-        variants["later micro-batches"] = lambda: _make_variant(_split_later(signature))
+        in_place = signature.fallbacks[-1]() if signature.fallbacks else signature
+        variants["later micro-batches"] = lambda: _make_variant(_split_later(in_place))
     if replan is not None and signature.num_readings > 1:
         other_reading = 1 - signature.reading  # There are at most two.
         variants["other reading"] = lambda: _make_variant(replan(None, other_reading))
@@ -182,7 +188,8 @@ def _sort_by_activations(signature: ProgramSignature) -> list[PlannedLoss]:
 def _make_plan_store(signature: ProgramSignature) -> PlanStore:
     """Returns the store of this step's plans, keyed by its program and its shardings."""
     layout = signature.layout
-    placement = signature.shardings, signature.result_shardings, layout.merged.has_changed
+    shardings = [abstract.sharding for abstract in signature.abstract_inputs]
+    placement = shardings, signature.result_shardings, layout.merged.has_changed
     return PlanStore(lambda: (layout.store.describe_program(), placement))
 
 
@@ -218,6 +225,7 @@ def _describe_forward(program: CustomProgram) -> ForwardRoles:
         micro_batch_counts=counts,
         could_use_tiles=lambda lowered: lowered.outer_passes.could_use_tiles(),
         refusal=ForwardRefusal(opening, analysis.batch_size, "of a device", remedy),
+        unread_bytes=signature.copy.unread_bytes if signature.copy else None,
     )
 
 

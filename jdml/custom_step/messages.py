@@ -14,6 +14,7 @@ from jax.sharding import PartitionSpec as P
 from jdml._checks import abridged
 from jdml.communicate.codecs.names import format_codec
 from jdml.compiler.costs.compiled.program import count_device_bytes
+from jdml.compiler.costs.schedule.step_time import format_time
 from jdml.compiler.gradient_passes.auto_sharding.explain import Explanation, explain_graph
 from jdml.compiler.planning.codec import describe_codec
 from jdml.compiler.planning.network import describe_network
@@ -213,12 +214,12 @@ def describe_outer_attention(program: CustomProgram) -> list[str]:
 
 
 def describe_forward_policy(program: CustomProgram) -> list[str]:
-    """Describes how a step without gradients saves memory."""
+    """Describes a step without gradients: its copy of the weights, and how it saves memory."""
     analysis = program.signature.layout.analysis
     if analysis.is_training:
         return []
     policy = program.policy
-    lines = []
+    lines = list(_describe_copy(program.signature))
     if policy.accumulate > 1:
         batch_size = program.signature.forward_batch_size
         lines.append(
@@ -230,6 +231,20 @@ def describe_forward_policy(program: CustomProgram) -> list[str]:
             f"{analysis.step.name} computes huge arrays in up to {policy.num_chunks} chunks"
         )
     return lines
+
+
+def _describe_copy(signature: ProgramSignature) -> Iterator[str]:
+    copy = signature.copy
+    if copy is None or not copy.computed:
+        return
+    line = (
+        f"{signature.layout.analysis.step.name} reads a copy of the weights, with "
+        f"{format_bytes(copy.num_bytes)} on a device; it is made "
+    )
+    line += "once for each version of the weights" if copy.is_kept else "in each call"
+    if copy.seconds is not None:
+        line += f", in an estimated {format_time(copy.seconds)}"
+    yield line
 
 
 def _describe_gradient(gradient: PlannedGradient) -> Iterator[str]:
@@ -267,6 +282,7 @@ def describe_for_report(compiled: CompiledCustomStep) -> ExplainedStep:
     if program.gradients and not analysis.params:
         lines.append("the step creates its own weights, so only its losses are planned and sharded")
     weights = sorted(analysis.weights - mirrors.keys())
+    copy = signature.copy
     return ExplainedStep(
         program=compiled,
         mesh=program.mesh,
@@ -280,6 +296,7 @@ def describe_for_report(compiled: CompiledCustomStep) -> ExplainedStep:
         execution_lines=_describe_outer_code(program) + _describe_gradients(program),
         weights=_explain_weights(signature, weights),
         has_gradients=analysis.is_training,
+        copy_seconds=copy.seconds if copy and not copy.is_kept else 0.0,
     )
 
 
@@ -324,7 +341,10 @@ def _list_argument_kinds(signature: ProgramSignature, weights: Sequence[int]) ->
     kinds |= dict.fromkeys(signature.batch_dims.keys() - set(signature.donated), "batch")
     kinds |= dict.fromkeys(weights, "weights")
     kinds |= dict.fromkeys(analysis.optimizer_leaves, "optimizer state")
-    return [kinds.get(i, "other arguments") for i in signature.donated + signature.retained]
+    listed = [kinds.get(i, "other arguments") for i in signature.donated + signature.retained]
+    if copy := signature.copy:
+        listed += ["weights" if i in copy.in_place else "copy of the weights" for i in copy.passed]
+    return listed
 
 
 def _count_examples(signature: ProgramSignature) -> int | None:

@@ -18,7 +18,7 @@ from jdml.custom_step.options import CALLER
 from jdml.custom_step.program import CustomProgram
 from jdml.step.nans import NanSearch, Symptom, Tags
 from jdml.step.quiet import without_nan_checks
-from jdml.step.state.offload import fetch_eagerly, fetch_from_host
+from jdml.step.state.offload import fetch_eagerly
 from jdml.tracing.interpret import bind, evaluate
 from jdml.tracing.nan_origins import min_tag
 from jdml.tracing.walk import is_float
@@ -73,7 +73,7 @@ class _TrackedProgram(CustomProgram):
     def compute_tags(self, leaves: list[Any]) -> Tags:
         """Returns the earliest tag of each result, over all workers."""
         workers = self.signature.workers
-        leaves = fetch_from_host(leaves, self.signature.shardings)
+        leaves = self.signature.fetch_from_host(leaves)
         tags = workers.run(self._track, leaves, [_TAGS]) if workers else self._track(leaves)
         return jax.tree.map(min_tag, tags[_TAGS])
 
@@ -83,6 +83,8 @@ class _TrackedProgram(CustomProgram):
 
     def _track(self, leaves: list[Any]) -> dict[int, Any]:
         names = [f"the argument {info.path}" for info in self._analysis.step.infos]
+        if copy := self.signature.copy:
+            names += [names[min(copy.work.sources[index])] for index in copy.passed]
         return {_TAGS: self._search.track(self._compute_checked_arrays, [leaves], names)}
 
     def _compute_checked_arrays(self, leaves: list[Any]) -> list[Any]:

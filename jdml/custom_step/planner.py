@@ -121,7 +121,7 @@ def _choose_first_fitting_layout(
 
     def choose_layout(reading: StepAnalysis) -> StepPlacement:
         options = check_accumulation(reading, reading.step.options, mesh, is_first_plan)
-        shardings = _get_planner_shardings(reading.step, leaves)
+        shardings = get_planner_shardings(reading.step, leaves)
         return choose_step_layout(reading, options, mesh, leaves, shardings, is_first_plan)
 
     first = choose_layout(readings[0])  # A state that fits no mesh is too large in any reading.
@@ -165,7 +165,7 @@ def _batch_affects_result(options: JitOptions, mesh: Decision[Mesh] | None) -> b
     return options.codec is not None or options.fsdp_codec is not None or options.loss_per_part
 
 
-def _get_planner_shardings(step: FlatStep, leaves: Sequence[Any]) -> list[NamedSharding | None]:
+def get_planner_shardings(step: FlatStep, leaves: Sequence[Any]) -> list[NamedSharding | None]:
     """Returns the sharding of each leaf that is on a mesh, with the planner's axis names."""
     shardings = list(map(get_mesh_sharding, leaves))
     return step.tracer.user.to_planner(shardings) if step.tracer.user else shardings
@@ -222,7 +222,7 @@ def plan_workers(
     # 2. Choose one worker's layout, given the current shardings of its state.
     shardings: list[NamedSharding | None] = [None] * len(leaves)
     if mesh and worker_mesh:
-        current = _get_planner_shardings(step, leaves)
+        current = get_planner_shardings(step, leaves)
         for index in stacked:
             sharding = current[index]
             if sharding and sharding.mesh == mesh.value:

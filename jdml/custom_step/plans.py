@@ -40,8 +40,9 @@ from jdml.custom_step.creation import PlannedState, TracedState
 from jdml.custom_step.memory import CompiledCustomStep, Replan, compile_custom_step
 from jdml.custom_step.meshes import check_worker_axis, find_given_mesh
 from jdml.custom_step.options import CALLER, JitOptions
-from jdml.custom_step.planner import plan_step, plan_workers
+from jdml.custom_step.planner import get_planner_shardings, plan_step, plan_workers
 from jdml.custom_step.program import CustomProgram, ProgramSignature
+from jdml.custom_step.reading.planning import may_gain_from_copy, plan_reading
 from jdml.custom_step.runner import StepRunner
 from jdml.custom_step.runner_cache import RunnerCache, RunnerMatch
 from jdml.custom_step.state_drafts import (
@@ -126,7 +127,7 @@ class StepPlans:
         """Plans a call for which the cache has no runner, and returns the new runner."""
         has_trained = self._newest_training_mesh is not None
         runner = StepRunner(self._plan_arguments(call, leaves), leaves)
-        if not has_trained and _can_replan(runner.signature):
+        if runner.signature.fallbacks or (not has_trained and _can_replan(runner.signature)):
             compiled = self._compile_on_any_mesh(runner.signature, call, leaves)
             if _has_new_mesh_or_batch(runner.signature, compiled):
                 runner = StepRunner(compiled.step.signature, leaves)
@@ -240,6 +241,8 @@ class StepPlans:
             checks.check_not_worker_state(step, leaves)
             given = find_given_mesh(self._options)
             signature = plan_step(step, leaves, given, self._newest_training_mesh)
+            shardings = get_planner_shardings(signature.layout.analysis.step, leaves)
+            signature = plan_reading(signature, leaves, shardings)
         self._log_plan_and_keep_mesh(signature)
         return signature
 
@@ -301,9 +304,10 @@ class StepPlans:
             signature.traces.forget()  # The first call must read Python's globals anew.
         for method in traced.methods:
             self._log(*method.description.notes)
-        runner = StepRunner(signature, leaves)
-        runner.checked = checked
-        self._runners.add(runner, call, leaves, structure)
+        if not may_gain_from_copy(signature):  # Otherwise the first call plans that copy.
+            runner = StepRunner(signature, leaves)
+            runner.checked = checked
+            self._runners.add(runner, call, leaves, structure)
         # These are the parameters that the step changes after a method, such as by a projection.
         overridden = check_methods(signature, traced.methods) if signature.workers else set()
         return PlannedState(traced, signature, state_indices, overridden)
@@ -391,6 +395,8 @@ def _can_replan(signature: ProgramSignature) -> bool:
 
 def _has_new_mesh_or_batch(signature: ProgramSignature, compiled: CompiledCustomStep) -> bool:
     final = compiled.step.signature
+    if final.copy is not signature.copy:
+        return True
     return final.mesh.value != signature.mesh.value or final.reading != signature.reading
 
 

@@ -63,6 +63,7 @@ from jdml.custom_step.outer_code.float8 import Float8Alignment
 from jdml.custom_step.outer_code.inner_batch import cut_at_inner_batch
 from jdml.custom_step.outer_code.precision import cast_outer_layers
 from jdml.custom_step.planned_gradient import PlannedGradient
+from jdml.custom_step.reading.copy import WeightCopy, separate_weight_work
 from jdml.custom_step.tasks import list_updated_leaves
 from jdml.custom_step.trace_reuse import TraceReuse
 from jdml.custom_step.workers.draws import with_independent_draws
@@ -97,6 +98,9 @@ class ProgramSignature:
         its first layer, instead of its arguments.
       traces: Shares the trace of a step without workers among its programs.
       reading, num_readings: Which of the ways to tell the batch from other data was taken.
+      copy: The copy of the weights that a step without gradients reads, if any. The program takes
+        its arrays after the leaves.
+      fallbacks: Return the plans to try if this one does not fit; the last has no copy.
     """
 
     layout: StepPlacement
@@ -107,6 +111,8 @@ class ProgramSignature:
     traces: TraceReuse | None = None
     reading: int = 0
     num_readings: int = 1
+    copy: WeightCopy | None = None
+    fallbacks: tuple[Callable[[], ProgramSignature], ...] = ()
 
     @property
     def forward_batch_size(self) -> int:
@@ -146,12 +152,20 @@ class ProgramSignature:
             shardings = [NamedSharding(self.mesh.value, spec) for spec in self.layout.specs]
         for index in self.layout.offloaded:
             shardings[index] = shardings[index].with_memory_kind(HOST)
+        for index, leaf in self.copy.resting.items() if self.copy else ():
+            shardings[index] = leaf.sharding
         return shardings
 
     @functools.cached_property
     def abstract_leaves(self) -> list[jax.ShapeDtypeStruct]:
         """The type of each leaf, with its sharding."""
         return [x.update(sharding=s) for x, s in zip(self.types, self.shardings, strict=True)]
+
+    @property
+    def abstract_inputs(self) -> list[jax.ShapeDtypeStruct]:
+        """The types of the leaves, and then those of the copy's arrays."""
+        copies = [self.copy.prepared[index] for index in self.copy.passed] if self.copy else []
+        return self.abstract_leaves + copies
 
     @functools.cached_property
     def donated(self) -> list[int]:
@@ -184,13 +198,18 @@ class ProgramSignature:
         return {j: chosen.get(j) for j in results if j not in analysis.reused}
 
     def group_leaves(self, leaves: Sequence[Any]) -> tuple[list[Any], list[Any]]:
-        """Returns the program's two arguments: the donated leaves, and the others."""
-        return [leaves[i] for i in self.donated], [leaves[i] for i in self.retained]
+        """Returns the program's two arguments: the donated leaves, and the others with any copy."""
+        retained = [leaves[i] for i in self.retained]
+        return [leaves[i] for i in self.donated], [*retained, *leaves[len(self.types) :]]
 
     def ungroup_leaves(self, donated: list[Any], retained: list[Any]) -> list[Any]:
         """Reverses :meth:`group_leaves`."""
-        by_index = dict(zip(self.donated + self.retained, donated + retained, strict=True))
-        return [by_index[index] for index in sorted(by_index)]
+        by_index = dict(zip(self.donated + self.retained, donated + retained, strict=False))
+        return [by_index[index] for index in sorted(by_index)] + retained[len(self.retained) :]
+
+    def fetch_from_host(self, inputs: list[Any]) -> list[Any]:
+        """Brings the offloaded leaves among a program's traced inputs to the devices."""
+        return fetch_from_host(inputs, [abstract.sharding for abstract in self.abstract_inputs])
 
     def _keeps_type(self, index: int) -> bool:
         """Checks that the successor of a leaf does not gain a worker dim."""
@@ -224,8 +243,8 @@ class CustomProgram:
             self.mesh, self._batch_axes, self._options.rules
         )
         # In a training step, `cast_outer_layers` casts the layers, but not the optimizer.
-        is_training = self._analysis.is_training
-        settings = LossSettings() if is_training else get_option_settings(self._options)
+        has_precision = self._analysis.is_training or signature.copy is not None
+        settings = LossSettings() if has_precision else get_option_settings(self._options)
         fusion = self._choose_outer_fusion()
         self.outer_passes = ForwardPasses(settings, fusion, self.mesh, not self._has_rules_for_seq)
 
@@ -238,7 +257,7 @@ class CustomProgram:
 
         def step(donated: list[Any], retained: list[Any]) -> list[Any]:
             leaves = signature.ungroup_leaves(donated, retained)
-            leaves = fetch_from_host(leaves, signature.shardings)
+            leaves = signature.fetch_from_host(leaves)
             if signature.workers:
                 results = signature.workers.run(self._compute_results, leaves, returned)
             else:
@@ -261,7 +280,7 @@ class CustomProgram:
         """The trace for the signature's types. Calls reuse it, and its compiled program."""
         # Under `jax_debug_nans`, JAX would ignore the donation that the plan relies on.
         with get_compile_context(self.mesh), without_nan_checks():
-            return self.jitted.trace(*self.signature.group_leaves(self.signature.abstract_leaves))
+            return self.jitted.trace(*self.signature.group_leaves(self.signature.abstract_inputs))
 
     def lower(self) -> jax.stages.Lowered:
         """Lowers the step for the signature's types."""
@@ -351,7 +370,8 @@ class CustomProgram:
             if self.has_parts:
                 return self._run(self.trace_step(leaves), leaves)
             assert self.signature.traces is not None
-            return self._run(self.signature.traces.get(leaves, self.trace_step), leaves)
+            own_leaves = leaves[: len(self.signature.types)]
+            return self._run(self.signature.traces.get(own_leaves, self.trace_step), leaves)
         with connect_methods(self.signature.workers, leaves):  # Gives it specs and a random key.
             jaxpr = self.trace_step(leaves)
         jaxpr = with_independent_draws(jaxpr, self._analysis)
@@ -366,6 +386,8 @@ class CustomProgram:
     ) -> dict[int, Any]:
         """Evaluates the step with all passes, and returns its results by index."""
         check_ordered_effects(jaxpr, self.mesh.size)
+        if self.signature.copy:
+            return self._run_on_copy(self.signature.copy, jaxpr, leaves)
         # Move code into the losses as planned, and give the remaining layers the same precision.
         jaxpr, sites = self.signature.layout.merged.apply(jaxpr)
         aligned = Float8Alignment(cast_outer_layers(jaxpr, self._analysis), self._analysis, sites)
@@ -387,6 +409,37 @@ class CustomProgram:
             matrices=matrices, expand_gradient_calls=expand_gradient_calls, overlap=overlap
         )
         return run_step_passes(functools.partial(evaluate, jaxpr), settings)(leaves)
+
+    def _run_on_copy(self, copy: WeightCopy, jaxpr: Jaxpr, inputs: list[Any]) -> dict[int, Any]:
+        """Evaluates a step without gradients on its prepared arrays, in place of its weights."""
+        analysis = self._analysis
+        leaves = inputs[: len(self.signature.types)]
+        work = copy.work
+        if jaxpr is not analysis.trace.jaxpr:
+            work = separate_weight_work(jaxpr, analysis, list(copy.resting))
+        if work.signature == copy.work.signature:
+            prepared = copy.select_prepared(leaves, inputs[len(leaves) :])
+            specs = [abstract.sharding.spec for abstract in copy.prepared]
+            finish = work.finish
+        else:  # JAX's settings have changed the trace, so the step reads the weights themselves.
+            specs = [self.signature.layout.specs[index] for index in copy.resting]
+            shardings = [NamedSharding(self.mesh, spec) for spec in specs]
+            prepared = jax.lax.with_sharding_constraint(
+                [leaves[i] for i in copy.resting], shardings
+            )
+
+            def finish(prepared: Sequence[Any], others: dict[int, Any]) -> list[Any]:
+                weights = dict(zip(copy.resting, prepared, strict=True))
+                return work.finish(work.prepare(weights), others)
+
+        others = {index: leaf for index, leaf in enumerate(leaves) if index not in copy.resting}
+        batch = {index: others.pop(index) for index in sorted(analysis.batch_dims)}
+        results = self._run_forward(
+            lambda weights, batch, others: finish(weights, batch | others),
+            (prepared, batch, others),
+            specs,
+        )
+        return {index: results[index] for index in self.signature.result_shardings}
 
     def _evaluate_with_gradients(
         self, jaxpr: Jaxpr, replacements: dict[TracedLoss, FlatFunction], leaves: list[Any]
@@ -431,15 +484,22 @@ class CustomProgram:
             )
             others |= batch
             batch = dict(enumerate(inner_batch, start=len(leaves)))
+        return self._run_forward(_take_groups(jaxpr), (weights, batch, others), specs)
+
+    def _run_forward(
+        self, step: FlatFunction, arguments: tuple[Any, dict[int, Any], Any], specs: Sequence[P]
+    ) -> list[Any]:
+        """Calls ``step(weights, batch, others)`` with the passes for code without a gradient."""
+        analysis = self._analysis
+        weights, batch, others = arguments
         policy = self.policy
         if analysis.is_training:  # The micro-batches and the chunks are for the losses.
             policy = MemoryPolicy(stores_scores=policy.stores_scores)
-        step = _take_groups(jaxpr)
         if analysis.outer_contractions and not analysis.plain_gradient_lines:
             step = self.outer_passes.apply(step, policy)
         if policy.accumulate > 1 and not batch:
             # For a step that draws its examples, this unused array tells their number.
-            batch = {len(leaves): jnp.zeros(self.signature.forward_batch_size, bool)}
+            batch = {len(analysis.leaves): jnp.zeros(self.signature.forward_batch_size, bool)}
         return run_in_micro_batches(
             step,
             (weights, batch, others),

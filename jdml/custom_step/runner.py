@@ -5,8 +5,9 @@ The caller's arrays are on the user's mesh. The program runs on the planner's, w
 devices, but Auto axes with standard names such as "data" and "fsdp".
 """
 
+import functools
 import weakref
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import Any, NamedTuple
 
 import jax
@@ -20,14 +21,19 @@ from jdml.custom_step.memory import CompiledCustomStep
 from jdml.custom_step.nans import run_checked
 from jdml.custom_step.processes import ProcessArguments, WorkerScalars
 from jdml.custom_step.program import CustomProgram, ProgramSignature
+from jdml.custom_step.reading.copy import WeightCopy
+from jdml.custom_step.reading.roles import find_model_leaves
 from jdml.custom_step.specs import get_mesh_sharding
 from jdml.runtime import order
-from jdml.sharding.multihost.arrays import is_global, spans_all_processes
+from jdml.runtime.kept_copies import get_copies, release_copies
+from jdml.sharding.multihost.arrays import is_deleted, is_global, spans_all_processes
 from jdml.sharding.platforms import platform
 from jdml.step.calls.arguments import CallArguments
 from jdml.step.calls.donation import copy_aliased_arrays
 from jdml.step.state.offload import move_array
 from jdml.train.saving.worker_states import follow_worker_state
+
+_MAX_SHARED_BYTES = 2**16
 
 
 class _MovedWeight(NamedTuple):
@@ -84,6 +90,13 @@ class StepRunner:
         self.has_run = False
         # `successors` maps each leaf of the state to the result with its new value.
         self._read_only = analysis.weights - analysis.successors.keys()
+        self._trains = analysis.is_training
+        self._caches: Collection[int] = ()
+        self._shared_state: Collection[int] = ()
+        if not self._trains:
+            self._read_only = find_model_leaves(analysis)
+            self._caches = signature.copy.caches if signature.copy else ()
+            self._shared_state = _find_shared_state(signature)
         self._moved: dict[int, _MovedWeight] = {}  # by leaf index
 
         # Simulated CPU devices can deadlock if several steps with collectives are queued. Each call
@@ -109,6 +122,8 @@ class StepRunner:
         """Checks that moving these leaves would not undo a sharding chosen since planning."""
         for index in indices:
             if index in self._batch_dims or index in self._analysis.step.pinned_leaves:
+                continue
+            if index in self._caches:
                 continue
             leaf = leaves[index]
             sharding = get_mesh_sharding(leaf)
@@ -164,7 +179,8 @@ class StepRunner:
         """Places one leaf. The copy of a read-only weight is reused while the original exists."""
         if self._was_moved(index, leaf):
             return self._moved[index].on_mesh
-        if index in self._batch_dims and _needs_only_new_spec(leaf, self._shardings[index]):
+        is_passing = index in self._batch_dims or index in self._shared_state
+        if is_passing and _needs_only_new_spec(leaf, self._shardings[index]):
             return relabel_array(leaf, self._shardings[index])
         on_mesh = move_array(leaf, self._shardings[index])
         # A NumPy array may change in place, so only the copy of a JAX array stays valid.
@@ -186,6 +202,10 @@ class StepRunner:
         if self._last_result is not None and not self._last_result.is_deleted():
             self._last_result.block_until_ready()
         inputs = signature.user_mesh.to_planner(leaves) if self._changes_mesh else leaves
+        if self._trains:
+            release_copies()
+        elif signature.copy:
+            inputs = [*inputs, *self._get_copy(signature.copy, leaves, inputs)]
         if jax.debug_nans.value or jax.debug_infs.value:
             computed = run_checked(program, inputs)
         else:
@@ -197,6 +217,39 @@ class StepRunner:
         if self._changes_mesh:
             computed = signature.user_mesh.to_user(computed)
         return self.collect_results(computed, leaves)
+
+    def _get_copy(
+        self, copy: WeightCopy, leaves: Sequence[Any], inputs: Sequence[Any]
+    ) -> list[jax.Array]:
+        """Returns the copy of the weights, which an earlier call may have made."""
+        make = functools.partial(copy.make, inputs)
+        if not (copy.is_kept and copy.sources):
+            return make()
+        sources = [leaves[index] for index in copy.sources]
+        # The program does not read the originals, so JAX would not notice that one was donated.
+        if any(map(is_deleted, sources)):
+            release_copies()
+        return get_copies(copy.recipe, sources, make)
+
+    def leave_in_place(
+        self, results: list[Any], leaves: Sequence[Any], misplaced: Sequence[int]
+    ) -> list[Any]:
+        """Undoes the moves of :meth:`place` in the results of a step without gradients.
+
+        An NNX model then keeps its arrays, and its random streams stay on its mesh.
+        """
+        if self._trains or not misplaced:
+            return results
+        results = list(results)
+        moved = set(misplaced)
+        for result, index in self._analysis.reused.items():
+            if index in moved:
+                results[result] = leaves[index]
+        for index in moved.intersection(self._shared_state):
+            if get_mesh_sharding(leaves[index]) and leaves[index].sharding.is_fully_replicated:
+                result = self._analysis.successors[index]
+                results[result] = _return_to(results[result], leaves[index].sharding)
+        return results
 
     def collect_results(self, computed: Sequence[Any], leaves: Sequence[Any]) -> list[Any]:
         """Adds the unchanged leaves, which a program does not return, to its results."""
@@ -245,11 +298,28 @@ def _locate_results(signature: ProgramSignature) -> list[int]:
 
 
 def _needs_only_new_spec(leaf: Any, planned: NamedSharding) -> bool:
-    """Checks for a spec that differs only in its spelling, as by an axis of size 1."""
+    """Checks for a sharding that differs only in its spelling, as by an axis of size 1."""
     sharding = getattr(leaf, "sharding", None)
-    if not isinstance(sharding, NamedSharding) or sharding.mesh != planned.mesh:
+    if not isinstance(sharding, NamedSharding):
         return False
     return leaf.committed and sharding.is_equivalent_to(planned, leaf.ndim)
+
+
+def _return_to(array: jax.Array, sharding: NamedSharding) -> jax.Array:
+    if _needs_only_new_spec(array, sharding):
+        return relabel_array(array, sharding)
+    return move_array(array, sharding)
+
+
+def _find_shared_state(signature: ProgramSignature) -> set[int]:
+    """Returns the small state that a sampler may share with training, such as random streams."""
+    analysis = signature.layout.analysis
+    shared = set()
+    for index in analysis.changed_leaves - signature.batch_dims.keys():
+        is_small = analysis.leaves[index].num_bytes <= _MAX_SHARED_BYTES
+        if is_small and signature.shardings[index].is_fully_replicated:
+            shared.add(index)
+    return shared
 
 
 def _find_smallest_result(signature: ProgramSignature) -> int:

@@ -68,7 +68,7 @@ def find_step_positions(analysis: StepAnalysis, mesh: Mesh) -> Positions | None:
     return find_positions(graph, mesh.shape[SEQ], count_batch_shards(mesh))
 
 
-def _choose_batch_specs(analysis: StepAnalysis, mesh: Mesh) -> dict[int, P]:
+def choose_batch_specs(analysis: StepAnalysis, mesh: Mesh) -> dict[int, P]:
     """Returns the spec of each leaf of the batch."""
     axes = tuple(axis for axis in get_batch_axes(mesh) if mesh.shape[axis] > 1)
     positions = find_step_positions(analysis, mesh)
@@ -116,7 +116,7 @@ def choose_specs(
         specs = annotations.read_specs(others) | _to_planner_specs(by_rules, user)
     else:
         specs = annotations.read_specs(paths)
-    specs |= _choose_batch_specs(analysis, mesh)
+    specs |= choose_batch_specs(analysis, mesh)
     # State starts in the layout in which the step returns it, so that one program serves all calls.
     pinned_results = _to_planner_specs(analysis.trace.pinned_results, user)
     for index, result in analysis.successors.items():  # each state leaf, and its new value

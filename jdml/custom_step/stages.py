@@ -149,7 +149,8 @@ def _describe_arguments(
     """Returns JAX's ``args_info`` for a call, with a ``State`` for an argument with NNX objects."""
     step = signature.layout.analysis.step
     leaves = []
-    for leaf, info in zip(signature.ungroup_leaves(*program.args_info[0]), step.infos, strict=True):
+    inputs = signature.ungroup_leaves(*program.args_info[0])
+    for leaf, info in zip(inputs[: len(step.infos)], step.infos, strict=True):
         leaves.append(dataclasses.replace(leaf, donated=info.is_donated))
     variables, args = step.structure.unflatten(leaves)
     traced = set(range(len(args))).difference(static)

@@ -25,7 +25,7 @@ from jdml.compiler.reports.messages import describe_memory
 from jdml.compiler.step_plan import LosingCandidate, StepPlan
 from jdml.runtime.wording import format_bytes
 from jdml.step.options import CompileOptions, Variant
-from jdml.step.roles import Roles, TrainingRoles
+from jdml.step.roles import ForwardRoles, Roles, TrainingRoles
 from jdml.step.search import Winner, search
 from jdml.step.stored_plans import identify_step, recall_plan, store_plan
 
@@ -128,7 +128,7 @@ class CompiledProgram[PlannedStepT: PlannedStep]:
         min_bytes = 0.0
         if compiled is self.executable and self._measurement:
             min_bytes = self._measurement.peak_bytes  # the largest of all processes
-        return read_memory_use(compiled, kinds, self._options.budget, min_bytes)
+        return read_memory_use(compiled, kinds, self._options.budget, min_bytes, self._unread_bytes)
 
     def describe(self, memory: MemoryUse | None = None) -> list[str]:
         """Returns the messages on the step's memory and on a fallback.
@@ -142,6 +142,10 @@ class CompiledProgram[PlannedStepT: PlannedStep]:
             lines.append(describe_fallback(self.fallback_reason))
         return lines
 
+    @property
+    def _unread_bytes(self) -> int:
+        return (self.roles.unread_bytes or 0) if isinstance(self.roles, ForwardRoles) else 0
+
     def _describe_size(self, memory: MemoryUse | None) -> str:
         budget = self._options.budget
         measurement = self._measurement
@@ -150,6 +154,9 @@ class CompiledProgram[PlannedStepT: PlannedStep]:
             if memory:
                 clause += f"; a step needs {format_bytes(memory.peak_bytes)} on a device"
         else:
+            measurement = measurement._replace(
+                peak_bytes=measurement.peak_bytes + self._unread_bytes
+            )
             if memory:
                 measurement = measurement._replace(peak_bytes=memory.peak_bytes, is_estimated=False)
             clause = measurement.describe_use(budget)

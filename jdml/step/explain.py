@@ -81,6 +81,7 @@ class ExplainedStep:
       execution_lines: The messages on its codecs, and on rewrites outside of the losses.
       weights: The table of its weights.
       has_gradients: False for an evaluation or a sampler.
+      copy_seconds: The estimated time in which each call first copies the weights; None if unknown.
       may_compile: False if compiling could wait for processes that have not called ``explain``.
     """
 
@@ -96,6 +97,7 @@ class ExplainedStep:
     execution_lines: Sequence[str] = ()
     weights: Explanation
     has_gradients: bool = True
+    copy_seconds: float | None = 0.0
     may_compile: bool = True
 
 
@@ -179,11 +181,11 @@ def _estimate_time(
 
 def _get_seconds(step: ExplainedStep, time: StepTime | None) -> float | None:
     """Returns the estimate, unless it may count only one of a sampler's many iterations."""
-    if time is None:
+    if time is None or step.copy_seconds is None:
         return None
     # JAX cannot differentiate such a loop in reverse mode, so it is a small part of training.
     has_open_loop = any("of unknown length" in phrase for phrase in time.unpriced)
-    return None if has_open_loop and not step.has_gradients else time.seconds
+    return None if has_open_loop and not step.has_gradients else time.seconds + step.copy_seconds
 
 
 def _describe_loss(loss: ExplainedLoss) -> list[str]:

@@ -23,9 +23,9 @@ class Report:
       lines: One sentence for each choice.
       weights: The table of the weights' specs, which can also ``draw`` itself.
       setup: The versions, devices, XLA options and kernels, for a bug report.
-      seconds: The estimated time of one call. It is unknown if a step without gradients has a loop
-        of unknown length, as a sampler in ``while_loop`` does.
-      time: The parts of the estimate. Its ``unpriced`` lists what the estimate cannot see.
+      seconds: The estimated time of one call, with any copy of the weights that each call makes.
+        It is unknown if a step without gradients has a ``while_loop`` of unknown length.
+      time: The parts of the estimate, without that copy. Its ``unpriced`` lists what it cannot see.
       num_examples: The size of the global batch, or of the largest if there are several.
       memory: The memory of the compiled step on a device, by kind, with the limit.
       candidates: The forms of the step that have lost: first those that were compiled, and then up

@@ -66,12 +66,14 @@ class ForwardRoles(Roles):
       could_use_tiles: Tells whether a lowered step stores attention scores that tiling would avoid.
       refusal: The parts of the error for a step that is too large.
       starts_chunked: Whether to try only steps with chunks, because the training step has them.
+      unread_bytes: If the step reads a copy of the weights, the size of the originals on a device.
     """
 
     micro_batch_counts: Sequence[int]
     could_use_tiles: Callable[[Any], bool]
     refusal: ForwardRefusal
     starts_chunked: bool = False
+    unread_bytes: int | None = None
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True, eq=False)

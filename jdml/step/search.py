@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 
 from jax.sharding import Mesh
 
+from jdml.compiler.costs.chips.device_memory import MemoryBudget
 from jdml.compiler.planning.loop.baseline import Baseline
 from jdml.compiler.planning.loop.candidates import Candidate
 from jdml.compiler.planning.loop.forward import ForwardSpace
@@ -81,6 +82,10 @@ class _SearchSpaces:
             baseline = self._make_baseline(variant)
             return TrainingSpace(baseline, budget, move_to, name, roles.later_batch)
         if budget is not None and isinstance(roles, ForwardRoles):
+            if roles.unread_bytes is not None:
+                # A copy is optional, so it must not take the room of any other array.
+                free_bytes = budget.usable - roles.unread_bytes
+                budget = MemoryBudget(limit=free_bytes, usable=free_bytes)
             return ForwardSpace(
                 build,
                 mesh,

@@ -217,6 +217,7 @@ class DataflowGraph:
       jaxpr: The traced function.
       enters_shard_maps: Whether the graph includes the bodies of ``shard_map`` calls, with
         per-shard shapes. If so, the dataflow is valid but the dimension groups are unreliable.
+      while_iterations: The number of times that the body of a ``while_loop`` counts.
       array_by_var: The array of each variable. If several calls share a body, the last call wins.
       literals: The value of each array that represents a literal.
       weights: The arguments that are weights, in pytree leaf order.
@@ -241,8 +242,11 @@ class DataflowGraph:
       sizes: The size of each dim, indexed by ``DimId``.
     """
 
-    def __init__(self, jaxpr: Jaxpr, enters_shard_maps: bool = False) -> None:
+    def __init__(
+        self, jaxpr: Jaxpr, enters_shard_maps: bool = False, while_iterations: int = 1
+    ) -> None:
         self.jaxpr, self.enters_shard_maps = jaxpr, enters_shard_maps
+        self.while_iterations = while_iterations
         self.array_by_var: dict[Var, GraphArray] = {}
         self.literals: dict[GraphArray, Any] = {}
         self.weights: list[GraphArray] = []

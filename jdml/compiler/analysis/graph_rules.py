@@ -469,12 +469,13 @@ def _scan_rule(op: RuleContext) -> None:
 
 
 def _while_rule(op: RuleContext) -> None:
-    """Handles a while loop. The trip count is unknown, so the body is counted once."""
+    """Handles a while loop. The trip count is unknown, so the graph's assumption counts."""
     body_start = op.params["cond_nconsts"]
     carries_start = body_start + op.params["body_nconsts"]
     carries = _add_carries(op, op.operands[carries_start:])
     op.add_body("cond_jaxpr", op.operands[:body_start] + carries)
-    outputs = op.add_body("body_jaxpr", op.operands[body_start:carries_start] + carries)
+    arguments = op.operands[body_start:carries_start] + carries
+    outputs = op.add_body("body_jaxpr", arguments, op.graph.while_iterations)
     op.link(outputs, carries, "carry", stacked=())
     op.link(carries, op.results)
 

@@ -97,9 +97,11 @@ def rebuild_graph(graph: DataflowGraph, jaxpr: Jaxpr) -> DataflowGraph:
     return new
 
 
-def build_graph(jaxpr: Jaxpr, enters_shard_maps: bool = False) -> DataflowGraph:
+def build_graph(
+    jaxpr: Jaxpr, enters_shard_maps: bool = False, while_iterations: int = 1
+) -> DataflowGraph:
     """Builds the graph of a jaxpr, in which no argument is marked as a weight or a batch yet."""
-    graph = DataflowGraph(jaxpr, enters_shard_maps)
+    graph = DataflowGraph(jaxpr, enters_shard_maps, while_iterations)
     graph.scope.arguments = [graph.new_array(aval) for aval in jaxpr.in_avals]
     graph.results = add_jaxpr(graph, jaxpr, graph.scope)
     return graph

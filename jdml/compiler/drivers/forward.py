@@ -43,6 +43,7 @@ class ForwardPasses:
             self._settings,
             stores_scores=policy.stores_scores and self._may_store_scores,
             on_attention_report=self._keep_report,
+            updates_in_place=policy.is_optimized,
             num_chunks=policy.num_chunks,
         )
         return run_loss_passes(function, settings)

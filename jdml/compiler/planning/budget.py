@@ -8,6 +8,7 @@ import jax
 from jdml._typing import PyTree
 from jdml.compiler.costs.chips.device_memory import MemoryBudget, count_other_array_bytes
 from jdml.compiler.options import PlanOptions
+from jdml.runtime.kept_copies import release_copies
 from jdml.runtime.wording import format_bytes
 
 _NOTABLE_SHARE = 0.1
@@ -28,6 +29,7 @@ def compute_available_budget(
     Only ``usable`` shrinks. ``limit`` is unchanged, so no step is rejected because of arrays that
     the program may still free.
     """
+    release_copies()  # They would count as other arrays, although no step has to wait for them.
     budget = options.budget(devices)
     negligible_bytes = _NEGLIGIBLE_SHARE * budget.usable
     other_bytes = count_other_array_bytes(devices, jax.tree.leaves(step_arrays), negligible_bytes)

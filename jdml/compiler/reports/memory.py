@@ -15,6 +15,7 @@ from jdml.sharding.programs.unreadable import reading
 
 MemoryKind = Literal[
     "weights",
+    "copy of the weights",
     "optimizer state",
     "other state",
     "batch",
@@ -32,10 +33,11 @@ class MemoryUse:
     """The memory of a compiled step on one device.
 
     Attributes:
-      by_kind: The bytes of ``"weights"``, ``"optimizer state"``, ``"other state"`` (such as EMAs,
-        batch statistics or a cache), ``"batch"``, ``"other arguments"`` (with any padding),
-        ``"results"`` that reuse no donated argument, and ``"temporaries"`` (such as activations and
-        gradients). It omits arrays in host memory, and arguments that the step does not use.
+      by_kind: The bytes of ``"weights"``, a sampler's ``"copy of the weights"``,
+        ``"optimizer state"``, ``"other state"`` (such as EMAs, batch statistics or a cache),
+        ``"batch"``, ``"other arguments"`` (with any padding), ``"results"`` that reuse no donated
+        argument, and ``"temporaries"`` (such as activations and gradients). It omits arrays in host
+        memory, and arguments that the step neither uses nor copies.
       limit_bytes: The most that a step may need, or None if the memory is not checked.
       usable_bytes: What the planner aims to stay within: the limit without a safety margin and the
         program's other arrays. None if the memory is not checked.
@@ -65,6 +67,7 @@ def read_memory_use(
     argument_kinds: Sequence[MemoryKind],
     budget: MemoryBudget | None,
     min_bytes: float = 0,
+    copied_bytes: int = 0,
 ) -> MemoryUse:
     """Returns the compiler's sizes, with its arguments divided by their compiled shardings.
 
@@ -73,6 +76,7 @@ def read_memory_use(
       argument_kinds: The kind of each leaf of its arguments.
       budget: The memory per device, if it is checked.
       min_bytes: The step's size in the process where it is largest, if that is known.
+      copied_bytes: The size of the weights of which the program reads only a copy.
 
     Raises:
       UnreadableProgram: the compiler reports no sizes.
@@ -89,6 +93,7 @@ def read_memory_use(
     by_kind["results"] = int(sizes.results)
     # Each process tunes its own kernels, and so may need other temporaries.
     by_kind["temporaries"] = sizes.temporaries + math.ceil(max(min_bytes - sum(sizes), 0))
+    by_kind["weights"] += copied_bytes
     if budget is None:
         return MemoryUse(by_kind, None, None)
     return MemoryUse(by_kind, int(budget.limit), int(budget.usable))

@@ -77,11 +77,13 @@ class CustomStepUnderTest(StepUnderTest):
     ) -> StepRun:
         with without_warnings(), jax.set_mesh(None):
             program = TappedProgram(self._program, change_plan)
-            lower = functools.partial(program.with_taps.lower, self._leaves)
+            copy = program.signature.copy
+            inputs = self._leaves + (copy.make(self._leaves) if copy else [])
+            lower = functools.partial(program.with_taps.lower, inputs)
             size = measure_memory(lower, self.mesh, limit, self.mesh.is_multi_process).peak_bytes
             if size > limit:
                 raise ComparisonTooLargeError(size)
-            results, taps = jax.block_until_ready(program.with_taps(self._leaves))
+            results, taps = jax.block_until_ready(program.with_taps(inputs))
             names = OutcomeNames(program.signature, taps)
             codec_notes = measure_codecs(exchange, program, names, taps)
             gradients = {name: taps[tap] for tap, name in names.gradients.items()}

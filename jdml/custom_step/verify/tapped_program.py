@@ -27,7 +27,6 @@ from jdml.custom_step.verify.taps import (
     mark,
     select,
 )
-from jdml.step.state.offload import fetch_from_host
 from jdml.tracing.call import trace_call
 
 _TAPS = -1  # The taps are returned under an index that no result of the step has.
@@ -56,7 +55,7 @@ class TappedProgram(CustomProgram):
         signature = self.signature
 
         def step(leaves: list[Any]) -> tuple[dict[int, Any], Taps]:
-            leaves = fetch_from_host(leaves, signature.shardings)
+            leaves = signature.fetch_from_host(leaves)
             if signature.workers:
                 returned = [*signature.result_shardings, _TAPS]
                 results = signature.workers.run(self._compute_results, leaves, returned)

@@ -30,6 +30,7 @@ from jdml.compiler.gradient_passes.differentiation import Metrics
 from jdml.compiler.xla_options import CompilerOptions
 from jdml.runtime import order
 from jdml.runtime.garbage import collecting_rarely
+from jdml.runtime.kept_copies import release_copies
 from jdml.runtime.watchdog import set_status
 from jdml.sharding.batches.samples import resolve_sample_dims
 from jdml.sharding.multihost.arrays import put_local_shards, spans_all_processes
@@ -622,6 +623,7 @@ def run_step(
       retry: For a program's first call, calls another program in its place, if it fails to load.
       state, batch: The arrays of the call.
     """
+    release_copies()  # A sampler's copy of the weights would take the step's memory.
     step.monitor_before_call()
     try:
         new_state, metrics = call()

@@ -1,0 +1,79 @@
+"""Shows which arguments a function without gradients returns unchanged.
+
+``nnx.remat`` returns all variables of its module, and ``nnx.scan`` then stacks them again. The
+weights of such a model look like new state, although they are only read. Without a backward pass a
+checkpoint has no effect, so it can be inlined. JAX then drops what a loop only passes through.
+"""
+
+import functools
+from typing import Any
+
+import jax
+from jax.extend.core import Jaxpr, JaxprEqn
+
+from jdml.tracing.dataflow import filter_variables
+from jdml.tracing.interpret import bind_with_bodies, evaluate, is_plain_call, use_source_info
+from jdml.tracing.primitives import (
+    GRADIENT_CALL,
+    OpKind,
+    get_equation_params,
+    get_op_kind,
+    is_checkpoint,
+)
+from jdml.tracing.walk import get_bodies, walk_equations
+
+
+def forward_unchanged(jaxpr: Jaxpr) -> Jaxpr:
+    """Returns an equivalent jaxpr in which no checkpoint hides an unchanged array.
+
+    A jaxpr with a recorded loss or a recomputing backward pass is returned as it is.
+    """
+    equations = list(walk_equations(jaxpr))
+    if not any(map(_hides_unchanged, equations)) or any(map(_is_for_gradient, equations)):
+        return jaxpr
+    return jax.make_jaxpr(functools.partial(_evaluate, jaxpr))(*jaxpr.in_avals)
+
+
+def _is_for_gradient(equation: JaxprEqn) -> bool:
+    if is_checkpoint(equation):
+        return bool(get_equation_params(equation).get("differentiated"))
+    return equation.primitive.name == GRADIENT_CALL
+
+
+def _hides_unchanged(equation: JaxprEqn) -> bool:
+    if not is_checkpoint(equation):
+        return False
+    body = get_bodies(equation)[0].jaxpr
+    return not set(body.invars).isdisjoint(filter_variables(body.outvars))
+
+
+def _evaluate(jaxpr: Jaxpr, *arguments: Any) -> list[Any]:
+    return evaluate(jaxpr, arguments, _trace_again)
+
+
+def _trace_again(equation: JaxprEqn, operands: list[Any]) -> list[Any] | None:
+    bodies = [body.jaxpr for body in get_bodies(equation)]
+    nested = (inner for body in bodies for inner in walk_equations(body))
+    if not _hides_unchanged(equation) and not any(map(_hides_unchanged, nested)):
+        return None
+    functions = [functools.partial(_evaluate, body) for body in bodies]
+    kind = get_op_kind(equation)
+    with use_source_info(equation):
+        if is_plain_call(equation) or is_checkpoint(equation):
+            return functions[0](*operands)
+        if kind is OpKind.WHILE:
+            return _bind_while(equation, operands)
+        if kind in (OpKind.SCAN, OpKind.COND) and not equation.params.get("branches_platforms"):
+            return bind_with_bodies(equation, functions, operands)
+    return None
+
+
+def _bind_while(equation: JaxprEqn, operands: list[Any]) -> list[Any]:
+    params = equation.params
+    start = params["cond_nconsts"]
+    end = start + params["body_nconsts"]
+    return jax.lax.while_loop(
+        lambda carries: _evaluate(params["cond_jaxpr"], *operands[:start], *carries)[0],
+        lambda carries: _evaluate(params["body_jaxpr"], *operands[start:end], *carries),
+        operands[end:],
+    )
