@@ -111,8 +111,8 @@ def read_into[Name: Hashable](
             list(pool.map(lambda request: copy(*request), requests))
     else:
         for name, wanted in targets.items():
-            for index, view in wanted:
-                view[...] = _read_block(checkpoint, name, stored, index)
+            for index, _ in wanted:
+                copy(name, index)
 
 
 def to_tensor_index(stored: Stored, bounds: Bounds) -> Index:
