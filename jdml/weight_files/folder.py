@@ -70,7 +70,7 @@ class Place(NamedTuple):
         """Reads ``tensor.reshape(shape)[index]``; from a bucket, in one request."""
         if scheme_of(self.path) or is_sub_byte(DTYPES[self.entry.dtype]):
             return fetch_slice(self.path, self.entry, shape, index)
-        with self.path.open("rb") as file:
+        with open(self.path, "rb", buffering=0) as file:  # a buffer would read the other shards
             return read_slice(file, self.entry, shape, index)
 
 

@@ -195,10 +195,15 @@ def _gather(x: jax.Array, ranges: Mapping[int, tuple[int, int]]) -> np.ndarray:
         if part.size and corner not in seen:
             seen.add(corner)
             if device in local_data:
-                starts = [s.start for s in in_shard]
-                part[...] = jax.lax.dynamic_slice(local_data[device], starts, part.shape)
+                starts = np.array([s.start for s in in_shard], np.int32)
+                part[...] = _slice_shard(local_data[device], starts, part.shape)
             holders.add(device.process_index)
     return _merge_across_processes(block) if is_global(x) and holders != {0} else block
+
+
+@functools.partial(jax.jit, static_argnums=2)
+def _slice_shard(shard: jax.Array, starts: jax.Array, shape: tuple[int, ...]) -> jax.Array:
+    return jax.lax.dynamic_slice(shard, list(starts), shape)
 
 
 def _merge_across_processes(block: np.ndarray) -> np.ndarray:

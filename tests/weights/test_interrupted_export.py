@@ -75,7 +75,8 @@ def test_the_next_export_removes_what_a_killed_one_has_left(tmp_path):
     assert sorted(os.listdir(out)) == ["model.safetensors", "next.safetensors", "notes.txt"]
 
 
-def test_two_processes_check_their_weights_together(tmp_path):
-    program = PROGRAM.with_name("two_hosts_program.py")
+@pytest.mark.parametrize("name", ["two_hosts_program.py", "stacked_program.py"])
+def test_two_processes_check_their_weights_together(tmp_path, name):
+    program = PROGRAM.with_name(name)
     done = run("-m", "jdml", "launch", "-n", "2", "--", *RENUMBERED, program, tmp_path)
     assert done.returncode == 0, done.stdout + done.stderr

@@ -105,6 +105,11 @@ def test_what_does_not_fit_is_named(source, options, words):
         jdml.load(LINEAR.create, source, **options)
 
 
+def test_a_tensor_fills_the_start_of_a_grown_shard():
+    model = jdml.load({"b": drawn(8)}, {"b": drawn(5)}, grow="b")
+    np.testing.assert_array_equal(model["b"], [*drawn(5), *drawn(8)[5:]])
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["dict", "run", "orbax"])
 def test_a_grown_vocabulary_keeps_its_trained_rows(kind, tmp_path):

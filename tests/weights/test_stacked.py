@@ -16,7 +16,7 @@ from safetensors.numpy import load_file
 
 import jdml
 from jdml.weight_files import write_arrays
-from jdml.weights.loading import assembled_shards
+from jdml.weights.loading import assembled_shards, uncommitted
 from tests.weights.stacked import (
     EXPERTS,
     GROUPS,
@@ -72,6 +72,14 @@ def test_each_shard_gets_its_part_of_a_fused_tensor(
     specs = dict.fromkeys(expected, spec)
     model = check_round_trip(source, expected, tmp_path, table, mesh=mesh, specs=specs)
     assert all(array.sharding.spec == spec for array in model.values())
+
+
+def test_a_single_accelerator_gets_an_ordinary_array_in_blocks(monkeypatch):
+    monkeypatch.setattr(uncommitted, "platform", lambda: "gpu")
+    monkeypatch.setattr(write_arrays, "_BLOCK", 3 * UP["layers.0.up.weight"].nbytes)
+    model = jdml.load(zeros_like(scanned(UP)), UP, **TABLE)
+    assert not model["layers/up/kernel"].committed
+    np.testing.assert_equal(jax.device_get(model), scanned(UP))
 
 
 def test_square_tensors_are_joined_along_their_outputs(tmp_path):
@@ -176,6 +184,10 @@ MISTAKES = {
     "split='up' has no effect": (SOURCE, {"split": {"up": ["a", "b"]}}),
     "cannot divide layers/qkv/kernel": (fused(SOURCE), {"split": SPLIT | {"qkv": ["q", "k"]}}),
     "the model has no layers/w/": (fused(SOURCE), {"split": SPLIT | {"qkv": ["q", "k", "w"]}}),
+    "and another tensor fill layers/k/": (
+        fused(SOURCE) | published(range(4), "k"),
+        {"split": SPLIT},
+    ),
     "3 times, which does not": (fused(SOURCE), {"split": SPLIT | {"qkv": SPLIT["qkv"] * 3}}),
     "stack.*a pattern": (SOURCE, {"stack": 0}),
     "split.*that list repeated": (SOURCE, {"split": {"qkv": ["q", "q", "k", "v"]}}),
@@ -197,6 +209,8 @@ def test_a_joined_array_needs_all_parts_and_the_order_of_square_ones():
     model = scanned(fused(SOURCE))
     with pytest.raises(ValueError, match="the source has no layers/q/kernel"):
         jdml.load(model, source, **TABLE, split=QKV, missing_ok=True)
+    with pytest.raises(ValueError, match="needs layers/0/k/kernel"):
+        jdml.load(model, SOURCE, **TABLE, split=SPLIT, skip="/k/")
     source = {f"{part}/kernel": tensor(part, (4, 4)) for part in "qkvo"}
     model = {"qkv/kernel": np.zeros((4, 12)), "o/kernel": np.zeros((4, 4))}
     with pytest.raises(ValueError, match="square ones are not: qkv/kernel"):

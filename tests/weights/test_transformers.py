@@ -1,5 +1,6 @@
-"""A BERT of transformers is loaded as the error proposes, fine-tuned, and given back."""
+"""Models of transformers are loaded as the error proposes, fine-tuned, and given back."""
 
+import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
@@ -79,3 +80,50 @@ def test_transformers_computes_the_outputs_of_a_fine_tuned_export(tmp_path):
     logits = tuned(torch.tensor(ids)).logits.detach().numpy()
     np.testing.assert_allclose(logits, trainer.predict(ids), atol=1e-5)
     assert abs(logits - before).max() > 0.1
+
+
+class DecoderLayer(nnx.Module):
+    def __init__(self, rngs):
+        self.norm1, self.norm2 = (nnx.LayerNorm(16, epsilon=1e-5, rngs=rngs) for _ in range(2))
+        self.attention = nnx.MultiHeadAttention(2, 16, decode=False, rngs=rngs)
+        self.up, self.down = nnx.Linear(16, 64, rngs=rngs), nnx.Linear(64, 16, rngs=rngs)
+
+    def __call__(self, x):
+        x += self.attention(self.norm1(x), mask=nnx.make_causal_mask(x[..., 0]))
+        return x + self.down(nnx.gelu(self.up(self.norm2(x))))
+
+
+class ScannedDecoder(nnx.Module):
+    def __init__(self):
+        rngs = nnx.Rngs(0)
+        self.tokens, self.positions = (nnx.Embed(n, 16, rngs=rngs) for n in (50, 6))
+        keys = jax.random.split(rngs(), 11)
+        self.layers = nnx.vmap(lambda key: DecoderLayer(nnx.Rngs(key)))(keys)
+        self.norm = nnx.LayerNorm(16, epsilon=1e-5, rngs=rngs)
+
+    def __call__(self, ids):
+        x = self.tokens(ids) + self.positions(jnp.arange(ids.shape[1]))
+        scan = nnx.scan(lambda x, layer: layer(x), in_axes=(nnx.Carry, 0), out_axes=nnx.Carry)
+        return self.tokens.attend(self.norm(scan(x, self.layers)))
+
+
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")
+def test_gpt2_is_loaded_into_scanned_layers_and_exported_with_fused_qkv(tmp_path):
+    torch, transformers = pytest.importorskip("torch"), pytest.importorskip("transformers")
+    torch.manual_seed(0)
+    config = transformers.GPT2Config(vocab_size=50, n_positions=6, n_embd=16, n_layer=11, n_head=2)
+    original = transformers.GPT2LMHeadModel(config).eval()
+    for weight in original.parameters():  # so that no two norms or biases are equal
+        weight.data += 0.1 * torch.randn_like(weight)
+    source, out = tmp_path / "source", tmp_path / "out"
+    original.save_pretrained(source)
+
+    ids = np.random.default_rng(0).integers(50, size=(8, 6))
+    table = pasted(error_of(ScannedDecoder, source))
+    model = jdml.load(ScannedDecoder, source, **table)
+    # Both compute in float32, and sum in different orders.
+    np.testing.assert_allclose(model(ids), original(torch.tensor(ids)).logits.detach(), atol=1e-5)
+    model = jax.tree.map(lambda weight: 1.1 * weight, model)
+    jdml.export(model, out, like=source, **table)
+    tuned = transformers.AutoModelForCausalLM.from_pretrained(out)
+    np.testing.assert_allclose(model(ids), tuned(torch.tensor(ids)).logits.detach(), atol=1e-5)

@@ -4,7 +4,7 @@ A tensor is a whole array, one layer of a stacked array, a part of either, or se
 joined. Every process must make the same calls, and only process 0 gets the values.
 """
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import NamedTuple
 
 import jax
@@ -15,6 +15,7 @@ from jdml.train.saving.digest import digest_inputs
 from jdml.weight_files.tensor_layout import Stored
 from jdml.weight_files.write_arrays import blocks_of, blocks_of_layer
 from jdml.weights.assembly import Fusion
+from jdml.weights.conversion import convert_dtype, is_lossless
 
 
 class ArrayLayer(NamedTuple):
@@ -89,11 +90,6 @@ class ModelTensor(NamedTuple):
                 joined[self.fusion.select(self.fusion.get_positions(part))] = _gather(layer)
             yield joined
 
-    def blocks_in_any_order(self) -> Iterator[np.ndarray]:
-        """Like :meth:`blocks`, but faster, for a check of each value by itself."""
-        array = self.layers[0].array
-        return blocks_of(array, range(array.ndim)) if self.is_whole_array else self.blocks()
-
     def flatten(self) -> np.ndarray:
         """Returns all values in row-major order."""
         return np.concatenate([block.ravel() for block in self.blocks()])
@@ -106,9 +102,34 @@ class ModelTensor(NamedTuple):
         return run_on_rank0(lambda: np.array_equal(first, second))
 
 
+def find_overflowing(tensors: Mapping[str, ModelTensor]) -> list[str]:
+    """Returns the tensors whose values overflow their dtype; all processes get the result."""
+    # Whole arrays are faster to fetch than their layers, and usually none overflows.
+    arrays = {}
+    for tensor in tensors.values():
+        for layer in tensor.layers:
+            if not is_lossless(layer.array.dtype, tensor.dtype):
+                arrays[f"{layer.name} {tensor.dtype}"] = layer.array, tensor.dtype
+    in_arrays = [
+        key for key, (x, dtype) in arrays.items() if _overflow(blocks_of(x, range(x.ndim)), dtype)
+    ]
+    suspects = run_on_rank0(lambda: in_arrays)
+    found = []
+    for name, tensor in tensors.items():
+        is_suspect = any(f"{layer.name} {tensor.dtype}" in suspects for layer in tensor.layers)
+        if is_suspect and (tensor.is_whole_array or _overflow(tensor.blocks(), tensor.dtype)):
+            found.append(name)
+    return run_on_rank0(lambda: found)
+
+
 def are_equal(first: jax.Array, second: jax.Array) -> bool:
     """Compares two arrays in any shardings by their digests."""
     return len(set(digest_inputs({"first": first, "second": second}).values())) == 1
+
+
+def _overflow(blocks: Iterable[np.ndarray], dtype: np.dtype) -> bool:
+    # All processes must gather all blocks, even after an overflow.
+    return sum(convert_dtype(block, dtype)[1] for block in blocks) > 0
 
 
 def _gather(layer: ArrayLayer) -> np.ndarray:

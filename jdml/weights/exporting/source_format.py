@@ -30,7 +30,7 @@ from jdml.weight_files.write_arrays import Tensor, block_bounds, storable
 from jdml.weights.assembly import Piece
 from jdml.weights.conversion import convert_dtype, is_lossless
 from jdml.weights.exporting.inversion import find_known_tensors, find_new_tensors
-from jdml.weights.exporting.model_tensors import ModelTensor, are_equal
+from jdml.weights.exporting.model_tensors import ModelTensor, are_equal, find_overflowing
 from jdml.weights.exporting.options import ExportOptions
 from jdml.weights.exporting.tied import OUTPUT_HEAD, find_copies, find_tied_tables
 from jdml.weights.loading.files import SliceableSource
@@ -144,15 +144,8 @@ class SourceFormatExport:
 
     def _widen_overflowing(self) -> list[str]:
         """Gives the model's dtype to the tensors that overflow the source's, and returns them."""
-        found = []
-        for name in filter(self._from_model.__contains__, self._names):
-            entry = self._from_model[name]
-            if is_lossless(entry.model_dtype, entry.dtype):
-                continue
-            # All processes must gather all blocks, even after an overflow.
-            if sum(convert_dtype(block, entry.dtype)[1] for block in entry.blocks_in_any_order()):
-                found.append(name)
-        widened: list[str] = run_on_rank0(lambda: found)
+        written = filter(self._from_model.__contains__, self._names)
+        widened = find_overflowing({name: self._from_model[name] for name in written})
         for name in widened:
             entry = self._from_model[name]
             self._from_model[name] = entry._replace(dtype=entry.model_dtype)

@@ -15,6 +15,7 @@ Reading order:
 - ``quantization``: decides which FP8 weights are dequantized, and names other quantized formats.
 - ``transpose_checks``: warns of kernels that have the right shape, but probably the wrong layout.
 - ``loader``: performs a load, for ``Trainer.load`` or for ``jdml.load``, which is in ``model``.
-- ``layout``, ``step_counters``: where ``jdml.load`` puts the arrays; a ``TrainState``'s step.
+- ``layout``, ``uncommitted``: where ``jdml.load`` puts the arrays.
+- ``step_counters``: a ``TrainState``'s step.
 - ``deferred``, ``primitive``, ``snapshots``: a load inside a trace, which runs after planning.
 """

@@ -121,6 +121,8 @@ class Assembler:
         """
         group_names, fused = self._origins[name]
         groups = [self._get_group(group, name) for group in group_names]
+        if len({group.axes for group in groups}) > 1:
+            self._refuse(f"stack= numbers the parts of {name} in different ways.")
         dims = self._get_stacked_dims(groups[0], name)
         ordered = [self._order_layers(group, name) for group in groups]
         layers = {index: tuple(pieces[index] for pieces in ordered) for index in ordered[0]}
@@ -192,28 +194,32 @@ class Assembler:
         return layers
 
     def _get_numbers(self, group: _Group, position: int, name: str) -> list[int]:
-        """Returns the numbers that an axis needs. They may start anywhere, and have any step."""
+        """Returns the numbers that an axis needs, even if the group lacks some of them."""
         axis, shape = group.axes[position], self._shapes[name]
         size = shape[axis.dim]
         found = sorted({numbers[position] for numbers in group.pieces})
-        known = self.numbers.setdefault(axis, [])
-        # Alternating kinds of layers have no number in common. Any other difference is a shift.
-        sibling = next((numbers for numbers in known if not set(numbers).isdisjoint(found)), None)
-        if len(found) == size and len(set(np.diff(found))) <= 1 and sibling in (None, found):
-            known += [] if sibling else [found]
+        fitting_dims = [dim for dim, other in enumerate(shape) if other == len(found)]
+        if len(found) > size or (len(found) < size and fitting_dims and axis not in self.numbers):
+            remedy = (
+                "skip= the layers that the model lacks" if len(found) > size else "add the rest"
+            )
+            if fitting_dims:
+                remedy += (
+                    f", or give their dim, as in stack={{{axis.pattern!r}: {fitting_dims[0]}}}"
+                )
+            self._refuse(
+                f"the source has {len(found)} layers for {name}, numbered {found[0]} to "
+                f"{found[-1]}, but dim {axis.dim} of {list(shape)} has {size}; {remedy}."
+            )
+        # Arrays side by side have the same layers, or none in common, as when two kinds alternate.
+        for numbers in self.numbers.get(axis, ()):
+            if len(numbers) == size and not set(numbers).isdisjoint(found):
+                return numbers
+        if len(found) == size and len(set(np.diff(found))) <= 1:
+            self.numbers.setdefault(axis, []).append(found)
             return found
-        if len(found) == size and sibling and len(sibling) == size:
-            return sibling  # the caller names the first that is missing
-        others = [dim for dim, other in enumerate(shape) if other == len(found) != size]
-        if len(found) <= size and not (others and found[-1] == len(found) - 1 and not sibling):
-            return sibling if sibling and len(sibling) == size else list(range(size))
-        remedy = "skip= the layers that the model lacks" if len(found) > size else "add the rest"
-        if others:
-            remedy += f", or give the layers' dim, as in stack={{{axis.pattern!r}: {others[0]}}}"
-        self._refuse(
-            f"the source has {len(found)} layers for {name}, numbered {found[0]} to {found[-1]}, "
-            f"but dim {axis.dim} of that array, {list(shape)}, has {size}; {remedy}."
-        )
+        start = found[0] if max(found, default=0) >= size else 0
+        return list(range(start, start + size))
 
     def _get_common_shape(self, group: _Group) -> Shape:
         first, *others = (piece.old for piece in group.pieces.values())
@@ -248,7 +254,9 @@ class Assembler:
         if not found:
             return None
         # Square kernels fit [in, 3, out] in two ways. It is the outputs that are fused.
-        stored, fusion = found[0] if found[0][0].places[0] else found[-1]
+        stored, fusion = found[0]
+        if stored.places[0] == 0:  # not transposed, so the outputs come last
+            stored, fusion = found[-1]
         self._check_groups(names[0], fused, fusion)
         return stored, fusion
 
@@ -262,6 +270,11 @@ class Assembler:
                 self._refuse(
                     f"split= cuts {group.name} into {abridged(fused.parts, 4)}, but the model has "
                     f"no {part}."
+                )
+            if self._origins.get(part) != _Origin((group.name,), fused):
+                self._refuse(
+                    f"both {group.name} and another tensor fill {part}; let rename= return None "
+                    "for one of them."
                 )
             wanted[part] = without_dims(self._shapes[part], self._get_stacked_dims(group, part))
         self._check_total(group.name, shape, fused, list(wanted.values()))

@@ -6,7 +6,6 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 import jax
-import numpy as np
 from jax.sharding import Mesh
 from rich.console import Console
 
@@ -15,7 +14,6 @@ from jdml._internals.tracing import is_outside_of_traces
 from jdml._typing import PyTree
 from jdml.runtime.console import print_message
 from jdml.runtime.hosts import initialize
-from jdml.sharding.multihost.arrays import is_key
 from jdml.sharding.paths import as_pytree
 from jdml.sharding.user_mesh.explicit import convert_axis_types
 from jdml.sharding.user_mesh.roles import AxisRoles, check_axis_roles
@@ -30,6 +28,7 @@ from jdml.weights.loading.loader import LoadOptions, WeightLoader
 from jdml.weights.loading.opening import SourceLocation
 from jdml.weights.loading.runs import StepChoice
 from jdml.weights.loading.step_counters import find_step_counters, with_step_counters
+from jdml.weights.loading.uncommitted import to_uncommitted
 from jdml.weights.translation import NameSelector, Rename, TensorTranslation, Transpose
 
 
@@ -178,18 +177,10 @@ def _read_model(
     leaves, structure = jax.tree.flatten(loader.read(create_leaves))
     if not layout.is_committed:
         for index, leaf in enumerate(leaves):  # in place, so the model is never in memory twice
-            leaves[index] = _to_uncommitted(leaf)
+            leaves[index] = to_uncommitted(leaf)
     if layout.keeps_types:
         leaves = convert_axis_types(leaves, layout.mesh)
     model = initial.form.merge_for_user(*jax.tree.unflatten(structure, leaves))
     counters = loader.read_step_counters(find_step_counters(model))
     loader.report(log)
     return with_step_counters(model, counters)
-
-
-def _to_uncommitted(x: jax.Array) -> jax.Array:
-    """Returns an uncommitted copy, which JAX moves wherever it is used, like a new array."""
-    if is_key(x):
-        bits = _to_uncommitted(jax.random.key_data(x))
-        return jax.random.wrap_key_data(bits, impl=jax.random.key_impl(x))
-    return jax.device_put(np.asarray(x))
