@@ -3,8 +3,8 @@
     python -m benchmarks.sampling
     python -m benchmarks.sampling --programs generate --num-gpus 16
 
-The weights are in float32, and sharded over ``fsdp``. Each sampler is compiled for H100s, which
-needs JAX's CUDA plugin (``make install-gpu``) but no GPU.
+The weights are in float32, with their largest dim sharded over ``fsdp``. Each sampler is compiled
+for H100s, which needs JAX's CUDA plugin (``make install-gpu``) but no GPU.
 
 - jdml has ``precision="bfloat16"`` and no other option. Its time includes a copy of the weights if
   each call makes one.
@@ -42,7 +42,8 @@ def shard_dim(ndim: int, dim: int, axis: str) -> P:
 
 
 def choose_fsdp_spec(name: str, weight: jax.ShapeDtypeStruct) -> P:
-    return shard_dim(weight.ndim, -2, "fsdp") if weight.size >= _MIN_SHARDED_SIZE else P()
+    largest = weight.shape.index(max(weight.shape))
+    return shard_dim(weight.ndim, largest, "fsdp") if weight.size >= _MIN_SHARDED_SIZE else P()
 
 
 def choose_model_spec(name: str, weight: jax.ShapeDtypeStruct) -> P:

@@ -37,6 +37,7 @@ from jdml.compiler.loss_passes.attention.report import AttentionReport
 from jdml.compiler.loss_passes.calls import with_rewritten_jaxpr
 from jdml.compiler.loss_passes.chunking.transform import in_pieces
 from jdml.compiler.loss_passes.in_place_scans import update_stacks_in_place
+from jdml.compiler.loss_passes.narrow_caches import narrow_caches
 from jdml.compiler.loss_passes.precision import Precision, mixed_precision
 from jdml.compiler.loss_passes.quantize import with_quantization_marks
 from jdml.compiler.loss_passes.ragged_dot.group import group_ragged_dots
@@ -66,6 +67,7 @@ class LossSettings:
       min_attention_length, stores_scores, on_attention_report: The arguments of
         ``fuse_attention``. Without a length, attention is not fused.
       updates_in_place: Whether scans update stacked arrays in place. Gradients need this off.
+      cache_dtype: The dtype for a loop's cache that is only read in it; also not for gradients.
       scan_mesh: The mesh for whose ``seq`` axis associative scans are rewritten.
       remat_fraction, remat_policy, remat_others: The arguments of ``remat_blocks``.
       make_pipeline: Puts the loss into its stages.
@@ -80,6 +82,7 @@ class LossSettings:
     stores_scores: bool = False
     on_attention_report: Callable[[AttentionReport], Any] | None = None
     updates_in_place: bool = False
+    cache_dtype: str | None = None
     scan_mesh: Mesh | None = None
     num_chunks: int = 1
     remat_fraction: float = 0.0
@@ -125,6 +128,12 @@ def in_place_scans(loss: Function, settings: LossSettings) -> Function:
     if not settings.updates_in_place:
         return loss
     return with_rewritten_jaxpr(loss, lambda jaxpr, _: update_stacks_in_place(jaxpr))
+
+
+def cache_precision(loss: Function, settings: LossSettings) -> Function:
+    if (dtype := settings.cache_dtype) is None:
+        return loss
+    return with_rewritten_jaxpr(loss, lambda jaxpr, _: narrow_caches(jaxpr, dtype))
 
 
 def parallel_scans(loss: Function, settings: LossSettings) -> Function:
@@ -178,6 +187,7 @@ LOSS_PASSES = (
     cudnn_calls,
     attention_fusion,
     in_place_scans,
+    cache_precision,
     parallel_scans,
     chunking,
     remat,

@@ -208,7 +208,8 @@ def describe_outer_attention(program: CustomProgram) -> list[str]:
     has_backward_pass = bool(layout.analysis.plain_gradient_lines)
     lines = []
     for site in (*report.replaced, *report.kept):
-        if is_large_attention(site, num_devices):
+        # Without a backward pass, only the scores of one call are in memory at a time.
+        if is_large_attention(site._replace(calls=1), num_devices):
             lines.append(site.describe(num_devices, has_backward_pass=has_backward_pass))
     return lines
 

@@ -30,7 +30,7 @@ from jdml.compiler.drivers.forward import ForwardPasses, run_in_micro_batches
 from jdml.compiler.drivers.loss import get_option_settings
 from jdml.compiler.gradient_passes.accumulation.split import CutReport
 from jdml.compiler.loss_passes.attention.report import AttentionReport
-from jdml.compiler.passes import LossSettings, StepSettings, run_step_passes
+from jdml.compiler.passes import StepSettings, run_step_passes
 from jdml.compiler.pipeline.intra_stage_sharding import check_compiled
 from jdml.compiler.planning.attention import MIN_LENGTH
 from jdml.compiler.planning.planned_step import get_compile_context, get_compiler_options
@@ -63,7 +63,7 @@ from jdml.custom_step.outer_code.float8 import Float8Alignment
 from jdml.custom_step.outer_code.inner_batch import cut_at_inner_batch
 from jdml.custom_step.outer_code.precision import cast_outer_layers
 from jdml.custom_step.planned_gradient import PlannedGradient
-from jdml.custom_step.reading.copy import WeightCopy, separate_weight_work
+from jdml.custom_step.reading.copy import WeightCopy, list_new_results, separate_weight_work
 from jdml.custom_step.tasks import list_updated_leaves
 from jdml.custom_step.trace_reuse import TraceReuse
 from jdml.custom_step.workers.draws import with_independent_draws
@@ -244,9 +244,11 @@ class CustomProgram:
         )
         # In a training step, `cast_outer_layers` casts the layers, but not the optimizer.
         has_precision = self._analysis.is_training or signature.copy is not None
-        settings = LossSettings() if has_precision else get_option_settings(self._options)
+        settings = get_option_settings(self._options)
         fusion = self._choose_outer_fusion()
-        self.outer_passes = ForwardPasses(settings, fusion, self.mesh, not self._has_rules_for_seq)
+        self.outer_passes = ForwardPasses(
+            settings, fusion, self.mesh, not self._has_rules_for_seq, has_precision
+        )
 
     @functools.cached_property
     def jitted(self) -> Any:
@@ -416,7 +418,7 @@ class CustomProgram:
         leaves = inputs[: len(self.signature.types)]
         work = copy.work
         if jaxpr is not analysis.trace.jaxpr:
-            work = separate_weight_work(jaxpr, analysis, list(copy.resting))
+            work = separate_weight_work(jaxpr, analysis, copy.resting)
         if work.signature == copy.work.signature:
             prepared = copy.select_prepared(leaves, inputs[len(leaves) :])
             specs = [abstract.sharding.spec for abstract in copy.prepared]
@@ -434,11 +436,13 @@ class CustomProgram:
 
         others = {index: leaf for index, leaf in enumerate(leaves) if index not in copy.resting}
         batch = {index: others.pop(index) for index in sorted(analysis.batch_dims)}
-        results = self._run_forward(
+        computed = self._run_forward(
             lambda weights, batch, others: finish(weights, batch | others),
             (prepared, batch, others),
             specs,
         )
+        results = {result: leaves[index] for result, index in analysis.forwarded.items()}
+        results.update(zip(list_new_results(analysis, copy.resting), computed, strict=True))
         return {index: results[index] for index in self.signature.result_shardings}
 
     def _evaluate_with_gradients(

@@ -12,7 +12,13 @@ import jax
 from jax.extend.core import Jaxpr, JaxprEqn
 
 from jdml.tracing.dataflow import filter_variables
-from jdml.tracing.interpret import bind_with_bodies, evaluate, is_plain_call, use_source_info
+from jdml.tracing.interpret import (
+    bind_while,
+    bind_with_bodies,
+    evaluate,
+    is_plain_call,
+    use_source_info,
+)
 from jdml.tracing.primitives import (
     GRADIENT_CALL,
     OpKind,
@@ -20,7 +26,7 @@ from jdml.tracing.primitives import (
     get_op_kind,
     is_checkpoint,
 )
-from jdml.tracing.walk import get_bodies, walk_equations
+from jdml.tracing.walk import get_bodies, walk_bodies, walk_equations
 
 
 def forward_unchanged(jaxpr: Jaxpr) -> Jaxpr:
@@ -52,28 +58,17 @@ def _evaluate(jaxpr: Jaxpr, *arguments: Any) -> list[Any]:
 
 
 def _trace_again(equation: JaxprEqn, operands: list[Any]) -> list[Any] | None:
-    bodies = [body.jaxpr for body in get_bodies(equation)]
-    nested = (inner for body in bodies for inner in walk_equations(body))
-    if not _hides_unchanged(equation) and not any(map(_hides_unchanged, nested)):
+    if not _hides_unchanged(equation) and not any(map(_hides_unchanged, walk_bodies(equation))):
         return None
-    functions = [functools.partial(_evaluate, body) for body in bodies]
+    bodies = get_bodies(equation)
+    functions = [functools.partial(_evaluate, body.jaxpr) for body in bodies]
     kind = get_op_kind(equation)
     with use_source_info(equation):
         if is_plain_call(equation) or is_checkpoint(equation):
             return functions[0](*operands)
         if kind is OpKind.WHILE:
-            return _bind_while(equation, operands)
+            by_name = dict(zip((body.name for body in bodies), functions, strict=True))
+            return bind_while(equation, by_name["cond_jaxpr"], by_name["body_jaxpr"], operands)
         if kind in (OpKind.SCAN, OpKind.COND) and not equation.params.get("branches_platforms"):
             return bind_with_bodies(equation, functions, operands)
     return None
-
-
-def _bind_while(equation: JaxprEqn, operands: list[Any]) -> list[Any]:
-    params = equation.params
-    start = params["cond_nconsts"]
-    end = start + params["body_nconsts"]
-    return jax.lax.while_loop(
-        lambda carries: _evaluate(params["cond_jaxpr"], *operands[:start], *carries)[0],
-        lambda carries: _evaluate(params["body_jaxpr"], *operands[start:end], *carries),
-        operands[end:],
-    )

@@ -123,6 +123,22 @@ def bind_with_bodies(
     return [*carries, *stacked]
 
 
+def bind_while(
+    equation: JaxprEqn,
+    condition: Callable[..., list[Any]],
+    body: Callable[..., list[Any]],
+    operands: list[Any],
+) -> list[Any]:
+    """Like :func:`bind_with_bodies`, for a while loop."""
+    start = equation.params["cond_nconsts"]
+    end = start + equation.params["body_nconsts"]
+    return jax.lax.while_loop(
+        lambda carries: condition(*operands[:start], *carries)[0],
+        lambda carries: body(*operands[start:end], *carries),
+        operands[end:],
+    )
+
+
 def bind_with_vjp(equation: JaxprEqn, *operands: Any) -> tuple[list[Any], Callable[..., Any]]:
     """Evaluates a ``custom_jvp`` or ``custom_vjp`` call under ``jax.vjp``.
 

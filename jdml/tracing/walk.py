@@ -70,6 +70,12 @@ def walk_equations(
                 yield from walk_equations(body.jaxpr, skip)
 
 
+def walk_bodies(equation: JaxprEqn) -> Iterator[JaxprEqn]:
+    """Yields the equations inside an equation, recursively."""
+    for body in get_bodies(equation):
+        yield from walk_equations(body.jaxpr)
+
+
 def walk_equation_paths(jaxpr: Jaxpr) -> Iterator[tuple[JaxprEqn, ...]]:
     """Yields ``(*enclosing_equations, equation)`` for all equations recursively, in pre-order."""
     for equation in jaxpr.eqns:

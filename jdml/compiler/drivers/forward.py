@@ -15,6 +15,7 @@ from jdml.compiler.drivers.loss import add_kernel_settings
 from jdml.compiler.gradient_passes.accumulation.loops import run_split_loss
 from jdml.compiler.gradient_passes.accumulation.search import trace_and_split
 from jdml.compiler.loss_passes.attention.report import AttentionReport, FusionObstacle
+from jdml.compiler.loss_passes.precision import get_16_bit_dtype
 from jdml.compiler.passes import Function, LossSettings, run_loss_passes
 from jdml.compiler.step_plan import FusedAttention, MemoryPolicy
 
@@ -26,13 +27,24 @@ class InexactSplitError(Exception):
 class ForwardPasses:
     """Applies the loss passes to code that is not differentiated.
 
+    Args:
+      has_precision: Whether the matmuls of the code are already cast to ``settings.precision``.
+
     Attributes:
       report: The attention in the last trace of a rewritten function.
     """
 
     def __init__(
-        self, settings: LossSettings, attention: FusedAttention, mesh: Mesh, may_store_scores: bool
+        self,
+        settings: LossSettings,
+        attention: FusedAttention,
+        mesh: Mesh,
+        may_store_scores: bool,
+        has_precision: bool = False,
     ) -> None:
+        self._cache_dtype = settings.precision and get_16_bit_dtype(settings.precision)
+        if has_precision:
+            settings = dataclasses.replace(settings, precision=None)
         self._settings = add_kernel_settings(settings, attention, mesh)
         self._may_store_scores = may_store_scores
         self.report = AttentionReport()
@@ -44,6 +56,7 @@ class ForwardPasses:
             stores_scores=policy.stores_scores and self._may_store_scores,
             on_attention_report=self._keep_report,
             updates_in_place=policy.is_optimized,
+            cache_dtype=self._cache_dtype if policy.is_optimized else None,
             num_chunks=policy.num_chunks,
         )
         return run_loss_passes(function, settings)

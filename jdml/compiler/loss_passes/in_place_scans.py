@@ -26,7 +26,7 @@ from jdml.tracing.dataflow import filter_variables
 from jdml.tracing.inlining import InlinedJaxpr, has_inlinable_body
 from jdml.tracing.interpret import bind, evaluate, is_plain_call, trace_replacement
 from jdml.tracing.primitives import OpKind, get_op_kind, get_primitive_name, is_checkpoint
-from jdml.tracing.walk import get_bodies, get_scan_counts, rewrite_jaxpr, walk_equations
+from jdml.tracing.walk import get_scan_counts, rewrite_jaxpr, walk_bodies
 
 
 class _UpdatedStack(NamedTuple):
@@ -44,10 +44,10 @@ class _UpdatedStack(NamedTuple):
 
 def update_stacks_in_place(jaxpr: Jaxpr) -> Jaxpr:
     """Rewrites each scan, at any depth, that updates rows of a stacked operand."""
-    return rewrite_jaxpr(jaxpr, _rewrite_scan, skip=_has_own_types)
+    return rewrite_jaxpr(jaxpr, _rewrite_scan, skip=has_own_types)
 
 
-def _has_own_types(equation: JaxprEqn) -> bool:
+def has_own_types(equation: JaxprEqn) -> bool:
     """Checks for code whose arrays have manual or Explicit axes, which the new carry would lack."""
     if get_op_kind(equation) is OpKind.SHARD_MAP:
         return True
@@ -72,7 +72,8 @@ def _rewrite_scan(scan: JaxprEqn) -> list[JaxprEqn]:
     return trace_replacement(lambda *operands: _scan_in_place(scan, body, stacks, operands), scan)
 
 
-def _is_write(equation: JaxprEqn) -> bool:
+def is_write(equation: JaxprEqn) -> bool:
+    """Checks for an operation that replaces a part of an array."""
     name = get_primitive_name(equation)
     return name in ("dynamic_update_slice", "select_n") or get_op_kind(equation) is OpKind.SCATTER
 
@@ -80,7 +81,7 @@ def _is_write(equation: JaxprEqn) -> bool:
 def _is_call_with_write(equation: JaxprEqn) -> bool:
     if not (is_plain_call(equation) or is_checkpoint(equation)) or not has_inlinable_body(equation):
         return False
-    return any(map(_is_write, walk_equations(get_bodies(equation)[0].jaxpr)))
+    return any(map(is_write, walk_bodies(equation)))
 
 
 def _find_updated_stacks(body: Jaxpr, num_unstacked: int, num_carries: int) -> list[_UpdatedStack]:
@@ -105,7 +106,7 @@ def _find_updated_stacks(body: Jaxpr, num_unstacked: int, num_carries: int) -> l
 
 
 def _updates(equation: JaxprEqn, row: Var) -> bool:
-    if not _is_write(equation) or equation.outvars[0].aval != row.aval:
+    if not is_write(equation) or equation.outvars[0].aval != row.aval:
         return False
     is_selection = get_primitive_name(equation) == "select_n"
     return (equation.invars[0] is row) != is_selection

@@ -24,6 +24,7 @@ from jdml.compiler.gradient_passes.auto_sharding.weight_sharding import (
 )
 from jdml.sharding.mesh import SEQ, WORKERS
 from jdml.sharding.trees.divisibility import entry_to_axes
+from jdml.tracing.primitives import OpKind
 
 ASSUMED_ITERATIONS = 100
 """The length that a ``while_loop`` is taken to have, since only the data decides it."""
@@ -74,7 +75,11 @@ def lay_out_for_reading(
     positions = None
     if sizes.get(SEQ, 1) > 1:
         positions = find_positions(graph, sizes[SEQ], num_shards)
-    placement = ArrayPlacement(graph, sharding.specs, sizes, _BATCH_AXES, positions=positions)
+    whole = _find_tables_of_single_rows(graph)
+    specs = [
+        P() if x in whole else spec for x, spec in zip(graph.weights, sharding.specs, strict=True)
+    ]
+    placement = ArrayPlacement(graph, specs, sizes, _BATCH_AXES, positions=positions)
     # The last shards of an uneven batch are padded.
     padding = math.ceil(batch_size / num_shards) * num_shards / batch_size
     rates = Rates(chip)
@@ -97,7 +102,14 @@ def lay_out_for_reading(
         if exchange.is_sum:
             sent_bytes *= 2 / model_size
         seconds += exchange.repeats * (COLLECTIVE_SECONDS + sent_bytes / link)
-    return ReadingLayout(dict(sizes), sharding.specs, placement, seconds)
+    return ReadingLayout(dict(sizes), specs, placement, seconds)
+
+
+def _find_tables_of_single_rows(graph: DataflowGraph) -> set[GraphArray]:
+    """Returns the tables in which a lookup reads one row. XLA would gather them for each lookup."""
+    lookups = (op for op in graph.matmuls if op.kind == "lookup" and 0 in op.operands)
+    tables = [op.operands[0] for op in lookups if op.operands[1].size == 1]
+    return graph.find_dependencies(tables, lambda node: node.kind is OpKind.ANNOTATION)
 
 
 def _count_shard_flops(op: MatmulOp, placement: ArrayPlacement, padding: float) -> float:

@@ -8,7 +8,7 @@ weights, other results of weights alone, and the unchanged weights that it still
 import contextlib
 import dataclasses
 import functools
-from collections.abc import Hashable, Iterator, Sequence
+from collections.abc import Collection, Hashable, Iterator, Sequence
 from typing import Any
 
 import jax
@@ -31,12 +31,22 @@ from jdml.step.quiet import without_nan_checks
 
 
 def separate_weight_work(
-    jaxpr: Jaxpr, analysis: StepAnalysis, resting: Sequence[int]
+    jaxpr: Jaxpr, analysis: StepAnalysis, resting: Collection[int]
 ) -> WeightWork:
-    """Applies ``precision=`` to a trace of the step, and splits off the work on resting leaves."""
+    """Applies ``precision=`` to a trace of the step, and splits off the work on resting leaves.
+
+    The rest of the step lacks the results that are resting leaves; see :func:`list_new_results`.
+    """
     if precision := analysis.step.options.precision:
         jaxpr = apply_precision(jaxpr, analysis.weight_flags, precision)
-    return WeightWork(jaxpr, dict.fromkeys(resting, 1))
+    results = [jaxpr.outvars[index] for index in list_new_results(analysis, resting)]
+    return WeightWork(jaxpr.replace(outvars=results), dict.fromkeys(resting, 1))
+
+
+def list_new_results(analysis: StepAnalysis, resting: Collection[int]) -> list[int]:
+    """Returns the indices of the results that are not resting leaves, as NNX's parameters are."""
+    results = range(len(analysis.graph.results))
+    return [index for index in results if analysis.forwarded.get(index) not in resting]
 
 
 @dataclasses.dataclass(eq=False)

@@ -7,7 +7,6 @@ A *leaf* is an array among the step's flattened arguments. The *resting* ones st
 mesh. The step's own mesh has the same devices in the same order.
 """
 
-import contextlib
 import dataclasses
 import functools
 from collections.abc import Iterable, Mapping, Sequence
@@ -78,17 +77,34 @@ def plan_reading(
     budget = UNLIMITED
     if options.limits_memory:
         budget = compute_available_budget(options, list(in_place.mesh.value.devices.flat), leaves)
-    fitting = [plan for plan in plans if _count_argument_bytes(plan) < budget.usable]
-    if not fitting or not planner.is_worthwhile(fitting[0], plans[fitting[0]]):
+    fastest = next(iter(plans))
+    if not planner.is_worthwhile(fastest, plans[fastest]):
         return in_place
+    fitting = [plan for plan in plans if _count_argument_bytes(plan) < budget.usable]
+    if not fitting:
+        return _with_note(in_place, "there is no room for a copy")
     # If the fastest does not fit when it is compiled, the smallest is tried next.
     tried = dict.fromkeys([fitting[0], min(fitting, key=_count_argument_bytes)])
     choices = [functools.partial(_measure_copy, plan, budget) for plan in tried]
+    last_resort = functools.partial(_with_note, in_place, "with a copy, it does not fit or compile")
+    failure = ""
     while choices:
-        with contextlib.suppress(_UnusableCopyError):
+        try:
             best = choices.pop(0)()
-            return dataclasses.replace(best, fallbacks=(*choices, lambda: in_place))
-    return in_place
+        except _UnusableCopyError as error:
+            failure = f"the program that would copy them {error}"
+        else:
+            return dataclasses.replace(best, fallbacks=(*choices, last_resort))
+    return _with_note(in_place, failure)
+
+
+def _with_note(in_place: ProgramSignature, reason: str) -> ProgramSignature:
+    """Adds the message that a step gets no copy, although that would be faster."""
+    layout = in_place.layout
+    note = f"{layout.analysis.step.name} reads the weights in place, which is slower: {reason}"
+    return dataclasses.replace(
+        in_place, layout=dataclasses.replace(layout, notes=[*layout.notes, note])
+    )
 
 
 class _UnusableCopyError(ValueError):

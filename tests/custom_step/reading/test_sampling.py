@@ -110,7 +110,8 @@ def test_no_weight_is_cast_or_sent_in_the_loop(make, mesh):
     step = jdml.jit(sampler.sample, precision="bfloat16")
     compiled = step.lower(model, sampler.batch).compile()
     assert total_bytes(collectives(compiled, step.mesh)) < 1000
-    assert any(argument.dtype == jnp.bfloat16 for argument in jax.tree.leaves(compiled.args_info))
+    whole_bytes = sum(weight.nbytes for weight in list_arrays(model) if eqx.is_array(weight))
+    assert 0 < step.explain().memory.by_kind["copy of the weights"] < 0.75 * whole_bytes
     assert np.isfinite(compiled(model, sampler.batch)).all()
 
 

@@ -4,6 +4,9 @@
 It looks like a lookup of any example's row, for which ``partitioning`` would shard the features of
 all states. But XLA can recognize the ``arange`` and send nothing, as it does for GPUs. Otherwise it
 sends only the selected rows. So such a lookup gets no constraints.
+
+Neither does a write into a cache that a loop carries or the step is given, which would have to be
+resharded as a whole.
 """
 
 from jdml.compiler.analysis.graph import DataflowGraph, GraphArray, GraphNode, MatmulOp
@@ -12,19 +15,33 @@ from jdml.tracing.primitives import OpKind
 
 
 def find_lookups_of_own_rows(graph: DataflowGraph) -> set[GraphArray]:
-    """Returns the results of the gathers and scatters whose index of the example is a constant."""
+    """Returns the results of the gathers and scatters that are left to XLA."""
+    lookups = [op for op in graph.matmuls if op.kind == "lookup"]
     # The last dim of the indices has one entry for each indexed dim of the table.
-    lookups = [op for op in graph.matmuls if op.kind == "lookup" and op.operands[1].shape[-1] > 1]
-    if not lookups:
+    by_several_dims = [op for op in lookups if op.operands[1].shape[-1] > 1]
+    writes = [op for op in lookups if 0 not in op.operands]
+    if not (by_several_dims or writes):
         return set()
     producers = {array: node for node in graph.nodes for array in node.results}
-    variable = graph.find_dependents(graph.scope.arguments)
-    found = set()
-    for op in lookups:
+    found = {op.result for op in writes if _writes_into_cache(graph, op, producers)}
+    variable = graph.find_dependents(graph.scope.arguments) if by_several_dims else set()
+    for op in by_several_dims:
         index = _find_example_index(graph, op, producers)
         if index is not None and index not in variable:
             found.add(op.result)
     return found
+
+
+def _writes_into_cache(
+    graph: DataflowGraph, op: MatmulOp, producers: dict[GraphArray, GraphNode]
+) -> bool:
+    write = producers[op.result]
+    if write.name != "scatter":
+        return False
+    target = write.operands[0]
+    while (source := producers.get(target)) is not None and source.name == "link":
+        target = source.operands[0]
+    return target in graph.batch or (source is not None and source.name in ("carry", "row"))
 
 
 def _find_example_index(

@@ -387,7 +387,8 @@ class _TensorParallelSearch:
         )
         for op in graph.matmuls:
             weights = [array for array in op.arrays if not dim_groups.has_batch_dim(array)]
-            if len(weights) == 1:
+            # The indices of a write into a cache have no batch dim either.
+            if len(weights) == 1 and (0 in op.operands or not dim_groups.has_batch_dim(op.result)):
                 result_groups = set(dim_groups.get_groups(op.result))
                 weight_groups = set(dim_groups.get_groups(weights[0]))
                 # Result dims that the weight lacks, such as the sequence, act as batch dims.
