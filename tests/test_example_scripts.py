@@ -18,16 +18,26 @@ from safetensors.numpy import load_file, save_file
 
 import jdml
 from tests.support import shell_blocks
+from tests.support.pretrained_folder import write_model
 from tests.support.timm_weights import drawn_like_timms
 
 ROOT = Path(__file__).parents[1]
 STEPS = 4
 BATCH_SIZE = 16
 WEIGHTS = "timm/resnet18.a1_in1k"
+LANGUAGE_MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 SMALLER = {
     "language_model": {"WIDTH": 16, "NUM_LAYERS": 1, "LENGTH": 8},
     "fine_tune": {"WIDTHS": (8,)},
     "diffusion": {"WIDTH": 16, "NUM_LAYERS": 1, "EMA_DECAY": 0.5},
+    "train_and_sample": {
+        "VOCABULARY": 257,
+        "NUM_LAYERS": 2,
+        "WIDTH": 32,
+        "HIDDEN": 64,
+        "NUM_KV_HEADS": 2,
+        "HEAD_SIZE": 8,
+    },
 }
 
 
@@ -59,6 +69,9 @@ def train_plainly(name: str, code: str) -> tuple[Any, np.ndarray]:
     elif name == "fine_tune":
         data, _ = script["read_data"]()
         state = script["create"](WEIGHTS, STEPS)
+    elif name == "train_and_sample":
+        data = script["read_data"](LANGUAGE_MODEL)
+        state = script["create"](LANGUAGE_MODEL)
     else:
         data = script["read_data"]()
         state = script["create"]()
@@ -82,6 +95,9 @@ def read_result(name: str, out: str, printed: str) -> Any:
     if name == "diffusion":
         return imread(f"{out}/samples.png")
     tensors = load_file(f"{out}/model/model.safetensors")
+    if name == "train_and_sample":
+        assert tensors.keys() == load_file(f"{LANGUAGE_MODEL}/model.safetensors").keys()
+        return tensors
     assert tensors.keys() == drawn_like_timms().keys()
     assert tensors["fc.weight"].shape == (10, 8)
     assert json.loads(Path(out, "model/config.json").read_text()) == {"num_classes": 10}
@@ -96,6 +112,7 @@ def test_a_stopped_script_resumes_to_the_result_of_plain_flax(name, tmp_path, mo
     Path(WEIGHTS).mkdir(parents=True)  # a folder takes precedence over the Hub
     Path(WEIGHTS, "config.json").write_text('{"num_classes": 1000}')
     save_file(drawn_like_timms(), f"{WEIGHTS}/model.safetensors")
+    write_model(Path(LANGUAGE_MODEL), num_heads=4, num_kv_heads=2)
     plain, initial = train_plainly(name, copy_script(name))
     main = runpy.run_path("train.py")["main"]
 

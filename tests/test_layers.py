@@ -88,6 +88,7 @@ SHARED_WITH_TESTS = (
     "benchmarks.linear_models.references.",
     "benchmarks.planning.plan.",  # the cases of tests/plan/compiled.json, which it writes
     "benchmarks.planning.drawn.programs.",  # programs drawn from common blocks
+    "benchmarks.sampling.programs.",  # samplers, at any size
 )
 # The tests of benchmarks that compile for GPUs are in tests/gpu, which has its own environment.
 TESTS_OF_BENCHMARKS = ("tests.benchmarks.", "tests.gpu.")

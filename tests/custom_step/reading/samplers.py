@@ -12,6 +12,7 @@ import numpy as np
 from flax import nnx
 
 from benchmarks.sampling import programs
+from jdml.sharding.multihost.arrays import put_local_shards
 
 VOCABULARY, WIDTH, LENGTH, NEW = 64, 32, 4, 6
 PROMPTS = np.random.default_rng(0).integers(0, VOCABULARY, (8, LENGTH), np.int32)
@@ -35,7 +36,7 @@ def shard(tree, mesh):
     def place(array):
         is_even = array.ndim > 1 and array.shape[-1] % mesh.shape["fsdp"] == 0
         spec = jax.P(*[None] * (array.ndim - 1), "fsdp") if is_even else jax.P()
-        return jax.device_put(array, jax.NamedSharding(mesh, spec))
+        return put_local_shards(array, jax.NamedSharding(mesh, spec))
 
     if isinstance(tree, nnx.Module):
         nnx.update(tree, jax.tree.map(place, nnx.state(tree)))

@@ -5,6 +5,7 @@ import dataclasses
 import gc
 import logging
 import weakref
+from pathlib import Path
 
 import equinox as eqx
 import jax
@@ -30,6 +31,7 @@ from tests.custom_step.reading.samplers import (
     nnx_decoder,
     shard,
 )
+from tests.support.two_processes import launch
 
 pytestmark = pytest.mark.slow
 
@@ -330,3 +332,45 @@ def test_a_sampler_can_create_its_model(copies):
     step = jdml.jit(sampler.sample, precision="bfloat16")
     assert step(step.init(sampler.create, PROMPTS), PROMPTS).shape == (len(PROMPTS), NEW)
     assert len(copies) == 1
+
+
+@pytest.mark.parametrize("options", [{"mesh": {"fsdp": 4}}, {"mesh": {"stage": 2, "data": 2}}])
+def test_a_trainers_model_samples_and_predicts(options, caplog):
+    def loss_fn(weights, tokens):
+        def layer(x, kernel):
+            return x + jnp.tanh(x @ kernel), None
+
+        x = jax.lax.scan(layer, weights["table"][tokens], weights["layers"])[0]
+        return (x**2).mean()
+
+    def sample(weights, tokens):
+        def extend(carry, position):
+            def layer(x, stacked):
+                kernel, row = stacked
+                row = row.at[:, position].set(x @ kernel)
+                return x + jnp.tanh(row.mean(1)), row
+
+            x, cache = jax.lax.scan(layer, carry[0], (weights["layers"], carry[1]))
+            return (x, cache), x
+
+        start = weights["table"][tokens[:, 0]], jnp.zeros((2, len(tokens), NEW, 256))
+        return jax.lax.scan(extend, start, jnp.arange(NEW))[1].swapaxes(0, 1)
+
+    generator = np.random.default_rng(0)
+    shapes = {"table": (64, 256), "layers": (2, 256, 256)}
+    weights = {name: generator.normal(size=x).astype("f4") / 16 for name, x in shapes.items()}
+    trainer = jdml.Trainer(weights, loss_fn, optax.sgd(0.1), PROMPTS, **options)
+    step = jdml.jit(sample)
+    for _ in range(2):
+        trainer.step(PROMPTS)
+        expected = jax.jit(sample)(jax.device_get(trainer.model), PROMPTS)
+        np.testing.assert_allclose(step(trainer.model, PROMPTS), expected, atol=1e-5)
+        np.testing.assert_allclose(trainer.predict(PROMPTS, sample), expected, atol=1e-5)
+    with compiling_nothing(caplog):
+        trainer.step(PROMPTS)
+        step(trainer.model, PROMPTS)
+
+
+@pytest.mark.never_sampled
+def test_two_processes_sample_from_their_own_prompts(tmp_path):
+    launch(Path(__file__).with_name("two_processes_program.py"), tmp_path)
