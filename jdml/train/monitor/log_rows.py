@@ -18,8 +18,8 @@ from jdml.train.monitor.log_summary import LogSummary, summarize_file
 class LazyRows(Sequence[Row]):
     """The records of a log, of which those in its first ``unread`` bytes are not in memory.
 
-    ``bool``, ``reversed`` and negative indices read only as far back as they need to. Iteration
-    streams the older records without keeping them. ``len`` and other indices read all records.
+    ``bool`` and negative indices read only as far back as they need to. Iteration and ``reversed``
+    stream the older records without keeping them. ``len`` and other indices read all records.
     """
 
     def __init__(self, recent: Sequence[Row], reader: LogReader, unread: int) -> None:
@@ -92,10 +92,12 @@ class LazyRows(Sequence[Row]):
         return self._recent[index]
 
     def __reversed__(self) -> Iterator[Row]:
-        count = 0
-        while self._unread or count < len(self._recent):
-            count += 1
-            yield self[-count]
+        stop = self._unread
+        yield from self._recent[::-1]
+        while stop:
+            self._check_file()
+            rows, (stop, *_) = self._reader.read_tail(stop, math.inf)
+            yield from reversed(rows)
 
 
 def as_list(rows: Sequence[Row]) -> list[Row]:
@@ -113,12 +115,22 @@ def accepts_lazy_rows[Callback: Callable[..., Any]](callback: Callback) -> Callb
 
 def call_with_rows(callback: Callable[[Sequence[Row]], object], rows: Sequence[Row]) -> object:
     """Calls ``stop_when`` or a tracker's ``begin``; a user's function gets a list."""
-    return callback(rows if hasattr(callback, "accepts_lazy_rows") else as_list(rows))
+    return callback(as_list(rows) if needs_list(callback) else rows)
+
+
+def needs_list(callback: Callable[..., Any] | None) -> bool:
+    """Checks for a user's callback, which gets all records as a list."""
+    return callback is not None and not hasattr(callback, "accepts_lazy_rows")
+
+
+def rows_back_to(rows: Sequence[Row], step: float) -> Iterator[Row]:
+    """Yields the records from the newest one back to ``step``."""
+    return itertools.takewhile(lambda row: row["step"] >= step, reversed(rows))
 
 
 def rows_from(rows: Sequence[Row], step: float) -> list[Row]:
     """Returns the records from ``step`` on."""
-    return list(itertools.takewhile(lambda row: row["step"] >= step, reversed(rows)))[::-1]
+    return list(rows_back_to(rows, step))[::-1]
 
 
 def find_row(rows: Sequence[Row], step: int) -> Row | None:

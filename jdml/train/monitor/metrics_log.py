@@ -1,9 +1,11 @@
 """Logs the metrics of a run to a JSON-lines file, which stays valid after crashes and resumes.
 
-A resumed run reads only the end of the file, so its cost does not depend on the number of steps.
+A resumed run reads only the end of the file, and only the newest records stay in memory. So neither
+time nor memory depends on the number of steps.
 """
 
 import array
+import contextlib
 import itertools
 import json
 import logging
@@ -23,6 +25,9 @@ from jdml.train.privacy import access
 from jdml.train.saving.file_lock import acquire, release
 
 _log = logging.getLogger(__name__)
+
+RELEASE_BYTES = 1 << 22
+"""Each time the file has grown by this much, the older half of the records leaves memory."""
 
 
 class MetricsLog:
@@ -61,6 +66,8 @@ class MetricsLog:
         # The offsets in the file of the last records, followed by the end of the last one.
         self._offsets = array.array("q", [0])
         self._checkpoint_offset: int | None = None  # of the last record before the last flush
+        self._keeps_all_rows = False
+        self._new_bytes = 0  # since records were last released
         self._lock: Path | None = None
         self.trackers = trackers if write else ()
         self._failed: set[type] = set()  # the tracker classes whose failure has been logged
@@ -83,12 +90,18 @@ class MetricsLog:
     @property
     def rows(self) -> list[Row]:
         """All records. The first access reads the older part of a long log."""
+        self.keep_all_rows()
         self.lazy_rows = as_list(self.lazy_rows)
         return self.lazy_rows
 
     @rows.setter
     def rows(self, rows: list[Row]) -> None:
+        self.keep_all_rows()
         self.lazy_rows = rows
+
+    def keep_all_rows(self) -> None:
+        """Releases no more records from memory, for a caller that keeps reading all of them."""
+        self._keeps_all_rows = True
 
     def append(self, row: Row) -> None:
         """Adds a record and writes it to the file."""
@@ -96,6 +109,31 @@ class MetricsLog:
             self._keep_private()
         self._add(row)
         self._call_trackers(lambda tracker: tracker.append(self._select_for(tracker, row)))
+        if self.path and self._new_bytes > RELEASE_BYTES and not self._keeps_all_rows:
+            self._new_bytes = 0
+            with contextlib.suppress(OSError, ValueError):  # The records then stay in memory.
+                self._release_older_half(self.path)
+
+    def replace_last(self, row: Row) -> None:
+        """Replaces the last record by another one of the same step."""
+        self.back_to(row["step"] - 1)
+        self.append(row)
+
+    def _release_older_half(self, path: Path) -> None:
+        """Drops older records from memory, provided that they can be read back from the file."""
+        recent = self._get_recent_rows()
+        count = len(recent) // 2
+        reader = LogReader(path)
+        size = storage.size_of(path) or 0
+        start = self._offsets[count]
+        if self._file is None:  # The writer's records have other times, and so other lengths.
+            start = reader.find_offset(recent[count]["step"], size)
+        # The file may lag behind, as in a bucket or on a full disk.
+        _, line = next(reader.lines(start, size), (start, b""))
+        if line and reader.parse(line)["step"] == recent[count]["step"]:
+            self.lazy_rows = LazyRows(recent[count:], reader, start)
+            shift = start - self._offsets[count]
+            self._offsets = array.array("q", [offset + shift for offset in self._offsets[count:]])
 
     def _keep_private(self) -> None:
         """Keeps the metrics of a private run from trackers, and the file from other users."""
@@ -147,7 +185,8 @@ class MetricsLog:
         self._offsets = array.array("q", offsets)
 
     def _add(self, row: Row) -> None:
-        line = b"" if self._file is None else (json.dumps(row) + "\n").encode()
+        line = b"" if self.path is None else (json.dumps(row) + "\n").encode()
+        self._new_bytes += len(line)
         self.lazy_rows.append(row)
         self._offsets.append(self._offsets[-1] + len(line))
         self._write(lambda file: file.append(line))
@@ -217,6 +256,21 @@ class MetricsLog:
 
     def __exit__(self, *_: object) -> None:
         self.close()
+
+
+class RecentLog(MetricsLog):
+    """The log of a run that was given none. Only the loop reads it, so it forgets old records."""
+
+    _MIN_ROWS = 1_000
+
+    def __init__(self) -> None:
+        super().__init__(None)
+
+    def append(self, row: Row) -> None:
+        super().append(row)
+        if len(self.lazy_rows) >= 2 * self._MIN_ROWS:
+            self.lazy_rows = self.lazy_rows[self._MIN_ROWS :]
+            del self._offsets[: self._MIN_ROWS]
 
 
 def read_metrics(path: str | os.PathLike[str]) -> list[Row]:

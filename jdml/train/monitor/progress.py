@@ -16,7 +16,10 @@ from jdml.runtime.printable import printable
 from jdml.runtime.wording import format_bytes as format_bytes
 
 LINES_PER_RUN = 20
-"""Approximate number of progress lines that a run prints if the output is not a terminal."""
+"""The approximate maximum number of progress lines if the output is not a terminal."""
+
+MIN_LINE_SECONDS = 10.0
+"""Between the first and the last of these lines, those that would follow sooner are left out."""
 
 FIRST_LINE_STEPS = 4
 """The first line is printed after this many steps, for an early estimate of the time left."""
@@ -51,7 +54,7 @@ class ProgressDisplay:
         self._eval_every, self._eval_seconds, self._step_seconds = eval_every, 0.0, 0.0
         self._num_evaluations = 0
         self._progress: Progress | None = None
-        self._shown_at = -math.inf  # when the bar last got a new text
+        self._shown_at = -math.inf  # when the bar last got a new text, or a line was printed
 
     def __enter__(self) -> ProgressDisplay:
         if self._console.is_terminal:
@@ -75,8 +78,9 @@ class ProgressDisplay:
         return time.perf_counter() - self._shown_at >= REFRESH_SECONDS
 
     def _is_line_due(self, step: int) -> bool:
-        first_line = self._first_step + FIRST_LINE_STEPS
-        return step % self._every == 0 or step in (first_line, self._num_steps)
+        if step in (self._first_step + FIRST_LINE_STEPS, self._num_steps):
+            return True
+        return step % self._every == 0 and time.perf_counter() - self._shown_at >= MIN_LINE_SECONDS
 
     def count(
         self, row: Mapping[str, Any], samples_per_second: float, has_evaluated: bool = False
@@ -131,7 +135,7 @@ class ProgressDisplay:
         text = printable("  ".join(parts))
         if self._progress is not None:
             self._progress.update(self._task, completed=step, text=text)
-            self._shown_at = time.perf_counter()
+        self._shown_at = time.perf_counter()
         if prints_line:
             line = f"{self._name}  {step}/{self._num_steps}  {text}"
             self._console.print(line, markup=False, soft_wrap=True)

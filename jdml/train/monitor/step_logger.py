@@ -25,6 +25,7 @@ from jdml.runtime.warn import warn_once_per_job
 from jdml.runtime.warning_categories import JdmlWarning
 from jdml.sharding.batches.counts import split_count
 from jdml.sharding.paths import leaves_with_paths
+from jdml.train.monitor.array_means import ArrayMeans
 from jdml.train.monitor.metrics_log import MetricsLog, Row
 from jdml.train.monitor.progress import ProgressDisplay
 from jdml.train.monitor.step_traffic import StepTraffic
@@ -117,6 +118,7 @@ class StepLogger:
         self._uses_buffer = step.local_steps and spans_processes(step.mesh, step.workers)
         self._not_shown = {"loss", *step.program.get_unweighted_metrics()}
         self._has_written = False
+        self._array_means = ArrayMeans(monitoring.log)
         self.skips = SkipCounter(self._name, step, metrics_log.lazy_rows)
         self._metrics_bytes = 0  # bytes sent to average metrics, not yet added to a record
         self._shown_bytes = self._bytes_sent  # includes the buffered calls
@@ -160,6 +162,7 @@ class StepLogger:
 
         Args:
           flush: Whether to log all buffered calls, because the processes will synchronize anyway.
+            The last record then gets the means of the large metrics.
           evaluate: Returns extra entries for the last record. Its time is not counted.
           ahead: The number of most recent calls to leave running.
 
@@ -185,13 +188,16 @@ class StepLogger:
             )
             self.restart_clock()
             if step_metrics:
-                self._write(step_metrics, evaluate if is_last else None)
+                self._write(step_metrics, is_last, evaluate if is_last else None)
             if not flushes:
                 self._show_local_progress(call)
             if not self._running:  # otherwise the devices have been computing the next call
                 self.restart_clock()
         if flush and self._buffered:  # an error has ended the run between two rounds
-            self._write(self._mean_metrics(), None)
+            self._write(self._mean_metrics(), True, None)
+        if flush and self._array_means.last_step:  # an error has followed the last record
+            row = self._metrics_log.lazy_rows[-1]
+            self._metrics_log.replace_last(row | self._array_means.take(row))
 
     def _mean_metrics(self) -> list[_StepMeans]:
         """Returns the means for all buffered calls, and gathers those that were not received."""
@@ -219,6 +225,8 @@ class StepLogger:
         self._buffered = [call for call in calls if call.number <= number]
         self._received, self._follows_metrics, self._no_flush_until = [], False, 0
         self._metrics_log.back_to(number)
+        if self._array_means.last_step > number:
+            self._array_means.clear()
         self.skips = SkipCounter(self._name, self._step, self._metrics_log.lazy_rows)
         self._running.clear()
         self.restart_clock()
@@ -255,7 +263,7 @@ class StepLogger:
         rounds = [call.traffic.had_round(taken) for taken in branches]
         return num_buffered >= FALLBACK_BUFFERED_STEPS if rounds[0] is None else any(rounds)
 
-    def _write(self, steps: list[_StepMeans], evaluate: _Evaluate | None) -> None:
+    def _write(self, steps: list[_StepMeans], with_means: bool, evaluate: _Evaluate | None) -> None:
         """Logs a record for each of the first buffered steps, given their means."""
         per_call, self._has_written = self._step.steps_per_call, True
         calls, newest = self._buffered[: len(steps) // per_call], self._buffered[-1]
@@ -264,13 +272,14 @@ class StepLogger:
             call, steps_left = calls[n // per_call], per_call - 1 - n % per_call
             is_last = call is newest and not steps_left
             elapsed = call.seconds / per_call
-            values = _flatten_metrics(metrics)
+            number = call.number - steps_left
+            values = self._array_means.add(number, _flatten_metrics(metrics))
             for name in sorted(values.keys() & _RESERVED_KEYS):
                 message = f"the log has its own {name!r}, so your metric is 'metric_{name}' there"
                 warn_once_per_job(f"{self._name}: {message}.", JdmlWarning)
                 values[f"metric_{name}"] = values.pop(name)
             self._seconds += elapsed
-            row = {"step": call.number - steps_left, **values, "seconds": self._seconds}
+            row = {"step": number, **values, "seconds": self._seconds}
             row |= self._speed(elapsed)
             row |= self._extra_entries(row["step"]) if self._extra_entries else {}
             sent = call.traffic.count_bytes_sent(values)
@@ -283,6 +292,8 @@ class StepLogger:
             self._bytes_sent += sent
             row |= {"bytes_per_step": sent, "bytes_sent": self._bytes_sent}
             failure = self.skips.add(row)
+            if failure or (with_means and is_last):
+                row |= self._array_means.take(row)
             evaluated = None
             if not failure and evaluate is not None and is_last:
                 before = sent_bytes.total()
@@ -342,7 +353,6 @@ class StepLogger:
 
 
 def _flatten_metrics(metrics: dict[str, Any]) -> dict[str, Any]:
-    """Converts metrics to Python numbers and lists. Nested keys become ``outer/inner``."""
+    """Returns the metrics by name. Nested keys become ``outer/inner``."""
     is_flat = jax.tree_util.all_leaves(metrics.values())  # paths are slow to build in every step
-    named = metrics.items() if is_flat else leaves_with_paths(metrics)
-    return {name: x.tolist() for name, x in named}
+    return metrics if is_flat else dict(leaves_with_paths(metrics))

@@ -14,7 +14,7 @@ import jax
 from jdml._typing import PyTree
 from jdml.migrations.checkpoints import migrate_best_model
 from jdml.runtime.messages import all_gather, raising_in_all
-from jdml.train.monitor.log_rows import find_row, rows_from, summarize
+from jdml.train.monitor.log_rows import find_row, rows_back_to, summarize
 from jdml.train.monitor.metrics_log import Row
 from jdml.train.running import recovery
 from jdml.train.running.live_state import LiveState
@@ -172,7 +172,7 @@ class BestModelKeeper:
     def count_evals_since_best(self, rows: Sequence[Row]) -> int:
         """Counts the logged evaluations since the best one, for early stopping."""
         first = max(self._best_step + 1, self._first_comparable_step, self._first_tracked_step)
-        return sum(self._metric in row for row in rows_from(rows, first))
+        return sum(self._metric in row for row in rows_back_to(rows, first))
 
     def select_model(self, step: int, model: PyTree) -> tuple[PyTree, int]:
         """Returns the best model and its step, given the run's final ``step`` and ``model``."""

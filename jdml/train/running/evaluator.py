@@ -10,7 +10,7 @@ from typing import Any
 
 from jdml._checks import abridged
 from jdml.runtime.messages import all_gather, raising_in_all
-from jdml.train.monitor.metrics_log import MetricsLog, Row
+from jdml.train.monitor.metrics_log import MetricsLog
 from jdml.train.monitor.step_logger import EVALUATION_FAILED
 from jdml.train.monitor.time_breakdown import TimeBreakdown
 from jdml.train.running.live_state import LiveState
@@ -63,14 +63,14 @@ class RunEvaluator:
 
     def defer(self) -> None:
         """Flags the last step, so that :meth:`run_pending` evaluates it after a resume."""
-        self._replace_last_row(self._metrics_log.lazy_rows[-1] | {_EVALUATION_DUE: True})
+        self._metrics_log.replace_last(self._metrics_log.lazy_rows[-1] | {_EVALUATION_DUE: True})
 
     def run_pending(self) -> None:
         """After a resume, evaluates the last step if its evaluation failed or was deferred."""
         row = dict(self._metrics_log.lazy_rows[-1]) if self._metrics_log.lazy_rows else {}
         is_missing = row.pop(EVALUATION_FAILED, False) or row.pop(_EVALUATION_DUE, False)
         if is_missing and row["step"] == self._live.number and self._settings.function:
-            self._replace_last_row(row | self.evaluate())
+            self._metrics_log.replace_last(row | self.evaluate())
 
     def _get_process0_metrics(self, local_metrics: dict[str, Any]) -> dict[str, Any]:
         """Returns the metrics of process 0, and reports those that differ in other processes.
@@ -88,7 +88,3 @@ class RunEvaluator:
                 "processes"
             )
         return first
-
-    def _replace_last_row(self, row: Row) -> None:
-        self._metrics_log.back_to(row["step"] - 1)
-        self._metrics_log.append(row)

@@ -9,7 +9,7 @@ from rich.console import Console
 
 from jdml.runtime.console import default_console
 from jdml.runtime.messages import run_on_rank0
-from jdml.train.monitor.metrics_log import MetricsLog
+from jdml.train.monitor.metrics_log import MetricsLog, RecentLog
 from jdml.train.privacy.access import keep_console_private
 from jdml.train.privacy.ledger import RunFolders
 from jdml.train.privacy.resuming import continue_run
@@ -180,7 +180,7 @@ def fit(
         mesh=mesh,
         workers=workers,
         checkpointer=checkpointer,
-        metrics_log=MetricsLog(None) if log is None else log,
+        metrics_log=RecentLog() if log is None else log,
         profile_folder=profile,
         saving=saving,
         evaluation=EvalSettings(evaluate, eval_every),

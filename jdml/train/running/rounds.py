@@ -17,6 +17,9 @@ from jdml.train.monitor.metrics_log import MetricsLog
 from jdml.train.monitor.step_traffic import StepTraffic
 from jdml.train.step.make import TrainStep
 
+_MAX_UNREAD = 100
+"""Older steps are read without a query. The devices have long finished them."""
+
 
 def find_method_with_rounds(step: TrainStep) -> MethodDescription | None:
     """Returns the step's method with the shortest rounds, or None if there are no rounds.
@@ -78,7 +81,9 @@ class RoundTracker:
     def add(self, number: int, metrics: Mapping[str, Any]) -> None:
         """Queues the metrics of step ``number`` without waiting for the devices."""
         if self.ends_are_known:
-            self._unread.append((number, metrics))
+            names = [name for name in metrics if name.startswith("branch.") or name == "skipped"]
+            self._unread.append((number, {name: metrics[name] for name in names}))
+            self.last_end_up_to(number - _MAX_UNREAD)
 
     def last_end_up_to(self, number: int) -> int:
         """Returns the last step that ended a round, or 0. Blocks on the steps up to ``number``."""

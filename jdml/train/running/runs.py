@@ -23,7 +23,7 @@ from jdml.runtime.messages import agree, run_on_rank0
 from jdml.runtime.wording import counted
 from jdml.sharding.multihost.weights import sync_across_hosts
 from jdml.sharding.paths import leaves_with_paths
-from jdml.train.monitor.log_rows import call_with_rows
+from jdml.train.monitor.log_rows import call_with_rows, needs_list
 from jdml.train.monitor.metrics_log import MetricsLog, Row, open_metrics
 from jdml.train.privacy.access import keep_console_private
 from jdml.train.privacy.guarantee import PrivacyGuarantee
@@ -258,6 +258,8 @@ def run_with_settings(
                 root / "metrics.jsonl", first_step, jax.process_index() == 0, monitoring.trackers
             )
         )
+        if needs_list(evaluation.stop_when):
+            metrics_log.keep_all_rows()
         best = None
         if evaluation.best is not None:
             best_checkpointer = stack.enter_context(_open_checkpointer(root / "best", saving))

@@ -6,6 +6,7 @@ overflows in float16, so that is tolerated only if it is rare. With ``skip_not_f
 non-finite step is tolerated, up to ``MAX_SKIPPED`` consecutive ones.
 """
 
+import itertools
 import math
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -47,7 +48,10 @@ class SkipCounter:
         self._consecutive_skips = 0
         self._overflows: list[int] = []  # the recent steps whose loss has overflowed
         self._has_warned = False
-        for row in earlier[-MAX_SKIPPED:]:  # no limit looks further back
+        recent = []
+        for row in itertools.islice(reversed(earlier), MAX_SKIPPED):  # no limit looks further back
+            recent.append({name: row[name] for name in ("step", *METRICS) if name in row})
+        for row in reversed(recent):
             self._count(row)
 
     @property

@@ -53,6 +53,28 @@ def test_users_get_a_real_list(path):
     assert all(type(rows) is list and rows == ROWS for rows in given)
 
 
+def test_old_records_leave_memory_in_every_process(tmp_path, monkeypatch):
+    monkeypatch.setattr("jdml.train.monitor.metrics_log.RELEASE_BYTES", 2000)
+    path = tmp_path / "metrics.jsonl"
+    with MetricsLog(path) as log:
+        other_process = MetricsLog(path, write=False)
+        without_file = MetricsLog(tmp_path / "elsewhere", write=False)
+        for row in ROWS:
+            log.append(row)
+            other_process.append(row | {"seconds": 1.000})
+            without_file.append(row)
+        for each in (log, other_process):
+            assert len(each.lazy_rows.read_last(0)) < 60
+            assert list(reversed(each.lazy_rows)) == ROWS[::-1]
+            assert len(each.lazy_rows.read_last(0)) < 60
+        for step in (995, 300):
+            for each in (log, other_process):
+                each.back_to(step)
+                each.append({"step": step + 1})
+                assert list(each.lazy_rows) == [*ROWS[:step], {"step": step + 1}]
+    assert without_file.lazy_rows == ROWS
+
+
 def test_resuming_a_hard_link_keeps_the_original(path, tmp_path):
     (copy := tmp_path / "copy").hardlink_to(path)
     with MetricsLog(copy, 100) as log:

@@ -16,9 +16,21 @@ def test_a_long_wait_is_reported_whenever_its_time_has_doubled():
     assert seen == [f"still compiling, after {x} s" for x in (0.01, 0.02, 0.04)]
 
 
+def test_quick_steps_print_few_lines(monkeypatch):
+    now, output = 0, io.StringIO()
+    monkeypatch.setattr(progress.time, "perf_counter", lambda: now)
+    display = progress.ProgressDisplay(Console(file=output), "run", 0, 32)
+    for step in range(1, 33):
+        now += progress.MIN_LINE_SECONDS if step == 20 else 0.1
+        display.update({"step": step, "loss": 1.0, "bytes_sent": 0})
+    steps = [line.split()[1] for line in output.getvalue().splitlines()]
+    assert steps == ["1/32", "4/32", "20/32", "32/32"]
+
+
 def test_the_time_left_counts_steps_and_evaluations_but_no_compilation(monkeypatch):
     now, output = 0, io.StringIO()
     monkeypatch.setattr(progress.time, "perf_counter", lambda: now)
+    monkeypatch.setattr(progress, "MIN_LINE_SECONDS", 0)
     display = progress.ProgressDisplay(Console(file=output), "run", 0, 12, eval_every=4)
     for step in range(1, 10):
         now += {4: 100, 8: 11}.get(step, 1)

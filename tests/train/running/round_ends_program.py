@@ -18,7 +18,7 @@ import pytest
 import jdml
 from jdml import aggregate, train
 from jdml.runtime import messages, order, vote
-from jdml.train.monitor import step_logger
+from jdml.train.monitor import progress, step_logger
 from jdml.train.running import call_groups, loop, save_clock
 from jdml.train.step.local_metrics import LocalMetrics
 
@@ -31,6 +31,7 @@ BATCHES = list(np.random.default_rng(ME).random((NUM_STEPS, 2, 4), "f"))
 call_groups.GROUP_SECONDS = call_groups.READING_SECONDS = 1e9  # so that the clock decides nothing
 call_groups.MAX_CALLS = 5
 step_logger.MAX_ATTACHED_SECONDS = 1e9
+progress.MIN_LINE_SECONDS = 0
 save_clock.monotonic = lambda: 0.0
 
 

@@ -40,6 +40,29 @@ def test_the_progress_has_the_metrics_and_the_log_the_norm_and_the_rate(tmp_path
     assert re.search(r"2/2  loss \S+  accuracy 0.500 .* samples/s", output.getvalue())
 
 
+@pytest.mark.slow
+def test_a_large_metric_is_averaged_up_to_each_evaluation_and_checkpoint(tmp_path):
+    def with_metrics(weights, x):
+        large = jnp.full((40, 40), x.mean())
+        return loss_fn(weights, x), {"small": large[0], "large": large}
+
+    def fail(state, step, metrics, stopping):
+        if step == 7:
+            raise KeyError
+
+    console = Console(file=(output := io.StringIO()), width=300)
+    trainer = jdml.Trainer(WEIGHTS, with_metrics, INJECTED, X, mesh={"data": 2}, console=console)
+    batches = [np.full_like(X, step) for step in range(1, 10)]
+    options = {"validation": [X], "eval_every": 3, "save_every": 5, "plot": False}
+    with pytest.raises(KeyError):
+        trainer.fit(batches, tmp_path, 9, between=fail, **options)
+    rows = trainer.fit(batches, tmp_path, 9, **options).rows
+    assert [row["small"] for row in rows] == [[step] * 40 for step in range(1, 10)]
+    means = {row["step"]: np.mean(row["large"]) for row in rows if "large" in row}
+    assert means == {3: 2, 5: 4.5, 6: 6, 7: 7, 9: 8.5}
+    assert "the metric 'large' has 1,600 entries" in output.getvalue()
+
+
 def test_the_norm_is_unscaled_and_yields_to_the_users():
     scaled = trainer_of(WEIGHTS, loss_fn, precision="float16").step(X)
     assert scaled["grad_norm"] == pytest.approx(norm(X), rel=1e-2)
