@@ -83,7 +83,9 @@ def plan_step(
     readings = [detected] if _batch_affects_result(step.options, mesh) else list_readings(detected)
     analysis = readings[0]
     if given is None:
-        state = (leaf for index, leaf in enumerate(leaves) if index not in analysis.batch_dims)
+        # The weights come first, because a sampler may have left its cache on another mesh.
+        others = set(range(len(leaves))) - analysis.weights - analysis.batch_dims.keys()
+        state = (leaves[index] for index in (*sorted(analysis.weights), *sorted(others)))
         # A training step may leave the mesh of a replicated state, as after an evaluation, unless
         # the batch is sharded on a mesh of the user's own.
         mesh_of_any_leaf = find_state_mesh(step.options, leaves, accepts_replicated=False)

@@ -132,11 +132,23 @@ def bind_while(
     """Like :func:`bind_with_bodies`, for a while loop."""
     start = equation.params["cond_nconsts"]
     end = start + equation.params["body_nconsts"]
-    return jax.lax.while_loop(
-        lambda carries: condition(*operands[:start], *carries)[0],
-        lambda carries: body(*operands[start:end], *carries),
-        operands[end:],
-    )
+
+    def test(carries: list[Any]) -> Any:
+        return condition(*operands[:start], *carries)[0]
+
+    def iterate(carries: list[Any]) -> list[Any]:
+        return body(*operands[start:end], *carries)
+
+    def iterate_unfinished(carries: list[Any]) -> list[Any]:
+        goes_on = test(carries)
+        dims = tuple(range(goes_on.ndim))
+        masks = (jax.lax.broadcast_in_dim(goes_on, carry.shape, dims) for carry in carries)
+        return list(map(jax.lax.select, masks, iterate(carries), carries))
+
+    # Under `vmap`, each example has its own condition, and keeps its carries once that is false.
+    if equation.params["cond_jaxpr"].out_avals[0].shape:
+        return jax.lax.while_loop(lambda x: test(x).any(), iterate_unfinished, operands[end:])
+    return jax.lax.while_loop(test, iterate, operands[end:])
 
 
 def bind_with_vjp(equation: JaxprEqn, *operands: Any) -> tuple[list[Any], Callable[..., Any]]:

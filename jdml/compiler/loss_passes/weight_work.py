@@ -15,7 +15,7 @@ is never prepared, because XLA fuses it into its reader.
 
 import enum
 import functools
-from collections.abc import Container, Hashable, Sequence
+from collections.abc import Callable, Container, Hashable, Sequence
 from typing import Any, NamedTuple
 
 import jax
@@ -29,6 +29,7 @@ from jdml.tracing.dataflow import (
 )
 from jdml.tracing.interpret import (
     bind,
+    bind_while,
     get_constants,
     is_plain_call,
     read_values,
@@ -103,8 +104,8 @@ class WeightWork:
 
     def finish(self, prepared: Sequence[Any], others: dict[int, Any]) -> list[Any]:
         """Returns the function's results, given its other arguments by their position."""
-        values = get_constants(self._jaxpr) | dict(zip(self.prepared, prepared, strict=True))
-        values |= {x: others[i] for i, x in enumerate(self._jaxpr.invars) if i in others}
+        values = {x: others[i] for i, x in enumerate(self._jaxpr.invars) if i in others}
+        values |= get_constants(self._jaxpr) | dict(zip(self.prepared, prepared, strict=True))
         return read_values(run_equations(self._finishing, values), self._results)
 
     @functools.cached_property
@@ -222,20 +223,22 @@ def _evaluate_equation(equation: JaxprEqn, operands: list[_Value]) -> list[_Valu
     return [_Value(x, origin if _is_movable(equation) else _Origin.OTHER) for x in results]
 
 
-def _prepare_body(body: Jaxpr, constants: Sequence[Any], weights: set[int]) -> Any:
-    """Prepares the weights among a body's first arguments; returns a function of the remaining."""
+def _prepare_body(
+    body: Jaxpr, constants: Sequence[Any], weights: set[int]
+) -> Callable[..., list[Any]]:
+    """Prepares the weights among a body's first arguments; returns the body, which ignores them."""
     others = dict(enumerate(constants))
     own_weights = {position: others.pop(position) for position in sorted(weights & others.keys())}
     work = WeightWork(body, dict.fromkeys(own_weights, 1))
     prepared = work.prepare(own_weights)
-    return lambda rest: work.finish(prepared, others | dict(enumerate(rest, len(constants))))
+    return lambda *arguments: work.finish(prepared, dict(enumerate(arguments)) | others)
 
 
 def _bind_cond(equation: JaxprEqn, operands: list[Any], weights: set[int]) -> list[Any]:
     index, *arguments = operands
     weights = {position - 1 for position in weights}
     branches = [_prepare_body(branch, arguments, weights) for branch in equation.params["branches"]]
-    return jax.lax.switch(index, branches, [])
+    return jax.lax.switch(index, branches)
 
 
 def _bind_while(equation: JaxprEqn, operands: list[Any], weights: set[int]) -> list[Any]:
@@ -244,7 +247,7 @@ def _bind_while(equation: JaxprEqn, operands: list[Any], weights: set[int]) -> l
     condition = _prepare_body(equation.params["cond_jaxpr"], operands[:start], weights)
     body_weights = {position - start for position in weights}
     body = _prepare_body(equation.params["body_jaxpr"], operands[start:end], body_weights)
-    return jax.lax.while_loop(lambda carries: condition(carries)[0], body, operands[end:])
+    return bind_while(equation, condition, body, operands)
 
 
 def _bind_scan(equation: JaxprEqn, operands: list[Any], weights: set[int]) -> list[Any]:

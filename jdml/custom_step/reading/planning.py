@@ -22,9 +22,10 @@ from jdml.compiler.costs.chips.device_memory import MemoryBudget
 from jdml.compiler.costs.compiled.program import count_device_bytes
 from jdml.compiler.costs.layout import AXES, BASIC_AXES
 from jdml.compiler.costs.schedule.rates import COLLECTIVE_SECONDS, LAUNCH_SECONDS, Rates
+from jdml.compiler.fallback import summarize_error
 from jdml.compiler.gradient_passes.auto_sharding.experts import EXPERT
 from jdml.compiler.planning.budget import compute_available_budget
-from jdml.compiler.planning.loop.measure import measure
+from jdml.compiler.planning.loop.measure import FATAL_ERRORS, measure
 from jdml.compiler.planning.loop.single import UNLIMITED
 from jdml.compiler.planning.reading import (
     ASSUMED_ITERATIONS,
@@ -70,9 +71,13 @@ def plan_reading(
     """
     if not may_gain_from_copy(in_place):
         return in_place
-    planner = _CopyPlanner(in_place, shardings)
-    layouts = planner.list_layouts()
-    plans = {planner.plan(layout): layout for layout in layouts}
+    try:
+        planner = _CopyPlanner(in_place, shardings)
+        plans = {planner.plan(layout): layout for layout in planner.list_layouts()}
+    except FATAL_ERRORS:
+        raise
+    except Exception as error:  # jdml has chosen this rewrite, so it must not end the program.
+        return _with_note(in_place, f"planning a copy has failed ({summarize_error(error)})")
     options = in_place.layout.analysis.step.options
     budget = UNLIMITED
     if options.limits_memory:
@@ -210,7 +215,9 @@ class _CopyPlanner:
         options = self._analysis.step.options
         copy = WeightCopy(self._work, self._resting, prepared, self._caches, options)
         is_cheap = self._estimate_seconds(copy) < _MIN_SHARE_TO_KEEP * layout.seconds
-        copy.is_kept = not (self._has_loop and is_cheap)
+        # A Ref changes while its array stays the same object, so its copy could be out of date.
+        has_refs = not set(copy.sources).isdisjoint(self._analysis.step.pure.ref_leaves)
+        copy.is_kept = not (has_refs or (self._has_loop and is_cheap))
         specs = self._choose_specs(layout, mesh.value, copy)
         placement = dataclasses.replace(self._in_place.layout, mesh=mesh, specs=specs)
         return dataclasses.replace(self._in_place, layout=placement, copy=copy)

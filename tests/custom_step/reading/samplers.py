@@ -175,6 +175,32 @@ def equinox_rollout():
     return Sampler(lambda: eqx.nn.MLP(8, 8, WIDTH, 2, key=jax.random.key(0)), sample, observations)
 
 
+def episodes():
+    """A mapped while loop, in which each example stops at its own time, and writes to a Ref."""
+
+    def sample(policy, observations):
+        def play(observation):
+            def act(state):
+                number, observation, history = state
+                observation = jnp.tanh(observation + policy(observation))
+                return number + 1, observation, history.at[number].set(observation)
+
+            start = 0, observation, jnp.zeros((NEW, 8))
+            length = 1 + observation.argmax() % NEW
+            return jax.lax.while_loop(lambda state: state[0] < length, act, start)[-1]
+
+        total = jax.new_ref(jnp.zeros((len(observations), NEW, 8)))
+
+        def repeat(number, observations):
+            total[...] += jax.vmap(play)(observations)
+            return -observations
+
+        jax.lax.fori_loop(0, 2, repeat, observations)
+        return jax.freeze(total)
+
+    return equinox_rollout()._replace(sample=sample)
+
+
 def diffusion():
     program = programs.denoise(num_patches=4, num_layers=2, width=48, num_steps=5)
 
@@ -198,6 +224,7 @@ SAMPLERS = [
     nnx_decoder,
     linen_decoder,
     equinox_rollout,
+    episodes,
     diffusion,
     grouped_queries,
 ]

@@ -27,6 +27,7 @@ from tests.custom_step.reading.samplers import (
     PROMPTS,
     SAMPLERS,
     Decoder,
+    diffusion,
     llama,
     nnx_decoder,
     shard,
@@ -105,7 +106,7 @@ def test_a_sampler_gives_the_result_of_one_device(make, model_size, mesh, use_mo
     assert all(new is old for new, old in zip(list_arrays(model), before, strict=True))
 
 
-@pytest.mark.parametrize("make", SAMPLERS[:5])
+@pytest.mark.parametrize("make", SAMPLERS[:6])
 def test_no_weight_is_cast_or_sent_in_the_loop(make, mesh):
     sampler = make()
     model = shard(sampler.create(), mesh)
@@ -237,6 +238,37 @@ def test_a_cache_inside_the_model_is_carried(mesh, use_model_axis, copies):
     assert model.rngs.sampling.count[...].sharding.mesh == mesh
 
 
+def test_training_ignores_where_decoding_leaves_the_models_cache(use_model_axis, caplog):
+    use_model_axis(2)
+    train = jdml.jit(train_step, donate_argnums=(0, 1))
+    next_token = jdml.jit(Decoder.next_token, donate_argnums=0)
+    state = create_training_state()
+    state[0].init_cache(len(PROMPTS))
+    mesh = jdml.make_mesh({"data": 1, "fsdp": 4, "model": 1}, devices=jax.devices()[:4])
+    shard(state[0], mesh)
+    train(*state, PROMPTS)
+    for _ in range(2):
+        next_token(state[0], PROMPTS[:, :1])
+    with compiling_nothing(caplog):
+        train(*state, PROMPTS)
+    assert train.mesh == mesh == state[0].embed.embedding[...].sharding.mesh
+    assert next_token.mesh.shape["model"] == 2
+
+
+@pytest.mark.parametrize("is_sharded", [False, True])
+@pytest.mark.parametrize("num_steps", [1, 8])
+def test_weights_in_refs_are_read_anew(num_steps, is_sharded, mesh):
+    def sample(kernel, x):
+        value = kernel[...]
+        return jax.lax.fori_loop(0, num_steps, lambda _, x: x @ value, x)
+
+    kernel = jax.new_ref(shard(jnp.eye(8), mesh) if is_sharded else jnp.eye(8))
+    step = jdml.jit(sample, precision="bfloat16")
+    for factor in (1, 1, 2):
+        kernel[...] *= factor
+        np.testing.assert_array_equal(step(kernel, np.ones((8, 8), "f4")), factor**num_steps)
+
+
 @pytest.mark.parametrize("entry_point", ["jit", "trainer"])
 def test_a_training_step_frees_a_kept_copy(entry_point, mesh, copies):
     def loss_fn(weights, x):
@@ -289,23 +321,26 @@ def test_a_copy_that_does_not_fit_is_sharded_further(memory, model_size, mesh, m
     assert step.mesh.shape["model"] == model_size
 
 
-@pytest.mark.parametrize("broken", ["copy", "step"])
-def test_a_failure_leads_to_the_weights_in_place(broken, mesh, monkeypatch):
+@pytest.mark.parametrize("broken", ["planning", "copy", "step"])
+def test_a_failure_leads_to_the_weights_in_place(broken, mesh, monkeypatch, capsys):
     def fail(*args, **kwargs):
         raise RuntimeError("unsupported")
 
-    if broken == "copy":
+    if broken == "planning":
+        monkeypatch.setattr(planning, "separate_weight_work", fail)
+    elif broken == "copy":
         monkeypatch.setattr(copy.CopyProgram, "lower", fail)
     else:
         monkeypatch.setattr(copy.WeightCopy, "select_prepared", fail)
     sampler = llama()
     tokens = jdml.jit(sampler.sample)(shard(sampler.create(), mesh), PROMPTS)
     np.testing.assert_array_equal(tokens, sampler.sample(sampler.create(), PROMPTS))
+    assert "reads the weights in place" in capsys.readouterr().out
 
 
 def test_verify_and_the_search_for_nans_read_the_copy(mesh, use_model_axis):
     use_model_axis(2)
-    sampler = SAMPLERS[5]()
+    sampler = diffusion()
     weights = shard(sampler.create(), mesh)
     step = jdml.jit(sampler.sample)
     assert step.verify(weights, sampler.batch)
