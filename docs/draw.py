@@ -30,8 +30,8 @@ def main() -> None:
 
 
 def draw_traffic(file: Path) -> None:
-    """Draws the table "Models without annotations" of benchmarks.md."""
-    page = (DOCS / "reference/benchmarks.md").read_text(encoding="utf-8")
+    """Draws the table "Models without annotations" of benchmarks/gpu_estimates.md."""
+    page = (DOCS.parent / "benchmarks/gpu_estimates.md").read_text(encoding="utf-8")
     section = page.partition("# Models without annotations")[2]
     first = next(block for block in section.split("\n\n") if block.startswith("|"))
     table = [line.strip("| ").split(" | ") for line in first.splitlines() if line[:2] == "| "]

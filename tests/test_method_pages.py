@@ -16,8 +16,10 @@ def test_pages_are_linked_and_name_functions_that_exist():
     linked = set(re.findall(r"\(\.\./methods/([\w-]+)\.md\)", index))
     assert set(PAGES) == linked
     for name, text in PAGES.items():
-        rows = dict(re.findall(r"^\| ([^|]+) \| ([^|]+)", text, re.MULTILINE))
-        for package, function in re.findall(r"`([\w.]+)\.(\w+)`", rows["API"]):
+        # A page of one method has the item "API", and a page of several has it as a first column.
+        entries = re.findall(r"^(?:- \*\*API:\*\*|\|) (`jdml\.[^|\n]+)", text, re.MULTILINE)
+        assert entries, name
+        for package, function in re.findall(r"`([\w.]+)\.(\w+)`", " ".join(entries)):
             assert function in importlib.import_module(package).__all__, name
 
 

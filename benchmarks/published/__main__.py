@@ -6,7 +6,7 @@
 Each step has the published model's sizes, batch, mesh, rematerialization and XLA options, but it is
 not the published program. The Llamas use the hand-written step of ``benchmarks.scaling`` in place
 of MaxText, and the GPTs use the Trainer in place of Pax. Run this after changing a rate in
-``jdml.compiler.costs.schedule``, and update the table in ``docs/clusters/gpus.md``.
+``jdml.compiler.costs.schedule``, and update the table in ``benchmarks/gpu_estimates.md``.
 """
 
 import math

@@ -83,23 +83,32 @@ def summary_of(path: str) -> str:
 
 @functools.cache
 def method_pages() -> dict[str, list[str]]:
-    """Links to the pages of docs/methods/, by the entries that their row "API" names.
+    """Links to the pages of docs/methods/, by the entries that they name under "API".
 
-    Ends the program if a page has no link to its entry, or none to its paper.
+    Ends the program if a method has no link to its entry, or none to its paper.
     """
     found: dict[str, list[str]] = {}
     for page in sorted(ROOT.glob("docs/methods/*.md")):
         text = page.read_text(encoding="utf-8")
         title = text.partition("\n")[0].removeprefix("# ")
-        rows = dict(re.findall(r"^\| (API|paper) \|(.*)", text, re.MULTILINE))
-        names = re.findall(r"`(jdml[\w.]+)`", rows.get("API", ""))
-        if not names or not all(map(target_of, names)):
-            raise SystemExit(f'{page}: the row "API" must have full names that an __all__ lists')
-        if "](https://" not in with_links(rows.get("paper", "")):
-            raise SystemExit(f'{page}: the row "paper" cites nothing of docs/site/papers.txt')
-        for name in names:
-            found.setdefault(origin(name), []).append(f"[{title}](../docs/methods/{page.name})")
+        for api, paper in list_methods(text):
+            names = re.findall(r"`(jdml[\w.]+)`", api)
+            if not names or not all(map(target_of, names)):
+                raise SystemExit(f'{page}: "API" must have full names that an __all__ lists')
+            if "](https://" not in with_links(paper):
+                raise SystemExit(f"{page}: {names[0]} cites nothing of docs/site/papers.txt")
+            for name in names:
+                link = f"[{title}](../docs/methods/{page.name})"
+                found.setdefault(origin(name), []).append(link)
     return found
+
+
+def list_methods(page: str) -> list[tuple[str, str]]:
+    """Returns the API and the paper of a page's method, or of each method in its tables."""
+    if "\n| API |" in page:
+        return re.findall(r"^\| (?!API \|)([^|]+) \|.* \| ([^|]+) \|$", page, re.MULTILINE)
+    items = dict(re.findall(r"^- \*\*(API|Paper):\*\* (.*)", page, re.MULTILINE))
+    return [(items.get("API", ""), items.get("Paper", ""))]
 
 
 def target_in(owner: griffe.Object, name: str, has_role: bool) -> str | None:

@@ -76,7 +76,7 @@ def test_explain_names_unfused_attention():
 
 def test_the_guide_shows_the_current_estimate_of_a_published_run():
     run = RUNS["llama2-70b"]
-    guide = (Path(__file__).parents[2] / "docs/clusters/gpus.md").read_text("utf-8")
+    guide = (Path(__file__).parents[2] / "benchmarks/gpu_estimates.md").read_text("utf-8")
     _, cells_after_published = guide.split(f"| {run.milliseconds:,} |")
     shown = float(cells_after_published.split("|")[0].replace(",", ""))
     # Another version of XLA may schedule a little differently. Contention alone is 2.4% of it.

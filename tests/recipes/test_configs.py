@@ -18,7 +18,7 @@ ANY_MACHINE = ("finetune-laptop", "finetune-islands")  # their batch grows with 
 @pytest.mark.parametrize("name", NAMES)
 def test_a_file_is_read_and_documented(name):
     assert options_in(name).batch or name in ANY_MACHINE
-    page = (CONFIGS.parent / "docs/reference/options.md").read_text("utf-8")
+    page = (CONFIGS.parent / "docs/reference/commands.md").read_text("utf-8")
     assert f"configs/{name}.yaml" in page
 
 

@@ -68,7 +68,7 @@ class LocalStepTracker:
         elif cross_process_axes and traffic.is_local:
             log(
                 "the processes compare their batches before every step, because any step may "
-                "exchange; see docs/communication/local-steps.md"
+                "exchange; see docs/training/workers.md"
             )
 
     def update_forecast(self) -> None:

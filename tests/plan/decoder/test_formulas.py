@@ -193,7 +193,7 @@ def test_keys_that_go_round_are_those_of_a_compiled_ring():
 
 def test_what_forms_of_attention_send(config):
     """Ring and gather send the same keys, and the all-to-all sends (K - 1) / K · (4 Q + 3 B + Q
-    / head_dim), as in ``docs/parallelism/context.md``, if nothing is recomputed."""
+    / head_dim), as in ``docs/applications/decoder.md``, if nothing is recomputed."""
     layout, heads, seq = Layout(seq=4), 8, 64
     stored = dataclasses.replace(config, remat="none", flatten_tokens=False)
     forms = {

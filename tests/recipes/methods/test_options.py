@@ -55,7 +55,7 @@ def test_a_command_line_gives_the_options():
 
 
 def test_the_page_has_every_method_with_its_settings():
-    page = (Path(__file__).parents[3] / "docs/reference/options.md").read_text()
+    page = (Path(__file__).parents[3] / "docs/reference/commands.md").read_text()
     assert tuple(METHODS) == get_args(MethodName)
     for name, method in METHODS.items():
         row = re.search(rf"^\| \[`{name}`\].*", page, re.MULTILINE)[0]
