@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from typing import Any
 
 import jax
+import numpy as np
 
 _get_type = operator.attrgetter("aval")
 _get_sharding = operator.attrgetter("_sharding")
@@ -45,6 +46,8 @@ class LeafPattern:
 
 
 def _describe(leaf: Any) -> tuple[Any, ...]:
+    if type(leaf) is np.ndarray:  # `typeof` would take several times as long.
+        return leaf.shape, jax.dtypes.canonicalize_dtype(leaf.dtype)
     if isinstance(leaf, jax.Array):
         return jax.typeof(leaf), leaf.sharding, leaf.is_deleted()
     return jax.typeof(leaf), getattr(leaf, "sharding", None)

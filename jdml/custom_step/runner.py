@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 import jax
 from jax.sharding import NamedSharding
 
+from jdml._internals.host_arrays import is_host_value, put_host_values
 from jdml._internals.meshes import relabel_array
 from jdml._internals.pallas import import_mosaic
 from jdml.compiler.planning.loop.stored import StoredPlan
@@ -30,7 +31,7 @@ from jdml.sharding.multihost.arrays import is_deleted, is_global, spans_all_proc
 from jdml.sharding.platforms import platform
 from jdml.step.calls.arguments import CallArguments
 from jdml.step.calls.donation import copy_aliased_arrays
-from jdml.step.state.offload import move_array
+from jdml.step.state.offload import HOST, move_array
 from jdml.train.saving.worker_states import follow_worker_state
 
 _MAX_SHARED_BYTES = 2**16
@@ -76,6 +77,7 @@ class StepRunner:
 
         self._analysis = analysis
         self._shardings = signature.user_mesh.to_user(signature.shardings)
+        self._takes_host_values = list(map(_is_in_local_devices, self._shardings))
         self._changes_mesh = signature.user_mesh.mesh != mesh
         self._shardings_before_planning = list(map(get_mesh_sharding, leaves))
         self._batch_dims = signature.batch_dims
@@ -94,7 +96,8 @@ class StepRunner:
         self._caches: Collection[int] = ()
         self._shared_state: Collection[int] = ()
         if not self._trains:
-            self._read_only = find_model_leaves(analysis)
+            # A Ref changes while its array stays the same object.
+            self._read_only = find_model_leaves(analysis).difference(analysis.step.pure.ref_leaves)
             self._caches = signature.copy.caches if signature.copy else ()
             self._shared_state = _find_shared_state(signature)
         self._moved: dict[int, _MovedWeight] = {}  # by leaf index
@@ -128,6 +131,10 @@ class StepRunner:
             leaf = leaves[index]
             sharding = get_mesh_sharding(leaf)
             if sharding is None or sharding == self._shardings_before_planning[index]:
+                continue
+            # The weights decide on the mesh, and not a cache that a sampler has left on its own.
+            is_elsewhere = sharding.mesh.shape_tuple != self._shardings[index].mesh.shape_tuple
+            if is_elsewhere and self._analysis.weights and index not in self._analysis.weights:
                 continue
             # The user has resharded this state. It needs a new plan unless the two shardings are
             # equivalent, as P("fsdp") and P("fsdp", None) are.
@@ -171,8 +178,16 @@ class StepRunner:
             copies = copy_aliased_arrays(*signature.group_leaves(placed))
             for index, copy in zip(signature.donated, copies, strict=True):
                 placed[index] = copy
+        on_host = {}
         for index in indices:
-            placed[index] = self._move(index, placed[index])
+            if self._takes_host_values[index] and is_host_value(placed[index]):
+                on_host[index] = placed[index]
+            else:
+                placed[index] = self._move(index, placed[index])
+        if on_host:
+            arrays = put_host_values([*on_host.values()], [self._shardings[i] for i in on_host])
+            for index, array in zip(on_host, arrays, strict=True):
+                placed[index] = array
         return placed
 
     def _move(self, index: int, leaf: Any) -> jax.Array:
@@ -295,6 +310,10 @@ def _locate_results(signature: ProgramSignature) -> list[int]:
     for result_index, leaf_index in signature.layout.analysis.reused.items():
         positions[result_index] = len(signature.result_shardings) + leaf_index
     return [positions[index] for index in range(len(positions))]
+
+
+def _is_in_local_devices(sharding: NamedSharding) -> bool:
+    return sharding.is_fully_addressable and sharding.memory_kind != HOST
 
 
 def _needs_only_new_spec(leaf: Any, planned: NamedSharding) -> bool:

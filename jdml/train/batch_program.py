@@ -30,9 +30,10 @@ from jdml.sharding.multihost.arrays import (
 )
 from jdml.sharding.multihost.batches import BatchPlacer, HostBatch, default_batch_axes
 from jdml.sharding.multihost.programs import check_same_program
+from jdml.sharding.platforms import platform
 from jdml.sharding.programs.byte_counting import call_and_count_bytes
 from jdml.sharding.trees.divisibility import entry_to_axes
-from jdml.sharding.user_mesh.explicit import get_array_spec, on_auto_axes
+from jdml.sharding.user_mesh.explicit import convert_axis_types, get_array_spec, on_auto_axes
 from jdml.sharding.user_mesh.explicit_fallback import ExplicitFallback
 from jdml.train.held_out import (
     HeldOutBatch,
@@ -55,6 +56,9 @@ class BatchProgram:
 
     _log_message: Callable[[str], object] | None = None
     """Callback for messages about the processes' batches; if None, they go to ``logging``."""
+
+    _converts_batches = True
+    """Whether the batches come from the user, and may hold PyTorch tensors, lists or text."""
 
     def __init__(
         self,
@@ -111,12 +115,18 @@ class BatchProgram:
         )
 
     def _run_batch(self, params: PyTree, placed: HeldOutBatch) -> PyTree:
-        # Fetching the result waits for the program. On CPU, programs with collectives must run one
-        # at a time.
-        call = functools.partial(call_and_count_bytes, self._jitted, self._mesh)
-        return to_host(
-            self._check_and_call(call, params, placed, self._choose_variant(params, placed))
-        )
+        return self._run_variant(params, placed, self._choose_variant(params, placed))
+
+    def _run_variant(self, params: PyTree, placed: HeldOutBatch, variant: Hashable) -> PyTree:
+        call: Callable[..., Any] = self._jitted
+        if self._mesh.is_multi_process:
+            call = functools.partial(call_and_count_bytes, self._jitted, self._mesh)
+        results = self._check_and_call(call, params, placed, variant)
+        # Fetching the results waits for the program. On CPU, programs with collectives must run one
+        # at a time. `to_host` starts all transfers at once, which there only costs time.
+        if platform(self._mesh) == "cpu" and not self._mesh.is_multi_process:
+            return jax.tree.map(np.asarray, results)
+        return to_host(results)
 
     def run(
         self, params: PyTree, batches: Iterable[PyTree]
@@ -131,13 +141,14 @@ class BatchProgram:
             )
         self._placer.restart(self._log_message)
         params = jax.tree.map(self._move_to_mesh, params)
-        for placed in place_batches(self._placer, batches):
+        for placed in place_batches(self._placer, batches, self._converts_batches):
             yield self._run_batch(params, placed), placed
 
     def lower(self, params: PyTree, batch: PyTree) -> jax.stages.Lowered:
         """Lowers the program for one global batch."""
         shapes = jax.tree.map(lambda x: x if is_on_mesh(x, self._mesh) else _to_abstract(x), batch)
         placed = place_global_batch(self._placer, shapes)
+        params = convert_axis_types(params)
         return self._call_on_auto_axes(
             self._jitted.lower, params, placed, self._choose_variant(params, placed)
         )
@@ -150,8 +161,12 @@ class BatchProgram:
             self._log_message(line)
 
     def _move_to_mesh(self, x: Any) -> Any:
-        """Replicates ``x`` on the mesh if it is committed to other devices, which jit rejects."""
+        """Gives ``x`` Auto axes; replicates it if it is on other devices, which jit rejects."""
         mesh = self._placer.mesh
+        if isinstance(sharding := getattr(x, "sharding", None), NamedSharding):
+            if sharding.mesh is mesh:
+                return x
+            x = convert_axis_types(x)
         is_elsewhere = isinstance(x, jax.Array) and x.committed and not is_on_mesh(x, mesh)
         return put_local_shards(x, NamedSharding(mesh, jax.P())) if is_elsewhere else x
 
@@ -178,7 +193,7 @@ class BatchProgram:
         specs = tuple(map(get_array_spec, jax.tree.leaves(params)))
         with (
             contextlib.nullcontext() if rules is None else use_rules(self._mesh, rules),
-            on_auto_axes(self._placer.mesh, (params, placed.batch), explicit=True) as arrays,
+            on_auto_axes(self._placer.mesh, (params, placed.batch)) as arrays,
         ):
             return function(*arrays, placed.samples, specs, variant)
 

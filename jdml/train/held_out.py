@@ -9,6 +9,7 @@ slices the padding off before the loss sees it. XLA keeps the sliced array shard
 ``jit``.
 """
 
+import functools
 import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
@@ -17,6 +18,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+from jdml._internals.host_arrays import is_host_value, put_host_values
 from jdml._typing import PyTree
 from jdml.runtime.messages import all_gather
 from jdml.sharding.multihost.arrays import (
@@ -31,7 +33,8 @@ from jdml.sharding.multihost.arrays import (
 from jdml.sharding.multihost.batch_comparison import BatchSummary
 from jdml.sharding.multihost.batches import BatchPlacer
 from jdml.sharding.trees.divisibility import count_shards, get_leaf_shape
-from jdml.train.running.batch_arrays import as_arrays, copy_buffers
+from jdml.sharding.user_mesh.explicit import convert_axis_types
+from jdml.train.running.batch_arrays import as_arrays
 from jdml.train.saving.pack import pack, unpack
 
 
@@ -83,7 +86,9 @@ def remove_padding(batch: PyTree, samples: Sequence[SampleDim | None]) -> PyTree
     return jax.tree.unflatten(treedef, map(unpad, leaves, samples))
 
 
-def place_batches(placer: BatchPlacer, batches: Iterable[PyTree]) -> Iterator[HeldOutBatch]:
+def place_batches(
+    placer: BatchPlacer, batches: Iterable[PyTree], needs_conversion: bool = True
+) -> Iterator[HeldOutBatch]:
     """Yields global batches until every process has exhausted its iterator.
 
     In each iteration, the processes compare their next batches, and one of three cases applies:
@@ -91,6 +96,8 @@ def place_batches(placer: BatchPlacer, batches: Iterable[PyTree]) -> Iterator[He
     1. Every process has the global batch, which is padded and sharded.
     2. They have local batches of equal shapes that need no padding, which are concatenated.
     3. Otherwise, they send their local batches to each other.
+
+    A batch may share the memory of the loader's arrays. Finish with it before taking the next one.
 
     Raises:
       ValueError: another process failed to produce a batch, or its batch cannot be concatenated
@@ -101,12 +108,13 @@ def place_batches(placer: BatchPlacer, batches: Iterable[PyTree]) -> Iterator[He
             f"{placer.caller}: batches is a {type(batches).__name__}; pass an iterable of batches, "
             "such as [batch]."
         )
-    iterator, treedef = iter(batches), None
+    iterator = map(as_arrays, batches) if needs_conversion else iter(batches)
+    treedef = None
     while True:
         # An error is passed to the comparison, so that all processes raise instead of hanging.
         batch, error = None, None
         try:
-            batch = copy_buffers(as_arrays(next(iterator, None)))
+            batch = next(iterator, None)
         except (Exception, SystemExit) as caught:
             error = caught
         treedef = treedef if batch is None else jax.tree.structure(batch)
@@ -131,31 +139,44 @@ def place_batches(placer: BatchPlacer, batches: Iterable[PyTree]) -> Iterator[He
 def place_global_batch(placer: BatchPlacer, batch: PyTree) -> HeldOutBatch:
     """Pads and shards a batch of which every process has a full copy.
 
-    The leaves may be arrays or shapes. Leaves that are already on the mesh are left unchanged.
+    The leaves may be arrays or shapes. Leaves that are already on the mesh only get Auto axes.
     """
-    num_shards = count_shards(placer.axes, placer.mesh)
-
-    def place(x: Any, dim: int | None) -> Any:
-        if is_placed(x, placer.mesh):
-            return x
-        shape = list(get_leaf_shape(x))
-        if dim is not None and not is_global(x) and not is_key(x):
-            shape[dim] += -shape[dim] % num_shards
-        sharding = placer.joiner.get_sharding(tuple(shape), dim)
-        if is_abstract(x):
-            return jax.ShapeDtypeStruct(shape, x.dtype, sharding=sharding)
-        if tuple(shape) != get_leaf_shape(x):
-            # Pad with copies of the last example, which cannot cause NaNs that real data does not.
-            x = np.pad(x, [(0, new - old) for new, old in zip(shape, x.shape, strict=True)], "edge")
-        return put_local_shards(x, sharding)
-
     leaves, treedef = jax.tree.flatten(batch)
-    dims = placer.get_sample_dims(batch)
-    samples = (
-        None if dim is None else SampleDim(dim, x.shape[dim])
-        for x, dim in zip(leaves, dims, strict=True)
-    )
-    return HeldOutBatch(jax.tree.unflatten(treedef, map(place, leaves, dims)), tuple(samples))
+    dims = tuple(placer.get_sample_dims(batch))
+    num_shards = count_shards(placer.axes, placer.mesh)
+    shapes = tuple(map(get_leaf_shape, leaves))
+    samples, needs_padding = _locate_samples(shapes, dims, num_shards)
+    if needs_padding or placer.mesh.is_multi_process or not all(map(is_host_value, leaves)):
+        placed = [_pad_and_place(placer, x, dim) for x, dim in zip(leaves, dims, strict=True)]
+    else:
+        placed = put_host_values(leaves, map(placer.joiner.get_sharding, shapes, dims))
+    return HeldOutBatch(jax.tree.unflatten(treedef, placed), samples)
+
+
+@functools.lru_cache(maxsize=64)
+def _locate_samples(
+    shapes: tuple[tuple[int, ...], ...], dims: tuple[int | None, ...], num_shards: int
+) -> tuple[tuple[SampleDim | None, ...], bool]:
+    """Returns ``HeldOutBatch.samples``, and whether a size is no multiple of ``num_shards``."""
+    samples = []
+    for shape, dim in zip(shapes, dims, strict=True):
+        samples.append(None if dim is None else SampleDim(dim, shape[dim]))
+    return tuple(samples), any(x.size % num_shards for x in samples if x)
+
+
+def _pad_and_place(placer: BatchPlacer, x: Any, dim: int | None) -> Any:
+    if is_placed(x, placer.mesh):
+        return convert_axis_types(x)
+    shape = list(get_leaf_shape(x))
+    if dim is not None and not is_global(x) and not is_key(x):
+        shape[dim] += -shape[dim] % count_shards(placer.axes, placer.mesh)
+    sharding = placer.joiner.get_sharding(tuple(shape), dim)
+    if is_abstract(x):
+        return jax.ShapeDtypeStruct(shape, x.dtype, sharding=sharding)
+    if tuple(shape) != get_leaf_shape(x):
+        # Pad with copies of the last example, which cannot cause NaNs that real data does not.
+        x = np.pad(x, [(0, new - old) for new, old in zip(shape, x.shape, strict=True)], "edge")
+    return put_local_shards(x, sharding)
 
 
 def _is_evenly_shardable(

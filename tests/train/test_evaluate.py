@@ -6,6 +6,7 @@ import numpy as np
 import pytest
 
 from jdml.sharding import Rules, constrain, make_mesh, shard
+from jdml.sharding.multihost.arrays import aligned_zeros
 from jdml.train import make_evaluate, make_predict
 
 ROWS = np.arange(19, dtype=np.float32) ** 2
@@ -61,3 +62,15 @@ def test_bad_arguments_are_named(mesh):
         make_predict(lambda w, x: x, mesh, batch_axes=("rows",))
     with pytest.raises(ValueError, match="host_batch='own'"):
         make_predict(lambda w, x: x, mesh, host_batch="own")
+
+
+def test_predictions_outlive_a_buffer_that_the_loader_reuses():
+    buffer = aligned_zeros((8, 16), np.float32)  # CPU devices use it without a copy.
+
+    def load():
+        for number in range(3):
+            buffer[:] = number
+            yield buffer
+
+    outputs = make_predict(lambda params, batch: batch, {"data": -1})({}, load())
+    np.testing.assert_array_equal(outputs[:, 0], np.repeat([0, 1, 2], 8))

@@ -46,6 +46,9 @@ def as_arrays(batch: Any, log: Callable[[str], object] = _warn_of_unused_entry) 
     None in a tuple, and ``log`` receives a message about it. Integers beyond 32 bits become
     :class:`IntegersBeyond32Bits`.
     """
+    leaves, structure = jax.tree.flatten(batch)
+    if all(map(_needs_no_conversion, leaves)):
+        return hide_wide_integers(jax.tree.unflatten(structure, leaves))
 
     def should_keep(path: Any, x: Any) -> bool:
         if not is_text(x):

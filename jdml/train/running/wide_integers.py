@@ -12,10 +12,12 @@ import numpy as np
 
 from jdml.sharding.paths import path_str
 
+_NUMPY_TYPES = np.ndarray, np.generic
+
 
 def would_wrap(x: Any) -> bool:
     """Returns whether ``x`` has NumPy integers that JAX cannot hold."""
-    if not (isinstance(x, np.ndarray | np.generic) and x.dtype.kind in "iu" and x.size):
+    if not isinstance(x, _NUMPY_TYPES) or x.itemsize < 8 or x.dtype.kind not in "iu" or not x.size:
         return False
     limits = np.iinfo(jax.dtypes.canonicalize_dtype(x.dtype))
     return limits.dtype != x.dtype and not limits.min <= x.min() <= x.max() <= limits.max

@@ -30,6 +30,18 @@ from jdml.trainer.task.loss import Weights
 from jdml.trainer.task.task import Task
 
 
+@jax.tree_util.register_dataclass
+@dataclasses.dataclass(frozen=True)
+class FlatWeights:
+    """The weights as a list. Flattening an NNX state for every batch would run Python code."""
+
+    leaves: list[Any]
+    structure: Any = dataclasses.field(metadata={"static": True})
+
+    def unflatten(self) -> Weights:
+        return jax.tree.unflatten(self.structure, self.leaves)
+
+
 @dataclasses.dataclass(frozen=True)
 class ForwardContext:
     """The settings that all forward programs of a ``Trainer`` share.
@@ -87,16 +99,16 @@ class ForwardContext:
             reserved = count_device_bytes(held)
         return MemoryBudget(*(max(x - reserved, 0) for x in total))
 
-    def prepare_inputs(self, weights: Weights) -> tuple[Weights, RandomStreams]:
+    def prepare_inputs(self, weights: Weights) -> tuple[FlatWeights, RandomStreams]:
         """Returns the weights laid out for inference, and the model's RNG keys and counters."""
         with jax.set_mesh(None):
             streams = to_host(get_initial_streams(self.task.model_loss, weights[1]))
         # XLA would gather all layers of a scan at once, if they stayed on their stages.
         if self.plan.stages.value is not None:
             weights = shard(weights, self.plan.mesh.value, self._weight_specs)
-        return weights, streams
+        return FlatWeights(*jax.tree.flatten(weights)), streams
 
-    def make_abstract_inputs(self) -> tuple[Weights, RandomStreams]:
+    def make_abstract_inputs(self) -> tuple[FlatWeights, RandomStreams]:
         """Returns the shapes and shardings of the results of :meth:`prepare_inputs`."""
         mesh = self.plan.mesh.value
         weights = jax.tree.map(
@@ -104,7 +116,7 @@ class ForwardContext:
             (self.task.params, self.task.model_state),
             self._weight_specs,
         )
-        return weights, self._get_stream_shapes()
+        return FlatWeights(*jax.tree.flatten(weights)), self._get_stream_shapes()
 
     def trace_outputs(self, function: ModelFunction, batch: PyTree) -> PyTree:
         """Returns the shapes of a function's outputs, without compiling it."""

@@ -9,6 +9,7 @@ jdml's XLA options and kernels, it *falls back* to one without them.
 import dataclasses
 import functools
 import math
+import operator
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from typing import Any
 
@@ -36,9 +37,10 @@ from jdml.step.options import CompileOptions
 from jdml.step.roles import ForwardRoles
 from jdml.train.batch_program import BatchProgram
 from jdml.train.held_out import HeldOutBatch
-from jdml.trainer.inference.context import ForwardContext
+from jdml.trainer.inference.context import FlatWeights, ForwardContext
 from jdml.trainer.inference.streams import RandomStreams
-from jdml.trainer.task.loss import Weights
+
+_get_shape_and_dtype = operator.attrgetter("shape", "dtype")
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
@@ -75,6 +77,7 @@ class ForwardProgram(BatchProgram):
     """
 
     streams: RandomStreams
+    _converts_batches = False  # `context.read` has done that.
 
     def __init__(
         self, caller: str, forward: Callable[..., Any], context: ForwardContext, sample_dims: PyTree
@@ -103,18 +106,18 @@ class ForwardProgram(BatchProgram):
         (weights, self.streams), extra = params
         return super().run((weights, extra), batches)
 
-    def _run_batch(self, params: tuple[Weights, PyTree], placed: HeldOutBatch) -> PyTree:
+    def _run_batch(self, params: tuple[FlatWeights, PyTree], placed: HeldOutBatch) -> PyTree:
         weights, extra = params
         arrays = (weights, self.streams), extra
-        run_batch = super()._run_batch
         key = self._get_key(placed)
 
         def run(step: _ForwardStep) -> PyTree:
             self._policies[key] = step.policy
-            return run_batch(arrays, placed)
+            return self._run_variant(arrays, placed, step.policy)
 
-        if key is None or key in self._policies:
-            results, self.streams = run_batch(arrays, placed)
+        policy = MemoryPolicy() if key is None else self._policies.get(key)
+        if policy is not None:
+            results, self.streams = self._run_variant(arrays, placed, policy)
             return results
         compiled = self._compile(arrays, placed)  # It holds the weights, so it is not kept.
         results, self.streams = compiled.call_first(run)  # Falls back if the program fails to load.
@@ -130,7 +133,8 @@ class ForwardProgram(BatchProgram):
         forward: Callable[..., Any] = self._passes.apply(self._function, variant)
 
         def function(arrays: PyTree, batch: PyTree) -> PyTree:
-            ((trained, model_state), streams), extra = arrays
+            (weights, streams), extra = arrays
+            trained, model_state = weights.unflatten()
             loss = context.task.model_loss
             final_params, state = loss.evaluation_weights(trained, model_state)
             return forward(final_params, batch, state, streams, loss.get_step(model_state), extra)
@@ -149,7 +153,7 @@ class ForwardProgram(BatchProgram):
         if not options.limits_memory and not needs_trial(options, self._mesh):
             return None
         leaves, structure = jax.tree.flatten(placed.batch)
-        shapes = structure, placed.samples, *((x.shape, x.dtype) for x in leaves)
+        shapes = structure, placed.samples, *map(_get_shape_and_dtype, leaves)
         # The policy is chosen again once the plan is final, because the budget then shrinks.
         return self._context.planner.is_final, shapes
 
