@@ -74,8 +74,9 @@ def map_in_buckets(
         for out, vector in zip(outputs, results, strict=True):
             start = 0
             for i in members:
-                out[i] = _unflatten(vector[start:], leaves[i].shape, width)
-                start += codec.padded_length(_length(leaves[i].shape, width))
+                length = _length(leaves[i].shape, width)
+                out[i] = _unflatten(_cut(vector, start, length), leaves[i].shape, width)
+                start += codec.padded_length(length)
     return tuple(outputs)
 
 
@@ -113,6 +114,16 @@ def _join(
     return jax.lax.optimization_barrier(joined) if worth_duplex(joined) else joined
 
 
+def _cut(vector: jax.Array, start: int, length: int) -> jax.Array:
+    """Returns ``vector[start : start + length]``."""
+    if platform() != "cpu" or start == 0:
+        return vector[start : start + length]
+    # XLA's CPU backend compiles equal kernels only once. With a constant offset, each leaf would
+    # have a kernel of its own, and so would the part of the optimizer that is fused with it.
+    offset = jax.lax.optimization_barrier(np.uint32(start))
+    return jax.lax.dynamic_slice(vector, [offset], [length])
+
+
 def _flat(leaf: jax.Array, width: int | None) -> jax.Array:
     """Flattens a leaf to a vector, row by row or in the memory order of TPUs.
 
@@ -132,13 +143,13 @@ def _flat(leaf: jax.Array, width: int | None) -> jax.Array:
 
 
 def _unflatten(vector: jax.Array, shape: tuple[int, ...], width: int | None) -> jax.Array:
-    """The inverse of :func:`_flat`; ignores padding at the end of the vector."""
+    """The inverse of :func:`_flat`."""
     rows = _padded_row_count(shape, width)
     if rows is None:
-        return vector[: math.prod(shape)].reshape(shape)
+        return vector.reshape(shape)
     assert width is not None
     blocks = shape[-1] // width
-    tiles = vector[: rows * shape[-1]].reshape(rows // SUBLANES, blocks, SUBLANES, width)
+    tiles = vector.reshape(rows // SUBLANES, blocks, SUBLANES, width)
     matrix = tiles.swapaxes(1, 2).reshape(rows, shape[-1])
     return matrix[: math.prod(shape[:-1])].reshape(shape)
 
@@ -188,6 +199,6 @@ def joined_mean(
         vector = jax.lax.pmean(vector, axis)
         start = 0
         for i in members:
-            means[i] = vector[start : start + xs[i].size].reshape(xs[i].shape)
+            means[i] = _cut(vector, start, xs[i].size).reshape(xs[i].shape)
             start += xs[i].size
     return means
