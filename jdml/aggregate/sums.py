@@ -8,11 +8,15 @@ import numpy as np
 
 from jdml._typing import PyTree
 from jdml.communicate.branch import is_one_cpu_device
+from jdml.communicate.buckets import group_into_buckets
 from jdml.communicate.transport import Axis, gather_rows
 from jdml.communicate.wire import mark_varying, varying_axes
 
 _MIN_ELEMENTS = 1 << 16
 """Smaller terms stay in the cache, so they gain nothing from being summed together."""
+
+_MAX_JOINED_ELEMENTS = 1 << 12
+"""Copying a larger leaf into a shared vector would cost more than its own kernels."""
 
 _ROW_LENGTHS = range(32, 1 << 16)
 """The last dims along which several terms are summed together.
@@ -21,13 +25,39 @@ Shorter rows leave too many partial sums. Longer ones would lose precision, beca
 reduction adds the elements in sequence.
 """
 
+_Operands = tuple[jax.Array, ...]
+"""The corresponding leaves of several trees."""
+
 
 def sum_terms(
     terms: Callable[..., Sequence[jax.Array]], num_terms: int, *trees: PyTree
 ) -> jax.Array:
-    """Returns f32 ``[num_terms]``: the sums of ``terms(*leaves)`` over all elements and leaves."""
-    of_leaves = jax.tree.map(lambda *leaves: _sum_each(terms(*leaves)), *trees)
-    return sum(jax.tree.leaves(of_leaves), start=jnp.zeros(num_terms, jnp.float32))
+    """Returns f32 ``[num_terms]``: the sums of ``terms(*leaves)`` over all elements and leaves.
+
+    ``terms`` must be elementwise, because it may get several leaves of each tree as one vector.
+    """
+    operands = list(zip(*map(jax.tree.leaves, trees), strict=True))
+    if is_one_cpu_device():
+        operands = _join_small(operands)
+    sum_leaves = jax.jit(lambda leaves: _sum_each(terms(*leaves)))  # traced once for each shape
+    return sum(map(sum_leaves, operands), start=jnp.zeros(num_terms, jnp.float32))
+
+
+def _join_small(operands: Sequence[_Operands]) -> list[_Operands]:
+    """Concatenates small leaves of equal types, because a CPU needs up to three kernels per sum."""
+    small = [leaves for leaves in operands if leaves[0].size <= _MAX_JOINED_ELEMENTS]
+    large = [leaves for leaves in operands if leaves[0].size > _MAX_JOINED_ELEMENTS]
+    kinds = [tuple((x.dtype, varying_axes(x)) for x in leaves) for leaves in small]
+    sizes = [leaves[0].size for leaves in small]
+    joined = []
+    for members in group_into_buckets(kinds, sizes, _MIN_ELEMENTS):
+        joined.append(jax.tree.map(_concatenate, *(small[i] for i in members)))
+    return large + joined
+
+
+def _concatenate(*leaves: jax.Array) -> jax.Array:
+    # The barrier keeps the terms out of this kernel, so that all trees share its code.
+    return jax.lax.optimization_barrier(jnp.concatenate(leaves, axis=None))
 
 
 def _sum_each(terms: Sequence[jax.Array]) -> jax.Array:

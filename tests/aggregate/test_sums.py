@@ -6,6 +6,7 @@ import pytest
 
 from jdml.aggregate.sums import sum_over_workers, sum_terms
 from jdml.sharding import collectives, make_mesh
+from jdml.tracing.walk import walk_equations
 
 
 @pytest.mark.quick("2-all-gather")
@@ -28,3 +29,15 @@ def test_the_sums_of_large_and_small_leaves_take_one_collective(num_workers, kin
     total = num_workers * sum(np.sum(y, dtype=float) for y in shared.values())
     np.testing.assert_allclose(compiled(own, shared), [products, total], rtol=1e-6)  # f32 rounding
     assert [x.kind for x in collectives(compiled, mesh)] == [kind]
+
+
+def test_small_leaves_of_one_type_share_their_sums():
+    random = np.random.default_rng(0)
+    shapes = [(), (0, 3), (5,), (7, 9), (64, 64)] * 4
+    leaves = [random.random(shape, np.float32) for shape in shapes]
+    leaves += [random.random(6).astype(np.float16), random.random((65, 64), np.float32)]
+    traced = jax.jit(lambda x: sum_terms(lambda x: (x,), 1, x)).trace(leaves)
+    total = sum(np.sum(leaf, dtype=float) for leaf in leaves)
+    np.testing.assert_allclose(traced.lower().compile()(leaves), [total], rtol=1e-6)  # f32 rounding
+    # The small f32 leaves, the f16 leaf and the large leaf.
+    assert sum(x.primitive.name == "reduce_sum" for x in walk_equations(traced.jaxpr)) == 3
