@@ -20,9 +20,10 @@ from jdml import optimize
 from jdml._checks import check_int, check_number
 from jdml.models.linear import Dense, LinearProblem, as_rows, elastic_net, l1, l2
 from jdml.models.linear.losses import Loss
+from jdml.models.linear.packed import next_power_of_two
 from jdml.models.linear.penalties import Penalty, none
 from jdml.models.linear.problem import checked_sample_weight
-from jdml.models.linear.rows import check_finite
+from jdml.models.linear.rows import as_ungrouped_rows, check_finite
 from jdml.optimize import Method, solve
 
 SLOPE_REACHED, GAP_REACHED = 16, 4
@@ -47,6 +48,8 @@ LEAST_ROWS, LEAST_COLUMNS = 512, 16
 """Minimum shape of a padded array; more rows are padded to the next power of two."""
 MOST_PADDED = 1 << 18
 """Largest number of elements of an array that is padded."""
+MOST_PADDED_SPARSE = 1 << 20
+"""Largest number of non-zeros of a sparse matrix that is padded."""
 
 
 @dataclass(eq=False, repr=False)
@@ -123,11 +126,12 @@ class LinearEstimator(BaseEstimator):
         padding = (0, padded.shape[0] - x.shape[0])
         # With centered columns and a squared loss, the optimal intercept is the mean of the labels.
         is_intercept_known = has_free_intercept and dense and loss.name == "squared"
+        is_sparse_lasso = not dense and loss.name == "squared" and not penalty.smooth
         fits = []
         # float64 data is fitted in float64, whatever JAX's default precision is.
         precision = jax.enable_x64(True) if x.dtype == np.float64 else contextlib.nullcontext()
-        with precision, device_for(self.solver, loss):
-            features = as_rows(padded)
+        with precision, device_for(self.solver, loss, is_sparse_lasso):
+            features = as_ungrouped_rows(padded) if _is_small_sparse(x) else as_rows(padded)
             for y in targets:
                 label_mean = _weighted_mean(y, weight) if is_intercept_known else 0.0
                 labels = y - label_mean if is_intercept_known else y
@@ -209,9 +213,9 @@ def method_for(solver: str | Method, problem: LinearProblem, seed: int) -> Metho
     "auto" chooses:
 
     - for the hinge loss ``sdca``;
-    - for a non-smooth penalty (l1, elastic net) ``coordinate_descent`` if the loss is squared and
-      the rows are dense, because it does not depend on the scales of the columns; otherwise
-      ``proximal``;
+    - for a non-smooth penalty (l1, elastic net) ``coordinate_descent`` if the loss is squared,
+      because it does not depend on the scales of the columns, with sweeps if the rows are sparse;
+      otherwise ``proximal``;
     - for all other problems ``newton_cholesky`` if there are at most ``SMALL`` parameters and the
       columns are linearly independent or penalized; otherwise ``newton_cg``, which starts at 0 and
       therefore finds the minimum with the smallest norm.
@@ -232,17 +236,20 @@ def method_for(solver: str | Method, problem: LinearProblem, seed: int) -> Metho
     return factory(seed=seed) if "seed" in inspect.signature(factory).parameters else factory()
 
 
-def device_for(solver: str | Method, loss: Loss) -> contextlib.AbstractContextManager[Any]:
-    """Returns a context that runs dual coordinate ascent on the host's CPU.
+def device_for(
+    solver: str | Method, loss: Loss, is_sparse_lasso: bool = False
+) -> contextlib.AbstractContextManager[Any]:
+    """Returns a context that runs dual coordinate ascent, or a sparse Lasso, on the host's CPU.
 
-    A pass over the samples is a single kernel on a CPU, but several kernels per sample on a GPU.
+    A pass is a single kernel on a CPU, but several kernels per sample or column on a GPU.
     The context does nothing for other solvers, or if the user has set ``jax.default_device``.
     """
     name = solver.name if isinstance(solver, Method) else solver
-    by_sample = (
-        not loss.differentiable if name == "auto" else name in ("sdca", "cyclic_dual_ascent")
-    )
-    if by_sample and jax.default_backend() != "cpu" and jax.default_device.value is None:
+    if name == "auto":
+        is_sequential = is_sparse_lasso or not loss.differentiable
+    else:
+        is_sequential = name in ("sdca", "cyclic_dual_ascent")
+    if is_sequential and jax.default_backend() != "cpu" and jax.default_device.value is None:
         with contextlib.suppress(RuntimeError):  # JAX_PLATFORMS leaves out the CPU
             return jax.default_device(jax.local_devices(backend="cpu")[0])
     return contextlib.nullcontext()
@@ -252,8 +259,9 @@ def _auto(problem: LinearProblem, seed: int) -> Method:
     if not problem.loss.differentiable:
         return optimize.sdca(seed=seed)
     if not problem.penalty.smooth:
-        by_columns = problem.loss.name == "squared" and isinstance(problem.rows, Dense)
-        return optimize.coordinate_descent(seed) if by_columns else optimize.proximal()
+        if problem.loss.name != "squared":
+            return optimize.proximal()
+        return optimize.coordinate_descent(seed, sweep=not isinstance(problem.rows, Dense))
     if problem.rows.shape[1] * (problem.loss.num_outputs or 1) > SMALL:
         return optimize.newton_cg()
     try:
@@ -269,8 +277,8 @@ def _prepare(x: Any, weight: np.ndarray, *, center: bool, fill_columns: bool) ->
     If an intercept is fitted without a penalty, columns are centered. ``Xw + b`` equals
     ``(X - 1 mᵀ)w + (b + mᵀw)``, so the objective is the same, but its Hessian no longer couples b
     and w. Small arrays are padded with rows of weight 0 and columns of zeros, so that fits of
-    similar size (the folds of a cross-validation) use the same compiled program. Sparse X is
-    unchanged, because both steps would change its sparsity pattern.
+    similar size (the folds of a cross-validation) use the same compiled program. Sparse X is not
+    centered, because that would fill it.
 
     Args:
       x: ``[n, d]``, float32 or float64, dense or CSR.
@@ -279,10 +287,16 @@ def _prepare(x: Any, weight: np.ndarray, *, center: bool, fill_columns: bool) ->
       fill_columns: Whether to add columns of zeros, for problems whose solution they do not change.
     """
     n, d = x.shape
+    rows = max(LEAST_ROWS, next_power_of_two(n))
+    if _is_small_sparse(x):
+        # If each fold builds its own vocabulary, the number of columns differs too.
+        columns = _round_up_columns(d) if fill_columns else d
+        starts = np.pad(x.indptr, (0, rows - n), mode="edge")
+        padded = scipy.sparse.csr_array((x.data, x.indices, starts), shape=(rows, columns))
+        return padded, np.zeros(d, x.dtype)
     if scipy.sparse.issparse(x):
         return x, np.zeros(d, x.dtype)
     means = _weighted_mean(x, weight).astype(x.dtype) if center else np.zeros(d, x.dtype)
-    rows = max(LEAST_ROWS, 1 << (n - 1).bit_length())
     columns = max(d, LEAST_COLUMNS) if fill_columns else d
     out = np.zeros((rows, columns) if rows * columns <= MOST_PADDED else (n, d), x.dtype)
     unpadded = out[:n, :d]
@@ -296,6 +310,16 @@ def _prepare(x: Any, weight: np.ndarray, *, center: bool, fill_columns: bool) ->
         noise = 8 * np.finfo(x.dtype).eps * np.abs(means)
         unpadded[:, np.abs(unpadded).max(axis=0) <= noise] = 0
     return out, means
+
+
+def _is_small_sparse(x: Any) -> bool:
+    return scipy.sparse.issparse(x) and x.nnz <= MOST_PADDED_SPARSE
+
+
+def _round_up_columns(d: int) -> int:
+    """Adds at most a quarter, because the cost of a Hessian grows with the square of ``d``."""
+    step = max(1, next_power_of_two(d) // 8)
+    return step * -(-d // step)
 
 
 def _weighted_mean(x: np.ndarray, weight: np.ndarray) -> Any:

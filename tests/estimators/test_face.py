@@ -20,8 +20,9 @@ from jdml.estimators import (
     Ridge,
 )
 from jdml.estimators.base import device_for
-from jdml.models.linear import hinge, logistic
+from jdml.models.linear import hinge, logistic, squared
 from jdml.optimize import lbfgs, sdca
+from jdml.optimize.solve import _advance
 
 
 @pytest.fixture(scope="module")
@@ -69,6 +70,21 @@ def test_sparse_rows_give_the_same(two, estimator):
     sparse = estimator.fit(scipy.sparse.csc_array(x), y)
     np.testing.assert_allclose(sparse.coef_, margins[0], rtol=1e-4, atol=1e-6)
     np.testing.assert_allclose(np.atleast_1d(sparse.intercept_), margins[1], rtol=1e-4, atol=1e-6)
+
+
+@pytest.mark.slow
+def test_small_sparse_folds_share_one_program():
+    random = np.random.default_rng(0)
+    x = scipy.sparse.random_array((300, 300), density=0.04, format="csr", rng=random)
+    y = x @ random.standard_normal(300) > 0
+    LogisticRegression().fit(x, y)
+    num_programs = _advance._cache_size()
+    fold = x[20:, 5:]
+    model = LogisticRegression().fit(fold, y[20:])
+    assert _advance._cache_size() == num_programs
+    # At the minimum, w = C Xᵀ (y - p). The fit stops at a relative gradient of 1e-8.
+    residuals = y[20:] - model.predict_proba(fold)[:, 1]
+    np.testing.assert_allclose(model.coef_[0], fold.T @ residuals, atol=1e-5)
 
 
 @pytest.mark.slow
@@ -230,15 +246,16 @@ def test_probabilities_meet_the_optimality_condition(two):
     np.testing.assert_allclose(0.1 * residuals.T @ x, [-w, w], atol=1e-5)
 
 
-def test_dual_ascent_runs_on_the_host_unless_a_device_was_chosen(monkeypatch):
+def test_sequential_solvers_run_on_the_host_unless_a_device_was_chosen(monkeypatch):
     host, chosen = jax.devices()[:2]
     monkeypatch.setattr(jax, "default_backend", lambda: "gpu")
 
-    def device_of(solver, loss):
-        with device_for(solver, loss):
+    def device_of(solver, loss, **kind):
+        with device_for(solver, loss, **kind):
             return jax.default_device.value
 
     assert device_of("auto", hinge()) == device_of(sdca(), logistic()) == host
+    assert device_of("auto", squared(), is_sparse_lasso=True) == host
     assert device_of("auto", logistic()) is device_of("dual_newton", hinge()) is None
     with jax.default_device(chosen):
         assert device_of("auto", hinge()) == chosen

@@ -31,6 +31,7 @@ from jdml.optimize import (
     svrg,
 )
 from jdml.optimize.stochastic import batch
+from tests.support.as_for_gpus import as_for_gpus
 from tests.support.marks import slow
 
 N, D = 200, 5
@@ -118,6 +119,29 @@ def test_coordinate_descent_takes_the_same_steps_by_columns_and_on_a_gram_matrix
     assert [run.state.quadratic is None for run in found] == [True, False]
     np.testing.assert_allclose(found[0].params.w, found[1].params.w, rtol=1e-12)
     assert float(found[0].params.b) == pytest.approx(float(found[1].params.b), rel=1e-12)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("for_gpus", [False, True])
+def test_a_sweep_over_sparse_columns_equals_one_over_centered_columns(for_gpus):
+    x = np.where(X > 0.3, X, 0)
+    x[:, 2] = 3.0  # centering leaves nothing of this column
+    weights = 0.5 + np.random.default_rng(1).random(N)
+    means = np.average(x, 0, weights)
+    method = coordinate_descent(sweep=True)
+
+    def sweep_twice(problem):
+        state = method.init(problem, problem.init())
+        return method.step(problem, method.step(problem, state)).params
+
+    run = as_for_gpus(sweep_twice) if for_gpus else jax.jit(sweep_twice)
+    found, centered = (
+        run(LinearProblem(rows, Y, squared(), l1(0.01), weights, intercept=True))
+        for rows in (scipy.sparse.csr_array(x), x - means)
+    )
+    assert found.w[0] != found.w[2] == 0
+    np.testing.assert_allclose(found.w, centered.w, rtol=1e-10)  # only rounding differs
+    np.testing.assert_allclose(found.b, centered.b - means @ centered.w, rtol=1e-10)
 
 
 @pytest.mark.slow

@@ -134,6 +134,10 @@ class Packed:
 
         return self._along(number, 8, add, w)
 
+    def in_turn(self) -> Packed:
+        """Returns only the arrays for access to single rows."""
+        return Packed(self.columns, self.values, self.starts, self.counts, None, (), self.width)
+
     def at_once(self) -> AtOnce:
         """Returns a loop-free view for GPUs, where a data-dependent loop would stall the host."""
         return AtOnce(self)
@@ -182,6 +186,29 @@ class Packed:
         columns, values = read(num_full_chunks)
         within = jnp.arange(few, dtype=jnp.uint32) < count - num_full_chunks * few
         return add(columns, jnp.where(within, values, 0), result)
+
+
+@jax.tree_util.register_dataclass
+@dataclasses.dataclass(frozen=True)
+class Ungrouped(Packed):
+    """Rows whose products use a scatter instead of groups; see :func:`ungrouped`.
+
+    Attributes:
+      owners: int32, the row of each element of ``values``, in ascending order.
+    """
+
+    owners: jax.Array
+
+    def product(self, w: jax.Array) -> jax.Array:
+        values = self.values[:, None] if w.ndim == 2 else self.values
+        return self._sum_by_row(gather(w, self.columns) * values)
+
+    def sums_of_squares(self) -> jax.Array:
+        return self._sum_by_row(self.values**2)
+
+    def _sum_by_row(self, terms: jax.Array) -> jax.Array:
+        sums = jnp.zeros((len(self.counts), *terms.shape[1:]), terms.dtype)
+        return sums.at[self.owners].add(terms, indices_are_sorted=True, mode="promise_in_bounds")
 
 
 @dataclasses.dataclass(frozen=True)
@@ -237,6 +264,25 @@ def row_after_row(matrix: scipy.sparse.csr_array, width: int = 0, nnz: int = 0) 
     starts = matrix.indptr[:-1].astype(np.int32 if len(values) < 2**31 else np.int64)
     leaves: Any = columns, values, starts, counts.astype(np.int32), None, ()
     return Packed(*leaves, most)  # type: ignore[call-arg]
+
+
+def ungrouped(matrix: scipy.sparse.csr_array) -> Ungrouped:
+    """Packs a CSR matrix, with its width and its number of non-zeros rounded up to powers of two.
+
+    The shapes of groups follow the data, so that each matrix needs its own compiled program. Here,
+    similar matrices get equal shapes. This suits small ones, which compile longer than they run.
+    """
+    width = next_power_of_two(int(np.diff(matrix.indptr).max()))
+    rows = row_after_row(matrix, width, next_power_of_two(matrix.nnz))
+    owners = np.repeat(np.arange(matrix.shape[0], dtype=np.int32), rows.counts)
+    padding = 0, len(rows.values) - matrix.nnz
+    padded_owners: Any = np.pad(owners, padding, constant_values=matrix.shape[0] - 1)
+    return Ungrouped(**vars(rows), owners=padded_owners)
+
+
+def next_power_of_two(number: int) -> int:
+    """The smallest power of two that is at least ``number``."""
+    return 1 << max(number - 1, 0).bit_length()
 
 
 def grouped(rows: Packed) -> Packed:

@@ -25,6 +25,8 @@ from jdml.sharding.platforms import on_gpus
 
 GRAM_ROWS = 1024
 """Number of sparse rows that are converted to dense ones at a time for a Gram matrix."""
+CACHED_ROWS = 256
+"""Number of dense rows that a CPU adds to a Gram matrix at a time."""
 
 # By default GPUs round f32 operands to TF32 and TPUs to bfloat16, at which solvers stall.
 _matmul = functools.partial(jnp.matmul, precision="highest")
@@ -66,7 +68,9 @@ class Dense:
 
     def gram(self, weights: jax.Array) -> jax.Array:
         """``Xᵀ diag(weights) X``, ``[d, d]``; weights ``[n]``."""
-        return _matmul(self.x.T, self.x * weights[:, None])
+        if not jax.typeof(self.x).sharding.mesh.empty:  # slices of sharded rows would be gathered
+            return _gram(self.x, weights)
+        return jax.lax.platform_dependent(self.x, weights, cpu=_gram_in_blocks, default=_gram)
 
     def take(self, samples: jax.Array) -> Dense:
         """Selects the rows with these indices, ``[b]``."""
@@ -107,6 +111,25 @@ class Dense:
     def _row(self, sample: jax.Array) -> jax.Array:
         start = jnp.asarray(sample, jnp.uint32), jnp.uint32(0)
         return jax.lax.dynamic_slice(self.x, start, (1, self.x.shape[1]))[0]
+
+
+def _gram(x: jax.Array, weights: jax.Array) -> jax.Array:
+    return _matmul(x.T, x * weights[:, None])
+
+
+def _gram_in_blocks(x: jax.Array, weights: jax.Array) -> jax.Array:
+    """``_gram`` for CPUs, where a scaled and transposed copy of X costs more than the matmul."""
+    size = min(len(x), max(CACHED_ROWS, x.shape[1]))
+    num_blocks = len(x) // size
+
+    def add_block(number: jax.Array, total: jax.Array) -> jax.Array:
+        take = functools.partial(
+            jax.lax.dynamic_slice_in_dim, start_index=number * size, slice_size=size
+        )
+        return total + _gram(take(x), take(weights))
+
+    rest = slice(num_blocks * size, None)
+    return jax.lax.fori_loop(0, num_blocks, add_block, _gram(x[rest], weights[rest]))
 
 
 @jax.tree_util.register_pytree_with_keys_class
@@ -193,7 +216,7 @@ class Sparse:
         return Taken(*jax.vmap(self._by_row.row)(samples), self.shape[1])
 
     def in_turn(self) -> Packed:
-        return dataclasses.replace(self._by_row, groups=(), places=None)
+        return self._by_row.in_turn()
 
     def dot(self, sample: jax.Array, w: jax.Array, through: Elementwise = same) -> jax.Array:
         return self._by_row.dot(sample, w, through)
@@ -269,14 +292,7 @@ def as_rows(x: Any, name: str = "X") -> Rows:
     if hasattr(x, "squared_norms"):
         return x
     if scipy.sparse.issparse(x):
-        matrix = scipy.sparse.csr_array(x)
-        _check_shape(matrix.shape, name)
-        matrix = matrix.astype(float_dtype(matrix.dtype, name), copy=False)
-        if not matrix.has_canonical_format or np.count_nonzero(matrix.data) < matrix.nnz:
-            matrix = matrix.copy()  # the next calls change the matrix in place
-            matrix.sum_duplicates()
-            matrix.eliminate_zeros()
-        check_finite(matrix, name)
+        matrix = _as_canonical_csr(x, name)
         return Sparse(jax.device_put(packed.row_after_row(matrix)), None, matrix.shape)
     if not isinstance(x, jax.Array):
         x = np.asarray(x)
@@ -285,6 +301,27 @@ def as_rows(x: Any, name: str = "X") -> Rows:
     array = jnp.asarray(x, dtype)
     check_finite(array, name)
     return Dense(array)
+
+
+def as_ungrouped_rows(x: Any) -> Sparse:
+    """Like :func:`as_rows` for a small sparse matrix; similar ones share a compiled program."""
+    matrix = _as_canonical_csr(x, "X")
+    transposed = scipy.sparse.csr_array(matrix.T)
+    by_row, by_column = jax.device_put((packed.ungrouped(matrix), packed.ungrouped(transposed)))
+    return Sparse(by_row, by_column, matrix.shape)
+
+
+def _as_canonical_csr(x: Any, name: str) -> scipy.sparse.csr_array:
+    """Checks a sparse matrix, and returns it without duplicate entries and stored zeros."""
+    matrix = scipy.sparse.csr_array(x)
+    _check_shape(matrix.shape, name)
+    matrix = matrix.astype(float_dtype(matrix.dtype, name), copy=False)
+    if not matrix.has_canonical_format or np.count_nonzero(matrix.data) < matrix.nnz:
+        matrix = matrix.copy()  # the next calls change the matrix in place
+        matrix.sum_duplicates()
+        matrix.eliminate_zeros()
+    check_finite(matrix, name)
+    return matrix
 
 
 def check_finite(x: Any, name: str = "X") -> None:

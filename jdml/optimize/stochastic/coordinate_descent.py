@@ -22,6 +22,8 @@ MOST_COLUMNS = 2048
 PASSES = 10
 """Number of epochs between certificates if the Gram matrix is used. A certificate reads X twice,
 while such an epoch does not read X at all."""
+SWEEPS = 4
+"""Number of sweeps over the columns between certificates, each of which costs about a sweep."""
 
 
 class CoordinateDescentState(NamedTuple):
@@ -34,6 +36,7 @@ class CoordinateDescentState(NamedTuple):
       bounds: Curvature bound ``L_j`` of each weight, ``[d]``, a constant of the problem.
       quadratic: ``(H, g)`` of the mean loss ``<p, H p>/2 - <g, p>`` plus a constant, with the
         intercept last in p, if the Gram matrix is used; None if columns of X are used.
+      means: The weighted mean of each column, ``[d]``, if updates center the columns; else None.
     """
 
     params: Params
@@ -41,11 +44,13 @@ class CoordinateDescentState(NamedTuple):
     key: jax.Array
     bounds: jax.Array
     quadratic: tuple[jax.Array, jax.Array] | None
+    means: jax.Array | None
 
 
 @dataclasses.dataclass(frozen=True)
 class CoordinateDescent(Stochastic):
     seed: int = dataclasses.field(compare=False)
+    sweep: bool = False
     name = "coordinate_descent"
 
     @classmethod
@@ -53,11 +58,14 @@ class CoordinateDescent(Stochastic):
         return coordinate_refusal(problem) or one_by_one_refusal(problem, "columns")
 
     def check_every(self, problem):
-        return PASSES if has_gram(problem) else 1
+        if has_gram(problem):
+            return PASSES
+        return SWEEPS if self.sweep else 1
 
     def init(self, problem, params):
         d = problem.rows.shape[1]
         quadratic = None
+        means = None
         if has_gram(problem):
             # g is the negative gradient of the mean loss at p = 0.
             zero_margins = jnp.zeros_like(problem.y)
@@ -67,15 +75,24 @@ class CoordinateDescent(Stochastic):
         else:
             scale = problem.loss.smoothness * problem.sample_weight / problem.num_samples
             bounds = problem.rows.square().rmatvec(scale)
+            if self.sweep and problem.intercept and problem.loss.quadratic:
+                means = problem.rows.rmatvec(problem.sample_weight / problem.num_samples)
+                centered = bounds - problem.loss.smoothness * means**2
+                # For a nearly constant column, this difference is mostly rounding error.
+                bounds = jnp.maximum(centered, jnp.finfo(problem.dtype).eps ** 0.5 * bounds)
         bounds = jnp.where(bounds > 0, bounds, 1.0).astype(problem.dtype)
         zero = jnp.zeros((), jnp.int32)
-        return CoordinateDescentState(params, zero, jax.random.key(0), bounds, quadratic)
+        return CoordinateDescentState(params, zero, jax.random.key(0), bounds, quadratic, means)
 
     def step(self, problem, state):
         # If there is an intercept, it is the last coordinate.
         count = problem.rows.shape[1] + problem.intercept
-        key = jax.random.fold_in(state.key, state.num_steps)
-        drawn = jax.random.randint(key, (count,), 0, count)
+        if self.sweep:
+            # Updates of centered columns require an optimal intercept, so it comes first.
+            drawn = jnp.roll(jnp.arange(count), int(problem.intercept))
+        else:
+            key = jax.random.fold_in(state.key, state.num_steps)
+            drawn = jax.random.randint(key, (count,), 0, count)
         if state.quadratic is not None:
             params = on_gram(problem, state, drawn)
         else:
@@ -132,6 +149,10 @@ def by_columns(
         before = params.w[j]
         after = problem.penalty.prox(before - slope / bounds[j], 1 / bounds[j])
         margins = columns.add(margins, j, after - before)
+        if state.means is not None:
+            offset = state.means[j] * (after - before)
+            params = params._replace(b=params.b - offset)
+            margins = margins - offset
         return params._replace(w=params.w.at[j].set(after)), margins
 
     def shift(j, params, margins):
@@ -161,6 +182,7 @@ def in_one_kernel(problem: Problem, state: CoordinateDescentState, drawn: jax.Ar
         problem.y,
         scale,
         bounds if problem.intercept else bounds[:d],
+        state.means,
         problem.penalty,
         params,
         problem.rows.matvec(params.w),
@@ -169,7 +191,7 @@ def in_one_kernel(problem: Problem, state: CoordinateDescentState, drawn: jax.Ar
     return params._replace(w=updated[0], b=updated[1] if problem.intercept else None)
 
 
-def _epoch(loss, columns, y, scale, bounds, penalty, params, products, drawn):
+def _epoch(loss, columns, y, scale, bounds, means, penalty, params, products, drawn):
     """An epoch that keeps ``products = X w`` up to date.
 
     The intercept is stored separately, so that updating it changes one number and not all margins.
@@ -209,14 +231,15 @@ def _epoch(loss, columns, y, scale, bounds, penalty, params, products, drawn):
 
         moves = is_weight & (change != 0)
         w, products = jax.lax.cond(moves, update, lambda *same: same, w, products)
-        return w, products, *(jnp.where(is_weight, v, v - slope / bound) for v in b)
+        offset = 0 if means is None else element(means, weight_index) * change
+        return w, products, *(v - jnp.where(is_weight, offset, slope / bound) for v in b)
 
     first = params.w, products, *(() if params.b is None else (params.b,))
     w, _, *b = jax.lax.fori_loop(jnp.uint32(0), jnp.uint32(drawn.shape[0]), move, first)
     return w, *b
 
 
-def coordinate_descent(seed: int = 0) -> CoordinateDescent:
+def coordinate_descent(seed: int = 0, *, sweep: bool = False) -> CoordinateDescent:
     """Randomized coordinate descent: ``w_j <- prox_{R_j/L_j}(w_j - ∂_j f(w)/L_j)``.
 
     j is drawn uniformly, f is the mean loss, and ``L_j = sup ∂²_j f``. A step of ``solve`` is an
@@ -233,14 +256,18 @@ def coordinate_descent(seed: int = 0) -> CoordinateDescent:
 
     Args:
       seed: Seed of the random coordinates.
+      sweep: Whether an epoch instead updates the intercept and then each weight in order, as in
+        scikit-learn. This often needs fewer epochs, but the rate above does not hold. For a squared
+        loss without the Gram matrix, each update then also keeps the intercept optimal, which has
+        the effect of centering X without filling a sparse matrix.
 
     Supports differentiable losses with bounded curvature and one margin per sample, and penalties
     and constraints that are sums over coordinates. Certificate: ``|∇P|``, or the prox-gradient norm
-    if the penalty is not smooth. It takes a pass over all samples, after each epoch or, with the
-    Gram matrix, after ten.
+    if the penalty is not smooth. It takes a pass over all samples, after each random epoch, after
+    four sweeps or, with the Gram matrix, after ten epochs.
 
     References: Nesterov, "Efficiency of Coordinate Descent Methods on Huge-Scale Optimization
     Problems", 2012; Richtárik & Takáč 2014 (with a prox); Friedman et al., "Regularization Paths
-    for Generalized Linear Models via Coordinate Descent", 2010 (the Gram matrix).
+    for Generalized Linear Models via Coordinate Descent", 2010 (the Gram matrix, and sweeps).
     """
-    return CoordinateDescent(int(seed))
+    return CoordinateDescent(int(seed), bool(sweep))

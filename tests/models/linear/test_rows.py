@@ -8,7 +8,7 @@ import scipy.sparse
 
 from jdml.models.linear import packed as packed_module
 from jdml.models.linear import rows as rows_module
-from jdml.models.linear.rows import Dense, Sparse, as_rows
+from jdml.models.linear.rows import Dense, Sparse, as_rows, as_ungrouped_rows
 
 N, D = 45, 31
 
@@ -27,8 +27,10 @@ def skewed():
 X = skewed()
 
 
-@pytest.fixture(params=["dense", "sparse", "sparse, transposed"])
+@pytest.fixture(params=["dense", "sparse", "sparse, transposed", "ungrouped"])
 def rows(request):
+    if request.param == "ungrouped":
+        return as_ungrouped_rows(scipy.sparse.csr_array(X))
     if request.param == "dense":
         return as_rows(X)
     if request.param == "sparse":
@@ -36,8 +38,9 @@ def rows(request):
     return as_rows(scipy.sparse.coo_matrix(X.T)).T
 
 
-@pytest.mark.quick("dense", "sparse, transposed")
+@pytest.mark.quick("dense", "sparse, transposed", "ungrouped")
 def test_products(rows, monkeypatch):
+    monkeypatch.setattr(rows_module, "CACHED_ROWS", 1)  # a block of D rows, and a rest
     monkeypatch.setattr(rows_module, "GRAM_ROWS", 16)  # several blocks, the last of them incomplete
     assert rows.shape == (N, D)
     assert rows.dtype == np.float64
