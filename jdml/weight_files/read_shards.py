@@ -43,7 +43,13 @@ def read_parameter(checkpoint: Sliceable, stored: Stored, like: Any) -> jax.Arra
     A shard that several devices hold is read only once. From a disk, the host reads one shard at a
     time. From a bucket, it reads all local shards together, because one request may serve several.
     """
-    devices_by_shard, arrays = get_local_shards(like), []
+    devices_by_shard = get_local_shards(like)
+    if len(devices_by_shard) == 1:
+        (part,) = read_slices(checkpoint, stored, list(devices_by_shard), like.dtype)
+        # For a small array, this takes less time than `jax.device_put`.
+        array = jax.make_array_from_callback(like.shape, like.sharding, lambda _: part)
+        return array.block_until_ready()
+    arrays = []
     read_groups = (
         [list(devices_by_shard)] if checkpoint.is_in_bucket else [[x] for x in devices_by_shard]
     )

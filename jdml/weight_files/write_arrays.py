@@ -21,7 +21,7 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from jdml.runtime import storage
 from jdml.runtime.messages import run_on_rank0
-from jdml.sharding.multihost.arrays import is_global, to_host
+from jdml.sharding.multihost.arrays import is_global, is_whole_on_cpu, to_host
 from jdml.weight_files import safetensors
 from jdml.weight_files.blocks import common_part
 from jdml.weight_files.sub_byte import to_file_bytes
@@ -30,6 +30,8 @@ Array = jax.Array | np.ndarray
 
 _BLOCK = 32 * 2**20  # bytes
 _MAX_REDUCED_WORDS = 2**26  # a single row can exceed a block, and XLA counts elements in 32 bits
+_DTYPES = frozenset(map(np.dtype, safetensors.DTYPES.values()))
+_RARE_DTYPES = frozenset(map(np.dtype, safetensors.RARE_DTYPES.values()))
 
 
 class Tensor(NamedTuple):
@@ -42,14 +44,13 @@ class Tensor(NamedTuple):
 
 def tensor_of(name: str, x: Array) -> Tensor:
     """Wraps an array for writing, in a dtype that all readers know; see :func:`storable`."""
-    is_rare = x.dtype in map(np.dtype, safetensors.RARE_DTYPES.values())
-    dtype = _wider(name, x.dtype) if is_rare else storable(name, x.dtype)
+    dtype = _wider(name, x.dtype) if x.dtype in _RARE_DTYPES else storable(name, x.dtype)
     return Tensor(x.shape, dtype, blocks_of(x, range(x.ndim)))
 
 
 def storable(name: str, dtype: np.dtype) -> np.dtype:
     """Returns the ``safetensors`` dtype for ``dtype``; raises ``ValueError`` if none is exact."""
-    return dtype if dtype in map(np.dtype, safetensors.DTYPES.values()) else _wider(name, dtype)
+    return dtype if dtype in _DTYPES else _wider(name, dtype)
 
 
 def write_safetensors(
@@ -141,15 +142,17 @@ def blocks_of(x: Array, axes: Sequence[int]) -> Iterator[np.ndarray]:
     """Yields ``x.transpose(axes)`` in blocks of rows on process 0; all processes must iterate."""
     if not isinstance(x, jax.Array):
         yield x.transpose(axes)
-    elif x.nbytes <= _BLOCK:
+    elif x.nbytes > _BLOCK:
+        for rows in block_bounds(x.shape[axes[0]], x.nbytes):
+            yield _gather(x, {axes[0]: rows}).transpose(axes)
+    elif is_whole_on_cpu(x):
+        yield np.asarray(x).transpose(axes)
+    else:
         # JAX caches the host copy for the lifetime of the array object, so fetch through a
         # temporary array that shares the device buffers.
         buffers = [shard.data for shard in x.addressable_shards]
         same = jax.make_array_from_single_device_arrays(x.shape, x.sharding, buffers)
         yield to_host(same).transpose(axes)
-    else:
-        for rows in block_bounds(x.shape[axes[0]], x.nbytes):
-            yield _gather(x, {axes[0]: rows}).transpose(axes)
 
 
 def blocks_of_layer(
@@ -182,6 +185,8 @@ def _gather(x: jax.Array, ranges: Mapping[int, tuple[int, int]]) -> np.ndarray:
     Slicing ``x`` directly would make XLA gather the full array if such a dim is sharded.
     """
     box = tuple(slice(*ranges.get(dim, (0, size))) for dim, size in enumerate(x.shape))
+    if is_whole_on_cpu(x):
+        return np.asarray(x)[box]
     block = np.zeros([part.stop - part.start for part in box], x.dtype)
     local_data = {shard.device: shard.data for shard in x.addressable_shards}
     indices: Any = x.sharding.devices_indices_map(x.shape)

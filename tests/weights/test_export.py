@@ -1,6 +1,7 @@
 """An export is the inverse of a load, and nothing hides it."""
 
 import json
+import tracemalloc
 from pathlib import Path
 from unittest import mock
 
@@ -344,3 +345,21 @@ def test_an_export_has_no_random_counters(tmp_path):
 def test_the_suffix_of_another_format_gets_a_warning(tmp_path):
     with pytest.warns(jdml.WeightsWarning, match="'x.pt' becomes a folder"):
         jdml.export({"w": np.ones(2, np.float32)}, tmp_path / "x.pt")
+
+
+@pytest.mark.parametrize("dtype", ["float32", "bfloat16", "float16"])
+def test_the_checks_read_all_of_an_array_and_copy_none_of_it(tmp_path, dtype):
+    values = np.full((16, 2**18), -jnp.finfo(dtype).max, jnp.dtype(dtype))
+    model = {"stack": jax.device_put(values.copy())}
+    jdml.export(model, tmp_path)  # imports
+    tracemalloc.start()
+    try:
+        jdml.export(model, tmp_path)
+        _, peak = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert peak < 2 * values[0].nbytes
+    for last, message in [(-np.inf, "are finite in"), (-np.nan, "have NaNs")]:
+        values[-1, -1] = last
+        with pytest.raises(ValueError, match=message):
+            jdml.export({"stack": jax.device_put(values.copy())}, tmp_path)

@@ -116,6 +116,16 @@ def is_global(x: Any) -> bool:
     return has_values and not x.sharding.is_fully_addressable
 
 
+def is_whole_on_cpu(x: jax.Array) -> bool:
+    """Checks whether a local CPU device holds all of ``x``, so that NumPy can view it in place."""
+    return (
+        x.is_fully_addressable
+        and x.is_fully_replicated
+        and next(iter(x.sharding.device_set)).platform == "cpu"
+        and jax.dtypes.itemsize_bits(x.dtype) >= 8  # NumPy's form of a smaller dtype is a copy
+    )
+
+
 def is_abstract(x: Any) -> bool:
     """Checks whether ``x`` is a tracer or a ``ShapeDtypeStruct``, and so has no values."""
     return isinstance(x, jax.core.Tracer | jax.ShapeDtypeStruct)

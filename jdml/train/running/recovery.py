@@ -16,6 +16,7 @@ from jdml._typing import PyTree
 from jdml.runtime.exit_on_failure import DIVERGED as DIVERGED
 from jdml.runtime.messages import all_gather
 from jdml.runtime.optimizing import SWITCH, is_optimizing
+from jdml.sharding.multihost.arrays import is_whole_on_cpu
 from jdml.sharding.paths import drop_paths, leaves_with_paths
 from jdml.step.nans import FLOAT16_ADVICE
 from jdml.step.state.offload import HOST
@@ -30,6 +31,8 @@ IfNotFinite = Literal["stop", "back"]
 
 MAX_ROLLBACKS = 3
 """Maximum number of times that a run returns to the same checkpoint."""
+
+_CHECKED_AT_A_TIME = 2**18  # elements
 
 
 class NotFiniteError(ArithmeticError):
@@ -70,8 +73,26 @@ def find_non_finite_paths(state: PyTree) -> list[str]:
 
 def _is_invalid_locally(path: str, x: jax.Array) -> bool:
     """Checks this process's shards of a leaf on the host, skipping replicas."""
-    shards = (np.asarray(s.data) for s in x.addressable_shards if s.replica_id == 0)
-    return any((~np.isfinite(s) if _is_param(path) else np.isnan(s)).any() for s in shards)
+    if is_whole_on_cpu(x):
+        shards = [x]
+    else:
+        shards = [shard.data for shard in x.addressable_shards if shard.replica_id == 0]
+    return any(has_invalid_values(np.asarray(shard), _is_param(path)) for shard in shards)
+
+
+def has_invalid_values(values: np.ndarray, is_param: bool) -> bool:
+    """Checks for a NaN, and in a parameter also for an infinity, with little extra memory."""
+    flat = values.ravel(order="K")
+    for start in range(0, flat.size, _CHECKED_AT_A_TIME):
+        part = flat[start : start + _CHECKED_AT_A_TIME]
+        if part.dtype in (jnp.bfloat16, jnp.float16):
+            # NumPy is slow in these dtypes. Without the sign, the bits of an infinity are a larger
+            # integer than those of any finite number, and those of a NaN are larger still.
+            part = (part.view(np.uint16) & 0x7FFF).max(keepdims=True).view(part.dtype)
+        is_valid = np.isfinite(part).all() if is_param else not np.isnan(part).any()
+        if not is_valid:
+            return True
+    return False
 
 
 @jax.jit

@@ -19,7 +19,7 @@ from jdml.runtime.warn import warn_once_per_job
 from jdml.runtime.warning_categories import NumericalWarning
 from jdml.sharding.multihost.arrays import compute_checksum, format_array_type, is_global
 from jdml.sharding.paths import as_pytree, leaves_with_paths
-from jdml.train.running.recovery import find_non_finite_paths
+from jdml.train.running.recovery import find_non_finite_paths, has_invalid_values
 from jdml.train.saving.worker_states import has_worker_dim
 from jdml.train.state import TrainState
 from jdml.weight_files import safetensors
@@ -141,7 +141,7 @@ def _find_non_finite(arrays: Mapping[str, Any], kind: str) -> list[str]:
     for name, array in arrays.items():
         if isinstance(array, jax.Array):
             by_placement[getattr(array.sharding, "mesh", array.sharding)][name] = array
-        elif (~np.isfinite(array) if kind == "params" else np.isnan(array)).any():
+        elif has_invalid_values(np.asarray(array), kind == "params"):
             names.append(name)
     for group in by_placement.values():
         names += [path.removeprefix(f"{kind}/") for path in find_non_finite_paths({kind: group})]
