@@ -205,6 +205,8 @@ def _specs(
     named = {path_str(path): child for path, child in children}
     if {"params", "opt_state"} <= set(named):
         parameters, optimizers = ["params"], ["opt_state"]
+    elif not holds_optimizer(tree):
+        return _apply_rules(tree, mesh, rules, notes, prefix)
     else:
         holds = {name: holds_optimizer(child) for name, child in named.items()}
         optimizers = [name for name in named if holds[name] == "alone"]
@@ -297,7 +299,9 @@ def _apply_rules(
     mirrored: list[Any] | None = None,
 ) -> PyTree:
     """Returns each leaf's spec by the rules, unless ``mirrored`` already has a spec for it."""
-    leaves = [leaf._replace(path=prefix + leaf.path) for leaf in named_leaves(tree)]
+    leaves = named_leaves(tree)
+    if prefix:
+        leaves = [leaf._replace(path=prefix + leaf.path) for leaf in leaves]
     modules: dict[str, list[Shape]] = {}
     for leaf in leaves:
         modules.setdefault(leaf.module, []).append(get_leaf_shape(leaf.value))
@@ -348,8 +352,10 @@ def _infer_fsdp_spec(
     # largest dim. The user did not choose this dim, so the result is a warning, not an error.
     policy: OnIndivisible = "pad" if rules.on_indivisible == "pad" else "replicate"
     best = max(divisible or range(len(shape)), key=lambda dim: (shape[dim], -dim))
-    entries = [axis if dim == best else None for dim in range(len(shape))]
-    return fit_spec(path, shape, P(*entries), mesh, policy, notes)
+    spec = P(*[axis if dim == best else None for dim in range(len(shape))])
+    if divisible and axis in mesh.shape:
+        return spec
+    return fit_spec(path, shape, spec, mesh, policy, notes)
 
 
 def _is_box(x: Any) -> bool:
