@@ -26,6 +26,7 @@ from jax.sharding import Mesh
 
 from jdml.compiler.planning.loop.stored import StoredPlan
 from jdml.compiler.planning.memory_errors import StepTooLargeError
+from jdml.compiler.planning.mesh_search import may_be_replaced
 from jdml.compiler.planning.network import warn_without_network
 from jdml.compiler.step_plan import (
     Decision,
@@ -211,9 +212,14 @@ class StepPlans:
             return plan_step(step, leaves, find_given_mesh(self._options), mesh, reading)
 
         compiled = self._compile(signature, leaves, replan)
-        if _has_new_mesh_or_batch(signature, compiled):
+        if self._is_provisional(signature) or _has_new_mesh_or_batch(signature, compiled):
             self._log_plan_and_keep_mesh(compiled.step.signature)
         return compiled
+
+    def _is_provisional(self, signature: ProgramSignature) -> bool:
+        """Checks for a plan that is not logged yet, because compiling may well replace its mesh."""
+        has_trained = self._newest_training_mesh is not None
+        return not has_trained and _can_replan(signature) and may_be_replaced(signature.mesh)
 
     def plan_newest_memory(self) -> CompiledCustomStep:
         """Returns the program of the newest plan."""
@@ -243,7 +249,8 @@ class StepPlans:
             signature = plan_step(step, leaves, given, self._newest_training_mesh)
             shardings = get_planner_shardings(signature.layout.analysis.step, leaves)
             signature = plan_reading(signature, leaves, shardings)
-        self._log_plan_and_keep_mesh(signature)
+        if not self._is_provisional(signature):
+            self._log_plan_and_keep_mesh(signature)
         return signature
 
     def _draft_state(
@@ -282,18 +289,21 @@ class StepPlans:
         traced, signature, call, state_indices, self._state_array_by_path = draft
         leaves, structure = flatten_call(call)
         has_trained = self._newest_training_mesh is not None
-        self._log_plan_and_keep_mesh(signature)
         checked = None
         # Compiling may still change the mesh, or which data is the batch (the *reading*). That must
         # be settled before the state is created with its shardings.
         is_uncertain = is_in_doubt(signature.mesh) or signature.num_readings > 1
         should_fit = fits_by_estimate(signature.layout.mesh)
+        if not (is_uncertain and self._is_provisional(signature)):
+            self._log_plan_and_keep_mesh(signature)
         if not has_trained and _can_replan(signature) and is_uncertain:
             try:
                 compiled = self._compile_on_any_mesh(signature, call, leaves)
             except StepTooLargeError:
                 if not should_fit:  # Otherwise the first call rejects it, as on any other mesh.
                     raise
+                if self._is_provisional(signature):
+                    self._log_plan_and_keep_mesh(signature)
             else:
                 checked = compiled.stored
                 if _has_new_mesh_or_batch(signature, compiled):

@@ -2,8 +2,8 @@
 
 The *task* is what the step computes, and the *plan* is how: mesh, specs, rewrites and memory
 savings. *Workers* are data-parallel replicas whose Optax chain does the communication. The Trainer
-logs the layout in its constructor, and the rest before the first step. ``Trainer.explain`` shows
-all messages.
+logs the layout in its constructor, unless compiling may replace the mesh, and the rest before the
+first step. ``Trainer.explain`` shows all messages.
 """
 
 import jax
@@ -41,7 +41,7 @@ _QUIET_FRACTION = 1 / 3
 
 
 def describe_layout(built: BuiltStep) -> list[str]:
-    """Returns the constructor's messages: mesh, workers, notes on the task, and layers."""
+    """Returns the first messages: mesh, workers, notes on the task, and layers."""
     task, plan, mesh = built.task, built.plan, built.mesh
     worker_lines = [_describe_workers(task, mesh)] if task.has_workers else []
     worker_lines += [line for method in built.step.methods for line in method.description.notes]

@@ -66,7 +66,7 @@ from jdml.trainer.fit.loss_plot import plot_losses
 from jdml.trainer.fit.private_runs import check_enforce_budget
 from jdml.trainer.fit.request import FitRequest
 from jdml.trainer.options import OptimizerPaths, TrainerOptions
-from jdml.trainer.plan_messages import describe_for_report, describe_layout, describe_one_message
+from jdml.trainer.plan_messages import describe_for_report, describe_one_message
 from jdml.trainer.planning.planner import StepPlanner
 from jdml.trainer.state.held import HeldTrainState, HeldWeights
 from jdml.trainer.state.overflow import warn_of_overflow
@@ -332,8 +332,7 @@ class Trainer:
                 if chooser.reader.is_joined and not task.loss_per_worker:
                     check_no_pairing_in_loss(task)
                 planner = StepPlanner(task, initial.on_devices, self._log, own_mesh)
-                for line in describe_layout(planner.current):
-                    self._log(line)
+                planner.log_layout()
                 planner.refuse_if_too_large(initial.on_devices)
         plan = planner.current.plan
         user = task.tracer.user or UserMesh(plan.mesh.value, plan.mesh.value)

@@ -16,17 +16,25 @@ from jdml.compiler.costs import factors
 from jdml.compiler.costs.chips.device_memory import MemoryBudget
 from jdml.compiler.costs.layout import BASIC_AXES, Layout
 from jdml.compiler.costs.roofline import Prediction
+from jdml.compiler.costs.schedule.estimate import can_estimate
 from jdml.compiler.costs.search.mesh import MeshGoal, MeshPreference, MeshResult, search_mesh
 from jdml.compiler.costs.traced.mesh_costs import TracedMeshCosts
 from jdml.compiler.planning.costs import TaskCosts
 from jdml.compiler.planning.experts import list_expert_sizes
 from jdml.compiler.planning.memory_errors import make_no_mesh_error
 from jdml.compiler.planning.mesh import build_mesh, get_fixed_sizes
-from jdml.compiler.step_plan import Decision, LosingCandidate, SearchedMesh
+from jdml.compiler.step_plan import (
+    Decision,
+    LosingCandidate,
+    SearchedMesh,
+    is_in_doubt,
+    is_revisable,
+)
 from jdml.compiler.task import LossTask
 from jdml.runtime.wording import format_bytes
 from jdml.sharding.batches.samples import list_batch_sizes
 from jdml.sharding.mesh import WORKERS, get_batch_axes
+from jdml.sharding.platforms import first_device
 from jdml.sharding.trees.divisibility import count_shards
 
 _REASONS: dict[MeshGoal, str] = {
@@ -73,7 +81,7 @@ def plan_mesh(
     if len(devices) == 1 and math.prod(fixed_sizes.values()) == 1:
         return SearchedMesh(build_mesh(dict.fromkeys(BASIC_AXES, 1), devices), "jdml")
     # Another mesh would change the result of workers, and of a codec, which rounds each shard.
-    is_revisable = task.has_exact_layouts
+    may_change = task.has_exact_layouts
     search = _MeshSearch(costs, budget)
     layouts = search.list_layouts()
     result = search.run()
@@ -87,8 +95,8 @@ def plan_mesh(
             build_mesh(hopeful.layout.sizes, devices),
             "jdml",
             "no mesh fits by the estimate, so the compiled step decides",
-            is_revisable=is_revisable,
-            is_in_doubt=is_revisable,
+            is_revisable=may_change,
+            is_in_doubt=may_change,
             fits_by_estimate=False,
         )
 
@@ -108,8 +116,8 @@ def plan_mesh(
         "jdml",
         reason,
         micro_batches=layout.micro_batches if has_extra_micro_batches else None,
-        is_revisable=is_revisable,
-        is_in_doubt=is_revisable and not is_measured and search.is_in_doubt(layout),
+        is_revisable=may_change,
+        is_in_doubt=may_change and not is_measured and search.is_in_doubt(layout),
         needs_seq=search.needs_seq,
         estimated=tuple(_record_estimate(x, costs) for x in result.ranked[:_MAX_RECORDED_MESHES]),
     )
@@ -143,13 +151,18 @@ def list_rival_meshes(costs: TaskCosts, budget: MemoryBudget) -> list[SearchedMe
     return list(rivals.values())
 
 
+def may_be_replaced(mesh: Decision[Mesh]) -> bool:
+    """Checks whether compiling the step may well select another mesh, for its size or its time."""
+    return is_in_doubt(mesh) or (is_revisable(mesh) and can_estimate(first_device(mesh.value)))
+
+
 def describe_few_examples(task: LossTask, mesh: Decision[Mesh]) -> list[str]:
-    """Names the examples if their number may be why a planned mesh has other axes than theirs."""
+    """Names the examples if they are too few for a planned mesh to shard them over all devices."""
     num_devices = mesh.value.size
     num_shards = count_shards(get_batch_axes(mesh.value), mesh.value)
     if mesh.chosen_by == "user" or num_shards == num_devices:
         return []
-    if num_shards == 1 or task.batch_size % num_devices:
+    if task.batch_size < num_devices:
         return [task.describe_examples()]
     return []
 

@@ -93,7 +93,9 @@ def describe_examples(batch: PyTree, sample_dims: PyTree) -> str:
     dims = resolve_sample_dims("step", batch, sample_dims)
     for (path, leaf), dim in zip(leaves_with_paths(batch), dims, strict=True):
         if dim is not None:
-            names_by_dim[dim, leaf.shape[dim]].append(repr(path) if path else "the batch")
+            names_by_dim[dim, leaf.shape[dim]].append(
+                "the batch" if path == "<root>" else repr(path)
+            )
     places = []
     for (dim, size), names in names_by_dim.items():
         places.append(f"dim {dim} (size {size:,}) of {abridged(names, 3)}")

@@ -53,6 +53,7 @@ def split_batch(config: GradientConfig, batch: PyTree, may_warn: bool) -> PyTree
             raise ValueError("step: the batch has no leaves.")
         if may_warn:
             _warn_of_idle_devices(config, batch)
+        batch = _replicate_uneven_leaves(config, batch)
         return jax.tree.map(lambda leaf: leaf[None], shard_divisible_leaves(config, batch))
     # Micro-batches that jdml has chosen may be uneven. The gradient's passes then pad them.
     is_chosen_by_jdml = config.if_inexact == "raise"
@@ -194,6 +195,18 @@ def shard_divisible_leaves(config: GradientConfig, batch: PyTree) -> PyTree:
         )
 
     return _map_with_dims(config, shard, batch)
+
+
+def _replicate_uneven_leaves(config: GradientConfig, batch: PyTree) -> PyTree:
+    """Keeps XLA from sharding an input over a part of an axis, which no spec can describe."""
+    num_shards = count_shards(config.batch_axes, config.mesh)
+
+    def replicate(leaf: jax.Array, dim: int | None) -> jax.Array:
+        if dim is None or math.gcd(leaf.shape[dim], num_shards) in (1, num_shards):
+            return leaf
+        return constrain_on(config.mesh, leaf, _make_spec(config.mesh, leaf.shape, dim, ()))
+
+    return _map_with_dims(config, replicate, batch)
 
 
 def _make_spec(

@@ -35,6 +35,7 @@ class StepConfig(GradientConfig):
       rules_version: The version that a ``Trainer``'s checkpoints record; None for ``make_step``.
       is_optimized: Whether the step may have jdml's kernels.
       reported_gradients: The gradients to return among the metrics; see ``diagnostics.py``.
+      warns_of_unused_axes: False for a mesh that jdml has chosen.
     """
 
     tx: optax.GradientTransformation
@@ -52,6 +53,7 @@ class StepConfig(GradientConfig):
     rules_version: int | None = None
     is_optimized: bool = True
     reported_gradients: tuple[str, ...] = ()
+    warns_of_unused_axes: bool = True
 
     def __post_init__(self) -> None:
         check_axes(self.mesh, self.workers, self.batch_axes, self.zero)

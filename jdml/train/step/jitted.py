@@ -103,6 +103,8 @@ class JittedStep:
             check_float16(list_loss_equations())
         if config.rules is not None and config.rules.fsdp_codec is not None:
             warn_of_unused_codec(config.caller, config.rules.fsdp_codec, config.mesh, trace())
+        if not config.warns_of_unused_axes:
+            return
         warn_of_unused_axes(
             config.caller,
             UserMesh(config.mesh, config.mesh),

@@ -150,6 +150,7 @@ def build_step(task: Task, plan: StepPlan) -> BuiltStep:
         caller="Trainer",
         rules_version=RULES_VERSION,
         warns_of_uneven_batch=task.is_for_example,
+        warns_of_unused_axes=plan.mesh.chosen_by != "jdml",
         frozen=options.frozen,
         privacy=options.privacy,
         sample_dims=options.sample_dims,

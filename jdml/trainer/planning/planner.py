@@ -27,6 +27,7 @@ from jdml.compiler.planning import codec
 from jdml.compiler.planning.budget import compute_available_budget
 from jdml.compiler.planning.loop.stored import StoredPlan, read_stored_plan
 from jdml.compiler.planning.memory_errors import StepTooLargeError
+from jdml.compiler.planning.mesh_search import may_be_replaced
 from jdml.compiler.reports.messages import describe_rewrites
 from jdml.compiler.step_plan import Decision, fits_by_estimate, is_in_doubt, is_revisable
 from jdml.runtime.garbage import collecting_rarely
@@ -91,6 +92,7 @@ class StepPlanner:
         self._checked_plan: StoredPlan | None = None  # set by _check_mesh
         self._log = log
         self._is_muted = False
+        self._is_layout_withheld = False
         # Set by finalize, if the task checks memory.
         self._budget: MemoryBudget | None = None
         self._example_key: Hashable = None
@@ -123,6 +125,14 @@ class StepPlanner:
             for line in lines:
                 self._log(line)
 
+    def log_layout(self) -> None:
+        """Logs the mesh and the advice on it; if it may be replaced, only once it is final."""
+        self._is_layout_withheld = self._is_mesh_revisable and may_be_replaced(
+            self.current.plan.mesh
+        )
+        if not self._is_layout_withheld:
+            self._log_plan(describe_layout(self.current))
+
     def use_saved_plan(self, record: Json) -> None:
         """Offers a checkpoint's plan for reuse; has no effect after :meth:`finalize`."""
         if not self.is_final:
@@ -131,6 +141,8 @@ class StepPlanner:
     def keep_mesh(self) -> None:
         """Makes the current mesh final."""
         self._is_mesh_revisable = False
+        if self._is_layout_withheld:
+            self.log_layout()
 
     def settle_mesh(self, trainer_arrays: PyTree) -> None:
         """Makes the mesh final; if it rests on uncertain estimates, compiles the step first."""
@@ -233,8 +245,9 @@ class StepPlanner:
         if step.task.annotations_need_too_much_memory:
             task = self.task_without_mesh
             self.task_without_mesh = task.replace(annotations_need_too_much_memory=True)
-        logged = describe_layout(before)
-        self._log_plan(line for line in describe_layout(step) if line not in logged)
+        if not self._is_layout_withheld:
+            logged = describe_layout(before)
+            self._log_plan(line for line in describe_layout(step) if line not in logged)
         self.on_new_mesh(step.mesh)
 
     def _adopt(self, key: Hashable, compiled: CompiledProgram[BuiltStep]) -> BuiltStep:

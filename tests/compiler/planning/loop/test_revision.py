@@ -60,7 +60,9 @@ def test_an_overestimate_ends_with_the_plain_step_and_a_restart_searches_nothing
     with estimating(12) as measure:
         step = make_step()
         assert_is_one_step(step(create(), BATCH))
-        assert "8 micro-batches" in capsys.readouterr().out
+        printed = capsys.readouterr().out
+        assert "8 micro-batches" in printed
+        assert printed.count("jdml: mesh") == printed.count("jdml: mesh data=4") == 1
         assert step.mesh.shape == PLAIN_MESH
         assert "micro-batches are" not in str(step.explain())
         assert measure.call_count == 2
@@ -119,7 +121,7 @@ def test_init_creates_the_state_on_the_revised_mesh():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("first_use", ["step", "mesh", "evaluate", "arrays"])
-def test_a_trainer_revises_its_mesh_before_anything_depends_on_it(first_use):
+def test_a_trainer_revises_its_mesh_before_anything_depends_on_it(first_use, capsys):
     with estimating(12) as measure:
         trainer = make_trainer(create() if first_use == "arrays" else create)
         assert measure.call_count == 0
@@ -130,6 +132,8 @@ def test_a_trainer_revises_its_mesh_before_anything_depends_on_it(first_use):
         trainer.step(BATCH)
     assert measure.call_count == 2
     assert trainer.mesh.shape == PLAIN_MESH
+    printed = capsys.readouterr().out
+    assert printed.count("jdml: mesh") == printed.count("jdml: mesh data=4") == 1
     assert trainer.model["up"].sharding.mesh == trainer.mesh
     assert_is_one_step(trainer.model)
 
