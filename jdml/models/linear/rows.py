@@ -25,8 +25,6 @@ from jdml.sharding.platforms import on_gpus
 
 GRAM_ROWS = 1024
 """Number of sparse rows that are converted to dense ones at a time for a Gram matrix."""
-CACHED_ROWS = 256
-"""Number of dense rows that a CPU adds to a Gram matrix at a time."""
 
 # By default GPUs round f32 operands to TF32 and TPUs to bfloat16, at which solvers stall.
 _matmul = functools.partial(jnp.matmul, precision="highest")
@@ -68,9 +66,7 @@ class Dense:
 
     def gram(self, weights: jax.Array) -> jax.Array:
         """``Xᵀ diag(weights) X``, ``[d, d]``; weights ``[n]``."""
-        if not jax.typeof(self.x).sharding.mesh.empty:  # slices of sharded rows would be gathered
-            return _gram(self.x, weights)
-        return jax.lax.platform_dependent(self.x, weights, cpu=_gram_in_blocks, default=_gram)
+        return _matmul(self.x.T, self.x * weights[:, None])
 
     def take(self, samples: jax.Array) -> Dense:
         """Selects the rows with these indices, ``[b]``."""
@@ -111,25 +107,6 @@ class Dense:
     def _row(self, sample: jax.Array) -> jax.Array:
         start = jnp.asarray(sample, jnp.uint32), jnp.uint32(0)
         return jax.lax.dynamic_slice(self.x, start, (1, self.x.shape[1]))[0]
-
-
-def _gram(x: jax.Array, weights: jax.Array) -> jax.Array:
-    return _matmul(x.T, x * weights[:, None])
-
-
-def _gram_in_blocks(x: jax.Array, weights: jax.Array) -> jax.Array:
-    """``_gram`` for CPUs, where a scaled and transposed copy of X costs more than the matmul."""
-    size = min(len(x), max(CACHED_ROWS, x.shape[1]))
-    num_blocks = len(x) // size
-
-    def add_block(number: jax.Array, total: jax.Array) -> jax.Array:
-        take = functools.partial(
-            jax.lax.dynamic_slice_in_dim, start_index=number * size, slice_size=size
-        )
-        return total + _gram(take(x), take(weights))
-
-    rest = slice(num_blocks * size, None)
-    return jax.lax.fori_loop(0, num_blocks, add_block, _gram(x[rest], weights[rest]))
 
 
 @jax.tree_util.register_pytree_with_keys_class

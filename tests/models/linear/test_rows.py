@@ -40,7 +40,6 @@ def rows(request):
 
 @pytest.mark.quick("dense", "sparse, transposed", "ungrouped")
 def test_products(rows, monkeypatch):
-    monkeypatch.setattr(rows_module, "CACHED_ROWS", 1)  # a block of D rows, and a rest
     monkeypatch.setattr(rows_module, "GRAM_ROWS", 16)  # several blocks, the last of them incomplete
     assert rows.shape == (N, D)
     assert rows.dtype == np.float64
