@@ -217,7 +217,9 @@ def _advance(method: Method, problem: Problem, run: _Run, tol, checks, max_steps
         return _Run(state, value, certificate), steps + num, count + 1, values, certificates
 
     zero = jnp.zeros((), jnp.int32)
-    return jax.lax.while_loop(unfinished, more, (run, zero, zero, *empty))
+    loop = functools.partial(jax.lax.while_loop, unfinished, more)
+    # A call without steps must also skip what XLA moves out of the loop, such as a Hessian.
+    return jax.lax.cond(checks > 0, loop, lambda carry: carry, (run, zero, zero, *empty))
 
 
 @contextlib.contextmanager
