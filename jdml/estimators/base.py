@@ -124,8 +124,10 @@ class LinearEstimator(BaseEstimator):
             x, weight, center=has_free_intercept, fill_columns=penalty.name != "none"
         )
         padding = (0, padded.shape[0] - x.shape[0])
-        # With centered columns and a squared loss, the optimal intercept is the mean of the labels.
-        is_intercept_known = has_free_intercept and dense and loss.name == "squared"
+        # The tolerance is relative to the start, so a large mean of the labels would loosen it.
+        centers_labels = has_free_intercept and loss.name == "squared"
+        # With centered columns, that mean is also the optimal intercept.
+        is_intercept_known = centers_labels and dense
         is_sparse_lasso = not dense and loss.name == "squared" and not penalty.smooth
         fits = []
         # float64 data is fitted in float64, whatever JAX's default precision is.
@@ -133,8 +135,8 @@ class LinearEstimator(BaseEstimator):
         with precision, device_for(self.solver, loss, is_sparse_lasso):
             features = as_ungrouped_rows(padded) if _is_small_sparse(x) else as_rows(padded)
             for y in targets:
-                label_mean = _weighted_mean(y, weight) if is_intercept_known else 0.0
-                labels = y - label_mean if is_intercept_known else y
+                label_mean = _weighted_mean(y, weight) if centers_labels else 0.0
+                labels = y - label_mean if centers_labels else y
                 labels = np.pad(labels, padding, constant_values=labels[0])
                 problem = LinearProblem(
                     features,
@@ -146,7 +148,7 @@ class LinearEstimator(BaseEstimator):
                 )
                 params, num_steps, certificate = self._solve(problem, seed)
                 w = np.asarray(params.w)[: x.shape[1]]
-                b = label_mean if params.b is None else np.asarray(params.b)
+                b = label_mean if params.b is None else label_mean + np.asarray(params.b)
                 if constant_feature:
                     w, b = w[:-1], constant_feature * w[-1]
                 # Undo the centering: (X - means) w + b = X w + (b - means w).

@@ -64,7 +64,7 @@ def test_dual_methods_fit_an_intercept_of_centred_columns(solver):
 def test_sparse_rows_give_the_same(two, estimator):
     x, y = two
     x = np.where(np.abs(x) > 1, x, 0)
-    y = y if hasattr(estimator, "class_weight") else (y == "red") * 1.0
+    y = y if hasattr(estimator, "class_weight") else (y == "red") + 1e4  # a large mean
     dense = estimator.fit(x, y)
     margins = dense.coef_, np.atleast_1d(dense.intercept_)
     sparse = estimator.fit(scipy.sparse.csc_array(x), y)
