@@ -71,8 +71,8 @@ def measure(comparison: Comparison, size: int, folder: Path) -> Row:
     for _ in range(num_rounds):
         ours.append(_time_call(pair.ours, comparison.compiles))
         peer.append(_time_call(pair.peer, comparison.compiles))
-    described = f"{size:,} {comparison.unit}"
-    return Row(comparison.name, described, comparison.peer, min(ours), min(peer))
+    unit = comparison.unit.removesuffix("s") if size == 1 else comparison.unit
+    return Row(comparison.name, f"{size:,} {unit}", comparison.peer, min(ours), min(peer))
 
 
 def _time_call(function: Callable[[], Any], compiles: bool) -> float:

@@ -82,7 +82,7 @@ SPLIT = Layout({"split": {"qkv": PARTS}}, split, join)
 def export(make: Callable[[int], Tensors], layout: Layout, size: int, folder: Path) -> Pair:
     tensors = make(size)
     model = jax.device_put(layout.to_model(tensors))
-    arguments = {}
+    arguments: dict[str, Any] = {}
     if layout.arguments:
         arguments = layout.arguments | {"like": folder / "source.safetensors"}
         save_file(tensors, arguments["like"])

@@ -7,7 +7,7 @@ from typing import Any
 
 import numpy as np
 import scipy.sparse
-import threadpoolctl
+import threadpoolctl  # type: ignore[import-untyped]
 from sklearn import linear_model, model_selection, preprocessing, svm
 
 from benchmarks.interfaces.comparison import ROUNDS, Comparison, Pair

@@ -118,10 +118,11 @@ def is_global(x: Any) -> bool:
 
 def is_whole_on_cpu(x: jax.Array) -> bool:
     """Checks whether a local CPU device holds all of ``x``, so that NumPy can view it in place."""
+    device: Any = next(iter(x.sharding.device_set))
     return (
         x.is_fully_addressable
         and x.is_fully_replicated
-        and next(iter(x.sharding.device_set)).platform == "cpu"
+        and device.platform == "cpu"
         and jax.dtypes.itemsize_bits(x.dtype) >= 8  # NumPy's form of a smaller dtype is a copy
     )
 
