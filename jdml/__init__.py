@@ -54,7 +54,7 @@ if TYPE_CHECKING:
 
 _compilation_cache.keep_bucket_from_xla()  # a script may compile before it uses any other name
 
-__version__ = "0.10.0"
+__version__ = "0.11.0"
 __all__ = [
     "Trainer",
     "load",

@@ -48,8 +48,7 @@ class LosingCandidate(NamedTuple):
     Attributes:
       description: Its mesh and its memory savings, in words.
       mesh: The size of each axis with several devices.
-      is_compiled: False for a mesh that only the cost formulas have judged. Its figures may then be
-        mere lower bounds, and compare only with those of other such meshes.
+      is_compiled: False for a mesh that only the cost formulas have judged, which has no figures.
       peak_bytes: Its memory, or None if that is unknown.
       seconds: Its estimated step time, or None if that is unknown, as on CPUs and TPUs.
       failure: The error in tracing or compiling it, or ``""``.

@@ -391,13 +391,19 @@ def _explain_weights(signature: ProgramSignature, listed: Sequence[int]) -> Expl
     """Returns the table of specs for the leaves with these indices."""
     layout = signature.layout
     analysis = layout.analysis
+    # A step that reads a copy leaves the weights themselves on their own mesh.
+    resting = signature.copy.resting if signature.copy else {}
+    mesh = signature.copy.home if signature.copy else layout.mesh.value
     specs = collections.OrderedDict()  # JAX would sort the keys of a plain dict.
     for index in listed:
-        specs[analysis.step.infos[index].path] = layout.specs[index]
+        spec = resting[index].sharding.spec if index in resting else layout.specs[index]
+        specs[analysis.step.infos[index].path] = spec
     # This graph is the whole step's, in which inference may differ from that in a loss.
     graph = analysis.build_marked_graph(listed)
-    table = explain_graph(
-        graph, specs, layout.mesh.value, specs, origin="given, or planned for a loss"
-    )
+    origin = "given, or planned for a loss" if analysis.is_training else "given"
+    table = explain_graph(graph, specs, mesh, specs, origin=origin)
+    if resting:
+        rows = (row._replace(reason="stays here") for row in table.rows)
+        table = dataclasses.replace(table, rows=tuple(rows), notes=())
     # Its lower bounds on the traffic assume one loss that trains all of these weights.
     return dataclasses.replace(table, floor_bytes={})

@@ -239,9 +239,10 @@ class CustomProgram:
             plan = loss.plan.with_policy(policy)
             self.gradients.append(PlannedGradient(loss.task, plan, self.mesh, overlaps_scans))
         _, self._batch_axes = get_step_axes(self.mesh, bool(signature.workers))
-        self._outer_activations = ActivationSharder(
-            self.mesh, self._batch_axes, self._options.rules
-        )
+        # Sharding the reshapes of a single example would only add collectives to a decoding step.
+        is_single = self._analysis.batch_size == 1 and self._analysis.inner_batch_size == 1
+        activation_axes = () if signature.copy and is_single else self._batch_axes
+        self._outer_activations = ActivationSharder(self.mesh, activation_axes, self._options.rules)
         # In a training step, `cast_outer_layers` casts the layers, but not the optimizer.
         has_precision = self._analysis.is_training or signature.copy is not None
         settings = get_option_settings(self._options)

@@ -109,7 +109,7 @@ def explain(step: ExplainedStep, log: Callable[[str], None]) -> Report:
     lines = list(map(without_memory_estimate, step.layout_lines))
     for loss in step.losses:
         lines += _describe_loss(loss)
-    lines += _describe_losers(step.program.losers, step.program.fallback_reason)
+    lines += _describe_losers(step.program.losers, step.program.fallback_reason, memory)
     if compiled and step.mesh.size > 1:
         lines += describe_if_readable(
             "what a step sends", lambda: _describe_traffic(step, compiled)
@@ -124,7 +124,8 @@ def explain(step: ExplainedStep, log: Callable[[str], None]) -> Report:
     lines += failure_lines + time_lines
     return Report(
         tuple(dict.fromkeys(lines)),
-        step.weights,
+        # The table's bounds on the traffic are for a step whose traffic has not been counted.
+        dataclasses.replace(step.weights, floor_bytes={}) if compiled else step.weights,
         _describe_setup(step),
         seconds=_get_seconds(step, time),
         time=time,
@@ -211,7 +212,9 @@ def _count_elements(weights: PyTree) -> int:
     return sum(weight.size for weight in jax.tree.leaves(weights))
 
 
-def _describe_losers(losers: Sequence[LosingCandidate], fallback_reason: str) -> list[str]:
+def _describe_losers(
+    losers: Sequence[LosingCandidate], fallback_reason: str, memory: MemoryUse | None
+) -> list[str]:
     """Returns a line on each compiled candidate that has lost, and one on the other meshes."""
     lines = []
     for loser in losers:
@@ -223,6 +226,9 @@ def _describe_losers(losers: Sequence[LosingCandidate], fallback_reason: str) ->
                 line += f", which needs {format_bytes(loser.peak_bytes)}"
             if loser.seconds is not None:
                 line += f" and an estimated {format_time(loser.seconds)}"
+            usable_bytes = memory and memory.usable_bytes
+            if usable_bytes and (loser.peak_bytes or 0) > usable_bytes:
+                line += f"; a plan stays within {format_bytes(usable_bytes)}"
             lines.append(line)
     if estimated := [loser.description for loser in losers if not loser.is_compiled]:
         lines.append(f"other meshes were only estimated, such as {', '.join(estimated[:3])}")

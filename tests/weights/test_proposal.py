@@ -97,7 +97,7 @@ def test_the_error_shows_all_names_with_shapes_and_a_table_that_is_right():
 def test_ties_are_marked_also_where_a_word_misleads():
     message = check(*both_sides(bert(2, norms=("norm1", "norm2"))))
     assert marks_in(message) == {r"blocks/\1/norm1/", r"blocks/\1/norm2/"}
-    assert "# tie with layer.#.output.LayerNorm" in message
+    assert "# uncertain: it could also be layer.#.output.LayerNorm" in message
     llama = [
         ("layers.{}.input_layernorm", "h/{}/attention_norm", norm(8)),
         ("layers.{}.post_attention_layernorm", "h/{}/ffn_norm", norm(8)),

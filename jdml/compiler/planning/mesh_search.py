@@ -48,7 +48,7 @@ _RIVAL = "its compiled step is faster than that of the first choice"
 _ESTIMATE_CLAUSE = ", with an estimated "
 
 _MAX_RECORDED_MESHES = 8
-"""A plan records the estimates of this many meshes, for ``explain``."""
+"""A plan records this many of the estimated meshes, for ``explain``."""
 
 _OMITTED_AXES = (
     ("fsdp", "seq", "model"),
@@ -119,19 +119,14 @@ def plan_mesh(
         is_revisable=may_change,
         is_in_doubt=may_change and not is_measured and search.is_in_doubt(layout),
         needs_seq=search.needs_seq,
-        estimated=tuple(_record_estimate(x, costs) for x in result.ranked[:_MAX_RECORDED_MESHES]),
+        estimated=tuple(map(_record_estimate, result.ranked[:_MAX_RECORDED_MESHES])),
     )
 
 
-def _record_estimate(prediction: Prediction, costs: TaskCosts) -> LosingCandidate:
+def _record_estimate(prediction: Prediction) -> LosingCandidate:
+    """Names a mesh. Its figures may be mere lower bounds, which would mislead beside real ones."""
     sizes = {axis: size for axis, size in prediction.layout.sizes.items() if size > 1}
-    return LosingCandidate(
-        str(prediction.layout),
-        sizes,
-        is_compiled=False,
-        peak_bytes=int(prediction.memory.total),
-        seconds=float(prediction.seconds) if costs.model.knows_speed else None,
-    )
+    return LosingCandidate(str(prediction.layout), sizes, is_compiled=False)
 
 
 def without_memory_estimate(line: str) -> str:

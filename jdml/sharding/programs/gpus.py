@@ -11,7 +11,6 @@ newer chips XLA's ``backends/gpu/target_config``. That of the GH200 is from CUDA
 """
 
 import contextlib
-import difflib
 import importlib.metadata
 import re
 from collections.abc import Iterator
@@ -123,7 +122,9 @@ def _describe_unknown_chip(chip: str) -> str:
             "expected a GPU. For TPUs, install libtpu and pass the devices of "
             "jax.experimental.topologies.get_topology_desc('v5e:4x4', 'tpu'), or use jdml plan."
         )
-    nearest = difflib.get_close_matches(name, _GPUS, n=1, cutoff=0.5)
+    # Similar names can be very different chips, so a name counts only with its whole model number.
+    words = re.split(r"[\W_]+", name)
+    nearest = [known for known in ("_".join(words), "".join(words), *words) if known in _GPUS]
     proposal = f"; the nearest name is {nearest[0]!r}" if nearest else ""
     return f"{opening}expected one of {', '.join(_GPUS)}{proposal}"
 

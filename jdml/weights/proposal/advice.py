@@ -198,7 +198,7 @@ def _format_parts(parts: Sequence[str]) -> str:
 def _format_comment(pairs: Sequence[TensorPair]) -> str:
     """Returns a trailing comment if any pair is ambiguous or based only on shapes."""
     if alternatives := [pair.alternative for pair in pairs if pair.alternative is not None]:
-        return f"  # tie with {alternatives[0]}"
+        return f"  # uncertain: it could also be {alternatives[0]}"
     return "  # by size alone" if any(pair.is_by_size for pair in pairs) else ""
 
 

@@ -49,6 +49,8 @@ def test_the_compiler_and_the_planner_know_the_same_gpus():
     ("chip", "words"),
     [
         ("NVIDIA H200", "nearest name is 'h200'"),
+        ("A100-80GB", "nearest name is 'a100'"),
+        ("mi300x", "gb300$"),
         ("h100_nvl", "nearest name is 'h100'"),
         *((name, "For TPUs") for name, chip in CHIPS.items() if chip.is_tpu),
     ],

@@ -22,6 +22,7 @@ the mesh to the dimension group that it shards, so an empty layout is replicated
 """
 
 import functools
+import math
 from collections.abc import Sequence
 
 from jax.sharding import PartitionSpec as P
@@ -152,6 +153,21 @@ class ActivationConstraints:
             and sharded_groups - {*self.dim_groups.get_groups(x)}
         ]
         return {array: self._make_specs(array, self.get_default_layout(array)) for array in slices}
+
+    def for_reshape(self, operand: GraphArray, result: GraphArray) -> ArrayConstraints:
+        """Pins a vector per example that is reshaped into a few rows, as for a layer's scales.
+
+        XLA would otherwise shard the rows over a part of the axis that shards the vector's bias.
+        """
+        num_shards = self.placement.num_batch_shards
+        vector, rows = sorted((operand, result), key=lambda array: len(array.shape))
+        is_split = len(vector.shape) == 2 < len(rows.shape) and rows.shape[0] == vector.shape[0]
+        if not is_split or not self.dim_groups.has_batch_dim(rows):
+            return {}
+        if math.gcd(rows.shape[1], num_shards) in (1, num_shards):
+            return {}
+        get_layout = self.placement.get_default_layout
+        return {array: self._make_specs(array, get_layout(array)) for array in (vector, rows)}
 
     def for_loop(self, loop: ScanOp, body: GraphScope) -> ArrayConstraints:
         """Returns constraints that reshard a scan's loop-invariant weights once, outside of it."""

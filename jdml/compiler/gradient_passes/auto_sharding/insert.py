@@ -113,6 +113,7 @@ class ConstraintInserter:
             return {}, [], {}
         if node.name == "reshape":
             specs = self._sequence_parallelism.for_reshape(node.operands[0], node.results[0], specs)
+            specs = specs or self._constraints.for_reshape(node.operands[0], node.results[0])
         elif node.name == "add":
             specs = self._sequence_parallelism.for_add(node)
         return dict(enumerate(node.operands)), node.results, specs

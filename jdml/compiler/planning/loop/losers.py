@@ -17,6 +17,10 @@ def record_loser(
     sizes = _get_sizes(mesh)
     description = " × ".join(f"{axis}={size}" for axis, size in sizes.items()) or "one device"
     description += describe_savings(policy)
+    if policy.accumulate == 1 < winner.policy.accumulate:
+        description += ", without micro-batches"
+    if policy.remat == NO_REMAT != winner.policy.remat:
+        description += ", without recomputation"
     if policy.stores_scores != winner.policy.stores_scores:
         description += f", with {'unfused' if policy.stores_scores else 'tiled'} attention"
     if policy.is_plain:

@@ -310,3 +310,25 @@ def test_the_annotated_decoder_gets_no_further_constraint(monkeypatch):
     )  # its use would raise
     text = lowered(model, mesh, sharding.specs(params, mesh, rules), rules=rules)[1].as_text()
     assert "sharding_constraint" in text
+
+
+@pytest.mark.slow
+def test_scales_that_are_reshaped_into_six_rows_stay_sharded_by_example(capfd):
+    def loss_fn(w, batch, key):
+        x, condition = batch
+        scales = (condition @ w["kernel"] + w["bias"]).reshape(-1, 6, 256)
+
+        def layer(x, own):
+            parts = jnp.split(own["offsets"] + scales, 6, axis=1)
+            return x + sum(parts[3:]) * jnp.tanh((x * sum(parts[:3])) @ own["kernel"]), None
+
+        return jnp.mean(jax.lax.scan(layer, x, w["layers"])[0] ** 2), {}
+
+    layers = {"offsets": floats(2, 1, 6, 256), "kernel": floats(2, 256, 256)}
+    params = {"kernel": floats(256, 1536), "bias": floats(1536), "layers": layers}
+    batch = floats(4, 64, 256), floats(4, 256)
+    mesh = make_mesh({"fsdp": 4}, devices=jax.devices()[:4])
+    specs = infer_specs(loss_fn, params, batch, mesh)
+    init_state, step = make_step(loss_fn, optax.sgd(0.1), mesh, None, specs, batch_axes=("fsdp",))
+    step.lower(init_state.abstract(params), batch).compile()
+    assert_no_full_rematerialization(capfd.readouterr().err)

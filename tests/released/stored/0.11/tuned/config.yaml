@@ -1,0 +1,122 @@
+# All options of a run of jdml 0.11.0. --config with this file repeats it.
+holdout: 0.05
+holdout-from: random
+out: /mnt/tuned
+model: /mnt/base
+data: [/mnt/notes.jsonl]
+mix: null
+validation: []
+seq-len: 32
+long: refuse
+column: null
+columns: []
+template: null
+split: null
+subset: null
+data-encoding: null
+prepared: null
+resume: auto
+dry-run: false
+steps: 6
+epochs: null
+batch: 4
+seed: 0
+eval-every: 2
+eval-batches: 1
+best: false
+early-stopping: 0
+save-every: 10
+keep: 1
+if-not-finite: stop
+tensorboard: false
+wandb: null
+profile: 0
+method: admm
+every: 2
+optimizer: adamw
+schedule:
+  peak: 0.001
+  warmup-steps: 3
+  decay: cosine
+  final-fraction: 0.0
+weight-decay: 0.0
+clip: 1.0
+momentum: null
+codec: 'none'
+block: null
+fraction: 0.01
+levels: 7
+codec-rank: 4
+error-feedback: true
+topology: null
+residual: mean
+outer-rate: null
+outer-momentum: null
+outer-warmup: null
+fragments: null
+delay: null
+mixing: null
+density: null
+elasticity: null
+rho: null
+graph: null
+gamma: null
+backups: null
+freeze-step: null
+mesh:
+  data: -1
+  fsdp: 1
+  model: 1
+  stage: 1
+  seq: 1
+  expert: 1
+  slices: null
+  auto: false
+  memory: null
+  bandwidth: null
+simulate: 2
+gpus: null
+accumulate: 1
+zero: 0
+pipeline:
+  schedule: 1f1b
+  micro-batches: null
+  codec: 'none'
+seq-attention: null
+fsdp-codec: 'none'
+islands:
+  store: null
+  name: null
+  every: auto
+  min: 1
+  rule: auto
+  codec: null
+  density: null
+  outer-rate: null
+  outer-momentum: null
+  delay: null
+  grace: 30.0
+  patience: 1800.0
+  max-age: 4
+  anchor-every: null
+  keep-all: false
+  key: null
+  weight: null
+  require-privacy: false
+privacy:
+  epsilon: null
+  delta: null
+  clip-norm: null
+rank: 2
+targets: ^(?!head)
+alpha: null
+dropout: 0.0
+train-tokens: []
+adapter: null
+dtype: float32
+remat: dots
+frozen-dtype: float32
+save-dtype: null
+samples: 0
+sample-tokens: 32
+show: 0
