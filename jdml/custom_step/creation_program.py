@@ -22,6 +22,7 @@ from jax.sharding import Mesh, NamedSharding
 from jdml.compiler.fallback import call_with_fallback
 from jdml.custom_step.loads import find_loads
 from jdml.custom_step.options import CALLER
+from jdml.sharding.creation import create_repeated_arrays
 from jdml.sharding.mesh import WORKERS
 from jdml.sharding.multihost.arrays import put_local_shards
 from jdml.sharding.multihost.weights import local_autotuning_options, sync_across_hosts
@@ -29,7 +30,6 @@ from jdml.step.workers.region import strip_weak_type
 from jdml.tracing.dataflow import collect_inputs, find_needed_equations
 from jdml.tracing.interpret import Environment, get_constants, read_values, run_equations
 from jdml.tracing.walk import Atom, get_shape, substitute_variables
-from jdml.weights.creation import create_repeated_arrays
 from jdml.weights.loading.layout import shard_large_arrays
 
 

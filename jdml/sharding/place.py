@@ -20,6 +20,7 @@ from jax.sharding import PartitionSpec as P
 
 from jdml._internals.linen_boxes import allow_flattened_kernels
 from jdml._typing import PyTree
+from jdml.sharding.creation import create_repeated_arrays
 from jdml.sharding.mesh import Sizes, as_mesh
 from jdml.sharding.multihost.arrays import put_local_shards
 from jdml.sharding.multihost.weights import (
@@ -137,12 +138,31 @@ def init(
             make_model, mesh, rules, args, on_indivisible, options
         )
         check_same_types("init", dict(leaves_with_paths(shapes)), mesh)
-        created = jax.tree.unflatten(jax.tree.structure(shapes), jitted(*args))
+        leaf_shardings = [leaf.sharding for leaf in jax.tree.leaves(shapes)]
+        leaves = _create_leaves(jitted, args, leaf_shardings, options)
+        created = jax.tree.unflatten(jax.tree.structure(shapes), leaves)
         # A seed in the function itself can differ between processes too.
         return lambda: assemble(sync_across_hosts("init", created, with_auto_axes(mesh)))
 
     with nnx.use_eager_sharding(False):
         return call_on_auto_axes(create, with_auto_axes(mesh), *args, explicit=True)()
+
+
+def _create_leaves(
+    jitted: Any, args: tuple[Any, ...], leaf_shardings: list[NamedSharding], options: dict[str, Any]
+) -> list[jax.Array]:
+    """Returns ``jitted(*args)``, but compiles the initializer of equal layers only once."""
+    jaxpr = jitted.trace(*args).jaxpr
+    by_index = dict(enumerate(leaf_shardings))
+    arrays, rest, arguments = create_repeated_arrays(
+        jaxpr, jax.tree.leaves(args), by_index, options
+    )
+    if not arrays:
+        return jitted(*args)
+    rest_shardings = [by_index[index] for index in rest.results]
+    create_rest = jax.jit(rest.create, out_shardings=rest_shardings, compiler_options=options)
+    arrays.update(zip(rest.results, create_rest(arguments), strict=True))
+    return [arrays[index] for index in by_index]
 
 
 def lower_init(

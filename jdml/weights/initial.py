@@ -20,6 +20,7 @@ from jdml._internals.modules import tracers_as_data
 from jdml._internals.refs import discharge_refs
 from jdml._typing import PyTree
 from jdml.sharding import init, no_mesh, shardings
+from jdml.sharding.creation import create_repeated_arrays
 from jdml.sharding.multihost.arrays import put_local_shards
 from jdml.sharding.multihost.weights import (
     check_same_types,
@@ -37,7 +38,6 @@ from jdml.tracing.dataflow import find_needed_equations
 from jdml.tracing.interpret import get_constants, read_values, run_equations
 from jdml.tracing.signature import fingerprint
 from jdml.train.running.wide_integers import describe_wrapping, would_wrap
-from jdml.weights.creation import create_repeated_arrays
 from jdml.weights.loading.primitive import has_loads
 from jdml.weights.model_structure import ModelStructure, is_array, split_model
 from jdml.weights.own_layout import OwnShardings, find_named_shardings

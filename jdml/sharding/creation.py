@@ -8,9 +8,9 @@ then form independent components, usually one per array. Identical components sh
     before: jit(lambda: [normal(k, shape) for k in split(key, 32)])()
     after:  f = jit(lambda k: normal(k, shape));  [f(k) for k in split(key, 32)]
 
-Each array is still computed by the same operations from the same key. The caller, which is the
-Trainer or ``step.init``, creates the remaining arrays with one program. All arrays remain if the
-jaxpr has effects, an Explicit mesh is active, or the keys cannot be computed separately.
+Each array is still computed by the same operations from the same key. The caller creates the
+remaining arrays with one program. All arrays remain if the jaxpr has effects, an Explicit mesh is
+active, or the keys cannot be computed separately.
 """
 
 import collections
