@@ -1,7 +1,7 @@
 """Decides whether a step without gradients reads a copy of the weights, and lays that copy out.
 
 A step gets a copy if it reads the weights in a loop or carries a cache, or if casting and gathering
-them would take much of its time. Other steps, such as most evaluations, read the weights in place.
+them would take longer than its matmuls. Other steps, such as most evaluations, read them in place.
 
 A *leaf* is an array among the step's flattened arguments. The *resting* ones stay on their *home*
 mesh. The step's own mesh has the same devices in the same order.
@@ -49,8 +49,8 @@ from jdml.tracing.walk import get_aval, walk_equations
 _MIN_SHARE_TO_KEEP = 0.02
 """A copy that takes less of the step's time is made in each call, and so holds no memory after."""
 
-_MIN_SHARE_TO_COPY, _MIN_SECONDS_TO_COPY = 0.5, 1e-3
-"""A step without a loop or a cache gets a copy only if making it takes this share and this time."""
+_MIN_SECONDS_TO_COPY = 1e-3
+"""A step without a loop or a cache gets no copy if gathering its weights takes less time."""
 
 _MIN_BYTES_TO_COPY = 2**25
 """Smaller weights are not worth estimating that time."""
@@ -73,19 +73,18 @@ def plan_reading(
         return in_place
     try:
         planner = _CopyPlanner(in_place, shardings)
-        plans = {planner.plan(layout): layout for layout in planner.list_layouts()}
+        worthwhile = planner.list_worthwhile_plans()
     except FATAL_ERRORS:
         raise
     except Exception as error:  # jdml has chosen this rewrite, so it must not end the program.
         return _with_note(in_place, f"planning a copy has failed ({summarize_error(error)})")
+    if not worthwhile:
+        return in_place
     options = in_place.layout.analysis.step.options
     budget = UNLIMITED
     if options.limits_memory:
         budget = compute_available_budget(options, list(in_place.mesh.value.devices.flat), leaves)
-    fastest = next(iter(plans))
-    if not planner.is_worthwhile(fastest, plans[fastest]):
-        return in_place
-    fitting = [plan for plan in plans if _count_argument_bytes(plan) < budget.usable]
+    fitting = [plan for plan in worthwhile if _count_argument_bytes(plan) < budget.usable]
     if not fitting:
         return _with_note(in_place, "there is no room for a copy")
     # If the fastest does not fit when it is compiled, the smallest is tried next.
@@ -193,7 +192,25 @@ class _CopyPlanner:
         self._graph, self._arrays = self._build_graph()
         self._has_loop = rereads_weights(self._graph)
 
-    def list_layouts(self) -> list[ReadingLayout]:
+    def list_worthwhile_plans(self) -> list[ProgramSignature]:
+        """Returns the plans that should beat reading the weights in place, the fastest first."""
+        layouts = self._list_layouts()
+        plans = list(map(self._plan, layouts))
+        copies = [plan.copy for plan in plans if plan.copy]
+        if self._caches:
+            return plans
+        if not copies[0].computed:
+            return []
+        if self._has_loop:
+            return plans
+        # In place, the step would hide the gathers behind its matmuls, as far as these last.
+        gather_seconds = max(map(self._estimate_seconds, copies))
+        if gather_seconds < _MIN_SECONDS_TO_COPY:
+            return []
+        pairs = zip(plans, layouts, strict=True)
+        return [plan for plan, layout in pairs if layout.seconds <= gather_seconds]
+
+    def _list_layouts(self) -> list[ReadingLayout]:
         """Returns a layout for each mesh that the step may take, the fastest first."""
         meshes = [dict(self._in_place.mesh.value.shape)]
         if self._may_change_mesh:
@@ -202,7 +219,7 @@ class _CopyPlanner:
         layouts = (lay_out_for_reading(self._graph, x, self._chip, batch_size) for x in meshes)
         return sorted(layouts, key=lambda layout: layout.seconds)
 
-    def plan(self, layout: ReadingLayout) -> ProgramSignature:
+    def _plan(self, layout: ReadingLayout) -> ProgramSignature:
         """Returns the plan in which the step reads a copy with this layout."""
         mesh = self._choose_mesh(layout.sizes)
         prepared = []
@@ -221,16 +238,6 @@ class _CopyPlanner:
         specs = self._choose_specs(layout, mesh.value, copy)
         placement = dataclasses.replace(self._in_place.layout, mesh=mesh, specs=specs)
         return dataclasses.replace(self._in_place, layout=placement, copy=copy)
-
-    def is_worthwhile(self, plan: ProgramSignature, layout: ReadingLayout) -> bool:
-        """Checks whether a plan is expected to beat the one that reads the weights in place."""
-        copy = plan.copy
-        assert copy is not None
-        if self._caches:
-            return True
-        min_seconds = max(_MIN_SECONDS_TO_COPY, _MIN_SHARE_TO_COPY * layout.seconds)
-        is_slow_to_make = self._estimate_seconds(copy) >= min_seconds
-        return bool(copy.computed) and (self._has_loop or is_slow_to_make)
 
     def _place_at_home(
         self, shardings: dict[int, NamedSharding | None]
