@@ -15,7 +15,8 @@ Reading order:
    before the processes' batches are joined, or the batch is divided for ``workers=``.
 4. ``planner`` chooses the mesh and the shardings, through ``tasks``, ``layout`` and ``specs``.
    ``meshes`` and ``pins`` read those that the user gives. ``outer_code`` first moves code that
-   feeds a loss, such as a teacher network, into that loss.
+   feeds a loss, such as a teacher network, into that loss. ``reading`` gives a sampler a copy of
+   the weights.
 5. ``program`` builds the jitted program with ``planned_gradient`` and ``optimizer_matrices``, and
    ``memory`` makes it fit in the devices' memory.
 6. ``workers`` runs the step once per data-parallel replica, for algorithms such as local SGD.
