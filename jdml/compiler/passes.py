@@ -34,10 +34,9 @@ from jdml.compiler.gradient_passes.quantized_fsdp.rewrite import quantize_collec
 from jdml.compiler.gradient_passes.xla_workarounds.rewrite import apply_workarounds
 from jdml.compiler.loss_passes.attention.fuse import fuse_attention, replace_cudnn_calls
 from jdml.compiler.loss_passes.attention.report import AttentionReport
-from jdml.compiler.loss_passes.calls import with_rewritten_jaxpr
 from jdml.compiler.loss_passes.chunking.transform import in_pieces
-from jdml.compiler.loss_passes.in_place_scans import update_stacks_in_place
-from jdml.compiler.loss_passes.narrow_caches import narrow_caches
+from jdml.compiler.loss_passes.in_place_scans import with_in_place_scans
+from jdml.compiler.loss_passes.narrow_caches import with_narrow_caches
 from jdml.compiler.loss_passes.precision import Precision, mixed_precision
 from jdml.compiler.loss_passes.quantize import with_quantization_marks
 from jdml.compiler.loss_passes.ragged_dot.group import group_ragged_dots
@@ -127,13 +126,13 @@ def attention_fusion(loss: Function, settings: LossSettings) -> Function:
 def in_place_scans(loss: Function, settings: LossSettings) -> Function:
     if not settings.updates_in_place:
         return loss
-    return with_rewritten_jaxpr(loss, lambda jaxpr, _: update_stacks_in_place(jaxpr))
+    return with_in_place_scans(loss)
 
 
 def cache_precision(loss: Function, settings: LossSettings) -> Function:
-    if (dtype := settings.cache_dtype) is None:
+    if settings.cache_dtype is None:
         return loss
-    return with_rewritten_jaxpr(loss, lambda jaxpr, _: narrow_caches(jaxpr, dtype))
+    return with_narrow_caches(loss, settings.cache_dtype)
 
 
 def parallel_scans(loss: Function, settings: LossSettings) -> Function:

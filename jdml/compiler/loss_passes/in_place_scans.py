@@ -15,13 +15,14 @@ since XLA would then copy the whole stack in each iteration.
 """
 
 import collections
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
 from jax.extend.core import Jaxpr, JaxprEqn, Var
 
+from jdml.compiler.loss_passes.calls import with_rewritten_jaxpr
 from jdml.tracing.dataflow import filter_variables
 from jdml.tracing.inlining import InlinedJaxpr, has_inlinable_body
 from jdml.tracing.interpret import bind, evaluate, is_plain_call, trace_replacement
@@ -40,6 +41,11 @@ class _UpdatedStack(NamedTuple):
     operand: int
     result: int
     writes: list[JaxprEqn]
+
+
+def with_in_place_scans(function: Callable[..., Any]) -> Callable[..., Any]:
+    """Applies :func:`update_stacks_in_place` whenever the function is traced."""
+    return with_rewritten_jaxpr(function, lambda jaxpr, _: update_stacks_in_place(jaxpr))
 
 
 def update_stacks_in_place(jaxpr: Jaxpr) -> Jaxpr:

@@ -12,13 +12,14 @@ An array is *wide* if some reader needs it in float32. A loop's other carries be
 """
 
 import functools
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import jax
 import jax.numpy as jnp
 from jax.extend.core import Jaxpr, JaxprEqn, Var
 
+from jdml.compiler.loss_passes.calls import with_rewritten_jaxpr
 from jdml.compiler.loss_passes.in_place_scans import has_own_types, is_write
 from jdml.tracing.dataflow import filter_variables
 from jdml.tracing.interpret import (
@@ -33,6 +34,11 @@ from jdml.tracing.primitives import OpKind, get_op_kind, get_primitive_name, is_
 from jdml.tracing.walk import get_bodies, get_dtype, get_scan_counts, walk_bodies, walk_equations
 
 _LOOPS = (OpKind.SCAN, OpKind.WHILE)
+
+
+def with_narrow_caches(function: Callable[..., Any], dtype: str) -> Callable[..., Any]:
+    """Applies :func:`narrow_caches` whenever the function is traced."""
+    return with_rewritten_jaxpr(function, lambda jaxpr, _: narrow_caches(jaxpr, dtype))
 
 
 def narrow_caches(jaxpr: Jaxpr, dtype: str) -> Jaxpr:
