@@ -5,7 +5,6 @@ all, as a mean is. ``lax.cond`` requires equal types from all branches. The func
 leaf of the result as varying if it is varying in any branch.
 """
 
-import functools
 from collections.abc import Callable, Sequence
 
 import jax
@@ -67,9 +66,6 @@ def first_branch(name: str) -> dict[str, jax.Array]:
 
 def _alike[T: PyTree](branches: Sequence[Callable[[], T]]) -> list[Callable[[], T]]:
     """Wraps the branches so that their results have equal types."""
-    # With jit, JAX traces each branch only once, both for its types and for the conditional.
-    # The partial is a new function, so that JAX does not reuse the trace of an earlier call.
-    branches = [jax.jit(functools.partial(f), inline=True) for f in branches]
     varying = jax.tree.map(
         lambda *leaves: frozenset[str]().union(*map(varying_axes, leaves)),
         *(jax.eval_shape(f) for f in branches),
