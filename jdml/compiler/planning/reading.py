@@ -75,7 +75,7 @@ def lay_out_for_reading(
     positions = None
     if sizes.get(SEQ, 1) > 1:
         positions = find_positions(graph, sizes[SEQ], num_shards)
-    whole = _find_tables_of_single_rows(graph)
+    whole = _find_whole_tables(graph, batch_size)
     specs = [
         P() if x in whole else spec for x, spec in zip(graph.weights, sharding.specs, strict=True)
     ]
@@ -105,10 +105,13 @@ def lay_out_for_reading(
     return ReadingLayout(dict(sizes), specs, placement, seconds)
 
 
-def _find_tables_of_single_rows(graph: DataflowGraph) -> set[GraphArray]:
-    """Returns the tables in which a lookup reads one row. XLA would gather them for each lookup."""
+def _find_whole_tables(graph: DataflowGraph, batch_size: int) -> set[GraphArray]:
+    """Returns the tables in which a lookup reads one row. XLA would gather them for each lookup.
+
+    For one example all tables count, so that its prompt and its tokens can share a copy.
+    """
     lookups = (op for op in graph.matmuls if op.kind == "lookup" and 0 in op.operands)
-    tables = [op.operands[0] for op in lookups if op.operands[1].size == 1]
+    tables = [op.operands[0] for op in lookups if 1 in (batch_size, op.operands[1].size)]
     return graph.find_dependencies(tables, lambda node: node.kind is OpKind.ANNOTATION)
 
 

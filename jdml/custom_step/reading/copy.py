@@ -13,7 +13,8 @@ from typing import Any
 
 import jax
 from jax.extend.core import Jaxpr
-from jax.sharding import Mesh
+from jax.sharding import Mesh, NamedSharding
+from jax.sharding import PartitionSpec as P
 
 from jdml._internals.meshes import relabel_array
 from jdml.compiler.costs.compiled.program import count_device_bytes
@@ -27,6 +28,7 @@ from jdml.compiler.xla_options import CompilerOptions
 from jdml.custom_step.analysis.roles import StepAnalysis
 from jdml.sharding.mesh import get_batch_axes
 from jdml.sharding.platforms import platform
+from jdml.sharding.trees.divisibility import count_shards, entry_to_axes
 from jdml.step.quiet import without_nan_checks
 
 
@@ -164,7 +166,7 @@ class CopyProgram:
         specs = [source.sharding.spec for source in self.sources.values()]
 
         def copy_weights(sources: dict[int, Any]) -> list[Any]:
-            return call_with_workarounds(
+            arrays = call_with_workarounds(
                 lambda weights, batch: work.prepare(weights, computed),
                 sources,
                 (),
@@ -173,6 +175,7 @@ class CopyProgram:
                 mesh=home,
                 batch_axes=get_batch_axes(home),
             )
+            return [_move_axes(x, copy, index) for x, index in zip(arrays, computed, strict=True)]
 
         self._jitted = jax.jit(
             copy_weights,
@@ -193,3 +196,21 @@ class CopyProgram:
         """Hides the caller's mesh, and leaves the search for NaNs to the step."""
         with jax.set_mesh(None), without_nan_checks():
             yield
+
+
+def _move_axes(array: jax.Array, copy: WeightCopy, index: int) -> jax.Array:
+    """Moves the axes of a weight to the dim that its copy shards, before some are gathered.
+
+    XLA would replicate the whole array to do both at once.
+    """
+    target = copy.prepared[index].sharding
+    dims = [dim for dim, entry in enumerate(target.spec) if entry]
+    specs = [copy.resting[leaf].sharding.spec for leaf in sorted(copy.work.sources[index])]
+    entries = {entry for spec in specs for entry in spec if entry}
+    if len(dims) != 1 or len(entries) != 1:
+        return array
+    (dim,), (entry,) = dims, entries
+    if array.shape[dim] % count_shards(entry_to_axes(entry), copy.home):
+        return array
+    spec = P(*[None] * dim, entry)
+    return jax.lax.with_sharding_constraint(array, NamedSharding(copy.home, spec))
