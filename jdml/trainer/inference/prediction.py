@@ -47,7 +47,7 @@ class Prediction:
 
     def __call__(self, weights: Weights, batches: Any, function: Function | None) -> PyTree:
         """Returns ``function(model, batch)``, or ``model(batch)``, for all examples."""
-        weights, initial = self._context.prepare_inputs(weights)
+        flat_weights, initial = self._context.prepare_inputs(weights)
         streams = initial
         if self._streams and all(map(np.array_equal, self._streams[0].bits, initial.bits)):
             streams = self._streams[1]
@@ -63,7 +63,7 @@ class Prediction:
         # Flatten the dims, because the cache of programs needs hashable arguments.
         dims, structure = jax.tree.flatten(sample_dims)
         program = self._get_program(function, structure, tuple(dims))
-        inputs = (weights, streams), None
+        inputs = (flat_weights, streams), None
         outputs = run_predictions(program, inputs, itertools.chain(peeked, batches))
         self._streams = initial, program.streams
         return outputs
