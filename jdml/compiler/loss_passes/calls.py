@@ -15,6 +15,8 @@ from flax import nnx
 from jax.extend.core import Jaxpr, Var
 
 from jdml._typing import PyTree
+from jdml.runtime.warn import warn_once_per_job
+from jdml.runtime.warning_categories import PerformanceWarning
 from jdml.tracing.call import trace_call
 from jdml.tracing.interpret import evaluate
 
@@ -65,6 +67,26 @@ def with_rewritten_jaxpr[Function: Callable[..., Any]](
         return result
 
     return cast(Function, rewritten)
+
+
+def with_optional_rewrite[Function: Callable[..., Any]](
+    function: Function, rewrite: Callable[[Jaxpr], Jaxpr], benefit: str
+) -> Function:
+    """Like :func:`with_rewritten_jaxpr`, for a rewrite that only saves time, and so may fail.
+
+    ``benefit`` completes the warning "jdml cannot ...".
+    """
+
+    def attempt(jaxpr: Jaxpr, is_weight: list[bool]) -> Jaxpr:
+        try:
+            return rewrite(jaxpr)
+        except Exception as error:
+            reason = str(error).partition("\n")[0]
+            message = f"jdml cannot {benefit}, so the step runs as written: {reason}"
+            warn_once_per_job(message, PerformanceWarning)
+            return jaxpr
+
+    return with_rewritten_jaxpr(function, attempt)
 
 
 def _is_nnx_node(x: Any) -> bool:

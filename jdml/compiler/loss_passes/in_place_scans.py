@@ -22,7 +22,7 @@ import jax
 import jax.numpy as jnp
 from jax.extend.core import Jaxpr, JaxprEqn, Var
 
-from jdml.compiler.loss_passes.calls import with_rewritten_jaxpr
+from jdml.compiler.loss_passes.calls import with_optional_rewrite
 from jdml.tracing.dataflow import filter_variables
 from jdml.tracing.inlining import InlinedJaxpr, has_inlinable_body
 from jdml.tracing.interpret import bind, evaluate, is_plain_call, trace_replacement
@@ -45,7 +45,7 @@ class _UpdatedStack(NamedTuple):
 
 def with_in_place_scans(function: Callable[..., Any]) -> Callable[..., Any]:
     """Applies :func:`update_stacks_in_place` whenever the function is traced."""
-    return with_rewritten_jaxpr(function, lambda jaxpr, _: update_stacks_in_place(jaxpr))
+    return with_optional_rewrite(function, update_stacks_in_place, "update a cache in place")
 
 
 def update_stacks_in_place(jaxpr: Jaxpr) -> Jaxpr:

@@ -19,7 +19,7 @@ import jax
 import jax.numpy as jnp
 from jax.extend.core import Jaxpr, JaxprEqn, Var
 
-from jdml.compiler.loss_passes.calls import with_rewritten_jaxpr
+from jdml.compiler.loss_passes.calls import with_optional_rewrite
 from jdml.compiler.loss_passes.in_place_scans import has_own_types, is_write
 from jdml.tracing.dataflow import filter_variables
 from jdml.tracing.interpret import (
@@ -38,7 +38,8 @@ _LOOPS = (OpKind.SCAN, OpKind.WHILE)
 
 def with_narrow_caches(function: Callable[..., Any], dtype: str) -> Callable[..., Any]:
     """Applies :func:`narrow_caches` whenever the function is traced."""
-    return with_rewritten_jaxpr(function, lambda jaxpr, _: narrow_caches(jaxpr, dtype))
+    rewrite = functools.partial(narrow_caches, dtype=dtype)
+    return with_optional_rewrite(function, rewrite, f"store a cache in {dtype}")
 
 
 def narrow_caches(jaxpr: Jaxpr, dtype: str) -> Jaxpr:

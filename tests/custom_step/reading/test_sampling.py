@@ -19,6 +19,7 @@ import jdml
 from jdml.compiler.gradient_passes.auto_sharding.traffic import total_bytes
 from jdml.custom_step.reading import copy, planning
 from jdml.rewrite import mixed_precision
+from jdml.runtime.warning_categories import PerformanceWarning
 from jdml.sharding import collectives
 from tests.custom_step.reading.samplers import (
     LENGTH,
@@ -336,6 +337,23 @@ def test_a_failure_leads_to_the_weights_in_place(broken, mesh, monkeypatch, caps
     tokens = jdml.jit(sampler.sample)(shard(sampler.create(), mesh), PROMPTS)
     np.testing.assert_array_equal(tokens, sampler.sample(sampler.create(), PROMPTS))
     assert "reads the weights in place" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize(
+    "name", ["in_place_scans.update_stacks_in_place", "narrow_caches.narrow_caches"]
+)
+def test_a_sampler_runs_if_a_rewrite_of_its_cache_fails(name, mesh, monkeypatch):
+    def fail(*args, **kwargs):
+        raise RuntimeError("unsupported")
+
+    sampler = llama()
+    weights = shard(sampler.create(), mesh)
+    options = {"precision": "bfloat16", "compiler_options": {"xla_allow_excess_precision": False}}
+    expected = jdml.jit(sampler.sample, **options)(weights, PROMPTS)
+    monkeypatch.setattr(f"jdml.compiler.loss_passes.{name}", fail)
+    with pytest.warns(PerformanceWarning, match="runs as written: unsupported"):
+        tokens = jdml.jit(sampler.sample, **options)(weights, PROMPTS)
+    np.testing.assert_array_equal(tokens, expected)
 
 
 def test_verify_and_the_search_for_nans_read_the_copy(mesh, use_model_axis):
