@@ -322,16 +322,19 @@ def test_an_unbound_axis_is_told_from_a_misspelled_variable(collective):
 
 
 @pytest.mark.parametrize("axis_type", [AxisType.Auto, AxisType.Explicit])
-def test_host_values_are_placed_as_by_device_put(axis_type):
+@pytest.mark.parametrize("x64", [False, True])
+def test_host_values_are_placed_as_by_device_put(axis_type, x64):
     mesh = jax.make_mesh((2, 2), ("a", "b"), axis_types=(axis_type,) * 2)
     matrix = np.arange(16).reshape(4, 4)
     values = [matrix, matrix.T / 3, matrix > 3, matrix[:0], np.array(2.0, np.float16), 3, 0.1]
-    specs = [jax.P("b"), jax.P("a", "b"), jax.P(None, ("b", "a")), *[jax.P()] * 4]
+    values += [True, np.int64(3), np.float64(0.1), matrix.astype(jnp.bfloat16)]
+    specs = [jax.P("b"), jax.P("a", "b"), jax.P(None, ("b", "a")), *[jax.P()] * 8]
     shardings = [jax.NamedSharding(mesh, spec) for spec in specs]
     assert all(map(host_arrays.is_host_value, values))
-    with jax.transfer_guard("disallow"):
+    with jax.enable_x64(x64), jax.transfer_guard("disallow"):
         placed = host_arrays.put_host_values(values, shardings)
-    for array, expected in zip(placed, jax.device_put(values, shardings), strict=True):
+        by_jax = jax.device_put(values, shardings)
+    for array, expected in zip(placed, by_jax, strict=True):
         assert jax.typeof(array) == jax.typeof(expected)
         assert (array.sharding, array.committed) == (expected.sharding, True)
         np.testing.assert_array_equal(array, expected, strict=True)

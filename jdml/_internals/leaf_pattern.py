@@ -46,7 +46,7 @@ class LeafPattern:
 
 
 def _describe(leaf: Any) -> tuple[Any, ...]:
-    if type(leaf) is np.ndarray:  # `typeof` would take several times as long.
+    if type(leaf) is np.ndarray or isinstance(leaf, np.generic):  # `typeof` is much slower.
         return leaf.shape, jax.dtypes.canonicalize_dtype(leaf.dtype)
     if isinstance(leaf, jax.Array):
         return jax.typeof(leaf), leaf.sharding, leaf.is_deleted()
