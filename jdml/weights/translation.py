@@ -39,6 +39,8 @@ class TensorTranslation:
     def __post_init__(self) -> None:
         caller, transpose = self.caller, self.transpose
         check_choice(caller, "missing_ok", self.missing_ok, (True, False))
+        for option in ("rename", "split", "transpose"):
+            _check_decided(caller, option, getattr(self, option))
         check_rename(caller, "rename", self.rename)
         has_orders = isinstance(transpose, Mapping) and all(
             map(_is_permutation, transpose.values())
@@ -156,7 +158,9 @@ def apply_rename(caller: str, rename: Rename | None, name: str) -> str | None:
     """Applies ``rename``, a function or ``{pattern: replacement}``, to a name."""
     if not callable(rename):
         return apply_substitutions(rename or {}, name)
-    if not isinstance(new := rename(name), str | None):
+    new = rename(name)
+    _check_decided(caller, "rename", {name: new})
+    if not isinstance(new, str | None):
         raise ValueError(f"{caller}: {name!r} is renamed to {new!r}; expected a name or None.")
     return new
 
@@ -197,6 +201,16 @@ def check_used(caller: str, option: str, given: Any, names: Sequence[str], hint:
             raise ValueError(
                 f"{caller}: {option}={pattern!r} matches no weight; "
                 f"{suggest_nearest_names(pattern, names)}, and a whole name is {names[0]!r}.{hint}"
+            )
+
+
+def _check_decided(caller: str, option: str, given: Any) -> None:
+    """Refuses the ``...`` that a proposal has in place of a value that it cannot know."""
+    for key, value in given.items() if isinstance(given, Mapping) else ():
+        if value is ...:
+            raise ValueError(
+                f"{caller}: {option}= still has ... for '{key}', because names and shapes do not "
+                "show the right value. Replace it as the comment in the proposal says."
             )
 
 

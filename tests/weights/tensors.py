@@ -1,6 +1,7 @@
 """Tensors, and a trainer for any model that holds them."""
 
 import json
+import re
 
 import jax
 import jax.numpy as jnp
@@ -46,3 +47,8 @@ def error_of(model, source, **given):
 def pasted(message):
     """The arguments that the error proposes, as Python reads them."""
     return eval(f"dict({message.partition('compare the outputs once.')[2]}\n)")
+
+
+def decided(message):
+    """Like ``pasted``, with the first choice of its comment in place of each ``...``."""
+    return pasted(re.sub(r"\.\.\.,  # (.*?) if .*", r"\1,", message))

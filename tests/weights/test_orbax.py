@@ -87,7 +87,6 @@ def test_a_train_state_needs_no_arguments_and_a_nested_one_gets_a_proposal(tmp_p
         assert "left out the source's key, opt_state, step" in capsys.readouterr().out
     nested = save(tmp_path / "nested", {"ema": zeros, "model": state, "step": 3, "name": "mine"})
     message = error_of(zeros, nested)
-    assert '"^model/": "",  # uncertain: it could also be ema/' in message
     assert pasted(message) == {"rename": {"^model/": ""}, "skip": ["^ema/"]}
     assert_same(jdml.load(zeros, nested, **pasted(message)), variables)
     assert pasted(error_of({"params": params}, params)) == {"rename": {"^": "params/"}}

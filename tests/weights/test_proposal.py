@@ -1,4 +1,4 @@
-"""The error of a load shows both sides, and proposes arguments that are right or marked."""
+"""The error of a load shows both sides, and proposes arguments that are right, or left open."""
 
 import itertools
 import re
@@ -12,7 +12,7 @@ from flax.traverse_util import flatten_dict, unflatten_dict
 import jdml
 from jdml.weights.proposal.patterns import make_selection_patterns
 from tests.weights.stacked import SPLIT, TABLE, fused, published, scanned
-from tests.weights.tensors import error_of, pasted
+from tests.weights.tensors import decided, error_of, pasted, save_folder
 
 
 def linear(inputs, outputs, bias=True):
@@ -72,15 +72,18 @@ def bert(num_layers, norms=("attn_ln", "ffn_ln")):
 
 
 def marks_in(message):
-    """The replacements of the rules that have a comment."""
-    return set(re.findall(r'": r?"(.*)",  # ', message))
+    """The likely replacements of the rules that are left open."""
+    return set(re.findall(r'\.\.\.,  # r?"(.*)" if ', message))
 
 
 def check(source, expected, **given):
     """Asserts that the proposed arguments give the expected model; returns the error."""
     model = {name: np.zeros_like(x) for name, x in expected.items()}
     message = error_of(model, source, **given)
-    np.testing.assert_equal(jdml.load(model, source, **given | pasted(message)), expected)
+    if pasted(message) != (table := decided(message)) and "}.get" not in message:
+        with pytest.raises(ValueError, match=r"still has \.\.\. for"):
+            jdml.load(model, source, **given | pasted(message))
+    np.testing.assert_equal(jdml.load(model, source, **given | table), expected)
     return message
 
 
@@ -94,10 +97,10 @@ def test_the_error_shows_all_names_with_shapes_and_a_table_that_is_right():
     assert not marks_in(message)
 
 
-def test_ties_are_marked_also_where_a_word_misleads():
+def test_ties_are_left_open_also_where_a_word_misleads():
     message = check(*both_sides(bert(2, norms=("norm1", "norm2"))))
     assert marks_in(message) == {r"blocks/\1/norm1/", r"blocks/\1/norm2/"}
-    assert "# uncertain: it could also be layer.#.output.LayerNorm" in message
+    assert "if it is not mistaken for layer.#.output.LayerNorm" in message
     llama = [
         ("layers.{}.input_layernorm", "h/{}/attention_norm", norm(8)),
         ("layers.{}.post_attention_layernorm", "h/{}/ffn_norm", norm(8)),
@@ -107,6 +110,12 @@ def test_ties_are_marked_also_where_a_word_misleads():
     ]
     marks = marks_in(check(*both_sides(repeated(2, llama))))
     assert marks == {rf"h/\1/{x}/" for x in ("attention_norm", "ffn_norm", "w1", "w3")}
+
+
+def test_the_output_layer_of_gpt_neox_is_not_taken_for_the_embedding():
+    table = {"weight": ((20, 8), "embedding", np.copy)}
+    layers = [("gpt_neox.embed_in", "embed", table), ("embed_out", "head", linear(8, 20, False))]
+    assert not marks_in(check(*both_sides(layers)))
 
 
 def test_stages_that_count_from_1_fill_a_flat_list_of_blocks_in_linen():
@@ -146,19 +155,25 @@ def test_weights_without_a_partner_are_skipped_in_plain_sight():
     assert '"head/",  # by size alone' in error_of(expected, source)
 
 
-def test_square_kernels_follow_the_others_and_are_marked_if_these_disagree():
+def test_square_kernels_follow_the_others_and_are_left_open_if_these_disagree():
     def kept(inputs, outputs):
         return linear(inputs, outputs) | {"weight": ((inputs, outputs), "kernel", np.copy)}
 
     gpt2 = repeated(2, [("h.{}.c_fc", "{}/up", kept(8, 16)), ("h.{}.c_proj", "{}/o", kept(8, 8))])
     assert "transpose" not in pasted(check(*both_sides(gpt2)))
-    message = check(*both_sides([*gpt2, ("lm_head", "head", linear(8, 5))]))
-    assert "# check the order of" in message
+    source, expected = both_sides([*gpt2, ("lm_head", "head", linear(8, 5))])
+    message = error_of(expected, source)
+    table = pasted(message)
+    with pytest.raises(ValueError, match=r"transpose= still has \.\.\. for 'o/kernel\$'"):
+        jdml.load(expected, source, **table)
+    table["transpose"]["o/kernel$"] = (0, 1)
+    np.testing.assert_equal(jdml.load(expected, source, **table), expected)
+    assert pasted(message)["transpose"] == {"o/kernel$": ..., "head/kernel$": (1, 0)}
 
 
 def test_what_the_user_has_decided_stays():
     source, expected = both_sides(bert(2, norms=("norm2", "norm1")))
-    table = pasted(error_of(expected, source))["rename"]
+    table = decided(error_of(expected, source))["rename"]
     swapped = {
         x: re.sub("norm(.)/$", lambda n: f"norm{3 - int(n[1])}/", y) for x, y in table.items()
     }
@@ -182,6 +197,12 @@ def test_a_tied_weight_is_not_also_filled_from_another_copy_of_the_model():
     weight, saved = nnx.Param(np.zeros(2, np.float32)), {"embed": np.ones(2, np.float32)}
     message = error_of(nnx.Dict(embed=weight, head=weight), {"ema": saved, "params": saved})
     assert pasted(message)["rename"] == {"^params/": ""}
+
+
+def test_the_user_chooses_between_two_models_in_one_tree():
+    saved = {"embed": np.ones(2, np.float32)}
+    message = error_of(saved, {"student": saved, "teacher": saved})
+    assert pasted(message)["rename"] == {"^student/": ...}
 
 
 def test_a_skip_of_one_tensor_per_layer_names_that_tensor():
@@ -214,7 +235,61 @@ def test_stacked_layers_and_fused_tensors_are_proposed(dim, fused_side):
     layers = published(range(3))
     source = fused(layers) if fused_side == "source" else layers
     expected = scanned(fused(layers) if fused_side == "model" else layers, dim)
-    assert "skip" not in pasted(check(with_llama_names(source), expected))
+    table = pasted(check(with_llama_names(source), expected))
+    assert "skip" not in table
+    assert list(table.get("split", {}).values()) == ([..., ...] if fused_side else [])
+
+
+def save_attention(folder, config, module, num_groups):
+    """Saves layers with fused QKV; returns them as a model with separate parts would have them."""
+    layers = published(range(3), "qkv")
+    source = {name.replace("qkv", module): x for name, x in fused(layers, num_groups).items()}
+    save_folder(folder, source, config)
+    return scanned(layers)
+
+
+@pytest.mark.parametrize(
+    ("model_type", "fields", "module", "num_groups"),
+    [
+        ("gpt_neox", {"num_attention_heads": 2}, "query_key_value", 2),
+        ("bloom", {"n_head": 2}, "query_key_value", 2),
+        ("falcon", {"num_attention_heads": 4}, "query_key_value", 1),
+        ("falcon", {"num_attention_heads": 2, "multi_query": False}, "query_key_value", 2),
+        ("falcon", {"new_decoder_architecture": True, "num_kv_heads": 2}, "query_key_value", 2),
+        ("gpt2", {"n_head": 2}, "c_attn", 1),
+        ("phi3", {"num_attention_heads": 2}, "qkv_proj", 1),
+    ],
+)
+def test_the_config_gives_the_layout_of_a_fused_tensor(
+    tmp_path, model_type, fields, module, num_groups
+):
+    expected = save_attention(tmp_path, fields | {"model_type": model_type}, module, num_groups)
+    table = pasted(check(tmp_path, expected))
+    assert table["split"] == {"qkv": ["q", "k", "v"] * num_groups}
+
+
+@pytest.mark.parametrize(
+    "config", [None, {"model_type": "gpt_neox"}, {"model_type": "new", "num_attention_heads": 2}]
+)
+def test_an_unknown_layout_of_a_fused_tensor_is_left_to_the_user(tmp_path, config):
+    expected = save_attention(tmp_path, config, "query_key_value", 2)
+    table = pasted(error_of(expected, tmp_path))
+    with pytest.raises(ValueError, match=r"split= still has \.\.\. for 'qkv'"):
+        jdml.load(expected, tmp_path, **table)
+    # The next proposal keeps the decision, and adds what is missing.
+    split = {"qkv": ["q", "k", "v"] * 2}
+    message = check(tmp_path, expected, rename=table["rename"], split=split)
+    assert pasted(message)["split"] == split
+
+
+@pytest.mark.parametrize(
+    ("model_type", "module", "is_open"),
+    [("gpt_neox", "query_key_value", True), ("new", "Wqkv", True), ("phi3", "qkv_proj", False)],
+)
+def test_a_tensor_that_may_alternate_is_not_copied_unasked(tmp_path, model_type, module, is_open):
+    save_attention(tmp_path, {"model_type": model_type, "num_attention_heads": 2}, module, 1)
+    message = check(tmp_path, scanned(fused(published(range(3), "qkv"))))
+    assert (... in pasted(message)["rename"].values()) == is_open
 
 
 def test_a_scanned_model_with_fewer_layers_gets_the_first_ones():

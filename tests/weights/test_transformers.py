@@ -8,7 +8,7 @@ import pytest
 from flax import nnx
 
 import jdml
-from tests.weights.tensors import error_of, pasted
+from tests.weights.tensors import decided, error_of, pasted
 
 pytestmark = [pytest.mark.slow, pytest.mark.peers]
 
@@ -61,7 +61,7 @@ def test_transformers_computes_the_outputs_of_a_fine_tuned_export(tmp_path):
     original.save_pretrained(source, max_shard_size="8KB")
 
     ids = np.random.default_rng(0).integers(50, size=(8, 6))
-    table = pasted(error_of(Classifier, source))
+    table = decided(error_of(Classifier, source))
     trainer = jdml.Trainer(Classifier, loss_fn, optax.adam(1e-2), ids, mesh={"fsdp": -1})
     trainer.load(source, **table)
     before = trainer.predict(ids)

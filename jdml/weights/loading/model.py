@@ -62,6 +62,7 @@ def load(
     step, the weights are read into the planned shards, and only if there is no checkpoint.
 
     If the names do not match, the error lists them all, and proposes arguments that convert them.
+    A value that it cannot know is ``...``, for you to replace.
     :func:`jdml.export` takes the same arguments to convert back.
 
     Examples:

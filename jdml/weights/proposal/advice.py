@@ -1,8 +1,8 @@
 """Formats the advice in the error that ``load`` raises if the weights do not match the model.
 
 The advice lists the tensors of the source (the file or checkpoint being loaded) and of the model.
-It then shows ``rename``, ``transpose`` and the other arguments as Python code that is
-ready to paste, with a comment on each uncertain line.
+It then shows ``rename``, ``transpose`` and the other arguments as Python code to paste. A value
+that cannot be known is ``...``, with the choices in a comment.
 """
 
 import json
@@ -18,10 +18,13 @@ from jdml.weights.loading.source import WeightSource
 from jdml.weights.names import NamedLeaf
 from jdml.weights.proposal.arguments import LoadProposal, TensorCatalog, propose_arguments
 from jdml.weights.proposal.checks import find_obstacle
+from jdml.weights.proposal.layouts import DimOrder
 from jdml.weights.proposal.listing import format_listing
 from jdml.weights.proposal.modules import TensorType
 from jdml.weights.proposal.pairing import TensorPair
-from jdml.weights.translation import TensorTranslation, selects
+from jdml.weights.translation import TensorTranslation, order_from_pytorch, selects
+
+_OPEN_VALUE = ": ...,  # "
 
 
 def format_advice(
@@ -62,7 +65,7 @@ def format_advice(
     if list_tensors:
         lines += ["The source has:", *_indent(format_listing(stored.types))]
         lines += ["The model has:", *_indent(format_listing(model.types))]
-    proposal = propose_arguments(stored, model, given)
+    proposal = propose_arguments(stored, model, given, source.read_config())
     if obstacle := find_obstacle(proposal, stored, model, given):
         lines.append(obstacle)
     elif proposal and (dropped := _find_dropped_scales(proposal, given, quantization)):
@@ -77,12 +80,15 @@ def format_advice(
                 "check the model's sizes, such as its heads, width and vocabulary."
             )
         keeps_rename = given.rename is not None and proposal.rules == []
+        arguments = _indent(_format_arguments(proposal, quantization))
+        is_open = any(_OPEN_VALUE in line for line in arguments)
+        task = "replace each ... as its comment says" if is_open else "read them"
         lines.append(
             "These arguments fit the shapes"
             + (", with your rename=" if keeps_rename else "")
-            + ". They are a guess: check each line with a comment, and compare the outputs once."
+            + f". They are a guess: {task}, and compare the outputs once."
         )
-        lines += _indent(_format_arguments(proposal, quantization))
+        lines += arguments
     return lines
 
 
@@ -128,42 +134,23 @@ def _format_arguments(proposal: LoadProposal, quantization: Quantization) -> Ite
     # None means that no patterns were found, so every name is listed. An empty list means that no
     # new rename= is needed.
     if proposal.rules is None:
-        entries = (
-            f"{_format_literal(x.source_name)}: "
-            f"{_format_literal(x.model_name)},{_format_comment([x])}"
-            for x in proposal.pairs
-        )
+        entries = (_format_renaming(x.source_name, x.model_name, [x]) for x in proposal.pairs)
         # This function would leave out the scales that it does not list.
         scaled = (x.source_name for x in proposal.pairs if x.source_name in quantization.scales)
         names = (_format_literal(quantization.scales[name].name) for name in scaled)
         scales = (f"{name}: {name}," for name in names)
         yield from ("rename={", *_indent(entries), *_indent(scales), "}.get,")
     elif proposal.rules:
-        entries = (
-            f"{_format_literal(pattern)}: {_format_literal(replacement)},{_format_comment(pairs)}"
-            for pattern, replacement, pairs in proposal.rules
-        )
+        entries = (_format_renaming(*rule) for rule in proposal.rules)
         yield from ("rename={", *_indent(entries), "},")
     yield from _format_stack(proposal.stack)
     if proposal.split:
-        entries = (
-            f"{_format_literal(pattern)}: {_format_parts(parts)},"
-            for pattern, parts in proposal.split.items()
-        )
-        yield "split={  # in this order; if the parts alternate, multiply the list by the heads"
-        yield from (*_indent(entries), "},")
-    comment = (
-        f"  # check the order of {abridged(proposal.uncertain, 3)}" if proposal.uncertain else ""
-    )
+        yield from ("split={", *_indent(_format_split(proposal)), "},")
     if isinstance(proposal.transpose, dict):
-        orders = ", ".join(
-            f"{_format_literal(x)}: {order}" for x, order in proposal.transpose.items()
-        )
-        yield f"transpose={{{orders}}},{comment}"
+        orders = _format_orders(proposal.transpose, proposal.open_transpose)
+        yield from ("transpose={", *_indent(orders), "},")
     elif proposal.transpose:
-        yield f"transpose={_format_literal('|'.join(proposal.transpose))},{comment}"
-    elif comment:
-        yield f"transpose=None,{comment}"
+        yield f"transpose={_format_literal('|'.join(proposal.transpose))},"
     if proposal.reshape:
         yield f"reshape={_format_literal('|'.join(proposal.reshape))},"
     if proposal.grow:
@@ -195,11 +182,49 @@ def _format_parts(parts: Sequence[str]) -> str:
     return f"[{', '.join(map(_format_literal, distinct))}]{factor}"
 
 
-def _format_comment(pairs: Sequence[TensorPair]) -> str:
-    """Returns a trailing comment if any pair is ambiguous or based only on shapes."""
+def _format_split(proposal: LoadProposal) -> Iterator[str]:
+    for pattern, parts in proposal.split.items():
+        value = _format_parts(parts)
+        if side := proposal.open_split.get(pattern):
+            yield _format_open_entry(
+                pattern,
+                f"{value} if the {side} has them in this order; "
+                "append * num_heads if they alternate by head",
+            )
+        else:
+            yield f"{_format_literal(pattern)}: {value},"
+
+
+def _format_orders(orders: Mapping[str, DimOrder], open_patterns: Sequence[str]) -> Iterator[str]:
+    for pattern, order in orders.items():
+        if pattern in open_patterns:
+            yield _format_open_entry(
+                pattern,
+                f"{order_from_pytorch(len(order))} if the source and the model order the dims "
+                f"differently, as PyTorch and Flax do; otherwise {tuple(sorted(order))}",
+            )
+        else:
+            yield f"{_format_literal(pattern)}: {order},"
+
+
+def _format_renaming(old: str, new: str, pairs: Sequence[TensorPair]) -> str:
+    """Returns the entry of ``rename`` that covers these pairs."""
+    value = _format_literal(new)
     if alternatives := [pair.alternative for pair in pairs if pair.alternative is not None]:
-        return f"  # uncertain: it could also be {alternatives[0]}"
-    return "  # by size alone" if any(pair.is_by_size for pair in pairs) else ""
+        return _format_open_entry(old, f"{value} if it is not mistaken for {alternatives[0]}")
+    if any(pair.may_alternate for pair in pairs):
+        return _format_open_entry(
+            old,
+            f"{value} if the model splits it as the source's code does, which may be by head; "
+            "otherwise give the model a layer for each part",
+        )
+    comment = "  # by size alone" if any(pair.is_by_size for pair in pairs) else ""
+    return f"{_format_literal(old)}: {value},{comment}"
+
+
+def _format_open_entry(key: str, choices: str) -> str:
+    """Returns an entry that ``load`` refuses until the user has chosen its value."""
+    return f"{_format_literal(key)}{_OPEN_VALUE}{choices}"
 
 
 def _format_literal(text: str) -> str:

@@ -10,8 +10,9 @@ import collections
 import dataclasses
 import math
 from collections.abc import Iterator, Mapping, Sequence, Set
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
+from jdml.weights.proposal.fused_layouts import find_num_groups, may_alternate
 from jdml.weights.proposal.growth import infer_types_before_growth
 from jdml.weights.proposal.layouts import DimOrder, TensorPermutation, infer_layouts
 from jdml.weights.proposal.modules import TensorTypes, split_name
@@ -53,8 +54,10 @@ class LoadProposal(NamedTuple):
         patterns were found, so that every name must be listed.
       stack: The dim for each pattern of ``stack``.
       split: The entries of ``split``.
+      open_split: The patterns of ``split`` whose layout is unknown, each with the side that is
+        fused, ``"source"`` or ``"model"``.
       transpose: Patterns for kernels in PyTorch's layout, or a permutation for each pattern.
-      uncertain: The names of the arrays for which it is unclear whether to transpose them.
+      open_transpose: The patterns of ``transpose`` whose permutation is unknown.
       reshape: Patterns for the tensors whose dims are split.
       grow: Patterns for the arrays that are larger than their tensors.
       unused: Patterns for the tensors that only the source has.
@@ -65,8 +68,9 @@ class LoadProposal(NamedTuple):
     rules: Sequence[RenameRule] | None
     stack: dict[str, int]
     split: dict[str, Sequence[str]]
+    open_split: dict[str, str]
     transpose: list[str] | dict[str, DimOrder]
-    uncertain: list[str]
+    open_transpose: list[str]
     reshape: list[str]
     grow: list[str]
     unused: list[str]
@@ -84,9 +88,12 @@ class _Pairing(NamedTuple):
 
 
 def propose_arguments(
-    source: TensorCatalog, model: TensorCatalog, given: TensorTranslation
+    source: TensorCatalog, model: TensorCatalog, given: TensorTranslation, config: Mapping[str, Any]
 ) -> LoadProposal | None:
-    """Completes the user's ``given`` arguments; returns None if no tensor matches any array."""
+    """Completes the user's ``given`` arguments; returns None if no tensor matches any array.
+
+    ``config`` has the fields of the source's ``config.json``.
+    """
     names = {old: given.translate_name(old) for old in source.types}
     source_types = {
         x: source.types[x] for x, new in names.items() if new and not given.skips([new])
@@ -104,7 +111,11 @@ def propose_arguments(
             best, most_filled = pairing, num_filled
         if all(x[0] not in model_types or not paired.isdisjoint(x) for x in model.weights):
             break
-    return None if best is None else _describe(best, source, model, names)
+    if best is None:
+        return None
+    best = best._replace(pairs=[_mark_if_fused(pair, best.view, config) for pair in best.pairs])
+    split, open_split = _propose_split(best, given, config)
+    return _describe(best, source, model, names, split, open_split)
 
 
 def _pair_view(view: View, model: TensorCatalog, given: TensorTranslation) -> _Pairing:
@@ -155,24 +166,61 @@ def _pair_view(view: View, model: TensorCatalog, given: TensorTranslation) -> _P
     return _Pairing(view, view.keep_whole_arrays(pairs), layouts, prefix_rules, set(grown))
 
 
+def _mark_if_fused(pair: TensorPair, view: View, config: Mapping[str, Any]) -> TensorPair:
+    """Marks a guessed pair of two fused tensors, since only the model's code shows its layout."""
+    renamed = view.renamed[pair.source_name] or ""
+    # The name is the user's choice, or the model's own with another prefix.
+    is_same_name = renamed.endswith(pair.model_name) or pair.model_name.endswith(renamed)
+    if is_same_name or view.get_split(pair):
+        return pair
+    return pair._replace(may_alternate=may_alternate(config, pair.source_name))
+
+
+def _propose_split(
+    pairing: _Pairing, given: TensorTranslation, config: Mapping[str, Any]
+) -> tuple[dict[str, Sequence[str]], dict[str, str]]:
+    """Returns ``split`` and ``open_split`` for a :class:`LoadProposal`."""
+    split: dict[str, Sequence[str]] = {}
+    open_split = {}
+    for pair in pairing.pairs:
+        for pattern, parts in pairing.view.get_split(pair).items():
+            given_parts = (given.split or {}).get(pattern, ())
+            if set(given_parts) == set(parts):
+                split[pattern] = given_parts
+            elif pair.source_name in pairing.view.joined:
+                split[pattern] = parts
+                open_split[pattern] = "model"
+            else:
+                num_groups = find_num_groups(config, pair.source_name)
+                split[pattern] = list(parts) * (num_groups or 1)
+                if num_groups is None:
+                    open_split[pattern] = "source"
+    return split, open_split
+
+
 def _describe(
-    pairing: _Pairing, source: TensorCatalog, model: TensorCatalog, names: Mapping[str, str | None]
+    pairing: _Pairing,
+    source: TensorCatalog,
+    model: TensorCatalog,
+    names: Mapping[str, str | None],
+    split: dict[str, Sequence[str]],
+    open_split: dict[str, str],
 ) -> LoadProposal:
     """Returns the arguments for a pairing; ``names`` has the results of the user's ``rename``."""
     view, layouts = pairing.view, pairing.layouts
     pairs: list[TensorPair] = []
-    split: dict[str, Sequence[str]] = {}
     orders: dict[str, DimOrder] = {}
-    uncertain, square, reshaped = list[str](), set[str](), set[str]()
+    uncertain, square, reshaped = set[str](), set[str](), set[str]()
     for pair in pairing.pairs:
         real_pairs, arrays = view.get_real_pairs(pair), view.arrays[pair.model_name]
         pairs += real_pairs
-        split |= view.get_split(pair)
         # Patterns are made for the arrays, but transpose= and reshape= see all these names.
         seen = [*arrays, *(real.model_name for real in real_pairs)]
         shape, layout = view.source[pair.source_name].shape, layouts[pair.source_name]
         orders |= dict.fromkeys(seen, layout.order)
-        uncertain += arrays if layout.is_uncertain else []
+        # The shape of joined tensors is itself a guess, so it does not prove their order.
+        if layout.is_uncertain and (not layout.is_only_fit or pair.source_name in view.joined):
+            uncertain.update(seen)
         if is_square(shape) or (len(shape) == 2 and view.get_split(pair)):
             square.update(seen)
         if tuple(shape[dim] for dim in layout.order) != view.model[pair.model_name].shape:
@@ -195,13 +243,15 @@ def _describe(
     # Describe the unpaired tensors and arrays with patterns.
     unused = [names[x[0]] for x in source.weights if targets.keys().isdisjoint(x)]
     missing = [weight[0] for weight in model.weights if weight[0] not in filled]
+    transpose, open_transpose = _propose_transpose(orders, square, uncertain, model.types.keys())
     return LoadProposal(
         pairs,
         rules,
         {pattern: dim for pattern, dim in view.stack.items() if selects(pattern, targets.values())},
         split,
-        _propose_transpose(orders, square, model.types.keys()),
-        list(dict.fromkeys(uncertain)),
+        open_split,
+        transpose,
+        open_transpose,
         make_selection_patterns(reshaped & model.types.keys(), filled - reshaped),
         make_selection_patterns(paired & pairing.grown, filled - pairing.grown, with_prefixes=True),
         make_selection_patterns(
@@ -240,22 +290,28 @@ def _apply_rules(rules: Sequence[RenameRule], name: str) -> str:
 
 
 def _propose_transpose(
-    orders: Mapping[str, DimOrder], square: set[str], arrays: Set[str]
-) -> list[str] | dict[str, DimOrder]:
-    """Returns patterns for the transposed tensors, with permutations unless all are PyTorch's."""
+    orders: Mapping[str, DimOrder], square: set[str], uncertain: set[str], arrays: Set[str]
+) -> tuple[list[str] | dict[str, DimOrder], list[str]]:
+    """Returns ``transpose`` and ``open_transpose``; the first is a list if PyTorch's order fits."""
     transposed = {name for name, order in orders.items() if list(order) != sorted(order)}
     endings = {split_name(name).ending for name in transposed}
     # ``load`` warns of a square kernel among transposed ones, unless its order is specified.
     chosen = transposed | {name for name in square if split_name(name).ending in endings}
-    if all(orders[name] == order_from_pytorch(len(orders[name])) for name in chosen):
-        return make_selection_patterns(chosen & arrays, orders.keys() - chosen)
+    is_pytorch = all(orders[name] == order_from_pytorch(len(orders[name])) for name in chosen)
+    if is_pytorch and not uncertain:
+        return make_selection_patterns(chosen & arrays, orders.keys() - chosen), []
     groups = collections.defaultdict(set)
-    for name in sorted(chosen):
-        groups[orders[name]].add(name)
-    return {
-        "|".join(make_selection_patterns(x & arrays, orders.keys() - x)): order
-        for order, x in groups.items()
-    }
+    for name in sorted(chosen | uncertain):
+        groups[orders[name], name in uncertain].add(name)
+    transpose, open_patterns = dict[str, DimOrder](), list[str]()
+    for (order, is_uncertain), group in groups.items():
+        patterns = make_selection_patterns(group & arrays, orders.keys() - group)
+        if is_uncertain:  # each may need another answer
+            transpose |= dict.fromkeys(patterns, order)
+            open_patterns += patterns
+        else:
+            transpose["|".join(patterns)] = order
+    return transpose, open_patterns
 
 
 def _is_valid_renaming(

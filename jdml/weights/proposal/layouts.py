@@ -18,10 +18,17 @@ DimOrder = tuple[int, ...]
 
 
 class TensorPermutation(NamedTuple):
-    """The permutation to apply to a tensor, and whether the user should double-check it."""
+    """The permutation to apply to a tensor.
+
+    Attributes:
+      order: The permutation.
+      is_uncertain: Whether names and similar tensors fail to confirm it.
+      is_only_fit: Whether the other permutation gives the wrong shape.
+    """
 
     order: DimOrder
     is_uncertain: bool = False
+    is_only_fit: bool = False
 
 
 def find_matching_orders(old: TensorType, new: TensorType, ending: str) -> list[DimOrder]:
@@ -73,8 +80,9 @@ def infer_layouts(
             seen, key=lambda order: (seen[order], order == conventional), default=conventional
         )
         if len(orders[old]) == 1:
-            return TensorPermutation(orders[old][0], is_uncertain=orders[old] != [likely])
-        is_unknown = not seen and kind[0] != kind[1] and kind[1] != "kernel"
+            return TensorPermutation(orders[old][0], orders[old] != [likely], is_only_fit=True)
+        has_convention = kind[0] == kind[1] or kind[:2] in (("weight", "kernel"), ("w", "kernel"))
+        is_unknown = not seen and not has_convention
         return TensorPermutation(likely, is_uncertain=len(seen) > 1 or is_unknown)
 
     return {old: choose_layout(old) for old in pairs if orders[old]}

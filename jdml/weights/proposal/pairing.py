@@ -47,12 +47,14 @@ class TensorPair(NamedTuple):
       source_name, model_name: Their names.
       alternative: In a tie, another module that would match equally well.
       is_by_size: Whether only the shapes support the pair, because the names share no word.
+      may_alternate: Whether the tensor stays fused, in a layout that the model may not expect.
     """
 
     source_name: str
     model_name: str
     alternative: str | None = None
     is_by_size: bool = False
+    may_alternate: bool = False
 
 
 class _CandidateFamilies(NamedTuple):

@@ -38,7 +38,9 @@ def find_prefix_rules(
         chosen = moves[best]
         targets = set(chosen.values())
         ties = (x[0] for x in others if moves[x] != chosen and targets & set(moves[x].values()))
-        alternative = next(ties, None)
+        # The names decide between ``params/`` and ``ema/``, but not between two unusual prefixes.
+        num_unusual = _count_unusual_keys(best[0])
+        alternative = next((x for x in ties if _count_unusual_keys(x) == num_unusual), None)
         pairs = [TensorPair(old, new, alternative) for old, new in chosen.items()]
         rules.append(RenameRule(f"^{escape_pattern(best[0])}", best[1], pairs))
         olds, news = olds - chosen.keys(), news - targets
@@ -46,5 +48,8 @@ def find_prefix_rules(
 
 def _rank_prefixes(prefixes: tuple[str, str]) -> tuple[int, int, tuple[str, str]]:
     """Prefers ``params/`` to ``ema/``, and then the shortest path."""
-    keys = prefixes[0].split("/")[:-1]
-    return sum(key not in _USUAL_KEYS for key in keys), len(keys), prefixes
+    return _count_unusual_keys(prefixes[0]), prefixes[0].count("/"), prefixes
+
+
+def _count_unusual_keys(prefix: str) -> int:
+    return sum(key not in _USUAL_KEYS for key in prefix.split("/")[:-1])

@@ -22,10 +22,11 @@ from jdml.weights.proposal.modules import (
 
 _PHRASES = {
     r"feed_?forward": "mlp",
-    # Taken word by word these would mislead: post_attention names the MLP's norm, and
-    # encoder_attention is part of the decoder.
+    # Taken word by word these would mislead: post_attention names the MLP's norm,
+    # encoder_attention is part of the decoder, and embed_out is no embedding.
     r"post_att[a-z]*": "postattention",
     r"(enc_dec|encoder|cross)_?att[a-z]*": "cross_attention",
+    r"embed_out\b": "output_head",
 }
 _SPELLINGS = {
     "query": "q wq",
