@@ -171,6 +171,14 @@ class ArrayPlacement:
             return False
         return not self._seq_sharded.isdisjoint(self.find_matching_weights(array))
 
+    def may_store_elsewhere(self, array: GraphArray, axes: Iterable[str], group: DimId) -> bool:
+        """Checks whether a weight like ``array`` has one of ``axes`` on another group than this."""
+        for weight in self.find_matching_weights(array):
+            for stored_group, stored_axes in self._weight_axes[weight].items():
+                if stored_group != group and not set(stored_axes).isdisjoint(axes):
+                    return True
+        return False
+
     def find_matching_weights(self, array: GraphArray) -> list[GraphArray]:
         """Returns the weights that share the most dimension groups with a weight-like array."""
         groups = set(self.dim_groups.get_groups(array))

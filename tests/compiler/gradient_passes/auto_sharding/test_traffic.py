@@ -332,3 +332,24 @@ def test_scales_that_are_reshaped_into_six_rows_stay_sharded_by_example(capfd):
     init_state, step = make_step(loss_fn, optax.sgd(0.1), mesh, None, specs, batch_axes=("fsdp",))
     step.lower(init_state.abstract(params), batch).compile()
     assert_no_full_rematerialization(capfd.readouterr().err)
+
+
+@pytest.mark.slow
+def test_a_weight_on_fsdp_and_seq_changes_its_sharded_dim_without_being_replicated(capfd):
+    def loss_fn(w, x, key):
+        def layer(x, own):
+            return x + jnp.tanh(x @ own["up"]) @ own["down"], None
+
+        return jnp.mean(jax.lax.scan(layer, x, w)[0] ** 2), {}
+
+    random = np.random.default_rng(0)
+    params = {name: random.standard_normal((2, 256, 256), "f") / 16 for name in ("up", "down")}
+    batch = random.standard_normal((4, 8, 256), "f")
+    specs = dict.fromkeys(params, P(None, ("fsdp", "seq")))
+    mesh = make_mesh({"fsdp": 4, "seq": 2})
+    init_state, step = make_step(loss_fn, optax.sgd(1.0), mesh, None, specs, batch_axes=("fsdp",))
+    state, _ = step(init_state(params, jax.random.key(0)), batch)
+    assert_no_full_rematerialization(capfd.readouterr().err)
+    gradients, _ = jax.jit(jax.grad(loss_fn, has_aux=True))(params, batch, None)
+    for name, weight in params.items():
+        np.testing.assert_allclose(state.params[name], weight - gradients[name], atol=1e-6)

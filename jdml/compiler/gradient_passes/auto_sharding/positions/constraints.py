@@ -35,6 +35,7 @@ from jdml.compiler.gradient_passes.auto_sharding.activations import (
     ArrayConstraints,
 )
 from jdml.compiler.gradient_passes.auto_sharding.partitioning import ContractionPartitioning
+from jdml.compiler.gradient_passes.auto_sharding.placement import BatchAxisLayout
 from jdml.compiler.gradient_passes.auto_sharding.positions.dims import Positions
 from jdml.compiler.gradient_passes.auto_sharding.positions.exchanges import list_exchanges
 from jdml.sharding.mesh import SEQ
@@ -149,6 +150,22 @@ class PositionConstraints(ActivationConstraints):
             elif not self._positions.links.find_resampled_dims(node):
                 constraints[array] = specs
         return constraints
+
+    def _make_weight_specs(self, weight: GraphArray, layout: BatchAxisLayout) -> list[P]:
+        """Moves ``seq`` along with an axis that changes its dim, and only then gathers over it.
+
+        Asked for both in one step, XLA replicates the weight.
+        """
+        specs = super()._make_weight_specs(weight, layout)
+        placement = self.placement
+        if len(specs) != 1 or not placement.is_seq_sharded_weight(weight):
+            return specs
+        for dim, group in enumerate(self.dim_groups.get_groups(weight)):
+            axes = entry_to_axes(specs[0][dim])
+            is_even = weight.shape[dim] % placement.count_shards((*axes, SEQ)) == 0
+            if is_even and placement.may_store_elsewhere(weight, axes, group):
+                return [self._add_seq_axis(weight, specs[0], dim), *specs]
+        return specs
 
     def _add_seq_constraints(
         self,
