@@ -9,6 +9,7 @@ from collections.abc import Callable, Sequence
 
 import jax
 import jax.numpy as jnp
+from jax.extend.core import Jaxpr, jaxpr_as_fun
 
 from jdml._typing import PyTree
 from jdml.communicate.wire import mark_varying, varying_axes
@@ -66,15 +67,16 @@ def first_branch(name: str) -> dict[str, jax.Array]:
 
 def _alike[T: PyTree](branches: Sequence[Callable[[], T]]) -> list[Callable[[], T]]:
     """Wraps the branches so that their results have equal types."""
-    varying = jax.tree.map(
-        lambda *leaves: frozenset[str]().union(*map(varying_axes, leaves)),
-        *(jax.eval_shape(f) for f in branches),
-    )
+    # Replaying a jaxpr is faster than tracing the branch again. With jit instead, the conditional
+    # would not see which results are unchanged operands, and XLA would copy them.
+    jaxprs, types = zip(*(jax.make_jaxpr(f, return_shape=True)() for f in branches), strict=True)
+    varying = jax.tree.map(lambda *xs: frozenset[str]().union(*map(varying_axes, xs)), *types)
 
     def mark(x: jax.Array, axes: frozenset[str]) -> jax.Array:
         return mark_varying(x, tuple(sorted(axes)))
 
-    def typed(f: Callable[[], T]) -> Callable[[], T]:
-        return lambda: jax.tree.map(mark, f(), varying)
+    def replay(jaxpr: Jaxpr, like: PyTree) -> Callable[[], T]:
+        structure = jax.tree.structure(like)
+        return lambda: jax.tree.map(mark, structure.unflatten(jaxpr_as_fun(jaxpr)()), varying)
 
-    return [typed(f) for f in branches]
+    return list(map(replay, jaxprs, types))

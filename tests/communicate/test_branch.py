@@ -32,6 +32,22 @@ def test_branches_may_differ_in_what_varies(mesh):
     np.testing.assert_array_equal(f(x, 0)[0], 2 * x)
 
 
+def test_branches_are_traced_once_and_return_only_new_arrays():
+    calls = []
+
+    def step(x, unchanged, flag):
+        def scale(factor):
+            calls.append(factor)
+            return factor * x, unchanged
+
+        return branch(flag, lambda: scale(2), lambda: scale(3))
+
+    jaxpr = jax.make_jaxpr(step)(jnp.ones(4), jnp.ones(8), True)
+    assert calls == [2, 3]
+    (conditional,) = (x for x in jaxpr.eqns if x.primitive is jax.lax.cond_p)
+    assert len(conditional.outvars) == 1
+
+
 def test_bytes_are_those_of_the_branch_taken(mesh):
     def body(x, i):
         def said(n):
