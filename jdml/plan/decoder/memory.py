@@ -29,6 +29,7 @@ from jdml.kernels.experts.placed import sizes_of
 from jdml.models import TransformerConfig
 from jdml.models.delta_rule import CHUNK
 from jdml.models.transformer.config import AT_ONCE
+from jdml.plan.decoder.flops import expert_rows_per_token
 from jdml.plan.decoder.layers import (
     count_kv_shards,
     delta_bytes,
@@ -44,8 +45,8 @@ HIDDEN_COPIES = 3
 """Number of arrays [batch, seq, mlp] in that pass. They are not live with the attention scores."""
 EXPERT_COPIES = 8
 """Number of arrays of each width (embed, mlp) per routed token: four, and their gradients."""
-EXPERT_COPIES_WITH_CAPACITY = 5
-"""The counterpart of ``EXPERT_COPIES`` for experts with a capacity limit, measured on GPUs."""
+EXPERT_HIDDEN_COPIES_WITH_CAPACITY = 1
+"""Number of mlp-wide arrays per slot beyond ``HIDDEN_COPIES``, in programs compiled for GPUs."""
 MAX_SCRATCH_ARRAY_BYTES = 64 * 2**20
 """Bytes of the largest array that the compiler stores in a TPU's scratch memory."""
 
@@ -240,9 +241,12 @@ def _count_exchange_bytes(step: ChipStep) -> float:
         # A routed token (row) has four embed-wide copies: sent, received, returned and received
         # back. It has four mlp-wide arrays: gate, up, the gate's activation, and their product. The
         # kernels have gradients for the first round and for a possible overflow round.
-        is_measured = step.topology.is_gpu and config.capacity_factor is not None
-        num_copies = EXPERT_COPIES_WITH_CAPACITY if is_measured else EXPERT_COPIES
-        total_bytes += num_rows * step.itemsize * num_copies * (config.embed_dim + hidden_width)
+        hidden_copies = EXPERT_COPIES
+        if step.topology.is_gpu and config.capacity_factor is not None:
+            num_rows = int(num_tokens * expert_rows_per_token(config, step.seq))
+            hidden_copies = EXPERT_HIDDEN_COPIES_WITH_CAPACITY
+        row_width = EXPERT_COPIES * config.embed_dim + hidden_copies * hidden_width
+        total_bytes += num_rows * step.itemsize * row_width
         kernel_elements = 3 * config.num_experts // layout.expert * config.embed_dim * hidden_width
         total_bytes += 4 * num_rounds * kernel_elements
     return total_bytes
