@@ -10,7 +10,7 @@ import pytest
 from jdml.cli.main import main
 from jdml.models import load_adapters
 from jdml.train import Checkpointer, read_metrics
-from tests.released import runs_0_11, trainer_runs, trainer_runs_0_5
+from tests.released import loops_0_11, runs_0_11, trainer_runs, trainer_runs_0_5
 from tests.released.checkpoints import STORED, assert_next_loss, resuming_whole
 from tests.released.trainer_runs_0_6 import STOPPED_AT
 
@@ -50,6 +50,22 @@ def test_a_command_resumes(tmp_path, among_inputs):
     stopped_at = trainer_runs.STOPPED_AT
     loss = read_metrics(folder / "metrics.jsonl")[stopped_at]["loss"]
     assert_next_loss("0.11", "tuned", loss, stopped_at)
+
+
+def test_the_data_of_two_processes_and_an_exact_number_are_restored():
+    with Checkpointer(STORED / "0.11/two_processes", read_only=True) as checkpointer:
+        state, data, step = checkpointer.restore(loops_0_11.STATE)
+        saved = checkpointer.metadata(step)["process_data"]
+    assert float(state["best_loss"]) == 0.1
+    assert data["epoch"] == 1
+    assert [own["row"] for own in saved] == [10, 11]
+
+
+@pytest.mark.peers
+def test_pytorch_s_shuffled_epoch_goes_on_in_its_order(tmp_path):
+    folder = shutil.copytree(STORED / "0.11/shuffled", tmp_path / "shuffled")
+    examples = loops_0_11.fit_shuffled(folder, seed=1, num_steps=6)
+    assert sorted(examples) == [*range(loops_0_11.NUM_EXAMPLES)]
 
 
 def test_adapters_load_only_onto_their_base():
