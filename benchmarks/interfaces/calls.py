@@ -108,6 +108,20 @@ def evaluation_step(depth: int, folder: Path) -> Pair:
     return Pair(repeated(lambda: ours(model, x)), repeated(lambda: peer(state, x)))
 
 
+def evaluate_model(depth: int, folder: Path) -> Pair:
+    model = custom_step.create_model(depth, custom_step.TINY_WIDTH)
+    batches = [np.ones((16, custom_step.TINY_WIDTH), np.float32)] * NUM_BATCHES
+    graphdef, state = nnx.split(model)
+    peer = jax.jit(lambda state, x: custom_step.nnx_loss(nnx.merge(graphdef, state), x))
+    mesh = make_mesh("data", 1)
+    sgd = optax.sgd(1e-3)
+    trainer = jdml.Trainer(model, custom_step.nnx_loss, sgd, batches[0], mesh=mesh, console=QUIET)
+    return Pair(
+        lambda: trainer.evaluate(batches),
+        lambda: np.mean([float(peer(state, batch)) for batch in batches]),
+    )
+
+
 def make_llama(width: int) -> tuple[Llama, Any]:
     model = Llama(2, width, 4 * width, 4, 2, width // 4, 256, "float32")
     return model, jax.tree.map(lambda x: jnp.full(x.shape, 0.01, x.dtype), model.shapes())
@@ -172,6 +186,9 @@ COMPARISONS = [
     Comparison("jit/step-per-token", "`jax.jit`", step_per_token, (32, 256), "wide"),
     Comparison("trainer/step", "`jax.jit` on `nnx.split`", _trainer, (2, 25), "layers"),
     Comparison("trainer/evaluate", "`jax.jit`", evaluate, (2, 40), "arrays per batch"),
+    Comparison(
+        "trainer/evaluate-nnx", "`jax.jit` on `nnx.split`", evaluate_model, (2, 100), "layers"
+    ),
     Comparison("trainer/predict", "`jax.jit`", predict, (2, 40), "arrays per batch"),
     Comparison("make_step", "`jax.jit`", make_step, (4, 50), "arrays"),
     Comparison("generate", "NumPy's matmuls alone", generate_tokens, (64, 256), "wide"),
