@@ -12,7 +12,7 @@ from typing import Any
 from jdml._checks import is_int
 from jdml.weights.proposal.modules import split_name
 
-_FUSED_NAME = re.compile("qkv|query_key_value|gate_up")
+_FUSED_NAME = re.compile("qkv|query_key_value|c_attn|gate_up")
 _MAX_GROUPS = 4096  # a damaged config.json must not produce a huge list
 
 
