@@ -5,6 +5,7 @@ A folder may hold *variants* of a model, such as ``model.fp16.safetensors``.
 """
 
 import math
+import os
 import re
 from collections.abc import Collection, Iterable
 from typing import Any, NamedTuple
@@ -68,9 +69,10 @@ class Place(NamedTuple):
 
     def read_part(self, shape: tuple[int, ...], index: tuple[slice, ...]) -> np.ndarray:
         """Reads ``tensor.reshape(shape)[index]``; from a bucket, in one request."""
-        if scheme_of(self.path) or is_sub_byte(DTYPES[self.entry.dtype]):
+        location = os.fspath(self.path)  # slow for a path of etils
+        if scheme_of(location) or is_sub_byte(DTYPES[self.entry.dtype]):
             return fetch_slice(self.path, self.entry, shape, index)
-        with open(self.path, "rb", buffering=0) as file:  # a buffer would read the other shards
+        with open(location, "rb", buffering=0) as file:  # a buffer would read the other shards
             return read_slice(file, self.entry, shape, index)
 
 

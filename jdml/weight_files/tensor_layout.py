@@ -57,7 +57,7 @@ class Stored:
         shape = tuple(math.prod(sizes_of(dim)) for dim in self.dims)
         return shape if self.rows is None else (self.rows[1], *shape[1:])
 
-    @property
+    @functools.cached_property
     def split(self) -> tuple[int, ...]:
         """``dims`` with all merged dims separated."""
         return tuple(x for dim in self.dims for x in sizes_of(dim))
@@ -67,6 +67,11 @@ class Stored:
         """For each non-stacked dim of the parameter, its dim in ``split``; see ``order``."""
         own = (n for n in range(len(self.split)) if self.part is None or n != self.part[0])
         return self.order or tuple(own)
+
+    @property
+    def is_transposed(self) -> bool:
+        """Whether the parameter has the dims of ``split`` in another order."""
+        return list(self.order) != sorted(self.order)
 
     @property
     def stacked(self) -> tuple[int, ...]:

@@ -8,6 +8,7 @@ A dtype that the format lacks is widened without loss: int4 to int8, floats to f
 
 import contextlib
 import functools
+import io
 import math
 import zipfile
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
@@ -29,6 +30,7 @@ from jdml.weight_files.sub_byte import to_file_bytes
 Array = jax.Array | np.ndarray
 
 _BLOCK = 32 * 2**20  # bytes
+_WRITE_BUFFER = 2 * 2**20  # bytes; a system call for each small tensor takes longer
 _MAX_REDUCED_WORDS = 2**26  # a single row can exceed a block, and XLA counts elements in 32 bits
 _DTYPES = frozenset(map(np.dtype, safetensors.DTYPES.values()))
 _RARE_DTYPES = frozenset(map(np.dtype, safetensors.RARE_DTYPES.values()))
@@ -67,8 +69,10 @@ def write_safetensors(
 
     def open_streams() -> Generator[IO[bytes]]:
         with storage.replacing(path, "wb", around_commit=around_commit) as file:
-            file.write(header)
-            yield from [file] * len(tensors)
+            buffered = io.BufferedWriter(file, _WRITE_BUFFER)
+            buffered.write(header)
+            yield from [buffered] * len(tensors)
+            buffered.detach()  # flushes it, and leaves the file open
 
     _write_on_rank0(path.parent, tensors.values(), open_streams())
 

@@ -174,6 +174,8 @@ def apply_substitutions(table: Mapping[str, str], name: str) -> str:
 
 def selects(selection: NameSelector | None, names: Collection[str]) -> bool:
     """Checks whether the patterns or the predicate select any of the names."""
+    if selection is None:
+        return False
     if callable(selection):
         return any(map(selection, names))
     return any(re.search(pattern, name) for pattern in _get_patterns(selection) for name in names)

@@ -20,6 +20,7 @@ from safetensors.numpy import load_file, save_file
 
 import jdml
 from jdml.models import add_lora
+from jdml.weight_files import write_arrays
 from jdml.weight_files.folder import INDEX
 from tests.weights.tensors import ONES, drawn, trainer_of
 
@@ -358,7 +359,7 @@ def test_the_checks_read_all_of_an_array_and_copy_none_of_it(tmp_path, dtype):
         _, peak = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()
-    assert peak < 2 * values[0].nbytes
+    assert peak - write_arrays._WRITE_BUFFER < 2 * values[0].nbytes
     for last, message in [(-np.inf, "are finite in"), (-np.nan, "have NaNs")]:
         values[-1, -1] = last
         with pytest.raises(ValueError, match=message):

@@ -75,7 +75,7 @@ def test_each_shard_gets_its_part_of_a_fused_tensor(
 
 
 def test_a_single_accelerator_gets_an_ordinary_array_in_blocks(monkeypatch):
-    monkeypatch.setattr(uncommitted, "platform", lambda: "gpu")
+    monkeypatch.setattr(uncommitted, "is_whole_on_cpu", lambda array: False)
     monkeypatch.setattr(write_arrays, "_BLOCK", 3 * UP["layers.0.up.weight"].nbytes)
     model = jdml.load(zeros_like(scanned(UP)), UP, **TABLE)
     assert not model["layers/up/kernel"].committed

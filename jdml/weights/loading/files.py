@@ -102,12 +102,12 @@ class SliceableSource(WeightSource):
         )
 
     def _read_shards(self, requests: Sequence[TensorRequest]) -> list[jax.Array]:
-        def read_one(request: TensorRequest) -> jax.Array:
-            read = functools.partial(self._read_and_convert, request.target.dtype)
-            tensors = types.SimpleNamespace(read=read, is_in_bucket=self._is_in_bucket)
-            return read_parameter(tensors, *request)
+        return list(map(self._read_array, requests))
 
-        return list(map(read_one, requests))
+    def _read_array(self, request: TensorRequest) -> jax.Array:
+        read = functools.partial(self._read_and_convert, request.target.dtype)
+        tensors = types.SimpleNamespace(read=read, is_in_bucket=self._is_in_bucket)
+        return read_parameter(tensors, *request)
 
     def _read_and_convert(
         self, dtype: np.dtype, name: str, shape: tuple[int, ...], index: tuple[slice, ...]
@@ -163,6 +163,17 @@ class SafetensorsSource(SliceableSource):
 
     def read_slice(self, name: str, shape: tuple[int, ...], index: tuple[slice, ...]) -> np.ndarray:
         return self._places[name].read_part(shape, index)
+
+    def _read_array(self, request: TensorRequest) -> jax.Array:
+        """Hands a whole, unchanged tensor to JAX in the buffer into which it is read."""
+        stored, target = request
+        is_unchanged = stored.split == target.shape and not stored.is_transposed
+        if self._is_in_bucket or not (is_unchanged and target.sharding.is_fully_replicated):
+            return super()._read_array(request)
+        whole = tuple(slice(0, size) for size in target.shape)
+        values = self._read_and_convert(target.dtype, stored.name, target.shape, whole)
+        array = jax.make_array_from_callback(target.shape, target.sharding, lambda _: values)
+        return array.block_until_ready()
 
 
 class _WeightFiles(NamedTuple):

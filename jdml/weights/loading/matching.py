@@ -7,6 +7,7 @@ module, ``old`` is a tensor's name in the source, and ``name`` is its name after
 """
 
 import dataclasses
+import functools
 import math
 from collections.abc import Collection, Sequence
 from typing import Any
@@ -184,7 +185,8 @@ class TensorMatch:
             self._add_other_kind(old, name, like.dtype)
         else:
             self._layouts[name] = stored
-            self.requests.append((number, TensorRequest(stored, like.update(dtype=dtype))))
+            target = like if dtype == like.dtype else like.update(dtype=dtype)
+            self.requests.append((number, TensorRequest(stored, target)))
 
     def _add_assembled(
         self, number: int, leaf: NamedLeaf, like: jax.ShapeDtypeStruct, name: str
@@ -277,6 +279,7 @@ class TensorMatch:
         raise ValueError("\n".join([refusal, *lines]) if are_skipped or has_codes else refusal)
 
 
+@functools.cache
 def get_dtype_category(dtype: np.dtype) -> int:
     """Returns 0 for booleans, 1 for integers, 2 for floats and 3 for complex numbers."""
     return sum(jnp.issubdtype(dtype, x) for x in (jnp.number, jnp.inexact, jnp.complexfloating))

@@ -28,7 +28,7 @@ from jdml.weights.loading.loader import LoadOptions, WeightLoader
 from jdml.weights.loading.opening import SourceLocation
 from jdml.weights.loading.runs import StepChoice
 from jdml.weights.loading.step_counters import find_step_counters, with_step_counters
-from jdml.weights.loading.uncommitted import to_uncommitted
+from jdml.weights.loading.uncommitted import uncommit_in_place
 from jdml.weights.translation import NameSelector, Rename, TensorTranslation, Transpose
 
 
@@ -177,8 +177,7 @@ def _read_model(
     create_leaves = functools.partial(initial.place_leaves, layout.mesh, layout.specs)
     leaves, structure = jax.tree.flatten(loader.read(create_leaves))
     if not layout.is_committed:
-        for index, leaf in enumerate(leaves):  # in place, so the model is never in memory twice
-            leaves[index] = to_uncommitted(leaf)
+        uncommit_in_place(leaves)
     if layout.keeps_types:
         leaves = convert_axis_types(leaves, layout.mesh)
     model = initial.form.merge_for_user(*jax.tree.unflatten(structure, leaves))

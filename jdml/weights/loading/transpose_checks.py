@@ -19,7 +19,7 @@ def check_layouts(
     layouts: Mapping[str, Stored], translation: TensorTranslation, model: Any
 ) -> None:
     """Raises ``ValueError`` for either mistake. ``layouts`` is keyed by the model's names."""
-    transposed = {name for name, x in layouts.items() if _is_transposed(x)}
+    transposed = {name for name, x in layouts.items() if x.is_transposed}
     # Check only names that end like a transposed one, which excludes square embedding tables.
     endings = {_get_last_component(name) for name in transposed}
     square = []
@@ -40,10 +40,6 @@ def check_layouts(
             f"{translation.caller}: PyTorch's layout is wrong for {abridged(unflipped, 3)}, "
             "although the shape fits. Create that ConvTranspose with transpose_kernel=True."
         )
-
-
-def _is_transposed(stored: Stored) -> bool:
-    return list(stored.places) != sorted(stored.places)
 
 
 def _get_last_component(name: str) -> str:
