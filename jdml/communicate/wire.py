@@ -85,7 +85,8 @@ class Wire:
 
     Attributes:
       key: Typed PRNG key of this step, the same on every worker; ``None`` if there is none.
-      other_axes: All mesh axes except the workers'; they are automatic outside :func:`on_shards`.
+      other_axes: All mesh axes except the workers'. They are automatic outside :func:`on_shards`,
+        unless all have size 1.
       specs: ``(leaf path, PartitionSpec over other_axes)`` of every parameter.
       new_params: New parameters that are known before updates are added.
       bucket_elements: See :func:`jdml.communicate.all_reduce_mean`.
@@ -195,8 +196,11 @@ def map_over_other_axes(
 
     JAX's types are always checked inside, because codecs use them to keep replicated leaves apart
     from shards. Around it they may not mention ``wire.unchecked_axes``. The last ``num_shared``
-    arguments, such as a key or a round's number, stay invariant over those axes.
+    arguments, such as a key or a round's number, stay invariant over those axes. If the remaining
+    axes are already manual, it returns ``function`` itself.
     """
+    if manual_axes().issuperset(wire.other_axes):
+        return function
 
     def with_worker_types(*args: PyTree) -> PyTree:
         count = len(args) - num_shared

@@ -10,6 +10,7 @@ axis, so ``find_per_worker_leaves`` traces the optimizer update until the flags 
 several mesh axes form the workers, a leaf that varies over any of them is stored for every worker.
 """
 
+import contextlib
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
@@ -27,8 +28,9 @@ from jdml.sharding.trees.divisibility import count_shards, entry_to_axes
 
 
 class WorkerRegion(NamedTuple):
-    """A ``shard_map`` that is manual over the worker axis (or axes) only.
+    """A ``shard_map`` that is manual over the worker axis (or axes).
 
+    If a worker is a single device, :meth:`run` also makes the other axes manual, where it can.
     If ``axis`` is ``()``, there are no workers, and functions are called directly.
     """
 
@@ -71,7 +73,12 @@ class WorkerRegion(NamedTuple):
                 out_flags,
             )
 
-        return self._shard_map(body, arg_flags, out_flags)(*args)
+        # JAX constrains the result of every operation beside an automatic axis, even one of size 1,
+        # which can double the time to compile. Only code that names such an axis needs it.
+        if self.axis and count_shards(self.axis, self.mesh) == self.mesh.size:
+            with contextlib.suppress(ValueError):
+                return self._shard_map(body, arg_flags, out_flags, self.mesh.axis_names)(*args)
+        return self._shard_map(body, arg_flags, out_flags, self.axis)(*args)
 
     def trace(
         self,
@@ -92,20 +99,21 @@ class WorkerRegion(NamedTuple):
             seen.append(jax.tree.map(lambda x: varies(x, along or self.axis), outputs))
             return ()
 
-        mapped = self._shard_map(body, arg_flags, ())
+        mapped = self._shard_map(body, arg_flags, (), self.axis)
         num_workers = count_shards(self.axis, self.mesh)
         jax.eval_shape(mapped, *stack_shapes(args, arg_flags, num_workers))
         shapes, flags = seen
         return shapes, flags
 
-    def _shard_map(self, body: Callable[..., PyTree], arg_flags: PyTree, out_flags: PyTree) -> Any:
+    def _shard_map(
+        self, body: Callable[..., PyTree], arg_flags: PyTree, out_flags: PyTree, manual: WorkerAxis
+    ) -> Any:
         if not self.axis:  # shard_map would treat an empty set of axes as all axes
             return body
         in_specs, out_specs = jax.tree.map(
             lambda flag: PartitionSpec(self.axis) if flag else PartitionSpec(),
             (arg_flags, out_flags),
         )
-        axes = set(entry_to_axes(self.axis))
         # jdml's collectives check that their inputs vary over the workers. The first traces of
         # `find_per_worker_leaves` would fail that check, because no state is flagged yet.
         return jax.shard_map(
@@ -113,7 +121,7 @@ class WorkerRegion(NamedTuple):
             mesh=self.mesh,
             in_specs=in_specs,
             out_specs=out_specs,
-            axis_names=axes,
+            axis_names=set(entry_to_axes(manual)),
         )
 
     def unstack(self, stacked: PyTree, flags: PyTree) -> list[PyTree]:

@@ -4,7 +4,8 @@ A *worker* is one position on the worker mesh axis, that is, one data-parallel r
 
 1. All workers compute ``value_and_grad(loss)`` in parallel
    (``jdml.step.gradients.worker_map``). The other mesh axes stay automatic.
-2. The chain's ``update`` runs in a ``shard_map`` that is manual over the worker axis only.
+2. The chain's ``update`` runs in a ``shard_map`` that is manual over the worker axis only, or
+   over all axes if each worker is a single device.
 3. Collectives run in a nested region that is manual over the other axes
    (``jdml.communicate.on_shards``).
 4. JAX's types show which leaves of the new state differ between workers (``jdml.train.state``).

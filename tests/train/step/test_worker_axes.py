@@ -259,3 +259,25 @@ def test_bad_input_is_refused():
     odd = jax.tree.map(lambda x: x[:14], make_batch(0))
     with pytest.raises(ValueError, match=r"4 workers on axis \('slice', 'data'\)"):
         step(init(problem.params, 0), odd)
+
+
+@pytest.mark.parametrize(
+    ("on_update", "manual"),
+    [
+        (lambda x: x, {"data", "model"}),
+        (lambda x: jax.lax.with_sharding_constraint(x, P("model")), {"data"}),
+        (jax.shard_map(jnp.sin, in_specs=P(), out_specs=P(), axis_names={"model"}), {"data"}),
+    ],
+    ids=["plain", "constraint", "shard_map"],
+)
+def test_axes_of_size_1_are_manual_unless_the_chain_names_them(on_update, manual):
+    seen = []
+
+    def note_axes(updates, params):
+        seen.append(set(jax.sharding.get_abstract_mesh().manual_axes))
+        return on_update(updates)
+
+    tx = optax.chain(mean_gradients("data", int8()), optax.stateless(note_axes))
+    init, step = make_step(lambda w, x, key: (jnp.mean(x @ w), {}), tx, one_axis(model=1))
+    step.lower(init(jnp.ones(8), 0), jnp.ones((4, 8)))
+    assert seen[-1] == manual
