@@ -52,6 +52,7 @@ class TracedChain:
       shapes: The trained parameters on one worker.
       opt_state: The shapes of the chain's state on one worker.
       params_flags, opt_flags: True for each leaf that differs between workers.
+      reads_loss: Whether a chain with workers uses the loss for its updates or its state.
       plain_axes: The worker axes over which the user's chain exchanges nothing, and over which
         ``chain`` therefore averages the gradients first.
       lockstep: The worker axes along which parameters stay equal.
@@ -68,6 +69,7 @@ class TracedChain:
     opt_state: PyTree
     params_flags: PyTree
     opt_flags: PyTree
+    reads_loss: bool
     plain_axes: tuple[str, ...]
     lockstep: LockstepWorkers
     methods: tuple[PlacedMethod, ...]
@@ -108,7 +110,7 @@ def _trace_chain(config: StepConfig, shapes: PyTree, wire_specs: WireSpecs) -> T
     if plain_axes:
         tx = with_mean_gradients(tx, plain_axes)
         chain = dataclasses.replace(chain, after_backward=tx)
-    opt_state, params_flags, opt_flags = _trace_state_and_flags(chain, shapes)
+    opt_state, params_flags, opt_flags, reads_loss = _trace_state_and_flags(chain, shapes)
     lockstep = _find_lockstep(chain, shapes, params_flags)
     overridden = _check_order(chain, shapes, config) if methods else frozenset()
     overridden |= _find_frozen_after_schedule_free(
@@ -121,6 +123,7 @@ def _trace_chain(config: StepConfig, shapes: PyTree, wire_specs: WireSpecs) -> T
         opt_state,
         params_flags,
         opt_flags,
+        reads_loss,
         plain_axes,
         lockstep,
         methods,
@@ -131,17 +134,24 @@ def _trace_chain(config: StepConfig, shapes: PyTree, wire_specs: WireSpecs) -> T
 
 def _trace_state_and_flags(
     chain: WorkerChain, shapes: PyTree, along: str | None = None
-) -> tuple[PyTree, PyTree, PyTree]:
-    """Returns the abstract optimizer state, the parameters' flags, and that state's flags.
+) -> tuple[PyTree, PyTree, PyTree, bool]:
+    """Returns ``opt_state``, both flags and ``reads_loss`` of :class:`TracedChain`.
 
     With ``along``, only differences along that mesh axis count.
     """
+    reads_loss: list[bool] = []
 
-    def update(gradients: PyTree, params: PyTree, opt_state: PyTree) -> tuple[PyTree, PyTree]:
-        return chain.update(gradients, params, opt_state, loss=jnp.zeros(()), key=jax.random.key(0))
+    def update(gradients: PyTree, params: PyTree, opt_state: PyTree) -> PyTree:
+        def of_loss(loss: jax.Array) -> tuple[PyTree, PyTree]:
+            return chain.update(gradients, params, opt_state, loss, jax.random.key(0))
+
+        jaxpr, types = jax.make_jaxpr(of_loss, return_shape=True)(jnp.zeros(()))
+        reads_loss.extend(find_dependent_results(jaxpr, [True]))
+        return types
 
     gradients = _get_gradient_shapes(shapes)
-    return find_per_worker_leaves(chain.region, chain.init_state, update, gradients, shapes, along)
+    found = find_per_worker_leaves(chain.region, chain.init_state, update, gradients, shapes, along)
+    return *found, any(reads_loss)
 
 
 def _find_lockstep(chain: WorkerChain, shapes: PyTree, params_flags: PyTree) -> LockstepWorkers:
@@ -161,7 +171,7 @@ def _find_lockstep(chain: WorkerChain, shapes: PyTree, params_flags: PyTree) -> 
             flags = _flag_as_equal(params_flags)
         elif len(axes) > 1 and any(jax.tree.leaves(params_flags)):
             # `params_flags` does not say along which of the axes a parameter differs.
-            _, flags, _ = _trace_state_and_flags(chain, shapes, along=axis)
+            _, flags, _, _ = _trace_state_and_flags(chain, shapes, along=axis)
         trained_flags = filter_like_trainable(unwrap_lookahead(flags), unwrap_lookahead(shapes))
         return jax.tree.leaves(trained_flags)
 

@@ -32,11 +32,11 @@ def with_local_steps(task: Task, built: BuiltStep) -> Task:
         return task
     if task.options.local_steps != "auto":
         return task.replace(has_rounds=True)
-    reason = _find_sync_reason(task, num_workers)
+    reason = _find_sync_reason(task, built)
     return task.replace(has_rounds=True, has_auto_local_steps=reason is None, sync_reason=reason)
 
 
-def _find_sync_reason(task: Task, num_workers: int) -> SyncReason | None:
+def _find_sync_reason(task: Task, built: BuiltStep) -> SyncReason | None:
     """Returns the first reason why the workers must synchronize in every step, or None."""
     given = {
         SyncReason.PRIVACY: task.options.privacy is not None,
@@ -48,8 +48,7 @@ def _find_sync_reason(task: Task, num_workers: int) -> SyncReason | None:
     collectives = (x for x in walk_equations(task.jaxpr) if get_op_kind(x) is OpKind.COLLECTIVE)
     if any(WORKERS in get_named_axes(x) for x in collectives):
         return SyncReason.LOSS_EXCHANGES
-    optimizer_call = task.masks.used
-    if optimizer_call.reads_loss(task.optimized, num_workers):
+    if built.step.program.layout.traced.reads_loss:
         return SyncReason.CHAIN_READS_LOSS
     if _counts_examples(task):
         return SyncReason.STATE_COUNTS

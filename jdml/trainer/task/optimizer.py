@@ -27,7 +27,6 @@ from jdml.communicate import Wire
 from jdml.sharding.mesh import WORKERS
 from jdml.sharding.paths import path_str
 from jdml.step.workers.region import UnstableStateError, WorkerRegion, check_stable, strip_weak_type
-from jdml.tracing.origins import find_dependent_results
 from jdml.tracing.pytree_key_usage import ignores_pytree_keys, keyless_trees_to_lists
 from jdml.train.loss_scale import dynamic_loss_scale, has_loss_scale
 from jdml.trainer.task.variable_view import VariableView, find_distinct_views
@@ -110,23 +109,6 @@ class OptimizerCall:
             return jax.make_jaxpr(self.first_updates)(params, params)
         updates = functools.partial(self.first_updates, has_workers=True)
         return _trace_on_worker(jax.make_jaxpr(updates), params, num_workers)
-
-    def reads_loss(self, params: PyTree, num_workers: int) -> bool:
-        """Checks whether the updates or the state of a chain with workers depend on the loss."""
-
-        def trace(gradients: PyTree, params: PyTree) -> Jaxpr:
-            def update(loss: jax.Array) -> PyTree:
-                keywords = self.keywords(_make_trial_wire(has_workers=True), loss)
-                state = strip_weak_type(self.tx.init(params))
-                return self.tx.update(gradients, state, params, **keywords)
-
-            return jax.make_jaxpr(update)(jnp.zeros(()))
-
-        return any(
-            find_dependent_results(
-                _trace_on_worker(trace, self.optimizer_view(params), num_workers), [True]
-            )
-        )
 
     def for_step(self, hidden: Collection[str] = ()) -> optax.GradientTransformation:
         """Returns a chain that accepts the model's full tree and all of the step's keywords.
