@@ -55,6 +55,7 @@ def _join_small(operands: Sequence[_Operands]) -> list[_Operands]:
     return large + joined
 
 
+@jax.jit(inline=True)  # traced once for all trees
 def _concatenate(*leaves: jax.Array) -> jax.Array:
     # The barrier keeps the terms out of this kernel, so that all trees share its code.
     return jax.lax.optimization_barrier(jnp.concatenate(leaves, axis=None))

@@ -5,6 +5,7 @@ all, as a mean is. ``lax.cond`` requires equal types from all branches. The func
 leaf of the result as varying if it is varying in any branch.
 """
 
+import functools
 from collections.abc import Callable, Sequence
 
 import jax
@@ -75,8 +76,8 @@ def _alike[T: PyTree](branches: Sequence[Callable[[], T]]) -> list[Callable[[], 
     def mark(x: jax.Array, axes: frozenset[str]) -> jax.Array:
         return mark_varying(x, tuple(sorted(axes)))
 
-    def replay(jaxpr: Jaxpr, like: PyTree) -> Callable[[], T]:
-        structure = jax.tree.structure(like)
-        return lambda: jax.tree.map(mark, structure.unflatten(jaxpr_as_fun(jaxpr)()), varying)
+    def replay(jaxpr: Jaxpr, like: PyTree) -> T:
+        result = jax.tree.unflatten(jax.tree.structure(like), jaxpr_as_fun(jaxpr)())
+        return jax.tree.map(mark, result, varying)
 
-    return list(map(replay, jaxprs, types))
+    return [functools.partial(replay, *traced) for traced in zip(jaxprs, types, strict=True)]

@@ -22,6 +22,9 @@ from jdml.sharding.platforms import platform
 BUCKET_ELEMENTS = 1 << 20
 """A leaf with at least this many elements is sent alone, because joining it would only copy it."""
 
+_fill_up = jax.jit(fill_up, static_argnums=(1, 2), inline=jax.Inline.JAX_EARLY)
+"""JAX traces this only once for all leaves of one length."""
+
 
 def sum_dtype(leaf: jax.Array) -> np.dtype[Any]:
     """Returns the dtype for exact sums of a real leaf: f64 for f64, and otherwise f32."""
@@ -104,7 +107,7 @@ def _join(
 ) -> jax.Array:
     """Concatenates flat leaves in ``dtype``, each padded for the codec."""
     flat = [_flat(leaf.astype(dtype), width) for leaf in leaves]
-    parts = [fill_up(x, codec.padded_length(x.size), codec.fill) for x in flat]
+    parts = [_fill_up(x, codec.padded_length(x.size), codec.fill) for x in flat]
     if len(parts) == 1:
         return parts[0]
     joined = jnp.concatenate(parts)
