@@ -92,7 +92,10 @@ def descend(
 
     def too_low(step: Descent) -> jax.Array:
         moved = add(step.end.params, -1.0, start.params)
-        rounding_slack = 8 * jnp.finfo(value.dtype).eps * jnp.abs(value)
+        # Margins round in proportion to their terms, which may be far larger than their sum. The
+        # loss passes this error on. If it counted as curvature, L would grow until it overflows.
+        margin_terms = norm(start.params) * jnp.sqrt(step.bound * jnp.abs(value))
+        rounding_slack = 8 * jnp.finfo(value.dtype).eps * (jnp.abs(value) + margin_terms)
         upper_bound = (
             value + dot(gradient, moved) + step.bound / 2 * dot(moved, moved) + rounding_slack
         )
