@@ -18,13 +18,14 @@ from sklearn.utils.validation import check_is_fitted, validate_data
 
 from jdml import optimize
 from jdml._checks import check_int, check_number
+from jdml.estimators import columns
 from jdml.models.linear import Dense, LinearProblem, as_rows, elastic_net, l1, l2
 from jdml.models.linear.losses import Loss
 from jdml.models.linear.packed import next_power_of_two
 from jdml.models.linear.penalties import Penalty, none
-from jdml.models.linear.problem import checked_sample_weight
+from jdml.models.linear.problem import Weights, checked_sample_weight
 from jdml.models.linear.rows import as_ungrouped_rows, check_finite
-from jdml.optimize import Method, solve
+from jdml.optimize import Method, Solution, solve
 
 SLOPE_REACHED, GAP_REACHED = 16, 4
 """Smallest tolerances for gradients and duality gaps, in machine epsilons."""
@@ -84,6 +85,9 @@ class LinearEstimator(BaseEstimator):
         X, y = validate_data(
             self, X, y, accept_sparse="csr", dtype=DTYPES, ensure_all_finite=False, **how
         )
+        if scipy.sparse.issparse(X) and not X.has_canonical_format:
+            X = X.copy()
+            X.sum_duplicates()
         check_finite(X)
         return X, y, checked_sample_weight(sample_weight, X.shape[0])
 
@@ -108,7 +112,7 @@ class LinearEstimator(BaseEstimator):
         """Fits one set of weights for each array of targets ``[n]``, all for the same rows.
 
         If ``penalised_intercept`` is not 0, the intercept is the weight of an additional column of
-        X with that value.
+        X with that value. The solver gets centered and scaled columns; see ``columns``.
 
         Sets ``n_iter_`` and ``certificate_`` to the largest of all fits. Returns the weights
         ``[outputs, d]`` and the intercepts ``[outputs]`` of all fits together.
@@ -120,22 +124,40 @@ class LinearEstimator(BaseEstimator):
         if constant_feature:
             parts = [x, np.full((x.shape[0], 1), constant_feature, x.dtype)]
             x = np.hstack(parts) if dense else scipy.sparse.csr_array(scipy.sparse.hstack(parts))
-        padded, means = _prepare(
-            x, weight, center=has_free_intercept, fill_columns=penalty.name != "none"
-        )
+        solver = self.solver
+        is_lasso = loss.name == "squared" and not penalty.smooth
+        means = np.zeros(x.shape[1])
+        if has_free_intercept:
+            x, means = columns.center(x, weight)
+        elif columns.has_offset(x, weight):
+            # The problem is ill-conditioned: float32 would hide the variation of that column.
+            x = x.astype(np.float64, copy=False)
+            if solver == "auto" and is_lasso:
+                # It needs about √κ steps for a condition number κ; coordinate descent needs κ.
+                solver = "proximal"
+        padded = _pad(x, fill_columns=penalty.name != "none")
         padding = (0, padded.shape[0] - x.shape[0])
+        padded_weight = np.pad(weight, padding)
+        scales = np.ones(padded.shape[1])
+        # A duality gap does not depend on the scales, and dual methods need a single l2 strength.
+        if not _is_dual(solver, loss):
+            scales = columns.find_scales(padded, padded_weight, float(penalty.strong_convexity))
         # The tolerance is relative to the start, so a large mean of the labels would loosen it.
         centers_labels = has_free_intercept and loss.name == "squared"
         # With centered columns, that mean is also the optimal intercept.
         is_intercept_known = centers_labels and dense
-        is_sparse_lasso = not dense and loss.name == "squared" and not penalty.smooth
         fits = []
         # float64 data is fitted in float64, whatever JAX's default precision is.
         precision = jax.enable_x64(True) if x.dtype == np.float64 else contextlib.nullcontext()
-        with precision, device_for(self.solver, loss, is_sparse_lasso):
-            features = as_ungrouped_rows(padded) if _is_small_sparse(x) else as_rows(padded)
+        with precision, device_for(solver, loss, is_lasso and not dense):
+            to_rows = as_ungrouped_rows if _is_small_sparse(x) else as_rows
+            is_scaled = (scales != 1).any()
+            features = to_rows(columns.divide_columns(padded, scales) if is_scaled else padded)
+            weight_scales = (scales[:, None] if loss.num_outputs else scales).astype(x.dtype)
+            if is_scaled:
+                penalty = penalty.rescaled(weight_scales)
             for y in targets:
-                label_mean = _weighted_mean(y, weight) if centers_labels else 0.0
+                label_mean = columns.weighted_mean(y, weight) if centers_labels else 0.0
                 labels = y - label_mean if centers_labels else y
                 labels = np.pad(labels, padding, constant_values=labels[0])
                 problem = LinearProblem(
@@ -143,43 +165,58 @@ class LinearEstimator(BaseEstimator):
                     labels,
                     loss,
                     penalty,
-                    np.pad(weight, padding),
+                    padded_weight,
                     has_free_intercept and not is_intercept_known,
                 )
-                params, num_steps, certificate = self._solve(problem, seed)
-                w = np.asarray(params.w)[: x.shape[1]]
+                method = method_for(solver, problem, seed)
+                start = None
+                if is_scaled and penalty.name == "none" and method.name == "newton_cg":
+                    # Of several minima, it finds the one nearest to its start, in the units of its
+                    # columns. A fit with one scale for all gives a start with the smallest |w|.
+                    uniform = columns.divide_columns(padded, np.full_like(scales, scales.max()))
+                    first, _ = self._solve(problem.replace(rows=to_rows(uniform)), method)
+                    ratios = weight_scales / weight_scales.max()
+                    start = first.params._replace(w=first.params.w * ratios)
+                solution, tol = self._solve(problem, method, start)
+                self._warn_unless_converged(method, solution, tol)
+                params = solution.params
+                w = (np.asarray(params.w) / weight_scales)[: x.shape[1]]
                 b = label_mean if params.b is None else label_mean + np.asarray(params.b)
                 if constant_feature:
                     w, b = w[:-1], constant_feature * w[-1]
                 # Undo the centering: (X - means) w + b = X w + (b - means w).
-                fits.append((w.T, b - means[: len(w)] @ w, num_steps, certificate))
+                b = b - means[: len(w)] @ w
+                fits.append((w.T, b, solution.num_steps, solution.certificate))
         weights, intercepts, steps, certificates = zip(*fits, strict=True)
         self.n_iter_, self.certificate_ = max(steps), max(certificates)
         return np.vstack(weights), np.hstack(intercepts)
 
-    def _solve(self, problem: LinearProblem, seed: int) -> tuple[Any, int, float]:
-        """Returns the parameters, the number of steps, and the certificate of the solution.
+    def _solve(
+        self, problem: LinearProblem, method: Method, start: Weights | None = None
+    ) -> tuple[Solution, float]:
+        """Returns the solution, and the absolute tolerance for its certificate.
 
         The certificate is the convergence measure: a gradient norm or a duality gap.
         """
-        method = method_for(self.solver, problem, seed)
         value, gradient_bound = map(float, _at_start(problem))
         uses_gap = method.certificate == "duality gap"
         scale, min_epsilons = (value, GAP_REACHED) if uses_gap else (gradient_bound, SLOPE_REACHED)
         tol = max(self.tol, min_epsilons * float(jnp.finfo(problem.dtype).eps)) * scale
         is_newton = "newton" in method.name and method.order == "second"
         max_steps = self.max_iter or (NEWTON_STEPS if is_newton else OTHER_STEPS)
-        solution = solve(problem, method, tol, max_steps, progress=bool(self.verbose))
+        solution = solve(problem, method, tol, max_steps, params=start, progress=bool(self.verbose))
+        return solution, tol
+
+    def _warn_unless_converged(self, method: Method, solution: Solution, tol: float) -> None:
         if not solution.converged:
             warnings.warn(
                 f"{type(self).__name__}: {method.name} stopped after {solution.num_steps} steps "
                 f"with a {method.certificate} of {solution.certificate:.2e}; expected at most "
-                f"{tol:.2e}. Increase max_iter or tol, scale the columns of X, or use another "
-                "solver.",
+                f"{tol:.2e}. Increase max_iter or tol, standardize the columns of X, or use "
+                "another solver.",
                 ConvergenceWarning,
                 stacklevel=4,
             )
-        return solution.params, solution.num_steps, solution.certificate
 
     def _number(self, name: str, **limits: Any) -> float:
         """Returns the parameter ``name`` as a float, validated by ``check_number(**limits)``."""
@@ -216,8 +253,8 @@ def method_for(solver: str | Method, problem: LinearProblem, seed: int) -> Metho
 
     - for the hinge loss ``sdca``;
     - for a non-smooth penalty (l1, elastic net) ``coordinate_descent`` if the loss is squared,
-      because it does not depend on the scales of the columns, with sweeps if the rows are sparse;
-      otherwise ``proximal``;
+      with sweeps if the rows are sparse; otherwise ``proximal``, which the estimators also use if
+      a column has an offset and there is no intercept (``columns.has_offset``);
     - for all other problems ``newton_cholesky`` if there are at most ``SMALL`` parameters and the
       columns are linearly independent or penalized; otherwise ``newton_cg``, which starts at 0 and
       therefore finds the minimum with the smallest norm.
@@ -225,10 +262,18 @@ def method_for(solver: str | Method, problem: LinearProblem, seed: int) -> Metho
     Raises:
       ValueError: there is no such solver. Whether it supports the problem is checked by ``solve``.
     """
+    return _auto(problem, seed) if solver == "auto" else _given_method(solver, seed)
+
+
+def _is_dual(solver: str | Method, loss: Loss) -> bool:
+    if solver == "auto":
+        return not loss.differentiable
+    return _given_method(solver, seed=0).space == "dual"
+
+
+def _given_method(solver: str | Method, seed: int) -> Method:
     if isinstance(solver, Method):
         return solver
-    if solver == "auto":
-        return _auto(problem, seed)
     if not isinstance(solver, str) or solver not in SOLVERS:
         raise ValueError(
             f'solver={solver!r}; expected "auto", a method of jdml.optimize, or the name of one: '
@@ -273,45 +318,26 @@ def _auto(problem: LinearProblem, seed: int) -> Method:
     return optimize.newton_cholesky()
 
 
-def _prepare(x: Any, weight: np.ndarray, *, center: bool, fill_columns: bool) -> tuple[Any, Any]:
-    """Centers and pads X; returns it, and the means ``[d]`` that were subtracted from its columns.
+def _pad(x: Any, *, fill_columns: bool) -> Any:
+    """Pads a small X with zeros, so that fits of similar size use the same compiled program.
 
-    If an intercept is fitted without a penalty, columns are centered. ``Xw + b`` equals
-    ``(X - 1 mᵀ)w + (b + mᵀw)``, so the objective is the same, but its Hessian no longer couples b
-    and w. Small arrays are padded with rows of weight 0 and columns of zeros, so that fits of
-    similar size (the folds of a cross-validation) use the same compiled program. Sparse X is not
-    centered, because that would fill it.
+    An example are the folds of a cross-validation. The added rows must get the weight 0.
 
     Args:
-      x: ``[n, d]``, float32 or float64, dense or CSR.
-      weight: Sample weights ``[n]``.
-      center: Whether to subtract the column means.
+      x: ``[n, d]``, dense or CSR.
       fill_columns: Whether to add columns of zeros, for problems whose solution they do not change.
     """
     n, d = x.shape
     rows = max(LEAST_ROWS, next_power_of_two(n))
     if _is_small_sparse(x):
         # If each fold builds its own vocabulary, the number of columns differs too.
-        columns = _round_up_columns(d) if fill_columns else d
+        width = _round_up_columns(d) if fill_columns else d
         starts = np.pad(x.indptr, (0, rows - n), mode="edge")
-        padded = scipy.sparse.csr_array((x.data, x.indices, starts), shape=(rows, columns))
-        return padded, np.zeros(d, x.dtype)
-    if scipy.sparse.issparse(x):
-        return x, np.zeros(d, x.dtype)
-    means = _weighted_mean(x, weight).astype(x.dtype) if center else np.zeros(d, x.dtype)
-    columns = max(d, LEAST_COLUMNS) if fill_columns else d
-    out = np.zeros((rows, columns) if rows * columns <= MOST_PADDED else (n, d), x.dtype)
-    unpadded = out[:n, :d]
-    np.subtract(x, means, out=unpadded)
-    if center:
-        # Removes the rounding error of the first mean; in a constant column it would look like
-        # data.
-        rest = _weighted_mean(unpadded, weight).astype(x.dtype)
-        unpadded -= rest
-        means = means + rest
-        noise = 8 * np.finfo(x.dtype).eps * np.abs(means)
-        unpadded[:, np.abs(unpadded).max(axis=0) <= noise] = 0
-    return out, means
+        return scipy.sparse.csr_array((x.data, x.indices, starts), shape=(rows, width))
+    width = max(d, LEAST_COLUMNS) if fill_columns else d
+    if scipy.sparse.issparse(x) or rows * width > MOST_PADDED:
+        return x
+    return np.pad(x, ((0, rows - n), (0, width - d)))
 
 
 def _is_small_sparse(x: Any) -> bool:
@@ -322,8 +348,3 @@ def _round_up_columns(d: int) -> int:
     """Adds at most a quarter, because the cost of a Hessian grows with the square of ``d``."""
     step = max(1, next_power_of_two(d) // 8)
     return step * -(-d // step)
-
-
-def _weighted_mean(x: np.ndarray, weight: np.ndarray) -> Any:
-    """Weighted mean over the rows, summed in float64."""
-    return weight / weight.sum() @ x.astype(np.float64, copy=False)

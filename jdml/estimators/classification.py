@@ -110,7 +110,8 @@ class LogisticRegression(LinearClassifier):
 
         Args:
           X: ``[n, d]``, dense or SciPy sparse. float32 data is fitted in float32, all other in
-            float64.
+            float64. Without an unpenalized intercept, float32 data with a column of large mean is
+            fitted in float64 too.
           y: Class labels ``[n]`` of any type, with at least two different values.
           sample_weight: ``[n]``, >= 0.
 

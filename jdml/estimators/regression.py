@@ -18,7 +18,8 @@ class _Regressor(RegressorMixin, LinearEstimator):
 
         Args:
           X: ``[n, d]``, dense or SciPy sparse. float32 data is fitted in float32, all other in
-            float64.
+            float64. Without an intercept, float32 data with a column of large mean is fitted in
+            float64 too.
           y: Targets ``[n]``.
           sample_weight: ``[n]``, >= 0.
 
@@ -55,6 +56,8 @@ class LinearRegression(_Regressor):
       fit_intercept: Whether to fit an intercept b, which is never penalized.
       solver: "auto" (``base.method_for`` defines the choice), a method of ``jdml.optimize``, or its
         name. A solver that does not support the problem raises an error that names those that do.
+        Primal methods see columns of unusual size rescaled to about 1; their step sizes and
+        certificates refer to these columns.
       tol: Relative tolerance for the solver's certificate: a gradient norm relative to a bound on
         its value at ``w = 0``, or a duality gap relative to the objective at ``w = 0``. Values
         below 16 machine epsilons (4 for a duality gap) are raised to that limit.

@@ -13,6 +13,7 @@ from typing import ClassVar, dataclass_transform
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 from optax import projections
 
 from jdml._checks import check_number
@@ -35,8 +36,26 @@ class Penalty:
 
     @property
     def strong_convexity(self) -> jax.Array | float:
-        """The largest μ for which ``R - μ/2 |w|²`` is convex."""
+        """The largest μ for which ``R - μ/2 |w|²`` is convex; per weight after ``rescaled``."""
         return 0.0
+
+    def rescaled(self, scales: np.ndarray) -> Penalty:
+        """The penalty ``v -> R(v / scales)``, for columns of X that were divided by ``scales``.
+
+        ``scales`` is positive, has the dtype of w and broadcasts to its shape. The result has one
+        strength per weight, which only primal methods support.
+        """
+        raise ValueError(f"{self.name} cannot be rescaled; expected l1, l2, elastic_net or none.")
+
+    def of_weight(self, index: jax.Array) -> Penalty:
+        """The term of a ``separable`` penalty for one weight of a vector w."""
+
+        def select(strength: jax.Array) -> jax.Array:
+            if jnp.ndim(strength) == 0:
+                return strength
+            return jax.lax.dynamic_index_in_dim(strength, index, keepdims=False)
+
+        return jax.tree.map(select, self)
 
     def value(self, w: jax.Array) -> jax.Array:
         """``R(w)``, a scalar."""
@@ -93,8 +112,12 @@ class _ElasticNet(Penalty):
     def strong_convexity(self):
         return self.l2
 
+    def rescaled(self, scales):
+        strengths = {"l1": self.l1 / scales, "l2": self.l2 / scales / scales}
+        return type(self)(**{name: jnp.asarray(strengths[name]) for name in vars(self)})
+
     def value(self, w):
-        return self.l1 * jnp.sum(jnp.abs(w)) + self.l2 / 2 * jnp.sum(w * w)
+        return jnp.sum(self.l1 * jnp.abs(w)) + jnp.sum(self.l2 / 2 * w * w)
 
     def prox(self, v, step):
         # Soft thresholding of v is v minus its projection onto a box (Moreau's identity).

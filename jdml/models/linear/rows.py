@@ -304,8 +304,8 @@ def _as_canonical_csr(x: Any, name: str) -> scipy.sparse.csr_array:
 def check_finite(x: Any, name: str = "X") -> None:
     """Raises ``ValueError`` if rows of an array or a CSR matrix have NaN or infinity."""
     if scipy.sparse.issparse(x):
-        row_of_entry = np.repeat(np.arange(x.shape[0]), np.diff(x.indptr))
-        bad = np.unique(row_of_entry[~np.isfinite(x.data)])
+        bad_entries = np.flatnonzero(~np.isfinite(x.data))
+        bad = np.unique(np.searchsorted(x.indptr, bad_entries, side="right") - 1)
     else:
         finite = jnp.isfinite(x) if isinstance(x, jax.Array) else np.isfinite(x)
         bad = np.flatnonzero(~np.asarray(finite.all(axis=1)))

@@ -123,7 +123,7 @@ class NewtonCholesky(DescentMethod):
 
     def check(self, problem):
         super().check(problem)
-        if float(problem.penalty.strong_convexity) == 0:
+        if not np.any(problem.penalty.strong_convexity):
             _refuse_dependent_columns(problem)
 
     def step(self, problem, state):
@@ -136,8 +136,8 @@ class NewtonCholesky(DescentMethod):
 def _whole_hessian(problem: Problem, margins: jax.Array) -> jax.Array:
     """The Hessian of the objective, made positive definite for multinomial losses."""
     matrix = problem.hessian(margins)
-    size, outputs = problem.rows.shape[1], problem.loss.num_outputs
-    strength = jnp.full(size * (outputs or 1), problem.penalty.strong_convexity, matrix.dtype)
+    outputs = problem.loss.num_outputs
+    strength = jnp.full_like(problem.init().w, problem.penalty.strong_convexity).ravel()
     matrix = matrix + jnp.diag(jnp.pad(strength, (0, len(matrix) - len(strength))))
     if outputs is None:
         return matrix

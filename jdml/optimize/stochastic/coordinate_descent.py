@@ -121,7 +121,8 @@ def on_gram(problem: Problem, state: CoordinateDescentState, drawn: jax.Array) -
     def move(carry, j):
         v, slopes = carry
         before_prox = v[j] - slopes[j] / bounds[j]
-        after = jnp.where(j < d, problem.penalty.prox(before_prox, 1 / bounds[j]), before_prox)
+        penalty = problem.penalty.of_weight(jnp.minimum(j, d - 1))
+        after = jnp.where(j < d, penalty.prox(before_prox, 1 / bounds[j]), before_prox)
         return (v.at[j].set(after), slopes + (after - v[j]) * curvature[j]), None
 
     slopes = jnp.matmul(curvature, flat, precision="highest") - linear_term
@@ -147,7 +148,7 @@ def by_columns(
     def weight(j, params, margins):
         slope = columns.dot_of(j, slopes, margins, problem.y, scale)
         before = params.w[j]
-        after = problem.penalty.prox(before - slope / bounds[j], 1 / bounds[j])
+        after = problem.penalty.of_weight(j).prox(before - slope / bounds[j], 1 / bounds[j])
         margins = columns.add(margins, j, after - before)
         if state.means is not None:
             offset = state.means[j] * (after - before)
@@ -222,7 +223,7 @@ def _epoch(loss, columns, y, scale, bounds, means, penalty, params, products, dr
         is_weight, bound = j < d, element(bounds, j)
         slope = jax.lax.cond(is_weight, of_weight, of_shift, products) if b else of_weight(products)
         before = element(w, weight_index)
-        change = penalty.prox(before - slope / bound, 1 / bound) - before
+        change = penalty.of_weight(weight_index).prox(before - slope / bound, 1 / bound) - before
 
         def update(w, products):
             return put(w, weight_index, before + change), columns.add(

@@ -80,7 +80,8 @@ class QuasiNewton(MiniBatchMethod):
         flat, _ = ravel_pytree(params)
         empty = jnp.zeros((self.memory, flat.size), flat.dtype)
         zero = jnp.zeros((), jnp.int32)
-        curvature = batch_curvature(problem, self.batch_size) + problem.penalty.strong_convexity
+        penalty_curvature = jnp.max(jnp.asarray(problem.penalty.strong_convexity))
+        curvature = batch_curvature(problem, self.batch_size) + penalty_curvature
         return QuasiNewtonState(
             params, flat, empty, empty, zero, zero, 1 / curvature, jax.random.key(0)
         )

@@ -29,6 +29,17 @@ def call(penalty, method, *args):
     return getattr(penalty, method)(*args)
 
 
+def test_a_rescaled_penalty_has_one_strength_per_weight():
+    penalty = elastic_net(0.3, 0.5)
+    w = POINTS[0]
+    scales = np.logspace(-2, 3, 6)
+    rescaled = penalty.rescaled(scales)
+    np.testing.assert_allclose(call(rescaled, "value", scales * w), call(penalty, "value", w))
+    assert call(rescaled, "of_weight", 5).l2 == pytest.approx(0.5e-6)
+    with pytest.raises(ValueError, match="box cannot be rescaled"):
+        box(0, 1).rescaled(scales)
+
+
 def name(penalty):
     return penalty.name
 
