@@ -16,7 +16,7 @@ from typing import Any, Protocol
 import jax
 import numpy as np
 
-from jdml.sharding.multihost.arrays import aligned_zeros
+from jdml.runtime.aligned_arrays import aligned_zeros
 from jdml.weight_files.blocks import Index, common_part, covering_blocks
 from jdml.weight_files.tensor_layout import Stored, sizes_of
 

@@ -19,6 +19,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from jdml.runtime import bounded_json, storage
+from jdml.runtime.aligned_arrays import aligned_empty
 from jdml.runtime.printable import printable
 from jdml.weight_files import sub_byte
 
@@ -46,7 +47,6 @@ RARE_DTYPES: dict[str, Any] = {
 DTYPES |= RARE_DTYPES
 _NAMES = {np.dtype(dtype): name for name, dtype in DTYPES.items()}
 _MAX_DIMS = 64  # of a NumPy array
-_ALIGNMENT = 64  # bytes
 _RUN = 4096  # bytes; for shorter runs it is faster to read the data in between as well
 _BLOCK = 16 * 2**20  # bytes that are read at a time for short runs, and written at a time
 
@@ -192,7 +192,7 @@ def read_slice(
       index: a slice with start and stop for each dim of ``shape``.
     """
     dtype = np.dtype(DTYPES[entry.dtype])
-    out = _aligned_empty(tuple(part.stop - part.start for part in index), dtype)
+    out = aligned_empty(tuple(part.stop - part.start for part in index), dtype)
     if not out.size:
         return out
     # Find the longest contiguous runs of elements: a run spans the trailing dims that are read
@@ -211,12 +211,6 @@ def read_slice(
         offset = first + sum(n * stride for n, stride in zip(run_index, strides, strict=False))
         _fill(file, entry.start + offset * dtype.itemsize, flat[row])
     return out
-
-
-def _aligned_empty(shape: tuple[int, ...], dtype: np.dtype) -> np.ndarray:
-    """Like ``np.empty``, but aligned so that JAX's CPU devices can use the array without a copy."""
-    raw = np.empty(math.prod(shape) * dtype.itemsize + _ALIGNMENT, np.uint8)
-    return np.ndarray(shape, dtype, raw, offset=-raw.ctypes.data % _ALIGNMENT)
 
 
 def _from_blocks(

@@ -5,8 +5,8 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 
+from jdml.runtime.aligned_arrays import aligned_zeros
 from jdml.sharding import Rules, constrain, make_mesh, shard
-from jdml.sharding.multihost.arrays import aligned_zeros
 from jdml.train import make_evaluate, make_predict
 
 ROWS = np.arange(19, dtype=np.float32) ** 2

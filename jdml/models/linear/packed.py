@@ -21,7 +21,7 @@ import jax.numpy as jnp
 import numpy as np
 import scipy.sparse
 
-from jdml.sharding.multihost.arrays import aligned_zeros
+from jdml.runtime.aligned_arrays import aligned_zeros
 
 Elementwise = Callable[[jax.Array], jax.Array]
 

@@ -6,7 +6,6 @@ devices of other processes.
 """
 
 import functools
-import math
 import zlib
 from collections.abc import Callable
 from typing import Any
@@ -317,14 +316,6 @@ def _make_global_array(path: str, leaf: Any, mesh: Mesh, spec: PartitionSpec) ->
         if order := next(filter(None, orders), None):
             known_orders.add(result, order)
     return result
-
-
-def aligned_zeros(shape: tuple[int, ...], dtype: Any) -> np.ndarray:
-    """Returns zeros aligned to 64 bytes, so that JAX's CPU devices can use them without a copy."""
-    size = np.dtype(dtype).itemsize * math.prod(shape)
-    raw = np.zeros(size + 64, np.uint8)
-    start = -raw.ctypes.data % 64  # bytes up to the next aligned address
-    return raw[start : start + size].view(dtype).reshape(shape)
 
 
 def is_deleted(x: Any) -> bool:

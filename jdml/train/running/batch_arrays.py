@@ -9,13 +9,11 @@ import jax.numpy as jnp
 import numpy as np
 
 from jdml._typing import PyTree
+from jdml.runtime.aligned_arrays import aligned_empty
 from jdml.runtime.warn import warn
 from jdml.runtime.warning_categories import NoEffectWarning
 from jdml.sharding.paths import path_str
 from jdml.train.running.wide_integers import IntegersBeyond32Bits, hide_wide_integers
-
-_ALIGNMENT = 64
-"""On CPU, JAX makes an extra copy of a host array unless its address is a multiple of this."""
 
 
 def copy_buffers(batch: PyTree) -> PyTree:
@@ -29,8 +27,7 @@ def copy_buffers(batch: PyTree) -> PyTree:
 def _aligned_copy(x: np.ndarray) -> np.ndarray:
     if x.dtype.hasobject:  # raw memory cannot hold references
         return np.array(x)
-    memory = np.empty(x.nbytes + _ALIGNMENT, np.uint8)
-    copy = np.ndarray(x.shape, x.dtype, memory.data, offset=-memory.ctypes.data % _ALIGNMENT)
+    copy = aligned_empty(x.shape, x.dtype)
     copy[...] = x
     return copy
 

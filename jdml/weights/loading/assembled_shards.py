@@ -14,7 +14,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax.sharding import NamedSharding, PartitionSpec
 
-from jdml.sharding.multihost.arrays import aligned_zeros
+from jdml.runtime.aligned_arrays import aligned_zeros
 from jdml.weight_files.blocks import Index
 from jdml.weight_files.read_shards import Bounds, get_local_shards, read_into
 from jdml.weight_files.scales import ReadSlice, Shape
