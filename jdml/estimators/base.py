@@ -98,7 +98,9 @@ class LinearEstimator(BaseEstimator):
             self, X, accept_sparse="csr", dtype=DTYPES, ensure_all_finite=False, reset=False
         )
         check_finite(X)  # its message names the rows, unlike scikit-learn's
-        return np.asarray(X @ self.coef_.T) + self.intercept_
+        # The intercept may cancel a large term, such as a timestamp's, which float32 would round.
+        margins = np.asarray(X @ self.coef_.T.astype(np.float64)) + self.intercept_
+        return margins.astype(np.result_type(X.dtype, self.coef_.dtype), copy=False)
 
     def _fit(
         self,
@@ -213,7 +215,7 @@ class LinearEstimator(BaseEstimator):
                 f"{type(self).__name__}: {method.name} stopped after {solution.num_steps} steps "
                 f"with a {method.certificate} of {solution.certificate:.2e}; expected at most "
                 f"{tol:.2e}. Increase max_iter or tol, standardize the columns of X, or use "
-                "another solver.",
+                "another solver, such as 'proximal' for an l1 penalty on correlated columns.",
                 ConvergenceWarning,
                 stacklevel=4,
             )

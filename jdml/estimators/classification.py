@@ -57,7 +57,7 @@ class LinearClassifier(ClassifierMixin, LinearEstimator):
         return X, class_ids, weight
 
     def _keep(self, w: np.ndarray, b: np.ndarray) -> Self:
-        self.coef_, self.intercept_ = w, b.astype(w.dtype)
+        self.coef_, self.intercept_ = w, b
         return self
 
     def decision_function(self, X: Any) -> np.ndarray:

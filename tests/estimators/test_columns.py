@@ -133,7 +133,6 @@ def assert_reaches_minimum(case, data, layout, dtype, weight, **options):
     model.fit(layout(x.astype(dtype)), y, sample_weight=weight)
     w = np.atleast_2d(model.coef_).T.astype(np.float64)
     ours = objective(case, x, y, weight, w, model.intercept_)
-    # The dtype of the intercept, which offsets the timestamp's mean, limits float32.
     rel = 1e-5 if dtype == np.float32 else 1e-7
     assert ours == pytest.approx(find_minimum(case, x, y, weight, model.fit_intercept), rel=rel)
 
@@ -207,3 +206,18 @@ def test_a_few_units_in_the_last_place_are_data_and_one_is_rounding():
     x = np.array([[2**24, 2**24], [2**24 + 2, 2**24 + 8]], np.float32)
     centered, _ = columns.center(x, np.ones(2))
     assert centered.tolist() == [[0, -4], [0, 4]]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("layout", LAYOUTS.values(), ids=LAYOUTS)
+def test_float32_predicts_from_the_timestamps_of_one_hour(layout):
+    random = np.random.default_rng(0)
+    stamps = (1.7e9 + random.uniform(0, 3600, (NUM_ROWS, 1))).astype(np.float32)
+    hours = (stamps.astype(np.float64) - 1.7e9) / 3600
+    y = hours[:, 0] + random.normal(0, 0.3, NUM_ROWS)
+    predictions = Ridge().fit(layout(stamps), y).predict(layout(stamps))
+    assert predictions.dtype == np.float32
+    np.testing.assert_allclose(predictions, Ridge(0).fit(hours, y).predict(hours), atol=1e-4)
+    classifier = LogisticRegression().fit(layout(stamps), y > 0.5)
+    expected = LogisticRegression(C=1e9).fit(hours, y > 0.5).predict_proba(hours)
+    np.testing.assert_allclose(classifier.predict_proba(layout(stamps)), expected, atol=1e-3)
