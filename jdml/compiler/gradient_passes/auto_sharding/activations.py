@@ -46,6 +46,9 @@ from jdml.sharding.constrain import remove_spec_axes
 _CONTRACTIONS_PER_CONSTRAINT = 4
 """A model counts as annotated if it has at least one constraint per this many matmuls."""
 
+_TABLE_BYTES_PER_ENTRY_BYTE = 4
+"""Below this ratio, gathering a histogram's entries saves too little to repeat the counting."""
+
 ArrayConstraints = dict[GraphArray, list[P]]
 """A chain of specs for each array of an operation.
 
@@ -168,6 +171,22 @@ class ActivationConstraints:
             return {}
         get_layout = self.placement.get_default_layout
         return {array: self._make_specs(array, get_layout(array)) for array in (vector, rows)}
+
+    def for_histogram(self, node: GraphNode) -> ArrayConstraints:
+        """Gathers the few entries that a ``scatter-add`` counts, as for a confusion matrix.
+
+        XLA would otherwise count on each device, and all-reduce the whole table.
+        """
+        table, *entries = node.operands
+        has_batch_dim = self.dim_groups.has_batch_dim
+        if has_batch_dim(table) or self.placement.is_weight_like(table):
+            return {}
+        if _TABLE_BYTES_PER_ENTRY_BYTE * sum(x.num_bytes for x in entries) > table.num_bytes:
+            return {}
+        return {
+            array: self._make_specs(array, self.get_default_layout(array), {})
+            for array in filter(has_batch_dim, entries)
+        }
 
     def for_loop(self, loop: ScanOp, body: GraphScope) -> ArrayConstraints:
         """Returns constraints that reshard a scan's loop-invariant weights once, outside of it."""

@@ -47,7 +47,8 @@ class ConstraintInserter:
         self._mesh = mesh
         self._template = functools.cache(functools.partial(trace_constraint, mesh))
         nodes = specs.placement.graph.nodes
-        self._nodes = {id(x.equations[-1]): x for x in nodes if x.name in ("reshape", "add")}
+        names = ("reshape", "add", "scatter-add")
+        self._nodes = {id(x.equations[-1]): x for x in nodes if x.name in names}
         self._exchanging_nodes = {id(x.equations[-1]): x for x in specs.exchanging_nodes}
 
     def rewrite(self, jaxpr: Jaxpr, scope: GraphScope) -> Jaxpr:
@@ -116,6 +117,8 @@ class ConstraintInserter:
             specs = specs or self._constraints.for_reshape(node.operands[0], node.results[0])
         elif node.name == "add":
             specs = self._sequence_parallelism.for_add(node)
+        elif node.name == "scatter-add":
+            specs = specs or self._constraints.for_histogram(node)
         return dict(enumerate(node.operands)), node.results, specs
 
 

@@ -11,6 +11,7 @@ import pytest
 from flax import nnx
 from jax.sharding import PartitionSpec as P
 
+import jdml
 from benchmarks.zoo import ZOO, Model
 from benchmarks.zoo.measure import lower
 from jdml import sharding
@@ -332,6 +333,33 @@ def test_scales_that_are_reshaped_into_six_rows_stay_sharded_by_example(capfd):
     init_state, step = make_step(loss_fn, optax.sgd(0.1), mesh, None, specs, batch_axes=("fsdp",))
     step.lower(init_state.abstract(params), batch).compile()
     assert_no_full_rematerialization(capfd.readouterr().err)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("entry", ["Trainer", "jit"])
+def test_a_confusion_matrix_is_counted_from_the_gathered_labels(entry):
+    def loss_fn(w, batch):
+        x, labels = batch
+        logits = x @ w
+        counts = jnp.zeros((500, 500), int).at[labels, logits.argmax(1)].add(1)
+        return optax.softmax_cross_entropy_with_integer_labels(logits, labels).mean(), {"n": counts}
+
+    def step(w, batch):
+        gradient, metrics = jdml.grad(loss_fn, has_aux=True)(w, batch)
+        return w - gradient, metrics
+
+    random = np.random.default_rng(0)
+    w = random.standard_normal((4, 500), "f")
+    batch = random.standard_normal((32, 4), "f"), random.integers(0, 500, 32)
+    mesh = make_mesh({"data": 8})
+    if entry == "Trainer":
+        trainer = jdml.Trainer(w, loss_fn, optax.sgd(1.0), batch, mesh=mesh)
+        lowered, metrics = trainer.lower(), trainer.step(batch)
+    else:
+        jitted = jdml.jit(step, mesh)
+        lowered, (_, metrics) = jitted.lower(w, batch), jitted(w, batch)
+    np.testing.assert_array_equal(metrics["n"], loss_fn(w, batch)[1]["n"])
+    assert sum(x.sent_bytes for x in collectives(lowered.compile(), mesh)) < 3 * w.nbytes
 
 
 @pytest.mark.slow
