@@ -5,8 +5,9 @@ infers its result types. They are known if the operands have kept their types, o
 equation has been bound in that trace.
 """
 
+import contextlib
 import weakref
-from collections.abc import Callable, Hashable, Sequence
+from collections.abc import Callable, Hashable, Iterator, Sequence
 from typing import Any
 
 import jax
@@ -23,6 +24,21 @@ def is_staging() -> bool:
     from jax._src import core
 
     return type(core.trace_ctx.trace).__name__ == "DynamicJaxprTrace"
+
+
+@contextlib.contextmanager
+def unstaging_on_error() -> Iterator[None]:
+    """Removes the equations of a block that raises from the current trace, if that is staging."""
+    from jax._src import core
+
+    trace: Any = core.trace_ctx.trace
+    equations = trace.frame.tracing_eqns if is_staging() else []
+    start = len(equations)
+    try:
+        yield
+    except Exception:
+        del equations[start:]
+        raise
 
 
 def make_copier() -> Callable[[JaxprEqn, Sequence[Any]], list[Any] | None]:

@@ -24,6 +24,7 @@ from jax.sharding import PartitionSpec as P
 from jdml._internals.axes import binding_axes, get_bound_axes, get_vmapped_mesh_axes
 from jdml._internals.errors import Failure, is_of_unbound_axis, missing_mesh_axis
 from jdml._internals.meshes import MeshContext
+from jdml._internals.staging import unstaging_on_error
 from jdml._typing import PyTree
 from jdml.sharding.constrain import call_in_mesh, remove_spec_axes, renaming_rules
 from jdml.sharding.trees.divisibility import count_shards, entry_to_axes
@@ -116,7 +117,8 @@ class UserMeshTracer:
         may_read_types = bool(self._explicit_axes and args)
         if not self._needs_replay and not may_read_types:
             try:
-                return function(*args) if mesh is None else call_in_mesh(function, mesh, *args)
+                with unstaging_on_error():  # The next attempt repeats what this one has traced.
+                    return function(*args) if mesh is None else call_in_mesh(function, mesh, *args)
             except Exception as error:  # JAX's errors about meshes have no common class.
                 if _matches(error, *_WRONG_MESH, Failure.NEEDS_EXPLICIT_AXES):
                     if self.user is None:
@@ -238,7 +240,7 @@ class UserMeshTracer:
                 problem = f"names the axis {axis!r}, but the mesh is {dict(self.user.mesh.shape)}"
         return MeshMismatchError(
             f"{self._caller}: the code at {locate_error(error)} {problem}. Pass the model's own "
-            "Mesh as mesh=."
+            "Mesh as mesh=, or the sizes of its axes."
         )
 
 

@@ -162,6 +162,15 @@ def test_each_fit_trains_and_validates_the_present_loss(tmp_path, capsys):
 
 
 @pytest.mark.slow
+def test_a_loss_that_needs_the_mesh_has_not_changed(tmp_path, capsys):
+    def loss_fn(w, x):
+        return jnp.mean(jax.lax.with_sharding_constraint(w - x, jax.P("data")) ** 2)
+
+    jdml.Trainer(X[0], loss_fn, optax.sgd(0.1), X, mesh={"data": 2}).fit([X], tmp_path, 1)
+    assert "traced and compiled again" not in capsys.readouterr().out
+
+
+@pytest.mark.slow
 def test_a_number_that_only_the_validation_would_see_gets_a_warning(tmp_path):
     scale = [1.0]
 
