@@ -135,7 +135,7 @@ class Evaluator:
     ) -> None:
         self._program, self._prefix, self._read = program, prefix, read
 
-    def __call__(self, params: PyTree, batches: Iterable[PyTree]) -> dict[str, float]:
+    def __call__(self, params: PyTree, batches: Iterable[PyTree]) -> dict[str, Any]:
         totals = MetricTotals()
         copies: list[PyTree] = []
         source = self._read(batches)

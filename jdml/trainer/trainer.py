@@ -282,6 +282,11 @@ class Trainer:
         **unknown: Never,
     ) -> None:
         keywords = TrainerOptions.__dataclass_fields__.keys() - {"kept_workers"}
+        if "codec" in unknown:
+            raise TypeError(
+                "Trainer() takes a codec in its optimizer, as in "
+                "optax.chain(jdml.aggregate.mean_gradients('data', codec), optimizer)."
+            )
         check_keywords("Trainer", unknown, keywords)
         options = TrainerOptions(
             key=key,
@@ -625,11 +630,12 @@ class Trainer:
         return weights
 
     @_on_final_mesh
-    def evaluate(self, batches: Any) -> dict[str, float]:
+    def evaluate(self, batches: Any) -> dict[str, Any]:
         """Returns the loss and metrics of all examples together, in evaluation mode.
 
         Masked means, functions of means, maxima and counts do not depend on the batch sizes. A loss
-        that is a plain sum or compares a batch's examples is the mean over the batches.
+        that is a plain sum or compares a batch's examples is the mean over the batches. A scalar is
+        returned as a float, and any other metric as nested lists of floats.
 
         Args:
           batches: One batch, or a list or a loader of batches of any sizes.

@@ -62,6 +62,7 @@ WRONG = {
     "to train only adapters": lambda: make(LINEAR, frozen=nnx.LoRAParam),
     "w is complex": lambda: with_model({"w": np.ones(2, np.complex64)}),
     "zero=4": lambda: make(LINEAR, zero=4),
+    "takes a codec in its optimizer": lambda: make(LINEAR, codec="int8"),
     "ema=1": lambda: make(LINEAR, ema=1),
     "the model has norm/mean": lambda: make(programs.NNX, privacy=Privacy(1, 1, 8)),
     "not a positive multiple of 24": lambda: make(LINEAR, mesh={"data": 8}, accumulate=3),

@@ -25,8 +25,8 @@ from jdml.train.running.settings import HookResult, StepHook
 from jdml.train.step.consensus import mean_over_dim_0
 
 HOOK_MESSAGE = (
-    "between= gets the means over the workers, so they wait for each other in every step; with "
-    "local_steps=True it gets each worker's own metrics"
+    "but between= gets the means over the workers, so this fit makes them wait for each other in "
+    "every step; with local_steps=True it gets each worker's own metrics"
 )
 
 

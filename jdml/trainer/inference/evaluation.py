@@ -44,7 +44,7 @@ class Evaluation:
             "evaluate", self._evaluate_batch, context, self._task.sample_dims
         )
 
-    def __call__(self, weights: Weights, batches: Any) -> dict[str, float]:
+    def __call__(self, weights: Weights, batches: Any) -> dict[str, Any]:
         """Returns the loss and metrics of all examples of one batch or of many."""
         return self.run("evaluate", weights, as_batches("evaluate", self._task, batches))
 
@@ -55,7 +55,7 @@ class Evaluation:
         batches: Iterable[PyTree],
         prefix: str = "",
         max_batches: float = math.inf,
-    ) -> dict[str, float]:
+    ) -> dict[str, Any]:
         """Returns the metrics. The same state always draws the same random numbers."""
 
         def read(batches: Iterable[Any]) -> Iterator[PyTree]:
@@ -131,7 +131,7 @@ class ValidationSet:
     evaluation: Evaluation
     batches: Iterable[PyTree]
 
-    def __call__(self, weights: Weights, prefix: str) -> dict[str, float]:
+    def __call__(self, weights: Weights, prefix: str) -> dict[str, Any]:
         limit = finite_batches.MAX_VALIDATION_BATCHES
         return self.evaluation.run(_VALIDATION, weights, self.batches, prefix, limit)
 
