@@ -44,6 +44,7 @@ def test_the_products_of_a_layer_do_not_wait_for_the_update_of_the_previous_one(
 
 @pytest.mark.slow
 def test_scanned_layers_hardly_wait_for_their_all_reduces():
+    """Without recomputation, XLA's schedule still waits for two thirds of their time."""
     trainer = jdml.Trainer(
         lambda: Llama(8, "scan", LlamaShape(vocabulary=1024)),
         cross_entropy,
@@ -51,6 +52,7 @@ def test_scanned_layers_hardly_wait_for_their_all_reduces():
         dict.fromkeys(("inputs", "targets"), jax.ShapeDtypeStruct((32, 4096), "int32")),
         mesh={"data": 4, "fsdp": 8},
         devices=gpu_devices("h100", 32),
+        remat="full",
     )
     compiled = compile_quickly(trainer.lower())
     assert describe_scan_overlap(compiled, trainer.mesh).endswith("overlap with matmuls")
@@ -61,14 +63,19 @@ def test_scanned_layers_hardly_wait_for_their_all_reduces():
 
 
 @pytest.mark.slow
-def test_most_reduce_scatters_of_a_layer_have_a_product_beside_them():
+def test_jdmls_options_put_products_beside_the_reduce_scatters_of_a_layer():
     sizes = {"embed_dim": 2048, "num_heads": 16, "head_dim": 128, "mlp_dim": 8192, "num_layers": 4}
     lowered, mesh = decoder_step(Layout(fsdp=8), seq=2048, remat="full", **sizes)
-    found = overlap(compile_quickly(lowered, **overlap_options(mesh)), mesh)
-    found = [x for x in found if x.collective.kind == "reduce-scatter" and x.collective.loops]
-    behind = sum(x.collective.sent_bytes for x in found if x.flops)
-    # The gradient of the layer's last product has nothing left beside it.
-    assert behind > 0.5 * sum(x.collective.sent_bytes for x in found)
+
+    def overlapped_share(options):
+        found = overlap(compile_quickly(lowered, **options), mesh)
+        found = [x for x in found if x.collective.kind == "reduce-scatter" and x.collective.loops]
+        behind = sum(x.collective.sent_bytes for x in found if x.flops)
+        return behind / sum(x.collective.sent_bytes for x in found)
+
+    assert overlapped_share({}) == 0
+    # XLA schedules two of the MLP's three gradients last, where nothing is left beside them.
+    assert overlapped_share(overlap_options(mesh)) > 0.4
 
 
 @pytest.mark.slow
