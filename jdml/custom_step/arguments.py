@@ -21,6 +21,7 @@ from jax.sharding import PartitionSpec as P
 from jdml._internals.debugging import get_function_name, is_about_traced_argument, report_as
 from jdml._typing import PyTree
 from jdml.compiler.analysis.shard_statistics import find_shard_statistic
+from jdml.compiler.loss_passes.calls import try_rewrite
 from jdml.custom_step.eager_sharding import restoring_eager_metadata
 from jdml.custom_step.gradient_call import recording
 from jdml.custom_step.options import CALLER, JitOptions
@@ -250,7 +251,7 @@ class FlatStep:
                 )
             raise
         if not axes:
-            jaxpr = forward_unchanged(jaxpr)
+            jaxpr = try_rewrite(forward_unchanged, jaxpr, "tell the weights from the changed state")
         pinned = {}
         if self._pins:
             user = self.tracer.user

@@ -19,7 +19,6 @@ from jdml.tracing.interpret import (
     is_plain_call,
     use_source_info,
 )
-from jdml.tracing.optional import try_rewrite
 from jdml.tracing.primitives import (
     GRADIENT_CALL,
     OpKind,
@@ -38,10 +37,6 @@ def forward_unchanged(jaxpr: Jaxpr) -> Jaxpr:
     equations = list(walk_equations(jaxpr))
     if not any(map(_hides_unchanged, equations)) or any(map(_is_for_gradient, equations)):
         return jaxpr
-    return try_rewrite(_inline_checkpoints, jaxpr, "tell the weights from the changed state")
-
-
-def _inline_checkpoints(jaxpr: Jaxpr) -> Jaxpr:
     return jax.make_jaxpr(functools.partial(_evaluate, jaxpr))(*jaxpr.in_avals)
 
 

@@ -15,9 +15,10 @@ from flax import nnx
 from jax.extend.core import Jaxpr, Var
 
 from jdml._typing import PyTree
+from jdml.runtime.warn import warn_once_per_job
+from jdml.runtime.warning_categories import PerformanceWarning
 from jdml.tracing.call import trace_call
 from jdml.tracing.interpret import evaluate
-from jdml.tracing.optional import try_rewrite
 
 
 def with_rewritten_jaxpr[Function: Callable[..., Any]](
@@ -71,8 +72,19 @@ def with_rewritten_jaxpr[Function: Callable[..., Any]](
 def with_optional_rewrite[Function: Callable[..., Any]](
     function: Function, rewrite: Callable[[Jaxpr], Jaxpr], benefit: str
 ) -> Function:
-    """Like :func:`with_rewritten_jaxpr`, for a rewrite that may fail; see ``try_rewrite``."""
+    """Like :func:`with_rewritten_jaxpr`, for a rewrite that only saves time, and so may fail."""
     return with_rewritten_jaxpr(function, lambda jaxpr, _: try_rewrite(rewrite, jaxpr, benefit))
+
+
+def try_rewrite(rewrite: Callable[[Jaxpr], Jaxpr], jaxpr: Jaxpr, benefit: str) -> Jaxpr:
+    """Returns ``rewrite(jaxpr)``, or else ``jaxpr`` with the warning "jdml cannot {benefit}"."""
+    try:
+        return rewrite(jaxpr)
+    except Exception as error:
+        reason = str(error).partition("\n")[0]
+        message = f"jdml cannot {benefit}, so the step runs as written: {reason}"
+        warn_once_per_job(message, PerformanceWarning)
+        return jaxpr
 
 
 def _is_nnx_node(x: Any) -> bool:

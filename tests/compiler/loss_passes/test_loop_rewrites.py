@@ -1,7 +1,5 @@
 """The rewrites of loops without gradients change no value."""
 
-from unittest import mock
-
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -10,7 +8,6 @@ import pytest
 from jdml.compiler.loss_passes.in_place_scans import update_stacks_in_place
 from jdml.compiler.loss_passes.narrow_caches import narrow_caches
 from jdml.compiler.loss_passes.weight_work import WeightWork
-from jdml.runtime.warning_categories import PerformanceWarning
 from jdml.tracing.forwarding import forward_unchanged
 from jdml.tracing.walk import get_scan_counts, walk_bodies, walk_equations
 
@@ -177,7 +174,3 @@ def test_weights_that_pass_through_a_checkpoint_are_unchanged():
     forwarded = forward_unchanged(jaxpr)
     assert forwarded.outvars[1] is forwarded.invars[0]
     assert_equal(run(forwarded, KERNELS, X), run(jaxpr, KERNELS, X))
-
-    failing = mock.patch("jdml.tracing.forwarding.bind_while", side_effect=TypeError("unknown"))
-    with failing, pytest.warns(PerformanceWarning, match="runs as written: unknown"):
-        assert forward_unchanged(jaxpr) is jaxpr

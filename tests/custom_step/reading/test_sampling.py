@@ -339,6 +339,16 @@ def test_a_failure_leads_to_the_weights_in_place(broken, mesh, monkeypatch, caps
     assert "reads the weights in place" in capsys.readouterr().out
 
 
+def test_a_step_runs_if_its_checkpoints_cannot_be_inlined(monkeypatch):
+    def fail(jaxpr):
+        raise RuntimeError("unsupported")
+
+    monkeypatch.setattr("jdml.custom_step.arguments.forward_unchanged", fail)
+    with pytest.warns(PerformanceWarning, match="runs as written: unsupported"):
+        result = jdml.jit(jnp.matmul)(np.ones((8, 2), "f"), np.ones(2, "f"))
+    np.testing.assert_array_equal(result, np.full(8, 2))
+
+
 @pytest.mark.parametrize(
     "name", ["in_place_scans.update_stacks_in_place", "narrow_caches.narrow_caches"]
 )
