@@ -1,6 +1,6 @@
 """The time before XLA starts to compile a step, for layers of Llama 3 8B in a Python loop.
 
-    JAX_PLATFORMS=cpu python -m benchmarks.planning_time
+    python -m benchmarks.planning_time
 
 It needs JAX's CUDA plugin, but no GPU. Each contender runs in a new process. The clock covers the
 abstract state, the planning, and tracing and lowering the first program. ``nnx.jit`` shards
@@ -63,6 +63,7 @@ def lower(name: str, layers: int, devices: Any, batch: Any) -> None:
 
 def time_contender(name: str, layers: int, gpus: int, rows: int) -> float:
     """Returns the processor seconds until the first program for all GPUs is to be compiled."""
+    jax.config.update("jax_platforms", "cpu")
     tokens = jax.ShapeDtypeStruct((rows * gpus, LENGTH), "int32")
     devices = gpu_devices("h100", gpus)
 

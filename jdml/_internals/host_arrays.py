@@ -39,15 +39,16 @@ def put_host_values(values: Iterable[Any], shardings: Iterable[NamedSharding]) -
     placed = []
     with config.explicit_device_put_scope():  # for `jax.transfer_guard`
         for value, sharding in zip(values, shardings, strict=True):
-            if type(value) in _NUMBERS:
-                put = _make_put((), type(value), sharding, has_64_bits)
+            kind: type = type(value)
+            if kind in _NUMBERS:
+                put = _make_put((), kind, sharding, has_64_bits)
             else:
                 put = _make_put(value.shape, value.dtype, sharding, has_64_bits)
             placed.append(put(value))
     return placed
 
 
-@functools.lru_cache(maxsize=1024, typed=True)
+@functools.lru_cache(maxsize=1024, typed=True)  # A dtype equals the type that it stands for.
 def _make_put(
     shape: tuple[int, ...], kind: np.dtype | type, sharding: NamedSharding, has_64_bits: bool
 ) -> Callable[[Any], jax.Array]:
