@@ -140,3 +140,16 @@ def test_a_loss_that_cannot_be_planned_is_told_the_true_reason(loss_fn, reason):
     assert reason in " ".join(str(step.explain()).split())
     with pytest.raises(ValueError, match=reason):
         jdml.jit(jdml.grad(loss_fn), accumulate=2)(*arguments)
+
+
+@pytest.mark.quick("data")
+@pytest.mark.parametrize("axis", ["data", "fsdp"])
+def test_complex_weights_get_jaxs_gradients(axis):
+    def loss_fn(weights, x):
+        return jnp.mean(jnp.abs(x @ weights["real"] @ weights["complex"]))
+
+    real, imaginary = jax.random.normal(jax.random.key(0), (2, 4, 4))
+    weights = {"real": real, "complex": jax.lax.complex(real, imaginary)}
+    x = jnp.tile(imaginary, (2, 1))
+    gradients = jdml.jit(jdml.grad(loss_fn), {axis: 2})(weights, x)
+    assert_close(gradients, jax.jit(jax.grad(loss_fn))(weights, x))

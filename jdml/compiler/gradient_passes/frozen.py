@@ -15,13 +15,13 @@ from dataclasses import dataclass
 from typing import Any
 
 import jax
-import jax.numpy as jnp
 import optax
 
 from jdml._checks import abridged
 from jdml._typing import PyTree
 from jdml.sharding.paths import leaves_with_paths
 from jdml.sharding.trees.unmatched_patterns import suggest_nearest_names, warn_of_unmatched
+from jdml.tracing.walk import is_float
 
 FrozenSelector = str | Callable[[str], bool]
 """A regular expression that is searched for in a parameter's path (``"layers/mlp/up/kernel"``), or
@@ -102,22 +102,18 @@ def unwrap_lookahead(params: PyTree) -> PyTree:
 
 
 def filter_trainable(params: PyTree) -> PyTree:
-    """Returns the tree with None in place of every leaf that is not floating-point."""
+    """Returns the tree with None in place of every leaf of integers, booleans or keys."""
     return filter_like_trainable(params, params)
 
 
 def filter_like_trainable(tree: PyTree, params: PyTree) -> PyTree:
     """Returns ``tree`` (of specs or flags) with None wherever ``params`` has a non-float leaf."""
-    if all(_is_float(x) for x in jax.tree.leaves(params)):
+    if all(is_float(x) for x in jax.tree.leaves(params)):
         return tree
-    return jax.tree.map(lambda x, leaf: leaf if _is_float(x) else None, params, tree)
+    return jax.tree.map(lambda x, leaf: leaf if is_float(x) else None, params, tree)
 
 
 def merge_trainable(trained: PyTree, params: PyTree) -> PyTree:
     """Returns ``params`` with its floating-point leaves replaced by the leaves of ``trained``."""
     new = iter(jax.tree.leaves(trained))
-    return jax.tree.map(lambda x: next(new) if _is_float(x) else x, params)
-
-
-def _is_float(x: Any) -> bool:
-    return jnp.issubdtype(x.dtype, jnp.floating)
+    return jax.tree.map(lambda x: next(new) if is_float(x) else x, params)
