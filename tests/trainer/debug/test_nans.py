@@ -57,11 +57,11 @@ def where_trap_in_a_branch(x):
 
 def custom_derivative(x):
     def backward(x, g):
-        return (g / x,)
+        return (g / x,)  # culprit
 
     identity = jax.custom_vjp(lambda x: x)
     identity.defvjp(lambda x: (x, x), backward)
-    return identity(x)  # culprit
+    return identity(x)
 
 
 def in_a_mapped_loop(x):
