@@ -19,9 +19,10 @@ def logits(folder):
     import transformers
 
     config = transformers.AutoConfig.from_pretrained(folder)
-    model, report = getattr(transformers, config.architectures[0]).from_pretrained(
-        folder, dtype=torch.float32, attn_implementation="eager", output_loading_info=True
-    )
+    # On Python 3.14, a model of transformers 4 may take another class for its own configuration.
+    options = {"config": config, "dtype": torch.float32, "attn_implementation": "eager"}
+    model_class = getattr(transformers, config.architectures[0])
+    model, report = model_class.from_pretrained(folder, output_loading_info=True, **options)
     assert not any(report.values()), report
     with torch.no_grad():
         return model.eval()(input_ids=torch.tensor(TOKENS)).logits[0].tolist()

@@ -180,7 +180,8 @@ def test_gradients_and_the_export_equal_transformers(folder, tmp_path):
     torch, mesh = pytest.importorskip("torch"), devices(fsdp=2, model=2)
     model = load_pretrained(folder, mesh, RULES)
     save_pretrained(model, tmp_path / "out")
-    assert_close(logits_of(model, mesh, RULES), reference.logits(tmp_path / "out"))
+    # Both sides round in float32 here, which doubles the usual tolerance.
+    assert_close(logits_of(model, mesh, RULES), reference.logits(tmp_path / "out"), share=2e-5)
 
     peer, tokens = theirs(folder), torch.tensor(TOKENS)
     logits = peer(tokens[:, :-1]).logits
