@@ -23,6 +23,7 @@ from jdml.step.state.offload import HOST
 from jdml.train.running.live_state import LiveState
 from jdml.train.saving import residuals
 from jdml.train.saving.checkpointer import Checkpointer
+from jdml.train.saving.finite import has_invalid_values
 from jdml.train.saving.inputs import AbstractStepCounter
 from jdml.train.state import TrainState
 from jdml.train.step.make import TrainStep
@@ -31,8 +32,6 @@ IfNotFinite = Literal["stop", "back"]
 
 MAX_ROLLBACKS = 3
 """Maximum number of times that a run returns to the same checkpoint."""
-
-_CHECKED_AT_A_TIME = 2**18  # elements
 
 
 class NotFiniteError(ArithmeticError):
@@ -78,21 +77,6 @@ def _is_invalid_locally(path: str, x: jax.Array) -> bool:
     else:
         shards = [shard.data for shard in x.addressable_shards if shard.replica_id == 0]
     return any(has_invalid_values(np.asarray(shard), _is_param(path)) for shard in shards)
-
-
-def has_invalid_values(values: np.ndarray, is_param: bool) -> bool:
-    """Checks for a NaN, and in a parameter also for an infinity, with little extra memory."""
-    flat = values.ravel(order="K")
-    for start in range(0, flat.size, _CHECKED_AT_A_TIME):
-        part = flat[start : start + _CHECKED_AT_A_TIME]
-        if part.dtype in (jnp.bfloat16, jnp.float16):
-            # NumPy is slow in these dtypes. Without the sign, the bits of an infinity are a larger
-            # integer than those of any finite number, and those of a NaN are larger still.
-            part = (part.view(np.uint16) & 0x7FFF).max(keepdims=True).view(part.dtype)
-        is_valid = np.isfinite(part).all() if is_param else not np.isnan(part).any()
-        if not is_valid:
-            return True
-    return False
 
 
 @jax.jit

@@ -41,15 +41,15 @@ class BackgroundSaves:
         """Whether a save has started since the last ``close`` or failure."""
         return self._writer is not None
 
-    def start(self, arrays: dict[str, jax.Array], record: Json) -> None:
-        """Copies the arrays to the host, and starts to write them."""
+    def start(self, arrays: dict[str, jax.Array], record: Json, previous: Json) -> None:
+        """Copies the arrays to the host, and starts to write them after the run's ``previous``."""
         self._saving, self.has_failed = record["step"], False
         try:
             if self._writer is None:
                 self._retention = RetentionPolicy(self._folder)
                 self._writer = self._make_writer(self._retention)
             self._retention.follow(record)
-            self._writer.start_saving(record["step"], arrays, record)
+            self._writer.start_saving(record["step"], arrays, record, previous)
         except Exception as error:
             raise self._handle_failure(error) from None
         self.last_record = record

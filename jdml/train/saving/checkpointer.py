@@ -45,6 +45,7 @@ from jdml.train.saving import (
     arguments,
     contents,
     damage,
+    finite,
     leaves,
     method_records,
     reading,
@@ -120,8 +121,10 @@ class Checkpointer:
       may_change: Keys of ``config`` that are saved, but may differ when the run is resumed;
         nested ones as ``"model.remat"``.
       keep: Number of latest checkpoints to keep; 3 in a new folder. An older one is removed after
-        a newer one is complete, unless other files were put into its folder.
-      keep_every: Checkpoints whose step is a multiple of this number are kept too; 0 keeps none.
+        a newer one is complete, unless other files were put into its folder, or it is the last
+        one before an array got a NaN or an infinity.
+      keep_every: Checkpoints whose step is a multiple of this number are kept too, even after the
+        number changes; 0 keeps no further ones.
       best_metric: Name of a metric by which the best checkpoints are kept as well. If it is given,
         each ``save`` needs it.
       best_mode: Whether the smallest (``"min"``) or largest (``"max"``) value of the metric is
@@ -261,6 +264,10 @@ class Checkpointer:
         if not is_tracked or jax.tree.leaves((params, key, model_state)):
             self._inputs = ScriptInputs(step, params, key, model_state, digests)
 
+    def find_changed_inputs(self, metadata: record.Json) -> list[str]:
+        """Names the tracked inputs, such as the random key, that differ from a record's."""
+        return [] if self._inputs is None else self._inputs.find_changed(metadata)
+
     def check_room(self, state: PyTree) -> None:
         """Raises ``OSError`` if the disk lacks space for one checkpoint of ``state``.
 
@@ -345,8 +352,11 @@ class Checkpointer:
             )
         metadata = private_runs.before_save(self.folder, state, self.restored_record)
         metadata |= self._describe_state(step, state) | given.entries
-        metadata |= self._describe_retention(step, newest)
-        self._saves.start(given.arrays, metadata)
+        previous = self._read_previous_record(newest)
+        is_own = previous.get("step") == newest and self.ancestry.includes(previous)
+        metadata |= self._retention.to_record(previous)
+        metadata["first_step"] = retention.find_first_step(self.folder, step, previous, is_own)
+        self._saves.start(given.arrays, metadata, previous if is_own else {})
         self.ancestry.add(metadata)
         self.rewinding.held_step = step
         if wait:
@@ -591,6 +601,7 @@ class Checkpointer:
             self._restored_arrays.add(number, state)
             if chosen is None:
                 self._resumed_record = metadata
+                finite.report_non_finite(self.folder, metadata)
         if abstract_state is not None and train_step is None:
             for message in describe_kept_hyperparameters(state, target.initial_leaves):
                 say(message)
@@ -647,15 +658,12 @@ class Checkpointer:
             metadata |= worker_state.as_json()
         return metadata | copy.deepcopy(self.about_model)  # the record is written in the background
 
-    def _describe_retention(self, step: int, newest: int | None) -> record.Json:
-        """Returns the entries on retention of the record that follows the step ``newest``."""
-        previous = self.last_record
+    def _read_previous_record(self, newest: int | None) -> record.Json:
+        """Returns the record of the folder's step ``newest``, or ``{}`` if there is none."""
         # Another run may have saved to the folder at any time at which this one had no lock.
-        if not self._saves.is_open or previous.get("step") != newest:
-            previous = retention.read_newest(self.folder)
-        is_own = previous.get("step") == newest and self.ancestry.includes(previous)
-        first_step = retention.find_first_step(self.folder, step, previous, is_own)
-        return self._retention.to_record(previous) | {"first_step": first_step}
+        if self._saves.is_open and self.last_record.get("step") == newest:
+            return self.last_record
+        return retention.read_newest(self.folder)
 
     def _rewind_if_needed(self, step: int, given: contents.Contents) -> None:
         """Abandons the later checkpoints if the loop continues from an earlier one."""

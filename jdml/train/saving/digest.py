@@ -22,10 +22,12 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any, NamedTuple
 
 import jax
+import jax.numpy as jnp
 import numpy as np
 import numpy.typing as npt
 
 from jdml.runtime.messages import all_sum
+from jdml.train.saving.finite import has_invalid_values
 from jdml.train.saving.host_shards import HostArray, copy_to_host
 
 Words = npt.NDArray[np.uint64]
@@ -41,33 +43,40 @@ class CheckpointDigests(NamedTuple):
       digests: The digest of each array's first replica.
       upper_digests: The digests of the upper halves of 64-bit elements.
       unequal: The arrays whose replicas differ between processes.
+      non_finite: The arrays that hold a NaN or an infinity.
     """
 
     digests: dict[str, int]
     upper_digests: dict[str, int]
     unequal: list[str]
+    non_finite: list[str]
 
 
 def digest_checkpoint(
     arrays: Mapping[str, HostArray], add: Callable[[list[int]], list[int]] = all_sum
 ) -> CheckpointDigests:
-    """Hashes all local shards; ``add`` sums three numbers per array over the processes."""
+    """Hashes all local shards; ``add`` sums four numbers per array over the processes."""
     num_bytes = sum(shard.values.nbytes for x in arrays.values() for shard in x.shards)
     num_threads = min(num_bytes // _BYTES_PER_THREAD, _MAX_THREADS)
     with ThreadPoolExecutor(max(num_threads, 1), "jdml digest") as pool:
         terms = (pool.map if num_threads > 1 else map)(_get_local_terms, arrays.values())
         sums = add([x for of_array in terms for x in of_array])
-    digests, upper, mismatches = (dict(zip(arrays, sums[n::3], strict=True)) for n in range(3))
+    by_path = (dict(zip(arrays, sums[n::4], strict=True)) for n in range(4))
+    digests, upper, mismatches, non_finite_shards = by_path
     return CheckpointDigests(
         digests,
         {path: x for path, x in upper.items() if arrays[path].dtype.itemsize >= 8},
         [path for path, x in mismatches.items() if x],
+        [path for path, count in non_finite_shards.items() if count],
     )
 
 
-def _get_local_terms(x: HostArray) -> tuple[int, int, int]:
-    """Returns this process's terms of both digests, and of a sum that is 0 if replicas agree."""
-    total = upper_total = mismatch = 0
+def _get_local_terms(x: HostArray) -> tuple[int, int, int, int]:
+    """Returns this process's terms of four sums.
+
+    These are both digests, a sum that is 0 if the replicas agree, and the non-finite shards' count.
+    """
+    total = upper_total = mismatch = num_non_finite = 0
     for offset, values, processes in x.shards:
         digest, upper = digest_shard(values, offset), 0
         if x.dtype.itemsize >= 8:
@@ -78,7 +87,10 @@ def _get_local_terms(x: HostArray) -> tuple[int, int, int]:
         if processes[0] == jax.process_index():
             total, upper_total = total + digest, upper_total + upper
             mismatch -= len(processes) * mark
-    return total, upper_total, mismatch
+            num_non_finite += jnp.issubdtype(x.dtype, jnp.inexact) and has_invalid_values(
+                values, True
+            )
+    return total, upper_total, mismatch, num_non_finite
 
 
 def digest_arrays(arrays: Sequence[jax.Array]) -> list[int]:

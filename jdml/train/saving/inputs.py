@@ -11,6 +11,7 @@ The checkpoint's metadata therefore has an optional entry ``inputs``:
 - ``frozen_sketches``: its ``Sketch``, which tells other values from those that are rounded anew;
 - ``initial``: the digests of the initial trainable weights and model state, and of the function
   with which a Trainer created them;
+- ``key``: the digest of the random key that the script has passed;
 - ``settings``: the initial values of the hyperparameters and float scalars in the optimizer state;
 - ``per_worker``: the paths of the leaves that have a leading dim with one entry per worker;
 - ``results``: the paths of the subtrees in which distributed training methods store the model;
@@ -39,6 +40,7 @@ from jdml.train.saving.target import CreateLeaves
 
 _HYPERPARAMETER = "/hyperparams/"  # the field of optax.inject_hyperparams
 _SCHEDULE = "/hyperparams_states/"
+_INITIAL_TREES = {"params": "initial weights", "model_state": "initial model state"}
 
 
 class PreparedStep(Protocol):
@@ -146,6 +148,7 @@ class ScriptInputs:
             "frozen_sums": self._frozen_sums,
             "frozen_sketches": {path: list(x) for path, x in self._frozen_sketches.items()},
             "initial": self._initial,
+            "key": self._key,
             "settings": settings,
             "per_worker": [path for path, flag in leaves_with_paths(self.step.per_worker) if flag],
             "results": result_trees(self.step.methods),
@@ -206,21 +209,34 @@ class ScriptInputs:
 
     def describe_overridden_inputs(self, metadata: Json) -> list[str]:
         """Returns a message for each changed input that the checkpoint overrides."""
-        messages, before = [], _get_recorded_input(metadata, "initial")
-        for tree, what in (("params", "weights"), ("model_state", "model state")):
-            changed = [
-                path
-                for path, digest in self._initial.items()
-                if path.split("/")[0] == tree and before.get(path, digest) != digest
-            ]
-            if changed:
-                messages.append(
-                    f"the checkpoint overrides the initial {what}, changed since the last start in "
-                    f"{quoted(changed)}"
-                )
+        messages = [
+            f"the checkpoint overrides the {what}, changed since the last start in {quoted(paths)}"
+            for what, paths in self._find_changed_initial(metadata).items()
+        ]
         if self._key not in (None, metadata["digests"].get("key")):
             messages.append("the checkpoint's random key overrides the given one, which differs")
         return messages
+
+    def find_changed(self, metadata: Json) -> list[str]:
+        """Names the inputs that are neither the saved script's nor the checkpoint's own values."""
+        digests = metadata["digests"]
+        changed = [
+            what
+            for what, paths in self._find_changed_initial(metadata).items()
+            if any(self._initial[path] != digests.get(path) for path in paths)
+        ]
+        if self._key not in (None, digests.get("key"), metadata.get("inputs", {}).get("key")):
+            changed.append("random key")
+        return changed
+
+    def _find_changed_initial(self, metadata: Json) -> dict[str, list[str]]:
+        """Returns the paths of the initial weights and model state that the script has changed."""
+        before, changed = _get_recorded_input(metadata, "initial"), dict[str, list[str]]()
+        for path, digest in self._initial.items():
+            what = _INITIAL_TREES.get(path.split("/")[0])
+            if what and before.get(path, digest) != digest:
+                changed.setdefault(what, []).append(path)
+        return changed
 
     def compare_settings(
         self, metadata: Json, restored: Mapping[str, jax.Array], sources: Mapping[str, str]

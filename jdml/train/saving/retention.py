@@ -4,6 +4,9 @@ Each record has the run's settings, which later saves inherit, and its ``first_s
 A save continues the folder's run if the script has saved or restored the newest checkpoint.
 Otherwise it is the first step of a new run, which leaves all earlier steps alone.
 
+A run keeps its latest steps, its best ones, the last one before a NaN (``finite.py``), and its
+*milestones*: the multiples of the current ``keep_every``, or of the one in their own record.
+
 A save lists the folder once, and makes further requests only for the newest few steps and those
 that it removes.
 """
@@ -19,6 +22,7 @@ from jdml.runtime.storage import scheme_of
 from jdml.runtime.warn import log_once_per_job
 from jdml.train.saving import folder as folders
 from jdml.train.saving.best_step import describe_rule, get_default_mode, to_score
+from jdml.train.saving.finite import get_finite_steps
 from jdml.train.saving.reading import CheckpointRemoved, newest_record, read_record
 from jdml.train.saving.record import Json
 
@@ -87,6 +91,11 @@ def find_first_step(folder: Path, step: int, previous: Json, is_own: bool) -> in
     return step
 
 
+def _is_milestone(step: int, record: Json) -> bool:
+    keep_every = record.get("keep_every", 0)
+    return bool(keep_every and step % keep_every == 0)
+
+
 class RetentionPolicy:
     """Removes a folder's old steps, and caches what it has read of the others."""
 
@@ -108,12 +117,13 @@ class RetentionPolicy:
         self._protected.discard(newest)
         listed = folders.list_step_numbers(self.folder)
         steps = [step for step in listed if self._settings["first_step"] <= step <= newest]
-        kept = self._find_best(steps) | self._protected
-        keep_every = self._settings["keep_every"]
+        kept = self._find_best(steps) | get_finite_steps(self._settings) | self._protected
         for step in self._skip_latest(steps):
-            if step in kept or (keep_every and step % keep_every == 0):
+            if step in kept or _is_milestone(step, self._settings):
                 continue
-            if others := folders.foreign_files(self.folder, step):
+            if self._was_saved_as_milestone(step):
+                self._protected.add(step)
+            elif others := folders.foreign_files(self.folder, step):
                 self._protect(step, f"it holds {others[0]}")
             else:
                 folders.remove_step(self.folder, step)
@@ -127,6 +137,12 @@ class RetentionPolicy:
             if (scheme_of(self.folder) and count >= _CHECKED_IN_BUCKET) or path.exists():
                 count += 1
         return older
+
+    def _was_saved_as_milestone(self, step: int) -> bool:
+        try:
+            return _is_milestone(step, read_record(self.folder, step))
+        except CheckpointRemoved, FileNotFoundError, NotADirectoryError, ValueError:
+            return False  # Without its record, a checkpoint cannot be restored.
 
     def _protect(self, step: int, reason: str) -> None:
         self._protected.add(step)

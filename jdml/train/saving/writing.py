@@ -32,7 +32,7 @@ from jdml.runtime.storage import scheme_of
 from jdml.runtime.warn import log_once_per_job
 from jdml.runtime.watchdog import STEP_LIMITS, end_process, limit_from_environment
 from jdml.sharding.multihost.arrays import is_key
-from jdml.train.saving import host_shards
+from jdml.train.saving import finite, host_shards
 from jdml.train.saving.digest import digest_checkpoint
 from jdml.train.saving.folder import format_error, make_os_error
 from jdml.train.saving.host_shards import HostArray
@@ -61,6 +61,7 @@ class CheckpointWriter:
         seconds = max(seconds, ocp.options.AsyncOptions.timeout_secs)
         self._all_sum = functools.partial(all_sum_in_background, name=name, seconds=seconds)
         self._record: Json = {}
+        self._previous: Json = {}
         self._unequal: list[str] = []
         self._thread = ThreadPoolExecutor(1, "jdml save")
         self._finished: Future[None] | None = None
@@ -71,9 +72,14 @@ class CheckpointWriter:
         for logger in _LOGGERS:
             logging.getLogger(logger).addFilter(self._log_filter)
 
-    def start_saving(self, step: int, arrays: Mapping[str, jax.Array], record: Json) -> None:
-        """Copies the arrays to the host, and starts the save, which sets the record's digests."""
-        self._record = record
+    def start_saving(
+        self, step: int, arrays: Mapping[str, jax.Array], record: Json, previous: Json
+    ) -> None:
+        """Copies the arrays to the host, and starts the save, which sets the record's digests.
+
+        ``previous`` is the record of the run's previous checkpoint, or ``{}``.
+        """
+        self._record, self._previous = record, previous
         # Orbax rejects empty arrays, so they are recreated from the shapes in the record.
         state = ocp.args.PyTreeSave({path: x for path, x in arrays.items() if x.size})
         items = ocp.args.Composite(state=state, record=ocp.args.JsonSave(record))
@@ -101,7 +107,9 @@ class CheckpointWriter:
                 logging.getLogger(logger).removeFilter(self._log_filter)
 
     def _hash(self, arrays: Mapping[str, HostArray]) -> list[str]:
-        digests, upper_digests, self._unequal = digest_checkpoint(arrays, self._all_sum)
+        digests, upper_digests, self._unequal, non_finite = digest_checkpoint(arrays, self._all_sum)
+        if non_finite:
+            self._record["last_finite"] = finite.find_last_finite_steps(non_finite, self._previous)
         self._record["upper_digests"] = upper_digests
         self._record["digests"] = dict.fromkeys(self._record["leaves"], 0) | digests
         return self._unequal
@@ -112,6 +120,8 @@ class CheckpointWriter:
         except Exception as error:
             self._exit_unless_all_failed(error)
             raise
+        if finite.get_finite_steps(self._record) - finite.get_finite_steps(self._previous):
+            finite.report_non_finite(self._folder, self._record)
         if jax.process_index() == 0:
             try:
                 self._retention.remove_old_steps(step)

@@ -2,6 +2,7 @@
 
 import json
 
+import jax.numpy as jnp
 import numpy as np
 import pytest
 
@@ -37,7 +38,29 @@ def test_a_folder_remembers_what_it_keeps(tmp_path, options, kept):
     save_steps(resume(Checkpointer(tmp_path)), [6])
     assert opened_early.steps() == kept
     save_steps(resume(Checkpointer(tmp_path, keep=1, keep_every=0, keep_best=1)), [7])
-    assert opened_early.steps() == ([1, 7] if "best_metric" in options else [7])
+    milestones = [2, 4, 6] if "keep_every" in options else []
+    assert opened_early.steps() == ([1, 7] if "best_metric" in options else [*milestones, 7])
+
+
+@pytest.mark.parametrize("dtype", [np.float32, jnp.bfloat16, np.complex64])
+def test_the_last_step_before_a_nan_is_kept_until_the_run_is_finite_again(tmp_path, caplog, dtype):
+    def save(saver, step, weight):
+        state = {"w": np.full(2, weight, dtype), "lowest loss": np.float32(np.inf)}
+        saver.save(step, state, wait=True)
+
+    with Checkpointer(tmp_path, keep=1) as saver:
+        for step, weight in enumerate([0, 1, np.inf, np.nan]):
+            save(saver, step, weight)
+        assert saver.steps() == [1, 3]
+    assert caplog.text.count("after step 1 in") == 1
+    assert "lowest loss" not in caplog.text
+    with Checkpointer(tmp_path) as saver:
+        saver.restore({"w": np.zeros(2, dtype)})
+        assert caplog.text.count("after step 1 in") == 2
+        save(saver, 4, np.nan)
+        assert saver.steps() == [1, 4]
+        save(saver, 5, 0)
+        assert saver.steps() == [5]
 
 
 def test_a_rewound_run_has_its_latest_settings(tmp_path):
