@@ -61,7 +61,6 @@ from jdml.trainer.debug.verify import TrainerUnderTest
 from jdml.trainer.fit import stopped
 from jdml.trainer.fit.epochs import compute_run_length
 from jdml.trainer.fit.fit_run import FitRun
-from jdml.trainer.fit.input_scales import warn_about_input_scales
 from jdml.trainer.fit.loss_plot import plot_losses
 from jdml.trainer.fit.private_runs import check_enforce_budget
 from jdml.trainer.fit.request import FitRequest
@@ -436,26 +435,20 @@ class Trainer:
           job_info: The description of the job that an island writes to the shared store.
           plot: Whether ``loss.png`` is drawn.
           options: Options of :func:`jdml.train.run`, such as ``save_every``, ``eval_every``,
-            ``best="val_loss"``, ``keep_every``, ``restart_data``, ``skip_batches`` and
+            ``best="val_loss"``, ``keep_every``, ``restart_data``, ``if_finished`` and
             ``trackers``. To save memory, ``donate=True`` deletes the initial weights, even your own
             arrays, and keeps only the final weights. There is then no rollback after an error,
             and ``step`` and ``save`` need a ``restore`` afterwards.
 
         Returns:
           The run's result: ``rows`` is its log, and ``finished`` is False after a signal.
-
-        Warns:
-          NumericalWarning: the first batch's columns differ so much in scale that the codec of
-            ``mean_gradients`` loses gradients. :meth:`verify` finds other harm by a codec too.
         """
         self._state.check_not_fitting("fit")
         arguments.check_fit_arguments(options, validation, on_evaluation, patience, island)
         check_enforce_budget(enforce_budget, self._state.task.options.privacy)
         folder = absolute(arguments.as_folder("fit", folder))
         stopped.exit_if_other_run_stopped(folder, self._log)
-        data = self._reader.for_fit(
-            batches, lambda first: warn_about_input_scales(self._state.planner.current, first)
-        )
+        data = self._reader.for_fit(batches)
         length = compute_run_length(batches, num_steps, epochs, steps_per_epoch, self._log)
         options.setdefault("console", self._console)
         # After restore(other, step=N), the new folder inherits the settings of that other run.
@@ -666,6 +659,7 @@ class Trainer:
         self,
         path: str | os.PathLike[str],
         *,
+        dtype: jax.typing.DTypeLike | None = None,
         like: SourceLocation | None = None,
         rename: Rename | None = None,
         skip: NameSelector | None = None,
@@ -692,7 +686,7 @@ class Trainer:
         translation = TensorTranslation(
             rename, skip, transpose, reshape, missing_ok, "export", grow, stack, split
         )
-        options = ExportOptions(like, translation, new_names, drop, config)
+        options = ExportOptions(like, translation, new_names, drop, config, dtype)
         task = self._state.task
         params, state = task.model_loss.evaluation_weights(*self._state.weights())
         self._warn_of_weights("export")

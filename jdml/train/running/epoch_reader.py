@@ -1,5 +1,6 @@
 """Reads the user's iterable, the *source*, epoch after epoch. ``loaders`` saves its position."""
 
+import contextlib
 import copy
 import itertools
 import sys
@@ -13,6 +14,7 @@ from jdml.sharding.user_mesh.caller import call_in_callers_mesh
 from jdml.train.running import torch_order, used_iterators
 from jdml.train.running.batch_arrays import as_arrays, copy_buffers
 from jdml.train.running.batch_sizes import BatchSizes, drop_examples, get_sizes
+from jdml.train.running.random_states import RandomStates
 from jdml.train.running.shuffle_buffers import has_shuffle_buffer
 from jdml.train.running.source_epochs import SourceEpochs
 from jdml.train.running.sources import (
@@ -56,7 +58,7 @@ class EpochReader:
       sample_dims: The batch dimension of each leaf, as passed to ``make_step``.
       counts_epochs: Whether the run counts epochs, so that Grain is repeated too.
       sizes: The batch sizes so far.
-      expected_last: If set, the last batch that a resume skips must match this fingerprint.
+      random_states: The states of the generators from which the current epoch has started.
       use: For an iterator such as a generator, how far it has been read; otherwise None.
       saved_batch_sizes: The global batch sizes before a resume, if the checkpoint has them.
     """
@@ -69,7 +71,7 @@ class EpochReader:
         self.start, self.is_private = "", False
         self.sample_dims: PyTree = 0
         self.counts_epochs = False
-        self.expected_last: BatchFingerprint | None = None
+        self.random_states = RandomStates(source)
         self._epoch = 0
         self._num_in_epoch = 0  # batches read in this epoch
         self._num_to_skip = 0  # batches that a resumed source must still reread and discard
@@ -147,11 +149,11 @@ class EpochReader:
 
     def _first_of_next_epoch(self) -> PyTree | None:
         previous_counts = self._epoch, self._num_in_epoch, self._num_examples
-        previous_order = self._torch_order.record
+        previous_order = self._torch_order.record, self.random_states.record
         self.start_epoch(self._epoch + 1)
         if (batch := self._next_in_epoch()) is None:
             self._epoch, self._num_in_epoch, self._num_examples = previous_counts
-            self._torch_order.record = previous_order
+            self._torch_order.record, self.random_states.record = previous_order
         elif self._epoch == 1 and not self.counts_epochs:
             if self.epochs_read is None:  # otherwise the progress shows the epoch
                 self.notes.append("the batches have ended, and start again for each epoch")
@@ -191,9 +193,10 @@ class EpochReader:
         if self._epoch:
             self._source_epochs.set_epoch(self._epoch)
         self._torch_order.before_iter()
-        self._iterator = (
-            call_in_callers_mesh(iter, source) if isinstance(source, Iterable) else source
-        )
+        self._iterator = source
+        if isinstance(source, Iterable):
+            with contextlib.nullcontext() if is_list(source) else self.random_states.stage("iter"):
+                self._iterator = call_in_callers_mesh(iter, source)
         self._is_iterator_new = True
         # iter() may have rewound a source that is its own iterator, so load its state again.
         if self._iterator is source and self._restored_state is not None:
@@ -226,21 +229,18 @@ class EpochReader:
 
     def _read_next(self) -> PyTree | None:
         """Returns the source's next batch as arrays, or None at the end of its epoch."""
-        skipped = None
-        while self._num_to_skip:
-            skipped = self._fetch()
-            self._num_to_skip = 0 if skipped is None else self._num_to_skip - 1
-        expected, self.expected_last = self.expected_last, None
-        if expected is not None and skipped is not None:
-            self._check_last_skipped(skipped, expected)
+        self.skip_to_position()
         if self._peeked is not None:
             return self._fetch()
         return self.read(self._fetch())
 
-    def _check_last_skipped(self, batch: Any, expected: BatchFingerprint) -> None:
-        # One array suffices, because augmentation may share its random numbers with other code.
-        if self.first and not self.fingerprint(batch).shares_array_with(expected, self.first):
-            raise make_order_error(f"the {self.name}", f"batch {self._num_in_epoch}")
+    def skip_to_position(self) -> Any:
+        """Discards the batches before a restored position, and returns the last one, if any."""
+        skipped = None
+        while self._num_to_skip:
+            skipped = self._fetch()
+            self._num_to_skip = 0 if skipped is None else self._num_to_skip - 1
+        return skipped
 
     def _fetch(self) -> Any:
         """Returns the peeked batch, or else the iterator's next one as it is."""
@@ -254,11 +254,12 @@ class EpochReader:
         self._restored_state = None
         notes_order = self._is_iterator_new and self.kind == "plain"
         self._is_iterator_new = False
-        if notes_order:
-            self._torch_order.before_first_batch()
-        batch = call_in_callers_mesh(next, self._iterator, None)
-        if notes_order:
-            self._torch_order.after_first_batch()
+        if not notes_order:
+            return call_in_callers_mesh(next, self._iterator, None)
+        self._torch_order.before_first_batch()
+        with self.random_states.stage("next"):
+            batch = call_in_callers_mesh(next, self._iterator, None)
+        self._torch_order.after_first_batch()
         return batch
 
     def peek(self) -> PyTree | None:
@@ -269,12 +270,6 @@ class EpochReader:
             if self.use is not None:
                 self.use.unused = self._peeked.batch
         return self._peeked.batch
-
-    def ends_within(self, num_batches: int) -> bool:
-        """Reads the epoch from its start, to see whether it has at most this many batches."""
-        self._num_to_skip = num_batches
-        self._peeked = PeekedBatch(self._read_next(), None)
-        return self._peeked.batch is None
 
     def fingerprint(self, batch: Any) -> BatchFingerprint:
         """Returns the fingerprint of a batch, without checksums if training is private."""
@@ -308,13 +303,3 @@ class EpochReader:
         else:
             self.source.load_state_dict(copy.deepcopy(position))
             self._iterator = None
-
-
-def make_order_error(source_name: str, batch_name: str) -> ValueError:
-    """Returns the error for a source in which a resume cannot find the examples that are left."""
-    return ValueError(
-        f"fit: the run resumes within an epoch, but {batch_name} of {source_name} differs from "
-        "the saved run's, so it is unknown which examples are left. For new or endless random "
-        "data, pass restart_data=True; if the examples have the same order, as with random "
-        "augmentation, restart_data=False. A shuffle needs a seed that depends only on the epoch."
-    )

@@ -21,8 +21,7 @@ from jdml._typing import PyTree
 from jdml.migrations.positions import migrate_loader_position
 from jdml.runtime.messages import all_gather
 from jdml.sharding.multihost.arrays import compute_checksum, is_global
-from jdml.sharding.user_mesh.caller import call_in_callers_mesh
-from jdml.train.running import torch_order
+from jdml.train.running import random_states, torch_order
 from jdml.train.running.batch_arrays import as_arrays
 from jdml.train.running.batch_sizes import get_sizes
 from jdml.train.running.epoch_reader import EpochReader, PeekedBatch
@@ -57,9 +56,7 @@ def make_resumable(batches: Any, read: Callable[[Any], PyTree] | None = None) ->
         return batches
     if callable(batches):
         check_batch_function(batches)
-        return NumberedBatches(
-            batches if read is None else lambda number: read(call_in_callers_mesh(batches, number))
-        )
+        return NumberedBatches(batches, read)
     is_iterable = isinstance(batches, Iterable) or hasattr(batches, "__next__")
     if not is_iterable or isinstance(batches, str | Mapping):
         is_indexable = not is_iterable and hasattr(batches, "__getitem__")
@@ -128,6 +125,8 @@ class ResumableLoader(EpochReader):
         counts |= {"length": self.length, "start": self.start, "first": self.first}
         if self._torch_order.record is not None and num_read and not self.is_private:
             counts[torch_order.ENTRY_KEY] = self._torch_order.record
+        if self.random_states.record and self.kind == "plain" and not self.is_private:
+            counts[random_states.ENTRY_KEY] = self.random_states.record
         # A list may be modified later, so its batches are fetched now. All are hashed on a save.
         batches = {}
         if is_list(source) and 0 < num_read <= len(source):
@@ -216,6 +215,16 @@ class ResumableLoader(EpochReader):
                 "are read again and skipped"
             )
 
+    def find_saved_entry(self, position: Any) -> Mapping[str, Any] | None:
+        """Returns this process's entry in a position, if the source can be compared with it."""
+        if not (isinstance(position, dict) and self.adopt_kind(position)):
+            return None
+        saved = position["processes"]
+        if len(saved) == jax.process_count():
+            return saved[jax.process_index()]
+        is_shared = position.get("same_batches") and self.is_same_in_all_processes()
+        return saved[0] if is_shared else None
+
     def continue_iterator(self, saved: Mapping[str, Any]) -> bool:
         """Takes over the count of an iterator that has given the saved run its batches, if so."""
         use = self.use
@@ -225,6 +234,7 @@ class ResumableLoader(EpochReader):
             return False
         self._num_in_epoch, self._is_iterator_new = use.count, False
         self._torch_order.record = saved.get(torch_order.ENTRY_KEY)
+        self.random_states.record = saved.get(random_states.ENTRY_KEY, {})
         return True
 
     def _load(self, saved: Mapping[str, Any]) -> None:

@@ -9,13 +9,10 @@ import sys
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
-import jax
-
 from jdml.runtime.messages import all_gather, raising_in_all
 from jdml.runtime.wording import counted
 from jdml.train.monitor.progress import log_if_slow
 from jdml.train.privacy.sampler import PoissonSampler
-from jdml.train.running.epoch_reader import make_order_error
 from jdml.train.running.live_state import LiveState
 from jdml.train.running.loaders import FORMAT, ResumableLoader
 from jdml.train.running.numbered_batches import NumberedBatches
@@ -53,13 +50,12 @@ def resume_data(
       The ``DataProgress`` to store in later checkpoints, and messages for the user.
 
     Raises:
-      ValueError: the position belongs to another kind of source, or to other shards; the rest of
-        the saved epoch cannot be found; or ``skip_batches`` leaves nothing to train on.
+      ValueError: the position belongs to another kind of source, or to other shards; or
+        ``skip_batches`` leaves nothing to train on.
     """
     position, saved_progress = split_progress(stored)
     epochs, messages = saving.epochs, list[str]()
-    if isinstance(data, ResumableLoader):
-        data.is_private, data.sample_dims = live.step.privacy is not None, live.step.sample_dims
+    adapt_to_step(data, live)
     user_length = epochs.steps_per_epoch if epochs and epochs.is_given else None
     lengths = _epoch_lengths(data, position, saved_progress.steps_per_epoch, user_length)
     # The steps completed so far, rescaled to the current epoch length.
@@ -90,7 +86,11 @@ def resume_data(
             data.step = position["step"]
         elif not isinstance(data, ResumableLoader | NumberedBatches):
             restore_position(data, position, saving.if_resharded)  # the iterator validates it
-        elif has_steps and (saved := _get_comparable_position(data, position)) is not None:
+        elif (
+            has_steps
+            and isinstance(data, ResumableLoader)
+            and (saved := data.find_saved_entry(position))
+        ):
             may_shorten = live.step.steps_per_call == 1
             epoch_shift = _resume_loader(data, position, saved, saving, may_shorten, messages)
             steps_done += (
@@ -122,6 +122,12 @@ def resume_data(
     return progress, messages
 
 
+def adapt_to_step(data: Any, live: LiveState) -> None:
+    """Tells a loader what it needs to know of the step before it compares batches."""
+    if isinstance(data, ResumableLoader):
+        data.is_private, data.sample_dims = live.step.privacy is not None, live.step.sample_dims
+
+
 def _has_source_info(position: Any) -> bool:
     return isinstance(position, dict) and position.get("format") == FORMAT
 
@@ -149,18 +155,6 @@ def _epoch_lengths(
     return _EpochLengths(max(before), max(now)) if are_finite else None
 
 
-def _get_comparable_position(data: Any, position: Any) -> Mapping[str, Any] | None:
-    """Returns this process's entry in a saved position, if the source can be compared with it."""
-    if not (isinstance(data, ResumableLoader) and _has_source_info(position)):
-        return None
-    saved = position["processes"]
-    if not data.adopt_kind(position):
-        return None
-    if len(saved) == jax.process_count():
-        return saved[jax.process_index()]
-    return saved[0] if position.get("same_batches") and data.is_same_in_all_processes() else None
-
-
 def _resume_loader(
     loader: Any,
     position: Mapping[str, Any],
@@ -171,18 +165,17 @@ def _resume_loader(
 ) -> float:
     """Resumes or restarts a loader, and appends a message unless it is known to be unchanged.
 
-    If any process has a different dataset, the saved epoch restarts. If any has lost the epoch's
-    order, ``restart_data`` must decide. Otherwise, if all have a new batch size, the loader skips
-    the examples that were already used; ``may_shorten`` lets it end within a batch. In all other
-    cases, and with ``restart_data=False``, it restores ``position``, of which ``saved`` is this
-    process's entry.
+    If any process has a different dataset, or has lost the epoch's order, the saved epoch restarts.
+    Otherwise, if all have a new batch size, the loader skips the examples that were already used;
+    ``may_shorten`` lets it end within a batch. In all other cases, and with ``restart_data=False``,
+    it restores ``position``, of which ``saved`` is this process's entry.
 
     Returns:
       The new fractional epoch count minus the saved one. They differ if, for example, the dataset
       has grown, or the saved position now falls inside a batch.
     """
     local_change = raising_in_all(
-        lambda: find_source_change(loader, saved, saving.restart_data), "reading the first batch"
+        lambda: find_source_change(loader, saved), "reading the first batch"
     )
     changes = [SourceChange(*x) for x in all_gather(local_change, "the changes of its data")]
     worst = max(changes, key=_get_severity)
@@ -190,10 +183,10 @@ def _resume_loader(
         f" of process {changes.index(worst)}" if len(changes) > 1 else ""
     )
     finding = f"{name} has changed ({worst.differences})"
-    if worst.is_order_lost and saving.restart_data is None:
-        raise make_order_error(name, "the first batch")
-    if (worst.is_other_data or worst.is_order_lost) and saving.restart_data is not False:
-        loader.expected_last = None
+    may_restart = saving.restart_data is not False
+    if worst.is_order_lost and may_restart:
+        return _repeat_epoch(loader, saved, name, messages)
+    if worst.is_other_data and may_restart:
         loader.start_epoch(saved["epoch"])
         messages.append(
             f"{finding}, so the data starts at its first batch; restart_data=False keeps the saved "
@@ -205,13 +198,21 @@ def _resume_loader(
     # The first pass over a source that repeats its dataset may span several epochs.
     if saved["epoch"] or not loader.sizes.may_repeat:
         where += f" of epoch {saved['epoch'] + 1}"
-    if all(x.is_rebatched for x in changes) and saving.restart_data is not False:
+    if all(x.is_rebatched for x in changes) and may_restart:
         repeated = raising_in_all(
             lambda: loader.skip_examples(saved, may_shorten), "skipping examples"
         )
         where += f", and repeats {repeated} of them to fill a batch" if repeated else ""
     else:
         restore_position(loader, position, saving.if_resharded)
+        checks_last = may_restart and any(x.expected_last for x in changes)
+        if checks_last and not _skip_in_saved_order(loader, local_change):
+            if not any(all_gather(loader.use is not None, "the kind of its data")):
+                return _repeat_epoch(loader, saved, name, messages)
+            messages.append(
+                f"{name} has skipped other batches than the saved run trained on, and cannot go "
+                "back; seed it, unless its batches are independent"
+            )
         if local_change.is_rebatched:
             where = f"after {counted(saved['batches'], 'batch', 'batches')}"
             loader.sizes.reset(0)
@@ -227,6 +228,35 @@ def _resume_loader(
     elif not is_known:
         messages.append(f"the {loader.name} resumes from the state that it had {where}{advice}")
 
+    return _measure_epoch_shift(loader, saved)
+
+
+def _skip_in_saved_order(loader: ResumableLoader, change: SourceChange) -> bool:
+    """Skips the consumed batches, and returns whether they end as in the saved run everywhere."""
+    skipped = raising_in_all(loader.skip_to_position, "skipping batches")
+    is_same = True
+    if skipped is not None and change.first and change.expected_last:
+        # One array suffices, because augmentation may share its random numbers with other code.
+        is_same = loader.fingerprint(skipped).shares_array_with(change.expected_last, change.first)
+    return all(all_gather(is_same, "the order of its data"))
+
+
+def _repeat_epoch(
+    loader: ResumableLoader, saved: Mapping[str, Any], name: str, messages: list[str]
+) -> float:
+    """Begins an epoch again whose remaining examples are unknown; returns the epochs' shift."""
+    loader.start_epoch(saved["epoch"])
+    loader.notes.clear()
+    messages.append(
+        f"{name} does not repeat the saved run's batches, so it begins its epoch again and loses "
+        "no example; seed it to resume exactly, or pass restart_data=False if only its "
+        "augmentation is random"
+    )
+    return _measure_epoch_shift(loader, saved)
+
+
+def _measure_epoch_shift(loader: ResumableLoader, saved: Mapping[str, Any]) -> float:
+    """Returns the loader's fractional epoch count minus the saved one."""
     epoch_shift = 0.0
     if loader.epochs_read is not None and saved["length"]:
         epoch_shift = loader.epochs_read - (saved["epoch"] + saved["batches"] / saved["length"])

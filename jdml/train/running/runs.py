@@ -31,6 +31,7 @@ from jdml.train.privacy.ledger import RunFolders
 from jdml.train.privacy.resuming import continue_run
 from jdml.train.running import recovery
 from jdml.train.running.best_model import BestModelKeeper, find_mode, get_model
+from jdml.train.running.finished import FinishedRunGuard
 from jdml.train.running.live_state import LiveState
 from jdml.train.running.loaders import make_resumable
 from jdml.train.running.loop import TrainingLoop
@@ -106,12 +107,11 @@ def run(
       save_every: Steps between checkpoints, by default 100; 0 saves only when the run ends.
       keep: Number of checkpoints to keep; by default 2. A resumed run keeps its value.
       keep_every: Also saves at the multiples of this number of steps, and never removes those
-        checkpoints. A resumed run keeps its value; 0 turns it off.
+        checkpoints. A resumed run keeps its value; 0 turns it off for later steps.
       restart_data: True starts the data at its first batch, and keeps the training state. False
         applies the saved position as it is. By default a loader restarts if it is another dataset,
         and otherwise continues after the examples that were read, also with another batch size.
-        It raises if it cannot find them, as after an unseeded shuffle; with True, such a loader
-        restarts at every resume.
+        If it cannot find them, as after an unseeded shuffle, it begins that epoch again.
       skip_batches: The number of batches to skip before the first step, as after a loss spike. Like
         ``restart_data=True`` it acts once, so the same call resumes without skipping more.
       best: A metric of ``evaluate``. The parameters for which it was best are kept in
@@ -123,6 +123,9 @@ def run(
         checkpoint; see :class:`Checkpointer`.
       resume: ``"never"`` raises if the folder has a checkpoint, and ``"must"`` if it has none. The
         default, ``"auto"``, accepts both.
+      if_finished: With ``"compare"``, the default, a run that has no step left raises an error if
+        the script changes its data, key or initial weights, or a Trainer's loss or optimizer.
+        ``"return"`` returns the run's model without this check.
       residual: See :meth:`Checkpointer.restore`.
       if_resharded: What to do if another number of processes resumes the run, and they read other
         shards of a loader's data than those whose positions were saved. ``"refuse"``, the default,
@@ -215,6 +218,14 @@ def run_with_settings(
         first_step, is_resumed = live.number, checkpointer.latest_step() is not None
         # 3. Move the data to its saved position, and report where the run resumes.
         position = (live.position() or {}) if is_resumed else None
+        if is_island:  # An island takes its state from its job.
+            saving = dataclasses.replace(saving, if_finished="return")
+        guard = FinishedRunGuard(checkpointer, live, data, saving)
+        if guard.saved_stop:
+            guard.compare_data(num_steps)
+        stop_options = [num_steps, evaluation.patience]
+        if evaluation.patience and guard.saved_stop == stop_options:
+            guard.check(num_steps)
         progress, data_messages = resume_data(
             data, live, position, num_steps, saving, monitoring.log
         )
@@ -227,6 +238,9 @@ def run_with_settings(
             num_steps = max(epochs.last_step(num_steps), first_step if epochs.offset else 0)
             if evaluation.every == epochs.steps_per_epoch:
                 evaluation = dataclasses.replace(evaluation, offset=epochs.offset)
+        if first_step >= num_steps:
+            guard.compare_data(num_steps)
+            guard.check(num_steps)
         if is_resumed:
             if needs_more_epochs:
                 messages.append(
@@ -239,11 +253,7 @@ def run_with_settings(
                     "undone; for a shorter run, give another folder"
                 )
             elif first_step == num_steps and saving.config is None:
-                # Without a config, a change of the settings would go unnoticed.
-                messages.append(
-                    "this run is finished, so nothing is trained; for another optimizer, loss or "
-                    "data, give another folder"
-                )
+                messages.append("this run is finished, so nothing is trained")
             for message in (f"resumed at step {first_step} of {num_steps}", *messages):
                 monitoring.log(message)
         for message in data_messages:
@@ -273,6 +283,14 @@ def run_with_settings(
             )
         tokens = monitoring.tokens_per_step or getattr(data, "tokens_per_batch", 0)
         last_model: dict[int, PyTree] = {}
+        evaluation_in_loop = _wrap_evaluation(
+            evaluation,
+            live,
+            best,
+            num_steps,
+            last_model,
+            on_stop=lambda: guard.call.update(stopped_early=stop_options),
+        )
         finished = TrainingLoop(
             live=live,
             data=data,
@@ -284,11 +302,13 @@ def run_with_settings(
             metrics_log=metrics_log,
             profile_folder=root / "profile" if monitoring.profile else None,
             saving=saving,
-            evaluation=_wrap_evaluation(evaluation, live, best, num_steps, last_model),
+            evaluation=evaluation_in_loop,
             monitoring=dataclasses.replace(monitoring, tokens_per_step=tokens),
             between=between,
             count_repeats=count_repeats,
         ).run()
+        if finished and live.number == first_step < num_steps:  # An earlier call had stopped early.
+            guard.check(num_steps)
         # 5. Return the last model, or the best one if it is tracked and no signal stopped the run.
         model, model_step = last_model.pop(live.number, None) or get_model(live), live.number
         is_uninterrupted = not live.stop_signal
@@ -365,7 +385,7 @@ def _check_processes(step: TrainStep, saving: SaveSettings, evaluation: EvalSett
             "make_mesh({'data': -1}), or start fewer processes."
         )
     names: tuple[str, ...] = ("keep", "keep_every", "resume", "residual", "if_resharded")
-    names += ("restart_data", "skip_batches")
+    names += ("restart_data", "skip_batches", "if_finished")
     options = {name: getattr(saving, name) for name in names}
     agree("run", "options", options | {"best": evaluation.best, "best_mode": evaluation.best_mode})
 
@@ -389,11 +409,12 @@ def _wrap_evaluation(
     best: BestModelKeeper | None,
     num_steps: int,
     last_model: dict[int, PyTree],
+    on_stop: Callable[[], None],
 ) -> EvalSettings:
     """Returns settings that also track the best model and apply early stopping.
 
     The model of step ``num_steps`` is cached in ``last_model``, so that it need not be averaged
-    over the workers again.
+    over the workers again. ``on_stop`` is called when the run stops early.
     """
     if (function := evaluation.function) is None:
         return evaluation
@@ -408,13 +429,13 @@ def _wrap_evaluation(
         return metrics
 
     def stop_when(rows: Sequence[Row]) -> bool:
-        if best is not None and 0 < evaluation.patience <= best.count_evals_since_best(rows):
-            return True
-        # The logged times differ between processes, so process 0 decides for all.
-        user_stop_when = evaluation.stop_when
-        return user_stop_when is not None and run_on_rank0(
-            lambda: bool(rows and call_with_rows(user_stop_when, rows))
-        )
+        stops = best is not None and 0 < evaluation.patience <= best.count_evals_since_best(rows)
+        if not stops and (user_stop_when := evaluation.stop_when) is not None:
+            # The logged times differ between processes, so process 0 decides for all.
+            stops = run_on_rank0(lambda: bool(rows and call_with_rows(user_stop_when, rows)))
+        if stops:
+            on_stop()
+        return stops
 
     def needs_checkpoint() -> bool:
         return best is not None and evaluation.saves_with_best and best.is_best_step(live.number)

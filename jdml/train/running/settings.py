@@ -62,6 +62,7 @@ and return after a signal. All processes must call it equally often.
 
 
 Resume = Literal["auto", "never", "must"]
+IfFinished = Literal["compare", "return"]
 MidRoundPolicy = Literal["take", "log", "wait"]
 """The handling of a save or evaluation that is due between two exchanges, as in local SGD.
 
@@ -107,6 +108,8 @@ class SaveSettings:
         data's position are accepted, before the run writes anything else. Under ``jdml.islands``,
         the job has been joined by then. A finished run calls it too.
       on_save: Called by every process when the loop has started to write a checkpoint.
+      find_changes: Names the parts of the caller's objective that differ from a record's.
+      count_model_reads: Returns how often the user's code has read the caller's weights.
     """
 
     every: int = 100
@@ -124,12 +127,16 @@ class SaveSettings:
     may_change: Collection[str] = ()
     if_not_finite: IfNotFinite = "stop"
     if_resharded: IfResharded = "refuse"
+    if_finished: IfFinished = "compare"
+    find_changes: Callable[[Mapping[str, Any]], list[str]] = lambda record: []
+    count_model_reads: Callable[[], int] = lambda: 0
     on_start: Callable[[], None] | None = None
     on_save: Callable[[], None] | None = None
 
     def __post_init__(self) -> None:
         check_choice("fit", "if_not_finite", self.if_not_finite, get_args(IfNotFinite))
         check_choice("run", "if_resharded", self.if_resharded, get_args(IfResharded))
+        check_choice("fit", "if_finished", self.if_finished, get_args(IfFinished))
         check_choice("fit", "restart_data", self.restart_data, (None, True, False))
         check_int("fit", "skip_batches", self.skip_batches, 0)
         if self.keep_every is not None:
@@ -217,6 +224,7 @@ class RunKeywords(TypedDict, total=False):
     residual: ResidualPolicy
     if_not_finite: IfNotFinite
     if_resharded: IfResharded
+    if_finished: IfFinished
     trackers: Sequence[Tracker]
     profile: int
     tokens_per_step: int

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 from jdml.runtime.wording import counted
 from jdml.sharding.batches.samples import resolve_sample_dims
-from jdml.train.running import torch_order
+from jdml.train.running import random_states, torch_order
 from jdml.train.running.loaders import ResumableLoader
 from jdml.train.running.sources import BatchFingerprint, fingerprint_batch, is_list, split_checksum
 
@@ -27,6 +27,8 @@ class SourceChange(NamedTuple):
       is_known_data: Whether there is positive evidence that the examples are the same.
       first: The fingerprint of the first batch, if that could be read.
       is_order_lost: Whether the examples that are left of the saved epoch cannot be found.
+      is_proven: Whether the differences are more than another draw of the same random source.
+      expected_last: The last batch that a resume skips, if only that can prove the order.
     """
 
     differences: str = ""
@@ -35,14 +37,17 @@ class SourceChange(NamedTuple):
     is_known_data: bool = False
     first: BatchFingerprint | None = None
     is_order_lost: bool = False
+    is_proven: bool = True
+    expected_last: BatchFingerprint | None = None
 
 
 def find_source_change(
-    loader: ResumableLoader, saved: Mapping[str, Any], restart_data: bool | None
+    loader: ResumableLoader, saved: Mapping[str, Any], is_finished: bool = False
 ) -> SourceChange:
     """Compares an unread loader with this process's entry in a saved position.
 
-    As a side effect, the loader may be moved to the start of the saved epoch.
+    As a side effect, the loader may be moved to the start of the saved epoch. If the run
+    ``is_finished``, the comparison is thorough even where a resume would not need the order.
 
     The data counts as a different dataset in any of these cases:
 
@@ -64,6 +69,9 @@ def find_source_change(
     if not _can_peek(loader, saved):
         return SourceChange("".join(differences))
     loader.start_epoch(saved["epoch"], saved.get(torch_order.ENTRY_KEY))
+    states = saved.get(random_states.ENTRY_KEY, {})
+    if is_finished and loader.use is not None:  # An iterator gives each batch once.
+        loader.random_states.to_repeat = states
     if (batch := loader.peek()) is None:
         return SourceChange("".join(differences))
     if not saved["first"]:
@@ -75,10 +83,14 @@ def find_source_change(
     if same_examples is None and saved["size_varies"] and previous.shapes != current.shapes:
         same_examples = None if is_list_source else False
     # A state of its own may bring back the order, and a list is compared as a whole.
-    needs_order = loader.kind == "plain" or (loader.has_fixed_order and not is_list_source)
-    needs_order &= 0 < saved["batches"] != saved["length"]
-    if needs_order and not same_examples and previous.checksum + previous.digest:
-        same_examples = _compare_again(loader, saved, same_examples)
+    is_reread = loader.kind == "plain" or (loader.has_fixed_order and not is_list_source)
+    needs_order = is_reread and 0 < saved["batches"] != saved["length"]
+    is_compared = needs_order or (is_reread and is_finished)
+    if is_compared and not same_examples and previous.checksum + previous.digest:
+        # A random source that may be endless is better begun again than read up to its position.
+        may_be_endless = not saved["epoch"] and loader.epochs_read is None
+        repeated = {} if may_be_endless and not is_finished else states
+        same_examples = _compare_again(loader, saved, same_examples, repeated)
         batch = loader.peek()
         current = _fingerprint_like(previous, loader, batch)
     # If batch sizes vary, a new shuffle alone changes the sizes and the number of batches.
@@ -104,17 +116,23 @@ def find_source_change(
         or (is_list_source and same_examples is False)
     )
     is_known_data = bool(same_examples) and not dataset_size_changed
-    first = loader.fingerprint(batch)
-    is_order_lost = needs_order and same_examples is False and not is_other_data
-    may_have_ended = loader.kind == "plain" and loader.length is None and loader.use is None
-    if is_order_lost and may_have_ended and restart_data is None:
-        is_order_lost = not loader.ends_within(saved["batches"])
+    # The first batch of a later epoch may depend on the earlier epochs of a source with a state.
+    is_repeatable = random_states.can_repeat(states) and (is_compared or not saved["epoch"])
+    if loader.use is not None and loader.use.first is not None:
+        is_repeatable = False  # Another run has had this iterator, and may have skipped less of it.
+    elif loader.use is not None and is_finished and same_examples:
+        loader.use.first = current
     # Equal first batches do not prove an order that the source makes up as it goes.
     checks_last = needs_order and is_known_data and not (loader.has_fixed_order or is_rebatched)
-    if checks_last and restart_data is None and "last" in saved:
-        loader.expected_last = BatchFingerprint(*saved["last"])
     return SourceChange(
-        "; ".join(differences), is_other_data, is_rebatched, is_known_data, first, is_order_lost
+        "; ".join(differences),
+        is_other_data,
+        is_rebatched,
+        is_known_data,
+        loader.fingerprint(batch),
+        is_order_lost=needs_order and same_examples is False and not is_other_data,
+        is_proven=is_other_data or is_rebatched or is_repeatable,
+        expected_last=BatchFingerprint(*saved["last"]) if checks_last and "last" in saved else None,
     )
 
 
@@ -131,9 +149,12 @@ def _fingerprint_like(
 
 
 def _compare_again(
-    loader: ResumableLoader, saved: Mapping[str, Any], same_examples: bool | None
+    loader: ResumableLoader,
+    saved: Mapping[str, Any],
+    same_examples: bool | None,
+    states: dict[str, Any],
 ) -> bool | None:
-    """Reads an epoch's first batch again, after it did not match; returns the new verdict."""
+    """Reads an epoch's first batch again from these random states; returns the new verdict."""
     if loader.use is not None:  # An iterator gives each batch once.
         return same_examples
     previous = BatchFingerprint(*saved["first"])
@@ -148,7 +169,8 @@ def _compare_again(
             return None
         matches = _compare_repeatable_arrays(previous, current, read_again())
         return all(matches) and (bool(matches) or loader.has_saved_order)
-    # A loader that shuffles in iter(), with one seeded generator, gets to each epoch's order again.
+    loader.random_states.to_repeat = states
+    # A loader that counts its calls of iter(), or hides its generator, reaches each order in turn.
     for _ in range(saved["epoch"] + 1):
         before, current = current, read_again()
         if current == before:

@@ -1,7 +1,7 @@
 """Finds which gradients the Trainer's optimizer compresses, and with which codec.
 
 ``mean_gradients`` averages gradients over the *workers* (data-parallel replicas), and may send them
-in a lossy format, the *codec*. ``verify`` and ``fit`` check whether that harms any gradient.
+in a lossy format, the *codec*. ``verify`` checks whether that harms any gradient.
 """
 
 import jax
@@ -22,19 +22,18 @@ from jdml.step.verify.exchange_errors import CompressedMean
 from jdml.trainer.compilation.step import BuiltStep
 
 
-def has_compressed_mean(planned: BuiltStep) -> bool:
-    """Checks, without tracing, whether several workers send plain gradients through a codec."""
-    has_codec = any(is_compressed_mean(x.description) for x in planned.step.methods)
-    return has_codec and planned.mesh.shape[WORKERS] > 1 and planned.task.options.privacy is None
-
-
 def find_compressed_means(planned: BuiltStep) -> list[CompressedMean]:
     """Lists the chain's ``mean_gradients`` with a codec, wherever they are nested.
 
     Weights whose gradients the chain ignores are left out. So are reducers such as PowerSGD, which
     approximate the mean itself, so that no error is too large for them.
     """
-    if not has_compressed_mean(planned):
+    has_codec = any(is_compressed_mean(x.description) for x in planned.step.methods)
+    if (
+        not has_codec
+        or planned.mesh.shape[WORKERS] == 1
+        or planned.task.options.privacy is not None
+    ):
         return []
     layout = planned.step.program.layout
     chain, means = layout.traced.chain, []

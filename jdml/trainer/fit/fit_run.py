@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
 import jax
@@ -61,9 +62,11 @@ class FitRun:
         # The loop repeats a batch that the step cannot split evenly.
         settings["count_repeats"] = lambda size: count_repeats(planner.current, size)
         self._donates = settings.pop("donate", False)
-        self._on_start, self._first_step = settings["saving"].on_start, 0
         settings["saving"] = dataclasses.replace(
-            settings["saving"], on_start=self._start, on_save=state.on_checkpoint_saved
+            settings["saving"],
+            find_changes=self._find_changes,
+            count_model_reads=lambda: state.num_reads,
+            on_save=state.on_checkpoint_saved,
         )
         self.stop_signal = 0
 
@@ -76,8 +79,6 @@ class FitRun:
         try:
             with state.running(self._folder, self._donates):
                 result = self._run(batches)
-                if result.finished and state.held.step_number == self._first_step:
-                    self._check_finished_run()  # No step ran: an earlier call had stopped early.
         except NotFiniteError as error:
             if FLOAT16_ADVICE not in str(error) and not task.scales_loss and has_float16(task):
                 error.add_note(FLOAT16_ADVICE)
@@ -92,21 +93,11 @@ class FitRun:
         params, model_state = state.finish_run(weights, result.step, self._folder)
         return replace_fields(result, params=params, model_state=model_state)
 
-    def _start(self) -> None:
-        """Runs when the loop has its initial or restored state, before anything is written."""
-        self._first_step = self._state.held.step_number
-        if self._first_step >= self._request.length.last_step:
-            self._check_finished_run()
-        if self._on_start is not None:
-            self._on_start()
-
-    def _check_finished_run(self) -> None:
-        """Raises if a run without further steps was trained with another loss or optimizer."""
+    def _find_changes(self, record: Mapping[str, Any]) -> list[str]:
+        """Names the loss or the optimizer, if a checkpoint's run has never had it."""
         held = self._state.held
         assert isinstance(held, HeldTrainState)
-        # With may_change=, the run's config says what may differ.
-        if self._request.island is None and not self._settings["saving"].may_change:
-            objectives.check_unchanged(checkpoint_folder(self._folder), held.objective)
+        return objectives.find_changes(objectives.get_objectives(record), held.objective)
 
     def _initial_guarantee(self) -> tuple[PrivacyGuarantee, int]:
         """Returns the privacy guarantee and the step of the state that the run will start from."""

@@ -8,31 +8,35 @@ change the jaxpr of an unchanged script. Jaxprs are compared only under equal ci
 """
 
 import sys
-from collections.abc import Sequence
-from pathlib import Path
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import jax
 import numpy as np
 from jax.extend.core import Jaxpr
 
-from jdml.runtime.messages import run_on_rank0
 from jdml.runtime.plan_store import digest
 from jdml.tracing.dataflow import find_needed_equations
 from jdml.tracing.signature import digest_constant, fingerprint
-from jdml.train.saving.reading import newest_record
 from jdml.train.saving.record import Json
 from jdml.trainer.task.task import Task
 
 _LIBRARIES = ("jdml", "jax", "flax", "optax")
-_LARGEST_CONSTANT = 4096  # elements; larger arrays, such as a teacher's, are not read
+_HASHED_ELEMENTS = 2**24  # of the constants; the largest, such as a teacher's, may go unread
 
 
 def describe_objective(task: Task, num_workers: int) -> Json:
     """Returns ``[circumstances, digest]`` for the ``"loss"`` and the ``"optimizer"`` of a task."""
     versions = [getattr(sys.modules.get(name), "__version__", None) for name in _LIBRARIES]
     # A script may scale its learning rate or its loss by these numbers.
-    job = versions, jax.default_backend(), jax.device_count(), jax.process_count(), num_workers
+    job = (
+        versions,
+        _HASHED_ELEMENTS,
+        jax.default_backend(),
+        jax.device_count(),
+        jax.process_count(),
+        num_workers,
+    )
     batch = [(x.shape, x.dtype) for x in jax.tree.leaves(task.batch)]
     # The trace returns (params, state, loss, metrics). Changing a metric does not change training.
     loss, metrics = task.effects.trace.results[2:]
@@ -61,23 +65,23 @@ def _trace_optimizer(task: Task, num_workers: int) -> Jaxpr | None:
 
 
 def _digest_results(closed: Jaxpr, results: slice) -> str:
-    """Hashes the equations that these results need, and the small constants that they read."""
+    """Hashes the equations that these results need, and the constants that they read."""
     outvars = closed.jaxpr.outvars[results]
     equations = find_needed_equations(closed.jaxpr.eqns, outvars)
     read = {id(x) for equation in equations for x in equation.invars}
     pairs = zip(closed.jaxpr.constvars, closed.consts, strict=True)
     constants = {var: value for var, value in pairs if id(var) in read}
     needed = closed.jaxpr.replace(constvars=list(constants), eqns=equations, outvars=outvars)
-    small = [digest_constant(x) for x in constants.values() if _is_small(x)]
-    return digest(fingerprint(needed, with_consts=False), small)
+    readable = [x for x in constants.values() if getattr(x, "is_fully_addressable", True)]
+    hashed, num_elements = [], 0
+    for constant in sorted(readable, key=np.size):
+        num_elements += np.size(constant)
+        if num_elements <= _HASHED_ELEMENTS:
+            hashed.append(digest_constant(constant))
+    return digest(fingerprint(needed, with_consts=False), hashed)
 
 
-def _is_small(constant: Any) -> bool:
-    is_readable = getattr(constant, "is_fully_addressable", True)
-    return is_readable and np.size(constant) <= _LARGEST_CONSTANT
-
-
-def get_objectives(record: Json) -> list[Json | None]:
+def get_objectives(record: Mapping[str, Any]) -> list[Json | None]:
     """Returns the losses and optimizers that have trained a checkpoint."""
     return list(record.get("objectives", [None]))
 
@@ -93,18 +97,3 @@ def find_changes(saved: Sequence[Json | None], current: Json) -> list[str]:
         if not changes:
             break
     return changes
-
-
-def check_unchanged(checkpoints: Path, current: Json) -> None:
-    """Raises ``ValueError`` in all processes if a finished run has never had this objective."""
-
-    def check() -> None:
-        record = newest_record(checkpoints)
-        if changes := find_changes(get_objectives(record), current):
-            raise ValueError(
-                f"fit: the run in {checkpoints.parent} has finished at step {record['step']} with "
-                f"another {' and '.join(changes)}, so nothing would be trained. Give another "
-                "folder, or more steps to continue it; restore() only reads its weights."
-            )
-
-    run_on_rank0(check)

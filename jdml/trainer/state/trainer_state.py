@@ -39,7 +39,7 @@ from jdml.trainer.compilation.step import BuiltStep
 from jdml.trainer.debug.nan_search import StepSearch
 from jdml.trainer.inference.programs import InferencePrograms
 from jdml.trainer.planning.planner import StepPlanner
-from jdml.trainer.state import lineage, objectives, rewinding, transitions
+from jdml.trainer.state import lineage, rewinding, transitions
 from jdml.trainer.state.held import HeldTrainState, HeldWeights, map_unfrozen
 from jdml.trainer.state.lineage import CheckpointLineage, checkpoint_folder
 from jdml.trainer.state.saved_workers import WorkerPlanners
@@ -69,6 +69,7 @@ class TrainerState:
 
     Attributes:
       history: The most recent steps, for ``find_nan``; None if they are not recorded.
+      num_reads: The number of calls of :meth:`weights`.
       on_new_mesh: A callback that the Trainer sets, to learn when a new state has another mesh.
     """
 
@@ -86,6 +87,7 @@ class TrainerState:
         self._weights_override: Weights | None = None
         self._run_checkpointer: Checkpointer | None = None  # Set only while fit is running.
         self._run_start_step = 0
+        self.num_reads = 0
         self._has_announced_conversion = False
         # Compilation time that no run has reported yet.
         self._compile_seconds = 0.0
@@ -132,6 +134,7 @@ class TrainerState:
 
     def weights(self, planner: StepPlanner | None = None) -> Weights:
         """Returns the weights, converted for ``planner`` if given; a step may donate them."""
+        self.num_reads += 1
         weights = self._weights_override or self._held.weights()
         return transitions.convert_weights(planner or self.planner, self._held, weights)
 
@@ -468,16 +471,16 @@ class TrainerState:
             self._previous, self._held = held, new
         else:
             # Case 3: resume from the folder's newest checkpoint.
+            # A rewound state, or the run's own best model, is not meant as its initial weights.
+            is_from_run = isinstance(held, HeldTrainState) and (
+                held.lineage.origin is not None
+                or held.lineage.descends_from(lineage.best_record(folder))
+            )
             with self._compile_in_background(planner, first_batch_matches):
-                resumed, notes = read_checkpoint(residual, compares_initial=True)
-            # Once a checkpoint is restored, untrained weights are rarely worth a rollback.
-            if isinstance(held, HeldTrainState):
-                self._previous = held
-                if held.lineage.origin is None:  # After restore(step=), a rerun expects this.
-                    notes.append(_describe_replaced_state(held, resumed.step_number))
-            elif objectives.find_changes(resumed.lineage.objectives, resumed.objective):
-                self._previous = held  # fit raises if that run is finished, and then rolls back.
-            self._held = resumed
+                resumed, notes = read_checkpoint(residual, compares_initial=not is_from_run)
+            if isinstance(held, HeldTrainState) and held.lineage.origin is None:
+                notes.append(_describe_replaced_state(held, resumed.step_number))
+            self._previous, self._held = held, resumed
         self._previous = None if donates else self._previous
         training = self._ensure_train_state()
         # From here until running() exits, check_not_fitting rejects changes by the user.

@@ -145,7 +145,7 @@ def from_checkpoint(
       checkpointer: Reads the run's checkpoints.
       key: The run's random key.
       residual: The policy for restoring error-feedback residuals; see ``jdml.train.run``.
-      compares_initial: Whether to compare untrained ``held`` weights with the run's initial ones.
+      compares_initial: Whether to compare the ``held`` weights with the run's initial ones.
       number: The step to restore; None selects the newest intact checkpoint.
 
     Returns:
@@ -161,7 +161,7 @@ def from_checkpoint(
         if number is None
         else frozen.SavedStep.open(checkpointer.folder, number).record
     )
-    compares_initial &= isinstance(held, HeldWeights)
+    compares_initial &= not (isinstance(held, HeldTrainState) and held.is_lost)
     initial_digests = held.digests() if compares_initial and isinstance(held, HeldWeights) else {}
     # If the model's function is unchanged, reuse the recorded digests instead of creating the
     # weights to compare them.

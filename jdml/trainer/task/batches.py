@@ -116,24 +116,13 @@ class BatchReader:
         is_listed = isinstance(batches, list | tuple) and len(batches) > 0
         return is_listed and self.matches_example(self(batches[0]))
 
-    def for_fit(self, batches: Any, on_first: Callable[[PyTree], None]) -> Any:
-        """Wraps the ``batches`` argument of ``fit`` in a resumable iterator.
-
-        ``on_first`` is called with the first batch that the run reads.
-        """
-        callbacks = [on_first]
-
-        def read(batch: Any) -> PyTree:
-            batch = self.for_step(batch)
-            if callbacks:
-                callbacks.pop()(batch)
-            return batch
-
+    def for_fit(self, batches: Any) -> Any:
+        """Wraps the ``batches`` argument of ``fit`` in a resumable iterator."""
         # Peeking into a loader might change its order, so a loader's batches are only checked when
         # the run reads them.
         if (isinstance(batches, list | tuple) or hasattr(batches, "dtype")) and len(batches):
             self.for_step(batches[0])
-        return make_resumable(batches, read)
+        return make_resumable(batches, self.for_step)
 
     def _log_once(self, line: str) -> None:
         if line not in self._logged:

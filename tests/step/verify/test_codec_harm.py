@@ -1,4 +1,4 @@
-"""``verify`` and ``fit`` report a codec that harms gradients, and their advice repairs it."""
+"""``verify`` reports a codec that harms gradients, and its advice repairs it."""
 
 import ast
 import contextlib
@@ -76,12 +76,7 @@ def test_small_gradients_beside_a_large_one_are_reported_and_the_advice_trains_t
     with pytest.warns(UserWarning, match=r"harms 1 of 2 gradients: w loses \d+% of") as caught:
         result = trainer.verify(batches[0])
     assert (bool(result), result.harmed, result.differing) == (False, ["w"], [])
-    with pytest.warns(
-        UserWarning, match="columns of w differ in scale by a factor of 1,"
-    ) as in_fit:
-        trainer.fit(iter(batches), tmp_path / "harmed", 3, plot=False)
     advice = advice_in(caught[0].message)
-    assert [advice_in(x.message) for x in in_fit] == [advice]
 
     trainer = make(LOGISTIC, logistic_loss, batches[0], uncompressed=advice)
     assert trainer.verify(batches[0])
@@ -157,11 +152,10 @@ def test_the_advice_keeps_the_weights_that_are_exempt_already():
         make(params, loss_fn, batch, uncompressed="bias").verify(batch)
 
 
-def test_a_weight_that_the_chain_freezes_is_not_reported(tmp_path):
+def test_a_weight_that_the_chain_freezes_is_not_reported():
     then = optax.chain(optax.freeze({"w": True, "b": False}), ADAM)
     trainer = make(LOGISTIC, logistic_loss, (batch := table()[0]), then=then)
     assert list(trainer.verify(batch).exchange_errors) == ["b"]
-    trainer.fit([batch], tmp_path, 1, plot=False)
 
 
 @pytest.mark.parametrize(
@@ -213,7 +207,7 @@ def test_saturated_units_are_no_harm():
 
 
 IN_TWO_PROCESSES = """
-import sys, jax, jdml, numpy as np, optax
+import jax, jdml, numpy as np, optax
 from jdml.aggregate import mean_gradients
 from jdml.communicate.codecs import int8
 jax.config.update("jax_num_cpu_devices", 2)
@@ -224,15 +218,14 @@ loss_fn = lambda params, batch: ((batch[0] @ params["w"] - batch[1]) ** 2).mean(
 optimizer = optax.chain(mean_gradients("data", int8()), optax.adam(0.01))
 trainer = jdml.Trainer({"w": np.zeros(16)}, loss_fn, optimizer, batch, mesh={"data": 4})
 assert trainer.verify(batch).harmed == ["w"]
-trainer.fit([batch], sys.argv[1], 2, plot=False)
 """
 
 
-def test_two_processes_get_each_warning_once(tmp_path):
+def test_two_processes_get_the_warning_once(tmp_path):
     (tmp_path / "program.py").write_text(IN_TWO_PROCESSES)
     command = [sys.executable, "-m", "jdml", "launch", "-n", "2", "--", *RENUMBERED]
     done = subprocess.run(
-        [*command, tmp_path / "program.py", tmp_path / "run"],
+        [*command, tmp_path / "program.py"],
         cwd=Path(__file__).parents[3],
         env=child_environment(),
         capture_output=True,
@@ -241,7 +234,7 @@ def test_two_processes_get_each_warning_once(tmp_path):
     )
     output = done.stdout + done.stderr
     assert done.returncode == 0, output
-    assert re.findall(r"Warning: (\w+): .*uncompressed=", output) == ["verify", "fit"]
+    assert re.findall(r"Warning: (\w+): .*uncompressed=", output) == ["verify"]
 
 
 @pytest.mark.parametrize("name", ZOO)
@@ -267,21 +260,21 @@ def first_layer(inputs, width, layout="io"):
 @pytest.mark.parametrize(
     ("layer", "options", "lost"),
     [
-        (first_layer(jnp.asarray, 32), {"precision": "bfloat16"}, "44%"),
-        (first_layer(lambda x: x[:, ::-1], 256, "oi"), {}, "94%"),
-        (first_layer(jnp.asarray, 256), {}, None),  # Each column has a block of its own.
+        (first_layer(jnp.asarray, 32), {"precision": "bfloat16"}, True),
+        (first_layer(lambda x: x[:, ::-1], 256, "oi"), {}, True),
+        (first_layer(jnp.asarray, 256), {}, False),  # Each column has a block of its own.
         (
             first_layer(jnp.asarray, 128),
             {"mesh": {"data": 2, "fsdp": 4}, "specs": jax.P(None, "fsdp")},
-            "44%",
+            True,
         ),
-        (first_layer(lambda x: x / x.std(0), 32), {}, None),
-        (first_layer(lambda x: x * np.eye(16, dtype=np.float32)[0], 32), {}, None),
+        (first_layer(lambda x: x / x.std(0), 32), {}, False),
+        (first_layer(lambda x: x * np.eye(16, dtype=np.float32)[0], 32), {}, False),
     ],
     ids=["dense", "transposed", "wide", "sharded", "standardized", "zeros"],
 )
-def test_fit_follows_the_columns_into_the_codecs_blocks(layer, options, lost, tmp_path):
-    batches = table(factor=10_000)
-    trainer = make(*layer, batches[0], **options)
-    with pytest.warns(UserWarning, match=f"about {lost}") if lost else contextlib.nullcontext():
-        trainer.fit(batches, tmp_path, 1, plot=False)
+def test_large_columns_harm_only_the_entries_in_their_blocks(layer, options, lost):
+    (batch,) = table(factor=10_000)
+    trainer = make(*layer, batch, **options)
+    with pytest.warns(UserWarning, match="loses") if lost else contextlib.nullcontext():
+        assert bool(trainer.verify(batch)) != lost

@@ -1,7 +1,9 @@
-"""A resume within an epoch trains on each example once, or says why it cannot."""
+"""A resume within an epoch trains on each example once, or begins the epoch again and says so."""
 
+import io
 import itertools
 import os
+import random
 import sys
 
 import datasets
@@ -17,7 +19,7 @@ from jdml.train import make_step, run
 pytestmark = pytest.mark.slow
 
 SIZE, LENGTH = 22, 6  # examples, and batches of at most 4
-REFUSAL = r"unknown which examples are left.* restart_data=True.* restart_data=False"
+RESTART = "begins its epoch again"
 
 
 @pytest.fixture(scope="module")
@@ -32,8 +34,9 @@ def train():
     )
 
     def train(batches, folder, num_steps, **options):
-        options["console"] = Console(quiet=True)
+        options["console"] = Console(file=(output := io.StringIO()), width=500)
         rows = run(made, np.float32(0), batches, folder, num_steps, **options).rows
+        train.output = output.getvalue()
         return [int(index) for row in rows for index in row["examples"]]
 
     return train
@@ -59,6 +62,25 @@ class Shuffling:
         return in_batches(self.rng.permutation(SIZE))
 
 
+class GloballyShuffling:
+    """Draws each order from a global generator, which no script has seeded."""
+
+    def __init__(self, shuffle):
+        self.shuffle = shuffle
+
+    def __len__(self):
+        return LENGTH
+
+    def __iter__(self):
+        self.shuffle(order := [*range(SIZE)])
+        yield from in_batches(order)
+
+
+class Unrepeatable(GloballyShuffling):
+    def __init__(self):
+        super().__init__(random.SystemRandom().shuffle)
+
+
 def make_stream(seed=0, rng=None):
     stream = datasets.Dataset.from_dict({"index": range(SIZE)}).to_iterable_dataset()
     stream = stream.shuffle(seed=seed).map(
@@ -79,6 +101,8 @@ SOURCES = {
     "stream": lambda _: make_stream(),
     "augmented stream": lambda start: make_stream(rng=np.random.default_rng(start)),
     "seeded": lambda _: Shuffling(0),
+    "NumPy": lambda _: GloballyShuffling(np.random.shuffle),
+    "Python": lambda _: GloballyShuffling(random.shuffle),
     "unstorable": lambda _: Unstorable(0),
     "generator": lambda _: (x for _ in range(2) for x in in_batches(range(SIZE))),
 }
@@ -89,16 +113,17 @@ def test_each_epoch_has_each_example_once(train, tmp_path, source):
     for num_steps in 1, 5, 6, 8, 12:
         examples = train(SOURCES[source](num_steps), tmp_path, num_steps)
     assert_whole_epochs(examples, 2)
+    assert train(SOURCES[source](0), tmp_path, 12) == examples  # The run is finished.
 
 
-@pytest.mark.parametrize("make", [Shuffling, make_stream])
-def test_another_shuffle_is_refused_only_within_an_epoch(train, tmp_path, make):
+@pytest.mark.parametrize("make", [lambda _: Unrepeatable(), make_stream], ids=["class", "stream"])
+def test_an_epoch_with_another_shuffle_begins_again(train, tmp_path, make):
     train(make(0), tmp_path, LENGTH)
     assert_whole_epochs(train(make(1), tmp_path, 2 * LENGTH), 2)
+    assert (RESTART in train.output) == (make is make_stream)  # Only a length shows the end.
     before = train(make(2), tmp_path, 2 * LENGTH + 1)
-    with pytest.raises(ValueError, match=REFUSAL):
-        train(make(3), tmp_path, 3 * LENGTH)
-    assert train(make(3), tmp_path, 2 * LENGTH + 1) == before
+    assert_whole_epochs(train(make(3), tmp_path, 3 * LENGTH + 1)[len(before) :], 1)
+    assert RESTART in train.output
 
 
 @pytest.mark.parametrize("wrap", [lambda x: x, itertools.chain], ids=["generator", "chain"])
@@ -114,20 +139,30 @@ def test_the_same_iterator_goes_on_and_a_new_one_is_skipped(train, tmp_path, wra
         train(wrap(in_batches(range(SIZE))), tmp_path, 7)
 
 
-def test_a_generator_of_new_data_loses_no_batch_to_the_refusal(train, tmp_path):
-    train(in_batches(range(8)), tmp_path, 1)
-    batches = in_batches(range(100, 108))
-    with pytest.raises(ValueError, match=REFUSAL):
-        train(batches, tmp_path, 3)
-    assert train(batches, tmp_path, 3, restart_data=True) == [*range(4), *range(100, 108)]
-
-
-def test_restart_data_lets_random_batches_resume_again_and_again(train, tmp_path):
+@pytest.mark.parametrize("restart_data", [None, True])
+def test_random_batches_resume_again_and_again(train, tmp_path, restart_data):
     for start in 0, 100:
         with pytest.raises(ValueError, match="batches have ended"):
-            train(in_batches(range(start, start + 4)), tmp_path, 4, restart_data=True)
-    examples = train(in_batches(range(200, 208)), tmp_path, 4, restart_data=True)
+            train(in_batches(range(start, start + 4)), tmp_path, 4, restart_data=restart_data)
+    examples = train(in_batches(range(200, 208)), tmp_path, 4, restart_data=restart_data)
     assert examples == [*range(4), *range(100, 104), *range(200, 208)]
+
+
+def test_an_endless_source_is_neither_reread_nor_given_its_old_random_numbers(train, tmp_path):
+    class Endless:
+        num_read = 0
+
+        def __iter__(self):
+            while True:
+                self.num_read += 1
+                yield from in_batches(np.random.randint(2**20, size=4))
+
+    for wrap in iter, lambda source: source:
+        folder = tmp_path / wrap.__name__
+        before = train(wrap(Endless()), folder, 20)
+        examples = train(wrap(source := Endless()), folder, 21)
+        assert source.num_read <= 2
+        assert examples[80:] != before[:4]
 
 
 def test_an_augmenting_generator_continues_if_its_order_is_declared(train, tmp_path):
@@ -138,9 +173,24 @@ def test_an_augmenting_generator_continues_if_its_order_is_declared(train, tmp_p
 
 
 def test_an_equal_first_batch_does_not_hide_another_order(train, tmp_path):
+    class InOrder:
+        def __init__(self, order):
+            self.order = order
+
+        def __iter__(self):
+            return in_batches(self.order)
+
+    other = [*range(4), *range(11, 3, -1)]
+    for name, wrap in ("loader", InOrder), ("generator", in_batches):
+        train(wrap(range(12)), tmp_path / name, 2)
+    assert train(InOrder(other), tmp_path / "loader", 5) == [*range(8), *other]
+    assert RESTART in train.output
+    train(in_batches(other), tmp_path / "generator", 3)
+    assert "cannot go back" in train.output
+
+
+def test_augmentation_after_the_first_batch_keeps_the_order(train, tmp_path):
     train(in_batches(range(12)), tmp_path, 2)
-    with pytest.raises(ValueError, match=r"batch 2 of the generator differs"):
-        train(in_batches([*range(4), *range(11, 3, -1)]), tmp_path, 3)
     augmented = in_batches(range(4, 12), np.random.default_rng(0))
     assert train(itertools.chain(in_batches(range(4)), augmented), tmp_path, 3) == [*range(12)]
 
@@ -201,7 +251,10 @@ def test_pytorch_s_shuffle_resumes_in_a_generator_and_with_another_batch_size(tr
 
 
 @pytest.mark.peers
-def test_another_dataset_of_pytorch_s_loader_is_refused(train, tmp_path):
-    train(make_loader(0), tmp_path, 2)
-    with pytest.raises(ValueError, match=REFUSAL):
-        train(make_loader(1, Rows(100)), tmp_path, LENGTH)
+def test_another_dataset_of_pytorch_s_loader_is_told_from_another_shuffle(train, tmp_path):
+    before = train(make_loader(0), tmp_path, 2)
+    assert train(make_loader(1), tmp_path, 2) == before
+    with pytest.raises(ValueError, match="changes its data"):
+        train(make_loader(1, Rows(100)), tmp_path, 2)
+    examples = train(make_loader(1, Rows(100)), tmp_path, 2 + LENGTH)
+    assert sorted(examples[8:]) == [*range(100, 100 + SIZE)]
