@@ -26,7 +26,7 @@ import jax
 from jdml.models import Transformer, check_export
 from jdml.recipes.data.documents import TokenizedDataset
 from jdml.recipes.data.token_stream import preview
-from jdml.recipes.export.save import dtype_to_save, save_result
+from jdml.recipes.export.save import choose_dtype, dtype_to_save, save_result
 from jdml.recipes.islands.extension import retry_on_create_race
 from jdml.recipes.job.job import Job, first_console
 from jdml.recipes.job.options import JobOptions
@@ -127,15 +127,16 @@ def show_costs(job: Job[Any], program: DecoderProgram) -> None:
 
 def exporter(job: Job[Any], model: Transformer) -> Callable[..., object]:
     """Returns ``save(trained_model, step)``. Raises before training if export is impossible."""
-    dtype = dtype_to_save(model, job.options.dtype_of_saved)
-    check_export(model, job.results / "model", dtype=dtype)
-    save_options: Any = {
-        "files": job.files,
-        "run": job.folder,
-        "privacy": job.identity.get("privacy"),
-    }
+    given = job.options.dtype_of_saved
+    check_export(model, job.results / "model", dtype=dtype_to_save(model, given))
     return lambda trained, step: save_result(
-        trained, job.results, step=step, dtype=dtype, **save_options
+        trained,
+        job.results,
+        step=step,
+        dtype=choose_dtype(trained, given, "--save-dtype"),
+        files=job.files,
+        run=job.folder,
+        privacy=job.identity.get("privacy"),
     )
 
 

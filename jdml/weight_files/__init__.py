@@ -10,7 +10,8 @@ Both the Trainer's ``load`` and ``export`` and ``jdml.models.pretrained`` build 
 - ``tensor_layout``: how a parameter is reshaped and transposed to give a stored tensor.
 - ``read_shards``: reads only those slices of a tensor that the local devices hold.
 - ``write_arrays``: writes sharded arrays without gathering all of them on one host.
-- ``staging``: replaces an earlier export only after the new one is complete.
+- ``rounding``: decides whether trained weights may be rounded to the dtype of their source.
+- ``staging``: writes an export's files, and replaces the earlier ones when all are complete.
 - ``blocks``: combines the slices that are read from a bucket into few requests.
 - ``progress``: the progress bar for loading and saving.
 """

@@ -4,10 +4,11 @@ Readers begin at a model's *entry file*: its only ``.safetensors`` file, or the 
 A folder may hold *variants* of a model, such as ``model.fp16.safetensors``.
 """
 
+import json
 import math
 import os
 import re
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Mapping
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -55,6 +56,11 @@ class WeightsName(NamedTuple):
         """The name under which these weights are stored without shards."""
         return ".".join(filter(None, (self.stem, self.variant, "safetensors")))
 
+    @property
+    def index_file(self) -> str:
+        """The name of the index of these weights' shards."""
+        return ".".join(filter(None, (self.stem, "safetensors.index", self.variant, "json")))
+
 
 class Place(NamedTuple):
     """The location of a tensor: the path of its file, and its entry in that file's header."""
@@ -95,6 +101,11 @@ def parse_json(data: bytes) -> dict[str, Any]:
     except ValueError:
         return {}
     return fields if isinstance(fields, dict) else {}
+
+
+def as_json(fields: Mapping[str, Any]) -> bytes:
+    """Returns the content of a JSON file, as ``transformers`` writes it."""
+    return (json.dumps(fields, indent=2, sort_keys=True) + "\n").encode()
 
 
 def read_weight_map(index: Any) -> dict[str, str]:

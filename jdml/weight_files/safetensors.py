@@ -3,17 +3,15 @@
 A file consists of the length of its header (8 bytes), the header (JSON with the dtype, shape and
 byte range of each tensor), and the data in row-major order. The package ``safetensors`` can only
 read files on a local disk, and only write tensors that are all in memory. The functions here read
-slices from any file, also in a bucket, and write one tensor at a time.
+slices from any file, also in a bucket, and make the header for ``write_arrays``.
 
 Reference: https://github.com/huggingface/safetensors
 """
 
-import io
 import json
 import math
-from collections.abc import Iterable, Mapping
-from contextlib import AbstractContextManager
-from typing import IO, Any, BinaryIO, NamedTuple
+from collections.abc import Mapping
+from typing import Any, BinaryIO, NamedTuple
 
 import jax.numpy as jnp
 import numpy as np
@@ -48,7 +46,7 @@ DTYPES |= RARE_DTYPES
 _NAMES = {np.dtype(dtype): name for name, dtype in DTYPES.items()}
 _MAX_DIMS = 64  # of a NumPy array
 _RUN = 4096  # bytes; for shorter runs it is faster to read the data in between as well
-_BLOCK = 16 * 2**20  # bytes that are read at a time for short runs, and written at a time
+_BLOCK = 16 * 2**20  # bytes that are read at a time for short runs
 
 
 class Entry(NamedTuple):
@@ -240,58 +238,14 @@ def _fill(file: BinaryIO, start: int, into: np.ndarray) -> None:
         done += count
 
 
-def in_aligned_order[Tensor: Any](tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
-    """Puts the tensors with wide dtypes first, so that each is aligned for readers that mmap."""
-    return dict(sorted(tensors.items(), key=lambda item: -np.dtype(item[1].dtype).itemsize))
-
-
-def header_of(
-    shapes: Mapping[str, tuple[int, ...]], dtypes: Mapping[str, Any], metadata: Mapping[str, str]
-) -> bytes:
-    """Returns the encoded header; the tensors must follow it in the order of ``shapes``."""
+def header_of(tensors: Mapping[str, Any], metadata: Mapping[str, str]) -> bytes:
+    """Returns the encoded header for tensors that follow it in this order."""
     header: dict[str, Any] = {"__metadata__": dict(metadata)}
     at = 0
-    for name, shape in shapes.items():
-        dtype = np.dtype(dtypes[name])
-        end = at + sub_byte.count_bytes(math.prod(shape), dtype)
-        header[name] = {"dtype": _NAMES[dtype], "shape": list(shape), "data_offsets": [at, end]}
+    for name, x in tensors.items():
+        end = at + x.nbytes
+        header[name] = {"dtype": _NAMES[x.dtype], "shape": list(x.shape), "data_offsets": [at, end]}
         at = end
     text = json.dumps(header, separators=(",", ":")).encode()
     text += b" " * (-len(text) % 8)
     return len(text).to_bytes(8, "little") + text
-
-
-def write(
-    path: Any,
-    shapes: dict[str, tuple[int, ...]],
-    dtype: Any,
-    tensors: Iterable[np.ndarray],
-    metadata: Mapping[str, str] | None = None,
-) -> None:
-    """Writes a file, one tensor at a time.
-
-    Args:
-      path: ``etils.epath.Path``; with None the tensors are consumed but not written.
-      shapes: name → shape, in the order of the tensors.
-      dtype: the dtype of all tensors, or a dict from name to dtype.
-      tensors: an iterable of arrays with these shapes.
-      metadata: additional strings for the header.
-    """
-    dtypes = dtype if isinstance(dtype, dict) else dict.fromkeys(shapes, dtype)
-    with _create(path) as file:
-        file.write(header_of(shapes, dtypes, {"format": "pt", **(metadata or {})}))
-        for tensor, (name, shape) in zip(tensors, shapes.items(), strict=True):
-            assert tensor.shape == shape
-            if path is None:
-                continue
-            tensor = np.atleast_1d(tensor)
-            rows = max(1, _BLOCK * len(tensor) // max(tensor.nbytes, 1))
-            blocks = (tensor[at : at + rows] for at in range(0, len(tensor), rows))
-            for data in sub_byte.to_file_bytes(blocks, dtypes[name]):
-                file.write(data.data)
-
-
-def _create(path: Any) -> AbstractContextManager[IO[bytes]]:
-    if path is None:
-        return io.BytesIO()
-    return storage.replacing(path, "wb") if storage.scheme_of(path) else path.open("wb")

@@ -1,4 +1,4 @@
-"""Replaces the files of an earlier export, once the new ones are complete.
+"""Writes the files of an export, and replaces the earlier ones once all are complete.
 
 New files are written to a hidden folder inside the destination, and then moved. The file that
 describes the export (``config.json``) is set aside first and moved last, so that a mixture of old
@@ -6,8 +6,8 @@ and new weights can never be loaded. If a move fails, the earlier moves are undo
 """
 
 import contextlib
-import math
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+import itertools
+from collections.abc import Callable, Collection, Mapping
 from typing import Any, NamedTuple
 
 import jax
@@ -15,35 +15,17 @@ import numpy as np
 from etils import epath
 
 from jdml.runtime import bounded_json
-from jdml.runtime.storage import as_epath
-from jdml.sharding import barrier
-from jdml.weight_files import safetensors
-from jdml.weight_files.folder import parse_json
-from jdml.weight_files.progress import with_progress_bar
+from jdml.runtime.messages import run_on_rank0
+from jdml.runtime.storage import as_epath, as_path, remove_drafts
+from jdml.weight_files.folder import WeightsName, as_json, parse_json
+from jdml.weight_files.write_arrays import Tensor, write_safetensors
 
-PARTIAL = ".jdml-partial"
-_EARLIER = ".earlier"  # its subfolder for the files that are being replaced
-
-
-class Tensor(NamedTuple):
-    """A tensor whose value is only fetched when it is written.
-
-    If ``is_gathered``, all processes must call ``fetch``; otherwise only process 0 has the tensor.
-    """
-
-    shape: tuple[int, ...]
-    dtype: Any
-    fetch: Callable[[], np.ndarray]
-    is_gathered: bool = True
-
-    @property
-    def nbytes(self) -> int:
-        """The tensor's size in the file."""
-        return math.prod(self.shape) * np.dtype(self.dtype).itemsize
+_PARTIAL = ".jdml-partial"  # the folder for the new files
+_EARLIER = ".jdml-earlier"  # the folder for the files that are being replaced
 
 
 class Contents(NamedTuple):
-    """The new files of a folder.
+    """The new files of a folder. The other processes need only the tensors that they help gather.
 
     Attributes:
       folder: the destination.
@@ -59,7 +41,39 @@ class Contents(NamedTuple):
     small: Mapping[str, bytes]
     weights: Mapping[str, Mapping[str, Tensor]] = {}
     metadata: Mapping[str, str] = {}
-    earlier: Iterable[str] = ()
+    earlier: Collection[str] = ()
+
+    @property
+    def is_staged(self) -> bool:
+        """Whether more than a file of weights changes, which is replaced in one action."""
+        return bool(self.small) or len({*self.weights, *self.earlier}) > 1
+
+
+def split_into_files(
+    tensors: Mapping[str, Tensor], name: WeightsName, max_file_bytes: float
+) -> tuple[dict[str, dict[str, Tensor]], dict[str, bytes]]:
+    """Groups tensors in order into files, as ``transformers`` does. No tensor is split.
+
+    Returns:
+      The tensors of each file, and the name and content of the index if there are several files.
+    """
+    groups: list[dict[str, Tensor]] = [{}]
+    size = 0
+    for key, tensor in tensors.items():
+        if groups[-1] and size + tensor.nbytes > max_file_bytes:
+            groups.append({})
+            size = 0
+        groups[-1][key] = tensor
+        size += tensor.nbytes
+    if len(groups) == 1:
+        return {name.single_file: groups[0]}, {}
+    prefix = name.single_file.removesuffix(".safetensors")
+    files = {f"{prefix}-{n:05}-of-{len(groups):05}.safetensors": x for n, x in enumerate(groups, 1)}
+    index = {
+        "metadata": {"total_size": sum(tensor.nbytes for tensor in tensors.values())},
+        "weight_map": {key: file for file, group in files.items() for key in group},
+    }
+    return files, {name.index_file: as_json(index)}
 
 
 def destination(path: Any, caller: str, description: str, field: str) -> epath.Path:
@@ -93,72 +107,66 @@ def write_folders(*folders: Contents, before_moving: Callable[[], object] = lamb
     first one writes and calls ``before_moving``; all return when the files are in place, however
     long that takes.
     """
-    is_first = jax.process_index() == 0
-    with contextlib.ExitStack() as stack:
-        for contents in folders:
-            partial = stack.enter_context(_moved_at_exit(contents)) if is_first else None
-            barrier("export/begun", timeout=None)
-            _write(contents, partial)
-        if is_first:
-            before_moving()
-    barrier("export/moved", timeout=None)
 
+    def commit() -> None:
+        before_moving()
+        for contents in staged:
+            _move_into_place(contents)
 
-def _write(contents: Contents, partial: epath.Path | None) -> None:
-    """Writes the files to the staging folder ``partial``; with None, only joins the gathers."""
-    for file, unordered in contents.weights.items():
-        tensors = safetensors.in_aligned_order(unordered)
-        shapes = {name: x.shape for name, x in tensors.items()}
-        dtypes = {name: x.dtype for name, x in tensors.items()}
-        values = (x.fetch() for x in with_progress_bar(tensors.values(), f"saving {file}"))
-        # All processes must call this from the same line. Compiled programs contain the location of
-        # their call, and on CPU a collective deadlocks if the programs differ.
-        safetensors.write(partial and partial / file, shapes, dtypes, values, contents.metadata)
-        if any(x.is_gathered for x in tensors.values()):
-            barrier("export/file", timeout=None)  # an upload may outlast a collective's time limit
-    if partial is not None:
-        for name, data in contents.small.items():
-            (partial / name).parent.mkdir(exist_ok=True)
-            (partial / name).write_bytes(data)
-
-
-@contextlib.contextmanager
-def _moved_at_exit(contents: Contents) -> Iterator[epath.Path]:
-    """Yields a staging folder, and moves its files into place if the block succeeds."""
-    folder = contents.folder
-    partial = folder / PARTIAL
-    partial.rmtree(missing_ok=True)  # left over from an export that was killed
-    partial.mkdir(parents=True, exist_ok=True)
+    staged = [contents for contents in folders if contents.is_staged]
     try:
-        yield partial
-    except BaseException:
-        partial.rmtree(missing_ok=True)
-        raise
-    names = {*contents.weights, *contents.small}
-    _move_into_place(partial, folder, sorted(names, key=lambda x: x == contents.description))
-    for name in set(contents.earlier) - names:
-        (folder / name).unlink(missing_ok=True)
-    partial.rmtree(missing_ok=True)
+        for contents in folders:
+            _write(contents)
+        run_on_rank0(commit)
+    finally:
+        for contents in staged if jax.process_index() == 0 else ():
+            with contextlib.suppress(OSError):  # the first error is the one to report
+                (contents.folder / _PARTIAL).rmtree(missing_ok=True)
 
 
-def _move_into_place(partial: epath.Path, folder: epath.Path, names: Sequence[str]) -> None:
+def _write(contents: Contents) -> None:
+    """Writes the files to the hidden folder, or a single file of weights to its place."""
+    folder = contents.folder / _PARTIAL if contents.is_staged else contents.folder
+
+    def prepare() -> list[str]:
+        if contents.is_staged:
+            folder.rmtree(missing_ok=True)  # left over from an export that was killed
+        remove_drafts([as_path(folder / name) for name in contents.weights])
+        for name, data in contents.small.items():
+            (folder / name).parent.mkdir(parents=True, exist_ok=True)
+            (folder / name).write_bytes(data)
+        return list(contents.weights)
+
+    files = run_on_rank0(prepare)
+    # Process 0 may have further files, with tensors that it copies.
+    groups = itertools.chain(contents.weights.values(), itertools.repeat({}))
+    metadata = {"format": "pt", **contents.metadata}  # transformers 4 rejects a file without one
+    for file, tensors in zip(files, groups, strict=False):
+        write_safetensors(as_path(folder / file), tensors, metadata)
+
+
+def _move_into_place(contents: Contents) -> None:
     """Sets the earlier files aside in reverse order, and moves the new ones; or does neither."""
-    moves = [(partial / name, folder / name) for name in names]
-    if len(names) > 1:  # one file is replaced in one action
-        earlier = [name for name in reversed(names) if (folder / name).exists()]
-        moves = [(folder / name, partial / _EARLIER / name) for name in earlier] + moves
-    done = []
+    folder = contents.folder
+    names = sorted([*contents.weights, *contents.small], key=lambda x: x == contents.description)
+    earlier = dict.fromkeys([*reversed(names), *contents.earlier])
+    moves = [(folder / x, folder / _EARLIER / x) for x in earlier if (folder / x).exists()]
+    moves += [(folder / _PARTIAL / name, folder / name) for name in names]
+    begun = []
     try:
         for source, target in moves:
             target.parent.mkdir(parents=True, exist_ok=True)
+            begun.append((source, target))
             source.replace(target)
-            done.append((source, target))
     except BaseException:
         with contextlib.suppress(OSError):  # the first error is the one to report
-            for source, target in reversed(done):
-                target.replace(source)
-            partial.rmtree(missing_ok=True)
+            for source, target in reversed(begun):
+                # Ctrl-C, or the loss of a bucket's reply, can follow a successful move.
+                if not source.exists():
+                    target.replace(source)
+            (folder / _EARLIER).rmtree(missing_ok=True)
         raise
+    (folder / _EARLIER).rmtree(missing_ok=True)
 
 
 def check_finite(name: str, values: np.ndarray) -> np.ndarray:

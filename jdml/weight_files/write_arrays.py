@@ -25,7 +25,8 @@ from jdml.runtime.messages import run_on_rank0
 from jdml.sharding.multihost.arrays import is_global, is_whole_on_cpu, to_host
 from jdml.weight_files import safetensors
 from jdml.weight_files.blocks import common_part
-from jdml.weight_files.sub_byte import to_file_bytes
+from jdml.weight_files.progress import with_progress_bar
+from jdml.weight_files.sub_byte import count_bytes, to_file_bytes
 
 Array = jax.Array | np.ndarray
 
@@ -37,17 +38,27 @@ _RARE_DTYPES = frozenset(map(np.dtype, safetensors.RARE_DTYPES.values()))
 
 
 class Tensor(NamedTuple):
-    """A tensor of a file; ``blocks`` gives its values in row-major order while it is written."""
+    """A tensor of a file; ``blocks()`` fetches its values in row-major order."""
 
     shape: tuple[int, ...]
     dtype: np.dtype
-    blocks: Iterable[np.ndarray]
+    blocks: Callable[[], Iterable[np.ndarray]]
+
+    @property
+    def nbytes(self) -> int:
+        """The tensor's size in the file."""
+        return count_bytes(math.prod(self.shape), self.dtype)
+
+
+def fetched_tensor(shape: tuple[int, ...], dtype: Any, fetch: Callable[[], np.ndarray]) -> Tensor:
+    """Returns a tensor whose values are fetched as a whole, when it is written."""
+    return Tensor(shape, np.dtype(dtype), lambda: blocks_of(fetch(), range(len(shape))))
 
 
 def tensor_of(name: str, x: Array) -> Tensor:
     """Wraps an array for writing, in a dtype that all readers know; see :func:`storable`."""
     dtype = _wider(name, x.dtype) if x.dtype in _RARE_DTYPES else storable(name, x.dtype)
-    return Tensor(x.shape, dtype, blocks_of(x, range(x.ndim)))
+    return Tensor(x.shape, dtype, lambda: blocks_of(x, range(x.ndim)))
 
 
 def storable(name: str, dtype: np.dtype) -> np.dtype:
@@ -56,25 +67,22 @@ def storable(name: str, dtype: np.dtype) -> np.dtype:
 
 
 def write_safetensors(
-    path: Path,
-    tensors: Mapping[str, Tensor],
-    metadata: Mapping[str, str],
-    around_commit: storage.CommitHook = contextlib.nullcontext,
+    path: Path, tensors: Mapping[str, Tensor], metadata: Mapping[str, str]
 ) -> None:
-    """Writes a ``safetensors`` file; process 0 passes ``around_commit`` to ``replacing``."""
-    tensors = safetensors.in_aligned_order(tensors)
-    shapes = {name: x.shape for name, x in tensors.items()}
-    dtypes = {name: x.dtype for name, x in tensors.items()}
-    header = safetensors.header_of(shapes, dtypes, metadata)
+    """Writes a ``safetensors`` file."""
+    # With the wide dtypes first, each tensor is aligned for readers that mmap.
+    tensors = dict(sorted(tensors.items(), key=lambda item: -item[1].dtype.itemsize))
+    header = safetensors.header_of(tensors, metadata)
 
     def open_streams() -> Generator[IO[bytes]]:
-        with storage.replacing(path, "wb", around_commit=around_commit) as file:
+        with storage.replacing(path, "wb") as file:
             buffered = io.BufferedWriter(file, _WRITE_BUFFER)
             buffered.write(header)
             yield from [buffered] * len(tensors)
             buffered.detach()  # flushes it, and leaves the file open
 
-    _write_on_rank0(path.parent, tensors.values(), open_streams())
+    in_progress = with_progress_bar(tensors.values(), f"saving {path.name}")
+    _write_on_rank0(path.parent, in_progress, open_streams())
 
 
 def write_npz(path: Path, arrays: Mapping[str, Array]) -> None:
@@ -82,7 +90,7 @@ def write_npz(path: Path, arrays: Mapping[str, Array]) -> None:
     tensors = {}
     for name, x in arrays.items():
         dtype = x.dtype if x.dtype.type.__module__ == "numpy" else _wider(name, x.dtype)
-        tensors[name] = Tensor(x.shape, dtype, blocks_of(x, range(x.ndim)))
+        tensors[name] = Tensor(x.shape, dtype, functools.partial(blocks_of, x, range(x.ndim)))
 
     def open_streams() -> Generator[IO[bytes]]:
         with storage.replacing(path, "wb") as file, zipfile.ZipFile(file, "w") as archive:
@@ -133,7 +141,7 @@ def _write_on_rank0(folder: Path, tensors: Iterable[Tensor], streams: Generator[
                 stream = attempt(next, streams)
                 # All processes gather on this line: on CPUs, JAX 0.12 can hang in a collective
                 # whose source locations differ between them.
-                wanted = (block for block in x.blocks if stream is not None)
+                wanted = (block for block in x.blocks() if stream is not None)
                 for data in to_file_bytes(wanted, x.dtype):
                     attempt(stream.write, data.data)
         run_on_rank0(commit)
@@ -142,15 +150,20 @@ def _write_on_rank0(folder: Path, tensors: Iterable[Tensor], streams: Generator[
             streams.close()
 
 
-def blocks_of(x: Array, axes: Sequence[int]) -> Iterator[np.ndarray]:
-    """Yields ``x.transpose(axes)`` in blocks of rows on process 0; all processes must iterate."""
-    if not isinstance(x, jax.Array):
-        yield x.transpose(axes)
-    elif x.nbytes > _BLOCK:
-        for rows in block_bounds(x.shape[axes[0]], x.nbytes):
-            yield _gather(x, {axes[0]: rows}).transpose(axes)
-    elif is_whole_on_cpu(x):
-        yield np.asarray(x).transpose(axes)
+def blocks_of(x: Array, axes: Sequence[int], index: Mapping[int, int] = {}) -> Iterator[np.ndarray]:
+    """Yields ``x.transpose(axes)`` in blocks of rows on process 0; all processes must iterate.
+
+    With an ``index`` in some dims, ``axes`` refers to the dims that remain.
+    """
+    ranges = {dim: (position, position + 1) for dim, position in index.items()}
+    dims = [dim for dim in range(x.ndim) if dim not in index]
+    nbytes = x.dtype.itemsize * math.prod(x.shape[dim] for dim in dims)
+    if dims and nbytes > _BLOCK:
+        row_dim = dims[axes[0]]
+        for rows in block_bounds(x.shape[row_dim], nbytes):
+            yield _gather(x, ranges | {row_dim: rows}).squeeze(tuple(index)).transpose(axes)
+    elif index or not isinstance(x, jax.Array) or is_whole_on_cpu(x):
+        yield _gather(x, ranges).squeeze(tuple(index)).transpose(axes)
     else:
         # JAX caches the host copy for the lifetime of the array object, so fetch through a
         # temporary array that shares the device buffers.
@@ -159,38 +172,27 @@ def blocks_of(x: Array, axes: Sequence[int]) -> Iterator[np.ndarray]:
         yield to_host(same).transpose(axes)
 
 
-def blocks_of_layer(
-    x: Array, index: Mapping[int, int], axes: Sequence[int]
-) -> Iterator[np.ndarray]:
-    """Like :func:`blocks_of`, for what remains of ``x`` at the given index in some dims."""
-    if not isinstance(x, jax.Array):
-        yield x[*(index.get(dim, slice(None)) for dim in range(x.ndim)), ...].transpose(axes)
-        return
-    ranges = {dim: (position, position + 1) for dim, position in index.items()}
-    dims = [dim for dim in range(x.ndim) if dim not in index]
-    nbytes = x.dtype.itemsize * math.prod(x.shape[dim] for dim in dims)
-    if nbytes <= _BLOCK:
-        yield _gather(x, ranges).squeeze(tuple(index)).transpose(axes)
-        return
-    row_dim = dims[axes[0]]
-    for rows in block_bounds(x.shape[row_dim], nbytes):
-        yield _gather(x, ranges | {row_dim: rows}).squeeze(tuple(index)).transpose(axes)
-
-
 def block_bounds(num_rows: int, nbytes: int) -> Iterator[tuple[int, int]]:
     """Yields the ``(start, stop)`` rows of each block of a tensor."""
     step = max(1, _BLOCK * num_rows // max(nbytes, 1))
     return ((start, min(start + step, num_rows)) for start in range(0, num_rows, step))
 
 
-def _gather(x: jax.Array, ranges: Mapping[int, tuple[int, int]]) -> np.ndarray:
-    """Gathers a ``(start, stop)`` in some dims on process 0, with at most one collective.
+def host_copy(x: jax.Array, place: tuple[int, ...] = ()) -> np.ndarray:
+    """Returns ``x[place]`` on the host of every process; ``place`` selects a layer or expert."""
+    ranges = {dim: (position, position + 1) for dim, position in enumerate(place)}
+    with jax.set_mesh(None):
+        return _gather(x, ranges, for_all=True).reshape(x.shape[len(place) :])
+
+
+def _gather(x: Array, ranges: Mapping[int, tuple[int, int]], for_all: bool = False) -> np.ndarray:
+    """Gathers a ``(start, stop)`` in some dims on process 0 or on all, in at most one collective.
 
     Slicing ``x`` directly would make XLA gather the full array if such a dim is sharded.
     """
     box = tuple(slice(*ranges.get(dim, (0, size))) for dim, size in enumerate(x.shape))
-    if is_whole_on_cpu(x):
-        return np.asarray(x)[box]
+    if not isinstance(x, jax.Array) or is_whole_on_cpu(x):
+        return np.asarray(x)[*box, ...]
     block = np.zeros([part.stop - part.start for part in box], x.dtype)
     local_data = {shard.device: shard.data for shard in x.addressable_shards}
     indices: Any = x.sharding.devices_indices_map(x.shape)
@@ -207,7 +209,8 @@ def _gather(x: jax.Array, ranges: Mapping[int, tuple[int, int]]) -> np.ndarray:
                 starts = np.array([s.start for s in in_shard], np.int32)
                 part[...] = _slice_shard(local_data[device], starts, part.shape)
             holders.add(device.process_index)
-    return _merge_across_processes(block) if is_global(x) and holders != {0} else block
+    needs_others = is_global(x) and (for_all or holders != {0})
+    return _merge_across_processes(block) if needs_others else block
 
 
 @functools.partial(jax.jit, static_argnums=2)

@@ -12,7 +12,7 @@ import pytest
 
 from jdml.cli.main import main
 from jdml.recipes.export.save import protect_inputs
-from jdml.weight_files import safetensors
+from jdml.weight_files import staging
 from tests.recipes import trained_runs
 from tests.support.compiling import child_environment
 from tests.support.marks import with_emulators
@@ -121,14 +121,14 @@ def test_a_failed_export_leaves_the_earlier_model_and_adapters(
 ):
     export = ("export", fine_tuning / "run", "--model", fine_tuning / "base", "--out", tmp_path)
     jdml(capsys, *export)
-    before, write = (content(tmp_path), content(tmp_path / "adapters")), safetensors.write
+    before, write = (content(tmp_path), content(tmp_path / "adapters")), staging.write_safetensors
 
     def fail_for_adapters(path, *arguments):
         if "adapters" in path.parts:
             raise OSError(errno.ENOSPC, "No space left on device")
         write(path, *arguments)
 
-    monkeypatch.setattr(safetensors, "write", fail_for_adapters)
+    monkeypatch.setattr(staging, "write_safetensors", fail_for_adapters)
     with pytest.raises(OSError, match="No space"):
         jdml(capsys, *export, "--step", 2)
     assert (content(tmp_path), content(tmp_path / "adapters")) == before

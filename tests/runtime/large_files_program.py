@@ -63,7 +63,7 @@ def check_export(root):
     assert {x.name for x in copy.parent.iterdir()} == {"config.json", copy.name}
     with pytest.raises(KeyboardInterrupt):
         write_arrays.write_safetensors(
-            copy, {"x": write_arrays.Tensor(x.shape, x.dtype, interrupted())}, {}
+            copy, {"x": write_arrays.Tensor(x.shape, x.dtype, interrupted)}, {}
         )
     gc.collect()
     np.testing.assert_array_equal(load(copy.read_bytes())["x"], x)
@@ -73,6 +73,10 @@ def check_export(root):
 if __name__ == "__main__":
     stay_alone()
     with emulators():
+        from fsspec.asyn import AsyncFileSystem
+        from gcsfs.core import GCSFileSystem
+
+        GCSFileSystem._mv_file = AsyncFileSystem._mv_file  # the emulator can only copy and delete
         for scheme in sys.argv[1:]:
             check_log(storage.as_path(f"{scheme}://bucket/log"))
             check_export(storage.as_path(f"{scheme}://bucket/export"))

@@ -36,11 +36,12 @@ arrays = dict.fromkeys("xy", jax.make_array_from_callback(large.shape, sharding,
 with pytest.raises(OSError, match="directory"):
     write_arrays.write_npz(file.parent, arrays)
 limits = resource.getrlimit(resource.RLIMIT_FSIZE)
-for limit, message in ((10**7, "hook"), (10**5, "too large")):
+for limit, message in ((10**7, "no rename"), (10**5, "too large")):
     resource.setrlimit(resource.RLIMIT_FSIZE, (limit, limits[1]))
     tensors = {name: write_arrays.tensor_of(name, x) for name, x in arrays.items()}
-    with pytest.raises(OSError, match=message):
-        write_arrays.write_safetensors(file, tensors, {}, mock.Mock(side_effect=OSError("hook")))
+    failing = mock.patch("pathlib.Path.replace", side_effect=OSError("no rename"))
+    with failing, pytest.raises(OSError, match=message):
+        write_arrays.write_safetensors(file, tensors, {})
 with pytest.raises(OSError, match="too large"):
     write_arrays.write_npz(file, arrays)
 resource.setrlimit(resource.RLIMIT_FSIZE, limits)

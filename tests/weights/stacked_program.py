@@ -54,7 +54,7 @@ for given in (source, tree):
     np.testing.assert_equal(load_file(jdml.export(model, folder, like=source, **table)), apart)
 
 # Only the layer that overflows is widened, although process 0 alone sees the values.
-large = {name: values.copy() for name, values in expected.items()}
+large = {name: np.float32(values.astype(np.float16)) for name, values in expected.items()}
 large["layers/down/kernel"][3] = 1e5
 model = jdml.load(large, large, mesh={"fsdp": 2}, specs=P("fsdp"))
 like = {name: values.astype(np.float16) for name, values in apart.items()}

@@ -163,7 +163,7 @@ def test_tied_weights_stay_as_the_source_has_them(tmp_path):
 
 
 @pytest.mark.slow
-def test_the_configuration_always_matches_the_weights(tmp_path, monkeypatch):
+def test_the_configuration_always_matches_the_weights(tmp_path):
     x, out = drawn(4, 2), tmp_path / "out"
     source = save_in_shards({"wte.weight": x}, tmp_path / "source")
     old = {"tie_word_embeddings": True, "id2label": {"0": "a"}, "label2id": {"a": 0}}
@@ -188,13 +188,6 @@ def test_the_configuration_always_matches_the_weights(tmp_path, monkeypatch):
         with mock.patch(*failure), pytest.raises(OSError, match="full"):
             config_of(untied)
         assert {file: file.read_bytes() for file in out.iterdir()} == earlier
-    with monkeypatch.context() as patch:
-        patch.setattr(
-            "jdml.weights.exporting.export.set_hiding_files_aside", lambda *_, **__: 1 / 0
-        )
-        with pytest.raises(ZeroDivisionError):
-            config_of(untied)
-    assert not (out / "config.json").exists()
     assert config_of(untied) == old | {"tie_word_embeddings": False}
     assert len(list(out.glob("config*"))) == 1
 
@@ -324,7 +317,7 @@ def test_a_new_head_that_lies_the_other_way_gets_a_warning(tmp_path):
 
 def test_an_older_index_does_not_hide_an_export(tmp_path):
     old, new = zeros({"a": 2, "b": 2}), {"a": drawn(2), "b": -drawn(2)}
-    jdml.export(new, save_in_shards(old, tmp_path))
+    jdml.export(new, save_in_shards(old, tmp_path) / "model.safetensors")
     np.testing.assert_equal(jdml.load(old, tmp_path), new)
     (tmp_path / f"{INDEX}.old").rename(tmp_path / INDEX)  # as 0.5 left it
     with pytest.raises(ValueError, match="holds two models"):

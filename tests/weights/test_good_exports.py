@@ -2,10 +2,11 @@
 
 import itertools
 import json
+import os
 import signal
 import sys
-from pathlib import Path
 
+import jax
 import numpy as np
 import pytest
 from flax import nnx
@@ -53,8 +54,11 @@ def test_masks_and_running_minima_are_exported_again_and_again(tmp_path):
             assert load_file(jdml.export({"mask": mask}, tmp_path / "tree"))["mask"][1] == -np.inf
 
 
-@pytest.mark.parametrize("failing", range(6))
-def test_a_failure_before_the_weights_are_in_place_is_undone(failing, tmp_path, monkeypatch):
+@pytest.mark.parametrize("is_moved", [False, True])
+@pytest.mark.parametrize("failing", [0, 1, 4, 5, 8])
+def test_a_failure_before_the_weights_are_in_place_is_undone(
+    failing, is_moved, tmp_path, monkeypatch
+):
     def source(name, tokenizer):
         folder = save_folder(tmp_path / name, GOOD, {"name": name})
         for file in (tokenizer, "merges.txt"):
@@ -63,17 +67,37 @@ def test_a_failure_before_the_weights_are_in_place_is_undone(failing, tmp_path, 
 
     out = jdml.export(GOOD, tmp_path / "out", like=source("first", "vocab.txt")).parent
     second = source("second", "spm.model")
-    before, calls, replace = content(out), itertools.count(), Path.replace
+    before, calls, replace = content(out), itertools.count(), os.replace
 
     def replace_or_fail(file, target):
         if next(calls) == failing:
+            if is_moved:  # only the reply is lost
+                replace(file, target)
             raise OSError("unavailable")
         return replace(file, target)
 
-    monkeypatch.setattr(Path, "replace", replace_or_fail)
+    monkeypatch.setattr(os, "replace", replace_or_fail)
     with pytest.raises(OSError, match="unavailable"):
         jdml.export({"w": -drawn(2)}, out, like=second)
     assert content(out) == before
+
+
+def test_a_large_model_gets_shards_and_none_of_an_earlier_export_stay(tmp_path, monkeypatch):
+    model = {"a": drawn(2), "b": -drawn(2), "c": drawn(4)}
+    index = "model.safetensors.index.json"
+    for max_bytes, count in [(32, 1), (8, 3), (16, 2), (32, 1)]:
+        monkeypatch.setattr("jdml.weights.exporting.export._MAX_FILE_BYTES", max_bytes)
+        file = jdml.export(model, tmp_path / "out")
+        shards = {f"model-0000{n + 1}-of-0000{count}.safetensors" for n in range(count)}
+        names = {index, *shards} if count > 1 else {"model.safetensors"}
+        assert content(tmp_path / "out").keys() == names
+        for source in (file, file.parent):
+            np.testing.assert_equal(jdml.load(jax.tree.map(np.zeros_like, model), source), model)
+        if count > 1:
+            assert json.loads(file.read_text())["metadata"] == {"total_size": 32}
+            with pytest.raises(ValueError, match="'c' are finite in"):
+                jdml.export(model | {"c": np.full(4, np.inf)}, file.parent)
+        assert load_file(jdml.export(model, tmp_path / "model.safetensors")).keys() == model.keys()
 
 
 def stopped_trainer(folder, number):

@@ -21,13 +21,13 @@ pytestmark = pytest.mark.slow
 
 PROGRAM = Path(__file__).with_name("rank_0_program.py")
 KILLED = """
-import os, pathlib, signal, sys, jdml, numpy
-replace = pathlib.Path.replace
-def replace_or_die(draft, target):
-    if target.stem == "model":
+import os, signal, sys, jdml, numpy
+replace = os.replace
+def replace_or_die(source, target):
+    if os.fspath(target).endswith(sys.argv[3]):
         os.kill(os.getpid(), signal.SIGKILL)
-    return replace(draft, target)
-pathlib.Path.replace = replace_or_die
+    return replace(source, target)
+os.replace = replace_or_die
 jdml.export({"w": numpy.zeros(2)}, sys.argv[1], like=sys.argv[2], config={"size": 2})
 """
 
@@ -62,17 +62,20 @@ def test_a_late_process_is_waited_for(tmp_path):
     assert load_file(tmp_path / "model.safetensors")["x"].all()
 
 
-def test_the_next_export_removes_what_a_killed_one_has_left(tmp_path):
+@pytest.mark.parametrize(
+    ("killed_in", "kept_in"), [(".jdml-partial", ""), ("out", ".jdml-earlier")]
+)
+def test_the_next_export_removes_what_a_killed_one_has_left(killed_in, kept_in, tmp_path):
     source, out = save_folder(tmp_path / "source", {"w": drawn(2)}, {"size": 1}), tmp_path / "out"
     jdml.export({"w": drawn(2)}, out, like=source)
-    assert run("-c", KILLED, out, source).returncode == -signal.SIGKILL
-    suffixes = {".safetensors", ".draft", ".before-export", ".after-export"}
-    assert {x.suffix for x in out.iterdir()} == suffixes
-    np.testing.assert_array_equal(load_file(out / "model.safetensors")["w"], drawn(2))
+    killed = run("-c", KILLED, out, source, f"{killed_in}/model.safetensors")
+    assert killed.returncode == -signal.SIGKILL
+    assert (out / kept_in / "config.json").exists()
+    np.testing.assert_array_equal(load_file(out / kept_in / "model.safetensors")["w"], drawn(2))
     with replacing(out / "notes.txt") as other_writer:
-        jdml.export({"w": drawn(2)}, out / "next.safetensors")
+        jdml.export({"w": drawn(2)}, out, like=source, config={"size": 3})
         other_writer.write("still being written")
-    assert sorted(os.listdir(out)) == ["model.safetensors", "next.safetensors", "notes.txt"]
+    assert sorted(os.listdir(out)) == ["config.json", "model.safetensors", "notes.txt"]
 
 
 @pytest.mark.parametrize("name", ["two_hosts_program.py", "stacked_program.py"])

@@ -140,9 +140,9 @@ def test_each_layer_keeps_the_precision_and_range_that_it_needs(tmp_path):
     narrow["layers/up/kernel"][1] = 1
     exported = load_file(jdml.export(narrow, tmp_path, like=UP, **TABLE))
     np.testing.assert_equal(exported, UP | {"layers.1.up.weight": np.ones((HIDDEN, WIDTH))})
-    wide = scanned(UP)
-    wide["layers/up/kernel"][1] = 1e5
     like = {name: x.astype(np.float16) for name, x in UP.items()}
+    wide = {name: x.astype(np.float32) for name, x in scanned(like).items()}
+    wide["layers/up/kernel"][1] = 1e5
     exported = load_file(jdml.export(wide, tmp_path, like=like, **TABLE))
     assert [exported[name].dtype.itemsize for name in UP] == [2, 4, 2, 2]
 

@@ -2,6 +2,7 @@
 
 import sys
 from pathlib import Path
+from unittest import mock
 
 import jax
 import numpy as np
@@ -17,6 +18,8 @@ from jdml.models import add_lora, load_adapters, save_adapters
 from jdml.sharding import make_mesh
 from jdml.train import all_but
 
+LAST_SHARD = "model-00002-of-00002.safetensors"
+
 jdml.initialize()
 folder, size = Path(sys.argv[1]), jax.device_count()
 
@@ -27,6 +30,22 @@ file = jdml.export(model, folder / "out", like={"w": np.ones(size, np.float16)})
 with pytest.raises(ValueError, match="different values of 'w'"):
     jdml.export({"w": np.float32([jax.process_index()])}, folder / "out")
 np.testing.assert_array_equal(load_file(file)["w"], large)
+
+with pytest.raises(ValueError, match="overflow float16"):
+    jdml.export(model, folder / "out", dtype="float16")
+
+# Only the last process holds a change, and the source is in a file or sharded like the model.
+ones = np.ones(size, jax.numpy.bfloat16)
+tuned = np.float32([*[1] * (size - 1), 1.001])
+base, model = (
+    dict.fromkeys("vw", jax.make_array_from_callback(x.shape, sharding, x.__getitem__))
+    for x in (ones, tuned)
+)
+for like in (base, jdml.export(base, folder / "base")):
+    with mock.patch("jdml.weights.exporting.export._MAX_FILE_BYTES", 1):
+        file = jdml.export(model, folder / "out", like=like)
+    assert file.name == "model.safetensors.index.json"
+    np.testing.assert_array_equal(load_file(file.with_name(LAST_SHARD))["w"], tuned)
 
 batch = np.ones((size, 8), np.float32)
 

@@ -65,17 +65,19 @@ def _subscripts(layer: nnx.Einsum) -> list[str]:
     return layer.einsum_str.replace("->", ",").split(",")
 
 
-@jax.jit(static_argnums=(3, 4))
+@jax.jit(static_argnums=(3, 4, 5))
 def merged_kernel(
-    kernel: jax.Array, a: jax.Array, b: jax.Array, scale: float, dims: KernelDims
+    kernel: jax.Array, a: jax.Array, b: jax.Array, scale: float, dims: KernelDims, dtype: Any = None
 ) -> jax.Array:
-    """Returns ``kernel + scale · a @ b``, rounded only once to the kernel's dtype."""
+    """Returns ``kernel + scale · a @ b``, rounded once to its dtype or a wider ``dtype``."""
     stacked, rank = [kernel.shape[dim] for dim in dims.stacked], a.shape[-1]
     product = jnp.matmul(
         a.reshape(*stacked, -1, rank), b.reshape(*stacked, rank, -1), precision="highest"
     )
     order = [*dims.stacked, *dims.inputs, *dims.outputs]
     product = product.reshape([kernel.shape[dim] for dim in order]).transpose(np.argsort(order))
+    if dtype is not None and jnp.dtype(dtype).itemsize > kernel.dtype.itemsize:
+        kernel, product = kernel.astype(dtype), product.astype(dtype)
     return (kernel + scale * product).astype(kernel.dtype)
 
 

@@ -189,6 +189,11 @@ def merge_lora[Model: nnx.Module](model: Model) -> Model:
     Warns:
       WeightsWarning: an adapted layer shares its kernel with another layer, and now gets its own.
     """
+    return merge_in_dtype(model, None)
+
+
+def merge_in_dtype[Model: nnx.Module](model: Model, dtype: Any) -> Model:
+    """Like :func:`merge_lora`, but the merged kernels get ``dtype`` if that is wider."""
     check_factors(model, "merge_lora")
     model = nnx.merge(*nnx.split(model, graph=True), copy=True)
     _warn_of_tied_kernels(model)
@@ -198,7 +203,7 @@ def merge_lora[Model: nnx.Module](model: Model) -> Model:
         if isinstance(kernel, Quantised):
             layer.kernel = param(_merged_quantised(kernel, *factors), _names(kernel))
         else:
-            merged = merged_kernel(kernel[...], *factors)
+            merged = merged_kernel(kernel[...], *factors, dtype)
             layer.kernel = kernel.replace(placed(merged, mesh_sharding(kernel)))
         del layer.lora
         _set_class(layer, plain_class(layer))

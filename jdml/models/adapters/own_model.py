@@ -25,7 +25,8 @@ from jdml.runtime.storage import as_epath
 from jdml.sharding.multihost.arrays import is_key, to_host
 from jdml.weight_files import safetensors
 from jdml.weight_files.folder import Place
-from jdml.weight_files.staging import Contents, Tensor, check_finite
+from jdml.weight_files.staging import Contents, check_finite
+from jdml.weight_files.write_arrays import fetched_tensor
 
 FILE = "adapters.safetensors"
 VERSION = "jdml.adapters.1"
@@ -50,7 +51,7 @@ def contents(
     variables = _saved_variables(model, include)
     header |= base.describe_base(model, variables)
     tensors = {
-        name: Tensor(x.shape, x.dtype, functools.partial(_fetch, name, x))
+        name: fetched_tensor(x.shape, x.dtype, functools.partial(_fetch, name, x))
         for name, x in variables.items()
     }
     small = {name: x.encode() if isinstance(x, str) else x for name, x in files.items()}

@@ -32,6 +32,7 @@ from jdml.weight_files.folder import (
     NAMED_TEMPLATES,
     SPECIAL,
     TEMPLATE,
+    as_json,
     parse_json,
 )
 from jdml.weight_files.small_files import PROCESSING_FILES, list_named_templates, read_small_file
@@ -118,11 +119,6 @@ def _fields(files: Mapping[str, bytes], name: str) -> dict[str, Any]:
 def ids_of(field: Any) -> tuple[int, ...]:
     """The ids in a field such as ``eos_token_id``, which has none, one or a list."""
     return tuple(int(n) for n in (field if isinstance(field, list) else [field]) if n is not None)
-
-
-def as_json(fields: Mapping[str, Any]) -> bytes:
-    """The content of a JSON file, as ``transformers`` writes it."""
-    return (json.dumps(fields, indent=2, sort_keys=True) + "\n").encode()
 
 
 def read_companions(source: epath.Path) -> dict[str, bytes]:

@@ -11,7 +11,7 @@ import functools
 import os
 import pathlib
 import shutil
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, NamedTuple
 
 import jax
@@ -19,16 +19,8 @@ import jax.numpy as jnp
 import numpy as np
 from etils import epath
 from flax import nnx
-from jax.sharding import NamedSharding
-from jax.sharding import PartitionSpec as P
 
-from jdml.models.pretrained.companions import (
-    as_json,
-    check_names,
-    companions_of,
-    metadata_of,
-    replaceable,
-)
+from jdml.models.pretrained.companions import check_names, companions_of, metadata_of, replaceable
 from jdml.models.pretrained.families import FAMILIES
 from jdml.models.pretrained.folder import HEAD, OTHER_MEDIA, Folder, open_folder
 from jdml.models.pretrained.to_hf_config import set_field, update_config, write_config
@@ -41,11 +33,29 @@ from jdml.runtime.storage import StorageError
 from jdml.runtime.warn import warn
 from jdml.runtime.warning_categories import WeightsWarning
 from jdml.runtime.wording import format_bytes
-from jdml.weight_files.folder import CONFIG, INDEX, ONE_FILE, Place, list_tensors, weight_files
+from jdml.weight_files.folder import (
+    CONFIG,
+    INDEX,
+    ONE_FILE,
+    Place,
+    WeightsName,
+    as_json,
+    list_tensors,
+    weight_files,
+)
+from jdml.weight_files.rounding import Rounding, measure_rounding
 from jdml.weight_files.safetensors import DTYPES
-from jdml.weight_files.staging import Contents, Tensor, check_finite, destination, write_folders
-from jdml.weight_files.tensor_layout import Path, Stored, at_path
+from jdml.weight_files.staging import (
+    Contents,
+    check_finite,
+    destination,
+    split_into_files,
+    write_folders,
+)
+from jdml.weight_files.tensor_layout import Path, Stored, Tensors, at_path
+from jdml.weight_files.write_arrays import Tensor, block_bounds, fetched_tensor, host_copy
 
+_NAME = WeightsName("model", None)
 _DTYPES: dict[str, Any] = {"float32": np.float32, "bfloat16": jnp.bfloat16, "float16": np.float16}
 
 
@@ -122,11 +132,11 @@ def model_contents(
     may_overflow = dtype == "float16"
     dtype, tensors = _tensors(model, family, dtype, merge_adapters)
     if may_overflow and (wide := [name for name, x in tensors.items() if _overflows(x)]):
-        tensors |= {name: tensors[name]._replace(dtype=np.float32) for name in wide}
+        tensors |= {name: tensors[name]._replace(dtype=np.dtype(np.float32)) for name in wide}
         dtype = "float32"  # readers convert all tensors to the dtype of the configuration
     # The other processes write nothing, but take part in gathering each tensor.
     if jax.process_index() != 0:
-        return Contents(folder, CONFIG, {}, _files(tensors, max_file_bytes))
+        return Contents(folder, CONFIG, {}, split_into_files(tensors, _NAME, max_file_bytes)[0])
     config, tensors = _as_published(model, family, config, tensors)
     set_field(config, ("dtype", "torch_dtype"), dtype)  # the second name is the older one
     earlier_weights = _list_earlier_weights(folder)
@@ -139,11 +149,8 @@ def model_contents(
     files_to_remove = [*earlier_weights, INDEX, ONE_FILE, *(unchanged if companions else ())]
     header = {**(metadata or {}), **metadata_of(companions)}
     small_files[CONFIG] = as_json(config)
-    if len(weights := _files(tensors, max_file_bytes)) > 1:
-        size = sum(x.nbytes for x in tensors.values())
-        file_of = {name: file for file, names in weights.items() for name in names}
-        small_files[INDEX] = as_json({"metadata": {"total_size": size}, "weight_map": file_of})
-    return Contents(folder, CONFIG, small_files, weights, header, files_to_remove)
+    weights, index = split_into_files(tensors, _NAME, max_file_bytes)
+    return Contents(folder, CONFIG, small_files | index, weights, header, files_to_remove)
 
 
 def check_export(model: Transformer, path: Any, *, dtype: str | None = None) -> None:
@@ -208,15 +215,15 @@ def _tensors(
             )
     # Parameters that published checkpoints keep in float32 do not affect the choice of dtype. They
     # stay float32, unless the export's dtype is also their narrowest exact one.
-    float32_paths = [path for path, stored in layouts.items() if stored.is_wide]
-    dtype = dtype or _narrowest(model, [path for path in layouts if path not in float32_paths])
-    float32_paths = [path for path in float32_paths if _narrowest(model, [path]) != dtype]
+    dtype = dtype or _narrowest(model, {path: x for path, x in layouts.items() if not x.is_wide})
+    wide = {path: stored for path, stored in layouts.items() if stored.is_wide}
+    float32_paths = [path for path in wide if _narrowest(model, {path: wide[path]}) != dtype]
     parts_by_tensor: dict[str, list[_Part]] = {}
     for path, stored in layouts.items():
         for place, name in stored.names.items():
             parts_by_tensor.setdefault(name, []).append(_Part(path, stored, place))
     return dtype, {
-        name: Tensor(
+        name: fetched_tensor(
             parts[0].stored.shape,
             np.float32 if parts[0].path in float32_paths else _DTYPES[dtype],
             functools.partial(_gather_finite, model, name, parts),
@@ -270,28 +277,12 @@ def _copied(place: Place) -> Tensor:
     """Returns a tensor that is copied unchanged from the source checkpoint."""
     if place.entry.dtype not in DTYPES:
         raise ValueError(f"{place.path} has a tensor of the unknown dtype {place.entry.dtype}")
-    return Tensor(place.entry.shape, DTYPES[place.entry.dtype], place.read, is_gathered=False)
-
-
-def _files(tensors: dict[str, Tensor], limit: int) -> dict[str, dict[str, Tensor]]:
-    """Groups tensors in order into files of up to ``limit`` bytes, or of one larger tensor."""
-    groups: list[dict[str, Tensor]] = [{}]
-    size = 0
-    for name, tensor in tensors.items():
-        if groups[-1] and size + tensor.nbytes > limit:
-            groups.append({})
-            size = 0
-        groups[-1][name] = tensor
-        size += tensor.nbytes
-    if len(groups) == 1:
-        return {ONE_FILE: groups[0]}
-    total = len(groups)
-    return {f"model-{n + 1:05}-of-{total:05}.safetensors": g for n, g in enumerate(groups)}
+    return fetched_tensor(place.entry.shape, DTYPES[place.entry.dtype], place.read)
 
 
 def _overflows(tensor: Tensor) -> bool:
     with np.errstate(over="ignore"):
-        return not np.isfinite(tensor.fetch().astype(tensor.dtype)).all()
+        return not all(np.isfinite(block.astype(tensor.dtype)).all() for block in tensor.blocks())
 
 
 def _list_earlier_weights(folder: epath.Path) -> list[str]:
@@ -327,7 +318,7 @@ def _gather(model: Transformer, parts: list[_Part]) -> np.ndarray:
     out = None if is_whole else np.empty(first.shape, np.float32)
     for path, stored, place in parts:
         without_padding = tuple(slice(stored.split[dim]) for dim in stored.places)
-        value = _value(model, path, place)[without_padding]
+        value = _merge(_value(model, path, place), model, path, place)[without_padding]
         if out is None:
             return value.transpose(np.argsort(stored.places).tolist()).reshape(stored.shape)
         stored.view(out)[...] = value
@@ -336,14 +327,17 @@ def _gather(model: Transformer, parts: list[_Part]) -> np.ndarray:
 
 
 def _value(model: Transformer, path: Path, place: tuple[int, ...]) -> np.ndarray:
-    """A parameter of one layer or expert on the host, with its adapter merged."""
-    parameter, lora = at_path(model, path), _adapter(model, path)
+    """A parameter of one layer or expert on the host."""
+    parameter = at_path(model, path)
     if isinstance(parameter, Quantised):
         parts = [host_copy(x.get_value(), place) for x in (parameter.codes, parameter.scales)]
-        value = np.asarray(parameter.decode(*parts))
-    else:
-        value = host_copy(parameter.get_value(), place)
-    if lora is None:
+        return np.asarray(parameter.decode(*parts))
+    return host_copy(parameter.get_value(), place)
+
+
+def _merge(value: np.ndarray, model: Transformer, path: Path, place: tuple[int, ...]) -> np.ndarray:
+    """Returns the :func:`_value` of a parameter with its adapter merged, if it has one."""
+    if (lora := _adapter(model, path)) is None:
         return value
     if hasattr(lora, "rows"):  # trained tokens
         value = value.astype(np.float32)
@@ -356,59 +350,31 @@ def _value(model: Transformer, path: Path, place: tuple[int, ...]) -> np.ndarray
     return merged
 
 
+def measure_merged_rounding(model: Transformer, dtype: str) -> Iterator[Rounding]:
+    """Compares the change by the adapters with the error of saving it in ``dtype``, in blocks."""
+    family, _ = write_config(model.config, model.origin.family if model.origin else None)
+    for path, stored in FAMILIES[family].tensors(model.config).items():
+        for place in stored.names if _adapter(model, path) else ():
+            frozen = _value(model, path, place)
+            merged = _merge(frozen, model, path, place)
+            for start, stop in block_bounds(len(merged), merged.nbytes):
+                yield measure_rounding(merged[start:stop], frozen[start:stop], _DTYPES[dtype])
+
+
 def _adapter(model: Transformer, path: Path) -> Any:
     """The adapter of a parameter, or None."""
     may_have = path[-1] in ("kernel", "embedding")
     return getattr(at_path(model, path[:-1]), "lora", None) if may_have else None
 
 
-def host_copy(array: jax.Array, place: tuple[int, ...] = ()) -> np.ndarray:
-    """Copies ``array[place]`` to the host of every process; ``place`` selects a layer or expert."""
-    if not array.is_fully_addressable:
-        everywhere = NamedSharding(array.sharding.mesh, P())  # type: ignore[attr-defined]
-        # Wait for all devices of the process. With few CPU cores, the next collective could
-        # otherwise take the threads that this one needs.
-        whole = jax.block_until_ready(jax.jit(_take, out_shardings=everywhere)(array, place))
-        return np.asarray(whole.addressable_data(0))
-    if place:
-        return np.asarray(_pick(array, place))
-    out = np.empty(array.shape, array.dtype)
-    for shard in array.addressable_shards:
-        if shard.replica_id == 0:  # copy it, or JAX would cache the host's array with the parameter
-            out[shard.index] = np.asarray(jnp.copy(shard.data))
-    return out
-
-
-def _take(array: jax.Array, place: tuple[int, ...]) -> jax.Array:
-    for number in place:
-        array = jax.lax.dynamic_index_in_dim(array, number, 0, keepdims=False)
-    return array
-
-
-_pick = jax.jit(_take)
-
-
-def _narrowest(model: Transformer, paths: Iterable[Path]) -> str:
-    """The narrowest dtype in which every element keeps its value."""
-    parameters = {path: at_path(model, path) for path in paths}
-    if any(isinstance(x, Quantised) or _adapter(model, path) for path, x in parameters.items()):
-        return "float32"
-    # One after the other, because all processes must run collectives in the same order.
-    fits = [tuple(map(bool, _fits(x.get_value()))) for x in parameters.values()]
-    for number, name in enumerate(("bfloat16", "float16")):
-        if all(is_exact[number] for is_exact in fits):
-            return name
-    return "float32"
-
-
-@jax.jit
-def _fits(x: jax.Array) -> tuple[jax.Array, jax.Array]:
-    """Whether bfloat16 and float16 represent all elements exactly, determined from their bits."""
-    bits = jax.lax.bitcast_convert_type(x.astype(jnp.float32), jnp.uint32)
-    size = jnp.abs(x.astype(jnp.float32))
-    # float16 lacks the low 13 bits of a float32's mantissa, and bfloat16 the low 16. The normal
-    # numbers of float16 range from 2⁻¹⁴ to 65504.
-    is_normal = (size >= 2.0**-14) & (size <= 65504.0) & (bits & 0x1FFF == 0)
-    steps = size * 2.0**24  # below 2⁻¹⁴ the values of float16 are equally spaced
-    is_small = (size < 2.0**-14) & (steps == jnp.round(steps))
-    return jnp.all(bits & 0xFFFF == 0), jnp.all(is_normal | is_small)
+def _narrowest(model: Transformer, layouts: Tensors) -> str:
+    """The narrowest dtype in which every element of these parameters keeps its value."""
+    exact = ["bfloat16", "float16"]
+    for path, stored in layouts.items():
+        for place in stored.names:
+            value = _merge(_value(model, path, place), model, path, place)
+            with np.errstate(over="ignore"):
+                exact = [x for x in exact if np.array_equal(value.astype(_DTYPES[x]), value)]
+            if not exact:
+                return "float32"
+    return exact[0]

@@ -7,7 +7,7 @@ import jax
 
 from jdml.models import check_export
 from jdml.recipes.export.load import ModelChoice, open_trained
-from jdml.recipes.export.save import Record, dtype_to_save, read_record, save_model
+from jdml.recipes.export.save import Record, choose_dtype, read_record, save_model
 from jdml.recipes.privacy.statement import CARD, loss_of
 from jdml.runtime.storage import as_path, list_folder
 from jdml.sharding import make_mesh, presets
@@ -47,7 +47,7 @@ def export(
     mesh = make_mesh({"data": 1, "fsdp": 1, "model": 1}, devices=jax.devices()[:1])
     trained = open_trained(path, choice, mesh, presets.fsdp_tensor(), prefer_checkpoint=True)
     model, options, held = trained.model, trained.options, trained.record
-    dtype = dtype_to_save(model, dtype or options.get("save_dtype"))
+    dtype = choose_dtype(model, dtype or options.get("save_dtype"), "--dtype")
     check_export(model, out, dtype=dtype)
     record = dataclasses.replace(held, is_export=True, frozen_dtype=None, base=None)
     inputs = choice.adapter, options.get("model"), options.get("adapter")

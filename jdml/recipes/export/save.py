@@ -27,16 +27,18 @@ from jdml.models.adapters.lora import TRAINED, adapted_layers
 from jdml.models.adapters.peft.names import CONFIG as ADAPTER_CONFIG
 from jdml.models.adapters.peft.names import TENSORS
 from jdml.models.adapters.peft.save import adapter_contents
-from jdml.models.pretrained.companions import as_json, check_names, replaceable
+from jdml.models.pretrained.companions import check_names, replaceable
 from jdml.models.pretrained.quantized_shapes import FrozenDtype, frozen_dtype_of
-from jdml.models.pretrained.save import model_contents
+from jdml.models.pretrained.save import measure_merged_rounding, model_contents
 from jdml.recipes.privacy.statement import card, loss_of, remove_card
 from jdml.runtime import bounded_json
+from jdml.runtime.console import print_message
 from jdml.runtime.storage import MISSING, as_epath, as_path, list_folder, scheme_of
 from jdml.sharding.paths import leaves_with_paths
 from jdml.train import Checkpointer
 from jdml.train.privacy import guarantee
-from jdml.weight_files.folder import CONFIG, parse_json, read_json, weight_files
+from jdml.weight_files.folder import CONFIG, as_json, parse_json, read_json, weight_files
+from jdml.weight_files.rounding import describe_excessive_rounding
 from jdml.weight_files.safetensors import read_metadata
 from jdml.weight_files.staging import Contents, write_folders
 
@@ -229,6 +231,18 @@ def dtype_to_save(model: Transformer, given: str | None) -> str | None:
     if model.origin is None:
         raise ValueError("--dtype base means the dtype of a pretrained model, but there is none.")
     return model.origin.dtype
+
+
+def choose_dtype(trained: Transformer, given: str | None, option: str) -> str | None:
+    """Like :func:`dtype_to_save`, but the default does not round the adapters' training away."""
+    dtype = dtype_to_save(trained, given)
+    if given or dtype is None or dtype == "float32":
+        return dtype
+    blocks = measure_merged_rounding(trained, dtype)
+    if message := describe_excessive_rounding(blocks, dtype, "float32", option):
+        print_message(None, message)
+        return "float32"
+    return dtype
 
 
 def read_record(folder: Path) -> Record | None:

@@ -1,4 +1,4 @@
-"""Writes a model to a ``safetensors`` file that can be read without jdml.
+"""Writes a model to ``safetensors`` files that can be read without jdml.
 
 Reading order:
 
@@ -8,5 +8,6 @@ Reading order:
   which is the inverse of loading it;
 - ``inversion``, ``model_tensors``: find where a tensor's values are in the model; fetch them;
 - ``adapters``, ``tied``: merge LoRA adapters for such a source; find the weights that it ties;
-- ``folder``: the other files of the folder, such as the source's configuration.
+- ``dtypes``: converts the floats, and states their dtype in the configuration;
+- ``folder``: the destination, and its other files, such as the source's configuration.
 """

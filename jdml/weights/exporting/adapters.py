@@ -7,12 +7,12 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import jax
+import numpy as np
 from flax import nnx
 
 from jdml._typing import PyTree
-from jdml.models.adapters import merge_lora
 from jdml.models.adapters.layers import KernelDims, merged_kernel
-from jdml.models.adapters.lora import placed
+from jdml.models.adapters.lora import merge_in_dtype, placed
 from jdml.sharding.paths import holds_modules
 from jdml.weights.exporting.options import ExportOptions
 from jdml.weights.loading.matching import TensorMatch
@@ -41,8 +41,9 @@ def merge_adapters(
 ) -> Mapping[str, jax.Array]:
     """Returns the model's arrays, after merging the adapters that the source lacks."""
     model = form.merge(*weights)
+    dtype = np.dtype(options.dtype or np.float32)  # a bfloat16 sum loses small adapters
     if form.adapters and not source.adapters:
-        arrays = _merge_own_adapters(model, arrays)
+        arrays = _merge_own_adapters(model, arrays, dtype)
     matches = {leaf.name: tensors for leaf, tensors in zip(leaves, match.matches, strict=True)}
     new = {name for name, tensors in matches.items() if name in arrays and not tensors}
     adapters = [x for x in _find_flax_adapters(model, leaves) if {x.a, x.b} <= new]
@@ -56,11 +57,13 @@ def merge_adapters(
     # Factors for which new_names is meant have readers that apply them.
     if options.find_unused_new_name(new - factors) is not None:
         adapters = [x for x in adapters if not options.gives_new_name(x.a)]
-    return _merge_flax_adapters(arrays, adapters)
+    return _merge_flax_adapters(arrays, adapters, dtype)
 
 
-def _merge_own_adapters(model: Any, arrays: Mapping[str, jax.Array]) -> dict[str, jax.Array]:
-    form, params, state = split_model(merge_lora(model))
+def _merge_own_adapters(
+    model: Any, arrays: Mapping[str, jax.Array], dtype: np.dtype
+) -> dict[str, jax.Array]:
+    form, params, state = split_model(merge_in_dtype(model, dtype))
     leaves = name_leaves("export", params, state, form.shared)
     pairs = zip(leaves, jax.tree.leaves((params, state)), strict=True)
     merged = {leaf.name: array for leaf, array in pairs if not leaf.is_random}
@@ -94,7 +97,7 @@ def _find_flax_adapters(model: Any, leaves: Sequence[NamedLeaf]) -> Iterator[Fla
 
 
 def _merge_flax_adapters(
-    arrays: Mapping[str, jax.Array], adapters: Collection[FlaxAdapter]
+    arrays: Mapping[str, jax.Array], adapters: Collection[FlaxAdapter], dtype: np.dtype
 ) -> dict[str, jax.Array]:
     """Returns the arrays without the adapters' factors, whose products the kernels have gained."""
     merged = dict(arrays)
@@ -102,7 +105,8 @@ def _merge_flax_adapters(
         kernel = merged[adapter.kernel]
         *stacked, inputs, outputs = range(kernel.ndim)
         dims = KernelDims(tuple(stacked), (inputs,), (outputs,))
-        result = merged_kernel(kernel, merged.pop(adapter.a), merged.pop(adapter.b), 1.0, dims)
+        a, b = merged.pop(adapter.a), merged.pop(adapter.b)
+        result = merged_kernel(kernel, a, b, 1.0, dims, dtype)
         sharding = getattr(kernel, "sharding", None)
         is_on_mesh = isinstance(sharding, jax.NamedSharding)
         merged[adapter.kernel] = placed(result, sharding if is_on_mesh else None)

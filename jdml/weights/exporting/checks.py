@@ -1,8 +1,9 @@
 """Checks a model and its values before an export writes anything."""
 
 import collections
+import functools
 import os
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -148,15 +149,16 @@ def _find_non_finite(arrays: Mapping[str, Any], kind: str) -> list[str]:
     return names
 
 
-def check_replaces_no_finite(file: Path, suspects: Collection[str]) -> None:
+def check_replaces_no_finite(replaced: Iterable[Path], suspects: Collection[str]) -> None:
     """Raises if tensors that are not finite would replace finite ones, and otherwise warns."""
     if not suspects:
         return
-    if lost := run_on_rank0(lambda: _find_finite_tensors(as_epath(file), suspects)):
-        raise ValueError(
-            f"export: {quoted(lost)} are finite in {file}, but not in the model, so the file was "
-            "not replaced. If the values are intended, remove it or choose another path."
-        )
+    for file in replaced:
+        if lost := run_on_rank0(functools.partial(_find_finite_tensors, as_epath(file), suspects)):
+            raise ValueError(
+                f"export: {quoted(lost)} are finite in {file}, but not in the model, so the file "
+                "was not replaced. If the values are intended, remove it or choose another path."
+            )
     warn_once_per_job(
         f"export: some weights are not finite ({quoted(list(suspects))}).", NumericalWarning
     )

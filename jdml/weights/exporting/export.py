@@ -1,14 +1,13 @@
-"""Writes a model's weights to a ``safetensors`` file, for ``jdml.export`` and ``Trainer.export``.
+"""Writes a model's weights to ``safetensors`` files, for ``jdml.export`` and ``Trainer.export``.
 
 By default, tensors are named after their paths in the model. With ``like=``, the file instead gets
 the names, layouts and dtypes of a *source*, usually the pretrained weights that were loaded, so
 that the source's library can read it. Every process must make the same calls.
 """
 
-import contextlib
 import dataclasses
 import json
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from pathlib import Path
 
 import jax
@@ -20,37 +19,40 @@ from jdml.models.pretrained.companions import metadata_of
 from jdml.runtime.messages import agree, raising_in_all, run_on_rank0
 from jdml.runtime.printable import printable_errors
 from jdml.runtime.stopped_runs import exit_if_stopped
+from jdml.runtime.storage import as_epath
 from jdml.runtime.warn import warn_once_per_job
 from jdml.runtime.warning_categories import WeightsWarning
+from jdml.runtime.wording import counted
 from jdml.train.privacy import guarantee
-from jdml.weight_files.folder import ONE_FILE
-from jdml.weight_files.write_arrays import Tensor, tensor_of, write_safetensors
+from jdml.weight_files.folder import CONFIG, LIBRARY_STEMS, parse_weights_name
+from jdml.weight_files.staging import Contents, split_into_files, write_folders
+from jdml.weight_files.write_arrays import Tensor, tensor_of
 from jdml.weights.exporting.adapters import merge_adapters
 from jdml.weights.exporting.checks import (
     check_replaces_no_finite,
     check_values,
     compare_between_processes,
 )
+from jdml.weights.exporting.dtypes import convert_floats
 from jdml.weights.exporting.folder import (
-    check_keeps_configured_model,
-    check_keeps_originals,
+    Destination,
     check_readers_agree,
+    find_destination,
     find_stale_files,
     get_folder_warnings,
+    list_changed_files,
     read_config_files,
-)
-from jdml.weights.exporting.options import ExportOptions
-from jdml.weights.exporting.replacing import (
-    remove_leftovers,
-    replacing_small_files,
     set_hiding_files_aside,
 )
+from jdml.weights.exporting.options import ExportOptions
 from jdml.weights.exporting.source_format import SourceFormatExport
 from jdml.weights.loading.files import STAGE_LAYERS, SliceableSource
 from jdml.weights.loading.matching import TensorMatch
 from jdml.weights.loading.opening import open_source
 from jdml.weights.model_structure import ModelStructure
 from jdml.weights.names import NamedLeaf, name_leaves
+
+_MAX_FILE_BYTES = 50 * 10**9  # the default of transformers
 
 
 @printable_errors()
@@ -89,7 +91,12 @@ def export_weights(
         metadata[guarantee.FORMAT] = guarantee.VOID_MESSAGE
     if options.like is None:
         metadata = _make_model_metadata(form, leaves) | metadata
-        file, messages = _export_own_names(arrays, suspects, path, metadata)
+        destination = find_destination(path, None)
+        check_replaces_no_finite(destination.replaced, suspects)
+        tensors = {name: tensor_of(name, x) for name, x in arrays.items()}
+        if options.dtype is not None:
+            tensors |= convert_floats(tensors, options.dtype)
+        file, messages = _write(destination, tensors, metadata, {})
     else:
         file, messages = _export_like(
             form, weights, leaves, arrays, suspects, path, options, metadata
@@ -99,42 +106,32 @@ def export_weights(
     return file
 
 
-def _export_own_names(
-    arrays: Mapping[str, jax.Array],
-    suspects: Collection[str],
-    path: Path,
-    metadata: Mapping[str, str],
-) -> tuple[Path, list[str]]:
-    """Writes the arrays under the model's names; returns the file, and messages for the user."""
-    file = path if path.suffix == ".safetensors" else path / ONE_FILE
-    run_on_rank0(lambda: check_keeps_originals(path, file, None))
-    run_on_rank0(lambda: check_keeps_configured_model(file))
-    check_replaces_no_finite(file, suspects)
-    tensors = {name: tensor_of(name, x) for name, x in arrays.items()}
-    return file, _write(path, file, tensors, metadata, {})
-
-
 def _write(
-    path: Path,
-    file: Path,
+    destination: Destination,
     tensors: Mapping[str, Tensor],
     metadata: Mapping[str, str],
     files: Mapping[str, bytes],
     stale: Sequence[str] = (),
-) -> list[str]:
-    """Writes the weights and process 0's small files, and returns messages for the user."""
+) -> tuple[Path, list[str]]:
+    """Writes the weights and process 0's small files; returns the entry file, and messages."""
+    path, file, replaced = destination
+    folder = file.parent
+    weights = {file.name: dict(tensors)}
+    index: dict[str, bytes] = {}
+    name = parse_weights_name(file.name)
+    # Only transformers and diffusers read shards.
+    if path != file and name and LIBRARY_STEMS[name.stem] == CONFIG:
+        weights, index = split_into_files(tensors, name, _MAX_FILE_BYTES)
+    earlier = [*(x.name for x in replaced), *stale]
+    contents = Contents(as_epath(folder), CONFIG, {}, weights, metadata, earlier)
+    # If only one file of weights changes, readers can use the folder all the time.
+    if contents.is_staged or run_on_rank0(lambda: list_changed_files(folder, files)):
+        contents = contents._replace(small={**files, **index})
+    write_folders(contents)
+    entry_file = folder / next(iter(index or weights))
     messages = [f"removed the earlier export's {abridged(stale, 4)}"] if stale else []
-
-    @contextlib.contextmanager
-    def around_commit() -> Iterator[None]:
-        with replacing_small_files(file, files, stale):
-            yield
-            messages.extend(set_hiding_files_aside(file, path, has_small_files=bool(files)))
-
-    is_replaced = run_on_rank0(file.exists)
-    run_on_rank0(lambda: remove_leftovers(file, files))
-    write_safetensors(file, tensors, metadata, around_commit)
-    return messages + ([f"the export has replaced {file}"] if is_replaced else [])
+    messages += run_on_rank0(lambda: set_hiding_files_aside(entry_file, path, bool(files)))
+    return entry_file, messages + [f"the export has replaced {x}" for x in replaced[-1:]]
 
 
 def _get_arrays_by_name(
@@ -188,13 +185,13 @@ def _export_like(
         return source, TensorMatch(source, translation, leaves, targets, widens_state=False)
 
     source, match = raising_in_all(open_and_match, "opening weights")
-    file = path if path.suffix == ".safetensors" else path / source.file_name.single_file
-    run_on_rank0(lambda: check_keeps_originals(path, file, source))
+    destination = find_destination(path, source)
+    file = destination.file
     agree("export", "sources", {"tensors": {x: str(info) for x, info in source.tensors.items()}})
     match.check_unambiguous(form.merge(*weights))
     merged = merge_adapters(form, weights, leaves, arrays, source, match, options)
-    export = SourceFormatExport(source, match, leaves, merged, options)
-    check_replaces_no_finite(file, export.find_tensors(suspects))
+    export = SourceFormatExport(source, match, leaves, merged, arrays, options)
+    check_replaces_no_finite(destination.replaced, export.find_tensors(suspects))
     untied = export.find_untied_tables()
     files: dict[str, bytes] = {}  # only process 0 has them
 
@@ -204,23 +201,18 @@ def _export_like(
         return list(files)
 
     copied = run_on_rank0(read_files)
-    stale = run_on_rank0(lambda: find_stale_files(file, source, files))
+    stale = run_on_rank0(lambda: find_stale_files(destination.replaced, source, files))
     warnings = export.get_warnings()
     warnings += run_on_rank0(lambda: get_folder_warnings(file, source, files, untied, stale))
     for warning in warnings:
         warn_once_per_job(f"export: {warning}", WeightsWarning)
 
     header = export.metadata() | (metadata_of(files) if files else {}) | dict(metadata)
-    messages = export.get_messages() + _write(path, file, export.tensors(), header, files, stale)
-    if export.rounded:
-        warn_once_per_job(
-            "export: the source's dtype rounds away most changes of "
-            f"{abridged(sorted(export.rounded), 3)}. Load the source in a wider dtype, and export "
-            "like that.",
-            WeightsWarning,
-        )
-    summary = f"exported {export.formatted_count} to {file}, like {source.description}"
+    file, messages = _write(destination, export.tensors, header, files, stale)
+    summary = (
+        f"exported {counted(len(export.tensors), 'tensor')} to {file}, like {source.description}"
+    )
     summary += ", with the adapters merged" if len(merged) < len(arrays) else ""
     summary += ", dequantized" if export.is_dequantized else ""
     summary += f"; copied {', '.join(copied)}" if copied else ""
-    return file, [summary, *messages]
+    return file, [summary, *export.get_messages(), *messages]

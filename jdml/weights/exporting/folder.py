@@ -1,27 +1,29 @@
 """Chooses and checks the files next to exported weights, such as configuration and tokenizer.
 
 The *source* is the pretrained model given to ``export(like=...)``, whose configuration and
-tokenizer are copied into the export. Only process 0 calls these functions.
+tokenizer are copied into the export. All but ``find_destination`` run only in process 0.
 """
 
-import json
 import os
 from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from etils import epath
 
 from jdml._checks import abridged, refuse
 from jdml.models.pretrained.companions import digest_of, read_digests
 from jdml.runtime import storage
+from jdml.runtime.messages import run_on_rank0
 from jdml.weight_files import safetensors
 from jdml.weight_files.folder import (
     ABOUT,
     CONFIG,
+    INDEX,
     LIBRARY_STEMS,
     ONE_FILE,
     WeightsName,
+    as_json,
     list_entry_files,
     parse_json,
     parse_weights_name,
@@ -34,6 +36,7 @@ from jdml.weight_files.small_files import (
     VOCABULARY_FILES,
     read_small_files,
 )
+from jdml.weights.exporting.dtypes import correct_dtype_fields
 from jdml.weights.exporting.source_format import SourceFormatExport
 from jdml.weights.exporting.tied import OUTPUT_HEAD
 from jdml.weights.loading.files import SliceableSource
@@ -42,27 +45,56 @@ from jdml.weights.loading.quantization import CONFIG_FIELDS
 _PRECISIONS = (None, "fp32", "bf16", "fp16")  # the variants that hold the same model
 
 
-def check_keeps_originals(path: Path, file: Path, source: SliceableSource | None) -> None:
+class Destination(NamedTuple):
+    """Where an export goes."""
+
+    path: Path  # the file or folder that the user has given
+    file: Path  # that of the weights, unless they are split into shards
+    replaced: Sequence[Path]  # the existing files of these weights; an index is the last
+
+
+def find_destination(path: Path, source: SliceableSource | None) -> Destination:
+    """Returns the files of an export; raises ``ValueError`` if they must not be overwritten."""
+    name = ONE_FILE if source is None else source.file_name.single_file
+    file = path if path.suffix == ".safetensors" else path / name
+
+    def list_and_check() -> list[str]:
+        replaced = [file] if file.exists() else []
+        if path != file and path.is_dir():
+            meanings = {x: parse_weights_name(x.name) for x in storage.list_folder(path)}
+            replaced = [x for x, found in meanings.items() if found and found.single_file == name]
+        _check_keeps_originals(path, file, replaced, source)
+        if source is None and replaced and file.name == ONE_FILE:
+            _check_keeps_configured_model(replaced[0])
+        return [x.name for x in replaced]
+
+    return Destination(path, file, [file.parent / x for x in run_on_rank0(list_and_check)])
+
+
+def _check_keeps_originals(
+    path: Path, file: Path, replaced: Sequence[Path], source: SliceableSource | None
+) -> None:
     """Raises ``ValueError`` if an export to ``path`` would overwrite published weights."""
     if source is not None and source.folder is not None:
         in_folder = path != file and _resolve_path(path) == _resolve_path(source.folder)
-        if in_folder or _resolve_path(file) in map(_resolve_path, source.files):
+        if in_folder or {*map(_resolve_path, replaced)} & {*map(_resolve_path, source.files)}:
             raise ValueError(
                 f"export: {path} holds the source of like=, which would be overwritten; choose "
                 "another folder."
             )
     # In the hub's cache, a snapshot links to blobs, which every program on the machine shares.
-    if not storage.scheme_of(file) and file.is_symlink() and file.resolve().parent.name == "blobs":
-        raise ValueError(
-            f"export: {file} is a link into the cache of downloaded models, which would be "
-            "overwritten; choose another folder."
-        )
+    for link in () if storage.scheme_of(path) else filter(Path.is_symlink, replaced):
+        if link.resolve().parent.name == "blobs":
+            raise ValueError(
+                f"export: {link} is a link into the cache of downloaded models, which would be "
+                "overwritten; choose another folder."
+            )
 
 
-def check_keeps_configured_model(file: Path) -> None:
+def _check_keeps_configured_model(file: Path) -> None:
     """Raises ``ValueError`` if a model's own names would replace those that a config describes."""
     folder = file.parent
-    if file.name != ONE_FILE or not file.exists() or not (folder / CONFIG).exists():
+    if not (folder / CONFIG).exists():
         return
     framework = safetensors.read_metadata(storage.as_epath(file)).get("format", "flax")
     if framework != "flax" or read_digests_of(file) is not None:
@@ -105,21 +137,18 @@ def read_config_files(
             "the export's, but there is none to copy. Give both as folders, or leave it out."
         )
     has_own_head = any(OUTPUT_HEAD.search(first) for first, _ in untied)
-    if (
-        source.folder is not None
-        and CONFIG in files
-        and (changes or has_own_head or export.needs_float32)
-    ):
-        fields = read_json(source.folder / CONFIG)
-        for level in (fields, fields.get("text_config") or {}) if export.needs_float32 else ():
-            level.update(dict.fromkeys(level.keys() & {"dtype", "torch_dtype"}, "float32"))
+    if source.folder is not None and CONFIG in files:
+        original = parse_json(files[CONFIG])  # a damaged file is copied, unless it must change
+        fields = read_json(source.folder / CONFIG) if original or changes or has_own_head else {}
+        correct_dtype_fields(fields, changes or {}, export.float_dtypes)
         fields = _update_config(fields, changes or {}, has_own_head)
-        files[CONFIG] = _format_json(fields)
+        if fields != original:
+            files[CONFIG] = as_json(fields)
     if export.is_dequantized:
         files = _without_quantization(files)
     holds_model = bool(files) and any(x.stem in LIBRARY_STEMS for x in list_models(path).values())
-    for name, data in files.items():
-        if not holds_model and (path / name).exists() and (path / name).read_bytes() != data:
+    for name in () if holds_model else list_changed_files(path, files):
+        if (path / name).exists():
             raise ValueError(
                 f"export: {path / name} belongs to no earlier export, and is not replaced by the "
                 "source's; move it, or choose another folder."
@@ -127,13 +156,14 @@ def read_config_files(
     return files
 
 
+def list_changed_files(folder: Path, files: Mapping[str, bytes]) -> list[str]:
+    """Returns those of the files that the folder lacks, or has with another content."""
+    return [x for x in files if not (folder / x).exists() or (folder / x).read_bytes() != files[x]]
+
+
 def list_models(folder: Path) -> dict[str, WeightsName]:
     """Returns the entry files in a folder, which need not exist."""
     return list_entry_files(x.name for x in storage.list_folder(folder)) if folder.exists() else {}
-
-
-def _format_json(fields: Mapping[str, Any]) -> bytes:
-    return (json.dumps(fields, indent=2) + "\n").encode()
 
 
 def _without_quantization(files: Mapping[str, bytes]) -> dict[str, bytes]:
@@ -144,7 +174,7 @@ def _without_quantization(files: Mapping[str, bytes]) -> dict[str, bytes]:
         for level in (fields, fields.get("text_config") or {}):
             for field in level.keys() & CONFIG_FIELDS:
                 del level[field]
-                kept[name] = _format_json(fields)
+                kept[name] = as_json(fields)
     return kept
 
 
@@ -193,12 +223,14 @@ def _list_still_tied(
     return [(a, b) for a, b in untied if not (unties_head and OUTPUT_HEAD.search(a))]
 
 
-def find_stale_files(file: Path, source: SliceableSource, files: Mapping[str, bytes]) -> list[str]:
+def find_stale_files(
+    replaced: Sequence[Path], source: SliceableSource, files: Mapping[str, bytes]
+) -> list[str]:
     """Returns the small files that the earlier export wrote, and that the new one does not have."""
-    digests = read_digests_of(file) if files and not source.may_lack_files else None
+    digests = replaced and files and not source.may_lack_files and read_digests_of(replaced[0])
     if not digests or digests.keys() <= files.keys():
         return []
-    existing = read_small_files(file.parent, source.file_name.stem)
+    existing = read_small_files(replaced[0].parent, source.file_name.stem)
     return [x for x in existing if x not in files and digests.get(x) == digest_of(existing[x])]
 
 
@@ -240,6 +272,31 @@ def get_folder_warnings(
             "earlier export. Export it again or remove it."
         )
     return warnings
+
+
+def set_hiding_files_aside(file: Path, path: Path, has_small_files: bool) -> list[str]:
+    """Renames the files that readers would prefer to ``file``; returns messages for the user.
+
+    These are an index beside a file that ``path`` names, an earlier export of another name in the
+    folder ``path``, and in a whole model's folder the published weights in another precision.
+    """
+    own = parse_weights_name(file.name)
+    if own is None or own.stem not in LIBRARY_STEMS:
+        return []
+    # Adapters may lie beside their base model.
+    replaces_model = path != file and own.stem != "adapter_model"
+    variants = find_other_variants(file) if has_small_files else []
+    outdated = [name for name in variants if read_digests_of(file.parent / name) is None]
+    if replaces_model:
+        outdated += [ONE_FILE, INDEX]
+    messages = []
+    for name, other in list_models(file.parent).items():
+        is_own_index = other == own._replace(is_index=True)
+        if name != file.name and (is_own_index or name in outdated):
+            (file.parent / name).replace(file.parent / f"{name}.old")
+            message = f"{file.parent / name} would hide the export, and is now {name}.old"
+            messages.append(message + ("; its shards are unchanged" if other.is_index else ""))
+    return messages
 
 
 def find_other_variants(file: Path) -> list[str]:

@@ -24,6 +24,7 @@ def export(
     model: Any,
     path: str | os.PathLike[str],
     *,
+    dtype: jax.typing.DTypeLike | None = None,
     like: SourceLocation | None = None,
     rename: Rename | None = None,
     skip: NameSelector | None = None,
@@ -46,9 +47,8 @@ def export(
     merged, all copies of a tied weight get its values, and dequantized weights stay dequantized.
 
     Every process of a job makes the same call; if only process 0 does, the job ends with an error.
-    Process 0 writes the file in blocks, so the model need not fit on one host. An earlier export
-    stays until the new one is checked and complete. An existing ``model.safetensors.index.json``
-    gets the suffix ``.old``, so that readers load no stale shards.
+    Process 0 writes in blocks, so the model need not fit on one host. An earlier export stays until
+    the new one is checked and complete.
 
     Examples:
       >>> import tempfile, jdml
@@ -63,6 +63,10 @@ def export(
         ``jdml.jit(workers=)``, take the model from ``step.consensus(state)``.
       path: A file that ends in ``.safetensors``, or a folder; on a disk or in a bucket. In a folder
         the file is ``model.safetensors``, unless the library of ``like`` looks for another name.
+        More than 50 GB go into several files with an index, as in ``transformers``.
+      dtype: The dtype of all floats of 16 bits or more, such as ``"bfloat16"``; the scales of a
+        quantized source keep theirs. By default that of the model. With ``like`` it is that of the
+        source, unless rounding to it would lose more than a tenth of the model's change.
       like: The source that ``load`` has read, unless that is a run.
       rename: As it was given to ``load``.
       skip: As it was given to ``load``. A skipped weight of the model is written all the same.
@@ -77,15 +81,16 @@ def export(
         own names.
       drop: Patterns, or a function, for names in the file that are to be left out.
       config: Fields that replace those of the source's ``config.json``. A new ``num_labels`` or
-        ``id2label`` removes the label fields that conflict with it.
+        ``id2label`` removes the label fields that conflict with it. Its dtype follows the tensors'.
       console: Where to print; by default the standard output of process 0.
 
     Returns:
-      The file.
+      The file, or the index of several files.
 
     Raises:
       ValueError: ``model`` is not a single model with values, has NaN parameters, differs between
-        processes or does not fit ``like``; or the readers of ``like`` would ignore a weight.
+        processes, overflows ``dtype`` or does not fit ``like``; or the readers of ``like`` would
+        ignore a weight.
       SystemExit: a signal has stopped ``fit``, and the script has not read ``result.finished``.
       OSError: the source cannot be read, or the file cannot be written.
 
@@ -100,7 +105,7 @@ def export(
     translation = TensorTranslation(
         rename, skip, transpose, reshape, missing_ok, "export", grow, stack, split
     )
-    options = ExportOptions(like, translation, new_names, drop, config)
+    options = ExportOptions(like, translation, new_names, drop, config, dtype)
     initialize()
     require_all_processes("export")
     log = functools.partial(print_message, console)

@@ -4,18 +4,23 @@ A tensor is a whole array, one layer of a stacked array, a part of either, or se
 joined. Every process must make the same calls, and only process 0 gets the values.
 """
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
 import jax
 import numpy as np
+from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from jdml.runtime.messages import run_on_rank0
 from jdml.train.saving.digest import digest_inputs
+from jdml.weight_files.rounding import Rounding, measure_rounding
 from jdml.weight_files.tensor_layout import Stored
-from jdml.weight_files.write_arrays import blocks_of, blocks_of_layer
+from jdml.weight_files.write_arrays import blocks_of
 from jdml.weights.assembly import Fusion
 from jdml.weights.conversion import convert_dtype, is_lossless
+from jdml.weights.exporting.tied import read_range
+from jdml.weights.loading.files import SliceableSource
+from jdml.weights.loading.source import TensorRequest
 
 
 class ArrayLayer(NamedTuple):
@@ -35,10 +40,7 @@ class ArrayLayer(NamedTuple):
 
     def blocks(self) -> Iterator[np.ndarray]:
         """Yields the values in the order of ``stored.split``, in blocks of rows."""
-        axes = np.argsort(self.stored.places).tolist()
-        if self.place:
-            return blocks_of_layer(self.array, self.place, axes)
-        return blocks_of(self.array, axes)
+        return blocks_of(self.array, np.argsort(self.stored.places).tolist(), self.place)
 
 
 class ModelTensor(NamedTuple):
@@ -62,12 +64,13 @@ class ModelTensor(NamedTuple):
         return self.layers[0].name
 
     @property
-    def is_whole_array(self) -> bool:
-        return self.fusion is None and not self.layers[0].place
-
-    @property
     def model_dtype(self) -> np.dtype:
         return np.result_type(*(layer.array.dtype for layer in self.layers))
+
+    @property
+    def is_rounded(self) -> bool:
+        """Whether ``dtype`` cannot hold every value of the model's dtype."""
+        return not is_lossless(self.model_dtype, self.dtype)
 
     @property
     def shape(self) -> tuple[int, ...]:
@@ -96,40 +99,33 @@ class ModelTensor(NamedTuple):
 
     def equals(self, other: ModelTensor) -> bool:
         """Checks whether two tensors have the same values; all processes get the result."""
-        if self.is_whole_array and other.is_whole_array:
-            return are_equal(self.layers[0].array, other.layers[0].array)
+        if all(x.fusion is None and not x.layers[0].place for x in (self, other)):
+            arrays = {"first": self.layers[0].array, "second": other.layers[0].array}
+            return len(set(digest_inputs(arrays).values())) == 1
         first, second = self.flatten(), other.flatten()
         return run_on_rank0(lambda: np.array_equal(first, second))
 
 
-def find_overflowing(tensors: Mapping[str, ModelTensor]) -> list[str]:
-    """Returns the tensors whose values overflow their dtype; all processes get the result."""
-    # Whole arrays are faster to fetch than their layers, and usually none overflows.
-    arrays = {}
-    for tensor in tensors.values():
-        for layer in tensor.layers:
-            if not is_lossless(layer.array.dtype, tensor.dtype):
-                arrays[f"{layer.name} {tensor.dtype}"] = layer.array, tensor.dtype
-    in_arrays = [
-        key for key, (x, dtype) in arrays.items() if _overflow(blocks_of(x, range(x.ndim)), dtype)
-    ]
-    suspects = run_on_rank0(lambda: in_arrays)
-    found = []
-    for name, tensor in tensors.items():
-        is_suspect = any(f"{layer.name} {tensor.dtype}" in suspects for layer in tensor.layers)
-        if is_suspect and (tensor.is_whole_array or _overflow(tensor.blocks(), tensor.dtype)):
-            found.append(name)
-    return run_on_rank0(lambda: found)
-
-
-def are_equal(first: jax.Array, second: jax.Array) -> bool:
-    """Compares two arrays in any shardings by their digests."""
-    return len(set(digest_inputs({"first": first, "second": second}).values())) == 1
-
-
-def _overflow(blocks: Iterable[np.ndarray], dtype: np.dtype) -> bool:
-    # All processes must gather all blocks, even after an overflow.
-    return sum(convert_dtype(block, dtype)[1] for block in blocks) > 0
+def compare_with_source(
+    tensor: ModelTensor, source: SliceableSource, name: str, loaded_dtype: np.dtype
+) -> list[Rounding]:
+    """Compares each block with the source's tensor as it was loaded; process 0 gets the result."""
+    whole = None
+    if not source.files and jax.process_count() > 1:  # a tree may be sharded over the processes
+        everywhere = NamedSharding(Mesh(np.array(jax.devices()), "devices"), PartitionSpec())
+        target = jax.ShapeDtypeStruct(tensor.shape, loaded_dtype, sharding=everywhere)
+        with jax.set_mesh(None):
+            [array] = source.read([TensorRequest(Stored(name, tensor.shape), target)])
+        whole = np.asarray(array).ravel()
+    roundings = []
+    stop = 0
+    for block in tensor.blocks():
+        start, stop = stop, stop + block.size
+        if jax.process_index() == 0:
+            stored = read_range(source, name, start, stop) if whole is None else whole[start:stop]
+            original, _ = convert_dtype(stored, loaded_dtype)
+            roundings.append(measure_rounding(block.ravel(), original, tensor.dtype))
+    return roundings
 
 
 def _gather(layer: ArrayLayer) -> np.ndarray:

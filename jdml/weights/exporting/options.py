@@ -7,10 +7,14 @@ from collections.abc import Collection, Mapping
 from pathlib import Path
 from typing import Any
 
+import numpy as np
+from jax.typing import DTypeLike
+
 from jdml._checks import refuse
 from jdml.runtime import storage
 from jdml.runtime.warn import warn_once_per_job
 from jdml.runtime.warning_categories import WeightsWarning
+from jdml.weights.exporting.dtypes import FLOATS
 from jdml.weights.loading.opening import SourceLocation
 from jdml.weights.translation import (
     NameSelector,
@@ -31,11 +35,12 @@ class ExportOptions:
 
     Attributes:
       like: The source whose names, layouts and dtypes to use. If None, the model's names are used,
-        and the options below must not be set.
+        and only ``dtype`` may be set.
       translation: The arguments with which the source is loaded, which the export inverts.
       new_names: Renames the model's weights that the source lacks.
       drop: Selects tensors to leave out of the file.
       config: Fields to override in the copy of the source's ``config.json``.
+      dtype: The dtype of the exported floats.
     """
 
     like: SourceLocation | None
@@ -43,12 +48,15 @@ class ExportOptions:
     new_names: Rename | None
     drop: NameSelector | None
     config: Mapping[str, Any] | None
+    dtype: DTypeLike | None
 
     def __post_init__(self) -> None:
         check_rename("export", "new_names", self.new_names)
         check_names("export", "drop", self.drop)
         if self.config is not None and not _is_json_object(self.config):
             refuse("export", "config", self.config, "a dict of fields for config.json")
+        if self.dtype is not None and self.dtype not in map(np.dtype, FLOATS):
+            refuse("export", "dtype", self.dtype, f"one of {', '.join(FLOATS)}")
         given = {
             x: getattr(self.translation, x)
             for x in ("rename", "skip", "stack", "split", "transpose", "reshape", "grow")

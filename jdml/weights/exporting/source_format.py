@@ -10,7 +10,8 @@ This implements ``export(like=source)``, the inverse of loading that *source*. B
 | only in the source | the source's values |
 | only in the model | the model's values and dtype, under the name that ``new_names`` gives |
 
-A tensor whose values overflow the source's dtype keeps that of the model.
+A tensor whose values overflow the source's dtype keeps that of the model. All floats do if the
+source's dtype would round too much of the training away; see ``weight_files.rounding``.
 If the model has dequantized FP8 weights, the export has no scales, and no FP8 weight that needs
 one. Quantizing again would round most of the training away.
 """
@@ -21,22 +22,21 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 
 import jax
 import numpy as np
-from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from jdml._checks import abridged
 from jdml.runtime.messages import run_on_rank0
-from jdml.sharding.user_mesh.explicit import with_auto_axes
+from jdml.weight_files.rounding import describe_excessive_rounding
 from jdml.weight_files.write_arrays import Tensor, block_bounds, storable
 from jdml.weights.assembly import Piece
-from jdml.weights.conversion import convert_dtype, is_lossless
+from jdml.weights.conversion import is_lossless
+from jdml.weights.exporting.dtypes import convert_floats, find_overflowing, list_float_dtypes
 from jdml.weights.exporting.inversion import find_known_tensors, find_new_tensors
-from jdml.weights.exporting.model_tensors import ModelTensor, are_equal, find_overflowing
+from jdml.weights.exporting.model_tensors import ModelTensor, compare_with_source
 from jdml.weights.exporting.options import ExportOptions
-from jdml.weights.exporting.tied import OUTPUT_HEAD, find_copies, find_tied_tables
+from jdml.weights.exporting.tied import OUTPUT_HEAD, find_copies, find_tied_tables, read_range
 from jdml.weights.loading.files import SliceableSource
 from jdml.weights.loading.matching import TensorMatch
-from jdml.weights.loading.quantization import Quantization, is_narrow_float
-from jdml.weights.loading.source import TensorRequest
+from jdml.weights.loading.quantization import Quantization
 from jdml.weights.names import NamedLeaf
 from jdml.weights.translation import apply_rename, check_used, selects
 
@@ -54,11 +54,12 @@ class SourceFormatExport:
     Args:
       source, match, leaves: The source, the assignment of its tensors to leaves, and these leaves.
       arrays: The model's arrays by name; a leaf without one is left out.
+      unmerged: The same before adapters were merged.
       options: The arguments of the export.
 
     Attributes:
-      widened: The tensors that keep the model's dtype, because they overflow the source's.
-      rounded: In process 0, the tensors that have lost precision to a float of at most 8 bits.
+      tensors: The tensors of the file, whose values are fetched lazily during writing.
+      float_dtypes: The dtypes of their floats, first the one in which readers should load them.
       is_dequantized: Whether the source has scales that the export does not.
 
     Raises:
@@ -72,12 +73,12 @@ class SourceFormatExport:
         match: TensorMatch,
         leaves: Sequence[NamedLeaf],
         arrays: Mapping[str, jax.Array],
+        unmerged: Mapping[str, jax.Array],
         options: ExportOptions,
     ) -> None:
         self._source, self._options = source, options
         self._from_model: dict[str, ModelTensor] = {}  # by exported name
         self._untied: list[str] = []  # aliases in the source that become separate tensors
-        self.rounded: set[str] = set()
         present = {n: leaf for n, leaf in enumerate(leaves) if leaf.name in arrays}
         matched = {old for n in present for old in match.matches[n]}
         absorbed = self._choose_scales(match.quantization, matched)
@@ -92,7 +93,7 @@ class SourceFormatExport:
         new_arrays = {x.name: arrays[x.name] for n, x in present.items() if not match.matches[n]}
         self._new: dict[str, str] = {}  # exported name → the name that new_names has seen
         self._add_new(find_new_tensors(new_arrays, match.assembler.numbers, options.translation))
-        self._params = {leaf.name for leaf in leaves if leaf.is_param}
+        self._params = {name for leaf in leaves if leaf.is_param for name in leaf.names}
 
         names = list(dict.fromkeys([*source.tensors, *self._from_model]))
         check_used("export", "drop", options.drop, names)
@@ -108,7 +109,9 @@ class SourceFormatExport:
         self._maybe_tied: list[str] = []
         self._add_tied_copies()
         self._check_all_read()
-        self.widened = self._widen_overflowing()
+        self._rounding_message: str | None = None
+        loaded_dtypes = {name: unmerged[x.name].dtype for x in present.values() for name in x.names}
+        self._choose_dtypes(*self._compare_with_source(loaded_dtypes), match.quantization)
 
     def _choose_scales(self, quantization: Quantization, matched: Collection[str]) -> set[str]:
         """Dequantizes all FP8 weights, or none; returns the tensors to leave out."""
@@ -142,24 +145,13 @@ class SourceFormatExport:
             self._tied[name] = originals[0]
             self._copied.remove(name)
 
-    def _widen_overflowing(self) -> list[str]:
-        """Gives the model's dtype to the tensors that overflow the source's, and returns them."""
-        written = filter(self._from_model.__contains__, self._names)
-        widened = find_overflowing({name: self._from_model[name] for name in written})
-        for name in widened:
-            entry = self._from_model[name]
-            self._from_model[name] = entry._replace(dtype=entry.model_dtype)
-        return widened
-
-    @property
-    def needs_float32(self) -> bool:
-        """Whether readers must not convert the widened tensors to the source's dtype again."""
-        dtypes = (self._source.tensors[x].dtype for x in self.widened if x in self._source.tensors)
-        return np.dtype(np.float16) in dtypes
+    def _get_written(self) -> dict[str, ModelTensor]:
+        """Returns the exported tensors whose values come from the model."""
+        return {name: self._from_model[name] for name in self._names if name in self._from_model}
 
     def find_tensors(self, model_names: Collection[str]) -> list[str]:
         """Returns the exported names of these arrays of the model."""
-        return self._find_entries(filter(self._from_model.__contains__, self._names), model_names)
+        return self._find_entries(self._get_written(), model_names)
 
     def _find_entries(self, names: Iterable[str], model_names: Collection[str]) -> list[str]:
         return [
@@ -203,68 +195,84 @@ class SourceFormatExport:
                 self._from_model[new] = entries[name]
                 self._new[new] = name
 
-    def tensors(self) -> dict[str, Tensor]:
-        """Returns the tensors of the file, whose values are fetched lazily during writing."""
-        tensors = {}
+    def _choose_dtypes(
+        self, unchanged: list[str], trained_dtype: np.dtype | None, quantization: Quantization
+    ) -> None:
+        """Sets ``tensors`` and ``float_dtypes``. A quantization's scales keep their dtype."""
+        scales = {x.name for x in (*quantization.scales.values(), *quantization.kept.values())}
+        scales.update(self._copied if quantization.unsupported else ())
+        written = {name: x for name, x in self._get_written().items() if name not in unchanged}
+        exact, tensors = {}, {}  # in the dtypes in which the values come, and in those to write
         for name in self._names:
-            entry = self._from_model.get(name)
-            if entry is None or self._is_only_rounded(name, entry):
-                shape, dtype, _ = self._source.tensors[name]
-                assert dtype is not None
-                dtype = np.dtype(np.float32) if name in self._source.scales else dtype
-                tensors[name] = Tensor(shape, storable(name, dtype), self._copy(name, dtype))
+            if entry := written.get(name):
+                exact[name] = Tensor(entry.shape, entry.model_dtype, entry.blocks)
+                tensors[name] = exact[name]._replace(dtype=storable(name, entry.dtype))
             else:
-                dtype = storable(name, entry.dtype)
-                tensors[name] = Tensor(entry.shape, dtype, self._convert(name, entry))
-        return tensors
+                exact[name] = tensors[name] = self._copy(name)
+        floats = {x: exact[x] for x in tensors if _is_float(tensors[x].dtype) and x not in scales}
+        converted = {}
+        if self._options.dtype is not None:
+            converted = convert_floats(floats, self._options.dtype)
+        elif trained_dtype is not None:
+            fitting = {name: x for name, x in floats.items() if is_lossless(x.dtype, trained_dtype)}
+            converted = convert_floats(fitting, trained_dtype)
+        rounded = [name for name, x in written.items() if x.is_rounded and name not in converted]
+        self._widened = find_overflowing({name: tensors[name] for name in rounded})
+        self.tensors = tensors | converted | {name: exact[name] for name in self._widened}
+        self.float_dtypes = list_float_dtypes(self.tensors[name] for name in floats)
+        if any(tensors[name].dtype == np.float16 for name in self._widened):
+            self.float_dtypes.insert(0, "float32")  # or readers would convert them to float16 again
 
-    def _is_only_rounded(self, name: str, entry: ModelTensor) -> bool:
-        """Checks whether the array equals the source's tensor rounded to a narrower dtype.
+    def _compare_with_source(
+        self, loaded_dtypes: Mapping[str, np.dtype]
+    ) -> tuple[list[str], np.dtype | None]:
+        """Compares the model's floats with those from which they were loaded.
 
-        Such an unchanged weight is copied from the source, which preserves its full precision.
+        Returns:
+          The tensors that loading has rounded and training has not changed, which are copied in
+          full precision; and the model's dtype, if the source's would lose too much training.
         """
-        info = self._source.tensors.get(name)
-        if info is None or name in self._tied or name in self._new or info.shape != entry.shape:
-            return False
-        if info.dtype != entry.dtype or is_lossless(entry.dtype, entry.model_dtype):
-            return False
-        if self._options.translation.skips([layer.name for layer in entry.layers]):
-            return False
-        if not entry.is_whole_array:
-            values = entry.flatten()
-            return run_on_rank0(lambda: self._rounds_to(name, values))
-        [(_, x, stored, _)] = entry.layers
-        sharding = getattr(x, "sharding", None)
-        if isinstance(sharding, NamedSharding):  # on the devices, even if x is offloaded
-            sharding = NamedSharding(with_auto_axes(sharding.mesh), sharding.spec)
-        else:
-            sharding = NamedSharding(Mesh(jax.local_devices()[:1], "device"), PartitionSpec())
-        target = jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=sharding)
-        with jax.set_mesh(None):
-            [loaded] = self._source.read([TensorRequest(stored, target)])
-        return are_equal(loaded, x)
+        not_loaded = {*self._new, *self._untied, *self._find_resized()}
+        loaded = {}
+        for name, entry in self._get_written().items():
+            is_skipped = self._options.translation.skips([layer.name for layer in entry.layers])
+            if name not in not_loaded and not is_skipped and _is_float(entry.dtype):
+                loaded[name] = entry
+        dtypes = {name: loaded_dtypes[entry.name] for name, entry in loaded.items()}
+        narrowed = [name for name, x in loaded.items() if not is_lossless(x.dtype, dtypes[name])]
+        params = [name for name, x in loaded.items() if x.name in self._params]
+        rounded = [loaded[name] for name in params if loaded[name].is_rounded]
+        weighed = params if rounded and self._options.dtype is None else []
+        blocks = {
+            name: compare_with_source(loaded[name], self._source, name, dtypes[name])
+            for name in dict.fromkeys(weighed + narrowed)
+        }
+        unchanged = [name for name in narrowed if not any(x.change for x in blocks[name])]
+        unchanged = run_on_rank0(unchanged.copy)  # only process 0 has compared
+        if not weighed:
+            return unchanged, None
+        widest = max((x.model_dtype for x in rounded), key=lambda dtype: dtype.itemsize)
+        all_blocks = (block for name in weighed for block in blocks[name])
+        self._rounding_message = describe_excessive_rounding(
+            all_blocks, rounded[0].dtype, widest, "dtype="
+        )
+        return unchanged, widest if self._rounding_message else None
 
-    def _rounds_to(self, name: str, values: np.ndarray) -> bool:
-        stored = self._source.read_values(name, values.shape, (slice(0, values.size),))
-        return np.array_equal(convert_dtype(stored, values.dtype)[0], values)
+    def _copy(self, name: str) -> Tensor:
+        shape, stored_dtype, _ = self._source.tensors[name]
+        dtype = np.dtype(np.float32 if name in self._source.scales else stored_dtype)
+        size = math.prod(shape)
 
-    def _copy(self, name: str, dtype: np.dtype) -> Iterator[np.ndarray]:
-        size = math.prod(self._source.tensors[name].shape)
-        if jax.process_index() == 0:
-            for start, stop in block_bounds(size, size * dtype.itemsize):
-                yield self._source.read_values(name, (size,), (slice(start, stop),))
+        def blocks() -> Iterator[np.ndarray]:
+            if jax.process_index() == 0:
+                for start, stop in block_bounds(size, size * dtype.itemsize):
+                    yield read_range(self._source, name, start, stop)
 
-    def _convert(self, name: str, entry: ModelTensor) -> Iterator[np.ndarray]:
-        # Merging dims does not move any value, so the blocks keep the model's dims.
-        for block in entry.blocks():
-            values, _ = convert_dtype(block, entry.dtype)
-            if is_narrow_float(entry.dtype) and (values.astype(block.dtype) != block).any():
-                self.rounded.add(f"{name} ({entry.dtype})")
-            yield values
+        return Tensor(shape, storable(name, dtype), blocks)
 
     def find_untied_tables(self) -> list[tuple[str, str]]:
         """Returns the pairs of :func:`find_tied_tables` whose values differ in the model."""
-        written = {x: self._from_model[x] for x in self._names if x in self._from_model}
+        written = self._get_written()
         shapes = {name: entry.shape for name, entry in written.items()}
         pairs = run_on_rank0(lambda: find_tied_tables(self._source, shapes))
         return [(a, b) for a, b in pairs if not written[a].equals(written[b])]
@@ -274,13 +282,7 @@ class SourceFormatExport:
         source, names = self._source, set(self._names)
         broken = {x for x, old in source.aliases.items() if x in names or old not in names}
         broken |= {_QUANTIZATION_METADATA} if self.is_dequantized else set()
-        kept = {key: text for key, text in source.metadata.items() if key not in broken}
-        return {"format": "pt"} | kept  # transformers 4 rejects a file without a format
-
-    @property
-    def formatted_count(self) -> str:
-        """The number of tensors for use in a message, such as ``"3 tensors"``."""
-        return f"{len(self._names)} tensor{'s' * (len(self._names) != 1)}"
+        return {key: text for key, text in source.metadata.items() if key not in broken}
 
     def get_messages(self) -> list[str]:
         """Returns messages that list the copied, replaced, new, untied and resized tensors."""
@@ -292,11 +294,11 @@ class SourceFormatExport:
             "new, under the given names": [name for name in self._new if name not in not_renamed],
             "tied in the source, but no longer equal and written apart": self._untied,
             "copies of tied weights get the model's values too": list(self._tied),
-            "in the model's dtype, because they overflow the source's": self.widened,
+            "in the model's dtype, because they overflow the source's": self._widened,
         }
-        messages, written = [], set(self._names)
+        messages = [self._rounding_message] if self._rounding_message else []
         for heading, group in groups.items():
-            if shown := [self._format_with_shape(name) for name in group if name in written]:
+            if shown := [self._format_with_shape(name) for name in group if name in self.tensors]:
                 messages.append(f"{heading}: {abridged(shown, 4)}")
         if (resized := self._find_resized()) and self._source.folder and not self._options.config:
             messages.append(f"the shape of {abridged(resized, 4)} has changed; see config=")
@@ -352,11 +354,15 @@ class SourceFormatExport:
     def _find_resized(self) -> dict[str, tuple[tuple[int, ...], tuple[int, ...]]]:
         """Returns ``(source shape, exported shape)`` for each tensor whose shape has changed."""
         tensors = self._source.tensors
-        known = (x for x in self._names if x in tensors and x in self._from_model)
-        shapes = {x: (tensors[x].shape, self._from_model[x].shape) for x in known}
+        written = self._get_written()
+        shapes = {x: (tensors[x].shape, written[x].shape) for x in written if x in tensors}
         return {name: (old, new) for name, (old, new) in shapes.items() if old != new}
 
     def _format_with_shape(self, name: str) -> str:
         """Appends the shape, so that users can see whether a new tensor was transposed."""
         entry = self._from_model.get(name)
         return name if entry is None else f"{name} {list(entry.shape)}"
+
+
+def _is_float(dtype: np.dtype) -> bool:
+    return jax.dtypes.issubdtype(dtype, np.floating)

@@ -30,7 +30,7 @@ def find_copies(
     """Maps those of the tensors ``others`` that equal tensors in ``loaded`` to the latter."""
 
     def describe(name: str) -> tuple[TensorInfo, bytes]:
-        return source.tensors[name], _read(source, name, 0, _NUM_FIRST_VALUES).tobytes()
+        return source.tensors[name], read_range(source, name, 0, _NUM_FIRST_VALUES).tobytes()
 
     types = {source.tensors[name] for name in others}
     similar = collections.defaultdict(list)
@@ -78,14 +78,14 @@ def find_tied_tables(
 
 def _are_equal(source: SliceableSource, first: str, second: str) -> bool:
     return all(
-        np.array_equal(_read(source, first, *bounds), _read(source, second, *bounds))
+        np.array_equal(read_range(source, first, *bounds), read_range(source, second, *bounds))
         for bounds in _list_blocks(source, first)
     )
 
 
 def _is_constant(source: SliceableSource, name: str) -> bool:
-    value = _read(source, name, 0, 1)
-    return all((_read(source, name, *x) == value).all() for x in _list_blocks(source, name))
+    value = read_range(source, name, 0, 1)
+    return all((read_range(source, name, *x) == value).all() for x in _list_blocks(source, name))
 
 
 def _list_blocks(source: SliceableSource, name: str) -> list[tuple[int, int]]:
@@ -94,6 +94,7 @@ def _list_blocks(source: SliceableSource, name: str) -> list[tuple[int, int]]:
     return [(0, _NUM_FIRST_VALUES), *block_bounds(size, 4 * size)]
 
 
-def _read(source: SliceableSource, name: str, start: int, stop: int) -> np.ndarray:
+def read_range(source: SliceableSource, name: str, start: int, stop: int) -> np.ndarray:
+    """Reads a range of a tensor's elements, in row-major order."""
     size = math.prod(source.tensors[name].shape)
     return source.read_values(name, (size,), (slice(start, min(stop, size)),))

@@ -4,6 +4,7 @@ import contextlib
 import subprocess
 import sys
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -37,7 +38,6 @@ def load_split_in_all_ways(root):
 
     import jdml
     from jdml.runtime.storage import as_path
-    from jdml.weight_files import safetensors
 
     # A quarter of a row has 4,096 bytes, so from a disk it would be read by itself.
     matrix = np.arange(64 * 4096, dtype="f4").reshape(64, 4096)
@@ -46,7 +46,7 @@ def load_split_in_all_ways(root):
     specs |= {"transposed": P(both), "reshaped": P(None, *both)}
     file = as_path(f"{root}/split.safetensors")
     tensors = {name: matrix + number for number, name in enumerate(specs)}
-    safetensors.write(file, dict.fromkeys(specs, matrix.shape), "f4", tensors.values())
+    jdml.export(tensors, file)
     tensors["transposed"] = tensors["transposed"].T
     tensors["reshaped"] = tensors["reshaped"].reshape(64, 8, 512)
     model = jax.tree.map(np.zeros_like, tensors)
@@ -154,13 +154,17 @@ def load_run_and_export(root):
         assert (loaded["w"].tolist(), loaded["b"].tolist()) == ([1, 1], [2, 2])
     (epath.Path(root) / "export/config.json").write_text("{}")
     if root.startswith("s3"):  # an export that is killed leaves its upload unfinished
-        files, key = storage.file_system(f"{root}/like/model.safetensors")
+        files, key = storage.file_system(f"{root}/like/.jdml-partial/model.safetensors")
         bucket, _, key = key.partition("/")
         files.call_s3("create_multipart_upload", Bucket=bucket, Key=key)
     jdml.export(loaded, f"{root}/like", like=f"{root}/export")
     if root.startswith("s3"):
         assert not files.list_multipart_uploads(bucket)
     assert (epath.Path(root) / "like/config.json").read_text() == "{}"
+    assert jdml.load(model, f"{root}/like")["b"].tolist() == [2, 2]
+    with mock.patch("jdml.weights.exporting.export._MAX_FILE_BYTES", 1):
+        jdml.export(loaded, f"{root}/like", like=f"{root}/export")
+    assert len(list(epath.Path(f"{root}/like").iterdir())) == 4  # with two shards and their index
     assert jdml.load(model, f"{root}/like")["b"].tolist() == [2, 2]
 
 

@@ -13,7 +13,7 @@ import optax
 import pytest
 from etils import epath
 from flax import nnx
-from safetensors.numpy import load_file
+from safetensors.numpy import load_file, save_file
 
 import jdml
 from jdml.models import (
@@ -27,9 +27,10 @@ from jdml.models import (
 )
 from jdml.models.pretrained.from_hf_config import read_config
 from jdml.models.pretrained.to_hf_config import update_config
+from jdml.recipes.export.save import choose_dtype
 from jdml.sharding import make_mesh, presets
 from jdml.train import all_but
-from jdml.weight_files import safetensors
+from jdml.weight_files import staging
 from jdml.weight_files.folder import NAMED_TEMPLATES
 from tests.models.pretrained.comparing import tensors
 from tests.models.pretrained.reference import HERE, weights, write_folder
@@ -71,7 +72,7 @@ def test_a_failed_export_leaves_the_earlier_one(save, model, adapted, tmp_path, 
         path.write_bytes(b"half")
         raise OSError("No space left on device")
 
-    monkeypatch.setattr(safetensors, "write", fill_the_disk)
+    monkeypatch.setattr(staging, "write_safetensors", fill_the_disk)
     with pytest.raises(OSError, match="No space"):
         save(given, tmp_path)
     assert content(tmp_path) == before
@@ -200,9 +201,8 @@ def with_vision(tmp_path):
     case, source = CASES["gemma3"], tmp_path / "source"
     values = {f"language_model.{name}": weights(name, x) for name, x in case["tensors"].items()}
     values |= {"vision_tower.fc": np.ones((9, 200), "f2"), "vision_tower.count": np.array(7)}
-    shapes, dtypes = ({k: getattr(x, of) for k, x in values.items()} for of in ("shape", "dtype"))
     source.mkdir()
-    safetensors.write(source / "model.safetensors", shapes, dtypes, values.values())
+    save_file(values, source / "model.safetensors", {"format": "pt"})
     raw = {"model_type": "gemma3", "text_config": case["config"], "vision_config": {"depth": 1}}
     (source / "config.json").write_text(json.dumps(raw))
     (source / "preprocessor_config.json").write_text("{}")
@@ -256,6 +256,23 @@ def test_adapters_are_merged_while_tensors_are_written(adapted, tmp_path):
     a, b, kernel = (np.asarray(x[...]) for x in (query.lora.a, query.lora.b, query.kernel))
     wanted = kernel + 2 * np.einsum("ler,lrhd->lehd", a, b)
     np.testing.assert_allclose(merged.layers.attention.query.kernel[...], wanted, 2**-8, 1e-6)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("frozen_dtype", ["bfloat16", "nf4"])
+def test_the_commands_do_not_round_small_adapters_away(frozen_dtype, model, tmp_path, capsys):
+    save_pretrained(model, tmp_path, dtype="bfloat16")
+    mesh = model.embed.embedding.get_value().sharding.mesh
+    base = load_pretrained(tmp_path, mesh, presets.tensor(), frozen_dtype=frozen_dtype)
+    adapted = add_lora(base, 2, targets="query")
+    for value, given, dtype in [
+        (0, None, "bfloat16"),
+        (1, None, "bfloat16"),
+        (1e-3, "base", "bfloat16"),
+        (1e-3, None, "float32"),
+    ]:
+        assert choose_dtype(filled(adapted, "lora", value), given, "--dtype") == dtype
+        assert ("--dtype" in capsys.readouterr().out) == (dtype == "float32")
 
 
 def test_an_export_is_checked_before_training(adapted, tmp_path, monkeypatch):

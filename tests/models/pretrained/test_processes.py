@@ -11,15 +11,16 @@ import pytest
 ROOT = Path(__file__).resolve().parents[3]
 
 PROGRAM = """
-    import sys
+    import functools, sys
     import jax
     jax.config.update("jax_platforms", "cpu")
     jax.config.update("jax_num_cpu_devices", 2)
-    from jdml.sharding import barrier, initialize, make_mesh, presets
+    from jdml.sharding import initialize, make_mesh, presets
     initialize()
     import numpy as np
     from flax import nnx
     from etils import epath
+    from jdml.weight_files.write_arrays import fetched_tensor, write_safetensors
     from jdml.models import TransformerConfig, load_pretrained, save_pretrained
     from jdml.weight_files import safetensors
     from jdml.models.pretrained.families import FAMILIES
@@ -33,15 +34,16 @@ PROGRAM = """
     folder = epath.Path(sys.argv[1])
     config = TransformerConfig(vocab_size=8000, num_layers=16, embed_dim=512, mlp_dim=1536,
                                num_heads=8, num_kv_heads=8, head_dim=64)
+    tensors = {}
     if jax.process_index() == 0:
         family, raw = write_config(config)
         (folder / "config.json").write_text(json.dumps(raw))
         shapes = {name: stored.shape for stored in FAMILIES[family].tensors(config).values()
                   for name in stored.names.values()}
         draws = np.random.default_rng(0)
-        values = (draws.normal(size=s).astype("f4") for s in shapes.values())
-        safetensors.write(folder / "model.safetensors", shapes, "f4", values)
-    barrier("written")
+        tensors = {name: fetched_tensor(s, "f4", functools.partial(draws.normal, size=s))
+                   for name, s in shapes.items()}
+    write_safetensors(folder / "model.safetensors", tensors, {})
     mesh = make_mesh({"fsdp": 4})
     before = held()
     model = load_pretrained(folder, mesh, presets.fsdp(data=None))

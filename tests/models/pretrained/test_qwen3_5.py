@@ -8,6 +8,7 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 from flax import nnx
+from safetensors.numpy import save_file
 
 from jdml.models import (
     add_lora,
@@ -27,7 +28,6 @@ from jdml.plan.decoder.sharding import abstract_model
 from jdml.plan.decoder.step import ChipStep
 from jdml.sharding import use_rules
 from jdml.train import decay_mask, muon_dimensions
-from jdml.weight_files import safetensors
 from tests.models.pretrained.comparing import CASES, RULES, assert_close, devices, tensors
 from tests.models.pretrained.reference import weights, write_folder
 from tests.models.random_adapters import randomised
@@ -51,8 +51,8 @@ def test_the_published_form_is_read_and_saved_with_the_same_bits(tmp_path):
     values |= {"model.visual.pos_embed.weight": up[0], "mtp.fc.weight": up[0]}
     wide = ("A_log", "linear_attn.norm.weight")
     dtypes = {name: np.float32 if name.endswith(wide) else jnp.bfloat16 for name in values}
-    shapes = {name: x.shape for name, x in values.items()}
-    safetensors.write(tmp_path / "model.safetensors", shapes, dtypes, values.values())
+    stored = {name: np.ascontiguousarray(x, dtypes[name]) for name, x in values.items()}
+    save_file(stored, tmp_path / "model.safetensors", {"format": "pt"})
     text = MIXTURE["config"] | {"attn_output_gate": True, "mtp_num_hidden_layers": 1}
     config = {"model_type": "qwen3_5_moe", "text_config": text, "vision_config": {"depth": 1}}
     (tmp_path / "config.json").write_text(json.dumps(config))

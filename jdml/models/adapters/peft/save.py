@@ -27,21 +27,16 @@ from jdml.models.adapters.peft.names import (
     tensors_of,
 )
 from jdml.models.adapters.tokens import TokenRows
-from jdml.models.pretrained.companions import (
-    as_json,
-    check_names,
-    companions_of,
-    metadata_of,
-    replaceable,
-)
-from jdml.models.pretrained.save import host_copy
+from jdml.models.pretrained.companions import check_names, companions_of, metadata_of, replaceable
 from jdml.models.transformer.decoder import Transformer
 from jdml.models.transformer.layers import dropping
 from jdml.models.transformer.shapes import check_no_worker_dim
 from jdml.runtime.attendance import require_all_processes
 from jdml.runtime.stopped_runs import exit_if_stopped
-from jdml.weight_files.staging import Contents, Tensor, check_finite, destination, write_folders
+from jdml.weight_files.folder import as_json
+from jdml.weight_files.staging import Contents, check_finite, destination, write_folders
 from jdml.weight_files.tensor_layout import Tensors, at_path
+from jdml.weight_files.write_arrays import fetched_tensor, host_copy
 
 
 def save_adapters(
@@ -167,7 +162,7 @@ def adapter_contents(
         small_files, removable = replaceable(folder, existing, companions)
         header |= metadata_of(companions)
     small_files[CONFIG] = as_json(config)
-    weights = {name: Tensor(x.shape, np.float32, x.view) for name, x in tensors.items()}
+    weights = {name: fetched_tensor(x.shape, np.float32, x.view) for name, x in tensors.items()}
     return Contents(folder, CONFIG, small_files, {TENSORS: weights}, header, removable)
 
 
