@@ -30,6 +30,7 @@ from jdml.communicate.pace import (
     AdmmWorker,
     Applied,
     Arrivals,
+    NotFinite,
     ProximalTerm,
     Server,
     VirtualClock,
@@ -127,7 +128,7 @@ def solve(
 ) -> list[tuple[Row, Any]]:
     """A row and z for each round: its end, and the distance of z from the central solution."""
     clock, reports, age, seed, rho = setting
-    workers = [AdmmWorker(k, task, every=1, rho=rho) for k in range(config.workers)]
+    workers = [AdmmWorker(k, task, every=1) for k in range(config.workers)]
     rounds: list[tuple[Row, Any]] = []
     now = VirtualClock()
 
@@ -150,7 +151,7 @@ def solve(
     rule = async_admm(reports, age, rho, problem.prox)
     server = Server(problem.start, rule, config.workers, now=now, on_applied=look)
     limits = limits or {"virtual_seconds": config.virtual_seconds}
-    with contextlib.suppress(TargetReachedError):
+    with contextlib.suppress(TargetReachedError, NotFinite):
         simulate(server, workers, times(config, clock), seed=seed, **limits)
     return rounds
 

@@ -29,6 +29,7 @@ from experiments.results import make_console, show, write_results, write_rows
 from experiments.tuning import tune
 from jdml.communicate.pace import (
     Arrivals,
+    NotFinite,
     Server,
     SgdWorker,
     VirtualClock,
@@ -67,6 +68,8 @@ def main(config: Config) -> None:
         for clock, name in track(variants, "training", console, ": ".join):
             with_rate = partial(train_all_seeds, config, problems, clock, name)
             _, best = tune(with_rate, partial(score, config), config.search)
+            if not best:
+                raise SystemExit(f"{name} diverges at the learning rates that were tried.")
             for run in best:
                 runs.append(run.summary)
                 rows += run.rows
@@ -76,12 +79,20 @@ def main(config: Config) -> None:
 def train_all_seeds(
     config: Config, problems: dict[int, Digits], clock: str, name: str, rate: float
 ) -> list[Run]:
-    """A run of one method for each seed's problem."""
-    return [train(config, problem, clock, name, rate, seed) for seed, problem in problems.items()]
+    """A run of one method for each seed's problem; none if one of them diverges."""
+    runs = []
+    for seed, problem in problems.items():
+        try:
+            runs.append(train(config, problem, clock, name, rate, seed))
+        except NotFinite:
+            return []
+    return runs
 
 
 def score(config: Config, runs: list[Run]) -> tuple[float, float]:
     """Mean time to the target, and mean final loss, which ranks the rates that miss the target."""
+    if not runs:
+        return np.inf, np.inf
     column = config.unit.replace(" ", "_")
     times = [reached(run.rows, config.target, column) for run in runs]
     losses = [run.rows[-1]["loss"] for run in runs]

@@ -7,15 +7,21 @@ from typing import Any
 from experiments.pace.config import Config
 from experiments.pace.methods import Method, method
 from experiments.pace.task import Digits, digits
-from jdml.communicate.pace import Arrivals, Server, SgdWorker
+from jdml.communicate.pace import (
+    Arrivals,
+    Server,
+    SgdWorker,
+    local_session,
+    ray_server,
+    run_ray,
+    run_threads,
+)
 
 
 def in_threads(
     config: Config, problem: Digits, chosen: Method, model: Arrivals, seed: int
 ) -> tuple[Any, Counter[int]]:
     """The run, and the staleness of its updates."""
-    from jdml.communicate.pace.threads import run_threads
-
     task = problem.make_task(chosen.tx)
     server = Server(problem.params, chosen.rule, config.num_workers)
     workers = [SgdWorker(k, task) for k in range(config.num_workers)]
@@ -27,8 +33,6 @@ def in_processes(
     config: Config, problem: Digits, chosen: Method, name: str, model: Arrivals, seed: int
 ) -> tuple[Any, Counter[int]]:
     """The same with Ray, in an open session."""
-    from jdml.communicate.pace.ray_backend import ray_server, run_ray
-
     server = ray_server(problem.params, chosen.rule, config.num_workers)
     try:
         make = functools.partial(make_worker, config, name, seed)
@@ -47,8 +51,6 @@ def make_worker(config: Config, name: str, seed: int, number: int) -> SgdWorker:
 
 def session(config: Config) -> Any:
     """An open Ray session, to be used as a context."""
-    from jdml.communicate.pace.ray_backend import local_session
-
     return local_session(num_cpus=config.num_workers)
 
 

@@ -5,6 +5,10 @@ soon as it is done. A :class:`Rule` combines a *pace*, which decides when a work
 *apply*, which decides how an update changes the parameters. All combinations work, in threads
 (:func:`run_threads`), in processes (:func:`run_ray`) and in virtual time (:func:`simulate`).
 
+The server's *version* counts changes of the parameters. A worker's *clock* counts its pushes, and
+its *incarnation* number counts its restarts. A *member* is a registered worker. One that makes no
+call within its *lease* is *evicted*, so that the others no longer wait for it.
+
 Some rules::
 
     Rule(synchronous(), average())                 # synchronous SGD
@@ -19,6 +23,7 @@ Some rules::
 # The package has four parts:
 # - server.py has one interface for all backends. It uses membership.py and members.py (the workers
 #   and the numbers of their pushes), payload.py (encoding) and sharded.py (several servers as one).
+#   terms.py checks that workers and rule match.
 # - rules/: the paces and the applies.
 # - workers/: the algorithm of a worker, as a generator of requests, for any loss and any Optax
 #   optimizer.
@@ -29,7 +34,7 @@ Some rules::
 # ../arrivals.py has models of computing times, which synchronous methods also use.
 
 from jdml.communicate.arrivals import Arrivals, by_worker, constant, heavy_tailed, log_normal
-from jdml.communicate.pace.errors import Closed, Evicted, PaceError, StaleTimeout
+from jdml.communicate.pace.errors import Closed, Evicted, NotFinite, PaceError, StaleTimeout
 from jdml.communicate.pace.failures import OnFailure
 from jdml.communicate.pace.messages import (
     Ack,
@@ -41,50 +46,36 @@ from jdml.communicate.pace.messages import (
     Traffic,
 )
 from jdml.communicate.pace.ray_backend import RayRun, local_session, ray_server, run_ray
-from jdml.communicate.pace.rules import (
-    Rule,
+from jdml.communicate.pace.rules.applies import (
     add,
     apply_optimizer,
     async_admm,
-    asynchronous,
     average,
-    backup,
     dc_asgd,
     delayed_nesterov,
     elastic_center,
     local_steps_by_speed,
+)
+from jdml.communicate.pace.rules.base import Rule
+from jdml.communicate.pace.rules.paces import (
+    asynchronous,
+    backup,
     partial_barrier,
     stale_synchronous,
     synchronous,
 )
+from jdml.communicate.pace.runner import WallEvaluation, WallRun
 from jdml.communicate.pace.server import Server
 from jdml.communicate.pace.sharded import AnyServer, ShardedServer
-from jdml.communicate.pace.threads import (
-    HogwildRun,
-    Rows,
-    WallEvaluation,
-    WallRun,
-    hogwild,
-    run_threads,
-)
-from jdml.communicate.pace.virtual import (
-    Network,
-    Outage,
-    VirtualClock,
-    VirtualRun,
-    VirtualSeconds,
-    simulate,
-)
-from jdml.communicate.pace.workers import (
-    AdmmWorker,
-    ElasticWorker,
-    OptaxTask,
-    ProximalTerm,
-    SgdWorker,
-    StatefulTask,
-    Task,
-    Worker,
-)
+from jdml.communicate.pace.terms import Terms
+from jdml.communicate.pace.threads.hogwild import HogwildRun, Rows, hogwild
+from jdml.communicate.pace.threads.run import run_threads
+from jdml.communicate.pace.virtual.clock import VirtualClock, VirtualSeconds
+from jdml.communicate.pace.virtual.conditions import Network, Outage
+from jdml.communicate.pace.virtual.events import VirtualRun
+from jdml.communicate.pace.virtual.simulate import simulate
+from jdml.communicate.pace.workers.algorithms import AdmmWorker, ElasticWorker, SgdWorker
+from jdml.communicate.pace.workers.base import OptaxTask, ProximalTerm, StatefulTask, Task, Worker
 
 __all__ = [
     # The server
@@ -128,6 +119,7 @@ __all__ = [
     "heavy_tailed",
     "Closed",
     "Evicted",
+    "NotFinite",
     "PaceError",
     "StaleTimeout",
     "OnFailure",
@@ -137,6 +129,7 @@ __all__ = [
     "MemberInfo",
     "Registration",
     "Snapshot",
+    "Terms",
     "Traffic",
     "RayRun",
     "local_steps_by_speed",

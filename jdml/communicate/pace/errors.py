@@ -17,6 +17,10 @@ class Closed(PaceError):
     """The server was closed."""
 
 
+class NotFinite(PaceError, ArithmeticError):
+    """An update has NaN or infinite values; the parameters are as they were before it."""
+
+
 class Unreachable(PaceError):
     """A server did not answer before the timeout."""
 

@@ -1,9 +1,5 @@
 """The parameter server's records of its workers: incarnations, clocks and received pushes.
 
-Workers *pull* a numbered *version* of the parameters, and *push* updates that are based on it.
-A *member* is a registered worker that has not been evicted. Its *incarnation* number increases with
-every restart, so that the server can reject calls from a process that was replaced.
-
 Locks and waiting are left to the server. The pushes of a worker are numbered. Its **clock** is the
 number of pushes that have arrived without a gap. With these numbers the server recognizes
 duplicates, and a push that arrives before an earlier one does not advance the clock too far.

@@ -1,37 +1,32 @@
-"""Membership of workers at a parameter server: registration, leases, eviction and barriers.
-
-A member that makes no call within its *lease* is evicted, so that other workers stop waiting for
-it. A worker's *clock* counts its pushes, and its *incarnation* number counts its restarts.
-"""
+"""Membership of workers at a parameter server: registration, leases and eviction."""
 
 import abc
 import math
 import threading
-import time
 from collections.abc import Callable
 
 from jdml._checks import check_int
-from jdml.communicate.pace.errors import Closed, StaleTimeout
+from jdml.communicate.pace.errors import Closed
 from jdml.communicate.pace.members import WorkerRecord
 from jdml.communicate.pace.messages import MemberInfo, Registration
 from jdml.communicate.pace.rules.base import Book, Rule
+from jdml.communicate.pace.terms import Terms, match_terms
 
 
 class Membership(abc.ABC):
     """Base class of :class:`Server` that manages its members, the registered workers.
 
-    All methods are thread-safe. Only :meth:`barrier` blocks.
+    All methods are thread-safe.
 
     ``book`` holds the server's records of workers and its *version*, the number of parameter
     changes so far. ``rule`` decides when and how pushed updates are applied. A change of membership
-    can unblock updates and barriers, so each is followed by ``_settle``.
+    can unblock updates, so each is followed by ``_settle``.
     """
 
     def __init__(self, rule: Rule, book: Book, lease: float, now: Callable[[], float]) -> None:
         self.num_workers, self.now = book.num_workers, now
         self._rule, self._book, self._lease = rule, book, lease
-        self._barriers: dict[str, set[int]] = {}  # the workers that wait at each barrier
-        # Distinct workers that ever registered. No barrier opens before there are ``num_workers``.
+        # Distinct workers that ever registered. Pulls wait until there are ``num_workers``.
         self._num_registered = 0
         self._closed = ""  # The reason for closing; empty while the server is open.
         # Frequent calls use the lock directly, which is faster than the condition.
@@ -39,6 +34,12 @@ class Membership(abc.ABC):
         self._changed = threading.Condition(self._lock)
         self.progress = 0
         """A counter that increases whenever a waiting pull may have become possible."""
+
+    def agree(self, worker: int, offer: Terms) -> Terms:
+        """Checks a worker's terms against the rule and earlier workers; returns those for all."""
+        with self._lock:
+            self._book.terms = match_terms(self._book.terms, offer, worker)
+            return self._book.terms
 
     def register(self, worker: int, incarnation: int = 0) -> Registration:
         """Registers a worker as a member.
@@ -163,38 +164,7 @@ class Membership(abc.ABC):
         with self._changed:
             return self._book.members.find(worker).clock
 
-    def barrier(self, name: str, worker: int, timeout: float | None = None) -> None:
-        """Blocks until every member has called it with the same ``name``.
-
-        Raises:
-          StaleTimeout: some members did not call it within ``timeout`` seconds; names them.
-          Evicted, Closed: as :meth:`Server.pull`.
-        """
-        with self._changed:
-            self._find(worker, None)
-            arrived = self._barriers.setdefault(name, set())
-            arrived.add(worker)
-            self._settle()
-
-            def has_opened() -> bool:
-                # A barrier is removed when it opens; the next use of its name gets a new set.
-                done = self._barriers.get(name) is not arrived
-                if not done:
-                    self._find(worker, None)  # Raises after an eviction or after close().
-                return done
-
-            if not self._wait_until(worker, has_opened, timeout):
-                missing = [other for other, _ in self._book.members.live() if other not in arrived]
-                arrived.discard(worker)
-                raise StaleTimeout(
-                    f"barrier {name!r}: worker {worker} waited {timeout:g} s for workers {missing}."
-                )
-
     # Internal methods; the caller holds the lock.
-
-    def find_member(self, worker: int) -> WorkerRecord:
-        """The record of a member."""
-        return self._book.members.find(worker)
 
     @abc.abstractmethod
     def _release(self) -> None:
@@ -207,38 +177,26 @@ class Membership(abc.ABC):
         member.last_seen = self.now()
         return member
 
-    def _wait_until(self, worker: int, done: Callable[[], bool], timeout: float | None) -> bool:
-        """Waits until ``done()`` is true; returns ``False`` after ``timeout`` seconds."""
-        end = math.inf if timeout is None else time.monotonic() + timeout
-        while not done():
-            left = end - time.monotonic()
-            if left <= 0:
-                return False
-            # The waiting thread wakes up regularly, in order to evict members with expired leases.
-            longest = min(left, self.lease / 4)
-            member = self.find_member(worker)
-            member.waiting += 1  # its own lease does not expire meanwhile
-            try:
-                self._changed.wait(None if longest == math.inf else longest)
-            finally:
-                member.waiting -= 1
-                member.last_seen = self.now()
-            self.expire()
-        return True
+    def _wait(self, worker: int, seconds: float) -> None:
+        """Waits for a change, for at most ``seconds``; the worker's lease does not expire."""
+        # The waiting thread wakes up regularly, in order to evict members with expired leases.
+        longest = min(seconds, self.lease / 4)
+        member = self._book.members.find(worker)
+        member.waiting += 1
+        try:
+            self._changed.wait(None if longest == math.inf else longest)
+        finally:
+            member.waiting -= 1
+            member.last_seen = self.now()
+        self.expire()
 
     def _check_open(self) -> None:
         if self._closed:
             raise Closed(f"the server is closed: {self._closed}")
 
     def _settle(self) -> None:
-        """Applies due updates, opens complete barriers, and wakes waiting calls."""
+        """Applies due updates, and wakes waiting calls."""
         self._release()
-        if self._num_registered >= self.num_workers:
-            members = self._book.members
-            for name, arrived in list(self._barriers.items()):
-                arrived &= {worker for worker, _ in members.live()}
-                if arrived and len(arrived) == members.num_live:
-                    del self._barriers[name]
         self._announce()
 
     def _announce(self) -> None:

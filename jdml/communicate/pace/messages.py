@@ -1,8 +1,4 @@
-"""The messages between the parameter server and its workers.
-
-Workers *pull* parameters and *push* updates. The server's *version* counts changes of the
-parameters. A worker's *clock* counts its pushes, and its *incarnation* number counts its restarts.
-"""
+"""The messages between the parameter server and its workers."""
 
 import dataclasses
 from typing import NamedTuple

@@ -18,6 +18,7 @@ from jdml.communicate.codecs import Codec
 from jdml.communicate.codecs.base import Reducer
 from jdml.communicate.codecs.names import format_codec
 from jdml.communicate.compression import split_feedback
+from jdml.communicate.pace.errors import NotFinite
 from jdml.sharding.paths import leaves_with_paths
 
 Leaves = tuple[np.ndarray, ...]
@@ -203,6 +204,19 @@ def _checked_codec(content: Any, where: str) -> tuple[Codec | None, bool]:
             "residuals. Pass the codec alone; only push supports error_feedback."
         )
     return codec, feedback is not None
+
+
+def is_finite(tree: PyTree) -> bool:
+    return all(np.isfinite(leaf).all() for leaf in jax.tree.leaves(tree))
+
+
+def check_finite(update: PyTree, worker: int) -> None:
+    """Raises `NotFinite` if an update of this worker has NaN or infinite values."""
+    if not is_finite(update):
+        raise NotFinite(
+            f"an update of worker {worker} is not finite, and was not applied. Check its batches, "
+            "lower the learning rate, or skip such steps with optax.apply_if_finite."
+        )
 
 
 def empty_like(leaves: Leaves) -> Leaves:

@@ -106,6 +106,7 @@ def attach(server: AnyServer, workers: Sequence[Worker]) -> list[Connection]:
 
 def connect(server: AnyServer, worker: Worker, resumed: tuple[int, int] | None) -> Connection:
     """Connects a worker at ``resumed = (incarnation, clock)``, or as a new incarnation if None."""
+    worker.agree(server)
     if resumed is None:
         worker.lose_unsent()
     incarnation, clock = resumed or (server.last_incarnation(worker.number) + 1, None)
@@ -119,6 +120,7 @@ def renew(connection: Connection, worker: Worker) -> Connection:
 
     Updates that were computed but not sent are lost, and so is the residual of error feedback.
     """
+    worker.agree(connection.server)  # A restarted server has lost the workers' terms.
     known = connection.server.last_incarnation(worker.number)
     worker.lose_unsent()
     return Connection(connection.server, worker.number, max(known, connection.incarnation) + 1)
@@ -156,14 +158,7 @@ def wait_in_slices(
 class Tally:
     """Times and counters of a worker; only the thread that runs the worker changes them.
 
-    Attributes:
-      computing_wall_seconds: Time of local steps, including artificial delays.
-      waiting_wall_seconds: Time of pulls: waiting for other workers, and the transfer.
-      pushing_wall_seconds: Time of pushes for which the worker waited.
-      num_steps: Number of local steps.
-      num_pushes: Number of acknowledged pushes.
-      refused: Number of pushes that arrived too late and were ignored.
-      returns: Number of registrations after an eviction.
+    :class:`WallRun` describes the fields.
     """
 
     computing_wall_seconds: float = 0.0

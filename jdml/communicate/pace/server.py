@@ -1,11 +1,7 @@
 """The parameter server for asynchronous training.
 
-Workers *pull* the parameters and *push* updates. The *version* counts changes of the parameters. A
-worker's *clock* counts its pushes, and its *incarnation* number counts its restarts. The rule's
-*pace* decides when workers may read, and its *apply* computes the new parameters.
-
-All backends use this class. It does not compute gradients, and only :meth:`pull` and
-:meth:`barrier` block; :meth:`try_pull` is for callers that cannot wait, such as the simulation.
+All backends use this class. It does not compute gradients, and only :meth:`pull` blocks;
+:meth:`try_pull` is for callers that cannot wait, such as the simulation.
 
 An update passes through three stages. A pull records the version that the worker read. A push hands
 the update to the pace, which holds or rejects it. Each batch of held updates that the pace declares
@@ -23,11 +19,20 @@ import jax
 
 from jdml._checks import check_int, check_number
 from jdml._typing import PyTree
-from jdml.communicate.pace.errors import Evicted, StaleTimeout
+from jdml.communicate.pace.errors import NotFinite, StaleTimeout
 from jdml.communicate.pace.members import Members, Pulled
 from jdml.communicate.pace.membership import Membership
 from jdml.communicate.pace.messages import Ack, Applied, Arrival, Snapshot, Traffic
-from jdml.communicate.pace.payload import Format, Leaves, UpdateEncoder, empty_like, frozen
+from jdml.communicate.pace.payload import (
+    Format,
+    Leaves,
+    UpdateEncoder,
+    check_finite,
+    empty_like,
+    frozen,
+    is_finite,
+)
+from jdml.communicate.pace.rules.applies import Add
 from jdml.communicate.pace.rules.base import Book, Rule
 
 
@@ -86,6 +91,7 @@ class Server(Membership):
         super().__init__(rule, book, lease, now)
         self._seed, self._on_applied = seed, on_applied
         self._leaves: Leaves = tuple(map(frozen, jax.tree.leaves(params)))
+        book.terms = rule.apply.terms(self._leaves)
         self._apply_state = rule.apply.init(self._leaves, book)
         self._staleness: Counter[int] = Counter()
         self._published: Snapshot | None = None  # the cached result of published()
@@ -170,29 +176,24 @@ class Server(Membership):
           Closed: the server was closed.
         """
         check_number("pull", "max_staleness", max_staleness, most=math.inf, optional=True)
-        snapshot: Snapshot | None = None
-
-        def answered() -> bool:
-            nonlocal snapshot
-            snapshot = self.try_pull(worker, max_staleness, incarnation=incarnation, clock=clock)
-            return snapshot is not None
-
+        end = math.inf if timeout is None else time.monotonic() + timeout
         with self._changed:
-            if not self._wait_until(worker, answered, timeout):
-                why = self._why_waiting(worker)
-                raise StaleTimeout(f"worker {worker} waited {timeout:g} s: {why}")
-        assert snapshot is not None
-        return snapshot
+            while True:
+                answer = self.try_pull(worker, max_staleness, incarnation=incarnation, clock=clock)
+                if answer is not None:
+                    return answer
+                left = end - time.monotonic()
+                if left <= 0:
+                    why = self._why_waiting(worker)
+                    raise StaleTimeout(f"worker {worker} waited {timeout:g} s: {why}")
+                self._wait(worker, left)
 
     def _why_waiting(self, worker: int) -> str:
         """The reason why a pull has to wait, for error messages."""
         members, missing = self._book.members, self.num_workers - self._num_registered
         if missing > 0:
             return f"{missing} of {self.num_workers} workers have not registered."
-        try:
-            clock = members.find(worker).clock
-        except Evicted as error:
-            return str(error)
+        clock = members.find(worker).clock
         behind = sorted(w for w, m in members.live() if m.clock == members.min_clock)
         return (
             f"it is at clock {clock}, and {len(behind)} of {members.num_live} workers are still at "
@@ -236,12 +237,14 @@ class Server(Membership):
         Raises:
           ValueError: the update does not have the structure of the parameters (names the leaf), or
             this worker did not pull ``base_version``.
+          NotFinite: the update, or what the rule computes from it, has NaN or infinite values.
           Evicted: the worker is not a member, or this incarnation was replaced. The update is not
             applied.
           Closed: the server was closed.
         """
         update = self.push_format.pushed(update)
         leaves = self.push_format.decode(update)
+        check_finite(leaves, worker)
         with self._lock:
             member = self._find(worker, incarnation)
             self._pushes += 1
@@ -275,9 +278,14 @@ class Server(Membership):
         """Applies each batch of held updates that is due, as one new version."""
         book, rule = self._book, self._rule
         while batch := rule.pace.due(book):
-            self._leaves, self._apply_state = rule.apply(
-                self._leaves, self._apply_state, batch, book
-            )
+            leaves, state = rule.apply(self._leaves, self._apply_state, batch, book)
+            # A plain sum of checked updates is spared a second pass over the parameters.
+            if not (isinstance(rule.apply, Add) or is_finite(leaves)) and is_finite(self._leaves):
+                raise NotFinite(
+                    f"the server's rule has diverged, and its parameters stay at version "
+                    f"{book.version}. Lower the learning rate."
+                )
+            self._leaves, self._apply_state = leaves, state
             book.version += 1
             for worker, clock, _, base_version, staleness, _ in batch:
                 book.counted[worker] = book.version
@@ -311,9 +319,9 @@ class Server(Membership):
     def restore(self, state: dict[str, Any]) -> None:
         """Restores the state of a :meth:`snapshot`, bit for bit.
 
-        The server must have the same rule. Leases start again, and barriers are empty. The number
-        of workers may differ: the server then waits for new workers to register, and the caller
-        must evict workers that will not return.
+        The server must have the same rule. Leases start again. The number of workers may differ:
+        the server then waits for new workers to register, and the caller must evict workers that
+        will not return.
 
         Raises:
           ValueError: the state is from a server with other parameters (names the leaf) or another
@@ -346,6 +354,4 @@ class Server(Membership):
             self._staleness = Counter(state["staleness"])
             self._num_registered = state["num_registered"]
             self._pushes, self._pushed_bytes, self._pulls, self._pulled_bytes = state["traffic"]
-            for arrived in self._barriers.values():
-                arrived.clear()
             self._announce()

@@ -1,8 +1,6 @@
 """A parameter server that is sharded over several servers, with equal bytes per shard.
 
-Workers *pull* the parameters and *push* updates. A server's *version* counts changes of its
-parameters, and a worker's *clock* counts its pushes. The *pace* decides when workers must wait. A
-*share* lists the slices of leaves that one server holds, and a ``Parcel`` is an encoded message.
+A *share* lists the slices of leaves that one server holds, and a ``Parcel`` is an encoded message.
 """
 
 import itertools
@@ -17,6 +15,7 @@ from jdml.communicate.pace.messages import Ack, MemberInfo, Registration, Snapsh
 from jdml.communicate.pace.payload import Format, Leaves, Parcel, UpdateEncoder, read_only
 from jdml.communicate.pace.rules.base import Rule
 from jdml.communicate.pace.server import Server
+from jdml.communicate.pace.terms import Terms
 
 
 class LeafSlice(NamedTuple):
@@ -143,6 +142,9 @@ class ShardedServer:
 
     # The methods of Server.
 
+    def agree(self, worker: int, offer: Terms) -> Terms:
+        return self._each(lambda s: s.agree(worker, offer))[0]
+
     def register(self, worker: int, incarnation: int = 0) -> Registration:
         """Registers a worker at all servers, and sets its clock (push count) to their maximum.
 
@@ -247,9 +249,6 @@ class ShardedServer:
         return ShardedSnapshot(
             tuple(s.version for s in shards), min(s.min_clock for s in shards), tuple(shards), self
         )
-
-    def barrier(self, name: str, worker: int, timeout: float | None = None) -> None:
-        self.servers[0].barrier(name, worker, timeout)
 
     def sender(self, worker: int) -> ShardedEncoder:
         return ShardedEncoder(self, [s.sender(worker) for s in self.servers])

@@ -23,12 +23,12 @@ from jdml.compiler.gradient_passes.differentiation import (
 )
 from jdml.sharding.batches.samples import resolve_sample_dims, sample_spec
 from jdml.sharding.constrain import call_in_mesh
+from jdml.sharding.trees.lost_writes import check_no_lost_writes, find_state_in_params
 from jdml.sharding.user_mesh.explicit_fallback import ExplicitFallback
 from jdml.step.gradients import objective
 from jdml.step.gradients.batch import get_part_shapes
 from jdml.step.gradients.config import GradientConfig
 from jdml.step.gradients.interface import WeightLayout
-from jdml.step.gradients.lost_writes import check_no_lost_writes, find_state_in_params
 from jdml.step.gradients.running_totals import StateUpdates, find_state_updates
 
 

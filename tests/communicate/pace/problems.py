@@ -39,6 +39,14 @@ class Quadratic(Task):
         return (self.curvature * self.target).sum(0) / self.curvature.sum(0)
 
 
+class Poisoned(Quadratic):
+    """The gradient of worker 1 is NaN in its step 3."""
+
+    def gradient(self, worker, w, index):
+        gradient = super().gradient(worker, w, index)
+        return gradient * np.nan if (worker, index) == (1, 3) else gradient
+
+
 def start(size=3):
     return {"w": np.zeros(size)}
 

@@ -182,8 +182,6 @@ def test_a_timeout_names_who_is_awaited():
     step(s, 1, 0)
     with pytest.raises(StaleTimeout, match=r"2 of 3 workers are still at clock 0: \[0, 2\]"):
         s.pull(1, timeout=0.01)
-    with pytest.raises(StaleTimeout):
-        server(num_workers=2).barrier("x", 0, timeout=0.01)
 
 
 def test_a_reader_may_ask_for_less_staleness_than_the_pace():
@@ -199,26 +197,6 @@ def test_a_pipelined_reader_counts_what_it_has_sent():
     s = server(Rule(stale_synchronous(0), add()))
     assert s.try_pull(0, clock=0) is not None
     assert s.try_pull(0, clock=1) is None
-
-
-def test_a_barrier_is_over_the_live():
-    s = server(num_workers=3)
-    done = []
-
-    def come(worker):
-        s.barrier("epoch", worker, timeout=PATIENCE)
-        done.append(worker)
-
-    threads = [threading.Thread(target=come, args=(k,)) for k in (0, 1)]
-    for t in threads:
-        t.start()
-    assert not done
-    s.evict(2)
-    for t in threads:
-        t.join(PATIENCE)
-    assert sorted(done) == [0, 1]
-    with pytest.raises(StaleTimeout, match=r"for workers \[1\]"):
-        s.barrier("epoch", 0, timeout=0.01)  # the next barrier with this name
 
 
 def test_closing_ends_every_wait():

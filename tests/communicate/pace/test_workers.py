@@ -1,10 +1,12 @@
 """Workers with a loss and an Optax chain in JAX."""
 
+import flax.linen as nn
 import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
+from flax import nnx
 
 from jdml.aggregate import average_params, consensus_admm
 from jdml.communicate.pace import (
@@ -95,3 +97,45 @@ def test_refuses_what_cannot_work():
         ElasticWorker(0, task(), 1, 1.0)
     with pytest.raises(ValueError, match="rho"):
         AdmmWorker(0, task(), 1, 0.0)
+
+
+def make_nnx_loss(is_training):
+    graphdef, state = nnx.split(nnx.BatchNorm(5, rngs=nnx.Rngs(0)))
+
+    def loss(state, x, key):
+        return nnx.merge(graphdef, state)(x, use_running_average=not is_training).sum(), {}
+
+    return loss, state
+
+
+def make_linen_loss(is_training, returns_state=False):
+    model = nn.BatchNorm(use_running_average=not is_training)
+    variables = model.init(jax.random.key(0), X[0, 0])
+
+    def loss(trained, x, key):
+        y, state = model.apply(variables | trained, x, mutable=["batch_stats"])
+        return y.sum(), {"state": state} if returns_state else {}
+
+    return loss, {"params": variables["params"]} if returns_state else variables
+
+
+def step_once(loss, params):
+    task = OptaxTask(loss, TX, lambda worker, index: X[0, 0])
+    return task.step(0, params, task.init(0, params), 0)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("make_loss", [make_nnx_loss, make_linen_loss])
+def test_batch_statistics_are_refused_if_the_loss_updates_them(make_loss):
+    with pytest.raises(ValueError, match=r"OptaxTask: the loss updates .*mean.* Use LayerNorm"):
+        step_once(*make_loss(is_training=True))
+    *_, loss = step_once(*make_loss(is_training=False))
+    np.testing.assert_allclose(loss, X[0, 0].sum(), rtol=1e-4)  # BatchNorm's epsilon
+
+
+@pytest.mark.slow
+def test_batch_statistics_among_the_metrics_are_refused_unless_constant():
+    with pytest.raises(ValueError, match="cannot keep the state 'state/batch_stats/mean'"):
+        step_once(*make_linen_loss(is_training=True, returns_state=True))
+    *_, loss = step_once(*make_linen_loss(is_training=False, returns_state=True))
+    assert np.isfinite(loss)

@@ -123,7 +123,7 @@ def test_optimisers_of_worker_and_server_through_a_checkpoint(tmp_path):
     task = OptaxTask(loss_fn, optax.adam(0.1), lambda worker, index: draws[index, worker])
 
     def one():
-        rule = Rule(synchronous(), apply_optimizer(optax.sgd(0.5, momentum=0.9)))
+        rule = Rule(synchronous(), apply_optimizer(optax.trace(0.5)))
         server = Server({"w": np.zeros(4, np.float32)}, rule, 2, now=VirtualClock())
         return server, [SgdWorker(k, task) for k in range(2)]
 

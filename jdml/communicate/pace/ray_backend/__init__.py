@@ -15,11 +15,7 @@ processes. This backend requires the optional dependency ``ray``.
   and ``worker_handle.py`` (the GPUs, start and restart of workers).
 """
 
-from jdml.communicate.pace.errors import Unreachable as Unreachable
-from jdml.communicate.pace.ray_backend.run import Happening as Happening
 from jdml.communicate.pace.ray_backend.run import RayRun as RayRun
 from jdml.communicate.pace.ray_backend.run import run_ray as run_ray
-from jdml.communicate.pace.ray_backend.server import RayServer as RayServer
-from jdml.communicate.pace.ray_backend.server import ShardedRayServer as ShardedRayServer
 from jdml.communicate.pace.ray_backend.server import ray_server as ray_server
 from jdml.communicate.pace.ray_backend.session import local_session as local_session

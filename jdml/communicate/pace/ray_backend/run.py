@@ -1,9 +1,4 @@
-"""Supervises asynchronous training on Ray, and replaces failed workers and parameter servers.
-
-Workers push updates to a parameter server, which may consist of several shards, and pull its
-parameters. Each start of a worker is a new *incarnation* of it. To *evict* a worker is to remove it
-from the server's members, so that the others no longer wait for it.
-"""
+"""Supervises asynchronous training on Ray, and replaces failed workers and parameter servers."""
 
 import copy
 import dataclasses
@@ -17,7 +12,7 @@ import numpy as np
 
 from jdml._checks import check_number
 from jdml.communicate.arrivals import Arrivals
-from jdml.communicate.pace.errors import Closed, PaceError, StaleTimeout, Unreachable
+from jdml.communicate.pace.errors import Closed, NotFinite, PaceError, StaleTimeout, Unreachable
 from jdml.communicate.pace.failures import FailurePolicy, OnFailure
 from jdml.communicate.pace.ray_backend.server import START_SECONDS, RayServer, ShardedRayServer
 from jdml.communicate.pace.ray_backend.server_monitor import ServerMonitor
@@ -104,32 +99,19 @@ def run_ray(
     Bytes sent: for each push and pull see :class:`RayServer`. Every ``snapshot_every_seconds`` the
     whole state of the server is sent to this process.
 
+    The arguments that are not listed here are those of :func:`run_threads`.
+
     Args:
       server: From :func:`ray_server`; it keeps running after the run.
       make_worker: ``number -> Worker`` for 0, 1, …, called in the worker's process.
-      seconds: Time limit of the run; steps in progress are completed.
-      num_versions: The run stops when the server reaches this version, or shortly after.
       num_devices: Number of simulated CPU devices in each worker process; with ``None`` JAX uses
         the available devices.
-      slow_down: Artificial delay of each local step in seconds: an :data:`Arrivals`, or floats
-        ``[num_steps, num_workers]``. Column k belongs to worker k.
-      evaluate: ``params -> value``, called in this process at the start, at the end and every
-        ``evaluate_every_seconds``.
-      evaluate_every_seconds: > 0.
-      timeout: Time in seconds that a worker may wait for others; the run then ends with
-        `StaleTimeout`. ``None`` for no limit.
-      on_failure: What to do if a worker fails: ``"end"`` the run, ``"evict"`` the worker and
-        continue, or ``"restart"`` it.
-      max_restarts: Largest number of restarts per worker; one more failure ends the run.
       snapshot_every_seconds: Interval > 0 between two snapshots of the server.
       worker_states: ``worker_states`` of an earlier run, to continue from.
       worker_options: Options for Ray's ``.options``, such as ``{"num_cpus": 4, "num_gpus": 1}``. By
         default a worker reserves no CPUs, and without ``num_devices`` an equal share of the
         cluster's GPUs, if it has any. Workers that share a GPU allocate its memory on demand.
-      rehearse: Whether each worker first takes two local steps whose results are discarded, so that
-        compilation is not included in the measured time.
       grace_seconds: Time that a worker may take to stop at the end before it is killed.
-      seed: Random seed for ``slow_down``.
       stop: An event that ends the run when it is set.
       on_happening: Called in this process with every :class:`Happening`.
 
@@ -137,7 +119,7 @@ def run_ray(
       ImportError: Ray is not installed.
       ValueError: there is no limit or no Ray session, or the server is not from :func:`ray_server`.
       PaceError: a worker or a server failed permanently; names it and the reason.
-      StaleTimeout: a worker waited longer than ``timeout``; names the workers it waited for.
+      NotFinite, StaleTimeout: as in :func:`run_threads`.
     """
     ray = ray_in_session()
     if not isinstance(server, RayServer | ShardedRayServer):
@@ -295,6 +277,8 @@ class _Supervisor:
 
     def handle_failure(self, worker: WorkerHandle, failed: WorkerFailed, ending: bool) -> None:
         """Restarts a failed worker, continues without it, or raises to end the run."""
+        if isinstance(failed.cause, NotFinite):
+            raise failed.cause
         if isinstance(failed.cause, Closed) and ending:
             self.leave_out(worker, str(failed))
             return

@@ -1,7 +1,6 @@
 """The client for a parameter server in a Ray actor; it has the methods of :class:`Server`.
 
-Workers *pull* the parameters and *push* updates. The actor is a ``ServerProcess``, whose method
-``ask`` forwards an attribute access or a call to the :class:`Server` that it wraps.
+The actor is a ``ServerProcess``, whose method ``ask`` forwards a call to its :class:`Server`.
 """
 
 import contextlib
@@ -174,6 +173,7 @@ class RayServer:
     apply_state = _remote_attribute("apply_state")
     staleness = _remote_attribute("staleness")
     traffic = _remote_attribute("traffic")
+    agree = _remote_method(Server.agree)
     skip_to = _remote_method(Server.skip_to)
     resume = _remote_method(Server.resume)
     last_incarnation = _remote_method(Server.last_incarnation)
@@ -226,14 +226,6 @@ class RayServer:
             return self._call("pull", *asked, seconds=seconds, read=read)
 
         return wait_in_slices(wait, timeout, min(POLL_SECONDS, self.lease / 8))
-
-    def barrier(self, name: str, worker: int, timeout: float | None = None) -> None:
-        """As ``Server.barrier``; a lost call is not repeated but raises `Unreachable`."""
-
-        def wait(seconds: float) -> None:
-            self._call("ask", "barrier", name, worker, seconds, seconds=seconds, again=False)
-
-        wait_in_slices(wait, timeout, min(POLL_SECONDS, self.lease / 8))
 
     def sender(self, worker: int) -> UpdateEncoder:
         return UpdateEncoder(self.push_format, self._seed, worker)

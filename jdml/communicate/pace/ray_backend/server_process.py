@@ -40,9 +40,6 @@ class ServerProcess:
     The actor rejects all calls until it receives the initial parameters or, after a restart, a
     saved state. After a restart all workers must register again, because their pushes since the
     saved state are lost.
-
-    An *incarnation* numbers the successive registrations of one worker. A *parcel* holds the
-    content of a pull or push, and its size in bytes.
     """
 
     def __init__(

@@ -78,6 +78,7 @@ class WorkerProcess:
                 f"make_worker({number}) returned worker {worker.number}; expected a worker with "
                 "the number that was passed."
             )
+        worker.agree(server)  # so that a mismatch ends the run at its start
         if state is not None:
             worker.load_state(state, server.params)
         worker.num_steps = max(worker.num_steps, num_steps)

@@ -1,61 +1,10 @@
 """Rules of the server: a pace (when a worker may read) and an apply (how updates are applied)."""
 
-from jdml.communicate.pace.rules.applies import (
-    Add,
-    Consensus,
-    DelayCompensated,
-    DelayedNesterov,
-    DelayedNesterovState,
-    ElasticCentre,
-    Optimise,
-    add,
-    apply_optimizer,
-    async_admm,
-    average,
-    dc_asgd,
-    delayed_nesterov,
-    elastic_center,
-    local_steps_by_speed,
-)
-from jdml.communicate.pace.rules.base import Apply, Book, Pace, Rule
-from jdml.communicate.pace.rules.paces import (
-    Backup,
-    PartialBarrier,
-    StaleSynchronous,
-    asynchronous,
-    backup,
-    partial_barrier,
-    stale_synchronous,
-    synchronous,
-)
+from jdml.communicate.pace.rules.base import Apply, Book, Pace
 
 __all__ = [
-    # Not in the reference, which shows some of them in jdml.communicate.pace
-    "Add",
-    "Consensus",
-    "DelayCompensated",
-    "DelayedNesterov",
-    "DelayedNesterovState",
-    "ElasticCentre",
-    "Optimise",
-    "add",
-    "apply_optimizer",
-    "async_admm",
-    "average",
-    "dc_asgd",
-    "delayed_nesterov",
-    "elastic_center",
-    "local_steps_by_speed",
+    # Not in the reference: for writing a rule
     "Apply",
     "Book",
     "Pace",
-    "Rule",
-    "Backup",
-    "PartialBarrier",
-    "StaleSynchronous",
-    "asynchronous",
-    "backup",
-    "partial_barrier",
-    "stale_synchronous",
-    "synchronous",
 ]

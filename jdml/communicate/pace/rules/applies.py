@@ -4,11 +4,6 @@ Each is an :class:`Apply`, the second half of a ``Rule(pace, apply)``. The basic
 mean of the updates: directly, as an elastic pull, or with an optimizer. Delay compensation
 (DC-ASGD) and delayed Nesterov momentum are for stale updates, and consensus ADMM computes the model
 from the workers' last reports.
-
-The pace decides when updates are applied. The ``Apply`` is then called with the flattened
-parameters (``leaves``), its ``state``, the workers' updates (``batch``) and the server's
-bookkeeping (``book``). It returns the next version of the parameters and its new state. ``moved(w,
-u, scale)`` computes ``w + scale * u``, and ``total`` sums updates leaf by leaf.
 """
 
 import dataclasses
@@ -28,6 +23,7 @@ from jdml.communicate.pace.payload import Leaves, frozen
 from jdml.communicate.pace.rules.arithmetic import all_moved, moved, total
 from jdml.communicate.pace.rules.base import Apply, Book, Rule
 from jdml.communicate.pace.rules.paces import partial_barrier
+from jdml.communicate.pace.terms import GRADIENTS, REPORTS, UPDATES, Terms, find_sign
 
 Proximal = Callable[[PyTree, Any], PyTree]
 """``prox(tree, step) -> tree``, such as the proximal operators of ``jdml.aggregate``."""
@@ -39,6 +35,9 @@ class Add(Apply):
 
     scale: float
     mean: bool
+
+    def terms(self, leaves: Leaves) -> Terms:
+        return Terms(UPDATES if self.scale > 0 else GRADIENTS)
 
     def __call__(
         self, leaves: Leaves, state: Any, batch: Sequence[Arrival], book: Book
@@ -112,6 +111,9 @@ class Optimise(Apply):
 
     tx: optax.GradientTransformation
 
+    def terms(self, leaves: Leaves) -> Terms:
+        return Terms({-1: GRADIENTS, 1: UPDATES}.get(find_sign(self.tx, leaves)))
+
     def init(self, leaves: Leaves, book: Book) -> Any:
         return jax.tree.map(np.asarray, self.tx.init(leaves))
 
@@ -154,12 +156,15 @@ class DelayCompensated(Apply):
 
     needs_base: ClassVar[bool] = True
 
+    def terms(self, leaves: Leaves) -> Terms:
+        return Terms(GRADIENTS)
+
     def __call__(
         self, leaves: Leaves, state: Any, batch: Sequence[Arrival], book: Book
     ) -> tuple[Leaves, Any]:
         for arrival in batch:
             assert arrival.base is not None
-            gradients = [g.astype(_wide(w)) for g, w in zip(arrival.leaves, leaves, strict=True)]
+            gradients = [g.astype(np.result_type(g.dtype, np.float32)) for g in arrival.leaves]
             leaves = tuple(
                 moved(w, np.asarray(g + self.strength * g * g * (w - base)), -self.learning_rate)
                 for w, g, base in zip(leaves, gradients, arrival.base, strict=True)
@@ -188,11 +193,6 @@ def dc_asgd(learning_rate: float, strength: float = 0.04) -> DelayCompensated:
     return DelayCompensated(learning_rate, strength)
 
 
-def _wide(leaf: np.ndarray) -> np.dtype:
-    """Returns the leaf's dtype, widened to float32 if it has fewer than 32 bits."""
-    return leaf.dtype if leaf.dtype.itemsize >= 4 else np.dtype(np.float32)
-
-
 class DelayedNesterovState(NamedTuple):
     """State of :func:`delayed_nesterov`.
 
@@ -215,6 +215,9 @@ class DelayedNesterov(Apply):
     momentum: float
     buffer_size: int
     activation: float
+
+    def terms(self, leaves: Leaves) -> Terms:
+        return Terms(UPDATES)
 
     def init(self, leaves: Leaves, book: Book) -> DelayedNesterovState:
         zeros = tuple(np.zeros(x.shape, np.result_type(x.dtype, np.float32)) for x in leaves)
@@ -298,8 +301,11 @@ def local_steps_by_speed(seconds_per_step: Sequence[float], most: int) -> list[i
 class Consensus(Apply):
     """See :func:`async_admm`."""
 
-    rho: float
+    rho: float | None
     prox: Proximal | None
+
+    def terms(self, leaves: Leaves) -> Terms:
+        return Terms(REPORTS, self.rho)
 
     def init(self, leaves: Leaves, book: Book) -> tuple[Leaves, ...]:
         return (leaves,) * book.num_workers
@@ -324,7 +330,8 @@ class Consensus(Apply):
         mean: Sequence[Any] = [x / len(reports) for x in total(reports)]
         if self.prox is not None:
             tree = book.format.tree(tuple(mean))
-            mean = jax.tree.leaves(self.prox(tree, 1 / (len(reports) * self.rho)))
+            rho = self.rho or book.terms.rho or 1.0
+            mean = jax.tree.leaves(self.prox(tree, 1 / (len(reports) * rho)))
         new = tuple(
             frozen(np.asarray(m).astype(z.dtype)) for m, z in zip(mean, leaves, strict=True)
         )
@@ -332,7 +339,7 @@ class Consensus(Apply):
 
 
 def async_admm(
-    num_reports: int, max_age: int, rho: float = 1.0, prox: Proximal | None = None
+    num_reports: int, max_age: int, rho: float | None = None, prox: Proximal | None = None
 ) -> Rule:
     """Asynchronous consensus ADMM: ``z <- prox_{g/(N rho)}(mean_k v_k)``.
 
@@ -343,7 +350,7 @@ def async_admm(
     Args:
       num_reports: S, in ``1 <= S <= N``.
       max_age: τ >= 1, the largest number of rounds in which a report is used.
-      rho: Penalty > 0, the same as that of the workers.
+      rho: Penalty > 0 of the server and the workers; by default that of the workers, or else 1.
       prox: Proximal operator of the penalty g on z; ``None`` for g = 0.
 
     Memory at the server: the last report of every worker, N copies of the parameters.
@@ -354,5 +361,5 @@ def async_admm(
     Reference: Zhang & Kwok, "Asynchronous Distributed ADMM for Consensus Optimization", 2014,
     algorithm 2; Boyd et al. 2011, section 7.1.
     """
-    check_number("async_admm", "rho", rho, above=0)
+    check_number("async_admm", "rho", rho, above=0, optional=True)
     return Rule(partial_barrier(num_reports, max_age), Consensus(rho, prox))

@@ -15,6 +15,7 @@ from typing import Any, ClassVar
 from jdml.communicate.pace.members import Members
 from jdml.communicate.pace.messages import Arrival
 from jdml.communicate.pace.payload import Format, Leaves, empty_like
+from jdml.communicate.pace.terms import Terms
 
 
 @dataclasses.dataclass
@@ -30,6 +31,7 @@ class Book:
       counted: By worker, the first version that includes its last update.
       room: Function that returns uninitialized arrays for the next version, with the shapes and
         dtypes of its argument. They can be in shared memory, for readers in other processes.
+      terms: What the rule takes, and the penalty of ADMM.
     """
 
     num_workers: int
@@ -39,6 +41,7 @@ class Book:
     held: dict[int, list[Arrival]] = dataclasses.field(default_factory=dict)
     counted: dict[int, int] = dataclasses.field(default_factory=dict)
     room: Callable[[Leaves], Leaves] = empty_like
+    terms: Terms = Terms()  # noqa: RUF009
 
 
 class Pace(abc.ABC):
@@ -75,6 +78,10 @@ class Apply(abc.ABC):
 
     def check_worker(self, worker: int, num_workers: int) -> None:  # noqa: B027
         """Raises ``ValueError`` if it does not support a worker with this number."""
+
+    def terms(self, leaves: Leaves) -> Terms:
+        """What workers must push for parameters like ``leaves``; by default anything."""
+        return Terms()
 
     def init(self, leaves: Leaves, book: Book) -> Any:
         """The initial state: a pytree of arrays and numbers."""

@@ -3,10 +3,6 @@
 A policy, called a *pace*, decides when a worker may read the parameters and when pushed updates are
 applied. Pending updates are stored in ``book.held``. Each group of updates that is applied together
 creates a new *version* of the parameters.
-
-``book`` is the server's bookkeeping, and a worker's *clock* is its number of pushes. ``hold``
-stores an update, or returns False to reject it. ``due`` removes and returns the updates of the next
-version. The value of ``turn`` changes whenever a waiting worker may have become able to read.
 """
 
 import abc

@@ -10,10 +10,3 @@
 
 ``jdml.train.save_run`` saves a checkpoint of such a run between two calls.
 """
-
-from jdml.communicate.pace.runner import WallEvaluation as WallEvaluation
-from jdml.communicate.pace.runner import WallRun as WallRun
-from jdml.communicate.pace.threads.hogwild import HogwildRun as HogwildRun
-from jdml.communicate.pace.threads.hogwild import Rows as Rows
-from jdml.communicate.pace.threads.hogwild import hogwild as hogwild
-from jdml.communicate.pace.threads.run import run_threads as run_threads

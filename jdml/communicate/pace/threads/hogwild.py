@@ -12,10 +12,10 @@ import jax
 import numpy as np
 
 from jdml._typing import PyTree
-from jdml.communicate.pace.errors import PaceError
-from jdml.communicate.pace.payload import read_only
+from jdml.communicate.pace.errors import NotFinite, PaceError
+from jdml.communicate.pace.payload import check_finite, read_only
 from jdml.communicate.pace.runner import WallEvaluation, evaluation_times
-from jdml.communicate.pace.workers.base import Task
+from jdml.communicate.pace.workers.base import Task, check_returns_updates
 from jdml.sharding.paths import leaves_with_paths
 
 
@@ -92,7 +92,8 @@ def hogwild(
       evaluate_every_seconds: > 0.
 
     Raises:
-      ValueError: there is no limit, or no thread.
+      ValueError: there is no limit or no thread, or the task returns gradients.
+      NotFinite: an update has NaN or infinite values.
       PaceError: a thread failed; names the thread, the step and the reason.
 
     Reference: Recht, Ré, Wright & Niu, "Hogwild!: A Lock-Free Approach to Parallelizing Stochastic
@@ -104,6 +105,7 @@ def hogwild(
             f"evaluate_every_seconds={evaluate_every_seconds!r}): expected at least one thread, a "
             "limit (num_steps or seconds), and a time > 0."
         )
+    check_returns_updates("hogwild", task, params)
     thread_devices = list(jax.local_devices() if devices is None else devices)
     model = jax.tree.map(np.array, params)
     leaves = leaves_with_paths(model)
@@ -128,11 +130,13 @@ def hogwild(
                 while (index := int(steps[thread])) < num_steps and not stop.is_set():
                     read = copy_model() if copy else view
                     update, state, losses[thread] = task.step(thread, read, state, index)
+                    check_finite(update, thread)
                     _add(leaves, update)
                     steps[thread] += 1
         except BaseException as error:
             stop.set()
-            raise PaceError(
+            kind = NotFinite if isinstance(error, NotFinite) else PaceError
+            raise kind(
                 f"hogwild: thread {thread} failed at its step {steps[thread]}: "
                 f"{type(error).__name__}: {error}"
             ) from error

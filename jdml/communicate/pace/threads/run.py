@@ -3,9 +3,6 @@
 Each thread computes on its own device, and waits for others in Python, not inside a compiled
 program. The threads are not daemon threads, because a thread that runs JAX while the interpreter
 exits would crash the process. An event tells them to stop.
-
-The server may evict a worker that has not contacted it for the duration of a *lease*. A ``Runner``
-is one worker's training loop, and each start of a worker is an *incarnation*.
 """
 
 import contextlib
@@ -22,7 +19,7 @@ import numpy as np
 
 from jdml._checks import check_number
 from jdml.communicate.arrivals import Arrivals, Durations
-from jdml.communicate.pace.errors import Closed, Evicted, PaceError, StaleTimeout
+from jdml.communicate.pace.errors import Closed, Evicted, NotFinite, PaceError, StaleTimeout
 from jdml.communicate.pace.failures import FailurePolicy, OnFailure
 from jdml.communicate.pace.runner import (
     Runner,
@@ -95,7 +92,8 @@ def run_threads(
 
     Raises:
       ValueError: there is no limit, the number of workers is wrong, two workers have the same
-        number, or the server uses a simulated clock.
+        number, workers and rule do not match, or the server uses a simulated clock.
+      NotFinite: an update has NaN or infinite values, with any ``on_failure``.
       PaceError: a worker failed or does not stop; names the worker and the reason.
       StaleTimeout: a worker waited longer than ``timeout``; names the workers it waited for.
     """
@@ -225,7 +223,7 @@ class _Threads:
                 while not self.stop.is_set() and runner.worker.number not in self.policy.gone:
                     try:
                         runner.run()
-                    except Closed, StaleTimeout:
+                    except Closed, NotFinite, StaleTimeout:
                         raise
                     except Exception as error:
                         with self._recovering:

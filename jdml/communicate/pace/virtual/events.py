@@ -2,7 +2,7 @@
 
 Each worker is a generator of pull, compute and push requests. :class:`Simulation` serves them with
 a real parameter server, and schedules each reply at its simulated time. ``simulate`` runs the event
-loop. A restarted worker registers with a higher *incarnation* number.
+loop.
 """
 
 import contextlib
@@ -117,11 +117,7 @@ class Simulation:
     Attributes:
       actors: The workers, in the order of the columns of the computing times.
       waiting: The pulls that wait at the server, and since when, by the index of the worker.
-      num_events: Number of computations, received pushes and answered pulls.
-      computing: Simulated seconds of local steps, per worker.
-      waited: Simulated seconds of waiting pulls, per worker.
-      refused: Number of rejected pushes (``accepted=False``).
-      trace: All events, or ``None`` without a trace.
+      num_events, computing, waited, refused, trace: As in :class:`VirtualRun`.
     """
 
     def __init__(

@@ -3,8 +3,6 @@
 It uses the same server and workers as the other backends. Updates and messages are really computed;
 only the times come from a random model. Events at the same time run in the order in which they were
 scheduled, and all random numbers depend on the seed, so that runs are reproducible bit for bit.
-
-A worker's *lease* is the time for which the server keeps it as a member without a heartbeat.
 """
 
 import math
@@ -58,8 +56,9 @@ def simulate(
       trace: Whether to store all events.
 
     Raises:
-      ValueError: there is no limit, the number of workers is wrong, or the server does not use a
-        simulated clock.
+      ValueError: there is no limit, the number of workers is wrong, workers and rule do not match,
+        or the server does not use a simulated clock.
+      NotFinite: an update has NaN or infinite values.
       PaceError: there is a deadlock; names the workers that wait, and for whom.
     """
     durations, clock = Durations(clocks, len(workers), seed), server.now

@@ -1,30 +1,11 @@
 """Workers: their computations and messages, independent of the backend that runs them."""
 
-from jdml.communicate.pace.workers.algorithms import AdmmWorker, ElasticWorker, SgdWorker
-from jdml.communicate.pace.workers.base import (
-    Compute,
-    OptaxTask,
-    ProximalTerm,
-    Pull,
-    Push,
-    Run,
-    StatefulTask,
-    Task,
-    Worker,
-)
+from jdml.communicate.pace.workers.base import Compute, Pull, Push, Run
 
 __all__ = [
-    # Not in the reference, which shows some of them in jdml.communicate.pace
-    "AdmmWorker",
-    "ElasticWorker",
-    "SgdWorker",
+    # Not in the reference: for writing a worker
     "Compute",
-    "OptaxTask",
-    "ProximalTerm",
     "Pull",
     "Push",
     "Run",
-    "StatefulTask",
-    "Task",
-    "Worker",
 ]

@@ -10,6 +10,8 @@ import jax
 
 from jdml._checks import check_int, check_number
 from jdml._typing import PyTree
+from jdml.communicate.pace.sharded import AnyServer
+from jdml.communicate.pace.terms import GRADIENTS, REPORTS, UPDATES, Terms
 from jdml.communicate.pace.workers.base import (
     Compute,
     ProximalTerm,
@@ -18,6 +20,8 @@ from jdml.communicate.pace.workers.base import (
     Run,
     Task,
     Worker,
+    check_returns_updates,
+    find_returned,
     tree_add,
 )
 from jdml.sharding.trees.momentum import has_momentum
@@ -32,9 +36,8 @@ class SgdWorker(Worker):
       parameters.
 
     The server's rule determines what the task must return. :func:`add`, :func:`average` and
-    :func:`delayed_nesterov` need steps. :func:`dc_asgd` and :func:`apply_optimizer` need gradients
-    (``optax.identity()``), and ``fetch_every=1``: with local steps, the worker would add gradients
-    to its own parameters.
+    :func:`delayed_nesterov` need updates. :func:`dc_asgd` and :func:`apply_optimizer` need
+    gradients (``optax.identity()``), which the worker sums at the parameters of its last pull.
 
     Args:
       number: Worker id.
@@ -85,6 +88,11 @@ class SgdWorker(Worker):
 
     remembered: ClassVar = (*Worker.remembered, "num_summed", "version", "base")
     remembered_models: ClassVar = ("params", "summed")
+
+    def agree(self, server: AnyServer) -> None:
+        pushes = find_returned(self.task, server.params)
+        takes = server.agree(self.number, Terms(pushes)).kind
+        self._moves = GRADIENTS not in (pushes, takes)
 
     def lose_unsent(self) -> None:
         self.params = self.summed = self.version = self.base = None
@@ -142,6 +150,10 @@ class ElasticWorker(Worker):
     remembered: ClassVar = (*Worker.remembered, "exchanged")
     remembered_models: ClassVar = ("params",)
 
+    def agree(self, server: AnyServer) -> None:
+        check_returns_updates("ElasticWorker", self.task, server.params)
+        server.agree(self.number, Terms(UPDATES))
+
     def run(self) -> Run:
         while True:
             if not self.exchanged:
@@ -170,23 +182,28 @@ class AdmmWorker(Worker):
       number: Worker id, below the server's number of workers.
       task: Computes the local steps; its ``step`` gets the penalty as the argument ``towards``.
       every: Number >= 1 of local steps in a round.
-      rho: The server's penalty.
+      rho: Penalty > 0; by default that of the rule.
 
     Reference: Zhang & Kwok, "Asynchronous Distributed ADMM for Consensus Optimization", 2014,
     algorithm 1.
     """
 
-    def __init__(self, number: int, task: Task, every: int, rho: float) -> None:
+    def __init__(self, number: int, task: Task, every: int, rho: float | None = None) -> None:
         super().__init__(number, task)
         check_number("AdmmWorker", "every", every, least=1)
-        check_number("AdmmWorker", "rho", rho, above=0)
-        self.every, self.rho = every, rho
+        check_number("AdmmWorker", "rho", rho, above=0, optional=True)
+        self.every = every
+        self.rho: Any = rho
         self.params: PyTree = None
         """x, the worker's own model."""
         self.dual: PyTree = None
         """u, the scaled dual variable."""
 
     remembered_models: ClassVar = ("params", "dual")
+
+    def agree(self, server: AnyServer) -> None:
+        check_returns_updates("AdmmWorker", self.task, server.params)
+        self.rho = server.agree(self.number, Terms(REPORTS, self.rho)).rho
 
     def _towards(self, params: PyTree) -> ProximalTerm:
         return ProximalTerm(self.rho, params)
@@ -199,8 +216,8 @@ class AdmmWorker(Worker):
                 self.params, self.dual = z, jax.tree.map(lambda x: x * 0, z)
             dual = jax.tree.map(lambda u, x, z: u + x - z, self.dual, self.params, z)
             yield Compute(self.every)
-            # The state changes only now, because an interrupted round is repeated from its pull.
-            self.dual, target = dual, tree_add(z, dual, -1.0)
+            target = tree_add(z, dual, -1.0)
             start = z if has_momentum(self._state, z) else self.params
             self.params, _ = self._local_steps(start, self.every, ProximalTerm(self.rho, target))
+            self.dual = dual  # only now, because an interrupted round is repeated from its pull
             yield Push(tree_add(self.params, self.dual), snapshot.version)

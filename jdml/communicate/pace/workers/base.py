@@ -17,6 +17,9 @@ import numpy as np
 import optax
 
 from jdml._typing import PyTree
+from jdml.communicate.pace.payload import check_finite
+from jdml.communicate.pace.sharded import AnyServer
+from jdml.communicate.pace.terms import GRADIENTS, UPDATES, find_sign
 
 
 class Pull(NamedTuple):
@@ -58,6 +61,7 @@ class Task(Protocol):
 
     The result of a step may be discarded (:meth:`Worker.rehearse`), and a restarted worker may
     repeat steps. The parameters are read-only arrays that the server also uses: do not donate them.
+    An optional method ``returns(params)`` says if steps return ``"gradients"`` or ``"updates"``.
     """
 
     def init(self, worker: int, params: PyTree) -> Any:
@@ -75,6 +79,20 @@ class Task(Protocol):
 
         The update is to be added to ``params``. ``towards`` is an optional penalty in the loss.
         """
+
+
+def find_returned(task: Task, params: PyTree) -> str | None:
+    """What the steps of a task return, if it says so."""
+    return task.returns(params) if hasattr(task, "returns") else None
+
+
+def check_returns_updates(caller: str, task: Task, params: PyTree) -> None:
+    """Raises ``ValueError`` if adding the results of a task's steps would climb the loss."""
+    if find_returned(task, params) == GRADIENTS:
+        raise ValueError(
+            f"{caller} adds the task's results to the parameters, but they are gradients. Give "
+            "the task an optimizer such as optax.sgd(0.1)."
+        )
 
 
 @runtime_checkable
@@ -118,6 +136,10 @@ class Worker(abc.ABC):
         self._state: Any = None
         self._begun = False
         self.residual: Any = None
+        self._moves = True  # False if its steps return gradients, which only the server applies
+
+    def agree(self, server: AnyServer) -> None:  # noqa: B027
+        """Tells ``server.agree`` what this worker pushes; by default nothing is checked."""
 
     @abc.abstractmethod
     def run(self) -> Run:
@@ -192,19 +214,22 @@ class Worker(abc.ABC):
         """Takes local steps; returns ``(params, sum of the updates)``.
 
         Pass ``goes_on=False`` if the returned parameters will be discarded: the last update is then
-        not added to them.
+        not added to them. If the sum is not finite, it raises `NotFinite` and keeps the old state.
         """
         if not self._begun:
             self._state, self._begun = self.task.init(self.number, params), True
         summed: PyTree = None
+        state, loss = self._state, self.loss
         for i in range(count):
-            update, self._state, self.loss = self.task.step(
-                self.number, params, self._state, self.num_steps, towards
+            update, state, loss = self.task.step(
+                self.number, params, state, self.num_steps, towards
             )
             self.num_steps += 1
-            if goes_on or i < count - 1:
+            if self._moves and (goes_on or i < count - 1):
                 params = tree_add(params, update)
             summed = update if summed is None else tree_add(summed, update)
+        check_finite(summed, self.number)
+        self._state, self.loss = state, loss
         return params, summed
 
 
@@ -239,7 +264,8 @@ def _as(value: Any, like: Any) -> Any:
 class OptaxTask(Task):
     """Local steps of an Optax optimizer; the step is compiled once.
 
-    ``update, state = tx.update(grad loss(params, batch, key), state, params)``.
+    ``update, state = tx.update(grad loss(params, batch, key), state, params)``. The first step
+    raises ``ValueError`` if the loss updates a model's state, such as BatchNorm's statistics.
 
     Args:
       loss_fn: ``(params, batch, key) -> (loss, metrics)``, as for ``jdml.train.make_step``.
@@ -263,7 +289,8 @@ class OptaxTask(Task):
             params: PyTree, state: Any, batch: PyTree, worker: Any, index: Any, towards: Any
         ) -> tuple[PyTree, Any, jax.Array]:
             rng = jax.random.fold_in(jax.random.fold_in(key, worker), index)
-            (loss, _), gradients = jax.value_and_grad(loss_fn, has_aux=True)(params, batch, rng)
+            (loss, aux), gradients = jax.value_and_grad(loss_fn, has_aux=True)(params, batch, rng)
+            _check_no_state(loss_fn, params, batch, rng, aux)
             if towards is not None:
                 gradients = jax.tree.map(
                     lambda g, x, c: (g + towards.rho * (x - c)).astype(g.dtype),
@@ -275,6 +302,13 @@ class OptaxTask(Task):
             return update, state, loss
 
         self._init, self._step = jax.jit(self.tx.init), jax.jit(step)
+        self._sign: int | None = None
+
+    def returns(self, params: PyTree) -> str | None:
+        """``"updates"`` if the optimizer descends, ``"gradients"`` if it ascends, else ``None``."""
+        if self._sign is None:
+            self._sign = find_sign(self.tx, params)
+        return {-1: UPDATES, 1: GRADIENTS}.get(self._sign)
 
     def init(self, worker: int, params: PyTree) -> Any:
         return self._init(params)
@@ -288,3 +322,23 @@ class OptaxTask(Task):
         towards: ProximalTerm | None = None,
     ) -> tuple[PyTree, Any, jax.Array]:
         return self._step(params, state, self.batches(worker, index), worker, index, towards)
+
+
+def _check_no_state(
+    loss_fn: Callable[..., Any], params: PyTree, batch: PyTree, key: jax.Array, aux: PyTree
+) -> None:
+    """Raises ``ValueError`` if the loss returns a model's state, or updates one in ``params``."""
+    from jdml.sharding.trees import lost_writes  # It imports Flax, which is slow.
+
+    remedy = "Use LayerNorm or GroupNorm, or a method of jdml.aggregate in jdml.Trainer."
+    computed = jax.tree.map(lambda x: x if isinstance(x, jax.core.Tracer) else None, aux)
+    if returned := lost_writes.find_state_in_params(computed):
+        raise ValueError(f"OptaxTask cannot keep the state {min(returned)!r} of the loss. {remedy}")
+    if state := lost_writes.find_state_in_params(params):
+        lost_writes.check_no_lost_writes(
+            "OptaxTask",
+            lambda params, _, batch, key: loss_fn(params, batch, key)[0],
+            state,
+            (params, None, batch, key),
+            remedy,
+        )

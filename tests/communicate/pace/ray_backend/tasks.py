@@ -11,8 +11,8 @@ import optax
 from jax.sharding import AxisType, NamedSharding
 from jax.sharding import PartitionSpec as P
 
-from jdml.communicate.pace import OptaxTask, SgdWorker
-from tests.communicate.pace.problems import Quadratic
+from jdml.communicate.pace import AdmmWorker, OptaxTask, SgdWorker
+from tests.communicate.pace.problems import Poisoned, Quadratic
 
 
 class Timed(Quadratic):
@@ -60,6 +60,10 @@ class Failing(Quadratic):
 
 def failing_worker(number):
     return SgdWorker(number, Failing(2))
+
+
+def poisoned_worker(number):
+    return AdmmWorker(number, Poisoned(2), 1, rho=2.0)
 
 
 def wrong_worker(number):

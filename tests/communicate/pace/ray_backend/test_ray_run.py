@@ -6,12 +6,23 @@ import signal
 import numpy as np
 import pytest
 
-from jdml.communicate.pace import Evicted, PaceError, Rule, add, asynchronous, stale_synchronous
+from jdml.communicate.pace import (
+    Evicted,
+    NotFinite,
+    PaceError,
+    Rule,
+    Terms,
+    add,
+    async_admm,
+    asynchronous,
+    stale_synchronous,
+)
 from jdml.communicate.pace.ray_backend import ray_server, run_ray
 from tests.communicate.pace.problems import start
 from tests.communicate.pace.ray_backend.tasks import (
     Note,
     TimedWorkers,
+    poisoned_worker,
     spmd_worker,
     wrong_worker,
 )
@@ -147,4 +158,16 @@ def test_a_worker_is_a_program_on_a_mesh_of_its_own(session):
     )
     assert again.worker_states[0]["num_steps"] >= 110
     assert server.version >= 110
+    server.stop()
+
+
+@pytest.mark.slow
+def test_a_nan_ends_the_run_without_a_restart(session):
+    server = ray_server(start(), async_admm(2, 1), 2)
+    with pytest.raises(NotFinite, match="worker 1 is not finite"):
+        run_ray(server, poisoned_worker, num_versions=10, num_devices=1, on_failure="restart")
+    assert server.version == 3
+    assert np.isfinite(server.params["w"]).all()
+    with pytest.raises(ValueError, match=r"rho=3.0, but .* rho=2.0"):
+        server.agree(0, Terms(rho=3.0))
     server.stop()

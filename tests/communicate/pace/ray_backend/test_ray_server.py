@@ -30,7 +30,8 @@ from jdml.communicate.pace import (
     asynchronous,
     stale_synchronous,
 )
-from jdml.communicate.pace.ray_backend import Unreachable, local_session, ray_server, run_ray
+from jdml.communicate.pace.errors import Unreachable
+from jdml.communicate.pace.ray_backend import local_session, ray_server, run_ray
 from jdml.communicate.pace.ray_backend.shared_memory import SharedMemory
 from jdml.communicate.pace.runner import Connection
 from tests.communicate.pace.problems import start
@@ -210,8 +211,6 @@ def test_errors_are_those_of_the_server(server):
     with pytest.raises(StaleTimeout, match=r"worker 0 waited 0.3 s: .* clock 3.*\[1, 2\]"):
         server.pull(0, timeout=0.3)
     assert time.monotonic() - began >= 0.3
-    with pytest.raises(StaleTimeout, match=r"'here': worker 0 waited 0.2 s for workers \[1, 2\]"):
-        server.barrier("here", 0, timeout=0.2)
 
 
 @pytest.mark.slow
@@ -223,20 +222,16 @@ def test_those_who_wait_leave_room_for_the_others(server):
     got = []
     threads = [
         threading.Thread(target=lambda: got.append(server.pull(0, timeout=PATIENCE)))
-        for _ in range(4)
+        for _ in range(2 * K)
     ]
-    threads += [
-        threading.Thread(target=server.barrier, args=("end", k, PATIENCE)) for k in range(K)
-    ]
-    for thread in threads[:-1]:
+    for thread in threads:
         thread.start()
     for line in others:
         seq, parcel = line.encode(update(line.worker, 0))
         line.push(seq, parcel, line.pull().version)
-    threads[-1].start()
     for thread in threads:
         thread.join(PATIENCE)
-    assert [s.min_clock for s in got] == [1] * 4
+    assert [s.min_clock for s in got] == [1] * 2 * K
 
 
 @pytest.fixture(scope="module")
@@ -304,8 +299,10 @@ def test_a_silent_worker_is_not_waited_for(session):
     Connection(server, 1)
     for incarnation in itertools.count():
         with contextlib.suppress(Evicted):  # on a slow machine worker 0 may be silent for as long
-            Connection(server, 0, incarnation)
-            server.barrier("without 1", 0, PATIENCE)
+            line = Connection(server, 0, incarnation)
+            base = line.pull().version
+            line.push(*line.encode(update(0, 0)), base)
+            line.pull(max_staleness=0, timeout=PATIENCE)
             break
     # The server's own lease is shorter than the given one, which includes delays of its checks.
     with pytest.raises(Evicted, match=r"worker 1 .*longer than the lease of 1\.5"):
@@ -334,7 +331,7 @@ def test_lost_answers_and_closed_servers(session, monkeypatch):
 
     def wait():
         try:
-            server.barrier("never", 0)
+            line.pull(max_staleness=0)
         except Closed as error:
             said.append(str(error))
 

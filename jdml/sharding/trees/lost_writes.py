@@ -2,7 +2,7 @@
 
 An example is BatchNorm's running mean, or an NNX random counter, in the ``params`` of a loss. Such
 state is harmless as long as the loss does not update it, as with a model in evaluation mode.
-``LossCaller`` runs this check in the step's first trace.
+``LossCaller`` and ``OptaxTask`` run this check in a step's first trace.
 """
 
 import itertools
@@ -22,6 +22,9 @@ from jdml.tracing.walk import get_shape
 _BATCH: Labels = frozenset({"depends on the batch"})
 _STATISTIC = "batch statistics would never be updated"
 _STREAM = "dropout would repeat its mask"
+_SPLIT = (
+    "Split such state off, as with nnx.split(model, nnx.Param, ...), and pass it as model_state."
+)
 
 
 def find_state_in_params(params: PyTree) -> dict[str, str]:
@@ -32,13 +35,17 @@ def find_state_in_params(params: PyTree) -> dict[str, str]:
             continue
         if isinstance(box, nnx.RngCount):
             found[path] = _STREAM
-        elif isinstance(box, nnx.BatchStat) or path.startswith("batch_stats/"):
+        elif isinstance(box, nnx.BatchStat) or "/batch_stats/" in f"/{path}":
             found[path] = _STATISTIC
     return found
 
 
 def check_no_lost_writes(
-    caller: str, loss: Callable[..., PyTree], state: dict[str, str], arguments: Sequence[PyTree]
+    caller: str,
+    loss: Callable[..., PyTree],
+    state: dict[str, str],
+    arguments: Sequence[PyTree],
+    remedy: str = _SPLIT,
 ) -> None:
     """Raises ``ValueError`` if the loss draws from a random stream, or updates a statistic.
 
@@ -47,6 +54,7 @@ def check_no_lost_writes(
       loss: A function of ``(params, model_state, batch, key)``.
       state: The result of :func:`find_state_in_params`.
       arguments: The arguments of ``loss``.
+      remedy: The end of the message.
     """
     jaxpr = jax.make_jaxpr(loss)(*arguments)
     params, model_state, batch, key = arguments
@@ -75,6 +83,5 @@ def check_no_lost_writes(
         if is_lost:
             raise ValueError(
                 f"{caller}: the loss updates {path!r} among its parameters, which the step cannot "
-                f"keep, so {effect}. Split such state off, as with nnx.split(model, nnx.Param, "
-                "...), and pass it as model_state."
+                f"keep, so {effect}. {remedy}"
             )
