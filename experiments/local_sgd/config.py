@@ -47,8 +47,8 @@ class Config(Options):
     quick: bool = False
     """A test of 128 steps, in the subfolder quick; it also sets the warm-up and the evaluations."""
 
-    data: Path | None = None
-    """Text file or folder of text; default: Python's standard library."""
+    data: tuple[Path, ...] = ()
+    """Text files or folders of text; default: Python's standard library."""
     holdout: Share = 0.05
     """Fraction of the corpus, at its end, to use for validation."""
     model: TransformerConfig = DECODER

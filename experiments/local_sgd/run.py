@@ -28,6 +28,7 @@ from experiments.results import make_console
 from jdml.models import Transformer, next_token_loss
 from jdml.recipes import options
 from jdml.text import Batches, Corpus, read_corpus
+from jdml.text.corpus import join_corpora
 from jdml.train import STOPPED
 
 
@@ -84,7 +85,7 @@ def make_task(config: Config, mesh: Mesh) -> Task:
             f"--warmup-steps {config.warmup_steps} must be less than --steps {config.steps}; pass "
             f"--warmup-steps {config.steps // 10}."
         )
-    corpus = read_corpus(config.data)
+    corpus = join_corpora([read_corpus(path) for path in config.data] or [read_corpus()])
     shape = dataclasses.replace(config.model, vocab_size=corpus.vocab_size)
     model = nnx.jit(lambda: Transformer(shape, rngs=nnx.Rngs(config.seed)))()
     return Task(dataclasses.replace(config, model=shape), corpus, model, mesh)

@@ -46,9 +46,7 @@ def show(options: Show) -> None:
     model_config = _shape(options)
     window = max_length = max_length_of(options, model_config)
     includes_too_long = bool(options.data) and options.long == "refuse"
-    if (
-        includes_too_long
-    ):  # Also show and count the documents that training would reject as too long.
+    if includes_too_long:  # Also show and count the documents that training would reject.
         max_length = max(window, MOST_MEASURED)
         model_config = dataclasses.replace(model_config, max_seq_len=max_length)
         options = dataclasses.replace(options, long="cut")

@@ -23,7 +23,6 @@ from jdml.recipes.export.placement import Placement
 from jdml.recipes.options import Count, Fraction, NotNegative, Seed, run
 from jdml.recipes.parse.fields import POSITIONAL
 from jdml.recipes.parse.unset import auto_default, is_unset
-from jdml.runtime.decoding import as_typed
 from jdml.runtime.out_of_memory import needing_memory
 from jdml.runtime.printable import printable
 from jdml.sharding import presets, use_rules
@@ -87,9 +86,7 @@ def _write(config: Config) -> None:
     tokenizer = trained.tokenizer()
     for note in trained.notes:
         print(printable(note), file=sys.stderr)
-    prompt: Any = as_typed(
-        sys.stdin.read() if config.prompt == "-" else config.prompt, "The prompt"
-    )
+    prompt: Any = sys.stdin.read() if config.prompt == "-" else config.prompt
     is_chat = tokenizer.template is not None and not config.continue_text
     if config.system is not None and not is_chat:
         reason = "--continue-text skips it" if tokenizer.template else f"{config.folder} has none"
@@ -99,7 +96,7 @@ def _write(config: Config) -> None:
     if is_chat:
         prompt = [{"role": "user", "content": prompt}]
         if config.system is not None:
-            prompt.insert(0, {"role": "system", "content": as_typed(config.system, "--system")})
+            prompt.insert(0, {"role": "system", "content": config.system})
     else:
         print(printable(prompt), end="", flush=True)
     write = functools.partial(

@@ -45,8 +45,6 @@ def program() -> None:
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper):  # its encoding may be ASCII
             stream.reconfigure(errors="backslashreplace")
-    if name == "generate" and isinstance(sys.stdin, io.TextIOWrapper):
-        sys.stdin.reconfigure(errors="surrogateescape")  # for ``decoding.as_typed``
     # A user of the command needs the message, and not the line of jdml that it came from.
     warnings.formatwarning = lambda message, *_, **__: f"Warning: {message}\n"
     if name != "launch":  # the user's scripts would inherit the variables

@@ -7,7 +7,8 @@ position that has the change.
 
 ``rules`` is the entry of that name in the metadata of a run of ``jdml train`` or ``jdml finetune``.
 It is 4 for a run that began in jdml 0.5 to 0.10, and lower for earlier ones. Later releases
-continued those with their old tokens, so the version of the position says nothing about them.
+continued those with their old tokens, so the version of the position says nothing about them. It
+is 5 for 0.11, the last release in which ``jdml train`` had a reader of its own for bytes.
 """
 
 from collections.abc import Mapping, Sequence
@@ -61,3 +62,20 @@ def began_with_other_tokens(rules: int, summary: Any) -> bool:
 def list_shard_versions(rules: int) -> tuple[int, ...]:
     """Returns each earlier ``TOKENIZATION_VERSION`` with which a run may have prepared its text."""
     return _SHARD_VERSIONS.get(rules, ())
+
+
+def has_bytes_of_all_splits(rules: int | None) -> bool:
+    """Whether a run on bytes began with all files of a folder, whatever their names."""
+    return rules is not None and rules <= 5
+
+
+def check_same_bytes(rules: int, saved: Mapping[str, Any], current: Mapping[str, Any]) -> None:
+    """Raises a ``ValueError`` if the earlier reader may explain why two positions differ."""
+    if has_bytes_of_all_splits(rules) and saved.get("corpus") != current.get("corpus"):
+        raise ValueError(
+            "--data is not the text with which the run began. If data and options are unchanged, "
+            "the cause is that jdml 0.11 and earlier read tables as raw text, and skipped some "
+            "files and all but the last --data. Start a new run with another --out; or run "
+            'jdml.text.read_corpus(PATH).tokens.tofile("old.raw") in that release, and resume '
+            "with --data old.raw."
+        )

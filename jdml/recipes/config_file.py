@@ -17,7 +17,6 @@ pipe.
 
 import dataclasses
 import glob
-import json
 import math
 import os
 import re
@@ -93,11 +92,11 @@ def _read_text(file: Path) -> str:
             data = stream.read(MAX_SIZE + 1)
         if len(data) > MAX_SIZE:
             raise ValueError(f"--config {file}: more than {MAX_SIZE:,} bytes.")
-        text = data.decode(json.detect_encoding(data))  # YAML has the encodings of JSON
+        text = data.decode("utf-8-sig")
     except OSError as error:
         raise ValueError(f"--config {file}: {error.strerror or error}.") from None
     except UnicodeDecodeError:
-        raise ValueError(f"--config {file}: not UTF-8 or UTF-16; save it as UTF-8.") from None
+        raise ValueError(f"--config {file}: not UTF-8; save it as UTF-8.") from None
     # Editors and web pages insert tabs and no-break spaces, which YAML rejects.
     return _SPACING.sub(lambda x: x[1] or x[0].replace("\t", "    ").replace("\xa0", " "), text)
 
@@ -147,6 +146,8 @@ def _convert(node: yaml.Node, hint: Any) -> Any:
     if isinstance(node, yaml.ScalarNode) and not node.style:  # without quotes
         if fields.is_optional(hint) and _means_none(node.value, hint):
             return None
+        if node.value == "null" and fields.num_words(hint) is None:
+            return value_of([], hint)
         if node.value in _NULL and not group_of(hint):
             raise ValueError(f"has no value; expected {describe(hint)}, or remove the line.")
     if group := group_of(hint):

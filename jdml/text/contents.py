@@ -1,5 +1,6 @@
 """The types of a document and of its contents: text, conversation, prompt pair or token ids."""
 
+import dataclasses
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
@@ -39,15 +40,17 @@ class Messages(list[dict[str, Any]]):
         self.pair = pair
 
 
+@dataclasses.dataclass(frozen=True)
 class LongText:
     """A text file that is read in blocks, without the spaces at its beginning and end."""
 
-    def __init__(self, path: str, encoding: str | None) -> None:
-        self._path, self._encoding = path, encoding
+    path: str
+    encoding: str | None
+    is_in_folder: bool
 
     def __iter__(self) -> Iterator[str]:
         spaces = None
-        for block in text_blocks(self._path, self._encoding):
+        for block in text_blocks(self.path, self.encoding):
             block = block.lstrip() if spaces is None else spaces + block
             if text := block.rstrip():
                 yield text

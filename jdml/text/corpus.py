@@ -1,13 +1,10 @@
 """A corpus: one long array of token ids, and its split into training and validation parts."""
 
-import codecs
 import dataclasses
 import hashlib
 import os
 import sysconfig
-import warnings
-from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 
 import numpy as np
@@ -21,12 +18,10 @@ from jdml.partition.tokens import (
     open_tokens,
     sample_blocks,
 )
-from jdml.runtime.data_files import without_compression
-from jdml.runtime.decoding import SUFFIXES, opened_utf8, text_start
-from jdml.runtime.storage import as_path, fetched, scheme_of
-from jdml.runtime.warning_categories import JdmlWarning
-from jdml.text.folders import list_files
-from jdml.text.summary import Summary
+from jdml.runtime.decoding import text_blocks
+from jdml.runtime.storage import as_path, scheme_of
+from jdml.text.contents import Document, LongText, Messages, Pair
+from jdml.text.documents import Documents
 
 NUM_BYTE_IDS = 256
 
@@ -111,47 +106,63 @@ class Corpus:
 
 
 def read_corpus(
-    path: str | os.PathLike[str] | None = None,
+    path: str | os.PathLike[str] | Documents | None = None,
     *,
     vocab_size: int | None = None,
     dtype: npt.DTypeLike | None = None,
-    suffixes: Sequence[str] = SUFFIXES,
+    suffixes: Sequence[str] = (),
     max_bytes: int | None = None,
     encoding: str | None = None,
+    split: str | None = None,
 ) -> Corpus:
     """Reads text or tokens from a path; without a path, the source of Python's standard library.
 
+    Text is read as by ``read_documents``, and each byte of its UTF-8 is a token. Each row of a
+    table and each file of a folder ends with a newline.
+
     Args:
-      path: Text file or folder (each byte of the UTF-8 text is a token), or a token file ``.bin``,
-        ``.npy`` or ``.npz``. Files compressed with gzip, bzip2, xz or zstd are read into memory.
-        From a ``.bin`` or ``.npy`` file in a bucket (``gs://…``, ``s3://…``), each process fetches
-        only the tokens of its rows; other files are copied to its temporary folder.
+      path: Text file, table or folder; the result of ``read_documents``; or a token file ``.bin``,
+        ``.npy`` or ``.npz``. A local, uncompressed text or token file is memory-mapped. From a
+        ``.bin`` or ``.npy`` file in a bucket (``gs://…``, ``s3://…``), each process fetches only
+        the tokens of its rows. All other data is read into memory.
       vocab_size: Size of the vocabulary; required for a token file, 256 by default for text.
       dtype: Data type of the ids in a ``.bin`` file, such as ``"uint16"``.
-      suffixes: Suffixes of the text files to read from a folder.
+      suffixes: Suffixes of the files to read from a folder; by default all that hold data.
       max_bytes: Maximum number of bytes of text to read.
-      encoding: Encoding of text that is not UTF-8 and has no byte-order mark, such as ``"cp1252"``.
+      encoding, split: As for ``read_documents``.
 
     Raises:
       OSError: the path does not exist or cannot be read. The error has the path.
       ValueError: the file is empty or has another format. The message says what was found and what
         was expected.
     """
-    name = str(path if path is None or not scheme_of(path) else as_path(path))
-    if path is not None and holds_tokens(path):
-        tokens = open_tokens(path, dtype)
-        if vocab_size is None:
-            raise ValueError(f"{name} contains token ids; pass vocab_size, the number of ids.")
-        return Corpus(tokens, vocab_size, name)
+    if isinstance(path, str | os.PathLike):
+        if holds_tokens(path):
+            tokens = open_tokens(path, dtype)
+            if vocab_size is None:
+                raise ValueError(f"{path} contains token ids; pass vocab_size, the number of ids.")
+            return Corpus(tokens, vocab_size, str(as_path(path)))
+        path = Documents(path, encoding=encoding, split=split, suffixes=suffixes)
     if dtype is not None:
         raise ValueError(
             f"dtype {dtype} was given for text, whose tokens are bytes; it is for .bin files."
         )
     vocab_size = NUM_BYTE_IDS if vocab_size is None else vocab_size
     if path is None:
-        data = standard_library() if max_bytes is None else standard_library(max_bytes)
-        return Corpus(data, vocab_size, "Python's standard library")
-    return Corpus(read_text(path, suffixes, max_bytes, encoding), vocab_size, name)
+        return Corpus(standard_library()[:max_bytes], vocab_size, "Python's standard library")
+    data = _join_documents(path, max_bytes)[:max_bytes]
+    path.summary.warn(path.name)
+    if not data.size:
+        raise ValueError(f"{path.name} is empty; give data that holds text.")
+    return Corpus(data, vocab_size, path.name)
+
+
+def join_corpora(corpora: Sequence[Corpus]) -> Corpus:
+    """Concatenates corpora of one vocabulary in memory; a single one is not copied."""
+    if len(corpora) == 1:
+        return corpora[0]
+    tokens = np.concatenate([np.asarray(corpus.tokens) for corpus in corpora])
+    return Corpus(tokens, corpora[0].vocab_size, ", ".join(corpus.name for corpus in corpora))
 
 
 Bytes = npt.NDArray[np.uint8]
@@ -164,68 +175,12 @@ _NOT_LIBRARY = frozenset(
 _NOT_LIBRARY_FILES = frozenset({"sitecustomize.py", "usercustomize.py", "_distutils_system_mod.py"})
 
 
-def read_text(
-    path: str | os.PathLike[str],
-    suffixes: Sequence[str] = SUFFIXES,
-    max_bytes: int | None = None,
-    encoding: str | None = None,
-) -> Bytes:
-    """The text of a file, or of every file in a folder, joined by newlines, as UTF-8.
-
-    Text with a byte-order mark is decoded accordingly, and files compressed with gzip, bzip2, xz or
-    zstd are decompressed. Any other text is used unchanged, with a warning if it is not UTF-8. A
-    file that needs no conversion is memory-mapped. A folder is read recursively, sorted by relative
-    path; hidden files and folders are skipped.
-
-    Args:
-      path: File (any suffix) or folder. From a bucket (``gs://…``, ``s3://…``) it is copied to the
-        folder of temporary files.
-      suffixes: Suffixes of the files to read from a folder, such as ``(".txt",)``, which includes
-        ``.TXT`` and ``.txt.gz``.
-      max_bytes: Maximum number of bytes to read.
-      encoding: Encoding of text without a byte-order mark, such as ``"cp1252"``.
-
-    Returns:
-      uint8 ``[num_bytes]``.
-
-    Raises:
-      OSError: the path does not exist or cannot be read. The error has the path.
-      ValueError: the file is empty, truncated, or has another format or encoding; or the folder has
-        no text files with these suffixes.
-    """
-    if scheme_of(path):
-        with fetched(path) as copy:
-            return read_text(copy, suffixes, max_bytes, encoding)
-    root, files = Path(path).expanduser(), list_files(path, Summary())
-    if not root.is_dir():
-        return _load_text_file(root, encoding)[:max_bytes]
-    wanted = tuple(s if s.startswith(".") else f".{s}" for s in suffixes)
-    suffix_by_path = {file.path: without_compression(file.name).suffix.lower() for file in files}
-    data = _join(
-        (file for file in suffix_by_path if suffix_by_path[file] in wanted), max_bytes, encoding
-    )
-    if not data.size:
-        others = Counter(x or "(no suffix)" for x in suffix_by_path.values() if x not in wanted)
-        seen = ", ".join(f"{n} {suffix}" for suffix, n in others.most_common(5)) or "no files"
-        raise ValueError(
-            f"no text in {root}: looked for non-empty files ending in {' '.join(wanted)} and found "
-            f"none (other files there: {seen}). Give a folder of text, or its suffixes."
-        )
-    return data
-
-
-def standard_library(max_bytes: int = 16 << 20) -> Bytes:
+def standard_library() -> Bytes:
     """The source of Python's standard library: about 11 MB of text that every machine has.
 
     It consists of the ``.py`` files under ``sysconfig.get_path("stdlib")``, sorted by relative
     path, without tests and without files that are generated when Python is built. The bytes are the
     same for the same Python version.
-
-    Args:
-      max_bytes: Maximum number of bytes to read.
-
-    Returns:
-      uint8 ``[num_bytes]``.
 
     Raises:
       ValueError: this Python has no library sources (a frozen or zipped interpreter).
@@ -237,46 +192,49 @@ def standard_library(max_bytes: int = 16 << 20) -> Bytes:
         files += [Path(folder, name) for name in names if name.endswith(".py")]
     # Sorted by the parts of the path, so that the order does not depend on the path separator.
     files.sort(key=lambda path: path.parts)
-    data = _join(files, max_bytes, None)
-    if not data.size:
+    if not files:
         raise ValueError(
             f"Python's standard library at {root} holds no .py files; give a text file or folder."
         )
-    return data
+    data = b"".join(_with_newline(file.read_bytes()) for file in files)
+    return np.frombuffer(data, np.uint8)[: 16 << 20]
 
 
-def _join(paths: Iterable[Path | str], max_bytes: int | None, encoding: str | None) -> Bytes:
-    parts, size = [], 0
-    for path in paths:
-        if data := _read(path, encoding):
-            parts.append(data if data.endswith(b"\n") else data + b"\n")
-            size += len(parts[-1])
-        if max_bytes is not None and size >= max_bytes:
+def _join_documents(documents: Documents, max_bytes: int | None) -> Bytes:
+    data = bytearray()
+    for document in documents.read_lazily():
+        if isinstance(document.content, LongText) and not document.content.is_in_folder:
+            return _map_or_decode(document.content)
+        data += _with_newline(_to_text(document).encode(errors="replace"))
+        if max_bytes is not None and len(data) >= max_bytes:
             break
-    return np.frombuffer(b"".join(parts), np.uint8)[:max_bytes]
+    return np.frombuffer(data, np.uint8)
 
 
-def _read(path: Path | str, encoding: str | None) -> bytes:
-    with opened_utf8(path, encoding) as file:
-        return file.read()
-
-
-def _load_text_file(path: Path, encoding: str | None) -> Bytes:
-    start = text_start(path, encoding)
-    if start is None or start == path.stat().st_size:  # an empty text cannot be mapped
-        data = np.frombuffer(_read(path, encoding), np.uint8)
-    else:
-        data = np.asarray(np.memmap(path, np.uint8, "r", start))
-    if not data.size:
-        raise ValueError(f"the text file {path} is empty; give a file that holds text.")
-    try:
-        # The part that is looked at may end within a character.
-        codecs.getincrementaldecoder("utf-8")().decode(data[: 1 << 20].tobytes())
-    except UnicodeDecodeError as error:
-        warnings.warn(
-            f"{path} is not valid UTF-8 from byte {error.start} on, so its bytes are used "
-            'unchanged. Pass its encoding, such as encoding="cp1252", to train on UTF-8.',
-            JdmlWarning,
-            stacklevel=3,
+def _to_text(document: Document) -> str:
+    content = document.content
+    if isinstance(content, LongText):
+        return "".join(text_blocks(content.path, content.encoding))
+    if isinstance(content, Messages):
+        content = content.pair or content
+    if not isinstance(content, str | Pair):
+        raise ValueError(
+            f"{document.where}: conversations and token ids cannot be read as bytes; give a "
+            "tokenizer (--tokenizer)."
         )
-    return data
+    return content if isinstance(content, str) else content.prompt + content.completion
+
+
+def _map_or_decode(text: LongText) -> Bytes:
+    """Returns the UTF-8 of a file, which may be larger than memory if it is stored as that."""
+    blocks = map(str.encode, text_blocks(text.path, text.encoding))
+    start = next(blocks, b"")
+    if start and text.encoding is None and not scheme_of(text.path):
+        stored = np.asarray(np.memmap(text.path, np.uint8, "r"))
+        if bytes(stored[: len(start)]) == start:
+            return stored
+    return np.frombuffer(b"".join([start, *blocks]), np.uint8)
+
+
+def _with_newline(text: bytes) -> bytes:
+    return text + b"\n" if text and not text.endswith(b"\n") else text

@@ -17,16 +17,15 @@ from typing import Any
 
 from jdml._checks import abridged
 from jdml.runtime.data_files import without_compression
-from jdml.runtime.decoding import SUFFIXES
 from jdml.runtime.extras import import_optional
 from jdml.runtime.printable import printable
 from jdml.runtime.storage import as_path
 from jdml.text.contents import Document, LongText
-from jdml.text.folders import File, by_split, has_training_name, list_files, usual_name
+from jdml.text.folders import SUFFIXES, File, by_split, has_training_name, list_files, usual_name
 from jdml.text.forms import FormatDetector
 from jdml.text.summary import Summary
 from jdml.text.table_files import TableFile
-from jdml.text.tables import TABLES, without_nulls
+from jdml.text.tables import without_nulls
 
 # owner/name, with an optional @revision.
 _HUB_NAME = re.compile(r"(\w[\w.-]*)/(\w[\w.-]*)(?:@([^\s@]+))?", re.ASCII)
@@ -89,8 +88,7 @@ def read_documents(
       source: Path on a disk or in a bucket (``gs://…``, ``s3://…``); ``owner/name`` or
         ``owner/name@revision`` of a data set; or an iterable of rows or texts.
       column: Name of the column with the text or the conversation, if it is none of the above.
-      encoding: Encoding of files that are not UTF-8 and have no byte-order mark, such as
-        ``"cp1252"``.
+      encoding: Encoding of files that are not UTF-8, such as ``"cp1252"`` or ``"utf-16"``.
       columns: Known names and the columns that they stand for, such as ``{"prompt": "problem",
         "completion": "solution"}``.
       split: The part of a folder or data set, by default ``"train"``. ``"all"`` reads every
@@ -111,6 +109,7 @@ class Documents(Iterator[Document]):
 
     Attributes:
       trusts_names: Whether a word such as "test" in a text's path holds it out without a ``split``.
+      suffixes: If not empty, only a folder's files with these suffixes are read.
       summary: What has been skipped or not used so far.
     """
 
@@ -121,6 +120,7 @@ class Documents(Iterator[Document]):
     split: str | None = None
     subset: str | None = None
     trusts_names: bool = False
+    suffixes: Sequence[str] = ()
 
     def __post_init__(self) -> None:
         self.summary = Summary()
@@ -156,7 +156,16 @@ class Documents(Iterator[Document]):
     @functools.cached_property
     def stream(self) -> Iterator[Document]:
         """The remaining documents, with long text files as ``LongText``, and without a warning."""
-        return self._read()
+        for document in self.read_lazily():
+            if not isinstance(document.content, LongText):
+                yield document
+                continue
+            # Peek at two blocks of text: a file with only one becomes a plain string.
+            blocks = list(itertools.islice(document.content, 2))
+            if blocks:
+                yield document._replace(content=blocks[0]) if len(blocks) == 1 else document
+            else:
+                self.summary.note("files that are empty, skipped", document.where, expected=True)
 
     def close(self) -> None:
         """Closes the file that is being read."""
@@ -174,7 +183,7 @@ class Documents(Iterator[Document]):
         if isinstance(rows, (str, os.PathLike)):
             if _is_hub_name(name):
                 return RowSource(name, _from_hub(name, self.subset), self.split, self.summary)
-            files = list_files(rows, self.summary)
+            files = [x for x in list_files(rows, self.summary) if x.has_suffix(self.suffixes)]
             names = {file.name for file in files}
             # The files by which ``datasets`` marks a folder of its ``save_to_disk``.
             if not ("dataset_dict.json" in names or {"state.json", "dataset_info.json"} <= names):
@@ -191,7 +200,8 @@ class Documents(Iterator[Document]):
             raise ValueError(f"{name} has no subsets; leave out the subset (--subset {subset}).")
         return RowSource(name, rows, self.split, self.summary)
 
-    def _read(self) -> Iterator[Document]:
+    def read_lazily(self) -> Iterator[Document]:
+        """Yields all documents, with each text file as an unread ``LongText``."""
         if self.encoding is not None and isinstance(self._source, RowSource):
             self.summary.note(f"sources that are decoded already, not as {self.encoding}")
         for where, row in self._source.rows(self.encoding, self._forms):
@@ -201,12 +211,7 @@ class Documents(Iterator[Document]):
                 continue
             if self.column is not None or self.columns:
                 self.summary.note("files of text, which have no columns", where)
-            # Peek at two blocks of text: a file with only one becomes a plain string.
-            blocks = list(itertools.islice(row, 2))
-            if blocks:
-                yield Document(blocks[0] if len(blocks) == 1 else row, where)
-            else:
-                self.summary.note("files that are empty, skipped", where, expected=True)
+            yield Document(row, where)
 
 
 class FileSource:
@@ -225,8 +230,7 @@ class FileSource:
         if not splits:
             others = f"; it has {', '.join(file.name for file in files[:3])}" if files else ""
             raise ValueError(
-                f"no text in {name}: looked for files ending in "
-                f"{' '.join(dict.fromkeys((*SUFFIXES, *TABLES)))}{others}."
+                f"no text in {name}: looked for files ending in {' '.join(SUFFIXES)}{others}."
             )
         self.splits = tuple(splits)
         all_files = {file for split_files in splits.values() for file in split_files}
@@ -265,7 +269,7 @@ class FileSource:
                 for place, row in rows:
                     yield f"{name}, {place}", row
             else:
-                yield name, LongText(file.path, encoding)
+                yield name, LongText(file.path, encoding, is_in_folder=bool(file.name))
 
 
 class RowSource:
@@ -335,7 +339,7 @@ def _is_hub_name(name: str) -> bool:
     match = _HUB_NAME.fullmatch(name)
     if match is None or Path(match[1]).exists():
         return False
-    return without_compression(match[2]).suffix.lower() not in (*SUFFIXES, *TABLES)
+    return without_compression(match[2]).suffix.lower() not in SUFFIXES
 
 
 @functools.lru_cache(maxsize=4)  # training and validation must come from the same commit

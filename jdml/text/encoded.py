@@ -17,7 +17,7 @@ import numpy.typing as npt
 from jdml.text.contents import Document
 from jdml.text.documents import Documents
 from jdml.text.summary import Summary
-from jdml.text.tokenizing import COUNTS, BatchEncoder, TextEncoder, tokenize
+from jdml.text.tokenizing import COUNTS, BatchEncoder, tokenize
 from jdml.text.windows import LongDocuments, Windows
 
 Sample = tuple[npt.NDArray[np.int32], npt.NDArray[np.bool_]]
@@ -174,10 +174,7 @@ class EncodedDocuments(TokenizedDocuments):
     Attributes:
       ids: int32 [num_tokens].
       counts: bool [num_tokens], True for tokens whose prediction contributes to the loss.
-      starts: int64 [num_documents + 1], index of each document's first token, then ``num_tokens``.
-      name: Name of the documents in messages.
-      summary: What was read and left out; None if the arrays are not from ``encode_documents``.
-      dated, is_continued: As for ``TokenizedDocuments``.
+      starts, name, summary, dated, is_continued: As for ``TokenizedDocuments``.
     """
 
     ids: npt.NDArray[np.int32]
@@ -223,7 +220,7 @@ class EncodedDocuments(TokenizedDocuments):
 
 def encode_documents(
     documents: Iterable[Document],
-    tokenizer: TextEncoder,
+    tokenizer: BatchEncoder,
     seq_len: int,
     *,
     vocab_size: int | None = None,
@@ -240,7 +237,7 @@ def encode_documents(
 
     Args:
       documents: Texts and conversations.
-      tokenizer: The tokenizer of the model. Without a ``date``, its template writes today's.
+      tokenizer: The result of ``load_tokenizer``. Without a ``date``, its template writes today's.
       seq_len: Length of the context window, in tokens.
       vocab_size: Number of rows of the model's embedding.
       long: How documents of more than ``seq_len + 1`` tokens are handled: an error (``"refuse"``),
@@ -258,7 +255,7 @@ def encode_documents(
     reader_summary = documents.summary if isinstance(documents, Documents) else Summary()
     stream = documents.stream if isinstance(documents, Documents) else documents
 
-    def encoded(tokenizer: TextEncoder, dated: TemplateDate | None) -> EncodedDocuments:
+    def encoded(tokenizer: BatchEncoder, dated: TemplateDate | None) -> EncodedDocuments:
         windows = Windows(seq_len, long, vocab_size)
         results = tokenize(stream, tokenizer, processes=processes, enough=windows.enough)
         chunks = [chunk for chunk, _ in windows.chunks(results)]
@@ -289,7 +286,9 @@ def with_template_date(tokenizer: Any, make: Callable[[Any, TemplateDate | None]
     The date is the tokenizer's, or else today's. ``dated`` lets a resumed run tokenize again with
     its original date; it is None if the template writes no date.
     """
-    if not (isinstance(tokenizer, BatchEncoder) and tokenizer.writes_date):
+    if not isinstance(tokenizer, BatchEncoder):
+        raise ValueError(f"expected the result of load_tokenizer, got {type(tokenizer).__name__}.")
+    if not tokenizer.writes_date:
         return make(tokenizer, None)
 
     def on(date: datetime.date) -> Any:

@@ -4,7 +4,7 @@ import errno
 import fnmatch
 import os
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path, PurePosixPath
 from typing import Any, NamedTuple
 
@@ -12,7 +12,7 @@ import yaml
 
 from jdml.runtime import storage
 from jdml.runtime.data_files import without_compression
-from jdml.runtime.decoding import SUFFIXES, text_blocks
+from jdml.runtime.decoding import text_blocks
 from jdml.runtime.yaml_limits import compose_within_limits
 from jdml.text.summary import Summary
 from jdml.text.tables import TABLES, as_list
@@ -22,6 +22,9 @@ SPLITS = {
     "validation": ("validation", "valid", "dev", "val"),
 }
 """The words that mark a split in a path; they are those of the package ``datasets``."""
+
+SUFFIXES = (".txt", ".md", ".rst", ".tex", ".html", ".py", ".c", ".h", ".cc", *TABLES)
+"""The suffixes of files that are data, whatever else their folder has."""
 
 _METADATA = ("dataset_info.json", "dataset_infos.json", "dataset_dict.json", "state.json")
 
@@ -37,6 +40,11 @@ class File(NamedTuple):
     @property
     def is_table(self) -> bool:
         return _suffix(self.name) in TABLES
+
+    def has_suffix(self, suffixes: Sequence[str]) -> bool:
+        """Whether a filter of suffixes keeps the file. An empty one keeps all."""
+        wanted = [suffix.removeprefix(".") for suffix in suffixes]
+        return not (wanted and self.name) or _suffix(self.name)[1:] in wanted
 
 
 def list_files(source: str | os.PathLike[str], summary: Summary) -> list[File]:
@@ -99,7 +107,7 @@ def has_training_name(file: File) -> bool:
 def _without_exported_workbooks(files: list[File], summary: Summary) -> list[File]:
     """Leaves out a workbook that has an export of the same name, whose rows would count twice."""
     workbooks = [file for file in files if _suffix(file.name) == ".xlsx"]
-    others = [file for file in files if _suffix(file.name) in {*SUFFIXES, *TABLES} - {".xlsx"}]
+    others = [file for file in files if _suffix(file.name) in set(SUFFIXES) - {".xlsx"}]
     stems = {_stem(file.name) for file in others}
     exported = {file for file in workbooks if _stem(file.name) in stems}
     for file in workbooks:
@@ -112,7 +120,7 @@ def _without_exported_workbooks(files: list[File], summary: Summary) -> list[Fil
 
 def _is_data(file: File, has_tables: bool, summary: Summary) -> bool:
     """Checks for a known suffix or, in a folder of texts, for any other file that is text."""
-    if _suffix(file.name) in (*SUFFIXES, *TABLES):
+    if _suffix(file.name) in SUFFIXES:
         return True
     if has_tables:
         return False

@@ -53,11 +53,8 @@ class PreparedDocuments(TokenizedDocuments):
     Attributes:
       folder: The folder of the shards, on a disk or in a bucket.
       index: uint32 [num_documents, 3]: tokens, tokens with a loss, and checksum.
-      starts: int64 [num_documents + 1], index of each document's first token, then ``num_tokens``.
       shard_starts: int64 [num_shards], the offset of each shard among the tokens of all shards.
-      name: Name of the documents in messages.
-      summary: What was read and left out.
-      dated, is_continued: As for ``TokenizedDocuments``.
+      starts, name, summary, dated, is_continued: As for ``TokenizedDocuments``.
       places: int64 [num_documents], each document's offset among those tokens; None if equal to
         ``starts``.
     """
@@ -152,11 +149,9 @@ def prepare_documents(
     Raises:
       ValueError: as for ``read_documents`` and ``encode_documents``; or a shard is damaged.
     """
-    if not isinstance(documents, Documents) or not isinstance(tokenizer, BatchEncoder):
-        raise ValueError(
-            "prepare_documents takes the results of read_documents and load_tokenizer, got "
-            f"{type(documents).__name__} and {type(tokenizer).__name__}; use encode_documents."
-        )
+    if not isinstance(documents, Documents):
+        got = type(documents).__name__
+        raise ValueError(f"expected the result of read_documents, got {got}; use encode_documents.")
     title, root = name or documents.name, as_path(os.path.expanduser(folder))
     _check_outside(root, documents.source)
 

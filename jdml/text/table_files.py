@@ -6,7 +6,6 @@ Parquet and Arrow files are passed to ``tables``.
 """
 
 import collections
-import contextlib
 import csv
 import dataclasses
 import datetime
@@ -35,6 +34,7 @@ MAX_CELLS = 50_000_000
 
 _DELIMITERS = ",;\t|"
 _FIRST_LINES = 20  # the number of lines that are searched for the header
+_QUOTING = 'put the whole field in quotation marks, and write "" for each one inside it'
 # A quoted CSV field, in which "" stands for a quotation mark.
 _QUOTED = re.compile(r'"[^"]*(""[^"]*)*"')
 
@@ -77,7 +77,7 @@ class TableFile:
     def _format_of_text(self) -> str:
         """Returns ``".json"`` or ``".csv"`` if the text starts like a known table; else ``""``."""
         start = next(decoding.text_blocks(self.path, self.encoding), "").lstrip()
-        with contextlib.suppress(ValueError):  # it only resembles a table
+        try:
             # This matches the start of a JSON object, or of a list of objects.
             if re.match(r'(\[\s*)?\{\s*"', start):
                 if self.forms.num_known(next(json_rows(self.path, self.encoding, ".json"))[1]):
@@ -87,6 +87,9 @@ class TableFile:
                 widths = [len(x) for _, x in itertools.islice(self._csv(), _FIRST_LINES) if x]
                 is_rectangular = len(widths) > 1 and min(widths) == max(widths)
                 return ".csv" if is_rectangular and max(widths) > 1 else ""
+        except ValueError as error:
+            what = "files that resemble a table, read as one text"
+            self.forms.summary.note(what, str(error), expected=True)
         return ""
 
     def _with_names(self, records: Records) -> Rows:
@@ -122,8 +125,7 @@ class TableFile:
 
     def _lines(self, start: int = 0) -> Iterator[str]:
         """Returns the lines from index ``start`` on; a lone carriage return also ends a line."""
-        lines = decoding.lines(self.path, self.encoding, newline="")
-        return itertools.islice(lines, start, None)
+        return itertools.islice(decoding.lines(self.path, self.encoding), start, None)
 
     def _csv(self) -> Records:
         """Returns the records of a CSV or TSV file, starting with the header.
@@ -169,22 +171,19 @@ class TableFile:
                     raise self._error(place, f"{reason}; close each quotation mark")
                 lines_of_row.append(line)
                 yield line
-            if lines_of_row:  # the file ends in the middle of a row
-                raise self._error(place, "a quotation mark is not closed")
 
-        reader = csv.reader(source(), delimiter=delimiter, skipinitialspace=skips_spaces)
+        reader = csv.reader(
+            source(), delimiter=delimiter, skipinitialspace=skips_spaces, strict=True
+        )
         while True:
-            place, cells = f"line {start + reader.line_num + 1}", None
+            place = f"line {start + reader.line_num + 1}"
             lines_of_row.clear()
             limit = csv.field_size_limit(decoding.MAX_LINE)  # a global setting
             try:
                 cells = next(reader, None)
-                # Parse the row again in strict mode, only to detect stray quotation marks.
-                next(csv.reader(lines_of_row, reader.dialect, strict=True), None)
-            except csv.Error as error:
-                if cells is None:
-                    raise self._error(place, f"{error}; close each quotation mark") from None
-                self._note("rows with a stray quotation mark, which can swallow later rows", place)
+            except csv.Error:
+                reason = "a quotation mark is not closed where its field ends"
+                raise self._error(place, f"{reason}; {_QUOTING}") from None
             finally:
                 csv.field_size_limit(limit)
             if cells is None:

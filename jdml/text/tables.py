@@ -34,7 +34,7 @@ def json_rows(path: str, encoding: str | None, suffix: str) -> Rows:
         yield from _JsonValues(path, text_blocks(path, encoding)).rows()
         return
     is_first = True
-    for number, line in enumerate(lines(path, encoding, newline="\n"), 1):
+    for number, line in enumerate(lines(path, encoding), 1):
         if is_first and line.strip() == "[":  # an indented list as .jsonl
             yield from json_rows(path, encoding, ".json")
             return
@@ -50,8 +50,10 @@ def parse_json(text: str, where: str, what: str = "") -> Any:
     except RecursionError:
         raise _too_deep(where) from None
     except ValueError as error:
-        reason = f"{error.msg}: column {error.pos + 1}" if hasattr(error, "pos") else error  # type: ignore[attr-defined]
-        raise ValueError(f"{where}: {what}not valid JSON ({reason}).") from None
+        reason, rest = str(error), ""
+        if isinstance(error, json.JSONDecodeError):
+            reason, rest = f"{error.msg}: column {error.pos + 1}", text[error.pos :]
+        raise _not_json(f"{where}: {what}", reason, rest) from None
 
 
 def check_depth(value: Any, where: str) -> None:
@@ -83,6 +85,15 @@ def without_nulls(row: Mapping[str, Any]) -> dict[str, Any]:
         return value
 
     return {name: cleaned(value) for name, value in row.items()}
+
+
+def _not_json(prefix: str, reason: str, rest: str) -> ValueError:
+    """The error for JSON whose invalid part is ``rest``."""
+    if rest.startswith(("```", "~~~")):
+        reason = f"a Markdown fence; remove the lines that begin with {rest[:3]}"
+    elif rest.startswith(("//", "/*", "#")):
+        reason = "JSON has no comments; remove them"
+    return ValueError(f"{prefix}not valid JSON ({reason}).")
 
 
 def _too_deep(where: str) -> ValueError:
@@ -175,7 +186,7 @@ class _JsonValues:
 
     def _invalid(self, reason: str, at: int) -> ValueError:
         line = self._line + self._text.count("\n", self._at, at)
-        return ValueError(f"{self._path}, line {line}: not valid JSON ({reason}).")
+        return _not_json(f"{self._path}, line {line}: ", reason, self._text[at:])
 
 
 def arrow_rows(path: str, suffix: str) -> Rows:

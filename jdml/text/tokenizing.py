@@ -12,7 +12,7 @@ import datetime
 import itertools
 import json
 import re
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, NamedTuple, Protocol, runtime_checkable
 
 import numpy as np
@@ -49,26 +49,9 @@ _THREADS = 3
 _JOBS_BEFORE_PROCESSES = 16  # starting them takes as long as several jobs
 
 
-class TextEncoder(Protocol):
-    """The interface of a tokenizer; ``jdml.models.load_tokenizer`` returns one."""
-
-    @property
-    def stop(self) -> tuple[int, ...]:
-        """Token ids that mark the end of a text."""
-
-    def encode(self, text: str) -> npt.NDArray[np.int32]:
-        """Token ids of a text."""
-
-    def conversation(self, messages: Sequence[Mapping[str, Any]]) -> Any:
-        """Token ids of a conversation, and whether each belongs to an answer; both [seq]."""
-
-
 @runtime_checkable
 class BatchEncoder(Protocol):
-    """The batched interface of ``jdml.models.pretrained.Tokenizer``, which documents the members.
-
-    Without them, documents are tokenized whole and one at a time.
-    """
+    """The interface of ``jdml.models.pretrained.Tokenizer``, which documents the members."""
 
     @property
     def template(self) -> str | None: ...
@@ -112,7 +95,7 @@ Result = tuple[list[TokenizedText], Summary]
 
 def tokenize(
     documents: Iterable[Document],
-    tokenizer: TextEncoder,
+    tokenizer: BatchEncoder,
     *,
     first_job: int = 0,
     processes: int | None = None,
@@ -124,11 +107,7 @@ def tokenize(
 
     ``processes`` is the size of the process pool: 0 disables it, and None chooses by the cores.
     """
-    is_batched = isinstance(tokenizer, BatchEncoder)
-    jobs = itertools.islice(_jobs(documents, tokenizer if is_batched else None), first_job, None)
-    if not is_batched:
-        yield from (_run(_UnbatchedEncoder(tokenizer), job, enough) for job in jobs)
-        return
+    jobs = itertools.islice(_jobs(documents, tokenizer), first_job, None)
     if processes is None:
         processes = cores if (cores := usable_cores()) >= _THREADS else 0
     pending: collections.deque[concurrent.futures.Future[Result]] = collections.deque()
@@ -170,12 +149,10 @@ def _jobs(documents: Iterable[Document], tokenizer: Any) -> Iterator[Job]:
 def _parts(content: Any, tokenizer: Any) -> Iterable[tuple[Any, int]]:
     """A document or its fragments, each with its number of characters."""
     if isinstance(content, str):
-        if len(content) <= _LONG or tokenizer is None:
+        if len(content) <= _LONG:
             return [(content, len(content))]
         blocks: Iterable[str] = (content[n : n + _LONG] for n in range(0, len(content), _LONG))
     elif isinstance(content, LongText):
-        if tokenizer is None:
-            return _parts("".join(content), None)
         blocks = content
     elif isinstance(content, Pair):
         return [(content, len(content.prompt) + len(content.completion))]
@@ -253,11 +230,9 @@ def _marked(tokenizer: Any, content: Any, where: str, summary: Summary) -> list[
             )
     for what in dict.fromkeys(omitted):
         summary.note(f"conversations in which the chat template leaves out {what}", where)
-    if not all(getattr(x, "follows_prompts", True) for x in samples):  # not known for a TextEncoder
+    if not all(sample.follows_prompts for sample in samples):
         summary.note(_UNPROMPTED, where)
-    if not isinstance(tokenizer, _UnbatchedEncoder) and (
-        samples[1:] or _THINKS.search(samples[0].text)
-    ):
+    if samples[1:] or _THINKS.search(samples[0].text):
         summary.note_new_rule(3)
     for _ in samples[1:]:
         summary.note(
@@ -267,32 +242,6 @@ def _marked(tokenizer: Any, content: Any, where: str, summary: Summary) -> list[
         end = tokenizer.decode([stop_id], special=True)
         summary.note(f"conversations with a new end of turn, {end}, which Tokenizer.files exports")
     return samples
-
-
-class _UnbatchedEncoder:
-    """Adapts a ``TextEncoder`` to the batched interface that ``_run`` uses."""
-
-    template = ""  # not None, because the encoder formats conversations itself
-
-    def __init__(self, encoder: TextEncoder) -> None:
-        self._encoder = encoder
-        self.stop = self.stop_of_answers = encoder.stop
-
-    def encode_texts(self, texts: Sequence[str]) -> list[npt.NDArray[Any]]:
-        return [np.append(self._encoder.encode(text), self.stop[:1]) for text in texts]
-
-    def mark_samples(self, messages: Any, variables: Iterable[str], on_unwritten: Any) -> Any:
-        if any("unlearnt" in message for message in messages):
-            raise ValueError("an answer with marked parts needs a tokenizer from load_tokenizer")
-        for name in variables:
-            on_unwritten(name)
-        return [self._encoder.conversation(messages)]
-
-    def mark_pair(self, prompt: str, completion: str) -> Any:
-        raise ValueError("a pair without a template needs a tokenizer from load_tokenizer")
-
-    def encode_marked(self, encoded: list[Any], *, enough: int | None) -> list[Any]:
-        return encoded
 
 
 def _with_loss_mask(ids: Any, counts: Any) -> MaskedTokens:

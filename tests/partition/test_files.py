@@ -11,7 +11,6 @@ import pytest
 from jdml.partition.sources import LibsvmStream, NpyRows, read_libsvm
 from jdml.partition.tokens import read_tokens
 from jdml.text import read_corpus, read_documents
-from jdml.text.corpus import read_text
 
 TEXT = "Käse, and more\n"
 
@@ -20,34 +19,29 @@ TEXT = "Käse, and more\n"
     "write",
     [
         lambda text: text.encode("utf-8-sig"),
-        lambda text: text.encode("utf-16"),
-        lambda text: b"\xfe\xff" + text.encode("utf-16-be"),
-        lambda text: text.encode("utf-32"),
         lambda text: gzip.compress(text.encode()),
         lambda text: bz2.compress(text.encode()),
-        lambda text: lzma.compress(text.encode("utf-16")),
+        lambda text: lzma.compress(text.encode("utf-8-sig")),
     ],
 )
 def test_text_is_utf8_whatever_it_was(tmp_path, write):
     file = tmp_path / "any name"
     file.write_bytes(write(TEXT))
-    assert bytes(read_text(file)) == TEXT.encode()
+    assert bytes(read_corpus(file).tokens) == TEXT.encode()
 
 
-def test_code_pages_are_asked_for(tmp_path):
-    file = tmp_path / "a.txt"
-    file.write_bytes(TEXT.encode("cp1252"))
-    assert bytes(read_text(file, encoding="cp1252")) == TEXT.encode()
-    with pytest.warns(UserWarning, match=r"a\.txt is not valid UTF-8 from byte 1 on"):
-        assert bytes(read_text(file)) == TEXT.encode("cp1252")
-    with pytest.raises(ValueError, match="is not valid ascii: line 1"):
-        read_text(file, encoding="ascii")
+@pytest.mark.parametrize("encoding", ["cp1252", "utf-16", "utf-16-le", "utf-32"])
+def test_another_encoding_is_asked_for(tmp_path, encoding):
+    file = tmp_path / "a.md"
+    file.write_bytes(TEXT.encode(encoding))
+    assert bytes(read_corpus(file, encoding=encoding).tokens) == TEXT.encode()
+    with pytest.raises(ValueError, match=r"a\.md is not .*UTF-8.*--data-encoding"):
+        read_corpus(file)
 
 
 @pytest.mark.parametrize(
     ("content", "cause"),
     [
-        (TEXT.encode("utf-16-le"), "UTF-16 without a byte-order mark"),
         (gzip.compress(TEXT.encode() * 999, mtime=0)[:-12], "incomplete or damaged"),
         (b"%PDF-1.7 ...", "a PDF document"),
         (b"PK\x03\x04....", "archive"),
@@ -59,15 +53,15 @@ def test_what_is_no_text_is_refused_by_its_name(tmp_path, content, cause):
     file = tmp_path / "a.txt"
     file.write_bytes(content)
     with pytest.raises(ValueError, match=rf"a\.txt .*{cause}"):
-        read_text(file)
+        read_corpus(file)
 
 
 @pytest.mark.parametrize(
     ("name", "read"),
     [
-        ("a", read_text),
+        ("a", read_corpus),
         ("a.jsonl", lambda path: list(read_documents(path))),
-        ("a.txt", lambda path: read_text(path.parent)),
+        ("a.txt", lambda path: read_corpus(path.parent)),
         ("a.npy", read_tokens),
         ("a.svm", read_libsvm),
     ],
@@ -81,8 +75,7 @@ def test_a_pipe_is_refused_before_it_is_opened(tmp_path, name, read):
 def test_a_folder_has_capitals_and_compressed_files(tmp_path):
     (tmp_path / "A.TXT").write_text("one\n")
     (tmp_path / "b.txt.gz").write_bytes(gzip.compress(b"two\n"))
-    (tmp_path / "c.dat").write_text("no")
-    assert bytes(read_text(tmp_path)) == b"one\ntwo\n"
+    assert bytes(read_corpus(tmp_path).tokens) == b"one\ntwo\n"
 
 
 def test_token_ids(tmp_path):
@@ -106,18 +99,13 @@ def test_token_ids(tmp_path):
         read_tokens(tmp_path / "two.npz")
 
 
-@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
-def test_libsvm_with_a_mark(tmp_path, encoding):
+def test_libsvm_with_a_mark(tmp_path):
     file = tmp_path / "a.svm"
-    file.write_bytes("+1 1:5\n-1 2:3\n".encode(encoding))
+    file.write_bytes("+1 1:5\n-1 2:3\n".encode("utf-8-sig"))
     rows, labels = read_libsvm(file)
     assert rows.toarray().tolist() == [[5, 0], [0, 3]]
     assert labels.tolist() == [1, -1]
-    if encoding == "utf-16":
-        with pytest.raises(ValueError, match="in UTF-16"):
-            LibsvmStream(file)
-    else:
-        assert LibsvmStream(file).rows(0).toarray().tolist() == [[5, 0], [0, 3]]
+    assert LibsvmStream(file).rows(0).toarray().tolist() == [[5, 0], [0, 3]]
 
 
 def test_libsvm_compressed_or_not_and_without_features(tmp_path):

@@ -72,6 +72,15 @@ def test_further_spellings():
     assert parse(Config, ["--", "--dry-run"]) == Config("--dry-run")
 
 
+def test_a_repeated_list_grows_and_a_replaced_value_is_named(capsys):
+    line = "--files a b --pairs 1 x --files=c --pairs 2 y --name a --name a"
+    found = parse(Config, line.split())
+    assert (found.files, found.pairs) == (["a", "b", "c"], ((1, "x"), (2, "y")))
+    assert not capsys.readouterr().err
+    assert parse(Config, ["--size", "1", "2", "--size", "3", "4"]).size == (3, 4)
+    assert "--size takes one value, so only the last one is used: 3 4." in capsys.readouterr().err
+
+
 def test_only_what_is_not_given_stays_open(tmp_path):
     found = parse(Config, ["--schedule.peak", "0.5"])
     assert found == Config()

@@ -104,8 +104,7 @@ def test_the_type_of_an_option_decides_what_a_value_means(text, changes):
     assert read(text) == Config(**changes)
 
 
-@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-be", "utf-32"])
-def test_a_file_from_windows_reads_the_same(encoding):
+def test_a_file_from_windows_reads_the_same():
     lines = [
         "steps:\t20\t# größer",
         "schedule:",
@@ -116,7 +115,7 @@ def test_a_file_from_windows_reads_the_same(encoding):
         "prompt: 'a\tb'",
     ]
     names = ("a.txt", "b", "c")
-    assert read("\r\n".join(lines).encode(encoding)) == Config(
+    assert read("\r\n".join(lines).encode("utf-8-sig")) == Config(
         steps=20,
         schedule=Schedule(2, 3),
         data=tuple(Path("data", name) for name in names),
@@ -172,7 +171,7 @@ def test_one_line_names_file_and_line(capsys, text, said):
         pytest.param(WIDE, "aliases that expand to more than", id="long aliases"),
         pytest.param(LAUGHS, "aliases that expand", id="laughs", marks=pytest.mark.slow),
         ("data: &a [*a]", "more than 32 levels"),
-        ("prompt: größer".encode("cp1252"), "not UTF-8 or UTF-16"),
+        ("prompt: größer".encode("cp1252"), "not UTF-8"),
         ("prompt: \0", "unacceptable character"),
     ],
 )
@@ -195,9 +194,9 @@ def test_a_missing_or_endless_file_is_one_line(capsys, words):
 
 def test_options_are_checked_only_together(capsys):
     text = "steps: 0\ncompare: false\ndata: [a, b]\nschedule: {low: 1, warmup-steps: 50}"
-    words = "--steps 60 --schedule.peak 2 --compare --data c"
+    words = "--steps 60 --schedule.peak 2 --data c --compare --data d"
     assert read(text, *words.split()) == Config(
-        steps=60, data=(Path("c"),), schedule=Schedule(2, 50, 1)
+        steps=60, data=(Path("c"), Path("d")), schedule=Schedule(2, 50, 1)
     )
     for text, said in [("steps: 3", "above --steps"), ("schedule.low: 1", "above the peak")]:
         with pytest.raises(SystemExit, match="2"):

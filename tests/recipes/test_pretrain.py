@@ -177,7 +177,7 @@ def test_runs_on_an_odd_number_of_devices_and_on_tokens(tmp_path):
 def test_bad_input_is_refused_before_anything_is_written(tmp_path, corpus, capsys, options, said):
     with pytest.raises(SystemExit, match=r"^[12]$"):
         train_here(tmp_path / "out", corpus, *options.split())
-    (line,) = capsys.readouterr().err.splitlines()
+    (line,) = (x for x in capsys.readouterr().err.splitlines() if "takes one value" not in x)
     assert said in line
     assert not (tmp_path / "out").exists()
 

@@ -92,6 +92,15 @@ def as_json(values):
     return json.loads(json.dumps(values, default=str))
 
 
+def with_lists_of_paths(values):
+    """``jdml train`` once took at most one path for each of these options."""
+    listed = dict(values)
+    for name in values.keys() & {"data", "validation"}:
+        if not isinstance(path := values[name], list):
+            listed[name] = [path] if path else []
+    return listed
+
+
 def changes_of(line):
     """The options that differ from their defaults, or that the command may no longer choose."""
     found = options_of(line)
@@ -113,8 +122,8 @@ def changes_of(line):
 )
 def test_a_released_line_gives_the_same_options(line):
     # As text, 1 differs from 1.0 and from True.
-    found = json.dumps(changes_of(line), sort_keys=True)
-    assert found == json.dumps(EXPECTED[line], sort_keys=True)
+    found = json.dumps(with_lists_of_paths(changes_of(line)), sort_keys=True)
+    assert found == json.dumps(with_lists_of_paths(EXPECTED[line]), sort_keys=True)
 
 
 @pytest.mark.parametrize(
@@ -125,7 +134,7 @@ def test_a_stored_config_gives_the_options_that_it_has(name):
     command = "train" if isinstance(stored["model"], dict) else "finetune"
     words = [command, "--config", str(HERE / name), "--out", "o"]
     found = as_json(flatten(vars(options_of(shlex.join(words)))))
-    expected = flatten(stored) | {"out": "o"}
+    expected = with_lists_of_paths(flatten(stored)) | {"out": "o"}
     if expected["islands.store"] is None:
         expected |= {"islands.every": "auto", "islands.rule": "auto"}
     assert {key: found[key] for key in expected} == expected

@@ -5,7 +5,6 @@ import io
 
 import pytest
 
-from jdml.runtime.decoding import as_typed
 from jdml.train.running.settings import MonitorSettings
 
 
@@ -18,9 +17,3 @@ def test_only_what_the_stream_lacks_is_replaced(encoding, expected):
         MonitorSettings(name="jdml").log("2 × é…")
     assert stream.buffer.getvalue().decode(encoding) == f"jdml: {expected}\n"
     assert stream.errors == "strict"
-
-
-def test_a_prompt_under_an_ascii_locale_is_read_as_utf8():
-    assert as_typed("café".encode().decode("ascii", "surrogateescape"), "--prompt") == "café"
-    with pytest.raises(ValueError, match="--prompt is neither"):
-        as_typed(b"caf\xe9".decode("ascii", "surrogateescape"), "--prompt")

@@ -13,8 +13,8 @@ from jdml.partition import tokens as tokens_module
 from jdml.partition.tokens import read_tokens
 from jdml.runtime import storage
 from jdml.sharding import make_mesh
-from jdml.text import Batches, Corpus, read_corpus
-from jdml.text.corpus import read_text, standard_library
+from jdml.text import Batches, Corpus, read_corpus, read_documents
+from jdml.text.corpus import standard_library
 
 
 def corpus_of(num_tokens: int, vocab_size: int = 1000) -> Corpus:
@@ -26,28 +26,49 @@ def corpus_of(num_tokens: int, vocab_size: int = 1000) -> Corpus:
 
 def test_a_file_is_its_bytes(tmp_path):
     file = tmp_path / "story.anything"
-    file.write_bytes("Käse\n".encode())
-    assert bytes(read_text(file)) == b"K\xc3\xa4se\n"
-    assert bytes(read_text(file, max_bytes=2)) == b"K\xc3"
+    file.write_bytes(" Käse\r\n ".encode())
+    assert bytes(read_corpus(file).tokens) == b" K\xc3\xa4se\r\n "
+    assert isinstance(read_corpus(file).tokens.base.base, np.memmap)
+    assert bytes(read_corpus(file, max_bytes=3).tokens) == b" K\xc3"
 
 
 def test_a_folder_is_read_recursively_in_the_order_of_its_paths(tmp_path):
     for name, text in {
-        "b.txt": "B",
+        "b.txt": " B\n\n",
         "a/z.md": "AZ\n",
         "a/b/c.txt": "ABC",
         "a.txt": "A",
         "empty.txt": "",
-        "skip.bin": "no",
         ".git/x.txt": "no",
         "a/.hidden.txt": "no",
     }.items():
         file = tmp_path / name
         file.parent.mkdir(parents=True, exist_ok=True)
         file.write_text(text)
-    assert bytes(read_text(tmp_path)) == b"ABC\nAZ\nA\nB\n"
-    assert bytes(read_text(tmp_path, suffixes=["md"])) == b"AZ\n"
-    assert bytes(read_text(tmp_path, max_bytes=6)) == b"ABC\nAZ"
+    assert bytes(read_corpus(tmp_path).tokens) == b"ABC\nAZ\nA\n B\n\n"
+    assert bytes(read_corpus(tmp_path, suffixes=["md"]).tokens) == b"AZ\n"
+    assert bytes(read_corpus(tmp_path, max_bytes=6).tokens) == b"ABC\nAZ"
+
+
+@pytest.mark.parametrize(
+    ("files", "path", "expected"),
+    [
+        ({"README.md": "A card", "train.jsonl": '{"text": "a\\nb"}\n"c"'}, "", "a\nb\nc\n"),
+        ({"main.c": "int x;", "Makefile": "all:", "z.rs": "fn"}, "", "all:\nint x;\nfn\n"),
+        ({"train.txt": "seen", "test.txt": "no", "valid.txt": "no"}, "", "seen\n"),
+        ({"a.csv": "question,answer\nWhy?,So."}, "a.csv", "Why?\nSo.\n"),
+    ],
+)
+def test_a_corpus_has_the_documents_of_its_source(tmp_path, files, path, expected):
+    for name, text in files.items():
+        (tmp_path / name).write_text(text)
+    assert bytes(read_corpus(tmp_path / path).tokens).decode() == expected
+
+
+def test_conversations_need_a_tokenizer():
+    rows = [{"messages": [{"role": "assistant", "content": "Hi"}]}]
+    with pytest.raises(ValueError, match=r"row 1: conversations .*--tokenizer"):
+        read_corpus(read_documents(rows))
 
 
 def test_the_default_corpus_is_the_library_of_this_python():
@@ -65,7 +86,6 @@ def test_the_default_corpus_is_the_library_of_this_python():
 
 
 def test_the_default_corpus_is_bounded():
-    assert np.array_equal(standard_library(1000), standard_library()[:1000])
     assert read_corpus(max_bytes=1000).tokens.size == 1000
 
 
@@ -88,9 +108,8 @@ def test_an_empty_file_is_refused(tmp_path):
 
 
 def test_a_folder_without_text_says_what_is_there(tmp_path):
-    for name in ("a.jpg", "b.jpg", "README"):
-        (tmp_path / name).touch()
-    with pytest.raises(ValueError, match=r"\.txt .*found none .*2 \.jpg, 1 \(no suffix\)"):
+    (tmp_path / "a.jpg").write_bytes(b"\xff\xd8\xff")
+    with pytest.raises(ValueError, match=r"no text in .*\.txt .*it has a\.jpg"):
         read_corpus(tmp_path)
 
 

@@ -5,30 +5,12 @@ import codecs
 import gzip
 import json
 
-import numpy as np
 import pytest
 
 from jdml.text import Document, encode_documents, read_documents
+from tests.support.pretrained_folder import byte_tokenizer
 
 CHAT = [{"role": "user", "content": "Hi"}, {"role": "assistant", "content": "Hé"}]
-
-
-class Letters:
-    """A tokenizer whose ids are the numbers of letters; 0 is the end."""
-
-    stop = (0,)
-
-    def encode(self, text):
-        return np.array([ord(letter) for letter in text], np.int32)
-
-    def conversation(self, messages):
-        text, is_answer = "", []
-        for message in messages:
-            text += message["content"]
-            is_answer += [message["role"] == "assistant"] * len(message["content"])
-        if not any(is_answer):
-            raise ValueError("the conversation has no answer")
-        return self.encode(text), np.array(is_answer)
 
 
 def contents(*args, **options):
@@ -47,7 +29,7 @@ def test_tables_as_programs_write_them(tmp_path):
     with pytest.raises(ValueError, match=r"b\.csv is not valid UTF-8: line 4, .* such as cp1252"):
         contents(tmp_path / "b.csv")
     (tmp_path / "c.csv").write_text("id\ttext\n1\tx,y\n", encoding="utf-16")
-    assert contents(tmp_path / "c.csv") == ["x,y"]
+    assert contents(tmp_path / "c.csv", encoding="utf-16") == ["x,y"]
     # longer than the default limit of csv
     (tmp_path / "d.csv").write_text("text\n" + "long " * 50_000)
     assert len(contents(tmp_path / "d.csv")[0]) == 249_999
@@ -88,6 +70,12 @@ def test_a_folder_as_it_is_cloned(tmp_path):
     ("name", "content", "message"),
     [
         ("a.jsonl", '{"text": "x"}\n{"text": ', r"a\.jsonl, line 2: not valid JSON"),
+        ("a.jsonl", '```json\n"x"\n```', r"line 1: .*fence; remove the lines that begin with ```"),
+        ("a.json", '["x"]\n```', r"line 2: .*Markdown fence"),
+        ("a.jsonl", '"x"\r"y" # why', r"line 2: .*no comments; remove them"),
+        ("a.json", '[\n// rows\n"x"]', r"line 2: .*no comments; remove them"),
+        ("a.csv", 'text\n"a\nb\n"c"\nd', r'line 2: a quotation mark is not closed .* write ""'),
+        ("a.csv", 'text\na\n"b" c', r"line 3: a quotation mark is not closed"),
         ("a.jsonl", '"x"\n[1]', r"a\.jsonl, line 2: expected an object with named fields, got \[1"),
         ("a.jsonl", '{"text": 3}', r"line 1: expected text for text, got 3"),
         ("a.jsonl", '{"id": 3, "n": 4}', r"line 1: found no text, .* in the columns \(id, n\)"),
@@ -117,42 +105,37 @@ def test_what_is_not_there(tmp_path):
 # Encoding
 
 
-def test_the_loss_counts_texts_and_answers():
-    found = encode_documents([Document("ab", "1"), Document(CHAT, "2")], Letters(), 4)
-    assert [found[n][0].tolist() for n in range(len(found))] == [[97, 98, 0], [72, 105, 72, 233]]
-    assert found[0][1].all()
-    assert found[1][1].tolist() == [False, False, True, True]
-
-
 @pytest.mark.parametrize(
     ("long", "expected"),
-    [("split", ["abcd", "defg", "g\0"]), ("cut", ["abcd"]), ("drop", [])],
+    [("split", ["abcd", "defg", "g<end>"]), ("cut", ["abcd"]), ("drop", [])],
 )
 def test_documents_longer_than_the_window(long, expected):
     documents = [Document("abcdefg", "book.txt"), Document("xy", "2")]
     with pytest.raises(ValueError, match=r"book\.txt: the document has 8 tokens, .* only 4"):
-        encode_documents(documents, Letters(), 3)
-    found = encode_documents(documents, Letters(), 3, long=long)
-    texts = ["".join(map(chr, found[n][0])) for n in range(len(found))]
-    assert texts == [*expected, "xy\0"]
+        encode_documents(documents, byte_tokenizer(), 3)
+    found = encode_documents(documents, byte_tokenizer(), 3, long=long)
+    texts = [byte_tokenizer().decode(found[n][0], special=True) for n in range(len(found))]
+    assert texts == [*expected, "xy<end>"]
 
 
 def test_documents_that_teach_nothing():
-    with pytest.raises(ValueError, match=r"a\.jsonl, line 7: the conversation has no answer"):
-        encode_documents([Document(CHAT[:1], "a.jsonl, line 7")], Letters(), 8)
+    with pytest.raises(ValueError, match=r"a\.jsonl, line 7: .*answer"):
+        encode_documents([Document(CHAT[:1], "a.jsonl, line 7")], byte_tokenizer(), 99)
     with pytest.raises(
-        ValueError, match=r"a\.txt: .* the id 98, but .* embedding has only 98 rows"
+        ValueError, match=r"a\.txt: .* the id 256, but .* embedding has only 98 rows"
     ):
-        encode_documents([Document("ab", "a.txt")], Letters(), 8, vocab_size=98)
+        encode_documents([Document("ab", "a.txt")], byte_tokenizer(), 8, vocab_size=98)
     with pytest.raises(ValueError, match="my text: there are no tokens to train on"):
-        encode_documents([], Letters(), 8, name="my text")
+        encode_documents([], byte_tokenizer(), 8, name="my text")
+    with pytest.raises(ValueError, match="expected the result of load_tokenizer, got str"):
+        encode_documents([], "gpt2", 8)
 
 
 def test_the_last_documents_are_held_out():
-    found = encode_documents([Document(x, x) for x in "abcdefghij"], Letters(), 8)
+    found = encode_documents([Document(x, x) for x in "abcdefghij"], byte_tokenizer(), 8)
     trained, held_out = found.split(0.2)
-    assert trained.ids[::2].tolist() == list(map(ord, "abcdefgh"))
-    assert held_out[1][0].tolist() == [ord("j"), 0]
+    assert byte_tokenizer().decode(trained.ids[::2]) == "abcdefgh"
+    assert byte_tokenizer().decode(held_out[1][0], special=True) == "j<end>"
     assert trained.fingerprint() != held_out.fingerprint()
     with pytest.raises(ValueError, match="leaves none for training"):
-        encode_documents([Document("a", "a")], Letters(), 8).split()
+        encode_documents([Document("a", "a")], byte_tokenizer(), 8).split()

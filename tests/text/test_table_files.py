@@ -27,6 +27,8 @@ def answers(tmp_path):
         ("a.tsv", 'question\tanswer\nQ\t"7"""\n', ['7"']),
         ("a.csv", "sep=;\r\nquestion;answer\r\nQ;a, b;\r\n", ["a, b"]),
         ("a.csv", "", []),
+        ("a.csv", 'question,answer\nQ,a 7" nail\nQ,"b\n""c"""\n', ['a 7" nail', 'b\n"c"']),
+        ("a.jsonl", '"a"\r"b"\r', ["a", "b"]),
         ("a.csv", 'question, answer\nQ, a\nQ, "b, c"\nQ, " d\n e"\n', ["a", "b, c", " d\n e"]),
         ("a.txt", '"question"; "answer";\nQ;   a, b;\n', ["a, b"]),
         ("a.tsv", 'question\t answer\nQ\t 7"\n', ['7"']),
@@ -49,16 +51,9 @@ def test_a_text_that_resembles_a_table_stays_a_text(answers, text):
     assert answers("a.txt", text) == [text]
 
 
-@pytest.mark.parametrize(
-    ("text", "finding"),
-    [
-        ("Tides, 2026\n\nquestion;answer\nQ;a b\n", "above the header, skipped: 1 .*line 1"),
-        ('question,answer\nQ,"a" b\n', "stray quotation mark.*line 2"),
-    ],
-)
-def test_what_is_skipped_is_named(answers, text, finding):
-    with pytest.warns(DataWarning, match=finding):
-        assert answers("a.csv", text) == ["a b"]
+def test_what_is_skipped_is_named(answers):
+    with pytest.warns(DataWarning, match="above the header, skipped: 1 .*line 1"):
+        assert answers("a.csv", "Tides, 2026\n\nquestion;answer\nQ;a b\n") == ["a b"]
 
 
 @pytest.mark.filterwarnings("ignore:(?s).*(above the header|unused column)")

@@ -5,6 +5,7 @@ entire file. ``scan_libsvm`` indexes the blocks, so that a stream can later load
 ``read_block``.
 """
 
+import codecs
 import dataclasses
 import itertools
 import os
@@ -16,8 +17,7 @@ import numpy.typing as npt
 import scipy.sparse
 
 from jdml.partition.sources.libsvm_text import MalformedLine, ParsedRows, parse
-from jdml.runtime.data_files import existing
-from jdml.runtime.decoding import opened_utf8
+from jdml.runtime.data_files import existing, opened
 from jdml.runtime.storage import read_between
 
 ZeroBased = bool | Literal["auto"]
@@ -95,7 +95,7 @@ def read_libsvm(
     """Reads a whole file as a ``scipy.sparse.csr_array`` and labels.
 
     Comments after ``#``, empty lines and ``qid:…`` are skipped. Files may be compressed with gzip,
-    bzip2 or xz, or be in UTF-16 with a byte-order mark.
+    bzip2 or xz.
 
     Args:
       path: The file.
@@ -173,8 +173,7 @@ def read_block(
 ) -> Examples:
     """Reads the rows between two byte offsets of :class:`LibsvmSummary`.
 
-    ``line`` is the number of the first line, for error messages. The file must be uncompressed
-    UTF-8 (see ``text_start``).
+    ``line`` is the number of the first line, for error messages. The file must be uncompressed.
 
     Raises:
       ValueError: a line is invalid, an index is beyond ``num_features``, or the file has changed.
@@ -196,7 +195,9 @@ def read_block(
 
 def _parse_blocks(path: str | os.PathLike[str]) -> Iterator[tuple[int, int, int, ParsedRows]]:
     """Yields ``(start offset, end offset, first line number, parsed rows)`` for each block."""
-    with opened_utf8(existing(path, "LIBSVM file")) as file:
+    with opened(existing(path, "LIBSVM file")) as file:
+        if file.read(len(codecs.BOM_UTF8)) != codecs.BOM_UTF8:
+            file.seek(0)
         rest, offset, line, has_rows = bytearray(), file.tell(), 0, False
         while (data := file.read(PARSED_AT_ONCE)) or rest:
             rest += data

@@ -25,8 +25,7 @@ from jdml._typing import PyTree
 from jdml.partition.sources import libsvm
 from jdml.partition.sources.libsvm import PARSED_AT_ONCE, ZeroBased
 from jdml.partition.sources.npy import NpyRows
-from jdml.runtime.data_files import existing
-from jdml.runtime.decoding import text_start
+from jdml.runtime.data_files import existing, is_compressed
 
 CHUNK_BYTES = 4 << 20
 """Default size of a chunk, in memory or as text."""
@@ -230,10 +229,9 @@ class LibsvmStream(Stream):
     ) -> None:
         self.path, self.name = existing(path, "LIBSVM file"), str(path)
         self.dtype = libsvm.validate_float_dtype(dtype)
-        if text_start(self.path) is None:
+        if is_compressed(self.path):
             raise ValueError(
-                f"{path} is compressed or in UTF-16, which cannot be streamed; unpack it and save "
-                "it as UTF-8, or read all of it with read_libsvm."
+                f"{path} is compressed and cannot be streamed; unpack it, or use read_libsvm."
             )
         summary = libsvm.scan_libsvm(path)
         self.most_row_entries = summary.max_row_nonzeros

@@ -22,7 +22,6 @@ from jdml.models.pretrained.tokenizer import Tokenizer
 from jdml.recipes.data.docstrings import docstring_conversations
 from jdml.recipes.options import Count, Folder, NameOrPath, Options, Positive, Within
 from jdml.recipes.parse.unset import auto_default, fixed_default, is_unset
-from jdml.runtime.decoding import as_typed
 from jdml.runtime.extras import require
 from jdml.runtime.messages import barrier
 from jdml.runtime.storage import refresh, replace_text
@@ -51,57 +50,41 @@ _LONGEST_ROW, _LONGEST_PIECE = 32_768, 2048  # tokens, unless --seq-len is given
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
-class HoldoutOptions(Options):
-    """The part of the data that is used for validation."""
+class DataOptions(Options):
+    """The data for training and for validation."""
 
+    data: tuple[Path, ...] = ()
+    """Text, tables of documents or conversations (.jsonl, .csv, .parquet), folders of them, or
+    datasets on Hugging Face's hub (owner/name); for jdml train also token files (.bin, .npy). By
+    default Python's standard library."""
+    mix: tuple[Positive, ...] | None = None
+    """Relative frequency of the documents of each --data; by default their numbers."""
+    validation: tuple[Path, ...] = ()
+    """Files, folders or datasets for validation, instead of --holdout."""
     holdout: Annotated[float, Within(least=0, below=1)] = auto_default(HOLDOUT)
     """Fraction of the data for validation; 0 trains on all of it. By default a validation split if
     there is one; else a twentieth, at most 500 documents, and none of fewer than 100."""
     holdout_from: Literal["random", "end"] = auto_default("end")
     """Which documents are held out; by default random ones. Of bytes and token files it is always
     the end."""
-
-
-@dataclasses.dataclass(frozen=True, kw_only=True)
-class TextOptions(HoldoutOptions):
-    """The model and the text."""
-
-    out: Folder = dataclasses.field(default=Path("runs/fine_tune"), kw_only=False)
-    """Folder of the run, on a disk or in a bucket."""
-    model: NameOrPath = fixed_default("HuggingFaceTB/SmolLM2-135M-Instruct")
-    """Name on Hugging Face's hub (owner/name, owner/name@revision); or a folder in its format, on a
-    disk or in a bucket; or a .gguf file."""
-    data: tuple[Path, ...] = ()
-    """Text, tables of documents or conversations (.jsonl, .csv, .parquet), folders of them, or
-    datasets on Hugging Face's hub (owner/name); default: functions of Python's standard library
-    with their docstrings."""
-    mix: tuple[Positive, ...] | None = None
-    """Relative frequency of the documents of each --data; by default their numbers."""
-    validation: tuple[Path, ...] = ()
-    """Files, folders or datasets for validation, instead of --holdout."""
-    seq_len: Count = auto_default(SEQ_LEN)
-    """Sequence length: tokens of a row, into which documents (examples) are packed. By default
-    enough for the longest document; with --long split, cut or drop at most 2,048."""
-    long: LongDocuments = "refuse"
-    """Documents longer than --seq-len: refuse (an error), split, cut (truncate), or drop them."""
     column: str | None = None
     """Column of a table with the text or the conversation; common names are found automatically."""
     columns: tuple[str, ...] = ()
     """Known names and your columns for them, such as prompt=problem completion=solution."""
-    template: Path | None = None
-    """File with a chat template instead of the model's; it is saved with the model. none joins
-    prompt and completion without a template."""
     split: str | None = None
     """Split of each --data to train on; by default train. all includes test and validation."""
     subset: str | None = None
     """Configuration of a dataset that has several."""
     data_encoding: str | None = None
-    """Encoding of text that is not UTF-8 and has no byte-order mark, such as cp1252."""
+    """Encoding of text that is not UTF-8, such as cp1252 or utf-16."""
     prepared: Folder | None = None
     """Folder for the tokenized text, which runs can share; by default prepared/ in --out."""
 
     def __post_init__(self) -> None:
         super().__post_init__()
+        for name in ("data", "validation"):  # Python callers may pass one path, or None.
+            if not isinstance(paths := getattr(self, name), tuple | list):
+                object.__setattr__(self, name, (paths,) if paths else ())
         if self.mix and len(self.mix) != len(self.data):
             raise ValueError(
                 f"--mix has {len(self.mix)} numbers, but --data has {len(self.data)} paths; give "
@@ -109,8 +92,6 @@ class TextOptions(HoldoutOptions):
             )
         if self.validation and self.holdout != HOLDOUT:
             raise ValueError("--validation replaces --holdout; give one of them.")
-        if (typed := [as_typed(x, "--columns") for x in self.columns]) != list(self.columns):
-            object.__setattr__(self, "columns", tuple(typed))
         self.column_names()
 
     def column_names(self) -> dict[str, str]:
@@ -122,6 +103,25 @@ class TextOptions(HoldoutOptions):
                 "such as prompt=problem completion=solution."
             )
         return names
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class TextOptions(DataOptions):
+    """The model, and how the text is tokenized."""
+
+    out: Folder = dataclasses.field(default=Path("runs/fine_tune"), kw_only=False)
+    """Folder of the run, on a disk or in a bucket."""
+    model: NameOrPath = fixed_default("HuggingFaceTB/SmolLM2-135M-Instruct")
+    """Name on Hugging Face's hub (owner/name, owner/name@revision); or a folder in its format, on a
+    disk or in a bucket; or a .gguf file."""
+    seq_len: Count = auto_default(SEQ_LEN)
+    """Sequence length: tokens of a row, into which documents (examples) are packed. By default
+    enough for the longest document; with --long split, cut or drop at most 2,048."""
+    long: LongDocuments = "refuse"
+    """Documents longer than --seq-len: refuse (an error), split, cut (truncate), or drop them."""
+    template: Path | None = None
+    """File with a chat template instead of the model's; it is saved with the model. none joins
+    prompt and completion without a template."""
 
 
 class TokenizedDataset(NamedTuple):
@@ -169,7 +169,7 @@ class TokenizedDataset(NamedTuple):
         """Tokens of the longest document."""
         return max(int(np.max(part.lengths)) for part in self.read)
 
-    def with_holdout(self, options: HoldoutOptions) -> TokenizedDataset:
+    def with_holdout(self, options: DataOptions) -> TokenizedDataset:
         """Returns the dataset with validation documents split off the sources that lack them."""
         trained, held_out = list(self.trained), list(self.held_out)
         # The seed is fixed, so that runs with different --seed have comparable losses.
@@ -304,7 +304,8 @@ def tokenize_dataset(
         warnings.simplefilter("ignore", DataWarning)  # the run prints every summary
         tokenizer = _pin_template_date(tokenizer, options, may_write=scratch is None)
         dataset = TokenizedDataset(tokenizer, [], [], [], max_length, [])
-        for documents, use in _sources(options, is_resumed=rules is not None):
+        paths = options.data or [docstring_conversations()]
+        for documents, use in list_sources(paths, options, is_resumed=rules is not None):
             prepared = prepare_documents(
                 documents,
                 tokenizer,
@@ -345,8 +346,10 @@ def _first_process_first() -> Iterator[None]:
     barrier("text everywhere", timeout=None)  # hosts without a shared disk prepare it again
 
 
-def _sources(options: TextOptions, is_resumed: bool) -> Iterator[tuple[Documents, str]]:
-    """Yields each source with its use: ``"training"``, ``"validation"`` or ``"both"``.
+def list_sources(
+    paths: Sequence[Any], options: DataOptions, is_resumed: bool
+) -> Iterator[tuple[Documents, str]]:
+    """Yields each of ``paths`` with its use: ``"training"``, ``"validation"`` or ``"both"``.
 
     Validation data comes from ``--validation`` if given. Otherwise a source's validation split is
     used, unless ``--holdout`` is set or ``--split`` trains on that split. The remaining sources are
@@ -367,7 +370,7 @@ def _sources(options: TextOptions, is_resumed: bool) -> Iterator[tuple[Documents
         documents.trusts_names = is_resumed or source not in options.data
         return documents
 
-    sources = [read(path, options.split) for path in options.data or [docstring_conversations()]]
+    sources = [read(path, options.split) for path in paths]
     validation = []
     for path in options.validation:
         subset = options.subset if path in options.data else None

@@ -11,9 +11,10 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from jdml.recipes.data.documents import HoldoutOptions, TokenizedDataset
+from jdml.recipes.data.documents import DataOptions, TokenizedDataset
 from jdml.runtime.printable import printable
 from jdml.text import Batches, Corpus, show_documents
+from jdml.text.corpus import join_corpora
 
 
 class TokenStream(NamedTuple):
@@ -21,26 +22,27 @@ class TokenStream(NamedTuple):
 
     Attributes:
       tokenizer: The tokenizer; may be None for a token file.
-      whole: The corpus before any holdout.
+      read: Every training source, before any holdout.
       trained: The training split.
       held_out: The validation split, as a list of at most one corpus.
       seq_len: Tokens per sequence.
     """
 
     tokenizer: Any
-    whole: Corpus
+    read: list[Corpus]
     trained: Corpus
     held_out: list[Corpus]
     seq_len: int
 
     def __str__(self) -> str:
-        return f"{self.whole.name}: {self.whole.tokens.size:,} tokens"
+        return "\n".join(f"{source.name}: {source.tokens.size:,} tokens" for source in self.read)
 
-    def with_holdout(self, options: HoldoutOptions) -> TokenStream:
+    def with_holdout(self, options: DataOptions) -> TokenStream:
+        """Holds out the end of each source, so that a short last one is trained on too."""
         if self.held_out or not options.holdout:
             return self
-        trained, held_out = self.whole.split(options.holdout)
-        return self._replace(trained=trained, held_out=[held_out])
+        trained, held_out = zip(*(x.split(options.holdout) for x in self.read), strict=True)
+        return self._replace(trained=join_corpora(trained), held_out=[join_corpora(held_out)])
 
     def batches(self, batch: int, seed: int, mix: Any, sharding: Any = None) -> Batches:
         return Batches(self.trained, batch, self.seq_len, seed, sharding=sharding)

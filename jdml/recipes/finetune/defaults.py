@@ -47,9 +47,6 @@ class FinetuneDefaults(CommandDefaults[FinetuneOptions]):
 
     data: TokenizedDataset
 
-    def has_own_data(self) -> bool:
-        return bool(self.given.data)
-
     def locate(self) -> tuple[str, Path, Path]:
         return "fine-tuning", self.given.out, self.given.out
 
@@ -170,9 +167,6 @@ class FinetuneDefaults(CommandDefaults[FinetuneOptions]):
     def choose_batch(self) -> None:
         resolver = self.resolver
         text = self.data
-        if len(text.trained) > 1:
-            sizes = [float(len(part)) for part in text.trained]
-            resolver.choose("mix", sizes, "samples every document equally often")
         if self.given.data and resolver.is_unset("batch"):
             rows = _documents_per_step(text) / text.documents_per_row(1, resolver.options.mix)
             reason = f"for {text.num_documents:,} documents"

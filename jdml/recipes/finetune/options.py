@@ -106,16 +106,8 @@ class FinetuneOptions(JobOptions, TextOptions):
         return self.show
 
     @property
-    def source_weights(self) -> tuple[float, ...] | None:
-        return self.mix
-
-    @property
     def adapter_rank(self) -> int:
         return int(self.rank)
-
-    @property
-    def dtype_of_frozen(self) -> FrozenDtype:
-        return self.frozen_dtype
 
     @property
     def dtype_of_saved(self) -> str | None:
@@ -123,7 +115,7 @@ class FinetuneOptions(JobOptions, TextOptions):
 
     def replaced(self) -> dict[str, str]:
         """Maps each option that has no effect to the option that overrides it."""
-        overridden = super().replaced() | ({"holdout": "validation"} if self.validation else {})
+        overridden = super().replaced()
         if self.adapter is not None:
             return overridden | dict.fromkeys(("rank", "targets"), "adapter")
         return overridden if self.rank else overridden | {"targets": "rank 0"}

@@ -134,12 +134,9 @@ def options_of_job[OptionsT: JobOptions](
         raise ValueError(
             f"{where} has {' '.join(arguments)}, which causes an error here: {error}"
         ) from None
-    if (
-        dtype := job_options.get("frozen_dtype", options.dtype_of_frozen)
-    ) != options.dtype_of_frozen:
-        raise ValueError(
-            f"{where} has --frozen-dtype {dtype}, not {options.dtype_of_frozen}; leave it out."
-        )
+    dtype = options.frozen_dtype
+    if (job_dtype := job_options.get("frozen_dtype", dtype)) != dtype:
+        raise ValueError(f"{where} has --frozen-dtype {job_dtype}, not {dtype}; leave it out.")
     return options, arguments
 
 

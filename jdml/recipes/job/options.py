@@ -8,10 +8,10 @@ import dataclasses
 import json
 from collections.abc import Iterator
 from pathlib import Path
-from typing import ClassVar, Literal
+from typing import ClassVar, Literal, cast
 
 from jdml.models.pretrained.quantized_shapes import FrozenDtype
-from jdml.recipes.data.documents import HoldoutOptions
+from jdml.recipes.data.documents import DataOptions
 from jdml.recipes.islands.options import IslandOptions
 from jdml.recipes.layout import LayoutOptions
 from jdml.recipes.methods import MethodOptions
@@ -82,11 +82,12 @@ class RunOptions(Options):
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
-class JobOptions(LayoutOptions, MethodOptions, RunOptions, HoldoutOptions):
+class JobOptions(LayoutOptions, MethodOptions, RunOptions, DataOptions):
     """Training together with other machines."""
 
     islands: IslandOptions = dataclasses.field(default_factory=IslandOptions)
     privacy: PrivacyOptions = dataclasses.field(default_factory=PrivacyOptions)
+    frozen_dtype = cast(FrozenDtype, "float32")  # an option only of jdml finetune
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -129,19 +130,9 @@ class JobOptions(LayoutOptions, MethodOptions, RunOptions, HoldoutOptions):
         return 0
 
     @property
-    def source_weights(self) -> tuple[float, ...] | None:
-        """The sampling weight of each data source; None if no weights are set."""
-        return None
-
-    @property
     def adapter_rank(self) -> int:
         """The rank of the adapters; 0 if all weights are trained."""
         return 0
-
-    @property
-    def dtype_of_frozen(self) -> FrozenDtype:
-        """The dtype of the weights that are not trained."""
-        return "float32"
 
     @property
     def dtype_of_saved(self) -> str | None:
@@ -166,6 +157,7 @@ class JobOptions(LayoutOptions, MethodOptions, RunOptions, HoldoutOptions):
         Their default values are accepted, because a ``config.yaml`` may have them.
         """
         replacements = {} if self.epochs is None else {"steps": "epochs"}
+        replacements |= {"holdout": "validation"} if self.validation else {}
         return replacements if self.gpus is None else replacements | {"simulate": "gpus"}
 
     def warnings(self) -> Iterator[str]:

@@ -8,6 +8,7 @@ option's path, such as ``("mesh", "fsdp")``, to its type hint.
 import contextlib
 import io
 import re
+import sys
 from types import GenericAlias
 from typing import Annotated, Any, TypedDict, cast
 
@@ -17,6 +18,7 @@ from jdml.recipes.parse import fields, option_names
 from jdml.recipes.parse.fields import Key, is_inside, spelled
 from jdml.recipes.parse.overrides import Entry, Overrides
 from jdml.recipes.parse.values import TRUTH, value_of
+from jdml.runtime.printable import printable
 
 
 def take(words: list[str], *names: str) -> list[str]:
@@ -35,7 +37,7 @@ def take(words: list[str], *names: str) -> list[str]:
 
 
 def read(words: list[str], known: dict[Key, Any]) -> Overrides:
-    """Parses the arguments. If an option is repeated under the same name, the last value wins."""
+    """Parses the arguments. A repeated list grows; of another option, the last value wins."""
     keys = {f"--{name}": key for name, key in option_names.names_of(known).items()}
     keys |= {fields.typed(key, hint): key for key, hint in known.items()}
     hints = {name: known[key] for name, key in keys.items()}
@@ -48,8 +50,8 @@ def read(words: list[str], known: dict[Key, Any]) -> Overrides:
             "an argument that begins with a dash."
         )
     overrides: Overrides = {}
-    for name, own_words in given.items():
-        entry = Entry(_convert(name, list(own_words), hints[name]), name)
+    for name, uses in given.items():
+        entry = Entry(_convert(name, _join_uses(name, uses, hints[name]), hints[name]), name)
         option_names.check_same(entry, overrides.get(keys[name]))
         for key, other in overrides.items():
             if is_inside(key, keys[name]) or is_inside(keys[name], key):
@@ -80,7 +82,7 @@ def _give_switches_values(words: list[str], known: dict[Key, Any]) -> list[str]:
 
 
 def _split(words: list[str], hints: dict[str, Any]) -> tuple[dict[str, Any], list[str]]:
-    """Returns the words of each option that was given, and the words that belong to none."""
+    """Returns the words of each use of each given option, and the words that belong to none."""
     # tyro takes time for each option that it knows, and a command has hundreds.
     mentioned = {spelled(word.partition("=")[0]) for word in words}
     kinds = {}
@@ -90,11 +92,15 @@ def _split(words: list[str], hints: dict[str, Any]) -> tuple[dict[str, Any], lis
         if not name.startswith("--"):
             kinds[name] = Annotated[kind, tyro.conf.Positional]
         elif name in mentioned:
-            kinds[name] = Annotated[kind, tyro.conf.arg(name=name[2:])]
+            flag = tyro.conf.arg(name=name[2:])
+            kinds[name] = Annotated[list[kind], tyro.conf.UseAppendAction, flag]
     options = cast(Any, TypedDict)("options", kinds, total=False)
+    no_uses: dict[str, Any] = {name: [] for name in kinds if name.startswith("--")}
     try:
         with contextlib.redirect_stderr(io.StringIO()) as message:
-            return tyro.cli(options, args=words, return_unknown_args=True, add_help=False)
+            found, leftover = tyro.cli(
+                options, args=words, default=no_uses, return_unknown_args=True, add_help=False
+            )
     except SystemExit as leaving:
         if not leaving.code:  # after --tyro-print-completion
             raise
@@ -103,6 +109,19 @@ def _split(words: list[str], hints: dict[str, Any]) -> tuple[dict[str, Any], lis
         raise ValueError(
             f"{name} lacks a value; write one that begins with a dash after an equals sign."
         ) from None
+    return {name: x if name in no_uses else [x] for name, x in found.items() if x}, leftover
+
+
+def _join_uses(name: str, uses: list[Any], hint: Any) -> list[str]:
+    """Returns the words of all uses of a list option, or else those of the last use."""
+    if fields.is_path(hint) and not all(uses):  # as after an empty variable of the shell
+        raise ValueError(f"{name} lacks a value; expected a path.")
+    if fields.num_words(hint) is None:
+        return [word for use in uses for word in use]
+    if len(set(uses)) > 1:
+        last = printable(" ".join(uses[-1]))
+        print(f"{name} takes one value, so only the last one is used: {last}.", file=sys.stderr)
+    return list(uses[-1])
 
 
 def _convert(name: str, words: list[str], hint: Any) -> Any:

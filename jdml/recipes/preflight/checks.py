@@ -4,6 +4,8 @@ import warnings
 from collections.abc import Iterator
 from typing import Any
 
+from jdml.migrations.text import check_same_bytes
+from jdml.recipes.export.byte_tokenizer import ByteTokenizer
 from jdml.recipes.export.save import check_results
 from jdml.recipes.job.job import Job
 from jdml.recipes.layout.devices import lacks_bfloat16
@@ -47,6 +49,8 @@ def check_job(job: Job[Any]) -> None:
             f"{job.num_steps}. Give --steps {planned} or more, or another --out."
         )
     if record:
+        if job.options.data and isinstance(job.data.tokenizer, ByteTokenizer):
+            check_same_bytes(job.metadata.rules, record["data"], batches.state())
         with warnings.catch_warnings():
             warnings.simplefilter("ignore", DataWarning)  # the run restores it again
             batches.restore(record["data"])

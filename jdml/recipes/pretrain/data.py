@@ -1,20 +1,29 @@
 """Reads the data of a pre-training: bytes of text, a token file, or tokenized documents."""
 
 import dataclasses
+import warnings
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from jdml.migrations.text import has_bytes_of_all_splits
 from jdml.models import load_tokenizer
 from jdml.models.pretrained.companions import read_companions
 from jdml.partition.tokens import holds_tokens
-from jdml.recipes.data.documents import TextOptions, require_text, tokenize_dataset
+from jdml.recipes.data.documents import (
+    DataOptions,
+    TextOptions,
+    list_sources,
+    require_text,
+    tokenize_dataset,
+)
 from jdml.recipes.data.token_stream import Dataset, TokenStream
 from jdml.recipes.export.byte_tokenizer import ByteTokenizer
 from jdml.recipes.parse.unset import as_given
 from jdml.recipes.pretrain.options import PretrainOptions
 from jdml.runtime.storage import as_epath
-from jdml.text import read_corpus
+from jdml.text import Corpus, DataWarning, Documents, read_corpus
+from jdml.text.corpus import join_corpora
 from jdml.weight_files.hub import local_path
 
 
@@ -37,7 +46,7 @@ def read_data(
     # Token files (``has_ids``) and text without a tokenizer (``is_bytes``) are read as one stream.
     # Other text is tokenized as documents. A vocabulary size of 0 means that the data decides.
     source = options.tokenizer or options.published
-    has_ids = options.data is not None and holds_tokens(options.data)
+    has_ids = any(map(holds_tokens, [*options.data, *options.validation]))
     is_bytes = source is None and not has_ids
     tokenizer: Any = ByteTokenizer() if is_bytes else None
     files: dict[str, Any] = ByteTokenizer.files() if is_bytes else {}
@@ -49,23 +58,19 @@ def read_data(
         default_vocab_size = max(default_vocab_size, tokenizer.vocab_size)
     vocab_size = options.vocab_size or (0 if is_bytes else default_vocab_size)
     if source is None or has_ids:
-        stream = _read_stream(options, tokenizer, vocab_size)
-        return stream, stream.whole.vocab_size, files
-    if options.data is None or options.data_dtype is not None:
+        sources = _list_stream_sources(options, has_ids, rules)
+        stream = _read_stream(sources, options, tokenizer, vocab_size or None, log)
+        return stream, stream.trained.vocab_size, files
+    if not options.data or options.data_dtype is not None:
         raise ValueError(
             f"the tokenizer of {source} needs text: give --data, and --data-dtype only for a "
             ".bin file."
         )
     text = TextOptions(
+        **{field.name: getattr(options, field.name) for field in dataclasses.fields(DataOptions)},
         out=options.out,
         model=source,
-        data=(options.data,),
-        validation=(options.validation,) if options.validation else (),
-        holdout=options.holdout,
-        column=options.column,
-        data_encoding=options.data_encoding,
         seq_len=as_given(options.seq_len),
-        prepared=options.prepared,
         long="cut" if is_private else "split",
     )
     model_config = dataclasses.replace(options.model, vocab_size=vocab_size)
@@ -75,27 +80,47 @@ def read_data(
     return data, vocab_size, files
 
 
-def _read_stream(options: PretrainOptions, tokenizer: Any, vocab_size: int) -> TokenStream:
-    for name in ("column", "prepared"):
-        if getattr(options, name) is not None:
+def _list_stream_sources(
+    options: PretrainOptions, has_ids: bool, rules: int | None
+) -> list[tuple[Any, str]]:
+    """Returns each argument for ``read_corpus`` with its use, as ``list_sources`` does."""
+    for name in ("mix", "prepared"):
+        if getattr(options, name):
             raise ValueError(f"--{name} is for text with a --tokenizer; leave it out.")
+    for name in ("column", "columns", "split", "subset"):
+        if getattr(options, name) and (has_ids or not (options.data or options.validation)):
+            raise ValueError(f"--{name} is for text in --data; leave it out.")
     if options.holdout_from == "random":
         raise ValueError(
             "--holdout-from random is for documents with a --tokenizer; for bytes and token files, "
             "the end is held out. Leave it out."
         )
+    if not has_ids:
+        if options.split is None and has_bytes_of_all_splits(rules):
+            options = dataclasses.replace(options, split="all")
+        library = [] if options.data else [(None, "training")]
+        return [*library, *list_sources(options.data, options, is_resumed=rules is not None)]
+    if not (options.data and all(map(holds_tokens, [*options.data, *options.validation]))):
+        raise ValueError("--data and --validation must all be text, or all token files.")
+    if both := set(options.data) & set(options.validation):
+        raise ValueError(f"{min(both)} is both --data and --validation; give another file.")
+    return [(x, "training") for x in options.data] + [(x, "validation") for x in options.validation]
 
-    def read(path: Any) -> Any:
-        size = vocab_size or None
-        dtype = options.data_dtype
-        return read_corpus(path, vocab_size=size, dtype=dtype, encoding=options.data_encoding)
 
-    corpus = read(options.data)
-    held_out = []
-    # From here on, ``read`` uses the training data's vocabulary size.
-    vocab_size = corpus.vocab_size
-    if options.validation is not None:
-        if holds_tokens(options.validation) != bool(options.data and holds_tokens(options.data)):
-            raise ValueError("--validation and --data must both be text, or both token files.")
-        held_out.append(read(options.validation))
-    return TokenStream(tokenizer, corpus, corpus, held_out, options.seq_len)
+def _read_stream(
+    sources: list[tuple[Any, str]],
+    options: PretrainOptions,
+    tokenizer: Any,
+    vocab_size: int | None,
+    log: Callable[[str], object],
+) -> TokenStream:
+    trained: list[Corpus] = []
+    held_out: list[Corpus] = []
+    for source, use in sources:
+        with warnings.catch_warnings(action="ignore", category=DataWarning):
+            corpus = read_corpus(source, vocab_size=vocab_size, dtype=options.data_dtype)
+        (held_out if use == "validation" else trained).append(corpus)
+        if isinstance(source, Documents) and (findings := str(source.summary)):
+            log(f"{source.name}:\n{findings}")
+    held_out = [join_corpora(held_out)] if held_out else []
+    return TokenStream(tokenizer, trained, join_corpora(trained), held_out, options.seq_len)

@@ -12,9 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from jdml.models import TransformerConfig
-from jdml.recipes.data.documents import (
-    HOLDOUT,
-)
+from jdml.recipes.data.documents import HOLDOUT
 from jdml.recipes.data.token_stream import TokenStream
 from jdml.recipes.job.job import Job
 from jdml.recipes.layout import DeviceLayout
@@ -48,7 +46,7 @@ class PretrainDefaults(CommandDefaults[PretrainOptions]):
     """The default rules of ``jdml train``. The built-in demo dataset uses fixed values.
 
     ``given`` holds the user's options, ``resolver.options`` adds the choices made so far, and
-    ``begun`` is the metadata of the run being resumed, or None. ``options.data is None`` selects
+    ``begun`` is the metadata of the run being resumed, or None. Empty ``options.data`` selects
     the demo dataset. Batch sizes (``rows``) count sequences, and ``one_pass`` is the number of
     steps per epoch.
     """
@@ -67,9 +65,6 @@ class PretrainDefaults(CommandDefaults[PretrainOptions]):
         # The name of the run whose results are directly in --out, or None.
         self._owner = _owner(given.out)
         super().__init__(given, devices, log)
-
-    def has_own_data(self) -> bool:
-        return bool(self.given.data)
 
     def locate(self) -> tuple[str, Path, Path]:
         """Returns the run's name, its checkpoint folder, and the folder of its model and report."""
@@ -93,7 +88,7 @@ class PretrainDefaults(CommandDefaults[PretrainOptions]):
             resolver.choose(
                 "model.dtype", *usual_dtype(device, can_scale_loss=options.can_scale_loss)
             )
-            if options.data is not None and (options.preset or options.published):
+            if options.data and (options.preset or options.published):
                 longest = min(options.model.max_seq_len, _LONGEST_ROW)
                 resolver.choose(
                     "seq_len", longest, f"the model's context length, at most {_LONGEST_ROW:,}"
@@ -112,14 +107,14 @@ class PretrainDefaults(CommandDefaults[PretrainOptions]):
         """Tokens for training."""
         if isinstance(self.data, TokenStream):
             return int(self.data.trained.tokens.size)
-        return self.data.trained[0].num_tokens
+        return sum(part.num_tokens for part in self.data.trained)
 
     def hold_out(self) -> None:
         resolver = self.resolver
         options = self.resolver.options
         if not isinstance(self.data, TokenStream):
             defaults.choose_holdout(resolver, self.data, needs_one=True, hides_data=self.hides_data)
-        elif options.data is not None and self.begun is None:
+        elif options.data and self.begun is None and not self.data.held_out:
             held_out = HOLDOUT * self._num_tokens
             needs_validation = options.best or options.early_stopping or options.compare
             if round(held_out) <= options.seq_len and not needs_validation:
@@ -132,15 +127,15 @@ class PretrainDefaults(CommandDefaults[PretrainOptions]):
     def choose_batch(self) -> None:
         resolver = self.resolver
         options = self.resolver.options
-        if options.compare and options.data is None:
+        if options.compare and not options.data:
             self._choose_batch_of_comparison()
         if isinstance(self.data, TokenStream) and resolver.is_unset("batch"):
-            self._choose_batch_of_short_text(self.data.whole.name)
+            self._choose_batch_of_short_text(", ".join(x.name for x in self.data.read))
         # Unless the steps are fixed, the amount of training is known and may suit a larger batch.
         follows_data = options.epochs or resolver.is_unset("steps") or resolver.length_follows_data
         num_tokens = self._num_tokens * (options.epochs or 1)
         rows = tokens_per_step(self.model_config.num_params, num_tokens) / options.seq_len
-        if options.data is not None and follows_data and rows > options.usual_batch:
+        if options.data and follows_data and rows > options.usual_batch:
             reason = f"for {num_tokens:,.0f} tokens"
             defaults.choose_batch(resolver, self.model_config, self.devices, rows, reason)
 
@@ -173,7 +168,7 @@ class PretrainDefaults(CommandDefaults[PretrainOptions]):
         self.resolver.choose("batch", rows - rows % multiple, f"the data has only {rows} sequences")
 
     def choose_steps(self, layout: DeviceLayout, one_pass: float) -> float:
-        if self.given.data is not None:
+        if self.given.data:
             defaults.choose_steps(self.resolver, one_pass, self.given.steps, self.data)
         return self.given.steps
 

@@ -5,19 +5,16 @@ An ``auto_default`` value suits the built-in dataset, and ``defaults.py`` may re
 
 import dataclasses
 from collections.abc import Iterator
-from pathlib import Path
 from typing import Annotated, Any, ClassVar, Literal
 
 from jdml.models import TransformerConfig
 from jdml.models.pretrained.load import pretrained_config
 from jdml.models.transformer import presets
-from jdml.recipes.data.documents import HOLDOUT
 from jdml.recipes.job.options import JobOptions
 from jdml.recipes.methods import method_identity
-from jdml.recipes.options import Count, CountOrNone, Folder, NameOrPath
+from jdml.recipes.options import Count, CountOrNone, NameOrPath
 from jdml.recipes.parse.fields import AnyCase, spelled
 from jdml.recipes.parse.unset import auto_default
-from jdml.runtime.decoding import as_typed
 
 Preset = Literal[
     "gpt2-small",
@@ -46,24 +43,13 @@ class PretrainOptions(JobOptions):
         *("schedule.peak", "mesh.fsdp", "method", "dry_run"),
     )
 
-    data: Path | None = None
-    """Text file, folder of text, or token file (.bin, .npy); default: Python's standard library.
-    With a tokenizer also a table (.jsonl, .parquet) or a dataset on Hugging Face's hub."""
-    validation: Path | None = None
-    """Data of the same kind for validation, instead of --holdout."""
     seq_len: Count = auto_default(128)
     """Sequence length; by default 128, and for a known shape on accelerators up to 2,048."""
     tokenizer: NameOrPath | None = None
     """Folder or hub name of a model whose tokenizer to use; by default that of --published, or
     else each byte is a token."""
-    column: str | None = None
-    """Column of a table with the text; common names are found automatically."""
-    prepared: Folder | None = None
-    """Folder for the tokenized text, which runs can share; by default prepared/ in --out."""
     data_dtype: Annotated[str, AnyCase(r"u?int\d+")] | None = None
     """Integer type of the ids in a .bin file, such as uint16; >u2 if they are big-endian."""
-    data_encoding: str | None = None
-    """Encoding of text that is not UTF-8 and has no byte-order mark, such as cp1252."""
     vocab_size: Count | None = None
     """Number of token ids; a token file needs it, a tokenizer, --preset or --published."""
 
@@ -92,13 +78,8 @@ class PretrainOptions(JobOptions):
                 raise ValueError("--rank is the same as --codec-rank; give one of them.")
             object.__setattr__(self, "codec_rank", self.rank)
         super().__post_init__()
-        object.__setattr__(self, "prompt", as_typed(self.prompt, "--prompt"))
         if self.preset and self.published:
             raise ValueError("--preset and --published both give the shape; leave out one.")
-        if self.validation and self.holdout != HOLDOUT:
-            raise ValueError("--validation replaces --holdout; give one of them.")
-        if self.validation and self.validation == self.data and self.validation.is_file():
-            raise ValueError(f"{self.data} is both --data and --validation; give another file.")
         if self.compare and self.islands.store is not None:
             raise ValueError("--compare makes two runs, but an island only one; give --no-compare.")
         if self.compare and self.holdout == 0:
@@ -122,9 +103,6 @@ class PretrainOptions(JobOptions):
     @property
     def implies_codec(self) -> bool:
         return super().implies_codec or (self.compare and self.method == "sync")
-
-    def replaced(self) -> dict[str, str]:
-        return super().replaced() | ({"holdout": "validation"} if self.validation else {})
 
     def warnings(self) -> Iterator[str]:
         yield from super().warnings()

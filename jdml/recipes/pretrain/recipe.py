@@ -13,7 +13,7 @@ from jax.experimental import multihost_utils
 from jdml.compiler.fallback import call_with_fallback
 from jdml.models import Transformer, generate
 from jdml.models.pretrained.to_hf_config import write_config
-from jdml.recipes.data.token_stream import TokenStream, decode
+from jdml.recipes.data.token_stream import decode
 from jdml.recipes.export.byte_tokenizer import ByteTokenizer
 from jdml.recipes.job.job import Job
 from jdml.recipes.pipeline import Outcome, exporter, report, run_command, show_costs
@@ -43,7 +43,7 @@ def pretrain(options: PretrainOptions) -> None:
 def _run(job: Job[PretrainOptions], *baselines: Job[PretrainOptions]) -> None:
     is_exported = _can_export(job)
     outcomes = {x.name: _train(x, is_exported, with_sample=x is job) for x in (job, *baselines)}
-    name = job.data.whole.name if isinstance(job.data, TokenStream) else job.options.data
+    name = ", ".join(source.name for source in job.data.read)
     unit = "nats per byte" if isinstance(job.data.tokenizer, ByteTokenizer) else "nats per token"
     summary = _summary(job, outcomes, unit)
     report(job, outcomes, summary, title=f"Training on {name}", unit=unit, is_exported=is_exported)

@@ -12,7 +12,7 @@ import numpy as np
 
 from jdml.migrations.text import has_new_tokens
 from jdml.partition.samples import check_state
-from jdml.recipes.data.documents import HoldoutOptions, TokenizedDataset
+from jdml.recipes.data.documents import DataOptions, TokenizedDataset
 from jdml.text import shards
 from jdml.text.batches import BatchPlacement
 from jdml.text.packed import VERSION, fill_rows, warn_of_new_tokens
@@ -46,7 +46,7 @@ class PrivateDataset(TokenizedDataset):
             )
         return cls(*text)
 
-    def with_holdout(self, options: HoldoutOptions) -> TokenizedDataset:
+    def with_holdout(self, options: DataOptions) -> TokenizedDataset:
         """Holds out documents by checksum, so adding a document never changes another's split."""
         trained, held_out = list(self.trained), list(self.held_out)
         for place in self.unsplit:

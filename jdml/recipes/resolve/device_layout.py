@@ -46,7 +46,7 @@ def choose_device_layout[OptionsT: JobOptions](
             options.batch,
             seq_len,
             adapters=options.adapter_rank,
-            frozen_dtype=options.dtype_of_frozen,
+            frozen_dtype=options.frozen_dtype,
             devices=devices,
         )
 

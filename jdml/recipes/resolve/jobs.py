@@ -92,6 +92,9 @@ class CommandDefaults[OptionsT: JobOptions](abc.ABC):
         self.hold_out()
         for extension in extensions:
             extension.choose_for_data(resolver, self.data, self.model_config)
+        if isinstance(self.data, TokenizedDataset) and len(self.data.trained) > 1:
+            sizes = [float(len(part)) for part in self.data.trained]
+            resolver.choose("mix", sizes, "samples every document equally often")
         self.choose_batch()
         defaults.choose_usual_batch(resolver, self.model_config, devices)
         layout = choose_device_layout(
@@ -105,7 +108,7 @@ class CommandDefaults[OptionsT: JobOptions](abc.ABC):
             self.data = packed
         data = self.data
         batch = layout.batch
-        mix = resolver.options.source_weights
+        mix = resolver.options.mix
         epochs_per_step = passes_per_step(data, batch, mix)  # for each data source
         min_steps = self.choose_steps(layout, one_pass=round(1 / min(epochs_per_step), 6))
         epochs = self.given.epochs
@@ -155,7 +158,7 @@ class CommandDefaults[OptionsT: JobOptions](abc.ABC):
         """
         position = (self.begun and newest_record(self.folder)["data"]) or {}
         packs_tightly = "grain" not in position or "packing" in position
-        may_change = self.has_own_data() and packs_tightly and not self.hides_data
+        may_change = bool(self.given.data) and packs_tightly and not self.hides_data
         if may_change and isinstance(self.data, TokenizedDataset):
             return self.data.packed_tightly()
         return self.data
@@ -186,10 +189,6 @@ class CommandDefaults[OptionsT: JobOptions](abc.ABC):
     def choose_devices(self) -> Sequence[Any]:
         """Returns the subset of the devices that the run uses."""
         return self.devices
-
-    @abc.abstractmethod
-    def has_own_data(self) -> bool:
-        """Whether ``--data`` replaces the built-in data."""
 
     @abc.abstractmethod
     def locate(self) -> tuple[str, Path, Path]:

@@ -30,7 +30,7 @@ KEPT = (
 )
 """Options restored on resume: they affect the result, and have data- or device-based defaults."""
 
-RULES = 5
+RULES = 6
 """The ``rules`` of a new run; see :class:`RunMetadata`."""
 
 METADATA_KEY = "begun"

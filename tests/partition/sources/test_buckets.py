@@ -15,7 +15,6 @@ from jdml.partition.sources import LibsvmStream, NpyRows, NpyStream, libsvm, rea
 from jdml.partition.sources.npy import map_npy
 from jdml.partition.tokens import read_tokens
 from jdml.text import Batches, prepare_documents, read_corpus, read_documents
-from jdml.text.corpus import read_text
 from tests.support.pretrained_folder import byte_tokenizer
 
 ROOT = "s3://bucket/data"
@@ -116,13 +115,13 @@ def test_mapped_arrays_outlive_their_copy(folder):
 def test_brackets_in_a_name_are_no_wildcard(folder, name):
     Bucket().pipe_file(f"{ROOT}/a[1]/b[2].txt", b"meant\n")
     Bucket().pipe_file(f"{ROOT}/a1/b2.txt", b"matched\n")
-    assert bytes(read_text(f"{ROOT}/{name}")) == b"meant\n"
+    assert bytes(read_corpus(f"{ROOT}/{name}").tokens) == b"meant\n"
     with pytest.raises(FileNotFoundError):
-        read_text(f"{ROOT}/a[1-2]")
+        read_corpus(f"{ROOT}/a[1-2]")
 
 
 def test_text_and_documents(folder):
-    assert bytes(read_text(f"{ROOT}/texts")) == "Käse\n".encode()
+    assert bytes(read_corpus(f"{ROOT}/texts").tokens) == "Käse\n".encode()
     found = list(read_documents(f"{ROOT}/rows.jsonl"))
     assert [d.content for d in found] == ["one", "two"]
     assert found[1].where == f"{ROOT}/rows.jsonl, line 2"
