@@ -5,7 +5,8 @@ compare the rule use this module to turn it into jaxprs.
 """
 
 import functools
-from typing import NamedTuple
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple
 
 import jax
 from jax.extend.core import Jaxpr, JaxprEqn
@@ -42,3 +43,36 @@ def trace_both_passes(call: JaxprEqn) -> TracedDerivative:
     forward, (results, pullback) = trace(*(x.aval for x in call.invars))
     backward = jax.make_jaxpr(lambda f, ys: f(ys))(pullback, list(filter(is_float, results)))
     return TracedDerivative(forward, backward, len(forward.out_avals) - len(results))
+
+
+def make_custom_vjp(
+    call: JaxprEqn,
+    function: Callable[..., Sequence[Any]],
+    forward: Callable[..., Sequence[Any]],
+    backward: Callable[..., Sequence[Any]],
+) -> Callable[..., list[Any]]:
+    """Returns ``function(context, *operands)``, which replaces ``call``, with these two passes.
+
+    The passes are as in :class:`TracedDerivative`, but first take ``context``, which gets no
+    gradient. A rule may run after its caller's trace has ended, so it cannot close over arrays.
+    """
+
+    def save_residuals(context: Any, *operands: Any) -> tuple[list[Any], Any]:
+        outputs = list(forward(context, *operands))
+        return outputs[: len(call.outvars)], (context, outputs[len(call.outvars) :])
+
+    def pull_back(saved: Any, cotangents: list[Any]) -> tuple[Any, ...]:
+        context, residuals = saved
+        gradients = backward(context, *residuals, *filter(is_float, cotangents))
+        by_position = dict(zip(find_float_operands(call), gradients, strict=True))
+        return None, *map(by_position.get, range(len(call.invars)))
+
+    replacement = jax.custom_vjp(lambda *arguments: list(function(*arguments)))
+    replacement.defvjp(save_residuals, pull_back)
+    return replacement
+
+
+def find_float_operands(call: JaxprEqn) -> list[int]:
+    """Returns the positions of the operands that get a gradient; closed-over constants get none."""
+    positions = range(call.params["num_consts"], len(call.invars))
+    return [position for position in positions if is_float(call.invars[position].aval)]

@@ -12,13 +12,7 @@ import jax
 from jax.extend.core import Jaxpr, JaxprEqn
 
 from jdml.tracing.dataflow import filter_variables
-from jdml.tracing.interpret import (
-    bind_while,
-    bind_with_bodies,
-    evaluate,
-    is_plain_call,
-    use_source_info,
-)
+from jdml.tracing.interpret import bind_nested, evaluate, is_plain_call, use_source_info
 from jdml.tracing.primitives import (
     GRADIENT_CALL,
     OpKind,
@@ -60,15 +54,10 @@ def _evaluate(jaxpr: Jaxpr, *arguments: Any) -> list[Any]:
 def _trace_again(equation: JaxprEqn, operands: list[Any]) -> list[Any] | None:
     if not _hides_unchanged(equation) and not any(map(_hides_unchanged, walk_bodies(equation))):
         return None
-    bodies = get_bodies(equation)
-    functions = [functools.partial(_evaluate, body.jaxpr) for body in bodies]
-    kind = get_op_kind(equation)
-    with use_source_info(equation):
-        if is_plain_call(equation) or is_checkpoint(equation):
-            return functions[0](*operands)
-        if kind is OpKind.WHILE:
-            by_name = dict(zip((body.name for body in bodies), functions, strict=True))
-            return bind_while(equation, by_name["cond_jaxpr"], by_name["body_jaxpr"], operands)
-        if kind in (OpKind.SCAN, OpKind.COND) and not equation.params.get("branches_platforms"):
-            return bind_with_bodies(equation, functions, operands)
+    if is_checkpoint(equation):
+        with use_source_info(equation):
+            return _evaluate(get_bodies(equation)[0].jaxpr, *operands)
+    is_loop_or_branch = get_op_kind(equation) in (OpKind.WHILE, OpKind.SCAN, OpKind.COND)
+    if is_plain_call(equation) or is_loop_or_branch:
+        return bind_nested(equation, _evaluate, operands)
     return None

@@ -12,6 +12,7 @@ All other equations are bound unchanged, and keep their source lines and named s
 """
 
 import contextlib
+import functools
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
@@ -21,6 +22,7 @@ from jax.extend.core import Jaxpr, JaxprEqn, Literal
 
 from jdml._internals.staging import is_staging, make_copier, stage_or_bind
 from jdml.tracing.primitives import (
+    CONTROL_FLOW,
     CUSTOM_DERIVATIVES,
     PRIMITIVE_KINDS,
     OpKind,
@@ -29,7 +31,7 @@ from jdml.tracing.primitives import (
     get_primitive_name,
     is_checkpoint,
 )
-from jdml.tracing.walk import Atom, get_scan_counts, is_float, substitute_variables
+from jdml.tracing.walk import Atom, get_bodies, get_scan_counts, is_float, substitute_variables
 
 Environment = dict[Any, Any]
 """A mapping from jaxpr variables to their values."""
@@ -149,6 +151,36 @@ def bind_while(
     if equation.params["cond_jaxpr"].out_avals[0].shape:
         return jax.lax.while_loop(lambda x: test(x).any(), iterate_unfinished, operands[end:])
     return jax.lax.while_loop(test, iterate, operands[end:])
+
+
+def bind_nested(
+    equation: JaxprEqn, evaluate_body: Callable[..., list[Any]], operands: list[Any]
+) -> list[Any] | None:
+    """Evaluates control flow, with ``evaluate_body(jaxpr, *arguments)`` for each of its bodies.
+
+    Calls other than checkpoints are inlined. Returns None for an equation that cannot be rebuilt.
+    """
+    kind, params = get_op_kind(equation), equation.params
+    bodies = get_bodies(equation)
+    functions = [functools.partial(evaluate_body, body.jaxpr) for body in bodies]
+    with use_source_info(equation):
+        if kind is OpKind.CALL and not is_checkpoint(equation):
+            return functions[0](*operands)
+        if kind is OpKind.WHILE:
+            by_name = dict(zip((body.name for body in bodies), functions, strict=True))
+            return bind_while(equation, by_name["cond_jaxpr"], by_name["body_jaxpr"], operands)
+        if kind is OpKind.SHARD_MAP:
+            return jax.shard_map(
+                functions[0],
+                mesh=params["mesh"],
+                in_specs=tuple(params["in_specs"]),
+                out_specs=list(params["out_specs"]),
+                axis_names=params["newly_manual_axes"],
+                check_vma=params["check_vma"],
+            )(*operands)
+        if kind in CONTROL_FLOW and not params.get("branches_platforms"):
+            return bind_with_bodies(equation, functions, operands)
+    return None
 
 
 def bind_with_vjp(equation: JaxprEqn, *operands: Any) -> tuple[list[Any], Callable[..., Any]]:

@@ -16,6 +16,7 @@ from jdml._typing import PyTree
 from jdml.compiler.gradient_passes.accumulation.search import LossRewrite
 from jdml.compiler.gradient_passes.fp8_scales import get_fp8_scales, with_fp8_scales
 from jdml.compiler.gradient_passes.frozen import filter_trainable, merge_trainable
+from jdml.compiler.gradient_passes.unscaled_rules import call_with_unscaled_rules
 from jdml.sharding.batches.counts import (
     divide_by_count,
     multiply_by_weight,
@@ -77,17 +78,23 @@ class DifferentiatedLoss:
     ) -> GradientResult:
         # The new scales of fp8 layers are returned as the "gradients" of the old scales.
         variables = filter_trainable(weights.params), get_fp8_scales(weights.model_state)
-        scaled_loss = self._scaled_loss if self.rewrite is None else self._rewritten_loss
+        scaled_loss = self._call_loss if self.rewrite is None else self._rewritten_loss
         (_, (loss, metrics, new_state)), (gradients, fp8_scales) = jax.value_and_grad(
             scaled_loss, has_aux=True
         )(variables, weights, batch, key, scale)
         return gradients, loss, metrics, with_fp8_scales(new_state, fp8_scales)
 
     def _rewritten_loss(self, variables: PyTree, weights: LossWeights, *others: Any) -> Any:
-        """Calls the rewritten :meth:`_scaled_loss`. A rewrite takes all weights as one argument."""
+        """Calls the rewritten :meth:`_call_loss`. A rewrite takes all weights as one argument."""
         assert self.rewrite is not None
-        rewritten = self.rewrite(lambda arrays, *rest: self._scaled_loss(*arrays, *rest))
+        rewritten = self.rewrite(lambda arrays, *rest: self._call_loss(*arrays, *rest))
         return rewritten((variables, weights), *others)
+
+    def _call_loss(self, *arguments: Any) -> Any:
+        """Calls :meth:`_scaled_loss`, and hides any scale from its custom derivatives."""
+        if (scale := arguments[-1]) is None:
+            return self._scaled_loss(*arguments)
+        return call_with_unscaled_rules(scale, self._scaled_loss, *arguments)
 
     def _scaled_loss(
         self,

@@ -39,10 +39,10 @@ from jdml.sharding.trees.divisibility import fit_spec
 from jdml.sharding.user_mesh.methods import planner_call_p
 from jdml.sharding.user_mesh.roles import UserMesh, rename_spec
 from jdml.sharding.user_mesh.shard_maps import PIECES, map_over_shards
-from jdml.tracing.custom_derivatives import TracedDerivative, trace_both_passes
+from jdml.tracing.custom_derivatives import TracedDerivative, make_custom_vjp, trace_both_passes
 from jdml.tracing.interpret import bind, interpret, use_source_info
 from jdml.tracing.primitives import get_named_axes, get_primitive_name
-from jdml.tracing.walk import describe_location, is_float, walk_equations
+from jdml.tracing.walk import describe_location, walk_equations
 
 _AXIS_PARAMS = ("axes", "axis_name", "positions_axis")
 _PLACEMENT_PARAMS = ("in_shardings", "out_shardings", "devices", "srcs")
@@ -131,7 +131,7 @@ class Replay:
             case "psum_invariant" if self.taken_axes:
                 return [_sum_over_axes(operands[0], self._rename(params["axes"]))]
             case "custom_vjp_call":
-                return self._make_custom_vjp(equation)(*operands)
+                return self._make_custom_vjp(equation)(None, *operands)
             case planner_call_p.name:
                 return params["call"](*operands)
         return None
@@ -318,25 +318,12 @@ class Replay:
         def evaluate(jaxpr: Jaxpr, *operands: Any) -> list[jax.Array]:
             return list(map(jnp.asarray, self.evaluate(jaxpr, *operands)))
 
-        def forward(*operands: Any) -> tuple[list[Any], list[Any]]:
-            outputs = evaluate(get_rule().forward, *operands)
-            return outputs[: len(equation.outvars)], outputs[len(equation.outvars) :]
-
-        def backward(residuals: list[Any], cotangents: list[Any]) -> tuple[Any, ...]:
-            floats = filter(is_float, cotangents)
-            gradients = iter(evaluate(get_rule().backward, *residuals, *floats))
-            results = []
-            for position, operand in enumerate(equation.invars):
-                is_constant = position < equation.params["num_consts"] or not is_float(operand.aval)
-                results.append(None if is_constant else next(gradients))
-            return tuple(results)
-
-        @jax.custom_vjp
-        def call(*operands: Any) -> list[Any]:
-            return evaluate(equation.params["call_jaxpr"], *operands)
-
-        call.defvjp(forward, backward)
-        return call
+        return make_custom_vjp(
+            equation,
+            lambda _, *operands: evaluate(equation.params["call_jaxpr"], *operands),
+            lambda _, *operands: evaluate(get_rule().forward, *operands),
+            lambda _, *arguments: evaluate(get_rule().backward, *arguments),
+        )
 
 
 def add_user_names(bound_axes: dict[str, int], names: Mapping[str, str]) -> dict[str, int]:

@@ -13,10 +13,9 @@ The *form* of an array says what a chunk holds of it: a slice, a partial reducti
 array (None). Arrays that the two passes share have one *slot* in a common list of forms.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
-import jax
 from jax.extend.core import JaxprEqn
 
 from jdml._internals.equations import with_results
@@ -36,9 +35,13 @@ from jdml.compiler.analysis.batch_splitting.forms import (
     PartialReduction,
     SplitDim,
 )
-from jdml.tracing.custom_derivatives import trace_custom_derivative
+from jdml.tracing.custom_derivatives import (
+    find_float_operands,
+    make_custom_vjp,
+    trace_custom_derivative,
+)
 from jdml.tracing.primitives import CUSTOM_DERIVATIVES, get_primitive_name
-from jdml.tracing.walk import Atom, is_float
+from jdml.tracing.walk import is_float
 
 
 def split_with_derivatives(
@@ -64,10 +67,8 @@ def split_with_derivatives(
     # endless recursion when a rule calls its own function.
     outer = SplitAnalysis((), {}, outer.num_chunks, outer.index_evaluator, split_control_flow)
     primal = split_control_flow(outer, equation, hints)
-    float_operands = [
-        i for i in _find_float_positions(equation.invars) if i >= equation.params["num_consts"]
-    ]
-    float_results = _find_float_positions(equation.outvars)
+    float_operands = find_float_operands(equation)
+    float_results = [i for i, x in enumerate(equation.outvars) if is_float(x.aval)]
     if (derivative := trace_custom_derivative(equation)) is None:
         raise CannotSplitError
 
@@ -114,33 +115,17 @@ def split_with_derivatives(
         bodies[1] = bodies[1]._replace(jaxpr=truncated.with_consts(derivative.backward.consts))
         forward, backward = solve_slot_forms(outer, bodies, forms, slot_operands, fixed_slots)
 
-    # Combine the split passes into a new rule. ``number`` is the chunk's index.
-    @jax.custom_vjp
-    def call(number: Any, *xs: Any) -> list[Any]:
-        return list(primal.run(BatchChunk(number, outer.num_chunks), list(xs)))
+    def on_chunk(function: Callable[..., Any]) -> Callable[..., Any]:
+        return lambda number, *xs: function(BatchChunk(number, outer.num_chunks), *xs)
 
-    def call_fwd(number: Any, *xs: Any) -> tuple[list[Any], Any]:
-        ys = forward(BatchChunk(number, outer.num_chunks), *xs)
-        return ys[: len(result_slots)], (number, ys[len(result_slots) :])
-
-    def call_bwd(saved: Any, ys: list[Any]) -> tuple[Any, ...]:
-        xs = backward(
-            BatchChunk(saved[0], outer.num_chunks), *saved[1], *(ys[i] for i in float_results)
-        )
-        gradient_by_operand = dict(zip(float_operands, xs, strict=True))
-        # The operands have the first slots, so their slots equal their positions.
-        return None, *map(gradient_by_operand.get, operand_slots)
+    split_primal = on_chunk(lambda chunk, *xs: primal.run(chunk, list(xs)))
+    call = make_custom_vjp(equation, split_primal, on_chunk(forward), on_chunk(backward))
 
     def run(chunk: BatchChunk, xs: list[Any]) -> list[Any]:
         arguments = (deferred[i](x, xs) if i in deferred else x for i, x in enumerate(xs))
         return call(chunk.number, *arguments)
 
-    call.defvjp(call_fwd, call_bwd)
     return primal._replace(run=run)
-
-
-def _find_float_positions(atoms: Sequence[Atom]) -> list[int]:
-    return [i for i, x in enumerate(atoms) if is_float(x.aval)]
 
 
 def _get_cotangent_form(form: ChunkForm) -> ChunkForm:

@@ -63,7 +63,7 @@ def find_nonlinear_rules(equation: JaxprEqn, operands: Sequence[Labels]) -> list
         # A call can be visited with different labels: several callers may share one body, and the
         # first iteration of a loop may not depend on the batch yet.
         with_weight = [labels for labels in visits if _takes_weight(call, labels)]
-        if with_weight and not _is_linear(call):
+        if with_weight and not is_linear_rule(call):
             takes_batch = all(
                 NO_LABELS.union(*labels).issuperset(FROM_BATCH) for labels in with_weight
             )
@@ -98,7 +98,7 @@ class _Linearity(enum.Enum):
     OTHER = enum.auto()
 
 
-def _is_linear(call: JaxprEqn) -> bool:
+def is_linear_rule(call: JaxprEqn) -> bool:
     """Checks whether the backward pass of a custom derivative is linear in the cotangents."""
     if (derivative := trace_custom_derivative(call)) is None:
         return False
