@@ -102,10 +102,10 @@ def consensus_admm(
     loss over the worker's samples. Because the objective has the sum of the ``f_k`` and not their
     mean, ``g`` has K times less influence than in a problem with the mean.
 
-    The result is the consensus model ``z``, which the last round has computed. A ``Trainer``
-    evaluates and exports it. The workers' own parameters differ from it; the metric
-    ``admm_primal`` measures by how much. If a later part of the chain projects or freezes a weight,
-    the trained model has the workers' mean of that weight instead, which obeys it.
+    The result is the consensus model ``z``; within a round, the one that an exact exchange would
+    give. A ``Trainer`` evaluates and exports it. The workers' own parameters differ from it; the
+    metric ``admm_primal`` measures by how much. If a later part of the chain projects or freezes a
+    weight, the trained model has the workers' mean of that weight instead, which obeys it.
 
     Args:
       inner: Optax optimizer for the local problem.
@@ -229,6 +229,32 @@ def consensus_admm(
         note_new_params(wire, moves, x)
         return moves, new
 
+    def find_distance(state: ConsensusADMMState, x: PyTree) -> tuple[PyTree, PyTree]:
+        """Returns v, and ``v + u - z``, which the workers average."""
+        relaxed = x
+        if over_relaxation != 1:
+            relaxed = jax.tree.map(functools.partial(_relax, over_relaxation), x, state.z)
+        # The distance to z decreases during training, and so does a codec's error on it. The order
+        # of the terms differs from that of the new dual; otherwise XLA would keep this sum in
+        # memory to use it again there.
+        return relaxed, jax.tree.map(
+            lambda v, u, z: (v.astype(u.dtype) - z) + u, relaxed, state.dual, state.z
+        )
+
+    def move_consensus(z: PyTree, mean: PyTree, penalty: jax.Array, num_workers: int) -> PyTree:
+        z = optax.apply_updates(z, mean)
+        if prox is None:
+            return z
+        # Until rho has been measured it is 0, and only a constraint has an effect.
+        return prox(z, jnp.where(penalty > 0, 1 / (num_workers * penalty), 0))
+
+    def finish(state: ConsensusADMMState, x: PyTree) -> PyTree:
+        old = jax.tree.map(lambda copies: copies[0], state.z)
+        mean = jax.tree.map(lambda copies: copies.mean(0), find_distance(state, x)[1])
+        new = move_consensus(old, mean, state.rho[0], len(state.rho))
+        # A weight that no worker has moved may be frozen, and then prox must not change it.
+        return jax.tree.map(lambda x, old, new: jnp.where((x == old).all(), old, new), x, old, new)
+
     def update_consensus(
         state: ConsensusADMMState, local: _LocalStep, frozen: PyTree, wire: Wire
     ) -> ConsensusADMMState:
@@ -241,22 +267,11 @@ def consensus_admm(
             rate_sums = sum_terms(rate_terms, 3, local.moves, local.gradients)
             # This barrier frees the gradients and the updates before the exchange needs memory.
             x, rate_sums = jax.lax.optimization_barrier((local.x, rate_sums))
-        relaxed = x
-        if over_relaxation != 1:
-            relaxed = jax.tree.map(functools.partial(_relax, over_relaxation), x, state.z)
-        # The distance to z decreases during training, and so does a codec's error on it. The order
-        # of the terms differs from that of the dual below; otherwise XLA would keep this sum in
-        # memory to use it again there.
-        distance = jax.tree.map(
-            lambda v, u, z: (v.astype(u.dtype) - z) + u, relaxed, state.dual, state.z
-        )
+        relaxed, distance = find_distance(state, x)
         mean, residual = exchange_mean(
             distance, state.residual, axis, codec, topology, wire, is_round=every != 1
         )
-        z = jax.tree.map(lambda z, d: (z + d).astype(z.dtype), state.z, mean)
-        if prox is not None:
-            # Until rho has been measured it is 0, and only a constraint has an effect.
-            z = prox(z, jnp.where(state.rho > 0, 1 / (num_workers * state.rho), 0))
+        z = move_consensus(state.z, mean, state.rho, num_workers)
         # Neither prox nor a codec's error may change what the inner optimizer freezes.
         z = jax.tree.map(lambda keep, old, new: old if keep else new, frozen, state.z, z)
         dual = jax.tree.map(lambda u, v, z: u + v - z, state.dual, relaxed, z)
@@ -333,6 +348,7 @@ def consensus_admm(
         is_optimizer=True,
         period=every,
         result="z",
+        finish=finish,
         settings=settings,
         convert=convert,
         notes=(NOTE_ON_DEFAULTS,) if rho is None else (),

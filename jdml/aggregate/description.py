@@ -77,6 +77,9 @@ class MethodDescription:
       result: The state field that holds the trained model, with the pytree structure of the
         parameters. By default the trained model is the mean of the workers' models. That also
         holds for parameters that a later part of the chain projects or freezes.
+      finish: ``(state, params) -> result``. Returns what one more exchange would make of
+        ``result``, which is the trained model between two exchanges. Every array of its arguments
+        has a leading dim of workers. It needs a ``period``, and a state field ``steps``.
       settings: The method's arguments, saved in checkpoints. Objects that JSON cannot represent are
         recorded by their ``repr`` or name.
       convert: ``(state, resume) -> state``. Adapts the restored state to a new number of workers or
@@ -99,6 +102,7 @@ class MethodDescription:
     period: int | None = 1
     first_exchange: int | None = None
     result: str | None = None
+    finish: Callable[[Any, PyTree], PyTree] | None = None
     settings: Mapping[str, Any] = dataclasses.field(default_factory=dict)
     convert: Callable[[Any, Resume], Any] | None = None
     sliced: tuple[str, ...] = ()
@@ -111,6 +115,8 @@ class MethodDescription:
         for name in ("period", "first_exchange"):
             if (steps := getattr(self, name)) is not None:
                 check_int("MethodDescription", name, steps, hint="it is a number of steps, or None")
+        if self.finish and not (self.result and self.period):
+            raise ValueError("MethodDescription: finish= needs a result= and a period=.")
         for name in ("notes", "sliced"):
             if isinstance(text := getattr(self, name), str):  # it would be read letter by letter
                 object.__setattr__(self, name, (text,))

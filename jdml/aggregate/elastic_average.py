@@ -58,9 +58,9 @@ def elastic_average(
     In EAMSGD the parameters of a worker are its look-ahead point ``x_k + delta v_k``, at which
     gradients are computed, while the elastic force acts on ``x_k``.
 
-    The trained model, as ``Trainer.model`` or ``step.consensus`` gives it, is the center after the
-    last exchange. The workers' own models explore its surroundings. If a later part of the chain
-    projects or freezes a weight, the trained model has the workers' mean of that weight instead.
+    The trained model, as ``Trainer.model`` or ``step.consensus`` gives it, is the center; between
+    two exchanges, the one that a further exchange would give. If a later part of the chain projects
+    or freezes a weight, the trained model has the workers' mean of that weight instead.
 
     Args:
       axis: The worker axis. ``update`` runs inside a ``shard_map`` in which it is manual.
@@ -95,6 +95,19 @@ def elastic_average(
             velocity=jax.tree.map(jnp.zeros_like, params) if momentum else (),
         )
 
+    def find_offsets(state: ElasticAverageState, params: PyTree) -> PyTree:
+        if momentum:  # ``params`` is the look-ahead point x + delta v, so recover x.
+            params = jax.tree.map(lambda y, v: y - momentum * v, params, state.velocity)
+        return jax.tree.map(lambda x, c: widen(x) - widen(c), params, state.center)
+
+    def move_center(center: PyTree, mean: PyTree, num_workers: int) -> PyTree:
+        return optax.apply_updates(center, optax.tree.scale(alpha * num_workers, mean))
+
+    def finish(state: ElasticAverageState, params: PyTree) -> PyTree:
+        center = jax.tree.map(lambda copies: copies[0], state.center)
+        mean = jax.tree.map(lambda copies: copies.mean(0), find_offsets(state, params))
+        return move_center(center, mean, len(state.steps))
+
     def update(
         updates: PyTree, state: ElasticAverageState, params: PyTree, wire: Wire, **_: Any
     ) -> tuple[PyTree, ElasticAverageState]:
@@ -106,10 +119,8 @@ def elastic_average(
                 f"{num_workers} = {0.9 / num_workers:.3g}."
             )
 
-        position, velocity = params, state.velocity
+        velocity = state.velocity
         if momentum:
-            # ``params`` is the look-ahead point x + delta v, so recover x.
-            position = jax.tree.map(lambda y, v: y - momentum * v, params, velocity)
             velocity = jax.tree.map(
                 lambda v, u: (momentum * v + u).astype(v.dtype), velocity, updates
             )
@@ -117,14 +128,12 @@ def elastic_average(
         new_params = optax.apply_updates(params, updates)
 
         def exchange() -> tuple[PyTree, PyTree, PyTree, PyTree]:
-            offsets = jax.tree.map(lambda x, c: widen(x) - widen(c), position, state.center)
+            offsets = find_offsets(state, params)
             mean, residual = exchange_mean(offsets, state.residual, axis, codec, topology, wire)
             new_updates = jax.tree.map(
                 lambda u, d: (u - alpha * d).astype(u.dtype), updates, offsets
             )
-            center = jax.tree.map(
-                lambda c, d: (c + alpha * num_workers * d).astype(c.dtype), state.center, mean
-            )
+            center = move_center(state.center, mean, num_workers)
             pulled = jax.tree.map(lambda y, d: (y - alpha * d).astype(y.dtype), new_params, offsets)
             return new_updates, pulled, center, residual
 
@@ -160,6 +169,7 @@ def elastic_average(
         period=every,
         first_exchange=1,
         result="center",
+        finish=finish,
         settings=settings,
         convert=convert,
     )

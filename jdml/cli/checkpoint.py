@@ -121,7 +121,7 @@ class Diff:
             *(
                 f"leaf {path!r}: different values"
                 for path in record.digest_differences(a, b)
-                if b["leaves"].get(path) == a["leaves"][path]
+                if b["leaves"].get(path) == a["leaves"].get(path)
             ),
         ]
         print("\n".join(lines) or "the same, bit for bit")

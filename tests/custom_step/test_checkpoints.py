@@ -192,10 +192,11 @@ def test_a_run_gains_and_loses_its_workers(saver):
 
 
 def test_a_model_without_workers_gets_the_result_of_the_method(saver):
-    _, optimizer = save_after_three_steps(saver, make_admm(), {"data": 2}, programs.with_nnx)
+    trained, optimizer = save_after_three_steps(saver, make_admm(), {"data": 2}, programs.with_nnx)
     model, line = restore(saver, (nnx.eval_shape(programs.NnxModel),))
     assert "result" in line
-    assert_weights(model, [z[0] for z in matrices(optimizer.opt_state.z)], 0)
+    pairs = zip(matrices(trained), matrices(optimizer.opt_state.dual), strict=True)
+    assert_weights(model, [(x + dual).mean(0) for x, dual in pairs], 1e-6)  # one more exchange
 
 
 def test_tied_weights_and_an_automatic_rho_on_an_explicit_mesh(saver):

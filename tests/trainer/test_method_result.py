@@ -12,7 +12,7 @@ import jdml
 from jdml.aggregate import consensus_admm, elastic_average, prox_l1, push_sum
 from jdml.recipes.export.run_folder import find_run
 from jdml.sharding import Rules, init, make_mesh
-from jdml.train import make_step
+from jdml.train import Checkpointer, make_step
 from jdml.train.saving.reading import newest_record
 from jdml.train.step.method_results import find_saved_result_paths
 from tests.aggregate.methods import one_way
@@ -31,8 +31,8 @@ def loss_fn(model, batch):
     return loss, {"zeros": (model.kernel[...] == 0).sum() * 1.0}
 
 
-def lasso():
-    return consensus_admm(optax.sgd(0.1), "data", 1.0, PERIOD, prox_l1(0.4))
+def lasso(every=PERIOD):
+    return consensus_admm(optax.sgd(0.1), "data", 1.0, every, prox_l1(0.4))
 
 
 def trainer_with(optimizer, **options):
@@ -74,14 +74,70 @@ def test_a_lasso_has_its_zeros_in_the_model_the_evaluations_the_best_model_and_o
     ],
     ids=str,
 )
-def test_within_a_round_the_model_is_that_of_the_last_round_and_outlives_the_steps(options):
-    trainer = trainer_with(lasso(), **options)
-    for _ in range(PERIOD):
+def test_within_a_round_the_model_is_that_of_a_shorter_round_and_outlives_the_steps(options):
+    trainers = [trainer_with(lasso(every), **options) for every in (PERIOD, 3)]
+    for trainer in trainers:
+        for _ in range(3):
+            trainer.step(BATCH)
+    within_round, after_round = (trainer.model for trainer in trainers)
+    for trainer in trainers:
         trainer.step(BATCH)
-    after_round = trainer.model
-    trainer.step(BATCH)
-    np.testing.assert_array_equal(kernel(trainer.model), kernel(after_round))
-    assert (kernel(after_round) == 0).any()
+    assert_same_sparse_kernel(within_round, after_round)
+
+
+def assert_same_sparse_kernel(model, expected):
+    assert 0 < np.count_nonzero(kernel(expected)) < 20
+    # The workers are summed in another order. The zeros must be exact.
+    np.testing.assert_allclose(kernel(model), kernel(expected), rtol=1e-4)
+
+
+@pytest.mark.slow
+def test_every_reader_gets_the_steps_after_the_last_round_and_a_longer_run_is_unchanged(tmp_path):
+    def own_prox(tree, step):  # A checkpoint cannot describe it.
+        return prox_l1(0.4)(tree, step)
+
+    def fit(folder, num_steps, every=4):
+        admm = consensus_admm(optax.sgd(0.1), "data", 1.0, every, own_prox, over_relaxation=1.2)
+        trainer = trainer_with(admm)
+        return trainer, trainer.fit([BATCH], tmp_path / folder, num_steps, plot=False)
+
+    fit("shorter", 4)
+    expected = fit("shorter", 7, every=7)[0].model  # Its second round has three steps.
+    trainer, result = fit("run", 7)
+    assert_same_sparse_kernel(trainer.model, expected)
+    np.testing.assert_allclose(trainer.evaluate(BATCH)["loss"], loss_fn(expected, BATCH)[0], 1e-5)
+    mesh = make_mesh({"data": 4}, devices=jax.devices()[:4])
+    by_command = find_run(tmp_path / "run").newest.restore_into(init(create, mesh, Rules()))
+    rerun, _ = fit("run", 7)
+    for model in (*read_everywhere(rerun, tmp_path / "run"), by_command, result.params):
+        np.testing.assert_array_equal(kernel(model), kernel(trainer.model))
+
+    resumed, uninterrupted = (fit(folder, 12)[0].model for folder in ("run", "uninterrupted"))
+    np.testing.assert_array_equal(kernel(resumed), kernel(uninterrupted))
+
+
+@pytest.mark.slow
+def test_a_custom_step_gives_the_center_of_the_next_exchange(tmp_path):
+    def create_state():
+        model = create()
+        elastic = elastic_average("data", 2, 0.1, momentum=0.5)
+        return model, nnx.Optimizer(model, optax.chain(optax.sgd(0.1), elastic), wrt=nnx.Param)
+
+    @jdml.jit(mesh={"data": 4}, workers="data", console=Console(quiet=True))
+    def step(model, optimizer, batch):
+        optimizer.update(model, jdml.grad(lambda model: loss_fn(model, batch)[0])(model))
+
+    state = step.init(create_state, BATCH)
+    for _ in range(4):
+        step(*state, BATCH)
+    with Checkpointer(tmp_path) as saver:
+        saver.save(4, state)
+        restored = step.restore(saver, create_state, BATCH).state
+    models = step.consensus(state)[0], jdml.load(create, tmp_path, rename={"^0/": ""})
+    step(*restored, BATCH)  # This exchange uses the weights after four steps.
+    center = restored[1].opt_state[1].center["kernel"][0]
+    for model in models:  # The workers are summed in another order.
+        np.testing.assert_allclose(kernel(model), center, atol=1e-6)
 
 
 def test_the_result_of_elastic_averaging_is_its_center_for_the_parameters_that_it_has():
@@ -150,7 +206,7 @@ def test_frozen_weights_keep_their_bits(place, tmp_path):
     options = {"mesh": {"data": 7}, "devices": jax.devices()[:7], "console": Console(quiet=True)}
     batch, first = jax.tree.map(lambda x: x[:56], BATCH), create()
     trainer = jdml.Trainer(create, loss_fn, FREEZING[place](), batch, **options)
-    trainer.fit([batch], tmp_path, 4 * PERIOD, plot=False)
+    trainer.fit([batch], tmp_path, 4 * PERIOD + 2, plot=False)
     for model in read_everywhere(trainer, tmp_path):
         np.testing.assert_array_equal(kernel(model), kernel(first))
         assert model.bias[0] != first.bias[0]

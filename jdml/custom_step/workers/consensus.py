@@ -33,6 +33,7 @@ from jdml.step.state.offload import fetch_from_host
 from jdml.train.saving.worker_layouts import is_below
 from jdml.train.saving.worker_states import WorkerMethod
 from jdml.train.step.consensus import average_copies, rounded_mean
+from jdml.train.step.last_round import finish_rounds
 
 
 @dataclasses.dataclass
@@ -66,6 +67,7 @@ class WorkerConsensus:
 
     def __init__(self, planned: PlannedState) -> None:
         state, index_by_path = planned.describe_workers()
+        self._state, self._index_by_path = state, index_by_path
         self._shapes = [leaf.shape for leaf in planned.abstract_leaves]
         self._shardings = [leaf.sharding for leaf in planned.abstract_leaves]
         self._arrays = list(map(get_state_array, planned.traced.types))
@@ -148,6 +150,9 @@ class WorkerConsensus:
     ) -> tuple[list[jax.Array], dict[int, _IntegerSummary]]:
         """Returns the combined arrays in their own dtypes, and summaries of the user's integers."""
         arrays = fetch_from_host(arrays, self._shardings)
+        by_path = {path: arrays[index] for path, index in self._index_by_path.items()}
+        for path, finished in finish_rounds(self._state, by_path).items():
+            arrays[self._index_by_path[path]] = finished
         combined = [rule.average(arrays) for rule in self._rules]
         for fields in self._metrics:
             merged = _merge_metric({name: arrays[index] for name, index in fields.items()})

@@ -193,7 +193,6 @@ class TrainingLoop:
         if error is not None or not has_ended:  # An error may have cost the last evaluation.
             live.stop_signal = stop_signal
             return False
-        self._round_messages.after_run(live.number)
         if stop_signal:  # the run is complete, so the signal applies to the process
             signal.raise_signal(stop_signal)
         return True
@@ -221,7 +220,6 @@ class TrainingLoop:
         self._compile(group[0].arrays)  # a signal may still interrupt this
         self._rounds.start(self._programs.traffic)
         self._prepare_local_steps()
-        self._round_messages.before_run(first_step)
         self._save_clock = save_clock.SaveClock()
         saved_error = None
         with (

@@ -33,16 +33,6 @@ def find_method_with_rounds(step: TrainStep) -> MethodDescription | None:
     return min(methods, key=lambda x: x.period or 0, default=None)
 
 
-def last_exchange_step(method: MethodDescription, num_steps: int) -> int | None:
-    """Returns the last step up to ``num_steps`` with an exchange: 0 if none, None if unknown."""
-    first = method.first_exchange or method.period
-    if first is not None and num_steps < first:
-        return 0
-    if first is None or method.period is None:
-        return None
-    return num_steps - (num_steps - first) % method.period
-
-
 class RoundTracker:
     """The observed ends of rounds. All processes make the same calls and get the same results.
 
@@ -109,9 +99,15 @@ class RoundTracker:
         if self.method is None or self.method.period is None:
             return end
         last = self.last_end_up_to(number)
-        extrapolated = end - (end - last) % self.method.period
-        expected = extrapolated if self._has_seen_end else last_exchange_step(self.method, end) or 0
-        return expected if expected > number else end
+        if not self._has_seen_end:
+            last = self.method.first_exchange or self.method.period
+        expected = end - (end - last) % self.method.period
+        return expected if expected > number and expected >= last else end
+
+    def has_round_within(self, num_steps: int) -> bool:
+        """Checks whether the end of a round can be seen in a run of this length."""
+        first = self.method and (self.method.first_exchange or self.method.period)
+        return self.ends_are_known and num_steps >= (first or 0)
 
     def _had_round(self, metrics: Mapping[str, Any]) -> bool:
         branches = {name: float(x) for name, x in metrics.items() if name.startswith("branch.")}

@@ -7,7 +7,7 @@ whose workers only communicate at the end of a *round* of steps, they can be pos
 import dataclasses
 from typing import NamedTuple
 
-from jdml.train.running.rounds import RoundTracker, last_exchange_step
+from jdml.train.running.rounds import RoundTracker
 from jdml.train.running.settings import EvalSettings, SaveSettings
 from jdml.train.step.make import TrainStep
 
@@ -90,9 +90,7 @@ class RunSchedule:
 
     def waits_for_round(self, settings: SaveSettings | EvalSettings) -> bool:
         """Returns whether this action waits for a round to end. It does not if none ever will."""
-        method = self.rounds.method
-        has_round = method is not None and last_exchange_step(method, self.num_steps) != 0
-        return settings.in_round == "wait" and self.rounds.ends_are_known and has_round
+        return settings.in_round == "wait" and self.rounds.has_round_within(self.num_steps)
 
     def _next_due(self, number: int, settings: SaveSettings | EvalSettings) -> int:
         """Returns the first step after ``number`` at which this save or evaluation may be due."""

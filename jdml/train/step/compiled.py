@@ -540,16 +540,16 @@ class TrainStep:
         """Returns the trained model as ``(params, model_state)``, without worker dims.
 
         If the method stores a trained model, such as the consensus of ADMM or the center of elastic
-        averaging, its value after the last round is used, unless the rest of the chain projects or
-        freezes that weight. All other leaves are averaged over the workers; push-sum's weights
-        count in the mean of the parameters.
+        averaging, that is used, unless the rest of the chain projects or freezes the weight. Within
+        a round, it is what one more exchange would give. All other leaves are averaged over the
+        workers; push-sum's weights count in the mean of the parameters.
         """
 
         def trained(state: TrainState) -> tuple[PyTree, PyTree]:
-            params, flags = with_results(self.results, self.abstract_state, self.per_worker, state)
+            if any(jax.tree.leaves((self.per_worker.params, self.per_worker.model_state))):
+                self.placer.check_used_batches()  # A mean over the workers may follow.
+            params, flags = with_results(self.results, self, state)
             per_worker = self.per_worker._replace(params=flags)
-            if any(jax.tree.leaves((flags, per_worker.model_state))):  # a mean over the workers
-                self.placer.check_used_batches()
             state = state._replace(params=params)
             weights = get_worker_weights(self.methods, self.abstract_state, state)
             exact = self.overridden_results

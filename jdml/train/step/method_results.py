@@ -18,9 +18,11 @@ from jdml.aggregate.description import PlacedMethod, result_trees
 from jdml.migrations.checkpoints import infer_result_trees
 from jdml.sharding.paths import leaves_with_paths
 from jdml.step.state.offload import fetch_from_host
+from jdml.train.saving.inputs import PreparedStep
 from jdml.train.saving.method_records import find_worker_weights, get_subtree, to_saved_method
 from jdml.train.saving.record import Json
 from jdml.train.state import TrainState
+from jdml.train.step.last_round import finish_rounds
 
 
 def find_result_paths(methods: Iterable[PlacedMethod], paths: Collection[str]) -> dict[str, str]:
@@ -47,23 +49,19 @@ def _match_param_paths(trees: Iterable[str], paths: Collection[str]) -> dict[str
 
 
 def with_results(
-    results: Mapping[str, str], abstract: TrainState, per_worker: TrainState, state: TrainState
+    results: Mapping[str, str], step: PreparedStep, state: TrainState
 ) -> tuple[PyTree, PyTree]:
-    """Replaces parameters by copies of their results.
-
-    Args:
-      results: The map from :func:`find_result_paths`.
-      abstract: The shapes and shardings of the state.
-      per_worker: True for each leaf of the state that has a leading dim of workers.
-      state: The training state.
+    """Replaces parameters by copies of their ``results``, from :func:`find_result_paths`.
 
     Returns:
       The new parameters, and a tree with True for each of them that has a leading dim of workers.
     """
+    abstract, per_worker = step.abstract_state, step.per_worker
     # A caller may have restored the parameters without the optimizer's state.
     if not results or not jax.tree.leaves(state.opt_state):
         return state.params, per_worker.params
     arrays, flags, shapes = (dict(leaves_with_paths(x)) for x in (state, per_worker, abstract))
+    arrays |= finish_rounds(step, arrays)
 
     def get_target_sharding(path: str, result: str) -> NamedSharding:
         """Returns the parameter's sharding; with ZeRO or offloading, the result's differs."""

@@ -39,9 +39,7 @@ def test_evaluations_after_an_epoch_wait_for_the_round_also_across_a_resume(tmp_
 
 def test_a_method_that_is_added_on_a_resume_has_rounds_of_its_own(tmp_path):
     fit(tmp_path, SGD, 3)
-    evaluated, said = fit(tmp_path, ADMM, 13)
-    assert evaluated == [1, 2, 3, 7, 11, 13]
-    assert "last exchange, in step 11, and lacks the 2 steps after it; 15 steps would" in said
+    assert fit(tmp_path, ADMM, 13)[0] == [1, 2, 3, 7, 11, 13]
 
 
 def test_a_skipped_step_puts_the_end_of_its_round_off(tmp_path):
@@ -66,11 +64,5 @@ def test_own_intervals_stay_and_get_one_line_if_they_cut_a_round(tmp_path):
     assert "their models of 64 B" in line
 
 
-@pytest.mark.parametrize(
-    ("optimizer", "model"), [(LOCAL, "is a mean of models"), (ADMM, "has learned nothing")]
-)
-def test_a_run_without_an_exchange_says_so_once_before_it_trains(tmp_path, optimizer, model):
-    evaluated, said = fit(tmp_path, optimizer, 3)
-    assert evaluated == [1, 2, 3]
-    assert said.count("before the first exchange") == 1
-    assert said.index(f"so the trained model {model}") < said.index("1/3")
+def test_evaluations_do_not_wait_for_a_round_that_will_never_end(tmp_path):
+    assert fit(tmp_path, LOCAL, 3)[0] == [1, 2, 3]
