@@ -6,7 +6,7 @@ created directly in their shards, so that the model never has to fit on one devi
 
 import itertools
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import Any
 
 import flax.linen
@@ -39,7 +39,7 @@ from jdml.tracing.interpret import get_constants, read_values, run_equations
 from jdml.tracing.signature import fingerprint
 from jdml.train.running.wide_integers import describe_wrapping, would_wrap
 from jdml.weights.loading.primitive import has_loads
-from jdml.weights.model_structure import ModelStructure, is_array, split_model
+from jdml.weights.model_structure import ModelStructure, create_model, is_array, split_model
 from jdml.weights.own_layout import OwnShardings, find_named_shardings
 
 
@@ -81,7 +81,7 @@ class InitialWeights:
         try:
             with tracers_as_data(), nnx.use_eager_sharding(False), no_mesh():
                 self._jaxpr = jax.make_jaxpr(
-                    lambda: tracer.call(lambda: self._record_model(model()))
+                    lambda: tracer.call(lambda: self._record_model(*create_model(model)))
                 )()
         except Exception as error:
             # The function may need concrete values, or mutate an outer Rngs. If it has a real bug,
@@ -99,18 +99,19 @@ class InitialWeights:
 
     def create_unsharded(self, reason: str) -> None:
         """Calls the model's function eagerly, and logs ``reason`` as the explanation."""
-        if self._create is not None:
+        if (create := self._create) is not None:
             with nnx.use_eager_sharding(False), no_mesh():
-                self._record_model(call_in_callers_mesh(self._create))
+                self._record_model(*create_model(lambda: call_in_callers_mesh(create)))
             self._jaxpr = None
             self._log(
                 f"the model's function {reason}, so the model was created unsharded, and is "
                 "sharded afterwards"
             )
 
-    def _record_model(self, model: Any) -> list[jax.Array]:
+    def _record_model(self, model: Any, unflipped: Collection[str] = ()) -> list[jax.Array]:
         """Records the model's structure, shapes and concrete arrays; returns its tracers."""
         self.form, weights = split_checked_model(model, self._caller)
+        self.form.linen_unflipped_kernels = unflipped
         leaves = jax.tree.leaves(weights)
         self.shapes: tuple[PyTree, PyTree] = jax.tree.map(to_abstract, weights)
         self.given = {i: x for i, x in enumerate(leaves) if not isinstance(x, jax.core.Tracer)}

@@ -12,12 +12,12 @@ the model reads and writes with the same code.
 
 import abc
 import sys
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any
 
 import jax
 import numpy as np
-from flax import nnx
+from flax import linen, nnx
 
 from jdml._typing import PyTree
 from jdml.sharding.paths import holds_modules, path_str
@@ -32,11 +32,13 @@ class ModelStructure(abc.ABC):
       shared: All paths of each tied module or variable. Its arrays are stored under the first.
       adapters: The ``rank`` and ``alpha`` of each layer that has an adapter from ``add_lora``.
       ref_paths: The paths in ``[params, state]`` of the variables that had a ``jax.Ref``.
+      linen_unflipped_kernels: The result of :func:`create_model`, if jdml has created the model.
     """
 
     shared: Sequence[Sequence[str]] = ()
     adapters: Mapping[str, Mapping[str, float]] = {}
     ref_paths: Collection[jax.tree_util.KeyPath] = ()
+    linen_unflipped_kernels: Collection[str] = ()
 
     @abc.abstractmethod
     def merge(self, params: PyTree, state: PyTree) -> Any:
@@ -76,6 +78,30 @@ def split_model(model: Any) -> tuple[ModelStructure, PyTree, PyTree]:
             jax.tree.map(_number_as_array, state),
         )
     return _split_tree(model)
+
+
+def find_unflipped_kernels(model: Any) -> set[str]:
+    """Returns the kernels of NNX's ``ConvTranspose`` layers with ``transpose_kernel=False``."""
+    return {
+        "/".join(map(str, (*path, "kernel")))
+        for path, node in (nnx.iter_graph(model, graph=True) if holds_modules(model) else ())
+        if isinstance(node, nnx.ConvTranspose) and not node.transpose_kernel
+    }
+
+
+def create_model(create: Callable[[], Any]) -> tuple[Any, set[str]]:
+    """Returns a new model, and its unflipped Linen kernels, which its variables do not show."""
+    kernels = set[str]()
+
+    def record(method: Any, args: Any, kwargs: Any, context: Any) -> Any:
+        layer = context.module
+        if isinstance(layer, linen.ConvTranspose) and layer.scope and not layer.transpose_kernel:
+            path = "/".join((*layer.path, "kernel"))
+            kernels.update((path, f"params/{path}"))
+        return method(*args, **kwargs)
+
+    with linen.intercept_methods(record):
+        return create(), kernels
 
 
 def _find_adapters(model: nnx.Module) -> dict[str, dict[str, float]]:

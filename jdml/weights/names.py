@@ -75,6 +75,12 @@ def join_keys(keys: Sequence[str]) -> str:
     return "/".join(keys) or "weights"
 
 
+def split_name(name: str) -> tuple[str, str]:
+    """Splits a name after its last dot or slash."""
+    position = max(name.rfind("."), name.rfind("/")) + 1
+    return name[:position], name[position:]
+
+
 def _is_rng_state(x: Any) -> bool:
     return isinstance(x, nnx.RngState)
 

@@ -17,7 +17,7 @@ from jdml.sharding.trees.unmatched_patterns import suggest_nearest_names
 from jdml.weight_files.tensor_layout import Stored
 from jdml.weights.grouping import Split, Stack, check_split, check_stack
 
-Rename = Callable[[str], str | None] | Mapping[str, str]
+Rename = Callable[[str], str | None] | Mapping[str, str | None]
 NameSelector = str | Sequence[str] | Callable[[str], bool]
 Transpose = str | Sequence[str] | Mapping[str, Sequence[int]]
 
@@ -39,7 +39,7 @@ class TensorTranslation:
     def __post_init__(self) -> None:
         caller, transpose = self.caller, self.transpose
         check_choice(caller, "missing_ok", self.missing_ok, (True, False))
-        for option in ("rename", "split", "transpose"):
+        for option in ("rename", "skip", "stack", "split", "transpose"):
             _check_decided(caller, option, getattr(self, option))
         check_rename(caller, "rename", self.rename)
         has_orders = isinstance(transpose, Mapping) and all(
@@ -117,11 +117,6 @@ def order_from_pytorch(ndim: int) -> tuple[int, ...]:
     return (*range(2, ndim), 1, 0) if ndim > 1 else tuple(range(ndim))
 
 
-def is_square(shape: Sequence[int]) -> bool:
-    """Checks for a square matrix, whose shape does not reveal whether it is transposed."""
-    return len(shape) == 2 and shape[0] == shape[1] and shape[1] > 1
-
-
 def find_stored_layout(
     name: str,
     shape: tuple[int, ...],
@@ -157,7 +152,12 @@ def find_stored_layout(
 def apply_rename(caller: str, rename: Rename | None, name: str) -> str | None:
     """Applies ``rename``, a function or ``{pattern: replacement}``, to a name."""
     if not callable(rename):
-        return apply_substitutions(rename or {}, name)
+        for pattern, replacement in (rename or {}).items():
+            if replacement is not None:
+                name = re.sub(pattern, replacement, name)
+            elif re.search(pattern, name):
+                return None
+        return name
     new = rename(name)
     _check_decided(caller, "rename", {name: new})
     if not isinstance(new, str | None):
@@ -165,7 +165,7 @@ def apply_rename(caller: str, rename: Rename | None, name: str) -> str | None:
     return new
 
 
-def apply_substitutions(table: Mapping[str, str], name: str) -> str:
+def apply_substitutions(table: Mapping[str, Any], name: str) -> str:
     """Applies each ``{pattern: replacement}`` to the name, in order."""
     for pattern, replacement in table.items():
         name = re.sub(pattern, replacement, name)
@@ -183,7 +183,8 @@ def selects(selection: NameSelector | None, names: Collection[str]) -> bool:
 
 def check_rename(caller: str, option: str, given: Any) -> None:
     """Raises ``ValueError`` unless the argument is None or a :data:`Rename`."""
-    is_table = isinstance(given, Mapping) and all(isinstance(x, str) for x in given.values())
+    allowed = str | None if option == "rename" else str
+    is_table = isinstance(given, Mapping) and all(isinstance(x, allowed) for x in given.values())
     if not (given is None or callable(given) or is_table):
         refuse(caller, option, given, "a function of a name, or {pattern: replacement}")
     _check_patterns(caller, option, given)
@@ -208,12 +209,12 @@ def check_used(caller: str, option: str, given: Any, names: Sequence[str], hint:
 
 def _check_decided(caller: str, option: str, given: Any) -> None:
     """Refuses the ``...`` that a proposal has in place of a value that it cannot know."""
-    for key, value in given.items() if isinstance(given, Mapping) else ():
-        if value is ...:
-            raise ValueError(
-                f"{caller}: {option}= still has ... for '{key}', because names and shapes do not "
-                "show the right value. Replace it as the comment in the proposal says."
-            )
+    table = given if isinstance(given, Mapping) else dict(enumerate(_get_patterns(given)))
+    if undecided := [key for key, value in table.items() if value is ...]:
+        raise ValueError(
+            f"{caller}: {option}= still has ... at [{undecided[0]!r}], because names and shapes do "
+            "not show the right value. Replace it as the comment in the proposal says."
+        )
 
 
 def _check_patterns(caller: str, option: str, given: Any) -> None:

@@ -49,6 +49,22 @@ def pasted(message):
     return eval(f"dict({message.partition('compare the outputs once.')[2]}\n)")
 
 
-def decided(message):
-    """Like ``pasted``, with the first choice of its comment in place of each ``...``."""
-    return pasted(re.sub(r"\.\.\.,  # (.*?) if .*", r"\1,", message))
+def list_choices(message):
+    """The values that the error lists for each open entry of a dict."""
+    entries = re.findall(r'^ *(r?".*"): \.\.\.,  # ([^;\n]*)', message, re.MULTILINE)
+    return {eval(key): choices.split(" or ") for key, choices in entries}
+
+
+def decided(message, **answers):
+    """Like ``pasted``, after a user has confirmed each ``skip``, and made the other choices.
+
+    ``answers`` maps a word in an open entry's key to a pattern that selects one of its choices.
+    """
+    lines = re.sub(r'\.\.\.,  # (r?".*") if .*', r"\1,", message)
+    table = pasted(lines)
+    for key, choices in list_choices(lines).items():
+        answer = next(answers[word] for word in answers if word in key)
+        [choice] = (x for x in choices if re.search(answer, x))
+        [option] = (x for x in table.values() if isinstance(x, dict) and x.get(key) is ...)
+        option[key] = eval(choice)
+    return table

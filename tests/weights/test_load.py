@@ -26,7 +26,7 @@ from jdml.models import add_lora, save_adapters
 from jdml.train import all_but
 from jdml.weight_files.hub import DownloadedWeights
 from tests.trainer.programs import EQUINOX, LINEAR, NNX, WIDTH, arrays_of, batch_at, make
-from tests.weights.tensors import drawn, error_of, pasted, trainer_of
+from tests.weights.tensors import drawn, trainer_of
 
 pytestmark = pytest.mark.usefixtures("without_pictures")
 
@@ -96,7 +96,7 @@ def test_tensors_of_pytorch_are_renamed_transposed_and_split_into_shards(kind, t
         ({"a/w": BASE["w"], "a": BASE}, {}, "2 arrays of the source are named 'a/w'"),
         (BASE, {"grow": "table"}, "matches no weight"),
         (BASE | {"b": drawn(9)}, {"grow": "b"}, r"b is \[9\], and \[8\].*cannot shrink"),
-        (BASE | {"b": drawn(9)}, {}, "has b in other shapes.*check the model's sizes"),
+        (BASE | {"b": drawn(9)}, {}, r'\.\.\.,  # "\^b\$" if it is new.*check its shape'),
         ("./no/such/run", {}, "no file or folder"),
     ],
 )
@@ -122,32 +122,14 @@ def test_a_grown_vocabulary_keeps_its_trained_rows(kind, tmp_path):
     source = old if kind == "dict" else tmp_path
     model = {"tokens/embedding": drawn(8, 4), "head/kernel": drawn(4, 8), "head/bias": drawn(8)}
     specs = dict.fromkeys(model, P("fsdp")) | {"head/kernel": P(None, "fsdp")}
-    table = pasted(error_of(model, source))
+    rename = {r"wte\.weight": "tokens/embedding", r"lm_head\.": "head/", "weight": "kernel"}
+    table = {"rename": rename, "transpose": "kernel", "grow": "tokens|head"}
     trainer = trainer_of(model, mesh={"fsdp": 4}, specs=specs)
     trainer.load(source, **table)
     initial = model["tokens/embedding"], model["head/kernel"].T, model["head/bias"]
     expected = {x: np.concatenate([old[x], y[5:]]) for x, y in zip(old, initial, strict=True)}
     np.testing.assert_array_equal(trainer.model["head/kernel"], expected["lm_head.weight"].T)
     np.testing.assert_equal(load_file(trainer.export(tmp_path, like=old, **table)), expected)
-
-
-def test_square_kernels_that_stay_while_others_are_transposed_are_refused():
-    model = {"up/kernel": drawn(4, 8), "q/kernel": drawn(4, 2, 2), "table/embedding": drawn(4, 4)}
-    source = model | {"up/kernel": drawn(8, 4), "q/kernel": drawn(4, 4)}
-    for load in (lambda *x, **y: jdml.load(model, *x, **y), trainer_of(model).load):
-        with pytest.raises(ValueError, match=r"square ones are not: q/kernel\. They"):
-            load(source, transpose="^up/", reshape="^q/")
-    jdml.load(model, source, transpose={"^up/": (1, 0), "^q/": (0, 1)}, reshape="^q/")
-
-
-def test_a_transposed_convolution_needs_transpose_kernel_for_the_layout_of_pytorch():
-    def create(flips):
-        return lambda: nnx.ConvTranspose(2, 2, 3, transpose_kernel=flips, rngs=nnx.Rngs(0))
-
-    source = {"kernel": drawn(2, 2, 3), "bias": drawn(2)}
-    with pytest.raises(ValueError, match="transpose_kernel=True"):
-        jdml.load(create(False), source, transpose="kernel")
-    jdml.load(create(True), source, transpose="kernel")
 
 
 @pytest.mark.parametrize("kind", ["dict", "run"])

@@ -86,7 +86,8 @@ def test_a_train_state_needs_no_arguments_and_a_nested_one_gets_a_proposal(tmp_p
         assert_same(jdml.load(zeros, source), variables)
         assert "left out the source's key, opt_state, step" in capsys.readouterr().out
     nested = save(tmp_path / "nested", {"ema": zeros, "model": state, "step": 3, "name": "mine"})
-    message = error_of(zeros, nested)
+    assert "the model's names under each of ema, model." in error_of(zeros, nested)
+    message = error_of(zeros, nested, skip="^ema/")
     assert pasted(message) == {"rename": {"^model/": ""}, "skip": ["^ema/"]}
     assert_same(jdml.load(zeros, nested, **pasted(message)), variables)
     assert pasted(error_of({"params": params}, params)) == {"rename": {"^": "params/"}}

@@ -8,7 +8,7 @@ import pytest
 from flax import nnx
 
 import jdml
-from tests.weights.tensors import decided, error_of, pasted
+from tests.weights.tensors import decided, error_of
 
 pytestmark = [pytest.mark.slow, pytest.mark.peers]
 
@@ -61,7 +61,10 @@ def test_transformers_computes_the_outputs_of_a_fine_tuned_export(tmp_path):
     original.save_pretrained(source, max_shard_size="8KB")
 
     ids = np.random.default_rng(0).integers(50, size=(8, 6))
-    table = decided(error_of(Classifier, source))
+    answers = {part: f"/{part}/" for part in ("query", "key", "value")}
+    answers |= {r"attention\.output\.dense": "/out/", r"attention\.output": "norm1"}
+    answers |= {"output": "norm2", "pooler": "pool", "position": "positions"}
+    table = decided(error_of(Classifier, source), **answers)
     trainer = jdml.Trainer(Classifier, loss_fn, optax.adam(1e-2), ids, mesh={"fsdp": -1})
     trainer.load(source, **table)
     before = trainer.predict(ids)
@@ -119,7 +122,7 @@ def test_gpt2_is_loaded_into_scanned_layers_and_exported_with_fused_qkv(tmp_path
     original.save_pretrained(source)
 
     ids = np.random.default_rng(0).integers(50, size=(8, 6))
-    table = pasted(error_of(ScannedDecoder, source))
+    table = decided(error_of(ScannedDecoder, source), c_proj="/out/", ln_1="norm1", ln_2="norm2")
     model = jdml.load(ScannedDecoder, source, **table)
     # Both compute in float32, and sum in different orders.
     np.testing.assert_allclose(model(ids), original(torch.tensor(ids)).logits.detach(), atol=1e-5)

@@ -28,7 +28,7 @@ from jdml.weights.loading.loader import LoadOptions, WeightLoader
 from jdml.weights.loading.primitive import load_p
 from jdml.weights.loading.snapshots import snapshot_translation
 from jdml.weights.loading.step_counters import find_step_counters, with_step_counters
-from jdml.weights.model_structure import ModelStructure
+from jdml.weights.model_structure import ModelStructure, create_model
 from jdml.weights.own_layout import find_named_shardings
 
 ComputeOperands = Callable[[Sequence[int]], list[jax.Array]]
@@ -105,8 +105,10 @@ def trace_load(
 ) -> Any:
     """Adds a load to the current trace, and returns the model with the equation's results."""
     with tracers_as_data():
-        model = create() if is_model_factory(create, "load") else create
+        is_factory = is_model_factory(create, "load")
+        model, unflipped = create_model(create) if is_factory else (create, ())
         form, weights = split_checked_model(model, "load")
+    form.linen_unflipped_kernels = unflipped
     leaves, structure = jax.tree.flatten(weights)
     shapes = jax.tree.map(to_abstract, weights)
     abstract = {i for i, leaf in enumerate(leaves) if isinstance(leaf, jax.ShapeDtypeStruct)}

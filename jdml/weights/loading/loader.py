@@ -28,7 +28,7 @@ from jdml.weights.loading.opening import SourceLocation, open_source
 from jdml.weights.loading.runs import StepChoice
 from jdml.weights.loading.source import AssemblyRequest, TensorRequest, WeightSource
 from jdml.weights.loading.step_counters import name_step_counters
-from jdml.weights.model_structure import ModelStructure
+from jdml.weights.model_structure import ModelStructure, find_unflipped_kernels
 from jdml.weights.names import NamedLeaf, name_leaves
 from jdml.weights.translation import TensorTranslation
 
@@ -91,13 +91,15 @@ class WeightLoader:
             for x, s in zip(types, flatten_specs(shapes, specs, mesh), strict=True)
         ]
 
+        unflipped = {*form.linen_unflipped_kernels, *find_unflipped_kernels(form.merge(*shapes))}
+
         def open_and_match() -> tuple[WeightSource, TensorMatch]:
             source = open_source(
                 "load", options.source, leaves, options.step, options.ema, options.translation
             )
             _check_adapters(source, form, options.translation)
             return source, TensorMatch(
-                source, options.translation, leaves, targets, widens_state, abstract
+                source, options.translation, leaves, targets, widens_state, abstract, unflipped
             )
 
         self.source, self._match = raising_in_all(open_and_match, "opening weights")
@@ -112,7 +114,7 @@ class WeightLoader:
         self._kept = [i for i in range(len(leaves)) if i not in replaced]
         check_has_values("load", [leaves[i].name for i in self._kept if i in abstract])
         self.keeps_some_params = any(leaves[i].is_param for i in self._kept)
-        self._match.check_unambiguous(form.merge(*shapes))
+        self._match.quantization.check("load")
 
     def read(self, get_existing: Callable[[list[int]], list[jax.Array]]) -> tuple[PyTree, PyTree]:
         """Reads and returns ``(parameters, state)``.

@@ -18,11 +18,14 @@ import numpy as np
 
 from jdml._checks import abridged
 from jdml.weight_files.tensor_layout import Stored
+from jdml.weights.grouping import remove_numbers
 from jdml.weights.loading.assembling import Assembler
 from jdml.weights.loading.quantization import find_quantization
 from jdml.weights.loading.source import AssemblyRequest, TensorInfo, TensorRequest, WeightSource
-from jdml.weights.loading.transpose_checks import check_layouts
+from jdml.weights.loading.transpose_checks import check_square_kernels, needs_flip
+from jdml.weights.model_structure import find_unflipped_kernels
 from jdml.weights.names import NamedLeaf
+from jdml.weights.proposal.advice import format_advice
 from jdml.weights.translation import TensorTranslation, selects
 
 _NUM_SHOWN = 3
@@ -44,6 +47,7 @@ class TensorMatch:
       widens_state: Whether non-parameter state may be promoted to the source's dtype, such as from
         int to float, as can happen in a training step.
       abstract: The indices of the arrays without values. Only such random streams are loaded.
+      unflipped: The kernels of the ``ConvTranspose`` layers without ``transpose_kernel=True``.
 
     Attributes:
       matches: For each leaf, ``{name in the source: name in the model}`` of its tensors.
@@ -69,6 +73,7 @@ class TensorMatch:
         targets: Sequence[jax.ShapeDtypeStruct],
         widens_state: bool,
         abstract: Collection[int] = (),
+        unflipped: Collection[str] = (),
     ) -> None:
         self._source, self._translation, self._widens_state = source, translation, widens_state
         self._mismatches: dict[str, list[str]] = {kind: [] for kind in _REMEDIES}
@@ -86,6 +91,7 @@ class TensorMatch:
         absorbed_names = filter(None, map(translation.translate_name, self.quantization.absorbed))
         translation.check_used([*model_names, *source_names, *absorbed_names])
         shapes = {n: x.shape for leaf, x in zip(leaves, targets, strict=True) for n in leaf.names}
+        self._shapes = shapes
         self.assembler = Assembler(source.tensors, source_names, shapes, translation)
         self.assembler.check_numbers_follow(list(source_names))
         if translation.stack and (duplicates := self._mismatches["named twice"]):
@@ -123,13 +129,29 @@ class TensorMatch:
         self._mismatches["unused"] = [
             _format_name(old, x) for x, old in source_names.items() if old not in used
         ]
+        # These come first, because the remedy for a wrong shape could hide them.
+        self._check_flips(unflipped)
+        check_square_kernels(self._layouts, translation)
         self._raise_on_mismatches(leaves, targets)
         self.assembler.check_splits_apply()
 
     def check_unambiguous(self, model: Any) -> None:
         """Raises ``ValueError`` for weights that fit, but may be wrong; shapes suffice."""
-        check_layouts(self._layouts, self._translation, model)
+        self._check_flips(find_unflipped_kernels(model))
         self.quantization.check(self._translation.caller)
+
+    def _check_flips(self, unflipped: Collection[str]) -> None:
+        stack = self._translation.stack
+        layouts = {remove_numbers(stack, name).name: x for name, x in self._layouts.items()}
+        layouts |= self._layouts
+        tensors = {tensor.shape for tensor in self._source.tensors.values()}
+        names = sorted((self._shapes.keys() & unflipped) - set(self.skipped))
+        if wrong := [x for x in names if needs_flip(self._shapes[x], layouts.get(x), tensors)]:
+            raise ValueError(
+                f"{self._translation.caller}: PyTorch's layout needs transpose_kernel=True in the "
+                f"ConvTranspose of {abridged(wrong, 3)}. If you flip the windows yourself, pass "
+                "the model's arrays instead: nnx.state(model), or Linen's variables."
+            )
 
     def _rename_source_tensors(self, model_names: set[str]) -> dict[str, str]:
         """Maps each tensor's name after ``rename`` to its name in the source."""
@@ -244,15 +266,10 @@ class TensorMatch:
         ]
         if mismatches and self.quantization.unsupported:
             self._refuse_format(lines, leaves, targets)
-        if mismatches.keys() & {"missing", "unused", "misshapen"}:
-            # Imported lazily, because it imports SciPy's solvers.
-            from jdml.weights.proposal.advice import format_advice
-
-            # Do not list all tensors if only a few are unmatched on one side, as for a new head.
-            counts = [len(self._mismatches[kind]) for kind in ("missing", "unused")]
-            list_tensors = all(counts) or max(counts) > _NUM_SHOWN
+        is_named_twice = "named twice" in mismatches  # then one tensor hides the other
+        if mismatches.keys() & {"missing", "unused", "misshapen"} and not is_named_twice:
             lines += format_advice(
-                self._source, self._translation, leaves, targets, list_tensors, self.quantization
+                self._source, self._translation, leaves, targets, self.quantization
             )
         caller, where = self._translation.caller, self._source.description
         if lines:

@@ -62,7 +62,7 @@ def load(
     step, the weights are read into the planned shards, and only if there is no checkpoint.
 
     If the names do not match, the error lists them all, and proposes arguments that convert them.
-    A value that it cannot know is ``...``, for you to replace.
+    Where neither equal names nor a unique shape decide, it has ``...``, and lists the candidates.
     :func:`jdml.export` takes the same arguments to convert back.
 
     Examples:
@@ -90,8 +90,8 @@ def load(
         the one that ``fit(best=)`` or ``Checkpointer(best_metric=)`` keeps, or the newest in a
         folder ``best`` to which a loop saves when it improves.
       rename: A function from a tensor's name to the model's, or to None to leave the tensor out;
-        or ``{pattern: replacement}``, applied in order by ``re.sub``. The following arguments see
-        the new names.
+        or ``{pattern: replacement}``, applied in order by ``re.sub``, where None also leaves it
+        out. The following arguments see the new names.
       skip: A pattern, a list of them, or a function of a name. Such tensors are not read, and such
         arrays of the model keep their values.
       missing_ok: Whether all arrays that the source lacks keep their values, as for adapters.
@@ -103,7 +103,7 @@ def load(
       split: For fused tensors: ``{pattern: replacements}``, as in ``{"qkv": ["q", "k", "v"]}``,
         which turns a fused name into those of its parts, in their order. Either the source or the
         model has the fused name; the shapes give the dim and the sizes. If the parts alternate
-        for each head, repeat the list: ``["q", "k", "v"] * num_heads``.
+        for each key head, repeat the list: ``["q", "k", "v"] * num_key_heads``.
       transpose: Patterns for kernels in PyTorch's order, ``[out, in, *window]``, which become
         ``[*window, in, out]``; or ``{pattern: axes}`` as for ``np.transpose``, where the first
         match counts. Like ``reshape``, it applies to each layer of a stacked array.

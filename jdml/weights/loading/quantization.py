@@ -18,7 +18,7 @@ from jdml._checks import abridged, is_int
 from jdml.weight_files.scales import DEFAULT_TILE, Scale, Shape, find_other_block, infer_block
 from jdml.weights.grouping import make_array_finder
 from jdml.weights.loading.source import TensorInfo, WeightSource
-from jdml.weights.names import NamedLeaf
+from jdml.weights.names import NamedLeaf, split_name
 from jdml.weights.translation import TensorTranslation
 
 CONFIG_FIELDS = ("quantization_config", "compression_config", "quantization")
@@ -155,7 +155,7 @@ def _find_quantized(
     """Returns the scale of each FP8 weight, and the scales of each tensor of another format."""
     modules = collections.defaultdict(list)
     for name in tensors:
-        modules[_split_name(name)[0]].append(name)
+        modules[split_name(name)[0]].append(name)
     tiles = _list_tiles(settings) or [DEFAULT_TILE]
     scales, unsupported = {}, {}
     for name, (shape, dtype, _) in tensors.items():
@@ -165,7 +165,7 @@ def _find_quantized(
         if not (is_integer or is_narrow_float(dtype)):
             continue
         # The stacked experts of one module have several weights, each a prefix of its scale.
-        module, ending = _split_name(name)
+        module, ending = split_name(name)
         is_alone = ending in ("weight", "kernel", "_data")
         others = [x for x in modules[module] if is_alone or x.startswith(name)]
         others = list(filter(_is_about_quantization, others))
@@ -183,14 +183,8 @@ def _find_quantized(
     return scales, unsupported
 
 
-def _split_name(name: str) -> tuple[str, str]:
-    """Splits a name after its last dot or slash."""
-    position = max(name.rfind("."), name.rfind("/")) + 1
-    return name[:position], name[position:]
-
-
 def _is_about_quantization(name: str) -> bool:
-    is_about = _ABOUT_QUANTIZATION.search(_split_name(name)[1])
+    is_about = _ABOUT_QUANTIZATION.search(split_name(name)[1])
     return bool(is_about) and not _FOR_ACTIVATIONS.search(name)
 
 
@@ -198,7 +192,7 @@ def _match_scale(
     tensors: Mapping[str, TensorInfo], weight: str, others: Sequence[str], tiles: Sequence[Shape]
 ) -> Scale | None:
     """Returns a weight's scale, if that is all that ``others`` holds, and its layout is known."""
-    module, ending = _split_name(weight)
+    module, ending = split_name(weight)
     known = [weight + suffix for suffix in _SCALE_SUFFIXES]
     known += [module + name for name in _SCALE_SIBLINGS if ending == "weight"]
     # No convention says along which dim the scales of a Flax kernel lie.

@@ -1,20 +1,16 @@
-"""Proposes arguments for ``load`` when a source's tensor names do not match the model's.
+"""Proposes arguments for ``load`` when a source's tensors do not match the model's arrays.
 
-The proposal appears in the error message, and is never applied automatically. Where names, shapes
-and ``config.json`` leave a choice open, it has ``...`` in place of a value, which ``load`` refuses.
+The proposal appears in the error message, and is never applied automatically. It pairs a tensor
+with an array only on evidence: equal names, or a shape that is unique on both sides. Otherwise it
+has ``...``, which ``load`` refuses, and lists all candidates. In this package, ``old`` belongs to
+the source, and ``new`` to the model.
 
 Reading order:
 
-- ``modules``: groups tensors into modules, and modules that repeat across layers into families;
-- ``words``: extracts comparable words from module names;
-- ``pairing``: pairs the source's modules with the model's, and marks ambiguous pairs;
-- ``stacks``, ``fusions``: guess stacked layers and fused tensors, which ``views`` then undoes;
-- ``fused_layouts``: looks up whether the parts of a fused tensor alternate;
-- ``subtrees``: finds a model that was saved inside a larger tree;
-- ``growth``: recognizes a grown vocabulary;
-- ``layouts``: infers which tensors must be transposed;
-- ``patterns``: builds regular expressions for the pairs;
-- ``arguments``: assembles the proposal;
-- ``checks``: finds the proposals that would leave out layers, or fail;
-- ``advice`` and ``listing``: format the proposal and the tensor names for the error message.
+- ``tensors``: describes the tensors of both sides, and groups those of repeated layers;
+- ``stacks``, ``fusions``: add the tensors that ``stack=`` and ``split=`` could produce;
+- ``layouts``: finds the permutations with which a tensor fits an array;
+- ``pairing``: finds the pairs and the candidates;
+- ``patterns``: builds regular expressions for them;
+- ``arguments``, ``advice``: write the error message.
 """

@@ -1,323 +1,166 @@
-"""Infers ``rename``, ``transpose`` and the other arguments for a failed ``load``.
+"""Writes the arguments of ``load`` that follow from the links, as lines of Python to paste.
 
-``propose_arguments`` pairs the tensors of the source (the file or checkpoint being loaded) with the
-model's arrays, infers their layouts, and condenses the result into regular expressions.
-``advice.py`` formats it for the error message. In this module, ``old`` is a name in the source, and
-``new`` a name in the model.
+A value that the links leave open is ``...``, with all its choices in a comment.
 """
 
 import collections
-import dataclasses
-import math
-from collections.abc import Iterator, Mapping, Sequence, Set
-from typing import Any, NamedTuple
+import json
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from typing import Any
 
-from jdml.weights.proposal.fused_layouts import find_num_groups, may_alternate
-from jdml.weights.proposal.growth import infer_types_before_growth
-from jdml.weights.proposal.layouts import DimOrder, TensorPermutation, infer_layouts
-from jdml.weights.proposal.modules import TensorTypes, split_name
-from jdml.weights.proposal.pairing import TensorPair, pair_tensors
-from jdml.weights.proposal.patterns import (
-    RenameRule,
-    make_rename_rules,
-    make_selection_patterns,
-)
-from jdml.weights.proposal.subtrees import find_prefix_rules
-from jdml.weights.proposal.views import View, list_views
-from jdml.weights.translation import (
-    TensorTranslation,
-    apply_substitutions,
-    is_square,
-    order_from_pytorch,
-    selects,
-)
+from jdml.weights.proposal.fusions import find_num_groups, find_num_key_heads, may_alternate
+from jdml.weights.proposal.patterns import RenameRules, is_open, make_selection_patterns
+from jdml.weights.proposal.tensors import Link, Tensor, list_covered
+from jdml.weights.translation import TensorTranslation
 
 
-class TensorCatalog(NamedTuple):
-    """The tensors of a source or a model.
+def format_arguments(
+    links: Sequence[Link], rules: RenameRules, given: TensorTranslation, config: Mapping[str, Any]
+) -> Iterator[str]:
+    """Yields all arguments but ``skip``."""
+    yield from format_block("rename={", _format_rename(rules, given, config), "},")
+    dims = collections.defaultdict(set)
+    for entry in (entry for link in links for entry in link.new[0].stack):
+        dims[entry.pattern].add(entry.dim)
+    chosen = given.stack if isinstance(given.stack, Mapping) else {}
+    entries = (_format_entry(x, [chosen[x]] if x in chosen else sorted(dims[x])) for x in dims)
+    yield from format_block("stack={", entries, "},")
+    yield from format_block("split={", _format_split(links, given, config), "},")
+    yield from format_block("transpose={", _format_transpose(links), "},")
+    reshaped = list_covered(x.new for x in links if len(x.old[0].shape) != len(x.new[0].shape))
+    if patterns := _select_arrays(reshaped, links):
+        yield f"reshape={_format_text('|'.join(patterns))},"
 
-    Attributes:
-      types: The type of each tensor, under each of its names.
-      weights: The names of each distinct weight; a tied weight has several.
+
+def format_skip(
+    links: Sequence[Link],
+    unused: Mapping[str, Tensor],
+    model: Sequence[Tensor],
+    kept: set[str],
+    scales: Iterable[str],
+    given: TensorTranslation,
+) -> Iterator[str]:
+    """Yields the entries of ``skip``. It leaves open those that may keep a weight from loading.
+
+    ``unused`` has the tensors without a link, by their new names. The user skips the arrays in
+    ``kept``, and the ``scales`` of FP8 weights must stay.
     """
-
-    types: TensorTypes
-    weights: Sequence[Sequence[str]]
-
-
-class LoadProposal(NamedTuple):
-    """Proposed arguments for ``load``. Except in ``rules``, patterns match the renamed names.
-
-    Attributes:
-      pairs: The tensors that would be loaded, with their names in the model.
-      rules: The entries of ``rename``. Empty if the user's ``rename`` already works, and None if no
-        patterns were found, so that every name must be listed.
-      stack: The dim for each pattern of ``stack``.
-      split: The entries of ``split``.
-      open_split: The patterns of ``split`` whose layout is unknown, each with the side that is
-        fused, ``"source"`` or ``"model"``.
-      transpose: Patterns for kernels in PyTorch's layout, or a permutation for each pattern.
-      open_transpose: The patterns of ``transpose`` whose permutation is unknown.
-      reshape: Patterns for the tensors whose dims are split.
-      grow: Patterns for the arrays that are larger than their tensors.
-      unused: Patterns for the tensors that only the source has.
-      missing: Patterns for the arrays that only the model has.
-    """
-
-    pairs: Sequence[TensorPair]
-    rules: Sequence[RenameRule] | None
-    stack: dict[str, int]
-    split: dict[str, Sequence[str]]
-    open_split: dict[str, str]
-    transpose: list[str] | dict[str, DimOrder]
-    open_transpose: list[str]
-    reshape: list[str]
-    grow: list[str]
-    unused: list[str]
-    missing: list[str]
-
-
-class _Pairing(NamedTuple):
-    """The pairs in a view, their layouts, the rules for prefixes, and the arrays that grow."""
-
-    view: View
-    pairs: list[TensorPair]
-    layouts: dict[str, TensorPermutation]
-    prefix_rules: list[RenameRule]
-    grown: set[str]
-
-
-def propose_arguments(
-    source: TensorCatalog, model: TensorCatalog, given: TensorTranslation, config: Mapping[str, Any]
-) -> LoadProposal | None:
-    """Completes the user's ``given`` arguments; returns None if no tensor matches any array.
-
-    ``config`` has the fields of the source's ``config.json``.
-    """
-    names = {old: given.translate_name(old) for old in source.types}
-    source_types = {
-        x: source.types[x] for x, new in names.items() if new and not given.skips([new])
+    linked = list_covered(link.new for link in links)
+    filled = list_covered(link.new for link in links if link.evidence)
+    missing = list_covered([model]) - linked - kept
+    needed = {*scales, *linked, *(new.name for link in links for new in link.new)}
+    names = unused.keys() - needed - missing
+    # An unfilled array could take a tensor of any shape: as a part, a layer, or its first rows.
+    wanted = {array.is_float for array in model if array.covers[0] not in filled | kept}
+    doubtful = {
+        x for x in names if unused[x].is_float in wanted and not given.skips([unused[x].name])
     }
-    model_types = {
-        x: model.types[x] for weight in model.weights if not given.skips(weight) for x in weight
+    groups = {
+        "{},": kept | (names - doubtful),
+        "...,  # {} if the model needs no such tensor; else see split=, stack=, grow=": doubtful,
+        "...,  # {} if it is new, and keeps its initial values; else check its shape": missing,
     }
-    # Of the views that fill the most values, take the simplest.
-    best, most_filled = None, -1
-    for view in list_views(source_types, model_types, names, given):
-        pairing = _pair_view(view, model, given)
-        paired = {array for pair in pairing.pairs for array in view.arrays[pair.model_name]}
-        num_filled = sum(math.prod(model_types[array].shape) for array in paired)
-        if paired and num_filled > most_filled:
-            best, most_filled = pairing, num_filled
-        if all(x[0] not in model_types or not paired.isdisjoint(x) for x in model.weights):
-            break
-    if best is None:
-        return None
-    best = best._replace(pairs=[_mark_if_fused(pair, best.view, config) for pair in best.pairs])
-    split, open_split = _propose_split(best, given, config)
-    return _describe(best, source, model, names, split, open_split)
+    everything = needed.union(*groups.values())
+    for line, group in groups.items():
+        patterns = make_selection_patterns(group, everything - group, is_narrow=True)
+        yield from (line.format(_format_text(pattern)) for pattern in patterns)
 
 
-def _pair_view(view: View, model: TensorCatalog, given: TensorTranslation) -> _Pairing:
-    """Keeps the pairs of the user's renaming, and pairs the remaining tensors."""
-    names = view.renamed
-    source_types, model_types = dict(view.source), dict(view.model)
-    # If several tensors are renamed to the same name, the first one wins.
-    already_matched = {
-        new: old for old in reversed(source_types) if (new := names[old]) in model_types
-    }
-    known = {old: new for new, old in already_matched.items() if new}
-    prefix_rules = find_prefix_rules(source_types, model_types, known)
-    moved = {pair.source_name: pair for rule in prefix_rules for pair in rule.pairs}
-    known |= {old: pair.model_name for old, pair in moved.items()}
-    # A tree has a tied weight once. Its other names must not attract the tensors of another copy.
-    found = {pair.model_name for pair in moved.values()}
-    tied = {x for weight in model.weights if not found.isdisjoint(weight) for x in weight}
-    for alias in tied - set(known.values()):
-        model_types.pop(alias, None)
-    # Each stack gets only the layers with its numbers, even if the source has more.
-    for olds, news in view.list_stacks():
-        unpaired = {old: source_types[old] for old in olds if old not in known}
-        free = model_types.keys() - known.values()
-        unfilled = {new: model_types[new] for new in news if new in free}
-        for pair in pair_tensors(unpaired, unfilled, {}):
-            moved[pair.source_name] = pair
-            known[pair.source_name] = pair.model_name
-            del unfilled[pair.model_name]
-        for new in unfilled:
-            del model_types[new]
-    pairs, layouts = _pair_with_layouts(source_types, model_types, known, given)
-
-    # If some of the remaining arrays have grown, pair again with their former shapes.
-    fitted = {pair.model_name for pair in pairs}
-    grown = infer_types_before_growth(
-        {old: x for old, x in source_types.items() if old not in layouts},
-        {new: x for new, x in model_types.items() if new not in fitted},
-        known,
-    )
-    for old, new in known.items():
-        if part := given.find_grown_part(source_types[old].shape, [new], model_types[new].shape):
-            grown[new] = model_types[new]._replace(shape=part)
-    if grown:
-        model_types |= grown
-        pairs, layouts = _pair_with_layouts(source_types, model_types, known, given)
-    pairs = [moved.get(pair.source_name, pair) for pair in pairs]  # these record their ties
-    view = dataclasses.replace(view, model=model_types)
-    return _Pairing(view, view.keep_whole_arrays(pairs), layouts, prefix_rules, set(grown))
+def format_block(opening: str, lines: Iterable[str], *closing: str) -> list[str]:
+    """Indents the lines below an opening one; returns nothing if there are none."""
+    indented = [f"    {line}" for line in lines]
+    return [opening, *indented, *closing] if indented else []
 
 
-def _mark_if_fused(pair: TensorPair, view: View, config: Mapping[str, Any]) -> TensorPair:
-    """Marks a guessed pair of two fused tensors, since only the model's code shows its layout."""
-    renamed = view.renamed[pair.source_name] or ""
-    # The name is the user's choice, or the model's own with another prefix.
-    is_same_name = renamed.endswith(pair.model_name) or pair.model_name.endswith(renamed)
-    if is_same_name or view.get_split(pair):
-        return pair
-    return pair._replace(may_alternate=may_alternate(config, pair.source_name))
+def _format_text(text: str | None) -> str:
+    """Returns a Python literal, preferring a raw string for backslashes."""
+    if text and "\\" in text and '"' not in text and text.isprintable() and text[-1] != "\\":
+        return f'r"{text}"'
+    return "None" if text is None else json.dumps(text, ensure_ascii=False)
 
 
-def _propose_split(
-    pairing: _Pairing, given: TensorTranslation, config: Mapping[str, Any]
-) -> tuple[dict[str, Sequence[str]], dict[str, str]]:
-    """Returns ``split`` and ``open_split`` for a :class:`LoadProposal`."""
-    split: dict[str, Sequence[str]] = {}
-    open_split = {}
-    for pair in pairing.pairs:
-        for pattern, parts in pairing.view.get_split(pair).items():
-            given_parts = (given.split or {}).get(pattern, ())
-            if set(given_parts) == set(parts):
-                split[pattern] = given_parts
-            elif pair.source_name in pairing.view.joined:
-                split[pattern] = parts
-                open_split[pattern] = "model"
-            else:
-                num_groups = find_num_groups(config, pair.source_name)
-                split[pattern] = list(parts) * (num_groups or 1)
-                if num_groups is None:
-                    open_split[pattern] = "source"
-    return split, open_split
+def _format_entry(pattern: str, choices: Collection[object], note: str = "") -> str:
+    """Returns an entry of a dict, which is left open if it has several choices."""
+    listed = " or ".join(map(str, choices))
+    if len(choices) > 1:
+        return f"{_format_text(pattern)}: ...,  # {listed}{note and '; '}{note}"
+    return f"{_format_text(pattern)}: {listed},{note and '  # '}{note}"
 
 
-def _describe(
-    pairing: _Pairing,
-    source: TensorCatalog,
-    model: TensorCatalog,
-    names: Mapping[str, str | None],
-    split: dict[str, Sequence[str]],
-    open_split: dict[str, str],
-) -> LoadProposal:
-    """Returns the arguments for a pairing; ``names`` has the results of the user's ``rename``."""
-    view, layouts = pairing.view, pairing.layouts
-    pairs: list[TensorPair] = []
-    orders: dict[str, DimOrder] = {}
-    uncertain, square, reshaped = set[str](), set[str](), set[str]()
-    for pair in pairing.pairs:
-        real_pairs, arrays = view.get_real_pairs(pair), view.arrays[pair.model_name]
-        pairs += real_pairs
-        # Patterns are made for the arrays, but transpose= and reshape= see all these names.
-        seen = [*arrays, *(real.model_name for real in real_pairs)]
-        shape, layout = view.source[pair.source_name].shape, layouts[pair.source_name]
-        orders |= dict.fromkeys(seen, layout.order)
-        # The shape of joined tensors is itself a guess, so it does not prove their order.
-        if layout.is_uncertain and (not layout.is_only_fit or pair.source_name in view.joined):
-            uncertain.update(seen)
-        if is_square(shape) or (len(shape) == 2 and view.get_split(pair)):
-            square.update(seen)
-        if tuple(shape[dim] for dim in layout.order) != view.model[pair.model_name].shape:
-            reshaped.update(seen)
-
-    # Choose the first renaming that works: the user's, generated patterns, or a list of all names.
-    # `filled` has the model's names that get a value, including all names of tied weights.
-    targets = {pair.source_name: pair.model_name for pair in pairs}
-    paired = set(orders)
-    filled = paired.union(*(weight for weight in model.weights if not paired.isdisjoint(weight)))
-    rules: list[RenameRule] | None = []
-    if not _is_valid_renaming(names, targets, filled):
-        for rules in _generate_rules(pairs, pairing.prefix_rules):
-            names = {old: _apply_rules(rules, old) for old in names}
-            if _is_valid_renaming(names, targets, filled):
-                break
-        else:
-            rules, names = None, {old: targets.get(old) for old in names}
-
-    # Describe the unpaired tensors and arrays with patterns.
-    unused = [names[x[0]] for x in source.weights if targets.keys().isdisjoint(x)]
-    missing = [weight[0] for weight in model.weights if weight[0] not in filled]
-    transpose, open_transpose = _propose_transpose(orders, square, uncertain, model.types.keys())
-    return LoadProposal(
-        pairs,
-        rules,
-        {pattern: dim for pattern, dim in view.stack.items() if selects(pattern, targets.values())},
-        split,
-        open_split,
-        transpose,
-        open_transpose,
-        make_selection_patterns(reshaped & model.types.keys(), filled - reshaped),
-        make_selection_patterns(paired & pairing.grown, filled - pairing.grown, with_prefixes=True),
-        make_selection_patterns(
-            {x for x in unused if x and x not in missing}, filled, with_prefixes=True
-        ),
-        make_selection_patterns(missing, filled, with_prefixes=True),
-    )
+def _format_rename(
+    rules: RenameRules, given: TensorTranslation, config: Mapping[str, Any]
+) -> Iterator[str]:
+    own = given.rename if rules and isinstance(given.rename, Mapping) else {}
+    yield from (_format_entry(pattern, [_format_text(own[pattern])]) for pattern in own)
+    if rules and callable(given.rename):
+        yield "# Let your function apply these to its result."
+    for pattern, choices in rules.items():
+        link, note = next(iter(choices.values())), ""
+        stays_fused = link and not link.new[0].split and may_alternate(config, link.old[0])
+        if link and link.evidence == "shape":
+            note = "by its unique shape"
+        elif stays_fused and is_open(choices):
+            note = "the model must split it as the source's code does, which may be by head"
+        while pattern in own:  # A dict would keep the place of the user's entry.
+            pattern += "(?:)"
+        texts = [*sorted(choices), None] if is_open(choices) else list(choices)
+        yield _format_entry(pattern, list(map(_format_text, texts)), note)
 
 
-def _pair_with_layouts(
-    source: TensorTypes, model: TensorTypes, known: Mapping[str, str], given: TensorTranslation
-) -> tuple[list[TensorPair], dict[str, TensorPermutation]]:
-    """Returns the pairs whose shapes fit, and their layouts. The user's order wins if it fits."""
-    pairs = pair_tensors(source, model, known)
-    layouts = infer_layouts({pair.source_name: pair.model_name for pair in pairs}, source, model)
-    for old, new, *_ in pairs:
-        shape = source[old].shape
-        if given.specifies_order(new) and given.find_layout(old, shape, new, model[new].shape):
-            layouts[old] = TensorPermutation(given.get_order(new, len(shape)))
-    return [pair for pair in pairs if pair.source_name in layouts], layouts
+def _format_split(
+    links: Sequence[Link], given: TensorTranslation, config: Mapping[str, Any]
+) -> Iterator[str]:
+    counts = collections.defaultdict(set)
+    for link in links:
+        if entry := link.new[0].split:
+            counts[entry].add(find_num_groups(config, link.old[0]))
+    for (pattern, parts), (count, *others) in counts.items():
+        distinct = json.dumps(list(dict.fromkeys(parts)))
+        if pattern in (given.split or ()):
+            count, others = len(parts) // len(set(parts)), []
+        if count and not others:
+            yield _format_entry(pattern, [distinct if count == 1 else f"{distinct} * {count}"])
+            continue
+        unit, count = ("key head", find_num_key_heads(config)) if len(parts) > 2 else ("unit", None)
+        repeats = count or f"num_{unit.replace(' ', '_')}s"
+        note = f"the parts in their fused order, repeated if they alternate for each {unit}"
+        yield _format_entry(pattern, [distinct, f"{distinct} * {repeats}"], note)
 
 
-def _generate_rules(
-    pairs: Sequence[TensorPair], prefix_rules: list[RenameRule]
-) -> Iterator[list[RenameRule]]:
-    """Yields candidates for ``rename``, the shortest first."""
-    if prefix_rules:
-        yield prefix_rules
-        moved = [x._replace(source_name=_apply_rules(prefix_rules, x.source_name)) for x in pairs]
-        yield prefix_rules + make_rename_rules(moved)
-    yield make_rename_rules(pairs)
-
-
-def _apply_rules(rules: Sequence[RenameRule], name: str) -> str:
-    return apply_substitutions({rule.pattern: rule.replacement for rule in rules}, name)
-
-
-def _propose_transpose(
-    orders: Mapping[str, DimOrder], square: set[str], uncertain: set[str], arrays: Set[str]
-) -> tuple[list[str] | dict[str, DimOrder], list[str]]:
-    """Returns ``transpose`` and ``open_transpose``; the first is a list if PyTorch's order fits."""
-    transposed = {name for name, order in orders.items() if list(order) != sorted(order)}
-    endings = {split_name(name).ending for name in transposed}
-    # ``load`` warns of a square kernel among transposed ones, unless its order is specified.
-    chosen = transposed | {name for name in square if split_name(name).ending in endings}
-    is_pytorch = all(orders[name] == order_from_pytorch(len(orders[name])) for name in chosen)
-    if is_pytorch and not uncertain:
-        return make_selection_patterns(chosen & arrays, orders.keys() - chosen), []
+def _format_transpose(links: Sequence[Link]) -> Iterator[str]:
+    is_transposing = any(_is_permuted(link.orders[0]) for link in links)
+    orders: dict[str, set[tuple[int, ...]]] = collections.defaultdict(set)
+    square = set()
+    for link in links:
+        old, new = link.old[0], link.new[0]
+        # A tensor with the model's own ending has the model's order, if all others have.
+        is_kept = not is_transposing and old.ending == new.ending
+        sizes = [size for size in old.shape if size > 1]
+        is_square = len(set(sizes)) < len(sizes) or (new.split and len(sizes) > 1)
+        for array in list_covered([link.new]):
+            orders[array].update(link.orders[:1] if is_kept else link.orders)
+            if is_square and new.ending != "embedding":
+                square.add(array)
+    transposed = {array for array in orders if any(map(_is_permuted, orders[array]))}
     groups = collections.defaultdict(set)
-    for name in sorted(chosen | uncertain):
-        groups[orders[name], name in uncertain].add(name)
-    transpose, open_patterns = dict[str, DimOrder](), list[str]()
-    for (order, is_uncertain), group in groups.items():
-        patterns = make_selection_patterns(group & arrays, orders.keys() - group)
-        if is_uncertain:  # each may need another answer
-            transpose |= dict.fromkeys(patterns, order)
-            open_patterns += patterns
-        else:
-            transpose["|".join(patterns)] = order
-    return transpose, open_patterns
+    # ``load`` refuses a square kernel among transposed ones, unless its order is specified.
+    for array in sorted(transposed | square) if transposed else ():
+        groups[tuple(sorted(orders[array]))].add(array)
+    for choices, arrays in groups.items():
+        patterns = _select_arrays(arrays, links)
+        if len(choices) == 1:
+            yield _format_entry("|".join(patterns), choices)
+        else:  # each may need another answer
+            yield from (_format_entry(x, choices, "the first keeps the order") for x in patterns)
 
 
-def _is_valid_renaming(
-    names: Mapping[str, str | None], targets: Mapping[str, str], filled: set[str]
-) -> bool:
-    """Checks that ``names`` maps paired tensors to their targets, and that no others collide."""
-    others = [name for old, name in names.items() if old not in targets and name is not None]
-    are_distinct = len(set(others)) == len(others) and filled.isdisjoint(others)
-    return are_distinct and all(names[old] == new for old, new in targets.items())
+def _is_permuted(order: Sequence[int]) -> bool:
+    return list(order) != sorted(order)
+
+
+def _select_arrays(arrays: set[str], links: Sequence[Link]) -> list[str]:
+    """Returns patterns for some linked arrays; these patterns also see the names of the layers."""
+    news = [new for link in links for new in link.new]
+    others = {x for new in news if arrays.isdisjoint(new.covers) for x in (new.name, *new.covers)}
+    aliases = {new.name for new in news if new.is_alias} - others
+    return make_selection_patterns(arrays | aliases, others)

@@ -1,88 +1,84 @@
-"""Infers which tensors of a weight file must be transposed to fit the model's arrays.
+"""Finds the permutations with which a source's tensor fits a model's array.
 
-This is part of proposing arguments for a failed ``load``. A tensor is either used as stored, or
-converted from PyTorch's ``[out, in, *window]`` to Flax's ``[*window, in, out]``. In this module,
-``old`` refers to the source (the file) and ``new`` to the model. The *ending* of a name is its last
-component, such as ``weight`` or ``kernel``.
+A Flax ``kernel`` is ``[*window, in, out]``, and a source's ``weight`` is PyTorch's
+``[out, in, *window]``, unless that source shows otherwise. Where either order is unknown, every
+usual permutation that gives the right shape counts.
 """
 
-import collections
-from collections.abc import Mapping
-from typing import NamedTuple
+import functools
+from collections.abc import Mapping, Sequence
+from typing import Any
 
-from jdml.weights.proposal.modules import TensorType, TensorTypes, split_name
-from jdml.weights.translation import find_stored_layout, order_from_pytorch
+from jdml.weights.proposal.tensors import Tensor
+from jdml.weights.translation import TensorTranslation, find_stored_layout, order_from_pytorch
 
 DimOrder = tuple[int, ...]
 """A permutation of dims, as passed to ``np.transpose``."""
 
 
-class TensorPermutation(NamedTuple):
-    """The permutation to apply to a tensor.
-
-    Attributes:
-      order: The permutation.
-      is_uncertain: Whether names and similar tensors fail to confirm it.
-      is_only_fit: Whether the other permutation gives the wrong shape.
-    """
-
-    order: DimOrder
-    is_uncertain: bool = False
-    is_only_fit: bool = False
-
-
-def find_matching_orders(old: TensorType, new: TensorType, ending: str) -> list[DimOrder]:
-    """Returns the permutations (identity, PyTorch's, or both) that give ``old`` the new shape.
-
-    Splitting dims is considered only if no permutation fits without it. ``ending`` belongs to the
-    model's array; an ``embedding`` is never transposed.
-    """
-    if old.is_float != new.is_float:
-        return []
-    orders = [tuple(range(len(old.shape)))]
-    if len(old.shape) > 1 and ending != "embedding":
-        orders.append(order_from_pytorch(len(old.shape)))
-    for may_split in (False, True):
-        if matching := [
-            x for x in orders if find_stored_layout("", old.shape, x, new.shape, may_split)
-        ]:
-            return matching
-    return []
+def mark_layouts(source: Sequence[Tensor], config: Mapping[str, Any]) -> list[Tensor]:
+    """Sets ``is_output_first`` where an ending, a bias or ``config.json`` shows it."""
+    biases = {tensor.module: tensor.shape for tensor in source if tensor.role == "bias"}
+    shown = {}
+    for tensor in source:
+        if tensor.ending == "kernel":
+            shown[tensor.name] = False
+        elif tensor.role == "weight" and len(tensor.shape) == 2:
+            is_output = [biases.get(tensor.module) == (size,) for size in tensor.shape]
+            if sum(is_output) == 1:
+                shown[tensor.name] = is_output[0]
+            elif config.get("model_type") == "gpt2" and tensor.module.endswith(".c_proj."):
+                shown[tensor.name] = False
+    weights = [tensor.name for tensor in source if tensor.ending == "weight"]
+    if all(shown.get(name, True) for name in weights):
+        shown |= dict.fromkeys(weights, True)
+    return [tensor._replace(is_output_first=shown.get(tensor.name)) for tensor in source]
 
 
-def get_conventional_order(old_ending: str, new_ending: str, ndim: int) -> DimOrder:
-    """Returns the permutation that the names suggest: ``weight`` is a transposed ``kernel``."""
-    is_kernel = old_ending == "weight" and new_ending in ("kernel", "w")
-    return order_from_pytorch(ndim) if is_kernel else tuple(range(ndim))
+def find_orders(olds: Sequence[Tensor], news: Sequence[Tensor]) -> tuple[DimOrder, ...]:
+    """Returns the permutations with which each tensor fits the array at its position."""
+    pairs = set(zip(map(_get_type, olds), map(_get_type, news), strict=True))
+    return tuple(sorted(set.intersection(*(set(_list_orders(*pair)) for pair in pairs))))
 
 
-def infer_layouts(
-    pairs: Mapping[str, str], source: TensorTypes, model: TensorTypes
-) -> dict[str, TensorPermutation]:
-    """Returns a layout for each tensor that fits; ``pairs`` maps source names to model names.
+def find_named_orders(
+    olds: Sequence[Tensor], news: Sequence[Tensor], given: TensorTranslation
+) -> tuple[DimOrder, ...]:
+    """Like :func:`find_orders` for equal names, where the user's order and ``grow`` come first."""
+    old, new = olds[0], news[0]
+    names = [*new.covers, new.name]
+    name = next(filter(given.specifies_order, names), None)
+    order = given.get_order(name or new.name, len(old.shape))
+    is_chosen = name is not None or (old.name == new.name and len(old.shape) < 2)
+    fits = is_chosen and find_stored_layout("", old.shape, order, new.shape, may_split=True)
+    if fits or given.find_grown_part(old.shape, names, new.shape):
+        return (order,)
+    return find_orders(olds, news)
 
-    A square matrix fits either way. It gets the permutation of the majority of the unambiguous
-    matrices with the same endings, or else the conventional one.
-    """
-    orders, kinds = {}, {}
-    votes: dict[tuple[str, str, int], list[DimOrder]] = collections.defaultdict(list)
-    for old, new in pairs.items():
-        kinds[old] = split_name(old).ending, split_name(new).ending, len(source[old].shape)
-        orders[old] = find_matching_orders(source[old], model[new], kinds[old][1])
-        if len(orders[old]) == 1:
-            votes[kinds[old]] += orders[old]
-    counts = {kind: collections.Counter(x) for kind, x in votes.items()}
 
-    def choose_layout(old: str) -> TensorPermutation:
-        kind, seen = kinds[old], counts.get(kinds[old], collections.Counter())
-        conventional = get_conventional_order(*kind)
-        likely = max(
-            seen, key=lambda order: (seen[order], order == conventional), default=conventional
-        )
-        if len(orders[old]) == 1:
-            return TensorPermutation(orders[old][0], orders[old] != [likely], is_only_fit=True)
-        has_convention = kind[0] == kind[1] or kind[:2] in (("weight", "kernel"), ("w", "kernel"))
-        is_unknown = not seen and not has_convention
-        return TensorPermutation(likely, is_uncertain=len(seen) > 1 or is_unknown)
+def _get_type(tensor: Tensor) -> Tensor:
+    return Tensor(tensor.ending, tensor.shape, tensor.is_float, (), False, tensor.is_output_first)
 
-    return {old: choose_layout(old) for old in pairs if orders[old]}
+
+@functools.lru_cache(4096)
+def _list_orders(old: Tensor, new: Tensor) -> tuple[DimOrder, ...]:
+    if old.is_float != new.is_float or len({old.role, new.role} - {None}) > 1:
+        return ()
+    ndim = len(old.shape)
+    if ndim < 2 and new.ending in ("kernel", "embedding") and old.shape != new.shape:
+        return ()
+    identity = tuple(range(ndim))
+    if new.ending == "embedding" or (new.ending == "kernel" and old.is_output_first is False):
+        orders = [identity]
+    elif ndim == 3:  # a convolution, or stacked matrices
+        orders = [identity, order_from_pytorch(ndim), (0, 2, 1)]
+    elif new.ending == "kernel" and old.is_output_first:
+        orders = [order_from_pytorch(ndim)]
+    else:
+        orders = [identity, order_from_pytorch(ndim)]
+    # Permutations that differ only in dims of size 1 give the same values.
+    distinct: dict[DimOrder, DimOrder] = {}
+    for order in orders:
+        if find_stored_layout("", old.shape, order, new.shape, ndim != len(new.shape)):
+            distinct.setdefault(tuple(dim for dim in order if old.shape[dim] > 1), order)
+    return tuple(distinct.values())

@@ -1,250 +1,167 @@
-"""Guesses which tensors of a weight file correspond to which arrays of a model.
+"""Pairs a source's tensors with a model's arrays, and finds the candidates for the others.
 
-This is part of proposing arguments for a failed ``load``. A *module* is the set of tensors of one
-layer, and a *family* is a set of modules that differ only in their numbers, such as
-``layer.#.query``. Below, ``old`` refers to the source (the file), and ``new`` to the model.
+Neither order, size nor similar words decide anything. There are two kinds of evidence:
 
-Two families can be paired if the shapes of their members match one by one. The largest families are
-paired first, so that all layers are treated consistently. Among families of one size, each possible
-pair gets a score from its shapes and the words shared by its names, and a linear assignment
-maximizes the total. A pair is ambiguous (a *tie*) if an assignment without it has the same total.
+- The names are equal, apart from separators, Linen's collections and endings of one role, as
+  ``h.0.q.weight`` and ``params/h_0/q/kernel`` are. A prefix such as ``transformer.`` is ignored if
+  the source has most of the model's names under it.
+- Two families have the same layer numbers and shapes that fit, and neither fits another family.
+  A bias or a statistic goes where the weight of its module goes.
 """
 
 import collections
-import functools
-from collections.abc import Iterator, Mapping, Sequence
-from typing import NamedTuple
+import itertools
+import math
+import re
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Any
 
-import numpy as np
-from scipy.optimize import linear_sum_assignment
-
-from jdml.weights.proposal.layouts import find_matching_orders, get_conventional_order
-from jdml.weights.proposal.modules import (
-    ModuleFamily,
-    TensorModule,
-    TensorType,
-    TensorTypes,
-    find_families,
-    get_numbering,
-    get_template,
-    group_into_modules,
-    split_name,
+from jdml.weights.proposal.fusions import list_fused, may_alternate
+from jdml.weights.proposal.layouts import find_named_orders, find_orders
+from jdml.weights.proposal.stacks import list_layers
+from jdml.weights.proposal.tensors import (
+    LAYER_NUMBER,
+    Family,
+    Link,
+    NoProposalError,
+    Tensor,
+    find_varying_numbers,
+    get_numbers,
+    group_into_families,
+    list_covered,
 )
-from jdml.weights.proposal.words import NameAnalyzer, NameFeatures
+from jdml.weights.translation import TensorTranslation
 
-_MAX_CANDIDATES = 100_000
-"""The most pairs of families to compare at once; finding ties among more would take minutes."""
-_TIE_BREAK_WEIGHT = 1e-4  # small enough that tie-breakers never add up to a full point
-
-_ModuleSignature = tuple[tuple[str, str, TensorType], ...]
-"""The role (such as weight or bias), last name component and type of each tensor of a module."""
-
-
-class TensorPair(NamedTuple):
-    """A tensor of the source, and the model's array that it should be loaded into.
-
-    Attributes:
-      source_name, model_name: Their names.
-      alternative: In a tie, another module that would match equally well.
-      is_by_size: Whether only the shapes support the pair, because the names share no word.
-      may_alternate: Whether the tensor stays fused, in a layout that the model may not expect.
-    """
-
-    source_name: str
-    model_name: str
-    alternative: str | None = None
-    is_by_size: bool = False
-    may_alternate: bool = False
+TOO_MANY_CHOICES = (
+    "Too many tensors fit several arrays to list them. Let rename= give the layers the model's "
+    "numbers, as in 'layers/0/kernel', and None to the layers that the model lacks. Load again."
+)
+_MAX_COMPARISONS = 200_000
 
 
-class _CandidateFamilies(NamedTuple):
-    """Families of one size, and a ``[source, model]`` matrix of shape scores (0 for no match)."""
+def link_tensors(
+    source: list[Tensor], model: list[Tensor], given: TensorTranslation, config: Mapping[str, Any]
+) -> list[Link]:
+    """Returns the pairs, and all candidates for the tensors without a pair."""
+    layers = model + list_layers(source, model)
+    olds = [*source, *list_fused(source, layers, given.split)]
+    news = [*layers, *list_fused(layers, source, given.split)]
+    named = list(_link_names(olds, news, given))
+    # Equal names may show that the source does not have the order that its endings suggest.
+    unmarked = [old._replace(is_output_first=None) for old in olds]
+    if len(others := list(_link_names(unmarked, news, given))) > len(named):
+        olds, named = unmarked, others
+    if list_covered(link.new for link in named) == list_covered([model]):
+        return named
 
-    source_families: list[ModuleFamily]
-    model_families: list[ModuleFamily]
-    scores: np.ndarray
+    # A shape must be unique among all tensors: the last two that are left need not belong together.
+    fits = _link_shapes([x for x in olds if not x.is_alias], [x for x in news if not x.is_alias])
+    ends = {(link.old[0].name, link.new[0].name, link.new[0].covers) for link in fits}
+    num_targets = collections.Counter(old for old, _, _ in ends)
+    num_sources = collections.Counter(arrays for _, _, arrays in ends)
+    modules = {old.module for old in olds if old.role == "weight"}
+    links = []
+    for link in _drop_taken(fits, named):
+        old, new = link.old[0], link.new[0]
+        is_unique = num_targets[old.name] == num_sources[new.covers] == 1
+        must_follow = old.role not in (None, "weight") and old.module in modules
+        # Only the model's code shows how it splits a tensor that stays fused.
+        is_certain = is_unique and not must_follow and (new.split or not may_alternate(config, old))
+        links.append(link._replace(evidence="shape" if is_certain else None))
 
-
-def pair_tensors(
-    source: TensorTypes, model: TensorTypes, given: Mapping[str, str]
-) -> list[TensorPair]:
-    """Pairs as many tensors as possible.
-
-    ``given`` maps source names to model names. These pairs are kept even if their shapes differ.
-    """
-    source_modules, model_modules = group_into_modules(source), group_into_modules(model)
-    source_analyzer = NameAnalyzer(source_modules, model_modules)
-    model_analyzer = NameAnalyzer(model_modules, source_modules)
-    pairs = {old: TensorPair(old, new) for old, new in given.items()}
-    taken = set(given.values())
-
-    def add(
-        old: TensorModule,
-        new: TensorModule,
-        alternative: str | None = None,
-        is_by_size: bool = False,
-    ) -> None:
-        for role, name in old.tensors.items():
-            if role in new.tensors and name not in pairs and new.tensors[role] not in taken:
-                pairs[name] = TensorPair(name, new.tensors[role], alternative, is_by_size)
-                taken.add(new.tensors[role])
-
-    # A given pair also pairs the other tensors of its two modules, such as their biases.
-    owners = {name: module for module in model_modules for name in module.tensors.values()}
-    for module in source_modules:
-        for name in given.keys() & module.tensors.values():
-            add(module, owners[given[name]])
-    # Each iteration regroups the unpaired modules, and pairs the largest families that match.
-    while True:
-        source_modules = [x for x in source_modules if pairs.keys().isdisjoint(x.tensors.values())]
-        model_modules = [x for x in model_modules if taken.isdisjoint(x.tensors.values())]
-        candidates = next(_find_candidates(source_modules, model_modules, source, model), None)
-        if candidates is None:
-            return list(pairs.values())
-        source_words = list(map(source_analyzer.get_features, candidates.source_families))
-        model_words = list(map(model_analyzer.get_features, candidates.model_families))
-        for row, column, alternative in _assign(candidates, source_words, model_words):
-            has_no_word = source_words[row].distinctive.isdisjoint(model_words[column].distinctive)
-            for old, new in zip(
-                candidates.source_families[row], candidates.model_families[column], strict=True
-            ):
-                add(
-                    old,
-                    new,
-                    alternative,
-                    is_by_size=has_no_word and len(candidates.source_families[row]) == 1,
-                )
+    followers = _drop_taken(_follow_weights(links, olds, news), named)
+    following = {link.old[0].name for link in followers}
+    links = [x for x in links if x.old[0].name not in following or not x.new[0].role] + followers
+    pairs = [link for link in links if link.evidence]
+    return named + pairs + _drop_taken(links, pairs)
 
 
-def _find_candidates(
-    olds: Sequence[TensorModule],
-    news: Sequence[TensorModule],
-    source: TensorTypes,
-    model: TensorTypes,
-) -> Iterator[_CandidateFamilies]:
-    """Yields the families that match any on the other side, grouped by size, largest first.
-
-    A size with more than ``_MAX_CANDIDATES`` possible pairs is skipped.
-    """
-    by_size: dict[int, tuple[list[ModuleFamily], list[ModuleFamily]]] = collections.defaultdict(
-        lambda: ([], [])
-    )
-    for side, modules in enumerate((olds, news)):
-        for family in find_families(modules):
-            by_size[len(family)][side].append(family)
-    for _, (rows, columns) in sorted(by_size.items(), reverse=True):
-        if not (rows and columns):
-            continue
-        row_ids, row_signatures = _index_signatures(rows, source)
-        column_ids, column_signatures = _index_signatures(columns, model)
-        by_signature = np.array(
-            [[_score_families(old, new) for new in column_signatures] for old in row_signatures]
+def _link_names(
+    source: list[Tensor], model: list[Tensor], given: TensorTranslation
+) -> Iterator[Link]:
+    """Yields the pairs whose names are equal, and whose shapes fit."""
+    by_keys = collections.defaultdict(list)
+    for new in model:
+        by_keys[_list_keys(new)[0][1]].append(new)
+    by_prefix: dict[str, dict[Tensor, set[Tensor]]] = collections.defaultdict(dict)
+    for old in source:
+        for prefix, keys in _list_keys(old):
+            for new in by_keys.get(keys, ()):
+                if find_named_orders([old], [new], given):
+                    by_prefix[prefix].setdefault(new, set()).add(old)
+    namesakes = by_prefix.pop("", {})
+    filled = list_covered([namesakes])
+    half = len(list_covered([model])) / 2
+    prefixes = [x for x in by_prefix if len(list_covered([by_prefix[x]]) - filled) > half]
+    if len(prefixes) > 1:
+        raise NoProposalError(
+            f"The source has the model's names under each of {', '.join(sorted(prefixes))}. "
+            "Choose with rename= or skip=, and load again."
         )
-        kept_rows = np.flatnonzero(by_signature[row_ids].any(axis=1))
-        kept_columns = np.flatnonzero(by_signature[:, column_ids].any(axis=0))
-        if 0 < len(kept_rows) * len(kept_columns) <= _MAX_CANDIDATES:
-            scores = by_signature[np.ix_(row_ids[kept_rows], column_ids[kept_columns])]
-            yield _CandidateFamilies(
-                [rows[i] for i in kept_rows], [columns[i] for i in kept_columns], scores
-            )
+    for prefix in prefixes:
+        namesakes |= {x: olds for x, olds in by_prefix[prefix].items() if x.covers[0] not in filled}
+    for news in group_into_families(x for x in namesakes if len(namesakes[x]) == 1):
+        olds = tuple(old for new in news for old in namesakes[new])
+        is_whole = len(news) % math.prod(len(entry.numbers) for entry in news[0].stack) == 0
+        if is_whole and (orders := find_named_orders(olds, news, given)):
+            yield Link(olds, news, orders, "name")
 
 
-class _FamilySignature(NamedTuple):
-    """The properties of a family that determine whether it matches another family."""
-
-    signatures: tuple[_ModuleSignature, ...]
-    numbering: tuple[tuple[int, ...], ...]
-
-
-def _index_signatures(
-    families: Sequence[ModuleFamily], types: TensorTypes
-) -> tuple[np.ndarray, list[_FamilySignature]]:
-    """Returns each family's index into the list of distinct signatures, and that list."""
-
-    def signature(module: TensorModule) -> _ModuleSignature:
-        return tuple((role, split_name(x).ending, types[x]) for role, x in module.tensors.items())
-
-    indices: dict[_FamilySignature, int] = {}
-    signatures = (
-        _FamilySignature(tuple(map(signature, family)), get_numbering(family))
-        for family in families
-    )
-    return np.array([indices.setdefault(key, len(indices)) for key in signatures]), list(indices)
+def _list_keys(tensor: Tensor) -> list[tuple[str, tuple[str, ...]]]:
+    """Returns each prefix of a name with the remaining keys, in a form that can be compared."""
+    *path, ending = re.split("_?[./]+", LAYER_NUMBER.sub(r"/\g<0>", tensor.name).lstrip("/"))
+    keys = [*(key for key in path if key not in ("params", "batch_stats")), tensor.role or ending]
+    # The layer numbers come last, since a stacked array could have them anywhere.
+    return [
+        ("/".join(keys[:n]), tuple(sorted(keys[n:], key=str.isdigit))) for n in range(len(keys))
+    ]
 
 
-def _score_families(old: _FamilySignature, new: _FamilySignature) -> int:
-    """Returns the lowest shape score among corresponding members; 0 means no match."""
-    # Nested numbering (stage, layer) may match a flat list of layers, but only if varying shapes
-    # confirm it. Twelve layers with one norm each must not match six layers with two.
-    if old.numbering != new.numbering and len(set(old.signatures)) == 1:
-        return 0
-    return min(map(_score_shapes, old.signatures, new.signatures))
+def _link_shapes(source: Sequence[Tensor], model: Sequence[Tensor]) -> list[Link]:
+    """Returns all pairs of families that fit, after dividing those that fit nothing."""
+    olds, news = group_into_families(source), group_into_families(model)
+    for depth in reversed(range(max(len(get_numbers(x.name)) for x in (*source, *model)))):
+        links = list(_find_fits(olds, news))
+        olds = list(_divide(olds, {link.old[0] for link in links}, depth))
+        news = list(_divide(news, {link.new[0] for link in links}, depth))
+    return list(_find_fits(olds, news))
 
 
-@functools.lru_cache(4096)
-def _score_shapes(old: _ModuleSignature, new: _ModuleSignature) -> int:
-    """Returns 0 if two modules do not match, and otherwise a score from 1 to 3.
-
-    Having the same roles and having the conventional layout each add one point.
-    """
-    old_roles, new_roles = ({role for role, *_ in signature} for signature in (old, new))
-    is_conventional = True
-    if old_roles.isdisjoint(new_roles) or ("weight" in old_roles) != ("weight" in new_roles):
-        return 0
-    for role, old_ending, old_type in old:
-        for new_ending, new_type in (x[1:] for x in new if x[0] == role):
-            if not (orders := find_matching_orders(old_type, new_type, new_ending)):
-                return 0
-            is_conventional &= (
-                get_conventional_order(old_ending, new_ending, len(old_type.shape)) in orders
-            )
-    return 1 + (old_roles == new_roles) + is_conventional
+def _divide(families: Sequence[Family], fitting: set[Tensor], depth: int) -> Iterator[Family]:
+    """Divides the other families by their numbers after ``depth``, which may not count layers."""
+    for family in families:
+        is_kept = family[0] in fitting or family[0].stack or family[0].split
+        yield from [family] if is_kept else group_into_families(family, depth)
 
 
-def _assign(
-    candidates: _CandidateFamilies, olds: Sequence[NameFeatures], news: Sequence[NameFeatures]
-) -> Iterator[tuple[int, int, str | None]]:
-    """Yields ``(source index, model index, name of a tied alternative or None)`` for each pair."""
-    fits = candidates.scores > 0
-    shared_words = np.array(
-        [[len(old.distinctive & new.distinctive) for new in news] for old in olds]
-    )
-    tie_breaks = np.array([[_score_tie_break(old, new) for new in news] for old in olds])
-    scores = fits * (candidates.scores + shared_words)
-    best = _solve_assignment(scores + fits * _TIE_BREAK_WEIGHT * tie_breaks)
-    total = sum(scores[pair] for pair in best.items())
-    for row, column in best.items():
-        # Detect a tie by solving again without this pair, ignoring the tie-breakers.
-        without_pair = scores.copy()
-        without_pair[row, column] = 0
-        runner_up, alternative = _solve_assignment(without_pair), None
-        if sum(scores[pair] for pair in runner_up.items()) == total:
-            # Name the source that takes this pair's target, or else this source's new target.
-            competitors = [
-                candidates.source_families[x] for x, y in runner_up.items() if y == column
-            ]
-            alternative = _format_family(
-                competitors[0]
-                if competitors
-                else candidates.model_families[runner_up.get(row, column)]
-            )
-        yield row, column, alternative
+def _find_fits(olds: Sequence[Family], news: Sequence[Family]) -> Iterator[Link]:
+    by_numbers = collections.defaultdict(list)
+    for new in news:
+        by_numbers[tuple(find_varying_numbers(new).values())].append(new)
+    if len(olds) * len(by_numbers[()]) > _MAX_COMPARISONS:
+        raise NoProposalError(TOO_MANY_CHOICES)
+    for old in olds:
+        for new in by_numbers[tuple(find_varying_numbers(old).values())]:
+            if not (old[0].split and new[0].split) and (orders := find_orders(old, new)):
+                yield Link(old, new, orders)
 
 
-def _score_tie_break(old: NameFeatures, new: NameFeatures) -> float:
-    """Returns a score that favors a similar position in the layer, and few differing words."""
-    num_different = len(old.distinctive ^ new.distinctive) + len(old.generic ^ new.generic)
-    return old.position_hint * new.position_hint + 1 / (1 + num_different)
+def _drop_taken(links: Iterable[Link], pairs: Sequence[Link]) -> list[Link]:
+    """Returns the links that need no tensor or array of these pairs."""
+    used = list_covered(pair.old for pair in pairs)
+    filled = list_covered(pair.new for pair in pairs)
+    links = (link for link in links if used.isdisjoint(list_covered([link.old])))
+    return [link for link in links if filled.isdisjoint(list_covered([link.new]))]
 
 
-def _solve_assignment(scores: np.ndarray) -> dict[int, int]:
-    """Returns ``{row: column}`` with the largest total score, omitting pairs that score 0."""
-    rows, columns = linear_sum_assignment(scores, maximize=True)
-    return {int(x): int(y) for x, y in zip(rows, columns, strict=True) if scores[x, y] > 0}
-
-
-def _format_family(family: ModuleFamily) -> str:
-    """Returns the family's path, with ``#`` in each component that differs between its members."""
-    first, last = (module.path.replace(".", "/").split("/") for module in (family[0], family[-1]))
-    parts = (x if x == y else get_template(x) for x, y in zip(first, last, strict=True))
-    return ("." if "." in family[0].path else "/").join(parts)
+def _follow_weights(links: list[Link], source: list[Tensor], model: list[Tensor]) -> Iterator[Link]:
+    """Yields links between the biases and statistics of the modules whose weights are linked."""
+    olds = {(old.module, old.role): old for old in source}
+    news = {(new.module, new.role, new.stack): new for new in model}
+    for link, role in itertools.product(links, ("bias", "mean", "var")):
+        old = tuple(filter(None, (olds.get((x.module, role)) for x in link.old)))
+        new = tuple(filter(None, (news.get((x.module, role, x.stack)) for x in link.new)))
+        are_weights = link.old[0].role == link.new[0].role == "weight"
+        are_complete = len(old) == len(new) == len(link.old)
+        if are_weights and are_complete and (orders := find_orders(old, new)):
+            yield Link(old, new, orders, link.evidence)

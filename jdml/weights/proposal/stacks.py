@@ -1,132 +1,80 @@
-"""Guesses which arrays of a model stack the layers or experts that a source has one by one.
+"""Lists the layers that ``stack`` could take out of a model's arrays.
 
-The arrays below a prefix, such as ``layers/``, are stacked if they share the size of a dim, and
-fit the source's numbered tensors without it. The rest of the proposal then sees one array for each
-layer, named ``layers/0/kernel`` and so on. A second round finds the experts inside such layers.
+The arrays below a prefix, such as ``layers/``, may be stacked if they have a common dim as long as
+a list of layers in the source. Each array then also counts as ``layers/0/kernel`` and so on.
 """
 
 import collections
-import functools
+import itertools
 import re
-from collections.abc import Collection, Iterator, Mapping, Sequence
-from typing import NamedTuple
+from collections.abc import Collection, Iterator, Sequence
 
 from jdml.weights.assembly import without_dims
-from jdml.weights.grouping import StackedAxis
-from jdml.weights.proposal.layouts import find_matching_orders
-from jdml.weights.proposal.modules import TensorType, TensorTypes, get_numbers, get_template
 from jdml.weights.proposal.patterns import escape_pattern
+from jdml.weights.proposal.tensors import (
+    COLLECTION,
+    LAYER_NUMBER,
+    StackEntry,
+    Tensor,
+    find_varying_numbers,
+    group_into_families,
+)
 
-_USUAL_KEY = re.compile(r"(layer|block|expert|scan|\bh\b)[^/]*/$", re.IGNORECASE)
-
-
-class GuessedStack(NamedTuple):
-    """Arrays that stack tensors along one of their dims.
-
-    Attributes:
-      axis: Their prefix and that dim, which does not count the dims of an outer stack.
-      names: The arrays.
-      level: Which of the varying numbers in the source's names counts the layers.
-      numbers: Its values.
-    """
-
-    axis: StackedAxis
-    names: Sequence[str]
-    level: int
-    numbers: Sequence[int]
+_LAYER_DIMS = (0, 1, -1)
 
 
-def find_varying_numbers(names: Collection[str]) -> dict[str, tuple[int, ...]]:
-    """Returns the numbers of each name that differ from those of otherwise equal names."""
-    families = collections.defaultdict(list)
-    for name in names:
-        families[get_template(name)].append(name)
-    varying: dict[str, tuple[int, ...]] = {}
-    for family in families.values():
-        columns = zip(*map(get_numbers, family), strict=True)
-        rows = zip(*(column for column in columns if len(set(column)) > 1), strict=True)
-        varying.update(zip(family, rows, strict=False))
-    return varying
+def list_layers(source: Sequence[Tensor], model: Sequence[Tensor]) -> list[Tensor]:
+    """Returns the layers of all arrays that may be stacked, and the experts inside these layers."""
+    numberings = set[tuple[int, ...]]()
+    for family in group_into_families(source):
+        numberings.update(tuple(sorted(set(x))) for x in find_varying_numbers(family).values())
+    arrays = [array for array in model if not array.is_alias]
+    layers = list[Tensor]()
+    for numbers in sorted(numberings):
+        unstacked = list(_unstack(arrays, _LAYER_DIMS, numbers))
+        layers += unstacked
+        for expert_numbers in sorted(numberings):
+            layers += _unstack(unstacked, [0], expert_numbers)
+    return layers
 
 
-def guess_stacks(
-    source: TensorTypes,
-    model: TensorTypes,
-    level: int,
-    outer: Collection[str],
-    given: Collection[tuple[str, int]],
-) -> list[GuessedStack]:
-    """Returns the stacks among a model's arrays, of which no two share an array.
-
-    Args:
-      source, model: The tensors, and the arrays without the dims of any outer stack.
-      level: 0 for layers, and 1 for the experts inside them.
-      outer: The prefixes of any outer stacks, within which these must lie.
-      given: The prefixes and dims that the user has chosen, which win a tie.
-    """
-    counted: dict[str, set[int]] = collections.defaultdict(set)
-    layer_types = set()
-    for name, numbers in find_varying_numbers(source).items():
-        if len(numbers) > level:
-            counted[get_template(name)].add(numbers[level])
-            layer_types.add(source[name])
-    numbers_by_count = {len(numbers): sorted(numbers) for numbers in counted.values()}
-    is_layer = functools.cache(functools.partial(_fits_any, layer_types))
-    is_tensor = functools.cache(functools.partial(_fits_any, set(source.values())))
-
-    ranked = []
-    for prefix, names, dim in _list_candidates(model, outer):
-        size = model[names[0]].shape[dim]
-        if not 1 < size <= max(numbers_by_count, default=0):
-            continue
-        layers = [remove_dim(model[name], dim) for name in names]
-        has_usual_key = bool(_USUAL_KEY.search(prefix))
-        # Otherwise a new head could pass for a stack of biases.
-        if not (level or has_usual_key or any(len(layer.shape) > 1 for layer in layers)):
-            continue
-        # The right count alone is weak evidence, as for layers whose tensors are fused.
-        weak = 0.5 if size in numbers_by_count else 0
-        score = sum(1 if is_layer(layer) else weak for layer in layers)
-        score -= sum(is_tensor(model[name]) for name in names)
-        if score > (0 if weak else len(names) / 2):
-            # A model with fewer layers gets the first ones.
-            count = min(count for count in numbers_by_count if count >= size)
-            axis = StackedAxis(f"^{escape_pattern(prefix)}", prefix, dim)
-            rank = score, (prefix, dim) in given, has_usual_key
-            ranked.append((rank, GuessedStack(axis, names, level, numbers_by_count[count][:size])))
-
-    stacks, taken = [], set[str]()
-    for _, stack in sorted(ranked, key=lambda candidate: candidate[0], reverse=True):
-        if taken.isdisjoint(stack.names):
-            stacks.append(stack)
-            taken.update(stack.names)
-    return stacks
-
-
-def remove_dim(array: TensorType, dim: int) -> TensorType:
-    """Returns the type of one layer of an array."""
-    return array._replace(shape=without_dims(array.shape, [dim % len(array.shape)]))
-
-
-def _list_candidates(
-    model: Mapping[str, TensorType], outer: Collection[str]
-) -> Iterator[tuple[str, list[str], int]]:
-    """Yields each prefix and its arrays with each dim in which these have one size."""
+def _unstack(
+    arrays: list[Tensor], dims: Sequence[int], numbers: tuple[int, ...]
+) -> Iterator[Tensor]:
+    """Yields the layers below the shortest prefixes whose arrays all have them in one dim."""
     by_prefix = collections.defaultdict(list)
-    for name in model:
-        for separator in re.finditer("^|[./]", f"{name}/"):
-            by_prefix[f"{name}/"[: separator.end()]].append(name)
-    for prefix, names in by_prefix.items():
-        is_inside = any(prefix.startswith(other) and prefix != other for other in outer)
-        if outer and not is_inside:
+    for array in arrays:
+        for prefix in _list_prefixes(array):
+            by_prefix[prefix].append(array)
+    taken = set[str]()
+    for prefix in sorted(by_prefix, key=len):
+        group = by_prefix[prefix]
+        # Put the number after encoder/layers/, even if encoder/ holds nothing else.
+        keys = [array.name[len(prefix) :].split("/") for array in group]
+        if group[0].name in taken or all(len(x) > 2 and x[0] == keys[0][0] for x in keys):
             continue
-        ndim = min(len(model[name].shape) for name in names)
-        for dim in (*range(ndim), *range(-1, -ndim - 1, -1)):
-            if len({model[name].shape[dim] for name in names}) == 1:
-                yield prefix, names, dim
+        pattern = "^" + LAYER_NUMBER.sub(r"\\d+", escape_pattern(prefix))
+        fitting = [dim for dim in dims if _is_stack(group, dim, len(numbers))]
+        for array, dim in itertools.product(group, fitting):
+            taken.add(array.name)
+            whole_dim = dim + sum(outer.dim == 0 for outer in array.stack)
+            stack = (*array.stack, StackEntry(pattern, whole_dim, numbers))
+            shape = without_dims(array.shape, [dim % len(array.shape)])
+            for number in numbers:
+                name = f"{prefix}{number}/{array.name[len(prefix) :]}".removesuffix("/")
+                yield array._replace(name=name, shape=shape, stack=stack)
 
 
-def _fits_any(tensors: Collection[TensorType], array: TensorType) -> bool:
-    """Checks whether a tensor gives the array. A vector would be reshaped to too many."""
-    candidates = (x for x in tensors if len(x.shape) > 1 or x.shape == array.shape)
-    return any(find_matching_orders(tensor, array, "") for tensor in candidates)
+def _list_prefixes(array: Tensor) -> list[str]:
+    """Returns the starts of a name that lie beyond its collection and all its layer numbers."""
+    name = array.name if array.role else f"{array.name}/"
+    skipped = [*COLLECTION.finditer(name), *LAYER_NUMBER.finditer(name)]
+    start = max((match.end() for match in skipped), default=0)
+    return [name[: slash.end()] for slash in re.finditer("/", name) if slash.start() > start]
+
+
+def _is_stack(arrays: Collection[Tensor], dim: int, size: int) -> bool:
+    if not all(len(array.shape) > max(dim, 0) and array.shape[dim] == size for array in arrays):
+        return False
+    # Otherwise any table could pass for a stack of vectors.
+    return any(len(array.shape) > 2 for array in arrays)
