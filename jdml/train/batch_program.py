@@ -153,6 +153,15 @@ class BatchProgram:
             self._jitted.lower, params, placed, self._choose_variant(params, placed)
         )
 
+    def use_rules(self, for_any_size: bool) -> contextlib.AbstractContextManager[None]:
+        """Returns the context of the sharding rules, in which the function is traced."""
+        if (rules := self._rules) is None:
+            return contextlib.nullcontext()
+        # `constrain` would reject a batch size that is not divisible by the device count.
+        if for_any_size:
+            rules = rules.replace(on_indivisible="replicate")
+        return use_rules(self._mesh, rules)
+
     def log_once(self, line: str) -> None:
         """Logs a line about this program, unless it has been logged."""
         if self._log_message is None:
@@ -186,13 +195,9 @@ class BatchProgram:
         self, function: Callable[..., Any], params: PyTree, placed: HeldOutBatch, variant: Hashable
     ) -> Any:
         """Calls ``function`` under the sharding rules, whatever mesh the caller has set."""
-        rules = self._rules
-        # `constrain` would reject a batch size that is not divisible by the device count.
-        if rules is not None and placed.is_padded:
-            rules = rules.replace(on_indivisible="replicate")
         specs = tuple(map(get_array_spec, jax.tree.leaves(params)))
         with (
-            contextlib.nullcontext() if rules is None else use_rules(self._mesh, rules),
+            self.use_rules(for_any_size=placed.is_padded),
             on_auto_axes(self._placer.mesh, (params, placed.batch)) as arrays,
         ):
             return function(*arrays, placed.samples, specs, variant)

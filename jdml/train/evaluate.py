@@ -5,7 +5,7 @@ jits it, shards each batch over the mesh, and copies the results to the host.
 """
 
 import functools
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 import jax
@@ -13,7 +13,7 @@ import numpy as np
 from jax.sharding import Mesh
 
 from jdml._typing import PyTree
-from jdml.compiler.analysis.totals.formulas import BatchResults, FedTotals, call_with_terms
+from jdml.compiler.analysis.totals.cutting import BatchResults, call_with_terms
 from jdml.runtime.warn import warn_once_per_job
 from jdml.runtime.warning_categories import NumericalWarning
 from jdml.runtime.wording import counted
@@ -23,11 +23,8 @@ from jdml.sharding.mesh import Sizes, as_mesh
 from jdml.sharding.multihost.batches import HostBatch
 from jdml.sharding.paths import leaves_with_paths
 from jdml.train.batch_program import BatchProgram
-from jdml.train.held_out import (
-    HeldOutBatch,
-)
+from jdml.train.held_out import HeldOutBatch
 from jdml.train.metric_totals import MetricTotals
-from jdml.train.running.batch_arrays import copy_buffers
 
 
 def make_evaluate(
@@ -42,11 +39,11 @@ def make_evaluate(
 ) -> Evaluator:
     """Returns a function ``(params, batches) -> {"val_loss": ..., ...}``.
 
-    The results are those of all examples together, however they are batched: also masked means,
-    functions of means, maxima and counts. A loss that is a plain sum or compares a batch's examples
-    is the mean over the batches, and so is a metric such as a median, which does not follow from
-    sums. Each batch is then weighted by the count that its loss returns (:func:`with_count`), or
-    else by its number of examples. If all counts are 0, the results are NaN, with a warning.
+    The results are those of all examples together, however they are batched. A metric such as a
+    median or AUC keeps its inputs for every example, and raises if they take over 2 GB. A result
+    without such a value, as a loss that is a plain sum, is the mean over the batches. Each batch is
+    then weighted by the count that its loss returns (:func:`with_count`), or else by its number of
+    examples. If all counts are 0, the results are NaN, with a warning.
 
     ``batches`` is any iterable, such as a data loader. A batch may have any number of examples, and
     each new shape is compiled once. With several processes, all call the function and get the same
@@ -68,13 +65,9 @@ def make_evaluate(
         loss, metrics = loss_fn(params, batch, None)
         return {"loss": loss, **metrics}, None
 
-    def evaluate_batch(inputs: tuple[PyTree, FedTotals], batch: PyTree) -> BatchResults:
-        params, fed_totals = inputs
+    def evaluate_batch(params: PyTree, batch: PyTree) -> BatchResults:
         dims = resolve_sample_dims("evaluate", batch, sample_dims)
-        results, _ = call_with_terms(
-            compute_metrics, params, batch, sample_dims=dims, fed_totals=fed_totals
-        )
-        return results
+        return call_with_terms(compute_metrics, params, batch, sample_dims=dims)[0]
 
     program = BatchProgram(
         "evaluate", evaluate_batch, mesh, rules, batch_axes, host_batch, sample_dims
@@ -122,82 +115,44 @@ class Evaluator:
     """The function that :func:`make_evaluate` returns, which combines the batches' metrics.
 
     Args:
-      program: Maps ``((params, fed totals), batch)`` to ``BatchResults``.
+      program: Maps ``(params, batch)`` to ``BatchResults``.
       prefix: Prefix of every metric's name.
-      read: Returns an iterator over the user's batches, as arrays.
     """
 
-    def __init__(
-        self,
-        program: BatchProgram,
-        prefix: str,
-        read: Callable[[Iterable[Any]], Iterable[PyTree]] = lambda batches: batches,
-    ) -> None:
-        self._program, self._prefix, self._read = program, prefix, read
+    def __init__(self, program: BatchProgram, prefix: str) -> None:
+        self._program, self._prefix = program, prefix
 
     def __call__(self, params: PyTree, batches: Iterable[PyTree]) -> dict[str, Any]:
         totals = MetricTotals()
-        copies: list[PyTree] = []
-        source = self._read(batches)
-        if isinstance(batches, Iterator):
-            source = _copy_for_second_pass(source, totals, copies)
-        self._run_pass((params, {}), source, totals)
-        if not totals.num_batches:
-            raise ValueError("evaluate: there are no batches; pass at least one.")
-
-        if totals.has_feedback and totals.num_batches > 1:
-            second = MetricTotals()
-            source = copies if isinstance(batches, Iterator) else self._read(batches)
-            self._run_pass((params, totals.get_fed_totals()), source, second)
-            if second.num_batches != totals.num_batches:
-                raise ValueError(
-                    f"evaluate: a metric needs two passes, but the {type(batches).__name__} gave "
-                    f"{totals.num_batches} batches and then {second.num_batches}; pass a list."
-                )
-            totals.take_second_pass(second)
-        self._report(totals)
-        return {self._prefix + name: value for name, value in totals.compute().items()}
-
-    def _run_pass(self, inputs: PyTree, batches: Iterable[PyTree], totals: MetricTotals) -> None:
         is_local = False
-        for results, placed in self._program.run(inputs, batches):
+        for results, placed in self._program.run(params, batches):
             if placed.local_indices is not None and not is_local:
                 # The processes turn out to pass different data. The earlier batches were equal only
                 # by chance, so they must count once per process.
                 is_local = True
                 totals.repeat(jax.process_count())
-            sizes = tuple(x.size for x in placed.samples if x is not None)
-            totals.add(
-                dict(leaves_with_paths(results.metrics)), results.terms, results.count, sizes
-            )
-
-    def _report(self, totals: MetricTotals) -> None:
+            totals.add(results)
+        if not totals.num_batches:
+            raise ValueError("evaluate: there are no batches; pass at least one.")
         if totals.has_counted_nothing:
-            batches = counted(totals.num_batches, "batch", "batches")
+            how_many = counted(totals.num_batches, "batch", "batches")
             warn_once_per_job(
-                f"evaluate: the loss counted nothing in {batches}, so the results are NaN. "
+                f"evaluate: the loss counted nothing in {how_many}, so the results are NaN. "
                 "Hold out data with a weight above 0.",
                 NumericalWarning,
             )
-        elif (names := totals.list_averaged()) and not totals.has_counts:
+        with self._program.use_rules(for_any_size=True):
+            metrics, averaged = totals.compute()
+        if averaged:
             self._program.log_once(
-                f"takes the mean over the batches for {', '.join(names)}, for lack of a "
-                "formula of sums and extremes that holds for all examples"
+                f"takes the mean over the batches for {', '.join(averaged)}, for lack of a "
+                "formula that holds for all examples"
             )
+        return {self._prefix + name: value for name, value in metrics.items()}
 
     def lower(self, params: PyTree, batch: PyTree) -> jax.stages.Lowered:
         """Lowers the program for one global batch, given as arrays or as shapes."""
-        return self._program.lower((params, {}), batch)
-
-
-def _copy_for_second_pass(
-    batches: Iterable[PyTree], totals: MetricTotals, copies: list[PyTree]
-) -> Iterator[PyTree]:
-    """Yields the batches, and keeps them in ``copies`` unless one pass is known to be enough."""
-    for batch in batches:
-        if totals.has_feedback or not totals.num_batches:
-            copies.append(copy_buffers(batch))
-        yield batch
+        return self._program.lower(params, batch)
 
 
 def _select_local_outputs(outputs: PyTree, placed: HeldOutBatch) -> PyTree:

@@ -1,83 +1,110 @@
 """Combines the metrics of an evaluation's batches on the host.
 
-A metric that has a formula of totals (see ``jdml.compiler.analysis.totals``) gets its value for all
-examples together. Any other is the weighted mean of its values in the batches.
+A metric that has a formula (see ``jdml.compiler.analysis.totals``) gets its value for all examples
+together. One that has no such value is the weighted mean of its values in the batches.
 """
 
 import dataclasses
-from collections.abc import Mapping
+from collections.abc import Collection, Hashable
 from typing import Any
 
+import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jdml.compiler.analysis.totals.formulas import FedTotals, Terms
+from jdml.compiler.analysis.totals.cutting import BatchResults, ResizableLoss, Terms
 from jdml.compiler.analysis.totals.roles import CONSTANT_KINDS, RoleKind
+from jdml.compiler.costs.chips.device_memory import host_memory, read_step_memory
+from jdml.runtime.wording import format_bytes
+from jdml.sharding.paths import leaves_with_paths
+from jdml.tracing.walk import get_shape, get_size
 
 LeafSizes = tuple[int, ...]
 """The number of examples in each leaf of a batch that has a batch dim."""
 
-_ADDED_KINDS = (RoleKind.SUM, RoleKind.SIZE)
+MAX_COLLECTED_BYTES = 2_000_000_000
+"""The limit for the examples' values of one metric. It is fixed, so that all processes agree."""
 
 
 class TermTotals:
-    """The terms of one metric, combined over the batches so far.
+    """The terms of one metric, combined while all batches have the same formula and constants."""
 
-    Attributes:
-      is_valid: Whether all batches had the same formula and the same constants.
-      feedback: The totals that a second pass must apply to the examples.
-    """
-
-    def __init__(self, terms: Terms, weight: float) -> None:
-        self._formula = terms.formula
+    def __init__(self, name: str, terms: Terms, weight: float) -> None:
+        self._name, self._formula = name, terms.formula
         self._values = _read_terms(terms)
         self._weights = _get_weights(terms, weight)
-        self.is_valid = True
-        self.feedback = [TermTotals(x, weight) for x in terms.feedback]
+        self._num_bytes = sum(x.nbytes for x in jax.tree.leaves(self._values))
+        self._is_valid = True
 
     def add(self, terms: Terms | None, weight: float) -> None:
         """Adds the terms of another batch; None if the metric has no formula for its shape."""
-        is_same = terms is not None and terms.formula.matches(self._formula)
-        self.is_valid &= is_same
-        if terms is None or not self.is_valid:
+        self._is_valid &= terms is not None and terms.formula.matches(self._formula)
+        if terms is None or not self._is_valid:
             return
         weights = _get_weights(terms, weight)
         self._weights += weights
         for index, new in enumerate(_read_terms(terms)):
             old, kind = self._values[index], self._formula.kinds[index]
-            if kind in _ADDED_KINDS:
+            if kind is RoleKind.EXAMPLES:
+                old += new
+                self._num_bytes += new[0].nbytes
+                self._check_size(self._num_bytes, MAX_COLLECTED_BYTES)
+            elif old.shape != new.shape:
+                self._is_valid = False
+            elif kind is RoleKind.SUM:
                 self._values[index] = old + new
             elif kind is RoleKind.MAX:
                 self._values[index] = np.maximum(old, new)
             elif kind is RoleKind.MIN:
                 self._values[index] = np.minimum(old, new)
             elif kind in CONSTANT_KINDS:
-                self.is_valid &= np.array_equal(old, new, equal_nan=True)
+                self._is_valid &= np.array_equal(old, new, equal_nan=True)
             elif weights[index]:  # A mean of no examples may be NaN.
                 share = weights[index] / self._weights[index]
                 self._values[index] = new if share == 1 else old + share * (new - old)
-        self.is_valid &= len(terms.feedback) == len(self.feedback)
-        for totals, fed_terms in zip(self.feedback, terms.feedback, strict=False):
-            totals.add(fed_terms, weight)
-            self.is_valid &= totals.is_valid
 
     def repeat(self, copies: int) -> None:
         """Counts every batch so far ``copies`` times."""
         self._weights *= copies
         for index, kind in enumerate(self._formula.kinds):
-            if kind in _ADDED_KINDS:
+            if kind in (RoleKind.SUM, RoleKind.EXAMPLES):  # The examples' values are in a list.
                 self._values[index] = self._values[index] * copies
-        for totals in self.feedback:
-            totals.repeat(copies)
 
-    def compute(self) -> np.ndarray:
-        """Returns the metric for all examples."""
-        values = list(self._values)
-        for index, law in enumerate(self._formula.size_laws):
-            if law is not None:
-                exponent, offset = law
-                values[index] = values[index] ** exponent + offset
-        return np.asarray(self._formula.apply(values))
+    def compute(self, losses: Collection[ResizableLoss], sizes: LeafSizes) -> Any:
+        """Returns the metric for all examples, or None if no single batch can stand for them.
+
+        ``losses`` has an entry for each shape of an example, and ``sizes`` counts all examples.
+        """
+        if not self._is_valid:
+            return None
+        if self._formula.sources is None:
+            return self._formula.apply(self._values)
+        cuts = [cut for loss in losses if (cut := loss.cut_for(sizes)) and self._name in cut.terms]
+        formulas = [cut.terms[self._name].formula for cut in cuts]
+        if len(cuts) < len(losses) or len({x.outline for x in formulas}) > 1:
+            return None
+        formula, values = formulas[0], list(self._values)
+        if not formula.matches(self._formula):
+            return None
+        for index, term in enumerate(formula.inputs):
+            if sum(x.size for x in jax.tree.leaves(values[index])) != get_size(term):
+                return None
+            if formula.kinds[index] is RoleKind.EXAMPLES:
+                num_runs = cuts[0].count_runs(term)
+                values[index] = np.hstack([x.reshape(num_runs, -1) for x in values[index]])
+            values[index] = values[index].reshape(get_shape(term))
+        if (memory := formula.compiled.memory_analysis()) is not None:
+            limit = read_step_memory(jax.local_devices()[0]) or host_memory()
+            self._check_size(memory.argument_size_in_bytes + memory.temp_size_in_bytes, limit / 2)
+        return formula.apply(values)
+
+    def _check_size(self, num_bytes: int, limit: float) -> None:
+        if num_bytes > limit:
+            raise ValueError(
+                f"evaluate: {self._name!r} combines all examples at once, which takes over "
+                f"{format_bytes(limit)}. Evaluate fewer examples, reduce each one to fewer values "
+                "first, or write it with sums or a sort, and without an array of all pairs."
+            )
 
 
 @dataclasses.dataclass
@@ -89,48 +116,41 @@ class _BatchGroup:
 
 
 class MetricTotals:
-    """The metrics of one pass over the batches.
-
-    Attributes:
-      num_batches: The number of batches so far.
-    """
+    """The metrics of an evaluation's batches."""
 
     def __init__(self) -> None:
-        self.num_batches = 0
         self._terms: dict[str, TermTotals] = {}
         self._shapes: dict[str, tuple[int, ...]] = {}
+        self._losses: dict[Hashable, ResizableLoss] = {}
+        self._sizes: list[LeafSizes] = []
         # Batches with a count are in the group None. The weights of the others follow from their
         # sizes, once it is known which leaves hold the examples.
         self._groups: dict[LeafSizes | None, _BatchGroup] = {}
 
-    def add(
-        self,
-        metrics: Mapping[str, Any],
-        terms: Mapping[str, Terms],
-        count: Any,
-        sizes: LeafSizes,
-    ) -> None:
-        """Adds a batch's results. ``count`` is that of ``with_count``, or None."""
+    def add(self, results: BatchResults) -> None:
+        """Adds a batch's results."""
+        metrics, terms, count, loss = results
+        self._losses.setdefault(loss.example_shapes, loss)
+        self._sizes.append(loss.sizes)
         weight = 1.0 if count is None else float(count)
-        group = self._groups.setdefault(sizes if count is None else None, _BatchGroup())
+        group = self._groups.setdefault(loss.sizes if count is None else None, _BatchGroup())
         group.weight += weight
-        for name, value in metrics.items():
+        for name, value in leaves_with_paths(metrics):
             self._check_shape(name, np.shape(value))
             # A batch with a count of 0 may have a NaN mean, which must not enter the sum.
             weighted = weight * np.asarray(value, np.float64) if weight else np.zeros(value.shape)
             group.sums[name] = group.sums.get(name, 0.0) + weighted
 
-        num_examples = min(sizes, default=1) if count is None else weight
-        if not self.num_batches:
-            self._terms = {name: TermTotals(x, num_examples) for name, x in terms.items()}
+        num_examples = min(loss.sizes, default=1) if count is None else weight
+        if self.num_batches == 1:
+            self._terms = {name: TermTotals(name, x, num_examples) for name, x in terms.items()}
         else:
             for name, totals in self._terms.items():
                 totals.add(terms.get(name), num_examples)
-        self.num_batches += 1
 
     def repeat(self, copies: int) -> None:
         """Counts every batch so far ``copies`` times."""
-        self.num_batches *= copies
+        self._sizes *= copies
         for totals in self._terms.values():
             totals.repeat(copies)
         for group in self._groups.values():
@@ -138,53 +158,30 @@ class MetricTotals:
             group.sums = {name: total * copies for name, total in group.sums.items()}
 
     @property
-    def has_counts(self) -> bool:
-        """Whether the loss has returned a count."""
-        return None in self._groups
+    def num_batches(self) -> int:
+        """The number of batches so far."""
+        return len(self._sizes)
 
     @property
     def has_counted_nothing(self) -> bool:
         """Whether the loss has returned a count of 0 for every batch."""
         return not any(group.weight for group in self._groups.values())
 
-    @property
-    def has_feedback(self) -> bool:
-        """Whether a metric needs a second pass, unless there is only one batch."""
-        return any(totals.is_valid and totals.feedback for totals in self._terms.values())
-
-    def get_fed_totals(self) -> FedTotals:
-        """Returns the totals that the second pass applies to the examples."""
-        fed_totals = {}
-        for name, totals in self._terms.items():
-            if totals.is_valid and totals.feedback:
-                fed_totals[name] = [np.float32(x.compute()) for x in totals.feedback]
-        return fed_totals
-
-    def take_second_pass(self, second: MetricTotals) -> None:
-        """Replaces the terms of the metrics with feedback by those of the second pass."""
-        for name, totals in self._terms.items():
-            if totals.is_valid and totals.feedback:
-                self._terms[name] = second._terms[name]
-
-    def list_averaged(self) -> list[str]:
-        """Returns the metrics that are means over the batches, for lack of a formula."""
-        if self.num_batches == 1:
-            return []
-        return [x for x in self._shapes if x not in self._terms or not self._terms[x].is_valid]
-
-    def compute(self) -> dict[str, Any]:
-        """Returns the metrics as Python numbers or lists."""
-        averaged = self.list_averaged()
-        results = {}
+    def compute(self) -> tuple[dict[str, Any], list[str]]:
+        """Returns the metrics as Python numbers or lists, and the names of the averaged ones."""
+        results, averaged = {}, []
+        sizes = tuple(map(sum, zip(*self._sizes, strict=False)))
         for name, shape in self._shapes.items():
+            terms = self._terms.get(name)
             if self.has_counted_nothing:
                 value = np.full(shape, np.nan)
-            elif name in averaged or self.num_batches == 1:
+            elif self.num_batches == 1:
                 value = self._average(name)
-            else:
-                value = self._terms[name].compute()
+            elif terms is None or (value := terms.compute(self._losses.values(), sizes)) is None:
+                value = self._average(name)
+                averaged.append(name)
             results[name] = np.asarray(value, np.float64).tolist()
-        return results
+        return results, averaged
 
     def _average(self, name: str) -> np.ndarray:
         total, total_weight = np.zeros(self._shapes[name]), 0.0
@@ -219,14 +216,10 @@ class MetricTotals:
             )
 
 
-def _read_terms(terms: Terms) -> list[np.ndarray]:
-    """Returns the values in a form that can be combined; that of ``sqrt(n)`` is ``n``."""
-    values = list(map(_to_64_bits, terms.values))
-    for index, law in enumerate(terms.formula.size_laws):
-        if law is not None:
-            exponent, offset = law
-            values[index] = (values[index] - offset) ** (1 / exponent)
-    return values
+def _read_terms(terms: Terms) -> list[Any]:
+    """Returns the values in a form that can be combined. A loader may reuse their buffers."""
+    pairs = zip(terms.values, terms.formula.kinds, strict=True)
+    return [[np.array(x)] if kind is RoleKind.EXAMPLES else _to_64_bits(x) for x, kind in pairs]
 
 
 def _get_weights(terms: Terms, batch_weight: float) -> np.ndarray:

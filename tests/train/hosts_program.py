@@ -167,6 +167,7 @@ class Pair(NamedTuple):
 
 def check_an_evaluation_weighs_every_row_of_every_process_once():
     evaluate, w = train.make_evaluate(loss_fn, MESH), sharding.shard(ZERO, MESH, jax.P())
+    median = train.make_evaluate(lambda w, x, key: (jnp.median(x), {}), MESH)
     rows = np.arange(17, dtype=np.float32) ** 2
     for cuts in (
         [np.split(rows, [8, 16])] * 2,
@@ -176,6 +177,8 @@ def check_an_evaluation_weighs_every_row_of_every_process_once():
     ):
         assert evaluate(w, cuts[ME])["val_loss"] == pytest.approx(rows.mean())
     assert evaluate(w, [np.ones(4, np.float32), OWN])["val_loss"] == (1 + 7.5) / 2
+    assert median(w, [np.split(rows[:11], [4, 8]), [rows[11:]]][ME])["val_loss"] == 64
+    assert median(w, [rows[:4], rows[4:8] + 40 * ME])["val_loss"] == 12.5
 
     def counting(w, batch, key):
         count = jnp.sum(batch > 0)

@@ -8,8 +8,9 @@ import pytest
 from flax import nnx
 
 import jdml
-from jdml.sharding import make_mesh
-from jdml.train import make_evaluate
+from jdml.sharding import Rules, constrain, make_mesh
+from jdml.sharding.batches.counts import split_count
+from jdml.train import make_evaluate, metric_totals
 
 RNG = np.random.default_rng(0)
 # The batches differ in their scales and in their shares of padding.
@@ -26,13 +27,15 @@ def cut(*ends, data=DATA):
     return [jax.tree.map(lambda x, s=slice(*x): x[s], data) for x in zip(starts, ends, strict=True)]
 
 
-def evaluate(loss_fn, batches, weights=WEIGHTS):
+def evaluate(loss_fn, batches, weights=WEIGHTS, **options):
     mesh = make_mesh({"data": 2}, devices=jax.devices()[:2])
-    return make_evaluate(lambda w, x, key: loss_fn(w, x), mesh, prefix="")(weights, batches)
+    run = make_evaluate(lambda w, x, key: loss_fn(w, x), mesh, prefix="", **options)
+    return run(weights, batches)
 
 
 def assert_as_for_all_examples(found, loss_fn, data=DATA):
     loss, metrics = jax.jit(loss_fn)(WEIGHTS, data)
+    metrics, _ = split_count(metrics)
     assert found.keys() == {"loss", *metrics}
     for name, value in {"loss": loss, **metrics}.items():
         # The sums are added in another order, in float32.
@@ -54,8 +57,6 @@ def with_sums(w, batch):
         "root": jnp.sqrt((losses**2).mean()),
         "where": losses.mean(where=mask > 0),
         "size": len(losses),
-        "by_root": jnp.linalg.norm(losses) / np.sqrt(losses.size),
-        "by_inverse": jnp.sqrt(losses.sum() * (1 / len(losses))),
         "chance": confusion.sum(0) @ confusion.sum(1) / losses.size**2,
         "per_length": losses.sum() / len(losses),
         "by_position": (losses * mask).sum(0) / mask.sum(0).clip(1),
@@ -67,20 +68,52 @@ def with_sums(w, batch):
         "confusion": confusion,
         "recall": (jnp.diag(confusion) / confusion.sum(1).clip(1)).mean(),
         "dice": (2 * hits + 1) / ((guess == 0).sum() + (label == 0).sum() + 1),
-        "guarded": jax.lax.cond(mask.sum() > 0, lambda x: jnp.sqrt(x), lambda x: x, loss),
         "norm": jnp.linalg.norm(w),
     }
 
 
-def with_feedback(w, batch):
+def compute_auc(scores, labels, mask=1):
+    pairs = (labels * mask)[:, None] * ((1 - labels) * mask)
+    return (pairs * (scores[:, None] > scores)).sum() / pairs.sum().clip(1)
+
+
+def with_statistics(w, batch):
     losses, mask = compute_losses(w, batch), batch["mask"]
     x, y = batch["x"][..., 0] + 1000, (batch["x"] @ w)[..., 0] + 1000
     return (losses * (mask / mask.sum())).sum(), {
         "std": losses.std(ddof=1),
         "r2": 1 - ((x - y) ** 2).sum() / ((x - x.mean()) ** 2).sum(),
         "correlation": jnp.corrcoef(losses.ravel(), mask.ravel())[0, 1],
-        "above_mean": (losses > losses.mean()).mean(),
+        "by_root": jnp.linalg.norm(losses) / np.sqrt(losses.size),
+        "guarded": jax.lax.cond(
+            mask[:, 0].any(),
+            lambda: (compute_losses(w, batch) * mask)[:, 0].sum() / mask[:, 0].sum(),
+            lambda: 0.0,
+        ),
     }
+
+
+def with_ranks(w, batch):
+    losses, mask = compute_losses(w, batch), batch["mask"]
+    scores, labels = losses.ravel(), mask.ravel()
+    hits = labels[jnp.argsort(-scores)]
+    metrics = {
+        "auc": compute_auc(scores, labels),
+        "precision": (hits * hits.cumsum() / np.arange(1, hits.size + 1)).sum() / hits.sum(),
+        "percentiles": jnp.nanpercentile(jnp.where(mask, losses, jnp.nan), jnp.array([5, 95])),
+        "with_weights": jnp.median(batch["x"][:, 0], 0) @ w @ np.float32([1, 2, 3]),
+        "top": jax.lax.top_k(scores, scores.size // 4)[0].mean(),
+        "positions": (losses[:, 0] * jnp.arange(len(losses))).mean(),
+        "callback": jax.pure_callback(np.ptp, jax.ShapeDtypeStruct((), jnp.float32), losses),
+    }
+    return jnp.median(losses), jdml.with_count(metrics, mask.sum())
+
+
+def contrastive(w, batch):
+    """The two views of an example are half a batch apart, as in SimCLR."""
+    z = jnp.concatenate([batch["x"][:, 0], batch["x"][:, 1]]) @ w
+    rows = jnp.arange(len(z))
+    return -jax.nn.log_softmax(z @ z.T / 10)[rows, (rows + len(z) // 2) % len(z)].mean(), {}
 
 
 def with_loops(w, batch):
@@ -102,21 +135,25 @@ def with_loops(w, batch):
 
 @pytest.mark.quick("with_sums-ends0")
 @pytest.mark.parametrize("ends", [(8, 13), (6, 12, 13)])
-@pytest.mark.parametrize("loss_fn", [with_sums, with_feedback, with_loops])
+@pytest.mark.parametrize(
+    "loss_fn", [with_sums, with_statistics, with_ranks, contrastive, with_loops]
+)
 def test_results_are_those_of_all_examples(loss_fn, ends):
     assert_as_for_all_examples(evaluate(loss_fn, cut(*ends)), loss_fn)
 
 
 @pytest.mark.slow
-def test_a_second_pass_reads_an_iterator_that_reuses_its_buffers():
+def test_an_iterator_may_reuse_its_buffers():
     def reuse_buffers():
         buffers = jax.tree.map(np.copy, cut(4)[0])
         for batch in cut(4, 8, 12):
             jax.tree.map(np.copyto, buffers, batch)
             yield buffers
 
-    found = evaluate(with_feedback, reuse_buffers())
-    assert_as_for_all_examples(found, with_feedback, cut(12)[0])
+    def loss_fn(w, batch):
+        return jnp.median(batch["x"]), {}
+
+    assert_as_for_all_examples(evaluate(loss_fn, reuse_buffers()), loss_fn, cut(12)[0])
 
 
 @pytest.mark.slow
@@ -133,9 +170,54 @@ def test_batches_may_have_different_lengths():
     assert_as_for_all_examples(evaluate(loss_fn, [first, second]), loss_fn, data)
 
 
-def contrastive(w, batch):
-    z = batch["x"][:, 0] @ w
-    return -jnp.diag(jax.nn.log_softmax(z @ z.T / 10)).mean(), {}
+@pytest.mark.slow
+def test_a_median_is_averaged_only_if_its_inputs_have_different_lengths(caplog):
+    batches = [np.float32([[1, 3], [9, 9]]), np.float32([[0, 0, 0], [4, 4, 7]])]
+    found = evaluate(lambda w, x: (jnp.median(x.mean(1)), {"tokens": jnp.median(x)}), batches)
+    assert found == {"loss": 3.5, "tokens": (6 + 2) / 2}
+    assert "takes the mean over the batches for tokens," in caplog.text
+
+
+@pytest.mark.slow
+def test_padding_stays_out_if_each_batch_gives_its_number_of_rows():
+    def loss_fn(w, batch):
+        is_valid = jnp.arange(len(batch["y"])) < batch["rows"]
+        scores = constrain(batch["scores"], "batch")
+        return compute_auc(scores, batch["y"], is_valid), {}
+
+    batches = [
+        {"scores": np.float32([1, 4, 9]), "y": np.float32([0, 1, 0]), "rows": np.int32(2)},
+        {"scores": np.float32([2, 3, 5]), "y": np.float32([1, 0, 1]), "rows": np.int32(3)},
+    ]
+    dims = {"scores": 0, "y": 0, "rows": None}
+    found = evaluate(loss_fn, batches, sample_dims=dims, rules=Rules(batch="data"))
+    assert found["loss"] == pytest.approx(5 / 6)
+
+
+@pytest.mark.slow
+def test_the_indices_of_a_graph_hold_in_their_own_batch():
+    def loss_fn(w, batch):
+        nodes, owners, labels = batch
+        return compute_auc(jax.ops.segment_sum(nodes, owners, len(labels)), labels), {}
+
+    first = np.float32([1, 1, 3, 4]), np.int32([0, 0, 1, 1]), np.float32([0, 1])
+    second = np.float32([1, 0, 0, 5]), np.int32([0, 0, 0, 1]), np.float32([1, 0])
+    assert evaluate(loss_fn, [first, second])["loss"] == 0.5
+
+
+def test_too_many_values_raise_before_all_batches_are_read(monkeypatch):
+    monkeypatch.setattr(metric_totals, "MAX_COLLECTED_BYTES", 100)
+    batches = iter([np.ones(8, np.float32)] * 9)
+    with pytest.raises(ValueError, match=r"'first' combines all examples.*fewer examples"):
+        evaluate(lambda w, x: (x.mean(), {"first": x[0]}), batches)
+    assert len(list(batches)) == 5
+
+
+@pytest.mark.slow
+def test_too_many_pairs_raise_before_they_are_stored(monkeypatch):
+    monkeypatch.setattr(metric_totals, "host_memory", lambda: 10**6)
+    with pytest.raises(ValueError, match=r"'loss' combines all examples.*all pairs"):
+        evaluate(contrastive, cut(8) * 100)
 
 
 def summed(w, batch):
@@ -143,21 +225,18 @@ def summed(w, batch):
     return total + (w**2).sum(), {"data_term": total, "per_full_batch": batch["mask"].sum() / 8}
 
 
-def with_batch_statistics(w, batch):
+def with_batch_norm(w, batch):
     z = batch["x"][:, 0] @ w
-    normalized = (z - z.mean(0)) / z.std(0)
-    return ((z - z.mean(0)) ** 2).mean(), {
-        "layer": jnp.tanh(normalized @ w).max(1).mean(),
-        "median": jnp.median(z),
-        "first": z[0, 0],
-        "hidden_weights": (z[:, 0] @ jax.nn.softmax(z[:, 1], 0)[:, None].clip(0).cumsum(1))[0],
-        "pairs": (z[:, None] * z[None]).mean(),
-        "positions": (z[:, 0] * jnp.arange(len(z)) / len(z)).mean(),
-    }
+    return jnp.tanh((z - z.mean(0)) / z.std(0) @ w).max(1).mean(), {}
+
+
+def for_two_sizes(w, batch):
+    assert len(batch["x"]) in (8, 5)
+    return jnp.median(batch["x"]), {}
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("loss_fn", [contrastive, summed, with_batch_statistics])
+@pytest.mark.parametrize("loss_fn", [summed, with_batch_norm, for_two_sizes])
 def test_what_belongs_to_a_batch_is_the_mean_over_the_batches(loss_fn):
     found = evaluate(loss_fn, cut(8, 13))
     first, second = (jax.jit(loss_fn)(WEIGHTS, batch) for batch in cut(8, 13))
@@ -166,10 +245,15 @@ def test_what_belongs_to_a_batch_is_the_mean_over_the_batches(loss_fn):
         np.testing.assert_allclose(found[name], value, rtol=2e-5, err_msg=name)
 
 
-def test_an_auxiliary_loss_without_a_formula_leaves_a_masked_mean_exact():
-    batches = [np.float32([4, 0, 0]), np.float32([1, 1, 1])]
-    found = evaluate(lambda w, x: (x.sum() / (x > 0).sum() + x[0], {}), batches)
-    assert found["loss"] == 7 / 4 + (4 + 1) / 2
+@pytest.mark.slow
+def test_the_auxiliary_loss_of_scanned_layers_is_averaged_beside_an_exact_masked_mean():
+    def loss_fn(w, x):
+        y, balance = jax.lax.scan(lambda x, w: (x @ w, x.mean() ** 2), x, w)
+        return y.sum() / (y > 0).sum() + balance.sum(), {}
+
+    batches = [np.float32([[6], [0]]), np.float32([[1], [1]])]
+    found = evaluate(loss_fn, batches, np.ones((1, 1, 1), np.float32))
+    assert found["loss"] == pytest.approx(8 / 3 + (9 + 1) / 2)
 
 
 def test_examples_of_different_lengths_count_once_unless_the_loss_counts_their_elements():
@@ -192,7 +276,7 @@ def test_each_mean_of_a_graph_has_its_own_weights():
     found = evaluate(lambda w, x: (x[0].mean(), {"edges": x[1].mean()}), graphs)
     assert found == pytest.approx({"loss": 1 / 3, "edges": 2 / 3})
     with pytest.raises(ValueError, match=r"'loss' must be averaged.*with_count"):
-        evaluate(lambda w, x: (x[0][0] * x[1][0], {}), graphs)
+        evaluate(lambda w, x: (x[0].sum() + x[1].sum(), {}), graphs)
 
 
 def test_an_array_that_keeps_its_size_does_not_decide_the_weights():
@@ -222,7 +306,7 @@ def test_the_trainer_evaluates_and_validates_all_examples_together(options, tmp_
     def loss_fn(w, batch):
         loss, metrics = with_sums(w, batch)
         return loss, {name: metrics[name] for name in ("root", "worst", "correct")} | {
-            "std": compute_losses(w, batch).std()
+            "auc": compute_auc(compute_losses(w, batch)[:, 0], batch["mask"][:, 0])
         }
 
     class Model(nnx.Module):

@@ -14,7 +14,7 @@ import jax
 
 from jdml._typing import PyTree
 from jdml.compiler.analysis.residuals import num_bytes
-from jdml.compiler.analysis.totals.formulas import BatchResults, FedTotals, call_with_terms
+from jdml.compiler.analysis.totals.cutting import BatchResults, call_with_terms
 from jdml.sharding.batches.counts import split_count
 from jdml.sharding.batches.samples import num_elements, resolve_sample_dims
 from jdml.sharding.paths import leaves_with_paths
@@ -24,10 +24,7 @@ from jdml.trainer.inference import finite_batches
 from jdml.trainer.inference.context import ForwardContext
 from jdml.trainer.inference.forward import ForwardProgram
 from jdml.trainer.inference.inputs import as_batches
-from jdml.trainer.inference.streams import (
-    RandomStreams,
-    call_with_streams,
-)
+from jdml.trainer.inference.streams import RandomStreams, call_with_streams
 from jdml.trainer.task.loss import Weights
 from jdml.trainer.task.loss_call import LossExtras
 
@@ -57,13 +54,9 @@ class Evaluation:
         max_batches: float = math.inf,
     ) -> dict[str, Any]:
         """Returns the metrics. The same state always draws the same random numbers."""
-
-        def read(batches: Iterable[Any]) -> Iterator[PyTree]:
-            limited = finite_batches.iterate_with_limit(caller, batches, max_batches)
-            return map(self.context.read, limited)
-
-        evaluate = Evaluator(self._program, prefix, read)
-        return evaluate(self.context.prepare_inputs(weights), batches)
+        limited = finite_batches.iterate_with_limit(caller, batches, max_batches)
+        evaluate = Evaluator(self._program, prefix)
+        return evaluate(self.context.prepare_inputs(weights), map(self.context.read, limited))
 
     def metric_names(self) -> list[str]:
         """Returns the keys of the result of a call, without compiling."""
@@ -94,7 +87,7 @@ class Evaluation:
 
     def lower(self, batch: PyTree) -> jax.stages.Lowered:
         """Lowers the evaluation for a global batch or its shapes, without allocating weights."""
-        return self._program.lower((self.context.make_abstract_inputs(), {}), batch)
+        return self._program.lower(self.context.make_abstract_inputs(), batch)
 
     def _compute_metrics(
         self, model: Any, batch: PyTree, key: jax.Array, extras: LossExtras
@@ -109,19 +102,13 @@ class Evaluation:
         state: PyTree,
         streams: RandomStreams,
         step: jax.Array | None,
-        fed_totals: FedTotals,
     ) -> tuple[BatchResults, RandomStreams]:
-        """Returns a batch's metrics, and its terms of the sums that give them for all batches.
-
-        ``fed_totals`` has such sums from an earlier pass over the data, and is empty in the first.
-        """
+        """Returns a batch's metrics, and its terms of the formulas for all batches."""
         call_loss = functools.partial(
             call_with_streams, self._compute_metrics, self._task.model_loss
         )
         dims = resolve_sample_dims("evaluate", batch, self._task.sample_dims)
-        return call_with_terms(
-            call_loss, params, batch, state, streams, step, sample_dims=dims, fed_totals=fed_totals
-        )
+        return call_with_terms(call_loss, params, batch, state, streams, step, sample_dims=dims)
 
 
 @dataclasses.dataclass(frozen=True, eq=False)

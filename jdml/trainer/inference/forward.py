@@ -64,13 +64,13 @@ class _ForwardStep:
 class ForwardProgram(BatchProgram):
     """A program that runs a function of the model on a series of batches.
 
-    The function maps ``(params, batch, model_state, streams, step, extra)`` to ``(outputs,
-    streams)``, where ``streams`` are the model's RNG keys and counters, and ``extra`` is passed
-    through from the caller. It gets the moving average of the weights if there is one.
+    The function maps ``(params, batch, model_state, streams, step)`` to ``(outputs, streams)``,
+    where ``streams`` are the model's RNG keys and counters. It gets the moving average of the
+    weights if there is one.
 
-    The base class places the batches and jits ``_trace_batch``. Its ``params`` are ``((weights,
-    streams), extra)`` here, and its static argument ``variant`` is a ``MemoryPolicy``, chosen per
-    batch shape: ``accumulate`` is the number of micro-batches, and ``num_chunks`` that of chunks.
+    The base class places the batches and jits ``_trace_batch``. Its ``params`` are ``(weights,
+    streams)`` here, and its static argument ``variant`` is a ``MemoryPolicy``, chosen per batch
+    shape: ``accumulate`` is the number of micro-batches, and ``num_chunks`` that of chunks.
 
     Attributes:
       streams: The model's random streams after the last batch.
@@ -103,12 +103,11 @@ class ForwardProgram(BatchProgram):
     def run(
         self, params: PyTree, batches: Iterable[PyTree]
     ) -> Iterator[tuple[PyTree, HeldOutBatch]]:
-        (weights, self.streams), extra = params
-        return super().run((weights, extra), batches)
+        weights, self.streams = params
+        return super().run(weights, batches)
 
-    def _run_batch(self, params: tuple[FlatWeights, PyTree], placed: HeldOutBatch) -> PyTree:
-        weights, extra = params
-        arrays = (weights, self.streams), extra
+    def _run_batch(self, params: FlatWeights, placed: HeldOutBatch) -> PyTree:
+        arrays = params, self.streams
         key = self._get_key(placed)
 
         def run(step: _ForwardStep) -> PyTree:
@@ -133,11 +132,11 @@ class ForwardProgram(BatchProgram):
         forward: Callable[..., Any] = self._passes.apply(self._function, variant)
 
         def function(arrays: PyTree, batch: PyTree) -> PyTree:
-            (weights, streams), extra = arrays
+            weights, streams = arrays
             trained, model_state = weights.unflatten()
             loss = context.task.model_loss
             final_params, state = loss.evaluation_weights(trained, model_state)
-            return forward(final_params, batch, state, streams, loss.get_step(model_state), extra)
+            return forward(final_params, batch, state, streams, loss.get_step(model_state))
 
         with without_optimizations(not variant.is_optimized):
             return run_in_micro_batches(

@@ -22,10 +22,7 @@ from jdml.trainer.inference import finite_batches
 from jdml.trainer.inference.context import ForwardContext
 from jdml.trainer.inference.forward import ForwardProgram
 from jdml.trainer.inference.inputs import as_batches, infer_sample_dims
-from jdml.trainer.inference.streams import (
-    RandomStreams,
-    call_with_streams,
-)
+from jdml.trainer.inference.streams import RandomStreams, call_with_streams
 from jdml.trainer.task.loss import Weights
 from jdml.trainer.task.loss_call import allow_missing_rules
 
@@ -63,7 +60,7 @@ class Prediction:
         # Flatten the dims, because the cache of programs needs hashable arguments.
         dims, structure = jax.tree.flatten(sample_dims)
         program = self._get_program(function, structure, tuple(dims))
-        inputs = (flat_weights, streams), None
+        inputs = flat_weights, streams
         outputs = run_predictions(program, inputs, itertools.chain(peeked, batches))
         self._streams = initial, program.streams
         return outputs
@@ -80,11 +77,7 @@ class Prediction:
                 PerformanceWarning,
             )
         call_model = functools.partial(_call_model, function)
-
-        def predict_batch(*arguments: PyTree) -> tuple[PyTree, RandomStreams]:
-            *arguments_of_model, _ = arguments
-            return call_with_streams(call_model, self._task.model_loss, *arguments_of_model)
-
+        predict_batch = functools.partial(call_with_streams, call_model, self._task.model_loss)
         return ForwardProgram("predict", predict_batch, self._context, structure.unflatten(dims))
 
     def _is_list_of_inputs(self, given: Any, function: Function | None) -> bool:

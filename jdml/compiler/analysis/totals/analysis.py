@@ -1,5 +1,8 @@
 """Finds the role of each array in a jaxpr, by comparing it with a trace of twice the batch size."""
 
+import contextlib
+import itertools
+import math
 from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
@@ -10,18 +13,16 @@ from jax.extend.core import Jaxpr, JaxprEqn, Literal, Var
 from jdml.compiler.analysis.batch_splitting.control_flow import only_adds_to_carries
 from jdml.compiler.analysis.batch_splitting.forms import get_atoms
 from jdml.compiler.analysis.totals import roles
-from jdml.compiler.analysis.totals.roles import (
-    CONSTANT,
-    EXAMPLES,
-    UNKNOWN,
-    ZERO,
-    Role,
-    RoleKind,
-)
+from jdml.compiler.analysis.totals.roles import CONSTANT, EXAMPLES, LOCAL, MIXED, Role, RoleKind
+from jdml.tracing.dataflow import filter_variables, find_dependents, find_needed_equations
+from jdml.tracing.dim_links import get_mixed_dims
 from jdml.tracing.inlining import InlinedJaxpr
 from jdml.tracing.interpret import get_constants
 from jdml.tracing.primitives import CONTROL_FLOW, OpKind, get_op_kind
-from jdml.tracing.walk import Atom, get_bodies, get_scan_counts, get_shape, get_size
+from jdml.tracing.walk import Atom, get_bodies, get_scan_counts, get_shape, get_size, walk_bodies
+
+_LAYER_KINDS = {OpKind.MATMUL, OpKind.CONVOLUTION, OpKind.KERNEL, OpKind.OPAQUE}
+_LOOPS = (OpKind.SCAN, OpKind.WHILE)
 
 
 class DifferentProgramsError(Exception):
@@ -44,24 +45,26 @@ class FlatScope(NamedTuple):
         return cls(jaxpr.invars, get_constants(jaxpr), equations, jaxpr.outvars)
 
 
-def analyze_totals(jaxpr: Jaxpr, doubled: Jaxpr) -> tuple[InlinedJaxpr, RoleAnalysis]:
-    """Inlines the calls that compute or use totals, and returns the program with its roles.
+def analyze_totals(
+    jaxpr: Jaxpr, doubled: Jaxpr, arguments: Sequence[Role]
+) -> tuple[InlinedJaxpr, RoleAnalysis]:
+    """Inlines the calls that reduce over the examples, and returns the program with its roles.
 
     Other calls stay as they are, since later passes recognize some of them.
 
     Raises:
       DifferentProgramsError: the two jaxprs do not correspond.
     """
-    decisions = RoleAnalysis(FlatScope.of(jaxpr), FlatScope.of(doubled)).inlining_decisions
+    nested = RoleAnalysis(FlatScope.of(jaxpr), FlatScope.of(doubled), arguments)
 
     def inline(source: Jaxpr) -> InlinedJaxpr:
-        remaining = iter(decisions)
+        remaining = iter(nested.inlining_decisions)
         program = InlinedJaxpr(source, lambda equation: _is_call(equation) and next(remaining))
         program.equations = list(map(_with_own_literals, program.equations))
         return program
 
     program = inline(jaxpr)
-    return program, RoleAnalysis(FlatScope.of(program), FlatScope.of(inline(doubled)))
+    return program, RoleAnalysis(FlatScope.of(program), FlatScope.of(inline(doubled)), arguments)
 
 
 class RoleAnalysis:
@@ -70,18 +73,23 @@ class RoleAnalysis:
     Args:
       scope: The scope, as traced for the batch.
       doubled: The same scope for twice as many examples.
-      arguments: The roles of the inputs of a nested scope.
+      arguments: The roles of the inputs.
+      num_carries: For the body of another equation, how many results go to its next iteration.
 
     Attributes:
       results: The roles of the outputs.
-      inlining_decisions: Whether each call computes or uses totals, in the order in which
+      inlining_decisions: Whether each call reduces over the examples, in the order in which
         ``InlinedJaxpr`` asks: the calls inside such a call follow it.
     """
 
     def __init__(
-        self, scope: FlatScope, doubled: FlatScope, arguments: Sequence[Role] | None = None
+        self,
+        scope: FlatScope,
+        doubled: FlatScope,
+        arguments: Sequence[Role],
+        num_carries: int | None = None,
     ) -> None:
-        self._is_nested = arguments is not None
+        self._is_nested = num_carries is not None
         self._constants = scope.constants | doubled.constants
         self.inlining_decisions: list[bool] = []
         pairs = dict(_pair_equations(scope.equations, doubled.equations))
@@ -92,77 +100,117 @@ class RoleAnalysis:
             self._pair_atoms(get_atoms(equation), get_atoms(other))
         self._pair_atoms(scope.outputs, doubled.outputs)
 
-        if arguments is None:
-            arguments = [EXAMPLES if self._grows(x) else CONSTANT for x in scope.inputs]
         self._roles = dict(zip(scope.inputs, arguments, strict=True))
+        self._layers = self._find_layers(scope)
+        model = self._find_model(scope, num_carries or 0)
         for equation in scope.equations:
             results = self._apply(equation, pairs.get(equation))
-            self._roles.update(zip(equation.outvars, results, strict=True))
+            for result, role in zip(equation.outvars, results, strict=True):
+                if result in model:
+                    has_examples = self.grows(result) or id(result) not in self._doubled
+                    role = roles.within_batch(role, result, has_examples)
+                self._roles[result] = role
         self.results = list(map(self.get_role, scope.outputs))
 
     def get_role(self, atom: Atom) -> Role:
         """Returns the role of a variable or a literal."""
         if not isinstance(atom, Literal) and atom in self._roles:
             return self._roles[atom]
-        if self._grows(atom):
-            return EXAMPLES
+        if self.grows(atom):
+            return roles.POSITIONS
         value = self._get_value(atom)
         return _compare_constants(value, self._get_value(self._doubled.get(id(atom), atom)))
+
+    def get_growing_dims(self, atom: Atom) -> list[int]:
+        """Returns the dims that grow; none if JAX has dropped the dim of a single example."""
+        shape, doubled = get_shape(atom), get_shape(self._doubled.get(id(atom), atom))
+        dims = range(len(shape)) if len(shape) == len(doubled) else ()
+        return [dim for dim in dims if shape[dim] != doubled[dim]]
+
+    def grows(self, atom: Atom) -> bool:
+        """Checks whether an array has another size for twice as many examples."""
+        return get_size(self._doubled.get(id(atom), atom)) != get_size(atom)
 
     def _get_value(self, atom: Atom) -> Any:
         return atom.val if isinstance(atom, Literal) else self._constants.get(atom)
 
     def _pair_atoms(self, atoms: Sequence[Atom], doubled: Sequence[Atom]) -> None:
-        self._doubled.update(zip(map(id, atoms), doubled, strict=True))
+        for atom, other in zip(atoms, doubled, strict=True):
+            self._doubled.setdefault(id(atom), other)
 
-    def _grows(self, atom: Atom) -> bool:
-        return get_size(self._doubled.get(id(atom), atom)) != get_size(atom)
+    def _find_layers(self, scope: FlatScope) -> set[JaxprEqn]:
+        """Returns the equations that apply weights to the examples, or that contain such layers."""
+        fixed = {x for x in scope.inputs if self._roles[x].kind in roles.CONSTANT_KINDS}
+        weights = find_dependents(scope.equations, fixed)
+        weights -= find_dependents(scope.equations, set(scope.inputs) - fixed)
+        layers = set()
+        for equation in scope.equations:
+            operands = filter_variables(equation.invars)
+            has_weights = any(x in weights and not self.grows(x) for x in operands)
+            # A loop over the examples or their positions may add up its outputs.
+            arrays = operands if get_op_kind(equation) in _LOOPS else equation.outvars
+            kinds = map(get_op_kind, itertools.chain([equation], walk_bodies(equation)))
+            if has_weights and any(map(self.grows, arrays)) and not _LAYER_KINDS.isdisjoint(kinds):
+                layers.add(equation)
+        return layers
+
+    def _find_model(self, scope: FlatScope, num_carries: int) -> set[Var]:
+        """Returns the variables that lead to a layer, in this iteration or in the next."""
+        carries = filter(self.grows, scope.outputs[:num_carries]) if self._layers else ()
+        read = [*carries, *(x for layer in self._layers for x in layer.invars)]
+        for equation in find_needed_equations(scope.equations, read):
+            read += equation.invars
+        return set(filter_variables(read))
 
     def _apply(self, equation: JaxprEqn, doubled: JaxprEqn | None) -> list[Role]:
         """Returns the roles of an equation's results."""
         operands = list(map(self.get_role, equation.invars))
-        if get_op_kind(equation) is OpKind.ANNOTATION and len(operands) == len(equation.outvars):
+        kind = get_op_kind(equation)
+        if kind is OpKind.ANNOTATION and len(operands) == len(equation.outvars):
             return operands
-        if doubled is not None and get_op_kind(equation) in CONTROL_FLOW:
-            return self._apply_bodies(equation, doubled, operands)
-        return [self._get_result_role(equation, operands, x) for x in equation.outvars]
+        if doubled is None or kind not in CONTROL_FLOW:
+            results = [self._get_result_role(equation, operands, x) for x in equation.outvars]
+        elif kind is OpKind.CALL:
+            return self._apply_call(equation, doubled, operands)
+        else:
+            results = self._apply_control_flow(equation, doubled, operands)
+        # A loop over layers is too large to run on all examples, only for its auxiliary losses.
+        if roles.needs_mesh(equation) or (kind in _LOOPS and equation in self._layers):
+            pairs = zip(equation.outvars, results, strict=True)
+            return [LOCAL if role == MIXED and not self.grows(x) else role for x, role in pairs]
+        return results
 
-    def _get_result_role(self, equation: JaxprEqn, operands: list[Role], result: Var) -> Role:
-        has_examples = any(x.kind is RoleKind.EXAMPLES for x in operands)
-        is_unpaired = id(result) not in self._doubled
-        if self._grows(result) or (is_unpaired and has_examples):
-            return roles.apply_to_examples(equation, operands)
-        if not has_examples:
+    def _get_result_role(
+        self, equation: JaxprEqn, operands: list[Role], result: Var, mixes: bool = False
+    ) -> Role:
+        if self.grows(result):
+            if len(dims := self.get_growing_dims(result)) > 1:  # It has pairs of examples.
+                return MIXED
+            is_range = equation.primitive.name == "iota" and equation.params["dimension"] in dims
+            if is_range or (equation.primitive.name == "slice" and operands == [CONSTANT]):
+                return roles.POSITIONS
+            mixes |= self._mixes(equation, result)
+            return roles.apply_to_examples(equation, operands, result, mixes)
+        sizes = self._get_growing_sizes(equation)
+        if not sizes and EXAMPLES not in operands:
             return roles.combine_totals(equation, operands, self._is_nested)
-        # A sum over pairs of examples has no meaning for examples of different batches.
-        if any(get_size(self._doubled.get(id(x), x)) > 2 * get_size(x) for x in equation.invars):
-            return UNKNOWN
-        return roles.reduce_examples(equation, operands, self._count_examples(equation))
+        if id(result) not in self._doubled:
+            return roles.apply_to_examples(equation, operands, result, mixes)
+        if len(sizes) > sum(map(self.grows, equation.invars)):
+            return roles.without_rule(operands)
+        return roles.reduce_examples(equation, operands, sizes[0] if sizes else 1)
 
-    def _count_examples(self, equation: JaxprEqn) -> int:
-        """Returns the size of the operands' dim that grows with the batch."""
-        for atom in equation.invars:
-            sizes = zip(get_shape(atom), get_shape(self._doubled.get(id(atom), atom)), strict=False)
-            for size, doubled_size in sizes:
-                if size != doubled_size:
-                    return size
-        return 1
+    def _get_growing_sizes(self, equation: JaxprEqn) -> list[int]:
+        return [get_shape(x)[dim] for x in equation.invars for dim in self.get_growing_dims(x)]
+
+    def _mixes(self, equation: JaxprEqn, result: Var) -> bool:
+        """Checks whether a growing result sorts, accumulates, drops or contracts examples."""
+        if get_size(self._doubled[id(result)]) != 2 * get_size(result):
+            return True
+        dims = self.get_growing_dims(equation.invars[0]) if equation.invars else []
+        return bool(dims) and not set(dims).isdisjoint(get_mixed_dims(equation))
 
     # Equations with nested jaxprs
-
-    def _apply_bodies(
-        self, equation: JaxprEqn, doubled: JaxprEqn, operands: list[Role]
-    ) -> list[Role]:
-        if _is_call(equation):
-            return self._apply_call(equation, doubled, operands)
-        try:
-            results = self._apply_control_flow(equation, doubled, operands)
-        except DifferentProgramsError:
-            return self._apply_opaque(equation, operands)
-        has_examples = not all(x.is_total or x.kind in roles.CONSTANT_KINDS for x in operands)
-        can_be_in_formula = get_op_kind(equation) is OpKind.COND and not has_examples
-        feedback = roles.merge_feedback(operands)
-        return [_leave_body(role, feedback, can_be_in_formula) for role in results]
 
     def _apply_call(
         self, equation: JaxprEqn, doubled: JaxprEqn, operands: list[Role]
@@ -171,61 +219,64 @@ class RoleAnalysis:
             (body,) = _analyze_bodies(equation, doubled, operands)
         except DifferentProgramsError:
             self.inlining_decisions.append(False)
-            return self._apply_opaque(equation, operands)
-        is_inlined = any(x.is_total or x.feedback for x in body.results)
+            # Many functions of JAX have a special case for a single row.
+            return self._apply_opaque(
+                equation, operands, 1 not in self._get_growing_sizes(equation)
+            )
+        pairs = zip(equation.outvars, body.results, strict=True)
+        reduced = {role.kind for x, role in pairs if not self.grows(x)}
+        is_inlined = not reduced.isdisjoint({RoleKind.MIXED, *roles.TOTAL_KINDS})
         self.inlining_decisions.append(is_inlined)
         if is_inlined:
             self.inlining_decisions += body.inlining_decisions
         return body.results
 
-    def _apply_opaque(self, equation: JaxprEqn, operands: list[Role]) -> list[Role]:
+    def _apply_opaque(self, equation: JaxprEqn, operands: list[Role], mixes: bool) -> list[Role]:
         """Returns the roles of the results without reading the equation's bodies."""
-        is_constant = all(x.kind in roles.CONSTANT_KINDS for x in operands)
-        others = CONSTANT if is_constant else UNKNOWN
-        examples = roles.apply_to_examples(equation, operands)
-        return [examples if self._grows(x) else others for x in equation.outvars]
+        results = [self._get_result_role(equation, operands, x, mixes) for x in equation.outvars]
+        return list(map(roles.leave_body, results))
 
     def _apply_control_flow(
         self, equation: JaxprEqn, doubled: JaxprEqn, operands: list[Role]
     ) -> list[Role]:
         kind = get_op_kind(equation)
-        if kind is OpKind.SHARD_MAP:
-            return _analyze_bodies(equation, doubled, operands)[0].results
-        if kind is OpKind.COND:
-            return _join_branches(equation, doubled, operands)
-        if kind is OpKind.SCAN and equation.params["length"] != doubled.params["length"]:
-            return self._scan_examples(equation, doubled, operands)
-        if kind is OpKind.SCAN:
-            return _scan_layers(equation, doubled, operands)
-        return self._apply_opaque(equation, operands)
+        with contextlib.suppress(DifferentProgramsError):
+            if kind is OpKind.SCAN and equation.params["length"] != doubled.params["length"]:
+                return self._scan_examples(equation, doubled, operands)
+            if kind is OpKind.SCAN:
+                return _scan_layers(equation, doubled, operands)
+            if kind is OpKind.SHARD_MAP:
+                return _join_bodies(equation, doubled, operands)
+            if kind is OpKind.COND and operands[0].kind in roles.CONSTANT_KINDS:
+                return _join_bodies(equation, doubled, operands[1:])
+        return self._apply_opaque(equation, operands, mixes=False)
 
     def _scan_examples(
         self, equation: JaxprEqn, doubled: JaxprEqn, operands: list[Role]
     ) -> list[Role]:
         """Returns the roles for a scan over the examples, whose carries may add them up."""
-        results = self._apply_opaque(equation, operands)
         num_constants, num_carries = get_scan_counts(equation)
-        is_plain = set(operands) <= {ZERO, CONSTANT, EXAMPLES}
-        if not is_plain or not only_adds_to_carries(equation):
+        sees_others = any(map(self.grows, equation.invars[: num_constants + num_carries]))
+        mixes = sees_others or not only_adds_to_carries(equation)
+        results = self._apply_opaque(equation, operands, mixes and equation not in self._layers)
+        if mixes or not set(operands) <= {roles.ZERO, CONSTANT, EXAMPLES}:
             return results
         # The body must not use the batch size.
         (body,) = _analyze_bodies(equation, doubled, [CONSTANT] * len(operands))
+        total = Role(RoleKind.SUM, is_sum=True, num_examples=equation.params["length"])
         for index in range(num_carries):
-            if operands[num_constants + index] == ZERO and body.results[index] == CONSTANT:
-                results[index] = Role(RoleKind.SUM, 1, num_examples=equation.params["length"])
+            if operands[num_constants + index] == roles.ZERO and body.results[index] == CONSTANT:
+                results[index] = total
         return results
 
 
-def _join_branches(equation: JaxprEqn, doubled: JaxprEqn, operands: list[Role]) -> list[Role]:
-    *others, last = _analyze_bodies(equation, doubled, operands[1:])
+def _join_bodies(equation: JaxprEqn, doubled: JaxprEqn, arguments: list[Role]) -> list[Role]:
+    *others, last = _analyze_bodies(equation, doubled, arguments)
     results = last.results
-    if equation.params.get("branches_platforms"):  # All branches compute the same.
-        return results
-    for branch in others:
-        results = list(map(roles.join_roles, results, branch.results))
-    if operands[0].kind in roles.CONSTANT_KINDS:
-        return results
-    return [UNKNOWN if role == CONSTANT else role for role in results]
+    if not equation.params.get("branches_platforms"):  # Otherwise all branches compute the same.
+        for branch in others:
+            results = list(map(roles.join_roles, results, branch.results))
+    return list(map(roles.leave_body, results))
 
 
 def _scan_layers(equation: JaxprEqn, doubled: JaxprEqn, operands: list[Role]) -> list[Role]:
@@ -234,33 +285,21 @@ def _scan_layers(equation: JaxprEqn, doubled: JaxprEqn, operands: list[Role]) ->
     carry_slice = slice(num_constants, num_constants + num_carries)
     operands = list(operands)
     while True:
-        (body,) = _analyze_bodies(equation, doubled, operands)
-        results = [roles.within_batch(x) if _is_fed_back(x) else x for x in body.results]
-        carries = list(map(roles.join_roles, operands[carry_slice], results))
+        (body,) = _analyze_bodies(equation, doubled, operands, num_carries)
+        carries = list(map(roles.join_roles, operands[carry_slice], body.results))
         if carries == operands[carry_slice]:
-            return carries + results[num_carries:]
+            return list(map(roles.leave_body, carries + body.results[num_carries:]))
         operands[carry_slice] = carries
 
 
-def _leave_body(role: Role, outer_feedback: frozenset[JaxprEqn], can_be_in_formula: bool) -> Role:
-    """Returns the role of a result of a body that is not inlined, and so gets no feedback."""
-    if _is_fed_back(role):
-        return roles.within_batch(role)
-    is_derived_in_body = role.kind is RoleKind.DERIVED and not can_be_in_formula
-    if is_derived_in_body or not role.feedback <= outer_feedback:
-        return UNKNOWN
-    return role
-
-
-def _is_fed_back(role: Role) -> bool:
-    return role.kind is RoleKind.EXAMPLES and bool(role.feedback)
-
-
 def _analyze_bodies(
-    equation: JaxprEqn, doubled: JaxprEqn, arguments: Sequence[Role]
+    equation: JaxprEqn, doubled: JaxprEqn, arguments: Sequence[Role], num_carries: int = 0
 ) -> list[RoleAnalysis]:
-    pairs = zip(get_bodies(equation), get_bodies(doubled), strict=True)
-    return [RoleAnalysis(FlatScope.of(a.jaxpr), FlatScope.of(b.jaxpr), arguments) for a, b in pairs]
+    analyses = []
+    for body, other in zip(get_bodies(equation), get_bodies(doubled), strict=True):
+        scopes = FlatScope.of(body.jaxpr), FlatScope.of(other.jaxpr)
+        analyses.append(RoleAnalysis(*scopes, arguments, num_carries))
+    return analyses
 
 
 def _with_own_literals(equation: JaxprEqn) -> JaxprEqn:
@@ -300,5 +339,8 @@ def _compare_constants(value: Any, doubled: Any) -> Role:
     if value is None or doubled is None or isinstance(value, jax.Array) or np.size(value) != 1:
         return CONSTANT
     if np.iscomplexobj(value) or np.array_equal(value, doubled, equal_nan=True):
-        return CONSTANT if np.any(value) else ZERO
-    return roles.get_size_role(float(np.ravel(value)[0]), float(np.ravel(doubled)[0]))
+        return CONSTANT if np.any(value) else roles.ZERO
+    # The literals are rounded to float32.
+    if math.isclose(np.ravel(doubled)[0], 2 * float(np.ravel(value)[0]), rel_tol=1e-6):
+        return Role(RoleKind.SUM, is_size=True, is_sum=True)
+    return Role(RoleKind.MIXED, is_size=True)

@@ -1,15 +1,13 @@
 """The roles that an array can have in a batch, and how one equation passes them on."""
 
 import enum
-import math
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from jax.extend.core import JaxprEqn, Literal
+from jax.extend.core import JaxprEqn, Var
 
-from jdml.compiler.analysis.batch_size_dependence import COMPARISONS, POWERS, PRESERVE_EXPONENT
-from jdml.tracing.linearity import ZERO_PRESERVING_PRIMITIVES, find_linear_operands
-from jdml.tracing.primitives import OpKind, get_op_kind, get_primitive_name
+from jdml.tracing.linearity import ZERO_PRESERVING_PRIMITIVES, find_linear_operands, is_affine
+from jdml.tracing.primitives import CUSTOM_PARTITIONING, OpKind, get_op_kind, get_primitive_name
 from jdml.tracing.walk import get_dtype, is_float
 
 
@@ -19,16 +17,18 @@ class RoleKind(enum.Enum):
     ZERO = "holds only zeros"
     CONSTANT = "does not depend on the examples"
     EXAMPLES = "has entries for each example"
+    POSITIONS = "has indices that follow from the positions of the examples, as ``arange(n)`` does"
     SUM = "the values add up"
     MEAN = "the values are averaged, weighted by their numbers of examples"
     MAX = "the largest value counts"
     MIN = "the smallest value counts"
-    SIZE = "a number such as ``n - 1`` or ``sqrt(n)``, which follows from the sum ``n``"
     DERIVED = "is computed from other totals"
-    UNKNOWN = "no rule is known, so the values can only be averaged"
+    MIXED = "must be computed from all examples at once"
+    LOCAL = "has a meaning only in its own batch, as a graph's indices and a model's statistics do"
 
 
 CONSTANT_KINDS = frozenset({RoleKind.ZERO, RoleKind.CONSTANT})
+TOTAL_KINDS = frozenset({RoleKind.SUM, RoleKind.MEAN, RoleKind.MAX, RoleKind.MIN, RoleKind.DERIVED})
 
 _TOTALS_OF_REDUCTIONS = {
     "dot_general": RoleKind.SUM,
@@ -39,8 +39,7 @@ _TOTALS_OF_REDUCTIONS = {
     "reduce_min": RoleKind.MIN,
     "reduce_and": RoleKind.MIN,
 }
-_PRODUCTS = ("mul", "dot_general")
-_KEEPS_POSITIONS = (OpKind.ELEMENTWISE, OpKind.REARRANGE)
+_ON_MESH = (OpKind.SHARD_MAP, OpKind.COLLECTIVE, OpKind.KERNEL)
 
 
 class Role(NamedTuple):
@@ -48,92 +47,61 @@ class Role(NamedTuple):
 
     Attributes:
       kind: How the values of several batches are combined.
-      exponent: The values scale like ``num_examples ** exponent``; NaN if they follow no such law.
-      feedback: The equations upstream that apply a total to each example.
       is_size: Whether the array depends on the number of examples, but not on their values.
+      is_sum: Whether the values grow like a sum. Unlike for ``SUM``, anything may be added to it.
       is_scaled: Whether a total has been multiplied or divided.
+      is_in_model: Whether the model uses a total, so that examples get that of their own batch.
       num_examples: The number of examples in a sum or a mean. A graph has one for its nodes, and
         another for its edges.
-      offset: For ``SIZE``, whose value is ``c * num_examples ** exponent + offset``.
     """
 
     kind: RoleKind
-    exponent: float = 0
-    feedback: frozenset[JaxprEqn] = frozenset()
     is_size: bool = False
+    is_sum: bool = False
     is_scaled: bool = False
+    is_in_model: bool = False
     num_examples: int = 0
-    offset: int = 0
-
-    @property
-    def is_total(self) -> bool:
-        """Whether the array is a total, or is computed from totals."""
-        return self.kind not in (*CONSTANT_KINDS, RoleKind.EXAMPLES, RoleKind.UNKNOWN)
 
 
 ZERO = Role(RoleKind.ZERO)
 CONSTANT = Role(RoleKind.CONSTANT)
 EXAMPLES = Role(RoleKind.EXAMPLES)
-UNKNOWN = Role(RoleKind.UNKNOWN, math.nan)
+POSITIONS = Role(RoleKind.POSITIONS)
+MIXED = Role(RoleKind.MIXED)
+LOCAL = Role(RoleKind.LOCAL)
 
 
-def get_size_role(value: float, doubled: float) -> Role:
-    """Returns the role of a number that has another value for twice as many examples."""
-    # The literals are rounded to float32.
-    if math.isclose(doubled, 2 * value, rel_tol=1e-6):
-        return Role(RoleKind.SUM, 1, is_size=True)
-    if abs(offset := 2 * value - doubled) == 1:
-        return Role(RoleKind.SIZE, 1, is_size=True, offset=int(offset))
-    for exponent in (-1, -0.5, 0.5, 2):
-        if value > 0 and math.isclose(doubled, 2**exponent * value, rel_tol=1e-6):
-            return Role(RoleKind.SIZE, exponent, is_size=True)
-    return UNKNOWN
-
-
-def within_batch(role: Role) -> Role:
-    """Returns the role of examples that are computed from ``role`` with their own batch's totals.
-
-    That is how a model uses statistics. A mean is about the same in every batch, but a sum is not.
-    """
-    return EXAMPLES if role.exponent == 0 else UNKNOWN
-
-
-def apply_to_examples(equation: JaxprEqn, operands: Sequence[Role]) -> Role:
-    """Returns the role of results that grow with the batch."""
-    kind = get_op_kind(equation)
-    if kind not in (*_KEEPS_POSITIONS, OpKind.REDUCTION):
-        # Integers are indices or group sizes here, whose values do not scale the results.
-        floats = [
-            role for x, role in zip(equation.invars, operands, strict=True) if is_float(x.aval)
-        ]
-        return UNKNOWN if UNKNOWN in map(within_batch, floats) else EXAMPLES
-    role = Role(RoleKind.EXAMPLES, _get_exponent(equation, operands), merge_feedback(operands))
-    totals = [pair for pair in zip(equation.invars, operands, strict=True) if pair[1].is_total]
-    can_feed_back = all(
-        is_float(x.aval) and not total.is_size and not total.feedback for x, total in totals
-    )
-    if not can_feed_back or math.isnan(role.exponent) or UNKNOWN in operands:
-        return within_batch(role)
-    return role._replace(feedback=role.feedback | {equation}) if totals else role
+def apply_to_examples(
+    equation: JaxprEqn, operands: Sequence[Role], result: Var, mixes: bool
+) -> Role:
+    """Returns the role of a result that grows; ``mixes`` if an entry reads several examples."""
+    kinds = _get_data_kinds([LOCAL if role.is_in_model else role for role in operands])
+    if RoleKind.MIXED in kinds or kinds & TOTAL_KINDS:
+        return MIXED
+    if RoleKind.LOCAL in kinds and not (mixes and RoleKind.EXAMPLES in kinds):
+        return EXAMPLES if is_float(result.aval) else LOCAL
+    if mixes:
+        return MIXED
+    is_indexing = get_op_kind(equation) in (OpKind.GATHER, OpKind.SCATTER)
+    if is_indexing and operands[0] == EXAMPLES:  # as in logits[arange(n), labels]
+        return EXAMPLES
+    if POSITIONS in operands or any(role.is_size for role in operands):
+        is_index = not is_float(result.aval) and get_primitive_name(equation) != "rem"
+        return POSITIONS if is_index else MIXED
+    return EXAMPLES
 
 
 def reduce_examples(equation: JaxprEqn, operands: Sequence[Role], num_examples: int) -> Role:
     """Returns the role of a result that does not grow with the batch, although an operand does."""
     name = get_primitive_name(equation)
     kind = _TOTALS_OF_REDUCTIONS.get(name)
-    is_bitwise = name in ("reduce_or", "reduce_and") and get_dtype(equation.invars[0]).kind != "b"
-    if kind is None or is_bitwise or UNKNOWN in operands:
-        return UNKNOWN
     if name == "scatter-add":
-        table, _, updates = operands
-        if table.kind not in (RoleKind.ZERO, RoleKind.SUM):
-            return UNKNOWN
-        exponent = updates.exponent
-    else:
-        exponent = sum(role.exponent for role in operands)
-    if kind is RoleKind.SUM:
-        exponent += 1
-    return Role(kind, exponent, merge_feedback(operands), num_examples=num_examples)
+        table, *operands = operands
+        kind = kind if table.kind in (RoleKind.ZERO, RoleKind.SUM) else None
+    is_bitwise = name in ("reduce_or", "reduce_and") and get_dtype(equation.invars[0]).kind != "b"
+    if kind is None or is_bitwise or not set(operands) <= {EXAMPLES, LOCAL, CONSTANT, ZERO}:
+        return without_rule(operands)
+    return Role(kind, is_sum=kind is RoleKind.SUM, num_examples=num_examples)
 
 
 def combine_totals(equation: JaxprEqn, operands: Sequence[Role], is_nested: bool) -> Role:
@@ -143,23 +111,41 @@ def combine_totals(equation: JaxprEqn, operands: Sequence[Role], is_nested: bool
     if not totals:
         is_zero = name in ZERO_PRESERVING_PRIMITIVES and list(operands) == [ZERO]
         return ZERO if is_zero else CONSTANT
-    known = [role for role in totals if role.is_total]
-    # An auxiliary loss without a formula is averaged, which leaves the rest of the sum exact.
-    if name in ("add", "sub") and UNKNOWN in totals and [role.exponent for role in known] == [0]:
-        return Role(RoleKind.DERIVED, feedback=known[0].feedback)
-    if known != totals:
-        return UNKNOWN
+    if _get_data_kinds(operands) == {RoleKind.LOCAL}:
+        return LOCAL
+    is_size = all(role.is_size for role in totals)
+    if any(role.kind is RoleKind.MIXED for role in totals):
+        return Role(RoleKind.MIXED, is_size)
     kind = _get_kind(equation, operands, is_nested)
-    if kind is RoleKind.UNKNOWN:
-        return UNKNOWN
+    is_linear = len(totals) == 1 and is_affine(equation, [operands.index(totals[0])])
+    keeps_sums = is_linear or name in ("add", "sub")
     return Role(
         kind,
-        _get_exponent(equation, operands),
-        merge_feedback(operands),
-        is_size=all(role.is_size for role in totals),
-        is_scaled=name in (*_PRODUCTS, "div") or any(role.is_scaled for role in totals),
+        is_size,
+        is_sum=kind is RoleKind.SUM or (keeps_sums and any(role.is_sum for role in totals)),
+        is_scaled=name in ("mul", "dot_general", "div") or any(role.is_scaled for role in totals),
+        is_in_model=all(role.is_in_model for role in totals),
         num_examples=max(role.num_examples for role in totals),
     )
+
+
+def within_batch(role: Role, variable: Var, has_examples: bool) -> Role:
+    """Returns the role of an array in the model, which never sees the examples of other batches."""
+    if role == EXAMPLES or role.kind in CONSTANT_KINDS:
+        return role
+    if role.kind in TOTAL_KINDS:
+        return role._replace(is_in_model=not role.is_size)
+    return EXAMPLES if has_examples and is_float(variable.aval) else LOCAL
+
+
+def leave_body(role: Role) -> Role:
+    """Returns the role of a result of a body that is not inlined, and so hides its totals."""
+    return MIXED if role.kind is RoleKind.DERIVED else role
+
+
+def without_rule(operands: Sequence[Role]) -> Role:
+    """Returns the role of a result that may depend on its operands in any way."""
+    return LOCAL if _get_data_kinds(operands) == {RoleKind.LOCAL} else MIXED
 
 
 def join_roles(first: Role, second: Role) -> Role:
@@ -170,18 +156,29 @@ def join_roles(first: Role, second: Role) -> Role:
         return second
     if CONSTANT in (first, second):
         other = second if first == CONSTANT else first
-        return UNKNOWN if other.kind is RoleKind.SUM else other
-    if first.kind is not second.kind or first.exponent != second.exponent:
-        return UNKNOWN
+        return MIXED if other.kind is RoleKind.SUM else other
+    if first.kind is not second.kind:
+        return LOCAL if {first, second} == {LOCAL, EXAMPLES} else MIXED
     return first._replace(
         is_size=first.is_size and second.is_size, is_scaled=first.is_scaled or second.is_scaled
     )
 
 
+def needs_mesh(equation: JaxprEqn) -> bool:
+    """Checks for an equation that cannot be part of a formula, which runs on a single device."""
+    is_kernel = get_primitive_name(equation) in ("pallas_call", CUSTOM_PARTITIONING)
+    return is_kernel or get_op_kind(equation) in _ON_MESH
+
+
+def _get_data_kinds(operands: Sequence[Role]) -> set[RoleKind]:
+    """Returns the kinds of the operands that depend on the values of the examples."""
+    return {x.kind for x in operands if not x.is_size} - {*CONSTANT_KINDS, RoleKind.POSITIONS}
+
+
 def _get_kind(equation: JaxprEqn, operands: Sequence[Role], is_nested: bool) -> RoleKind:
     """Returns the kind of a function of totals, which keeps their kind if it commutes with them."""
-    name, op_kind = get_primitive_name(equation), get_op_kind(equation)
-    positions = [i for i, role in enumerate(operands) if role.is_total]
+    name = get_primitive_name(equation)
+    positions = [i for i, role in enumerate(operands) if role.kind not in CONSTANT_KINDS]
     kinds = {operands[i].kind for i in positions}
     linear = find_linear_operands(equation, positions)
     if kinds == {RoleKind.SUM} and linear and CONSTANT not in (operands[i] for i in linear):
@@ -189,8 +186,7 @@ def _get_kind(equation: JaxprEqn, operands: Sequence[Role], is_nested: bool) -> 
     # Two means may have different weights, so they stay apart unless a loop must return them.
     if kinds == {RoleKind.MEAN} and linear and (len(positions) == 1 or is_nested):
         return RoleKind.MEAN
-    is_cast = name == "convert_element_type" and is_float(equation.outvars[0].aval)
-    if is_cast and kinds != {RoleKind.SIZE}:
+    if name == "convert_element_type" and is_float(equation.outvars[0].aval):
         return operands[0].kind
     if kinds == {RoleKind.MAX} and name in ("max", "or", "reduce_max", "pmax"):
         return RoleKind.MAX
@@ -198,42 +194,4 @@ def _get_kind(equation: JaxprEqn, operands: Sequence[Role], is_nested: bool) -> 
         return RoleKind.MIN
     if name == "div" and positions == [0, 1] and kinds == {RoleKind.SUM} and operands[1].is_size:
         return RoleKind.MEAN
-    # A formula runs on the host, so it has neither a model's layers nor a mesh.
-    is_layer = op_kind in (OpKind.MATMUL, OpKind.CONVOLUTION) and CONSTANT in operands
-    needs_devices = op_kind in (OpKind.COLLECTIVE, OpKind.KERNEL, OpKind.OPAQUE, OpKind.UNKNOWN)
-    if is_layer or needs_devices or op_kind is OpKind.RANDOM:
-        return RoleKind.UNKNOWN
-    return RoleKind.DERIVED
-
-
-def _get_exponent(equation: JaxprEqn, operands: Sequence[Role]) -> float:
-    """Returns how the results scale. Of several summands, the one that grows fastest decides."""
-    name = get_primitive_name(equation)
-    exponents = [role.exponent for role in operands]
-    if name in COMPARISONS or not any(exponents):
-        return 0
-    if any(map(math.isnan, exponents)):
-        return math.nan
-    if name in _PRODUCTS:
-        return sum(exponents)
-    if name == "div":
-        return exponents[0] - exponents[1]
-    if name in POWERS:
-        return exponents[0] * POWERS[name]
-    if name == "integer_pow":
-        return exponents[0] * equation.params["y"]
-    if name == "pow" and isinstance(power := equation.invars[1], Literal):
-        return exponents[0] * float(power.val)
-    moves_values = get_op_kind(equation) in (OpKind.REARRANGE, OpKind.GATHER, OpKind.SCATTER)
-    if (
-        name not in (*PRESERVE_EXPONENT, "psum", "psum_invariant", "reduce_max")
-        and not moves_values
-    ):
-        return math.nan
-    values = operands[1:] if name == "select_n" else operands
-    return max((role.exponent for role in values if role.kind not in CONSTANT_KINDS), default=0)
-
-
-def merge_feedback(operands: Sequence[Role]) -> frozenset[JaxprEqn]:
-    """Returns the feedback of all operands."""
-    return frozenset[JaxprEqn]().union(*(role.feedback for role in operands))
+    return RoleKind.LOCAL if needs_mesh(equation) else RoleKind.DERIVED
