@@ -192,7 +192,7 @@ def _gather(x: Array, ranges: Mapping[int, tuple[int, int]], for_all: bool = Fal
     """
     box = tuple(slice(*ranges.get(dim, (0, size))) for dim, size in enumerate(x.shape))
     if not isinstance(x, jax.Array) or is_whole_on_cpu(x):
-        return np.asarray(x)[*box, ...]
+        return np.asarray(np.asarray(x)[box])
     block = np.zeros([part.stop - part.start for part in box], x.dtype)
     local_data = {shard.device: shard.data for shard in x.addressable_shards}
     indices: Any = x.sharding.devices_indices_map(x.shape)

@@ -55,7 +55,7 @@ class ExportOptions:
         check_names("export", "drop", self.drop)
         if self.config is not None and not _is_json_object(self.config):
             refuse("export", "config", self.config, "a dict of fields for config.json")
-        if self.dtype is not None and self.dtype not in map(np.dtype, FLOATS):
+        if self.dtype is not None and self.dtype not in list(map(np.dtype, FLOATS)):
             refuse("export", "dtype", self.dtype, f"one of {', '.join(FLOATS)}")
         given = {
             x: getattr(self.translation, x)
