@@ -60,7 +60,7 @@ def find_sign(tx: optax.GradientTransformation, params: PyTree) -> int:
         return jax.tree.leaves(optax.tree.sub(above, below)), state
 
     state = tx.init(params)
-    signs = set()
+    signs: set[float] = set()
     for _ in range(_NUM_PROBES):
         differences, state = probe(params, state)
         signs.update(float(np.sign(np.asarray(leaf).sum())) for leaf in differences)
