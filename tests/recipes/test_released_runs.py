@@ -21,8 +21,8 @@ def test_a_run_of_the_first_release_is_this_run(tmp_path):
     folder = tmp_path / "int8-256-ef/checkpoints/4/record"
     folder.mkdir(parents=True)
     shutil.copy(RECORD, folder / "record.json")
-    config.data.write_text("a text " * 1000)
-    with pytest.raises(ValueError, match="saved state"):  # its options are these, its text is not
+    config.data[0].write_text("a text " * 1000)
+    with pytest.raises(ValueError, match="not the text"):  # but its options are these
         pretrain(config)
     with pytest.raises(ValueError, match="300 steps, which cannot be shortened to 299"):
         pretrain(dataclasses.replace(config, steps=299))

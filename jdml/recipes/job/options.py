@@ -87,7 +87,8 @@ class JobOptions(LayoutOptions, MethodOptions, RunOptions, DataOptions):
 
     islands: IslandOptions = dataclasses.field(default_factory=IslandOptions)
     privacy: PrivacyOptions = dataclasses.field(default_factory=PrivacyOptions)
-    frozen_dtype = cast(FrozenDtype, "float32")  # an option only of jdml finetune
+    # Only ``jdml finetune`` has this option.
+    frozen_dtype = cast(FrozenDtype, "float32")  # type: ignore[redundant-cast]
 
     def __post_init__(self) -> None:
         super().__post_init__()
