@@ -17,7 +17,7 @@ import re
 import shutil
 import tempfile
 import uuid
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any, Literal
 
@@ -39,6 +39,8 @@ MISSING = (FileNotFoundError, NotADirectoryError, IsADirectoryError)
 
 UPLOAD_PART = 64 << 20
 """Number of bytes in each request of an upload. S3 allows 10,000 of them for one object."""
+
+CommitHook = Callable[[], contextlib.AbstractContextManager[object]]
 
 _VERSIONS = ("generation", "ETag", "mtime", "created")  # metadata that changes with the content
 
@@ -272,12 +274,18 @@ class _Upload(io.RawIOBase):
 
 
 @contextlib.contextmanager
-def replacing(path: str | os.PathLike[str], mode: Literal["w", "wb"] = "w") -> Iterator[IO[Any]]:
+def replacing(
+    path: str | os.PathLike[str],
+    mode: Literal["w", "wb"] = "w",
+    *,
+    around_commit: CommitHook = contextlib.nullcontext,
+) -> Iterator[IO[Any]]:
     """Yields an open file that takes the place of ``path`` when the context ends without an error.
 
     Until then, and after an error or a crash, an earlier file is unchanged. Text is UTF-8. On a
     disk a link is followed, and the earlier file's permissions are kept. For a bucket the data is
-    streamed without a local copy, so the file cannot seek.
+    streamed without a local copy, so the file cannot seek. The context ``around_commit()``
+    encloses only the last action, which replaces the file.
     """
     target = as_path(path)
     encoding = None if mode == "wb" else "utf-8"
@@ -287,7 +295,8 @@ def replacing(path: str | os.PathLike[str], mode: Literal["w", "wb"] = "w") -> I
             stream: IO[Any] = io.TextIOWrapper(binary, encoding) if encoding else binary
             yield stream
             stream.flush()
-            upload.commit()
+            with around_commit():
+                upload.commit()
         return
     exists = target.exists()
     if exists and not (target.is_file() and os.access(target, os.W_OK)):
@@ -306,7 +315,8 @@ def replacing(path: str | os.PathLike[str], mode: Literal["w", "wb"] = "w") -> I
             yield file
             file.flush()
             os.fsync(file.fileno())  # some file systems only now report a full disk
-        draft.replace(target)
+        with around_commit():
+            draft.replace(target)
     except OSError as error:
         if error.filename == os.fspath(draft):
             error.filename = os.fspath(path)

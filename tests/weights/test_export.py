@@ -315,9 +315,15 @@ def test_a_new_head_that_lies_the_other_way_gets_a_warning(tmp_path):
         trainer.export(tmp_path, like=source, skip="head")
 
 
-def test_an_older_index_does_not_hide_an_export(tmp_path):
+def test_an_older_index_does_not_hide_an_export(tmp_path, monkeypatch):
     old, new = zeros({"a": 2, "b": 2}), {"a": drawn(2), "b": -drawn(2)}
-    jdml.export(new, save_in_shards(old, tmp_path) / "model.safetensors")
+    shards = {x: x.read_bytes() for x in save_in_shards(old, tmp_path).glob("*.safetensors")}
+    with monkeypatch.context() as patch:
+        patch.setattr("jdml.weights.exporting.export._MAX_FILE_BYTES", 8)
+        with pytest.raises(ValueError, match="export has not written"):
+            jdml.export(new, tmp_path)
+    jdml.export(new, tmp_path)
+    assert {x: x.read_bytes() for x in shards} == shards
     np.testing.assert_equal(jdml.load(old, tmp_path), new)
     (tmp_path / f"{INDEX}.old").rename(tmp_path / INDEX)  # as 0.5 left it
     with pytest.raises(ValueError, match="holds two models"):

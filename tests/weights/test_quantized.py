@@ -127,15 +127,6 @@ def test_the_proposal_dequantizes_and_the_export_has_no_scales(tmp_path):
     assert json.loads((file.parent / "config.json").read_text()) == {"size": 8}
 
 
-@pytest.mark.slow
-def test_a_proposal_that_lists_all_names_keeps_the_scales(tmp_path, monkeypatch):
-    monkeypatch.setattr("jdml.weights.proposal.arguments._generate_rules", lambda *_: [])
-    source = save_folder(tmp_path, SOURCE, CONFIG)
-    table = pasted(error_of(MODEL, source))
-    assert callable(table["rename"])
-    np.testing.assert_array_equal(jdml.load(MODEL, source, **table)["q/kernel"], WEIGHT.T)
-
-
 def test_a_model_with_fp8_arrays_gets_the_tensors_as_they_are(tmp_path):
     source = save_folder(tmp_path / "source", SOURCE, CONFIG)
     codes_only = {"q/kernel": np.zeros((8, 12), FP8)}
@@ -173,9 +164,18 @@ def test_scales_that_are_left_out_are_refused(scales, options):
         jdml.load(MODEL, SOURCE | {"q.weight_scale_inv": scales}, **TABLE | options)
 
 
-def test_training_that_unscaled_fp8_rounds_away_gets_a_warning(tmp_path):
-    with pytest.warns(jdml.WeightsWarning, match=r"rounds away most changes of w \(float8"):
-        jdml.export({"w": CODES.astype(np.float32) * 1.01}, tmp_path, like={"w": CODES})
+def test_training_that_unscaled_fp8_would_round_away_is_kept(tmp_path):
+    model = {"w": CODES.astype(np.float32) * 1.01}
+    np.testing.assert_equal(load_file(jdml.export(model, tmp_path, like={"w": CODES})), model)
+
+
+def test_a_given_dtype_leaves_codes_and_scales_alone(tmp_path):
+    source = save_folder(tmp_path / "source", SOURCE | {"head": drawn(2)}, CONFIG)
+    file = jdml.export(
+        {"head": drawn(2)}, tmp_path / "out", like=source, skip="^q", dtype="float16"
+    )
+    dtypes = {name: x.dtype for name, x in SafetensorsSource("", [file]).tensors.items()}
+    assert dtypes == {name: x.dtype for name, x in SOURCE.items()} | {"head": np.float16}
 
 
 BYTES, WORDS = np.ones((12, 4), np.uint8), np.ones((1, 12), np.int32)

@@ -57,7 +57,7 @@ class FinetuneOptions(JobOptions, TextOptions):
     """Dtype of the frozen weights under LoRA: 4, 2, 1.06 or 0.56 bytes each; nf4 is QLoRA."""
     save_dtype: Literal["base", "float32", "bfloat16", "float16"] | None = None
     """Dtype of the saved model; base: that of --model. By default float32, and base with a
-    --frozen-dtype other than float32."""
+    --frozen-dtype other than float32, unless that would round the training away."""
 
     samples: CountOrNone = auto_default(2)
     """Held-out documents that the model answers or continues, before and after training."""

@@ -35,7 +35,9 @@ from jdml.weights.exporting.checks import (
 )
 from jdml.weights.exporting.dtypes import convert_floats
 from jdml.weights.exporting.folder import (
+    SHARD,
     Destination,
+    check_keeps_foreign_shards,
     check_readers_agree,
     find_destination,
     find_stale_files,
@@ -49,7 +51,7 @@ from jdml.weights.exporting.source_format import SourceFormatExport
 from jdml.weights.loading.files import STAGE_LAYERS, SliceableSource
 from jdml.weights.loading.matching import TensorMatch
 from jdml.weights.loading.opening import open_source
-from jdml.weights.model_structure import ModelStructure
+from jdml.weights.model_structure import ModelStructure, find_unflipped_kernels
 from jdml.weights.names import NamedLeaf, name_leaves
 
 _MAX_FILE_BYTES = 50 * 10**9  # the default of transformers
@@ -122,6 +124,9 @@ def _write(
     # Only transformers and diffusers read shards.
     if path != file and name and LIBRARY_STEMS[name.stem] == CONFIG:
         weights, index = split_into_files(tensors, name, _MAX_FILE_BYTES)
+    if index:
+        metadata = {**metadata, SHARD: ""}
+    run_on_rank0(lambda: check_keeps_foreign_shards(destination, [*weights, *index]))
     earlier = [*(x.name for x in replaced), *stale]
     contents = Contents(as_epath(folder), CONFIG, {}, weights, metadata, earlier)
     # If only one file of weights changes, readers can use the folder all the time.
@@ -182,13 +187,16 @@ def _export_like(
             )
         targets = [jax.ShapeDtypeStruct(x.shape, x.dtype) for x in jax.tree.leaves(weights)]
         translation = dataclasses.replace(options.translation, missing_ok=True)
-        return source, TensorMatch(source, translation, leaves, targets, widens_state=False)
+        unflipped = {*form.linen_unflipped_kernels, *find_unflipped_kernels(form.merge(*weights))}
+        return source, TensorMatch(
+            source, translation, leaves, targets, widens_state=False, unflipped=unflipped
+        )
 
     source, match = raising_in_all(open_and_match, "opening weights")
     destination = find_destination(path, source)
     file = destination.file
     agree("export", "sources", {"tensors": {x: str(info) for x, info in source.tensors.items()}})
-    match.check_unambiguous(form.merge(*weights))
+    match.quantization.check("export")
     merged = merge_adapters(form, weights, leaves, arrays, source, match, options)
     export = SourceFormatExport(source, match, leaves, merged, arrays, options)
     check_replaces_no_finite(destination.replaced, export.find_tensors(suspects))

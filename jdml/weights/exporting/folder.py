@@ -44,6 +44,9 @@ from jdml.weights.loading.quantization import CONFIG_FIELDS
 
 _PRECISIONS = (None, "fp32", "bf16", "fp16")  # the variants that hold the same model
 
+SHARD = "jdml.shard.1"
+"""The key in the header of each shard that ``export`` has written. Only those are ever replaced."""
+
 
 class Destination(NamedTuple):
     """Where an export goes."""
@@ -66,9 +69,26 @@ def find_destination(path: Path, source: SliceableSource | None) -> Destination:
         _check_keeps_originals(path, file, replaced, source)
         if source is None and replaced and file.name == ONE_FILE:
             _check_keeps_configured_model(replaced[0])
+        shards = [x for x in replaced if x != file and x.suffix == ".safetensors"]
+        if not (shards and all(map(_is_own_shard, shards))):
+            replaced = [x for x in replaced if x == file]
         return [x.name for x in replaced]
 
     return Destination(path, file, [file.parent / x for x in run_on_rank0(list_and_check)])
+
+
+def _is_own_shard(file: Path) -> bool:
+    return SHARD in safetensors.read_metadata(storage.as_epath(file))
+
+
+def check_keeps_foreign_shards(destination: Destination, names: Collection[str]) -> None:
+    """Raises ``ValueError`` if new shards or their index would overwrite files of no export."""
+    for name in names:
+        if (file := destination.file.parent / name).exists() and file not in destination.replaced:
+            raise ValueError(
+                f"export: {file} belongs to a model that export has not written, and is not "
+                "replaced; move that model, or choose another folder."
+            )
 
 
 def _check_keeps_originals(

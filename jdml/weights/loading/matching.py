@@ -10,7 +10,6 @@ import dataclasses
 import functools
 import math
 from collections.abc import Collection, Sequence
-from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -23,7 +22,6 @@ from jdml.weights.loading.assembling import Assembler
 from jdml.weights.loading.quantization import find_quantization
 from jdml.weights.loading.source import AssemblyRequest, TensorInfo, TensorRequest, WeightSource
 from jdml.weights.loading.transpose_checks import check_square_kernels, needs_flip
-from jdml.weights.model_structure import find_unflipped_kernels
 from jdml.weights.names import NamedLeaf
 from jdml.weights.proposal.advice import format_advice
 from jdml.weights.translation import TensorTranslation, selects
@@ -134,11 +132,6 @@ class TensorMatch:
         check_square_kernels(self._layouts, translation)
         self._raise_on_mismatches(leaves, targets)
         self.assembler.check_splits_apply()
-
-    def check_unambiguous(self, model: Any) -> None:
-        """Raises ``ValueError`` for weights that fit, but may be wrong; shapes suffice."""
-        self._check_flips(find_unflipped_kernels(model))
-        self.quantization.check(self._translation.caller)
 
     def _check_flips(self, unflipped: Collection[str]) -> None:
         stack = self._translation.stack
