@@ -111,7 +111,7 @@ class Job[OptionsT: JobOptions]:
         """The endless training batches."""
         layout = self.layout
         return self.sampled_batches or self.data.batches(
-            layout.batch, self.seed, self.options.source_weights, layout.data_sharding
+            layout.batch, self.seed, self.options.mix, layout.data_sharding
         )
 
     def example(self) -> PyTree:
@@ -157,6 +157,7 @@ class Job[OptionsT: JobOptions]:
             config={**self.identity, **run_config},
             defaults_of=defaults_of(type(options)) | {"model": self.model_config},
             may_change=(*_SAME_RESULT, *self.may_change),
+            if_finished="return",  # The config describes the whole job.
             if_not_finite="back" if options.if_not_finite == "back" else "stop",
         )
         if options.keep is not None:
