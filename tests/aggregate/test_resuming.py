@@ -208,7 +208,9 @@ def test_a_server_keeps_each_elements_pending_change_and_pull_error(stopped):
 def test_a_new_method_starts_from_the_result_of_the_former_one(stopped):
     run = stopped(after(aggregate.elastic_average)(every=4, alpha=0.2))
     _, state, lines = run.restore(after(aggregate.average_params)(every=4, outer=OUTER))
-    center = run.saved.opt_state[1].center
+    # One more exchange adds alpha times the workers' offsets.
+    saved = run.saved.opt_state[1].center, run.saved.params
+    center = jax.tree.map(lambda old, x: old + 0.2 * (x - old).sum(0), *saved)
     assert_close(jax.tree.map(lambda x: x[3], state.params), center)
     assert_close(state.opt_state[1].anchor, center)
     assert "the parameters start from the result of the former method" in lines

@@ -101,9 +101,9 @@ def test_admm_equals_workers_that_take_turns_on_one_device():
     admm = METHODS["consensus_admm"]
     tx = admm.make(worker_programs.SGD)
     step, state = worker_programs.start(tx, {"data": 2}, worker_programs.with_nnx)
-    _, optimizer = state = worker_programs.train(step, state, range(5))
+    _, optimizer = state = worker_programs.train(step, state, range(6))
     gradient = worker_programs.numpy_gradient(2)
-    models = admm.reference(gradient, worker_programs.NUMPY_SGD, worker_programs.WEIGHTS, 2, 5)
+    models = admm.reference(gradient, worker_programs.NUMPY_SGD, worker_programs.WEIGHTS, 2, 6)
     worker_programs.assert_weights(state, worker_programs.stack(models))
     z = [x[0] for x in worker_programs.matrices(optimizer.opt_state.z)]
     worker_programs.assert_weights(step.consensus(state), z, 0)

@@ -193,7 +193,7 @@ def test_nothing_is_sent_between_rounds(name):
 @pytest.mark.parametrize("name", FRAMEWORKS)
 def test_the_consensus_of_admm_is_z_and_can_be_evaluated(name):
     step, state = start(METHODS["consensus_admm"].make(SGD), FSDP, FRAMEWORKS[name])
-    state = train(step, state, range(3))
+    state = train(step, state, range(4))
     z, result = [x[0] for x in matrices(state)[2:4]], step.consensus(state)
     assert_weights(result, z, 1e-7)
     if name == "linen":  # Its moving average is only averaged.
@@ -236,7 +236,7 @@ def test_the_consensus_obeys_a_projection_and_a_freeze_after_admm(name, tmp_path
 )
 def test_skipping_steps_does_not_override_the_consensus_of_admm(wrap):
     step, state = start(wrap(METHODS["consensus_admm"].make(SGD)), DATA)
-    state = train(step, state, range(7))
+    state = train(step, state, range(8))
     assert_weights(step.consensus(state), [x[0] for x in matrices(state)[2:4]], 0)
 
 
@@ -297,7 +297,7 @@ def test_the_consensus_of_admm_is_found_in_a_split_nnx_state():
 
     step = jit(split_function, DATA)
     state = step.init(lambda: nnx.state(create()), make_batch(0))
-    for number in range(3):
+    for number in range(4):
         state = step(state, make_batch(number))
     z = [x[0] for x in matrices(state[1]["opt_state"]["z"])]
     assert_weights(step.consensus(state)[0], z, 0)
