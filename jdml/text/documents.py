@@ -263,9 +263,11 @@ class FileSource:
 
     def rows(self, encoding: str | None, forms: FormatDetector) -> Iterator[tuple[str, Any]]:
         """Yields ``(location for messages, row)``; a text file is one ``LongText``."""
+        num_texts = sum(bool(file.name) and not file.is_table for file in self._files)
+        is_among_texts = num_texts > len(self._files) / 2
         for file in self._files:
             name = printable(file.path)
-            if rows := TableFile(file.path, encoding, forms).rows():
+            if rows := TableFile(file.path, encoding, forms, is_among_texts).rows():
                 for place, row in rows:
                     yield f"{name}, {place}", row
             else:

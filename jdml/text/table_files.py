@@ -54,6 +54,7 @@ class TableFile:
     path: str
     encoding: str | None
     forms: FormatDetector
+    is_among_texts: bool = False  # If so, a .json file may be a project's settings.
 
     def rows(self) -> Rows | None:
         """``("line 3", row)`` for each row; None for a file of plain text.
@@ -63,6 +64,8 @@ class TableFile:
           ImportError: the package for the file's format is missing.
         """
         suffix = without_compression(self.path).suffix.lower()
+        if suffix == ".json" and self.is_among_texts and self._is_object_without_text():
+            return None
         if suffix in (".txt", "") and (suffix := self._format_of_text()):
             self.forms.summary.note("files of text, read as tables", self.path, expected=True)
             self.forms.summary.note_new_rule(4)
@@ -73,6 +76,11 @@ class TableFile:
         if suffix in (".csv", ".tsv"):
             return self._with_names(self._csv())
         return self._workbook() if suffix == ".xlsx" else None
+
+    def _is_object_without_text(self) -> bool:
+        """Returns whether the file starts a JSON object, but is no table of documents."""
+        start = next(decoding.text_blocks(self.path, self.encoding), "")
+        return start.lstrip().startswith("{") and not self._format_of_text()
 
     def _format_of_text(self) -> str:
         """Returns ``".json"`` or ``".csv"`` if the text starts like a known table; else ``""``."""

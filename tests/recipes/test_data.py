@@ -52,7 +52,7 @@ def plan(words):
 def test_each_source_is_trained_on(words, trained, held_out):
     data = plan(words).data
     assert bytes(data.trained.tokens).decode() == trained
-    assert bytes(data.held_out[0].tokens).decode() == held_out
+    assert "".join(bytes(x.tokens).decode() for x in data.held_out) == held_out
 
 
 @pytest.mark.slow

@@ -55,10 +55,13 @@ def test_a_folder_is_read_recursively_in_the_order_of_its_paths(tmp_path):
     [
         ({"README.md": "A card", "train.jsonl": '{"text": "a\\nb"}\n"c"'}, "", "a\nb\nc\n"),
         ({"main.c": "int x;", "Makefile": "all:", "z.rs": "fn"}, "", "all:\nint x;\nfn\n"),
+        ({"a.py": "a", "b.py": "b", "package.json": '{"v": 1}'}, "", 'a\nb\n{"v": 1}\n'),
+        ({"a.py": "a", "b.py": "b", "c.json": '{"text": "c"}'}, "", "a\nb\nc\n"),
         ({"train.txt": "seen", "test.txt": "no", "valid.txt": "no"}, "", "seen\n"),
         ({"a.csv": "question,answer\nWhy?,So."}, "a.csv", "Why?\nSo.\n"),
     ],
 )
+@pytest.mark.filterwarnings("ignore:(?s).*files of JSON, read as one text")
 def test_a_corpus_has_the_documents_of_its_source(tmp_path, files, path, expected):
     for name, text in files.items():
         (tmp_path / name).write_text(text)

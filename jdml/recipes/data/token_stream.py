@@ -24,7 +24,7 @@ class TokenStream(NamedTuple):
       tokenizer: The tokenizer; may be None for a token file.
       read: Every training source, before any holdout.
       trained: The training split.
-      held_out: The validation split, as a list of at most one corpus.
+      held_out: The validation split of each source that has one.
       seq_len: Tokens per sequence.
     """
 
@@ -42,14 +42,15 @@ class TokenStream(NamedTuple):
         if self.held_out or not options.holdout:
             return self
         trained, held_out = zip(*(x.split(options.holdout) for x in self.read), strict=True)
-        return self._replace(trained=join_corpora(trained), held_out=[join_corpora(held_out)])
+        return self._replace(trained=join_corpora(trained), held_out=list(held_out))
 
     def batches(self, batch: int, seed: int, mix: Any, sharding: Any = None) -> Batches:
         return Batches(self.trained, batch, self.seq_len, seed, sharding=sharding)
 
     def eval_batches(self, batch: int, sharding: Any = None) -> Batches:
-        corpus = self.held_out[0] if self.held_out else self.trained
-        return _Padded(corpus, batch, self.seq_len, shuffle=False, sharding=sharding, repeat=True)
+        corpus = join_corpora(self.held_out or [self.trained])
+        shuffle = len(self.held_out) > 1  # An evaluation may read only the first batches.
+        return _Padded(corpus, batch, self.seq_len, shuffle=shuffle, sharding=sharding, repeat=True)
 
     def steps_per_epoch(self, batch: int, mix: Any) -> float:
         return self.batches(batch, 0, mix).batches_per_epoch

@@ -122,5 +122,4 @@ def _read_stream(
         (held_out if use == "validation" else trained).append(corpus)
         if isinstance(source, Documents) and (findings := str(source.summary)):
             log(f"{source.name}:\n{findings}")
-    held_out = [join_corpora(held_out)] if held_out else []
     return TokenStream(tokenizer, trained, join_corpora(trained), held_out, options.seq_len)
