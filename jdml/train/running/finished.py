@@ -7,6 +7,7 @@ Checkpoints already describe the script and its data. This module adds an entry 
 - ``first_step``: the step at which it began. A call that ends by then is an earlier stage of the
   script, and may have had other data.
 - ``platform``: what can change the rounding of initial weights or batches, or a process's share.
+- ``num_devices``: a script may derive its batch size from this number.
 - ``first_batch``: a description of process 0's first batch, if a function returned it.
 - ``stopped_early``: if it did, its ``num_steps`` and ``patience``.
 """
@@ -46,6 +47,7 @@ class FinishedRunGuard:
         adapt_to_step(data, live)
         platform = [first_device(live.step.mesh).device_kind, jax.__version__, jax.process_count()]
         self.call: Json = {"first_step": live.number, "platform": platform}
+        self.call["num_devices"] = jax.device_count()
         if isinstance(data, NumberedBatches) and live.step.privacy is None:
             self.call["first_batch"] = data.first
         checkpointer.about_model = checkpointer.about_model | {_CALL_KEY: self.call}
@@ -93,11 +95,13 @@ class FinishedRunGuard:
 
     def _find_data_change(self) -> str:
         data, what = self._data, "reading the first batch"
+        may_resize = self._saved_call.get("num_devices") != jax.device_count()
         if isinstance(data, NumberedBatches) and (first := self._saved_call.get("first_batch")):
-            differs = raising_in_all(lambda: data.differs_from(first), what)
+            differs = raising_in_all(lambda: data.differs_from(first, may_resize), what)
             return f"another batch {first['number']}" if differs and not jax.process_index() else ""
         position = split_progress(self._record["data"])[0]
         if isinstance(data, ResumableLoader) and (saved := data.find_saved_entry(position)):
             change = raising_in_all(lambda: find_source_change(data, saved, is_finished=True), what)
-            return change.differences if change.is_proven else ""
+            is_only_resized = may_resize and change.is_rebatched and not change.is_other_data
+            return change.differences if change.is_proven and not is_only_resized else ""
         return ""

@@ -49,11 +49,13 @@ class NumberedBatches:
         self.first.update(description)
         return batch
 
-    def differs_from(self, first: Mapping[str, Any]) -> bool:
+    def differs_from(self, first: Mapping[str, Any], may_resize: bool) -> bool:
         """Returns whether the function gives another batch than ``first``, and not by chance."""
         number, states = first["number"], first[random_states.ENTRY_KEY]
-        now, again = (self._describe(number, states)[1]["checksums"] for _ in range(2))
-        arrays = zip(first["checksums"], now, again, strict=False)
+        now, again = (self._describe(number, states)[1] for _ in range(2))
+        if may_resize and now["sizes"] != first["sizes"]:
+            return False
+        arrays = zip(first["checksums"], now["checksums"], again["checksums"], strict=False)
         return any(saved != once == twice for saved, once, twice in arrays)
 
     def _describe(self, number: int, states: dict[str, Any]) -> tuple[PyTree, dict[str, Any]]:
@@ -64,7 +66,7 @@ class NumberedBatches:
             batch = self._get_batch(number)
         arrays = [x for x in jax.tree.leaves(batch) if isinstance(x, np.ndarray | jax.Array)]
         checksums = [compute_checksum(x) for x in arrays if not is_global(x)]
-        description = {"number": number, "checksums": checksums}
+        description = {"number": number, "sizes": [x.size for x in arrays], "checksums": checksums}
         return batch, description | {random_states.ENTRY_KEY: drawing.record}
 
     def _get_batch(self, number: int) -> PyTree:

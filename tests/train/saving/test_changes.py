@@ -113,7 +113,10 @@ def test_other_frozen_weights_initial_weights_and_keys_are_named(tmp_path):
     with pytest.raises(ValueError, match="other values of the frozen weights 'params/backbone'"):
         train(tmp_path, 2, optax.sgd(1.0), backbone=2)
     rounded = np.nextafter(np.float32(1), np.float32(2))
-    head, said = train(tmp_path, 1, optax.sgd(1.0), backbone=rounded, head=5, key=1)
+    changes = {"backbone": rounded, "head": 5, "key": 1}
+    with pytest.raises(ValueError, match="changes its initial weights and random key"):
+        train(tmp_path, 1, optax.sgd(1.0), **changes)
+    head, said = train(tmp_path, 1, optax.sgd(1.0), if_finished="return", **changes)
     assert head == 1
     assert "overrides the initial weights, changed since the last start in 'params/head'" in said
     assert "random key overrides" in said

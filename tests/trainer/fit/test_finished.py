@@ -138,6 +138,15 @@ def test_batches_that_nothing_can_repeat_prove_no_change(tmp_path):
     assert len(result.rows) == 2
 
 
+@pytest.mark.parametrize("wrap", [lambda x: [x], lambda x: lambda _: x], ids=["list", "function"])
+def test_only_other_devices_excuse_another_batch_size(tmp_path, monkeypatch, wrap):
+    make(optax.sgd(0.1)).fit(wrap(X), tmp_path, 1, plot=False)
+    with pytest.raises(ValueError, match="changes its data"):
+        make(optax.sgd(0.1)).fit(wrap(X[:4]), tmp_path, 1, plot=False)
+    monkeypatch.setattr("jax.device_count", lambda *_: 4)
+    assert make(optax.sgd(0.1)).fit(wrap(X[:4]), tmp_path, 1, plot=False).finished
+
+
 def test_runs_may_share_a_generator_or_read_their_model(tmp_path):
     for _ in range(2):
         batches = sample(DATA, np.random.default_rng(0))
