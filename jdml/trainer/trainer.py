@@ -587,7 +587,7 @@ class Trainer:
         """A copy of the model, as an instance of your own class, sharded over the mesh.
 
         If the workers' weights differ, this is their mean, unless the method keeps its own result:
-        ADMM gives its consensus and elastic averaging its center, as of the last round. A
+        ADMM gives its consensus and elastic averaging its center, with the latest steps. A
         schedule-free optimizer gives its evaluation weights.
         """
         params, model_state = self._for_user(self._state.copy_model_weights())
@@ -626,9 +626,9 @@ class Trainer:
     def evaluate(self, batches: Any) -> dict[str, Any]:
         """Returns the loss and metrics of all examples together, in evaluation mode.
 
-        Masked means, functions of means, maxima and counts do not depend on the batch sizes. A loss
-        that is a plain sum or compares a batch's examples is the mean over the batches. A scalar is
-        returned as a float, and any other metric as nested lists of floats.
+        The results do not depend on the batch sizes, also for a median or an AUC. A loss that is a
+        plain sum is the mean over the batches. A scalar is returned as a float, and any other
+        metric as nested lists of floats.
 
         Args:
           batches: One batch, or a list or a loader of batches of any sizes.

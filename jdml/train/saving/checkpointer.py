@@ -68,6 +68,7 @@ from jdml.train.saving.inputs import (
 from jdml.train.saving.residuals import ResidualPolicy as ResidualPolicy
 from jdml.train.saving.target import RestoreTarget, with_shardings, with_shared_variables
 from jdml.train.saving.worker_states import WorkerState, find_worker_state, follow_worker_state
+from jdml.train.step.last_round import add_finished_results
 
 _preemption = PreemptionChecks()
 
@@ -356,7 +357,9 @@ class Checkpointer:
         is_own = previous.get("step") == newest and self.ancestry.includes(previous)
         metadata |= self._retention.to_record(previous)
         metadata["first_step"] = retention.find_first_step(self.folder, step, previous, is_own)
-        self._saves.start(given.arrays, metadata, previous if is_own else {})
+        owner = self._inputs.step if self._inputs else self._find_worker_state(state)
+        arrays = add_finished_results(owner, given.arrays)
+        self._saves.start(arrays, metadata, previous if is_own else {})
         self.ancestry.add(metadata)
         self.rewinding.held_step = step
         if wait:

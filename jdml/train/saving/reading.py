@@ -42,6 +42,7 @@ from jdml.train.saving.optimizer_match import find_optimizers
 from jdml.train.saving.target import CreateLeaves
 from jdml.train.saving.worker_changes import WorkerChanges, has_worker_state
 from jdml.train.saving.worker_states import WorkerState
+from jdml.train.step.last_round import find_arrays_to_read
 
 _Changes = ScriptChanges | WorkerChanges
 
@@ -281,8 +282,11 @@ def read_saved_arrays(
     Raises:
       CheckpointRemoved, DamagedCheckpoint, OSError: in all processes, if one of them fails.
     """
+    saved_paths = find_arrays_to_read(metadata, requested)
+    types = {saved_paths[path]: x for path, x in requested.items()}
     try:
-        return _read_verified(folders.arrays_path(folder, step), requested, metadata)
+        arrays = _read_verified(folders.arrays_path(folder, step), types, metadata)
+        return {path: arrays[saved] for path, saved in saved_paths.items()}
     except DamagedCheckpoint, OSError:  # On NFS, reading a removed file is a failure.
         if any(gather_reads(lambda: _is_removed(folder, step, metadata), "reading a checkpoint")):
             raise _make_removed_error(folder, step) from None

@@ -162,6 +162,5 @@ def save(
 
 def _is_same_state(record: Json, live: LiveState, lineage: CheckpointLineage) -> bool:
     """Checks whether a checkpoint of the same step holds this state, as when a script is rerun."""
-    return lineage.descends_from(record) or record["digests"] == digest_inputs(
-        leaves.by_path(live.read())
-    )
+    saved = {path: record["digests"].get(path) for path in record["leaves"]}
+    return lineage.descends_from(record) or saved == digest_inputs(leaves.by_path(live.read()))

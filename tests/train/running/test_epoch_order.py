@@ -155,7 +155,7 @@ def test_an_endless_source_is_neither_reread_nor_given_its_old_random_numbers(tr
         def __iter__(self):
             while True:
                 self.num_read += 1
-                yield from in_batches(np.random.randint(2**20, size=4))
+                yield from in_batches(np.random.randint(2**20, size=4))  # noqa: NPY002
 
     for wrap in iter, lambda source: source:
         folder = tmp_path / wrap.__name__

@@ -100,7 +100,7 @@ def sample(data, rng=np.random):
 SOURCES = {
     "list": lambda data: [*data.reshape(-1, 8, 1)],
     "function": lambda data: lambda step: np.random.default_rng(step).choice(data, (8, 1)),
-    "random function": lambda data: lambda _: np.random.choice(data, (8, 1)),
+    "random function": lambda data: lambda _: np.random.choice(data, (8, 1)),  # noqa: NPY002
     "seeded generator": lambda data: sample(data, np.random.default_rng(0)),
     "unseeded generator": lambda data: sample(data, np.random.default_rng()),
     "global generator": sample,
