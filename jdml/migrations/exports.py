@@ -31,7 +31,8 @@ def find_pretraining_tokenizer(
     """Infers the tokenizer of a run of ``jdml train`` that has not kept it."""
     if source := options.get("tokenizer") or options.get("published"):
         return TokenizerOrigin("folder", source)
-    has_ids = options.get("data") is not None and holds_tokens(options["data"])
+    data = options.get("data") or ()
+    has_ids = any(map(holds_tokens, data if isinstance(data, list | tuple) else [data]))
     return TokenizerOrigin("bytes" if options and not has_ids else "none")
 
 

@@ -92,6 +92,12 @@ def test_load_gives_the_weights_from_which_a_run_goes_on(name):
     trainer.restore(SAMPLES / name)
     skip = trainer_runs.RUNS[name][1].get("frozen")
     model = jdml.load(lambda: trainer_runs.Model(False), SAMPLES / name, ema=False, skip=skip)
+    if name == "workers":  # This release stored only the consensus of the last round.
+        with jdml.train.Checkpointer(SAMPLES / name / "checkpoints", read_only=True) as saved:
+            consensus = saved.restore(None, only="opt_state/*z/*").state
+        loaded = jax.tree.leaves(nnx.state(model, nnx.Param))
+        np.testing.assert_equal(jax.device_get(loaded), jax.device_get(jax.tree.leaves(consensus)))
+        return
     weights = [jax.tree.leaves(nnx.state(x, nnx.Not(nnx.RngState))) for x in (model, trainer.model)]
     for found, expected in zip(*weights, strict=True):
         np.testing.assert_allclose(found, expected, atol=1e-6)  # the rounding of the workers' mean
