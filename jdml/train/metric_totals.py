@@ -12,12 +12,12 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jdml.compiler.analysis.totals.cutting import BatchResults, ResizableLoss, Terms
+from jdml.compiler.analysis.totals.cutting import BatchResults, FedTotals, ResizableLoss, Terms
 from jdml.compiler.analysis.totals.roles import CONSTANT_KINDS, RoleKind
 from jdml.compiler.costs.chips.device_memory import host_memory, read_step_memory
 from jdml.runtime.wording import format_bytes
 from jdml.sharding.paths import leaves_with_paths
-from jdml.tracing.walk import get_shape, get_size
+from jdml.tracing.walk import get_dtype, get_shape, get_size
 
 LeafSizes = tuple[int, ...]
 """The number of examples in each leaf of a batch that has a batch dim."""
@@ -30,7 +30,7 @@ class TermTotals:
     """The terms of one metric, combined while all batches have the same formula and constants."""
 
     def __init__(self, name: str, terms: Terms, weight: float) -> None:
-        self._name, self._formula = name, terms.formula
+        self._name, self.formula = name, terms.formula
         self._values = _read_terms(terms)
         self._weights = _get_weights(terms, weight)
         self._num_bytes = sum(x.nbytes for x in jax.tree.leaves(self._values))
@@ -38,13 +38,13 @@ class TermTotals:
 
     def add(self, terms: Terms | None, weight: float) -> None:
         """Adds the terms of another batch; None if the metric has no formula for its shape."""
-        self._is_valid &= terms is not None and terms.formula.matches(self._formula)
+        self._is_valid &= terms is not None and terms.formula.matches(self.formula)
         if terms is None or not self._is_valid:
             return
         weights = _get_weights(terms, weight)
         self._weights += weights
         for index, new in enumerate(_read_terms(terms)):
-            old, kind = self._values[index], self._formula.kinds[index]
+            old, kind = self._values[index], self.formula.kinds[index]
             if kind is RoleKind.EXAMPLES:
                 old += new
                 self._num_bytes += new[0].nbytes
@@ -66,7 +66,7 @@ class TermTotals:
     def repeat(self, copies: int) -> None:
         """Counts every batch so far ``copies`` times."""
         self._weights *= copies
-        for index, kind in enumerate(self._formula.kinds):
+        for index, kind in enumerate(self.formula.kinds):
             if kind in (RoleKind.SUM, RoleKind.EXAMPLES):  # The examples' values are in a list.
                 self._values[index] = self._values[index] * copies
 
@@ -77,14 +77,14 @@ class TermTotals:
         """
         if not self._is_valid:
             return None
-        if self._formula.sources is None:
-            return self._formula.apply(self._values)
+        if self.formula.sources is None:
+            return self.formula.apply(self._values)
         cuts = [cut for loss in losses if (cut := loss.cut_for(sizes)) and self._name in cut.terms]
         formulas = [cut.terms[self._name].formula for cut in cuts]
         if len(cuts) < len(losses) or len({x.outline for x in formulas}) > 1:
             return None
         formula, values = formulas[0], list(self._values)
-        if not formula.matches(self._formula):
+        if not formula.matches(self.formula):
             return None
         for index, term in enumerate(formula.inputs):
             if sum(x.size for x in jax.tree.leaves(values[index])) != get_size(term):
@@ -102,8 +102,9 @@ class TermTotals:
         if num_bytes > limit:
             raise ValueError(
                 f"evaluate: {self._name!r} combines all examples at once, which takes over "
-                f"{format_bytes(limit)}. Evaluate fewer examples, reduce each one to fewer values "
-                "first, or write it with sums or a sort, and without an array of all pairs."
+                f"{format_bytes(limit)}. Evaluate fewer examples, keep fewer values of each, or "
+                "avoid an array of all pairs: for a contrastive loss per batch, return "
+                "jax.vmap(loss)(z.reshape(-1, batch_size, dim)).mean()."
             )
 
 
@@ -167,17 +168,41 @@ class MetricTotals:
         """Whether the loss has returned a count of 0 for every batch."""
         return not any(group.weight for group in self._groups.values())
 
+    @property
+    def sizes(self) -> LeafSizes:
+        """The number of examples so far."""
+        return tuple(map(sum, zip(*self._sizes, strict=False)))
+
+    @property
+    def feedback(self) -> list[str]:
+        """The names of the totals that a second pass must apply to the examples."""
+        return [name for totals in self._terms.values() for name in totals.formula.feedback]
+
+    def compute_fed_totals(self) -> FedTotals:
+        """Returns the values of those totals in ``feedback`` that the batches can combine."""
+        fed_totals = {}
+        for name in self.feedback:
+            totals = self._terms[name]
+            if (value := totals.compute(self._losses.values(), self.sizes)) is not None:
+                fed_totals[name] = np.asarray(value, get_dtype(totals.formula.output))
+        return fed_totals
+
+    def take_second_pass(self, second: MetricTotals) -> None:
+        """Replaces the terms of the metrics with feedback by those of the second pass."""
+        complete = {name: x for name, x in self._terms.items() if not x.formula.feedback}
+        self._terms = complete | second._terms
+
     def compute(self) -> tuple[dict[str, Any], list[str]]:
         """Returns the metrics as Python numbers or lists, and the names of the averaged ones."""
         results, averaged = {}, []
-        sizes = tuple(map(sum, zip(*self._sizes, strict=False)))
+        losses, sizes = self._losses.values(), self.sizes
         for name, shape in self._shapes.items():
             terms = self._terms.get(name)
             if self.has_counted_nothing:
                 value = np.full(shape, np.nan)
             elif self.num_batches == 1:
                 value = self._average(name)
-            elif terms is None or (value := terms.compute(self._losses.values(), sizes)) is None:
+            elif terms is None or (value := terms.compute(losses, sizes)) is None:
                 value = self._average(name)
                 averaged.append(name)
             results[name] = np.asarray(value, np.float64).tolist()

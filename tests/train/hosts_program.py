@@ -179,6 +179,9 @@ def check_an_evaluation_weighs_every_row_of_every_process_once():
     assert evaluate(w, [np.ones(4, np.float32), OWN])["val_loss"] == (1 + 7.5) / 2
     assert median(w, [np.split(rows[:11], [4, 8]), [rows[11:]]][ME])["val_loss"] == 64
     assert median(w, [rows[:4], rows[4:8] + 40 * ME])["val_loss"] == 12.5
+    spread = train.make_evaluate(lambda w, x, key: (x.std(), {}), MESH)
+    parts = iter([np.split(rows[:11], [4, 8]), [rows[11:]]][ME])
+    assert spread(w, parts)["val_loss"] == pytest.approx(rows.std())
 
     def counting(w, batch, key):
         count = jnp.sum(batch > 0)

@@ -8,7 +8,8 @@ import pytest
 from flax import nnx
 
 import jdml
-from jdml.sharding import Rules, constrain, make_mesh
+from jdml.models import Transformer, TransformerConfig, training_loss
+from jdml.sharding import Rules, constrain, make_mesh, presets
 from jdml.sharding.batches.counts import split_count
 from jdml.train import make_evaluate, metric_totals
 
@@ -77,12 +78,27 @@ def compute_auc(scores, labels, mask=1):
     return (pairs * (scores[:, None] > scores)).sum() / pairs.sum().clip(1)
 
 
-def with_statistics(w, batch):
+def with_feedback(w, batch):
     losses, mask = compute_losses(w, batch), batch["mask"]
     x, y = batch["x"][..., 0] + 1000, (batch["x"] @ w)[..., 0] + 1000
+
+    def add_position(total, position):
+        return total + (compute_losses(w, position) * position["mask"]).sum(), None
+
+    by_position = jax.tree.map(lambda x: x.swapaxes(0, 1), batch | {"mask": mask / mask.sum()})
     return (losses * (mask / mask.sum())).sum(), {
-        "std": losses.std(ddof=1),
+        "std": (batch["x"] @ w).std((0, 1)),
+        "masked": losses.var(ddof=1, where=mask > 0),
         "r2": 1 - ((x - y) ** 2).sum() / ((x - x.mean()) ** 2).sum(),
+        "above_mean": (losses > losses.mean()).mean(),
+        "in_chunks": jax.lax.scan(jax.checkpoint(add_position), 0.0, by_position)[0],
+    }
+
+
+def with_statistics(w, batch):
+    losses, mask = compute_losses(w, batch), batch["mask"]
+    return (((losses - losses.mean()) / losses.std()) ** 3).mean(), {
+        "deviation": jnp.median(abs(losses - losses.mean())),
         "correlation": jnp.corrcoef(losses.ravel(), mask.ravel())[0, 1],
         "by_root": jnp.linalg.norm(losses) / np.sqrt(losses.size),
         "guarded": jax.lax.cond(
@@ -143,6 +159,27 @@ def test_results_are_those_of_all_examples(loss_fn, ends):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("length", [2, 4])
+def test_a_variance_keeps_no_examples_whatever_their_lengths(length, monkeypatch):
+    monkeypatch.setattr(metric_totals, "MAX_COLLECTED_BYTES", 0)
+    batches = cut(6, 12, 13)
+    batches[0] = jax.tree.map(lambda x: x[:, :length], batches[0])
+    tokens = jax.tree.map(lambda *xs: np.concatenate([*map(np.concatenate, xs)])[None], *batches)
+    assert_as_for_all_examples(evaluate(with_feedback, batches), with_feedback, tokens)
+
+
+def test_a_second_pass_needs_the_same_number_of_examples():
+    class Loader:
+        batches = iter([np.ones(2), np.zeros(2)])
+
+        def __iter__(self):
+            return self.batches
+
+    with pytest.raises(ValueError, match=r"second pass.*Pass a list"):
+        evaluate(lambda w, x: (x.std(), {}), Loader())
+
+
+@pytest.mark.slow
 def test_an_iterator_may_reuse_its_buffers():
     def reuse_buffers():
         buffers = jax.tree.map(np.copy, cut(4)[0])
@@ -151,7 +188,7 @@ def test_an_iterator_may_reuse_its_buffers():
             yield buffers
 
     def loss_fn(w, batch):
-        return jnp.median(batch["x"]), {}
+        return jnp.median(batch["x"]), {"std": batch["x"].std()}
 
     assert_as_for_all_examples(evaluate(loss_fn, reuse_buffers()), loss_fn, cut(12)[0])
 
@@ -220,6 +257,17 @@ def test_too_many_pairs_raise_before_they_are_stored(monkeypatch):
         evaluate(contrastive, cut(8) * 100)
 
 
+@pytest.mark.slow
+def test_a_contrastive_loss_in_groups_has_the_value_of_its_batches(monkeypatch):
+    def in_groups(w, batch):
+        groups = {"x": batch["x"].reshape(-1, 4, 4, 3)}
+        return jax.vmap(contrastive, (None, 0))(w, groups)[0].mean(), {}
+
+    monkeypatch.setattr(metric_totals, "MAX_COLLECTED_BYTES", 0)
+    expected = np.mean([contrastive(WEIGHTS, batch)[0] for batch in cut(4, 8, 12)])
+    assert evaluate(in_groups, cut(4, 8, 12))["loss"] == pytest.approx(expected, rel=2e-5)
+
+
 def summed(w, batch):
     total = compute_losses(w, batch).sum()
     return total + (w**2).sum(), {"data_term": total, "per_full_batch": batch["mask"].sum() / 8}
@@ -254,6 +302,20 @@ def test_the_auxiliary_loss_of_scanned_layers_is_averaged_beside_an_exact_masked
     batches = [np.float32([[6], [0]]), np.float32([[1], [1]])]
     found = evaluate(loss_fn, batches, np.ones((1, 1, 1), np.float32))
     assert found["loss"] == pytest.approx(8 / 3 + (9 + 1) / 2)
+
+
+@pytest.mark.slow
+def test_the_statistics_of_experts_are_not_named_as_averaged(caplog):
+    config = TransformerConfig(vocab_size=8, embed_dim=8, num_layers=2, head_dim=4, num_experts=4)
+    graphdef, params = nnx.split(Transformer(config, rngs=nnx.Rngs(0)))
+    batches = list(RNG.integers(8, size=(2, 2, 4), dtype=np.int32))
+
+    def loss_fn(w, x):
+        return training_loss(nnx.merge(graphdef, w), x, x)
+
+    found = evaluate(loss_fn, batches, params, rules=presets.data_parallel())
+    assert found["experts.busiest"] >= 1
+    assert "takes the mean" not in caplog.text
 
 
 def test_examples_of_different_lengths_count_once_unless_the_loss_counts_their_elements():
@@ -306,7 +368,8 @@ def test_the_trainer_evaluates_and_validates_all_examples_together(options, tmp_
     def loss_fn(w, batch):
         loss, metrics = with_sums(w, batch)
         return loss, {name: metrics[name] for name in ("root", "worst", "correct")} | {
-            "auc": compute_auc(compute_losses(w, batch)[:, 0], batch["mask"][:, 0])
+            "auc": compute_auc(compute_losses(w, batch)[:, 0], batch["mask"][:, 0]),
+            "std": compute_losses(w, batch).std(),
         }
 
     class Model(nnx.Module):
@@ -321,3 +384,20 @@ def test_the_trainer_evaluates_and_validates_all_examples_together(options, tmp_
     row = trainer.fit(batches[:1], tmp_path, 1, validation=batches, plot=False).rows[-1]
     validated = {name[4:]: x for name, x in row.items() if name.startswith("val_")}
     assert_as_for_all_examples(validated, loss_fn)
+
+
+@pytest.mark.slow
+def test_early_stopping_follows_the_auc_of_validation_data_that_is_sorted_by_class(tmp_path):
+    def loss_fn(w, batch):
+        x, labels = batch
+        return ((w - np.float32([1, 8])) ** 2).sum(), {"auc": compute_auc(x @ w, labels)}
+
+    # Each batch has one class. The AUC peaks at step 2, while the loss keeps falling.
+    negatives = np.float32([[0, 0], [0, 0]]), np.zeros(2, np.float32)
+    positives = np.float32([[-1, 1], [2, -1]]), np.ones(2, np.float32)
+    weights = np.float32([1, 0])
+    trainer = jdml.Trainer(weights, loss_fn, optax.sgd(0.05), negatives, mesh={"data": 2})
+    options = {"best": "val_auc", "best_mode": "max", "patience": 2, "eval_every": 1, "plot": False}
+    result = trainer.fit([negatives], tmp_path, 20, validation=[negatives, positives], **options)
+    assert [row["val_auc"] for row in result.rows if "val_auc" in row] == [0.5, 1, 0.5, 0.5]
+    assert trainer.evaluate([negatives, positives])["auc"] == 1

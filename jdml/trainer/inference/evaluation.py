@@ -14,7 +14,7 @@ import jax
 
 from jdml._typing import PyTree
 from jdml.compiler.analysis.residuals import num_bytes
-from jdml.compiler.analysis.totals.cutting import BatchResults, call_with_terms
+from jdml.compiler.analysis.totals.cutting import BatchResults, FedTotals, call_with_terms
 from jdml.sharding.batches.counts import split_count
 from jdml.sharding.batches.samples import num_elements, resolve_sample_dims
 from jdml.sharding.paths import leaves_with_paths
@@ -54,9 +54,13 @@ class Evaluation:
         max_batches: float = math.inf,
     ) -> dict[str, Any]:
         """Returns the metrics. The same state always draws the same random numbers."""
-        limited = finite_batches.iterate_with_limit(caller, batches, max_batches)
-        evaluate = Evaluator(self._program, prefix)
-        return evaluate(self.context.prepare_inputs(weights), map(self.context.read, limited))
+
+        def read(batches: Iterable[Any]) -> Iterator[PyTree]:
+            limited = finite_batches.iterate_with_limit(caller, batches, max_batches)
+            return map(self.context.read, limited)
+
+        evaluate = Evaluator(self._program, prefix, read)
+        return evaluate(self.context.prepare_inputs(weights), batches)
 
     def metric_names(self) -> list[str]:
         """Returns the keys of the result of a call, without compiling."""
@@ -87,7 +91,7 @@ class Evaluation:
 
     def lower(self, batch: PyTree) -> jax.stages.Lowered:
         """Lowers the evaluation for a global batch or its shapes, without allocating weights."""
-        return self._program.lower(self.context.make_abstract_inputs(), batch)
+        return self._program.lower((self.context.make_abstract_inputs(), {}), batch)
 
     def _compute_metrics(
         self, model: Any, batch: PyTree, key: jax.Array, extras: LossExtras
@@ -102,13 +106,16 @@ class Evaluation:
         state: PyTree,
         streams: RandomStreams,
         step: jax.Array | None,
+        fed_totals: FedTotals,
     ) -> tuple[BatchResults, RandomStreams]:
         """Returns a batch's metrics, and its terms of the formulas for all batches."""
         call_loss = functools.partial(
             call_with_streams, self._compute_metrics, self._task.model_loss
         )
         dims = resolve_sample_dims("evaluate", batch, self._task.sample_dims)
-        return call_with_terms(call_loss, params, batch, state, streams, step, sample_dims=dims)
+        return call_with_terms(
+            call_loss, params, batch, state, streams, step, sample_dims=dims, fed_totals=fed_totals
+        )
 
 
 @dataclasses.dataclass(frozen=True, eq=False)

@@ -37,7 +37,7 @@ from jdml.step.options import CompileOptions
 from jdml.step.roles import ForwardRoles
 from jdml.train.batch_program import BatchProgram
 from jdml.train.held_out import HeldOutBatch
-from jdml.trainer.inference.context import FlatWeights, ForwardContext
+from jdml.trainer.inference.context import ForwardContext
 from jdml.trainer.inference.streams import RandomStreams
 
 _get_shape_and_dtype = operator.attrgetter("shape", "dtype")
@@ -64,13 +64,13 @@ class _ForwardStep:
 class ForwardProgram(BatchProgram):
     """A program that runs a function of the model on a series of batches.
 
-    The function maps ``(params, batch, model_state, streams, step)`` to ``(outputs, streams)``,
-    where ``streams`` are the model's RNG keys and counters. It gets the moving average of the
-    weights if there is one.
+    The function maps ``(params, batch, model_state, streams, step, *extra)`` to ``(outputs,
+    streams)``, where ``streams`` are the model's RNG keys and counters. It gets the moving average
+    of the weights if there is one.
 
-    The base class places the batches and jits ``_trace_batch``. Its ``params`` are ``(weights,
-    streams)`` here, and its static argument ``variant`` is a ``MemoryPolicy``, chosen per batch
-    shape: ``accumulate`` is the number of micro-batches, and ``num_chunks`` that of chunks.
+    The base class places the batches and jits ``_trace_batch``. Its ``params`` are ``((weights,
+    streams), *extra)`` here, and its static argument ``variant`` is a ``MemoryPolicy``, chosen per
+    batch shape: ``accumulate`` is the number of micro-batches, and ``num_chunks`` that of chunks.
 
     Attributes:
       streams: The model's random streams after the last batch.
@@ -103,11 +103,12 @@ class ForwardProgram(BatchProgram):
     def run(
         self, params: PyTree, batches: Iterable[PyTree]
     ) -> Iterator[tuple[PyTree, HeldOutBatch]]:
-        weights, self.streams = params
-        return super().run(weights, batches)
+        (weights, self.streams), *extra = params
+        return super().run((weights, *extra), batches)
 
-    def _run_batch(self, params: FlatWeights, placed: HeldOutBatch) -> PyTree:
-        arrays = params, self.streams
+    def _run_batch(self, params: PyTree, placed: HeldOutBatch) -> PyTree:
+        weights, *extra = params
+        arrays = (weights, self.streams), *extra
         key = self._get_key(placed)
 
         def run(step: _ForwardStep) -> PyTree:
@@ -132,11 +133,11 @@ class ForwardProgram(BatchProgram):
         forward: Callable[..., Any] = self._passes.apply(self._function, variant)
 
         def function(arrays: PyTree, batch: PyTree) -> PyTree:
-            weights, streams = arrays
+            (weights, streams), *extra = arrays
             trained, model_state = weights.unflatten()
             loss = context.task.model_loss
             final_params, state = loss.evaluation_weights(trained, model_state)
-            return forward(final_params, batch, state, streams, loss.get_step(model_state))
+            return forward(final_params, batch, state, streams, loss.get_step(model_state), *extra)
 
         with without_optimizations(not variant.is_optimized):
             return run_in_micro_batches(

@@ -60,7 +60,7 @@ class Prediction:
         # Flatten the dims, because the cache of programs needs hashable arguments.
         dims, structure = jax.tree.flatten(sample_dims)
         program = self._get_program(function, structure, tuple(dims))
-        inputs = flat_weights, streams
+        inputs = [(flat_weights, streams)]
         outputs = run_predictions(program, inputs, itertools.chain(peeked, batches))
         self._streams = initial, program.streams
         return outputs

@@ -15,6 +15,9 @@ A *total* is a sum, a maximum or a minimum over the examples. The number of exam
 In a jaxpr it is just a literal, so the analysis compares the trace with one of twice the examples.
 That also shows which arrays *grow* with the batch, and so hold examples.
 
+A total that is applied to the examples, as in ``x - x.mean()``, is *feedback*. A second pass over
+the batches gets its value for all of them, and so can compute the sums that depend on it.
+
 A result that mixes examples in any other way has the batch size in its shapes and literals. Its
 formula is therefore cut from another trace, with as many examples as all batches together.
 

@@ -1,7 +1,6 @@
 """Finds the role of each array in a jaxpr, by comparing it with a trace of twice the batch size."""
 
 import contextlib
-import itertools
 import math
 from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
@@ -14,7 +13,7 @@ from jdml.compiler.analysis.batch_splitting.control_flow import only_adds_to_car
 from jdml.compiler.analysis.batch_splitting.forms import get_atoms
 from jdml.compiler.analysis.totals import roles
 from jdml.compiler.analysis.totals.roles import CONSTANT, EXAMPLES, LOCAL, MIXED, Role, RoleKind
-from jdml.tracing.dataflow import filter_variables, find_dependents, find_needed_equations
+from jdml.tracing import dataflow
 from jdml.tracing.dim_links import get_mixed_dims
 from jdml.tracing.inlining import InlinedJaxpr
 from jdml.tracing.interpret import get_constants
@@ -47,10 +46,11 @@ class FlatScope(NamedTuple):
 
 def analyze_totals(
     jaxpr: Jaxpr, doubled: Jaxpr, arguments: Sequence[Role]
-) -> tuple[InlinedJaxpr, RoleAnalysis]:
-    """Inlines the calls that reduce over the examples, and returns the program with its roles.
+) -> tuple[InlinedJaxpr, RoleAnalysis, RoleAnalysis]:
+    """Returns the program, and its roles for one pass over the batches and for two.
 
-    Other calls stay as they are, since later passes recognize some of them.
+    Calls that reduce over the examples, or that apply a total to them, are inlined. Other calls
+    stay as they are, since later passes recognize some of them.
 
     Raises:
       DifferentProgramsError: the two jaxprs do not correspond.
@@ -64,7 +64,10 @@ def analyze_totals(
         return program
 
     program = inline(jaxpr)
-    return program, RoleAnalysis(FlatScope.of(program), FlatScope.of(inline(doubled)), arguments)
+    scopes = FlatScope.of(program), FlatScope.of(inline(doubled))
+    first = RoleAnalysis(*scopes, arguments)
+    second = RoleAnalysis(*scopes, arguments, feeds_back=True) if first.feedback else first
+    return program, first, second
 
 
 class RoleAnalysis:
@@ -75,11 +78,13 @@ class RoleAnalysis:
       doubled: The same scope for twice as many examples.
       arguments: The roles of the inputs.
       num_carries: For the body of another equation, how many results go to its next iteration.
+      feeds_back: Whether the totals in ``feedback`` are known from an earlier pass over the data.
 
     Attributes:
       results: The roles of the outputs.
-      inlining_decisions: Whether each call reduces over the examples, in the order in which
-        ``InlinedJaxpr`` asks: the calls inside such a call follow it.
+      feedback: The totals that each equation applies to the examples, as ``x - x.mean()`` does.
+      inlining_decisions: Whether each call is inlined, in the order in which ``InlinedJaxpr`` asks:
+        the calls inside such a call follow it.
     """
 
     def __init__(
@@ -88,7 +93,10 @@ class RoleAnalysis:
         doubled: FlatScope,
         arguments: Sequence[Role],
         num_carries: int | None = None,
+        feeds_back: bool = False,
     ) -> None:
+        self._feeds_back = feeds_back
+        self.feedback: dict[JaxprEqn, list[Var]] = {}
         self._is_nested = num_carries is not None
         self._constants = scope.constants | doubled.constants
         self.inlining_decisions: list[bool] = []
@@ -104,7 +112,7 @@ class RoleAnalysis:
         self._layers = self._find_layers(scope)
         model = self._find_model(scope, num_carries or 0)
         for equation in scope.equations:
-            results = self._apply(equation, pairs.get(equation))
+            results = self._apply_with_feedback(equation, pairs.get(equation))
             for result, role in zip(equation.outvars, results, strict=True):
                 if result in model:
                     has_examples = self.grows(result) or id(result) not in self._doubled
@@ -141,30 +149,46 @@ class RoleAnalysis:
     def _find_layers(self, scope: FlatScope) -> set[JaxprEqn]:
         """Returns the equations that apply weights to the examples, or that contain such layers."""
         fixed = {x for x in scope.inputs if self._roles[x].kind in roles.CONSTANT_KINDS}
-        weights = find_dependents(scope.equations, fixed)
-        weights -= find_dependents(scope.equations, set(scope.inputs) - fixed)
+        weights = dataflow.find_dependents(scope.equations, fixed)
+        weights -= dataflow.find_dependents(scope.equations, set(scope.inputs) - fixed)
         layers = set()
         for equation in scope.equations:
-            operands = filter_variables(equation.invars)
+            operands = dataflow.filter_variables(equation.invars)
             has_weights = any(x in weights and not self.grows(x) for x in operands)
             # A loop over the examples or their positions may add up its outputs.
             arrays = operands if get_op_kind(equation) in _LOOPS else equation.outvars
-            kinds = map(get_op_kind, itertools.chain([equation], walk_bodies(equation)))
-            if has_weights and any(map(self.grows, arrays)) and not _LAYER_KINDS.isdisjoint(kinds):
+            if has_weights and any(map(self.grows, arrays)) and _has_layer(equation):
                 layers.add(equation)
         return layers
 
     def _find_model(self, scope: FlatScope, num_carries: int) -> set[Var]:
         """Returns the variables that lead to a layer, in this iteration or in the next."""
         carries = filter(self.grows, scope.outputs[:num_carries]) if self._layers else ()
-        read = [*carries, *(x for layer in self._layers for x in layer.invars)]
-        for equation in find_needed_equations(scope.equations, read):
+        read = [*carries, *(x for layer in self._layers for x in _find_layer_inputs(layer))]
+        for equation in dataflow.find_needed_equations(scope.equations, read):
             read += equation.invars
-        return set(filter_variables(read))
+        return set(dataflow.filter_variables(read))
 
-    def _apply(self, equation: JaxprEqn, doubled: JaxprEqn | None) -> list[Role]:
-        """Returns the roles of an equation's results."""
+    def _apply_with_feedback(self, equation: JaxprEqn, doubled: JaxprEqn | None) -> list[Role]:
+        """Returns the roles of an equation's results, and records the totals that it applies."""
         operands = list(map(self.get_role, equation.invars))
+        results = self._apply(equation, doubled, operands)
+        if MIXED in results and any(map(self.grows, get_atoms(equation))):
+            for index, atom in enumerate(equation.invars):
+                if isinstance(atom, Var) and roles.can_feed_back(operands[index], atom):
+                    self.feedback.setdefault(equation, []).append(atom)
+                    operands[index] = CONSTANT
+        if self._feeds_back and equation in self.feedback:
+            return self._apply(equation, doubled, operands)
+        # A variance divides by the number of values, so its mean must weigh them in the same way.
+        is_mean = equation.primitive.name == "div" and results[0].kind is RoleKind.MEAN
+        if self._feeds_back and is_mean:
+            return [results[0]._replace(kind=RoleKind.DERIVED)]
+        return results
+
+    def _apply(
+        self, equation: JaxprEqn, doubled: JaxprEqn | None, operands: list[Role]
+    ) -> list[Role]:
         kind = get_op_kind(equation)
         if kind is OpKind.ANNOTATION and len(operands) == len(equation.outvars):
             return operands
@@ -226,6 +250,7 @@ class RoleAnalysis:
         pairs = zip(equation.outvars, body.results, strict=True)
         reduced = {role.kind for x, role in pairs if not self.grows(x)}
         is_inlined = not reduced.isdisjoint({RoleKind.MIXED, *roles.TOTAL_KINDS})
+        is_inlined |= MIXED in body.results and any([body.feedback, *body.inlining_decisions])
         self.inlining_decisions.append(is_inlined)
         if is_inlined:
             self.inlining_decisions += body.inlining_decisions
@@ -268,6 +293,24 @@ class RoleAnalysis:
             if operands[num_constants + index] == roles.ZERO and body.results[index] == CONSTANT:
                 results[index] = total
         return results
+
+
+def _find_layer_inputs(equation: JaxprEqn) -> list[Atom]:
+    """Returns the operands that reach a layer, unlike the weights of a loss that runs in chunks."""
+    if get_op_kind(equation) not in (OpKind.CALL, OpKind.SCAN):
+        return list(equation.invars) if _has_layer(equation) else []
+    body = get_bodies(equation)[0].jaxpr
+    read = [x for inner in body.eqns for x in _find_layer_inputs(inner)]
+    needed = dataflow.collect_inputs(dataflow.find_needed_equations(body.eqns, read), read)
+    if get_op_kind(equation) is OpKind.SCAN:
+        num_constants, num_carries = get_scan_counts(equation)
+        if any(carry in needed for carry in body.invars[num_constants:][:num_carries]):
+            return list(equation.invars)
+    return [x for x, inner in zip(equation.invars, body.invars, strict=True) if inner in needed]
+
+
+def _has_layer(equation: JaxprEqn) -> bool:
+    return any(get_op_kind(x) in _LAYER_KINDS for x in (equation, *walk_bodies(equation)))
 
 
 def _join_bodies(equation: JaxprEqn, doubled: JaxprEqn, arguments: list[Role]) -> list[Role]:

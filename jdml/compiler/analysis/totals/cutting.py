@@ -1,8 +1,9 @@
 """Cuts a loss into the *terms* that each batch computes, and a formula for each result."""
 
+import dataclasses
 import functools
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import jax
@@ -14,19 +15,22 @@ from jdml.compiler.analysis.batch_splitting.analysis import SplitAnalysis
 from jdml.compiler.analysis.batch_splitting.control_flow import split_control_flow
 from jdml.compiler.analysis.batch_splitting.forms import SplitDim
 from jdml.compiler.analysis.batch_splitting.index_evaluator import IndexEvaluator
-from jdml.compiler.analysis.totals import roles
-from jdml.compiler.analysis.totals.analysis import DifferentProgramsError, analyze_totals
+from jdml.compiler.analysis.totals import analysis, roles
 from jdml.compiler.analysis.totals.formulas import Formula
 from jdml.compiler.analysis.totals.roles import Role, RoleKind
 from jdml.sharding.batches.counts import split_count, with_count
 from jdml.sharding.paths import leaves_with_paths
 from jdml.tracing import dataflow
 from jdml.tracing.call import TracedCall, trace_call
-from jdml.tracing.interpret import read_values, run_equations
+from jdml.tracing.inlining import InlinedJaxpr
+from jdml.tracing.interpret import bind, read_values, run_equations
 from jdml.tracing.primitives import OpKind, get_op_kind
 from jdml.tracing.walk import Atom, get_dtype, get_shape, get_size, is_float, walk_bodies
 
 Loss = Callable[..., tuple[PyTree, PyTree]]
+
+FedTotals = Mapping[str, Any]
+"""The totals of all batches that a second pass applies to the examples, by name."""
 
 _IN_FORMULA = (RoleKind.DERIVED, RoleKind.MIXED, RoleKind.POSITIONS)
 
@@ -55,7 +59,7 @@ class BatchResults(NamedTuple):
 
 
 def call_with_terms(
-    function: Loss, *arguments: PyTree, sample_dims: Sequence[int | None]
+    function: Loss, *arguments: PyTree, sample_dims: Sequence[int | None], fed_totals: FedTotals
 ) -> tuple[BatchResults, PyTree]:
     """Calls a function that returns ``(metrics, aux)``, and adds the terms of its metrics.
 
@@ -63,6 +67,7 @@ def call_with_terms(
       function: Its metrics include ``"loss"``, and may have a count.
       *arguments: Its arguments, ``(params, batch, *others)``.
       sample_dims: The batch dim of each leaf of the batch, or None for a leaf without one.
+      fed_totals: Empty in the first pass. The second returns only the terms that need them.
     """
 
     def with_arrays(*arguments: PyTree) -> tuple[PyTree, PyTree]:
@@ -73,16 +78,12 @@ def call_with_terms(
 
     loss = ResizableLoss(with_arrays, arguments, sample_dims)
     traced = trace_call(with_arrays, *arguments)
-    terms = {}
+    terms: dict[str, Terms] = {}
     if (cut := loss.cut(traced, loss.sizes)) is None:
         metrics, aux = function(*arguments)
     else:
-        program = cut.program
-        values = program.constants | dict(zip(program.inputs, traced.inputs, strict=True))
-        run_equations(program.equations, values)
-        metrics, aux = traced.rebuild(read_values(values, program.outputs))
-        for name, (formula, atoms) in cut.terms.items():
-            terms[name] = Terms(formula, read_values(values, atoms))
+        outputs, terms = cut.run(traced.inputs, fed_totals)
+        metrics, aux = traced.rebuild(outputs)
     metrics, count = split_count(metrics)
     return BatchResults(metrics, terms, count, loss), aux
 
@@ -122,7 +123,7 @@ class ResizableLoss:
         indices = [index for index, is_input in enumerate(traced.is_input) if is_input]
         try:
             return Cut(traced, doubled, list(map(self._get_role, indices)))
-        except DifferentProgramsError:
+        except analysis.DifferentProgramsError:
             return None
 
     def _get_role(self, index: int) -> Role:
@@ -148,23 +149,47 @@ class ResizableLoss:
 
 
 class Cut:
-    """The formulas of one trace. ``arguments`` has the roles of its inputs.
+    """The formulas of one trace. ``inputs`` has the roles of its inputs.
 
     Attributes:
-      program: The trace, with the calls inlined that hide terms.
-      terms: For each metric that has a formula, by name, its terms as variables and literals.
+      terms: For each metric that has a formula, and each total in its feedback, by name, the
+        terms as variables and literals.
     """
 
-    def __init__(self, traced: TracedCall, doubled: TracedCall, arguments: Sequence[Role]) -> None:
-        self.program, self._analysis = analyze_totals(traced.jaxpr, doubled.jaxpr, arguments)
-        self._equations, self._get_role = self.program.equations, self._analysis.get_role
-        metrics, count = split_count(traced.rebuild(self.program.outputs)[0])
-        # A count that follows from the shapes says how to weigh the means of other lengths.
-        self._fixed_count = None if count is None or isinstance(count, Var) else float(count)
+    def __init__(self, traced: TracedCall, doubled: TracedCall, inputs: Sequence[Role]) -> None:
+        self._program, first, second = analysis.analyze_totals(traced.jaxpr, doubled.jaxpr, inputs)
+        self._analysis, self._feedback = first, second.feedback
+        self._equations, self._get_role = self._program.equations, first.get_role
+        metrics, count = split_count(traced.rebuild(self._program.outputs)[0])
+        one_pass, two_passes = (_Cutter(self._program, x, count) for x in (first, second))
         self.terms: dict[str, Terms] = {}
         for name, result in leaves_with_paths(metrics):
-            if not self._is_for_one_batch(result, metrics["loss"]) and (terms := self._cut(result)):
+            if self._is_for_one_batch(result, metrics["loss"]):
+                continue
+            if with_feedback := two_passes.cut_with_feedback(name, result):
+                self.terms |= with_feedback
+            elif terms := one_pass.cut(result):
                 self.terms[name] = terms
+
+    def run(self, inputs: Sequence[Any], fed: FedTotals) -> tuple[list[Any], dict[str, Terms]]:
+        """Returns the outputs of the trace, and the values of the terms."""
+        replacements = {self.terms[x].formula.output: fed[x] for x in fed if x in self.terms}
+
+        def feed_back(equation: JaxprEqn, operands: list[Any]) -> list[Any] | None:
+            if equation not in self._feedback:
+                return None
+            for index, atom in enumerate(equation.invars):
+                if isinstance(atom, Var) and atom in replacements:
+                    operands[index] = replacements[atom]
+            return bind(equation, operands)
+
+        values = self._program.constants | dict(zip(self._program.inputs, inputs, strict=True))
+        run_equations(self._equations, values, feed_back)
+        terms = {}
+        for name, (formula, atoms) in self.terms.items():
+            if not fed or (formula.feedback and all(x in fed for x in formula.feedback)):
+                terms[name] = Terms(formula, read_values(values, atoms))
+        return read_values(values, self._program.outputs), terms
 
     def count_runs(self, term: Var) -> int:
         """Returns how many times a flattened term runs from the first example to the last."""
@@ -179,7 +204,7 @@ class Cut:
     def _splits(self) -> SplitAnalysis:
         """Follows each example through the program, as a chunk of its own."""
         forms, sizes = {}, []
-        for leaf in self.program.inputs:
+        for leaf in self._program.inputs:
             for dim in self._analysis.get_growing_dims(leaf):
                 forms[leaf] = SplitDim(dim)
                 sizes.append(get_shape(leaf)[dim])
@@ -197,17 +222,45 @@ class Cut:
         """
         role = self._get_role(result)
         if not role.is_sum or not is_float(result.aval):
-            return role == roles.LOCAL or self._analysis.grows(result)
+            return False
         in_loss = dataflow.collect_outputs(dataflow.find_needed_equations(self._equations, [loss]))
         return role.is_scaled or (self._get_role(loss).is_sum and result in in_loss)
 
-    def _cut(self, result: Var) -> Terms | None:
+
+class _Cutter:
+    """Finds the terms of results, for one analysis. ``count`` is that of ``with_count``."""
+
+    def __init__(self, program: InlinedJaxpr, found: analysis.RoleAnalysis, count: Any) -> None:
+        self._program, self._analysis = program, found
+        self._equations, self._get_role = program.equations, found.get_role
+        # A count that follows from the shapes says how to weigh the means of other lengths.
+        self._fixed_count = None if count is None or isinstance(count, Var) else float(count)
+
+    def cut_with_feedback(self, name: str, result: Var) -> dict[str, Terms]:
+        """Returns the terms of a result and its feedback, if it then keeps no examples."""
+        totals = self._find_feedback(result)
+        if not totals or any(map(self._find_feedback, totals)):
+            return {}
+        cuts = [terms for x in (result, *totals) if (terms := self.cut(x))]
+        if len(cuts) <= len(totals) or RoleKind.EXAMPLES in cuts[0].formula.kinds:
+            return {}
+        feedback = {f"{name} (total {number})": terms for number, terms in enumerate(cuts[1:])}
+        formula = dataclasses.replace(cuts[0].formula, feedback=tuple(feedback))
+        return {name: Terms(formula, cuts[0].values), **feedback}
+
+    def _find_feedback(self, result: Var) -> list[Var]:
+        equations = dataflow.find_needed_equations(self._equations, [result])
+        return [x for equation in equations for x in self._analysis.feedback.get(equation, ())]
+
+    def cut(self, result: Var) -> Terms | None:
         """Returns the terms of a result; None if its formula would need a mesh or a key."""
+        if self._get_role(result) == roles.LOCAL or self._analysis.grows(result):
+            return None
         if self._get_role(result).kind is RoleKind.MIXED:
             equations = dataflow.find_needed_equations(self._equations, [result], self._sources)
             read = dataflow.collect_inputs(equations, [result])
             terms = {x: x for x in self._sources if x in read}
-            constants = {x: self.program.constants[x] for x in read if x not in terms}
+            constants = {x: self._program.constants[x] for x in read if x not in terms}
             sources = tuple(f"{self._sources[x]} {get_dtype(x)}" for x in terms)
         else:
             equations, terms = self._cut_at_totals(result)
@@ -250,8 +303,8 @@ class Cut:
     @functools.cached_property
     def _sources(self) -> dict[Var, str]:
         """The arrays that one batch can compute, in program order, with their operations."""
-        from_inputs = dataflow.find_dependents(self._equations, self.program.inputs)
-        sources = {x: f"input {number}" for number, x in enumerate(self.program.inputs)}
+        from_inputs = dataflow.find_dependents(self._equations, self._program.inputs)
+        sources = {x: f"input {number}" for number, x in enumerate(self._program.inputs)}
         for equation in self._equations:
             # A formula rearranges its terms itself, because JAX omits much of that for one example.
             is_rearrangement = get_op_kind(equation) is OpKind.REARRANGE

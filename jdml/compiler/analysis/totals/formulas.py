@@ -28,6 +28,7 @@ class Formula:
       weights: The number of examples in each term that is a mean, for this trace's batch size.
       sources: The operation that computes each term, if the equations hold only for this trace's
         batch size. Otherwise None.
+      feedback: The names of the totals that a second pass must apply to the examples.
     """
 
     kinds: tuple[RoleKind, ...]
@@ -37,10 +38,12 @@ class Formula:
     constants: Environment
     equations: Sequence[JaxprEqn]
     output: Var
+    feedback: tuple[str, ...] = ()
 
     def matches(self, other: Formula) -> bool:
         """Checks whether the formula of another trace has the same terms."""
         has_same_terms = self.kinds == other.kinds and self.sources == other.sources
+        has_same_terms &= self.feedback == other.feedback
         return has_same_terms and (self.sources is not None or self.outline == other.outline)
 
     @functools.cached_property

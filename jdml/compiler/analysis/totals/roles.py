@@ -129,6 +129,15 @@ def combine_totals(equation: JaxprEqn, operands: Sequence[Role], is_nested: bool
     )
 
 
+def can_feed_back(role: Role, variable: Var) -> bool:
+    """Checks for a total whose value for all batches may replace that of one batch.
+
+    It would overflow in float16, and an integer may be an index into its own batch.
+    """
+    is_total = role.kind in TOTAL_KINDS and not role.is_size and not role.is_in_model
+    return is_total and is_float(variable.aval) and get_dtype(variable) != "float16"
+
+
 def within_batch(role: Role, variable: Var, has_examples: bool) -> Role:
     """Returns the role of an array in the model, which never sees the examples of other batches."""
     if role == EXAMPLES or role.kind in CONSTANT_KINDS:
