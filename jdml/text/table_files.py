@@ -21,6 +21,7 @@ from jdml.runtime import decoding
 from jdml.runtime.data_files import opened, without_compression
 from jdml.runtime.extras import import_optional
 from jdml.runtime.printable import printable
+from jdml.runtime.wording import counted
 from jdml.text.forms import FormatDetector
 from jdml.text.tables import Rows, TextRow, arrow_rows, json_rows
 
@@ -110,7 +111,7 @@ class TableFile:
             # Spreadsheets write empty rows, and empty cells after the last column.
             must_be_blank = cells if len(cells) < len(names) else cells[len(names) :]
             if "".join(must_be_blank).strip():
-                reason = f"it has {len(cells)} fields, but the header names {len(names)}"
+                reason = f"it has {counted(len(cells), 'field')}, but the header names {len(names)}"
                 if any(cell.startswith(' "') for cell in cells):
                     reason += "; remove the spaces before quotation marks"
                 raise self._error(place, reason)

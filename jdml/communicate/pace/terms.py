@@ -37,7 +37,7 @@ def match_terms(agreed: Terms, offer: Terms, worker: int) -> Terms:
         raise ValueError(
             f"worker {worker} pushes {offer.kind}, but the server's rule takes {agreed.kind}. Use "
             f"{_WORKERS.get(agreed.kind, 'other workers')}, or "
-            f"{_RULES.get(offer.kind, 'another apply')} in the server's rule."
+            f"{_RULES.get(offer.kind, 'another update')} in the server's rule."
         )
     if agreed.rho and offer.rho and agreed.rho != offer.rho:
         raise ValueError(

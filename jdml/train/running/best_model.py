@@ -108,7 +108,9 @@ class BestModelKeeper:
         if self._best_step < 0:
             self._first_tracked_step = step
         # The run may not have used best= before, so the current model is a candidate too.
-        if step <= self._best_step:
+        # A finished run keeps its best model, even if other validation data prefers the last one.
+        is_settled = is_finished and self._best_step >= 0 and self._first_comparable_step > step
+        if step <= self._best_step or is_settled:
             return
         logged = find_row(rows, step) or {}
         is_logged = self._metric in logged

@@ -9,6 +9,7 @@ Checkpoints already describe the script and its data. This module adds an entry 
 - ``platform``: what can change the rounding of initial weights or batches, or a process's share.
 - ``num_devices``: a script may derive its batch size from this number.
 - ``first_batch``: a description of process 0's first batch, if a function returned it.
+- ``examples``: a digest of process 0's examples, if they are a list.
 - ``stopped_early``: if it did, its ``num_steps`` and ``patience``.
 """
 
@@ -25,6 +26,7 @@ from jdml.train.running.positions import split_progress
 from jdml.train.running.resuming import adapt_to_step
 from jdml.train.running.settings import SaveSettings
 from jdml.train.running.source_changes import find_source_change
+from jdml.train.running.sources import digest_examples
 from jdml.train.saving.checkpointer import Checkpointer
 from jdml.train.saving.reading import newest_record
 from jdml.train.saving.record import Json
@@ -50,6 +52,8 @@ class FinishedRunGuard:
         self.call["num_devices"] = jax.device_count()
         if isinstance(data, NumberedBatches) and live.step.privacy is None:
             self.call["first_batch"] = data.first
+        elif isinstance(data, ResumableLoader) and live.step.privacy is None:
+            self.call["examples"] = digest_examples(data.source)
         checkpointer.about_model = checkpointer.about_model | {_CALL_KEY: self.call}
         self._record: Json = {}
         if saving.if_finished == "compare":
@@ -85,7 +89,7 @@ class FinishedRunGuard:
                 f"fit: the run in {self._checkpointer.folder.parent} has finished at step "
                 f"{self._record['step']}, so nothing would be trained, but this script changes its "
                 f"{' and '.join(changes)}. Give another folder, or more steps to continue the run; "
-                "if_finished='return' returns its model as it is."
+                "fit(if_finished='return') returns its model as it is."
             )
 
     def _is_comparable(self, last_step: int) -> bool:
@@ -102,6 +106,9 @@ class FinishedRunGuard:
         position = split_progress(self._record["data"])[0]
         if isinstance(data, ResumableLoader) and (saved := data.find_saved_entry(position)):
             change = raising_in_all(lambda: find_source_change(data, saved, is_finished=True), what)
+            digests = self.call.get("examples"), self._saved_call.get("examples")
+            if None not in digests and not (change.is_rebatched or jax.process_index()):
+                return "other examples" if digests[0] != digests[1] else ""
             is_only_resized = may_resize and change.is_rebatched and not change.is_other_data
             return change.differences if change.is_proven and not is_only_resized else ""
         return ""

@@ -67,13 +67,19 @@ def _find_generators(source: Any) -> dict[str, Any]:
     generators = {"numpy.random": np.random.get_bit_generator(), "random.Random": random}
     for name, value in variables.items():
         if isinstance(value, np.random.Generator):
-            generators[name] = value.bit_generator
+            # A generator with another seed is another generator, and gets no saved state.
+            seed = None if _is_unseeded(value.bit_generator) else _get_seed(value.bit_generator)
+            generators[f"{name} {seed}"] = value.bit_generator
     return generators
 
 
+def _get_seed(generator: Any) -> Any:
+    return getattr(generator.seed_seq, "entropy", None)
+
+
 def _is_unseeded(generator: Any) -> bool:
-    entropy = getattr(generator.seed_seq, "entropy", None)
-    return isinstance(entropy, int) and entropy >= 2**64  # NumPy takes 128 bits from the system
+    seed = _get_seed(generator)
+    return isinstance(seed, int) and seed >= 2**64  # NumPy takes 128 bits from the system
 
 
 def _get_state(generator: Any) -> str:

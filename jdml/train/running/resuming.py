@@ -192,7 +192,9 @@ def _resume_loader(
             f"{finding}, so the data starts at its first batch; restart_data=False keeps the saved "
             "position instead"
         )
-        return 0
+        # Data of the same length may only have a new shuffle, whose examples must all be seen.
+        is_same_length = all(all_gather(loader.length == saved["length"], "the length of its data"))
+        return _measure_epoch_shift(loader, saved) if is_same_length else 0
 
     where = f"after {counted(saved['examples'], 'example')}"
     # The first pass over a source that repeats its dataset may span several epochs.
@@ -248,8 +250,8 @@ def _repeat_epoch(
     loader.start_epoch(saved["epoch"])
     loader.notes.clear()
     messages.append(
-        f"{name} does not repeat the saved run's batches, so it begins its epoch again and loses "
-        "no example; seed it to resume exactly, or pass restart_data=False if only its "
+        f"{name} does not repeat the saved run's batches, so it begins its epoch again rather than "
+        "skip examples; seed it to resume exactly, or pass restart_data=False if only its "
         "augmentation is random"
     )
     return _measure_epoch_shift(loader, saved)

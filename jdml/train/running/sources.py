@@ -16,6 +16,7 @@ from jdml._typing import PyTree
 from jdml.sharding.multihost.arrays import compute_checksum, is_global, is_key
 
 _CHECKSUM_LENGTH = 8
+_MAX_DIGESTED_BYTES = 100_000_000
 
 
 class BatchFingerprint(NamedTuple):
@@ -65,6 +66,26 @@ def _get_local_part(x: Any, dim: int) -> Any:
     x = jax.random.key_data(x) if is_key(x) else x
     shards = {tuple(part.start or 0 for part in s.index): s.data for s in x.addressable_shards}
     return np.concatenate([np.moveaxis(shards[start], dim, 0).ravel() for start in sorted(shards)])
+
+
+def digest_examples(source: Any) -> int | None:
+    """Returns a digest of all examples in any order; None unless it is a small list in NumPy."""
+    batches = [jax.tree.leaves(batch) for batch in source] if is_list(source) else []
+    arrays = [x for leaves in batches for x in leaves]
+    are_plain = all(
+        type(x) is np.ndarray and x.ndim and x.size and x.dtype != object for x in arrays
+    )
+    if not (arrays and are_plain) or sum(x.nbytes for x in arrays) > _MAX_DIGESTED_BYTES:
+        return None
+    total = 0
+    for leaves in batches:
+        if len(set(map(len, leaves))) != 1:
+            return None
+        rows = np.hstack([np.frombuffer(x.tobytes(), np.uint8).reshape(len(x), -1) for x in leaves])
+        weights = np.full(rows.shape[1], 0x9E3779B97F4A7C15, np.uint64).cumprod()
+        hashes = np.einsum("rc,c->r", rows, weights, dtype=np.uint64, casting="safe")
+        total += int(hashes @ hashes)  # Unlike a plain sum, this notices swapped labels.
+    return total % 2**64
 
 
 def is_from(source: Any, package: str) -> bool:

@@ -597,6 +597,7 @@ class Checkpointer:
         number = metadata["step"]
         state = leaves.replace_leaves(shapes, leaves.by_path(state)) if static else state
         self.restored_with[number], self.restored_record = residual, metadata
+        finite.report_non_finite(self.folder, metadata)
         if only is None:
             self.ancestry.add(metadata)
         if abstract_state is not None:
@@ -604,7 +605,6 @@ class Checkpointer:
             self._restored_arrays.add(number, state)
             if chosen is None:
                 self._resumed_record = metadata
-                finite.report_non_finite(self.folder, metadata)
         if abstract_state is not None and train_step is None:
             for message in describe_kept_hyperparameters(state, target.initial_leaves):
                 say(message)

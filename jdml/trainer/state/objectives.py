@@ -26,7 +26,7 @@ _HASHED_ELEMENTS = 2**24  # of the constants; the largest, such as a teacher's, 
 
 
 def describe_objective(task: Task, num_workers: int) -> Json:
-    """Returns ``[circumstances, digest]`` for the ``"loss"`` and the ``"optimizer"`` of a task."""
+    """Returns ``[circumstances, digest]`` for the ``"loss"``, ``"optimizer"`` and ``"ema"``."""
     versions = [getattr(sys.modules.get(name), "__version__", None) for name in _LIBRARIES]
     # A script may scale its learning rate or its loss by these numbers.
     job = (
@@ -43,6 +43,7 @@ def describe_objective(task: Task, num_workers: int) -> Json:
     jaxpr = task.effects.trace.jaxpr
     loss_index = len(jaxpr.out_avals) - len(jax.tree.leaves((loss, metrics)))
     objective = {"loss": [digest(job, batch), _digest_results(jaxpr, slice(loss_index + 1))]}
+    objective["ema"] = ["", str(task.average and float(task.average.decay))]
     if (updates := _trace_optimizer(task, num_workers)) is not None:
         objective["optimizer"] = [digest(job), _digest_results(updates, slice(None))]
     return objective

@@ -147,6 +147,36 @@ def test_only_other_devices_excuse_another_batch_size(tmp_path, monkeypatch, wra
     assert make(optax.sgd(0.1)).fit(wrap(X[:4]), tmp_path, 1, plot=False).finished
 
 
+def test_a_list_is_compared_by_all_its_examples_in_any_order(tmp_path):
+    def fit(data, epochs):
+        batches = [*data.reshape(-1, 4, 1)]
+        return make(optax.sgd(0.1)).fit(batches, tmp_path, epochs=epochs, plot=False)
+
+    fit(DATA, 0.5)
+    assert fit(DATA[::-1], 1).step == 2 + 4  # The new order begins its epoch again.
+    assert fit(DATA, 1).step == 6
+    with pytest.raises(ValueError, match="changes its data"):
+        fit(np.where(DATA[6] == DATA, 2, DATA)[::-1], 1)
+
+
+def test_another_seed_or_decay_is_refused(tmp_path):
+    def fit(seed, ema):
+        batches = sample(DATA, np.random.default_rng(seed))
+        make(optax.sgd(0.1), ema=ema).fit(batches, tmp_path, 2, plot=False)
+
+    fit(0, 0.9)
+    with pytest.raises(ValueError, match="changes its ema and data"):
+        fit(1, 0.5)
+
+
+def test_other_validation_data_does_not_replace_the_best_model(tmp_path):
+    options = {"best": "val_loss", "eval_every": 1, "plot": False}
+    for validation in 5 * X, X, 5 * X:  # The first step fits 5 * X best, and the last one X.
+        assert (
+            make(optax.sgd(0.1)).fit([X], tmp_path, 3, validation=validation, **options).step == 1
+        )
+
+
 def test_runs_may_share_a_generator_or_read_their_model(tmp_path):
     for _ in range(2):
         batches = sample(DATA, np.random.default_rng(0))
