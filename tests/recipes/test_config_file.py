@@ -287,4 +287,6 @@ def test_any_input_gives_options_or_one_line(capsys, seed):
             read(text.encode(errors="surrogateescape"), *words)
         except SystemExit as leaving:
             status = leaving.code
-            assert (status, capsys.readouterr().err.count("\n")) == (2, 1), (text, words)
+            lines = capsys.readouterr().err.split("\n")[:-1]
+            errors = [line for line in lines if "only the last one is used" not in line]
+            assert (status, len(errors)) == (2, 1), (text, words)

@@ -137,7 +137,8 @@ def test_one_privacy_has_one_budget_in_all_folders(tmp_path):
         trainer.fit(sampler, tmp_path / "third", 1, enforce_budget=False)
     with pytest.raises(ValueError, match="budget=None"):
         dataclasses.replace(privacy, noise_multiplier=0.0)
-    assert make(privacy=new_privacy()).fit(sampler, tmp_path / "second", 200).step == 1
+    resumed = make(privacy=new_privacy())
+    assert resumed.fit(sampler, tmp_path / "second", 200, if_finished="return").step == 1
 
 
 @pytest.mark.slow
