@@ -20,6 +20,7 @@
 - ``axes``: binding the name of an axis without a map, and Flax's rules for logical axes;
 - ``meshes``: the mesh of a trace, of an array, and of the types that equations store;
 - ``checkpoints``: Orbax's writer of chunks, its array metadata and its TensorStore specs;
+- ``memory_spaces``: JAX's check that an operation's operands are in one memory;
 - ``exhaustion``: the memory space and the sizes in an out-of-memory error;
 - ``errors``: errors that can only be recognized by their text.
 

@@ -1,7 +1,5 @@
 """``zero=`` and ``optimizer_memory=`` find the optimizer's state of a custom step, and keep it."""
 
-import sys
-
 import flax.linen as nn
 import jax
 import jax.numpy as jnp
@@ -17,7 +15,6 @@ import jdml
 from jdml.communicate.codecs import bf16
 from jdml.sharding import collectives
 from jdml.sharding.paths import as_pytree, leaves_with_paths
-from jdml.step.state import offload
 from tests.support.sharded import split_axes
 
 X = np.random.default_rng(0).standard_normal((16, 32), np.float32)
@@ -201,20 +198,15 @@ def test_options_without_effect_are_reported():
 
 
 @pytest.mark.slow
-def test_the_error_for_offloaded_state_names_a_remedy_that_works(monkeypatch):
-    printed = []
-    monkeypatch.setattr(sys, "excepthook", lambda kind, error, traceback: printed.append(error))
-    offload._explain_mixed_memories.cache_clear()
+def test_the_error_for_offloaded_state_names_a_remedy_that_works():
     (state,) = create_linen()
     state = jit(linen_step, **BOTH)(state, X)
 
     def look_ahead(state):
         return optax.tree.add(state.params, optax.tree.get(state.opt_state, "trace"))
 
-    with pytest.raises(ValueError, match="memory_space") as caught:
+    with pytest.raises(ValueError, match=r"memory_space .* optimizer_memory='pinned_host'"):
         look_ahead(state)
-    sys.excepthook(caught.type, caught.value, caught.tb)
-    assert "optimizer_memory='pinned_host'" in printed[0].__notes__[-1]
     kernel = jit(look_ahead)(state)["params"]["kernel"]
     np.testing.assert_array_equal(kernel, look_ahead(jax.device_get(state))["params"]["kernel"])
     assert_only_optimizer_is_moved(state)

@@ -10,7 +10,6 @@ update; here the device does.
 """
 
 import functools
-import sys
 from collections.abc import Callable
 from typing import Any, get_args
 
@@ -18,21 +17,21 @@ import jax
 from jax.sharding import Mesh, NamedSharding
 
 from jdml._checks import check_choice
-from jdml._internals.errors import Failure
+from jdml._internals.memory_spaces import explain_mixed_memories
 from jdml._typing import PyTree
 from jdml.sharding.multihost.arrays import put_local_shards
 from jdml.sharding.platforms import memory_kinds
 from jdml.sharding.trees.optimizer import OptimizerMemory
 
 HOST = "pinned_host"
-_MIXED_MEMORIES_NOTE = (
+_MIXED_MEMORIES_ADVICE = (
     "optimizer_memory='pinned_host' keeps the optimizer's state in host memory. Call the function "
     "that reads the state as jdml.jit(function)(...), which copies it to the devices."
 )
 
 
 def check_memory(memory: str, mesh: Mesh, caller: str = "step") -> None:
-    """Checks that the devices can access this kind of memory, and prepares its error's note."""
+    """Checks that the devices can access this kind of memory, and prepares advice on its use."""
     check_choice("make_step", "optimizer_memory", memory, get_args(OptimizerMemory))
     kinds = {kind for device in mesh.devices.flat for kind in memory_kinds(device)}
     if memory == HOST and HOST not in kinds:
@@ -42,20 +41,7 @@ def check_memory(memory: str, mesh: Mesh, caller: str = "step") -> None:
             "devices (zero=1) if it does not fit."
         )
     if memory == HOST:
-        _explain_mixed_memories()
-
-
-@functools.cache
-def _explain_mixed_memories() -> None:
-    """Adds a note to JAX's uncaught error for code that mixes offloaded arrays with others."""
-    previous_hook = sys.excepthook
-
-    def hook(kind: type[BaseException], error: BaseException, traceback: Any) -> None:
-        if Failure.MIXED_MEMORIES.matches(error):
-            error.add_note(_MIXED_MEMORIES_NOTE)
-        previous_hook(kind, error, traceback)
-
-    sys.excepthook = hook
+        explain_mixed_memories(_MIXED_MEMORIES_ADVICE)
 
 
 def is_offloaded(array: Any) -> bool:

@@ -55,6 +55,7 @@ def finish_rounds(
 
     ``owner`` describes the state, and ``arrays`` has its leaves. Every process must call this.
     """
+    axis: str | tuple[str, ...]
     if isinstance(owner, WorkerState):
         mesh, axis, per_worker = owner.user_mesh.planner_mesh, owner.axis, set(owner.types)
     else:
@@ -62,7 +63,9 @@ def finish_rounds(
         per_worker = {path for path, flag in leaves_with_paths(owner.per_worker) if flag}
     finished: dict[str, jax.Array] = {}
     for (method, path), state, param_paths in _list_methods(owner):
-        paths = [*_list_paths(path, state), *param_paths]
+        if path is None or None in param_paths:
+            continue
+        paths = [*_list_paths(path, state), *filter(None, param_paths)]
         if not (method.finish and method.period and method.result and set(paths) <= arrays.keys()):
             continue
         steps = arrays[join_paths(path, "steps")] - (method.first_exchange or method.period)
