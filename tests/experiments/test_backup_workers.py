@@ -36,7 +36,7 @@ def test_steps_without_the_latest_are_shorter(tmp_path):
 
 @pytest.mark.slow
 def test_the_baseline_has_its_best_rate_with_both_models_of_arrivals(tmp_path):
-    run_experiment("backup_workers", f"{TINY} --backups 0 --target 0.01", tmp_path)
+    run_experiment("backup_workers", TINY.replace("0 2", "0").replace("2.3", "0.01"), tmp_path)
     tried = {}
     for file in tmp_path.glob("trainings/log-normal-*.json"):
         record = json.loads(file.read_text())
