@@ -80,7 +80,7 @@ def test_a_folder_as_it_is_cloned(tmp_path):
         ("a.jsonl", '{"text": 3}', r"line 1: expected text for text, got 3"),
         ("a.jsonl", '{"id": 3, "n": 4}', r"line 1: found no text, .* in the columns \(id, n\)"),
         ("a.jsonl", '{"messages": [{"role": "user"}]}', r"message 1 needs role and content"),
-        ("a.csv", 'id,text\n1,"x\ny"\n2', r"a\.csv, line 4: it has 1 fields, .* names 2"),
+        ("a.csv", 'id,text\n1,"x\ny"\n2', r"a\.csv, line 4: it has 1 field, .* names 2"),
         ("a.parquet", "PAR1", r"a\.parquet: not a Parquet table, or an incomplete one"),
         ("a.txt", "%PDF", r"a\.txt is not a text file: it is a PDF"),
     ],
