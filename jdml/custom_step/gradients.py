@@ -43,12 +43,7 @@ from jdml.step.calls.leaves import release_flax_cache
 from jdml.tracing.call import TracedCall, replace_leaves, trace_call
 from jdml.tracing.custom_derivatives import trace_custom_derivative
 from jdml.tracing.interpret import read_values, run_equations
-from jdml.tracing.rule_results import (
-    DifferingCalls,
-    find_differing_calls,
-    trace_as_differentiated,
-    using_rule_results,
-)
+from jdml.tracing.rule_results import DifferingCalls, trace_as_differentiated, using_rule_results
 from jdml.tracing.trace_cache import has_user_derivative
 from jdml.tracing.walk import is_float, walk_equations
 
@@ -352,9 +347,7 @@ def _trace_loss(loss: PureLoss) -> TracedCall:
         return trace_call(run, loss.params, reported_as=loss.describe())
 
     is_differentiated = [True] * len(jax.tree.leaves(loss.params))
-    return trace_as_differentiated(
-        trace, lambda: find_differing_calls(loss, [loss.params], is_differentiated)
-    )
+    return trace_as_differentiated(trace, loss, [loss.params], is_differentiated)
 
 
 def _drop_unread_arrays(loss: Jaxpr, closed_over: list[Any]) -> tuple[Jaxpr, list[Any]]:

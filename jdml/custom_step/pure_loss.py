@@ -28,6 +28,7 @@ from jdml.step.calls.leaves import (
     NodeTracker,
     StaticLeaf,
     hide_nodes,
+    is_equinox_module,
     is_node,
     is_static,
     list_nodes,
@@ -293,13 +294,8 @@ def _find_unchanged_variables(before: nnx.State, variables: nnx.State) -> dict[i
     return unchanged
 
 
-def _is_equinox_module(node: Any) -> bool:
-    # Equinox is optional. If the user has not imported it, nothing is one of its modules.
-    return isinstance(node, getattr(sys.modules.get("equinox"), "Module", ()))
-
-
 def _is_model(node: Any) -> bool:
-    return is_node(node) or _is_equinox_module(node)
+    return is_node(node) or is_equinox_module(node)
 
 
 def _is_graph(argument: PyTree, mode: GraphMode) -> bool:
@@ -324,7 +320,7 @@ def _select_params(argument: PyTree, nnx_filter: Any, seen: set[int]) -> PyTree:
     """
 
     def select(node: Any) -> PyTree:
-        if _is_equinox_module(node):
+        if is_equinox_module(node):
             equinox = sys.modules["equinox"]
             return equinox.filter(node, equinox.is_inexact_array)
         if nnx_filter is None or not is_node(node):
@@ -345,7 +341,7 @@ def _insert_params(argument: PyTree, params: PyTree, has_copied_nodes: bool) -> 
     """Reverses :func:`_select_params`. Copied NNX objects are updated in place."""
 
     def insert(node: Any, selected: PyTree) -> Any:
-        if _is_equinox_module(node):
+        if is_equinox_module(node):
             return sys.modules["equinox"].combine(selected, node)
         if has_copied_nodes and is_node(node):
             if jax.tree.leaves(selected):

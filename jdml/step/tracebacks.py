@@ -22,6 +22,7 @@ _HIDDEN = (
     "tracing/call.py",
     "tracing/rule_results.py",
     "train/step",
+    "trainer/user_mesh",
 )
 
 

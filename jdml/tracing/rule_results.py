@@ -42,14 +42,24 @@ class _Traced(Protocol):
 
 
 def trace_as_differentiated[TracedT: _Traced](
-    trace: Callable[[DifferingCalls], TracedT], find_calls: Callable[[], DifferingCalls]
+    trace: Callable[[DifferingCalls], TracedT],
+    loss: Callable[..., Any],
+    arguments: Sequence[PyTree],
+    is_differentiated: Sequence[bool],
+    axis_names: Sequence[str] = (),
 ) -> TracedT:
     """Traces a loss, and if its rules return other types than their functions, traces it again.
 
     Args:
       trace: Traces the loss inside :func:`using_rule_results`.
-      find_calls: Calls :func:`find_differing_calls`, which takes time and is rarely needed.
+      loss: The loss itself, a function of pytrees. It is rarely called.
+      arguments: Its arguments, which may be abstract.
+      is_differentiated: A flag for each leaf of the arguments.
+      axis_names: Axes of size 1 that the loss may use in collectives.
     """
+    find_calls = functools.partial(
+        _find_differing_calls, loss, arguments, is_differentiated, axis_names
+    )
     try:
         traced = trace({})
     except Exception:  # The loss may read a metric that only a rule returns.
@@ -64,20 +74,13 @@ def trace_as_differentiated[TracedT: _Traced](
     return trace(calls) if calls else traced
 
 
-def find_differing_calls(
+def _find_differing_calls(
     loss: Callable[..., Any],
     arguments: Sequence[PyTree],
     is_differentiated: Sequence[bool],
-    axis_names: Sequence[str] = (),
+    axis_names: Sequence[str],
 ) -> DifferingCalls:
-    """Differentiates a loss abstractly, and returns its differing calls; none if that fails.
-
-    Args:
-      loss: A function of pytrees.
-      arguments: Its arguments, which may be abstract.
-      is_differentiated: A flag for each leaf of the arguments.
-      axis_names: Axes of size 1 that the loss may use in collectives.
-    """
+    """Differentiates a loss abstractly, and returns its differing calls; none if that fails."""
     calls = {}
 
     def observe(call_id: _CallId, call: CustomCall) -> None:

@@ -21,6 +21,8 @@ from flax import linen, nnx
 
 from jdml._typing import PyTree
 from jdml.sharding.paths import holds_modules, path_str
+from jdml.step.calls.leaves import is_equinox_module
+from jdml.step.calls.variables import is_variable
 
 
 class ModelStructure(abc.ABC):
@@ -112,13 +114,9 @@ def _find_adapters(model: nnx.Module) -> dict[str, dict[str, float]]:
     return settings_of(model)
 
 
-def _is_variable(node: Any) -> bool:
-    return isinstance(node, nnx.Variable)
-
-
 def _find_ref_paths(states: list[nnx.State]) -> set[jax.tree_util.KeyPath]:
-    nodes = jax.tree.leaves_with_path(states, is_leaf=_is_variable)
-    return {path for path, node in nodes if _is_variable(node) and node.ref}
+    nodes = jax.tree.leaves_with_path(states, is_leaf=is_variable)
+    return {path for path, node in nodes if is_variable(node) and node.ref}
 
 
 def _set_refs(states: list[nnx.State], paths: Collection[jax.tree_util.KeyPath], ref: bool) -> Any:
@@ -128,7 +126,7 @@ def _set_refs(states: list[nnx.State], paths: Collection[jax.tree_util.KeyPath],
     return jax.tree.map_with_path(
         lambda path, node: node.copy(ref=ref) if path in paths else node,
         states,
-        is_leaf=_is_variable,
+        is_leaf=is_variable,
     )
 
 
@@ -195,13 +193,13 @@ class _PytreeStructure(ModelStructure):
 
     def in_evaluation_mode(self, model: Any) -> Any:
         def to_inference_mode(node: Any) -> Any:
-            return _equinox().nn.inference_mode(node) if _is_equinox_module(node) else node
+            return _equinox().nn.inference_mode(node) if is_equinox_module(node) else node
 
-        return jax.tree.map(to_inference_mode, model, is_leaf=_is_equinox_module)
+        return jax.tree.map(to_inference_mode, model, is_leaf=is_equinox_module)
 
     def with_short_paths(self, params: PyTree) -> tuple[Any, PyTree]:
         match params:
-            case (module, state) if _is_equinox_module(module) and _is_equinox_state(state):
+            case (module, state) if is_equinox_module(module) and _is_equinox_state(state):
                 return jax.tree_util.SequenceKey(0), module
         return None, params
 
@@ -218,7 +216,7 @@ def _split_tree(model: Any) -> tuple[ModelStructure, PyTree, PyTree]:
         return ["params" if is_array(node) else "constant"]
 
     # A Python float is trained, except in an Equinox module, where it is a setting.
-    model = jax.tree.map(_float_as_array, model, is_leaf=_is_equinox_module)
+    model = jax.tree.map(_float_as_array, model, is_leaf=is_equinox_module)
     nodes = jax.tree_util.tree_leaves_with_path(model, is_leaf=_is_equinox_state)
     roles = [role for path, node in nodes for role in get_roles(path, node)]
     leaves, structure = jax.tree.flatten(model)
@@ -247,10 +245,6 @@ def _float_as_array(x: Any) -> Any:
 def _equinox() -> Any:
     """Returns the ``equinox`` module if it is imported, or None; jdml does not depend on it."""
     return sys.modules.get("equinox")
-
-
-def _is_equinox_module(x: Any) -> bool:
-    return _equinox() is not None and isinstance(x, _equinox().Module)
 
 
 def _is_equinox_state(x: Any) -> bool:

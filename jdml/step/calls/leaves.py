@@ -50,6 +50,11 @@ def wrap_static(tree: PyTree) -> PyTree:
     return jax.tree.map(wrap, tree, is_leaf=lambda x: isinstance(x, equinox_module))
 
 
+def is_equinox_module(x: Any) -> bool:
+    """Checks for an Equinox module. Equinox is optional, and none exists until it is imported."""
+    return isinstance(x, getattr(sys.modules.get("equinox"), "Module", ()))
+
+
 def _is_array(x: Any) -> bool:
     return hasattr(x, "dtype") and not isinstance(x, type)  # jnp.float32 has a dtype too
 

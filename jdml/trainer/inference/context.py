@@ -26,7 +26,7 @@ from jdml.trainer.inference.streams import (
     get_initial_streams,
 )
 from jdml.trainer.planning.planner import StepPlanner
-from jdml.trainer.task.loss import Weights
+from jdml.trainer.task.model_state import Weights
 from jdml.trainer.task.task import Task
 
 

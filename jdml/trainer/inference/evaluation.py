@@ -25,8 +25,8 @@ from jdml.trainer.inference.context import ForwardContext
 from jdml.trainer.inference.forward import ForwardProgram
 from jdml.trainer.inference.inputs import as_batches
 from jdml.trainer.inference.streams import RandomStreams, call_with_streams
-from jdml.trainer.task.loss import Weights
 from jdml.trainer.task.loss_call import LossExtras
+from jdml.trainer.task.model_state import Weights
 
 _VALIDATION = "fit(validation=...)"
 

@@ -23,8 +23,8 @@ from jdml.trainer.inference.context import ForwardContext
 from jdml.trainer.inference.forward import ForwardProgram
 from jdml.trainer.inference.inputs import as_batches, infer_sample_dims
 from jdml.trainer.inference.streams import RandomStreams, call_with_streams
-from jdml.trainer.task.loss import Weights
 from jdml.trainer.task.loss_call import allow_missing_rules
+from jdml.trainer.task.model_state import Weights
 
 Function = Callable[[Any, PyTree], PyTree]
 

@@ -16,8 +16,8 @@ from flax import nnx
 from jdml._typing import PyTree
 from jdml.sharding.multihost.arrays import is_key
 from jdml.sharding.paths import as_pytree
-from jdml.trainer.task.loss import ModelLoss
 from jdml.trainer.task.loss_call import LossExtras
+from jdml.trainer.task.pure_loss import ModelLoss
 from jdml.weights.model_structure import ModelStructure
 
 ModelFunction = Callable[[Any, PyTree, jax.Array, LossExtras], tuple[PyTree, Any]]

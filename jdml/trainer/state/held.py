@@ -40,7 +40,7 @@ from jdml.trainer.planning.planner import StepPlanner
 from jdml.trainer.state.lineage import CheckpointLineage
 from jdml.trainer.state.objectives import describe_objective
 from jdml.trainer.state.overflow import SkippedStepMonitor
-from jdml.trainer.task.loss import Weights
+from jdml.trainer.task.model_state import Weights
 from jdml.trainer.task.task import Task
 from jdml.weights.initial import InitialWeights
 from jdml.weights.loading.frozen import Digests

@@ -38,10 +38,10 @@ def describe_objective(task: Task, num_workers: int) -> Json:
         num_workers,
     )
     batch = [(x.shape, x.dtype) for x in jax.tree.leaves(task.batch)]
-    # The trace returns (params, state, loss, metrics). Changing a metric does not change training.
-    loss, metrics = task.effects.trace.results[2:]
+    # The metrics follow the loss. Changing one does not change training.
+    outputs = task.effects.trace.results
     jaxpr = task.effects.trace.jaxpr
-    loss_index = len(jaxpr.out_avals) - len(jax.tree.leaves((loss, metrics)))
+    loss_index = len(jax.tree.leaves((outputs.params, outputs.state)))
     objective = {"loss": [digest(job, batch), _digest_results(jaxpr, slice(loss_index + 1))]}
     objective["ema"] = ["", str(task.average and float(task.average.decay))]
     if (updates := _trace_optimizer(task, num_workers)) is not None:

@@ -44,7 +44,7 @@ from jdml.trainer.state.held import HeldTrainState, HeldWeights, map_unfrozen
 from jdml.trainer.state.lineage import CheckpointLineage, checkpoint_folder
 from jdml.trainer.state.saved_workers import WorkerPlanners
 from jdml.trainer.task.batches import BatchReader
-from jdml.trainer.task.loss import Weights
+from jdml.trainer.task.model_state import Weights
 from jdml.trainer.task.task import Task
 from jdml.weights.loading import frozen
 from jdml.weights.loading.loader import LoadOptions

@@ -38,7 +38,7 @@ from jdml.trainer.state import rewinding
 from jdml.trainer.state.held import HeldTrainState, HeldWeights, select_leaves
 from jdml.trainer.state.lineage import CheckpointLineage
 from jdml.trainer.state.resumable import check_stage_boundaries
-from jdml.trainer.task.loss import Weights
+from jdml.trainer.task.model_state import Weights
 from jdml.weights.loading import frozen
 from jdml.weights.loading.loader import LoadOptions, WeightLoader
 

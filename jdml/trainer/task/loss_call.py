@@ -57,7 +57,7 @@ class LossCall:
       takes_step, takes_average: Whether it has a required argument ``step``, or ``ema_model``.
       tracer: Runs code that builds the model and calls the loss on the user's mesh.
       differing_calls: The ``custom_vjp`` and ``custom_jvp`` calls whose rules return other metrics
-        than their functions. Training uses the rules' results. ``find_effects`` sets this.
+        than their functions. Training uses the rules' results. ``trace_loss`` sets this.
       messages: Notes on arguments that the user might expect to be supplied, but that are not.
 
     Raises:

@@ -41,13 +41,13 @@ from jdml.train.step.moving_average import MovingAverage
 from jdml.trainer.arguments import check_weights
 from jdml.trainer.options import TrainerOptions
 from jdml.trainer.task.batches import BatchReader
-from jdml.trainer.task.effects import LossEffects, TracedConstantError, find_effects
 from jdml.trainer.task.frozen import select_frozen, without_gradients
-from jdml.trainer.task.loss import ModelLoss
 from jdml.trainer.task.loss_call import LossCall
 from jdml.trainer.task.masks import MaskChoice, choose_paths
+from jdml.trainer.task.model_changes import LossEffects, find_effects
 from jdml.trainer.task.optimizer import PathStyle, find_optimizer_call
 from jdml.trainer.task.per_worker_loss import PerWorkerLossReason, find_per_worker_reason
+from jdml.trainer.task.pure_loss import ModelLoss, TracedConstantError
 from jdml.trainer.task.static_fields import trace_with_static_fields
 from jdml.trainer.task.task import Task
 from jdml.trainer.user_mesh.model_tracer import ModelTracer
@@ -129,7 +129,7 @@ def _trace_task(
         chain = chain.with_loss_scale()
 
     def effects_with(axes: list[str]) -> LossEffects:
-        return find_effects(call, structure, shapes, reader.example, _leaf_paths(optimized), axes)
+        return find_effects(call, shapes, reader.example, _leaf_paths(optimized), axes)
 
     with explain_axis_errors(WORKERS if chain.has_workers else ()):
         if chain.has_workers:

@@ -37,10 +37,10 @@ from jdml.step.state.offload import HOST
 from jdml.step.workers.region import WorkerRegion
 from jdml.train.step.moving_average import MovingAverage
 from jdml.trainer.options import TrainerOptions
-from jdml.trainer.task.effects import LossEffects
-from jdml.trainer.task.loss import ModelLoss
 from jdml.trainer.task.masks import MaskChoice
+from jdml.trainer.task.model_changes import LossEffects
 from jdml.trainer.task.per_worker_loss import PerWorkerLossReason
+from jdml.trainer.task.pure_loss import ModelLoss
 from jdml.trainer.task.sync_reason import SyncReason
 from jdml.trainer.user_mesh.model_tracer import ModelTracer
 
