@@ -24,7 +24,6 @@ from jdml.step.verify.memory import choose_reference
 from jdml.step.verify.outcome import StepOutcome, compute_distances, relative_errors
 from jdml.step.verify.step_under_test import ReferenceInputs, without_codecs
 from jdml.train.step.assembly import lower_for_shapes
-from jdml.train.step.compiled import make_gradient_reporting_step
 from jdml.train.step.diagnostics import MEAN_GRADIENTS
 from jdml.trainer.debug import verify as trainer_verify
 from jdml.trainer.debug.reference import OtherInputs
@@ -119,12 +118,14 @@ def test_a_trainer_is_verified_on_512_tokens(monkeypatch):
     key = jax.eval_shape(jax.random.key, 0)
     scalar = jax.ShapeDtypeStruct((), "float32")
 
-    def run_on_shapes(state, batch, planned, *_):
+    def run_on_shapes(under_test, change_plan, has_update, *_):
+        batch = under_test.batch
         # The step runs without its optimizer, on a copy of the weights that it donates.
-        init_state, step = make_gradient_reporting_step(planned.step, (MEAN_GRADIENTS,))
-        copy = init_state.abstract(planned.task.params, key, planned.task.model_state)
+        init_state, step, _ = under_test._build_step(change_plan, has_update, (MEAN_GRADIENTS,))
+        task = state.planned_step.task
+        copy = init_state.abstract(task.params, key, task.model_state)
         lower = functools.partial(lower_for_shapes, step, copy, batch)
-        step_bytes = peak_bytes(compile_for_mesh(lower, planned.mesh, is_attached=False))
+        step_bytes = peak_bytes(compile_for_mesh(lower, under_test.mesh, is_attached=False))
         assert count_device_bytes(held) + step_bytes < budget.usable
 
         model_state = jax.eval_shape(state.task.model_loss.unwrap_state, held.model_state, key)
@@ -134,7 +135,7 @@ def test_a_trainer_is_verified_on_512_tokens(monkeypatch):
         outcome = StepOutcome(scalar, {}, gradients, {}, {})
         return ReferenceInputs(held.params, batch, others, {}, {}), outcome
 
-    monkeypatch.setattr(trainer_verify, "_run_step", run_on_shapes)
+    monkeypatch.setattr(trainer_verify.TrainerUnderTest, "_run_step", run_on_shapes)
     monkeypatch.setattr(trainer_verify, "_get_live_state", lambda _: held)
     run, _, memory = fit(trainer_verify.TrainerUnderTest(state, make_batch(512)), budget)
     assert run.not_compared == ["the updated weights, for lack of memory"]

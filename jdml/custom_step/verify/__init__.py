@@ -6,6 +6,6 @@ Reading order:
 
 1. ``taps`` reads and replaces marked arrays, such as gradients, inside a program.
 2. ``tapped_program`` and ``reference`` are the step and the user's function, with taps.
-3. ``outcomes`` names their arrays, and ``compression`` finds the gradients that a codec sends.
+3. ``outcomes`` names their arrays.
 4. ``step_under_test`` hands all of this to the verifier.
 """

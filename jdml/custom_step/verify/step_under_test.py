@@ -4,6 +4,7 @@ A *leaf* is an array of the step's flattened arguments, and a *tap* is a gradien
 the step.
 """
 
+import collections
 import functools
 from collections.abc import Callable
 from typing import Any
@@ -11,19 +12,26 @@ from typing import Any
 import jax
 
 from jdml._checks import abridged
+from jdml.aggregate.description import recording_updates
+from jdml.aggregate.mean_gradients import MeanGradientsSettings
 from jdml.compiler.costs.compiled.program import count_device_bytes, measure_memory
 from jdml.compiler.step_plan import StepPlan
+from jdml.custom_step.analysis.used_gradients import find_ignored_paths
 from jdml.custom_step.equation_paths import walk_paths
+from jdml.custom_step.options import CALLER
 from jdml.custom_step.program import CustomProgram
-from jdml.custom_step.verify.compression import measure_codecs
 from jdml.custom_step.verify.outcomes import OutcomeNames
 from jdml.custom_step.verify.reference import PlainStep, list_leaves
 from jdml.custom_step.verify.tapped_program import TappedProgram
-from jdml.custom_step.verify.taps import select
-from jdml.sharding.mesh import WORKERS, get_batch_axes
-from jdml.sharding.trees.divisibility import count_shards
+from jdml.custom_step.verify.taps import Taps, select
+from jdml.sharding.mesh import WORKERS
 from jdml.step.quiet import without_warnings
-from jdml.step.verify.exchange_errors import ExchangeCheck
+from jdml.step.verify.exchange_errors import (
+    ExchangeCheck,
+    GradientKey,
+    SentGradient,
+    skipping_means,
+)
 from jdml.step.verify.layout import refers_to_devices
 from jdml.step.verify.outcome import average_workers
 from jdml.step.verify.step_under_test import (
@@ -48,13 +56,12 @@ class CustomStepUnderTest(StepUnderTest):
         self._analysis = analysis = signature.layout.analysis
         mesh = self._program.mesh
         equations = (path[-1] for path in walk_paths(analysis.trace.jaxpr))
-        num_parts = analysis.step.options.num_parts if self._program.has_parts else 1
         super().__init__(
             mesh=mesh,
             options=analysis.step.options,
             batch={index: self._leaves[index] for index in signature.batch_dims},
             sample_dims=signature.batch_dims,
-            batch_multiple=count_shards(get_batch_axes(mesh), mesh) * num_parts,
+            num_parts=analysis.step.options.num_parts if self._program.has_parts else 1,
             jaxpr=analysis.graph.jaxpr,
             jaxpr_arguments=list(signature.types),
             added_precision=analysis.step.options.precision,
@@ -85,22 +92,64 @@ class CustomStepUnderTest(StepUnderTest):
                 raise ComparisonTooLargeError(size)
             results, taps = jax.block_until_ready(program.with_taps(inputs))
             names = OutcomeNames(program.signature, taps)
-            codec_notes = measure_codecs(exchange, program, names, taps)
+            notes = _describe_hidden_gradients(program)
+            has_hidden_gradients = bool(notes)
+            if self.num_workers > 1:
+                notes += self._measure_methods(exchange, names, taps)
+            elif select(taps, "sent"):
+                self._measure_codec_option(exchange, names, taps)
             gradients = {name: taps[tap] for tap, name in names.gradients.items()}
             # With `codec=`, the reference must match the exact mean of what the workers have sent.
             for tap, exact in average_workers(select(taps, "sent")).items():
                 taps[tap._replace(kind="gradient")] = exact
             outcome = names.make_outcome(results, taps)
-        hidden_notes = _describe_hidden_gradients(program)
         return StepRun(
             outcome,
             self._group_leaves()._replace(gradients=gradients),
             PlainStep(program, names),
             lambda inputs: names.name_old_values(list_leaves(inputs)),
             [gradient.task for gradient in program.gradients],
-            not_compared=hidden_notes + codec_notes,
-            has_hidden_gradients=bool(hidden_notes),
+            not_compared=notes,
+            has_hidden_gradients=has_hidden_gradients,
         )
+
+    def _measure_codec_option(
+        self, exchange: ExchangeCheck, names: OutcomeNames, taps: Taps
+    ) -> None:
+        """Compares the gradients that the step has received with those that it has sent."""
+        sent = []
+        received = {}
+        for tap, name in names.gradients.items():
+            stacked = taps.get(tap._replace(kind="sent"))
+            sent.append(SentGradient(name, names.get_path(tap), stacked))
+            if stacked is not None:
+                received[name] = taps[tap]
+        options = self._analysis.step.options
+        settings = MeanGradientsSettings(options.codec, None, options.uncompressed)
+        exchange.measure(CALLER, settings, sent, jax.random.key(0), received)
+
+    def _measure_methods(
+        self, exchange: ExchangeCheck, names: OutcomeNames, taps: Taps
+    ) -> list[str]:
+        """Measures the codec of each ``mean_gradients``, and returns what is not compared."""
+        analysis = self._analysis
+        signature = self._program.signature
+        assert signature.workers is not None
+        mesh = signature.layout.mesh.value if signature.sets_mesh else None
+        key = jax.random.key(0)
+        with skipping_means(key, has_workers=True) as (_, calls), recording_updates() as methods:
+            analysis.step.trace(analysis.trace.jaxpr.in_avals, mesh, {WORKERS: self.num_workers})
+        ignored = find_ignored_paths(analysis.trace.jaxpr)
+        by_loss: dict[Any, dict[GradientKey, SentGradient]] = collections.defaultdict(dict)
+        for tap, name in names.gradients.items():
+            path = names.get_path(tap)
+            shape = analysis.sites[tap.site].loss.jaxpr.in_avals[tap.position].shape
+            spec = signature.workers.find_weight_spec(path, [taps[tap].shape[1:]])
+            stacked = None if path in ignored else taps[tap]
+            by_loss[tap.site, tap.call][path, shape] = SentGradient(name, path, stacked, spec)
+        exchange.measure_means(calls, list(by_loss.values()), key)
+        method_names = " and ".join(dict.fromkeys(method.name for method in methods))
+        return [f"{method_names} itself, which both sides run"] if methods else []
 
     def _group_leaves(self) -> ReferenceInputs:
         weights: dict[int, Any] = {}

@@ -12,49 +12,83 @@ feedback, and compares it with the exact mean. Two kinds of harm exceed a codec'
 :mod:`.harmful_errors` then rules out the errors that do not matter.
 """
 
+import contextlib
 import math
+from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
 from jax.sharding import Mesh
+from jax.sharding import PartitionSpec as P
 
 from jdml._typing import PyTree
+from jdml.aggregate.description import providing_wire
+from jdml.aggregate.mean_gradients import MeanGradientsSettings
 from jdml.communicate import Wire
 from jdml.communicate.codecs import Codec
+from jdml.communicate.compression import split_feedback
 from jdml.communicate.exchange import exchange_mean
+from jdml.communicate.uncompressed import format_argument, is_selected
 from jdml.communicate.wire import OneMessage
 from jdml.sharding.mesh import WORKERS
 from jdml.sharding.multihost.arrays import to_host
+from jdml.sharding.paths import leaves_with_paths
 from jdml.sharding.user_mesh.explicit import convert_axis_types
 from jdml.step.verify.outcome import Gradients
-from jdml.step.verify.result import ExchangeError, advise_on_harm
+from jdml.step.verify.result import ExchangeError
 from jdml.step.workers.chain import WireSpecs
 from jdml.step.workers.region import WorkerRegion
 
 _NUM_RANDOM_ENTRIES = 2**14
 """The length of the random gradients, which gives the usual error to within a few percent."""
 
+GradientKey = tuple[str, tuple[int, ...]]
+"""The path and the shape of a gradient, as the optimizer sees it."""
 
-class CompressedMean(NamedTuple):
-    """A ``mean_gradients`` with a codec, or the ``codec=`` of ``jdml.jit``.
+_trace_identity = jax.make_user_context(None)
+"""A part of JAX's cache keys, so that a jitted update runs again while its means are listed."""
+
+
+class MeanCall(NamedTuple):
+    """A traced ``mean_gradients``, with the keys and the ids of the arrays that it is given."""
+
+    settings: MeanGradientsSettings
+    inputs: list[GradientKey]
+    input_ids: set[int]
+
+
+@contextlib.contextmanager
+def skipping_means(key: jax.Array, has_workers: bool) -> Iterator[tuple[Wire, list[MeanCall]]]:
+    """Makes each ``mean_gradients`` return its input, instead of communicating.
+
+    Yields the argument for ``update(wire=)``, and a list that collects the calls.
+    """
+    calls: list[MeanCall] = []
+
+    def record(settings: MeanGradientsSettings, gradients: PyTree) -> None:
+        inputs = [(path, gradient.shape) for path, gradient in leaves_with_paths(gradients)]
+        calls.append(MeanCall(settings, inputs, set(map(id, jax.tree.leaves(gradients)))))
+
+    wire = Wire(key, has_workers=has_workers, skip_mean=record)
+    with _trace_identity(object()), providing_wire(lambda _: wire):
+        yield wire, calls
+
+
+class SentGradient(NamedTuple):
+    """The workers' gradients of one weight, before they are averaged.
 
     Attributes:
-      codec: The codec, without error feedback.
-      topology: The all-reduce algorithm, if the user has chosen one.
-      compressed, uncompressed: The paths of the weights that it sends with and without the codec.
-      specs: The partition spec in which each gradient is sent.
-      one_message: Lets two workers use a single all-gather, as they do in the step.
-      owner: The function to which the user can pass ``uncompressed=``, for the advice.
+      name: The name of their mean in the step's outcome.
+      path: The path by which ``uncompressed=`` selects the weight.
+      stacked: The gradients, with a leading worker dim; None if they are not compressed.
+      spec: The partition spec in which each of them is sent.
     """
 
-    codec: Codec
-    topology: str | None
-    compressed: list[str]
-    uncompressed: list[str]
-    specs: WireSpecs = ()
-    one_message: OneMessage = OneMessage()
-    owner: str = "mean_gradients"
+    name: str
+    path: str
+    stacked: jax.Array | None
+    spec: P = P()
 
 
 class Entries(NamedTuple):
@@ -86,6 +120,7 @@ class ExchangeCheck:
       errors: The errors of each compressed gradient, by its name.
       suspects: The :class:`Entries` of each gradient whose errors exceed their limits.
       uncompressed: The paths of the weights that the user has exempted.
+      not_compared: Notes on the codecs whose errors could not be measured.
     """
 
     def __init__(self, mesh: Mesh, tolerance: float | None = None) -> None:
@@ -96,41 +131,76 @@ class ExchangeCheck:
         self.errors: dict[str, ExchangeError] = {}
         self.suspects: dict[str, Entries] = {}
         self.uncompressed: list[str] = []
+        self.not_compared: list[str] = []
 
     def advise(self) -> str:
         """Returns how to exempt the weights that a codec harms, or ``""`` if there are none."""
         harmed = [self._paths[name] for name, error in self.errors.items() if error.is_harmful]
         if not harmed:
             return ""
-        return advise_on_harm(list(dict.fromkeys(self.uncompressed + harmed)), self._owner)
+        argument = format_argument(list(dict.fromkeys(self.uncompressed + harmed)))
+        return f"pass {argument} to {self._owner}, or standardize any numeric features"
+
+    def measure_means(
+        self,
+        calls: Sequence[MeanCall],
+        by_loss: Sequence[dict[GradientKey, SentGradient]],
+        key: jax.Array,
+    ) -> None:
+        """Adds the errors of each ``mean_gradients`` that has a codec.
+
+        Args:
+          calls: The means in the user's code, in program order.
+          by_loss: The gradients of each loss. A mean takes its inputs out of the first dict that
+            has all of them.
+          key: The random key of the exchange.
+        """
+        for call in calls:
+            sent = _take_gradients(call, by_loss)
+            # A reducer such as PowerSGD approximates the mean itself, so no error is too large.
+            if not isinstance(split_feedback(call.settings.codec)[0], Codec):
+                continue
+            if not sent:
+                self.not_compared.append("the codec's error, as its input is no compared gradient")
+            self.measure("mean_gradients", call.settings, sent, key, {})
 
     def measure(
         self,
-        mean: CompressedMean,
-        sent: Gradients,
+        owner: str,
+        settings: MeanGradientsSettings,
+        gradients: Sequence[SentGradient],
         key: jax.Array,
-        received: Gradients | None = None,
+        received: Gradients,
     ) -> None:
         """Adds the errors of one mean.
 
         Args:
-          mean: The codec, and the weights that it compresses.
-          sent: The workers' gradients of these weights by name, in the same order, and with a
-            leading worker dim.
-          key: The random key of the exchange.
-          received: The compressed means, if the step has returned them; otherwise they are
-            computed from ``sent``.
+          owner: The function to which the user can pass ``uncompressed=``, for the advice.
+          settings, gradients, key: The codec, its input, and its random key.
+          received: The compressed means by name, if the step has returned them. If it is empty,
+            they are computed from ``gradients``.
         """
-        self.uncompressed += mean.uncompressed
+        sent = {}
+        specs = []
+        for gradient in gradients:
+            if is_selected(settings.uncompressed, gradient.path):
+                self.uncompressed.append(gradient.path)
+            elif gradient.stacked is not None:
+                self._paths[gradient.name] = gradient.path
+                sent[gradient.name] = gradient.stacked
+                specs.append((gradient.name, gradient.spec))
         if not sent:
             return
-        self._paths.update(zip(sent, mean.compressed, strict=True))
-        self._owner = mean.owner
+        self._owner = owner
+        codec, _ = split_feedback(settings.codec)
+        assert isinstance(codec, Codec)
         with jax.set_mesh(None):
-            arrays = convert_axis_types((sent, received or {}, key))
-            usual, numbers, entries = _exchange(self._mesh, mean, *arrays)
+            arrays = convert_axis_types((sent, received, key))
+            usual, numbers, entries = _exchange(
+                self._mesh, codec, settings.topology, tuple(specs), *arrays
+            )
         usual, numbers = jax.tree.map(float, to_host((usual, numbers)))
-        limits = [max(x, self._tolerance) for x in compute_limits(mean.codec, usual)]
+        limits = [max(x, self._tolerance) for x in compute_limits(codec, usual)]
         self.errors |= {path: ExchangeError(*numbers[path], *limits) for path in sent}
         for path in sent:
             # An infinite error is certainly harmful, and needs no further examination.
@@ -138,8 +208,23 @@ class ExchangeCheck:
                 self.suspects[path] = entries[path]
 
 
+def _take_gradients(
+    call: MeanCall, by_loss: Sequence[dict[GradientKey, SentGradient]]
+) -> list[SentGradient]:
+    for gradients in by_loss:
+        if gradients.keys() >= set(call.inputs):
+            return list(map(gradients.pop, call.inputs))
+    return []
+
+
 def _exchange(
-    mesh: Mesh, mean: CompressedMean, gradients: Gradients, received: Gradients, key: jax.Array
+    mesh: Mesh,
+    codec: Codec,
+    topology: str | None,
+    specs: WireSpecs,
+    gradients: Gradients,
+    received: Gradients,
+    key: jax.Array,
 ) -> tuple[jax.Array, dict[str, Any], dict[str, Entries]]:
     """Returns the error of random gradients, and the two results of :func:`_compare` by path."""
     region = WorkerRegion(mesh, WORKERS)
@@ -147,13 +232,13 @@ def _exchange(
 
     def on_worker(gradients: Gradients, received: Gradients, key: jax.Array) -> tuple[Any, ...]:
         def exchange(tree: PyTree, specs: WireSpecs) -> PyTree:
-            wire = Wire(key, other_axes, specs, one_message=mean.one_message)
-            return exchange_mean(tree, (), WORKERS, mean.codec, mean.topology, wire)[0]
+            wire = Wire(key, other_axes, specs, one_message=OneMessage())
+            return exchange_mean(tree, (), WORKERS, codec, topology, wire)[0]
 
         own_key = jax.random.fold_in(key, jax.lax.axis_index(WORKERS))
         random = jax.random.normal(own_key, (_NUM_RANDOM_ENTRIES,), jnp.float32)
         (usual, _), _ = _compare(random, exchange(random, ()))
-        received = received or exchange(gradients, mean.specs)
+        received = received or exchange(gradients, specs)
         results = {path: _compare(x, received[path]) for path, x in gradients.items()}
         return usual, *({path: x[i] for path, x in results.items()} for i in range(2))
 

@@ -8,11 +8,9 @@ is large but the tolerance is even larger.
 import dataclasses
 import math
 import statistics
-from collections.abc import Sequence
 from typing import NamedTuple
 
 from jdml._checks import abridged
-from jdml.communicate.uncompressed import format_argument
 from jdml.runtime.printable import for_print
 from jdml.runtime.wording import counted
 from jdml.step.verify.outcome import ABSOLUTE_TOLERANCE, LOSS
@@ -89,7 +87,7 @@ class Verification:
         mean gradient and the share of its entries that are ``lost``. A value above its limit,
         ``max_error`` or ``max_lost``, is set to zero if it proves harmless.
       uncompressed: The weights that ``uncompressed=`` already exempts from that codec.
-      codec_remedy: How to exempt the harmed weights; if empty, ``mean_gradients`` is advised.
+      codec_remedy: How to exempt the harmed weights.
       rounded_error: If the comparison was repeated with exact float32 matmuls, the largest error
         with the devices' default ones. All other attributes then describe the repetition.
     """
@@ -187,7 +185,7 @@ class Verification:
         named = abridged([f"{path} {errors[path]}" for path in harmed], 8)
         return [
             f"the codec harms {len(harmed)} of {len(self.errors)} gradients: {named}",
-            self.codec_remedy or advise_on_harm([*self.uncompressed, *harmed]),
+            self.codec_remedy,
         ]
 
     def _describe_undecided(self) -> list[str]:
@@ -248,11 +246,6 @@ class Verification:
             line + abridged(named, 8),
             *([f"different: {abridged(others, 8)}"] if others else []),
         ]
-
-
-def advise_on_harm(paths: Sequence[str], owner: str = "mean_gradients") -> str:
-    """Returns the remedies for a harmful codec; ``paths`` are all the weights to exempt."""
-    return f"pass {format_argument(paths)} to {owner}, or standardize any numeric features"
 
 
 def find_undecided(errors: dict[str, float], tolerances: dict[str, float]) -> tuple[str, ...]:

@@ -86,7 +86,7 @@ class StepUnderTest(abc.ABC):
     Attributes:
       mesh, options: The step's mesh, and the user's options.
       batch, sample_dims: The global batch, and the batch dim of each of its arrays.
-      batch_multiple: A number that must divide the number of examples.
+      num_parts: The number of micro-batches into which each batch shard must split evenly.
       jaxpr: A trace of the user's code, whose dtypes show how much it rounds.
       jaxpr_arguments: Its leading arguments, with the paths of ``ReferenceInputs.weights``.
       added_precision: The dtype in which the step computes, unless ``jaxpr`` shows it.
@@ -102,7 +102,7 @@ class StepUnderTest(abc.ABC):
     options: PlanOptions
     batch: PyTree
     sample_dims: PyTree
-    batch_multiple: int
+    num_parts: int
     jaxpr: Jaxpr
     jaxpr_arguments: PyTree
     added_precision: str | None = None

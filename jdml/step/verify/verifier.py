@@ -30,8 +30,9 @@ from jdml.runtime.warn import warn_once_per_job
 from jdml.runtime.warning_categories import ResultWarning
 from jdml.runtime.wording import format_bytes
 from jdml.sharding.batches.samples import batch_size_gcd, resolve_sample_dims
-from jdml.sharding.mesh import WORKERS
+from jdml.sharding.mesh import WORKERS, get_batch_axes
 from jdml.sharding.platforms import platform
+from jdml.sharding.trees.divisibility import count_shards
 from jdml.step.quiet import without_nan_checks, without_warnings
 from jdml.step.verify.comparison import Comparison
 from jdml.step.verify.exact_matmuls import settle_with_exact_matmuls
@@ -178,9 +179,10 @@ class Verifier:
                 suspects = abridged(list(exchange.suspects), 3)
                 self._log(f"verify: running more steps, to see whether the codec harms {suspects}")
                 drop_harmless_errors(exchange, reference, comparison.expected)
+        notes = *run.not_compared, *exchange.not_compared, *layout.not_compared
         result = dataclasses.replace(
             result,
-            not_compared=(*result.not_compared, *run.not_compared, *layout.not_compared),
+            not_compared=(*result.not_compared, *notes),
             update_errors={
                 name: update_errors[name] for name in result.errors if name in update_errors
             },
@@ -226,7 +228,7 @@ def _iter_smaller_steps(step: StepUnderTest) -> Iterator[tuple[StepUnderTest, li
     yield step, notes
     full_size = batch_size_gcd(step.batch, step.sample_dims)
     size = full_size
-    multiple = step.batch_multiple
+    multiple = count_shards(get_batch_axes(step.mesh), step.mesh) * step.num_parts
     while (half := size // (2 * multiple) * multiple) > 0:
         try:
             step = step.with_batch(_take_examples(step.batch, step.sample_dims, half, size))

@@ -9,7 +9,7 @@ Nothing here communicates, and all processes make the same decisions.
 import collections
 import weakref
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -19,8 +19,6 @@ from jdml._typing import PyTree
 from jdml.compiler.gradient_passes.differentiation import Metrics
 from jdml.sharding.multihost.arrays import is_key
 from jdml.sharding.trees.host_copy import HostCopy
-from jdml.train.state import TrainState
-from jdml.train.step.compiled import TrainStep
 from jdml.train.step.diagnostics import GRAD_NORM, WORKER_GRAD_NORM
 from jdml.train.step.layers.stacked import AnyState
 
@@ -79,15 +77,12 @@ class StepHistory:
     or gradient norm is not finite.
 
     Attributes:
-      explain: Maps ``(step, state, batch)`` to a report on the cause of a NaN, or to a falsy value
-        if it finds none.
       steps: Consecutive steps, oldest first.
       copy: The state before ``steps[0]``, or before an older step that was evicted. None if the
         state is too large to copy.
     """
 
-    def __init__(self, explain: Callable[[TrainStep, TrainState, PyTree], Any]) -> None:
-        self.explain = explain
+    def __init__(self) -> None:
         self.steps = collections.deque[PastStep]()
         self.copy: StateCopy | None = None
         # A weak reference to the ``LiveState`` whose steps are recorded.

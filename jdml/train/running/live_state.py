@@ -20,6 +20,7 @@ from jdml.sharding.multihost.arrays import is_deleted
 from jdml.sharding.platforms import platform
 from jdml.train.running.flat_state import FlatState
 from jdml.train.running.history import StepHistory
+from jdml.train.running.nan_search import StepSearch
 from jdml.train.state import TrainState
 from jdml.train.step.compiled import TrainStep
 from jdml.train.step.layers.stacked import AnyState, get_unstacked_part
@@ -174,7 +175,7 @@ class LiveState:
                 all_gather(history.steps[-1].has_failed_locally(), "whether a step has made a NaN")
             ):
                 state = self.step.unstacked(history.copy.to_devices())
-                if report := history.explain(self.step, state, batch):
+                if report := StepSearch(self.step)(state, batch):
                     error = FloatingPointError(f"in step {self.number + 1}, {report}")
                     error.exit_status = DIVERGED  # type: ignore[attr-defined]
                     raise error

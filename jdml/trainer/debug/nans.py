@@ -2,7 +2,7 @@
 
 By the time a NaN is noticed, it has often destroyed the weights. ``StepHistory`` therefore retains
 recent batches and an earlier copy of the state, from which this module replays the steps.
-:mod:`.nan_search` then analyzes each suspect step; its report is truthy if it found the failure.
+``StepSearch`` then analyzes each suspect step; its report is truthy if it found the failure.
 """
 
 import dataclasses
@@ -17,9 +17,9 @@ from jdml.step.nans import NanReport
 from jdml.train import TrainState, TrainStep
 from jdml.train.running.batch_arrays import as_arrays
 from jdml.train.running.history import PastStep, StateCopy, StepHistory
+from jdml.train.running.nan_search import StepSearch
 from jdml.train.running.recovery import find_non_finite_paths
 from jdml.train.step.compiled import Step
-from jdml.trainer.debug.nan_search import StepSearch
 from jdml.trainer.state.held import HeldTrainState
 from jdml.trainer.state.trainer_state import TrainerState
 from jdml.trainer.task.batches import unwrap_batch

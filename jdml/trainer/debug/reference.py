@@ -17,18 +17,16 @@ import jax
 import jax.numpy as jnp
 import optax
 from flax import nnx
+from jax.interpreters.partial_eval import dce_jaxpr
 
-from jdml._internals.errors import is_of_unbound_axis
 from jdml._typing import PyTree
-from jdml.aggregate.mean_gradients import MeanGradientsSettings
-from jdml.communicate import Wire
-from jdml.communicate.compression import Compression
 from jdml.compiler.gradient_passes.differentiation import mix_into_keys
 from jdml.compiler.gradient_passes.fp8_scales import get_fp8_scales
 from jdml.sharding.batches.counts import split_count
 from jdml.sharding.batches.samples import resolve_sample_dims
 from jdml.sharding.mesh import WORKERS
 from jdml.sharding.paths import as_pytree, holds_modules, leaves_with_paths, path_str
+from jdml.step.verify.exchange_errors import GradientKey, MeanCall, skipping_means
 from jdml.step.verify.outcome import StepOutcome
 from jdml.step.verify.step_under_test import ReferenceInputs
 from jdml.train.loss_scale import DynamicLossScaleState
@@ -180,8 +178,9 @@ class ReferenceStep:
         opt_state = _restore(optimizer.tx.init(self._optimizer_view(trained)), start.others)
         params = self._optimizer_view(outcome.weights)
         gradients = self._optimizer_view(start.gradients)
-        keywords = optimizer.keywords(_single_device_wire(start.others.update_key), outcome.loss)
-        updates, _ = optimizer.tx.update(gradients, opt_state, params, **keywords)
+        with skipping_means(start.others.update_key, has_workers=False) as (wire, _):
+            keywords = optimizer.keywords(wire, outcome.loss)
+            updates, _ = optimizer.tx.update(gradients, opt_state, params, **keywords)
         new = jax.tree.leaves(optax.apply_updates(params, updates))
         return outcome.weights | dict(zip(trained, new, strict=True))
 
@@ -206,41 +205,51 @@ def _restore(opt_state: PyTree, others: OtherInputs) -> PyTree:
     return opt_state
 
 
-class MeanGradientsCall(NamedTuple):
-    """A ``mean_gradients`` in the chain; ``is_first`` means that it gets unmodified gradients."""
+@dataclasses.dataclass
+class ChainMeans:
+    """The ``mean_gradients`` in the user's chain.
 
-    codec: Compression
-    is_first: bool
+    Attributes:
+      calls: Their calls.
+      are_first: Whether all of them get unmodified gradients.
+      paths: For each gradient as the chain sees it, the path of its weight in the model.
+      ignored: The paths of the weights whose gradients the chain does not use.
+    """
+
+    calls: list[MeanCall] = dataclasses.field(default_factory=list)
+    are_first: bool = True
+    paths: dict[GradientKey, str] = dataclasses.field(default_factory=dict)
+    ignored: set[str] = dataclasses.field(default_factory=set)
+
+    @property
+    def has_codec(self) -> bool:
+        """Whether any of them compresses the gradients."""
+        return any(call.settings.codec is not None for call in self.calls)
 
 
-def find_mean_gradients(
-    optimizer: OptimizerCall, trained: PyTree
-) -> list[MeanGradientsCall] | None:
-    """Lists the chain's ``mean_gradients`` calls; None if it also communicates in other ways."""
-    means: list[MeanGradientsCall] = []
+def find_means(optimizer: OptimizerCall, trained: PyTree, axes: dict[str, int]) -> ChainMeans:
+    """Traces the chain with these mapped axes; any communication but a mean needs them."""
+    means = ChainMeans()
 
-    def update(params: PyTree) -> PyTree:
-        def record(settings: MeanGradientsSettings, gradients: PyTree) -> None:
-            input_ids, received_ids = (
-                set(map(id, jax.tree.leaves(x))) for x in (params, gradients)
-            )
-            means.append(MeanGradientsCall(settings.codec, is_first=received_ids <= input_ids))
+    def update(gradients: PyTree, params: PyTree) -> PyTree:
+        paths = {id(gradient): path for path, gradient in leaves_with_paths(gradients)}
+        gradients = optimizer.optimizer_view(gradients)
+        for path, gradient in leaves_with_paths(gradients):
+            means.paths[path, gradient.shape] = paths[id(gradient)]
+        params = optimizer.optimizer_view(params)
+        opt_state = optimizer.tx.init(params)
+        with skipping_means(jax.random.key(0), has_workers=False) as (wire, means.calls):
+            keywords = optimizer.keywords(wire, jnp.zeros(()))
+            results = optimizer.tx.update(gradients, opt_state, params, **keywords)
+        means.are_first = all(call.input_ids <= paths.keys() for call in means.calls)
+        return results
 
-        keywords = optimizer.keywords(_single_device_wire(jax.random.key(0), record), jnp.zeros(()))
-        return optimizer.tx.update(params, optimizer.tx.init(params), params, **keywords)
-
-    try:
-        jax.eval_shape(update, optimizer.optimizer_view(trained))
-    except Exception as error:  # a method may wrap JAX's error in one of its own
-        if not is_of_unbound_axis(error):
-            raise
-        return None
+    jaxpr = jax.make_jaxpr(update, axis_env=list(axes.items()))(trained, trained).jaxpr
+    _, is_used = dce_jaxpr(jaxpr, [True] * len(jaxpr.outvars))
+    for (path, _), used in zip(leaves_with_paths(trained), is_used, strict=False):
+        if not used:
+            means.ignored.add(path)
     return means
-
-
-def _single_device_wire(key: jax.Array, note: Callable[..., None] = lambda *_: None) -> Wire:
-    """Returns a context for ``update(wire=)``, in which ``mean_gradients`` only calls ``note``."""
-    return Wire(key, has_workers=False, skip_mean=note)
 
 
 def _select_leaves(tree: PyTree, like: PyTree) -> dict[str, jax.Array]:

@@ -16,21 +16,23 @@ from typing import Any
 import jax
 import numpy as np
 import optax
+from jax.sharding import PartitionSpec as P
 
+from jdml._internals.errors import is_of_unbound_axis
 from jdml._typing import PyTree
 from jdml.aggregate import mean_gradients
+from jdml.aggregate.mean_gradients import is_compressed_mean
 from jdml.compiler.loss_passes.calls import with_rewritten_jaxpr
 from jdml.compiler.passes import LossSettings, run_loss_passes
 from jdml.compiler.step_plan import StepPlan
 from jdml.runtime.optimizing import is_falling_back
 from jdml.sharding import describe
-from jdml.sharding.mesh import WORKERS, get_batch_axes
+from jdml.sharding.mesh import WORKERS
 from jdml.sharding.multihost.arrays import is_key
 from jdml.sharding.paths import leaves_with_paths
 from jdml.sharding.platforms import first_device
-from jdml.sharding.trees.divisibility import count_shards
 from jdml.step.quiet import without_warnings
-from jdml.step.verify.exchange_errors import CompressedMean, ExchangeCheck
+from jdml.step.verify.exchange_errors import ExchangeCheck, SentGradient
 from jdml.step.verify.layout import is_estimated_to_fit, refers_to_devices
 from jdml.step.verify.outcome import StepOutcome
 from jdml.step.verify.reference import is_constraint, without_constraints
@@ -44,17 +46,11 @@ from jdml.tracing.primitives import get_named_axes, get_primitive_name
 from jdml.tracing.walk import walk_equations
 from jdml.train import TrainState, TrainStep
 from jdml.train.loss_scale import DynamicLossScaleState, dynamic_loss_scale
-from jdml.train.step.compiled import make_gradient_reporting_step
+from jdml.train.step.compiled import Init, make_gradient_reporting_step
 from jdml.train.step.diagnostics import MEAN_GRADIENTS, WORKER_GRADIENTS
 from jdml.train.step.program import make_step_keys
-from jdml.trainer.compilation.step import BuiltStep, build_step
-from jdml.trainer.debug.exchange_errors import find_compressed_means
-from jdml.trainer.debug.reference import (
-    MeanGradientsCall,
-    OtherInputs,
-    ReferenceStep,
-    find_mean_gradients,
-)
+from jdml.trainer.compilation.step import build_step
+from jdml.trainer.debug.reference import ChainMeans, OtherInputs, ReferenceStep, find_means
 from jdml.trainer.state.held import HeldTrainState, copy_with_sharding
 from jdml.trainer.state.trainer_state import TrainerState
 from jdml.trainer.task.loss_call import LossExtras
@@ -70,7 +66,8 @@ class TrainerUnderTest(StepUnderTest):
         batch = planned.step.place(batch) if jax.process_count() > 1 else batch
         self._state = state
         self._saves_memory = saves_memory
-        self._emulated_workers = _num_reference_workers(planned)
+        self._plan = planned.plan
+        self._emulated_workers = _num_reference_workers(task, planned.mesh.shape[WORKERS])
         # What the reference computes, for estimating its memory.
         self._task = task.replace(loss=task.model_loss, batch=jax.eval_shape(lambda x: x, batch))
         if saves_memory:
@@ -80,7 +77,7 @@ class TrainerUnderTest(StepUnderTest):
             options=task.options,
             batch=batch,
             sample_dims=task.sample_dims,
-            batch_multiple=_count_batch_parts(planned),
+            num_parts=_count_batch_parts(task, planned.plan),
             jaxpr=task.jaxpr,
             jaxpr_arguments=task.params,
             state_bytes=describe(planned.abstract).bytes_per_device,
@@ -112,20 +109,10 @@ class TrainerUnderTest(StepUnderTest):
         free = limit - self.state_bytes
         if not (self.is_tied_to_mesh or is_estimated_to_fit(stateless, self.mesh, free, 3)):
             raise ComparisonTooLargeError(math.inf)
-        mean_calls = _find_worker_means(self._task)
-        update_note = self._explain_omitted_update(mean_calls, free)
+        means, needs_workers = self._find_means()
+        update_note = self._explain_omitted_update(means, needs_workers, free)
         has_update = update_note is None
-
-        planned = self._state.planner.step_for(self.batch)
-        plan = change_plan(planned.plan)
-        if plan.is_optimized.value and is_falling_back():  # The optimized attempt has failed.
-            plan = plan.without_optimizations()
-        if not has_update:
-            changed = build_step(_without_update(planned.task), plan)
-        else:
-            changed = planned if plan is planned.plan else build_step(planned.task, plan)
-        means = find_compressed_means(planned)
-        inputs, outcome = _run_step(self._state, self.batch, changed, has_update, means, exchange)
+        inputs, outcome = self._run_step(change_plan, has_update, means, exchange)
         return StepRun(
             outcome,
             inputs,
@@ -135,21 +122,35 @@ class TrainerUnderTest(StepUnderTest):
             not_compared=[*self._describe_reference(), *filter(None, [update_note])],
             held=_get_live_state(self._state),
             loss_scale=float(inputs.others.scale),
-            has_exact_update=all(call.codec is None for call in mean_calls or ()),
+            has_exact_update=not means.has_codec,
         )
 
+    def _find_means(self) -> tuple[ChainMeans, bool]:
+        """Returns the chain's ``mean_gradients``, and whether only workers can do its update."""
+        task = self._task
+        if not task.has_workers or task.options.privacy is not None:
+            return ChainMeans(), False
+        try:
+            return find_means(task.masks.used, task.optimized, {}), task.loss_per_worker
+        except Exception as error:  # A method may wrap JAX's error in one of its own.
+            if not is_of_unbound_axis(error):
+                raise
+        num_workers = self.mesh.shape[WORKERS]
+        if any(map(is_compressed_mean, task.find_methods(num_workers))):
+            return find_means(task.masks.used, task.optimized, {WORKERS: num_workers}), True
+        return ChainMeans(), True
+
     def _explain_omitted_update(
-        self, mean_calls: list[MeanGradientsCall] | None, free: float
+        self, means: ChainMeans, needs_workers: bool, free: float
     ) -> str | None:
         """Returns what is not compared if the reference can have no optimizer, or else None."""
         if self._task.options.privacy is not None:
             return "the clipping, the noise and the updated weights of the private step"
-        if mean_calls is None:
+        if needs_workers:
             return "what the workers exchange, and their updated weights"
         # The effect of transforming gradients before their mean would be indistinguishable from
         # the codec's error.
-        has_codec = any(call.codec is not None for call in mean_calls)
-        if has_codec and not all(call.is_first for call in mean_calls):
+        if means.has_codec and not means.are_first:
             return (
                 "the updated weights, because the chain changes each worker's gradient before "
                 "mean_gradients; clipping and Adam belong after it"
@@ -192,43 +193,111 @@ class TrainerUnderTest(StepUnderTest):
         return reference
 
     def _save_memory(self, loss_fn: Any) -> Any:
-        planned = self._state.planned_step
         settings = LossSettings(
-            device=first_device(planned.mesh),
+            device=first_device(self.mesh),
             min_attention_length=0,
-            num_chunks=64 if planned.plan.num_chunks.value > 1 else 1,
+            num_chunks=64 if self._plan.num_chunks.value > 1 else 1,
             remat_fraction=1.0,
         )
         return run_loss_passes(loss_fn, settings)
 
+    def _build_step(
+        self,
+        change_plan: Callable[[StepPlan], StepPlan],
+        has_update: bool,
+        reported: tuple[str, ...],
+    ) -> tuple[Init, TrainStep, dict[str, P]]:
+        """Returns a step that reports its gradients, and the specs in which workers send them."""
+        planned = self._state.planner.step_for(self.batch)
+        specs = dict(planned.step.program.chain.wire_specs)
+        plan = change_plan(planned.plan)
+        if plan.is_optimized.value and is_falling_back():  # The optimized attempt has failed.
+            plan = plan.without_optimizations()
+        if not has_update:
+            planned = build_step(_without_update(planned.task), plan)
+        elif plan is not planned.plan:
+            planned = build_step(planned.task, plan)
+        return *make_gradient_reporting_step(planned.step, reported), specs
 
-def _count_batch_parts(planned: BuiltStep) -> int:
-    """Returns the number of shards and micro-batches into which a batch must split evenly."""
-    task = planned.task
-    num_shards = count_shards(get_batch_axes(planned.mesh), planned.mesh)
-    if (pipeline := planned.plan.stages.value) is not None:
-        return num_shards * pipeline.micro_batches * task.accumulate
-    return num_shards * task.accumulate if task.options.loss_per_part else num_shards
+    def _run_step(
+        self,
+        change_plan: Callable[[StepPlan], StepPlan],
+        has_update: bool,
+        means: ChainMeans,
+        exchange: ExchangeCheck,
+    ) -> tuple[ReferenceInputs, StepOutcome]:
+        """Runs one step on a copy of the state, and measures the codecs of ``means``."""
+        state = self._state
+        loss = state.task.model_loss
+        params, model_state = state.training_weights()
+        is_compressed = means.has_codec and self.mesh.shape[WORKERS] > 1
+        reported = (MEAN_GRADIENTS, WORKER_GRADIENTS) if is_compressed else (MEAN_GRADIENTS,)
+        init_state, step, specs = self._build_step(change_plan, has_update, reported)
+        live = _get_live_state(state)
+        opt_state = live.opt_state if live is not None and has_update else None
+
+        def copy_state() -> TrainState:
+            if opt_state is not None:
+                init_state.abstract(params, state.key, model_state)
+                return jax.tree.map(copy_with_sharding, live)
+            new = init_state(params, state.key, model_state)
+            if live is None:
+                return new
+            return new._replace(
+                step=copy_with_sharding(live.step), key=copy_with_sharding(live.key)
+            )
+
+        new, metrics, scale = _take_step(step, copy_state, self.batch)
+        num_workers = self.mesh.shape[WORKERS] if self._task.loss_per_worker else 1
+        # Recreate the random keys that the step used, so that the reference draws the same numbers.
+        keys, update_key = _step_keys(TrainState(new.step - 1, (), (), (), new.key), num_workers)
+        # `consensus` returns one model, also if each worker has its own.
+        new_params, new_state = jax.block_until_ready(step.consensus(new))
+        if is_compressed:
+            worker_gradients = _leaves_by_path(metrics.pop(WORKER_GRADIENTS))
+            sent = {}
+            for key, path in means.paths.items():
+                stacked = None if path in means.ignored else worker_gradients[path]
+                sent[key] = SentGradient(path, path, stacked, specs.get(path, P()))
+            exchange.measure_means(means.calls, [sent], update_key)
+
+        gradients = _leaves_by_path(metrics.pop(MEAN_GRADIENTS))
+        state_arrays = _leaves_by_path(loss.unwrap_state(new_state)) if loss.stores_state else {}
+        if num_workers > 1:  # Each worker has different random keys, so keys are not compared.
+            state_arrays = {path: x for path, x in state_arrays.items() if not is_key(x)}
+        weights = _leaves_by_path(step.with_frozen(new_params)) if has_update else {}
+        metrics = _leaves_by_path(metrics)
+        average = loss.evaluation_weights(params, model_state) if loss.call.takes_average else None
+        others = OtherInputs(
+            loss.unwrap_state(model_state, keys[0]),
+            jax.tree.leaves(opt_state),
+            keys,
+            update_key,
+            np.float32(scale),
+            LossExtras(loss.get_step(model_state), average),
+        )
+        inputs = ReferenceInputs(params, self.batch, others, gradients if has_update else {}, {})
+        return inputs, StepOutcome(metrics.pop("loss"), metrics, gradients, state_arrays, weights)
 
 
-def _find_worker_means(task: Task) -> list[MeanGradientsCall] | None:
-    """Lists the optimizer's ``mean_gradients`` calls; None if one device cannot do its update."""
-    if not task.has_workers:
-        return []
-    return None if task.loss_per_worker else find_mean_gradients(task.masks.used, task.optimized)
+def _count_batch_parts(task: Task, plan: StepPlan) -> int:
+    """Returns the number of micro-batches into which a batch shard must split evenly."""
+    if (pipeline := plan.stages.value) is not None:
+        return pipeline.micro_batches * task.accumulate
+    return task.accumulate if task.options.loss_per_part else 1
 
 
-def _num_reference_workers(planned: BuiltStep) -> int | None:
+def _num_reference_workers(task: Task, num_workers: int) -> int | None:
     """Returns the number of workers that the reference must emulate, or None.
 
     A per-worker loss that draws random numbers needs all workers to reproduce them. A loss that
     only uses collectives needs one worker, to bind the axis name.
     """
-    if not planned.task.loss_per_worker:
+    if not task.loss_per_worker:
         return None
-    equations = list(walk_equations(planned.task.jaxpr))
+    equations = list(walk_equations(task.jaxpr))
     if any(get_primitive_name(equation) == "random_bits" for equation in equations):
-        return planned.mesh.shape[WORKERS]
+        return num_workers
     return 1 if any(WORKERS in get_named_axes(equation) for equation in equations) else None
 
 
@@ -252,61 +321,6 @@ def _without_update(task: Task) -> Task:
 def _get_live_state(state: TrainerState) -> TrainState | None:
     """Returns the training state, which exists only after the first step."""
     return state.held.live().read() if isinstance(state.held, HeldTrainState) else None
-
-
-def _run_step(
-    state: TrainerState,
-    batch: PyTree,
-    planned: BuiltStep,
-    has_update: bool,
-    means: list[CompressedMean],
-    exchange: ExchangeCheck,
-) -> tuple[ReferenceInputs, StepOutcome]:
-    """Runs one step on a copy of the state, and gives ``exchange`` the gradients of ``means``."""
-    loss = state.task.model_loss
-    params, model_state = state.training_weights()
-    reported = (MEAN_GRADIENTS, WORKER_GRADIENTS) if means else (MEAN_GRADIENTS,)
-    init_state, step = make_gradient_reporting_step(planned.step, reported)
-    live = _get_live_state(state)
-    opt_state = live.opt_state if live is not None and has_update else None
-
-    def copy_state() -> TrainState:
-        if opt_state is not None:
-            init_state.abstract(params, state.key, model_state)
-            return jax.tree.map(copy_with_sharding, live)
-        new = init_state(params, state.key, model_state)
-        if live is None:
-            return new
-        return new._replace(step=copy_with_sharding(live.step), key=copy_with_sharding(live.key))
-
-    new, metrics, scale = _take_step(step, copy_state, batch)
-    num_workers = planned.mesh.shape[WORKERS] if planned.task.loss_per_worker else 1
-    # Recreate the random keys that the step used, so that the reference draws the same numbers.
-    keys, update_key = _step_keys(TrainState(new.step - 1, (), (), (), new.key), num_workers)
-    # `consensus` returns one model, also if each worker has its own.
-    new_params, new_state = jax.block_until_ready(step.consensus(new))
-    worker_gradients = _leaves_by_path(metrics.pop(WORKER_GRADIENTS, {}))
-    for mean in means:
-        sent = {path: worker_gradients[path] for path in mean.compressed}
-        exchange.measure(mean, sent, update_key)
-
-    gradients = _leaves_by_path(metrics.pop(MEAN_GRADIENTS))
-    state_arrays = _leaves_by_path(loss.unwrap_state(new_state)) if loss.stores_state else {}
-    if num_workers > 1:  # Each worker has different random keys, so keys are not compared.
-        state_arrays = {path: x for path, x in state_arrays.items() if not is_key(x)}
-    weights = _leaves_by_path(step.with_frozen(new_params)) if has_update else {}
-    metrics = _leaves_by_path(metrics)
-    average = loss.evaluation_weights(params, model_state) if loss.call.takes_average else None
-    others = OtherInputs(
-        loss.unwrap_state(model_state, keys[0]),
-        jax.tree.leaves(opt_state),
-        keys,
-        update_key,
-        np.float32(scale),
-        LossExtras(loss.get_step(model_state), average),
-    )
-    inputs = ReferenceInputs(params, batch, others, gradients if has_update else {}, {})
-    return inputs, StepOutcome(metrics.pop("loss"), metrics, gradients, state_arrays, weights)
 
 
 def _name_old_values(inputs: ReferenceInputs) -> StepOutcome:

@@ -36,7 +36,6 @@ from jdml.train.saving.reading import newest_record
 from jdml.train.saving.residuals import ResidualPolicy
 from jdml.train.step.compiled import Init, Step
 from jdml.trainer.compilation.step import BuiltStep
-from jdml.trainer.debug.nan_search import StepSearch
 from jdml.trainer.inference.programs import InferencePrograms
 from jdml.trainer.planning.planner import StepPlanner
 from jdml.trainer.state import lineage, rewinding, transitions
@@ -96,7 +95,7 @@ class TrainerState:
         # Maps a planner to its evaluation and prediction programs.
         self._inferences = functools.cache(lambda planner: InferencePrograms(planner, reader, log))
         is_private = self.task.options.privacy is not None  # DP noise cannot be replayed.
-        self.history = None if is_private else StepHistory(lambda step, *xs: StepSearch(step)(*xs))
+        self.history = None if is_private else StepHistory()
 
     @property
     def _held(self) -> HeldWeights | HeldTrainState:

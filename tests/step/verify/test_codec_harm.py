@@ -16,7 +16,7 @@ from rich.console import Console
 
 import jdml
 from benchmarks.zoo import ZOO
-from jdml.aggregate import mean_gradients
+from jdml.aggregate import average_params, mean_gradients
 from jdml.communicate import error_feedback
 from jdml.communicate.codecs import bf16, fp8, int4, int8, one_bit, power_sgd, top_k
 from tests.support.compiling import child_environment
@@ -156,6 +156,28 @@ def test_a_weight_that_the_chain_freezes_is_not_reported():
     then = optax.chain(optax.freeze({"w": True, "b": False}), ADAM)
     trainer = make(LOGISTIC, logistic_loss, (batch := table()[0]), then=then)
     assert list(trainer.verify(batch).exchange_errors) == ["b"]
+
+
+MEAN = mean_gradients("data", error_feedback(int8()))
+CHAINS = {
+    "beside another method": optax.chain(MEAN, ADAM, average_params("data", every=2)),
+    "masked": optax.chain(
+        optax.masked(MEAN, {"w": True, "b": False}),
+        optax.masked(mean_gradients("data"), {"w": False, "b": True}),
+        ADAM,
+    ),
+    "without keywords": optax.GradientTransformation(
+        MEAN.init, lambda updates, state, params: MEAN.update(updates, state, params)
+    ),
+}
+
+
+@pytest.mark.parametrize("name", CHAINS)
+def test_the_codec_is_found_anywhere_in_the_chain(name):
+    (batch,) = table()
+    trainer = jdml.Trainer(LOGISTIC, logistic_loss, CHAINS[name], batch, mesh={"data": 2})
+    with pytest.warns(UserWarning, match="w loses"):
+        assert trainer.verify(batch).harmed == ["w"]
 
 
 @pytest.mark.parametrize(

@@ -1,7 +1,7 @@
 """Searches the loss, the gradients and the new model state of one Trainer step for a NaN.
 
-``Trainer.find_nan`` calls it for each suspect step. ``NanSearch`` finds the line that made the NaN;
-this module supplies the function to search, and names for its inputs.
+``Trainer.find_nan`` and ``jax_debug_nans`` call it for each suspect step. ``NanSearch`` finds the
+line that made the NaN; this module supplies the function to search, and names for its inputs.
 """
 
 import jax
@@ -10,7 +10,8 @@ from jdml._typing import PyTree
 from jdml.sharding.paths import leaves_with_paths
 from jdml.sharding.user_mesh.explicit import on_auto_axes
 from jdml.step.nans import NanReport, NanSearch, Symptom, Tags
-from jdml.train import TrainState, TrainStep
+from jdml.train.state import TrainState
+from jdml.train.step.compiled import TrainStep
 from jdml.train.step.program import StepProgram
 
 # One for each result of `StepProgram.plain_gradients`, in its order.
