@@ -14,12 +14,11 @@ if TYPE_CHECKING:
     from jdml.compiler.loss_passes.precision import mixed_precision
     from jdml.compiler.loss_passes.quantize import quantize_fsdp
     from jdml.compiler.loss_passes.ragged_dot.group import group_ragged_dots
-    from jdml.compiler.loss_passes.remat import remat_blocks, remat_options
+    from jdml.compiler.loss_passes.remat import remat_blocks
     from jdml.compiler.pipeline.automatic.loss import LayerPipeline, pipeline_layers
 
 __all__ = [
     "remat_blocks",
-    "remat_options",
     "in_pieces",
     "fuse_attention",
     "explain_attention",

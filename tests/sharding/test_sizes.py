@@ -10,7 +10,6 @@ import pytest
 from jax.sharding import PartitionSpec as P
 
 from jdml import sharding, train
-from jdml.rewrite import remat_options
 
 SIZES = {"data": 2, "fsdp": -1}
 W, X, SPEC = np.ones((8, 8), np.float32), np.ones((8, 8), np.float32), P("fsdp")
@@ -57,7 +56,6 @@ CALLS = {
     "make_evaluate": lambda mesh: train.make_evaluate(loss_fn, mesh)(placed(), [X]),
     "make_predict": lambda mesh: train.make_predict(jnp.add, mesh)(placed(), [X]).tolist(),
     "make_step": lambda mesh: train.make_step(loss_fn, optax.sgd(1), mesh, None).step.mesh,
-    "remat_options": remat_options,
 }
 
 

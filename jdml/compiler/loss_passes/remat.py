@@ -20,7 +20,6 @@ from typing import Any, Literal, NamedTuple, get_args
 import jax
 import jax.numpy as jnp
 from jax.extend.core import Jaxpr, JaxprEqn, Primitive
-from jax.sharding import Mesh
 
 from jdml._checks import check_choice, check_number, refuse
 from jdml._internals.equations import checkpoint_around
@@ -33,7 +32,6 @@ from jdml.compiler.loss_passes.calls import with_rewritten_jaxpr
 from jdml.compiler.stages.staged_loss import StagedLoss
 from jdml.kernels.attention.form import KEPT
 from jdml.runtime.warn import log_once_per_job
-from jdml.sharding.mesh import Sizes, as_mesh
 from jdml.sharding.operations.layer_scan import is_scan_overridden
 from jdml.tracing.dataflow import collect_inputs, filter_variables
 from jdml.tracing.interpret import bind
@@ -158,17 +156,6 @@ def dots_policy(primitive: Primitive, *operands: Any, **params: Any) -> bool:
 
 
 _CHECKPOINT_POLICIES = {"full": None, "attention": attention_policy, "dots": dots_policy}
-
-
-def remat_options(mesh: Mesh | Sizes | None = None) -> dict[str, Any]:
-    """Returns an empty dict, because remat needs no compiler options.
-
-    Args:
-      mesh: The step's mesh, which is only validated.
-    """
-    if mesh is not None:
-        as_mesh("remat_options", mesh)
-    return {}
 
 
 class RematGroup(NamedTuple):
