@@ -9,11 +9,10 @@ from typing import Any
 
 @functools.cache
 def explain_mixed_memories(advice: str) -> None:
-    """Appends ``advice`` to that error from now on; does nothing if JAX has renamed its check."""
+    """Appends ``advice`` to that error from now on."""
     from jax._src.lax import utils
 
-    if (check := getattr(utils, "_default_memory_space_rule", None)) is None:
-        return
+    check = utils._default_memory_space_rule
 
     def check_with_advice(*args: Any, **kwargs: Any) -> Any:
         try:

@@ -179,7 +179,7 @@ def _by_shifts(message_for: Callable[[jax.Array], jax.Array], axis: Axis) -> jax
     """Sends ``message_for(k)``, ``[1, ...]``, to worker k; returns the messages ordered by sender.
 
     XLA gathers the operand of an all-to-all, all-gather or reduce-scatter over all Auto axes, but
-    keeps that of a permutation sharded (jax 0.10.2 and 0.12.1).
+    keeps that of a permutation sharded.
     """
     num_workers, me = jax.lax.axis_size(axis), jax.lax.axis_index(axis)
     received = [mark_varying(message_for(me), axis)]  # from the workers me, me + 1, ...

@@ -123,7 +123,7 @@ def initialize(
         )
 
     # Configure JAX, wait for the other processes, and connect.
-    if getattr(jax.config, "jax_cpu_collectives_implementation", None) is None:
+    if jax.config.values["jax_cpu_collectives_implementation"] is None:
         jax.config.update("jax_cpu_collectives_implementation", "gloo")
     is_on_cpus = has_cpus_alone(jax.config.values["jax_platforms"])
     if is_on_cpus:

@@ -269,7 +269,7 @@ def is_plain_call(equation: JaxprEqn) -> bool:
         # Inlining would lose explicit input and output shardings.
         shardings = (*equation.params["in_shardings"], *equation.params["out_shardings"])
         return not any(isinstance(x, jax.sharding.Sharding) for x in shardings)
-    return get_primitive_name(equation) in ("call", "closed_call", "eval_jaxpr")
+    return get_primitive_name(equation) == "eval_jaxpr"
 
 
 def trace_replacement(function: Callable[..., Any], equation: JaxprEqn) -> list[JaxprEqn]:

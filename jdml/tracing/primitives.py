@@ -63,8 +63,8 @@ _PRIMITIVES_BY_KIND = {
     """,
     OpKind.ANNOTATION: """
         device_put layout_constraint name optimization_barrier preduced pvary reduced_vary_cast
-        reduced_vary_cast_p relayout reshard sharding_constraint stage vary_unreduced_cast
-        vary_unreduced_cast_p with_memory_space_constraint CheckpointName CheckpointNameFwd
+        relayout reshard sharding_constraint stage vary_unreduced_cast
+        with_memory_space_constraint CheckpointName CheckpointNameFwd
     """,
     OpKind.SOURCE: """
         axis_index create_token dim_as_value dimension_size empty empty2 iota iota_2x32_shape
@@ -108,8 +108,7 @@ _PRIMITIVES_BY_KIND = {
     """,
     OpKind.KERNEL: "jdml_kernel",
     OpKind.CALL: """
-        call closed_call composite custom_jvp_call custom_vjp_call custom_vmap_call eval_jaxpr jit
-        remat2 RematTraced
+        composite custom_jvp_call custom_vjp_call custom_vmap_call eval_jaxpr jit remat2 RematTraced
     """,
     OpKind.SCAN: "scan",
     OpKind.WHILE: "while",

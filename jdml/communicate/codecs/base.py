@@ -163,8 +163,8 @@ def fill_up(x: jax.Array, length: int, fill: Literal["zeros", "wrap"]) -> jax.Ar
 def sum_rows(rows: jax.Array) -> jax.Array:
     """Sums ``[num_rows, length]`` over the rows.
 
-    A few rows are added one by one. XLA's CPU reduction over the leading dim reaches 0.6 GB/s (jax
-    0.10.2), which is twenty times slower than these additions, because they fuse with the decoding.
+    A few rows are added one by one. On CPUs that is faster than XLA's reduction over the leading
+    dim, because the additions fuse with the decoding.
     """
     num_rows = rows.shape[0]
     if num_rows > 32:

@@ -101,7 +101,7 @@ class BlockInt(BlockCodes):
         # block are decoded exactly.
         fraction = codes.astype(jnp.float32) * jnp.float32(1 / self.num_steps)
         # The selection and the minimum also keep XLA from combining the constants of the two
-        # multiplications (jax 0.10.2 does), which would add a rounding error to the last level.
+        # multiplications, which would add a rounding error to the last level.
         if low is None:
             return lower(jnp.where(fraction < -1, jnp.nan, fraction) * high, factor)
         fraction = jnp.minimum(fraction, 1)

@@ -238,7 +238,7 @@ class _BlockSearch:
         """Checks whether to search inside a call or loop, rather than treat it as a unit."""
         equation = self.jaxpr.eqns[index]
         kind, matmuls = get_op_kind(equation), num_matmuls(equation)
-        is_call = get_primitive_name(equation) in ("jit", "call", "closed_call", "eval_jaxpr")
+        is_call = get_primitive_name(equation) in ("jit", "eval_jaxpr")
         if not matmuls or not (is_call or kind in (OpKind.SCAN, OpKind.COND, OpKind.SHARD_MAP)):
             return False
         # The iterations of a chunk loop are not layers, and are already rematerialized.

@@ -67,10 +67,10 @@ def sorted_ranks(keys: jax.Array) -> jax.Array:
 
 
 def stable_order(keys: jax.Array, is_sorted: bool = False) -> jax.Array:
-    """``jnp.argsort(keys, stable=True)`` for int32 [n], also under ``vmap`` inside a ``shard_map``.
+    """``jnp.argsort(keys, stable=True)`` for int32 [n], also in a ``shard_map`` under ``vmap``.
 
-    There jax 0.12.1 raises an error if only some of the sorted arrays vary over the mesh, and
-    argsort's own indices do not. Here the indices vary like the keys.
+    With ``spmd_axis_name``, JAX raises an error if only some of the sorted arrays vary over that
+    axis, and argsort's own indices do not. Here the indices vary like the keys.
     """
     numbers = jnp.arange(keys.size, dtype=jnp.int32) + 0 * keys
     return numbers if is_sorted else jax.lax.sort_key_val(keys, numbers, is_stable=True)[1]

@@ -300,21 +300,20 @@ class Multinomial(Loss):
         return self.num_classes
 
     def value(self, margin, y):
-        label_margin = jnp.take_along_axis(margin, y[..., None], axis=-1)[..., 0]
-        max_margin, powers = _powers(margin)
-        return jnp.log(jnp.sum(powers, axis=-1)) + (max_margin[..., 0] - label_margin)
+        log_probabilities = jax.nn.log_softmax(margin)
+        return -jnp.take_along_axis(log_probabilities, y[..., None], axis=-1)[..., 0]
 
     def derivative(self, margin, y):
         one_hot = jax.nn.one_hot(y, self.num_classes, dtype=margin.dtype)
-        return _softmax(margin) - one_hot
+        return jax.nn.softmax(margin) - one_hot
 
     def curvature(self, margin, y):
         """``diag(p) - p pᵀ``, ``[n, classes, classes]``."""
-        p = _softmax(margin)
+        p = jax.nn.softmax(margin)
         return p[..., None] * (jnp.eye(self.num_classes, dtype=p.dtype) - p[..., None, :])
 
     def curvature_product(self, margin, y, change):
-        p = _softmax(margin)
+        p = jax.nn.softmax(margin)
         return p * (change - jnp.sum(p * change, axis=-1, keepdims=True))
 
     def check_labels(self, y):
@@ -374,25 +373,6 @@ def multinomial(num_classes: int) -> Multinomial:
     if num_classes < 2:
         raise ValueError(f"multinomial({num_classes}): expected at least 2 classes.")
     return Multinomial(int(num_classes))
-
-
-def _powers(margin: jax.Array) -> tuple[jax.Array, jax.Array]:
-    """``m = max_c a_c``, ``[n, 1]``, and ``e^(a_c - m)``.
-
-    The maximum is computed by explicit comparisons, to avoid a bug. XLA's CPU back end otherwise
-    passes ``exp(Xw - max(Xw))`` to YNNPACK as one operation. On jax 0.10.2 and 0.12.0.1 its result
-    is NaN for thousands of rows and constant weights (such as the zeros of ``init`` in the same
-    program).
-    """
-    fixed = jax.lax.stop_gradient(margin)
-    low = jnp.array(-jnp.inf, margin.dtype)
-    top = jax.lax.reduce(fixed, low, lambda a, b: jnp.where(a > b, a, b), (margin.ndim - 1,))
-    return top[..., None], jnp.exp(margin - top[..., None])
-
-
-def _softmax(margin: jax.Array) -> jax.Array:
-    _, powers = _powers(margin)
-    return powers / jnp.sum(powers, axis=-1, keepdims=True)
 
 
 def _numbers(name: str, y: npt.ArrayLike) -> np.ndarray:

@@ -56,7 +56,7 @@ def test_multinomial_has_a_column_for_each_class():
 
 
 def test_gradient_of_multinomial_at_zeros_made_in_the_same_program():
-    """A fused softmax of many rows returned NaN here; see ``losses._powers``."""
+    """XLA fuses the softmax with the matmul of constant weights, which must not give NaN."""
     draws = np.random.default_rng(2)
     n, d = 2000, 1000
     x, y = draws.standard_normal((n, d)), draws.integers(0, 3, n)

@@ -119,7 +119,7 @@ def _evaluate_with_sliced_draws(jaxpr: Jaxpr, positions: jax.Array, *arguments: 
         functions = [
             functools.partial(_evaluate_with_sliced_draws, body, positions) for body in inner
         ]
-        if get_primitive_name(equation) in ("jit", "call", "closed_call", "eval_jaxpr"):
+        if get_primitive_name(equation) in ("jit", "eval_jaxpr"):
             return functions[0](*operands)
         if is_checkpoint(equation) or get_op_kind(equation) in (OpKind.COND, OpKind.SCAN):
             return bind_with_bodies(equation, functions, operands)
