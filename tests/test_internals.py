@@ -2,7 +2,6 @@
 
 import functools
 import socket
-import sys
 
 import equinox as eqx
 import jax
@@ -206,17 +205,7 @@ def test_a_deleted_cache_is_created_again(tmp_path, monkeypatch):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("missing", "fallbacks"),
-    [
-        (None, []),
-        ("serialization.jax_array_handlers", ["Saving"]),
-        ("metadata.array_metadata_store", ["Saving", "Restoring"]),
-    ],
-)
-def test_a_checkpoint_needs_no_private_module(missing, fallbacks, tmp_path, monkeypatch, caplog):
-    if missing:
-        monkeypatch.setitem(sys.modules, f"orbax.checkpoint._src.{missing}", None)
+def test_orbax_writes_and_reads_with_its_private_parts(tmp_path):
     mesh = jax.make_mesh((2, 2), ("a", "b"), axis_types=(AxisType.Auto,) * 2)
     state = {"x": np.arange(8), "keys": jax.random.split(jax.random.key(0, impl="rbg"))}
     state = jax.device_put(state, jax.NamedSharding(mesh, jax.P("a")))
@@ -225,7 +214,6 @@ def test_a_checkpoint_needs_no_private_module(missing, fallbacks, tmp_path, monk
         checkpointer.save(2, state)
         restored = checkpointer.restore(state).state
     assert jax.tree.all(jax.tree.map(lambda a, b: (a == b).all(), restored, state))
-    assert [line.split()[0] for line in caplog.messages if "private name" in line] == fallbacks
 
 
 def test_orbax_has_the_names_that_speed_up_checkpoints():

@@ -1,9 +1,4 @@
-"""The private parts of Orbax with which checkpoints are written and read.
-
-``ChunkWriter`` and ``make_first_process_store`` raise ``ImportError`` if Orbax lacks a name. Their
-callers then use Orbax's default handler. The builders of TensorStore's specs and contexts have no
-replacement.
-"""
+"""The private parts of Orbax with which checkpoints are written and read."""
 
 import dataclasses
 import inspect

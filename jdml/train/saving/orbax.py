@@ -7,7 +7,6 @@ files do not depend on the types of its containers.
 import asyncio
 import contextlib
 import functools
-import logging
 import math
 import os
 import re
@@ -25,9 +24,7 @@ from etils.epath import gpath
 
 from jdml._internals import checkpoints
 from jdml.runtime.storage import as_epath, file_system, scheme_of
-from jdml.runtime.warn import log_once_per_job
 
-_log = logging.getLogger(__name__)
 _S3 = re.compile(r"s3:/+")
 _AMAZON = re.compile(r"https://s3(\.[\w-]+)*\.amazonaws\.com")
 _TRIAL_ARRAY = np.arange(1, 9, dtype=np.int32)
@@ -128,17 +125,7 @@ class _CancellingArrayHandler(ocp.type_handlers.ArrayHandler):
 
 
 def _make_reader() -> ocp.PyTreeCheckpointHandler:
-    try:
-        store = checkpoints.make_first_process_store()
-    except ImportError as error:
-        log_once_per_job(
-            _log,
-            "Restoring uses Orbax's default reader, which reads the metadata of every process, "
-            "because Orbax %s lacks a private name (%s).",
-            ocp.__version__,
-            error,
-        )
-        return ocp.PyTreeCheckpointHandler()
+    store = checkpoints.make_first_process_store()
     arrays = _CancellingArrayHandler(array_metadata_store=store)
     handlers = ocp.type_handlers.create_type_handler_registry((jax.Array, arrays))
     return ocp.PyTreeCheckpointHandler(type_handler_registry=handlers)

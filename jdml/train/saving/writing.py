@@ -24,12 +24,10 @@ import jax
 import orbax.checkpoint as ocp
 from etils import epath
 
-from jdml._checks import quoted
 from jdml._internals.checkpoints import ArrayChunks, ChunkWriter, make_composite_handler
 from jdml.runtime.full_disk import is_full
 from jdml.runtime.messages import FAILED_WAITS, LONGEST_WAIT, all_sum_in_background
 from jdml.runtime.storage import scheme_of
-from jdml.runtime.warn import log_once_per_job
 from jdml.runtime.watchdog import STEP_LIMITS, end_process, limit_from_environment
 from jdml.sharding.multihost.arrays import is_key
 from jdml.train.saving import finite, host_shards
@@ -66,7 +64,7 @@ class CheckpointWriter:
         self._thread = ThreadPoolExecutor(1, "jdml save")
         self._finished: Future[None] | None = None
         self._orbax = _make_async_checkpointer(
-            _make_array_handler(self._hash), scheme_of(self._folder), name, seconds
+            _HashingArrayHandler(self._hash), scheme_of(self._folder), name, seconds
         )
         hide_abandoned_requests()
         for logger in _LOGGERS:
@@ -152,30 +150,16 @@ class CheckpointWriter:
             end_process(str(make_os_error(error, "a checkpoint was not saved", self._folder)))
 
 
-def _make_array_handler(hash_arrays: _HashArrays) -> ocp.type_handlers.ArrayHandler:
-    try:
-        return _HashingArrayHandler(hash_arrays, ChunkWriter())
-    except ImportError as error:
-        log_once_per_job(
-            _log,
-            "Saving uses Orbax's default writer, which copies each array to the host a second "
-            "time, because Orbax %s lacks a private name (%s).",
-            ocp.__version__,
-            error,
-        )
-        return _FallbackArrayHandler(hash_arrays)
-
-
 class _HashingArrayHandler(ocp.type_handlers.ArrayHandler):
     """Hashes the host copies before it writes them, with Orbax's own functions for each part.
 
     Orbax's handler does not expose these copies, and would mix replicas that differ.
     """
 
-    def __init__(self, hash_arrays: _HashArrays, writer: ChunkWriter) -> None:
-        super().__init__(array_metadata_store=writer.metadata_store)
+    def __init__(self, hash_arrays: _HashArrays) -> None:
         self._hash_arrays = hash_arrays
-        self._writer = writer
+        self._writer = ChunkWriter()
+        super().__init__(array_metadata_store=self._writer.metadata_store)
 
     async def serialize(
         self, values: Sequence[jax.Array], infos: Sequence[Any], args: Any = None
@@ -195,30 +179,6 @@ class _HashingArrayHandler(ocp.type_handlers.ArrayHandler):
         shardings = [array.sharding for array in arrays.values()]
         start = ocp.future.CommitFutureAwaitingContractedSignals
         return [start(self._writer.write_shardings(shardings, infos)), start(write_chunks())]
-
-
-class _FallbackArrayHandler(ocp.type_handlers.ArrayHandler):
-    """Hashes host copies of its own, and leaves the writing to Orbax's default handler."""
-
-    def __init__(self, hash_arrays: _HashArrays) -> None:
-        super().__init__()
-        self._hash_arrays = hash_arrays
-
-    async def serialize(
-        self, values: Sequence[jax.Array], infos: Sequence[Any], args: Any = None
-    ) -> Sequence[Any]:
-        arrays = _copy_to_host(values, infos)
-
-        async def hash_copies() -> None:
-            unequal = self._hash_arrays(arrays)
-            if unequal:  # Orbax writes a part of each replica, which would not match the digest.
-                raise ValueError(
-                    f"The processes hold different values of {quoted(unequal)}, which should be "
-                    "replicated. Create the state from the same values in all processes."
-                )
-
-        writes = await ocp.type_handlers.get_type_handler(jax.Array).serialize(values, infos, args)
-        return [*writes, ocp.future.CommitFutureAwaitingContractedSignals(hash_copies())]
 
 
 def _copy_to_host(values: Sequence[jax.Array], infos: Sequence[Any]) -> dict[str, HostArray]:
