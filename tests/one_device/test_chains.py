@@ -11,20 +11,13 @@ from tests.one_device.layers import Conv, Crop, Pad, Pool, Resize
 SEQ, DATA_AND_SEQ = {"seq": 4}, {"data": 2, "seq": 4}
 
 WRONG_IN_XLA = {
-    "overlapping max pooling": Chain(SEQ, (1, 4, 48, 6), (Pool("max", 3, 1, (1, 1)),)),
-    "uneven max pooling": Chain(SEQ, (1, 4, 11), (Pool("max", 5, 2, (2, 0)),)),
     "halos longer than shards": Chain(
         {"seq": 4, "model": 2}, (1, 4, 4), (Conv(7, (3, 3), stride=2),), channels_last=False
     ),
     "transposed on one row": Chain(
         {"seq": 2}, (1, 1, 1), (Conv(3, (3, 0), 16, input_dilation=2, groups=0),)
     ),
-    "padding that keeps three rows": Chain({"seq": 8}, (1, 1, 30), (Pad("lax", (-27, 2)),)),
     "dilating one row per device": Chain(SEQ, (1, 2, 4), (Pad("lax", (8, 4), interior=1),)),
-    "uneven scatter": Chain(DATA_AND_SEQ, (4, 1, 31), (Resize("nearest", 2),)),
-    "uneven stride": Chain(
-        {"data": 2, "seq": 2, "model": 2}, (2, 1, 23, 2), (Conv(1, (0, 0), 1, stride=3),)
-    ),
 }
 
 NOT_COMPILED_BY_XLA = {
@@ -39,6 +32,17 @@ NOT_COMPILED_BY_XLA = {
     "interior padding that crops": Chain(SEQ, (2, 4, 47), (Pad("lax", (-1, -3), interior=2),)),
 }
 
+# XLA needs no guard for these, although they resemble its faults.
+RIGHT_IN_XLA = {
+    "overlapping max pooling": Chain(SEQ, (1, 4, 48, 6), (Pool("max", 3, 1, (1, 1)),)),
+    "uneven max pooling": Chain(SEQ, (1, 4, 11), (Pool("max", 5, 2, (2, 0)),)),
+    "padding that keeps three rows": Chain({"seq": 8}, (1, 1, 30), (Pad("lax", (-27, 2)),)),
+    "uneven scatter": Chain(DATA_AND_SEQ, (4, 1, 31), (Resize("nearest", 2),)),
+    "uneven stride": Chain(
+        {"data": 2, "seq": 2, "model": 2}, (2, 1, 23, 2), (Conv(1, (0, 0), 1, stride=3),)
+    ),
+}
+
 LAYERS_WITH_HALOS = {
     "same": (Conv(3, (1, 1)),),
     "strided": (Conv(3, (1, 1), stride=2),),
@@ -50,11 +54,18 @@ LAYERS_WITH_HALOS = {
 }
 
 
-@pytest.mark.quick("overlapping max pooling", "halos longer than shards", "pooling to one row")
+@pytest.mark.quick("halos longer than shards", "pooling to one row")
 @pytest.mark.parametrize("fault", WRONG_IN_XLA | NOT_COMPILED_BY_XLA)
 def test_chains_that_xla_gets_wrong_are_right(fault):
     chain = (WRONG_IN_XLA | NOT_COMPILED_BY_XLA)[fault]
     assert not ShardedChain(chain).list_wrong_results()
+
+
+@pytest.mark.quick("overlapping max pooling-guarded")
+@pytest.mark.parametrize("is_guarded", [True, False], ids=["guarded", "plain"])
+@pytest.mark.parametrize("name", RIGHT_IN_XLA)
+def test_similar_chains_are_right_with_and_without_the_guard(name, is_guarded):
+    assert not ShardedChain(RIGHT_IN_XLA[name], is_guarded).list_wrong_results()
 
 
 @pytest.mark.slow

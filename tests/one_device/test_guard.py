@@ -1,4 +1,4 @@
-"""Every kind of step gives one device's result with specs for which XLA alone does not."""
+"""Every kind of step gives one device's result with specs for which the guard rewrites it."""
 
 import functools
 
@@ -16,7 +16,7 @@ from jdml.sharding.constrain import manual_axes
 from jdml.train import PoissonSample, Privacy, make_evaluate, make_step
 from tests.support.sharded import assert_split, assert_step_split, assert_work_split
 
-# These specs are chosen to be wrong, not to send little.
+# These specs are chosen to need the guard, not to send little.
 pytestmark = pytest.mark.filterwarnings("ignore:A device (sends|computes)")
 
 SIZES = {"data": 2, "fsdp": 2, "model": 2}

@@ -6,7 +6,8 @@ from tests.one_device.layouts import KINDS, draw_layout, mesh_of, parse_layout, 
 
 SIZES = {"A": 2, "B": 2, "C": 2}
 
-WRONG_IN_XLA = {
+# The guard rewrites these layouts, but a matmul or gather that it mispredicts is left to XLA.
+RIGHT_IN_XLA = {
     "order of devices": [
         "matmul bi,io->bo of 8 rows and width 32: b:A+B i:C | i:C o:B | b:A+B o:C",
         "3x3 convolution of 8 rows, 32 to 32: b:A+B i:C | i:C o:B | b:A+B o:C",
@@ -27,11 +28,12 @@ WRONG_IN_XLA = {
 }
 
 
-@pytest.mark.quick("order of devices")
-@pytest.mark.parametrize("fault", WRONG_IN_XLA)
-def test_layouts_that_xla_gets_wrong_are_right(fault):
-    layouts = list(map(parse_layout, WRONG_IN_XLA[fault]))
-    assert not list(map(str, wrong_layouts(layouts, mesh_of(SIZES))))
+@pytest.mark.quick("order of devices-guarded")
+@pytest.mark.parametrize("is_guarded", [True, False], ids=["guarded", "plain"])
+@pytest.mark.parametrize("group", RIGHT_IN_XLA)
+def test_intricate_layouts_are_right_with_and_without_the_guard(group, is_guarded):
+    layouts = list(map(parse_layout, RIGHT_IN_XLA[group]))
+    assert not list(map(str, wrong_layouts(layouts, mesh_of(SIZES), is_guarded)))
 
 
 def test_halos_come_from_the_neighbors_in_the_order_of_the_spec():

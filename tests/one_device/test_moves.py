@@ -10,7 +10,9 @@ from tests.one_device.move_programs import Case, MoveProgram, draw_case
 from tests.one_device.moves import (
     MOVES,
     Accumulate,
+    AddToRow,
     Extend,
+    Gather,
     Pad,
     Reshape,
     Scatter,
@@ -21,14 +23,12 @@ from tests.one_device.moves import (
 
 # These are wrong on eight shards.
 WRONG_IN_XLA = [
-    Case(Slice(24, 2, 4)),  # Its gradient pads fewer rows than devices.
-    Case(Extend(16, "reflect", 1, 2)),
     Case(Pad(16, 1, -1), operands=None),
     Case(Window(16, "sum", 2, 2, padding=(1, 0)), operands=None),
     Case(Window(34, "sum", 2, 2, dilation=2), result=None),
 ]
 
-# These abort XLA, fail to compile, or have given wrong results.
+# These abort XLA, or fail to compile.
 OTHER_FAULTS = {
     "uneven reshape": (8, Case(Reshape(39, (78, 1, 1)))),
     "dilating replicated rows": (3, Case(Pad(6, 0, 1, interior=1), operands=None)),
@@ -37,6 +37,14 @@ OTHER_FAULTS = {
     "update of one row": (2, Case(Update(2, 0, 1, "constant"), operands=None)),
     "range that is set": (4, Case(Update(12, 0, 10, "set"), operands=None)),
     "range that is added to": (6, Case(Update(18, 0, 17, "add"), operands=None)),
+    "row that is added to": (2, Case(AddToRow(2, 0), operands=None)),
+}
+
+# XLA needs no guard for these, although they resemble its faults.
+RIGHT_IN_XLA = {
+    "gradient that pads few rows": (8, Case(Slice(24, 2, 4))),
+    "reflected padding": (8, Case(Extend(16, "reflect", 1, 2))),
+    "uneven scatter of a gradient": (4, Case(Gather(16, 7), result=None)),
     "single row that is set": (4, Case(Update(15, 11, 12, "set"), operands=None)),
     "unsigned indices": (4, Case(Accumulate(18, "sort"), result=None)),
     "single index": (2, Case(Scatter(8, 1, "max"), result=None)),
@@ -50,7 +58,7 @@ def test_moves_that_xla_gets_wrong_are_right():
 @pytest.mark.slow
 def test_without_the_guard_they_are_wrong():
     """If this fails with every supported JAX, XLA is mended: run ``sweep.py --unguarded``."""
-    assert MoveProgram(WRONG_IN_XLA[:4], mesh_of({"seq": 8}), False).list_wrong_results()
+    assert MoveProgram(WRONG_IN_XLA, mesh_of({"seq": 8}), False).list_wrong_results()
 
 
 @pytest.mark.slow
@@ -58,6 +66,14 @@ def test_without_the_guard_they_are_wrong():
 def test_other_faults_of_xla_are_avoided(fault):
     num_shards, case = OTHER_FAULTS[fault]
     assert not MoveProgram([case], mesh_of({"seq": num_shards})).list_wrong_results()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_guarded", [True, False], ids=["guarded", "plain"])
+@pytest.mark.parametrize("name", RIGHT_IN_XLA)
+def test_similar_moves_are_right_with_and_without_the_guard(name, is_guarded):
+    num_shards, case = RIGHT_IN_XLA[name]
+    assert not MoveProgram([case], mesh_of({"seq": num_shards}), is_guarded).list_wrong_results()
 
 
 @pytest.mark.slow

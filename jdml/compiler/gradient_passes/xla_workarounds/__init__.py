@@ -2,27 +2,21 @@
 
 The partitioner has the following bugs:
 
-- **Matmuls and convolutions on three or more mesh axes.** If the contracted dim is sharded, XLA
-  forms device groups along it, and reshards the smaller operand to the larger one's device order
-  within each group. If the result is sharded over the contraction's axis too, XLA assumes that it
-  already has the result's device order, so shards end up on the wrong devices. ``x @ w`` is wrong
-  for ``x: P(("data", "fsdp"), "model")``, ``w: P("model", "fsdp")`` and a result sharded like
-  ``x``, unless a shard of ``x`` is larger than a shard of ``w``. Several rarer shardings are wrong
-  too.
-- **Grouped or spatially sharded convolutions.** Some shardings give wrong results, and others fail
-  to compile. Under the ``vmap`` over workers, every kernel gradient is a grouped convolution.
+- **Spatially sharded convolutions.** Some shardings give wrong results, and others fail to compile.
 - **Pooling, padding, slices, updates and reshapes** along a sharded dim, in many ways. ``moves``
   therefore lists the cases that are right.
-- **Scatters** whose updates or indices are sharded unevenly.
-- **Batched gathers** whose indices are sharded differently from their operand.
+- **Scatters** with a single index, which can fail to compile.
 - **FFTs** along a sharded dim, which fail at run time on CPUs.
 
-Two more bugs give correct results but send activations between workers or hosts: batched gathers
-and scatters under the ``vmap`` over workers (see ``indexing``), and every ``top_k`` on CPUs.
-An fp8 matmul that sums over ``model`` would likewise send more than a 16-bit one. Along sharded
-rows, reflected padding and a roll would send the whole array (see ``edges`` and ``rotations``), and
-a cumulative sum would become a loop over the rows (see ``cumulative``). The gradient of mean
-pooling would be stored twice (see ``mean_pooling``).
+For other operations the results are right, but XLA's program sends or stores too much:
+
+- matmuls on three or more mesh axes whose arrays must be resharded (see ``contractions``), and fp8
+  matmuls that sum over ``model``;
+- batched gathers and scatters, and scatters with uneven shards (see ``indexing``);
+- the gradients of pooling (see ``max_pooling`` and ``mean_pooling``);
+- reflected padding and a roll along sharded rows (see ``edges`` and ``rotations``);
+- a cumulative sum along sharded rows, which would become a loop (see ``cumulative``);
+- every ``top_k`` on CPUs.
 
 The pass partitions the affected operations by hand, which leaves XLA only the data movement::
 

@@ -1,9 +1,10 @@
 """Describes a matmul or convolution as an einsum, and chooses how to partition it over a mesh.
 
-XLA partitions some contractions incorrectly, so jdml runs them in a ``shard_map``. That requires a
-*partitioning*, which assigns mesh axes to the einsum's indices. For ``bi,io->bo``, the partitioning
-``{b: ("data",), i: ("model",)}`` lets each device multiply its shards, and the results must then be
-summed over ``"model"``. A *layout* lists the mesh axes that shard each dim of an array.
+XLA partitions some convolutions incorrectly, and some matmuls with needless communication, so jdml
+runs them in a ``shard_map``. That requires a *partitioning*, which assigns mesh axes to the
+einsum's indices. For ``bi,io->bo``, the partitioning ``{b: ("data",), i: ("model",)}`` lets each
+device multiply its shards, and the results must then be summed over ``"model"``. A *layout* lists
+the mesh axes that shard each dim of an array.
 """
 
 import collections
@@ -141,7 +142,7 @@ def is_safe_for_xla(
     partitioning: IndexPartitioning,
     axes: set[str],
 ) -> bool:
-    """Checks whether a matmul's layouts are of a kind that XLA got right in all test sweeps.
+    """Checks whether a matmul's layouts are simple enough to leave to XLA.
 
     The layouts must match the partitioning, except for one of FSDP's two collectives: either
     operands are all-gathered along dims that the partitioning leaves unsharded, or the result is
@@ -159,7 +160,7 @@ def is_safe_for_xla(
     if not is_scattered:
         return True
     # XLA first sets aside the axes of indices that both operands have. With at most one other axis,
-    # there is only one device order, so XLA cannot confuse two orders.
+    # there is only one device order, so XLA need not convert between two.
     left, right, _ = contraction.indices
     shared_axes = {
         axis for x in partitioning if x in left and x in right for axis in partitioning[x]

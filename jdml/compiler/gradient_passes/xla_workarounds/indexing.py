@@ -2,21 +2,20 @@
 
 A batched dim, as in ``take_along_axis``, occurs in the operand, the indices and the slices (a
 gather's result or a scatter's updates). If these arrays shard it differently, XLA's partitioner
-merges their shardings, which causes two problems:
+merges their shardings, which costs communication:
 
-- On three or more mesh axes, a gather can give wrong results.
+- On three or more mesh axes, a gather can send many times the necessary bytes.
 - Under the ``vmap`` over workers, XLA can swap the worker axis with another axis. With logits
   sharded by vocabulary and labels sharded by example, it then sends the logits between workers.
 
 The pass in ``rewrite`` avoids both by applying the sharding constraints chosen here.
 
-If ``seq`` or the batch's axes shard a dim unevenly, scatters have three more problems:
+If ``seq`` or the batch's axes shard a dim unevenly, the pass also prepares each scatter:
 
-- XLA aborts on unevenly sharded indices of another type than int32. The pass casts them.
-- If the devices do not divide the updates of a ``scatter-add``, JAX 0.10 also adds the undefined
-  padding of the last shards, to the operand's first element. The pass pads them with zeros instead.
-- If a scatter has a single index, and its operand is replicated or its result is added to a
-  replicated array, JAX 0.10 copies a row into other shards. Optimization barriers prevent that.
+- If a scatter has a single index and a replicated operand, XLA can simplify it to an update that
+  it then fails to partition. Optimization barriers prevent that.
+- If the devices do not divide the updates of a ``scatter-add``, the pass pads them with zeros, and
+  it casts the indices to int32. Both reduce the bytes that XLA sends.
 """
 
 import math
@@ -29,13 +28,10 @@ from jax.sharding import Mesh
 from jax.sharding import PartitionSpec as P
 
 from jdml.compiler.gradient_passes.xla_workarounds.manual_ops import (
-    constrain,
     layout_to_spec,
-    make_open_spec,
     pad_to_divisible,
 )
 from jdml.compiler.gradient_passes.xla_workarounds.sharding_estimate import Axes, AxesPerDim
-from jdml.sharding.trees.divisibility import count_shards
 from jdml.tracing.dim_links import dim_links
 from jdml.tracing.primitives import OpKind, get_op_kind, get_primitive_name
 from jdml.tracing.walk import get_shape
@@ -88,12 +84,14 @@ def replace_scatter_of_rows(
     equation: JaxprEqn, layout: AxesPerDim, uneven: Sequence[Axes], mesh: Mesh
 ) -> Callable[..., jax.Array]:
     """Returns a scatter that the ``uneven`` axes can shard, given its updates' layout."""
+    uneven_axes = {axis for axes in uneven for axis in axes}
+    may_be_uneven = not all(map(uneven_axes.isdisjoint, layout))
 
     def scatter(operand: jax.Array, indices: jax.Array, updates: jax.Array) -> jax.Array:
         if indices.dtype != np.int32 and max(operand.shape, default=0) <= np.iinfo(np.int32).max:
             indices = _saturate_to_int32(indices)
-        if get_primitive_name(equation) == "scatter-add":
-            return _add_even_updates(equation, layout, uneven, mesh, operand, indices, updates)
+        if get_primitive_name(equation) == "scatter-add" and may_be_uneven:
+            return _add_even_updates(equation, layout, mesh, operand, indices, updates)
         return equation.primitive.bind(operand, indices, updates, **equation.params)
 
     has_one_index = math.prod(get_shape(equation.invars[1])[:-1]) == 1
@@ -111,9 +109,9 @@ def between_barriers(scatter: Callable[..., jax.Array]) -> Callable[..., jax.Arr
 
 
 def _add_even_updates(
-    equation: JaxprEqn, layout: AxesPerDim, uneven: Sequence[Axes], mesh: Mesh, *operands: jax.Array
+    equation: JaxprEqn, layout: AxesPerDim, mesh: Mesh, *operands: jax.Array
 ) -> jax.Array:
-    """Runs a ``scatter-add``, with each uneven dim of its updates padded or unsharded."""
+    """Runs a ``scatter-add``, with each uneven dim of its updates padded."""
     operand, indices, updates = operands
     params = equation.params
     numbers = params["dimension_numbers"]
@@ -121,14 +119,6 @@ def _add_even_updates(
     non_window = [dim for dim in range(updates.ndim) if dim not in numbers.update_window_dims]
     batched = [non_window[dim] for dim in numbers.scatter_indices_batching_dims]
     summed = [dim for dim in non_window if dim not in batched]
-    uneven_axes = {axis for axes in uneven for axis in axes}
-    if all(map(uneven_axes.isdisjoint, layout)):
-        # Against the prediction, XLA might shard any of them.
-        multiple = math.lcm(*(count_shards(axes, mesh) for axes in uneven))
-        unsharded = [dim for dim in summed if updates.shape[dim] % multiple and not layout[dim]]
-        if unsharded:
-            updates = constrain(updates, make_open_spec(range(updates.ndim), unsharded), mesh)
-        return equation.primitive.bind(operand, indices, updates, **params)
     layout = tuple(axes if dim in summed else () for dim, axes in enumerate(layout))
     padded_updates = pad_to_divisible(updates, layout, mesh)
     padded_indices = pad_to_divisible(indices, (*(layout[dim] for dim in non_window), ()), mesh)

@@ -1,7 +1,7 @@
 """Computes the gradient of max pooling with overlapping windows along a sharded dim.
 
-XLA's gradient is wrong on the first shard if the windows overlap by a stride or more. For any
-overlap, that gradient runs in a ``shard_map`` and exchanges halos.
+The gradient runs in a ``shard_map`` and exchanges halos. XLA's own partitioning is right too, but
+sends up to four times as many bytes.
 """
 
 import functools

@@ -99,7 +99,7 @@ _CONVOLUTION, _MATMUL, _GATHER, _FFT = "conv_general_dilated", "dot_general", "g
 _TOP_K, _CONCATENATE, _ADD = "top_k", "concatenate", "add_any"
 
 _MAX_SAFE_AXES = 2
-"""On one or two axes, test sweeps found no wrong results for matmuls and gathers."""
+"""On more axes, XLA can reshard the arrays of a matmul or gather with needless communication."""
 
 Replacement = Callable[..., Any]
 
