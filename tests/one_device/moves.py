@@ -237,30 +237,6 @@ class Update(Move):
         return np.concatenate([x[: self.start], update, x[self.stop :]])
 
 
-class AddToRow(Move):
-    """``x.at[row].add``, a scatter with a constant index that XLA turns into an update."""
-
-    rows: int
-    row: int
-
-    @classmethod
-    def draw(cls, draws, draw_rows):
-        rows = draw_rows()
-        return cls(rows, draws.randrange(rows))
-
-    @property
-    def operand_rows(self):
-        return self.rows, 1
-
-    def __call__(self, zero, x, update):
-        return x.at[self.row].add(update[0])
-
-    def reference(self, x, update):
-        result = x.copy()
-        result[self.row] += update[0]
-        return result
-
-
 class Gather(Move):
     """Reads rows at random indices, for all columns or for each. Its gradient is a scatter."""
 

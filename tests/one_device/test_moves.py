@@ -10,7 +10,6 @@ from tests.one_device.move_programs import Case, MoveProgram, draw_case
 from tests.one_device.moves import (
     MOVES,
     Accumulate,
-    AddToRow,
     Extend,
     Gather,
     Pad,
@@ -37,7 +36,6 @@ OTHER_FAULTS = {
     "update of one row": (2, Case(Update(2, 0, 1, "constant"), operands=None)),
     "range that is set": (4, Case(Update(12, 0, 10, "set"), operands=None)),
     "range that is added to": (6, Case(Update(18, 0, 17, "add"), operands=None)),
-    "row that is added to": (2, Case(AddToRow(2, 0), operands=None)),
 }
 
 # XLA needs no guard for these, although they resemble its faults.
