@@ -5,7 +5,7 @@ The partitioner has the following bugs:
 - **Spatially sharded convolutions.** Some shardings give wrong results, and others fail to compile.
 - **Pooling, padding, slices, updates and reshapes** along a sharded dim, in many ways. ``moves``
   therefore lists the cases that are right.
-- **Scatters** with a single index, which can fail to compile.
+- **Scatters** with a single index, which XLA can turn into such updates.
 - **FFTs** along a sharded dim, which fail at run time on CPUs.
 
 For other operations the results are right, but XLA's program sends or stores too much:

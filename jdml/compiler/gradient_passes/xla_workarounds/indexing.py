@@ -12,8 +12,9 @@ The pass in ``rewrite`` avoids both by applying the sharding constraints chosen 
 
 If ``seq`` or the batch's axes shard a dim unevenly, the pass also prepares each scatter:
 
-- If a scatter has a single index and a replicated operand, XLA can simplify it to an update that
-  it then fails to partition. Optimization barriers prevent that.
+- For GPUs, XLA simplifies a scatter with a single index to an update of a range, which can fail if
+  its operand is replicated (see ``moves``). Optimization barriers separate it from its neighbors.
+  A sweep on CPUs does not test this, because there it stays a scatter.
 - If the devices do not divide the updates of a ``scatter-add``, the pass pads them with zeros, and
   it casts the indices to int32. Both reduce the bytes that XLA sends.
 """
