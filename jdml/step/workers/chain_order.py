@@ -25,6 +25,7 @@ import numpy as np
 from jax.ad_checkpoint import checkpoint_name
 from jax.extend.core import Jaxpr, JaxprEqn, Literal
 
+from jdml._internals.equations import get_checkpoint_name
 from jdml._typing import PyTree
 from jdml.aggregate.admm_monitor import AdmmDescription
 from jdml.aggregate.description import MethodDescription, standing_in
@@ -127,7 +128,8 @@ def check_order(
     def find_marked(equation: JaxprEqn) -> MethodDescription | None:
         if (index := _get_marker(equation)) is None:
             return None
-        if _get_name(equation).endswith(_WITHOUT_PROX):  # Hide the `prox` setting for this leaf.
+        if get_checkpoint_name(equation).endswith(_WITHOUT_PROX):
+            # Hide the `prox` setting for this leaf.
             return dataclasses.replace(methods[index], settings={})
         return methods[index]
 
@@ -146,14 +148,9 @@ def _find_spared_by_prox(method: MethodDescription, updates: PyTree) -> PyTree:
     return jax.tree.unflatten(structure, map(operator.is_, jaxpr.invars, jaxpr.outvars))
 
 
-def _get_name(equation: JaxprEqn) -> str:
-    """Returns the name that ``checkpoint_name`` has given to the equation, or ``""``."""
-    return str(equation.params["name"]) if get_primitive_name(equation) == "name" else ""
-
-
 def _get_marker(equation: JaxprEqn) -> int | None:
     """Returns the index of the method for which the equation is a marker, or None."""
-    name = _get_name(equation)
+    name = get_checkpoint_name(equation)
     if name.startswith(_MARKER):
         return int(name.removeprefix(_MARKER).removesuffix(_WITHOUT_PROX))
     return None
@@ -242,7 +239,7 @@ class _GradientFlow:
         name, labels = get_primitive_name(equation), NO_LABELS.union(*operands) - {_NEGATIVE}
         if (method := _get_marker(equation)) is not None:
             return self._label_method_outputs(method, labels)
-        if _get_name(equation) == PER_WORKER_MARKER:
+        if get_checkpoint_name(equation) == PER_WORKER_MARKER:
             return frozenset(filter(_survives_per_worker, labels))
         if is_finiteness_check(equation):
             return NO_LABELS
