@@ -19,7 +19,7 @@ program runs.
 
 import collections
 import functools
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 import jax
 from jax.extend import core
@@ -165,12 +165,30 @@ class _StageConstraints:
         # XLA aborts if two automatic axes split different dims of a gather or a scatter.
         if node.kind in _INDEXING and len(automatic_axes()) > 1:
             return {x: self._batch_only_spec(x) for x in arrays}
+        if node.kind is OpKind.MATMUL and self._may_permute_onto_idle_axis(arrays):
+            activations = filter(self._placement.graph.depends_on_batch, node.operands)
+            return {x: P(*[None] * len(x.dims)) for x in activations}
         specs = {x: self._default_spec(x) for x in arrays if has_batch(x)}
         # With three automatic axes, XLA may scatter a weight gradient with a permutation. The
         # gradient is therefore all-reduced instead.
         if node.kind is OpKind.MATMUL and specs and len(automatic_axes()) > 2:
             specs.setdefault(node.results[0], self._placement.make_spec(node.results[0], {}))
         return specs
+
+    def _may_permute_onto_idle_axis(self, arrays: Sequence[GraphArray]) -> bool:
+        """Checks for a matmul of a single example whose input and output share a model axis.
+
+        One example leaves the batch axes idle. In ``x + x @ w``, XLA would then move the shards of
+        ``x`` to such an axis with a permutation, instead of gathering them.
+        """
+        placement = self._placement
+        if not placement.batch_axes or any(x.shape[1] > 1 for x in placement.graph.batch):
+            return False
+        for array in arrays:
+            sharded = list(filter(placement.get_model_axes, placement.dim_groups.get_groups(array)))
+            if len(set(sharded)) < len(sharded):
+                return True
+        return False
 
     def _default_spec(self, array: GraphArray) -> P | None:
         return self._placement.make_spec(array, self._placement.get_default_layout(array))
