@@ -146,6 +146,8 @@ class LinearFlow:
             if get_op_kind(node.equations[-1]) is OpKind.SHARD_MAP:
                 # Arrays inside a shard_map are shards, so rescale the cost at its boundary.
                 operand_cost *= node.results[0].size / max(node.operands[0].size, 1)
+            elif node.name == "jdml_unstack":  # One reduction of the stack serves all its layers.
+                operand_cost /= len(node.results)
             for result in node.results:
                 upstream_cost[result] += operand_cost  # The branches of a cond add up.
                 cost_here = result.num_bytes * _count_runs(node)
