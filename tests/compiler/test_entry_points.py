@@ -64,11 +64,12 @@ def is_comparable(name, setup):
 
 
 MIXING = [name for name, make in ZOO.items() if make().mixes_samples]
+CPU_SETUPS = [setup for setup in SETUPS if setup != "int8"]  # "frozen" has the same codec.
 
 
 @pytest.mark.parametrize(
     ("name", "setup"),
-    [(name, setup) for name in ZOO for setup in SETUPS if is_comparable(name, setup)],
+    [(name, setup) for name in ZOO for setup in CPU_SETUPS if is_comparable(name, setup)],
 )
 def test_both_entry_points_agree(name, setup):
     known_ratios = KNOWN_RATIOS.get((name, setup), {})
