@@ -122,8 +122,8 @@ def jit(
         ``"^layers/0/"``, a list of them, or a function of the path.
       loss_per_part: Lets each of the ``workers``, and each micro-batch of a given ``accumulate`` or
         ``micro_batches``, compute a separate loss on its part of the batch, as with BatchNorm in
-        PyTorch. The micro-batches' gradients and float results are averaged. Otherwise such a loss
-        is an error, unless the workers' weights differ anyway.
+        PyTorch. The micro-batches' gradients and float results are averaged. Otherwise workers with
+        equal weights share the whole batch's loss, and micro-batches that would change it raise.
       donate: Donates ``"all"`` arguments, or ``"all-except-first"``, as for ``eqx.filter_jit``.
       graph, graph_updates: As for ``nnx.jit``, and by default Flax's current settings. If either is
         False, changes to the variables of NNX objects reach the caller, but not those to their

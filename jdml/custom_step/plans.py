@@ -342,7 +342,10 @@ class StepPlans:
         )
         checks.check_written_back(signature)
         worker_step = WorkerStep(signature, state)
-        check_workers(worker_step)
+        if sharing := check_workers(worker_step):
+            assert isinstance(step, FlatWorkerStep)
+            step = step.with_sharing(sharing)
+            return self._plan_with_workers(step, leaves, state, num_workers, mesh)
         worker_step.register()
         self._worker_steps_kept_alive.append(worker_step)
         self.monitors[signature] = find_monitors(worker_step)

@@ -316,14 +316,58 @@ ADVICE = {
 
 @pytest.mark.parametrize("mesh", [DATA, {"data": 2, "fsdp": 2}], ids=["data", "fsdp"])
 @pytest.mark.parametrize("loss_fn", ADVICE)
-def test_the_advice_for_a_changed_objective_gives_the_gradient_of_one_device(loss_fn, mesh):
-    line, share = ADVICE[loss_fn]
-    with pytest.raises(ValueError, match=rf"test_worker_safety.py:\d+, but \d workers .*{line}"):
-        plan(MEAN, make_step(MEAN, loss_fn=loss_fn), mesh=mesh)
-    step = make_step(MEAN, loss_fn=functools.partial(loss_fn, share=share))
+@pytest.mark.parametrize("is_advised", [False, True], ids=["as written", "advised"])
+def test_workers_get_the_gradient_of_one_device(loss_fn, mesh, is_advised):
+    _, share = ADVICE[loss_fn]
+    step = make_step(
+        MEAN, loss_fn=functools.partial(loss_fn, share=share) if is_advised else loss_fn
+    )
     expected = W - 0.1 * jax.jit(jax.grad(loss_fn))(W, X)
     for w in run(MEAN, step, [X], mesh, accumulate=mesh.get("fsdp", 1)):
         np.testing.assert_allclose(w, expected, atol=1e-6)
+
+
+@pytest.mark.parametrize("loss_fn", ADVICE)
+def test_a_plain_gradient_is_refused_until_the_advice_is_followed(loss_fn):
+    line, share = ADVICE[loss_fn]
+    with pytest.raises(ValueError, match=rf"test_worker_safety.py:\d+, but 4 workers .*{line}"):
+        plan(MEAN, make_step(MEAN, loss_fn=loss_fn, library=jax), sample_dims={"x": 0})
+    step = make_step(MEAN, loss_fn=functools.partial(loss_fn, share=share), library=jax)
+    expected = W - 0.1 * jax.jit(jax.grad(loss_fn))(W, X)
+    np.testing.assert_allclose(run(MEAN, step, [X])[0], expected, atol=1e-6)
+
+
+@pytest.mark.parametrize("size", [4, 16])
+def test_a_shared_loss_returns_each_workers_rows_and_sums(size):
+    def loss_fn(w, x):
+        logits = x @ w @ x.T
+        return contrastive(w, x), (errors(w, x), count(x), errors(w, x).max(), logits)
+
+    def function(w, x):
+        (loss, (rows, positive, largest, logits)), grads = jdml.value_and_grad(
+            loss_fn, has_aux=True
+        )(w, x)
+        return w - pmean(grads), (loss, rows, psum(positive), largest, logits.diagonal())
+
+    x = X[:size]
+    step = jit(function, DATA, sample_dims={"x": 0})
+    w, (loss, rows, positive, largest, diagonal) = jax.device_get(step(step.init(lambda: W, x), x))
+    close = functools.partial(np.testing.assert_allclose, atol=1e-5)  # float32 sums
+    close(w[0], W - jax.grad(contrastive)(W, x))
+    close(loss, [contrastive(W, x)] * 4)
+    close(rows.ravel(), errors(W, x))
+    close(positive, [count(x)] * 4)
+    close(largest, [errors(W, x).max()] * 4)
+    close(diagonal.ravel(), np.diag(x @ W @ x.T))
+
+
+def test_a_shared_loss_runs_a_callback_on_the_whole_batch():
+    def loss_fn(w, x):
+        center = functools.partial(jax.pure_callback, lambda x: x - x.mean(0))
+        return mean_loss(w, center(jax.ShapeDtypeStruct(x.shape, x.dtype), x))
+
+    weights = run(MEAN, make_step(MEAN, loss_fn=loss_fn), [X])
+    np.testing.assert_allclose(weights[0], W - 0.1 * jax.grad(loss_fn)(W, X), atol=1e-6)
 
 
 def test_a_method_that_exchanges_weights_asks_for_a_loss_per_worker():
@@ -431,9 +475,9 @@ def test_a_step_may_make_up_for_its_loss(name):
     np.testing.assert_allclose(weights[0], W - 0.1 * jax.grad(reference)(W, X), atol=1e-6)
 
 
-def test_a_mean_of_summed_losses_is_refused_without_a_method_too():
-    with pytest.raises(ValueError, match="sums over the samples"):
-        plan(SGD, make_corrected_step(total, lambda g, x: pmean(g), SGD))
+def test_a_mean_of_summed_losses_is_exact_without_a_method_too():
+    weights = run(SGD, make_corrected_step(total, lambda g, x: pmean(g), SGD), [X])
+    np.testing.assert_allclose(weights[0], W - 0.1 * jax.grad(total)(W, X), atol=1e-6)
 
 
 def test_a_loss_may_slice_its_micro_batch():
@@ -462,16 +506,16 @@ def test_pieces_of_a_fixed_size_may_have_statistics():
     np.testing.assert_allclose(run(MEAN, step, [x])[0], W - 0.1 * grads.mean(0), atol=1e-6)
 
 
-def test_a_count_from_outside_of_the_loss_is_checked():
+def test_a_count_from_outside_of_the_loss_is_shared():
     def step(share, w, opt_state, x):
         mask = x[:, 0] > 0
         count = share(mask.sum())
         inner = make_step(MEAN, loss_fn=lambda w, x: (errors(w, x) * mask).sum() / count)
         return inner(w, opt_state, x)
 
-    with pytest.raises(ValueError, match="divides by a count"):
-        plan(MEAN, functools.partial(step, identity))
-    plan(MEAN, functools.partial(step, pmean))
+    for share in (identity, pmean):
+        weights = run(MEAN, functools.partial(step, share), [X])
+        np.testing.assert_allclose(weights[0], W - 0.1 * jax.grad(masked)(W, X), atol=1e-6)
 
 
 def test_loss_per_part_separates_the_workers():

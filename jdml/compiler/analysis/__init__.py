@@ -9,8 +9,8 @@ The modules, in reading order:
 - ``ragged`` describes ragged matmuls, and ``pallas_grids`` the axes of a kernel that can be split.
 - ``row_wise`` tests whether an equation treats each row separately, and ``expert_regions`` groups
   such equations with the grouped matmuls around them.
-- ``mixing`` and ``batch_size_dependence`` detect results that change when the batch is split.
 - ``batch_splitting`` evaluates a jaxpr one chunk of the batch at a time, with unchanged results.
+  It also proves whether a function on the parts of a batch gives the results of the whole.
 - ``residuals`` estimates what the forward pass saves for the backward pass. ``repeated_layers`` and
   ``remat_blocks`` find the layers of a model. ``live_code`` removes what a loss never reads.
 - ``flat_program`` flattens nested jaxprs, and unrolls their scans.

@@ -8,6 +8,8 @@ transformation that communicates between workers.
 - Planning: ``loss_collectives`` lets the planner trace a loss that communicates, and
   ``state_lookup`` finds the workers' state among the arguments.
 - Checking: ``variation`` and ``state_variation`` find the values that differ between workers, and
-  ``checks`` refuses deadlocks, drift and separate models. ``objective`` checks the losses, and
-  ``method_checks`` the Optax chain; both evaluate ``step_slices``.
+  ``checks`` refuses deadlocks, drift and separate models. ``method_checks`` evaluates
+  ``step_slices`` to check the Optax chain.
+- The objective: ``objective`` proves that the workers' mean gradient is that of the whole batch,
+  and ``shared_loss`` rewrites a loss for which it is not.
 """

@@ -15,7 +15,8 @@ from jdml.aggregate.description import METHOD_SCOPE
 from jdml.custom_step.equation_paths import walk_paths
 from jdml.custom_step.options import CALLER
 from jdml.custom_step.workers.finite_guards import is_from_optax
-from jdml.custom_step.workers.objective import check_no_split_graph, check_objective
+from jdml.custom_step.workers.loss_collectives import FlatWorkerStep, LossSharing
+from jdml.custom_step.workers.objective import check_no_split_graph, find_losses_to_share
 from jdml.custom_step.workers.state_variation import (
     StateVariation,
     WorkerStep,
@@ -32,15 +33,18 @@ from jdml.tracing.dataflow import Labels
 from jdml.tracing.walk import describe_location, get_name_stack
 
 
-def check_workers(step: WorkerStep) -> None:
+def check_workers(step: WorkerStep) -> LossSharing | None:
     """Checks a new step together with the other steps that use its state.
+
+    Returns:
+      The losses that its workers must share, if any. The step must then be planned again.
 
     Raises:
       ValueError: only some of the workers might run a collective; or they do not train one model
         on the loss of the whole batch, and neither a method nor an option asks for that.
     """
     if step.signature.mesh.value.shape[WORKERS] == 1:
-        return
+        return None
     steps = step.list_steps_of_state()
     variation = find_state_variation(steps)
     if variation.divergent_branches:
@@ -59,12 +63,19 @@ def check_workers(step: WorkerStep) -> None:
                 f"jdml.aggregate.mean_gradients({options.workers!r}) first in the Optax chain. For "
                 "an ensemble, or if another step combines the models, pass separate_models=True."
             )
-    if options.has_separate_losses:  # The user has passed loss_per_part=True.
-        return
-    if not has_local_models and _is_lockstep(_get_trained_weight_labels(step, variation)):
-        check_objective(step.signature)
-    else:  # A loss per worker is intended, but a GNN's graph still cannot be cut into parts.
+    flat_step = step.analysis.step
+    is_sharing = isinstance(flat_step, FlatWorkerStep) and flat_step.sharing
+    if is_sharing or options.has_separate_losses:  # The latter is loss_per_part=True.
+        return None
+    if has_local_models or not _is_lockstep(_get_trained_weight_labels(step, variation)):
+        # A loss per worker is intended, but a GNN's graph still cannot be cut into parts.
         check_no_split_graph(step.signature)
+        return None
+    if not (losses := find_losses_to_share(step.signature)):
+        return None
+    shapes = [leaf.shape for leaf in step.analysis.trace.jaxpr.in_avals]
+    num_workers = step.signature.mesh.value.shape[WORKERS]
+    return LossSharing(losses, shapes, step.analysis.batch_dims, num_workers)
 
 
 def _trains_separate_models(steps: list[WorkerStep], variation: StateVariation) -> bool:

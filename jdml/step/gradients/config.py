@@ -44,8 +44,8 @@ class GradientConfig:
         worker would change the result. The ``Trainer`` decides that beforehand.
       has_separate_states: Whether the user has asked for each worker's own model state.
       shares_keys: Whether each worker's own model state gets the random keys of worker 0.
-      if_inexact: What happens if no exact split into micro-batches is found. ``"average"`` gives
-        each a separate loss, if a check finds that this changes no result. ``"raise"`` is for
+      if_inexact: What happens if no exact split into micro-batches is found. ``"average"`` raises
+        an error, and averages only a loss that is written for one micro-batch. ``"raise"`` is for
         micro-batches that jdml has chosen. ``"whole batch"`` does without them.
       is_plain: Whether only the batch gets sharding constraints; see ``MemoryPolicy``.
       warns_of_uneven_batch: Whether the first trace warns if the batch leaves many devices idle.

@@ -29,7 +29,6 @@ from jdml.step.gradients import objective
 from jdml.step.gradients.batch import get_part_shapes
 from jdml.step.gradients.config import GradientConfig
 from jdml.step.gradients.interface import WeightLayout
-from jdml.step.gradients.running_totals import StateUpdates, find_state_updates
 
 
 class LossCaller:
@@ -145,19 +144,8 @@ class LossCaller:
         return get_part_shapes(config, batch, config.accumulate)
 
     def _check_workers(self, arguments: PyTree) -> None:
-        config = self._config
-        updates = StateUpdates()
-        if not config.has_separate_states:
-            loss = objective.make_plain_loss(config)
-            dims = resolve_sample_dims("step", arguments[2], config.sample_dims)
-            updates = find_state_updates(loss, arguments, dims, config.worker_axes)
-        self.running_totals = updates.totals
-        if config.loss_per_part:
-            return
-        if self._layout.weights_differ:
-            objective.check_differing_workers(config, arguments, updates)
-        else:
-            objective.check_equal_workers(config, arguments, updates)
+        weights_differ = self._layout.weights_differ
+        self.running_totals = objective.check_workers(self._config, arguments, weights_differ)
 
     def _inspect(
         self,

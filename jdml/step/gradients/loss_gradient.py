@@ -16,11 +16,10 @@ kind of gradient:
 """
 
 import collections
-import contextlib
 import copy
 import dataclasses
 import functools
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import jax
@@ -46,7 +45,6 @@ from jdml.compiler.gradient_passes.partial_gradients.passes import (
     call_with_deferred_reductions,
 )
 from jdml.compiler.stages.staged_loss import IntraStageShardings, StagedLoss
-from jdml.runtime.messages import describe_error
 from jdml.sharding.batches.counts import split_count
 from jdml.sharding.batches.samples import resolve_sample_dims
 from jdml.sharding.constrain import call_in_mesh
@@ -227,8 +225,12 @@ class LossGradient(Gradient):
             raise InexactMicroBatchesError(count, self.split_report.reason)
         if config.if_inexact == "whole batch":
             return self._average(loss, 1, *arguments)
-        with _explain_micro_batch_errors(count, self.split_report.reason):
-            return self._average(loss, count, *arguments)
+        raise SplitLossError(
+            f"{config.caller}: accumulate={count} would change the result of the loss, as far as "
+            f"jdml can tell, because {self.split_report.reason}. Batch normalization and ODE "
+            "solvers are common causes. Leave accumulate= out, or give each micro-batch a separate "
+            "loss with loss_per_part=True."
+        )
 
     def _run_split(self, loss: DifferentiatedLoss, arguments: Sequence[Any]) -> PyTree | None:
         """Runs the whole batch's gradient as a loop; returns None if that would change a result."""
@@ -245,12 +247,6 @@ class LossGradient(Gradient):
         dims = resolve_sample_dims("step", arguments[1], config.sample_dims)
         traced, split = trace_and_split(make_gradient_fn, arguments, dims, config.accumulate)
         self.split_report = split.report
-        if not split.report.may_average:
-            raise SplitLossError(
-                f"{config.caller}: accumulate={config.accumulate} would change the result of the "
-                f"loss, as far as jdml can tell, because {split.report.reason}. Leave accumulate= "
-                "out, or give each micro-batch a separate loss with loss_per_part=True."
-            )
         if not split.report.is_exact:  # as with batch normalization, or around a custom kernel
             return None
         # `self.activations` records how much communication its last call should need. That record
@@ -273,18 +269,3 @@ def _select_small_metrics(results: Sequence[PyTree]) -> dict[str, GraphArray]:
         if is_float32 and 0 < metric.size <= MAX_PARTIAL_METRIC_SIZE:
             selected[name] = metric
     return selected
-
-
-@contextlib.contextmanager
-def _explain_micro_batch_errors(count: int, reason: str) -> Iterator[None]:
-    """Explains the error of a loss that traces on the full batch, but fails on a micro-batch."""
-    try:
-        yield
-    except SplitLossError:
-        raise
-    except (TypeError, ValueError, AssertionError) as error:
-        raise ValueError(
-            f"step: each of the {count} micro-batches of accumulate= needs a separate loss, "
-            f"because {reason}; but the loss fails on so few samples: {describe_error(error)}. "
-            "Leave out accumulate=, or take the loss's sizes from the shape of its batch."
-        ) from error

@@ -5,9 +5,9 @@ batch, and the results are averaged. That is correct for ``mean(f(x))``, but not
 a loss that *mixes* examples, such as ``mean(f(x - mean(x)))``, BatchNorm or a contrastive loss. A
 masked mean is correct only if the loss also returns its denominator (see ``with_count``).
 
-``LossCaller`` runs these checks in the step's first trace. If they fail, ``WorkerGradient`` lets
-the workers share one loss where it can. Workers whose weights differ are exempt: a method such as
-local SGD asks for a loss per worker.
+``LossCaller`` runs these checks in the step's first trace. Without a proof, ``WorkerGradient`` lets
+the workers share one loss. Where they cannot, a difference is an error if it is certain. Workers
+whose weights differ are exempt: a method such as local SGD asks for a loss per worker.
 """
 
 import copy
@@ -16,31 +16,32 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 import jax
-from jax.extend.core import Jaxpr
 
 from jdml._typing import PyTree
-from jdml.compiler.analysis.batch_size_dependence import DependenceCause
-from jdml.compiler.analysis.mixing import SampleMixingKind
-from jdml.compiler.analysis.trace import trace_graph
+from jdml.compiler.analysis.batch_splitting.relations import Cause
 from jdml.compiler.gradient_passes.accumulation.averaging_differences import (
     AveragingDifference,
     AveragingSetup,
     find_differences,
+    get_batch_sizes,
     select_for_report,
 )
 from jdml.compiler.gradient_passes.differentiation import check_results
+from jdml.compiler.loss_passes.ragged_dot.group import group_ragged_dots
 from jdml.compiler.stages.staged_loss import StagedLoss
 from jdml.sharding.batches.samples import resolve_sample_dims
 from jdml.step.gradients.batch import get_part_shapes
 from jdml.step.gradients.config import GradientConfig
-from jdml.step.gradients.running_totals import StateUpdates, repeat_batch
-from jdml.tracing.call import trace_call
-from jdml.tracing.primitives import get_named_axes, get_primitive_name
-from jdml.tracing.walk import walk_equations
+
+PER_PART_ADVICE = "If a separate loss for each part is intended, pass loss_per_part=True."
 
 
 class SplitLossError(ValueError):
     """Averaging over workers or micro-batches would change a result of the loss."""
+
+
+class UnprovedLossError(SplitLossError):
+    """Averaging over workers may change a result, so they should try to share their loss."""
 
 
 def make_plain_loss(config: GradientConfig) -> Callable[..., PyTree]:
@@ -57,7 +58,7 @@ def make_plain_loss(config: GradientConfig) -> Callable[..., PyTree]:
 
 
 def check_micro_batches(config: GradientConfig, count: int, arguments: Sequence[PyTree]) -> None:
-    """Raises ``SplitLossError`` if averaging ``count`` micro-batches changes a result.
+    """Raises ``SplitLossError`` if ``count`` micro-batches that the user averages change a result.
 
     ``arguments`` are those of :func:`make_plain_loss`, for the batch of one call of the loss.
     """
@@ -68,141 +69,83 @@ def check_micro_batches(config: GradientConfig, count: int, arguments: Sequence[
         pipeline.micro_batches = 1
         unsplit = dataclasses.replace(config, loss_fn=pipeline)
         batch = get_part_shapes(config, batch, count // config.accumulate)
-    # A pipeline that the user has built is meant to balance the experts in each micro-batch.
-    checks_balance = config.whole_batch and count == config.accumulate
-    setup = AveragingSetup(is_sequential=config.accumulate > 1, checks_balance=checks_balance)
-    found = _find_differences(unsplit, (params, model_state, batch, key), setup, count)
-    if not (differences := select_for_report(iter(found))):
-        return
+    is_sequential = config.accumulate > 1
+    setup = AveragingSetup(count, is_sequential=is_sequential)
+    differences = _find_differences(unsplit, (params, model_state, batch, key), setup)
+    if is_sequential:
+        differences = [x for x in differences if not x.is_running_total]
     changes = []
     if config.is_pipeline:
         changes.append("use FSDP instead of the pipeline")
     if config.accumulate > 1:
         changes.append("leave out accumulate=")
-    remedy = " and ".join(changes)
-    raise SplitLossError(_describe(config, differences, f"{count} micro-batches", remedy))
+    _refuse_certain(config, differences, f"{count} micro-batches", " and ".join(changes))
 
 
-def check_equal_workers(
-    config: GradientConfig, arguments: Sequence[PyTree], updates: StateUpdates
-) -> None:
-    """Raises ``SplitLossError`` if averaging over workers with equal weights changes a result."""
+def check_workers(
+    config: GradientConfig, arguments: Sequence[PyTree], weights_differ: bool
+) -> frozenset[str]:
+    """Checks that the workers' results can be averaged, apart from their running totals.
 
-    def is_handled(difference: AveragingDifference) -> bool:
-        is_state = difference.path.startswith("state")
-        return is_state and (config.has_separate_states or difference.path in updates.incremented)
-
-    setup = AveragingSetup(config.worker_axes)
-    differences = _find_differences(config, arguments, setup, config.num_workers)
-    differences = [x for x in differences if not is_handled(x)]
-    if not differences or _takes_only_row(config, arguments):
-        return
-    # Sizes and indices may refer to the global batch, if the loss itself communicates.
-    collectives = _list_collectives(config, trace_call(make_plain_loss(config), *arguments).jaxpr)
-    ignored = [DependenceCause.SIZE] if collectives else []
-    if any(name.startswith("all_gather") for name in collectives):
-        ignored = list(DependenceCause)
-    descriptions = {cause.value for cause in ignored}
-    differences = select_for_report(x for x in differences if x.description not in descriptions)
-    if not differences:
-        return
-    remedy = "compute it with a collective over the workers"
-    if differences[0].description == SampleMixingKind.STATISTIC.value:
-        remedy += f", as BatchNorm does with axis_name={config.workers!r}"
-    raise SplitLossError(_describe(config, differences, f"{config.num_workers} workers", remedy))
-
-
-def check_differing_workers(
-    config: GradientConfig, arguments: Sequence[PyTree], updates: StateUpdates
-) -> None:
-    """Raises ``SplitLossError`` for two cases that are wrong even with a loss per worker.
-
-    One is integer state that cannot be combined. The other is a GNN batch that is one flat graph:
-    its node indices may count from the start of the global batch or of a worker's part.
+    Returns:
+      The paths of the model state's *running totals*, such as ``seen + len(x)``, whose increments
+      the workers must add up.
     """
+    _, model_state, batch, _ = arguments
+    merges_states = bool(jax.tree.leaves(model_state)) and not config.has_separate_states
+    dims = resolve_sample_dims("step", batch, config.sample_dims)
+    may_be_graph = len(get_batch_sizes(batch, dims)) > 1  # which has both nodes and edges
+    needs_check = not config.loss_per_part and (may_be_graph or not weights_differ)
+    if not (merges_states or needs_check):
+        return frozenset()
+    setup = AveragingSetup(config.num_workers, config.worker_axes)
+    found = _find_differences(config, arguments, setup)
+    if not merges_states:
+        found = [x for x in found if not x.path.startswith("state")]
+    totals = frozenset(x.path for x in found if x.is_running_total)
+    differences = [x for x in found if x.path not in totals]
     parts = f"{config.num_workers} workers"
-    if updates.other_integers:
+    if config.loss_per_part or not differences:
+        return totals
+    if weights_differ:  # Two cases are wrong even with a loss per worker.
+        integers = [x for x in differences if x.obstacle.cause is Cause.INTEGERS]
         remedy = "store floats, which are averaged, or only add to the integers"
-        raise SplitLossError(_describe(config, updates.other_integers[:1], parts, remedy))
-    if len(_get_batch_sizes(config, arguments[2])) < 2:  # A graph has both nodes and edges.
-        return
-    for difference in _find_differences(config, arguments, AveragingSetup(config.worker_axes), 1):
-        if difference.description == SampleMixingKind.INDEX.value:
-            remedy = "give each graph its own row of the batch"
-            raise SplitLossError(_describe(config, [difference], parts, remedy))
+        _refuse_certain(config, integers[:1], parts, remedy)
+        # A flat graph's node indices may count from the start of the batch or of a worker's part.
+        indexed = [x for x in differences if may_be_graph and x.obstacle.cause is Cause.INDEX]
+        _refuse_certain(config, indexed[:1], parts, "give each graph its own row of the batch")
+        return totals
+    remedy = "compute it with a collective over the workers"
+    if differences[0].obstacle.cause is Cause.STATISTIC:
+        remedy += f", as BatchNorm does with axis_name={config.workers!r}"
+    _refuse_certain(config, differences, parts, remedy)
+    if config.can_share_loss:
+        raise UnprovedLossError(str(differences[0]))
+    return totals
 
 
 def _find_differences(
-    config: GradientConfig, arguments: Sequence[PyTree], setup: AveragingSetup, num_parts: int
+    config: GradientConfig, arguments: Sequence[PyTree], setup: AveragingSetup
 ) -> list[AveragingDifference]:
-    """Analyzes the loss at sizes up to ``num_parts`` times its batch, which one device would get.
-
-    A loss that fails at those sizes has no such result to compare with, and is analyzed as it is.
-    """
     loss = make_plain_loss(config)
-    params, model_state, batch, key = arguments
-    dims = resolve_sample_dims("step", batch, config.sample_dims)
-    times = max(num_parts // 2, 1)  # The analysis doubles the batch.
-    if times * min(_get_batch_sizes(config, batch), default=0) <= 2:  # too few to reveal anything
-        times = num_parts
-    larger = params, model_state, repeat_batch(batch, dims, times), key
-    try:
-        return list(find_differences(loss, larger, dims, setup))
-    except Exception:  # A loss that is written for the size of one part may fail in any way.
-        return list(find_differences(loss, arguments, dims, setup))
+    dims = resolve_sample_dims("step", arguments[2], config.sample_dims)
+    differences = find_differences(loss, arguments, dims, setup)
+    if all(x.obstacle.is_certain for x in differences):
+        return differences
+    # This pass proves that a router's sort only regroups the tokens, and removes it.
+    return find_differences(group_ragged_dots(loss), arguments, dims, setup)
 
 
-def _takes_only_row(config: GradientConfig, arguments: Sequence[PyTree]) -> bool:
-    """Checks for a batch with one row per worker, which the loss takes out, as in ``batch[0]``.
-
-    Such a loss is written for one worker: on the global batch it would ignore the other rows.
-    """
-    params, model_state, batch, key = arguments
-    if _get_batch_sizes(config, batch) != {1}:
-        return False
-    loss = make_plain_loss(config)
-    dims = resolve_sample_dims("step", batch, config.sample_dims)
-
-    def of_batch(params: PyTree, batch: PyTree, model_state: PyTree, key: jax.Array) -> PyTree:
-        return loss(params, model_state, batch, key)
-
-    larger = repeat_batch(batch, dims, 4)
-    try:
-        graph = trace_graph(of_batch, params, larger, model_state, key, sample_dims=dims).graph
-    except Exception:  # A loss that is written for one row may fail in any way.
-        return True
-    for node in graph.nodes:
-        if node.name in ("slice", "dynamic_slice"):
-            for dim, size in zip(node.operands[0].dims, node.results[0].shape, strict=True):
-                if size == 1 and graph.get_example_layout(dim) is not None:
-                    return True
-    return False
-
-
-def _get_batch_sizes(config: GradientConfig, batch: PyTree) -> set[int]:
-    dims = resolve_sample_dims("step", batch, config.sample_dims)
-    leaves = zip(jax.tree.leaves(batch), dims, strict=True)
-    return {leaf.shape[dim] for leaf, dim in leaves if dim is not None}
-
-
-def _list_collectives(config: GradientConfig, loss: Jaxpr) -> set[str]:
-    """Returns the names of the loss's primitives that name an axis of the workers."""
-    return {
-        get_primitive_name(equation)
-        for equation in walk_equations(loss)
-        if not get_named_axes(equation).isdisjoint(config.worker_axes)
-    }
-
-
-def _describe(
+def _refuse_certain(
     config: GradientConfig, differences: Sequence[AveragingDifference], parts: str, remedy: str
-) -> str:
-    first, *others = differences
-    if first.path == "loss" and first.description == SampleMixingKind.COUNT.value:
+) -> None:
+    if not (certain := select_for_report(x for x in differences if x.obstacle.is_certain)):
+        return
+    first, *others = certain
+    if first.path == "loss" and first.obstacle.cause is Cause.COUNT:
         remedy = "return the count with the metrics: return loss, jdml.with_count({}, count)"
     also = f" Likewise, {'; '.join(map(str, others))}." if others else ""
-    return (
+    raise SplitLossError(
         f"{config.caller}: {first}, but {parts} would each compute it on their own part of the "
-        f"batch.{also} For the result of one device, {remedy}. If a separate loss for each part is "
-        "intended, pass loss_per_part=True."
+        f"batch.{also} For the result of one device, {remedy}. {PER_PART_ADVICE}"
     )

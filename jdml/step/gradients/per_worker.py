@@ -19,7 +19,7 @@ from jdml.step.gradients.batch import choose_num_micro_batches, constrain_on, sp
 from jdml.step.gradients.config import GradientConfig
 from jdml.step.gradients.interface import Gradient, GradientInputs, Gradients, WeightLayout
 from jdml.step.gradients.loss_gradient import LossGradient
-from jdml.step.gradients.objective import SplitLossError
+from jdml.step.gradients.objective import SplitLossError, UnprovedLossError
 from jdml.step.gradients.worker_map import run_on_workers, split_step_key
 
 
@@ -59,12 +59,14 @@ class WorkerGradient(Gradient):
         """Runs a loss per worker, or a shared loss if that is preferred or needed.
 
         A loss cannot be shared if it names the workers' axis, or is written for the size of one
-        worker's batch.
+        worker's batch. Each worker then keeps its own, unless that certainly changes a result.
         """
         refusal = None
         if not self._prefers_shared_loss:
             try:
                 return self._compute(inputs)
+            except UnprovedLossError:
+                pass
             except SplitLossError as error:
                 refusal = error
         try:
@@ -74,6 +76,8 @@ class WorkerGradient(Gradient):
         except Exception as cause:  # A loss for one worker may fail in any way.
             if refusal is not None:
                 raise refusal from cause
+        self.config = dataclasses.replace(self.config, may_share_loss=False)
+        self.loss = LossGradient(self.config, self._layout)
         return self._compute(inputs)  # This also reports a fault of the loss itself.
 
     def _share_loss_and_compute(self, inputs: GradientInputs) -> Gradients:

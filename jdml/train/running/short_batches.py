@@ -8,7 +8,7 @@ It would change a sum, which is therefore refused.
 
 import functools
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from typing import Any
 
 import jax
@@ -17,8 +17,7 @@ import numpy as np
 from jax.sharding import NamedSharding
 
 from jdml._typing import PyTree
-from jdml.compiler.analysis.batch_size_dependence import DependenceCause
-from jdml.compiler.analysis.mixing import SampleMixingKind
+from jdml.compiler.analysis.batch_splitting.relations import Cause
 from jdml.compiler.gradient_passes.accumulation.averaging_differences import (
     AveragingDifference,
     AveragingSetup,
@@ -122,13 +121,12 @@ def _find_change(step: TrainStep, batch: PyTree, repeats: int) -> AveragingDiffe
         return None
     if difference is None:
         return None
-    changing: Sequence[Any] = [DependenceCause.SUM, DependenceCause.SIZE]
+    changing = {Cause.SUM, Cause.SIZE}
     if config.num_workers == 1 and not config.loss_per_part:  # One loss sees all copies.
-        changing = [*changing, DependenceCause.EXAMPLE_INDICES]
-        changing += [kind for kind in SampleMixingKind if kind is not SampleMixingKind.COUNT]
+        changing |= {Cause.STATISTIC, Cause.PAIRS, Cause.INDEX, Cause.ORDER, Cause.EXAMPLE_INDICES}
     elif repeats > config.num_workers * config.accumulate:  # A part holds an example twice.
-        changing = [*changing, SampleMixingKind.PAIRS]
-    return difference if any(difference.description == x.value for x in changing) else None
+        changing.add(Cause.PAIRS)
+    return difference if difference.obstacle.cause in changing else None
 
 
 def _find_loss_difference(step: TrainStep, batch: PyTree) -> AveragingDifference | None:
@@ -149,4 +147,4 @@ def _find_loss_difference(step: TrainStep, batch: PyTree) -> AveragingDifference
     dims = resolve_sample_dims("step", batch, step.sample_dims)
     axes = entry_to_axes(config.workers)
     arguments = params, state.model_state, batch, state.key
-    return next(find_differences(loss, arguments, dims, AveragingSetup(axes), axes), None)
+    return next(iter(find_differences(loss, arguments, dims, AveragingSetup(2), axes)), None)

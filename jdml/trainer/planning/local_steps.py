@@ -10,7 +10,7 @@ import jax
 
 from jdml.sharding.batches.samples import resolve_sample_dims
 from jdml.sharding.mesh import WORKERS
-from jdml.step.gradients.running_totals import find_state_updates
+from jdml.step.gradients.running_totals import has_running_totals
 from jdml.tracing.primitives import OpKind, get_named_axes, get_op_kind
 from jdml.tracing.walk import walk_equations
 from jdml.train.running.rounds import find_method_with_rounds
@@ -59,4 +59,4 @@ def _counts_examples(task: Task) -> bool:
     """Checks for running totals in the model state, which the workers add up in every step."""
     arguments = task.params, task.model_state, task.batch, jax.eval_shape(jax.random.key, 0)
     dims = resolve_sample_dims(task.caller, task.batch, task.sample_dims)
-    return bool(find_state_updates(task.loss, arguments, dims, ()).totals)
+    return has_running_totals(task.loss, arguments, dims)

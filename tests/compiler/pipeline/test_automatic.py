@@ -10,7 +10,6 @@ import optax
 import pytest
 
 from jdml.compiler.analysis.batch_splitting import nonlinear_rules
-from jdml.compiler.pipeline.automatic.averaging import find_sums
 from jdml.compiler.pipeline.automatic.loss import with_model_state
 from jdml.compiler.pipeline.automatic.random_draws import get_draw_shapes, slice_global_draws
 from jdml.compiler.pipeline.automatic.segmented_model import PipelineLossCall
@@ -298,4 +297,5 @@ def test_only_plain_sums_over_the_samples_are_added():
 
     loss = with_model_state(chain(end=end), has_state=False)
     call = PipelineLossCall(loss, WEIGHTS, None, VECTORS, jax.random.key(0), [0])
-    assert find_sums(call) == {"loss", "metrics/correct"}
+    sums = {difference.path for difference in call.find_differences(2) if difference.is_sum}
+    assert sums == {"loss", "metrics/correct"}

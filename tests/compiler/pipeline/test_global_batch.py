@@ -8,6 +8,7 @@ import numpy as np
 import pytest
 from flax import nnx
 
+from jdml.compiler.pipeline.automatic.global_batch import GlobalBatchSplit
 from jdml.models import Transformer, TransformerConfig, next_token_loss, training_loss
 from jdml.partition.pipeline import gpipe, interleaved, one_f_one_b, zero_bubble
 from jdml.rewrite import pipeline_layers
@@ -157,10 +158,16 @@ def summed(layer):
 
 
 @pytest.mark.slow
-def test_sums_are_added_around_a_kernel_that_cannot_be_split():
-    pipe = make_pipeline(summed(kernel))
-    assert "pure_callback" in pipe.obstacle
-    assert_same_results(pipe, summed(lambda x, gain: gain * jnp.tanh(x)))
+def test_a_kernel_that_cannot_be_split_is_refused():
+    with pytest.raises(ValueError, match=r"may mix the samples.*pure_callback.*loss_per_part"):
+        make_pipeline(summed(kernel))
+
+
+@pytest.mark.slow
+def test_sums_are_added_if_the_micro_batches_have_separate_losses(monkeypatch):
+    monkeypatch.setattr(GlobalBatchSplit, "obstacle", "it is a test")
+    loss_fn = summed(lambda x, gain: gain * jnp.tanh(x))
+    assert_same_results(make_pipeline(loss_fn), loss_fn)
 
 
 @pytest.mark.slow

@@ -177,8 +177,10 @@ def test_batch_norm_is_averaged_only_on_request_and_all_that_differs_is_named():
         state = {"queue": np.zeros(9, "i4"), "steps": np.int32(0), "seen": np.int32(0)}
         return step(init_state(PARAMS, model_state=state), BATCH)[0].model_state
 
-    with pytest.raises(ValueError, match="The loss uses a statistic") as refusal:
+    with pytest.raises(ValueError, match="accumulate=2 would change the result"):
         after_a_step()
+    with pytest.raises(ValueError, match="The loss uses a statistic") as refusal:
+        after_a_step(whole_batch=False)
     named = re.findall(r"(?:metrics|state)/(\w+) [^;]*py:\d+", str(refusal.value))
     assert named == ["perplexity", "queue", "steps"]
     assert after_a_step(loss_per_part=True)["steps"] == 2

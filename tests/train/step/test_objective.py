@@ -189,9 +189,27 @@ def test_local_steps_refuse_a_flat_graph():
 @pytest.mark.quick("local")
 @pytest.mark.parametrize("tx", [SYNCHRONOUS, SGD, LOCAL], ids=["method", "plain", "local"])
 def test_micro_batches_that_would_change_the_loss_are_refused(tx):
-    with pytest.raises(ValueError, match=r"statistic.*2 micro-batches.*leave out accumulate="):
+    with pytest.raises(ValueError, match=r"accumulate=2 would change.*objective.py:\d+.*Leave"):
         lowered_step(normalized_inside, tx, accumulate=2)
     lowered_step(normalized_inside, tx, accumulate=2, loss_per_part=True)
+
+
+@pytest.mark.slow
+def test_micro_batches_are_not_averaged_around_a_callback():
+    @jax.custom_jvp
+    def center(x):
+        return jax.pure_callback(lambda x: x - x.mean(0), jax.typeof(x), x)
+
+    center.defjvp(lambda primals, tangents: (center(*primals), tangents[0]))
+
+    def loss_fn(params, batch, key):
+        x = batch["x"]
+        for _ in range(3):
+            x = jnp.tanh(center(x @ params["w"]))
+        return x.mean(), {}
+
+    with pytest.raises(ValueError, match=r"accumulate=2 would change.*pure_callback"):
+        lowered_step(loss_fn, SGD, mesh=mesh_of(data=1), accumulate=2)
 
 
 @pytest.mark.parametrize("mixes", [False, True])

@@ -24,4 +24,6 @@ Reading order:
 4. ``bodies`` and ``control_flow``: calls, loops and branches.
 5. ``derivatives``: custom derivatives. ``nonlinear_rules`` finds the rules that need a weight's
    full gradient, and ``deferred_rules`` separates them from the per-chunk computation.
+6. ``relations``, ``relation_rules`` and ``parts`` prove with the same rules that a function which
+   is traced on a part of the batch gives the results of the whole.
 """

@@ -131,7 +131,7 @@ class PipelineLayers:
                 SegmentedModel(call, micro_batches, self._full_trace)  # only to see if it raises
             except ValueError:
                 return False
-            return not any(call.find_differences())
+            return not call.find_differences(micro_batches)
 
 
 def _count_layers_per_stage(assignment: LayerAssignment) -> int:

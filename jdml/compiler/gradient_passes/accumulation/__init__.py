@@ -27,10 +27,9 @@ over the batch, such as the load-balancing loss of a layer of experts, that func
 out of it.
 
 All results are preserved up to the order of summation. If examples mix inside the model, as in
-BatchNorm, the split would save little memory. It is then reported as not exact, and the step falls
-back to averaging the results of the micro-batches.
+BatchNorm, the split would save little memory. It is then reported as not exact.
 
 Reading order: ``flow`` analyzes the trace, ``split`` splits it, and ``loops`` runs it. ``search``
 is the entry point, and tries ``hoisting`` (with ``regions``) if a scan or checkpoint is in the way.
-``averaging_differences`` finds the results that the fallback changes.
+``averaging_differences`` finds the results that a separate loss for each part would change.
 """

@@ -6,8 +6,8 @@ With ``make_step(accumulate=)``, the loss is instead differentiated on the full 
 micro-batches. That package has an example. Because differentiation comes first, its analysis covers
 the backward pass as it will run, including custom derivatives and rematerialization.
 
-If no exact split exists, the ``CutReport`` gives the reason, and ``LossGradient`` falls back to
-averaging or raises an error.
+If no exact split exists, the ``CutReport`` gives the reason, and ``LossGradient`` raises an
+error.
 """
 
 import contextlib

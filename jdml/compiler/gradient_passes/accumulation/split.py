@@ -15,8 +15,7 @@ it per micro-batch.
 
 These decisions affect memory and time, but not values. A body only splits the equations for which
 ``jdml.compiler.analysis.batch_splitting`` found a valid split, and everything else runs as it was
-traced. If too much of the model would run outside of the loops, the report tells the caller to fall
-back to averaging the micro-batches.
+traced. If too much of the model would run outside of the loops, the report rejects the split.
 """
 
 import dataclasses
@@ -59,20 +58,17 @@ class CutReport:
     """A summary of how a loss is split into micro-batches.
 
     Attributes:
-      is_exact: Whether the step reproduces the results of the full batch. Otherwise it averages the
-        results of the micro-batches.
+      is_exact: Whether micro-batches can reproduce the results of the full batch, and save memory.
       passes: The number of forward passes, 1 or 2.
       reason: Why there is a second pass, or why the step is not exact, with ``file:line``; or "".
       fixed_bytes: The approximate size of the full-batch arrays outside the loops, summed over all
         devices and excluding the batch itself. More micro-batches do not reduce it.
-      may_average: False if a user's kernel prevents the split, and so may mix the examples.
     """
 
     is_exact: bool
     passes: int = 1
     reason: str = ""
     fixed_bytes: int = 0
-    may_average: bool = True
 
 
 class MicroBatchPass(NamedTuple):
@@ -230,9 +226,7 @@ class LossSplit:
         if layers and (has_unknown_size or is_large):
             upstream = find_needed_equations(self._equations, collect_outputs(layers))
             causes = set(upstream).intersection(full_batch)
-            reason = f"{self.describe_mixing(causes)}, inside the model"
-            may_average = not any(map(_is_partitioned_kernel, self._find_mixing(causes)))
-            return CutReport(False, reason=reason, may_average=may_average)
+            return CutReport(False, reason=f"{self.describe_mixing(causes)}, inside the model")
 
         inputs_and_outputs = [
             x for loop in self.passes for x in (*loop.body.inputs, *loop.body.outputs)
@@ -276,19 +270,15 @@ class LossSplit:
             num_bytes(x) for x in used if self.flow.analysis.get_form(x) is not PartialReduction.SUM
         )
 
-    def _find_mixing(self, preferred: Collection[JaxprEqn]) -> Sequence[JaxprEqn]:
-        """Returns the path of nested equations to the one that :meth:`describe_mixing` names."""
+    def describe_mixing(self, preferred: Collection[JaxprEqn]) -> str:
+        """Names the first equation that needs the full batch, searching ``preferred`` first."""
         flow = self.flow
         ordered = list(filter(set(preferred).__contains__, self._equations))
         ordered += [x for x in self._equations if not self._after_first_pass.isdisjoint(x.outvars)]
-        return find_first_mixing(flow.analysis, ordered, flow.from_batch) or ordered[:1]
-
-    def describe_mixing(self, preferred: Collection[JaxprEqn]) -> str:
-        """Names the first equation that needs the full batch, searching ``preferred`` first."""
-        path = self._find_mixing(preferred)
+        path = find_first_mixing(flow.analysis, ordered, flow.from_batch) or ordered[:1]
         if path and get_op_kind(path[-1]) is OpKind.UNKNOWN:
             return f"{_describe_equation(path)}, which jdml does not know, may need the whole batch"
-        if path and _is_partitioned_kernel(path[-1]):
+        if path and get_primitive_name(path[-1]) == CUSTOM_PARTITIONING:
             if not dim_links(path[-1]):
                 return f"{_describe_equation(path)} has no sharding_rule that names the batch dim"
             return f"the sharding_rule or partition of {_describe_equation(path)} rules out a split"
@@ -308,10 +298,6 @@ def find_cheapest_split(flow: BatchFlow) -> LossSplit:
         if alternative.report.is_exact and (is_smaller or not split.report.is_exact):
             return alternative
     return split
-
-
-def _is_partitioned_kernel(equation: JaxprEqn) -> bool:
-    return get_primitive_name(equation) == CUSTOM_PARTITIONING
 
 
 def _describe_equation(path: Sequence[JaxprEqn]) -> str:

@@ -3,11 +3,10 @@
 This is the fallback for a loss that ``GlobalBatchSplit`` cannot split. The pipeline then adds the
 results that are sums over the examples, and averages the others::
 
-    kernel(x).mean()          # averaged, which is right
-    kernel(x).sum()           # added, which is right
+    layer(x).mean()           # averaged, which is right
+    layer(x).sum()            # added, which is right
     layer(x - x.mean(0))      # neither is right: an error
-
-A kernel or callback that cannot be analyzed is taken to treat each example separately.
+    callback(x).mean()        # neither can be proved: an error
 """
 
 from collections.abc import Iterator
@@ -39,20 +38,25 @@ _REMEDY = (
 )
 
 
-def find_sums(call: PipelineLossCall) -> frozenset[str]:
-    """Returns the paths of the results that are plain sums over the examples."""
-    return frozenset(x.path for x in call.find_differences() if x.is_sum)
+def check_averaging(
+    call: PipelineLossCall, model: SegmentedModel, micro_batches: int, obstacle: str
+) -> set[str]:
+    """Returns the paths of the results that must be added instead of averaged.
 
+    ``obstacle`` is the reason why each micro-batch needs a separate loss.
 
-def check_averaging(call: PipelineLossCall, model: SegmentedModel, micro_batches: int) -> None:
-    """Raises ``ValueError`` if a loss per micro-batch changes a result or a gradient."""
+    Raises:
+      ValueError: a loss per micro-batch may change a result or a gradient.
+    """
     if micro_batches == 1:
-        return
-    if differences := select_for_report(x for x in call.find_differences() if not x.is_sum):
+        return set()
+    found = call.find_differences(micro_batches)
+    sums = {x.path for x in found if x.is_sum and not x.is_running_total}
+    if differences := select_for_report(x for x in found if x.path not in sums):
         raise ValueError(
             f"pipeline: {'; '.join(map(str, differences))}, but {micro_batches} micro-batches "
-            "would each compute it on their own part of the batch. Use FSDP instead of the "
-            f"pipeline. {_REMEDY}"
+            f"would each compute it on their own part of the batch, because {obstacle}. Use FSDP "
+            f"instead of the pipeline. {_REMEDY}"
         )
     rules = model.find_per_micro_batch_derivatives()
     derivatives = [rule.call for rule in rules if not rule.depends_on_batch]
@@ -64,6 +68,7 @@ def check_averaging(call: PipelineLossCall, model: SegmentedModel, micro_batches
             "gradient. Apply the rule to the weights alone, outside of loops over time and "
             f"branches, or use FSDP instead of the pipeline. {_REMEDY}"
         )
+    return sums
 
 
 def _find_mixing_derivatives(call: PipelineLossCall, micro_batches: int) -> Iterator[JaxprEqn]:

@@ -106,11 +106,6 @@ class GlobalBatchSplit:
             del flow.analysis.splits[equation]
         return LossSplit(flow, ())
 
-    @property
-    def may_average(self) -> bool:
-        """Whether a separate loss for each micro-batch might be right despite an obstacle."""
-        return self._split.report.may_average
-
     @functools.cached_property
     def obstacle(self) -> str:
         """The reason why a pipeline cannot reproduce the global batch's results, or ""."""
@@ -123,10 +118,11 @@ class GlobalBatchSplit:
         # averaging is better wherever it gives the same results.
         stored = [*(x for x, _ in filter_split_arrays(self._body.outputs)), *self._trained_inputs]
         is_large = sum(map(num_bytes, stored)) > LARGE_FIXED_BYTES
-        if is_large and not self._call.is_traced and not any(self._call.find_differences()):
+        call = self._call
+        if is_large and not (call.is_traced or call.find_differences(self._micro_batches)):
             return split.describe_mixing(split.epilogue)
-        if (call := self._find_weight_derivative_in_stages()) is not None:
-            return f"the custom derivative at {describe_location(call)} needs the whole batch"
+        if (rule := self._find_weight_derivative_in_stages()) is not None:
+            return f"the custom derivative at {describe_location(rule)} needs the whole batch"
         return ""
 
     @functools.cached_property

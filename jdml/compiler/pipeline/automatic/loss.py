@@ -7,7 +7,7 @@ original loss. Each call splits the traced loss into layers and runs them with
 
 ``GlobalBatchSplit`` extracts the per-example *body* of the loss, and only that body runs in the
 pipeline. If the loss cannot be split in this way, ``obstacle`` gives the reason, and each
-micro-batch computes a separate loss, provided that this changes no result (``averaging``).
+micro-batch computes a separate loss, if that is proved to change no result (``averaging``).
 """
 
 import copy
@@ -26,7 +26,7 @@ from jdml._typing import PyTree
 from jdml.communicate.codecs import Codec
 from jdml.compiler.gradient_passes.auto_sharding.infer import infer_specs
 from jdml.compiler.pipeline.activation_codec import check_codec
-from jdml.compiler.pipeline.automatic.averaging import check_averaging, find_sums
+from jdml.compiler.pipeline.automatic.averaging import check_averaging
 from jdml.compiler.pipeline.automatic.global_batch import GlobalBatchSplit
 from jdml.compiler.pipeline.automatic.micro_batches import (
     AXIS,
@@ -148,7 +148,7 @@ def pipeline_layers(
             model = SegmentedModel(call, 1 if is_traced else micro_batches, call.trace())
         assignment = _assign_layers_to_stages(model, mesh, schedule)
         if obstacle:
-            check_averaging(call, model, micro_batches)
+            check_averaging(call, model, micro_batches, obstacle)
     _warn_of_little_gain(model, assignment)
 
     if specs is None and any(mesh.shape.get(axis, 1) > 1 for axis in ("fsdp", "model")):
@@ -310,9 +310,10 @@ class LayerPipeline(StagedLoss):
                 f"{call.num_samples} samples. Keep the size of the example batch."
             )
         count = self.micro_batches
+        obstacle = self.obstacle
         if self.is_exact:
             exact_split = _split_batch(call, count)
-            if not exact_split.obstacle:
+            if not (obstacle := exact_split.obstacle):
 
                 def segment_body() -> SegmentedModel:
                     return GlobalBatchSplit(call, count).segment_body()
@@ -328,8 +329,9 @@ class LayerPipeline(StagedLoss):
         reference = call.trace()
         if not self.whole_batch:
             return self._run_stages(segment_loss, call)
-        check_averaging(call, segment_loss(), count)  # The example batch may have had other shapes.
-        return self._run_stages(segment_loss, call, sums=find_sums(call) if count > 1 else ())
+        # The example batch may have had other shapes.
+        sums = check_averaging(call, segment_loss(), count, obstacle)
+        return self._run_stages(segment_loss, call, sums=sums)
 
     def _run_stages(
         self,
@@ -415,7 +417,7 @@ class LayerPipeline(StagedLoss):
 def _split_batch(call: PipelineLossCall, count: int) -> GlobalBatchSplit:
     """Splits a loss. An obstacle is an error if a loss per micro-batch cannot replace it."""
     split = GlobalBatchSplit(call, count)
-    if split.obstacle and (call.is_traced or not split.may_average):
+    if split.obstacle and call.is_traced:
         raise ValueError(
             f"pipeline: {count} micro-batches would change the result of the loss, as far as jdml "
             f"can tell, because {split.obstacle}. Use FSDP instead of the pipeline. For "

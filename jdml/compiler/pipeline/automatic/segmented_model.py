@@ -16,7 +16,7 @@ variants.
 import collections
 import functools
 import itertools
-from collections.abc import Callable, Hashable, Iterator, Sequence
+from collections.abc import Callable, Hashable, Sequence
 from typing import Any, NamedTuple, cast
 
 import jax
@@ -98,10 +98,13 @@ class PipelineLossCall(NamedTuple):
         """The four arguments of the loss."""
         return self.params, self.model_state, self.batch, self.key
 
-    def find_differences(self) -> Iterator[AveragingDifference]:
-        """Yields the results whose mean over micro-batches differs from the global-batch value."""
-        setup = AveragingSetup(checks_balance=True)
-        return find_differences(self.loss, self.arguments, self.sample_dims, setup, self.axis_names)
+    def find_differences(self, micro_batches: int) -> list[AveragingDifference]:
+        """Returns the results whose mean over micro-batches may differ from the global batch's."""
+        if micro_batches == 1:
+            return []
+        arguments = self.abstract_arguments(micro_batches)
+        setup = AveragingSetup(micro_batches, checks_balance=True)
+        return find_differences(self.loss, arguments, self.sample_dims, setup, self.axis_names)
 
     def num_positions(self, micro_batches: int) -> int:
         """Returns the length of the index array that is split among micro-batches with the data.

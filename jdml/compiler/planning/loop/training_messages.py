@@ -74,7 +74,7 @@ def _count_blocks(baseline: Baseline, policy: MemoryPolicy) -> int:
 
 
 def _describe_accumulation(baseline: Baseline, policy: MemoryPolicy) -> tuple[str, ...]:
-    """Describes the step's gradient accumulation, if any, and whether it is exact."""
+    """Describes the step's gradient accumulation, if any."""
     num_micro_batches = policy.accumulate
     if num_micro_batches == 1:
         return ()
@@ -84,8 +84,6 @@ def _describe_accumulation(baseline: Baseline, policy: MemoryPolicy) -> tuple[st
         return (f"{line} accumulated, each with a separate loss",)
     if report is None:
         return (f"{line} accumulated",)
-    if not report.is_exact:
-        return (f"{line} averaged, which is not the whole batch's result: {report.reason}",)
     scope = "each worker's whole part" if baseline.task.loss_per_worker else "the whole batch"
     line += f" accumulated, with the result of {scope}"
     if report.passes > 1:

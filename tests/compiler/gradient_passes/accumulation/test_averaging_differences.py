@@ -18,9 +18,9 @@ def test_a_fixed_batch_size_is_logged_once(caplog):
             return (w * x.reshape(size)).sum(), ({}, state)
 
         arguments = np.float32(1), None, np.ones(4, np.float32), jax.eval_shape(jax.random.key, 0)
-        return len(list(find_differences(loss, arguments, [0], AveragingSetup())))
+        return len(list(find_differences(loss, arguments, [0], AveragingSetup(2))))
 
-    averaging_differences._log_skipped_check.cache_clear()
+    averaging_differences.log_skipped_check.cache_clear()
     assert count_differences(-1) == 1
     assert not caplog.messages
     assert count_differences(4) == count_differences(4) == 0
@@ -64,7 +64,7 @@ def test_a_sum_differs_and_its_mean_does_not(name):
 
         key = jax.eval_shape(jax.random.key, 0)
         arguments = np.float32(1), None, np.ones((4, 3), np.float32), key
-        return list(find_differences(loss, arguments, [0], AveragingSetup()))
+        return list(find_differences(loss, arguments, [0], AveragingSetup(2)))
 
     assert not find(len)
     assert find(lambda x: 1)

@@ -1,4 +1,4 @@
-"""Which losses mix their samples; numbers confirm each verdict."""
+"""Which losses are the mean of the losses of a batch's parts; numbers confirm each verdict."""
 
 import flax.linen as nn
 import jax
@@ -8,8 +8,14 @@ import optax
 import pytest
 
 from benchmarks.zoo import ZOO
-from jdml.compiler.analysis.mixing import SampleMixingKind, find_mixing
+from jdml.compiler.analysis.batch_splitting.relations import Cause
 from jdml.compiler.analysis.trace import trace_graph
+from jdml.compiler.gradient_passes.accumulation.averaging_differences import (
+    AveragingSetup,
+    find_differences,
+)
+from jdml.compiler.loss_passes.ragged_dot.group import group_ragged_dots
+from jdml.sharding.batches.counts import with_count
 from jdml.sharding.batches.samples import resolve_sample_dims
 
 B, D = 8, 4
@@ -96,68 +102,86 @@ LOSSES = {
     "time-major": (time_major, None),
     "masked": (
         lambda h, b: jnp.sum(rows(h) * b["mask"]) / jnp.maximum(b["mask"].sum(), 1),
-        SampleMixingKind.COUNT,
+        Cause.COUNT,
     ),
-    "where": (lambda h, b: jnp.mean(rows(h), where=b["mask"] > 0), SampleMixingKind.COUNT),
-    "average": (lambda h, b: jnp.average(rows(h), weights=b["mask"]), SampleMixingKind.COUNT),
-    "shares": (lambda h, b: jnp.sum(b["mask"] / b["mask"].sum() * rows(h)), SampleMixingKind.COUNT),
-    "masked in chunks": (masked_in_chunks, SampleMixingKind.COUNT),
-    "batch norm": (batch_norm, SampleMixingKind.STATISTIC),
+    "where": (lambda h, b: jnp.mean(rows(h), where=b["mask"] > 0), Cause.COUNT),
+    "average": (lambda h, b: jnp.average(rows(h), weights=b["mask"]), Cause.COUNT),
+    "shares": (lambda h, b: jnp.sum(b["mask"] / b["mask"].sum() * rows(h)), Cause.COUNT),
+    "masked in chunks": (masked_in_chunks, Cause.COUNT),
+    "batch norm": (batch_norm, Cause.STATISTIC),
     "advantages": (
         lambda h, b: jnp.mean(normalized(b["x"][:, 0]) * rows(h)),
-        SampleMixingKind.STATISTIC,
+        Cause.STATISTIC,
     ),
-    "root": (lambda h, b: jnp.sqrt(rows(h).mean()), SampleMixingKind.STATISTIC),
+    "root": (lambda h, b: jnp.sqrt(rows(h).mean()), Cause.STATISTIC),
     "dice": (
         lambda h, b: (h[:, 0] * b["mask"]).sum() / (rows(h) + b["mask"]).sum(),
-        SampleMixingKind.STATISTIC,
+        Cause.STATISTIC,
     ),
-    "covariance": (lambda h, b: jnp.sum((h.T @ h / len(h)) ** 2), SampleMixingKind.STATISTIC),
+    "covariance": (lambda h, b: jnp.sum((h.T @ h / len(h)) ** 2), Cause.STATISTIC),
     "balance": (
         lambda h, b: jnp.sum(jax.nn.one_hot(h.argmax(1), D).mean(0) * jax.nn.softmax(h).mean(0)),
-        SampleMixingKind.STATISTIC,
+        Cause.STATISTIC,
     ),
     "balance as a dot": (
         lambda h, b: jnp.dot(h.mean(0), jnp.bincount(h.argmax(1), length=D).astype("f4") / len(h)),
-        SampleMixingKind.STATISTIC,
+        Cause.STATISTIC,
     ),
-    "largest": (lambda h, b: rows(h).max(), SampleMixingKind.STATISTIC),
-    "recurrent": (recurrent, SampleMixingKind.STATISTIC),
+    "largest": (lambda h, b: rows(h).max(), Cause.STATISTIC),
+    "recurrent": (recurrent, Cause.ORDER),
     "contrastive": (
         lambda h, b: jnp.diag(jax.nn.log_softmax(h @ b["x"].T)).mean(),
-        SampleMixingKind.PAIRS,
+        Cause.PAIRS,
     ),
-    "edges": (lambda h, b: rows(h[b["edges"]] - h).mean(), SampleMixingKind.INDEX),
+    "edges": (lambda h, b: rows(h[b["edges"]] - h).mean(), Cause.INDEX),
     "segments": (
         lambda h, b: rows(jax.ops.segment_sum(h, b["edges"], len(h)) + h).mean(),
-        SampleMixingKind.INDEX,
+        Cause.INDEX,
     ),
-    "hardest": (lambda h, b: jax.lax.top_k(rows(h), len(h) // 4)[0].mean(), SampleMixingKind.ORDER),
+    "hardest": (lambda h, b: jax.lax.top_k(rows(h), len(h) // 4)[0].mean(), Cause.ORDER),
     "halves": (
         lambda h, b: rows(h[: len(h) // 2] - h[len(h) // 2 :]).mean(),
-        SampleMixingKind.ORDER,
+        Cause.ORDER,
     ),
 }
 
 
-def mixing_of(loss, **options):
+# These are right, but the proof has no rule for uneven pieces, or for indices that regroup.
+UNPROVED = dict.fromkeys(["map", "slices"], Cause.ORDER)
+UNPROVED |= dict.fromkeys(["experts", "counting sort"], Cause.UNKNOWN)
+
+
+def find_obstacle(loss, worker_axes=(), count=None):
     part = jax.tree.map(lambda x: x[:B], BATCH)
     found = []
 
+    def full_loss(w, state, batch, key):
+        metrics = with_count({}, batch["mask"].sum()) if count else {}
+        return loss(batch["x"] @ w, batch), (metrics, state)
+
     def on_worker():
-        graph = trace_graph(lambda w, b: loss(b["x"] @ w, b), W, part).graph
-        found.append(find_mixing(graph, graph.results[0], **options))
+        setup = AveragingSetup(2, worker_axes)
+        found.extend(find_differences(full_loss, (W, None, part, None), [0] * 4, setup))
 
     jax.vmap(on_worker, axis_name="data", axis_size=2)()
-    return found[0]
+    return found[0].obstacle if found else None
 
 
 @pytest.mark.parametrize("name", LOSSES)
-def test_the_kind_and_the_line_are_found(name):
-    loss, kind = LOSSES[name]
-    found = mixing_of(loss)
-    assert (found and found.kind) == kind
-    assert found is None or "test_mixing.py:" in found.line
+def test_the_cause_and_the_line_are_found(name):
+    loss, cause = LOSSES[name]
+    found = find_obstacle(loss, ["data"])
+    assert (found and found.cause) == UNPROVED.get(name, cause)
+    assert found is None or "test_parts.py:" in str(found)
+
+
+@pytest.mark.parametrize("name", ["masked", "where", "average", "shares", "masked in chunks"])
+def test_a_reported_count_makes_a_masked_mean_right(name):
+    def loss(h, batch):
+        return LOSSES[name][0](h, batch) + jnp.sum(W**2)
+
+    assert find_obstacle(loss, count=True) is None
+    assert find_obstacle(LOSSES["mean"][0], count=True).cause is Cause.PLAIN_MEAN
 
 
 @pytest.mark.slow
@@ -181,29 +205,30 @@ def test_a_collective_over_all_parts_makes_a_statistic_that_of_the_whole_batch()
         return jax.nn.logsumexp(h @ jax.lax.all_gather(h, "data", tiled=True).T, 1).mean()
 
     for loss in (centered, contrastive):
-        assert mixing_of(loss, worker_axes=["data"]) is None
-        assert mixing_of(loss) is not None
+        assert find_obstacle(loss, ["data"]) is None
+        assert find_obstacle(loss) is not None
 
 
 def test_contiguous_parts_keep_groups_of_neighbors():
     def groups(h, _):
         return jax.nn.logsumexp(rows(h).reshape(-1, 2), 1).mean()
 
-    def neighbors(h, _):
-        return rows(h[::2] - h[1::2]).mean()
-
-    assert mixing_of(groups, is_contiguous=True) is None
-    assert mixing_of(groups).kind is SampleMixingKind.STATISTIC
-    assert mixing_of(neighbors, is_contiguous=True) is None
+    assert find_obstacle(groups, ["data"]) is None
+    assert find_obstacle(groups) is not None
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ZOO)
-def test_the_zoo_with_its_backward_pass(name):
+def test_the_zoo(name):
     model = ZOO[name]()
-    function = jax.value_and_grad(lambda p, b: model.loss_fn(p, b, jax.random.key(0))[0])
+
+    def loss(params, state, batch, key):
+        return group_ragged_dots(model.loss_fn)(params, batch, key)[0], ({}, state)
+
     dims = resolve_sample_dims("test", model.batch, model.sample_dims)
+    arguments = model.shapes, None, model.batch, jax.random.key(0)
+    differences = find_differences(loss, arguments, dims, AveragingSetup(2, ["data"]))
+    assert bool(differences) == model.mixes_samples, list(map(str, differences))
+    function = jax.grad(lambda p, b: model.loss_fn(p, b, jax.random.key(0))[0])
     graph = trace_graph(function, model.shapes, model.batch, sample_dims=dims).graph
     assert not graph.unknown_nodes
-    found = find_mixing(graph, graph.results[0])
-    assert (found is not None) == model.mixes_samples, found
