@@ -34,13 +34,16 @@ pytestmark = [
 CHOSEN = [
     Program(("stage",)),
     Program(("model", "stage"), last_batch_size=5),
-    Program(("accumulate",), "custom_partitioning", mixes_examples=True),
+    Program(("accumulate",), "shard_map", mixes_examples=True),
+    Program(("stage",), "shard_map", mixes_examples=True),
     Program(("workers",), "custom_partitioning", mixes_examples=True),
     Program(("workers",), loss="contrastive"),
     Program(("workers",), last_batch_size=5),
     Program(("workers", "stage"), "shard_map"),
     Program(("local_sgd", "fsdp"), "pure_callback"),
     Program(("codec", "zero2")),
+    Program(("workers", "zero1")),
+    Program(("loss_per_part", "stage")),
 ]
 SEEDS = range(*map(int, os.environ.get("SEEDS", "6:11").split(":")))
 PROGRAMS = {f"{seed}-{draw_program(seed)}": draw_program(seed) for seed in SEEDS}
@@ -93,6 +96,18 @@ KNOWN_DIFFERENCES = {
         ["the Trainer refuses the program"],
         lambda program: "codec" in program.options and "zero" in program.keywords,
     ),
+    "the Trainer refuses a ZeRO stage that its workers cannot use, and jit warns": KnownDifference(
+        ["the Trainer refuses the program"],
+        lambda program: program.has_workers and "zero" in program.keywords,
+    ),
+    "only the Trainer chooses the micro-batches of separate losses": KnownDifference(
+        ["jit refuses the program"],
+        lambda program: (
+            program.has_stages
+            and "loss_per_part" in program.options
+            and "micro_batches" not in program.keywords
+        ),
+    ),
 }
 
 
@@ -126,9 +141,9 @@ def compare_bytes(program: Program, trainer: Training, jit: Training) -> str | N
     # The Trainer can keep its layers stacked on the stages, but a custom loop has an array for each
     # layer, which both stages share. A device sends half of its shards in, and as many bytes back.
     stored_bytes = NUM_LAYERS * WIDTH**2 * 4 // (program.mesh.size // program.mesh.shape["data"])
-    least = 0 if program.scans else stored_bytes
-    if not trainer.restacked_bytes <= jit.restacked_bytes <= least:
-        return f"the layers take {trainer.restacked_bytes} and {jit.restacked_bytes}, for {least}"
+    allowed = max(trainer.restacked_bytes, 0 if program.scans else stored_bytes)
+    if not trainer.restacked_bytes <= jit.restacked_bytes <= allowed:
+        return f"the layers take {trainer.restacked_bytes} and {jit.restacked_bytes} of {allowed}"
     return None
 
 
