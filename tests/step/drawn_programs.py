@@ -331,6 +331,8 @@ class InJit:
             mesh=program.mesh,
             workers="data" if program.has_workers else None,
             codec=next(iter(program.collect("codec")), None),
+            # The Trainer's default. The trace cannot tell paired examples from classes.
+            sample_dims={"batch": 0} if program.loss == "contrastive" else None,
             donate_argnums=(0, 1),
             console=Console(quiet=True),
             **program.keywords,

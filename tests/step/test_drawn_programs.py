@@ -37,6 +37,7 @@ CHOSEN = [
     Program(("accumulate",), "shard_map", mixes_examples=True),
     Program(("stage",), "shard_map", mixes_examples=True),
     Program(("workers",), "custom_partitioning", mixes_examples=True),
+    Program(("workers",), "pure_callback"),
     Program(("workers",), loss="contrastive"),
     Program(("workers",), last_batch_size=5),
     Program(("workers", "stage"), "shard_map"),
@@ -58,25 +59,10 @@ class KnownDifference(NamedTuple):
     applies: Callable[[Program], bool]
 
 
-def hides_mixing(program: Program) -> bool:
-    """Whether the operation might mix examples, although no plain operation does."""
-    if program.operation in ("shard_map", "custom_partitioning"):
-        return program.mixes_examples
-    return program.operation == "pure_callback"
-
-
 KNOWN_DIFFERENCES = {
-    "the Trainer averages micro-batches around an opaque operation": KnownDifference(
-        ["jit refuses the program", "the Trainer's result"],
-        lambda program: program.has_micro_batches and hides_mixing(program),
-    ),
-    "jit's workers each apply an opaque operation to their own examples": KnownDifference(
-        ["jit's result", "bytes"],
-        lambda program: program.has_workers and hides_mixing(program),
-    ),
-    "jit's workers cannot share one loss": KnownDifference(
-        ["jit refuses the program"],
-        lambda program: program.has_workers and (program.mixes_examples or program.loss != "mean"),
+    "workers gather the inputs of an opaque operation in different ways": KnownDifference(
+        ["bytes"],
+        lambda program: program.has_workers and program.operation in ("shard_map", "pure_callback"),
     ),
     "jit's workers need equal parts of the last batch": KnownDifference(
         ["jit refuses the last batch"],
