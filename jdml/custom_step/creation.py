@@ -297,7 +297,11 @@ class PlannedState(NamedTuple):
             for copies in param_indices:
                 param_paths.append(find_path(copies))
                 is_overridden.append(any(self.step_indices[i] in self.overridden for i in copies))
-            methods.append(WorkerMethod(init, method.path, param_paths, is_overridden))
+            methods.append(
+                WorkerMethod(
+                    *method, init.state, init.params, param_paths, is_overridden, init.method
+                )
+            )
         return methods
 
 

@@ -47,12 +47,12 @@ def save_after_three_steps(saver, *args, pack=tuple, **options):
 
 
 def restore(saver, target):
-    """Returns the state and the message, as in a new process."""
+    """Returns the state and the messages, as in a new process."""
     lines = []
     with Checkpointer(saver.folder, read_only=True) as reader:
         state = reader.restore(target, say=lines.append).state
-    assert len(lines) <= 1
-    return state, "".join(lines)
+    assert len(lines) == len(set(lines))
+    return state, "\n".join(lines)
 
 
 def one_device(num_steps):

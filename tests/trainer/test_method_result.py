@@ -14,7 +14,7 @@ from jdml.recipes.export.run_folder import find_run
 from jdml.sharding import Rules, init, make_mesh
 from jdml.train import Checkpointer, make_step
 from jdml.train.saving.reading import newest_record
-from jdml.train.step.method_results import find_saved_result_paths
+from jdml.train.saving.trained_model import find_results
 from tests.aggregate.methods import one_way
 
 X = np.random.default_rng(0).normal(size=(64, 20)).astype(np.float32)
@@ -58,9 +58,9 @@ def test_a_lasso_has_its_zeros_in_the_model_the_evaluations_the_best_model_and_o
 
     # A record of 0.5 does not say where the result is.
     about = newest_record(run / "checkpoints")
-    expected = find_saved_result_paths(about)
+    expected = find_results(about)
     del about["inputs"]["results"]
-    assert find_saved_result_paths(about) == expected != {}
+    assert find_results(about) == expected != {}
 
 
 @pytest.mark.slow

@@ -30,7 +30,7 @@ from jdml.runtime.warning_categories import ResultWarning
 from jdml.sharding.mesh import WORKERS
 from jdml.step.calls.leaves import list_nodes
 from jdml.step.state.offload import fetch_from_host
-from jdml.train.saving.worker_layouts import is_below
+from jdml.train.saving.leaves import is_below
 from jdml.train.saving.worker_states import WorkerMethod
 from jdml.train.step.consensus import average_copies, rounded_mean
 from jdml.train.step.last_round import finish_rounds
@@ -105,9 +105,9 @@ class WorkerConsensus:
         # The step changes these parameters after the method, so their own values are used.
         for param_path in method.find_overridden():
             get_rule(param_path).keeps_equal_values = True
-        weight_field = method.init.description.model_weight
+        weight_field = method.description.model_weight
         for weight_path in method.to_saved().field_paths(weight_field):
-            for param_path in filter(None, method.params):  # None if it is not in the state
+            for param_path in filter(None, method.param_paths):  # None if it is not in the state
                 get_rule(param_path).weight_index = index_by_path[weight_path]
 
     def __call__(self, state: Any) -> Any:

@@ -17,7 +17,8 @@ import optax
 
 from jdml._typing import PyTree
 from jdml.sharding.paths import leaves_with_paths
-from jdml.train.saving.worker_layouts import LeafSource, is_below
+from jdml.train.saving.leaves import is_below
+from jdml.train.saving.worker_layouts import LeafSource
 
 ROOT = "opt_state"
 
@@ -60,7 +61,7 @@ def find_schedule_counts(opt_state: PyTree, params: PyTree) -> list[str]:
     """Returns the paths of the schedule counters that track the run's step number."""
     return [
         path
-        for entry in list_entries(opt_state, params)
+        for entry in iter_entries(ROOT, opt_state, find_container_types(params))
         if entry.counts_steps
         for path in entry.leaves
     ]
@@ -71,16 +72,12 @@ def in_opt_state(path: str) -> bool:
     return path.split("/")[0] == ROOT
 
 
-def list_entries(opt_state: PyTree, params: PyTree, root: str = ROOT) -> list[ChainEntry]:
-    """Returns the entries of an optimizer state in order, each wrapper after its contents."""
-    return list(_iter_entries(root, opt_state, _container_types(params)))
-
-
 def match_entries(
     entries: Collection[ChainEntry],
     saved: Collection[str],
     find_source: Callable[[str, str], LeafSource | None],
     methods: Collection[str] = (),
+    scalars: Collection[str] = (),
 ) -> dict[str, LeafSource]:
     """Returns ``{leaf path: saved source}`` for the entries that the checkpoint can restore.
 
@@ -91,6 +88,8 @@ def match_entries(
         incompatible.
       methods: The paths of the saved states of distributed training methods. Unmatched leaves under
         these do not prevent an enclosing wrapper from matching.
+      scalars: The saved leaves that are scalars. A wrapper with arrays, such as ``MultiSteps``,
+        also matches if some of these were removed from inside it.
     """
     sources: dict[str, LeafSource] = {}
     available, unmatched = list(saved), [entry for entry in entries if entry.fields]
@@ -99,16 +98,16 @@ def match_entries(
         """Returns sources under the saved ``path`` for all the entry's leaves, or else ``{}``."""
         matches = {entry.path + x: find_source(entry.path + x, path + x) for x in entry.fields}
         # Inner and outer optimizers (as in DiLoCo) may have equal fields, but different units.
-        fits = all(matches.values()) and _is_outer(path) == _is_outer(entry.path)
+        fits = all(matches.values()) and is_outer(path) == is_outer(entry.path)
         return {leaf: x for leaf, x in matches.items() if x and fits}
 
     # Entries whose paths differ only in chain indices are matched first. This avoids swapping two
     # states with the same fields, such as the momenta of two parameter groups.
-    for only_moved in (True, False):
+    for only_moved, removable in ((True, ()), (False, ()), (False, scalars)):
         for entry in list(unmatched):
             matches = [
                 path
-                for path in _find_paths_with_fields(entry.fields, available, methods)
+                for path in _find_paths_with_fields(entry.fields, available, methods, removable)
                 if try_match(entry, path)
             ]
             moved = [path for path in matches if strip_indices(path) == strip_indices(entry.path)]
@@ -160,7 +159,7 @@ def compare_masks(entries: Collection[ChainEntry], saved: Collection[str]) -> Ma
             and saved_fields
             and get_weights(gained).isdisjoint(get_weights(saved_fields) | {""})
             and get_weights(lost).isdisjoint(get_weights(entry.fields) | {""})
-            and not _find_paths_with_fields(entry.fields, list(saved), ())
+            and not _find_paths_with_fields(entry.fields, list(saved))
         )
         if not is_reselected:
             changes.kept.append(entry)
@@ -173,13 +172,15 @@ def compare_masks(entries: Collection[ChainEntry], saved: Collection[str]) -> Ma
     return changes
 
 
-def _iter_entries(
+def iter_entries(
     path: str,
     node: PyTree,
     param_types: set[type],
     counts_steps: bool = True,
     is_masked: bool = False,
 ) -> Iterator[ChainEntry]:
+    """Yields the entries of the Optax state at ``path``, each wrapper after its contents."""
+
     def is_inner_state(x: Any) -> bool:
         # Moments mirror the parameter tree, which may contain NamedTuples too.
         return x is not node and is_named_tuple(x) and type(x) not in param_types
@@ -195,8 +196,8 @@ def _iter_entries(
             if not isinstance(child, optax.MaskedNode):
                 own_names.discard(key.partition("/")[0])
             # An outer optimizer counts communication rounds, not steps.
-            yield from _iter_entries(
-                path + field, child, param_types, counts_steps and not _is_outer(key), is_masked
+            yield from iter_entries(
+                path + field, child, param_types, counts_steps and not is_outer(key), is_masked
             )
         else:
             fields.add(field)
@@ -214,21 +215,24 @@ def _iter_entries(
 
 
 def _find_paths_with_fields(
-    fields: frozenset[str], saved: list[str], methods: Collection[str]
+    fields: frozenset[str],
+    saved: list[str],
+    methods: Collection[str] = (),
+    scalars: Collection[str] = (),
 ) -> list[str]:
     """Returns the paths of the saved subtrees that have exactly these fields, in chain order."""
 
-    def get_fields(prefix: str) -> set[str]:
+    def has_fields(prefix: str) -> bool:
         nested_methods = [path for path in methods if path.startswith(f"{prefix}/")]
-        return {
-            x.removeprefix(prefix)
-            for x in saved
-            if is_below(x, [prefix]) and not is_below(x, nested_methods)
-        }
+        found = {x for x in saved if is_below(x, [prefix]) and not is_below(x, nested_methods)}
+        expected = {prefix + field for field in fields}
+        if not expected.issubset(scalars):
+            found -= (found - expected).intersection(scalars)
+        return found == expected
 
     any_field = min(fields)
     candidates = [path.removesuffix(any_field) for path in saved if path.endswith(any_field)]
-    return [path for path in candidates if fields == get_fields(path)]
+    return list(filter(has_fields, candidates))
 
 
 def strip_indices(path: str) -> list[str]:
@@ -236,7 +240,8 @@ def strip_indices(path: str) -> list[str]:
     return [name for name in path.split("/") if not name.isdecimal()]
 
 
-def _is_outer(path: str) -> bool:
+def is_outer(path: str) -> bool:
+    """Checks whether a path leads into a method's outer optimizer."""
     return any(name.startswith("outer") for name in path.split("/"))
 
 
@@ -250,7 +255,8 @@ def is_named_tuple(x: Any) -> bool:
     return isinstance(x, tuple) and hasattr(x, "_fields")
 
 
-def _container_types(tree: PyTree) -> set[type]:
+def find_container_types(tree: PyTree) -> set[type]:
+    """Returns the types of all nodes of a tree."""
     types: set[type] = set()
 
     def visit(node: Any) -> bool:

@@ -6,15 +6,16 @@
 """
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 
 from jdml._checks import quoted
 from jdml.communicate.codecs.names import translate_codec_repr
+from jdml.sharding.paths import drop_paths
 from jdml.train.saving import chain
 from jdml.train.saving.conversion import RestorePlan
+from jdml.train.saving.leaves import is_below
 from jdml.train.saving.methods import MethodPair, fields_below
 from jdml.train.saving.state_match import StateMatch
-from jdml.train.saving.worker_layouts import is_below
 
 _METRIC_FIELDS = {"metrics"}
 # Matches a repr such as "Codec(a=1, b=2)", and captures the class name and the arguments.
@@ -23,12 +24,14 @@ _CALL = re.compile(r"(\w+)\((\w+=.*)\)")
 _FIELD = re.compile(r"\w+=(?:\w*\(.*\)|[^,]+)")
 
 
-def describe_worker_changes(
-    conversion: RestorePlan, saved_workers: int, num_workers: int
-) -> Iterator[str]:
+def describe_worker_changes(match: StateMatch) -> Iterator[str]:
     """Yields a message on how per-worker arrays were redistributed, if they were."""
+    conversion = match.conversion
+    saved_workers, num_workers = match.saved_workers, match.num_workers
+    # A former method's result has its own message.
+    sources = drop_paths(match.sources, match.results if num_workers == 1 else ())
     # Each redistributed leaf is either sliced among the workers, a residual, or averaged.
-    redistributed = {path: x for path, x in conversion.sources.items() if x.is_redistributed}
+    redistributed = {path: x for path, x in sources.items() if x.is_redistributed}
     sliced = {
         path
         for path, x in redistributed.items()
@@ -36,8 +39,7 @@ def describe_worker_changes(
     }
     residuals = {path for path in redistributed.keys() - sliced if path in conversion.residuals}
     averaged = [redistributed[path] for path in redistributed.keys() - sliced - residuals]
-    # The parameters may come from the former method's result instead.
-    models = "models and " if any(is_below(x.path, conversion.params) for x in averaged) else ""
+    models = "models and " if any(x.path in conversion.params for x in averaged) else ""
     mean = f"the mean of the former workers' {models}optimizer states"
     effects = {
         f"each resumes from {mean if saved_workers > 1 else 'the saved state'}": averaged,
@@ -72,18 +74,13 @@ def describe_conversions(conversion: RestorePlan) -> Iterator[str]:
         )
 
 
-def describe_method_changes(match: StateMatch) -> Iterator[str]:
+def describe_method_changes(match: StateMatch, knows_methods: bool) -> Iterator[str]:
     """Yields a message for each method that was removed, added or changed."""
-    for method in match.replaced:
+    for method in match.replaced if knows_methods else ():
         lost = sorted(fields_below(method.path, match.unused) - _METRIC_FIELDS)
         state = f", and without {quoted(lost, 8)} of its state" if lost else ""
         yield f"the run resumes without {method.name}{state}"
-    # Check whether a leaf outside the optimizer state is restored from inside the saved one.
-    if any(
-        chain.in_opt_state(x.path)
-        for path, x in match.sources.items()
-        if not chain.in_opt_state(path)
-    ):
+    if match.results:
         yield "the parameters start from the result of the former method"
     if match.moments:
         yield "Adam's moments are kept"
@@ -97,15 +94,10 @@ def describe_method_changes(match: StateMatch) -> Iterator[str]:
             yield f"the run resumes with {pair.current.name}"
 
 
-def describe_settings(pair: MethodPair) -> Iterator[str]:
-    """Yields a phrase such as "rho from 0.5 to 2" for each changed setting of a method."""
-    for name, (before, now) in pair.changed_settings.items():
-        yield f"{name} from {_format_setting(before, now)} to {_format_setting(now, before)}"
-
-
 def _describe_pair(pair: MethodPair, match: StateMatch) -> Iterator[str]:
     assert pair.saved is not None
-    yield from describe_settings(pair)
+    for name, (before, now) in pair.changed_settings.items():
+        yield f"{name} from {_format_setting(before, now)} to {_format_setting(now, before)}"
     if new := fields_below(pair.current.path, match.initial) - _METRIC_FIELDS:
         yield f"initialized in its state: {quoted(sorted(new), 8)}"
     if lost := fields_below(pair.saved.path, match.unused) - _METRIC_FIELDS:
@@ -130,23 +122,35 @@ def _format_setting(setting: object, other: object) -> str:
     return f"{kind}({', '.join(x for x in fields if x not in others)})"
 
 
-def describe_new_entries(match: StateMatch, step: int) -> list[str]:
-    """Describes how each new Optax transformation outside the methods is initialized."""
-    methods = [x.current.path for x in match.pairs if x.current.path]
-    return describe_starts({x: step for x in match.new_entries if not is_below(x.path, methods)})
+def describe_optimizer(
+    match: StateMatch, root: str, starts: Mapping[chain.ChainEntry, int]
+) -> str | None:
+    """Describes the changes of the Optax state at ``root`` outside of its methods, if any.
+
+    ``starts`` has the step at which each new transformation is added.
+    """
+    methods = [pair.current.path for pair in match.pairs if pair.current.path]
+
+    def is_own(path: str) -> bool:
+        return is_below(path, [root]) and not is_below(path, methods)
+
+    effects = []
+    for entry, step in starts.items():
+        if is_own(entry.path) and entry.counts_steps:
+            effects.append(f"a new schedule starts at step {step}")
+        elif is_own(entry.path):
+            effects.append(f"{entry.name} starts from its initial state")
+    if unused := find_unused_leaves(match, root):
+        effects.append(f"{quoted(unused)} of its state cannot be used")
+    if effects:
+        effects.append("the rest of the state is kept")
+    elif any(path != x.path and is_own(path) for path, x in match.sources.items()):
+        effects.append("its state is kept")
+    else:
+        return None
+    return f"the optimizer at {root!r} has changed: {'; '.join(dict.fromkeys(effects))}"
 
 
-def describe_starts(steps: dict[chain.ChainEntry, int]) -> list[str]:
-    """Describes how transformations that are added at these steps start, once for each kind."""
-    starts = (
-        f"a new schedule starts at step {step}"
-        if entry.counts_steps
-        else f"{entry.name} starts from its initial state"
-        for entry, step in steps.items()
-    )
-    return list(dict.fromkeys(starts))
-
-
-def find_unused_optimizer_leaves(match: StateMatch) -> list[str]:
-    """Returns the discarded optimizer leaves that no message about a method covers."""
-    return [path for path in match.unused if not is_below(path, match.saved_methods)]
+def find_unused_leaves(match: StateMatch, root: str) -> list[str]:
+    """Returns an optimizer's discarded leaves that no message about a method covers."""
+    return [x for x in match.unused if is_below(x, [root]) and not is_below(x, match.saved_methods)]

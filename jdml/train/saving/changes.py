@@ -1,4 +1,4 @@
-"""Restores a training state for a script that has changed since the checkpoint was saved.
+"""Restores a state for a script that may have changed since the checkpoint was saved.
 
 The optimizer, the distributed training methods (such as DiLoCo), the hyperparameters and the number
 of workers may all differ. ``reading.read_step`` builds a ``ScriptChanges`` from the checkpoint's
@@ -6,212 +6,247 @@ metadata, reads the arrays that its ``conversion`` asks for, and calls ``apply``
 remaining leaves and report the differences.
 """
 
-from collections.abc import Callable, Mapping
-from typing import Any
+import posixpath
+from collections.abc import Callable, Collection, Iterable
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 
-from jdml._checks import quoted
 from jdml._typing import PyTree
-from jdml.aggregate.description import MethodDescription, Resume
+from jdml.aggregate.description import Resume
+from jdml.aggregate.elastic_average import ElasticAverageState
 from jdml.migrations.checkpoints import migrate_trainer_state, migrate_tree
 from jdml.runtime.warn import warn_once_per_job
 from jdml.runtime.warning_categories import CheckpointWarning
-from jdml.sharding.paths import drop_paths, leaves_with_paths
-from jdml.sharding.user_mesh.explicit import call_on_auto_axes
+from jdml.sharding.multihost.arrays import put_local_shards, to_host
+from jdml.sharding.paths import leaves_with_paths
 from jdml.step.state.offload import fetch_eagerly
-from jdml.train.saving import change_messages
-from jdml.train.saving.conversion import CheckpointMismatch, RestorePlan
+from jdml.train.saving import chain, change_messages, leaves
+from jdml.train.saving.conversion import CheckpointMismatch
 from jdml.train.saving.inputs import ScriptInputs
-from jdml.train.saving.method_records import get_subtree
+from jdml.train.saving.leaves import is_below
+from jdml.train.saving.method_converters import Arrays, run_converter
 from jdml.train.saving.methods import MethodPair, fields_below
+from jdml.train.saving.optimizer_match import find_optimizers
 from jdml.train.saving.record import Json
 from jdml.train.saving.residuals import ResidualPolicy
 from jdml.train.saving.state_match import StateMatch
-
-Arrays = dict[str, jax.Array]
-
-_RESTORED = "the parameters and the rest of the state are restored"
+from jdml.train.saving.target import CreateLeaves
+from jdml.train.saving.trained_model import has_custom_workers
+from jdml.train.saving.worker_states import WorkerState
 
 
 class ScriptChanges:
-    """The differences between a checkpoint and the full state from ``init_state.abstract``.
+    """The differences between a checkpoint and the state to restore.
 
     Args:
-      metadata: The checkpoint's metadata record.
-      wanted: The abstract leaves of the state to restore, by path.
-      inputs: The step, initial values and frozen weights of the current script.
+      name: The checkpoint's description in messages.
+      metadata: Its metadata record.
+      tree: The state to restore, with shardings.
+      workers: Its workers and methods, if they are known.
+      inputs: The script's inputs, if the state is a whole one from ``init_state.abstract``.
       policy: The policy for restoring error feedback residuals.
+      per_worker: The paths of further leaves that have a worker dim.
 
     Attributes:
       conversion: The plan for all leaves that are not newly initialized.
 
     Raises:
-      CheckpointMismatch: the checkpoint belongs to another model.
+      CheckpointMismatch: the checkpoint does not fit the state.
     """
 
     def __init__(
         self,
+        name: str,
         metadata: Json,
-        wanted: Mapping[str, Any],
-        inputs: ScriptInputs,
+        tree: PyTree,
+        workers: WorkerState | None,
+        inputs: ScriptInputs | None,
         policy: ResidualPolicy,
+        per_worker: Collection[str],
     ) -> None:
-        if inputs.step.rules_version is not None:  # a Trainer's step
-            metadata = migrate_trainer_state(metadata, wanted)
-        else:
-            metadata = migrate_tree(metadata, wanted)
-        if reason := inputs.describe_trainable_mismatch(metadata) or inputs.describe_other_base(
-            metadata
-        ):
+        paths = leaves.by_path(tree).keys()
+        is_trainer = inputs is not None and inputs.step.rules_version is not None
+        metadata = (migrate_trainer_state if is_trainer else migrate_tree)(metadata, paths)
+        if inputs is None:
+            metadata = _adapt_to_tree(name, metadata, tree, paths, workers is not None)
+        elif reason := inputs.describe_mismatch(metadata):
             raise CheckpointMismatch(reason)
-        self._metadata, self._wanted, self._inputs = metadata, wanted, inputs
-        # match.sources maps current paths to saved leaves, and match.initial lists the paths to
-        # initialize. match.pairs relates current methods to saved ones, and match.moments describes
-        # the optimizer moments to transfer, if any.
-        self._match = match = StateMatch(metadata, wanted, inputs.step, policy)
-        restored = drop_paths(wanted, match.initial)
-        extra_sources = match.moments.extra_sources if match.moments else {}
-        self.conversion = RestorePlan(
-            metadata["leaves"],
-            restored | dict.fromkeys(extra_sources, wanted["step"]),
-            match.sources | extra_sources,
-            match.residuals,
-            policy,
-            match.model_weight,
-            filled=metadata["filled"],
-        )
-        self._saved_workers = match.saved_workers or inputs.num_workers
+        self._name = name
+        self._metadata = metadata
+        self._workers = workers
+        self._inputs = inputs
+        self._match = StateMatch(metadata, tree, workers, policy, inputs is None, per_worker)
+        self.conversion = self._match.conversion
 
-    def apply(self, arrays: Arrays, name: str, log: Callable[[str], None]) -> Arrays:
+    def apply(
+        self, arrays: Arrays, create_leaves: CreateLeaves, log: Callable[[str], None]
+    ) -> Arrays:
         """Returns the full state by path, given the converted arrays, and reports each change.
 
         In order, it initializes new leaves, rescales a transferred second moment, runs each
         method's ``convert``, and applies the hyperparameters that the script has changed.
 
-        Changes that may harm the run are warnings, in which ``name`` describes the checkpoint. The
-        others are passed to ``log``.
+        Changes that may harm the run are warnings. The others are passed to ``log``.
         """
-        metadata, inputs, match = self._metadata, self._inputs, self._match
-        arrays = arrays | self._place(self._initial_leaves(arrays))
+        match = self._match
+        starts = {entry: self._count_updates(entry, arrays) for entry in match.new_entries}
+        arrays = arrays | self._initialize(starts, arrays, create_leaves)
         if transfer := match.moments:
             on_device = fetch_eagerly(
                 {path: arrays[path] for path in transfer.sources | transfer.extra_sources}
             )
             arrays |= self._place(transfer.rescale_second_moment(on_device))
-        messages = [
-            *metadata["notes"],
-            *change_messages.describe_worker_changes(
-                self.conversion, self._saved_workers, inputs.num_workers
-            ),
-            *change_messages.describe_conversions(self.conversion),
-            *change_messages.describe_method_changes(match),
-        ]
+        messages = [*self._metadata["notes"], *change_messages.describe_worker_changes(match)]
+        if self._inputs:
+            messages += change_messages.describe_conversions(self.conversion)
+        messages += change_messages.describe_method_changes(match, self._workers is not None)
         for pair in match.pairs:
-            arrays |= self._run_method_converter(pair, arrays, messages.append)
-        # A method with a convert function handles its scalars itself, such as ADMM's penalty.
-        converted = {x.current.path for x in match.pairs if x.placed.description.convert}
-        saved_paths = {
-            p: x.path for p, x in match.sources.items() if p.rpartition("/")[0] not in converted
-        }
-        updated, setting_messages = inputs.compare_settings(metadata, arrays, saved_paths)
-        # Copied, because the state is donated to the step.
-        arrays |= self._place({path: jnp.copy(inputs.settings[path]) for path in updated})
-        messages += setting_messages
-        new_entries = change_messages.describe_new_entries(match, metadata["step"])
-        if unused := change_messages.find_unused_optimizer_leaves(match):
-            warn_once_per_job(
-                f"The {name} belongs to another optimizer: {quoted(unused)} of its state cannot be "
-                f"used; {', '.join([*new_entries, _RESTORED])}.",
-                CheckpointWarning,
-            )
-        elif new_entries:
-            messages.append(
-                "the checkpoint belongs to another optimizer: "
-                f"{', '.join([*new_entries, _RESTORED])}"
-            )
-        if frozen := inputs.describe_unverified_frozen(metadata):
-            warn_once_per_job(
-                f"The {name} was trained with other values of the frozen weights {frozen}, and "
-                "does not record whether only their rounding differs. The run continues with the "
-                "given ones; if that is not intended, pass the former weights.",
-                CheckpointWarning,
-            )
-        for message in (*messages, *inputs.describe_overridden_inputs(metadata)):
+            arrays |= self._convert_method(pair, arrays, messages.append)
+        for root in match.changed_optimizers:
+            message = change_messages.describe_optimizer(match, root, starts)
+            unused = change_messages.find_unused_leaves(match, root)
+            # A strict match has checked that it is the same optimizer, so scalars do not matter.
+            if any(self._inputs or match.is_saved_array(path) for path in unused):
+                warn_once_per_job(f"restore: {message}.", CheckpointWarning)
+            elif message:
+                messages.append(message)
+        if self._inputs:
+            arrays |= self._compare_inputs(self._inputs, arrays, messages)
+        for message in messages:
             log(message)
         return arrays
 
-    def _unflatten(self, arrays: Arrays) -> Any:
-        structure = jax.tree.structure(self._inputs.step.abstract_state)
-        return jax.tree.unflatten(structure, map(arrays.get, self._wanted))
-
     def _place(self, arrays: Arrays) -> Arrays:
-        return {path: jax.device_put(x, self._wanted[path].sharding) for path, x in arrays.items()}
+        wanted = self._match.wanted
+        return {path: jax.device_put(x, wanted[path].sharding) for path, x in arrays.items()}
 
-    def _initial_leaves(self, arrays: Arrays) -> Arrays:
-        """Initializes the leaves that were not restored. New schedules start at the saved step."""
-        new = self._inputs.step.initial_leaves(self._match.initial, self._unflatten(arrays).params)
-        for path in (
-            x for entry in self._match.new_entries if entry.counts_steps for x in entry.leaves
-        ):
-            new[path] = jnp.broadcast_to(jnp.copy(arrays["step"]), new[path].shape)
+    def _initialize(
+        self, starts: dict[chain.ChainEntry, int], restored: Arrays, create_leaves: CreateLeaves
+    ) -> Arrays:
+        """Returns the leaves that were not restored. New schedules begin at their ``starts``."""
+        wanted = self._match.wanted
+        new = {}
+        for entry, start in starts.items():
+            for path in entry.leaves if entry.counts_steps else ():
+                count = np.full(wanted[path].shape, start, wanted[path].dtype)
+                new[path] = put_local_shards(count, wanted[path].sharding)
+        missing = self._match.initial - new.keys()
+        if missing:
+            new |= create_leaves({x: like for x, like in wanted.items() if x in missing}, restored)
         return new
 
-    def _run_method_converter(
+    def _count_updates(self, entry: chain.ChainEntry, restored: Arrays) -> int:
+        """Reads an optimizer's own counter if possible, as a loop may number its saves by epoch."""
+        root = next(x for x in self._match.optimizers if is_below(entry.path, [x]))
+        methods = [pair.current.path for pair in self._match.pairs if pair.current.path]
+        counters = []
+        for path in self._match.sources:
+            if path.endswith("/count") and is_below(path, [root]) and not is_below(path, methods):
+                counters.append(path)
+        # A tuple of two optimizers looks like one chain, so the nearest counter comes first.
+        counters.sort(key=lambda path: -len(posixpath.commonpath([path, entry.path])))
+        if root.rpartition("/")[2] == chain.ROOT:  # as in TrainState and nnx.Optimizer
+            counters.insert(0, root.removesuffix(chain.ROOT) + "step")
+        for path in counters:
+            if path in restored and restored[path].dtype.kind in "iu":
+                return int(np.max(to_host(restored[path])))
+        return int(self._metadata["step"])
+
+    def _convert_method(
         self, pair: MethodPair, arrays: Arrays, log: Callable[[str], None]
     ) -> Arrays:
         """Calls a method's ``convert`` on its restored state, and returns the changed leaves."""
-        (description, prefix), match = pair.placed, self._match
+        match, method = self._match, pair.method
         has_moments = match.moments is not None and match.moments.path == pair.current.path
-        if description.convert is None or prefix is None or not (pair.saved or has_moments):
+        if not (method.description.convert and method.path and (pair.saved or has_moments)):
             return {}
-        state = self._unflatten(arrays)
+        assert self._workers is not None
         resume = Resume(
-            self._saved_workers,
-            self._inputs.num_workers,
+            match.saved_workers,
+            match.num_workers,
             pair.saved.settings if pair.saved else {},
             fields_below(pair.current.path, match.initial),
-            state.params,
+            None,
             log,
             fields_below(pair.saved and pair.saved.path, match.unused),
             frozenset(pair.changed_settings),
         )
-        has_changed = resume.saved_workers != resume.num_workers or any(
-            (resume.new_fields, resume.lost_fields, resume.changed_settings)
-        )
+        return self._place(run_converter(self._workers, method, arrays, resume))
 
-        def convert(before: PyTree, params: PyTree) -> Arrays:
-            if has_changed:  # an offloaded state stays on the host unless there is work to do
-                before = fetch_eagerly(before)
-            return run_converter(description, before, resume._replace(params=params))
-
-        mesh = self._inputs.step.mesh
-        changed = call_on_auto_axes(
-            convert, mesh, get_subtree(prefix, state.opt_state), state.params, explicit=True
-        )
-        # A state that is a single array has the path "<root>".
-        return self._place({f"{prefix}/{x}".removesuffix("/<root>"): y for x, y in changed.items()})
-
-
-def run_converter(description: MethodDescription, before: PyTree, resume: Resume) -> Arrays:
-    """Calls a method's ``convert``, and returns the changed leaves by their paths in its state."""
-    assert description.convert is not None
-    after = description.convert(before, resume)
-    _check_converted(description.name, before, after)
-    pairs = zip(leaves_with_paths(before), jax.tree.leaves(after), strict=True)
-    # Copied, because no two leaves of a donated state may share a buffer.
-    return {path: jnp.copy(new) for (path, old), new in pairs if new is not old}
-
-
-def _check_converted(name: str, before: PyTree, after: PyTree) -> None:
-    old, new = (
-        {path: f"{jax.typeof(x).dtype}{list(jnp.shape(x))}" for path, x in leaves_with_paths(tree)}
-        for tree in (before, after)
-    )
-    for path in {**old, **new}:
-        if old.get(path) != new.get(path):
-            raise TypeError(
-                f"{name}: its convert got {old.get(path)} as {path!r}, but returned "
-                f"{new.get(path)}. It must return a state with the same leaves, shapes and dtypes."
+    def _compare_inputs(self, inputs: ScriptInputs, arrays: Arrays, messages: list[str]) -> Arrays:
+        """Reports the script's changed inputs; returns the hyperparameters that take its value."""
+        # A method with a convert function handles its scalars itself, such as ADMM's penalty.
+        converted = {x.current.path for x in self._match.pairs if x.method.description.convert}
+        saved_paths = {}
+        for path, source in self._match.sources.items():
+            if path.rpartition("/")[0] not in converted:
+                saved_paths[path] = source.path
+        updated, setting_messages = inputs.compare_settings(self._metadata, arrays, saved_paths)
+        messages += setting_messages + inputs.describe_overridden_inputs(self._metadata)
+        if frozen := inputs.describe_unverified_frozen(self._metadata):
+            warn_once_per_job(
+                f"The {self._name} was trained with other values of the frozen weights {frozen}, "
+                "and does not record whether only their rounding differs. The run continues with "
+                "the given ones; if that is not intended, pass the former weights.",
+                CheckpointWarning,
             )
+        # Copied, because the state is donated to the step.
+        return self._place({path: jnp.copy(inputs.settings[path]) for path in updated})
+
+
+def _adapt_to_tree(
+    name: str, metadata: Json, tree: PyTree, paths: Collection[str], has_workers: bool
+) -> Json:
+    """Returns the record for a user's own tree, which may ask for only a part of the leaves."""
+    saved = metadata["leaves"]
+    missing = {path for path in paths if path not in saved}
+    # Either side may lack the velocity of elastic averaging, which depends on its momentum=.
+    filled = metadata["filled"] | dict.fromkeys(_find_velocity_paths(tree, missing, True), 0)
+    missing -= filled.keys()
+    if left_out := _find_velocity_paths(tree, saved, False):
+        warn_once_per_job(
+            f"The {name} has a velocity of elastic averaging, which is left out; pass "
+            "elastic_average(..., momentum=) to keep it.",
+            CheckpointWarning,
+        )
+    # A request that lacks some top-level entries is a partial restore (`<` tests for a proper
+    # subset). Any other request must have all leaves of the checkpoint.
+    if _get_top_level_keys(set(paths) - filled.keys()) < _get_top_level_keys(saved):
+        _check_empty_lists(tree, saved)
+        changed = [x for x in find_optimizers(tree) if any(is_below(y, [x]) for y in missing)]
+        left_out |= {path for path in saved if path not in paths and not is_below(path, changed)}
+    metadata = metadata | {"filled": filled, "left_out": left_out}
+    if has_custom_workers(metadata) or (has_workers and "methods" in metadata):
+        return metadata
+    # The workers of a step's state are converted only for a state that knows its methods.
+    return metadata | {"inputs": {"per_worker": [], "results": []}}
+
+
+def _get_top_level_keys(paths: Iterable[str]) -> set[str]:
+    return {path.split("/")[0] for path in paths}
+
+
+def _check_empty_lists(tree: PyTree, saved: Json) -> None:
+    """Raises for a list that had grown when it was saved, and would seem to be left out."""
+    for path, node in leaves_with_paths(tree, is_leaf=lambda x: isinstance(x, list) and not x):
+        if isinstance(node, list) and any(name.startswith(f"{path}/") for name in saved):
+            raise ValueError(
+                f"restore: {path!r} is an empty list, but the checkpoint has entries for it. Pass "
+                "a list of that length, or leave it out; restore(None) reads everything. Save a "
+                "list that grows as `data`."
+            )
+
+
+def _find_velocity_paths(tree: PyTree, paths: Iterable[str], in_tree: bool) -> set[str]:
+    """Returns the ``paths`` under the ``velocity`` of an elastic averaging state in ``tree``.
+
+    With ``in_tree``, only states that have a velocity count; otherwise only states without one.
+    """
+    fields = tuple(
+        f"{path}/velocity/".removeprefix("<root>/")
+        for path, node in leaves_with_paths(tree, lambda x: isinstance(x, ElasticAverageState))
+        if isinstance(node, ElasticAverageState) and bool(jax.tree.leaves(node.velocity)) == in_tree
+    )
+    return {path for path in paths if f"{path}/".startswith(fields)}

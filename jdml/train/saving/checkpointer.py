@@ -47,7 +47,6 @@ from jdml.train.saving import (
     damage,
     finite,
     leaves,
-    method_records,
     reading,
     record,
     repeated,
@@ -67,7 +66,12 @@ from jdml.train.saving.inputs import (
 )
 from jdml.train.saving.residuals import ResidualPolicy as ResidualPolicy
 from jdml.train.saving.target import RestoreTarget, with_shardings, with_shared_variables
-from jdml.train.saving.worker_states import WorkerState, find_worker_state, follow_worker_state
+from jdml.train.saving.worker_states import (
+    WorkerState,
+    describe_step,
+    find_worker_state,
+    follow_worker_state,
+)
 from jdml.train.step.last_round import add_finished_results
 
 _preemption = PreemptionChecks()
@@ -352,13 +356,15 @@ class Checkpointer:
                 f"checkpoint there is step {newest}. Resume from it, or use another folder."
             )
         metadata = private_runs.before_save(self.folder, state, self.restored_record)
-        metadata |= self._describe_state(step, state) | given.entries
+        workers = (
+            describe_step(self._inputs.step) if self._inputs else self._find_worker_state(state)
+        )
+        metadata |= self._describe_state(step, state, workers) | given.entries
         previous = self._read_previous_record(newest)
         is_own = previous.get("step") == newest and self.ancestry.includes(previous)
         metadata |= self._retention.to_record(previous)
         metadata["first_step"] = retention.find_first_step(self.folder, step, previous, is_own)
-        owner = self._inputs.step if self._inputs else self._find_worker_state(state)
-        arrays = add_finished_results(owner, given.arrays)
+        arrays = add_finished_results(workers, given.arrays)
         self._saves.start(arrays, metadata, previous if is_own else {})
         self.ancestry.add(metadata)
         self.rewinding.held_step = step
@@ -555,7 +561,7 @@ class Checkpointer:
         if rewinding.means_newest(step):
             damage.add_broken_steps(self.folder, self.damaged)
         steps = reading.agreed_steps(self.folder, limit=1)
-        inputs: ScriptInputs | WorkerState | None = self._find_worker_state(target.given)
+        workers = self._find_worker_state(target.given)
         if missing_ok and not steps:
             state = target.initial_state()
             private_runs.after_restore(self.folder, self.read_only, {}, target.given, state)
@@ -571,18 +577,20 @@ class Checkpointer:
             message = "no checkpoint; pass missing_ok=True if this may be the first start"
             raise FileNotFoundError(errno.ENOENT, message, str(self.folder))
         chosen = rewinding.find_chosen_step(self.folder, step)
+        inputs = None
         if (train_step := get_train_step(abstract_state)) is not None:
             self.track(train_step)
-            inputs = self._inputs
+            inputs, workers = self._inputs, describe_step(train_step)
         say = say or _warn_of_change
         read_args = (
             abstract_state,
             residual,
             only,
             frozenset(per_worker),
+            workers,
             inputs,
             say,
-            target.initial_leaves,
+            inputs.create_leaves if inputs else target.initial_leaves,
         )
 
         def read(number: int) -> tuple[PyTree, record.Json]:
@@ -608,7 +616,7 @@ class Checkpointer:
         if abstract_state is not None and train_step is None:
             for message in describe_kept_hyperparameters(state, target.initial_leaves):
                 say(message)
-        if isinstance(inputs, WorkerState):
+        if workers and train_step is None:
             follow_worker_state(jax.tree.leaves(target.given), jax.tree.leaves(state))
         if train_step is None:
             state = contents.with_exact_scalars(state, metadata)
@@ -640,7 +648,7 @@ class Checkpointer:
                 f"checkpoints; got {sorted(metrics)}."
             )
 
-    def _describe_state(self, step: int, state: PyTree) -> record.Json:
+    def _describe_state(self, step: int, state: PyTree, workers: WorkerState | None) -> record.Json:
         """Returns the entries of a new record on the state's structure and on the script."""
         metadata = {
             "format": record.FORMAT,
@@ -654,11 +662,10 @@ class Checkpointer:
         }
         if self.rewound_to is not None:
             metadata["rewound_to"] = self.rewound_to
-        if self._inputs is not None:
-            metadata["inputs"] = self._inputs.as_json()
-            metadata["methods"] = method_records.as_json(self._inputs)
-        elif worker_state := self._find_worker_state(state):
-            metadata |= worker_state.as_json()
+        if workers and self._inputs:
+            metadata |= {"inputs": self._inputs.as_json(), "methods": workers.describe_methods()}
+        elif workers:
+            metadata |= workers.as_json()
         return metadata | copy.deepcopy(self.about_model)  # the record is written in the background
 
     def _read_previous_record(self, newest: int | None) -> record.Json:

@@ -19,11 +19,11 @@ import jax
 import jax.numpy as jnp
 from jax.sharding import Mesh, NamedSharding, PartitionSpec, Sharding
 
-from jdml.sharding.paths import drop_paths
 from jdml.sharding.trees.divisibility import entry_to_axes
 from jdml.train.saving import leaves, record
+from jdml.train.saving.leaves import is_below
 from jdml.train.saving.residuals import ResidualPolicy, redistribute
-from jdml.train.saving.worker_layouts import LeafSource, guess_source, is_below
+from jdml.train.saving.worker_layouts import LeafSource, guess_source
 from jdml.train.step.consensus import average_copies, rounded_mean
 
 
@@ -42,7 +42,7 @@ class RestorePlan:
       residuals: The paths of the wanted leaves that are residuals.
       policy: The policy for restoring residuals.
       model_weight: The path of the saved per-worker weights for averaging the models, if any.
-      params: The paths of the saved parameters, or of subtrees that consist of them.
+      params: The paths of the saved parameters.
       filled: The number with which to fill a leaf without a source; by default 0.
     """
 
@@ -51,9 +51,9 @@ class RestorePlan:
     sources: Mapping[str, LeafSource]
     residuals: Collection[str]
     policy: ResidualPolicy
-    model_weight: str | None = None
-    params: Collection[str] = ("params",)
-    filled: Mapping[str, float] = dataclasses.field(default_factory=dict)
+    model_weight: str | None
+    params: Collection[str]
+    filled: Mapping[str, float]
 
     def leaves_to_read(self) -> dict[str, Any]:
         """Returns the abstract leaves to read, by their paths in the checkpoint."""
@@ -105,7 +105,7 @@ class RestorePlan:
         """Returns the path of the workers' weights for averaging this leaf; None if unweighted."""
         source = self.sources[path]
         is_averaged = source.is_redistributed and source.saved.workers is not None
-        return self.model_weight if is_averaged and is_below(source.path, self.params) else None
+        return self.model_weight if is_averaged and source.path in self.params else None
 
     def _convert_leaf(self, path: str, read: Mapping[str, jax.Array]) -> jax.Array:
         """Computes one wanted leaf from the arrays that were read.
@@ -135,91 +135,49 @@ class RestorePlan:
         return x if x.dtype == like.dtype else x.astype(like.dtype)
 
 
-def plan_tree_restore(
-    metadata: record.Json,
-    wanted: Mapping[str, Any],
-    residuals: Collection[str],
-    policy: ResidualPolicy,
-    per_worker: Collection[str] = (),
-    optimizers: Collection[str] = (),
-) -> RestorePlan:
-    """Returns the plan for an arbitrary pytree, whose leaves are matched by path.
-
-    Only the leaves in ``residuals`` and ``per_worker`` may have a different number of workers.
-    ``optimizers`` has the paths of the tree's Optax states, for the error message.
-
-    Raises:
-      CheckpointMismatch: other leaves differ.
-    """
-    saved, reset = metadata["leaves"], find_reset_leaves(metadata, residuals, policy)
-    sources = {
-        path: source
-        for path in drop_paths(wanted, reset)
-        if (source := guess_source(path, saved, wanted))
-        and (not source.is_redistributed or path in residuals or path in per_worker)
-    }
-    handled = {*sources, *reset}
-    check_no_mismatch(
-        drop_paths(saved, handled), drop_paths(wanted, handled), residuals, optimizers
-    )
-    return RestorePlan(saved, wanted, sources, residuals, policy)
-
-
-def find_reset_leaves(
-    metadata: record.Json, residuals: Collection[str], policy: ResidualPolicy
-) -> set[str]:
-    """Returns the paths of all saved and wanted residuals if the policy is to reset them."""
-    return {*metadata.get("residuals", ()), *residuals} if policy == "reset" else set()
-
-
 def is_branch_metric(path: str) -> bool:
     """Returns whether a leaf is a ``branch.*`` metric, which only some worker counts have."""
     return "/metrics/branch." in path
 
 
-def check_no_mismatch(
+def describe_mismatch(
     saved: record.Json,
     wanted: Mapping[str, Any],
     residuals: Collection[str],
-    optimizers: Collection[str] = (),
-) -> None:
-    """Raises ``CheckpointMismatch`` if the unmatched leaves differ, ignoring branch metrics."""
-    branch_metrics = set(filter(is_branch_metric, saved.keys() ^ wanted.keys()))
-    saved, wanted = drop_paths(saved, branch_metrics), drop_paths(wanted, branch_metrics)
-    differences = record.leaf_differences(saved, leaves.get_leaf_infos(wanted))
-    if not differences:
-        return
-    guesses = [guess_source(path, saved, wanted) for path in wanted]
+    optimizers: Collection[str],
+) -> str:
+    """Returns the message of a ``CheckpointMismatch``, given the leaves without a counterpart."""
+    differences = record.format_list(record.leaf_differences(saved, leaves.get_leaf_infos(wanted)))
+    guesses = [guess_source(path, saved.get(path), leaf) for path, leaf in wanted.items()]
     # The distinct (saved, wanted) worker counts, with None for leaves that have no source.
     counts = {x and (x.saved.workers or 1, x.target.workers or 1) for x in guesses}
     # Every difference is the same change of the number of workers.
     if saved.keys() == wanted.keys() and len(counts) == 1 and (change := counts.pop()):
-        raise CheckpointMismatch(
+        return (
             f"was saved by {change[0]} workers, but this run has {change[1]}. Of the state of "
             "single workers, only the residuals of error feedback can be converted in this tree, "
-            f"not:{record.format_list(differences)}\nResume with {change[0]} workers, or restore "
+            f"not:{differences}\nResume with {change[0]} workers, or restore "
             "init_state.abstract(params), which converts all of it."
         )
     if all(path in residuals or "/residual/" in path for path in {*saved, *wanted}):
-        raise CheckpointMismatch(
-            f"belongs to another model or codec:{record.format_list(differences)}\nIf only the "
-            "codec "
-            'has changed, pass residual="reset", which discards the error that was not sent.'
+        return (
+            f"belongs to another model or codec:{differences}\nIf only the codec has changed, pass "
+            'residual="reset", which discards the error that was not sent.'
         )
     saved_shapes = {path: tuple(info["shape"]) for path, info in saved.items()}
     if saved_shapes == {path: tuple(leaf.shape) for path, leaf in wanted.items()}:
-        raise CheckpointMismatch(
-            f"has other dtypes:{record.format_list(differences)}\nCreate the state with the saved "
-            "dtypes, and cast it after restoring."
+        return (
+            f"has other dtypes:{differences}\nCreate the state with the saved dtypes, and cast it "
+            "after restoring."
         )
     if all(is_below(path, optimizers) for path in {*saved, *wanted}):
-        raise CheckpointMismatch(
-            f"belongs to another optimizer:{record.format_list(differences)}\nResume with the "
-            "optimizer that was saved, or read only the weights with jdml.load."
+        return (
+            f"belongs to another optimizer:{differences}\nResume with the optimizer that was "
+            "saved, or read only the weights with jdml.load."
         )
-    raise CheckpointMismatch(
-        f"belongs to another model:{record.format_list(differences)}\nResume with the model that "
-        "was saved, or start a new run in another folder."
+    return (
+        f"belongs to another model:{differences}\nResume with the model that was saved, or start a "
+        "new run in another folder."
     )
 
 

@@ -33,8 +33,8 @@ from jdml.aggregate.description import PlacedMethod, result_trees
 from jdml.migrations.checkpoints import infer_per_worker_paths
 from jdml.sharding.multihost.sketches import Sketch, sketch_arrays
 from jdml.sharding.paths import leaves_with_paths
-from jdml.sharding.trees.divisibility import count_shards
 from jdml.train.saving.digest import digest_inputs
+from jdml.train.saving.leaves import replace_leaves
 from jdml.train.saving.record import Json
 from jdml.train.saving.target import CreateLeaves
 
@@ -129,11 +129,6 @@ class ScriptInputs:
         self._frozen_sketches = sketch_arrays(frozen)
         self.settings = step.initial_leaves(_setting_paths(step.abstract_state.opt_state))
 
-    @property
-    def num_workers(self) -> int:
-        """The number of the step's workers; 1 if it has none."""
-        return count_shards(self.step.workers, self.step.mesh)
-
     def covers(self, step: PreparedStep) -> bool:
         """Returns whether these inputs belong to ``step`` and its current frozen weights."""
         return step is self.step and step.frozen is self._frozen_arrays
@@ -155,7 +150,19 @@ class ScriptInputs:
             **({"overridden": overridden} if overridden else {}),
         }
 
-    def describe_trainable_mismatch(self, metadata: Json) -> str | None:
+    def create_leaves(
+        self, wanted: Mapping[str, Any], restored: Mapping[str, jax.Array]
+    ) -> dict[str, jax.Array]:
+        """Initializes leaves of the state from the restored parameters; see ``CreateLeaves``."""
+        params = replace_leaves({"params": self.step.abstract_state.params}, restored)["params"]
+        new = self.step.initial_leaves(wanted, params)
+        return {path: jax.device_put(x, wanted[path].sharding) for path, x in new.items()}
+
+    def describe_mismatch(self, metadata: Json) -> str | None:
+        """Returns an error message if other weights are trained or frozen, else None."""
+        return self._describe_other_trainable(metadata) or self._describe_other_base(metadata)
+
+    def _describe_other_trainable(self, metadata: Json) -> str | None:
         """Returns an error message if the set of trainable weights has changed, else None."""
         trained = dict(leaves_with_paths(self.step.abstract_state))
         unfrozen = [path for path in _get_recorded_input(metadata, "frozen") if path in trained]
@@ -169,7 +176,7 @@ class ScriptInputs:
             "start a new run in another folder from this run's parameters."
         )
 
-    def describe_other_base(self, metadata: Json) -> str | None:
+    def _describe_other_base(self, metadata: Json) -> str | None:
         """Returns an error message if frozen weights differ by more than rounding, else None."""
         if not (saved := _get_recorded_input(metadata, "frozen_sketches")):
             return None

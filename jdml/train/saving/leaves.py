@@ -30,6 +30,11 @@ def by_path(tree: PyTree) -> dict[str, Any]:
     return named
 
 
+def is_below(path: str, prefixes: Collection[str]) -> bool:
+    """Returns whether ``path`` is one of ``prefixes`` or a descendant of one."""
+    return f"{path}/".startswith(tuple(f"{prefix}/" for prefix in prefixes))
+
+
 def find_static_paths(tree: PyTree) -> set[str]:
     """Returns the paths of the leaves that belong to the program, and are therefore not saved.
 

@@ -1,4 +1,4 @@
-"""Matches the current step's distributed training methods to those in a checkpoint.
+"""Matches a state's distributed training methods to those in a checkpoint.
 
 A *method* is an Optax transformation that communicates between workers, such as DiLoCo. It is
 paired with the saved method of the same name or, if the checkpoint has no description of it, with a
@@ -10,35 +10,32 @@ Two changes cannot be detected: a constant in a nested optimizer, such as ``oute
 that keeps its name.
 """
 
-import collections
 from collections.abc import Collection, Iterable
 from typing import Any, NamedTuple
 
 from jdml._typing import PyTree
-from jdml.aggregate.description import PlacedMethod
 from jdml.sharding.paths import leaves_with_paths
 from jdml.train.saving import chain, residuals
-from jdml.train.saving.inputs import PreparedStep, get_per_worker_paths
-from jdml.train.saving.method_records import (
-    SavedMethod,
-    find_method_state,
-    read_saved_methods,
-    to_saved_method,
-)
+from jdml.train.saving.inputs import get_per_worker_paths
+from jdml.train.saving.leaves import is_below
+from jdml.train.saving.method_records import SavedMethod, read_saved_methods
 from jdml.train.saving.record import Json
-from jdml.train.saving.worker_layouts import LeafMatcher, LeafSource, is_below
+from jdml.train.saving.worker_layouts import LeafMatcher, LeafSource
+from jdml.train.saving.worker_states import WorkerMethod, WorkerState
+
+_Role = tuple[tuple[str, ...], str | None]
 
 
 class MethodPair(NamedTuple):
-    """A method of the current step, and the saved method from which it resumes.
+    """A method of the state, and the saved method from which it resumes.
 
     Attributes:
-      placed: The method's description and the path of its state.
+      method: The method.
       current: The same method, in the form that checkpoints store.
       saved: The matching method in the checkpoint, or None if the method is new.
     """
 
-    placed: PlacedMethod
+    method: WorkerMethod
     current: SavedMethod
     saved: SavedMethod | None
 
@@ -46,32 +43,28 @@ class MethodPair(NamedTuple):
     def changed_settings(self) -> dict[str, tuple[Any, Any]]:
         """The saved and the current value of each setting that is known to have changed."""
         before = (self.saved and self.saved.settings) or {}
-        now = self.placed.description.settings
+        now = self.method.description.settings
         return {name: (before[name], x) for name, x in now.items() if before.get(name, x) != x}
 
 
-def pair_methods(metadata: Json, step: PreparedStep) -> tuple[list[MethodPair], list[SavedMethod]]:
-    """Returns a pair for each current method, and the saved methods that remain unpaired."""
-    opt_state = step.abstract_state.opt_state
+def pair_methods(
+    metadata: Json, paths: Collection[str], workers: WorkerState | None
+) -> tuple[list[MethodPair], list[SavedMethod]]:
+    """Returns a pair for each method of a state with these leaves, and the other saved methods."""
     unpaired = read_saved_methods(metadata)
+    if workers is None:
+        return [], unpaired
     described = [x.path for x in unpaired if x.path]
-    method_paths = [x.path for x in step.methods if x.path]
+    method_paths = [x.path for x in workers.methods if x.path]
     # The paths of the current leaves that belong to no method.
-    other_leaves = {
-        x for x, _ in leaves_with_paths(step.abstract_state) if not is_below(x, method_paths)
-    }
-    # The paths of the saved optimizer leaves that belong to no method that the checkpoint
-    # describes.
-    undescribed = [
-        x for x in metadata["leaves"] if chain.in_opt_state(x) and not is_below(x, described)
-    ]
+    other_leaves = {x for x in paths if not is_below(x, method_paths)}
+    # The paths of the saved leaves that belong to no method that the checkpoint describes.
+    undescribed = [x for x in metadata["leaves"] if not is_below(x, described)]
     had_local_models = any(x.startswith("params") for x in get_per_worker_paths(metadata))
-    same_layout = had_local_models == any(
-        flag for _, flag in leaves_with_paths(step.per_worker.params)
-    )
+    same_layout = had_local_models == any(x.startswith("params") for x in workers.types)
     pairs: list[MethodPair] = []
-    for placed in step.methods:
-        current = to_saved_method(placed, opt_state)
+    for method in workers.methods:
+        current = method.to_saved()
         same_name = [x for x in unpaired if x.name == current.name]
         # Among the saved methods of this name, prefer the one at the same path.
         if saved := next(
@@ -82,9 +75,9 @@ def pair_methods(metadata: Json, step: PreparedStep) -> tuple[list[MethodPair], 
             # Fall back to matching by fields. If the parameters changed between shared and
             # per-worker, a state at a different path must belong to another method.
             taken = {x.saved.path for x in pairs if x.saved}
-            candidates = _find_matching_states(
-                find_method_state(current.path, opt_state)[1], undescribed
-            )
+            part = current.path.split("/")[0]
+            nearby = [x for x in undescribed if is_below(x, [part])]
+            candidates = _find_matching_states(method.get_own_state()[1], nearby)
             candidates = [
                 x for x in candidates if x not in taken and (same_layout or x == current.path)
             ]
@@ -96,7 +89,7 @@ def pair_methods(metadata: Json, step: PreparedStep) -> tuple[list[MethodPair], 
             if candidates:
                 path = current.path if current.path in candidates else candidates[0]
                 saved = current._replace(path=path, settings=None)
-        pairs.append(MethodPair(placed, current, saved))
+        pairs.append(MethodPair(method, current, saved))
     return pairs, unpaired
 
 
@@ -126,58 +119,68 @@ def fields_below(prefix: str | None, paths: Iterable[str]) -> frozenset[str]:
 def match_fields(
     pairs: Iterable[MethodPair],
     saved: Collection[str],
+    wanted: Collection[str],
     entries: Collection[chain.ChainEntry],
     matcher: LeafMatcher,
 ) -> dict[str, LeafSource | None]:
     """Returns the source of each leaf in the methods' states; None means to initialize it.
 
     Leaves are matched by *role*: their field names within the method, and the parameter that they
-    belong to. Among saved leaves of the same role, the same relative path wins. The result omits
-    the leaves of nested optimizers whose structure has changed, which ``chain`` matches.
+    belong to. The result omits the leaves of nested optimizers whose structure has changed, which
+    ``chain`` matches.
 
     Args:
       pairs: The methods, with nested methods before those that contain them.
       saved: The paths of the checkpoint's leaves.
-      entries: The transformation states of the current Optax chain.
+      wanted: The paths of the state's leaves.
+      entries: The transformation states of the current Optax chains.
       matcher: Checks whether a saved leaf can restore a current one.
     """
     sources: dict[str, LeafSource | None] = {}
-    for _, current, saved_method in pairs:
+    for method, current, saved_method in pairs:
         if (prefix := current.path) is None:
             continue
-        leaves = (x for entry in entries for x in entry.leaves if x not in sources)
-        roles = {x: _get_role(x, prefix, matcher) for x in leaves if is_below(x, [prefix])}
         saved_prefix = saved_method.path if saved_method else None
         taken = {source.path for source in sources.values() if source}
-        saved_by_role = collections.defaultdict(list)
-        for path in saved:
-            if saved_prefix and is_below(path, [saved_prefix]) and path not in taken:
-                saved_by_role[_get_role(path, saved_prefix, matcher)].append(path)
-        # The top-level fields with a role that only the saved or only the current state has.
-        changed_fields = {names[:1] for names, _ in saved_by_role.keys() ^ set(roles.values())}
+        by_role = _group_by_role(method, prefix, (x for x in wanted if x not in sources))
+        saved_by_role = _group_by_role(method, saved_prefix, (x for x in saved if x not in taken))
+        # The top-level fields with a role that the saved state lacks, or has more or less often.
+        changed_fields = set()
+        for role in by_role.keys() | saved_by_role.keys():
+            counts = len(by_role.get(role, ())), len(saved_by_role.get(role, ()))
+            if 0 in counts or (role[1] is not None and counts[0] != counts[1]):
+                changed_fields.add(role[0][:1])
         inner = [x.path for x in entries if x.path.startswith(f"{prefix}/")]
         optimizers = [x for x in inner if residuals.FIELD not in x.removeprefix(prefix).split("/")]
-        for path, role in roles.items():
-            if role[0][:1] in changed_fields and is_below(path, optimizers):
-                continue
-            candidates = saved_by_role.get(role, [])
-            same_path = f"{saved_prefix}{path.removeprefix(prefix)}"
-            sources[path] = (
-                matcher.find_source(path, same_path if same_path in candidates else candidates[0])
-                if candidates
-                else None
-            )
+        for role, paths in by_role.items():
+            same_paths = [f"{saved_prefix}{path.removeprefix(prefix)}" for path in paths]
+            chosen = _choose_saved_paths(same_paths, saved_by_role.get(role, []))
+            for path, saved_path in zip(paths, chosen, strict=True):
+                if role[0][:1] not in changed_fields or not is_below(path, optimizers):
+                    sources[path] = matcher.find_source(path, saved_path) if saved_path else None
     return sources
 
 
-def _get_role(path: str, prefix: str, matcher: LeafMatcher) -> tuple[tuple[str, ...], str | None]:
-    """Returns the key by which a leaf of the method at ``prefix`` is matched.
+def _choose_saved_paths(same_paths: list[str], candidates: list[str]) -> list[str | None]:
+    """Assigns saved leaves of one role by their relative paths, or by order if those have moved."""
+    if len(candidates) == len(same_paths) and set(candidates) != set(same_paths):
+        return [*candidates]
+    return [path if path in candidates else next(iter(candidates), None) for path in same_paths]
 
-    The key is ``(field names, path of the corresponding parameter)``. Numeric indices and repeated
+
+def _group_by_role(
+    method: WorkerMethod, prefix: str | None, paths: Iterable[str]
+) -> dict[_Role, list[str]]:
+    """Groups those of ``paths`` that lie in a method's state at ``prefix``.
+
+    A role is ``(field names, name of the corresponding parameter)``. Numeric indices and repeated
     names are ignored, so that a reducer's ``residual/residual/kernel`` matches a codec's
     ``residual/kernel``.
     """
-    field_path, parameter = matcher.split_param_path(
-        path.removeprefix(f"{prefix}/") if path != prefix else ""
-    )
-    return tuple(dict.fromkeys(chain.strip_indices(field_path))), parameter
+    groups: dict[_Role, list[str]] = {}
+    for path in paths:
+        if prefix and is_below(path, [prefix]):
+            fields, name = method.split_param_name(path[len(prefix) + 1 :])
+            role = tuple(dict.fromkeys(chain.strip_indices(fields))), name
+            groups.setdefault(role, []).append(path)
+    return groups

@@ -13,9 +13,10 @@ import jax
 
 from jdml.aggregate.one_bit_adam import rescaled_variance
 from jdml.train.saving.chain import ChainEntry
+from jdml.train.saving.leaves import is_below
 from jdml.train.saving.method_records import SavedMethod
 from jdml.train.saving.methods import fields_below
-from jdml.train.saving.worker_layouts import LeafMatcher, LeafSource, is_below
+from jdml.train.saving.worker_layouts import LeafMatcher, LeafSource
 
 _ADAM_METHODS = ("one_bit_adam", "zero_one_adam")
 

@@ -8,7 +8,6 @@ does not answer, all processes raise ``OSError``, and no older checkpoint is tri
 """
 
 import contextlib
-import dataclasses
 import fnmatch
 import functools
 import sys
@@ -20,31 +19,22 @@ import jax
 
 from jdml._checks import abridged, quoted
 from jdml._typing import PyTree
-from jdml.aggregate.elastic_average import ElasticAverageState
-from jdml.migrations.checkpoints import migrate_record, migrate_tree
+from jdml.migrations.checkpoints import migrate_record
 from jdml.runtime import bounded_json, fingerprint
 from jdml.runtime.garbage import collecting_rarely
 from jdml.runtime.messages import all_gather
 from jdml.runtime.numbering import this_host
 from jdml.runtime.out_of_memory import failed_allocation
 from jdml.runtime.storage import MISSING, StorageError
-from jdml.runtime.warn import warn_once_per_job
-from jdml.runtime.warning_categories import CheckpointWarning
-from jdml.sharding.paths import drop_paths, leaves_with_paths
 from jdml.train.saving import conversion, leaves, record, residuals
 from jdml.train.saving import folder as folders
 from jdml.train.saving.changes import ScriptChanges
 from jdml.train.saving.digest import digest_checkpoint
 from jdml.train.saving.host_shards import copy_to_host
 from jdml.train.saving.inputs import ScriptInputs
-from jdml.train.saving.optimizer_changes import OptimizerChanges
-from jdml.train.saving.optimizer_match import find_optimizers
 from jdml.train.saving.target import CreateLeaves
-from jdml.train.saving.worker_changes import WorkerChanges, has_worker_state
 from jdml.train.saving.worker_states import WorkerState
 from jdml.train.step.last_round import find_arrays_to_read
-
-_Changes = ScriptChanges | WorkerChanges
 
 _READ_ATTEMPTS = 5
 
@@ -171,14 +161,14 @@ def read_step(
     policy: residuals.ResidualPolicy,
     only: str | Sequence[str] | None,
     per_worker: frozenset[str],
-    inputs: ScriptInputs | WorkerState | None,
+    workers: WorkerState | None,
+    inputs: ScriptInputs | None,
     log: Callable[[str], None],
     create_leaves: CreateLeaves,
 ) -> PyTree:
-    """Returns the state saved at ``step``; see ``Checkpointer.restore`` for the arguments.
+    """Returns the state saved at ``step``; see ``Checkpointer.restore`` and ``ScriptChanges``.
 
-    ``inputs`` are given if ``abstract_state`` is a complete training state, or has a state of
-    ``jdml.jit(workers=)``. If it is None, the result is a flat dict from paths to arrays.
+    If ``abstract_state`` is None, the result is a flat dict from paths to arrays.
 
     Raises:
       DamagedCheckpoint: in every process, if one of them cannot read the arrays as they were saved.
@@ -188,90 +178,14 @@ def read_step(
     name = f"checkpoint of step {step} in {folder}"
     if only is not None:
         metadata = metadata | {"leaves": filter_leaves(metadata["leaves"], only)}
-    is_flat = abstract_state is None
-    wanted = leaves.to_abstract(metadata["leaves"]) if is_flat else leaves.by_path(abstract_state)
-
-    def plan_tree(metadata: record.Json) -> conversion.RestorePlan:
-        return _plan_plain_tree(metadata, abstract_state, wanted, policy, per_worker, name)
-
-    def plan_changes(metadata: record.Json) -> tuple[conversion.RestorePlan, _Changes | None]:
-        changes: _Changes | None = None
-        if isinstance(inputs, ScriptInputs):
-            changes = ScriptChanges(metadata, wanted, inputs, policy)
-        elif inputs or (has_worker_state(metadata) and not is_flat):
-            residual_paths = residuals.residual_paths(abstract_state)
-            changes = WorkerChanges(metadata, wanted, inputs, residual_paths, plan_tree)
-        return changes.conversion if changes else plan_tree(metadata), changes
-
-    optimizers = None
+    tree = leaves.to_abstract(metadata["leaves"]) if abstract_state is None else abstract_state
     try:
-        try:
-            plan, changes = plan_changes(metadata)
-        except conversion.CheckpointMismatch:
-            if isinstance(inputs, ScriptInputs):  # ScriptChanges has matched the chain already.
-                raise
-            optimizers = OptimizerChanges(metadata, abstract_state, inputs)
-            plan, changes = plan_changes(optimizers.metadata)
+        changes = ScriptChanges(name, metadata, tree, workers, inputs, policy, per_worker)
     except conversion.CheckpointMismatch as reason:
         raise ValueError(f"the {name} {reason}") from None
-    read = functools.partial(read_saved_arrays, folder, step, metadata)
-    if optimizers is None:
-        arrays = plan.convert(read(plan.leaves_to_read()))
-    else:
-        arrays = optimizers.restore(plan, read, create_leaves)
-        optimizers.report(log)
-    if is_flat:
-        return arrays
-    if changes is not None:
-        arrays = changes.apply(arrays, name, log)
-    return jax.tree.unflatten(jax.tree.structure(abstract_state), [arrays[x] for x in wanted])
-
-
-def _plan_plain_tree(
-    metadata: record.Json,
-    tree: PyTree,
-    wanted: Mapping[str, Any],
-    policy: residuals.ResidualPolicy,
-    per_worker: frozenset[str],
-    name: str,
-) -> conversion.RestorePlan:
-    """Returns the restore plan for a pytree that has no training step attached."""
-    saved = metadata["leaves"]
-    # Either side may lack the velocity of elastic averaging, which depends on its momentum=.
-    if dropped := _find_velocity_paths(tree, saved, in_tree=False):
-        saved = drop_paths(saved, dropped)
-        warn_once_per_job(
-            f"The {name} has a velocity of elastic averaging, which is left out; pass "
-            "elastic_average(..., momentum=) to keep it.",
-            CheckpointWarning,
-        )
-    to_read = drop_paths(
-        wanted, _find_velocity_paths(tree, wanted.keys() - saved.keys(), in_tree=True)
-    )
-    filled = migrate_tree(metadata, wanted)["filled"]
-    to_read = drop_paths(to_read, filled)
-    # A request that lacks some top-level entries is a partial restore (`<` tests for a proper
-    # subset). Any other request must have all leaves of the checkpoint.
-    if set(map(_top_level_key, to_read)) < set(map(_top_level_key, saved)):
-        _check_empty_lists(tree, saved)
-        saved = {path: x for path, x in saved.items() if path in to_read}
-    residual_paths = residuals.residual_paths(tree)
-    optimizers = find_optimizers(tree)
-    plan = conversion.plan_tree_restore(
-        metadata | {"leaves": saved}, to_read, residual_paths, policy, per_worker, optimizers
-    )
-    return dataclasses.replace(plan, wanted=wanted, filled=filled)
-
-
-def _check_empty_lists(tree: PyTree, saved: record.Json) -> None:
-    """Raises for a list that had grown when it was saved, and would seem to be left out."""
-    for path, node in leaves_with_paths(tree, is_leaf=lambda x: isinstance(x, list) and not x):
-        if isinstance(node, list) and any(name.startswith(f"{path}/") for name in saved):
-            raise ValueError(
-                f"restore: {path!r} is an empty list, but the checkpoint has entries for it. Pass "
-                "a list of that length, or leave it out; restore(None) reads everything. Save a "
-                "list that grows as `data`."
-            )
+    plan = changes.conversion
+    arrays = plan.convert(read_saved_arrays(folder, step, metadata, plan.leaves_to_read()))
+    return leaves.replace_leaves(tree, changes.apply(arrays, create_leaves, log))
 
 
 def read_saved_arrays(
@@ -366,20 +280,3 @@ def filter_leaves(named: Mapping[str, Any], patterns: str | Iterable[str]) -> di
             f"{abridged(sorted(named), 5)}"
         )
     return matches
-
-
-def _top_level_key(path: str) -> str:
-    return path.split("/")[0]
-
-
-def _find_velocity_paths(tree: PyTree, paths: Iterable[str], *, in_tree: bool) -> frozenset[str]:
-    """Returns the ``paths`` under the ``velocity`` of an elastic averaging state in ``tree``.
-
-    With ``in_tree``, only states that have a velocity count; otherwise only states without one.
-    """
-    fields = tuple(
-        f"{path}/velocity/".removeprefix("<root>/")
-        for path, node in leaves_with_paths(tree, lambda x: isinstance(x, ElasticAverageState))
-        if isinstance(node, ElasticAverageState) and bool(jax.tree.leaves(node.velocity)) == in_tree
-    )
-    return frozenset(path for path in paths if f"{path}/".startswith(fields))

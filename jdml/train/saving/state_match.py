@@ -1,177 +1,274 @@
-"""Decides from which saved leaf each leaf of a training state is restored, using only metadata.
+"""Decides from which saved leaf each leaf of a state is restored, using only metadata.
 
-This lets a run resume after its Optax chain has changed. Leaves are matched in this order:
+This lets a run resume after its optimizer or its number of workers has changed. Leaves are matched
+in this order:
 
 1. The states of distributed training *methods*, such as DiLoCo, are matched field by field.
-2. If the paths in the rest of the optimizer state have changed, each transformation's state (an
+2. If the paths in the rest of an optimizer's state have changed, each transformation's state (an
    *entry*) is matched by its structure.
 3. All other leaves, including the parameters, must have the same path as in the checkpoint.
 4. Leftover moments of Adam are transferred to a newly added variant of Adam.
 5. If a method that merges weights was removed, the parameters start from its merged model.
+
+A training step can initialize any part of its state, so its run keeps whatever matches. A user's
+own tree is matched *strictly*: its chains may gain or lose transformations, but another optimizer
+is an error. A strict match skips step 4.
 """
 
-from collections.abc import Collection, Mapping
-from typing import Any
+from collections.abc import Collection
 
+from jdml._typing import PyTree
 from jdml.sharding.paths import drop_paths
-from jdml.train.saving import chain, conversion, methods, moments
-from jdml.train.saving.inputs import PreparedStep
+from jdml.train.saving import chain, conversion, leaves, methods, moments, optimizer_match
+from jdml.train.saving.leaves import is_below
 from jdml.train.saving.record import Json
 from jdml.train.saving.residuals import ResidualPolicy, residual_paths
-from jdml.train.saving.worker_layouts import LeafMatcher, LeafSource, is_below
-from jdml.train.step.method_results import find_saved_result_paths
+from jdml.train.saving.trained_model import find_params, find_results
+from jdml.train.saving.worker_layouts import LeafMatcher, LeafSource
+from jdml.train.saving.worker_states import WorkerState
 
 SourceMap = dict[str, LeafSource | None]
 """The saved source of each leaf decided so far. None means that the leaf is initialized."""
 
 
 class StateMatch:
-    """The correspondence between a step's training state and a checkpoint.
+    """The correspondence between a state and a checkpoint.
 
-    ``metadata`` describes the checkpoint, and ``wanted`` has the leaves to restore, by path.
+    Args:
+      metadata: The checkpoint's record. Its entry ``left_out`` lists saved leaves that need no
+        counterpart; ``jdml.migrations.checkpoints`` describes other optional entries.
+      tree: The state to restore, with shardings.
+      workers: Its workers and methods, if they are known.
+      policy: The policy for restoring error feedback residuals.
+      is_strict: Whether another optimizer is an error.
+      per_worker: The paths of further leaves that have a worker dim.
 
     Attributes:
-      pairs: The step's methods, each with the saved method from which it resumes.
-      replaced: The saved methods that the step no longer has.
+      wanted: The leaves of the state, by path.
+      pairs: The state's methods, each with the saved method from which it resumes.
+      replaced: The saved methods that the state no longer has.
       saved_methods: The state paths of all saved methods.
       is_described: Whether the checkpoint contains descriptions of its methods.
-      residuals: The paths of the state's error feedback residuals.
+      optimizers: The entries of each Optax state, by its path.
+      changed_optimizers: The paths of those states that were matched by structure.
       sources: The saved source of each leaf that is read.
       moments: The transfer of moments between variants of Adam, if any.
       initial: The paths of the leaves that are initialized instead of restored.
       new_entries: The transformation states whose leaves are all initialized.
       unused: The paths of the saved optimizer leaves that are discarded.
-      model_weight: The path of the saved per-worker weights for averaging the models, if any.
+      results: The paths of the parameters that start from a former method's result.
+      num_workers, saved_workers: The numbers of workers of the state and of the checkpoint.
+      conversion: The plan for all leaves that are not initialized.
 
     Raises:
-      CheckpointMismatch: the checkpoint belongs to another model.
+      CheckpointMismatch: the checkpoint belongs to another model, or to another optimizer.
     """
 
     def __init__(
-        self, metadata: Json, wanted: Mapping[str, Any], step: PreparedStep, policy: ResidualPolicy
+        self,
+        metadata: Json,
+        tree: PyTree,
+        workers: WorkerState | None,
+        policy: ResidualPolicy,
+        is_strict: bool,
+        per_worker: Collection[str] = (),
     ) -> None:
-        abstract, saved = step.abstract_state, metadata["leaves"]
-        self.pairs, self.replaced = methods.pair_methods(metadata, step)
-        all_saved_methods = [x.saved for x in self.pairs if x.saved] + self.replaced
-        # The lists are the saved and the current fields of which each worker holds only a slice.
-        self._matcher = LeafMatcher(
-            metadata,
-            step,
-            [path for x in all_saved_methods for path in x.field_paths(*x.sliced)],
-            [path for _, x, _ in self.pairs for path in x.field_paths(*x.sliced)],
-        )
-        weights = (path for x in all_saved_methods for path in x.field_paths(x.model_weight))
-        self.model_weight = next((x for x in weights if saved[x]["shape"]), None)
-        self.saved_methods = [x.path for x in all_saved_methods if x.path]
+        self.wanted = leaves.by_path(tree)
         self.is_described = "methods" in metadata
-        self.residuals = residual_paths(abstract)
         self._metadata = metadata
-        reset = conversion.find_reset_leaves(metadata, self.residuals, policy)
+        self._saved = drop_paths(metadata["leaves"], set(metadata.get("left_out", ())))
         copied = metadata.get("copied", {})
+        filled = metadata.get("filled", {})
         # Leaves from the script are zeros until the Trainer sets them.
-        unsaved = {*metadata["filled"], *metadata.get("from_script", ()), *copied}
-        self._wanted = drop_paths(wanted, unsaved)
-        entries = [
-            entry._replace(
-                fields=frozenset(x for x in entry.fields if entry.path + x not in unsaved)
-            )
-            for entry in chain.list_entries(abstract.opt_state, abstract.params)
-        ]
+        unsaved = {*filled, *metadata.get("from_script", ()), *copied}
+        self._unmatched = drop_paths(self.wanted, unsaved)
+        self.optimizers = optimizer_match.list_entries_by_optimizer(tree, unsaved)
+        entries = [entry for group in self.optimizers.values() for entry in group]
 
-        # Step 1 of the module docstring: methods. ``found`` is a SourceMap that each step extends.
-        found = methods.match_fields(self.pairs, saved, entries, self._matcher)
-        # These saved leaves must have the same paths in the new state.
-        fixed = [
-            x for x in self._unmatched_saved_paths(found) if not is_below(x, self.saved_methods)
-        ]
+        params = find_params(metadata)  # A layer may be called "residual" too.
+        self._residuals = residual_paths(tree) - params
+        self._any_residuals = self._residuals | set(metadata.get("residuals", ())) - params
+        reset = self._any_residuals if policy == "reset" else frozenset[str]()
+        self.pairs, self.replaced = methods.pair_methods(metadata, self.wanted, workers)
+        saved_methods = [pair.saved for pair in self.pairs if pair.saved] + self.replaced
+        self.saved_methods = [method.path for method in saved_methods if method.path]
+        guessed = {*self._residuals, *per_worker} if is_strict else None
+        self._matcher = LeafMatcher(metadata, saved_methods, self.wanted, workers, guessed)
+
+        # Step 1 of the module docstring. In a strict match, a new method is an entry like others.
+        self._found: SourceMap = {}
+        pairs = [pair for pair in self.pairs if pair.saved or not is_strict]
+        self._add(methods.match_fields(pairs, self._saved, self._unmatched, entries, self._matcher))
         # Step 2: entries, by structure.
-        if self._has_chain_changed(fixed, found):
-            found |= self._match_by_entry(entries, found)
-            fixed = [path for path in fixed if not chain.in_opt_state(path)]
+        self.changed_optimizers = self._find_changed_optimizers()
+        matches = list(map(self._match_by_entry, self.changed_optimizers))
         # Step 3: equal paths.
-        found |= self._match_by_path(fixed, {*found, *reset}, reset)
+        self._match_by_path(reset, is_strict)
         # Step 4: Adam's moments.
-        self.moments = moments.find_moment_transfer(
-            [entry for entry in entries if not any(map(found.get, entry.leaves))],
-            [x.current for x in self.pairs if x.saved is None],
-            self.replaced,
-            self._unmatched_saved_paths(found),
-            self._matcher,
-        )
-        found |= self.moments.sources if self.moments else {}
+        self.moments = None if is_strict else self._match_moments(entries)
 
-        self.unused = [
-            x
-            for x in self._unmatched_saved_paths(found)
-            if chain.in_opt_state(x) and x not in reset
-        ]
-        self.initial = {path for path, x in found.items() if x is None} - reset
-        self.new_entries = [x for x in entries if x.fields and self.initial.issuperset(x.leaves)]
-        self.sources = {path: x for path, x in found.items() if x and path not in reset}
-        self.sources |= self._find_merged_param_sources()
+        parts = [*self.optimizers, *self.saved_methods]
+        self.unused = [x for x in self._list_unused() if is_below(x, parts) and x not in reset]
+        self.initial = {path for path, source in self._found.items() if source is None} - reset
+        self.sources = {path: x for path, x in drop_paths(self._found, reset).items() if x}
+        self.num_workers = workers.num_workers if workers else self._count_guessed_workers()
+        self.saved_workers = self._count_saved_workers() or self.num_workers
+        gained = [entry for match in matches for entry in match.gained if entry not in entries]
+        self.new_entries = [x for x in entries + gained if self.initial.issuperset(x.leaves)]
+        if is_strict:
+            self._drop_optional(workers is not None and self.saved_workers != self.num_workers)
+            self._check_same_optimizers(matches)
+        # Step 5: the merged model.
+        self.results = self._use_merged_model(params)
         for path, saved_path in copied.items():
             if source := self._matcher.find_source(path, saved_path):
                 self.sources[path] = source
 
-    @property
-    def saved_workers(self) -> int | None:
-        """The number of workers that saved the checkpoint, or None if it cannot be inferred."""
+        extra_sources = self.moments.extra_sources if self.moments else {}
+        extra_leaves = {path: self.wanted["step"] for path in extra_sources}
+        weights = [path for x in saved_methods for path in x.field_paths(x.model_weight)]
+        self.conversion = conversion.RestorePlan(
+            metadata["leaves"],
+            drop_paths(self.wanted, self.initial) | extra_leaves,
+            self.sources | extra_sources,
+            self._residuals,
+            policy,
+            next((x for x in weights if metadata["leaves"].get(x, {}).get("shape")), None),
+            params,
+            filled,
+        )
+
+    def is_saved_array(self, path: str) -> bool:
+        """Checks whether a saved leaf holds more than a scalar for each worker."""
+        return self._matcher.is_saved_array(path)
+
+    def _add(self, found: SourceMap) -> None:
+        self._found |= found
+        self._unmatched = drop_paths(self._unmatched, found)
+
+    def _list_unused(self) -> list[str]:
+        """Returns the paths of the saved leaves that no source uses yet."""
+        taken = {source.path for source in self._found.values() if source}
+        return [path for path in self._saved if path not in taken]
+
+    def _find_changed_optimizers(self) -> list[str]:
+        unused = set(self._list_unused())
+        lost = {x for x in unused - self._unmatched.keys() if not is_below(x, self.saved_methods)}
+        # Which residuals and branch metrics exist depends on the worker count and the codec.
+        differing = (lost | (self._unmatched.keys() - unused)) - self._any_residuals
+        paths = [path for path in differing if not conversion.is_branch_metric(path)]
+        return [root for root in self.optimizers if any(is_below(x, [root]) for x in paths)]
+
+    def _match_by_entry(self, root: str) -> optimizer_match.OptimizerMatch:
+        """Matches the remaining leaves of one optimizer by the structure of each entry."""
+        entries = [x for x in self.optimizers[root] if self._found.keys().isdisjoint(x.leaves)]
+        available = [path for path in self._list_unused() if is_below(path, [root])]
+        match = optimizer_match.match_optimizer(
+            entries, available, self._matcher, self.saved_methods
+        )
+        self._add({x: match.sources.get(x) for x in self._unmatched if is_below(x, [root])})
+        return match
+
+    def _match_by_path(self, reset: Collection[str], is_strict: bool) -> None:
+        """Matches the remaining leaves by path. Raises ``CheckpointMismatch`` on any leftovers."""
+        rest = drop_paths(self._unmatched, reset)
+        self._add({path: x for path in rest if (x := self._matcher.find_source(path, path))})
+        rest = drop_paths(rest, self._found)
+        may_lose = [*self.saved_methods, *self.changed_optimizers]
+        # A step without any model state just leaves the saved one out.
+        if not is_strict and not any(is_below(path, ["model_state"]) for path in self.wanted):
+            may_lose.append("model_state")
+        unused = [path for path in self._list_unused() if path not in reset]
+        lost = [path for path in unused if path in rest or not is_below(path, may_lose)]
+        # Only some numbers of workers have branch metrics.
+        branch_metrics = set(filter(conversion.is_branch_metric, rest.keys() ^ lost))
+        if {*rest, *lost} - branch_metrics:
+            if is_strict:  # A lost method explains more than the leaves of its successor do.
+                lost += [path for path in unused if is_below(path, self.saved_methods)]
+            raise self._make_mismatch(set(lost) - branch_metrics, rest.keys() - branch_metrics)
+
+    def _match_moments(self, entries: list[chain.ChainEntry]) -> moments.MomentTransfer | None:
+        transfer = moments.find_moment_transfer(
+            [entry for entry in entries if not any(map(self._found.get, entry.leaves))],
+            [pair.current for pair in self.pairs if pair.saved is None],
+            self.replaced,
+            self._list_unused(),
+            self._matcher,
+        )
+        if transfer:
+            self._found |= transfer.sources
+        return transfer
+
+    def _count_guessed_workers(self) -> int:
+        return max((source.target.workers or 1 for source in self.sources.values()), default=1)
+
+    def _count_saved_workers(self) -> int | None:
+        """Returns the number of workers that saved the checkpoint; None if it is unknown."""
         if self.is_described:
             return int(self._metadata["methods"]["workers"])
         if counts := [x.saved.workers for x in self.sources.values() if x.saved.workers]:
             return max(counts)
         # Only a single worker saves its residuals and slices without a worker dim.
         gained_worker_dim = (
-            x.is_redistributed and (path in self.residuals or x.target.sliced_dim is not None)
+            x.is_redistributed and (path in self._residuals or x.target.sliced_dim is not None)
             for path, x in self.sources.items()
         )
         return 1 if any(gained_worker_dim) else None
 
-    def _unmatched_saved_paths(self, found: SourceMap) -> list[str]:
-        """Returns the paths of the saved leaves that no source uses yet."""
-        taken = {source.path for source in found.values() if source}
-        return [path for path in self._metadata["leaves"] if path not in taken]
+    def _drop_optional(self, has_other_workers: bool) -> None:
+        """Lets leaves come and go that only some numbers of workers have. New ones are zeros."""
+        differing = self.initial.symmetric_difference(self.unused)
+        optional = set(filter(conversion.is_branch_metric, differing))
+        if has_other_workers:
+            optional |= differing & self._any_residuals
+        self.initial -= optional
+        self.unused = [path for path in self.unused if path not in optional]
+        self.new_entries = [x for x in self.new_entries if optional.isdisjoint(x.leaves)]
 
-    def _has_chain_changed(self, fixed: Collection[str], found: SourceMap) -> bool:
-        differing = set(fixed) ^ (self._wanted.keys() - found.keys())
-        # Which residuals and branch metrics exist depends on the worker count and the codec.
-        differing -= {*self.residuals, *self._metadata.get("residuals", ())}
-        return any(chain.in_opt_state(x) and not conversion.is_branch_metric(x) for x in differing)
+    def _check_same_optimizers(self, matches: list[optimizer_match.OptimizerMatch]) -> None:
+        """Raises if a method gains or loses state, or if a chain has become another optimizer."""
+        initialized = {path for x in self.new_entries if not x.is_jdml for path in x.leaves}
+        is_same = self.initial <= initialized
+        unused = set(self.unused).difference(*(match.lost for match in matches))
+        kept_methods = [x.saved.path for x in self.pairs if x.saved and x.saved.path]
+        for path in unused:
+            # A scalar inside a method that stays may be the count of an inner schedule.
+            if self.is_saved_array(path) or not is_below(path, kept_methods):
+                is_same &= not is_below(path, self.saved_methods)
+                is_same &= path not in self._any_residuals
+        for root, match in zip(self.changed_optimizers, matches, strict=True):
+            loses_arrays = any(self.is_saved_array(x) for x in unused if is_below(x, [root]))
+            entries = self.optimizers[root]
+            is_same &= match.is_same_optimizer(entries, self.initial, loses_arrays, self._matcher)
+        if not is_same:
+            raise self._make_mismatch(set(self.unused), self.initial)
 
-    def _match_by_entry(self, entries: Collection[chain.ChainEntry], found: SourceMap) -> SourceMap:
-        """Matches the remaining optimizer leaves by the structure of each entry."""
-        unmatched = [entry for entry in entries if found.keys().isdisjoint(entry.leaves)]
-        available = list(filter(chain.in_opt_state, self._unmatched_saved_paths(found)))
-        masks = chain.compare_masks(unmatched, available)
-        available = [path for path in available if path not in masks.lost]
-        moved = chain.match_entries(
-            masks.kept, available, self._matcher.find_source, self.saved_methods
-        )
-        return {x: moved.get(x) for x in self._wanted if chain.in_opt_state(x) and x not in found}
+    def _make_mismatch(
+        self, lost: Collection[str], new: Collection[str]
+    ) -> conversion.CheckpointMismatch:
+        saved = {path: info for path, info in self._saved.items() if path in lost}
+        wanted = {path: leaf for path, leaf in self.wanted.items() if path in new}
+        reason = conversion.describe_mismatch(saved, wanted, self._residuals, self.optimizers)
+        return conversion.CheckpointMismatch(reason)
 
-    def _match_by_path(
-        self, fixed: Collection[str], decided: set[str], reset: set[str]
-    ) -> SourceMap:
-        """Matches the remaining leaves by path. Raises ``CheckpointMismatch`` on any leftovers."""
-        rest = drop_paths(self._wanted, decided)
-        same: SourceMap = {x: source for x in rest if (source := self._matcher.find_source(x, x))}
-        saved = {x: self._metadata["leaves"][x] for x in fixed if x not in same and x not in reset}
-        # A step without any model state just leaves the saved one out.
-        if not any(is_below(path, ["model_state"]) for path in self._wanted):
-            saved = {path: x for path, x in saved.items() if not is_below(path, ["model_state"])}
-        conversion.check_no_mismatch(saved, drop_paths(rest, same), self.residuals)
-        return same
+    def _use_merged_model(self, params: Collection[str]) -> set[str]:
+        """Changes the sources of the parameters if the method that merged them is gone.
 
-    def _find_merged_param_sources(self) -> dict[str, LeafSource]:
-        """Returns new sources for the parameters if the method that merged them was removed.
-
-        The parameters then start from the model that the method stored, or else the workers' mean.
+        They then start from the model that the method stored, or else from the workers' mean.
+        Returns the paths of the former.
         """
-        sources: dict[str, LeafSource] = {}
         if any(method.exchanges == "weights" for method in self.replaced):
-            params = (path for path in self.sources if is_below(path, ["params"]))
-            sources = {path: self.sources[path]._replace(force_mean=True) for path in params}
-        for path, result in find_saved_result_paths(self._metadata).items():
-            if result in self.unused and (source := self._matcher.find_source(path, result)):
-                sources[path] = source
-        return sources
+            for path in self.sources.keys() & params:
+                self.sources[path] = self.sources[path]._replace(force_mean=True)
+        taken = {source.path for source in self.sources.values()}
+        results = set()
+        for path, result in find_results(self._metadata).items():
+            if path not in self.sources or result in taken:
+                continue
+            # A model without workers is the trained one, even if it is read without its optimizer.
+            own = self.sources[path]
+            is_merged = result in self.unused or (own.saved.workers and not own.target.workers)
+            if is_merged and (source := self._matcher.find_source(path, result)):
+                self.sources[path] = source
+                results.add(path)
+        return results

@@ -11,10 +11,10 @@ import jax
 import jax.numpy as jnp
 from jax.sharding import NamedSharding, PartitionSpec
 
+from jdml.migrations.checkpoints import infer_result_trees
 from jdml.train.saving.method_records import find_worker_weights, read_saved_methods
 from jdml.train.saving.record import Json
 from jdml.train.step.consensus import average_copies, rounded_mean
-from jdml.train.step.method_results import find_saved_result_paths
 from jdml.train.step.schedule_free import find_saved_weights, to_evaluation_weight
 
 
@@ -36,11 +36,9 @@ class TrainedModel:
         self.schedule_free, self.obstacle = find_saved_weights(record)
         # All workers hold the same result, and the same frozen weights, which must keep their bits.
         overridden = record.get("inputs", {}).get("overridden", ())
-        self._exact = {*find_results(record).values(), *overridden}
-        if has_custom_workers(record):
-            params = record["methods"]["params"].values()
-        else:
-            params = [path for path in record["leaves"] if path.split("/")[0] == "params"]
+        results = find_results(record)
+        self._exact = {*results.values(), *overridden}
+        params = [results.get(path, path) for path in find_params(record)]
         weight_path = find_worker_weights(read_saved_methods(record))
         is_weighted = weight_path in record["leaves"] and weight_path in per_worker
         self._weight_paths = dict.fromkeys(params, weight_path) if is_weighted else {}
@@ -85,8 +83,25 @@ def has_custom_workers(record: Json) -> bool:
     return "params" in record.get("methods", {})
 
 
+def find_params(record: Json) -> frozenset[str]:
+    """Returns the paths of a checkpoint's parameters, as far as they are known."""
+    if has_custom_workers(record) and record["methods"]["params"]:
+        return frozenset(record["methods"]["params"])
+    return frozenset(path for path in record["leaves"] if path.split("/")[0] == "params")
+
+
 def find_results(record: Json) -> dict[str, str]:
     """Maps each parameter's path to that of its trained value, if a method stores one."""
-    if not has_custom_workers(record):
-        return find_saved_result_paths(record)
-    return {path: result for path, result in record["methods"]["params"].items() if path != result}
+    if has_custom_workers(record):
+        return {
+            path: result for path, result in record["methods"]["params"].items() if path != result
+        }
+    inputs = record.get("inputs", {})
+    trees = inputs["results"] if "results" in inputs else infer_result_trees(record)
+    results = {}
+    for path in sorted(find_params(record).difference(inputs.get("overridden", ()))):
+        for tree in trees:
+            # Under an Optax mask, a method covers only some weights.
+            if (result := tree + path.removeprefix("params")) in record["leaves"]:
+                results[path] = result
+    return results

@@ -12,9 +12,11 @@ A saved leaf can restore a leaf of the state if their logical shapes are equal.
 from collections.abc import Collection, Mapping
 from typing import Any, NamedTuple
 
-from jdml.sharding.paths import leaves_with_paths
-from jdml.train.saving.inputs import PreparedStep, get_per_worker_paths
+from jdml.train.saving.inputs import get_per_worker_paths
+from jdml.train.saving.leaves import is_below
+from jdml.train.saving.method_records import SavedMethod
 from jdml.train.saving.record import Json
+from jdml.train.saving.worker_states import WorkerMethod, WorkerState
 
 Shape = tuple[int, ...]
 
@@ -52,72 +54,83 @@ class LeafSource(NamedTuple):
 
 
 class LeafMatcher:
-    """A compatibility check between the leaves of a training state and of a checkpoint.
+    """A compatibility check between the leaves of a state and of a checkpoint.
 
     Args:
       metadata: The checkpoint's metadata record.
-      step: The training step, which provides the abstract state.
-      saved_slices, slices: The paths of the subtrees that may be sliced, in the checkpoint and in
-        the state.
+      saved_methods: Its distributed training methods.
+      wanted: The abstract leaves of the state, by path.
+      workers: The state's workers and methods, if they are known.
+      guessed: For a user's own tree, the leaves whose worker dim may be guessed from their shapes.
+        None for the state of a training step, whose optimizer may change its dtypes.
     """
 
     def __init__(
         self,
         metadata: Json,
-        step: PreparedStep,
-        saved_slices: Collection[str],
-        slices: Collection[str],
+        saved_methods: Collection[SavedMethod],
+        wanted: Mapping[str, Any],
+        workers: WorkerState | None,
+        guessed: Collection[str] | None,
     ) -> None:
-        self._saved, self._wanted = metadata["leaves"], dict(leaves_with_paths(step.abstract_state))
-        self._per_worker = {path for path, flag in leaves_with_paths(step.per_worker) if flag}
+        self._saved = metadata["leaves"]
+        self._wanted = wanted
+        self._guessed = guessed
+        self._cast = set(metadata.get("cast", ()))
+        self._per_worker = workers.types if workers else {}
         self._saved_per_worker = get_per_worker_paths(metadata) | set(metadata.get("residuals", ()))
         self._lists_per_worker = "per_worker" in metadata.get("inputs", {})
-        self._saved_slices, self._slices = saved_slices, slices
-        self._cast = set(metadata.get("cast", ()))
+        # These are the fields of which each worker may hold only a slice.
+        self._saved_slices = [path for x in saved_methods for path in x.field_paths(*x.sliced)]
+        self._slices: dict[str, WorkerMethod] = {}
+        for method in workers.methods if workers else ():
+            fields = method.to_saved().field_paths(*method.description.sliced)
+            self._slices |= dict.fromkeys(fields, method)
 
     def find_source(self, path: str, saved_path: str) -> LeafSource | None:
         """Returns how to restore ``path`` from ``saved_path``, or None if they are incompatible."""
         if (info := self._saved.get(saved_path)) is None:
             return None
         dtypes = {info["dtype"], str(self._wanted[path].dtype)}
-        may_cast = saved_path.startswith("opt_state") and all("float" in name for name in dtypes)
-        may_cast |= saved_path in self._cast
+        may_cast = self._guessed is None and saved_path.startswith("opt_state")
+        may_cast = (may_cast and all("float" in x for x in dtypes)) or saved_path in self._cast
+        if len(dtypes) > 1 and not may_cast:
+            return None
         target, full_shape = self._get_target_layout(path)
         saved = infer_layout(
             tuple(info["shape"]), full_shape, is_below(saved_path, self._saved_slices)
         )
-        if saved is None or (len(dtypes) > 1 and not may_cast):
-            return None
         # An extra leading dim is accepted only if it indexed workers. If the checkpoint does not
         # list its per-worker leaves, assume that they are the same as in the current state.
         had_worker_dim = saved_path in self._saved_per_worker or (
             not self._lists_per_worker and path in self._per_worker
         )
-        return (
-            LeafSource(saved_path, saved, target) if had_worker_dim or not saved.workers else None
-        )
+        if saved is not None and (had_worker_dim or not saved.workers):
+            return LeafSource(saved_path, saved, target)
+        if self._guessed is None:
+            return None
+        guess = guess_source(saved_path, info, self._wanted[path])
+        return guess if guess and (path in self._guessed or not guess.is_redistributed) else None
 
-    def split_param_path(self, path: str) -> tuple[str, str | None]:
-        """Splits a path into a prefix and the parameter that its longest matching suffix names.
+    def get_shape(self, path: str) -> Shape:
+        """Returns the logical shape of a leaf of the state."""
+        return self._get_target_layout(path)[1]
 
-        For example, ``opt_state/0/mu/w`` gives ``("opt_state/0/mu", "params/w")``. The result is
-        ``(path, None)`` if no suffix names a parameter.
-        """
-        names = path.split("/")
-        for i in range(1, len(names) + 1):
-            if (parameter := "/".join(["params", *names[i:]])) in self._wanted:
-                return "/".join(names[:i]), parameter
-        return path, None
+    def is_saved_array(self, path: str) -> bool:
+        """Checks whether a saved leaf holds more than a scalar for each worker."""
+        return len(self._saved[path]["shape"]) > (path in self._saved_per_worker)
 
     def _get_target_layout(self, path: str) -> tuple[WorkerDistribution, Shape]:
         """Returns the layout and the logical shape of a leaf of the state."""
         shape = tuple(self._wanted[path].shape)
         if path not in self._per_worker:
             return WorkerDistribution(), shape
-        if is_below(path, self._slices) and (parameter := self.split_param_path(path)[1]):
-            full_shape = self._get_target_layout(parameter)[1]
-            if layout := infer_layout(shape, full_shape, may_be_sliced=True):
-                return layout, full_shape
+        for field, method in self._slices.items():
+            if is_below(path, [field]) and (name := method.split_param_name(path)[1]):
+                full_shape = method.param_shapes[name]
+                layout = infer_layout(shape, full_shape, may_be_sliced=True)
+                if layout and layout.workers:
+                    return layout, full_shape
         return WorkerDistribution(shape[0]), shape[1:]
 
 
@@ -136,16 +149,16 @@ def infer_layout(shape: Shape, full_shape: Shape, may_be_sliced: bool) -> Worker
     return None
 
 
-def guess_source(path: str, saved: Json, wanted: Mapping[str, Any]) -> LeafSource | None:
-    """Guesses a leaf's source from shapes alone, for a pytree whose worker dims are unknown."""
-    if path not in saved or saved[path]["dtype"] != str(wanted[path].dtype):
+def guess_source(path: str, info: Json | None, like: Any) -> LeafSource | None:
+    """Guesses from shapes alone how the saved leaf at ``path`` restores the leaf ``like``."""
+    if info is None or info["dtype"] != str(like.dtype):
         return None
-    old, new = tuple(saved[path]["shape"]), tuple(wanted[path].shape)
+    old, new = tuple(info["shape"]), tuple(like.shape)
     if old == new:
         return LeafSource(path)
     if len(old) == len(new) and old[1:] == new[1:]:
         # A worker dim has one entry per shard.
-        is_worker_dim = wanted[path].sharding.shard_shape(new)[0] == 1
+        is_worker_dim = like.sharding.shard_shape(new)[0] == 1
         return (
             LeafSource(path, WorkerDistribution(old[0]), WorkerDistribution(new[0]))
             if is_worker_dim
@@ -156,8 +169,3 @@ def guess_source(path: str, saved: Json, wanted: Mapping[str, Any]) -> LeafSourc
     if old == new[1:]:
         return LeafSource(path, target=WorkerDistribution(new[0]))
     return None
-
-
-def is_below(path: str, prefixes: Collection[str]) -> bool:
-    """Returns whether ``path`` is one of ``prefixes`` or a descendant of one."""
-    return f"{path}/".startswith(tuple(f"{prefix}/" for prefix in prefixes))

@@ -1,4 +1,7 @@
-"""Recognizes the state of ``jdml.jit(workers=)`` in a tree that a user saves or restores.
+"""Describes the workers and the distributed training methods of a state, by the paths of leaves.
+
+A training step knows the :class:`WorkerState` of its own state; see :func:`describe_step`. That of
+``jdml.jit(workers=)`` must be recognized in the tree that a user saves or restores.
 
 That state consists of the user's own objects, with a leading *worker dim* on every array, so it
 cannot carry a description. The step therefore registers a :class:`WorkerState`, and a
@@ -10,82 +13,126 @@ its step has been garbage-collected.
 """
 
 import dataclasses
+import functools
 import itertools
 import weakref
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, NamedTuple
 
 import jax
+import optax
 from flax import nnx
 from jax.sharding import Mesh, NamedSharding
 
 from jdml._typing import PyTree
-from jdml.aggregate.description import MethodInit, PlacedMethod, result_trees
+from jdml.aggregate.description import MethodDescription, PlacedMethod, result_trees
+from jdml.sharding.mesh import WORKERS
 from jdml.sharding.paths import leaves_with_paths
-from jdml.sharding.trees.divisibility import entry_to_axes
+from jdml.sharding.trees.divisibility import count_shards, entry_to_axes
 from jdml.sharding.user_mesh.explicit import with_auto_axes
 from jdml.sharding.user_mesh.roles import UserMesh
 from jdml.train.saving import method_records
+from jdml.train.saving.inputs import PreparedStep
+from jdml.train.saving.leaves import is_below
 from jdml.train.saving.record import Json
-from jdml.train.saving.worker_layouts import is_below
 from jdml.train.state import TrainState
 
 
-class WorkerMethod(NamedTuple):
+@dataclasses.dataclass(frozen=True)
+class WorkerMethod:
     """A distributed training method in the state.
 
     Attributes:
-      init: The call of its ``init`` on one worker, with types in place of arrays.
+      description: Its metadata.
       path: The path of its state, or None if the tree lacks it.
-      params: The path of each leaf of ``init.params``, or None if the tree lacks it.
+      state: The types of its state.
+      params: The types of the parameters on one worker.
+      param_paths: The path of each leaf of ``params``, or None if the tree lacks it.
       overridden: For each of these leaves, whether the step overrides the method's result for it.
+      transformation: The method itself, if even the arrays that workers share have a worker dim.
     """
 
-    init: MethodInit
+    description: MethodDescription
     path: str | None
-    params: list[str | None]
+    state: PyTree
+    params: PyTree
+    param_paths: list[str | None]
     overridden: list[bool]
+    transformation: optax.GradientTransformationExtraArgs | None = None
 
     @property
     def placed(self) -> PlacedMethod:
         """The method's description, with the path of its state."""
-        return PlacedMethod(self.init.description, self.path)
+        return PlacedMethod(self.description, self.path)
+
+    @functools.cached_property
+    def state_paths(self) -> list[str]:
+        """The paths of the leaves of its state."""
+        return list_paths(self.path, self.state) if self.path else []
+
+    @functools.cached_property
+    def param_shapes(self) -> dict[str, tuple[int, ...]]:
+        """The shape of each parameter, by its *name*, which is its path in ``params``."""
+        return {name: tuple(leaf.shape) for name, leaf in leaves_with_paths(self.params)}
+
+    def split_param_name(self, path: str) -> tuple[str, str | None]:
+        """Splits a path into a prefix and the longest suffix that names a parameter.
+
+        For example, ``inner/0/mu/w`` gives ``("inner/0/mu", "w")``. The result is ``(path, None)``
+        if no suffix names a parameter.
+        """
+        names = path.split("/")
+        for index in range(1, len(names) + 1):
+            if (name := join_paths(*names[index:])) in self.param_shapes:
+                return "/".join(names[:index]), name
+        return path, None
+
+    def get_own_state(self) -> tuple[str | None, PyTree]:
+        """Returns the path and the types of its state or, if that is a chain, of the first one."""
+        path, state = self.path, self.state
+        while type(state) is tuple and state:
+            path, state = path and f"{path}/0", state[0]
+        return path, state
 
     def to_saved(self) -> method_records.SavedMethod:
         """Returns the method in the form that checkpoints store."""
-        root = "opt_state"
-        saved = method_records.to_saved_method(self.placed._replace(path=root), self.init.state)
-        return saved._replace(path=self.path and self.path + (saved.path or "").removeprefix(root))
+        x, path = self.description, self.get_own_state()[0]
+        settings, sliced = dict(x.settings), list(x.sliced)
+        return method_records.SavedMethod(
+            x.name, path, settings, x.exchanges, sliced, x.model_weight
+        )
 
     def find_results(self) -> dict[str, str]:
         """Maps each parameter's path to that of its trained value, if the method stores one."""
-        names = [name for name, _ in leaves_with_paths(self.init.params)]
+        params = zip(self.param_paths, self.param_shapes, self.overridden, strict=True)
+        names = {path: name for path, name, is_overridden in params if path and not is_overridden}
+        stored = set(self.state_paths)  # Under an Optax mask, a method covers only some weights.
         return {
             path: join_paths(tree, name)
             for tree in result_trees([self.placed])
-            for path, name, is_overridden in zip(self.params, names, self.overridden, strict=True)
-            if path and not is_overridden
+            for path, name in names.items()
+            if join_paths(tree, name) in stored
         }
 
     def find_overridden(self) -> list[str]:
         """Returns the paths of the parameters whose trained value is not the method's result."""
-        return [path for path in itertools.compress(self.params, self.overridden) if path]
+        return [path for path in itertools.compress(self.param_paths, self.overridden) if path]
 
 
 @dataclasses.dataclass(frozen=True)
 class WorkerState:
-    """The description of a state whose arrays all have a worker dim.
+    """The description of a state's workers and methods.
 
     Attributes:
       user_mesh: The mesh of its arrays, and that on which the methods run.
-      axis: The planner's name for the axis of the workers.
-      types: The type of each array, by path.
+      axis: The planner's name for the axis of the workers, or for their axes.
+      types: The type of each array that has a worker dim, by path.
       methods: The methods in its optimizers.
       tied: The paths of each NNX variable that the tree holds several times.
     """
 
     user_mesh: UserMesh
-    axis: str
+    axis: str | tuple[str, ...]
     types: Mapping[str, jax.ShapeDtypeStruct]
     methods: list[WorkerMethod]
     tied: tuple[list[str], ...] = ()
@@ -93,7 +140,7 @@ class WorkerState:
     @property
     def num_workers(self) -> int:
         """The size of the worker dim."""
-        return int(self.user_mesh.planner_mesh.shape[self.axis])
+        return count_shards(self.axis, self.user_mesh.planner_mesh)
 
     def accepts(self, path: str, x: Any) -> bool:
         """Checks whether ``x`` has the mesh and the type of the array at ``path``."""
@@ -117,16 +164,28 @@ class WorkerState:
 
         types = {new: x for path, x in self.types.items() if (new := rename(path))}
         methods = [
-            x._replace(path=rename(x.path), params=list(map(rename, x.params)))
+            dataclasses.replace(x, path=rename(x.path), param_paths=[*map(rename, x.param_paths)])
             for x in self.methods
         ]
         return WorkerState(self.user_mesh, self.axis, types, methods)
 
+    def find_results(self) -> dict[str, str]:
+        """Maps each parameter's path to that of its trained value, if a method stores one."""
+        return {path: result for x in self.methods for path, result in x.find_results().items()}
+
+    def describe_methods(self) -> Json:
+        """Returns the entry ``methods`` of a checkpoint's record; see ``method_records``."""
+        described = [method.to_saved()._asdict() for method in self.methods]
+        return {
+            "format": method_records.FORMAT,
+            "workers": self.num_workers,
+            "described": described,
+        }
+
     def as_json(self) -> Json:
-        """Returns entries for a checkpoint's record; see ``inputs`` and ``method_records``."""
-        params = {path: path for x in self.methods for path in x.params if path}
-        for method in self.methods:
-            params |= method.find_results()
+        """Returns the entries ``inputs`` and ``methods`` of the record for a user's own tree."""
+        params = {path: path for x in self.methods for path in x.param_paths if path}
+        params |= self.find_results()
         for paths in self.tied:  # A method knows only one path of a tied variable.
             for known in params.keys() & paths:
                 params |= dict.fromkeys(paths, params[known])
@@ -137,13 +196,37 @@ class WorkerState:
                 "results": result_trees(x.placed for x in self.methods),
                 **({"overridden": overridden} if overridden else {}),
             },
-            "methods": {
-                "format": method_records.FORMAT,
-                "workers": self.num_workers,
-                "described": [x.to_saved()._asdict() for x in self.methods],
-                "params": params,
-            },
+            "methods": self.describe_methods() | {"params": params},
         }
+
+
+def describe_step(step: PreparedStep) -> WorkerState:
+    """Returns the description of a training step's state."""
+    abstract = step.abstract_state
+    flags = dict(leaves_with_paths(step.per_worker))
+    types = {path: leaf for path, leaf in leaves_with_paths(abstract) if flags[path]}
+    params = jax.tree.map(
+        lambda x, flag: jax.ShapeDtypeStruct(x.shape[int(flag) :], x.dtype),
+        abstract.params,
+        step.per_worker.params,
+    )
+    paths: list[str | None] = [*list_paths("params", params)]
+    overridden = [path in step.overridden_results for path in paths]
+    methods = []
+    for description, path in step.methods:
+        state = _get_subtree(path, abstract) if path else None
+        methods.append(WorkerMethod(description, path, state, params, paths, overridden))
+    return WorkerState(UserMesh(step.mesh, step.mesh), step.workers, types, methods)
+
+
+def _get_subtree(path: str, state: TrainState) -> PyTree:
+    current, node = "opt_state", state.opt_state
+    while current != path:
+        # Flatten one level only, and descend into the child whose path is a prefix of `path`.
+        children = leaves_with_paths(node, lambda x, parent=node: x is not parent)
+        candidates = ((join_paths(current, key), x) for key, x in children)
+        current, node = next((p, x) for p, x in candidates if is_below(path, [p]))
+    return node
 
 
 class _Registration(NamedTuple):
@@ -223,7 +306,7 @@ def has_worker_dim(x: Any) -> bool:
         if with_auto_axes(sharding.mesh) != with_auto_axes(state.user_mesh.mesh):
             continue
         # JAX may leave an axis of size 1 out of a spec.
-        is_split = state.num_workers == 1 or state.user_mesh.user_names[state.axis] in first_axes
+        is_split = state.num_workers == 1 or state.user_mesh.user_names[WORKERS] in first_axes
         if is_split and any(like.shape == x.shape for like in state.types.values()):
             return True
     return False
@@ -232,6 +315,11 @@ def has_worker_dim(x: Any) -> bool:
 def join_paths(*paths: str) -> str:
     """Joins paths, of which any may be that of a tree's root."""
     return "/".join(x for x in paths if x not in ("", "<root>")) or "<root>"
+
+
+def list_paths(prefix: str, tree: PyTree) -> list[str]:
+    """Returns the paths of the leaves of a subtree at ``prefix``."""
+    return [join_paths(prefix, path) for path, _ in leaves_with_paths(tree)]
 
 
 def _locate_parts(registration: _Registration, named: Mapping[str, Any]) -> dict[str, str]:

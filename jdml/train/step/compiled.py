@@ -47,6 +47,7 @@ from jdml.train.privacy.counters import before_step, mark_counter
 from jdml.train.privacy.draws import use_draws
 from jdml.train.privacy.settings import Privacy
 from jdml.train.saving.inputs import AbstractStepCounter
+from jdml.train.saving.worker_states import describe_step
 from jdml.train.state import TrainState
 from jdml.train.step.consensus import average_workers, mean_over_dim_0
 from jdml.train.step.jitted import JittedStep
@@ -57,7 +58,7 @@ from jdml.train.step.layers.stacked import (
     get_unstacked_part,
 )
 from jdml.train.step.local_metrics import LocalMetrics
-from jdml.train.step.method_results import find_result_paths, get_worker_weights, with_results
+from jdml.train.step.method_results import get_worker_weights, with_results
 from jdml.train.step.program import StepProgram
 from jdml.train.step.schedule_free import ScheduleFreeWeights, find_weights, with_evaluation_weights
 from jdml.train.step.validate import check_no_leaked_tracer
@@ -283,10 +284,7 @@ class TrainStep:
 
         It is empty unless a method, such as ADMM, stores the trained model in its state.
         """
-        if not any(x.description.result for x in self.methods):
-            return {}
-        paths = dict(leaves_with_paths(self.per_worker)).keys() - self.overridden_results
-        return find_result_paths(self.methods, paths)
+        return describe_step(self).find_results()
 
     @property
     def overridden_results(self) -> frozenset[str]:
@@ -548,10 +546,10 @@ class TrainStep:
         def trained(state: TrainState) -> tuple[PyTree, PyTree]:
             if any(jax.tree.leaves((self.per_worker.params, self.per_worker.model_state))):
                 self.placer.check_used_batches()  # A mean over the workers may follow.
-            params, flags = with_results(self.results, self, state)
+            params, flags = with_results(self, state)
             per_worker = self.per_worker._replace(params=flags)
             state = state._replace(params=params)
-            weights = get_worker_weights(self.methods, self.abstract_state, state)
+            weights = get_worker_weights(self, state)
             exact = self.overridden_results
             return average_workers(self._config.region, per_worker, state, exact, weights)
 

@@ -6,34 +6,31 @@ user's function, such as ADMM's ``prox``, so a checkpoint stores it beside the s
 """
 
 import functools
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping
 
 import jax
 import jax.numpy as jnp
 
 from jdml._typing import PyTree
-from jdml.aggregate.description import PlacedMethod, result_trees
-from jdml.sharding.paths import leaves_with_paths
+from jdml.aggregate.description import result_trees
 from jdml.sharding.programs.byte_counting import call_and_count_bytes
-from jdml.sharding.trees.divisibility import count_shards
 from jdml.sharding.user_mesh.explicit import convert_axis_types
-from jdml.train.saving.inputs import PreparedStep
-from jdml.train.saving.method_records import get_subtree, read_saved_methods
+from jdml.train.saving.method_records import read_saved_methods
 from jdml.train.saving.record import Json
-from jdml.train.saving.worker_states import WorkerState, join_paths
+from jdml.train.saving.worker_states import WorkerState, join_paths, list_paths
 
 _SAVED_PREFIX = "jdml_finished_1/"
 """With this versioned prefix, a checkpoint stores a finished result beside its leaves."""
 
 
 def add_finished_results(
-    owner: PreparedStep | WorkerState | None, arrays: dict[str, jax.Array]
+    workers: WorkerState | None, arrays: dict[str, jax.Array]
 ) -> dict[str, jax.Array]:
     """Returns the arrays to write for a state with these leaves."""
-    if owner is None or not result_trees(method for method, _, _ in _list_methods(owner)):
+    if workers is None or not result_trees(method.placed for method in workers.methods):
         return arrays
     with jax.set_mesh(None):
-        finished = finish_rounds(owner, convert_axis_types(arrays))
+        finished = finish_rounds(workers, convert_axis_types(arrays))
     return arrays | {_SAVED_PREFIX + path: x for path, x in finished.items()}
 
 
@@ -48,56 +45,35 @@ def find_arrays_to_read(record: Json, paths: Collection[str]) -> dict[str, str]:
     return saved
 
 
-def finish_rounds(
-    owner: PreparedStep | WorkerState, arrays: Mapping[str, jax.Array]
-) -> dict[str, jax.Array]:
+def finish_rounds(workers: WorkerState, arrays: Mapping[str, jax.Array]) -> dict[str, jax.Array]:
     """Returns new values for the results of the methods that are within a round, by path.
 
-    ``owner`` describes the state, and ``arrays`` has its leaves. Every process must call this.
+    ``workers`` describes the state, and ``arrays`` has its leaves. Every process must call this.
     """
-    axis: str | tuple[str, ...]
-    if isinstance(owner, WorkerState):
-        mesh, axis, per_worker = owner.user_mesh.planner_mesh, owner.axis, set(owner.types)
-    else:
-        mesh, axis = owner.mesh, owner.workers
-        per_worker = {path for path, flag in leaves_with_paths(owner.per_worker) if flag}
+    mesh = workers.user_mesh.planner_mesh
     finished: dict[str, jax.Array] = {}
-    for (method, path), state, param_paths in _list_methods(owner):
-        if path is None or None in param_paths:
+    for method in workers.methods:
+        about, path = method.description, method.path
+        if not (path and about.finish and about.period and about.result):
             continue
-        paths = [*_list_paths(path, state), *filter(None, param_paths)]
-        if not (method.finish and method.period and method.result and set(paths) <= arrays.keys()):
+        result = getattr(method.state, about.result)
+        path_by_name = dict(zip(method.param_shapes, method.param_paths, strict=True))
+        paths = [*method.state_paths, *map(path_by_name.get, list_paths("", result))]
+        if not set(paths) <= arrays.keys():
             continue
-        steps = arrays[join_paths(path, "steps")] - (method.first_exchange or method.period)
-        is_finished = jnp.all(steps % method.period == 0)
+        steps = arrays[join_paths(path, "steps")] - (about.first_exchange or about.period)
+        is_finished = jnp.all(steps % about.period == 0)
         if not isinstance(is_finished, jax.core.Tracer) and is_finished:
             continue
-        result = getattr(state, method.result)
-        given = jax.tree.unflatten(jax.tree.structure((state, result)), map(arrays.get, paths))
-        layout = count_shards(axis, mesh), tuple(x in per_worker for x in paths)
+        structure = jax.tree.structure((method.state, result))
+        given = jax.tree.unflatten(structure, [arrays[x] for x in paths if x])
+        layout = workers.num_workers, tuple(x in workers.types for x in paths)
         new = call_and_count_bytes(
-            _finish, mesh, method.finish, method.result, *layout, given, is_finished
+            _finish, mesh, about.finish, about.result, *layout, given, is_finished
         )
-        result_paths = _list_paths(join_paths(path, method.result), result)
+        result_paths = list_paths(join_paths(path, about.result), result)
         finished.update(zip(result_paths, jax.tree.leaves(new), strict=True))
     return finished
-
-
-def _list_methods(
-    owner: PreparedStep | WorkerState,
-) -> Iterator[tuple[PlacedMethod, PyTree, Sequence[str | None]]]:
-    """Yields each method with a result, the types of its state, and the paths of its parameters."""
-    if isinstance(owner, WorkerState):
-        yield from ((x.placed, x.init.state, x.params) for x in owner.methods if x.path)
-        return
-    for method in owner.methods:
-        if method.path and (field := method.description.result):
-            state = get_subtree(method.path, owner.abstract_state.opt_state)
-            yield method, state, _list_paths("params", getattr(state, field))
-
-
-def _list_paths(prefix: str, tree: PyTree) -> list[str]:
-    return [join_paths(prefix, path) for path, _ in leaves_with_paths(tree)]
 
 
 @functools.partial(jax.jit, static_argnums=(0, 1, 2, 3))

@@ -2,66 +2,42 @@
 
 In some distributed training methods, the final model is not the mean of the workers' parameters.
 ADMM stores a consensus variable in its Optax state, and elastic averaging stores a center. This
-module calls such a value the method's *result*. ``TrainStep.consensus`` and checkpoint readers use
-it in place of the parameter, for example ``opt_state/1/center/w`` instead of ``params/w``.
+module calls such a value the method's *result*. ``TrainStep.consensus`` uses it in place of the
+parameter, for example ``opt_state/1/center/w`` instead of ``params/w``.
 """
 
 import functools
-from collections.abc import Collection, Iterable, Mapping
 
 import jax
 import jax.numpy as jnp
 from jax.sharding import NamedSharding, PartitionSpec
 
 from jdml._typing import PyTree
-from jdml.aggregate.description import PlacedMethod, result_trees
-from jdml.migrations.checkpoints import infer_result_trees
+from jdml.aggregate.description import result_trees
 from jdml.sharding.paths import leaves_with_paths
 from jdml.step.state.offload import fetch_from_host
 from jdml.train.saving.inputs import PreparedStep
-from jdml.train.saving.method_records import find_worker_weights, get_subtree, to_saved_method
-from jdml.train.saving.record import Json
+from jdml.train.saving.method_records import find_worker_weights
+from jdml.train.saving.worker_states import describe_step
 from jdml.train.state import TrainState
 from jdml.train.step.last_round import finish_rounds
 
 
-def find_result_paths(methods: Iterable[PlacedMethod], paths: Collection[str]) -> dict[str, str]:
-    """Maps each parameter's path to the path of its result, given all ``paths`` of the state.
-
-    Parameters without a result are omitted; under an Optax mask, a method covers only some of them.
-    """
-    return _match_param_paths(result_trees(methods), paths)
-
-
-def find_saved_result_paths(record: Json) -> dict[str, str]:
-    """Returns the map of :func:`find_result_paths` for a checkpoint, given its JSON metadata."""
-    paths, inputs = record["leaves"], record.get("inputs", {})
-    if (recorded := inputs.get("results")) is not None:
-        return _match_param_paths(recorded, set(paths).difference(inputs.get("overridden", ())))
-    return _match_param_paths(infer_result_trees(record), paths)
-
-
-def _match_param_paths(trees: Iterable[str], paths: Collection[str]) -> dict[str, str]:
-    """Maps ``params/x`` to ``tree/x`` for each path prefix in ``trees``, where both paths exist."""
-    param_paths = sorted(path for path in paths if path.split("/")[0] == "params")
-    pairs = ((path, tree + path.removeprefix("params")) for tree in trees for path in param_paths)
-    return {path: result for path, result in pairs if result in paths}
-
-
-def with_results(
-    results: Mapping[str, str], step: PreparedStep, state: TrainState
-) -> tuple[PyTree, PyTree]:
-    """Replaces parameters by copies of their ``results``, from :func:`find_result_paths`.
+def with_results(step: PreparedStep, state: TrainState) -> tuple[PyTree, PyTree]:
+    """Replaces parameters by copies of their results.
 
     Returns:
       The new parameters, and a tree with True for each of them that has a leading dim of workers.
     """
     abstract, per_worker = step.abstract_state, step.per_worker
     # A caller may have restored the parameters without the optimizer's state.
-    if not results or not jax.tree.leaves(state.opt_state):
+    if not result_trees(step.methods) or not jax.tree.leaves(state.opt_state):
+        return state.params, per_worker.params
+    workers = describe_step(step)
+    if not (results := workers.find_results()):
         return state.params, per_worker.params
     arrays, flags, shapes = (dict(leaves_with_paths(x)) for x in (state, per_worker, abstract))
-    arrays |= finish_rounds(step, arrays)
+    arrays |= finish_rounds(workers, arrays)
 
     def get_target_sharding(path: str, result: str) -> NamedSharding:
         """Returns the parameter's sharding; with ZeRO or offloading, the result's differs."""
@@ -83,16 +59,15 @@ def with_results(
     )
 
 
-def get_worker_weights(
-    methods: Iterable[PlacedMethod], abstract: TrainState, state: TrainState
-) -> jax.Array | None:
+def get_worker_weights(step: PreparedStep, state: TrainState) -> jax.Array | None:
     """Returns the workers' weights in the mean of the parameters; None if they are equal."""
-    path = find_worker_weights([to_saved_method(x, abstract.opt_state) for x in methods])
-    # A caller may have restored the parameters without the optimizer's state.
-    if path is None or not jax.tree.leaves(state.opt_state):
+    if not any(x.description.model_weight for x in step.methods):
         return None
-    weights = get_subtree(path, state.opt_state)
-    stored = get_subtree(path, abstract.opt_state).sharding
+    path = find_worker_weights([method.to_saved() for method in describe_step(step).methods])
+    # A caller may have restored the parameters without the optimizer's state.
+    if path is None or (weights := dict(leaves_with_paths(state)).get(path)) is None:
+        return None
+    stored = dict(leaves_with_paths(step.abstract_state))[path].sharding
     on_devices = NamedSharding(stored.mesh, stored.spec)
     return _copy_arrays(weights, stored, on_devices) if weights.ndim else None
 

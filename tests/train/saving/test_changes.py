@@ -13,9 +13,10 @@ from rich.console import Console
 
 from jdml.aggregate import average_params, mean_gradients
 from jdml.sharding import make_mesh
-from jdml.train import Checkpointer, dynamic_loss_scale, make_step, run
+from jdml.train import Checkpointer, TrainState, dynamic_loss_scale, make_step, run
 from jdml.train.running.settings import HookResult
 from jdml.train.saving import chain, leaves, record
+from jdml.train.saving.optimizer_match import list_entries_by_optimizer
 from jdml.train.saving.worker_layouts import LeafSource
 
 RATE = optax.linear_schedule(1.0, 0.0, 10)
@@ -36,7 +37,7 @@ def matched(before, after, params):
     def source(path, saved_path):
         return LeafSource(saved_path) if wanted[path].shape == saved[saved_path].shape else None
 
-    parts = [part for part in chain.list_entries(new, params) if part.fields]
+    parts = list_entries_by_optimizer(TrainState(0, params, new, None, None), ())["opt_state"]
     sources = {path: x.path for path, x in chain.match_entries(parts, saved, source).items()}
     names = [part.name for part in parts if part.leaves[0] not in sources]
     return sources, names, saved.keys() - set(sources.values())
@@ -134,7 +135,7 @@ def test_a_new_schedule_starts_at_the_step_and_moments_are_converted(tmp_path):
     assert head == pytest.approx(2 + 0.8, abs=0.01)  # bfloat16 has 8 bits
     assert "a new schedule starts at step 2" in said
     assert "converted from float32 to bfloat16" in said
-    with pytest.warns(UserWarning, match="another optimizer: 'opt_state/1/0/count'"):
+    with pytest.warns(UserWarning, match="has changed: 'opt_state/1/0/count'.* cannot be used"):
         assert train(tmp_path, 4, optax.sgd(RATE))[0] == near(head + 0.7)
 
 

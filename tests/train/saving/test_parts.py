@@ -71,7 +71,7 @@ def test_by_pattern(saved):
 def test_another_optimiser_begins_with_the_parameters(mesh, saved, other):
     checkpointer, params, _ = saved
     init, step = started(mesh, other, error_feedback(int8(2)))
-    with pytest.warns(UserWarning, match="belongs to another optimizer"):
+    with pytest.warns(UserWarning, match="optimizer at 'opt_state' has changed.* cannot be used"):
         state = checkpointer.restore(init.abstract(W), say=print).state
     fresh = init(params, 3)
     assert int(state.step) == 1

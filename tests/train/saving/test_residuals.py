@@ -1,5 +1,6 @@
 """Residuals for another number of workers, compared with loops over the workers."""
 
+import collections
 from typing import Any, NamedTuple
 
 import jax
@@ -10,8 +11,9 @@ from jax.sharding import NamedSharding, PartitionSpec, make_single_device_shardi
 
 from jdml.sharding import make_mesh
 from jdml.train import Checkpointer
-from jdml.train.saving.conversion import CheckpointMismatch, plan_tree_restore
+from jdml.train.saving.conversion import CheckpointMismatch
 from jdml.train.saving.residuals import redistribute, residual_paths
+from jdml.train.saving.state_match import StateMatch
 
 
 class Feedback(NamedTuple):
@@ -21,6 +23,11 @@ class Feedback(NamedTuple):
 class Reducer(NamedTuple):
     q: Any
     residual: Any
+
+
+def plan_restore(about, wanted, policy):
+    tree = collections.namedtuple("Tree", wanted)(**wanted)
+    return StateMatch(about | {"inputs": {"per_worker": []}}, tree, None, policy, True).conversion
 
 
 def test_a_debt_is_what_stands_in_a_field_and_of_a_reducer_the_inner_field_alone():
@@ -100,7 +107,7 @@ def test_what_is_read_lies_on_the_same_devices_and_is_divided_as_it_can_be(name,
     wanted = {"residual": jax.ShapeDtypeStruct((4, 6, 8), jnp.float32, sharding=sharding)}
     shape = (6, 8) if saved == "none" else (saved, 6, 8)
     about = {"leaves": {"residual": {"shape": list(shape), "dtype": "float32"}}}
-    made = plan_tree_restore(about, wanted, frozenset(wanted), "sum")
+    made = plan_restore(about, wanted, "sum")
     (asked,) = made.leaves_to_read().values()
     assert asked.shape == shape
     assert list(asked.sharding.mesh.devices.flat) == list(mesh.devices.flat)
@@ -119,14 +126,12 @@ def test_what_is_read_lies_on_the_same_devices_and_is_divided_as_it_can_be(name,
 
 def test_a_lone_worker_may_have_no_worker_dim():
     device = make_single_device_sharding(jax.devices()[3])
-    wanted = {"r": jax.ShapeDtypeStruct((5,), jnp.float32, sharding=device)}
-    made = plan_tree_restore(
-        {"leaves": {"r": {"shape": [3, 5], "dtype": "float32"}}}, wanted, {"r"}, "mean"
-    )
+    wanted = {"residual": jax.ShapeDtypeStruct((5,), jnp.float32, sharding=device)}
+    made = plan_restore({"leaves": {"residual": kind(3, 5)}}, wanted, "mean")
     debt = jax.device_put(
-        np.arange(15, dtype=np.float32).reshape(3, 5), made.leaves_to_read()["r"].sharding
+        np.arange(15, dtype=np.float32).reshape(3, 5), made.leaves_to_read()["residual"].sharding
     )
-    got = made.convert({"r": debt})["r"]
+    got = made.convert({"residual": debt})["residual"]
     assert got.sharding == device
     np.testing.assert_allclose(got, np.arange(15).reshape(3, 5).mean(0))
 
@@ -156,21 +161,16 @@ def test_only_the_number_of_workers_may_differ(saved, said):
     }
     about = {"leaves": saved, "residuals": ["residual"]}
     if said is None:
-        assert (
-            plan_tree_restore(about, wanted, {"residual"}, "sum").leaves_to_read().keys()
-            == wanted.keys()
-        )
+        assert plan_restore(about, wanted, "sum").leaves_to_read().keys() == wanted.keys()
     else:
         with pytest.raises(CheckpointMismatch, match=said):
-            plan_tree_restore(about, wanted, {"residual"}, "sum")
+            plan_restore(about, wanted, "sum")
     # If residuals are reset, their shapes are not compared.
     if saved["w"] == kind(3) and "v" not in saved:
-        assert plan_tree_restore(about, wanted, {"residual"}, "reset").leaves_to_read().keys() == {
-            "w"
-        }
+        assert plan_restore(about, wanted, "reset").leaves_to_read().keys() == {"w"}
     else:
         with pytest.raises(CheckpointMismatch):
-            plan_tree_restore(about, wanted, {"residual"}, "reset")
+            plan_restore(about, wanted, "reset")
 
 
 def test_other_leaves_of_the_workers_own_are_refused_with_the_numbers():
@@ -181,7 +181,7 @@ def test_other_leaves_of_the_workers_own_are_refused_with_the_numbers():
     }
     about = {"leaves": {"residual": kind(8, 3), "w": kind(8, 3)}}
     with pytest.raises(CheckpointMismatch) as error:
-        plan_tree_restore(about, wanted, {"residual"}, "sum")
+        plan_restore(about, wanted, "sum")
     refusal = str(error.value)
     assert refusal.startswith("was saved by 8 workers, but this run has 4.")
     assert "leaf 'w': saved float32[8, 3], given float32[4, 3]" in refusal
@@ -193,7 +193,7 @@ def test_other_leaves_of_the_workers_own_are_refused_with_the_numbers():
     for leaf in (kind(8, 3), kind(2, 3)):
         about = {"leaves": {"residual": kind(8, 3), "w": leaf}}
         with pytest.raises(CheckpointMismatch, match="another model"):
-            plan_tree_restore(about, wanted, {"residual"}, "sum")
+            plan_restore(about, wanted, "sum")
 
 
 def test_an_unknown_policy_is_refused(tmp_path):

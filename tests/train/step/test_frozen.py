@@ -156,7 +156,7 @@ def test_another_optimiser_begins_anew_beside_frozen_parameters(tmp_path):
     state, _ = steps[0].step(steps[0].init(PARAMS, 0), BATCH)
     with Checkpointer(tmp_path / "run") as checkpointer:
         checkpointer.save(1, state, wait=True)
-        with pytest.warns(UserWarning, match="belongs to another optimizer"):
+        with pytest.warns(UserWarning, match="ScaleByAdamState starts from its initial state"):
             restored = checkpointer.restore(steps[1].init.abstract(PARAMS)).state
     np.testing.assert_array_equal(restored.params["a"], state.params["a"])
     assert int(steps[1].step(restored, BATCH)[0].step) == 2

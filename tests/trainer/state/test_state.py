@@ -134,7 +134,7 @@ def test_a_plain_run_goes_on_with_workers_and_back(method, tmp_path):
         trainer = make(optimizer, ema=0.5)
         with warnings.catch_warnings():
             if number == 3:  # the method's own state is left behind
-                warnings.filterwarnings("ignore", ".*belongs to another optimizer")
+                warnings.filterwarnings("ignore", ".*the optimizer at 'opt_state' has changed")
             trainer.fit([batch], tmp_path, number)
         momentum = 0.5 * momentum + 2 * (w - 1)
         w -= 0.1 * momentum
