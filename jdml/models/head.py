@@ -46,6 +46,7 @@ from jdml.sharding.operations.torus import torus_reduce_scatter
 from jdml.sharding.platforms import first_device
 from jdml.sharding.rules import FsdpCodec
 from jdml.sharding.trees.divisibility import count_shards
+from jdml.tracing.scopes import UNCHECKED_SCOPE
 
 HIDDEN = (*POSITIONS, "embed")
 KERNEL = ParamDimNames(("embed", "vocab"))
@@ -198,7 +199,8 @@ def sharded_head_losses(
     losses.defvjp(
         forward_with_residuals, lambda saved, d_losses: (*backward(*saved, d_losses), None)
     )
-    return losses(kernel, hidden, targets)
+    with jax.named_scope(UNCHECKED_SCOPE):  # A position's loss does not depend on its chunk.
+        return losses(kernel, hidden, targets)
 
 
 def _forward(

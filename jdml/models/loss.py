@@ -33,6 +33,7 @@ from jdml.sharding.constrain import current_context, current_param_rules, manual
 from jdml.sharding.operations.gathered import current_fsdp_codec
 from jdml.sharding.operations.region import get_activation_axes, unify_varying_axes
 from jdml.sharding.platforms import platform
+from jdml.tracing.scopes import UNCHECKED_SCOPE
 
 CHUNK_SIZE = 128
 """Positions in a chunk on CPUs and TPUs. Chunks of a multiple of this length are never padded."""
@@ -150,11 +151,12 @@ def loss_of_hidden(
         if not is_on_one_cpu() or current_context("next_token_loss").mesh is None:
             return sum_of_parts(total, kernel, tuple(_chunks(x, chunks) for x in arrays))
         # On one CPU, move the masked positions to the end, and skip chunks that have no others.
-        parts = _weighted_first(arrays, chunks)
-        needed = None if mask is None else _in_any_example((parts[-1] > 0).any(axis=(1, 2)))
-        if hasattr(model, "head") and model.head is None:  # tied to the embedding
-            return sum_of_parts(total_of_table, kernel.T, parts, needed)
-        return sum_of_parts(total, kernel, parts, needed)
+        with jax.named_scope(UNCHECKED_SCOPE):  # Their order does not change the sum.
+            parts = _weighted_first(arrays, chunks)
+            needed = None if mask is None else _in_any_example((parts[-1] > 0).any(axis=(1, 2)))
+            if hasattr(model, "head") and model.head is None:  # tied to the embedding
+                return sum_of_parts(total_of_table, kernel.T, parts, needed)
+            return sum_of_parts(total, kernel, parts, needed)
 
     if not hasattr(model, "with_head") or current_fsdp_codec() is None:
         return in_chunks(model.head_kernel(), hidden, targets, weights) / count

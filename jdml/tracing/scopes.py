@@ -1,7 +1,7 @@
 """The named scopes by which models, methods and passes recognize each other's code."""
 
 UNCHECKED_SCOPE = "jdml.unchecked"
-"""The ``jax.named_scope`` with which jdml's models exempt operations from this check."""
+"""The ``jax.named_scope`` of code in jdml's models that is meant to run on parts of a batch."""
 
 BALANCE_SCOPE = "jdml.balance"
 """The ``jax.named_scope`` of the load-balancing statistics of jdml's experts."""

@@ -51,6 +51,7 @@ from jdml.sharding.operations.region import (
 from jdml.sharding.paths import leaves_with_paths
 from jdml.sharding.rules import FsdpCodec
 from jdml.sharding.trees.divisibility import entry_to_axes, fit_spec
+from jdml.tracing.scopes import UNCHECKED_SCOPE
 from jdml.tracing.walk import get_name_stack, walk_equations
 
 GATHER_SCOPE = "jdml.fsdp_codec"
@@ -117,6 +118,7 @@ def call_gathered(
         with use_rules(mesh, rules, hide=hide.union(mapped_axes)):
             return function(jax.tree.unflatten(treedef, leaves), *inputs)
 
+    @jax.named_scope(UNCHECKED_SCOPE)  # No result depends on which examples share a device.
     def split_batch(x: jax.Array) -> jax.Array:
         if jnp.ndim(x) == 0 or len(x) % num_devices:
             raise ValueError(
@@ -126,6 +128,7 @@ def call_gathered(
             )
         return x.reshape(num_devices, -1, *x.shape[1:])
 
+    @jax.named_scope(UNCHECKED_SCOPE)
     def merge_batch(y: jax.Array) -> jax.Array:
         if y.ndim < 2:
             raise ValueError(

@@ -98,6 +98,7 @@ LOSSES = {
     "slices": (lambda h, b: (rows(h[:4]).sum() + rows(h[4:]).sum()) / len(h), None),
     "experts": (by_expert, None),
     "counting sort": (by_counting, None),
+    "edges of a pad": (lambda h, b: jnp.pad(h, ((0, 0), (1, 0)), "edge").mean(), None),
     "preference": (chosen_and_rejected, None),
     "time-major": (time_major, None),
     "masked": (
@@ -195,6 +196,15 @@ def test_exactly_the_losses_that_mix_differ_from_the_mean_of_their_parts():
     for name, (_, kind) in LOSSES.items():
         is_equal = np.isclose(whole[name], (halves[0][name] + halves[1][name]) / 2, rtol=1e-5)
         assert is_equal == (kind is None), name
+
+
+def test_a_count_is_found_after_an_operation_without_a_rule():
+    def loss(h, batch):
+        total = jax.pure_callback(np.sum, jax.ShapeDtypeStruct((), "f4"), h)
+        return total / batch["mask"].sum()
+
+    assert find_obstacle(loss).cause is Cause.COUNT
+    assert find_obstacle(loss, count=True).cause is Cause.UNKNOWN
 
 
 def test_a_collective_over_all_parts_makes_a_statistic_that_of_the_whole_batch():

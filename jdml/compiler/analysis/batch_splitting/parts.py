@@ -175,6 +175,8 @@ class PartsProof:
 
     def _apply_rule(self, operation: Operation, operands: list[Relation]) -> list[Relation]:
         kind = get_op_kind(operation.part)
+        if all(0 in getattr(x.aval, "shape", ()) for x in operation.part.outvars):
+            return [Relation(scale=None)] * len(operation.part.outvars)  # as in jnp.pad's edges
         if kind is OpKind.ANNOTATION and len(operands) == len(operation.part.outvars):
             return operands
         if kind is OpKind.CALL:
@@ -258,6 +260,9 @@ class PartsProof:
             return rules.find_forms(whole, part, operands, self.num_parts, evaluator)
         if reduced := [i for i, operand in enumerate(operands) if operand.form]:
             are_sums = all(operands[position].form is SUM for position in reduced)
+            # An integer such as the longest sequence may only tell a model how much to compute.
+            if not (are_sums or is_float(part.invars[reduced[0]].aval)):
+                raise ObstacleError(Cause.UNKNOWN, operands[reduced[0]].origin)
             if any(growing) or not (are_sums and find_affine_operands(part, reduced)):
                 raise ObstacleError(Cause.STATISTIC, operands[reduced[0]].origin)
             return (), [SUM] * len(growing)

@@ -21,6 +21,7 @@ from jdml.compiler.analysis.batch_splitting.relations import (
     ANY_STRIDE,
     FROM_WEIGHTS,
     ONE,
+    ONE_KTH,
     SUM,
     Cause,
     ObstacleError,
@@ -39,7 +40,7 @@ from jdml.tracing.linearity import (
     find_affine_operands,
 )
 from jdml.tracing.primitives import OpKind, get_op_kind, get_primitive_name
-from jdml.tracing.walk import get_shape, is_float
+from jdml.tracing.walk import Atom, get_shape, is_float
 
 _POWERS = {"sqrt": 0.5, "rsqrt": -0.5, "square": 2, "sign": 0}
 _EXTREMES = ("abs", "clamp", "max", "min", "reduce_max", "reduce_min")
@@ -73,7 +74,7 @@ def find_forms(
     dim, stride = sliced[position]
     for tried in [stride] if stride else [get_shape(part.invars[position])[dim], 1]:
         for split in find_splits(whole, position, SplitDim(dim, tried), num_parts, evaluator):
-            if not all(map(_has_form, operands, split.operands)):
+            if not all(map(_has_form, part.invars, operands, split.operands)):
                 continue
             results = []
             for form, large, small in zip(split.results, whole.outvars, part.outvars, strict=True):
@@ -91,7 +92,9 @@ def find_forms(
     raise ObstacleError(_explain_missing_split(whole, operands))
 
 
-def _has_form(operand: Relation, form: ChunkForm) -> bool:
+def _has_form(atom: Atom, operand: Relation, form: ChunkForm) -> bool:
+    if 0 in get_shape(atom):
+        return True
     if isinstance(form, SplitDim):
         return operand.form in (form, SplitDim(form.dim, ANY_STRIDE))
     return operand.form in (None, form)
@@ -100,7 +103,7 @@ def _has_form(operand: Relation, form: ChunkForm) -> bool:
 def _explain_missing_split(equation: JaxprEqn, operands: Sequence[Relation]) -> Cause:
     """Tells an operation that mixes examples from one that may only regroup them, as a router."""
     name = get_primitive_name(equation)
-    is_strided = name == "slice" and equation.params["strides"]  # x[::2] keeps neighbors together
+    is_strided = name == "slice" and max(equation.params["strides"] or [1]) > 1  # x[::2] - x[1::2]
     if is_strided or name in ("reshape", "dynamic_slice", "dynamic_update_slice", *RAGGED_MATMULS):
         return Cause.UNKNOWN
     computes_indices = name == "sort" and len(operands) > 1
@@ -163,9 +166,11 @@ def with_counts(name: str, operands: Sequence[Relation]) -> list[Relation]:
     marked = list(operands)
     if name == "div":
         marked[1] = _as_count(operands[1])
+        if _is_count(marked[1]) and not (marked[0].scale or marked[0].form):  # a kernel's sum
+            marked[0] = marked[0].replace(form=SUM, scale=ONE_KTH)
     elif name == "mul" and any(map(is_masked_mean, operands)):
         marked = list(map(_as_count, operands))
-    elif name == "select_n" and any(map(is_masked_mean, operands)) and _is_count(operands[0]):
+    elif name == "select_n" and _is_count(operands[0]) and any(x.form is SUM for x in operands):
         marked[0] = operands[0].replace(scale=ONE)  # where(count > 0, total / count, 0)
     return marked
 
